@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from dspark.drafters.round_buffers import RoundBuffers
     from dspark.parallel.group import RankGroup
 
-COLD = 0.5
+NEARLY_GREEDY_TEMPERATURE = 0.5
 """The temperature below which sampling mostly picks the likeliest token."""
 MATCH_SUPPORT = 64
 """The size of the draft distribution when only the drafted ids are sent to the verifier."""
@@ -148,9 +148,9 @@ class DraftPolicy:
         return self.ids_only or self.temperature == 0
 
     @property
-    def cold(self) -> bool:
+    def nearly_greedy(self) -> bool:
         """Whether the request is nearly greedy. In `match` mode, a low draft temperature does not imply that."""
-        return self.temperature < COLD and self.lane is not Lane.MATCH
+        return self.temperature < NEARLY_GREEDY_TEMPERATURE and self.lane is not Lane.MATCH
 
     @property
     def entries(self) -> int:
@@ -287,7 +287,7 @@ class DeviceDrafter(DrafterSlots, Protocol):
     def stage(self, chains: Sequence[Chain], batch: int) -> int:
         """Write its part of `batch` records, for these chains and padding. Returns the span."""
 
-    def rehearse(self, shape: Shape, random: np.random.Generator) -> None:
+    def stage_dummy_inputs(self, shape: Shape, random: np.random.Generator) -> None:
         """Stage dummy requests for warm-up and graph capture. This is called before any slot is open."""
 
     def upload(self, batch: int) -> None: ...
@@ -298,7 +298,7 @@ class DeviceDrafter(DrafterSlots, Protocol):
     def next(self, shape: Shape) -> None:
         """Compute the outlooks after the tokens that were just drawn."""
 
-    def took(self, chain: Chain, drafts: Sequence[int]) -> int:
+    def record_drafts(self, chain: Chain, drafts: Sequence[int]) -> int:
         """Record the tokens that the GPU drew, and return how many of them are valid.
 
         `drafts` is padded to the length of the batch's longest chain.

@@ -29,9 +29,9 @@ from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.writer import MAX_PROPERTIES
 
 CPU_SECONDS = 2.0
-_SCHEMAS_IN_A_SHARE = 200
-_MAX_SHARES = 32
-"""Enough for the tools whose words the parser can number. Other grammars wait while one is compiled."""
+_SCHEMAS_PER_FACTOR = 200
+_MAX_LIMIT_FACTOR = 32
+"""At 6,400 tools, llguidance runs out of 16-bit symbol ids. A larger factor would only make other grammars wait."""
 _STACK_BYTES = 1 << 20
 _WALKED_TOKENS = 8
 _LIMITS = LLParserLimits(verbose_errors=False)
@@ -63,9 +63,9 @@ class Vocabulary:
         return [self._byte_ids[byte] for byte in text if byte in self._byte_ids]
 
 
-def shares(schemas: Sequence[Schema]) -> int:
+def limit_factor(schemas: Sequence[Schema]) -> int:
     """Return the factor on a grammar's limits of size and time, so that they do not limit the number of tools."""
-    return min(1 + len(schemas) // _SCHEMAS_IN_A_SHARE, _MAX_SHARES)
+    return min(1 + len(schemas) // _SCHEMAS_PER_FACTOR, _MAX_LIMIT_FACTOR)
 
 
 def new_matcher(tokenizer: LLTokenizer, definition: str, has_schemas: bool) -> LLMatcher:
@@ -87,7 +87,7 @@ class GrammarTrial:
 
     def translated(self, kind: GrammarFormat, source: str, schemas: Sequence[Schema]) -> tuple[str, list[str]]:
         """Run the function `translated` in the child. Raises ValueError, also if the source cannot be compiled."""
-        seconds = CPU_SECONDS * shares(schemas)
+        seconds = CPU_SECONDS * limit_factor(schemas)
         question = json.dumps([kind, source, list(map(astuple, schemas)), seconds]) + "\n"
         child = self._child
         if child is None or child.poll() is not None:
@@ -128,9 +128,10 @@ def _end(child: subprocess.Popen[str]) -> None:
 
 
 def _walk(first: LLMatcher) -> None:
-    """Begin two texts, with the lowest and the highest ids. Raises ValueError if both exceed the parser's limits.
+    """Sample the start of two texts: one from the lowest allowed token ids, and one from the highest.
 
-    Reaching a limit takes tenths of a second, which the engine would spend for each choice of each request.
+    Raises ValueError if both exceed the parser's limits, since one such text may be an exception. Reaching a limit
+    takes tenths of a second, which the engine would otherwise spend on each of a request's `n` completions.
     """
     first.compute_bitmask()
     if "u16::MAX" in first.get_error():

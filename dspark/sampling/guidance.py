@@ -20,7 +20,7 @@ from llguidance import GrammarFormat, LLMatcher, LLTokenizer, TokenizerWrapper
 
 from dspark.sampling.dyadic import Mask
 from dspark.sampling.grammar import CompiledGrammar, Grammar, GrammarError, GrammarSpec
-from dspark.sampling.grammar_trial import GrammarTrial, Vocabulary, new_matcher, shares
+from dspark.sampling.grammar_trial import GrammarTrial, Vocabulary, limit_factor, new_matcher
 from dspark.sampling.mask_time import MaskTime
 from dspark.sampling.schemas.source import Schema
 
@@ -65,7 +65,7 @@ class GrammarCompiler:
 
     def compile(self, spec: GrammarSpec) -> CompiledGrammar:
         """The state before the first token, for one request. Raises GrammarError with what is wrong in the source."""
-        max_size = LONGEST_SOURCE * shares(spec.schemas)
+        max_size = LONGEST_SOURCE * limit_factor(spec.schemas)
         if (size := len(spec.source) + sum(len(schema.source) for schema in spec.schemas)) > max_size:
             raise GrammarError(f"it has {size} characters: at most {max_size} are compiled")
         if (grammar := self.cached(spec)) is not None:
@@ -81,7 +81,7 @@ class GrammarCompiler:
     def _keep(self, spec: GrammarSpec, result: _InitialState | str) -> None:
         with self._lock:
             self._results[spec] = result
-            while len(self._results) > 1 and sum(shares(one.schemas) for one in self._results) > _CACHED_GRAMMARS:
+            while len(self._results) > 1 and sum(limit_factor(one.schemas) for one in self._results) > _CACHED_GRAMMARS:
                 del self._results[next(iter(self._results))]
 
     def _compile(self, spec: GrammarSpec) -> _InitialState:
@@ -252,7 +252,7 @@ class _State:
             if not self.costly:
                 self._resolve_mask()  # now, so that the request's next choice knows what it has cost
                 return True
-            self._job = self._cursor.first.time.aside(self._compute)
+            self._job = self._cursor.first.time.compute_in_background(self._compute)
         return self._job is None or self._job.done()
 
     def allowed(self) -> Mask:
@@ -270,7 +270,10 @@ class _State:
         self._job = None
         try:
             # A caller that has not waited for `prepare` should not have to queue for the background thread.
-            self._mask = self._cursor.first.time.now(self._compute) if job is None or job.cancel() else job.result()
+            if job is None or job.cancel():
+                self._mask = self._cursor.first.time.compute_now(self._compute)
+            else:
+                self._mask = job.result()
         except GrammarError as error:
             self._mask = str(error)
 

@@ -1,4 +1,4 @@
-"""How much of the engine's time the masks of one request may take, and the thread that computes the others."""
+"""Limits the engine's time for one request's grammar masks, and computes the rest in a background thread."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 from dspark.sampling.dyadic import Mask
 
-EACH_S = 0.003
+ALLOWANCE_PER_MASK_S = 0.003
 """Processor time that a mask may take in the long run. Those of a JSON schema take a small part of it."""
-AT_ONCE_S = 0.04
-"""What a request may take beyond that before it is costly: the first masks of a pattern build its automaton."""
+BURST_ALLOWANCE_S = 0.04
+"""The further time that a request may take in all, since the first masks of a pattern build its automaton."""
 _MAX_OWED_S = 0.4
 
-_ASIDE = ThreadPoolExecutor(1, "dspark-masks")
-"""One thread: however many costly requests there are, they take one core at most. llguidance lets go of the GIL."""
+_BACKGROUND = ThreadPoolExecutor(1, "dspark-masks")
+"""A single thread, so that expensive requests take at most one core together. llguidance releases the GIL."""
 
 
 class MaskTime:
@@ -26,14 +26,15 @@ class MaskTime:
 
     @property
     def costly(self) -> bool:
-        return self._owed_s > AT_ONCE_S
+        return self._owed_s > BURST_ALLOWANCE_S
 
-    def now(self, compute: Callable[[], Mask]) -> Mask:
+    def compute_now(self, compute: Callable[[], Mask]) -> Mask:
         started = time.thread_time()
         try:
             return compute()
         finally:
-            self._owed_s = min(max(self._owed_s + time.thread_time() - started - EACH_S, 0.0), _MAX_OWED_S)
+            excess_s = time.thread_time() - started - ALLOWANCE_PER_MASK_S
+            self._owed_s = min(max(self._owed_s + excess_s, 0.0), _MAX_OWED_S)
 
-    def aside(self, compute: Callable[[], Mask]) -> Future[Mask]:
-        return _ASIDE.submit(self.now, compute)
+    def compute_in_background(self, compute: Callable[[], Mask]) -> Future[Mask]:
+        return _BACKGROUND.submit(self.compute_now, compute)

@@ -101,11 +101,6 @@ class SamplingPolicy:
         return self.xtc_probability > 0
 
     @property
-    def needs_whole_row(self) -> bool:
-        """Whether a group of ranks must gather all logits of a position to sample it."""
-        return self.temperature > 0 and (self.top_n_sigma > 0 or self.uses_xtc)
-
-    @property
     def truncates(self) -> bool:
         """Whether min_p, top_k or top_p may remove tokens."""
         return self.top_k > 0 or self.top_p < 1 or self.min_p > 0

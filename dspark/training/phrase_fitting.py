@@ -2,7 +2,7 @@
 
 On answers that are in the text, looking up would always be right, and the perceptron would learn to trust it blindly.
 
-The perceptron is fitted for two modes: 0 is greedy ("cold") decoding, and 1 is sampling.
+The perceptron is fitted for two modes: 0 is greedy decoding, and 1 is sampling.
 """
 
 from __future__ import annotations
@@ -42,10 +42,13 @@ OTHERS = 8
 STEPS = 800
 STEP_ROWS = 256
 LEARNING_RATE = 0.01
-COLD_SHARPNESS = 1.5
-COLD_POWER = 0.6
-"""A cold draft counts only if it is the argmax. The loss nears that by a sharper softmax, and by a power of the label's
-probability in place of its logarithm, which would be ruled by hopeless rows."""
+GREEDY_SHARPNESS = 1.5
+GREEDY_POWER = 0.6
+"""The constants of the greedy loss, in which a draft counts only if it is the argmax.
+
+The loss approximates that by a sharper softmax, and by a power of the label's probability. The logarithm of that
+probability would be dominated by hopeless positions.
+"""
 # These are indices into a candidate's features.
 _IS_UNDRAFTED = 2
 _MATCH = 3
@@ -68,8 +71,8 @@ class Fitted:
         return sum(self.after) > sum(self.before)
 
     def __str__(self) -> str:
-        cold, sampled = (f"{old:.1%} to {new:.1%}" for old, new in zip(self.before, self.after, strict=True))
-        return f"from {cold} at T = 0, and from {sampled} at T = 1"
+        nearly_greedy, sampled = (f"{old:.1%} to {new:.1%}" for old, new in zip(self.before, self.after, strict=True))
+        return f"from {nearly_greedy} at T = 0, and from {sampled} at T = 1"
 
 
 class _Rows(NamedTuple):
@@ -191,7 +194,7 @@ def _columns(
     relative = logits - logits.amax(1, keepdim=True)
     shown = relative.gather(1, places).where(is_drafted, served.UNDRAFTED).where(columns >= 0, -torch.inf)
     relative.scatter_add_(1, places, torch.zeros(places.shape).masked_fill(is_drafted, -torch.inf))
-    rest = torch.stack([(COLD_SHARPNESS * relative).logsumexp(1), relative.logsumexp(1)], dim=1)
+    rest = torch.stack([(GREEDY_SHARPNESS * relative).logsumexp(1), relative.logsumexp(1)], dim=1)
     match_mask = columns[:, :, None] == best[:, None]
     return torch.from_numpy(features), shown, (match_mask * probabilities[:, None]).sum(-1), match_mask[..., 0], rest
 
@@ -207,7 +210,7 @@ def _corrected(rows: _Rows, changes: Tensor) -> Tensor:
 def _repetition_biases(rows: _Rows, mode: int) -> Tensor:
     """What `BlockDrafter` does without phrases, as changes of the candidates' logits."""
     features = rows.features.float()
-    bias = (served.COLD_REPETITION_BIAS, served.SAMPLED_REPETITION_BIAS)[mode]
+    bias = (served.GREEDY_REPETITION_BIAS, served.SAMPLED_REPETITION_BIAS)[mode]
     longest = max(bias)
     matched = (features[..., _MATCH].expm1().round() * features[..., _IS_REPEATED]).long().clamp(max=longest)
     biases = torch.tensor([bias.get(length, 0.0) for length in range(longest + 1)])[matched]
@@ -244,8 +247,8 @@ def _loss(rows: _Rows, mode: int, first: Tensor, second: Tensor, leads: Tensor) 
     outputs = _perceptron(rows, first, second)
     logits = _corrected(rows, outputs[..., mode])
     if mode == 0:
-        drafts = torch.cat([COLD_SHARPNESS * logits, rows.rest[:, :1]], dim=1).softmax(1)[:, :-1]
-        missed = -((drafts * rows.label_mask).sum(1) + 1e-6).pow(COLD_POWER) / COLD_POWER
+        drafts = torch.cat([GREEDY_SHARPNESS * logits, rows.rest[:, :1]], dim=1).softmax(1)[:, :-1]
+        missed = -((drafts * rows.label_mask).sum(1) + 1e-6).pow(GREEDY_POWER) / GREEDY_POWER
     else:
         missed = -_overlap(rows, logits)
     winners, lead = _leads(logits.detach())

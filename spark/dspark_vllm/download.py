@@ -32,7 +32,7 @@ class Download:
         self._uneven = uneven
         self._staging = Staging(device)
         self._size = 0
-        self._rehearsed = 0
+        self._dummy_run_tokens = 0
         self._done = torch.cuda.Event() if self.copies else None  # type: ignore[no-untyped-call]
         self._numbers: Sequence[Tensor] = ()
         self._taps: Sequence[Tensor] = ()
@@ -41,10 +41,10 @@ class Download:
         self._skipped: dict[int, int] = {}
         self._spans: list[tuple[int, int]] = []
 
-    def rehearse(self, taps: Sequence[Tensor], slots: int) -> None:
+    def dummy_run(self, taps: Sequence[Tensor], slots: int) -> None:
         """Take the memory that a step with these taps will take: on the device, only that for a conversion to bf16."""
-        if self.copies and taps and len(taps[0]) > self._rehearsed and not self.under_way:
-            self._rehearsed = rows = len(taps[0])
+        if self.copies and taps and len(taps[0]) > self._dummy_run_tokens and not self.under_way:
+            self._dummy_run_tokens = rows = len(taps[0])
             size = aligned_bytes(
                 *[tap.nbytes for tap in [tap.bfloat16() for tap in taps]], *[8 * max(rows, slots + 1)] * 6
             )

@@ -75,9 +75,9 @@ class Proposer:
             self._catch_up(self.drafter)
             self.drafter.finish(ids)
 
-    def rehearse(self, taps: Sequence[Tensor]) -> None:
+    def dummy_run(self, taps: Sequence[Tensor]) -> None:
         """Allocate a step's memory during the dummy run, by whose peak vLLM sizes its KV cache."""
-        self._download.rehearse(taps, len(self._message))
+        self._download.dummy_run(taps, len(self._message))
 
     def fillers(self, requests: int) -> Tensor:
         return torch.zeros(requests, self._depth, dtype=torch.int64, device=self._device)

@@ -144,7 +144,7 @@ class RemoteSpeculator(BaseSpeculator):
         taps = self._pair.taps(aux_hidden_states, last_hidden_states) if self._pair else ()
         if dummy_run:
             if self._pair is not None:
-                self._proposer.rehearse(taps)
+                self._proposer.dummy_run(taps)
             return self._proposer.fillers(input_batch.num_reqs)
         return self._proposer.propose(
             input_batch, taps, num_sampled, num_rejected, last_sampled, temperature, num_speculative_tokens

@@ -157,7 +157,7 @@ def test_the_dummy_run_takes_all_the_memory_that_a_prompt_will(parts, gpu, dtype
     taps = [torch.zeros(43, 64, dtype=dtype, device="cuda") for _ in range(2)]
     steps = counted(gpu, runner)
     with runner.cost():
-        runner.ranks[0].rehearse(taps)
+        runner.ranks[0].dummy_run(taps)
     runner.add("a", 0)
     runner.step(a=40)
     (_, rehearsed), (counts, taken) = steps

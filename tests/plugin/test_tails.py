@@ -79,7 +79,7 @@ def test_pinned_memory_grows_only_when_many_prompts_end_together(tailed, monkeyp
     monkeypatch.setattr(download, "TAILS_BYTES", 16_384)
     with FakeCuda() as gpu:
         runner = Runner(tailed, device="cuda", draft_window=TAIL)
-        runner.ranks[0].rehearse([torch.zeros(200, 64, device="cuda")] * 2)
+        runner.ranks[0].dummy_run([torch.zeros(200, 64, device="cuda")] * 2)
         pinned = []
         for names in ("a", "bcd"):
             for name in names:

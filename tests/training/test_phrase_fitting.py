@@ -65,12 +65,14 @@ def test_a_worker_drafts_a_language_that_the_network_does_not_know(monkeypatch):
     for tokens in (answer.tokens.tolist() for answer in language(4, 30)):
         for end in range(1, len(tokens) - 1):
             logits, label = random.standard_normal(len(DRAFT_IDS), np.float32), tokens[end + 1]
-            cold, sampled = (
-                Outlook(*index.outlook(logits.copy(), array("q", tokens), end, [tokens[end]], 0.0, cold=lane))
+            nearly_greedy, sampled = (
+                Outlook(*index.outlook(logits.copy(), array("q", tokens), end, [tokens[end]], 0.0, nearly_greedy=lane))
                 for lane in (1, 0)
             )
-            hits.append(label == (cold.token if cold.logits is None else cold.logits.argmax()))
-            beliefs.append(1 / (1 + np.exp(-cold.confidence_logit)))
+            hits.append(
+                label == (nearly_greedy.token if nearly_greedy.logits is None else nearly_greedy.logits.argmax())
+            )
+            beliefs.append(1 / (1 + np.exp(-nearly_greedy.confidence_logit)))
             row = np.zeros(VOCAB)
             if sampled.logits is None:
                 row[sampled.token] = 1

@@ -322,7 +322,7 @@ def test_a_draft_model_goes_on_from_its_own_accepted_drafts_without_a_further_pa
             assert gpu.counts.uploads == (device == "cuda")
             end, kept = rounds.slots.context_end(0), draft.chain.tokens[: 1 + accepted]
             rounds.slots.extend(0, end, np.empty((len(kept), 0), np.uint16))
-            rounds.slots.tell(0, end, kept)
+            rounds.slots.add_tokens(0, end, kept)
             proposals.append(draft.proposal)
         made.append(proposals)
     assert_same(*made)

@@ -72,11 +72,11 @@ class DeviceSampler:
     def _capture(self) -> str | None:
         """Capture and check all graphs, before any slot is open. Returns what is wrong with them."""
         # Before any graph holds memory: what fails here would fail in a round too.
-        eager = {shape: self._rehearse(shape, "eager", seed=1) for shape in self._shapes()}
+        eager = {shape: self._run_dummy_round(shape, "eager", seed=1) for shape in self._shapes()}
         for shape, expected in eager.items():
             try:
-                self._rehearse(shape, "capture", seed=2)
-                if self._rehearse(shape, "replay", seed=1) != expected:
+                self._run_dummy_round(shape, "capture", seed=2)
+                if self._run_dummy_round(shape, "replay", seed=1) != expected:
                     return f"a replay for {shape.batch} requests gave other drafts than the eager round"
             except RuntimeError as error:
                 # The end of a spoiled capture raises too, and says only that there was an error before.
@@ -130,15 +130,15 @@ class DeviceSampler:
         return ROW + 2 * shape.width
 
     @torch.inference_mode()
-    def _rehearse(self, shape: Shape, mode: Mode, seed: int) -> bytes:
+    def _run_dummy_round(self, shape: Shape, mode: Mode, seed: int) -> bytes:
         random = np.random.default_rng(seed)
         records, _ = self._buffers.host_records(shape.batch)
         records[:] = random.integers(0, MASS, records.shape)
         records[:, TEMPERATURE] = random.uniform(0.5, 1.5, shape.batch).view(np.int64)
         records[:, ENTRIES] = random.integers(1, shape.width + 1, shape.batch)
-        self._drafter.rehearse(shape, random)
+        self._drafter.stage_dummy_inputs(shape, random)
         if self._recall:
-            self._recall.rehearse(shape.batch, random)
+            self._recall.stage_dummy_inputs(shape.batch, random)
         with self.graphs.mode(mode):
             return self._run(shape, min(self._buffers.depth, 3)).tobytes()
 
@@ -158,7 +158,7 @@ class DeviceSampler:
             self._recall.stage(drafts, batch)
         results = self._run(Shape(batch, span, width), max(draft.chain.depth for draft in drafts))
         for number, draft in enumerate(drafts):
-            draft.max_drafts = self._drafter.took(draft.chain, results[:, number, TOKEN].tolist())
+            draft.max_drafts = self._drafter.record_drafts(draft.chain, results[:, number, TOKEN].tolist())
             try:
                 self._finish(draft, results[:, number], width)
             except Exception as error:  # the others still get their drafts

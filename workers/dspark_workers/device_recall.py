@@ -43,7 +43,9 @@ class DeviceRecall:
         for tables, draft in zip(self._host, drafts, strict=False):
             if draft.answer is None:
                 continue
-            path = self._recall.path(draft.answer, min(draft.chain.depth, len(tables)), cold=draft.chain.policy.cold)
+            path = self._recall.path(
+                draft.answer, min(draft.chain.depth, len(tables)), nearly_greedy=draft.chain.policy.nearly_greedy
+            )
             path_tables = tables[: len(path)]
             places = self._ids.searchsorted(path["tokens"]).clip(max=len(self._ids) - 1)
             logit_mask = self._ids[places] == path["tokens"]
@@ -52,7 +54,7 @@ class DeviceRecall:
             path_tables[:, BOOSTS] = path["boosts"] * logit_mask
             path_tables[:, MASSES] = path["masses"] * logit_mask
 
-    def rehearse(self, batch: int, random: np.random.Generator) -> None:
+    def stage_dummy_inputs(self, batch: int, random: np.random.Generator) -> None:
         self._host[:batch] = random.random(self._host[:batch].shape)
         self._host[:batch, :, PLACES] = random.integers(0, len(self._ids), self._host[:batch, :, PLACES].shape)
 

@@ -1,6 +1,6 @@
 """A worker inside the verifier's process, for a drafter that shares the target's weights or KV cache.
 
-It exchanges the same frames as any other worker, so distributions, draws and the audit are the same. It has no thread,
+It exchanges the same frames as any other worker, so the verifier checks its drafts in the same way. It has no thread,
 and runs a step when the verifier polls for a reply. It therefore never competes with the target, whose device and
 threads it uses.
 """
@@ -21,8 +21,8 @@ from dspark_proto.transports.inproc import IN_PROCESS, InprocServer
 from dspark_workers import server
 from dspark_workers.worker import Worker
 
-PlaceOf = Callable[[int], tuple[int, int] | None]
-"""`ColocatedTarget.place`, by the session of a request."""
+LocateRequest = Callable[[int], tuple[int, int] | None]
+"""A function from a request's session id to its slot in the target's KV cache and its number of committed tokens."""
 
 
 class InProcessWorker:
@@ -38,23 +38,23 @@ class InProcessWorker:
         self._server = InprocServer()
         self._worker: Worker | None = None
 
-    def load(self, target: Target, cache: Any, place_of: PlaceOf) -> None:
+    def load(self, target: Target, cache: Any, locate_request: LocateRequest) -> None:
         """Load the drafter next to the loaded `target`. Raises UserError if that fails."""
 
-        def place(state_slot: int) -> tuple[int, int] | None:
+        def locate(state_slot: int) -> tuple[int, int] | None:
             leases = (lease for peer in peers.values() for lease in peer.leases.values())
-            return next((place_of(one.session) for one in leases if one.state_slot == state_slot), None)
+            return next((locate_request(one.session) for one in leases if one.state_slot == state_slot), None)
 
-        beside = ColocatedTarget(target, cache, place)
-        self._worker = server.build_beside(
-            self._settings, self._target, self._spec, beside, partial(weakref.finalize, self)
-        )
+        beside = ColocatedTarget(target, cache, locate)
+        register_cleanup = partial(weakref.finalize, self)
+        self._worker = server.build_beside(self._settings, self._target, self._spec, beside, register_cleanup)
         peers = self._worker.peers
 
     def start(self) -> None:
         """Do nothing, because `load` has already started the worker."""
 
     def stop(self) -> int | None:
+        """Return the number of bytes that stopping has freed, which is None for this worker."""
         return None
 
     def connect(self) -> _Client:

@@ -44,7 +44,7 @@ class Leases:
         return 1000 * taken // self._state.slots
 
     def state_slot(self, peer: Peer, slot: int) -> int | None:
-        """Return the state slot that a wire slot maps to, if any."""
+        """Return the state slot that serves this verifier's slot number `slot`, if any."""
         lease = peer.leases.get(slot)
         return None if lease is None else lease.state_slot
 
@@ -54,7 +54,7 @@ class Leases:
         if lease is None:
             return
         lease.drafted = (0, [])
-        lease.guesses = None
+        lease.guesses = None  # drafts that were computed ahead belong to the old context
         if lease.state_slot is None:
             if not self.free:
                 self._steal(now_ns)
@@ -79,7 +79,7 @@ class Leases:
         try:
             values = np.frombuffer(taps, _TAPS).reshape(rows, -1) if taps else np.empty((rows, 0), np.uint16)
             if token_ids:
-                self._state.tell(lease.state_slot, first, np.frombuffer(token_ids, dtype="<i4").tolist())
+                self._state.add_tokens(lease.state_slot, first, np.frombuffer(token_ids, dtype="<i4").tolist())
             self._state.extend(lease.state_slot, first, values)
         except ContextError as error:
             logger.warning("verifier %s: %s", peer.host, error)
@@ -100,7 +100,7 @@ class Leases:
         if lease is not None and lease.state_slot is not None:
             first, drafts = lease.drafted
             try:
-                self._state.tell(lease.state_slot, first, drafts[:accepted])
+                self._state.add_tokens(lease.state_slot, first, drafts[:accepted])
             except Exception:
                 logger.exception("verifier %s: a context could not be extended", peer.host)
                 self.vacate(lease)

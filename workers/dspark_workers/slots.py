@@ -76,7 +76,7 @@ class DraftSlots:
     def context_end(self, slot: int) -> int:
         return self._contexts[slot].origin + self._contexts[slot].end
 
-    def tell(self, slot: int, first: int, tokens: Sequence[int]) -> None:
+    def add_tokens(self, slot: int, first: int, tokens: Sequence[int]) -> None:
         """Record committed tokens from position `first` on. They must arrive before an `extend` that moves the
         window.
         """

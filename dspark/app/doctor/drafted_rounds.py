@@ -63,7 +63,7 @@ class DraftedRounds:
         tokens = self._random.choice(self._tokens, count).tolist()
         taps = self._random.standard_normal((count, self._tap_width), np.float32).view(np.uint16)[:, 1::2]
         self.slots.extend(slot, first, np.ascontiguousarray(taps))
-        self.slots.tell(slot, first, [self._anchors[slot], *tokens[:-1]])
+        self.slots.add_tokens(slot, first, [self._anchors[slot], *tokens[:-1]])
         self._anchors[slot] = tokens[-1]
 
     def draft(self, requests: Sequence[tuple[int, int, DraftPolicy]]) -> list[Draft]:

@@ -1,7 +1,8 @@
 """`dspark restart`: replaces replicas one at a time by what the cluster file says now.
 
-A worker first leaves the groups' workers files, so its requests move on before it ends. The next one follows when every
-group has the new one up. A replica that does not come up gets its old settings back, and the rest are left alone.
+A group is one replica of a verifier, which rereads its list of workers from a file. A worker is first removed from
+those files, so its requests move to other workers before it ends. The next replica follows once every group uses the
+new worker. A replica that does not come up gets its old settings back, and the rest are left alone.
 """
 
 from __future__ import annotations
@@ -82,13 +83,18 @@ async def _announce(shared: Shared, worker: ReplicaRunner, listed: bool) -> None
     address = worker.layout.address(worker.replica)
     await asyncio.gather(*(group.write_workers() for group in groups))
     if any(group.replica.service.kind != SPARK for group in groups):
+        # Unlike dspark's own verifier, vLLM does not report when it has reread the file.
         await asyncio.sleep(VLLM_RELOAD_S)
     until = time.monotonic() + worker.layout.cluster.deadlines.join_s
     for group in groups:
+        # Another task keeps `group.engine` up to date with the verifier's status.
         while "workers" in group.engine:
             seen: dict[str, str] = next((one for one in group.engine["workers"] if one["address"] == address), {})
             late = time.monotonic() > until
-            if (seen.get("state") == "up") if listed else (not seen or late):
+            if listed and seen.get("state") == "up":
+                break
+            # A worker that has not drained in time is restarted all the same, since that costs only drafts.
+            if not listed and (not seen or late):
                 break
             if late:
                 why = seen.get("last_error") or group.engine.get("worker_error") or "no answer"

@@ -19,6 +19,8 @@ from dspark.errors import UserError
 LOG_BYTES = 64 << 20
 RECORD_PADDING_BYTES = 16 << 10
 """A record is padded by this much, so that it can grow in place when the disk is full."""
+STALE_MTIME = 0
+"""The modification time that marks an outdated record. Setting a time needs no disk space."""
 LAUNCHER = "launcher"
 POLL_S = 0.1
 
@@ -26,7 +28,7 @@ POLL_S = 0.1
 def write_whole(path: Path, text: str) -> None:
     """Replace a file atomically, so that a reader finds either the old text or the new one."""
     with suppress(OSError, ValueError):
-        if path.read_text("utf-8") == text:  # a group that restarts needs no room on the disk
+        if path.read_text("utf-8") == text:  # so that a verifier can restart even if the disk is full
             return
     new = path.with_name(f".{path.name}.new")
     try:
@@ -63,6 +65,8 @@ def is_locked(path: Path) -> bool:
 
 
 class Folder:
+    """The state folder of one cluster. A `role` is the name of one of its processes, or `LAUNCHER`."""
+
     def __init__(self, name: str) -> None:
         self.name = name
         self.path = state_root() / name
@@ -110,12 +114,12 @@ class Folder:
             os.utime(file)
         except OSError as error:
             with suppress(OSError):
-                os.utime(file, (0, 0))  # a time takes no room
+                os.utime(file, (STALE_MTIME, STALE_MTIME))
             raise self._unwritable(error) from None
 
     def is_stale(self) -> bool:
         """Whether the launcher has failed to write its latest record."""
-        return (self.path / "run.json").stat().st_mtime == 0
+        return (self.path / "run.json").stat().st_mtime == STALE_MTIME
 
     def _unwritable(self, error: OSError) -> UserError:
         return UserError(f"{self.path}: {error.strerror}: make room there, or set XDG_STATE_HOME to another folder")
@@ -145,7 +149,7 @@ class Folder:
             except OSError:
                 if verb != "stop":
                     raise
-                request.touch()  # an empty request takes no room, and means the same
+                request.touch()  # an empty file needs no disk space, and the supervisor reads it as "stop"
         except OSError as error:
             raise self._unwritable(error) from None
         return request.with_suffix(".answer")

@@ -104,9 +104,9 @@ class Recall:
         self.memory.add(answer.scope, np.array(answer.tokens[: answer.longest], np.int32))
         return True
 
-    def path(self, answer: Answer, depth: int, *, cold: bool = True) -> NDArray[np.void]:
+    def path(self, answer: Answer, depth: int, *, nearly_greedy: bool = True) -> NDArray[np.void]:
         """Follow the likeliest continuation for up to `depth` tokens, and return a `FOUND` record for each."""
-        if not self._point_at(answer, cold):
+        if not self._point_at(answer, nearly_greedy):
             return self._found[:0]
         return self._found[: self._library.dspark_recall_path(self._address, answer.tokens[-1], depth, MIN_SURVIVAL)]
 
@@ -115,7 +115,7 @@ class Recall:
 
         `ids` holds the target's token id of each logit, in ascending order.
         """
-        if outlook.logits is None or not self._point_at(answer, chain.policy.cold, ids):
+        if outlook.logits is None or not self._point_at(answer, chain.policy.nearly_greedy, ids):
             return outlook
         logits = np.ascontiguousarray(outlook.logits, np.float32)
         tokens = array("q", chain.tokens)
@@ -128,12 +128,12 @@ class Recall:
 
     def compiled(self, answer: Answer, chain: Chain, outlook: int, ids: NDArray[np.int32]) -> int:
         """Wrap an `Outlook` of native/rows.h so that it mixes as `mixed` does. Both are passed by address."""
-        if not self._point_at(answer, chain.policy.cold, ids):
+        if not self._point_at(answer, chain.policy.nearly_greedy, ids):
             return outlook
         self._native.inner = outlook
         return self._address
 
-    def _point_at(self, answer: Answer, cold: bool, ids: NDArray[np.int32] | None = None) -> bool:
+    def _point_at(self, answer: Answer, nearly_greedy: bool, ids: NDArray[np.int32] | None = None) -> bool:
         """Point the C structure at the answer and its scope. Return False if the scope has no answers.
 
         The scope's row is looked up on every call, because an eviction can hand it to another scope.
@@ -143,7 +143,7 @@ class Recall:
         state = self._native
         state.answers = address_of(row.tokens)
         state.length = row.length
-        state.sampled = not cold
+        state.sampled = not nearly_greedy
         state.text, known = answer.tokens.buffer_info()
         state.known = known - 1
         if ids is not None:

@@ -34,13 +34,13 @@ class BlockOutlook:
         self._native = _Native(ctypes.cast(library.dspark_block_outlook, ctypes.c_void_p), heads=network.native_heads)
         self._native.phrases, self._native.their_belief = phrases.addresses()
 
-    def of(self, block: tuple[np.ndarray, np.ndarray], text: array[int], end: int, *, cold: bool) -> int:
+    def of(self, block: tuple[np.ndarray, np.ndarray], text: array[int], end: int, *, nearly_greedy: bool) -> int:
         """Point it at one of the network's `blocks`, and at the text before `end`. Returns its address."""
         outlook = self._native
         outlook.base = address_of(block[0])
         outlook.hidden = address_of(block[1])
         outlook.text, known = text.buffer_info()
         outlook.length = min(known, end)
-        outlook.sampled = not cold
-        outlook.margin = MARGINS[not cold]
+        outlook.sampled = not nearly_greedy
+        outlook.margin = MARGINS[not nearly_greedy]
         return ctypes.addressof(outlook)

@@ -22,5 +22,7 @@ class CompiledBlockDrafter(BlockDrafter):
 
     def compiled_outlook(self, chain: Chain) -> int:
         slot = chain.slot
-        cold = chain.policy.cold
-        return self._compiled.of(self._blocks[slot], self._histories[slot].tokens, self._ends[slot], cold=cold)
+        nearly_greedy = chain.policy.nearly_greedy
+        return self._compiled.of(
+            self._blocks[slot], self._histories[slot].tokens, self._ends[slot], nearly_greedy=nearly_greedy
+        )

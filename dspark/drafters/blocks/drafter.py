@@ -3,7 +3,7 @@
 The Markov head makes position j depend on the token drawn at j - 1, so the logits are finished left to right.
 
 Where the request's text repeats itself, the token that followed before gets a bonus in the logits (`history`). The
-bonus is large for a nearly greedy ("cold") request, and small for a sampled one, which repeats itself less. Where the
+bonus is large for a nearly greedy request, and small for a sampled one, which repeats itself less. Where the
 draft vocabulary lacks that token, as it does most names, a long match drafts it outright. If the checkpoint has
 `phrases`, those replace these rules.
 
@@ -23,13 +23,13 @@ from numpy.typing import ArrayLike
 from dspark.drafters.blocks.history import LONGEST, TokenHistory
 from dspark.drafters.blocks.network import Block, BlockNetwork
 from dspark.drafters.blocks.packed_drafter import PackedContexts
-from dspark.drafters.blocks.phrases import COLD_REPETITION_BIAS, SAMPLED_REPETITION_BIAS, PhraseIndex
+from dspark.drafters.blocks.phrases import GREEDY_REPETITION_BIAS, SAMPLED_REPETITION_BIAS, PhraseIndex
 from dspark.drafters.kind import Chain, Outlook
 from dspark.models.segments import Logits, Taps
 
-COLD_OFFSET = -1.4
-COLD_HEAD = 0.55
-COLD_LEAD = 1.5
+GREEDY_OFFSET = -1.4
+GREEDY_HEAD = 0.55
+GREEDY_LEAD = 1.5
 """The coefficients of a logistic fit of acceptance for nearly greedy requests, on held-out texts.
 
 The confidence head is trained for temperature 1 and knows nothing of repetitions. The lead of the best logit over the
@@ -42,23 +42,23 @@ OUTRIGHT_LOGIT = 1.0
 class BlockTexts:
     """What the host knows of each slot: where its window begins and ends, and its whole text.
 
-    The text is kept only if `copy` is set, which turns on the bonus for repetitions.
+    The text is kept only if the drafter `favours_repetition`, by a bonus on the logits of repeating tokens.
     """
 
     stop_below = 0.0
     works_ahead = False
     even_passes = True  # a block, with any experts in it, is computed before the first draw
 
-    def __init__(self, draft_ids: ArrayLike, slots: int, *, copy: bool) -> None:
+    def __init__(self, draft_ids: ArrayLike, slots: int, *, favours_repetition: bool) -> None:
         self.draft_ids = np.asarray(draft_ids, dtype=np.int32)
-        self._copy = copy
+        self._favours_repetition = favours_repetition
         self._starts = [0] * slots
         self._ends = [0] * slots
         self._histories: dict[int, TokenHistory] = {}
 
     def open(self, slot: int, scope: Hashable) -> None:
         self.move(slot, 0)
-        if self._copy:
+        if self._favours_repetition:
             self._histories[slot] = TokenHistory()
 
     def move(self, slot: int, start: int) -> None:
@@ -88,7 +88,7 @@ class BlockDrafter(BlockTexts):
         copy: bool = True,
         phrases: PhraseIndex | None = None,
     ) -> None:
-        super().__init__(draft_ids, slots, copy=copy)
+        super().__init__(draft_ids, slots, favours_repetition=copy)
         self._phrases = phrases
         self._network = network
         self._contexts = network.new_contexts(slots, length)
@@ -135,17 +135,21 @@ class BlockDrafter(BlockTexts):
         if self._phrases is not None and (history := self._histories.get(chain.slot)) is not None:
             logits = self._network.draft_logits(block, tokens)
             end = self._ends[chain.slot]
-            return Outlook(*self._phrases.outlook(logits, history.tokens, end, tokens, head or 0.0, cold=policy.cold))
+            return Outlook(
+                *self._phrases.outlook(
+                    logits, history.tokens, end, tokens, head or 0.0, nearly_greedy=policy.nearly_greedy
+                )
+            )
         repeated, matched = self._repetition(chain)
         place = self._draft_id_of.get(repeated, -1)
         if matched == LONGEST and place < 0 and 0 <= repeated < self._network.config.vocab_size:
             return Outlook(None, None if head is None else OUTRIGHT_LOGIT, repeated)
         entries = policy.entries
-        top_k = 2 if entries == 1 else entries  # `_cold_belief` reads the second best too
+        top_k = 2 if entries == 1 else entries  # `_greedy_belief` reads the second best too
         logits = self._network.draft_logits(block, tokens, top_k, place)
         if place >= 0:
-            logits[place] += (COLD_REPETITION_BIAS if policy.cold else SAMPLED_REPETITION_BIAS)[matched]
-        return Outlook(logits, _cold_belief(head, logits) if policy.cold and head is not None else head)
+            logits[place] += (GREEDY_REPETITION_BIAS if policy.nearly_greedy else SAMPLED_REPETITION_BIAS)[matched]
+        return Outlook(logits, _greedy_belief(head, logits) if policy.nearly_greedy and head is not None else head)
 
     def _repetition(self, chain: Chain) -> tuple[int, int]:
         """The token that followed the chain's end before, and how many tokens matched; (-1, 0) if none did."""
@@ -154,11 +158,11 @@ class BlockDrafter(BlockTexts):
         return found or (-1, 0)
 
 
-def _cold_belief(head: float, logits: Logits) -> float:
+def _greedy_belief(head: float, logits: Logits) -> float:
     """Logit of the confidence in the likeliest token."""
     best = logits.argmax()
     peak = float(logits[best])
     logits[best] = -np.inf
     lead = peak - float(logits[logits.argmax()])
     logits[best] = peak
-    return COLD_OFFSET + COLD_HEAD * head + COLD_LEAD * log1p(lead)
+    return GREEDY_OFFSET + GREEDY_HEAD * head + GREEDY_LEAD * log1p(lead)

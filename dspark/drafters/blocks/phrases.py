@@ -50,7 +50,7 @@ _ARRAYS_IN_FILE = {
     "corpus": ("I32", np.int32),
     **dict.fromkeys(("first", "second", "leads"), ("F32", np.float32)),
 }
-COLD_REPETITION_BIAS = {2: 4.0, 3: 10.0}
+GREEDY_REPETITION_BIAS = {2: 4.0, 3: 10.0}
 SAMPLED_REPETITION_BIAS = {2: 1.0, 3: 3.0}
 """What a drafter without phrases adds to the logit of a repetition's next token, by the length of the match, before the
 draft temperature (chosen on held-out texts)."""
@@ -186,11 +186,11 @@ class PhraseIndex:
         return Candidates(self._tokens[:count].copy(), self._features[:count].copy(), self._native.peak)
 
     def outlook(
-        self, logits: Logits, text: array[int], end: int, chain: Sequence[int], head: float, *, cold: bool
+        self, logits: Logits, text: array[int], end: int, chain: Sequence[int], head: float, *, nearly_greedy: bool
     ) -> tuple[Logits | None, float, int]:
         """The fields of a drafter's `Outlook`. It changes `logits`."""
         arguments = self._arguments(logits, text, end, chain)
-        sampled = not cold
+        sampled = not nearly_greedy
         token = self._library.dspark_phrase_correct(*arguments, head, sampled, MARGINS[sampled])
         return logits if token < 0 else None, self._native.belief, token
 

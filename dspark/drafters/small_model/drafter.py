@@ -26,7 +26,7 @@ ROUND_BACKLOG = 384
 """The maximum number of tokens that a round prefills before it drafts, for all its requests together."""
 GPU_SLICE = 512
 """`slice_tokens` on a GPU."""
-COLD_BELIEF = (0.35, 1.35)
+GREEDY_BELIEF = (0.35, 1.35)
 SAMPLED_BELIEF = (0.25, 0.76)
 """Offset and slope from the log-odds of the likeliest token to those of acceptance: a logistic fit for SmolLM2-135M
 drafting for the 1.7B, on prompts of no benchmark."""
@@ -175,5 +175,5 @@ def belief(logits: Logits, policy: DraftPolicy, scratch: Logits, tail_tokens: in
     others = float(scratch.sum()) - 1
     if tail_tokens:
         others += tail_tokens * float(scratch.min())
-    offset, slope = COLD_BELIEF if policy.cold else SAMPLED_BELIEF
+    offset, slope = GREEDY_BELIEF if policy.nearly_greedy else SAMPLED_BELIEF
     return offset + slope * max(min(-log(max(others, 1e-9)), MAX_LOG_ODDS), -MAX_LOG_ODDS)

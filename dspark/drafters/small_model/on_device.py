@@ -19,7 +19,7 @@ from dspark.models.engines.on_torch.attention import even_attention
 from dspark.models.engines.on_torch.kv_cache import KVCache
 from dspark.models.engines.on_torch.target import TorchTarget
 
-LINE, END, LAST, ANCHOR, COLD, DEPTH, WORDS = range(7)
+LINE, END, LAST, ANCHOR, NEARLY_GREEDY, DEPTH, WORDS = range(7)
 """The indices of the words in a request's record.
 
 END is the anchor's position. LAST is the token before the anchor, which may not have been computed yet.
@@ -44,7 +44,7 @@ class DeviceModelDrafter(rules.ModelDrafter):
         self._cache: KVCache = self._contexts.cache
         self.buffers = RoundBuffers(model.network.device, slots, depth, drafted, WORDS)
         self.spans = doublings(SHORTEST_SPAN, capacity)
-        self._calibrations = torch.tensor([rules.SAMPLED_BELIEF, rules.COLD_BELIEF], device=self.buffers.device)
+        self._calibrations = torch.tensor([rules.SAMPLED_BELIEF, rules.GREEDY_BELIEF], device=self.buffers.device)
 
     def ready(self, chains: Sequence[Chain]) -> list[bool]:
         self.begin(chains)
@@ -58,17 +58,17 @@ class DeviceModelDrafter(rules.ModelDrafter):
             text = self._contexts.text(chain.slot)
             (anchor,) = self._embeddable(chain.tokens)
             depth = min(chain.depth, self._contexts.capacity - len(text))
-            record[:] = line, len(text), text[-1] if text else anchor, anchor, chain.policy.cold, depth
+            record[:] = line, len(text), text[-1] if text else anchor, anchor, chain.policy.nearly_greedy, depth
         return rounded_up(int((records[:, END] + records[:, DEPTH]).max()), self.spans)
 
-    def rehearse(self, shape: Shape, random: np.random.Generator) -> None:
+    def stage_dummy_inputs(self, shape: Shape, random: np.random.Generator) -> None:
         self._cache.clear(slice(shape.batch), slice(shape.span))
         _, records = self.buffers.host_records(shape.batch)
         records[:] = random.integers(0, len(self.draft_ids), records.shape)
         records[:, LINE] = range(shape.batch)
         records[:, DEPTH] = min(self.buffers.depth, shape.span - 1)
         records[:, END] = random.integers(1, shape.span - records[:, DEPTH] + 1)
-        records[:, COLD] %= 2
+        records[:, NEARLY_GREEDY] %= 2
 
     def upload(self, batch: int) -> None:
         self.buffers.upload(batch)
@@ -88,7 +88,7 @@ class DeviceModelDrafter(rules.ModelDrafter):
             shape, records[:, LINE].where(grows, self._spare), buffers.previous[: shape.batch], positions[:, None]
         )
 
-    def took(self, chain: Chain, drafts: Sequence[int]) -> int:
+    def record_drafts(self, chain: Chain, drafts: Sequence[int]) -> int:
         count = min(chain.depth, self._contexts.capacity - len(self._contexts.text(chain.slot)))
         self._contexts.claim(chain.slot, self._embeddable([*chain.tokens, *drafts][:count]))
         return count
@@ -103,5 +103,5 @@ class DeviceModelDrafter(rules.ModelDrafter):
         logits = buffers.logits[: shape.batch].copy_(network.head(x)[0][:, : len(self.draft_ids)])
         others = (logits - logits.amax(1, keepdim=True)).exp_().sum(1) - 1
         odds = -others.clamp(min=1e-9).log().clamp(-rules.MAX_LOG_ODDS, rules.MAX_LOG_ODDS)
-        offset, slope = self._calibrations[buffers.records(shape.batch)[1][:, COLD]].unbind(1)
+        offset, slope = self._calibrations[buffers.records(shape.batch)[1][:, NEARLY_GREEDY]].unbind(1)
         buffers.beliefs[: shape.batch].copy_(offset + slope * odds)

@@ -18,7 +18,7 @@ from dspark.drafters.small_model.drafter import MAX_LOG_ODDS, ROUND_BACKLOG, Mod
 from dspark.drafters.translation.next_token import LOOK_AHEAD, Distribution, NextToken, Question, top_probabilities
 from dspark.drafters.translation.view import Translator, View
 
-COLD_BELIEF = (0.2, 0.92)
+GREEDY_BELIEF = (0.2, 0.92)
 SAMPLED_BELIEF = (0.0, 0.97)
 """The offset and slope that calibrate acceptance, as in `small_model.drafter`, for SmolLM2-135M and SmolLM3-3B."""
 TRANSLATED_AT_ONCE = 1024
@@ -142,7 +142,7 @@ class TranslatingDrafter(ModelSlots[Distribution]):
 
 
 def _calibration(chain: Chain) -> tuple[float, float]:
-    return COLD_BELIEF if chain.policy.cold else SAMPLED_BELIEF
+    return GREEDY_BELIEF if chain.policy.nearly_greedy else SAMPLED_BELIEF
 
 
 def _stop_probability(chain: Chain) -> float:

@@ -58,7 +58,7 @@ def run(
         model.forward(cache, [Segment(_PLAIN, start, chunk)], logit_rows=())
         taps = model.forward(cache, [Segment(_DRAFTED, start, chunk)], tap_layers=[FINAL_NORM], logit_rows=()).taps
         slots.extend(0, start, taps)
-        slots.tell(0, start, chunk)
+        slots.add_tokens(0, start, chunk)
     while drafter.catch_up():
         pass
     timed = []
@@ -76,7 +76,7 @@ def run(
             cache, [Segment(_DRAFTED, end, tokens[end : end + DEPTH + 1])], tap_layers=[FINAL_NORM]
         ).taps
         slots.extend(0, end, taps[:kept])
-        slots.tell(0, end, tokens[end : end + kept])
+        slots.add_tokens(0, end, tokens[end : end + kept])
         clock.append(time.perf_counter())
         timed.append([1e3 * (after - before) for before, after in pairwise(clock)])
         end += kept

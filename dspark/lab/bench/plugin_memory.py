@@ -69,7 +69,7 @@ def measure(requests: int, tokens: int) -> dict[str, float]:
         proposer = Proposer(
             SLOTS, drafter.depth, torch.device("cuda"), lambda message: None, draft_window=plan.draft_window
         )
-        proposer.rehearse(taps)
+        proposer.dummy_run(taps)
         metrics = Metrics(drafter.depth)
         running = {str(slot): slot for slot in range(requests)}
         proposer.drafter = BatchDrafter(client, metrics, running, lambda *_: [], rows=False)

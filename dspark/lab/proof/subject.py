@@ -1,6 +1,6 @@
 """The code under test: every decision of the sampler that a claim can run, production by default.
 
-Purpose: one value that a mutant changes in exactly one place (``dataclasses.replace``), and that all claims take.
+Every claim takes a `Subject`. A mutation test replaces one of its fields by a faulty one, and expects a claim to fail.
 """
 
 from __future__ import annotations
@@ -21,37 +21,40 @@ from dspark_vllm.confidences import handed_over
 
 @dataclass(frozen=True)
 class Subject:
-    """The parts of the sampler that claims run.
-
-    Fields:
-    ratio, match, greedy: verification steps of the acceptance modes; block: the ratio mode's other rule.
-    edited: the ratio step over rows that processors with a memory make.
-    sharded: one rank's step.
-    drawn: distribution of the token that the worker drafts.
-    admission, shared: depth of one request, depths of two.
-    handed: the confidences that the plugin gives to vLLM's adaptive verification.
-    memory: keys of the rounds, and whether old drafts may admit new ones.
-    read_sparse, read_dense: validation of a reply.
-    chain, ahead: a draft model's reply, and its reply where it has guessed the outcome of the round before.
-    source: whether prompt lookup takes the round from a worker.
-    """
+    """The parts of the sampler that claims run."""
 
     ratio: Step = toys.production
+    """Rejection sampling, token by token, in the `ratio` acceptance mode."""
     block: Step = block_steps.production_block
+    """Block verification, which decides on all drafts of a round together."""
     match: Step = lanes.match_step
+    """Verification in the `match` mode, which accepts a draft if it equals the target's own sample."""
     greedy: Step = lanes.greedy_step
+    """Verification at temperature 0."""
     edited: Step = edited_toys.production_step
+    """Rejection sampling after stateful logits processors, such as penalties and grammars."""
     sharded: Rank = shard_steps.production_rank
+    """Verification on one rank of a group that shards the vocabulary."""
     drawn: Drawn = toys.drawn_from_the_row
+    """The distribution from which the worker really draws a draft, which must be the q that it sends."""
     admission: Depth = early_stop
+    """The rule for how many drafts of one request are verified."""
     shared: Depths = shared_budget
+    """The same rule for two requests that share a budget of tokens."""
     handed: Handed = handed_over
+    """The confidences that the plugin gives to vLLM's adaptive verification."""
     memory: Memory = FRESH
+    """Whether a later round reuses the random numbers of discarded drafts, and whether its depth depends on them."""
     read_sparse: ReadSparse = validate_reply
+    """The validation of a reply whose distributions list their token ids."""
     read_dense: ReadDense = validate_dense_reply
+    """The validation of a reply whose distributions cover the whole draft vocabulary."""
     chain: Reply = draft_sources.served_reply
+    """The reply of a draft model."""
     ahead: Reply = draft_sources.served_reply
+    """The reply of a draft model that has drafted ahead, on a guess of the previous round's outcome."""
     source: TakesLookup = draft_sources.lookup_as_planned
+    """The rule for whether a round uses prompt lookup instead of a worker."""
 
 
 PRODUCTION = Subject()

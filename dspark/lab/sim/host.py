@@ -1,7 +1,14 @@
 """The process of rank 0: it steps the production `Engine` in virtual time, as `EngineRunner` does in a server.
 
-Between two stages it lets time pass, waits for drafts, and tells the ledger what it saw. It
-decides nothing about requests, depths or tokens.
+Between two stages of a step, it advances the clock and waits for drafts. It decides nothing about requests, depths or
+tokens. It only observes the engine, and reports to the `Ledger`, which collects violations of these invariants:
+
+- Liveness. Speculation resumes after faults have ended, and no KV transfer stalls a step for long.
+- No leaks. Every request ends when its group of ranks fails.
+- Consistency. A worker has received hidden states for exactly the tokens in the target's KV cache.
+- Ownership. The engine does not use a reply's receive buffer after it has released it.
+
+It also records which proposal each round has verified, so that the `Oracle` can recompute the output independently.
 """
 
 from __future__ import annotations
@@ -46,12 +53,9 @@ MAX_STEPS_ALONE = 12
 
 
 class Host(Process):
-    """Rank 0 of Spark group number `index`. `world` sets the fields without a value before it calls `begin`.
+    """Rank 0 of verifier group number `index`.
 
-    `asked` and `proposals` count the proposals that were requested and consumed. `progress_ns` says when each slot last
-    consumed a worker's proposal or, without a worker, had a round. `excused_ns` says when a lookup draft or a prefill
-    last took the place of that. The callbacks in `looks` run after the stages that release staging. `ranks` is None
-    where one rank holds the whole target.
+    The `World` sets the three fields below before it calls `begin`.
     """
 
     source: DraftSource
@@ -74,23 +78,32 @@ class Host(Process):
         self.traffic = Traffic(Random(rng.getrandbits(64)), options, models, oracle, ledger, trace)
         self.target_only: Counter[str] = Counter()
         self.discards: Counter[str] = Counter()
-        self.asked = self.proposals = self._idle_steps = 0
-        self.progress_ns: dict[int, int] = {}
-        self.excused_ns: dict[int, int] = {}
-        self.open_at_healing: frozenset[str] = frozenset()
-        self.looks: list[Callable[[], None]] = []
+        self.asked = 0
+        """The number of proposals that the engine has requested."""
+        self.proposals = 0
+        """The number of proposals that the engine has verified."""
+        self._idle_steps = 0
+        self.last_progress_ns: dict[int, int] = {}
+        """By slot, when it last verified a worker's draft or, without a worker, finished a round."""
+        self.last_draft_not_needed_ns: dict[int, int] = {}
+        """By slot, when it last used prompt lookup or was in prefill. The liveness deadline restarts then."""
+        self.requests_when_faults_ended: frozenset[str] = frozenset()
+        """The ids of the requests that were in flight when fault injection stopped."""
+        self.staging_checks: list[Callable[[], None]] = []
+        """Checks of the receive buffers' ownership, which run after each stage that releases such buffers."""
         self._rng = rng
         self._options = options
         self._ledger = ledger
         self._trace = trace
-        self._asked_ns: dict[object, int] = {}  # of the rounds under way
-        self._drawn: dict[int, int] = {}  # by slot, the drafts of this step's replies
-        self._last_session = (index + 1) * SESSIONS_PER_HOST  # one ledger for all groups
+        self._asked_ns: dict[object, int] = {}  # by round in flight, when its drafts were requested
+        self._drawn: dict[int, int] = {}  # by slot, the number of drafts in this step's reply
+        self._last_session = (index + 1) * SESSIONS_PER_HOST  # session ids must be unique across groups
         self.system = SimSystem(self)
         self.target = ToyTarget(models, options.context_max, self.traffic.text, ledger)
         self.target.lacks_memory = options.pooled
         self.target.description = replace(self.target.description, shares_cells=options.shares_cells)
         self.ranks: Ranks | None = None
+        """The other ranks of the group, or None if rank 0 holds the whole target."""
         self.engine: Engine | None = None
 
     def begin(self) -> None:
@@ -100,12 +113,12 @@ class Host(Process):
         self._tick()
 
     def receive(self, worker: int, frames: list[bytes], fault: Fault | None) -> None:
-        """Frames from a worker arrive."""
+        """Queue frames that have arrived from a worker."""
         self.clients[worker].arrive(frames, fault)
         self.wake()
 
     def wake(self) -> None:
-        """Frames are there to be read."""
+        """Schedule the reading of the frames that have arrived."""
         self.run(self._pump)
 
     def _serve(self) -> None:
@@ -169,6 +182,7 @@ class Host(Process):
         return engine
 
     def _fail_requests(self, engine: Engine, error: GroupBrokenError) -> None:
+        """Shut the engine down after the loss of a rank, and check that every request has ended."""
         if engine.stage in (Stage.VERIFY, Stage.JUDGE):
             self.discards["group_failed"] += sum(
                 proposal is not None for _, proposal in engine.current_step.batch.decoding
@@ -186,6 +200,7 @@ class Host(Process):
             self._last_session = engine.contexts.client.last_session
 
     def _run_step(self, engine: Engine) -> None:
+        """Run all stages of one step, with the delays that a real server has between them."""
         traffic = self.traffic
         options = self._options
         self.system.wait(lambda: traffic.open or not traffic.closing)
@@ -206,17 +221,19 @@ class Host(Process):
         self._run_stage(engine, Stage.RECORD)
 
     def _run_stage(self, engine: Engine, stage: Stage, events: Iterable[Event] = ()) -> StageOutput:
+        """Run one stage, and check how many KV entries it has copied and which buffers it still holds."""
         assert engine.stage is stage
         self.target.moved = 0
         output = engine.run_stage(events, self.clock())
         if self.target.moved > PIECE * (URGENT_PIECES + 1 if self._options.pooled else 1):
             self._ledger.violate("not_live", f"{self.name}: all wait for the copy of {self.target.moved} positions")
         if stage in (Stage.ADMIT, Stage.READ):
-            for look in self.looks:
-                look()
+            for check in self.staging_checks:
+                check()
         return self._deliver(output)
 
     def _deliver(self, output: StageOutput) -> StageOutput:
+        """Pass a stage's tokens to the clients, add up its counters, and check that speculation has not stopped."""
         for sink, delta in output.deltas:
             sink(delta)
         if output.record is not None:
@@ -234,16 +251,17 @@ class Host(Process):
         return output
 
     def _ask(self, engine: Engine) -> None:
+        """Check the workers' contexts, run the ASK stage, and set a timer for the drafts' deadline."""
         if self._options.pooled:  # a slot that does not fit into the KV pool asks no worker
-            self.progress_ns |= dict.fromkeys(engine.scheduler.free, self._world_clock.now_ns)
+            self.last_progress_ns |= dict.fromkeys(engine.scheduler.free, self._world_clock.now_ns)
         for sequence in engine.scheduler.sequences():
-            if not sequence.decoding and sequence.request.request_id in self.open_at_healing:
-                self.excused_ns[sequence.slot] = self._world_clock.now_ns
-            # The link would refuse such a STEP and start over, which costs drafts and shows in no token.
+            if not sequence.decoding and sequence.request.request_id in self.requests_when_faults_ended:
+                self.last_draft_not_needed_ns[sequence.slot] = self._world_clock.now_ns
             lease = sequence.lease
             contexts = engine.contexts
             if lease is None or contexts is None or self._options.source is not Source.TAPS:
                 continue
+            # After a mismatch, the link would silently send the context again, so the output would not reveal it.
             if contexts.client.given(lease) != sequence.computed:
                 self._ledger.violate("wrong_context", f"session {lease.session}: taps and cache end apart")
         self._run_stage(engine, Stage.ASK)
@@ -254,7 +272,10 @@ class Host(Process):
             self.after(self._options.deadline_ms * MS + 1, self._pump)
 
     def _read(self, engine: Engine) -> dict[int, int]:
-        """Let the engine read the replies, and overwrite their memory. Returns the generations of their keys."""
+        """Run the READ stage, and then poison the replies' buffers to expose a use after release.
+
+        Return the generation of each slot's random keys, which the oracle needs to redraw the drafts.
+        """
         generations = {}
         blocks = []
         self._drawn = {}
@@ -274,17 +295,21 @@ class Host(Process):
         return generations
 
     def _commit(self, engine: Engine, generations: dict[int, int]) -> None:
+        """Record each slot's verified proposal and its progress, and run the COMMIT stage."""
         consumed = self.traffic.consumed = {}
         for outcome in engine.current_step.outcomes:
             sequence = outcome.sequence
             proposal = outcome.proposal
             slot = outcome.sequence.slot
             if sequence.lease is None or (proposal is not None and not proposal.from_lookup):
-                self.progress_ns[slot] = self._world_clock.now_ns
+                self.last_progress_ns[slot] = self._world_clock.now_ns
             elif proposal is not None:
-                self.excused_ns[slot] = self._world_clock.now_ns
+                self.last_draft_not_needed_ns[slot] = self._world_clock.now_ns
             if proposal is None:
                 continue
+            verified = len(proposal.tokens)
+            cut = 0 if proposal.from_lookup else self._drawn[slot] - verified
+            self._ledger.counts.update(verified_drafts=verified, accepted_drafts=outcome.accepted, cut_drafts=cut)
             rows = [(tuple(row.ids.tolist()), tuple(row.counts.tolist())) for row in proposal.rows]
             consumed[slot] = Consumed(None if proposal.from_lookup else generations[slot], proposal.tokens, rows)
             if sequence.lease is not None and not proposal.from_lookup and self._options.reads_tokens:
@@ -292,17 +317,10 @@ class Host(Process):
                     sequence.lease.session, sequence.round, self.index, int(sequence.request.cache_salt)
                 )
         self.proposals += len(consumed)
-        self._count_drafts(engine)
         self._run_stage(engine, Stage.COMMIT)
 
-    def _count_drafts(self, engine: Engine) -> None:
-        for outcome in engine.current_step.outcomes:
-            if outcome.proposal is not None:
-                verified = len(outcome.proposal.tokens)
-                cut = 0 if outcome.proposal.from_lookup else self._drawn[outcome.sequence.slot] - verified
-                self._ledger.counts.update(verified_drafts=verified, accepted_drafts=outcome.accepted, cut_drafts=cut)
-
     def _watch_quarantines(self) -> None:
+        """Report each reply that the verifier finds invalid, so the ledger can compare that with the faults."""
         quarantine = self.source.invalid
 
         def invalid(lease: DraftLease, reason: str, cause: str = "invalid_row") -> None:

@@ -295,7 +295,9 @@ class World:
             spark.traffic.on_ended.append(watch.ended)
             for client in spark.clients:
                 assert client.staging_of is not None
-                spark.looks.append(watch.verifier(client.staging_of, f"{spark.name}>{len(spark.looks)}"))
+                spark.staging_checks.append(
+                    watch.verifier(client.staging_of, f"{spark.name}>{len(spark.staging_checks)}")
+                )
 
     # Running
 
@@ -370,17 +372,17 @@ class World:
         healed = self.clock.now_ns
         self.trace.emit("heal")
         for spark in self.sparks:
-            spark.open_at_healing = frozenset(spark.traffic.open)
+            spark.requests_when_faults_ended = frozenset(spark.traffic.open)
         missing = {(spark.index, slot) for spark in self.sparks for slot in range(self.options.slots)}
         patience = int(2 * self.watchdog_ms * MS)
 
         def waiting() -> bool:
             for group, slot in sorted(missing):
-                at = self.sparks[group].progress_ns.get(slot, 0)
+                at = self.sparks[group].last_progress_ns.get(slot, 0)
                 if at > healed:
                     missing.discard((group, slot))
                     self.liveness_ms.append((at - healed) / MS)
-            since = (max(healed, self.sparks[group].excused_ns.get(slot, 0)) for group, slot in missing)
+            since = (max(healed, self.sparks[group].last_draft_not_needed_ns.get(slot, 0)) for group, slot in missing)
             return bool(missing) and self.clock.now_ns < min(
                 min(since) + patience, healed + MAX_LIVENESS_PERIODS * patience
             )

@@ -16,7 +16,7 @@ from dspark_proto import Lane
 pytestmark = pytest.mark.skipif(native.choice().library is None, reason="it needs the compiled library")
 VOCAB = 500
 IDS = np.arange(VOCAB, dtype=np.int32)
-COLD, WARM = DraftPolicy(0.0, 1, Lane.GREEDY), DraftPolicy(1.0, 32, Lane.RATIO)
+NEARLY_GREEDY, WARM = DraftPolicy(0.0, 1, Lane.GREEDY), DraftPolicy(1.0, 32, Lane.RATIO)
 
 
 def answer_of(recall, tokens, scope=1):
@@ -65,12 +65,12 @@ def test_no_match_crosses_a_gap_and_no_token_outside_the_vocabulary_is_offered()
     assert [len(recall.path(answer_of(recall, [last]), 1)) for last in (2, 3, 4, VOCAB, 6, 5, 7)] == [0] * 5 + [1, 1]
 
 
-@pytest.mark.parametrize("policy", [COLD, WARM], ids=["cold", "sampled"])
+@pytest.mark.parametrize("policy", [NEARLY_GREEDY, WARM], ids=["nearly_greedy", "sampled"])
 def test_logits_are_mixed_by_the_rule_and_the_drafters_own_stay(policy):
     recall, logits = taught([1, 2, 3], [1, 2, 4], [9, 2, 3]), np.random.default_rng(0).normal(size=VOCAB).astype("f4")
     logits[4], answer, own = -np.inf, answer_of(recall, [1]), 1 / (1 + math.exp(-0.5))
     before = logits.copy()
-    found = recall.path(answer, 2, cold=policy.cold)[1].copy()
+    found = recall.path(answer, 2, nearly_greedy=policy.nearly_greedy)[1].copy()
     mixed = recall.mixed(answer, Chain(0, 4, policy, [1, 2]), Outlook(logits, 0.5), IDS)
     chances = own * np.exp(logits - logits.max())
     gains = chances[[3, 4]] * found["boosts"][:2] + found["masses"][:2]
@@ -83,7 +83,7 @@ def test_logits_are_mixed_by_the_rule_and_the_drafters_own_stay(policy):
 
 def test_a_sure_token_without_a_logit_is_drafted_outright_and_faults_of_the_drafter_stay():
     recall, ids = taught(*[[1, 2, 3, 4, 5]] * 9), IDS[::2].copy()
-    answer, chain, logits = answer_of(recall, [1, 2, 3, 4]), Chain(0, 4, COLD, [4]), np.zeros(len(ids), "f4")
+    answer, chain, logits = answer_of(recall, [1, 2, 3, 4]), Chain(0, 4, NEARLY_GREEDY, [4]), np.zeros(len(ids), "f4")
     outright = recall.mixed(answer, chain, Outlook(logits, None), ids)
     assert (outright.logits, outright.confidence_logit, outright.token) == (None, None, 5)
     assert math.isnan(recall.mixed(answer, chain, Outlook(logits, math.nan), ids).confidence_logit)

@@ -130,7 +130,7 @@ def test_a_long_repetition_is_drafted_beyond_the_draft_vocabulary_but_not_beyond
     assert chain.sample(base, 7, 6, policy, keys, history(4, 5, 7, 10**6, 4, 5)).tokens[0] in chain.ids
 
 
-def test_a_clear_lead_raises_the_confidence_of_a_cold_draft_only(chain) -> None:
+def test_a_clear_lead_raises_the_confidence_of_a_greedy_draft_only(chain) -> None:
     def confidence(lead, temperature):
         base, hidden = torch.zeros(1, len(chain.ids)), torch.zeros(1, chain.network.config.hidden_size)
         base[0, 3], base[0, 4] = 50 + lead, 50

@@ -98,25 +98,29 @@ def test_a_token_outside_the_vocabulary_matches_nothing_and_is_never_drafted(str
 
 def test_ids_beyond_16_bits_are_found_and_drafted_whole():
     index = index_of(trusting([70_000, 140_000, 210_000] * 9), vocab=262_208)
-    assert index.outlook(falling(), array("q", [70_000]), 1, [140_000], 0.0, cold=True)[2] == 210_000
+    assert index.outlook(falling(), array("q", [70_000]), 1, [140_000], 0.0, nearly_greedy=True)[2] == 210_000
 
 
-@pytest.mark.parametrize(("cold", "factor", "believed"), [(True, 20, 1), (False, 2, 2)])
-def test_only_the_followers_logit_changes_and_by_its_lanes_weight(cold, factor, believed):
+@pytest.mark.parametrize(("nearly_greedy", "factor", "believed"), [(True, 20, 1), (False, 2, 2)])
+def test_only_the_followers_logit_changes_and_by_its_lanes_weight(nearly_greedy, factor, believed):
     wanted = falling()
     wanted[20] += factor * 2 * (3 / 4) ** 0.5
-    outlook = Outlook(*index_of(trusting([5, 6, 20] * 3)).outlook(falling(), array("q", [5]), 1, [6], 0.0, cold=cold))
+    outlook = Outlook(
+        *index_of(trusting([5, 6, 20] * 3)).outlook(
+            falling(), array("q", [5]), 1, [6], 0.0, nearly_greedy=nearly_greedy
+        )
+    )
     np.testing.assert_allclose(outlook.logits, wanted, rtol=1e-6)
     assert outlook.confidence_logit == pytest.approx(believed + np.log1p(min(wanted[20], 16)))
 
 
 @pytest.mark.parametrize(
-    ("lead", "cold", "outright"), [(-0.5, True, 0), (0.5, True, 1), (0.5, False, 0), (2, False, 1)]
+    ("lead", "nearly_greedy", "outright"), [(-0.5, True, 0), (0.5, True, 1), (0.5, False, 0), (2, False, 1)]
 )
-def test_a_token_outside_the_draft_vocabulary_is_drafted_outright_if_it_leads_enough(lead, cold, outright):
+def test_a_token_outside_the_draft_vocabulary_is_drafted_outright_if_it_leads_enough(lead, nearly_greedy, outright):
     weight = (lead - phrases.UNDRAFTED) / 3**0.5
-    index = index_of(trusting([5, 6, 250] * 3, cold=weight, sampled=weight))
-    outlook = Outlook(*index.outlook(falling(), array("q", [5]), 1, [6], 0.0, cold=cold))
+    index = index_of(trusting([5, 6, 250] * 3, nearly_greedy=weight, sampled=weight))
+    outlook = Outlook(*index.outlook(falling(), array("q", [5]), 1, [6], 0.0, nearly_greedy=nearly_greedy))
     assert (outlook.logits is None, outlook.token) == ((True, 250) if outright else (False, -1))
 
 
@@ -124,7 +128,7 @@ def test_a_token_outside_the_draft_vocabulary_is_drafted_outright_if_it_leads_en
 def test_logits_that_are_no_numbers_pass_through_to_the_check_of_rows(value):
     logits = np.full(len(DRAFT_IDS), value, np.float32)
     outlook = Outlook(
-        *index_of(trusting([5, 6, 250] * 3)).outlook(logits.copy(), array("q", [5]), 1, [6], 0.25, cold=True)
+        *index_of(trusting([5, 6, 250] * 3)).outlook(logits.copy(), array("q", [5]), 1, [6], 0.25, nearly_greedy=True)
     )
     np.testing.assert_array_equal(outlook.logits, logits)
     assert outlook.confidence_logit == 0.25
@@ -132,7 +136,7 @@ def test_logits_that_are_no_numbers_pass_through_to_the_check_of_rows(value):
 
 def test_logits_of_another_size_never_reach_the_library():
     with pytest.raises(ValueError, match="200 logits in float32"):
-        index_of(trusting([])).outlook(falling()[:100], array("q"), 0, [6], 0.0, cold=True)
+        index_of(trusting([])).outlook(falling()[:100], array("q"), 0, [6], 0.0, nearly_greedy=True)
 
 
 GOOD = trusting([5, 6, 20])
@@ -187,7 +191,7 @@ def test_a_worker_drafts_a_checkpoints_phrase_under_the_same_identity(tmp_path):
         return chain.tokens[1:]
 
     plain, identity = drafts(True), spec.compatibility(target, bytes(32))
-    (directory / PHRASES).write_bytes(trusting([5, 6, 20, 21, 22], cold=1000).packed())
+    (directory / PHRASES).write_bytes(trusting([5, 6, 20, 21, 22], nearly_greedy=1000).packed())
     assert drafts(True) == [20, 21, 22] != plain == drafts(False)
     assert spec.compatibility(target, bytes(32)) == identity
 

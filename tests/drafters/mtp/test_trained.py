@@ -86,7 +86,7 @@ def rounds(target, peers=None):
         slots.open(0, 0, bytes([number]))
         if peers:
             slots.extend(0, 0, np.zeros((1, source.config.hidden_size), np.uint16))
-            slots.tell(0, 0, [0])
+            slots.add_tokens(0, 0, [0])
         text, rows, drafts, own = [], list(prompt), [], []
         found.append([])
         while len(text) + 1 + 2 * (DEPTH + 1) <= len(prompt) + TOKENS:
@@ -96,7 +96,7 @@ def rounds(target, peers=None):
             if drafts:
                 found[-1].append((own, accepted))
             slots.extend(0, len(text) + extra, result.taps[: len(rows) + accepted])
-            slots.tell(0, len(text) + extra, rows + drafts[:accepted])
+            slots.add_tokens(0, len(text) + extra, rows + drafts[:accepted])
             text, rows = text + rows + drafts[:accepted], [best[accepted]]
             sampler.sample([draft := Draft(Chain(0, DEPTH, GREEDY, list(rows)), len(text), Keys(0, 0, 0))])
             own = draft.proposal.tokens

@@ -75,6 +75,6 @@ def test_drafts_are_cut_where_masks_become_costly(parts, compiler, masks):
         parts.tokenizer.encode("abcd"),
     )
     sequence = new_sequence(GenerateRequest("r", (1,), params), parts.tokenizer, parts.model.config.vocab_size, 99)
-    masks.cost = mask_time.AT_ONCE_S * 0.7
+    masks.cost = mask_time.BURST_ALLOWANCE_S * 0.7
     assert [within_grammar(sequence, Proposal(tokens, [])).tokens for _ in range(2)] == [tokens[:2], []]
     assert masks.inline == 2

@@ -1,4 +1,14 @@
-"""The host's part of a block drafter on a device: it puts taps and texts into the buffers of the next upload."""
+"""The CPU side of a block drafter whose network runs on a GPU.
+
+`BlockSteps` computes on the GPU, and reads its inputs from fixed buffers, so that CUDA graphs can replay it. This file
+fills the host copies of those buffers. They hold two tables:
+
+- *context rows*, one for each committed token whose taps (the target's hidden states) are not yet in the KV cache;
+- *records*, one for each request of the round, with its slot, its context length and its latest tokens.
+
+Between rounds, the worker calls `add_taps`. In a round it calls `stage`, `upload` and `first`, and then `next` for each
+further draft. A round therefore needs only one copy to the GPU.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +22,8 @@ from dspark.drafters.blocks.drafter import BlockTexts
 from dspark.drafters.blocks.history import UNKNOWN
 from dspark.drafters.blocks.on_device.block_steps import (
     ANCHOR,
-    COLD,
     END,
+    NEARLY_GREEDY,
     ROW_POSITION,
     ROW_SLOT,
     ROW_TAPS,
@@ -27,53 +37,65 @@ from dspark.drafters.round_buffers import SHORTEST_SPAN, doublings, rounded_up
 from dspark.models.segments import Taps
 
 _BF16_ONE = 0x3F80
+"""The bits of 1.0 in bfloat16."""
 
 
 class DeviceBlockDrafter(BlockTexts):
-    """A `DeviceDrafter`. Taps wait in the buffer for the next round, unless it is full or the worker idle."""
+    """A `DeviceDrafter` for contexts of up to `length` tokens.
+
+    `spans` lists the context-length buckets, each of which gets its own CUDA graphs.
+    """
 
     def __init__(self, steps: BlockSteps, draft_ids: NDArray[np.int32], length: int) -> None:
-        super().__init__(draft_ids, steps.spare, copy=steps.searched > 0)
+        super().__init__(draft_ids, steps.padding_slot, favours_repetition=steps.searched_tokens > 0)
         self.buffers = steps.buffers
         self.first = steps.first
         self.next = steps.next
         self.eager_because = steps.eager_because
         self._steps = steps
-        self._tail = steps.whole.tail
-        self.spans = [length] if self._tail and self._tail <= SHORTEST_SPAN else doublings(SHORTEST_SPAN, length)
+        self._window_tokens = steps.whole.tail  # the sliding window of its attention, if any
+        if self._window_tokens and self._window_tokens <= SHORTEST_SPAN:
+            # Attention then costs the same at every context length.
+            self.spans = [length]
+        else:
+            self.spans = doublings(SHORTEST_SPAN, length)
         self._rows = steps.buffers.host_rows
-        self._waiting = 0
+        self._pending_rows = 0
         self._taps = self._rows[:, ROW_TAPS:].view(np.uint16)[:, : steps.whole.tap_width]
 
     @torch.inference_mode()
     def move(self, slot: int, start: int) -> None:
+        """Empty the slot, and begin its new context at position `start`. Its pending rows become padding."""
         super().move(slot, start)
-        slots = self._rows[: self._waiting, ROW_SLOT]
-        slots[slots == slot] = self._steps.spare
+        slots = self._rows[: self._pending_rows, ROW_SLOT]
+        slots[slots == slot] = self._steps.padding_slot
         self._steps.clear(slot)
 
     def add_taps(self, slot: int, first: int, taps: Taps) -> None:
+        """Queue the taps of the positions from `first` on. They wait for the next round unless the buffer is full."""
         self._ends[slot] = first + len(taps)
         end = self._ends[slot] - self._starts[slot]
-        if self._tail:
-            taps = taps[-self._tail :]
-            if len(taps) + np.count_nonzero(self._rows[: self._waiting, ROW_SLOT] == slot) > self._tail:
+        if self._window_tokens:
+            taps = taps[-self._window_tokens :]
+            # The KV cache is a ring buffer, so more than one window in an upload would write a cell twice.
+            if len(taps) + np.count_nonzero(self._rows[: self._pending_rows, ROW_SLOT] == slot) > self._window_tokens:
                 self.catch_up()
         while len(taps):
-            if self._waiting == len(self._rows):
+            if self._pending_rows == len(self._rows):
                 self.catch_up()
-            count = min(len(taps), len(self._rows) - self._waiting)
-            place = slice(self._waiting, self._waiting + count)
-            self._taps[place] = taps[:count]
-            self._rows[place, ROW_SLOT] = slot
-            self._rows[place, ROW_POSITION] = range(end - len(taps), end - len(taps) + count)
-            self._waiting = place.stop
+            count = min(len(taps), len(self._rows) - self._pending_rows)
+            new_rows = slice(self._pending_rows, self._pending_rows + count)
+            self._taps[new_rows] = taps[:count]
+            self._rows[new_rows, ROW_SLOT] = slot
+            self._rows[new_rows, ROW_POSITION] = range(end - len(taps), end - len(taps) + count)
+            self._pending_rows = new_rows.stop
             taps = taps[count:]
 
     @torch.inference_mode()
     def catch_up(self) -> bool:
-        count = self._waiting
-        self._waiting = 0
+        """Write the pending rows into the KV cache outside a round, and return whether there were any."""
+        count = self._pending_rows
+        self._pending_rows = 0
         if count:
             self._steps.upload(0, count)
             self.buffers.wait()  # the next rows go into the same buffer
@@ -81,42 +103,50 @@ class DeviceBlockDrafter(BlockTexts):
         return count > 0
 
     def ready(self, chains: Sequence[Chain]) -> list[bool]:
+        """Return which requests can get drafts. All can, because the round itself writes their pending rows."""
         return [True] * len(chains)
 
     def stage(self, chains: Sequence[Chain], batch: int) -> int:
-        if self._waiting > self._steps.rows_of_round(batch):
+        """Fill in one record for each chain, pad the records to `batch`, and return the context-length bucket."""
+        if self._pending_rows > self._steps.rows_of_round(batch):
             self.catch_up()
         _, records = self.buffers.host_records(batch)
-        records[:, :TEXT] = (self._steps.spare, 0, 0, 0, self._waiting)
+        records[:, :TEXT] = (self._steps.padding_slot, 0, 0, 0, self._pending_rows)
         records[:, TEXT:] = UNKNOWN
         for record, chain in zip(records, chains, strict=False):
             start = self._starts[chain.slot]
             end = self._ends[chain.slot]
-            record[[SLOT, END, ANCHOR, COLD]] = chain.slot, end - start, chain.tokens[0], chain.policy.cold
+            record[SLOT] = chain.slot
+            record[END] = end - start
+            record[ANCHOR] = chain.tokens[0]
+            record[NEARLY_GREEDY] = chain.policy.nearly_greedy
             if (history := self._histories.get(chain.slot)) is not None:
                 history.record(end, chain.tokens)
-                text = history.last(self._steps.searched)
+                text = history.last(self._steps.searched_tokens)
                 record[len(record) - len(text) :] = text
         return rounded_up(int(records[:, END].max()), self.spans)
 
-    def rehearse(self, shape: Shape, random: np.random.Generator) -> None:
+    def stage_dummy_inputs(self, shape: Shape, random: np.random.Generator) -> None:
+        """Stage random requests with one context row each, for warm-up and graph capture."""
         _, records = self.buffers.host_records(shape.batch)
         for slot in range(shape.batch):
             self._steps.clear(slot)
-        self._waiting = shape.batch
+        self._pending_rows = shape.batch
         self._rows[: shape.batch, ROW_SLOT] = range(shape.batch)
         self._rows[: shape.batch, ROW_POSITION] = 0
         self._taps[: shape.batch] = _BF16_ONE - random.integers(0, 512, self._taps[: shape.batch].shape)
         records[:, ANCHOR:] = random.choice(self.draft_ids[:8], records[:, ANCHOR:].shape)
         records[:, SLOT] = range(shape.batch)
-        records[:, ROWS] = self._waiting
+        records[:, ROWS] = self._pending_rows
         records[:, END] = random.integers(1, shape.span + 1, shape.batch)
-        records[:, COLD] = random.integers(0, 2, shape.batch)
+        records[:, NEARLY_GREEDY] = random.integers(0, 2, shape.batch)
 
     def upload(self, batch: int) -> None:
-        rows = self._waiting
-        self._waiting = 0
+        """Start the copy of the staged records and the pending rows to the GPU."""
+        rows = self._pending_rows
+        self._pending_rows = 0
         self._steps.upload(batch, rows)
 
-    def took(self, chain: Chain, drafts: Sequence[int]) -> int:
+    def record_drafts(self, chain: Chain, drafts: Sequence[int]) -> int:
+        """Return how many drafts are valid. There is nothing to record, since drafts never enter this KV cache."""
         return chain.depth

@@ -16,13 +16,13 @@ from dspark.drafters.blocks import drafter as rules
 from dspark.drafters.blocks.block_sizes import BlockSizes
 from dspark.drafters.blocks.history import LONGEST
 from dspark.drafters.blocks.on_torch.block_network import TorchBlockNetwork
-from dspark.drafters.blocks.phrases import COLD_REPETITION_BIAS, SAMPLED_REPETITION_BIAS
+from dspark.drafters.blocks.phrases import GREEDY_REPETITION_BIAS, SAMPLED_REPETITION_BIAS
 from dspark.drafters.kind import Shape
 from dspark.drafters.round_buffers import MAX_REQUESTS, RoundBuffers
 
 SEARCHED = 4096
 """The last tokens of a text, in which repetitions are sought."""
-SLOT, END, ANCHOR, COLD, ROWS, TEXT = range(6)
+SLOT, END, ANCHOR, NEARLY_GREEDY, ROWS, TEXT = range(6)
 """The indices of the words in a request's record.
 
 ROWS is the number of context tokens in the whole upload. From TEXT on lies the text, which ends with the anchor.
@@ -59,8 +59,8 @@ class BlockSteps:
         searched: int,
     ) -> None:
         self.whole = whole
-        self.spare = slots
-        self.searched = searched
+        self.padding_slot = slots
+        self.searched_tokens = searched
         self._network = network
         self._memory = network.new_memory(slots + 1, length)
         rows = max(MIN_UPLOAD_TOKENS, self.rows_of_round(min(slots, MAX_REQUESTS)))
@@ -69,7 +69,7 @@ class BlockSteps:
         places = np.full(whole.vocab_size + 1, -1)
         places[draft_ids] = np.arange(len(draft_ids))
         bonuses = [
-            [bias.get(n, 0.0) for n in range(LONGEST + 1)] for bias in (SAMPLED_REPETITION_BIAS, COLD_REPETITION_BIAS)
+            [bias.get(n, 0.0) for n in range(LONGEST + 1)] for bias in (SAMPLED_REPETITION_BIAS, GREEDY_REPETITION_BIAS)
         ]
         self._tables = _Tables(*(torch.tensor(table, device=network.device) for table in (places, bonuses)))
         self._kept: dict[str, Tensor] = {}
@@ -94,7 +94,7 @@ class BlockSteps:
         _, records = self.buffers.records(shape.batch)
         rows = self.buffers.rows[: self.rows_of_round(shape.batch)]
         is_new = torch.arange(len(rows), device=network.device) < records[:1, ROWS]
-        self._write(rows, torch.where(is_new, rows[:, ROW_SLOT], self.spare))
+        self._write(rows, torch.where(is_new, rows[:, ROW_SLOT], self.padding_slot))
         hidden = network.blocks(self._memory, records[:, SLOT], records[:, END], records[:, ANCHOR], shape.span)
         base = self._keep("base", network.base_logits(hidden))
         hidden = self._keep("hidden", hidden)
@@ -135,17 +135,19 @@ class BlockSteps:
         self._keep("recent", recent)
         logits = logits.float()
         outright = buffers.outright[: shape.batch]
-        if self.searched:
+        if self.searched_tokens:
             repeated, matched = _repetitions(records[:, TEXT:], recent)
             places = self._tables.places[repeated.clamp(max=self.whole.vocab_size)]
-            logits = self._favoured(logits, places, self._tables.bonuses[records[:, COLD], matched])
+            logits = self._favoured(logits, places, self._tables.bonuses[records[:, NEARLY_GREEDY], matched])
             is_lacking = (places < 0) & (repeated < self.whole.vocab_size)
             outright.copy_(repeated.where((matched == LONGEST) & is_lacking, -1))
         logits = buffers.logits[: shape.batch].copy_(self._of_all_ranks(logits, shape))
         if (head := self._network.confidence_logits(hidden, previous)) is not None:
             best, second = logits.topk(2).values.unbind(1)
-            cold = rules.COLD_OFFSET + rules.COLD_HEAD * head.float() + rules.COLD_LEAD * (best - second).log1p()
-            beliefs = cold.where(records[:, COLD] > 0, head)
+            greedy_beliefs = (
+                rules.GREEDY_OFFSET + rules.GREEDY_HEAD * head.float() + rules.GREEDY_LEAD * (best - second).log1p()
+            )
+            beliefs = greedy_beliefs.where(records[:, NEARLY_GREEDY] > 0, head)
             buffers.beliefs[: shape.batch].copy_(beliefs.where(outright < 0, rules.OUTRIGHT_LOGIT))
 
     def _favoured(self, logits: Tensor, places: Tensor, bonuses: Tensor) -> Tensor:

@@ -85,7 +85,7 @@ class ShardedSteps(BlockSteps):
         """`draft_shards.merge_best` of all requests: the best of every rank hold the best of all."""
         size = self._group.size
         vocab_size = self.whole.draft_vocab_size
-        count = max(shape.width, 2)  # a cold text's confidence reads the second best
+        count = max(shape.width, 2)  # a nearly greedy text's confidence reads the second best
         if count >= vocab_size // size:
             whole = logits.new_zeros(shape.batch, vocab_size)
             whole[:, self._local_ids.start : self._local_ids.stop] = logits
