@@ -22,6 +22,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from typing import Any
 
 from dspark import system
 from dspark.errors import UserError
@@ -142,7 +143,7 @@ class LocalWorker:
     ) -> None:
         self._arguments = list(arguments)
         self._low_priority = low_priority
-        self._popen_options = {"env": {**os.environ, **environment}} if environment else {}
+        self._popen_options: dict[str, Any] = {"env": {**os.environ, **environment}} if environment else {}
         self._restart = restart
         self._say = log
         self._name = name

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import count
 from statistics import median
+from typing import Any
 
 from dspark import __version__, native, system
 from dspark.app.options.settings import Http, ModelOptions
@@ -149,7 +150,12 @@ def _served(target: str | None, log: Log) -> Iterator[str]:
         "0",
         *(["--target", target] if target else []),
     ]
-    pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    pipes: dict[str, Any] = {
+        "stdin": subprocess.DEVNULL,
+        "stdout": subprocess.PIPE,
+        "stderr": subprocess.STDOUT,
+        "text": True,
+    }
     with system.Child(command, **pipes) as server:
         assert server.stdout is not None
         try:
