@@ -36,8 +36,6 @@ class Setup:
     tensor_split: tuple[float, ...] = ()
     cpu_experts: int = 0
     """The number of leading layers whose MoE experts stay on the CPU."""
-    cpu_lm_head: bool = False
-    """Whether the LM head stays on the CPU, although it counts as the first offloaded layer."""
     key_type: str = "f16"
     value_type: str = "f16"
     flash_attention: str = "auto"
@@ -55,6 +53,8 @@ class Setup:
     """The VRAM in which llama.cpp caches the most used of the experts that stay on the host."""
     maps_experts: bool = False
     """Whether the host's weights must stay in the memory-mapped file, so that the system can evict them."""
+    cpu_lm_head: bool = False
+    """Whether the LM head stays on the CPU, although it counts as the first offloaded layer."""
 
     @classmethod
     def of(cls, options: Options, threads: int = 1) -> Setup:
