@@ -35,7 +35,8 @@ LARGE_MODEL = sizing.CostModel(
 @pytest.mark.parametrize(
     ("speed", "fitting", "remembered", "parts"),
     [
-        (1.08, ANY_SHARE, None, 8),
+        (1.18, ANY_SHARE, None, 8),
+        (0.75, ANY_SHARE, None, 7),
         (0.5, ANY_SHARE, None, 5),
         (3.0, ANY_SHARE, None, 12),
         (1e-6, ANY_SHARE, None, 1),

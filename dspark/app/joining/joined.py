@@ -163,7 +163,9 @@ class JoinClient:
         if self._host is None or is_running:
             return
         self._stop_task()
-        self._runner = DraftTaskRunner(task, self._options, self._cache, self.guest.open, self._host)
+        self._runner = DraftTaskRunner(
+            task, self._options, self._cache, self.guest.open, self._host, shares_cores=self._compute is not None
+        )
         self._runner_steps = self._runner.run()
 
     def _stop_task(self) -> None:

@@ -54,16 +54,25 @@ class DraftTaskRunner:
     """Downloads a drafter and runs its worker, retrying with backoff.
 
     `options` are the ones given to `dspark join` on this machine. The task supplies those that must match the host's.
+    With `shares_cores`, a rank may compute here between two rounds of drafts, so the worker must not work ahead.
     """
 
     def __init__(
-        self, task: Task, options: ModelOptions, cache: TaskCache, open_stream: OpenStream, host: Connected
+        self,
+        task: Task,
+        options: ModelOptions,
+        cache: TaskCache,
+        open_stream: OpenStream,
+        host: Connected,
+        *,
+        shares_cores: bool = False,
     ) -> None:
         self.task = task
         self._options = options
         self._cache = cache
         self._open_stream = open_stream
         self._host = host
+        self._shares_cores = shares_cores
         self._ready_worker: LocalWorker | None = None
         self._max_context: int | Auto = given_or(options.max_context, task.options.max_context or AUTO)
 
@@ -197,7 +206,7 @@ class DraftTaskRunner:
         )
         # The link makes a remote verifier look local, so the worker would not choose to work ahead by itself.
         # On a GPU the choice is left to it, because working ahead would disable its CUDA graphs.
-        force_work_ahead = not self._host.address.is_local and options.device == "cpu"
+        force_work_ahead = not self._host.address.is_local and options.device == "cpu" and not self._shares_cores
         drafting = Drafting(
             copy=not task.options.no_copy,
             work_ahead=WorkAhead.ON if force_work_ahead else WorkAhead.AUTO,

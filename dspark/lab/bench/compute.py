@@ -23,6 +23,7 @@ from dspark.lab.bench.record import Repetition, pooled, pooled_ratio, shown
 from dspark.lab.bench.remote_pair import split_cores
 from dspark.lab.bench.runner import Arm, BenchRunner
 from dspark.lab.bench.wire_peers import bound_to
+from dspark.lab.chaos.endpoint_view import Metrics
 from dspark.lab.two_hosts import Cable, TwoHosts
 from dspark.reports import plots, tables
 from dspark.training.held_out import PROMPTS
@@ -152,6 +153,7 @@ def _summarize(
     }
     if isinstance(server, DsparkServer):
         figures["tokens_per_step"] = pooled([(one.decoded, one.steps) for one in chats[row.name]])
+        figures["draft_wait_ms"] = pooled([(_sum_draft_wait_ms(one), one.steps) for one in chats[row.name]])
         figures["memory_mib"] = [round(sum(server.resident_mib()))]
         if isinstance(server.far, SecondSide):
             figures["memory_mib"].append(round(server.far.resident_mib()))
@@ -163,6 +165,12 @@ def _summarize(
         if server.name == SPLIT and figures["status"]["state"] != "computing":
             raise UserError(f"the model did not stay split: {figures['status']['note']}")
     return figures
+
+
+def _sum_draft_wait_ms(repetition: Repetition) -> float:
+    """Return the time in which no rank computed because drafts were due."""
+    increases = Metrics(dict(repetition.counts))
+    return 1000 * sum(increases.total("round_stage_seconds_sum", stage=stage) for stage in ("send", "drafter", "link"))
 
 
 def as_table(result: Mapping[str, Any]) -> str:

@@ -24,6 +24,8 @@ MIN_DECODE_GAIN = 1.1
 MIN_PREFILL_GAIN = 1.0
 _MAX_DRIFT_PARTS = 1.5
 """How far a new measurement may lie from the remembered share before it replaces that."""
+_NEARLY_EQUAL_PARTS = 0.75
+"""The same for equal shares. Speeds within a fifth may differ only by noise, and whole KV heads divide evenly."""
 _UNSPLIT_FRACTION = 0.06
 """The part of a pass that both ranks compute in full, such as norms and routers."""
 _EXCHANGE_OVERHEAD_S = 50e-6
@@ -120,9 +122,10 @@ def find_fitting_parts(model_bytes: float, host_bytes: float, guest_bytes: float
 def choose_parts(guest_speed: float, fitting_parts: range, remembered_parts: int | None) -> int:
     """Return the guest's share with which both ranks finish together, as far as their memory allows."""
     ideal_parts = min(max(_balance_parts(guest_speed), fitting_parts[0]), fitting_parts[-1])
-    if remembered_parts is None or remembered_parts not in fitting_parts:
-        return round(ideal_parts)
-    return remembered_parts if abs(remembered_parts - ideal_parts) <= _MAX_DRIFT_PARTS else round(ideal_parts)
+    for preferred_parts, tolerance in ((remembered_parts, _MAX_DRIFT_PARTS), (SHARE_PARTS // 2, _NEARLY_EQUAL_PARTS)):
+        if preferred_parts and preferred_parts in fitting_parts and abs(preferred_parts - ideal_parts) <= tolerance:
+            return preferred_parts
+    return round(ideal_parts)
 
 
 def _balance_parts(guest_speed: float) -> float:

@@ -19,6 +19,7 @@ from concurrent.futures import Future, wait
 from dataclasses import asdict, dataclass, replace
 from typing import Any, TypeVar
 
+from dspark import system
 from dspark.app.joining.compute import probes, sizing
 from dspark.app.joining.compute.control import SHARE_PARTS
 from dspark.app.joining.compute.partner import Guests, Partner, find_obstacle
@@ -42,6 +43,7 @@ MIN_RETRY_S = 2.0
 MAX_RETRY_S = 3600.0
 DECLINED_RETRY_S = 600.0
 HOPELESS_GAIN = 0.6
+"""The predicted gain in decoding below which a refusal is not put down to noise."""
 _STOPPED = "the server has stopped"
 
 Result = TypeVar("Result")
@@ -164,6 +166,7 @@ class ComputeSupervisor:
         self._await(runner.replace_target(lambda: self._spark.load_target(group)))
 
         self._check_gain(name, group, costs)
+        system.trim_heap()  # the probes and the transfer leave freed buffers behind
         extra = logs.event("compute_started", guest=name)
         logger.info("%s; as a rank, it can read and change the texts", self._statuses[name].note, extra=extra)
         while not group.heartbeats.ended.wait(RECHECK_INTERVAL_S):
