@@ -45,6 +45,8 @@ class RankProcess:
     facts: dict[str, str]
     """The settings and digests on which all ranks must agree."""
     secret: bytes = field(repr=False)
+    is_quiet: bool = False
+    """Whether rank 0 and its children leave standard output alone, for a command that prints its result there."""
 
     @contextmanager
     def joined(self, is_stuck: Callable[[], bool] = lambda: True) -> Iterator[RankGroup]:
@@ -70,7 +72,8 @@ class RankProcess:
             stack.callback(group.close)
             stack.callback(left.set)
             group.heartbeats.on_end(lambda why: threading.Thread(target=end_if_stuck, args=[why], daemon=True).start())
-            group.on_start = lambda: _on_group_start(group)
+            if not self.is_quiet:
+                group.on_start = lambda: _on_group_start(group)
             group.on_idle = device_health.DeviceWatch(self.device).poll
             with group.together(), device_health.probe_on_error(self.device):
                 if self.device.startswith("cuda") and self.place.local_size < self.place.size:
@@ -116,7 +119,8 @@ class RankProcess:
         without = options.SPARK_ONLY if self.command[0] == "worker" else ()
         words = [*self.command, *binding.arguments(options, without=without), *logs.child_arguments()]
         command = [sys.executable, "-P", "-m", "dspark.cli", *words]
-        with system.Child(command, stdin=subprocess.PIPE, bufsize=0) as child:
+        stdout = subprocess.DEVNULL if self.is_quiet else None
+        with system.Child(command, stdin=subprocess.PIPE, stdout=stdout, bufsize=0) as child:
             try:
                 assert child.stdin is not None
                 child.stdin.write(f"{secret.hex()}\n".encode())

@@ -53,7 +53,7 @@ class ServedGroup:
         place = placement.place(Ranks(tensor_parallel_size=self.size, step_deadline_s=_STEP_DEADLINE_S), {})
         pair = standalone.open_pair(options, verifier.decoding.speculative, lambda line: None, has_workers=True)
         settings = verifier_setup.spark_settings(standalone.resolve_model(options, pair), verifier)
-        process = groups.verifier_process(place, options, pair.engine, None)
+        process = replace(groups.verifier_process(place, options, pair.engine, None), is_quiet=True)
         with process.joined(is_stuck=lambda: False) as group, self._comparing():
             yield verifier_setup.load_spark(pair, replace(settings, group=group))
 
