@@ -13,11 +13,12 @@ import math
 import time
 from collections import deque
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import cast
 
-from dspark.errors import UserError
+from dspark.errors import GroupBrokenError, UserError
 from dspark.models.saved import TRANSFER_BLOCK, Saved
 from dspark.models.segments import RecurrentTarget, SavingTarget, Target
 from dspark.process.device_health import if_memory_allows
@@ -119,12 +120,13 @@ class DiskTier:
         """Close the folder, once no request runs. With `flush`, first store what is left, within `FLUSH_TIMEOUT_S`."""
         deadline = time.monotonic() + FLUSH_TIMEOUT_S
         self._writer.stop_postponing()
-        while flush and time.monotonic() < deadline:
-            if not self.advance():
-                self._cache.advance(has_time=True)
-                time.sleep(0.001)
-            if not self.has_work:
-                break
+        with suppress(GroupBrokenError):  # a lost rank takes its share of the remaining prefixes with it
+            while flush and time.monotonic() < deadline:
+                if not self.advance():
+                    self._cache.advance(has_time=True)
+                    time.sleep(0.001)
+                if not self.has_work:
+                    break
         self._files.close()
 
     # Matching
