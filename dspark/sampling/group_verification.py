@@ -62,7 +62,9 @@ TicketsAt: TypeAlias = Callable[[int], Int64s]
 class ShardedLogits(Protocol):
     """The logits of a pass, as rank 0 can reach them."""
 
-    vocab: int
+    @property
+    def vocab(self) -> int:
+        """The length of a whole row."""
 
     def ask(self, queries: Sequence[Query]) -> list[Any]:
         """Make all ranks run ``LogitShard.answer``, and return the answers."""

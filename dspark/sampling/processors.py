@@ -23,7 +23,6 @@ llama.cpp for the details of top_n_sigma and XTC.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from dataclasses import dataclass
 
 import numpy as np
@@ -173,18 +172,13 @@ def greedy_token(logits: Float32s, state: EditState | None = None) -> int:
     return int(logits.argmax())
 
 
-def peak_fills_nucleus(
-    logits: Float32s, peak: np.floating, policy: SamplingPolicy, over_ranks: Callable[[float], float] = float
-) -> bool:
-    """Whether the best token surely reaches top_p alone, as in most rows of a cold text; a few logits tell.
-
-    If the logits are a shard, `over_ranks` sums a number over all shards.
-    """
+def peak_fills_nucleus(logits: Float32s, peak: np.floating, policy: SamplingPolicy) -> bool:
+    """Whether the best token surely reaches top_p alone, as in most rows of a cold text; a few logits tell."""
     if policy.top_p >= 1 or policy.temperature > _COLD:
         return False
     near = logits[logits >= peak - np.float32(_FAR * policy.temperature)]
     mass = np.exp(_scaled(near, peak, policy.temperature)).sum() + logits.size * math.exp(1 - _FAR)
-    return bool(over_ranks(mass) * policy.top_p < 1 - _ROUNDING)
+    return bool(mass * policy.top_p < 1 - _ROUNDING)
 
 
 def _scaled(logits: Float32s, peak: np.floating, temperature: float) -> Float64s:

@@ -91,6 +91,7 @@ MODELS = {
     "window-draft_model": with_sliding_window(tiny_pair.write_sibling),
     "window-lookup": with_sliding_window(uses_prompt_lookup=True),
     "recurrent-mtp": Model(write_recurrent),
+    "recurrent-mtp-two_ranks": Model(write_recurrent, ranks=2),
     "recurrent-draft_model": Model(write_recurrent, tiny_pair.write_sibling),
     "gguf-qwen-mtp": on_llama_cpp(write_recurrent_gguf),
     "gguf-glm-mtp": gguf_with_drafter("glm"),

@@ -23,7 +23,7 @@ from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.ranks import group_target, stored_shares
 from tests.cache_server import Tokens
-from tests.parallel.test_compact_exchange import FAMILIES, PROMPT, relative_error, tensors_of
+from tests.parallel.families import FAMILIES, PROMPT, relative_error, tensors_of
 from tests.parallel.threads import leading, needs_native, own_library
 from tests.rig import Rig, plain_settings
 
@@ -157,3 +157,23 @@ def test_a_file_that_one_rank_cannot_restore_does_not_end_the_group(group_of):
             with pytest.raises(ValueError, match="not saved"):
                 model.restore_kv(cache, damaged, 0, 32)
         model.restore_kv(cache, content, 0, 32)
+
+
+def test_the_disk_tier_closes_after_its_group_has_ended(group_of, tmp_path):
+    with group_of(FAMILIES["qwen2"], "packed") as model:
+        server = serve(model, PrefixFiles(tmp_path, 1 << 30, "tiny"))
+        server.answer(PROMPT, max_tokens=16)
+    server.engine.core.disk_tier.close(flush=True)
+
+
+@pytest.mark.parametrize(("family", "hit"), [("qwen2", 32), ("qwen3.5", 33)])
+def test_the_accepted_drafts_of_the_last_round_stay_cached(group_of, family, hit):
+    with group_of(FAMILIES[family], "packed") as model:
+        text = serve(model).answer(PROMPT[:30], max_tokens=4, speculate=False).ids
+        server = serve(model)
+        assert server.answer(PROMPT[:30], max_tokens=4, prediction=tuple(text)).last.stats.accepted == 2
+        cached, fresh = (
+            one.answer([*PROMPT[:30], *text, 5], max_tokens=1, logprobs=1) for one in (server, serve(model))
+        )
+    assert cached.last.cached_tokens == hit
+    assert cached.last.logprobs == fresh.last.logprobs

@@ -155,7 +155,7 @@ class EngineRunner:
         planner = self.core.planner
         try:
             if planner is not None:
-                planner.warm_up()
+                planner.profile()
             while not self._stop.is_set():
                 if self.failure is not None:
                     raise self.failure

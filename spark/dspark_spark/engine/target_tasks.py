@@ -82,7 +82,7 @@ def swap_target(core: Engine, load: TargetLoader) -> None:
     garbage.collect_all()
     core.attach_target(load())
     if core.planner is not None:
-        core.planner.warm_up()
+        core.planner.profile()
 
 
 def fall_back(core: Engine, load: TargetLoader, reason: str) -> None:

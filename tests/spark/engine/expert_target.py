@@ -80,7 +80,7 @@ class Served:
         clock = SimpleNamespace(perf_counter=lambda: self.target.now_s)
         monkeypatch.setattr("dspark_spark.engine.pacing.pass_times.time", clock)
         self.engine = Engine(self.target, self.words, EngineSettings(), lookup_settings=PromptLookupSettings())
-        self.engine.planner.warm_up()
+        self.engine.planner.profile()
         self.at_start = list(self.target.passes), self.target.now_s
         while self.engine.planner.refine():
             pass

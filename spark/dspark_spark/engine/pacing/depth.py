@@ -305,13 +305,13 @@ class DepthPlanner:
     def _costs(self, requests: int) -> Costs:
         """Return the costs of the current load with this many requests in a pass. They follow each new pass curve."""
         stats = self._load
-        forward = self._pass_times().curve(requests)
+        forward = self.profile().curve(requests)
         if stats.costs is None or stats.costs.forward is not forward:
             target = forward.plus(0.0, median(stats.sampling_times_s))
             drafting = stats.draft_times.line()
             # The mean over three drafts for each request is steadier than the cost of the first.
             draft_each_s = (target.seconds(4 * requests) - target.seconds(requests)) / 3
-            change_s = self._pass_times().size_change_s
+            change_s = self.profile().size_change_s
             holds_size = change_s > 0 and change_s > EARLY_STOP_GAIN_DRAFTS * draft_each_s
             stats.costs = Costs(forward, target, target.plus(drafting.median_s, 0.0), drafting, holds_size)
         return stats.costs
@@ -325,7 +325,7 @@ class DepthPlanner:
         draft_s = costs.drafting.seconds(max(depths.values())) if drafts else 0.0
         seconds = float(costs.target.seconds(batch_tokens)) + draft_s
         penalty_tokens = 0.0 if drafts else requests * straggler_penalty(requests)
-        pass_times = self._pass_times()
+        pass_times = self.profile()
         # Leaving the usual size is one change, and returning to it another. The early stop has no usual size.
         detour_s = 2 * pass_times.size_change_s if costs.holds_size or not drafts else 0.0
         return Baseline(
@@ -350,7 +350,7 @@ class DepthPlanner:
 
     def split_overhead_s(self, requests: int, batch_tokens: int) -> float:
         """Return how much longer a batch takes in two forward passes than in one."""
-        seconds = self._pass_times().curve(requests).seconds
+        seconds = self.profile().curve(requests).seconds
         half = batch_tokens // 2
         return max(0.0, float(seconds(half) + seconds(batch_tokens - half) - seconds(batch_tokens)))
 
@@ -381,7 +381,7 @@ class DepthPlanner:
 
     def record_timing(self, timing: StepTiming) -> None:
         """Update the cost model with a step's times, and enter what the workers' drafts gained into the account."""
-        pass_times = self._pass_times()
+        pass_times = self.profile()
         stats = self._load
         if not timing.has_prefill:
             pass_times.observe(timing.requests, timing.batch_tokens, timing.verify_s)
@@ -412,10 +412,6 @@ class DepthPlanner:
                 1e3 * draft_s,
             )
 
-    def warm_up(self) -> None:
-        """Profile the forward pass before the first request comes. Call this in the thread that runs the model."""
-        self._pass_times()
-
     @property
     def is_profile_check_due(self) -> bool:
         """Whether `refine` is worth a pass even while requests wait."""
@@ -423,9 +419,10 @@ class DepthPlanner:
 
     def refine(self) -> bool:
         """Time one more pass for the profile. Return False if the profile needs none."""
-        return self._pass_times().refine()
+        return self.profile().refine()
 
-    def _pass_times(self) -> PassTimes:
+    def profile(self) -> PassTimes:
+        """Return the times of the forward pass. The first call measures them, so it must be in the model's thread."""
         if self._times is None:
             assert self._measure is not None
             self._times = PassTimes(
