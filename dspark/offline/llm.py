@@ -24,7 +24,7 @@ Conversation = Sequence[Mapping[str, Any]]
 Params = SamplingParams | Sequence[SamplingParams] | None
 
 _SERVER_OPTIONS = ("host", "port", "api_key", "api_key_file", "allowed_host", "allowed_origins", "detach")
-_PAIRING_OPTIONS = ("invite", "lenders", "join_listen")
+_PAIRING_OPTIONS = ("invite", "join_listen", "lenders", "compute")
 
 
 class _ProgressBar(tqdm):  # type: ignore[misc]

@@ -113,8 +113,8 @@ def test_a_wrong_value_is_told_the_right_ones(commands, words, said):
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ({"n_gpu_layers": 99}, "--n-gpu-layers 99 needs the engine llama.cpp: .* not installed: .*CMAKE_ARGS="),
-        ({"engine": "llama.cpp"}, "--engine llama.cpp: .* not installed: .*CMAKE_ARGS="),
+        ({"n_gpu_layers": 99}, "--n-gpu-layers 99 needs the engine llama.cpp: .* not installed: .*install llama"),
+        ({"engine": "llama.cpp"}, "--engine llama.cpp: .* not installed: .*install llama"),
         ({"engine": "packed", "cache_type_k": "q8_0"}, "--cache-type-k q8_0 does not go with --engine packed"),
         ({"engine": "torch", "n_cpu_moe": 2}, "--n-cpu-moe 2 does not go with --engine torch"),
     ],

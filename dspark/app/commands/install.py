@@ -48,7 +48,7 @@ def install(
         Addon,
         typer.Argument(
             help="'llama' is llama.cpp, which runs GGUFs on any GPU. 'torch' is for --device cuda and for training. "
-            "'embedded' is the small model of that name, and 'plots' is matplotlib, for reports.",
+            "'embedded' is a quantised SmolLM2-135M, and 'plots' is matplotlib, for reports.",
         ),
     ],
     backend: Annotated[

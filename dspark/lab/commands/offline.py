@@ -15,7 +15,7 @@ def bench_offline(
     target: Target = "embedded",
     prompts: Annotated[int, typer.Option(min=1, max=128, help="The number of chats in the batch.")] = 64,
     max_tokens: Annotated[int, typer.Option(min=1, help="The maximum tokens of an answer.")] = 32,
-    slots: Annotated[int, typer.Option(min=1, help="The requests that each engine runs at once.")] = 8,
+    slots: Annotated[int, typer.Option(min=1, help="The requests that run at once, on both sides.")] = 8,
     repetitions: Annotated[int, typer.Option(min=1, help="How often each side answers the batch.")] = 6,
     as_json: Json = False,
 ) -> None:
