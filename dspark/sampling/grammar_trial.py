@@ -31,7 +31,7 @@ from dspark.sampling.schemas.writer import MAX_PROPERTIES
 CPU_SECONDS = 2.0
 _SCHEMAS_PER_FACTOR = 200
 _MAX_LIMIT_FACTOR = 32
-"""At 6,400 tools, llguidance runs out of 16-bit symbol ids. A larger factor would only make other grammars wait."""
+"""The factor for 6,400 tools, at which llguidance runs out of 16-bit symbol ids."""
 _STACK_BYTES = 1 << 20
 _WALKED_TOKENS = 8
 _LIMITS = LLParserLimits(verbose_errors=False)

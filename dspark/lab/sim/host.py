@@ -84,9 +84,9 @@ class Host(Process):
         """The number of proposals that the engine has verified."""
         self._idle_steps = 0
         self.last_progress_ns: dict[int, int] = {}
-        """By slot, when it last verified a worker's draft or, without a worker, finished a round."""
+        """The time at which each slot last verified a worker's draft or, without a worker, finished a round."""
         self.last_draft_not_needed_ns: dict[int, int] = {}
-        """By slot, when it last used prompt lookup or was in prefill. The liveness deadline restarts then."""
+        """The time at which each slot last used prompt lookup or was in prefill, which restarts its deadline."""
         self.requests_when_faults_ended: frozenset[str] = frozenset()
         """The ids of the requests that were in flight when fault injection stopped."""
         self.staging_checks: list[Callable[[], None]] = []
