@@ -92,12 +92,13 @@ class Wine:
         return "\\".join([drive, *path.relative_to(root).parts])
 
     @contextmanager
-    def started(self, *words, **variables):
+    def started(self, *words, piped=b"", **variables):
         """Python with these arguments. It needs pipes, and on drive C it does not find Linux's /sys."""
         command = ["wine", self.path(self._python), *(self.path(w) if isinstance(w, Path) else w for w in words)]
         environment = self.environment | variables | {"STARTED_AS": (mark := uuid.uuid4().hex)}
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "errors": "replace"}
         process = subprocess.Popen(command, cwd=self.home, env=environment, start_new_session=True, **pipes)
+        process.stdin.buffer.write(piped)
         process.stdin.close()
         started = Started(process, mark=mark)
         (reader := threading.Thread(target=started.read, daemon=True)).start()
