@@ -98,7 +98,7 @@ def test_there_and_back(parts, alone, groups, monkeypatch):
     assert [reader.ids for reader in readers] == alone
     assert rig.labelled("proposal_discards_total") == {}
     assert rig.labelled("lease_takeovers_total")["chosen"] == 4
-    for count in "drafted", "accepted":
+    for count in "drafted", "verified", "accepted":
         of_requests = sum(getattr(reader.last.stats, count) for reader in readers)
         assert sum(getattr(row, count) for row in served.rows().values()) == of_requests > 0
 

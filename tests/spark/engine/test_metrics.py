@@ -166,7 +166,7 @@ def test_version_names_every_worker() -> None:
     engine.metrics = Metrics(1)
     engine.metrics.alarms.set("pool_degraded", "why")
     unknown = {"wire_version": None, "slots": None, "epoch": None, "place": "remote", "is_used": True, "note": None}
-    unknown |= {"round_trip_ms": None, "drafted": 0, "accepted": 0, "gain": None, "freed_bytes": None}
+    unknown |= {"round_trip_ms": None, "drafted": 0, "verified": 0, "accepted": 0, "gain": None, "freed_bytes": None}
     engine.link.trouble = "--workers-file x: line 2"
     facts = EngineBridge(engine, "target", {"dtype": "fp32"}).describe()  # type: ignore[arg-type]
     assert facts == {
