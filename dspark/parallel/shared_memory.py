@@ -52,8 +52,9 @@ def open_on_all(
     path = path_of(epoch)
     shared = None
     try:
-        for is_my_turn in (rank == 0, rank > 0):
-            if is_my_turn:
+        # Rank 0 creates the file in the first phase, and the others open it in the second.
+        for opens_now in (rank == 0, rank > 0):
+            if opens_now:
                 with suppress(OSError):
                     shared = SharedMemory(path, rank, size, deadline_s)
             if vote(shared is not None):

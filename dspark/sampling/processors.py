@@ -173,7 +173,7 @@ def greedy_token(logits: Float32s, state: EditState | None = None) -> int:
 
 
 def peak_fills_nucleus(logits: Float32s, peak: np.floating, policy: SamplingPolicy) -> bool:
-    """Whether the best token surely reaches top_p alone, as in most rows of a cold text; a few logits tell."""
+    """Whether the best token surely reaches top_p alone, as it mostly does at a low temperature."""
     if policy.top_p >= 1 or policy.temperature > _COLD:
         return False
     near = logits[logits >= peak - np.float32(_FAR * policy.temperature)]

@@ -423,7 +423,7 @@ def test_doctor_for_people(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_doctor_says_why_a_transport_does_not_work(monkeypatch: pytest.MonkeyPatch) -> None:
     find = importlib.util.find_spec
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None if name == "ucxx" else find(name))
-    assert transport_check._ucx() == "ucxx is not installed: pip install 'ucxx-cu13>=0.52,<1'"
+    assert transport_check._ucx() == f"ucxx is not installed: {sys.executable} -P -m pip install 'ucxx-cu13>=0.52,<1'"
     monkeypatch.setattr(transport_check, "_WAIT_S", 0.0)
     assert "did not come back" in transport_check.round_trip("plain+tcp://127.0.0.1:0")
     with socket.socket() as taken:

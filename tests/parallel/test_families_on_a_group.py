@@ -161,9 +161,11 @@ def test_a_file_that_one_rank_cannot_restore_does_not_end_the_group(group_of):
 
 def test_the_disk_tier_closes_after_its_group_has_ended(group_of, tmp_path):
     with group_of(FAMILIES["qwen2"], "packed") as model:
-        server = serve(model, PrefixFiles(tmp_path, 1 << 30, "tiny"))
+        files = PrefixFiles(tmp_path, 1 << 30, "tiny")
+        server = serve(model, files)
         server.answer(PROMPT, max_tokens=16)
     server.engine.core.disk_tier.close(flush=True)
+    assert not files._watcher.is_alive()
 
 
 @pytest.mark.parametrize(("family", "hit"), [("qwen2", 32), ("qwen3.5", 33)])

@@ -12,13 +12,14 @@ from typing import Any
 from dspark.app.launcher.backends import CLOSE_S, Backend, Channel, ProcessChannel
 from dspark.app.launcher.cluster import Host
 from dspark.errors import UserError
+from dspark.process.packages import install_command
 
 try:
     import ray
     from ray.exceptions import RayError
     from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 except ImportError:
-    raise UserError("backend ray: run `pip install 'ray>=2.40,<3'`, here and on Ray's nodes") from None
+    raise UserError(f"backend ray: run `{install_command('ray>=2.40,<3')}`, here and on Ray's nodes") from None
 
 
 KINDS = ("CPU", "GPU")

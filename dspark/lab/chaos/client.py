@@ -13,6 +13,7 @@ from typing import Any
 
 from dspark.errors import UserError
 from dspark.lab.chaos.catalogue import Case
+from dspark.process.packages import install_command
 
 
 @dataclass(eq=False)
@@ -60,7 +61,7 @@ class Client:
         try:
             from openai import OpenAI
         except ImportError:
-            raise UserError("the load comes from the official client: pip install openai") from None
+            raise UserError(f"the load comes from the official client: {install_command('openai')}") from None
         self._openai = OpenAI(base_url=f"{url}/v1", api_key="none", timeout=deadline_s, max_retries=0)
         self._model = model
 

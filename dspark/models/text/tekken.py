@@ -11,6 +11,7 @@ from typing import Any
 from tokenizers import Tokenizer, processors
 
 from dspark.models.config import ModelConfigError, read_text
+from dspark.process.packages import install_command
 
 FILE = "tekken.json"
 
@@ -22,7 +23,7 @@ def converted(file: Path, template: str) -> tuple[Tokenizer, str, dict[str, Any]
     """
     needs = (
         f"{file.parent} has a {FILE} and no tokenizer.json, and two more packages are needed to read that: "
-        "run `pip install mistral-common 'transformers>=5.27'`, or use a GGUF of the model"
+        f"run `{install_command('mistral-common', 'transformers>=5.27')}`, or use a GGUF of the model"
     )
     # Without it transformers would go on, and give no template.
     if not template and find_spec("mistral_common") is None:

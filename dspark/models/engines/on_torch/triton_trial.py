@@ -8,6 +8,8 @@ from functools import cache
 
 from torch import Tensor
 
+from dspark.process.packages import install_command
+
 log = logging.getLogger(__name__)
 
 CLOSE = 0.05
@@ -19,7 +21,7 @@ def objection(kernels: Callable[[], Tensor], plain: Callable[[], Tensor], otherw
     try:
         found = kernels()
     except ImportError:
-        reason = "Triton is not installed (pip install triton)"
+        reason = f"Triton is not installed ({install_command('triton')})"
     except Exception as error:  # its compiler, the C compiler that it calls and the driver each have their own
         reason = f"Triton does not run here ({type(error).__name__}: {' '.join(str(error).split())[:200]})"
     else:

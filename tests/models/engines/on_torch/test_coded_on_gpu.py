@@ -62,7 +62,7 @@ def no_driver(*arguments):
 @pytest.mark.parametrize(
     ("kernels", "reason"),
     [
-        (None, "Triton is not installed (pip install triton)"),
+        (None, f"Triton is not installed ({sys.executable} -P -m pip install triton)"),
         (SimpleNamespace(ExpertSum=no_driver), "Triton does not run here (RuntimeError: no driver)"),
         (SimpleNamespace(ExpertSum=lambda *_: lambda x, *_: x * torch.nan), "Triton's kernels give wrong results here"),
     ],
