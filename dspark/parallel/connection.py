@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import selectors
 import socket
 import ssl
@@ -22,6 +23,7 @@ WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 """The errors by which a non-blocking socket asks to be called again."""
 _BUSY_POLL_S = 0.0005
 """The time for which a rank polls before it sleeps. Most waits within a pass are shorter, and waking up is slow."""
+_yield_core = getattr(os, "sched_yield", lambda: time.sleep(0))
 
 
 class OutOfStepError(OSError):
@@ -39,6 +41,8 @@ class Connection:
         self.peer = peer
         self.timeout_s = 0.0
         """The longest time that a duplex connection waits without any progress."""
+        self.stay_awake_s = 0.0
+        """The further time for which it polls within a transfer, while it lets any other thread have its core."""
         self._header = memoryview(bytearray(_HEADER.size))
         self._unsent: deque[bytes | memoryview] = deque()
         self._selector: selectors.BaseSelector | None = None
@@ -146,20 +150,22 @@ class Connection:
             into = into[count:]
 
     def _wait(self, events: int) -> None:
-        if not self._select(events, self.timeout_s):
+        if not self._select(events, self.timeout_s, self.stay_awake_s):
             raise TimeoutError("timed out")
 
-    def _select(self, events: int, timeout_s: float) -> bool:
+    def _select(self, events: int, timeout_s: float, stay_awake_s: float = 0) -> bool:
         selector = self._selector
         assert selector is not None
         try:
             if events != self._events:
                 selector.modify(self.socket, events)
                 self._events = events
-            poll_until_s = time.perf_counter() + self._busy_poll_s
-            while time.perf_counter() < poll_until_s:
+            busy_until_s = time.perf_counter() + self._busy_poll_s
+            while (now_s := time.perf_counter()) < busy_until_s + stay_awake_s:
                 if selector.select(0):
                     return True
+                if now_s > busy_until_s:
+                    _yield_core()
             # A process that was itself stopped looks once more before it blames its peer.
             return bool(selector.select(timeout_s) or selector.select(0))
         except (ValueError, KeyError):  # another thread has closed the selector

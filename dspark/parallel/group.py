@@ -39,6 +39,8 @@ Result = TypeVar("Result")
 _MAX_PLAN_BYTES = 1 << 31
 _MAX_PAIRED_PLAN_BYTES = 1 << 28
 """The limit between paired machines, which belong to different owners."""
+_PAIRED_STAY_AWAKE_S = 0.02
+"""The time for which a paired machine's core stays awake in an exchange. Sleeping there slows a pass down."""
 _IDLE_S = 1.0
 _REASON_S = 0.5
 _LATE_REASON_S = 5.0
@@ -122,6 +124,7 @@ class RankGroup:
         membership = Membership(rank, epoch, list(hosts), [Connection(work, peer)], [Connection(heartbeats, peer)])
         group = cls(membership, load_deadline_s, step_deadline_s, compact=True, weights=weights)
         group._max_plan_bytes = _MAX_PAIRED_PLAN_BYTES
+        membership.work[0].stay_awake_s = _PAIRED_STAY_AWAKE_S
         return group
 
     def connect(self, backend: str, device: str) -> None:
