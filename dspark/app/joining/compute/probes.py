@@ -139,9 +139,12 @@ def time_passes(target: Target, decode_tokens: int) -> PassTimes:
 
 
 def _time_calls(call: Callable[[], None], *, max_calls: int, budget_s: float) -> list[float]:
-    """Repeat `call` until either limit is reached, and return each duration in seconds."""
+    """Repeat `call` until either limit is reached, and return each duration in seconds.
+
+    There are at least two calls, since the first pays for page faults and for TCP's slow start.
+    """
     durations_s: list[float] = []
-    while len(durations_s) < max_calls and sum(durations_s) < budget_s:
+    while len(durations_s) < 2 or (len(durations_s) < max_calls and sum(durations_s) < budget_s):
         started_s = time.perf_counter()
         call()
         durations_s.append(time.perf_counter() - started_s)
