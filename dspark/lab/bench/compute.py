@@ -43,6 +43,7 @@ class Options:
     target: str
     speculative: str
     cables: Sequence[Cable]
+    control: bool
     slow_partner: bool
     wifi: bool
     gathers: bool
@@ -85,6 +86,8 @@ def run(options: Options, log: Callable[[str], None]) -> dict[str, Any]:
         runner.enter_context(bound_to(cores.target))
         alone = FirstSide(ALONE, testbed)
         rows = [_Row(alone), *_list_rows(options, testbed, layers)]
+        if options.control:
+            rows.append(_Row(compute_servers.Control(testbed, alone)))
         for row in rows:
             replace(row, cable=row.start_cable).prepare(testbed)
             runner.start(row.server)

@@ -8,6 +8,7 @@ import socket
 import sys
 import time
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -19,6 +20,7 @@ from dspark.errors import UserError
 from dspark.lab.bench.llama_servers import NEVER, LlamaServer, Peer
 from dspark.lab.bench.peer_servers import START_TIMEOUT_S, Capacity, DsparkServer, dspark_child
 from dspark.lab.bench.remote_pair import Split
+from dspark.lab.bench.streamed_completions import Answer, Body, ask
 from dspark.lab.bench.wire_peers import bound_to
 from dspark.lab.chaos.joined_cluster import pair_stores
 from dspark.lab.chaos.processes import Child, cpu_seconds, process_tree, rss_kib
@@ -104,6 +106,27 @@ class FirstSide(DsparkServer):
     def __init__(self, name: str, testbed: Testbed, arguments: Sequence[str] = ()) -> None:
         super().__init__(name, testbed.target, testbed.speculative, testbed.capacity, [*testbed.threads, *arguments])
         self.child.environment["HF_HUB_OFFLINE"] = "1"
+
+
+class Control(FirstSide):
+    """A whole server on the second machine's cores, which gives each request to `twin` too, and counts the slower one.
+
+    Two real machines would each keep their speed. What is missing here is lost to the computer that they share.
+    """
+
+    def __init__(self, testbed: Testbed, twin: FirstSide) -> None:
+        super().__init__("each of two whole servers at once", testbed)
+        self._cores = testbed.cores.worker
+        self._twin = twin
+
+    def start(self) -> None:
+        with bound_to(self._cores):
+            super().start()
+
+    def _answer(self, body: Body) -> Answer:
+        with ThreadPoolExecutor() as pool:
+            answers = pool.map(ask, (self.url, self._twin.url), (body, body))
+            return max(answers, key=lambda answer: answer.total_s)
 
 
 class ComputePair(FirstSide):

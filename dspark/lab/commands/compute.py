@@ -27,6 +27,9 @@ def compute(
             "'fast', and may add milliseconds of round trip, as in fast+0.25. An empty list leaves these rows out."
         ),
     ] = "fast,300",
+    control: Annotated[
+        bool, typer.Option("--control", help="Add two whole servers at once, to see how much they slow each other.")
+    ] = False,
     slow_partner: Annotated[bool, typer.Option("--slow-partner", help="Add a partner of half the speed.")] = False,
     wifi: Annotated[
         bool, typer.Option("--wifi", help="Add a link of 30 Mbit/s and 20 ms, on which the server should decline.")
@@ -65,6 +68,7 @@ def compute(
         target=target,
         speculative=speculative_config,
         cables=list(dict.fromkeys(cables)),
+        control=control,
         slow_partner=slow_partner,
         wifi=wifi,
         gathers=gathers,
