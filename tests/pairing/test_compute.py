@@ -100,6 +100,7 @@ class Supervised:
         self.spark = mock.Mock(group_facts={}, engine=mock.Mock(is_busy=False, replace_target=lambda load: done))
         monkeypatch.setattr(supervisor, "POLL_INTERVAL_S", 0.01)
         monkeypatch.setattr(supervisor, "RECHECK_INTERVAL_S", 0.01)
+        monkeypatch.setattr(supervisor, "RETIMING_PAUSES_S", (0, 0))
         monkeypatch.setattr(supervisor, "Partner", lambda *arguments, **options: self.partner)
         monkeypatch.setattr(supervisor, "find_obstacle", lambda engine: None)
         monkeypatch.setattr(supervisor.ComputeSupervisor, "_measure", lambda *arguments: self.costs)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cache
 
 from dspark.pairing.host import GuestState, Host
-from dspark_proto.join.messages import DRAFTS, Phase, Status
+from dspark_proto.join.messages import COMPUTE, DRAFTS, Phase, Status
 from dspark_spark.drafting.choice.machines import PairedMachine
 from dspark_spark.drafting.leases import WorkerStatus
 
@@ -37,7 +37,7 @@ class DraftingGuests:
         error = guest.status.reason if phase == "failed" else None
         status = WorkerStatus(guest.name, "connecting", 0, error, note=note, round_trip_ms=round_trip_ms)
         endpoint = self._endpoint_for(guest.key, DRAFTS) if phase == "ready" else None
-        return PairedMachine(status, endpoint)
+        return PairedMachine(status, endpoint, joined_for_speed=COMPUTE in guest.services)
 
 
 def _describe_phase(phase: Phase, status: Status) -> str:

@@ -145,3 +145,11 @@ def test_without_a_local_drafter_any_machine_will_do():
     assert server.rounds(100).asked == ["far"] * 100
     server.links.clear()
     assert server.seconds(60).starts == 0
+
+
+@pytest.mark.parametrize(("joined_for_speed", "used"), [((), "far"), (("far",), LOCAL)])
+def test_a_machine_that_joined_for_speed_does_not_draft_at_a_small_loss(joined_for_speed, used):
+    server = Server()
+    server.rules.joined_for_speed = frozenset(joined_for_speed)
+    server.links["far"] = 18
+    assert server.rounds(200).rules.used == {used}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import socket
 import statistics
 import struct
@@ -107,20 +108,17 @@ def _receive(connection: socket.socket, size: int) -> bytearray:
 def measure_speed(threads: int) -> float:
     """Return how many four-bit weights this machine multiplies in a second, with the kernels of a decode pass.
 
-    Only the ratio of two machines' results has a meaning. The best repetition counts, since other work only slows one.
+    Only the ratio of two machines' results has a meaning. The fastest twentieth of many short products counts, since
+    other work only slows them.
     """
     kind = gguf.GGMLQuantizationType.Q4_0
     values = np.sin(np.arange(VERIFIED_TOKENS * _MATRIX_WIDTH, dtype=np.float32)).reshape(VERIFIED_TOKENS, -1)
     rows = np.tile(gguf.quantize(values[:1], kind).view(np.uint8), (_MATRIX_WIDTH, 1))
     names = [str(number) for number in range(_MATRIX_COUNT)]
     panels = Panels(dict.fromkeys(names, StoredTensor(int(kind), rows, (_MATRIX_WIDTH, _MATRIX_WIDTH))))
-    matrices = [panels.matrix(name, narrow=True) for name in names]
-
-    def multiply() -> None:
-        for matrix in matrices:
-            panels.product(matrix, values, threads)
-
-    return _MATRIX_COUNT * _MATRIX_WIDTH**2 / min(_time_calls(multiply, max_calls=20, budget_s=1.0))
+    matrices = itertools.cycle([panels.matrix(name, narrow=True) for name in names])
+    durations_s = _time_calls(lambda: panels.product(next(matrices), values, threads), max_calls=400, budget_s=1.5)
+    return _MATRIX_WIDTH**2 / statistics.quantiles(durations_s, n=20, method="inclusive")[0]
 
 
 def time_passes(target: Target, decode_tokens: int) -> PassTimes:
@@ -135,10 +133,10 @@ def time_passes(target: Target, decode_tokens: int) -> PassTimes:
 
     prefill_s = _time_calls(lambda: run_pass(prefill_tokens, [prefill_tokens - 1]), max_calls=3, budget_s=0.5)
     decode_s = _time_calls(lambda: run_pass(decode_tokens, None), max_calls=9, budget_s=1.0)
-    return PassTimes(statistics.median_low(decode_s), min(prefill_s))
+    return PassTimes(min(decode_s), min(prefill_s))  # a pass has enough exchanges to average the link's jitter
 
 
-def _time_calls(call: Callable[[], None], *, max_calls: int, budget_s: float) -> list[float]:
+def _time_calls(call: Callable[[], object], *, max_calls: int, budget_s: float) -> list[float]:
     """Repeat `call` until either limit is reached, and return each duration in seconds.
 
     There are at least two calls, since the first pays for page faults and for TCP's slow start.

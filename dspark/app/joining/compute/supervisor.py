@@ -39,6 +39,8 @@ POLL_INTERVAL_S = 0.2
 IDLE_WAIT_S = 30.0
 """The time for which splitting waits for running requests to end, since it makes them prefill their text again."""
 RECHECK_INTERVAL_S = 300.0
+RETIMING_PAUSES_S = (0.0, 3.0, 10.0)
+"""The pause before each attempt to see a gain. A machine may be busy for a moment, such as after its download."""
 MIN_RETRY_S = 2.0
 MAX_RETRY_S = 3600.0
 DECLINED_RETRY_S = 600.0
@@ -204,8 +206,9 @@ class ComputeSupervisor:
         )
 
     def _check_gain(self, name: str, group: RankGroup, costs: sizing.CostModel) -> None:
-        """Time the group's passes, and report their gain. Raises DeclinedError if three in a row show none."""
-        for _ in range(3):
+        """Time the group's passes, and report their gain. Raises DeclinedError if no attempt shows one."""
+        for pause_s in RETIMING_PAUSES_S:
+            group.heartbeats.ended.wait(pause_s)
             gain = sizing.Gain.of(costs.alone, self._time_passes())
             group.check()  # otherwise the fallback may have been timed
             if gain.pays or self._is_forced:

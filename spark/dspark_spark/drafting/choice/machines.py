@@ -44,6 +44,8 @@ class PairedMachine:
 
     row: WorkerStatus
     endpoint: str | None = None
+    joined_for_speed: bool = False
+    """Whether it has offered to compute, and so should not draft at any loss of speed."""
 
 
 class MemberSync:
@@ -103,6 +105,7 @@ class MemberSync:
             if one.endpoint is not None
         }
         self._choice.outside = {one.row.address: one.row for one in machines}
+        self._choice.rules.joined_for_speed = frozenset(one.row.address for one in machines if one.joined_for_speed)
         if listed.keys() != self._listed.keys():
             self._pool.set_members([*self._named, *listed.values()])
             self._listed = listed

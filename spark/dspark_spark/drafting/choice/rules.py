@@ -36,6 +36,8 @@ MIN_TRIAL_GAIN = 0.95
 """The speedup over the local drafter that passes a trial. A few percent are a fair price for the freed memory."""
 MIN_KEPT_GAIN = 0.90
 """The speedup below which a kept machine gets a new trial."""
+MIN_SPEED_GAIN = 0.99
+"""The speedup that replaces both for a machine that has joined to add speed, where freed memory excuses no loss."""
 ROUNDS = 12
 """The number of rounds in a measurement, and between two reviews of a kept machine."""
 MAX_DRAFTLESS_STEPS = 16
@@ -91,6 +93,8 @@ class Rules:
         self.used: frozenset[str] = frozenset([LOCAL])
         self.trial: str | None = None
         self.standings: dict[str, MachineRecord] = {}
+        self.joined_for_speed: frozenset[str] = frozenset()
+        """The machines that must reach `MIN_SPEED_GAIN`. Any thread may replace this set."""
         self.ranking = Ranking(ROUNDS)
         self.on_change: Callable[[], None] = lambda: None
         self._in_passes = in_passes
@@ -125,7 +129,7 @@ class Rules:
             waits.seen.append(wait)
             waits.is_measured |= len(waits.seen) >= ROUNDS
             if name != LOCAL and self._rounds % ROUNDS == 0:
-                self._review_kept(self.standings[name], 0)
+                self._review_kept(name, 0)
 
     def record_draftless_step(self) -> None:
         """Record a step that asked for no drafts, because speculation is paused or the worker is not ready."""
@@ -136,7 +140,7 @@ class Rules:
             waits = self._waits(name)
             waits.is_measured = len(waits.seen) > 1
             if name != LOCAL:
-                self._review_kept(self.standings[name], -LAST_ROUNDS)
+                self._review_kept(name, -LAST_ROUNDS)
 
     def update(self, now_s: float, up: Mapping[str, float | None], leaving: Sequence[str] = ()) -> bool:
         """Update the choice, and return whether `used` has changed.
@@ -209,7 +213,11 @@ class Rules:
         if not (record.waits.is_measured and self._local_waits.is_measured):
             return
         gain = estimate_gain(self._local_waits.seen, record.waits.seen)
-        if gain.upper_bound >= MIN_TRIAL_GAIN:
+        if name in self.joined_for_speed:
+            has_passed = gain.measured >= MIN_SPEED_GAIN
+        else:
+            has_passed = gain.upper_bound >= MIN_TRIAL_GAIN
+        if has_passed:
             record.verdict = "kept"
             record.rejection_reason = None
             text = "%s drafts from now on: answers are %.2f times as fast as with the local drafter"
@@ -227,11 +235,13 @@ class Rules:
         record.gain = round(gain.measured, 3)
         self.trial = None
 
-    def _review_kept(self, record: MachineRecord, first: int) -> None:
+    def _review_kept(self, name: str, first: int) -> None:
         """Schedule a new trial for a kept machine if its waits from index `first` on are too long."""
+        record = self.standings[name]
+        min_gain = MIN_SPEED_GAIN if name in self.joined_for_speed else MIN_KEPT_GAIN
         if record.verdict == "kept" and self._local_waits.is_measured and len(record.waits.seen) > 1:
             gain = estimate_gain(self._local_waits.seen, list(record.waits.seen)[first:])
-            if gain.upper_bound < MIN_KEPT_GAIN:
+            if gain.upper_bound < min_gain:
                 record.verdict = "untried"
             elif not first:
                 record.gain = round(gain.measured, 3)
