@@ -9,7 +9,7 @@ TOOL = Schema("tools[0]", "{}")
 
 
 def test_no_number_of_tools_holds_the_compiler_for_much_more_than_a_minute():
-    seconds = [grammar_trial.CPU_SECONDS * grammar_trial.shares([TOOL] * count) for count in (1, 1000, 30_000)]
+    seconds = [grammar_trial.CPU_SECONDS * grammar_trial.limit_factor([TOOL] * count) for count in (1, 1000, 30_000)]
     assert seconds == [2, 12, 64]
 
 

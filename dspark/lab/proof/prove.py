@@ -134,7 +134,7 @@ def _served(options: ProveOptions, subject: Subject, proof: Proof, log: Log) -> 
         worker_process(pair) as worker,
         worker_process(siblings := with_draft_model(pair)) as sibling,
     ):
-        drafts: dict[str, Any] = {"draft_temperature": tier2.DRAFT_TEMPERATURE, "group": group}
+        drafts: dict[str, Any] = {"draft_temperature": tier2.DRAFT_TEMPERATURE, "load_group": group and group.load}
         with serve(pair, worker, observer, deadline_ms=tier2.DEADLINE_MS, **drafts) as served:
             tier2.run(served, sizes, options.seed, evidence, log)
             sources.series(served, served_sources.BESIDE)

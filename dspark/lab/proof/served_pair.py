@@ -17,9 +17,9 @@ import signal
 import tempfile
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -33,7 +33,6 @@ from dspark.lab.proof.observer import Observer
 from dspark.lab.proof.target_distribution import checked_dtype
 
 if TYPE_CHECKING:
-    from dspark.lab.proof.served_group import ServedGroup
     from dspark_spark.build import Spark
     from dspark_spark.engine.pacing.depth import DepthPlanner
 
@@ -283,12 +282,13 @@ def serve(
     adaptive_depth: bool = Decoding().adaptive_depth,
     planner: type[DepthPlanner] | None = None,
     remembers: bool = False,
-    group: ServedGroup | None = None,
+    load_group: Callable[[ModelOptions, VerifierOptions], AbstractContextManager[Spark]] | None = None,
     **speculative: object,
 ) -> Iterator[Served]:
     """Engine and endpoint of this process, with the observer between engine and verification.
 
     The settings are the served ones; without a ``planner``, depths follow the times of ``steady_depth``.
+    ``load_group`` loads the verifier as a group of ranks.
 
     ``speculative`` has fields of the speculative config, e.g. ``draft_temperature``. Proposals are verified token by
     token, unless it says otherwise or inside ``Served.block_rule``.
@@ -306,10 +306,10 @@ def serve(
             verifier = VerifierOptions(
                 decoding=decoding, remembering=remembering, worker_addresses=[address] if address else []
             )
-            if group is None:
+            if load_group is None:
                 spark = standalone.load_spark(machine, verifier)
             else:
-                spark = stack.enter_context(group.load(machine, verifier))
+                spark = stack.enter_context(load_group(machine, verifier))
         stack.enter_context(_observed(observer))
         stack.callback(spark.engine.stop)
         spark.engine.start()

@@ -470,7 +470,9 @@ def test_the_command_is_red_with_a_planted_mutant() -> None:
 def test_a_group_is_compared_with_whole_rows_and_an_unrefined_span_is_seen(served, monkeypatch):
     group = ServedGroup(2)
     evidence = Evidence()
-    with serve(served.pair, served.worker, Observer(), deadline_ms=tier2.DEADLINE_MS, group=group) as on_ranks:
+    with serve(
+        served.pair, served.worker, Observer(), deadline_ms=tier2.DEADLINE_MS, load_group=group.load
+    ) as on_ranks:
         group.run_further_requests(on_ranks, [1, 2])
         group.report(evidence, tier2.TIER)
         monkeypatch.setattr(group_verification._TargetRows, "refine", lambda self, queries: None)

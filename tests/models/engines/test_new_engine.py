@@ -245,6 +245,7 @@ def test_a_drafter_that_needs_taps_is_refused_if_named_and_else_replaced(reciter
     (tmp_path / "config.json").write_text(
         json.dumps(config | {"vocab_size": 256, "num_target_layers": 4, "mask_token_id": 0})
     )
+    (tmp_path / "model.safetensors").touch()  # without weights, the folder would stand for its GGUF
     machine, said = ModelOptions(reciter, dtype="packed"), []
     with pytest.raises(ModelConfigError, match="the engine toy gives no taps: name a draft model"):
         standalone.open_pair(machine, json.dumps({"model": str(tmp_path)}))

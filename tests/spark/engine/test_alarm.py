@@ -148,7 +148,7 @@ def test_a_drafter_that_is_never_right_raises_it_on_the_production_path(
         return logits
 
     monkeypatch.setattr(parts.network, "base_logits", one_sided)
-    monkeypatch.setattr(rig.wire.worker._chains.drafter, "_copy", False)
+    monkeypatch.setattr(rig.wire.worker._chains.drafter, "_favours_repetition", False)
     reader = rig.answer([3, 14, 15], max_tokens=100, logit_bias={banned: -100.0})
     assert reader.ids == honest.ids
     assert reader.last.stats.accepted == 0
