@@ -17,7 +17,7 @@ HERE = Path(__file__).resolve().parent
 TUNING = HERE / "llama.cmake"
 X86_FEATURES = {"SSE42": "sse4_2", "AVX": "avx", "AVX2": "avx2", "BMI2": "bmi2", "FMA": "fma", "F16C": "f16c"}
 SETTINGS = {
-    "LLAVA_BUILD": "OFF",
+    "LLAVA_BUILD": "ON",
     "GGML_NATIVE": "OFF",
     "GGML_CCACHE": "OFF",
     "GGML_RPC": "ON",

@@ -16,6 +16,8 @@ FINAL_NORM = 0xFFFF
 """The layer number that stands for the tap after the final norm, which is the input of the LM head."""
 PANEL = 32
 """The maximum number of positions that an engine saves as one unit."""
+MAX_WHOLE_SPAN_TOKENS = RING_SPARE_TOKENS
+"""The longest image span that an engine computes in one piece."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,6 +88,14 @@ class Description(TargetSizes):
     """Whether each request with drafts takes a pass of its own, as with llama.cpp's snapshots of a recurrent state."""
     shares_cells: bool = False
     """Whether `copy_kv` shares the source's memory instead of copying it, so that the KV pool counts it once."""
+    takes_images: bool = False
+    """Whether the forward pass reads `Segment.images`."""
+    needs_whole_image_spans: bool = False
+    """Whether no segment, cached prefix or saved state may begin or end inside an image span.
+
+    That is so if the tokens of a span attend to each other in both directions, or share one position in the KV cache.
+    Such a span has at most `MAX_WHOLE_SPAN_TOKENS` tokens.
+    """
 
     @property
     def ring_positions(self) -> int:

@@ -24,6 +24,25 @@ Taps: TypeAlias = NDArray[np.uint16]
 """The bits of bf16 values, for which numpy has no type."""
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class ImageSpan:
+    """Consecutive positions of a sequence whose inputs are the embeddings of an image. They cover a grid row by row.
+
+    With M-RoPE, a span advances the rotary position only by the longer side of its grid. Everywhere else, such as in
+    `Segment.start` and `Target.copy_kv`, each image token counts as one position.
+    """
+
+    start: int
+    grid_width: int
+    grid_height: int
+    embeddings: NDArray[np.float32] | None = None
+    """An array of shape [tokens, hidden]. It is needed only by a segment that overlaps the span."""
+
+    @property
+    def end(self) -> int:
+        return self.start + self.grid_width * self.grid_height
+
+
 @dataclass(frozen=True, slots=True)
 class Segment:
     """The new tokens of one request. They take the positions [start, start + len(tokens)) of `slot`."""
@@ -36,6 +55,12 @@ class Segment:
 
     The default is `start + 1`, since the first token is usually an anchor, which is never rejected. A target with a
     recurrent state keeps what it needs to roll back to the floor, but for at most `Description.rollback` positions.
+    """
+    images: Sequence[ImageSpan] = ()
+    """All image spans of the sequence in ascending order, also those before and after this segment.
+
+    The target ignores the values of `tokens` within a span, which may lie outside the vocabulary. Only a target with
+    `Description.takes_images` gets any.
     """
 
 

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from dspark.images.interface import PromptImage
 from dspark.sampling.dry import MAX_TAIL_TOKENS as MAX_TAIL_TOKENS
 from dspark.sampling.dry import Breakers as Breakers
 from dspark.sampling.dry import DryPenalty as DryPenalty
@@ -120,6 +121,8 @@ class GenerateRequest:
     """Requests share cached prefixes only if their salts are equal."""
     prediction: tuple[int, ...] = ()
     """The tokens that the client expects much of the answer to consist of."""
+    images: tuple[PromptImage, ...] = ()
+    """The images of the prompt, in ascending order."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,1 @@
+"""Turns the image files of a request into embeddings that a target takes in place of tokens."""
