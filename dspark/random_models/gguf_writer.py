@@ -19,6 +19,9 @@ from tokenizers.pre_tokenizers import ByteLevel
 
 from dspark.models.text.gguf_vocabulary import GgufTokenizer
 
+_UINT64_ARRAYS = ("ple.layer_multipliers", "ple.head_offsets", "ple.head_vocab_sizes")
+"""The constants of an n-gram hash, which llama.cpp takes only in this type."""
+
 
 @contextmanager
 def new_gguf(
@@ -36,7 +39,8 @@ def new_gguf(
     with closing(gguf.GGUFWriter(path, architecture, **split)) as writer:  # type: ignore[arg-type]
         for key, value in (sizes or {}).items():
             kind = gguf.GGUFValueType.UINT32 if type(value) is int else gguf.GGUFValueType.get_type(value)
-            writer.add_key_value(f"{architecture}.{key}", value, kind)
+            item_kind = gguf.GGUFValueType.UINT64 if key in _UINT64_ARRAYS else None
+            writer.add_key_value(f"{architecture}.{key}", value, kind, item_kind)
         if vocabulary is not None:
             _add_vocabulary(writer, vocabulary)
         yield writer

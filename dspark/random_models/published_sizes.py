@@ -5,13 +5,17 @@ A further model is a function for one of its layers, and a line in `MODELS`.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from itertools import accumulate, count, islice
 from typing import Any, TypeAlias
 
 Shapes: TypeAlias = dict[str, tuple[int, ...]]
 """The shape of each tensor by its name, with the input dimension last."""
 Metadata: TypeAlias = Mapping[str, Any]
+NGRAM_TABLE = "per_layer_token_embd.weight"
+_NGRAM_HEADS = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,13 +40,20 @@ class Model:
 
     def shapes(self) -> Shapes:
         hidden = self.metadata["embedding_length"]
-        found: Shapes = {"token_embd.weight": (self.vocab, hidden), "output_norm.weight": (hidden,)}
+        found: Shapes = {"token_embd.weight": (self.vocab, hidden)}
+        if "hyper_connection.count" in self.metadata:
+            found |= _last_mixer(self.metadata, "output_hc")
+        else:
+            found["output_norm.weight"] = (hidden,)
         if not self.tied:
             found["output.weight"] = (self.vocab, hidden)
         if self.architecture == "gemma4":
             found["rope_freqs.weight"] = (self.metadata["attention.key_length"] // 2,)
         for number in range(self.metadata["block_count"]):
             found |= {f"blk.{number}.{name}": shape for name, shape in self.layer(self.metadata, number).items()}
+        if "ple.layers" in self.metadata:
+            table_rows = sum(self.metadata["ple.head_vocab_sizes"])
+            found[NGRAM_TABLE] = (table_rows, self.metadata["embedding_length_per_layer_input"])
         return found
 
 
@@ -144,6 +155,72 @@ def _delta_net(sizes: Metadata) -> Shapes:
     }
 
 
+def _qwen4_layer(sizes: Metadata, number: int) -> Shapes:
+    """Return a layer's tensors. Matrices with the same input are joined, as llama.cpp's converter writes them."""
+    hidden = sizes["embedding_length"]
+    all_streams = sizes["hyper_connection.count"] * hidden
+    is_head = number == sizes["block_count"] - 1
+    shapes = _mixer(sizes, "hc_attn") | _mixer(sizes, "hc_ffn")
+    shapes |= _experts(sizes) | _mlp(sizes, "expert_shared_feed_forward_length", "_shexp")
+    shapes |= _norms(sizes, "ffn_gate_inp_shexp")
+    if is_head:
+        shapes |= _norms(sizes, "nextn.enorm") | _last_mixer(sizes, "nextn.hc_head")
+        shapes["nextn.hnorm.weight"] = (all_streams,)
+        shapes["nextn.eh_proj.weight"] = (hidden, 2 * hidden)
+    if number in sizes["ple.layers"]:
+        shapes |= {f"ple_norm_{part}.weight": (all_streams,) for part in ("key", "query", "conv")}
+        shapes["ple_key.weight"] = (all_streams, hidden)
+        shapes["ple_value.weight"] = (hidden, hidden)
+        shapes["ple_conv1d.weight"] = (all_streams, sizes["ple.conv_kernel"])
+    if is_head or (number + 1) % sizes["full_attention_interval"] == 0:
+        shapes |= _attention(sizes) | _indexer(sizes)
+        return shapes | {"attn_q.weight": (2 * shapes["attn_q.weight"][0], hidden)}
+    shapes |= _delta_net(sizes)
+    for joined, parts in (("attn_qkv_gate", ("attn_qkv", "attn_gate")), ("ssm_beta_alpha", ("ssm_beta", "ssm_alpha"))):
+        shapes[f"{joined}.weight"] = (sum(shapes.pop(f"{part}.weight")[0] for part in parts), hidden)
+    return shapes
+
+
+def _last_mixer(sizes: Metadata, name: str) -> Shapes:
+    """Return the tensors of a mixer that only reads the residual streams."""
+    all_streams = sizes["hyper_connection.count"] * sizes["embedding_length"]
+    rank = sizes["hyper_connection.low_rank"]
+    return {
+        f"{name}_norm.weight": (all_streams,),
+        f"{name}_down.weight": (rank, all_streams),
+        f"{name}_up.weight": (all_streams, rank),
+    }
+
+
+def _mixer(sizes: Metadata, name: str) -> Shapes:
+    """Return the tensors of a sublayer's mixer, which also has a write gate for each stream."""
+    shapes = _last_mixer(sizes, name)
+    rank, all_streams = shapes.pop(f"{name}_down.weight")
+    return shapes | {f"{name}_down_inject.weight": (rank + sizes["hyper_connection.count"], all_streams)}
+
+
+def _indexer(sizes: Metadata) -> Shapes:
+    hidden = sizes["embedding_length"]
+    head = sizes["attention.indexer.key_length"]
+    return {
+        "indexer.q_proj.weight": (sizes["attention.indexer.head_count"] * head, hidden),
+        "indexer.k_proj.weight": (head, hidden),
+        "indexer.q_norm.weight": (head,),
+        "indexer.k_norm.weight": (head,),
+    }
+
+
+def ngram_heads(min_rows: int) -> Metadata:
+    """Return the GGUF keys that divide an n-gram table among its heads, which get the primes from `min_rows` on."""
+    primes = (number for number in count(max(2, min_rows)) if _is_prime(number))
+    head_rows = list(islice(primes, _NGRAM_HEADS))
+    return {"ple.head_vocab_sizes": head_rows, "ple.head_offsets": [0, *accumulate(head_rows[:-1])]}
+
+
+def _is_prime(number: int) -> bool:
+    return all(number % divisor for divisor in range(2, math.isqrt(number) + 1))
+
+
 _QWEN3_30B_A3B = {
     "block_count": 48,
     "context_length": 40_960,
@@ -199,6 +276,24 @@ _QWEN3_6_35B_A3B = _QWEN3_5_4B | {
     "expert_feed_forward_length": 512,
     "expert_shared_feed_forward_length": 512,
 }
+# No published file was available. The rotary base is Qwen3.8-Flash-Next's, and the hash's constants are arbitrary.
+_QWEN4_35B_A3B = _QWEN3_6_35B_A3B | {
+    "context_length": 1_048_576,
+    "hyper_connection.count": 4,
+    "hyper_connection.low_rank": 256,
+    "attention.compress_ratios": [0, 0, 0, 4] * 10 + [4],
+    "attention.indexer.head_count": 4,
+    "attention.indexer.key_length": 128,
+    "attention.indexer.top_k": 2048,
+    "embedding_length_per_layer_input": 128,
+    "ple.layers": [1],
+    "ple.ngram_size": 3,
+    "ple.heads_per_ngram": _NGRAM_HEADS // 2,
+    "ple.conv_kernel": 4,
+    "ple.eos_token_id": 0,
+    "ple.layer_multipliers": [23_456_789_012_345, 17_320_508_075_689, 31_415_926_535_897],
+    **ngram_heads(10_000_000),
+}
 _GPT_OSS_20B = {
     "block_count": 24,
     "context_length": 131_072,
@@ -253,6 +348,7 @@ MODELS = {
     "qwen3.5-9b": Model("qwen35", 248_320, False, _QWEN3_5_9B, _qwen3_5_layer, thinks=True),
     "qwen3.8-27b": Model("qwen35", 248_320, False, _QWEN3_8_27B, _qwen3_5_layer, thinks=True),
     "qwen3.6-35b-a3b": Model("qwen35moe", 248_320, False, _QWEN3_6_35B_A3B, _qwen3_5_layer, thinks=True),
+    "qwen4-35b-a3b": Model("qwen4exp", 248_320, False, _QWEN4_35B_A3B, _qwen4_layer, thinks=True),
     "gemma-4-12b": _gemma4(48, 3840, 15_360, 16, (1, 8)),
     "gemma-4-26b-a4b": _gemma4(
         30, 2816, 2112, 16, (2, 8), expert_count=128, expert_used_count=8, expert_feed_forward_length=704

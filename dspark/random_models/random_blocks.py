@@ -11,7 +11,7 @@ from gguf import GGMLQuantizationType as Format
 from numpy.typing import NDArray
 
 _POOL = 262_147
-"""Blocks of each format, used in a circle. It is a prime above the rows of any matrix, so no two rows are equal."""
+"""Blocks of each format, used in a circle. It is a prime, so only an n-gram table is long enough to repeat a row."""
 _CHUNK = 32_768
 """Blocks that are made at once."""
 _FACTORS = {Format.Q8_0: {0: 1.0}, Format.Q5_0: {0: 1.0}, Format.Q4_K: {0: 1.0, 2: 7.5}, Format.Q6_K: {208: 1.0}}
@@ -26,8 +26,8 @@ class RandomBlocks:
 
     def matrix(self, kind: Format, sizes: NDArray[np.float32], columns: int) -> Iterator[NDArray[np.generic]]:
         """A matrix in pieces of whole rows. Its weights have the mean 0, and in each row the deviation in `sizes`."""
-        if kind == Format.F32:
-            yield self._random.standard_normal((len(sizes), columns), np.float32) * sizes[:, None]
+        if kind in (Format.F32, Format.F16, Format.BF16):
+            yield gguf.quantize(self._random.standard_normal((len(sizes), columns), np.float32) * sizes[:, None], kind)
             return
         pool, deviation = _pool(kind)
         width = columns // gguf.GGML_QUANT_SIZES[kind][0]

@@ -24,12 +24,14 @@ from dspark.models.text.gguf_vocabulary import GgufTokenizer
 from dspark.process.signals import exit_on_signals
 from dspark.random_models import tiny_hybrid
 from dspark.random_models.gguf_writer import announce, new_gguf, stored_bytes
-from dspark.random_models.published_sizes import MODELS, Model
+from dspark.random_models.published_sizes import MODELS, NGRAM_TABLE, Metadata, Model, ngram_heads
 from dspark.random_models.random_blocks import RandomBlocks
 
 MIXES = {"Q4_K_M": gguf.LlamaFileType.MOSTLY_Q4_K_M, "Q8_0": gguf.LlamaFileType.MOSTLY_Q8_0}
-_INTO_THE_STREAM = ("attn_output", "ssm_out", "ffn_down")
+_INTO_THE_STREAM = (".attn_output", ".ssm_out", ".ffn_down", ".ple_value")
 _IN_FLOATS = ("ffn_gate_inp", "ssm_conv1d", ".bias")
+_IN_HALVES = {"indexer.q_proj": Format.BF16, "indexer.k_proj": Format.BF16, "ple_conv1d": Format.F16}
+"""The matrices that keep the checkpoint's 16 bits, or whose rows are too short for any block."""
 _IN_SMALL_BLOCKS = {Format.Q4_K: Format.Q5_0, Format.Q6_K: Format.Q8_0}
 """The fallback formats for matrices whose row length is not a multiple of 256."""
 _BEFORE_THE_HEAD = ("output_norm.weight", "shared_head_norm.weight")
@@ -38,8 +40,11 @@ _RARE = 0.25
 _REPORT_EVERY = 1e9
 
 
-def named(name: str, layers: int | None) -> Model:
-    """One of `MODELS`, or its first layers. Raises UserError."""
+def named(name: str, layers: int | None, ngram_rows: int | None = None) -> Model:
+    """Return one of `MODELS`, or its first layers. Raises UserError.
+
+    `ngram_rows` shrinks the n-gram table to about that many rows for each of its heads.
+    """
     if (model := MODELS.get(name.lower())) is None:
         raise UserError(f"the sizes of {name!r} are not known: name one of {', '.join(MODELS)}")
     if layers is not None and layers > model.layers:
@@ -48,8 +53,21 @@ def named(name: str, layers: int | None) -> Model:
     if layers is not None and layers < min_layers:
         raise UserError(f"--layers {layers}: {name} needs {min_layers} to have each kind: give that many or more")
     blocks = model.metadata["block_count"] - model.layers + (layers or model.layers)
-    by_layer = {key: value[:blocks] for key, value in model.metadata.items() if _is_by_layer(key, value)}
-    return replace(model, metadata={**model.metadata, **by_layer, "block_count": blocks})
+    by_layer = {
+        key: value[: layers or model.layers] + value[model.layers :]  # an MTP head keeps its entry
+        for key, value in model.metadata.items()
+        if _is_by_layer(key, value)
+    }
+    table = _smaller_table(name, model, ngram_rows) if ngram_rows else {}
+    return replace(model, metadata={**model.metadata, **by_layer, **table, "block_count": blocks})
+
+
+def _smaller_table(name: str, model: Model, ngram_rows: int) -> Metadata:
+    if "ple.layers" not in model.metadata:
+        raise UserError(f"--ngram-rows: {name} has no n-gram table: leave the option out")
+    if ngram_rows > (published_rows := model.metadata["ple.head_vocab_sizes"][0]):
+        raise UserError(f"--ngram-rows {ngram_rows}: {name} has {published_rows} for a head: give that many or fewer")
+    return ngram_heads(ngram_rows)
 
 
 def _is_by_layer(key: str, value: object) -> bool:
@@ -65,9 +83,10 @@ def formats(model: Model, mix: str) -> dict[str, Format]:
     found = dict.fromkeys(shapes, Format.F32) | dict.fromkeys(matrices, Format.Q8_0 if mix == "Q8_0" else Format.Q4_K)
     if mix == "Q4_K_M":
         found["token_embd.weight" if model.tied else "output.weight"] = Format.Q6_K
-        for kind in (("attn_v", "attn_qkv"), ("ffn_down",)):
+        for kind in (("attn_v", "attn_qkv"), (".ffn_down",), ("hc_ffn_down",)):
             found |= dict.fromkeys(_finer([name for name in matrices if _has(name, kind)]), Format.Q6_K)
     found |= {name: _IN_SMALL_BLOCKS.get(kind, kind) for name, kind in found.items() if shapes[name][-1] % 256}
+    found |= {name: kind for part, kind in _IN_HALVES.items() for name in matrices if part in name}
     if model.architecture == "gpt-oss":  # as it was trained
         found |= dict.fromkeys((name for name in matrices if "_exps" in name), Format.MXFP4)
     return found
@@ -141,9 +160,11 @@ def _tensor(
     """A matrix keeps the size of what it multiplies, but all layers together add only as much as the embedding."""
     if len(shape) == 1:
         return iter([_vector(name, shape[0], model).astype(np.float32)])
-    size = 1.0 if name == "token_embd.weight" else 1 / math.sqrt(shape[-1])
+    size = 1.0 if name in ("token_embd.weight", NGRAM_TABLE) else 1 / math.sqrt(shape[-1])
     if _has(name, _INTO_THE_STREAM):
         size /= math.sqrt(2 * model.layers)
+    if name == NGRAM_TABLE:  # an array with a size for each of its rows would take most of a gigabyte
+        return blocks.matrix(kind, np.broadcast_to(np.float32(size), shape[0]), shape[-1])
     sizes = np.full(math.prod(shape[:-1]), size, np.float32)
     if name in ("token_embd.weight", "output.weight"):
         texts = zip(tokenizer.tokens, tokenizer.token_types, strict=True)

@@ -54,6 +54,7 @@ def test_qwen_3_5_has_the_published_number_of_weights_and_its_head():
         ("qwen3.5-9b", 9.2),
         ("qwen3.8-27b", 27.3),
         ("qwen3.6-35b-a3b", 35.5),
+        ("qwen4-35b-a3b", 56.4),
         ("gpt-oss-20b", 20.9),
         ("gemma-4-12b", 11.9),
         ("gemma-4-26b-a4b", 25.2),

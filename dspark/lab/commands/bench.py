@@ -261,6 +261,9 @@ def bench_random_model(
     output: Annotated[Path, typer.Option(help="The new .gguf file.")],
     mix: Annotated[str, typer.Option(help="The formats of its tensors, as in llama.cpp: Q4_K_M or Q8_0.")] = "Q4_K_M",
     layers: Annotated[int | None, typer.Option(min=1, help="Write only so many layers, for a quick trial.")] = None,
+    ngram_rows: Annotated[
+        int | None, typer.Option(min=1, help="Shrink Qwen4's n-gram table to so many rows for each of its 16 heads.")
+    ] = None,
     hollow: Annotated[
         bool, typer.Option("--hollow", help="Leave holes for the weights. That is enough for `dspark doctor --memory`.")
     ] = False,
@@ -269,7 +272,7 @@ def bench_random_model(
     from dspark.random_models import random_gguf
 
     file = output.expanduser()
-    random_gguf.write(file, random_gguf.named(name, layers), mix.upper(), progress, hollow=hollow)
+    random_gguf.write(file, random_gguf.named(name, layers, ngram_rows), mix.upper(), progress, hollow=hollow)
     typer.echo(f"wrote {file}, {file.stat().st_size / 1e9:.2f} GB")
 
 
