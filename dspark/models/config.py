@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 from dspark.errors import UserError
 from dspark_proto.transports.text_file import TextFileError, decode
@@ -220,6 +220,12 @@ class DecoderConfig:
     """The attended values are multiplied by the sigmoid of a further product of the layer's input."""
     rotary_dim: int = 0
     """Where set, only so many first numbers of a head are rotated, as if they were a head of their own."""
+    mrope_section: tuple[int, ...] = ()
+    """With M-RoPE, the number of rotary frequencies for an image's time, height and width. See `image_positions`."""
+    image_attention: Literal["causal", "all_layers", "window_layers"] = "causal"
+    """The layers in which the tokens of an image attend to each other in both directions."""
+    image_embedding_scale: float = 1.0
+    """A factor for the embeddings of an image, which `embedding_scale` does not apply to."""
 
     @property
     def rotated_numbers(self) -> int:

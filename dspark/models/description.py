@@ -145,4 +145,6 @@ class Description(TargetSizes):
             saves_states=bool(recurrent or window),
             window=window,
             cuts_anywhere=compiled,
+            takes_images=compiled,
+            needs_whole_image_spans=config.image_attention != "causal",
         )

@@ -15,7 +15,7 @@ from dspark.native import kernels
 from dspark.native.loader import VARIABLE, Library, Signatures
 from dspark.process import topology
 
-INTERFACE = 17
+INTERFACE = 18
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
 LARGEST_HEAD = 512
@@ -68,6 +68,7 @@ class Layer(ctypes.Structure):
         ("delta", DeltaLayer),
         *((name, _LONG) for name in ("window", "kv_heads", "head_dim", "rotated", "heads_before", "numbers_before")),
         ("in_ring", _LONG),
+        ("bidirectional_images", _LONG),
         *((name, ctypes.c_double) for name in ("query_scale", "scalar")),
     ]
 
@@ -108,6 +109,10 @@ class RankGroup(ctypes.Structure):
     ]
 
 
+class ImageInputs(ctypes.Structure):
+    _fields_ = [(name, _POINTER) for name in ("span_ends", "embeddings", "cosine", "sine")]
+
+
 class Pass(ctypes.Structure):
     _fields_ = [
         *((name, _POINTER) for name in ("tokens", "segments", "tap_layers", "taps", "logit_rows", "logits", "hidden")),
@@ -116,6 +121,7 @@ class Pass(ctypes.Structure):
         ("group", ctypes.POINTER(RankGroup)),
         ("before", _POINTER),
         ("work_ns", ctypes.POINTER(_LONG)),
+        ("images", ctypes.POINTER(ImageInputs)),
     ]
 
 

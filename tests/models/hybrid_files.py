@@ -39,6 +39,7 @@ def write_gguf(directory, path, *, joined=False, keep=lambda name: True, metadat
     architecture, layers = "qwen35moe" if "num_experts" in config else "qwen35", config["num_hidden_layers"]
     keys = {key: config[field] for key, field in _KEYS.items() if field in config}
     keys |= {"block_count": layers + 1, "nextn_predict_layers": 1, "rope.dimension_count": config["head_dim"] // 4}
+    keys["rope.dimension_sections"] = [*config["rope_parameters"]["mrope_section"], 0]
     keys["ssm.inner_size"] = config["linear_num_value_heads"] * config["linear_value_head_dim"]
     names, tensors = gguf.get_tensor_name_map(gguf.MODEL_ARCH.QWEN35MOE, layers + 1), {}
     dense = gguf.get_tensor_name_map(gguf.MODEL_ARCH.QWEN35, layers + 1)

@@ -33,6 +33,7 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
         qk_norm=True,
         gelu=True,
         output_norms=True,
+        image_attention="all_layers",
         embedding_scale=config.hidden_size**0.5,
         query_scale=(config.head_dim / positive(raw, "query_pre_attn_scalar", 256)) ** 0.5,
         windows=windows(config, raw, lambda layer: (layer + 1) % pattern != 0),

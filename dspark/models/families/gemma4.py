@@ -41,6 +41,7 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
         reusing_mlp_factor=2 if raw.get("use_double_wide_mlp") else 1,
         layer_input_size=0 if unified or not raw[_INPUT] else integer(raw, _INPUT),
         layer_scalars=True,
+        image_attention="window_layers" if raw.get("use_bidirectional_attention") else "causal",
         logit_cap=positive(raw, "final_logit_softcapping") if raw.get("final_logit_softcapping") else 0.0,
     )
     if raw.get("enable_moe_block"):
@@ -90,6 +91,8 @@ def _gguf_implied(raw: Fields) -> Fields:
         "use_double_wide_mlp": widths[-1] != widths[0],
         "enable_moe_block": bool(raw.get("num_experts")),
         "rope_parameters": {},
+        # The file does not say so, but only E2B and E4B, which have per-layer inputs, read an image causally.
+        "use_bidirectional_attention": None if raw.get(_INPUT) else "vision",
     }
 
 

@@ -24,6 +24,7 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
         intermediate_size=shared if shared or mixture else config.intermediate_size,
         unrotated_layers=() if rotates else tuple(range(config.layers)),
         embedding_scale=positive(raw, "embedding_multiplier", 1),
+        image_embedding_scale=positive(raw, "embedding_multiplier", 1),
         query_scale=positive(raw, "attention_multiplier", 1) * config.head_dim**0.5,
         residual_scale=positive(raw, "residual_multiplier", 1),
         logit_scale=1 / positive(raw, "logits_scaling", 1),

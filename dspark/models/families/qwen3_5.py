@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from dspark.models.config import DecoderConfig, DeltaNet, ModelConfigError, check_sizes, integer
+from dspark.models.config import DecoderConfig, DeltaNet, ModelConfigError, check_sizes, integer, number
 from dspark.models.families.family import Family, Fields
 
 _LINEAR = "linear_attention"
@@ -19,6 +19,7 @@ _DELTA_NET = {
     "linear_conv_kernel_dim": 4,
 }
 """The fields of config.json with their defaults, in the order of `DeltaNet`'s fields."""
+_MROPE_SECTION = (11, 11, 10)
 
 
 def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
@@ -30,7 +31,16 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     layers = _recurrent_layers(config, raw)
     tiled = bool(raw.get("tiled_value_heads"))
     net = DeltaNet(layers, key_heads, value_heads, key_dim, value_dim, convolution, tiled) if layers else None
-    return replace(config, qk_norm=True, attention_gate=True, delta_net=net)
+    return replace(config, qk_norm=True, attention_gate=True, delta_net=net, mrope_section=_mrope_section(raw))
+
+
+def _mrope_section(raw: Fields) -> tuple[int, ...]:
+    """Return the frequencies per axis. A GGUF has a fourth axis, which gets none."""
+    rope = {**raw, **(raw.get("rope_parameters") or {}), **(raw.get("rope_scaling") or {})}
+    section = tuple(number(int, "mrope_section", count) for count in rope.get("mrope_section") or _MROPE_SECTION)
+    if len(section) < len(_MROPE_SECTION) or min(section) < 0:
+        raise ModelConfigError(f"mrope_section must count the frequencies of three axes, it is {list(section)}")
+    return section[: len(_MROPE_SECTION)]
 
 
 def _recurrent_layers(config: DecoderConfig, raw: Fields) -> tuple[int, ...]:
@@ -87,6 +97,7 @@ FAMILY = Family(
         "ssm_out": "linear_attn.out_proj",
     },
     gguf_fields={
+        "rope.dimension_sections": "mrope_section",
         "ssm.group_count": "linear_num_key_heads",
         "ssm.time_step_rank": "linear_num_value_heads",
         "ssm.state_size": "linear_key_head_dim",

@@ -39,14 +39,29 @@ static activations normed_rows(const member *me, const char *weights)
     return out;
 }
 
+/* The RoPE angles of one token, for the first `count` dimensions of a head. */
+typedef struct {
+    const float *cosine, *sine;
+    int64_t count;
+} angles;
+
+/* Return the angles of a row of the pass. With M-RoPE, they no longer follow from its position after an image. */
+INLINE angles angles_of_row(const member *me, const layer *at, int64_t row)
+{
+    const image_inputs *images = me->pass->images;
+    if (images && images->cosine)
+        return (angles){images->cosine + row * at->rotated, images->sine + row * at->rotated, at->rotated};
+    const int64_t offset = me->places[row].position * at->rotated;
+    return at->rotated ? (angles){at->cosine + offset, at->sine + offset, at->rotated} : (angles){0};
+}
+
 /* `count` numbers of a head from dimension `first` on, times `scale`, and rotated as far as the layer does that. Pairs
  * are neighbours. */
-static void rotate(const layer *at, int64_t position, int64_t first, const float *x, int64_t count, float scale,
-                   float *out)
+static void rotate(const angles *by, int64_t first, const float *x, int64_t count, float scale, float *out)
 {
     int64_t i = 0;
-    for (const int64_t angle = position * at->rotated + first; i < least(count, at->rotated - first); i += LANES) {
-        const floats cosine = load(at->cosine + angle + i), sine = load(at->sine + angle + i);
+    for (; i < least(count, by->count - first); i += LANES) {
+        const floats cosine = load(by->cosine + first + i), sine = load(by->sine + first + i);
         store(out + i, fused(load(x + i), cosine, neighbours(load(x + i)) * sine) * scale);
     }
     for (; i < count; i += LANES)
@@ -120,18 +135,19 @@ static void project(const member *me)
         }
         for (int r = 0; r < rows; r++) {
             const place to = me->places[row + r];
+            const angles rotation = angles_of_row(me, at, row + r);
             if (which == &keys && !at->v.outputs)
                 keep_key_as_value(me, at, to, head, parts[r]);
             if (which->head_norm)
                 rms_norm(parts[r], which->head_norm, hd, (float)net->epsilon, parts[r]);
             if (which == &queries) {
                 float *query = me->query + (first_query + (row + r) * group) * hd;
-                rotate(at, to.position, dim, parts[r], unit, query_scale, query + dim);
+                rotate(&rotation, dim, parts[r], unit, query_scale, query + dim);
                 continue;
             }
             const kept_head kept = head_at(net, me->cache, at, to.slot, head);
             if (which == &keys) {
-                rotate(at, to.position, dim, parts[r], unit, 1, parts[r]);
+                rotate(&rotation, dim, parts[r], unit, 1, parts[r]);
                 keep_key(&kept, to.position, dim, parts[r], unit);
             } else {
                 keep_value(&kept, to.position, dim, parts[r], unit);
@@ -150,9 +166,12 @@ static void project_gate(const member *me)
 /* The positions that a segment's row sees in the layer at hand. */
 INLINE range seen_by(const member *me, const segment *s, int64_t row)
 {
-    const int64_t window = me->net->layers[me->layer].window;
+    const layer *at = me->net->layers + me->layer;
     const int64_t end = s->start + (me->net->whole_block ? s->count : row + 1);
-    return (range){window && end > window ? end - window : 0, end};
+    range seen = {at->window && end > at->window ? end - at->window : 0, end};
+    if (me->pass->images && at->bidirectional_images) /* the window still counts back from the row itself */
+        seen.end = greater(end, me->pass->images->span_ends[s->first_row + row]);
+    return seen;
 }
 
 /* Up to TILE queries of a segment and a kv head, from `first` on. They are ordered by position, then by head. */
@@ -455,6 +474,11 @@ static void embed(const member *me)
     const int64_t width = me->net->hidden;
     EACH_PASS_ROW(row) {
         float *x = me->x + row * width;
+        const image_inputs *images = me->pass->images;
+        if (images && images->span_ends[row]) {
+            __builtin_memcpy(x, images->embeddings + row * width, (size_t)width * 4);
+            continue;
+        }
         if (me->pass->tokens[row] < 0)
             __builtin_memset(x, 0, (size_t)width * 4);
         else

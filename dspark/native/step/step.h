@@ -106,6 +106,7 @@ typedef struct {
     int64_t rotated;                      /* so many first numbers of a head, a multiple of BLOCK */
     int64_t heads_before, numbers_before; /* in a position's keys, before those that it reads */
     int64_t in_ring;                      /* 1: those lie in the cache's `rings` */
+    int64_t bidirectional_images;         /* 1: the tokens of an image attend to each other in both directions */
     double query_scale;                   /* besides 1 / sqrt(head_dim) */
     double scalar;                        /* of the residual stream behind it */
 } layer;
@@ -165,6 +166,14 @@ typedef struct {
     int64_t code_bytes;      /* of a value in the compact exchange, 1 or 2; 0 where the ranks gather */
 } rank_group;
 
+/* What a pass reads besides token ids if one of its sequences has images. Each array has an entry for every row. */
+typedef struct {
+    const int64_t *span_ends; /* the position after the image that the row belongs to, or 0 for text */
+    const float *embeddings;  /* [rows, hidden]: the input of an image's row */
+    /* [rows, rotated]: with M-RoPE, these replace the rows of the layers' tables. NULL otherwise. */
+    const float *cosine, *sine;
+} image_inputs;
+
 typedef struct {
     const int32_t *tokens;
     const segment *segments;
@@ -181,6 +190,7 @@ typedef struct {
     /* NULL, or for a measurement: the last member works at half its speed, and all add up here how long their shares
      * would have taken at full speed. */
     int64_t *work_ns;
+    const image_inputs *images; /* NULL if all sequences are text */
 } pass;
 
 /* Positions that a drafter's layers read without computing them: their keys and values are made from the target's

@@ -90,6 +90,9 @@ class Assembly:
             self._fill_layer(layer, index, f"{names.layers}{index}.")
             if index not in c.unrotated_layers:
                 layer.cosine, layer.sine, layer.rotated = window_angles if layer.window else angles
+            layer.bidirectional_images = c.image_attention == "all_layers" or (
+                c.image_attention == "window_layers" and layer.window > 0
+            )
             layer.in_ring = rings and layer.window > 0
             if (keeper := c.layer(index).kv_source_layer) != index:
                 layer.heads_before, layer.numbers_before = layers[keeper].heads_before, layers[keeper].numbers_before

@@ -51,6 +51,9 @@ _IMPLEMENTED = frozenset(
         "delta_net",
         "attention_gate",
         "rotary_dim",
+        "mrope_section",
+        "image_attention",
+        "image_embedding_scale",
         "bos_id",
         "eos_ids",
     }

@@ -15,6 +15,7 @@ import numpy as np
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.packed.assembly import Assembly, Names
 from dspark.models.engines.packed.cache import PackedCache
+from dspark.models.engines.packed.image_inputs import ImageInputs, gather_image_inputs
 from dspark.models.engines.packed.quantize import is_quantized
 from dspark.models.engines.packed.weights import Buffer, Panels
 from dspark.models.engines.shares import Share, compact_code_bytes
@@ -82,6 +83,7 @@ class PackedNetwork:
         self._logits = Buffer(np.float32)
         self._hidden = Buffer(np.float32)
         self._work = step_library.Pass()
+        self._images: ImageInputs | None = None
         self._share = share
         if share is not None:
             self._bounds = np.array(share.bounds, np.int64)
@@ -121,8 +123,8 @@ class PackedNetwork:
         each token, as fp32 [tokens, d]. It may be the `hidden` of the last pass.
         """
         work = self._work
-        tokens = [token for segment in segments for token in segment.tokens]
         self._place(cache, [(s.slot, s.start, len(s.tokens)) for s in segments])
+        tokens = self._take_inputs(segments)
         rows = len(tokens)
         hidden_size = self.config.hidden_size
         vocabulary = self._network.vocabulary
@@ -260,6 +262,16 @@ class PackedNetwork:
         self._work.segments = self._places.address
         self._work.segment_count = len(places)
         self._work.rows = rows
+
+    def _take_inputs(self, segments: Sequence[Segment]) -> list[int]:
+        """Hand the segments' images to the pass, if there are any, and return the token ids that it should read."""
+        if any(segment.images for segment in segments):
+            self._images = gather_image_inputs(self.config, segments, self._assembly.rotations)
+            self._work.images = ctypes.pointer(self._images.describe())
+            return self._images.tokens
+        if self._images is not None:
+            self._images = self._work.images = None
+        return [token for segment in segments for token in segment.tokens]
 
     def _call(self, cache: PackedCache, tapped: step_library.Tapped | None) -> None:
         run = self.panels.native.dspark_step_pass

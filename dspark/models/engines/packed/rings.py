@@ -9,7 +9,7 @@ from dspark.models.config import RING_SPARE_TOKENS
 from dspark.models.engines.packed.rows import Rows
 from dspark.models.rollback import RollbackTracker
 from dspark.models.saved import Saved
-from dspark.models.segments import Segment
+from dspark.models.segments import ImageSpan, Segment
 
 
 class PackedRings:
@@ -51,9 +51,16 @@ class PackedRings:
             start = segment.start
             tokens = segment.tokens
             while len(tokens) > (max_tokens := max(RING_SPARE_TOKENS, self._window + RING_SPARE_TOKENS - start)):
-                passes[-1].append(Segment(slot, start, tokens[:max_tokens]))
+                count = _tokens_before_cut(segment.images, start, max_tokens)
+                passes[-1].append(Segment(slot, start, tokens[:count], images=segment.images))
                 passes.append([])
-                start = start + max_tokens
-                tokens = tokens[max_tokens:]
-            passes[-1].append(Segment(slot, start, tokens))
+                start += count
+                tokens = tokens[count:]
+            passes[-1].append(Segment(slot, start, tokens, images=segment.images))
         return passes
+
+
+def _tokens_before_cut(images: Sequence[ImageSpan], start: int, max_tokens: int) -> int:
+    """Return how many tokens from `start` on go into one pass. An image that would be cut waits for the next pass."""
+    cut = start + max_tokens
+    return next((image.start for image in images if start < image.start < cut < image.end), cut) - start

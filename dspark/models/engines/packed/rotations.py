@@ -39,3 +39,12 @@ class Rotations:
                 cosines[:, width // 2 :] = 1
                 sines[:, : width // 2] = np.stack([-sine, sine], axis=2)
             self._filled += _POSITIONS_PER_FILL
+
+    def gather(self, positions: np.ndarray) -> np.ndarray:
+        """Return rows of the first table in which each frequency has its own position, as M-RoPE needs.
+
+        `positions` has the shape [rows, frequencies], and the table must be filled that far. The result has the
+        cosines and then the sines, in the layout of the table.
+        """
+        table = self._tables[0][1]
+        return np.ascontiguousarray(table[:, positions, np.arange(table.shape[2])])

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ctypes
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from itertools import accumulate, pairwise
 
 import gguf
@@ -74,6 +75,8 @@ class PackedTarget:
         self._kv_bytes = kv_bytes
         positions = min(config.max_context, max_positions or config.max_context)
         self.description = Description.of_decoder(config, kv_bytes, compiled=True, positions=positions)
+        if share is not None:  # the ranks' plans carry no embeddings
+            self.description = replace(self.description, takes_images=False)
         embedding = "model.embed_tokens.weight"
         head = embedding if config.tied_embeddings else "lm_head.weight"
         self._network = PackedNetwork(

@@ -1,0 +1,75 @@
+"""The inputs that a compiled pass needs besides token ids if one of its sequences has images."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from dspark.models.config import DecoderConfig
+from dspark.models.engines.packed.rotations import Rotations
+from dspark.models.image_positions import frequency_axes, rotary_positions
+from dspark.models.segments import ImageSpan, Segment
+from dspark.native import step_library
+
+PADDING_TOKEN = 0
+"""The id that stands for an image token. The small Gemma 4 models read its per-layer inputs."""
+
+
+@dataclass(frozen=True, slots=True)
+class ImageInputs:
+    """The arrays behind `image_inputs` of step.h, which must stay alive during the pass. Each has a row per token."""
+
+    tokens: list[int]
+    """The tokens of all segments, with `PADDING_TOKEN` for those of images."""
+    span_ends: np.ndarray
+    embeddings: np.ndarray
+    angles: np.ndarray | None
+    """The cosines and the sines, or None for a model without M-RoPE."""
+
+    def describe(self) -> step_library.ImageInputs:
+        """Return the structure that the compiled pass reads."""
+        described = step_library.ImageInputs(self.span_ends.ctypes.data, self.embeddings.ctypes.data)
+        if self.angles is not None:
+            described.cosine = self.angles[0].ctypes.data
+            described.sine = self.angles[1].ctypes.data
+        return described
+
+
+def gather_image_inputs(config: DecoderConfig, segments: Sequence[Segment], rotations: Rotations) -> ImageInputs:
+    """Collect the inputs of a pass. Raises ValueError for an image span that cannot be computed as given."""
+    tokens = [token for segment in segments for token in segment.tokens]
+    span_ends = np.zeros(len(tokens), np.int64)
+    embeddings = np.empty((len(tokens), config.hidden_size), np.float32)  # the rows of text are never read
+    first_row = 0
+    for segment in segments:
+        segment_end = segment.start + len(segment.tokens)
+        for image in segment.images:
+            start = max(image.start, segment.start)
+            end = min(image.end, segment_end)
+            if start >= end:
+                continue
+            rows = slice(first_row + start - segment.start, first_row + end - segment.start)
+            embeddings[rows] = _scaled_embeddings(config, image, start, end)
+            span_ends[rows] = image.end
+            tokens[rows] = [PADDING_TOKEN] * (end - start)
+        first_row += len(segment.tokens)
+    angles = _gather_angles(config, segments, rotations) if config.mrope_section else None
+    return ImageInputs(tokens, span_ends, embeddings, angles)
+
+
+def _scaled_embeddings(config: DecoderConfig, image: ImageSpan, start: int, end: int) -> np.ndarray:
+    """Return the inputs of the positions [start, end), which lie within `image`."""
+    shape = (image.end - image.start, config.hidden_size)
+    if image.embeddings is None or image.embeddings.shape != shape:
+        raise ValueError(f"the image at position {image.start} needs embeddings of shape {shape}")
+    if config.image_attention != "causal" and (start, end) != (image.start, image.end):
+        raise ValueError(f"the image at position {image.start} attends to itself, so one segment must hold all of it")
+    return image.embeddings[start - image.start : end - image.start] * np.float32(config.image_embedding_scale)
+
+
+def _gather_angles(config: DecoderConfig, segments: Sequence[Segment], rotations: Rotations) -> np.ndarray:
+    positions = [rotary_positions(one.images, one.start, one.start + len(one.tokens)) for one in segments]
+    axes = frequency_axes(config.mrope_section, step_library.padded(config.rotated_numbers) // 2)
+    return rotations.gather(np.concatenate(positions)[:, axes])
