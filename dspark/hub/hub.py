@@ -35,6 +35,7 @@ from dspark.models.files.weight_files import (
     shards,
     visible_files,
 )
+from dspark.models.text.tokenizer_files import COMPAT_FOLDER, COMPAT_TOKENIZER, tokenizer_file
 from dspark.process import shared_files
 
 NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(?<!\.gguf)(:[\w.-]+)?")
@@ -48,6 +49,10 @@ DESCRIPTIONS = [
     "chat_template.jinja",
     "chat_template.json",
     "additional_chat_templates/default.jinja",
+    COMPAT_TOKENIZER,
+    f"{COMPAT_FOLDER}/tokenizer_config.json",
+    f"{COMPAT_FOLDER}/special_tokens_map.json",
+    f"{COMPAT_FOLDER}/chat_template.jinja",
     MASK_EMBEDDING,
     PHRASES,
     INDEX,
@@ -72,7 +77,7 @@ class _Role(NamedTuple):
     needed: tuple[tuple[str, ...], ...]
 
 
-_TARGET = _Role("--target", (("config.json",), ("tokenizer.json", "tekken.json")))
+_TARGET = _Role("--target", (("config.json",), ("tokenizer.json", "tekken.json", COMPAT_TOKENIZER)))
 _DRAFTER = _Role("the drafter", (("config.json",),))
 
 
@@ -214,7 +219,7 @@ def update(name: str) -> None:
 
 def _look_for(repository: str, snapshot: Path, name: str) -> None:
     """Fetch a missing file that nearly every model has. If the hub lacks it too, it is not asked again."""
-    if (snapshot / name).is_file() or absence(snapshot, name).exists():
+    if tokenizer_file(snapshot, name).is_file() or absence(snapshot, name).exists():
         return
     with suppress(Exception):  # offline: the model starts, and says what it lacks
         if name in (listed := hub_api.listing(repository, snapshot.name, patient=False)).files:

@@ -24,13 +24,23 @@ from dspark.models.files.weight_files import (
     listed_weights,
     visible_files,
 )
+from dspark.models.text.tokenizer_files import COMPAT_TOKENIZER
 from dspark.process import shared_files
 
 logger = logging.getLogger(__name__)
 
 IDENTITY = "dspark-outline.json"
 CONFIGS = ("config.json", "params.json")
-VOCABULARIES = ("tokenizer.json", "tekken.json", "tokenizer.model*", "*.model", "*.tiktoken", "vocab.json", "vocab.txt")
+VOCABULARIES = (
+    "tokenizer.json",
+    "tekken.json",
+    COMPAT_TOKENIZER,
+    "tokenizer.model*",
+    "*.model",
+    "*.tiktoken",
+    "vocab.json",
+    "vocab.txt",
+)
 _WEIGHTS = ("*.safetensors", "pytorch_model*.bin", "*.pt", "*.pth")
 
 

@@ -18,7 +18,7 @@ from dspark.models.files.gguf_source import embedded_gguf
 from dspark.models.files.weight_files import PHRASES, gguf_files, is_gguf, listed_weights, visible_files
 from dspark.models.files.zeroed import zeroed
 from dspark.models.shapes import check_target
-from dspark.models.text.tokenizer_files import chat_template, stored_tokenizer, tokenizer_config
+from dspark.models.text.tokenizer_files import chat_template, stored_tokenizer, tokenizer_config, tokenizer_file
 from dspark.targets.source import EMBEDDED, open_target
 from dspark_proto.limits import VOCAB_MAX
 
@@ -47,7 +47,8 @@ def examine(model: str, device: str = "cpu", engine: str = AUTO) -> Report:
         if problem:
             report.findings.append(f"{file}: {problem}: {_remedy(model, file) if is_cached else _LOCAL_FILE_REMEDY}")
     report.usable = not report.findings
-    if report.usable and (folder / "tokenizer.json").is_file() and not chat_template(folder, tokenizer_config(folder)):
+    has_tokenizer = tokenizer_file(folder, "tokenizer.json").is_file()
+    if report.usable and has_tokenizer and not chat_template(folder, tokenizer_config(folder)):
         report.findings.append("it has no chat template: a chat model lacks its tokenizer_config.json")
     if report.usable:
         _ask_engines(report, path, engine_options(device, engine))

@@ -24,10 +24,12 @@ from dspark.models.files.gguf_config import ROPE_TENSORS
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.weight_digests import END_BYTES
 from dspark.models.files.weight_files import is_gguf
+from dspark.models.text.tokenizer_files import tokenizer_file
 from dspark.process import shared_files
 from dspark_proto.join.task import BLOCK_BYTES, DESCRIPTIONS, PIECE_BYTES_MAX, File, Origin, Piece
 
 CHUNK_BYTES = 1 << 17
+_TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json")
 
 ByteRange = tuple[int, int]
 """An offset and a size."""
@@ -94,7 +96,9 @@ def describe_model(path: Path, is_needed: TensorFilter, digest_whole_files: bool
         files = ModelFiles(path, hub_cache.repository_of(path))
         weight_names = files.weights()
         weights = {name: path / name for name in weight_names if (path / name).is_file()}
-        metadata = {name: path / name for name in DESCRIPTIONS if (path / name).is_file()}
+        # A task has no folders, so the files of `tokenizer-compat/` arrive at the top.
+        paths = {name: tokenizer_file(path, name) if name in _TOKENIZER_FILES else path / name for name in DESCRIPTIONS}
+        metadata = {name: file for name, file in paths.items() if file.is_file()}
         if "tokenizer.json" in metadata:
             metadata.pop("tekken.json", None)  # one tokenizer is enough
         if is_outline or len(weights) < len(weight_names):

@@ -10,11 +10,24 @@ from tokenizers import Tokenizer
 from dspark.models.config import ModelConfigError, read_json, read_text
 
 _DEFAULT = "default"
+COMPAT_FOLDER = "tokenizer-compat"
+"""Where a checkpoint whose own tokenizer is Python code, such as Qwen4's, keeps a fast tokenizer and a template."""
+COMPAT_TOKENIZER = f"{COMPAT_FOLDER}/tokenizer.json"
+
+
+def tokenizer_file(directory: Path, name: str) -> Path:
+    """Return the path of one of the tokenizer's files, which need not exist.
+
+    If only `COMPAT_FOLDER` has a tokenizer.json, the files there take precedence over those at the top.
+    """
+    uses_compat = not (directory / "tokenizer.json").is_file() and (directory / COMPAT_TOKENIZER).is_file()
+    compat_file = directory / COMPAT_FOLDER / name
+    return compat_file if uses_compat and compat_file.is_file() else directory / name
 
 
 def stored_tokenizer(directory: Path) -> Tokenizer:
     """`tokenizer.json`, which must encode a text whole, whatever length its training used."""
-    file = directory / "tokenizer.json"
+    file = tokenizer_file(directory, "tokenizer.json")
     if not file.is_file():
         raise ModelConfigError(f"{directory} has no tokenizer.json: convert the tokenizer to the fast format first")
     text = read_text(file)
@@ -29,9 +42,9 @@ def stored_tokenizer(directory: Path) -> Tokenizer:
 
 def tokenizer_config(directory: Path) -> dict[str, Any]:
     """`tokenizer_config.json`; older models name their special tokens in a file of their own."""
-    config = _optional_json(directory / "tokenizer_config.json")
+    config = _optional_json(tokenizer_file(directory, "tokenizer_config.json"))
     if "added_tokens_decoder" not in config:
-        config |= _optional_json(directory / "special_tokens_map.json")
+        config |= _optional_json(tokenizer_file(directory, "special_tokens_map.json"))
     return config
 
 
@@ -41,8 +54,8 @@ def _optional_json(file: Path) -> dict[str, Any]:
 
 def chat_template(directory: Path, config: dict[str, Any]) -> str:
     """The default template, or "" if there is none. A file of its own wins over the configuration's entry."""
-    for file in (directory / "additional_chat_templates" / f"{_DEFAULT}.jinja", directory / "chat_template.jinja"):
-        if file.is_file():
+    for name in (f"additional_chat_templates/{_DEFAULT}.jinja", "chat_template.jinja"):
+        if (file := tokenizer_file(directory, name)).is_file():
             return read_text(file, verbatim=False)
     # A multimodal model may keep it with its processor's files.
     template = (

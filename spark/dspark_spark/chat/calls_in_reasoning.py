@@ -86,7 +86,7 @@ class CallWatch:
 
 def call_watch(call_format: ToolCallFormat | None) -> CallWatch | None:
     """Return the initial state for a tool call format, or None if its marker cannot identify a call in reasoning."""
-    if call_format is None or call_format.first_only or call_format.in_header:
+    if call_format is None or call_format.first_only or call_format.in_header or not call_format.may_end_reasoning:
         return None
     return CallWatch(
         as_bytes(call_format.markers[0]),

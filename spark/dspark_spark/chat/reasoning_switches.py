@@ -10,6 +10,8 @@ SWITCHES = ("enable_thinking", "thinking")
 _EFFORT_NAMES = ("reasoning_effort", "reasoning_strength")
 _EFFORT_LEVELS = ("none", "minimal", "low", "medium", "high", "xhigh", "max")
 _MIDDLE = _EFFORT_LEVELS.index("medium")
+_OFF = "off"
+"""Qwen4's name for the level "none". Its template may refuse an effort that contradicts the switch."""
 _UNKNOWN_LEVEL = "sample_degree"
 _TAIL_CHARS = 16
 
@@ -28,18 +30,29 @@ class ReasoningSwitches:
     defaults: Mapping[str, Any] = field(default_factory=dict)
     budget: int = -1
 
+    @property
+    def has_effort_off(self) -> bool:
+        """Whether the effort variable is a switch too, because one of its values turns reasoning off."""
+        return self.efforts.get("none") == _OFF
+
     def is_enabled(self, requested: bool | None, request_variables: Mapping[str, Any]) -> bool | None:
         """Return whether reasoning is enabled, or None to leave that to the template.
 
         The request's template variables take precedence, then its API fields (`requested`), then the server's defaults.
         """
         candidates = (
-            *map(request_variables.get, SWITCHES),
+            *self._switch_values(request_variables),
             requested,
-            *map(self.defaults.get, SWITCHES),
+            *self._switch_values(self.defaults),
             None if self.budget else False,
         )
         return next((value for value in candidates if isinstance(value, bool)), None)
+
+    def _switch_values(self, variables: Mapping[str, Any]) -> list[Any]:
+        values = [variables.get(name) for name in SWITCHES]
+        if self.has_effort_off and self.effort_name in variables:
+            values.append(variables[self.effort_name] != _OFF)
+        return values
 
     def variables(
         self, requested: bool | None, effort: str | None, request_variables: Mapping[str, Any]
@@ -50,6 +63,8 @@ class ReasoningSwitches:
             chosen |= {name: enable_reasoning for name in SWITCHES if name in self.names or name in chosen}
         if template_effort := self.efforts.get("none" if enable_reasoning is False else effort or ""):
             chosen[self.effort_name] = template_effort
+        elif enable_reasoning and self.has_effort_off and chosen.get(self.effort_name) == _OFF:
+            del chosen[self.effort_name]  # the request overrides the server's default, and names no effort
         return chosen | dict(request_variables)
 
 
@@ -67,8 +82,22 @@ def probe_switches(prompt: Callable[..., str]) -> ReasoningSwitches:
         if efforts := _map_efforts(
             {level: prompt(**on, **{name: level}) for level in (*_EFFORT_LEVELS, _UNKNOWN_LEVEL)}
         ):
+            if _knows_effort_off(prompt, names, name):
+                efforts["none"] = _OFF
             return ReasoningSwitches(names, name, efforts)
     return ReasoningSwitches(names)
+
+
+def _knows_effort_off(prompt: Callable[..., str], switches: tuple[str, ...], effort_name: str) -> bool:
+    """Return whether the template takes the effort "off" next to a disabled switch, and not just as any word."""
+
+    def render(effort: str, enabled: bool) -> str:
+        return prompt(**dict.fromkeys(switches, enabled), **{effort_name: effort})
+
+    def is_recognised(enabled: bool) -> bool:
+        return render(_OFF, enabled) not in ("", render(_UNKNOWN_LEVEL, enabled).replace(_UNKNOWN_LEVEL, _OFF))
+
+    return bool(render(_OFF, False)) and (is_recognised(False) or is_recognised(True))
 
 
 def _map_efforts(prompts: Mapping[str, str]) -> dict[str, str]:

@@ -11,7 +11,7 @@ import json
 from collections.abc import Sequence
 from typing import Annotated, Any, ClassVar, Literal, NamedTuple
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, SkipValidation
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, SkipValidation
 from pydantic_core import from_json
 
 from dspark_spark.requests.errors import bad_request
@@ -99,7 +99,9 @@ Name = Annotated[str, Field(pattern=f"^{NAME}$")]
 NAMING = "a name of 1 to 128 letters, digits and _ . : / -"
 ToolType = Annotated[str, Field(description='"function" or "custom"; a tool of another type is ignored')]
 Effort = Annotated[
-    str | None, Field(description='a string; "none" switches reasoning off, and an effort such as "low" limits it')
+    str | None,
+    AfterValidator(lambda effort: "none" if effort == "off" else effort),
+    Field(description='a string; "none" or "off" switches reasoning off, and an effort such as "low" limits it'),
 ]
 ReasoningTokens = Annotated[
     Annotated[int, Field(ge=-1, le=_INT32_MAX), _WHOLE] | None,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 from dspark_spark.engine.api import GEMMA_QUOTE, Notation, pieces, xml_values
@@ -50,6 +50,12 @@ class ToolCallFormat:
     """
     end: str = ""
     """The tag after which a turn of calls may end, if there is one."""
+    marker_is_token: bool = False
+    """Whether only the marker's own token opens a call, even if the vocabulary does not mark that as special."""
+    may_end_reasoning: bool = True
+    """Whether a model may go from its reasoning straight to a call (see `calls_in_reasoning`)."""
+    sorts_results: bool = False
+    """Whether the model expects results in the order of their calls, whatever order the client sends."""
 
     @property
     def tags(self) -> xml_values.Tags | None:
@@ -141,6 +147,27 @@ MUSE = ToolCallFormat(
     tokens=("<|start|>", "<|message|>", "<|eom|>"),
     in_header=True,
 )
+QWEN3_CODER = ToolCallFormat(
+    "qwen3_coder",
+    # The model sometimes leaves out its first `<tool_call>`.
+    markers=("<tool_call>", "<function="),
+    opening=(re.compile(r"(?:\n{0,2}<function=)?"),),
+    before_arguments=(">",),
+    between=(_BREAKS, *_CLOSED, "<tool_call>", _BREAKS, "<function="),
+    closing=(_BREAKS, *_CLOSED),
+    notation="xml",
+    end="</tool_call>",
+)
+QWEN4 = replace(
+    QWEN3_CODER,
+    name="qwen4",
+    markers=("<tool_call>",),
+    opening=(_BREAKS, "<function="),
+    marker_is_token=True,
+    may_end_reasoning=False,
+    sorts_results=True,
+)
+"""Qwen3-Coder's syntax with stricter rules. Its calls look the same in a template, so it is not among `FORMATS`."""
 FORMATS = (
     HERMES,
     ToolCallFormat(
@@ -156,17 +183,7 @@ FORMATS = (
     ToolCallFormat("mistral", _CALLS, *_LIST, short_ids=True),
     ToolCallFormat("mistral_v11", _CALLS, (), ("[CALL_ID]", _ID, "[ARGS]"), _CALLS, short_ids=True),
     ToolCallFormat("mistral_v13", _CALLS, (), ("[ARGS]",), _CALLS, short_ids=True),
-    ToolCallFormat(
-        "qwen3_coder",
-        # The model sometimes leaves out its first `<tool_call>`.
-        markers=("<tool_call>", "<function="),
-        opening=(re.compile(r"(?:\n{0,2}<function=)?"),),
-        before_arguments=(">",),
-        between=(_BREAKS, *_CLOSED, "<tool_call>", _BREAKS, "<function="),
-        closing=(_BREAKS, *_CLOSED),
-        notation="xml",
-        end="</tool_call>",
-    ),
+    QWEN3_CODER,
     ToolCallFormat(
         "glm", ("<tool_call>",), (), (), (_BREAKS, "<tool_call>"), (_BREAKS,), notation="glm", end="</tool_call>"
     ),

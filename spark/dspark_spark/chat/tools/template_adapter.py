@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import zip_longest
+from itertools import groupby, zip_longest
 from typing import Any
 
 from dspark_spark.chat.message_order import RETURNED, SAMPLE_FUNCTION, OrderFix, find_order_fixes, move_system_into_user
 from dspark_spark.chat.messages import REASONING_KEY, PlainMessage, lines, merge_adjacent
 from dspark_spark.chat.reasoning_switches import ReasoningSwitches, probe_switches
-from dspark_spark.chat.tools.formats import FORMATS, GRANITE, HARMONY, HERMES, ToolCallFormat
+from dspark_spark.chat.tools.formats import FORMATS, GRANITE, HARMONY, HERMES, QWEN3_CODER, QWEN4, ToolCallFormat
 from dspark_spark.chat.tools.schema_rendering import probe_hidden_features, rewrite_schema
 from dspark_spark.chat.tools.selection import ToolDefinition
 from dspark_spark.requests.tokenizer import APPENDED, ChatTokenizer, spelled
@@ -110,6 +111,8 @@ class TemplateAdapter:
         call_format = self.call_format
         if call_format.reasoning_key is not None:
             messages = [_move_content_to_reasoning(message, call_format.reasoning_key) for message in messages]
+        if call_format.sorts_results:
+            messages = _results_in_call_order(messages)
         if call_format is GRANITE:
             return [_with_call_list(message, self.special[call_format.markers[0]]) for message in messages]
         if not self.writes_calls:
@@ -162,18 +165,19 @@ def _detect_tool_format(tokenizer: ChatTokenizer) -> TemplateAdapter:
     history = prompt(user, call_message, result, tools=tools)
     plain = TemplateAdapter(alternates=not prompt(user, user), switches=probe_switches(partial(prompt, user)))
     ids = {text: token for token, text in tokenizer.special_texts.items() if text.strip()}
-    for call_format in (*FORMATS, GRANITE):
+    # Of the templates with Qwen3-Coder's calls, only Qwen4's knows the effort "off".
+    candidates = [QWEN4 if one is QWEN3_CODER and plain.switches.has_effort_off else one for one in FORMATS]
+    for call_format in (*candidates, GRANITE):
         writes_calls = call_format.markers[0] in history and call_format.is_in(history, name)
         is_known = writes_calls or (call_format is GRANITE and call_format.markers[0] in listing)
         if name in listing and is_known and ids.keys() >= set(call_format.tokens):
-            texts = "\0".join(call_format.literals)
             return replace(
                 plain,
                 call_format=call_format,
                 lists_tools=True,
                 writes_calls=writes_calls,
                 nests_results=call_format.notation == "gemma" and f"response:{name}" not in history,
-                special={text: token for text, token in ids.items() if text in texts},
+                special=_format_tokens(tokenizer, call_format, ids),
                 hidden=probe_hidden_features(
                     lambda one: prompt(user, tools=[{"type": "function", "function": _function_spec(one)}])
                 ),
@@ -184,6 +188,18 @@ def _detect_tool_format(tokenizer: ChatTokenizer) -> TemplateAdapter:
     # DeepSeek-R1's lists no tools, and writes only calls of a shape that the sample does not have.
     has_own_calls = "tool_calls" in tokenizer.template_source and not HERMES.is_in(history, name)
     return replace(plain, has_unknown_format=name in listing or has_own_calls)
+
+
+def _format_tokens(
+    tokenizer: ChatTokenizer, call_format: ToolCallFormat, special_ids: Mapping[str, int]
+) -> dict[str, int]:
+    """Return the ids of the tokens that the grammar must write by id, by their text."""
+    texts = "\0".join(call_format.literals)
+    found = {text: token for text, token in special_ids.items() if text in texts}
+    marker = call_format.markers[0]
+    if call_format.marker_is_token and len(marker_ids := tokenizer.encode(marker, False)) == 1:
+        found[marker] = marker_ids[0]
+    return found
 
 
 def _function_spec(function: ToolDefinition) -> dict[str, Any]:
@@ -246,6 +262,18 @@ def _defaults_as_text(value: Any) -> Any:
     if is_choice and not isinstance(value.get("default", ""), str):
         value = value | {"default": json.dumps(value["default"])}
     return {key: _defaults_as_text(item) for key, item in value.items()}
+
+
+def _results_in_call_order(messages: list[PlainMessage]) -> list[PlainMessage]:
+    """Sort each run of tool results by the order of the calls before it. Results of unknown calls come last."""
+    ordered: list[PlainMessage] = []
+    for is_result, run in groupby(messages, lambda message: message["role"] == "tool"):
+        if is_result and ordered:
+            places = {call["id"]: place for place, call in enumerate(ordered[-1].get("tool_calls", ()))}
+            ordered += sorted(run, key=lambda result: places.get(result.get("tool_call_id"), math.inf))
+        else:
+            ordered += run
+    return ordered
 
 
 def _nested_results(messages: list[PlainMessage]) -> list[PlainMessage]:
