@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import json
+import math
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -26,9 +27,18 @@ _MAX_SIZE_BY_FIELD = {
     "num_experts": 1 << 14,
     "linear_conv_kernel_dim": 1 << 4,
     "hc_sinkhorn_iters": 1 << 10,
+    "hc_count": 1 << 4,
+    "ngram_size": 1 << 4,
+    "heads_per_ngram": 1 << 10,
+    "ple_conv_kernel_size": 1 << 4,
+    "indexer_n_heads": 1 << 10,
+    "indexer_head_dim": 1 << 14,
     "max_position_embeddings": 1 << 62,
 }
 """Limits far above any real model's. Tables and loops of these sizes are made before the tensors are checked."""
+
+_INDEXER_BLOCK_TOKENS = (2, 4, 8, 16)
+"""The sizes of an indexer's block that divide every unit in which KV entries are stored or copied."""
 
 MAX_REPLAY_TOKENS = 24
 """The maximum number of positions by which a recurrent state lags its sequence, so that they can be rolled back."""
@@ -110,6 +120,8 @@ class DeltaNet:
     convolution: int
     tiled: bool = False
     """Value head v belongs to key head v % key_heads, as in a GGUF; else those of one key head are neighbours."""
+    sigmoid_gate: bool = False
+    """Whether the gate's activation is the sigmoid, and not SiLU."""
 
     def __post_init__(self) -> None:
         check_sizes(
@@ -134,6 +146,120 @@ class DeltaNet:
         """The number of floats in one slot, over all layers: the states, and the inputs they have yet to absorb."""
         inputs = (MAX_REPLAY_TOKENS + self.convolution - 1) * (self.channels + 2 * self.value_heads)
         return len(self.layers) * (self.value_heads * self.key_dim * self.value_dim + inputs)
+
+
+@dataclass(frozen=True, slots=True)
+class HyperConnections:
+    """Several residual streams, which begin as copies of the embedding. *Mixers* replace all layer norms.
+
+    Each attention and MLP f has a mixer. With n as the streams R, each normed alone and then concatenated:
+
+    - The read gates are g = sigmoid(up(silu(down(n) / streams))), where `down` has `rank` outputs.
+    - The input x of f is the mean over the streams of g * n.
+    - Stream s then adds 2 * sigmoid(inject(n)[s] / streams) * f(x).
+
+    The LM head reads the x of a last mixer, which has no `inject`. There is no final norm.
+    """
+
+    streams: int
+    rank: int
+
+    def __post_init__(self) -> None:
+        check_sizes(hc_count=self.streams, hc_lowrank=self.rank)
+        if self.streams < 2:
+            raise ModelConfigError(f"hc_count {self.streams} is not supported: a mixer needs at least two streams")
+
+
+@dataclass(frozen=True, slots=True)
+class Ngrams:
+    """Embeddings of hashed n-grams, which are added to all residual streams before `layer`.
+
+    A token ends one n-gram of each length from 2 to `size`. Each of those selects `heads_per_size` rows of a table, and
+    all rows together are the embedding e. With N as a norm of each stream alone:
+
+    - The score of stream s is a = N(key(e))[s] . N(R)[s] / sqrt(hidden_size).
+    - Its update is u[s] = sigmoid(sign(a) * sqrt(max(|a|, 1e-6))) * value(e).
+    - The streams R add u + silu(conv(N(u))). The convolution is causal and depthwise, and has the dilation `size`.
+    """
+
+    layer: int
+    size: int
+    heads_per_size: int
+    head_dim: int
+    convolution: int
+    end_id: int
+    """The token before which no n-gram reaches. The convolution ignores it."""
+    image_id: int
+    """The token that is hashed in place of each token of an image."""
+
+    def __post_init__(self) -> None:
+        check_sizes(
+            ngram_size=self.size,
+            heads_per_ngram=self.heads_per_size,
+            ple_embed_dim=self.width,
+            ple_conv_kernel_size=self.convolution,
+        )
+        for field, token in (("eos_token_id", self.end_id), ("image_token_id", self.image_id)):
+            if not 0 <= token <= _MAX_SIZE:
+                raise ModelConfigError(f"{field} {token} is no token id: fetch the model again")
+
+    @property
+    def heads(self) -> int:
+        """The number of the table's rows that a token reads."""
+        return (self.size - 1) * self.heads_per_size
+
+    @property
+    def width(self) -> int:
+        """The width of a token's n-gram embedding."""
+        return self.heads * self.head_dim
+
+    @property
+    def history(self) -> int:
+        """The number of positions that the convolution reaches back."""
+        return (self.convolution - 1) * self.size
+
+    @property
+    def ring_rows(self) -> int:
+        """The number of the convolution's inputs that a slot keeps, so that it can be rolled back."""
+        return MAX_REPLAY_TOKENS + self.history
+
+    @property
+    def ring_tokens(self) -> int:
+        """The number of tokens that a slot keeps for the hash, so that it can be rolled back."""
+        return MAX_REPLAY_TOKENS + self.size - 1
+
+
+@dataclass(frozen=True, slots=True)
+class Indexer:
+    """Block-sparse attention: in each attention layer, an indexer selects the positions that a token attends to.
+
+    It projects the layer's input to `heads` queries and one raw key. A complete block of `block_tokens` positions has
+    as its key the normed mean of their raw keys, rotated like its first position. The queries are normed and rotated
+    too. A block's score is the sum over the heads of max(0, query . key).
+
+    A token attends to the `budget_blocks` best complete blocks up to its position, and to the incomplete block that it
+    is in, if any. So a token that completes a block may not see itself. Of equal scores, the lower block wins.
+    """
+
+    heads: int
+    head_dim: int
+    block_tokens: int
+    budget_tokens: int
+
+    def __post_init__(self) -> None:
+        check_sizes(indexer_n_heads=self.heads, indexer_head_dim=self.head_dim, indexer_budget=self.budget_tokens)
+        if self.block_tokens not in _INDEXER_BLOCK_TOKENS:
+            raise ModelConfigError(
+                f"indexer_compress_ratio {self.block_tokens} is not supported: only {_INDEXER_BLOCK_TOKENS} are"
+            )
+        if self.budget_tokens % self.block_tokens:
+            raise ModelConfigError(
+                f"indexer_budget {self.budget_tokens} is not a multiple of indexer_compress_ratio {self.block_tokens}"
+            )
+
+    @property
+    def budget_blocks(self) -> int:
+        return self.budget_tokens // self.block_tokens
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,6 +352,14 @@ class DecoderConfig:
     """The layers in which the tokens of an image attend to each other in both directions."""
     image_embedding_scale: float = 1.0
     """A factor for the embeddings of an image, which `embedding_scale` does not apply to."""
+    hyper_connections: HyperConnections | None = None
+    ngrams: Ngrams | None = None
+    indexer: Indexer | None = None
+
+    @property
+    def residual_width(self) -> int:
+        """The width of all residual streams together, which is also that of the tap `FINAL_NORM`."""
+        return self.hidden_size * (self.hyper_connections.streams if self.hyper_connections else 1)
 
     @property
     def rotated_numbers(self) -> int:
@@ -255,6 +389,17 @@ class DecoderConfig:
     def position_numbers(self) -> int:
         """The number of key elements for one position, over all layers. The values have as many."""
         return sum(layer.kv_heads * layer.head_dim for layer in self.kv_layers())
+
+    def index_bytes_per_token(self, number_bytes: int) -> int:
+        """Return the bytes of the indexer's keys for one position: its raw key, and its part of its block's key.
+
+        They have at least 16 bits, because a rounded score changes which blocks are selected.
+        """
+        if self.indexer is None:
+            return 0
+        layers = sum(1 for layer in range(self.layers) if not self.is_recurrent(layer))
+        raw_bytes = layers * self.indexer.head_dim * max(2, number_bytes)
+        return raw_bytes + math.ceil(raw_bytes / self.indexer.block_tokens)
 
     def ring_window(self, positions: int) -> int:
         """Return the window of the packed engine's ring buffers for slots of this length, or 0 if it uses none."""
@@ -295,6 +440,15 @@ class DecoderConfig:
         if not 0 < keepers <= self.layers or set(self.windows[keepers:]) - set(self.windows[:keepers]):
             raise ModelConfigError(
                 f"num_kv_shared_layers {self.reusing_layers} must leave a layer of each kind with keys of its own"
+            )
+        if self.indexer and self.rotated_numbers > self.indexer.head_dim:
+            raise ModelConfigError(
+                f"indexer_head_dim {self.indexer.head_dim} is less than the {self.rotated_numbers} numbers that "
+                "partial_rotary_factor leaves to rotate"
+            )
+        if self.ngrams and not self.is_recurrent(self.ngrams.layer):
+            raise ModelConfigError(
+                f"ple_layer_ids [{self.ngrams.layer + 1}] must name a layer with linear_attention, counted from 1"
             )
 
 

@@ -117,8 +117,11 @@ class Description(TargetSizes):
         """
         recurrent = config.delta_net
         state_bytes = 4 * recurrent.slot_numbers if recurrent else 0
+        if ngrams := config.ngrams:
+            state_bytes += 4 * ngrams.ring_rows * config.residual_width + 8 * ngrams.ring_tokens
         window = config.ring_window(positions or config.max_context) if compiled else 0
         ring_position_bytes = kv_bytes_per_token(config.kv_layers(window > 0, in_rings=True), number_bytes)
+        kv_bytes = kv_bytes_per_token(config.kv_layers(window > 0), number_bytes)
         padded_window = window + -window % PANEL
         rollback = None
         if recurrent:
@@ -132,13 +135,14 @@ class Description(TargetSizes):
             config.tied_embeddings,
             max_context=config.max_context,
             even_passes=config.experts is None,
-            position_bytes=kv_bytes_per_token(config.kv_layers(window > 0), number_bytes),
+            position_bytes=kv_bytes + config.index_bytes_per_token(number_bytes),
             slot_bytes=state_bytes + (padded_window + RING_SPARE_TOKENS) * ring_position_bytes,
             saved_state_bytes=state_bytes + (padded_window + PANEL) * ring_position_bytes,
             cache_grows=compiled,
             has_kv_pool=compiled,
             eos_ids=config.eos_ids,
             tap_layers=(*range(config.layers), FINAL_NORM),
+            head_width=config.residual_width if config.hyper_connections else 0,
             rollback=rollback,
             copies_prefixes=True,
             saves_prefixes=True,

@@ -26,12 +26,12 @@ def target_shapes(config: DecoderConfig) -> dict[str, tuple[int, ...]]:
     """Every tensor of a checkpoint (Hugging Face names, where families agree on them) and its shape."""
     c = config
     d = config.hidden_size
-    shapes = {
-        f"model.layers.{i}.{name}": shape
-        for i in range(c.layers)
-        for name, shape in (_attention_shapes(c, i) | _mlp_shapes(c, i) | _expert_shapes(c)).items()
-    }
-    shapes |= {"model.embed_tokens.weight": (c.vocab_size, d), "model.norm.weight": (d,)}
+    shapes = {f"model.layers.{i}.{name}": shape for i in range(c.layers) for name, shape in _layer_shapes(c, i).items()}
+    shapes["model.embed_tokens.weight"] = (c.vocab_size, d)
+    if c.hyper_connections:
+        shapes |= _mixer_shapes(c, "model.head_mixer", injects=False)
+    else:
+        shapes["model.norm.weight"] = (d,)
     if width := c.layer_input_size:
         shapes[LAYER_EMBEDDING] = (c.vocab_size, c.layers * width)
         shapes["model.per_layer_model_projection.weight"] = (c.layers * width, d)
@@ -42,6 +42,51 @@ def target_shapes(config: DecoderConfig) -> dict[str, tuple[int, ...]]:
 def _weights(shapes: Mapping[str, tuple[int, ...]], biased: Iterable[str] = ()) -> dict[str, tuple[int, ...]]:
     biases = {f"{name}.bias": shapes[name][:1] for name in biased if name in shapes}
     return {f"{name}.weight": shape for name, shape in shapes.items()} | biases
+
+
+def _layer_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]]:
+    if c.hyper_connections:
+        inputs = _mixer_shapes(c, "attention_mixer") | _mixer_shapes(c, "mlp_mixer")
+    else:
+        inputs = _weights({"input_layernorm": (c.hidden_size,), "post_attention_layernorm": (c.hidden_size,)})
+    attention = _attention_shapes(c, index) | _indexer_shapes(c, index)
+    return inputs | _ngram_shapes(c, index) | attention | _mlp_shapes(c, index) | _expert_shapes(c)
+
+
+def _mixer_shapes(c: DecoderConfig, mixer: str, *, injects: bool = True) -> dict[str, tuple[int, ...]]:
+    assert c.hyper_connections is not None
+    width = c.residual_width
+    rank = c.hyper_connections.rank
+    shapes: dict[str, tuple[int, ...]] = {"norm": (width,), "down": (rank, width), "up": (width, rank)}
+    if injects:
+        shapes["inject"] = (c.hyper_connections.streams, width)
+    return _weights({f"{mixer}.{name}": shape for name, shape in shapes.items()})
+
+
+def _ngram_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]]:
+    """The table itself is not among them, because it is never loaded. See `files.ngram_table`."""
+    if c.ngrams is None or c.ngrams.layer != index:
+        return {}
+    shapes: dict[str, tuple[int, ...]] = {
+        "key_proj": (c.residual_width, c.ngrams.width),
+        "value_proj": (c.hidden_size, c.ngrams.width),
+        "conv1d": (c.residual_width, c.ngrams.convolution),
+        **dict.fromkeys(("key_norm", "query_norm", "conv_norm"), (c.residual_width,)),
+    }
+    return _weights({f"ngrams.{name}": shape for name, shape in shapes.items()})
+
+
+def _indexer_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]]:
+    if c.indexer is None or c.is_recurrent(index):
+        return {}
+    head_dim = c.indexer.head_dim
+    shapes: dict[str, tuple[int, ...]] = {
+        "q_proj": (c.indexer.heads * head_dim, c.hidden_size),
+        "k_proj": (head_dim, c.hidden_size),
+        "q_norm": (head_dim,),
+        "k_norm": (head_dim,),
+    }
+    return _weights({f"indexer.{name}": shape for name, shape in shapes.items()})
 
 
 def _attention_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]]:
@@ -61,7 +106,7 @@ def _attention_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]
         "self_attn.sinks": c.sinks and (c.heads,),
         "attention_output_norm": c.output_norms and (d,),
     }
-    shapes = {"input_layernorm": (d,), "self_attn.q_proj": (q_rows, d), "self_attn.o_proj": (d, q_rows)}
+    shapes: dict[str, tuple[int, ...]] = {"self_attn.q_proj": (q_rows, d), "self_attn.o_proj": (d, q_rows)}
     biased = [f"self_attn.{part}_proj" for part in "qkv"] if c.qkv_bias else []
     if c.output_bias:
         biased.append("self_attn.o_proj")
@@ -82,12 +127,12 @@ def _delta_net_shapes(net: DeltaNet, d: int) -> dict[str, tuple[int, ...]]:
         "norm": (net.value_dim,),
         "out_proj": (d, values),
     }
-    return _weights({"input_layernorm": (d,)} | {f"linear_attn.{name}": shape for name, shape in shapes.items()})
+    return _weights({f"linear_attn.{name}": shape for name, shape in shapes.items()})
 
 
 def _mlp_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]]:
     d = c.hidden_size
-    shapes: dict[str, tuple[int, ...]] = {"post_attention_layernorm": (d,)}
+    shapes: dict[str, tuple[int, ...]] = {}
     if width := c.layer(index).intermediate_size:
         shapes |= {"mlp.gate_proj": (width, d), "mlp.up_proj": (width, d), "mlp.down_proj": (d, width)}
     if c.output_norms:
@@ -136,7 +181,8 @@ def mtp_shapes(config: DecoderConfig) -> dict[str, tuple[int, ...]]:
     """Return the shapes of a one-layer MTP head, without embedding and LM head, which are usually the target's."""
     d = config.hidden_size
     shapes = target_shapes(config)
-    join = _weights({"model.join": (d, 2 * d), "model.join_embedding_norm": (d,), "model.join_hidden_norm": (d,)})
+    join = _weights({"model.join": (d, 2 * d), "model.join_embedding_norm": (d,)})
+    join["model.join_hidden_norm.weight"] = (config.residual_width,)
     return {name: shape for name, shape in shapes.items() if name not in _ENDS} | join
 
 

@@ -20,9 +20,10 @@ from dspark.models.config import DecoderConfig, ModelConfigError, add_path_to_er
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.families.family import Family, Fields
-from dspark.models.files import checkpoint_tensors, safetensors_file, tensor_names
+from dspark.models.files import checkpoint_tensors, ngram_table, safetensors_file, tensor_names
 from dspark.models.files.gguf_source import embedded_gguf
 from dspark.models.files.gguf_target import GgufSource as GgufSource
+from dspark.models.files.ngram_table import NgramTable
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_digests import file_digest
@@ -103,6 +104,10 @@ class DirectorySource:
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
         return checkpoint_tensors.converted(self._family, self.config, self._raw(), only)
+
+    def ngram_table(self) -> NgramTable | None:
+        with add_path_to_errors(self.path):
+            return self.config.ngrams and ngram_table.in_checkpoint(self.config.ngrams, self._raw())
 
     def close(self) -> None:
         """Nothing is kept."""

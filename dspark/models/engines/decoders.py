@@ -11,6 +11,7 @@ from dspark.models.config import ModelConfigError, add_path_to_errors
 from dspark.models.engines.engine import ModelEngine, Options
 from dspark.models.engines.shares import Share, check_ranks
 from dspark.models.files.gguf_target import GgufSource
+from dspark.models.files.ngram_table import GGUF_TABLE
 from dspark.models.files.stored_tensor import check_format
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.zeroed import zeroed
@@ -28,7 +29,10 @@ class DecoderEngine(ModelEngine):
         check_ranks(source.config, options.ranks)
         if isinstance(source, GgufSource):  # now, while another engine can still take the file
             for name, tensor in source.file.container.tensors.items():
-                check_format(f"{source.path}: {name}", int(tensor.tensor_type))
+                if name != GGUF_TABLE or not source.config.ngrams:
+                    check_format(f"{source.path}: {name}", int(tensor.tensor_type))
+            if source.config.ngrams:
+                source.ngram_table()  # it has more formats, and checks them itself
 
     @staticmethod
     def check_options(options: Options) -> None:

@@ -123,17 +123,18 @@ def needs_compact(config: DecoderConfig | DrafterSizes) -> bool:
     if not isinstance(config, DecoderConfig):
         return False
     attention = (config.attention_gate, config.sinks, config.output_bias, config.window_heads, config.values_from_keys)
-    return bool(config.experts or config.delta_net or any(attention))
+    return bool(config.experts or config.delta_net or config.hyper_connections or any(attention))
 
 
 def compact_code_bytes(config: DecoderConfig, *, narrow: bool) -> int:
     """Return the size of one value in the packed pass's compact exchange.
 
     One byte is enough where activations have 8 bits anyway (`narrow`), provided that each rounding error can be added
-    to the token's next sum. That does not hold if the sums are normed, or the residual stream is scaled between them.
+    to the token's next sum. That does not hold if the sums are normed, or the residual stream is scaled between them,
+    or each sum is scaled by gates of its own.
     """
     is_rescaled = config.output_norms or config.layer_scalars or (config.experts and config.experts.own_norms)
-    return 1 if narrow and not is_rescaled else 2
+    return 1 if narrow and not is_rescaled and not config.hyper_connections else 2
 
 
 def compact_bytes_per_token(config: DecoderConfig, *, narrow: bool = True) -> int:

@@ -18,6 +18,8 @@ _MODULES = (
     "qwen3_moe",
     "qwen3_5",
     "qwen3_5_moe",
+    "qwen4",
+    "qwen4_moe",
     "smollm3",
     "gemma3",
     "gemma4",
@@ -28,6 +30,8 @@ _MODULES = (
 
 FAMILIES: tuple[Family, ...] = tuple(import_module(f"{__name__}.{module}").FAMILY for module in _MODULES)
 _IN_DIRECTORIES = {name: one for one in FAMILIES for name in (one.architecture, *one.aliases, *one.wrappers)}
+_OF_WRAPPER = ("quantization_config", "image_token_id")
+"""The fields that a text model needs, and that only its multimodal wrapper states."""
 
 
 def architecture_of(raw: Mapping[str, Any]) -> str:
@@ -89,4 +93,4 @@ def from_hf(raw: Mapping[str, Any]) -> DecoderConfig:
         raise ModelConfigError("config.json lacks the field 'text_config': is this a complete model?")
     if text.get("model_type", kind) != kind:
         raise ModelConfigError(f"text_config.model_type {text['model_type']!r} is not supported: only {kind} is")
-    return family.read({"quantization_config": raw.get("quantization_config"), **text})
+    return family.read({field: raw.get(field) for field in _OF_WRAPPER} | text)

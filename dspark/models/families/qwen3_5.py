@@ -28,7 +28,7 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     if raw.get("output_gate_type") not in (None, "silu", "swish"):
         raise ModelConfigError(f"output_gate_type {raw['output_gate_type']!r} is not supported: only swish is")
     key_heads, value_heads, key_dim, value_dim, convolution = (integer(raw, field) for field in _DELTA_NET)
-    layers = _recurrent_layers(config, raw)
+    layers = recurrent_layers(config.layers, raw)
     tiled = bool(raw.get("tiled_value_heads"))
     net = DeltaNet(layers, key_heads, value_heads, key_dim, value_dim, convolution, tiled) if layers else None
     return replace(config, qk_norm=True, attention_gate=True, delta_net=net, mrope_section=_mrope_section(raw))
@@ -43,18 +43,19 @@ def _mrope_section(raw: Fields) -> tuple[int, ...]:
     return section[: len(_MROPE_SECTION)]
 
 
-def _recurrent_layers(config: DecoderConfig, raw: Fields) -> tuple[int, ...]:
+def recurrent_layers(layers: int, raw: Fields) -> tuple[int, ...]:
+    """Return those of a model's `layers` that have a Gated DeltaNet."""
     if (kinds := raw.get("layer_types")) is None:
         check_sizes(full_attention_interval=(interval := integer(raw, "full_attention_interval")))
-        kinds = [_LINEAR if (layer + 1) % interval else _FULL for layer in range(config.layers)]
-    if len(kinds) != config.layers or set(kinds) - {_LINEAR, _FULL}:
-        raise ModelConfigError(f"layer_types must be {_LINEAR} or {_FULL}, {config.layers} times")
+        kinds = [_LINEAR if (layer + 1) % interval else _FULL for layer in range(layers)]
+    if len(kinds) != layers or set(kinds) - {_LINEAR, _FULL}:
+        raise ModelConfigError(f"layer_types must be {_LINEAR} or {_FULL}, {layers} times")
     if _FULL not in kinds:
         raise ModelConfigError(f"layer_types, full_attention_interval: at least one layer must have {_FULL}")
     return tuple(layer for layer, kind in enumerate(kinds) if kind == _LINEAR)
 
 
-def _gguf_implied(raw: Fields) -> Fields:
+def gguf_implied(raw: Fields) -> Fields:
     """The list of recurrent layers goes on over the MTP head's, and older files have only the interval."""
     check_sizes(linear_num_value_heads=(heads := integer(raw, "linear_num_value_heads")))
     found = {"linear_value_head_dim": integer(raw, "inner_size") // heads, "tiled_value_heads": True}
@@ -106,5 +107,5 @@ FAMILY = Family(
         "attention.recurrent_layers": "recurrent_layers",
         "full_attention_interval": "full_attention_interval",
     },
-    gguf_implied=_gguf_implied,
+    gguf_implied=gguf_implied,
 )

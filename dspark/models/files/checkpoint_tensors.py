@@ -7,7 +7,7 @@ from pathlib import Path
 
 from dspark.models.config import DecoderConfig
 from dspark.models.families.family import Family
-from dspark.models.files import expert_tensors, safetensors_file, tensor_names
+from dspark.models.files import expert_tensors, ngram_table, safetensors_file, tensor_names
 from dspark.models.files.safetensors_file import RawTensor
 from dspark.models.files.stored_tensor import StoredTensor, as_floats, from_floats
 
@@ -21,6 +21,9 @@ def converted(
     family: Family, config: DecoderConfig, raw: Located, only: frozenset[str] | None = None
 ) -> Iterator[tuple[str, StoredTensor]]:
     """Yield the tensors under dspark's names. Matrices stay mapped from their files."""
+    if config.ngrams:
+        table_prefix = ngram_table.checkpoint_prefix(config.ngrams)
+        raw = {name: found for name, found in raw.items() if not name.startswith(table_prefix)}
     for stored_name, whole in _stacked(family, raw).items():
         for name, part in tensor_names.parts(stored_name, config, family.renamed).items():
             if only is None or name in only:

@@ -242,8 +242,12 @@ class GgufContainer:
 
     def stored(self, name: str) -> StoredTensor:
         """One of `tensors`, with the rows first in its shape. Raises ModelConfigError for a format without floats."""
-        tensor = self.tensors[name]
-        data = tensor.data.reshape(len(tensor.data), -1) if tensor.data.ndim > 1 else tensor.data
-        found = StoredTensor(int(tensor.tensor_type), data.view(np.uint8), tuple(tensor.shape[::-1].tolist()))
+        found = self.unchecked(name)
         check_format(f"{self.path}: {name}", found.kind)
         return found
+
+    def unchecked(self, name: str) -> StoredTensor:
+        """Return a tensor as `stored` does, but in any format."""
+        tensor = self.tensors[name]
+        data = tensor.data.reshape(len(tensor.data), -1) if tensor.data.ndim > 1 else tensor.data
+        return StoredTensor(int(tensor.tensor_type), data.view(np.uint8), tuple(tensor.shape[::-1].tolist()))

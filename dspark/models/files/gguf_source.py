@@ -15,7 +15,7 @@ import numpy as np
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, add_path_to_errors, fields_of
 from dspark.models.families.family import Family
-from dspark.models.files import gguf_config
+from dspark.models.files import gguf_config, ngram_table
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.models.files.tensor_names import OUTSIDE_LAYERS, Part, gguf_parts
@@ -126,10 +126,12 @@ class GgufFile:
 
     def _parts(self, config: DecoderConfig) -> Iterator[tuple[str, gguf.ReaderTensor, Part]]:
         blocks = self.container.required(f"{self._architecture}.block_count")
+        table = (ngram_table.GGUF_TABLE, ngram_table.GGUF_SCALE) if config.ngrams else ()
+        read_elsewhere = gguf_config.ROPE_TENSORS.union(table)
         for tensor in self.container.tensors.values():
             block = _BLOCK.match(tensor.name)
             of_mtp_head = block and config.layers <= int(block[1]) < blocks
-            if tensor.name not in gguf_config.ROPE_TENSORS and not of_mtp_head and not self.is_scale(tensor.name):
+            if tensor.name not in read_elsewhere and not of_mtp_head and not self.is_scale(tensor.name):
                 for name, part in gguf_parts(tensor.name, config, self.family.gguf_renamed).items():
                     yield name, tensor, part
 

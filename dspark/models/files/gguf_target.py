@@ -8,8 +8,10 @@ from functools import cached_property
 from pathlib import Path
 
 from dspark.models.config import DecoderConfig, add_path_to_errors
+from dspark.models.files import ngram_table
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import GgufFile
+from dspark.models.files.ngram_table import NgramTable
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.weight_digests import file_digest
 from dspark.models.text import tokenizer as tokenizers
@@ -42,6 +44,10 @@ class GgufSource:
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
         return self.file.stored(only)
+
+    def ngram_table(self) -> NgramTable | None:
+        with add_path_to_errors(self.path):
+            return self.config.ngrams and ngram_table.in_gguf(self.config.ngrams, self.file.container)
 
     def close(self) -> None:
         self.__dict__.pop("file", None)  # a vocabulary alone is a quarter of a million objects

@@ -134,6 +134,11 @@ def integers(file: Path, name: str) -> np.ndarray | None:
     """A tensor of integers; None when the file has no such tensor."""
     if (tensor := raw(file).get(name)) is None:
         return None
+    return as_integers(file, name, tensor)
+
+
+def as_integers(file: Path, name: str, tensor: RawTensor) -> np.ndarray:
+    """Return a raw tensor's integers. Raises ModelConfigError for any other type."""
     if tensor.dtype not in _INTEGERS:
         raise ModelConfigError(f"{file}: {name} is stored as {tensor.dtype}, not as integers: download it again")
     return tensor.data.reshape(-1).view(_INTEGERS[tensor.dtype]).reshape(tensor.shape)

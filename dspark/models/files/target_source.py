@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Protocol
 
 from dspark.models.config import DecoderConfig
+from dspark.models.files.ngram_table import NgramTable
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.text.tokenizer import ChatTokenizer
 
@@ -29,6 +30,10 @@ class TargetSource(Protocol):
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
         """The weights as the files have them, without a copy."""
+        ...
+
+    def ngram_table(self) -> NgramTable | None:
+        """Open the table of `config.ngrams`, which is not among the `stored` weights. Raises ModelConfigError."""
         ...
 
     def close(self) -> None:

@@ -80,6 +80,8 @@ def _split(stem: str, config: DecoderConfig, layer: int) -> dict[str, Part]:
     sizes = config.layer(layer)
     if config.delta_net and config.is_recurrent(layer) and (found := _of_delta_net(stem, config.delta_net)):
         return {f"linear_attn.{name}": part for name, part in found.items()}
+    if found := _of_qwen4(stem, config):
+        return found
     if stem == "self_attn.qkv_proj":
         k = config.heads * sizes.head_dim * (2 if config.attention_gate else 1)
         v = k + sizes.kv_heads * sizes.head_dim
@@ -140,6 +142,18 @@ def _of_delta_net(stem: str, net: DeltaNet) -> dict[str, Part]:
         case "A_log":
             return {"decay": _decay}
     return {}
+
+
+def _of_qwen4(stem: str, config: DecoderConfig) -> dict[str, Part]:
+    """Split or convert a tensor of a mixer, an indexer or the n-grams. The result is empty if it needs no change."""
+    module, _, part = stem.rpartition(".")
+    if config.hyper_connections and part == "down_inject":
+        rank = config.hyper_connections.rank
+        return {f"{module}.down": _rows(slice(rank)), f"{module}.inject": _rows(slice(rank, None))}
+    if config.indexer and stem == "indexer.q_and_k":
+        query_rows = config.indexer.heads * config.indexer.head_dim
+        return {"indexer.q_proj": _rows(slice(query_rows)), "indexer.k_proj": _rows(slice(query_rows, None))}
+    return {stem: _kernel} if stem == "ngrams.conv1d" else {}
 
 
 def _kernel(tensor: StoredTensor) -> StoredTensor:

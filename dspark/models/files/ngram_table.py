@@ -1,0 +1,179 @@
+"""The table of hashed n-grams, which stays in its files. `config.Ngrams` says how a model uses it.
+
+The table may be larger than all other weights together, but a token reads only a few of its rows. So it is never
+loaded: it is not among a source's `stored` tensors, no engine converts it, and no memory plan counts it. The operating
+system's page cache holds what was read recently.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dspark.models.config import ModelConfigError, Ngrams
+from dspark.models.files import safetensors_file
+from dspark.models.files.gguf_container import GgufContainer
+from dspark.models.files.mapped_pages import ScatteredRows
+from dspark.models.files.safetensors_file import RawTensor
+from dspark.models.files.stored_tensor import NewerFormat, StoredTensor, as_floats, check_format
+from dspark.models.shapes import REMEDY
+
+GGUF_TABLE = "per_layer_token_embd.weight"
+GGUF_SCALE = "per_layer_token_embd.scale"
+_SHARD = re.compile(r"ngram_embedding\.shard_(\d{1,9})\.weight")
+
+
+@dataclass(frozen=True, slots=True)
+class NgramHash:
+    """The constants of the hash. They have up to 63 bits, so they must never pass through floats."""
+
+    multipliers: Sequence[int]
+    """One for the token, and one for each of its predecessors."""
+    head_rows: Sequence[int]
+    """The number of rows of each head, which is a prime."""
+    head_offsets: Sequence[int]
+    """The first row of each head."""
+
+
+class NgramTable:
+    """A mapped table. `shards` are its rows in order, and `scale` multiplies all of their values.
+
+    The constructor raises ModelConfigError unless every hash leads to a row.
+    """
+
+    def __init__(self, ngrams: Ngrams, constants: NgramHash, shards: Sequence[StoredTensor], scale: float = 1) -> None:
+        _check(ngrams, constants, shards)
+        self._ngrams = ngrams
+        self._multipliers = np.array(constants.multipliers, np.int64)
+        self._head_rows = np.array(constants.head_rows, np.int64)
+        self._head_offsets = np.array(constants.head_offsets, np.int64)
+        self._kind = shards[0].kind
+        self._scale = np.float32(scale)
+        self._rows = ScatteredRows([shard.data for shard in shards])
+
+    def row_indices(self, windows: NDArray[np.int64]) -> NDArray[np.int64]:
+        """Return the row of each head, as an array [tokens, heads]. `windows` are those of `NgramContext.windows`."""
+        hashes = np.bitwise_xor.accumulate(windows * self._multipliers, axis=1)[:, 1:]
+        indices: NDArray[np.int64] = hashes.repeat(self._ngrams.heads_per_size, axis=1) % self._head_rows
+        return indices + self._head_offsets
+
+    def embed(self, windows: NDArray[np.int64]) -> NDArray[np.float32]:
+        """Return the n-gram embedding of each token, as an array [tokens, `Ngrams.width`].
+
+        Call it once for all tokens of a pass, so that the disk gets all requests before the first is waited for.
+        """
+        data = self._rows.gather(self.row_indices(windows).reshape(-1))
+        if self._kind == NewerFormat.F8_E4M3:
+            values = _FP8_VALUES[data]
+        else:
+            values = as_floats(StoredTensor(self._kind, data, (len(data), self._ngrams.head_dim)))
+        return (values * self._scale).reshape(len(windows), self._ngrams.width)
+
+
+def _fp8_values() -> NDArray[np.float32]:
+    """Return the value of each byte in the format E4M3: a sign, 4 bits of exponent with bias 7, and 3 of mantissa."""
+    exponents, mantissas = np.divmod(np.arange(128), 8)
+    magnitudes = np.where(exponents, (8 + mantissas) * 2.0 ** (exponents - 10), mantissas * 2.0**-9)
+    magnitudes[-1] = np.nan
+    return np.concatenate([magnitudes, -magnitudes]).astype(np.float32)
+
+
+_FP8_VALUES = _fp8_values()
+
+
+def _check(ngrams: Ngrams, constants: NgramHash, shards: Sequence[StoredTensor]) -> None:
+    for shard in shards:
+        if shard.shape[1:] != (ngrams.head_dim,) or shard.kind != shards[0].kind:
+            raise ModelConfigError(
+                f"the n-gram table has a part of shape {shard.shape}, the config implies rows of {ngrams.head_dim} "
+                f"values in one format: {REMEDY}"
+            )
+    for name, values, count in (
+        ("multipliers", constants.multipliers, ngrams.size),
+        ("head sizes", constants.head_rows, ngrams.heads),
+        ("head offsets", constants.head_offsets, ngrams.heads),
+    ):
+        if not isinstance(values, Sequence) or len(values) != count or not all(map(_fits_int64, values)):
+            raise ModelConfigError(f"the n-gram table's {name} are not {count} integers of up to 63 bits: {REMEDY}")
+    rows = sum(shard.shape[0] for shard in shards)
+    for head, (offset, count) in enumerate(zip(constants.head_offsets, constants.head_rows, strict=True)):
+        if not offset < offset + count <= rows:
+            raise ModelConfigError(
+                f"the n-gram table has {rows} rows, and its head {head} reads {count} from row {offset} on: {REMEDY}"
+            )
+
+
+def _fits_int64(value: object) -> bool:
+    return isinstance(value, int) and 0 <= value < 1 << 63
+
+
+def _scale(tensor: StoredTensor | None, name: str) -> float:
+    values = np.ones(1) if tensor is None else as_floats(tensor).reshape(-1)
+    if len(values) != 1 or not np.isfinite(values[0]):
+        raise ModelConfigError(f"{name} is not one number for the whole n-gram table: {REMEDY}")
+    return float(values[0])
+
+
+def in_gguf(ngrams: Ngrams, container: GgufContainer) -> NgramTable:
+    """Open the table of a GGUF. Raises ModelConfigError."""
+    if GGUF_TABLE not in container.tensors:
+        raise ModelConfigError(f"the GGUF lacks the n-gram table {GGUF_TABLE}: fetch it again")
+    table = container.unchecked(GGUF_TABLE)
+    if table.kind != NewerFormat.F8_E4M3:
+        check_format(GGUF_TABLE, table.kind)
+    prefix = f"{container.required('general.architecture')}.ple"
+    constants = NgramHash(
+        multipliers=container.required(f"{prefix}.layer_multipliers"),
+        head_rows=container.required(f"{prefix}.head_vocab_sizes"),
+        head_offsets=container.required(f"{prefix}.head_offsets"),
+    )
+    scale = container.stored(GGUF_SCALE) if GGUF_SCALE in container.tensors else None
+    return NgramTable(ngrams, constants, [table], _scale(scale, GGUF_SCALE))
+
+
+def checkpoint_prefix(ngrams: Ngrams) -> str:
+    """Return what the names of the table's tensors begin with in a Hugging Face directory."""
+    return f"model.layers.{ngrams.layer}.ple.ple_embedding."
+
+
+def in_checkpoint(ngrams: Ngrams, located: Mapping[str, tuple[Path, RawTensor]]) -> NgramTable:
+    """Open the table among all tensors of a Hugging Face directory. Raises ModelConfigError."""
+    prefix = checkpoint_prefix(ngrams)
+    unread = {name.removeprefix(prefix): found for name, found in located.items() if name.startswith(prefix)}
+
+    def take(name: str) -> tuple[Path, RawTensor]:
+        if name not in unread:
+            raise ModelConfigError(f"the checkpoint lacks the tensor {prefix}{name}: {REMEDY}")
+        return unread.pop(name)
+
+    def take_integers(name: str) -> list[int]:
+        file, tensor = take(name)
+        return list(safetensors_file.as_integers(file, prefix + name, tensor).reshape(-1).tolist())
+
+    def take_floats(name: str) -> StoredTensor:
+        file, tensor = take(name)
+        if tensor.dtype == "F8_E4M3":
+            return StoredTensor(int(NewerFormat.F8_E4M3), tensor.data, tensor.shape)
+        if tensor.dtype not in safetensors_file.FLOATS:
+            raise ModelConfigError(f"{file}: {prefix}{name} is stored as {tensor.dtype}: convert the weights to bf16")
+        return tensor.floats()
+
+    constants = NgramHash(
+        multipliers=take_integers("layer_multipliers"),
+        head_rows=take_integers("ngram_heads_vocab_sizes"),
+        head_offsets=take_integers("ngram_heads_offsets"),
+    )
+    # The shards join in numeric order, whereas files list shard_10 before shard_2.
+    shard_count = sum(1 for name in unread if _SHARD.fullmatch(name))
+    shard_names = [f"ngram_embedding.shard_{index}.weight" for index in range(shard_count)]
+    shards = [take_floats(name) for name in shard_names or ["ngram_embedding.weight"]]
+    scale_name = "ngram_embedding.weight_scale"
+    scale = take_floats(scale_name) if scale_name in unread else None
+    for name in unread:
+        raise ModelConfigError(f"the checkpoint has the tensor {prefix}{name}, which the config does not imply")
+    return NgramTable(ngrams, constants, shards, _scale(scale, prefix + scale_name))
