@@ -40,6 +40,7 @@ if sys.platform == "win32":
     INFINITE = -1
     JOB_OBJECT_LIMIT_BREAKAWAY_OK = 0x800
     JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE = 0x2000
+    JOB_OBJECT_LIMIT_PROCESS_MEMORY = 0x100
     JobObjectExtendedLimitInformation = 9
     PROCESS_SET_INFORMATION = 0x200
     SEM_FAILCRITICALERRORS = 0x1
@@ -184,6 +185,18 @@ def limit_cpu_time(seconds: float) -> None:
         faulthandler.cancel_dump_traceback_later()
 
 
+def limit_memory(size_bytes: int) -> None:
+    """Make this process's allocations fail once it holds `size_bytes` of private memory. macOS has no such limit."""
+    if sys.platform == "win32":
+        limits = (c_uint32 * 36)()  # JOBOBJECT_EXTENDED_LIMIT_INFORMATION
+        limits[4] = JOB_OBJECT_LIMIT_PROCESS_MEMORY  # its LimitFlags
+        limits[29], limits[28] = divmod(size_bytes, 1 << 32)  # its ProcessMemoryLimit
+        _enter_job(limits)
+    elif sys.platform == "linux":
+        with suppress(ValueError):  # a lower limit is in force already
+            resource.setrlimit(resource.RLIMIT_DATA, (size_bytes, size_bytes))
+
+
 def describe_crash(status: int) -> str | None:
     """Return the signal or exception that an exit status stands for, or None if the process exited by itself."""
     if sys.platform == "win32":
@@ -220,9 +233,12 @@ if sys.platform == "win32":
 
     def _kill_children_on_exit() -> None:
         """Enter a job that all children inherit. It kills them when its only handle closes, as this process exits."""
-        job = c_void_p(win32.kernel32.CreateJobObjectW(None, None))
         limits = (c_uint32 * 36)()  # JOBOBJECT_EXTENDED_LIMIT_INFORMATION
         limits[4] = JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE | JOB_OBJECT_LIMIT_BREAKAWAY_OK  # its LimitFlags
+        _enter_job(limits)
+
+    def _enter_job(limits: ctypes.Array[c_uint32]) -> None:
+        job = c_void_p(win32.kernel32.CreateJobObjectW(None, None))
         size = ctypes.sizeof(limits)
         if win32.kernel32.SetInformationJobObject(job, JobObjectExtendedLimitInformation, limits, size):
             win32.kernel32.AssignProcessToJobObject(job, win32.CURRENT_PROCESS)
