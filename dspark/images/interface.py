@@ -72,6 +72,16 @@ class ImageEncoder(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
+class NoImageEncoder:
+    """The `ImageEncoder` of a server that takes no images. `reason` names cause and remedy, and clients may see it."""
+
+    reason: str = "this server was started without an image encoder"
+
+    def prepare(self, file: bytes) -> PreparedImage:
+        raise ImageError(self.reason)
+
+
+@dataclass(frozen=True, slots=True)
 class PromptImage:
     """An image whose pieces begin at the index `start` of a prompt.
 

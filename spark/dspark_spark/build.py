@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dspark.drafters.answers.memory import AnswerMemory
+from dspark.images.interface import ImageEncoder, NoImageEncoder
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.engine import ModelEngine
 from dspark.models.files.gguf_container import gguf_paths
@@ -72,6 +73,7 @@ class SparkSettings:
     """A folder that keeps remembered answers across restarts. It implies `remember_answers`."""
     prefix_cache_dir: Path | None = None
     prefix_cache_dir_gib: float = 16.0
+    image_encoder: ImageEncoder = field(default_factory=NoImageEncoder)
 
     @property
     def has_remote_workers(self) -> bool:
@@ -120,6 +122,7 @@ class Spark:
     watch: WorkersWatch | MemberSync | None = None
     """The thread that follows the workers file, or the machines that come and go."""
     group_facts: dict[str, object] = field(default_factory=dict)  # unlike `facts`, they change no text
+    image_encoder: ImageEncoder = field(default_factory=NoImageEncoder)
 
 
 def build(pair: Pair, settings: SparkSettings) -> Spark:
@@ -168,7 +171,17 @@ def build(pair: Pair, settings: SparkSettings) -> Spark:
     }
     optional = {"chat_template": settings.chat_template, "suppress_tokens": model.description.suppressed_ids}
     facts |= {name: hashlib.sha256(repr(value).encode()).hexdigest()[:12] for name, value in optional.items() if value}
-    return Spark(engine, tokenizer, metrics, target.source.name, facts, load_target, watch, load_target.group_facts)
+    return Spark(
+        engine,
+        tokenizer,
+        metrics,
+        target.source.name,
+        facts,
+        load_target,
+        watch,
+        group_facts=load_target.group_facts,
+        image_encoder=settings.image_encoder,
+    )
 
 
 def _open_answers(pair: Pair, settings: SparkSettings, lookup: PromptLookupSettings | None) -> EarlierAnswers | None:
