@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from dspark.models.description import Description
-from dspark.models.segments import Segment
+from dspark.models.segments import ImageSpan, Segment
 from dspark.sampling.target_shards import FindCandidates
 from dspark_spark.ranks import plans
 from dspark_spark.ranks.plan_checks import PlanChecker, PlanError
@@ -30,6 +30,7 @@ def admit(*sent):
         plans.Forward(1, [Segment(-1, 0, [1])], []),
         plans.Forward(1, [Segment(0, -1, [1])], []),
         plans.Forward(1, [Segment(0, 0, [100])], []),
+        plans.Forward(1, [Segment(0, 0, [1], images=[ImageSpan(0, 1, 1)])], []),
         plans.Forward(1, [Segment(0, 0, [1])] * 2, []),
         plans.Forward(1, [Segment(0, 0, [1])], [0, 0]),
         plans.CopyRows(1, 2, 0, 1, 0),

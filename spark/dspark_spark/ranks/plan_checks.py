@@ -118,6 +118,7 @@ class PlanChecker:
     def _admit_segment(self, cache: int, segment: Segment) -> None:
         tokens = segment.tokens
         _require(len(tokens) > 0 and 0 <= min(tokens) <= max(tokens) < self._vocab, "no valid tokens")
+        _require(not segment.images, "images, which ranks do not take")
         self._write(cache, segment.slot, segment.start, segment.start + len(tokens))
 
     def _check_rows(self, rows: list[int]) -> None:
