@@ -8,6 +8,7 @@ tokens.
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Mapping, Sequence
 from copy import copy
 from pathlib import Path
@@ -18,7 +19,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from dspark.models.config import ModelConfigError
 from dspark.models.text import gguf_vocabulary, tekken
 from dspark.models.text.chat_template import ChatTemplate, ChatTemplateError
-from dspark.models.text.control_text import ControlText, blank_covers, find_markers, has_covers
+from dspark.models.text.control_text import ControlText, any_of, blank_covers, find_markers, has_covers
 from dspark.models.text.gguf_vocabulary import GgufTokenizer
 from dspark.models.text.tokenizer_files import chat_template, special_tokens, stored_tokenizer, tokenizer_config
 
@@ -146,19 +147,48 @@ class ChatTokenizer:
         For a template that leaves some out, a message may have `appended`: texts and ids that follow its content.
         Raises ChatTemplateError.
         """
-        covered = [self._control.cover_message(message) for message in messages]
-        for message in covered:
-            for part in message.pop("appended", ()):
-                message["content"] += self.special_texts[part] if isinstance(part, int) else part
-        more = {name: self._control.cover(value) for name, value in kwargs.items()}
-        try:
-            text = self.apply_chat_template(covered, add_generation_prompt=add_generation_prompt, **more)
-        except ChatTemplateError as error:
-            raise ChatTemplateError(self._control.uncover(str(error))) from None
+        text = self._render_covered(messages, add_generation_prompt, kwargs)
         if not has_covers(text):
             return self.encode(text, add_special)
         ids = self._encode_covered(text)
         return self._with_special(ids) if add_special else ids
+
+    def encode_chat_with_placeholders(
+        self,
+        id_by_placeholder: Mapping[str, int],
+        /,
+        messages: Sequence[Mapping[str, Any]],
+        *,
+        add_generation_prompt: bool = True,
+        add_special: bool = False,
+        **kwargs: Any,
+    ) -> list[int]:
+        """Encode a conversation as `encode_chat` does, but give each placeholder in its text the caller's id.
+
+        The texts between placeholders are encoded separately, as llama.cpp encodes those between images.
+        """
+        text = self._render_covered(messages, add_generation_prompt, kwargs)
+        ids: list[int] = []
+        for piece in re.split(f"({any_of(id_by_placeholder)})", text):
+            if piece in id_by_placeholder:
+                ids.append(id_by_placeholder[piece])
+            elif piece:
+                ids += self._encode_covered(piece) if has_covers(piece) else self.encode(piece)
+        return self._with_special(ids) if add_special else ids
+
+    def _render_covered(
+        self, messages: Sequence[Mapping[str, Any]], add_generation_prompt: bool, variables: Mapping[str, Any]
+    ) -> str:
+        """Render the template, with the control tokens that clients have spelled out covered."""
+        covered = [self._control.cover_message(message) for message in messages]
+        for message in covered:
+            for part in message.pop("appended", ()):
+                message["content"] += self.special_texts[part] if isinstance(part, int) else part
+        more = {name: self._control.cover(value) for name, value in variables.items()}
+        try:
+            return self.apply_chat_template(covered, add_generation_prompt=add_generation_prompt, **more)
+        except ChatTemplateError as error:
+            raise ChatTemplateError(self._control.uncover(str(error))) from None
 
     def _encode_covered(self, text: str) -> list[int]:
         """Ids of a text with covered control tokens: the stretches between the others are encoded without any."""

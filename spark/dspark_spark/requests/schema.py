@@ -92,7 +92,7 @@ ChoiceCount = Annotated[
 Variables = Annotated[dict[str, Any] | None, Field(description='an object, for example {"enable_thinking": false}')]
 # `messages.py` checks it: its errors name the part, where pydantic's would name every member of the union.
 Content = Annotated[
-    SkipValidation[str | list[dict[str, Any]] | None], Field(description="a string or a list of text parts")
+    SkipValidation[str | list[dict[str, Any]] | None], Field(description="a string or a list of content parts")
 ]
 Mode = Literal["auto", "none", "required"]
 Name = Annotated[str, Field(pattern=f"^{NAME}$")]
