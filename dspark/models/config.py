@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import json
-import math
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -252,10 +251,11 @@ class Indexer:
             raise ModelConfigError(
                 f"indexer_compress_ratio {self.block_tokens} is not supported: only {_INDEXER_BLOCK_TOKENS} are"
             )
-        if self.budget_tokens % self.block_tokens:
-            raise ModelConfigError(
-                f"indexer_budget {self.budget_tokens} is not a multiple of indexer_compress_ratio {self.block_tokens}"
-            )
+        for field, size in (("indexer_budget", self.budget_tokens), ("indexer_head_dim", self.head_dim)):
+            if size % self.block_tokens:
+                raise ModelConfigError(
+                    f"{field} {size} is not a multiple of indexer_compress_ratio {self.block_tokens}"
+                )
 
     @property
     def budget_blocks(self) -> int:
@@ -399,7 +399,7 @@ class DecoderConfig:
             return 0
         layers = sum(1 for layer in range(self.layers) if not self.is_recurrent(layer))
         raw_bytes = layers * self.indexer.head_dim * max(2, number_bytes)
-        return raw_bytes + math.ceil(raw_bytes / self.indexer.block_tokens)
+        return raw_bytes + raw_bytes // self.indexer.block_tokens
 
     def ring_window(self, positions: int) -> int:
         """Return the window of the packed engine's ring buffers for slots of this length, or 0 if it uses none."""

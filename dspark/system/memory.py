@@ -86,7 +86,7 @@ def read_ahead(mapped: mmap.mmap, base: int, start: int, end: int) -> None:
     else:
         with suppress(OSError):
             for offset in range(start, end, _READ_AHEAD_BYTES):
-                mapped.madvise(mmap.MADV_WILLNEED, offset, _READ_AHEAD_BYTES)
+                mapped.madvise(mmap.MADV_WILLNEED, offset, min(end - offset, _READ_AHEAD_BYTES))
 
 
 def release_pages(mapped: mmap.mmap, base: int, start: int, end: int) -> None:

@@ -1,4 +1,5 @@
-"""The target network: one decoder for every family, on torch. Its blocks are in `decoder_layer`.
+"""The target network: one decoder for every family, on torch. Its blocks are in `decoder_layer`, or in
+`hyper_layer` for a model with several residual streams.
 
 A forward pass takes *segments*: for each request the slot that owns its KV entries, the position of its first new token
 and the new tokens (a prefill chunk, one decode token, or anchor + drafts to verify). All segments share the matrix
@@ -11,7 +12,8 @@ before any query can see them (causal masks stop at the segment's last token). T
 for recurrent layers (`recurrent_cache`).
 
 Layer indices of taps are zero-based indices of the layer whose *output* is tapped (the native DSpark convention).
-The tap `FINAL_NORM` comes after all others.
+The tap `FINAL_NORM` comes after all others. With several streams, a layer's tap is the mixed input that follows it, as
+in SGLang, and `FINAL_NORM` is all streams before the last mixer.
 """
 
 from __future__ import annotations
@@ -19,12 +21,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.on_torch.attention import Attention, lay_out
 from dspark.models.engines.on_torch.decoder_layer import DecoderLayer, LayerInputs
+from dspark.models.engines.on_torch.hyper_layer import HyperLayer, Mixer, PassInputs
 from dspark.models.engines.on_torch.kv_cache import KVCache
 from dspark.models.engines.on_torch.layer_weights import LayerWeights
 from dspark.models.engines.on_torch.linear import Linear
@@ -34,6 +38,7 @@ from dspark.models.engines.on_torch.recurrence import Recurrence
 from dspark.models.engines.on_torch.rotation import RopeTable
 from dspark.models.engines.on_torch.staging import Staging
 from dspark.models.engines.shares import Share
+from dspark.models.files.ngram_table import NgramTable
 from dspark.models.segments import FINAL_NORM, Segment
 
 
@@ -55,7 +60,7 @@ class TargetModel:
 
     `weights` are the tensors of `target_shapes`, in any float dtype or in the codes that `joined_weights` takes. Given
     as pairs, they are placed one by one, and need never be on the host together. `share` says which part of a larger
-    network `config` and `weights` are.
+    network `config` and `weights` are. A config with `ngrams` needs its `ngram_table`.
 
     Raises ModelConfigError naming a tensor that is missing, has another shape, or has no place in this network.
     """
@@ -69,8 +74,12 @@ class TargetModel:
         dtype: torch.dtype = torch.float32,
         max_positions: int | None = None,
         share: Share | None = None,
+        ngram_table: NgramTable | None = None,
     ) -> None:
+        if config.ngrams and ngram_table is None:
+            raise ValueError("a model with n-grams needs its table")
         self._share = share
+        self._ngram_table = ngram_table
         self.config = config
         self.device = torch.device(device)
         self.dtype = dtype
@@ -81,14 +90,11 @@ class TargetModel:
         self._embedding_scale = torch.tensor(config.embedding_scale, dtype=dtype).item()  # rounded, as in training
         self.embed = weights["model.embed_tokens.weight"]
         model_weights = LayerWeights(weights, "model.", config.rms_eps)
-        self._norm = model_weights.norm("norm")
+        has_streams = config.hyper_connections is not None
+        self._norm = (
+            Mixer(config, "head_mixer", model_weights, injects=False) if has_streams else model_weights.norm("norm")
+        )
         self._layer_inputs = LayerInputs(config, model_weights) if config.layer_input_size else None
-        ranks = share.ranks if share else None
-        self._layers = [
-            DecoderLayer(config, i, LayerWeights(weights, f"model.layers.{i}.", config.rms_eps), ranks)
-            for i in range(config.layers)
-        ]
-        self._lm_head = Linear(self.embed if config.tied_embeddings else weights["lm_head.weight"])
         length = min(config.max_context, max_positions or config.max_context)
         self._rope = RopeTable(
             config.rotated_numbers, config.rope_theta, length, self.device, dtype, config.rope_scaling
@@ -96,6 +102,16 @@ class TargetModel:
         theta = config.window_rope_theta
         _, size = config.window_heads or (0, config.head_dim)
         self._window_rope = RopeTable(size, theta, length, self.device, dtype) if theta else None
+        ranks = share.ranks if share else None
+        self._layers: list[DecoderLayer] = []
+        self._hyper_layers: list[HyperLayer] = []
+        for index in range(config.layers):
+            layer_weights = LayerWeights(weights, f"model.layers.{index}.", config.rms_eps)
+            if has_streams:
+                self._hyper_layers.append(HyperLayer(config, index, layer_weights, self._rope, ranks))
+            else:
+                self._layers.append(DecoderLayer(config, index, layer_weights, ranks))
+        self._lm_head = Linear(self.embed if config.tied_embeddings else weights["lm_head.weight"])
 
     def new_cache(self, slots: int, length: int) -> KVCache:
         return KVCache(self.config, slots, length, self.device, self.dtype)
@@ -116,7 +132,9 @@ class TargetModel:
         """
         finite = None
         recurrence = Recurrence(cache.recurrent, segments) if cache.recurrent else None
-        if self.device.type == "cpu":
+        if self._hyper_layers:
+            x, taps = self._run_streams(cache, segments, tap_layers, logit_rows, recurrence)
+        elif self.device.type == "cpu":
             ids = torch.tensor([t for s in segments for t in s.tokens])
             positions = torch.tensor([s.start + i for s in segments for i in range(len(s.tokens))])
             if recurrence:
@@ -156,6 +174,42 @@ class TargetModel:
         x, taps = self.run_layers(laid.ids, laid.positions, laid.attention, tap_layers, recurrence)
         return x[laid.wanted], None if taps is None else taps[laid.places], x.isfinite().all()
 
+    def _run_streams(
+        self,
+        cache: KVCache,
+        segments: Sequence[Segment],
+        tap_layers: Sequence[int],
+        logit_rows: Sequence[int] | None,
+        recurrence: Recurrence | None,
+    ) -> tuple[Tensor, Tensor | None]:
+        """Run a model with several residual streams. Return those of the tokens with logits, and the taps."""
+        tokens = np.array([(token, s.start + i) for s in segments for i, token in enumerate(s.tokens)], np.int64).T
+        wanted_rows = np.arange(tokens.shape[1]) if logit_rows is None else np.array(logit_rows, np.int64)
+        (ids, positions), wanted, ngram_embeddings, *tables = self.staging.upload(
+            tokens, wanted_rows, self._embed_ngrams(cache, segments), *(recurrence.tables if recurrence else ())
+        )
+        if recurrence:
+            recurrence.place(tables)
+        inputs = PassInputs(cache, segments, self._rope.at(positions), recurrence, ngram_embeddings.to(self.dtype))
+        streams = self._embedded(ids).repeat(1, self.config.residual_width // self.config.hidden_size)
+        taps = []
+        for index, layer in enumerate(self._hyper_layers):
+            streams, mixed_input = layer(streams, inputs)
+            if index - 1 in tap_layers:
+                taps.append(mixed_input)
+        if self.config.layers - 1 in tap_layers:
+            taps.append(self._norm(streams))
+        if FINAL_NORM in tap_layers:
+            taps.append(streams)
+        return streams[wanted], torch.cat([tap.to(torch.bfloat16) for tap in taps], dim=-1) if taps else None
+
+    def _embed_ngrams(self, cache: KVCache, segments: Sequence[Segment]) -> np.ndarray:
+        """Read the n-gram embeddings of a pass from the table. The result is empty for a model without one."""
+        context = cache.recurrent.ngram_context if cache.recurrent else None
+        if self._ngram_table is None or context is None:
+            return np.empty(0, np.float32)
+        return self._ngram_table.embed(context.windows(segments))
+
     def run_layers(
         self,
         ids: Tensor,
@@ -165,6 +219,7 @@ class TargetModel:
         recurrence: Recurrence | None = None,
     ) -> tuple[Tensor, Tensor | None]:
         """Embedding and every block: the residual stream [rows, d] before the final norm, and the taps."""
+        assert not self._hyper_layers, "the host plans a pass over sparse attention: call `TargetModel.forward`"
         angles = self._rope.at(positions)
         window_angles = self._window_rope.at(positions) if self._window_rope else angles
         x = self._embedded(ids)

@@ -19,7 +19,9 @@ from dspark.models.engines.on_torch.rotation import rotate
 from dspark.models.engines.shares import Ranks
 
 
-class _SelfAttention:
+class SelfAttention:
+    """The weights of an attention layer: its input norm, its products, and the norms and rotation between them."""
+
     def __init__(self, config: DecoderConfig, index: int, weights: LayerWeights) -> None:
         self._index = index
         self._sizes = config.layer(index)
@@ -76,7 +78,7 @@ class DecoderLayer:
         self._ranks = ranks
         self._residual_scale = config.residual_scale
         net = config.delta_net if config.is_recurrent(index) else None
-        self._mixer = DeltaLayer(net, index, weights) if net else _SelfAttention(config, index, weights)
+        self._mixer = DeltaLayer(net, index, weights) if net else SelfAttention(config, index, weights)
         self._feed_forward = (Mlp if config.experts is None else Mixture)(config, weights, ranks)
         self._output_norms = weights.norm("attention_output_norm"), weights.norm("mlp_output_norm")
         self._per_layer_input = _PerLayerInput(config, weights) if config.layer_input_size else None

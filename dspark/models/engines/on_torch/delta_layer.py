@@ -20,6 +20,7 @@ class DeltaLayer:
         self._net = net
         self._number = net.layers.index(index)
         self._input_norm = weights.norm("input_layernorm")
+        self._activation = sigmoid if net.sigmoid_gate else silu
         self._norm = weights.norm("linear_attn.norm")
         self._in = weights.linear("linear_attn.in_proj")
         self._out = weights.linear("linear_attn.out_proj")
@@ -31,7 +32,8 @@ class DeltaLayer:
         projected = self._in(self._input_norm(x)).float()
         gates = self._net.value_heads * self._net.value_dim
         found = recurrence(self._number, projected[:, :-gates], self._convolve)
-        return self._out((self._norm(found).flatten(1) * silu(projected[:, -gates:])).to(x.dtype))
+        gated = self._norm(found).flatten(1) * self._activation(projected[:, -gates:])
+        return self._out(gated.to(x.dtype))
 
     def _convolve(self, inputs: Tensor) -> Rows:
         net = self._net

@@ -16,6 +16,9 @@ from dspark.models.engines.on_torch.recurrent_cache import RecurrentCache
 from dspark.models.engines.on_torch.split_keys import SplitKeys
 from dspark.models.saved import Saved
 
+_INDEX_ALIGNMENT = 16
+"""With an indexer, a slot's length is a multiple of this: whole blocks of any size, and whole cache lines of keys."""
+
 
 class Kind(NamedTuple):
     """A kind of attention layer, whose members share their masks. `group` is the number of query heads per KV head."""
@@ -28,6 +31,7 @@ class KVCache:
     """Keys and values of every slot, allocated once: for each layer [slots, kv_heads, length, head_dim].
 
     A layer that reuses the keys and values of another has that layer's memory, and a recurrent layer has none.
+    The keys of an indexer are stored, copied and saved by position too.
     """
 
     def __init__(
@@ -35,6 +39,8 @@ class KVCache:
     ) -> None:
         # The last bit of a CPU's attention depends on alignment, so there every slot begins at a cache line.
         padding = -length % 8 if device.type == "cpu" else 0
+        if config.indexer:
+            padding = -length % _INDEX_ALIGNMENT
         layers = [config.layer(index) for index in range(config.layers)]
         alike = defaultdict(list)
         for index in sorted({layer.kv_source_layer for layer in layers if layer.kv_heads}):
@@ -50,6 +56,16 @@ class KVCache:
         self.keys, self.values = (
             [kept.get(layer.kv_source_layer, nothing)[part] for layer in layers] for part in range(2)
         )
+        self._index_keys: dict[int, tuple[Tensor, Tensor]] = {}
+        if indexer := config.indexer:
+            # Each position holds an equal part of its block's key, so a range of positions has its complete blocks'.
+            raw_keys, block_keys = (
+                torch.zeros(len(kept), slots, 1, length + padding, width, device=device, dtype=dtype)
+                for width in (indexer.head_dim, indexer.head_dim // indexer.block_tokens)
+            )
+            self._buffers += [raw_keys, block_keys]
+            by_block = block_keys.view(len(kept), slots, -1, indexer.head_dim)
+            self._index_keys = {layer: (raw_keys[number, :, 0], by_block[number]) for number, layer in enumerate(kept)}
         self.slots = slots
         self.length = length
         self.heads = config.heads
@@ -62,8 +78,13 @@ class KVCache:
         """
         self.kinds = [Kind(layer.window, config.heads // (layer.kv_heads or config.kv_heads)) for layer in layers]
         self.split_keys = SplitKeys(config.heads, [pair[0] for pair in kept.values()])
-        self.recurrent = RecurrentCache(config.delta_net, slots, device) if config.delta_net else None
+        self.recurrent = RecurrentCache(config, slots, device) if config.delta_net else None
         """The states of the recurrent layers. A slot loses them when it gets another sequence's KV entries."""
+
+    def index_keys(self, layer: int, slot: int) -> tuple[Tensor, Tensor]:
+        """Return an indexer's raw keys [positions, head_dim] and its block keys [blocks, head_dim]."""
+        raw_keys, block_keys = self._index_keys[layer]
+        return raw_keys[slot], block_keys[slot]
 
     def store(self, layer: int, slots: Tensor, positions: Tensor, new: tuple[Tensor, Tensor] | None) -> None:
         """Write the new keys and values that an `Attention` gets, if there are any."""

@@ -25,6 +25,17 @@ class Norm:
         return F.rms_norm(x, x.shape[-1:], self.weight, self.eps)
 
 
+@dataclass(frozen=True, slots=True)
+class StreamNorm:
+    """RMS norm of each residual stream alone, from [tokens, streams * hidden] to [tokens, streams, hidden]."""
+
+    weight: Tensor
+    eps: float
+
+    def __call__(self, x: Tensor) -> Tensor:
+        return F.rms_norm(x.reshape(len(x), *self.weight.shape), self.weight.shape[1:], None, self.eps) * self.weight
+
+
 class LayerWeights:
     """Takes tensors whose names begin with `prefix` out of `placed`: one that is laid out anew is freed at once.
 
@@ -45,6 +56,9 @@ class LayerWeights:
         """Return a norm, or the identity if the family does not have it."""
         weight = self._optional(f"{name}.weight")
         return (lambda x: x) if weight is None else Norm(weight, self._eps)
+
+    def stream_norm(self, name: str, streams: int) -> StreamNorm:
+        return StreamNorm(self.take(name).view(streams, -1), self._eps)
 
     def linear(self, name: str) -> Linear:
         return Linear(self.take(name), self._optional(f"{name}.bias"))

@@ -89,7 +89,10 @@ def load_target(
     """Read every weight and build the network. Takes seconds: call it off the event loop."""
     config = share.sizes(source.config) if share else source.config
     weights = read_weights(source, keep_codes=True, share=share)
-    return TargetModel(config, weights, device=device, dtype=dtype, max_positions=max_positions, share=share)
+    table = source.ngram_table() if config.ngrams else None
+    return TargetModel(
+        config, weights, device=device, dtype=dtype, max_positions=max_positions, share=share, ngram_table=table
+    )
 
 
 def load_embedding(source: TargetSource) -> Tensor:

@@ -15,8 +15,14 @@ _JOINED = {
     "self_attn.qkv_proj": ("self_attn.q_proj", "self_attn.k_proj", "self_attn.v_proj"),
     "mlp.gate_up_proj": ("mlp.gate_proj", "mlp.up_proj"),
     "linear_attn.in_proj": tuple(f"linear_attn.in_proj_{part}" for part in ("qkv", "b", "a", "z")),
+    "attention_mixer.down_inject": ("attention_mixer.down", "attention_mixer.inject"),
+    "mlp_mixer.down_inject": ("mlp_mixer.down", "mlp_mixer.inject"),
+    "indexer.qk_proj": ("indexer.q_proj", "indexer.k_proj"),
 }
-_IN_FP32 = tuple(f"linear_attn.{name}" for name in ("conv1d", "decay", "dt", "norm"))
+_IN_FP32 = (
+    *(f"linear_attn.{name}" for name in ("conv1d", "decay", "dt", "norm")),
+    *(f"ngrams.{name}" for name in ("conv1d", "key_norm", "query_norm", "conv_norm")),
+)
 """The weights that stay in fp32. They are small, and the error of a rounded decay would add up over a sequence."""
 
 
@@ -31,9 +37,9 @@ def prepare_device(device: torch.device | str) -> None:
 def joined_weights(
     config: DecoderConfig, tensors: Iterable[tuple[str, Tensor]], device: torch.device, dtype: torch.dtype
 ) -> dict[str, Tensor]:
-    """A target's weights, with those of q, k and v that a layer has as one `qkv_proj`, gate and up as one
-    `gate_up_proj`, and all inputs of a `DeltaNet` as one `in_proj`. A tensor of bytes [rows, blocks, 17] is MXFP4, and
-    becomes codes and `.scales` for `Stack`.
+    """Place a target's weights, and join the matrices that read the same input, such as q, k and v into `qkv_proj`.
+
+    A tensor of bytes [rows, blocks, 17] is MXFP4, and becomes codes and `.scales` for `Stack`.
 
     Parts are copied into the joined tensor as they come, so the device never holds more than the weights.
     Raises ModelConfigError as `check_target` does.

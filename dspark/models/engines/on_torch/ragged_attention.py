@@ -28,13 +28,11 @@ class RaggedAttention:
         self._masks = {kind: [self._mask(segment, *kind) for segment in segments] for kind in set(cache.kinds)}
 
     def _mask(self, segment: Segment, window: int, group: int) -> Tensor | None:
-        """What `_attend_together` adds to the scores; None where the rows attend one by one."""
+        """What `attend_together` adds to the scores; None where the rows attend one by one."""
         n = len(segment.tokens)
         cache = self._cache
         slides = 0 < window < segment.start + n
-        may_verify = segment.start > 0 and n <= STEPWISE_ROWS
-        in_fp32_on_cpu = cache.device.type == "cpu" and cache.dtype is torch.float32
-        if (in_fp32_on_cpu and may_verify) or (n == 1 and not slides):
+        if _keeps_bits(cache, segment) or (n == 1 and not slides):
             return None
         end = segment.start + n
         device = cache.device
@@ -62,9 +60,20 @@ class RaggedAttention:
             if mask is None:
                 outputs += _attend_one_by_one(q[rows], keys, values, kind.window, sinks)
             else:
-                outputs.append(_attend_together(q[rows], keys, values, mask, sinks))
+                outputs.append(attend_together(q[rows], keys, values, mask, sinks))
             row += n
         return (outputs[0] if len(outputs) == 1 else torch.cat(outputs)).flatten(1)
+
+
+def _keeps_bits(cache: KVCache, segment: Segment) -> bool:
+    """Return whether the segment may verify drafts, on a device where that must not change a token's bits."""
+    may_verify = segment.start > 0 and len(segment.tokens) <= STEPWISE_ROWS
+    return may_verify and cache.device.type == "cpu" and cache.dtype is torch.float32
+
+
+def attends_one_by_one(cache: KVCache, segment: Segment) -> bool:
+    """Return whether each token of the segment makes an attention call of its own, in a layer without a window."""
+    return len(segment.tokens) == 1 or _keeps_bits(cache, segment)
 
 
 def _attend_one_by_one(q: Tensor, keys: Tensor, values: Tensor, window: int, sinks: Tensor | None) -> list[Tensor]:
@@ -77,7 +86,7 @@ def _attend_one_by_one(q: Tensor, keys: Tensor, values: Tensor, window: int, sin
     return outputs
 
 
-def _attend_together(q: Tensor, keys: Tensor, values: Tensor, mask: Tensor, sinks: Tensor | None) -> Tensor:
+def attend_together(q: Tensor, keys: Tensor, values: Tensor, mask: Tensor, sinks: Tensor | None) -> Tensor:
     """Shapes as in `_attend_one_by_one`; the result has that of q."""
     rows, kv_heads, group, head_dim = q.shape
     q = q.permute(1, 2, 0, 3).contiguous().view(1, kv_heads, group * rows, head_dim)

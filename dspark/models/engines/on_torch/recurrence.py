@@ -102,6 +102,7 @@ class Recurrence:
 
     def __init__(self, cache: RecurrentCache, segments: Sequence[Segment]) -> None:
         self._cache = cache
+        self._segments = segments
         self._stretches = cache.begin(segments)
         in_one_chunk = CHUNK if cache.states.device.type != "cpu" else 0
         together = [stretch for stretch in self._stretches if stretch.end - stretch.first <= in_one_chunk]
@@ -123,4 +124,4 @@ class Recurrence:
         return outputs
 
     def finish(self) -> None:
-        self._cache.finish(self._stretches)
+        self._cache.finish(self._segments, self._stretches)

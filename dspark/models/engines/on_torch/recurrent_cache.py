@@ -8,12 +8,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from dspark.models import saved
-from dspark.models.config import MAX_REPLAY_TOKENS, DeltaNet
+from dspark.models.config import MAX_REPLAY_TOKENS, DecoderConfig
 from dspark.models.engines.on_torch import host_copies
+from dspark.models.ngram_context import NgramContext
 from dspark.models.rollback import RollbackTracker
 from dspark.models.saved import Saved
 from dspark.models.segments import Segment
@@ -37,14 +39,20 @@ class RecurrentCache:
     """states [layers, slots, value_heads, key_dim, value_dim] and inputs [layers, slots * ring, width], in fp32.
 
     The inputs of a position lie in row `position % ring` of its slot: the convolution's channels, then b and a.
+
+    A model with n-grams also keeps their last tokens, and their convolution's inputs [slots, ring_rows, width].
     """
 
-    def __init__(self, net: DeltaNet, slots: int, device: torch.device) -> None:
-        self.net = net
+    def __init__(self, config: DecoderConfig, slots: int, device: torch.device) -> None:
+        assert config.delta_net is not None
+        self.net = net = config.delta_net
         self.ring = MAX_REPLAY_TOKENS + net.convolution - 1
         layers = len(net.layers)
         self.states = torch.zeros(layers, slots, net.value_heads, net.key_dim, net.value_dim, device=device)
         self.inputs = torch.zeros(layers, slots * self.ring, net.channels + 2 * net.value_heads, device=device)
+        ngrams = config.ngrams
+        self.ngram_context = NgramContext(ngrams, slots) if ngrams else None
+        self.ngram_inputs = torch.zeros(slots, ngrams.ring_rows if ngrams else 0, config.residual_width, device=device)
         self._tracker = RollbackTracker(slots)
 
     def begin(self, segments: Sequence[Segment]) -> list[Stretch]:
@@ -62,7 +70,9 @@ class RecurrentCache:
             self.forget(segment.slot)
         return stretches
 
-    def finish(self, stretches: Sequence[Stretch]) -> None:
+    def finish(self, segments: Sequence[Segment], stretches: Sequence[Stretch]) -> None:
+        if self.ngram_context:
+            self.ngram_context.commit(segments)
         for stretch in stretches:
             self._tracker.reset(stretch.slot, stretch.rollback_floor, stretch.end)
 
@@ -72,16 +82,20 @@ class RecurrentCache:
 
     def save(self, slot: int, position: int) -> Saved:
         """Copy the state and its inputs to the host, which needs no computation. Raises ValueError as `begin` does."""
-        return [
-            saved.encode_header(self._tracker.state_position(slot, position), position),
-            host_copies.gathered(self._parts(slot)),
-        ]
+        header = saved.encode_header(self._tracker.state_position(slot, position), position)
+        copy = [header, host_copies.gathered(self._parts(slot))]
+        if self.ngram_context:
+            copy.append(self.ngram_context.rings[slot].copy().view(np.uint8))
+        return copy
 
     def restore(self, copy: Saved, slot: int) -> None:
-        state_position, position = saved.decode_header(copy, 2)
+        state_position, position = saved.decode_header(copy, 2, arrays=3 if self.ngram_context else 2)
         self._tracker.check_saved(state_position, position)
         destinations = self._parts(slot)
         parts = host_copies.shaped(copy[1], [part.shape for part in destinations], torch.float32)
+        if self.ngram_context:
+            ring = self.ngram_context.rings[slot]
+            (ring[:],) = saved.split_arrays(copy[2], [(ring.shape, ring.dtype)])
         self.forget(slot)
         for numbers, part in zip(destinations, parts, strict=True):
             numbers.copy_(part)
@@ -89,4 +103,5 @@ class RecurrentCache:
 
     def _parts(self, slot: int) -> list[Tensor]:
         """Return a slot's tensors. Each is contiguous, so a GPU needs no extra VRAM to transfer it."""
-        return [*self.states[:, slot], *self.inputs[:, slot * self.ring : (slot + 1) * self.ring]]
+        parts = [*self.states[:, slot], *self.inputs[:, slot * self.ring : (slot + 1) * self.ring]]
+        return [*parts, self.ngram_inputs[slot]] if self.ngram_context else parts

@@ -1,0 +1,113 @@
+"""One block of a decoder with several residual streams, on torch. `config.HyperConnections` has the formulas.
+
+The streams of a pass are one tensor [tokens, streams * hidden].
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import reduce
+
+import torch
+from torch import Tensor
+
+from dspark.models.config import DecoderConfig
+from dspark.models.engines.on_torch.activations import sigmoid, silu
+from dspark.models.engines.on_torch.decoder_layer import SelfAttention
+from dspark.models.engines.on_torch.delta_layer import DeltaLayer
+from dspark.models.engines.on_torch.feed_forward import Mixture, Mlp, all_reduce
+from dspark.models.engines.on_torch.kv_cache import KVCache
+from dspark.models.engines.on_torch.layer_weights import LayerWeights
+from dspark.models.engines.on_torch.ngram_layer import NgramLayer
+from dspark.models.engines.on_torch.recurrence import Recurrence
+from dspark.models.engines.on_torch.rotation import RopeTable
+from dspark.models.engines.on_torch.sparse_attention import BlockIndexer
+from dspark.models.engines.shares import Ranks
+from dspark.models.segments import Segment
+
+
+@dataclass(frozen=True, slots=True)
+class PassInputs:
+    """What the layers read of a pass besides its streams. The tokens are in the order of the `segments`."""
+
+    cache: KVCache
+    segments: Sequence[Segment]
+    angles: tuple[Tensor, Tensor]
+    recurrence: Recurrence | None = None
+    ngram_embeddings: Tensor | None = None
+
+
+class Mixer:
+    """The mixer whose tensors are called `name`. Only the last one, before the LM head, never `injects`."""
+
+    def __init__(self, config: DecoderConfig, name: str, weights: LayerWeights, *, injects: bool = True) -> None:
+        assert config.hyper_connections is not None
+        self._streams = config.hyper_connections.streams
+        self._rank = config.hyper_connections.rank
+        self._norm = weights.stream_norm(f"{name}.norm", self._streams)
+        self._down = weights.linear(f"{name}.down_inject" if injects else f"{name}.down")
+        self._up = weights.linear(f"{name}.up")
+
+    def __call__(self, streams: Tensor) -> Tensor:
+        """Return the mixed input [tokens, hidden]."""
+        return self.read(streams)[0]
+
+    def read(self, streams: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the mixed input, and the write gates [tokens, streams] for `inject`."""
+        normed = self._norm(streams)
+        low = self._down(normed.flatten(1)) / self._streams
+        read_gates = sigmoid(self._up(silu(low[:, : self._rank])))
+        gated = read_gates.view_as(normed) * normed
+        return reduce(torch.add, gated.unbind(1)) / self._streams, 2 * sigmoid(low[:, self._rank :])
+
+
+def inject(streams: Tensor, output: Tensor, write_gates: Tensor) -> Tensor:
+    """Add the `output` [tokens, hidden] of an attention or MLP to every stream."""
+    return streams + (write_gates[:, :, None] * output[:, None]).flatten(1)
+
+
+class HyperLayer:
+    """One layer. With `ranks`, it has this rank's share of attention and MLP, and all of the rest."""
+
+    def __init__(
+        self, config: DecoderConfig, index: int, weights: LayerWeights, rope: RopeTable, ranks: Ranks | None = None
+    ) -> None:
+        self._ranks = ranks
+        has_ngrams = config.ngrams is not None and config.ngrams.layer == index
+        self._ngrams = NgramLayer(config, weights) if has_ngrams else None
+        self._attention_mixer = Mixer(config, "attention_mixer", weights)
+        is_recurrent = config.is_recurrent(index)
+        self._attention = _Recurrent(config, index, weights) if is_recurrent else _Sparse(config, index, weights, rope)
+        self._mlp_mixer = Mixer(config, "mlp_mixer", weights)
+        self._feed_forward = (Mlp if config.experts is None else Mixture)(config, weights, ranks)
+
+    def __call__(self, streams: Tensor, inputs: PassInputs) -> tuple[Tensor, Tensor]:
+        """Return the streams after this layer, and its attention's input, which is the previous layer's tap."""
+        if self._ngrams is not None:
+            assert inputs.ngram_embeddings is not None
+            streams = streams + self._ngrams(streams, inputs.ngram_embeddings, inputs.cache, inputs.segments)
+        attention_input, write_gates = self._attention_mixer.read(streams)
+        streams = inject(streams, all_reduce(self._attention(attention_input, inputs), self._ranks), write_gates)
+        mlp_input, write_gates = self._mlp_mixer.read(streams)
+        return inject(streams, self._feed_forward(mlp_input), write_gates), attention_input
+
+
+class _Recurrent:
+    def __init__(self, config: DecoderConfig, index: int, weights: LayerWeights) -> None:
+        assert config.delta_net is not None
+        self._layer = DeltaLayer(config.delta_net, index, weights)
+
+    def __call__(self, x: Tensor, inputs: PassInputs) -> Tensor:
+        assert inputs.recurrence is not None
+        return self._layer(x, inputs.recurrence)
+
+
+class _Sparse:
+    def __init__(self, config: DecoderConfig, index: int, weights: LayerWeights, rope: RopeTable) -> None:
+        assert config.indexer is not None
+        self._indexer = BlockIndexer(config.indexer, index, weights, rope)
+        self._layer = SelfAttention(config, index, weights)
+
+    def __call__(self, x: Tensor, inputs: PassInputs) -> Tensor:
+        return self._layer(x, inputs.angles, self._indexer(x, inputs.angles, inputs.cache, inputs.segments))

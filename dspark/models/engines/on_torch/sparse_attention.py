@@ -1,0 +1,130 @@
+"""Block-sparse attention on torch, request by request on any device. `config.Indexer` has the formulas.
+
+A token that attends by itself reads only the blocks that it has selected. A prefill chunk, whose tokens all select
+differently, reads the whole slot under a mask. The host waits for a GPU in neither case.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import reduce
+
+import torch
+from torch import Tensor
+
+from dspark.models.config import Indexer
+from dspark.models.engines.on_torch.kv_cache import KVCache
+from dspark.models.engines.on_torch.layer_weights import LayerWeights
+from dspark.models.engines.on_torch.masked import attend_masked
+from dspark.models.engines.on_torch.ragged_attention import attend_together, attends_one_by_one
+from dspark.models.engines.on_torch.rotation import RopeTable, rotate
+from dspark.models.segments import Segment
+
+
+class BlockIndexer:
+    """The indexer of one attention layer."""
+
+    def __init__(self, indexer: Indexer, layer: int, weights: LayerWeights, rope: RopeTable) -> None:
+        self._indexer = indexer
+        self._layer = layer
+        self._rope = rope
+        self._projection = weights.linear("indexer.qk_proj")
+        self._q_norm = weights.norm("indexer.q_norm")
+        self._k_norm = weights.norm("indexer.k_norm")
+
+    def __call__(
+        self, x: Tensor, angles: tuple[Tensor, Tensor], cache: KVCache, segments: Sequence[Segment]
+    ) -> SparseAttention:
+        """Store the index keys of the layer's input `x`, and return the attention for its tokens."""
+        projected = torch.unflatten(self._projection(x), 1, (-1, self._indexer.head_dim))
+        lengths = [len(segment.tokens) for segment in segments]
+        for segment, raw_keys in zip(segments, torch.split(projected[:, -1], lengths), strict=True):
+            self._store(cache, segment, raw_keys)
+        queries = rotate(self._q_norm(projected[:, :-1]), *angles)
+        return SparseAttention(self._indexer, cache, segments, queries)
+
+    def _store(self, cache: KVCache, segment: Segment, new_keys: Tensor) -> None:
+        """Store raw keys, and the key of each block that they complete. That replaces any key from rejected drafts."""
+        block_tokens = self._indexer.block_tokens
+        raw_keys, block_keys = cache.index_keys(self._layer, segment.slot)
+        end = segment.start + len(new_keys)
+        raw_keys[segment.start : end] = new_keys
+        blocks = slice(segment.start // block_tokens, end // block_tokens)
+        if blocks.start == blocks.stop:
+            return
+        members = torch.unflatten(raw_keys, 0, (-1, block_tokens))[blocks].float()
+        means = reduce(torch.add, members.unbind(1)) / block_tokens
+        first_positions = torch.arange(blocks.start, blocks.stop, device=cache.device) * block_tokens
+        normed = self._k_norm(means.to(cache.dtype))
+        block_keys[blocks] = rotate(normed[:, None], *self._rope.at(first_positions))[:, 0]
+
+
+class SparseAttention:
+    """The `Attention` of one layer in one pass. `index_queries` [rows, heads, head_dim] are in the segments' order."""
+
+    def __init__(self, indexer: Indexer, cache: KVCache, segments: Sequence[Segment], index_queries: Tensor) -> None:
+        self._indexer = indexer
+        self._cache = cache
+        self._segments = segments
+        self._index_queries = index_queries
+
+    def __call__(self, layer: int, q: Tensor, new: tuple[Tensor, Tensor] | None, sinks: Tensor | None) -> Tensor:
+        assert new is not None
+        cache = self._cache
+        q = torch.unflatten(q, 1, (-1, cache.kinds[layer].group))
+        outputs = []
+        rows = slice(0)
+        for segment in self._segments:
+            rows = slice(rows.stop, rows.stop + len(segment.tokens))
+            slot = slice(segment.slot, segment.slot + 1)
+            end = segment.start + len(segment.tokens)
+            keys = cache.keys[layer][slot, :, :end]
+            values = cache.values[layer][slot, :, :end]
+            keys[0, :, segment.start :], values[0, :, segment.start :] = (part[rows].transpose(0, 1) for part in new)
+            _, block_keys = cache.index_keys(layer, segment.slot)
+            if attends_one_by_one(cache, segment):
+                for position, row in enumerate(range(rows.start, rows.stop), segment.start):
+                    seen = self._visible_positions(self._index_queries[row : row + 1], block_keys, position)
+                    query = q[row : row + 1].clone()  # the last bit of a product depends on its input's alignment
+                    outputs.append(attend_masked(query, keys[:, :, seen], values[:, :, seen], None, sinks))
+            else:
+                mask = self._mask(self._index_queries[rows], block_keys, segment.start).repeat(q.shape[2], 1)
+                outputs.append(attend_together(q[rows], keys, values, mask, sinks))
+        return torch.cat(outputs).flatten(1)
+
+    def _visible_positions(self, query: Tensor, block_keys: Tensor, position: int) -> Tensor | slice:
+        """Return the positions that the token at `position` attends to, in ascending order."""
+        block_tokens = self._indexer.block_tokens
+        complete_blocks = (position + 1) // block_tokens
+        if complete_blocks <= self._indexer.budget_blocks:
+            return slice(position + 1)
+        scores = _scores(query.clone(), block_keys[:complete_blocks])
+        blocks = best_blocks(scores, self._indexer.budget_blocks)[0].sort().values
+        selected = blocks[:, None] * block_tokens + torch.arange(block_tokens, device=query.device)
+        tail = torch.arange(complete_blocks * block_tokens, position + 1, device=query.device)
+        return torch.cat([selected.flatten(), tail])
+
+    def _mask(self, queries: Tensor, block_keys: Tensor, start: int) -> Tensor:
+        """Return what is added to the attention scores of the tokens from `start` on, as [tokens, positions]."""
+        block_tokens = self._indexer.block_tokens
+        end = start + len(queries)
+        positions = torch.arange(end, device=queries.device)
+        is_visible = positions <= positions[start:, None]
+        if (complete_blocks := end // block_tokens) > self._indexer.budget_blocks:
+            is_incomplete = positions[:complete_blocks] >= (positions[start:, None] + 1) // block_tokens
+            scores = _scores(queries, block_keys[:complete_blocks]).masked_fill_(is_incomplete, -torch.inf)
+            is_kept = is_incomplete.scatter(1, best_blocks(scores, self._indexer.budget_blocks), True)
+            is_visible[:, : complete_blocks * block_tokens] &= (
+                is_kept[..., None].expand(-1, -1, block_tokens).flatten(1)
+            )
+        return torch.zeros_like(is_visible, dtype=self._cache.dtype).masked_fill_(~is_visible, -torch.inf)
+
+
+def _scores(queries: Tensor, block_keys: Tensor) -> Tensor:
+    """Return the score [tokens, blocks] of each block, in fp32."""
+    return (queries.float() @ block_keys.float().T).relu_().sum(1)
+
+
+def best_blocks(scores: Tensor, count: int) -> Tensor:
+    """Return the `count` best blocks of each token. Unlike `topk`, a stable sort lets the lower block win a tie."""
+    return scores.sort(dim=1, descending=True, stable=True).indices[:, :count]
