@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
-from dspark.drafters.kind import LoadSettings
+from dspark.drafters.kind import LoadSettings, final_tap_width
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.engines.engine import Options
 from dspark.models.engines.footprint import Footprint
@@ -57,6 +57,8 @@ class ForeignSpec:
         """Raise ModelConfigError if the drafter wants a vocabulary or taps that this verifier cannot provide."""
         taps = list(self.target_layer_ids)
         width = target.hidden_size if taps else 0
+        if taps == [FINAL_NORM]:
+            width = final_tap_width(target) or width
         self._expect(vocab_size=target.vocab_size, tap_width=width, tap_dtype=Dtype.BF16, wire_major=MAJOR)
         if taps != sorted(set(taps)) or any(target.layers <= layer != FINAL_NORM for layer in taps):
             raise ModelConfigError(

@@ -19,6 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dspark.models.config import DecoderConfig, TargetSizes
+from dspark.models.description import Description
 from dspark.models.engines.engine import AUTO, Options
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.shares import Shareable
@@ -123,6 +124,18 @@ def drafts_in_passes(spec: DrafterSpec) -> bool:
     Otherwise one pass gives a whole block. A spec can set `in_passes` if its taps do not imply the answer.
     """
     return not spec.tap_width or FINAL_NORM in spec.target_layer_ids or getattr(spec, "in_passes", False)
+
+
+def final_tap_width(target: DecoderConfig | TargetSizes) -> int | None:
+    """Return the width of the target's tap `FINAL_NORM`, which holds all its residual streams.
+
+    Return None for bare sizes, which do not say how many streams there are.
+    """
+    if isinstance(target, DecoderConfig):
+        return target.residual_width
+    if isinstance(target, Description):
+        return target.head_width or target.hidden_size
+    return None
 
 
 @dataclass(frozen=True, slots=True)

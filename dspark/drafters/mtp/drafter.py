@@ -109,7 +109,9 @@ def _head_input(request: _Request, segment: Segment) -> HeadRows:
     is_draft = segment.tokens[0] < 0
     tokens = [~segment.tokens[0]] if is_draft else segment.tokens
     draft = segment.start - request.token_count + 1 if is_draft else 0
-    return HeadRows(segment.slot, segment.start, tokens, segment.rollback_floor, draft, request.first_token)
+    return HeadRows(
+        segment.slot, segment.start, tokens, segment.rollback_floor, draft=draft, opening=request.first_token
+    )
 
 
 class _Contexts(ModelContexts):
@@ -151,8 +153,8 @@ class MtpDrafter(ModelSlots[None]):
         pool: int | None = None,
     ) -> None:
         self._requests: dict[int, _Request] = {}
-        self._width = config.hidden_size
-        self._adapter = _NetworkAdapter(network, config.hidden_size)
+        self._width = config.residual_width
+        self._adapter = _NetworkAdapter(network, self._width)
         super().__init__(_Contexts(self._adapter, self._requests, slots, capacity, pool))
         self.draft_ids = np.arange(config.vocab_size, dtype=np.int32)
         self.stop_below = stop_below

@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 
 from dspark.drafters.draft_window import limit_to_window
-from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors
+from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors, final_tap_width
 from dspark.drafters.mtp import companion, network
 from dspark.drafters.mtp.drafter import MtpDrafter
 from dspark.drafters.mtp.stored import KNOWN, StoredHead, head_of, needs_of, with_shared_matrices
@@ -137,12 +137,17 @@ def _head(where: str, *, in_parts: bool = True) -> StoredHead:
 
 def _spec(where: str, head: StoredHead, target: DecoderConfig | TargetSizes) -> MtpSpec:
     config = head.config
-    for field in ("hidden_size", "vocab_size"):
-        if getattr(config, field) != getattr(target, field):
+    tap_width = config.residual_width
+    for size, of_head, of_target in (
+        ("hidden_size", config.hidden_size, target.hidden_size),
+        ("vocab_size", config.vocab_size, target.vocab_size),
+        ("residual streams of the total width", tap_width, final_tap_width(target) or tap_width),
+    ):
+        if of_head != of_target:
             raise ModelConfigError(
-                f"the MTP head of {head.model.name} has {field} {getattr(config, field)}, and the target "
-                f"{getattr(target, field)}: a head drafts only for its own model and for fine-tunes of that"
+                f"the MTP head of {head.model.name} has {size} {of_head}, and the target {of_target}: "
+                "a head drafts only for its own model and for fine-tunes of that"
             )
     digest = head.identity(False)
     sizes = replace(config, tied_embeddings=target.tied_embeddings)
-    return MtpSpec(Path(where), head.place, config.vocab_size, config.hidden_size, config.max_context, digest, sizes)
+    return MtpSpec(Path(where), head.place, config.vocab_size, tap_width, config.max_context, digest, sizes)

@@ -10,27 +10,35 @@ from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 
+import numpy as np
+
 from dspark.models import families
 from dspark.models.config import DecoderConfig
 from dspark.models.families.family import Fields
 from dspark.models.files import checkpoint_tensors, safetensors_file
 from dspark.models.files.gguf_source import GgufFile
-from dspark.models.files.stored_tensor import StoredTensor
+from dspark.models.files.stored_tensor import StoredTensor, as_floats, from_floats
 from dspark.models.files.tensor_names import gguf_parts
 from dspark.models.files.weight_files import DRAFTER_PREFIX
 from dspark.models.shapes import HEAD, check_mtp
 
 _NORM = "model.norm.weight"
+_JOIN = "model.join.weight"
+_JOIN_HALVES = ("model.fc_embedding.weight", "model.fc_hidden.weight")
+"""The two matrices that Qwen4's checkpoints have in place of `_JOIN`, in the order of its columns."""
 _IN_CHECKPOINT = {
-    "fc.weight": "model.join.weight",
+    "fc.weight": _JOIN,
     "pre_fc_norm_embedding.weight": "model.join_embedding_norm.weight",
     "pre_fc_norm_hidden.weight": "model.join_hidden_norm.weight",
 }
 _IN_GGUF = {
-    "nextn.eh_proj.weight": "model.join.weight",
+    "nextn.eh_proj.weight": _JOIN,
     "nextn.enorm.weight": "model.join_embedding_norm.weight",
     "nextn.hnorm.weight": "model.join_hidden_norm.weight",
     "nextn.shared_head_norm.weight": _NORM,
+    "nextn.hc_head_norm.weight": "model.head_mixer.norm.weight",
+    "nextn.hc_head_down.weight": "model.head_mixer.down.weight",
+    "nextn.hc_head_up.weight": "model.head_mixer.up.weight",
     "nextn.embed_tokens.weight": "model.embed_tokens.weight",
     "nextn.shared_head_head.weight": HEAD,
 }
@@ -38,7 +46,7 @@ _IN_GGUF = {
 
 def head_config(target: DecoderConfig) -> DecoderConfig:
     """Return the head's configuration, which is that of one of the target's attention layers."""
-    return replace(target, layers=1, delta_net=None)
+    return replace(target, layers=1, delta_net=None, ngrams=None)
 
 
 def in_checkpoint(stated: Fields, files: Iterable[Path]) -> dict[str, StoredTensor]:
@@ -54,7 +62,12 @@ def in_checkpoint(stated: Fields, files: Iterable[Path]) -> dict[str, StoredTens
             if found and before in ("", "model."):
                 raw[_IN_CHECKPOINT.get(suffix, f"model.{suffix}")] = file, tensor
     config = head_config(families.from_hf(stated))
-    return _checked(config, dict(checkpoint_tensors.converted(family, config, raw)))
+    tensors = dict(checkpoint_tensors.converted(family, config, raw))
+    square = (config.hidden_size, config.hidden_size)
+    if all(name in tensors and tensors[name].shape == square for name in _JOIN_HALVES):
+        halves = [as_floats(tensors.pop(name)).reshape(square) for name in _JOIN_HALVES]
+        tensors[_JOIN] = from_floats(np.concatenate(halves, axis=1))
+    return _checked(config, tensors)
 
 
 def in_gguf(file: GgufFile) -> dict[str, StoredTensor]:

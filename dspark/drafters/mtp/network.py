@@ -3,6 +3,10 @@
 The head joins a token with the hidden state before it, and applies one causal layer and a norm. The result is the
 hidden state that predicts the next token. Within the context, the input hidden states are the target's. Along a chain
 of drafts they are the head's own.
+
+In a model with several residual streams, such as Qwen4, a hidden state is all streams side by side. Each stream is
+normed alone, as in transformers and llama.cpp, and joined with the token. A mixer takes the place of the last norm, and
+only the LM head sees its output.
 """
 
 from __future__ import annotations
@@ -43,11 +47,11 @@ class HeadRows(Segment):
 class HeadSizes(Protocol):
     """The sizes that the drafter needs.
 
-    `hidden_size` is the width of the taps, and `experts` is None unless it is MoE.
+    `residual_width` is the width of the taps, and `experts` is None unless it is MoE.
     """
 
     @property
-    def hidden_size(self) -> int: ...
+    def residual_width(self) -> int: ...
 
     @property
     def vocab_size(self) -> int: ...
@@ -71,7 +75,7 @@ class MtpNetwork(Protocol):
     def forward(self, cache: Any, segments: Sequence[HeadRows], before: Hidden, wanted: Sequence[int]) -> Hidden:
         """Run one pass, and return the hidden states at the indices `wanted`.
 
-        `before` holds the input hidden state of each token, in the shape [tokens, hidden size].
+        `before` holds the input hidden state of each token, in the shape [tokens, residual width].
         """
 
     def logits(self, ids: Sequence[range]) -> Logits:
@@ -102,7 +106,7 @@ def footprint(config: DecoderConfig, options: Options) -> Footprint:
     return Footprint(
         max_context=config.max_context,
         weight_bytes=parameters * (_INT8_WEIGHT_BYTES if is_packed else value_bytes),
-        position_bytes=2 * config.position_numbers * value_bytes,
+        position_bytes=2 * config.position_numbers * value_bytes + config.index_bytes_per_token(value_bytes),
         cache_grows=options.packed,
         has_kv_pool=_is_compiled(config, options),
         on_gpu=options.device != "cpu",

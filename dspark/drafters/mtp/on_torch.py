@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
+from torch import Tensor
 from torch.nn import functional as F
 
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.engine import Options
 from dspark.models.engines.on_torch.attention import Attention, lay_out
 from dspark.models.engines.on_torch.decoder_layer import DecoderLayer
+from dspark.models.engines.on_torch.hyper_layer import HyperLayer, Mixer, PassInputs
 from dspark.models.engines.on_torch.kv_cache import KVCache
 from dspark.models.engines.on_torch.layer_weights import EMBEDDING, LayerWeights
 from dspark.models.engines.on_torch.loading import DTYPES, as_tensor
@@ -26,7 +30,77 @@ from dspark.models.shapes import HEAD
 _JOIN = "model.join"
 
 
+class _Outputs(NamedTuple):
+    """The results of a pass: the wanted rows' hidden states and inputs of the LM head, and a check of all rows."""
+
+    hidden: Tensor
+    head_input: Tensor
+    is_finite: Tensor
+
+
+class _OneStream:
+    """The layers of a head like Qwen3.5's, whose hidden state is the output of its last norm."""
+
+    def __init__(self, config: DecoderConfig, weights: dict[str, Tensor], rope: RopeTable, staging: Staging) -> None:
+        outer_weights = LayerWeights(weights, "model.", config.rms_eps)
+        self._embedding = weights[EMBEDDING]
+        self._embedding_norm = outer_weights.norm("join_embedding_norm")
+        self._hidden_norm = outer_weights.norm("join_hidden_norm")
+        self._join = outer_weights.linear("join")
+        self._norm = outer_weights.norm("norm")
+        self._layer = DecoderLayer(config, 0, LayerWeights(weights, "model.layers.0.", config.rms_eps))
+        self._rope = rope
+        self._staging = staging
+
+    def __call__(self, cache: KVCache, segments: Sequence[Segment], before: Tensor, wanted: Sequence[int]) -> _Outputs:
+        attention: Attention
+        if before.device.type == "cpu":
+            ids, positions, rows = map(torch.from_numpy, _in_segment_order(segments, wanted))
+            attention = RaggedAttention(cache, segments)
+        else:
+            ids, positions, attention, places, rows, _ = lay_out(cache, segments, wanted, self._staging)
+            before = torch.empty_like(before).index_copy_(0, places, before)
+        parts = self._embedding_norm(self._embedding[ids]), self._hidden_norm(before)
+        x = self._layer(self._join(torch.cat(parts, dim=1)), self._rope.at(positions), attention, None)
+        hidden = self._norm(x[rows])
+        return _Outputs(hidden, hidden, x.isfinite().all())
+
+
+class _SeveralStreams:
+    """The layers of a head like Qwen4's, whose hidden state is its residual streams before the last mixer."""
+
+    def __init__(self, config: DecoderConfig, weights: dict[str, Tensor], rope: RopeTable, staging: Staging) -> None:
+        assert config.hyper_connections is not None
+        outer_weights = LayerWeights(weights, "model.", config.rms_eps)
+        self._embedding = weights[EMBEDDING]
+        self._embedding_norm = outer_weights.norm("join_embedding_norm")
+        self._hidden_norm = outer_weights.stream_norm("join_hidden_norm", config.hyper_connections.streams)
+        self._join = outer_weights.linear("join")
+        self._mixer = Mixer(config, "head_mixer", outer_weights, injects=False)
+        self._layer = HyperLayer(config, 0, LayerWeights(weights, "model.layers.0.", config.rms_eps), rope)
+        self._rope = rope
+        self._staging = staging
+
+    def __call__(self, cache: KVCache, segments: Sequence[Segment], before: Tensor, wanted: Sequence[int]) -> _Outputs:
+        ids, positions, rows = self._staging.upload(*_in_segment_order(segments, wanted))
+        normed = self._hidden_norm(before)
+        embedded = self._embedding_norm(self._embedding[ids])[:, None].expand_as(normed)
+        joined = self._join(torch.cat([embedded, normed], dim=-1).flatten(0, 1)).reshape(before.shape)
+        streams, _ = self._layer(joined, PassInputs(cache, segments, self._rope.at(positions)))
+        hidden = streams[rows]
+        return _Outputs(hidden, self._mixer(hidden), streams.isfinite().all())
+
+
+def _in_segment_order(segments: Sequence[Segment], wanted: Sequence[int]) -> list[NDArray[np.int64]]:
+    """Return the token ids and the positions of a pass, and its wanted rows."""
+    ids = [token for segment in segments for token in segment.tokens]
+    positions = [segment.start + offset for segment in segments for offset in range(len(segment.tokens))]
+    return [np.array(values, np.int64) for values in (ids, positions, wanted)]
+
+
 class TorchMtp:
+    """An MTP head with either kind of residual."""
+
     def __init__(
         self, config: DecoderConfig, stored: Mapping[str, StoredTensor], options: Options, positions: int
     ) -> None:
@@ -37,19 +111,14 @@ class TorchMtp:
         weights = joined_weights(config, of_decoder, self._device, self._dtype)
         for name in (name for name in stored if name.startswith(_JOIN)):
             weights[name] = as_tensor(stored[name]).to(device=self._device, dtype=self._dtype)
-        self._embedding = weights[EMBEDDING]
-        outer_weights = LayerWeights(weights, "model.", config.rms_eps)
-        self._head = weights.get(HEAD, self._embedding)
-        self._embedding_norm = outer_weights.norm("join_embedding_norm")
-        self._hidden_norm = outer_weights.norm("join_hidden_norm")
-        self._join = outer_weights.linear("join")
-        self._norm = outer_weights.norm("norm")
-        self._layer = DecoderLayer(config, 0, LayerWeights(weights, "model.layers.0.", config.rms_eps))
-        self._rope = RopeTable(
+        self._head = weights.get(HEAD, weights[EMBEDDING])
+        rope = RopeTable(
             config.rotated_numbers, config.rope_theta, positions, self._device, self._dtype, config.rope_scaling
         )
         self._for_hidden, self._for_logits = (Staging(self._device, grows=True) for _ in range(2))
-        self._hidden = self._embedding[:0]
+        layers = _OneStream if config.hyper_connections is None else _SeveralStreams
+        self._layers = layers(config, weights, rope, self._for_logits)
+        self._head_input = self._head[:0]
 
     def new_cache(self, slots: int, length: int) -> KVCache:
         return KVCache(self._config, slots, length, self._device, self._dtype)
@@ -63,24 +132,14 @@ class TorchMtp:
         self, cache: KVCache, segments: Sequence[Segment], before: np.ndarray, wanted: Sequence[int]
     ) -> np.ndarray:
         (given,) = self._for_hidden.upload(before)
-        attention: Attention
-        if self._device.type == "cpu":
-            ids = torch.tensor([token for segment in segments for token in segment.tokens])
-            positions = torch.tensor([s.start + i for s in segments for i in range(len(s.tokens))])
-            attention = RaggedAttention(cache, segments)
-            rows = torch.tensor(wanted, dtype=torch.int64)
-        else:
-            ids, positions, attention, places, rows, _ = lay_out(cache, segments, wanted, self._for_logits)
-            given = torch.empty_like(given).index_copy_(0, places, given)
-        parts = self._embedding_norm(self._embedding[ids]), self._hidden_norm(given.to(self._dtype))
-        x = self._layer(self._join(torch.cat(parts, dim=1)), self._rope.at(positions), attention, None)
-        self._hidden = self._norm(x[rows])
-        hidden, is_finite = self._for_hidden.download(self._hidden.float(), x.isfinite().all())
+        outputs = self._layers(cache, segments, given.to(self._dtype), wanted)
+        self._head_input = outputs.head_input
+        hidden, is_finite = self._for_hidden.download(outputs.hidden.float(), outputs.is_finite)
         if not is_finite:
             cache.spoiled.update(segment.slot for segment in segments)
         return hidden
 
     @torch.inference_mode()
     def logits(self, ids: Sequence[range]) -> Logits:
-        parts = [F.linear(self._hidden, self._head[run.start : run.stop]) for run in ids]
+        parts = [F.linear(self._head_input, self._head[run.start : run.stop]) for run in ids]
         return self._for_logits.download(torch.cat(parts, dim=1).float())[0]

@@ -54,7 +54,18 @@ def may_bundle(method: str, model: TargetOutline, *, apart: bool = False) -> boo
         return True
     if architecture == "gemma4":  # its assistant reads the target's KV cache
         return not apart
-    return architecture in MTP_ARCHITECTURES and not families.has_mtp(architecture)
+    return architecture in MTP_ARCHITECTURES and not has_native_mtp(model.gguf)
+
+
+def has_native_mtp(file: GgufFile) -> bool:
+    """Return whether the kind `mtp` knows this file's layout. llama.cpp reads some variants that dspark refuses."""
+    if not families.has_mtp(graph.architecture_of(file)):
+        return False
+    try:
+        file.config()
+    except ModelConfigError:
+        return False
+    return True
 
 
 def find_bundled(method: str, model: TargetOutline) -> DrafterFile:

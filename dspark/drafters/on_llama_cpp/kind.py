@@ -1,6 +1,6 @@
 """The drafter kind for everything that llama.cpp computes. It accepts any method, since a GGUF says what it holds.
 
-Qwen3.5's MTP head also belongs to the kind `mtp`. It has the same identity in both kinds, so a verifier and its worker
+Qwen's MTP heads also belong to the kind `mtp`. They have the same identity in both kinds, so a verifier and its worker
 need not use the same one.
 """
 
@@ -160,7 +160,7 @@ def claims(where: str) -> bool:
         if finding.names_bundled(where):
             return True
         if (drafter := finding.find_standalone(where)) and (form := graph.form_of(drafter.file)):
-            has_native_mtp = families.has_mtp(graph.architecture_of(drafter.file))
+            has_native_mtp = finding.has_native_mtp(drafter.file)
             return form is not Form.HEAD or (companion.is_companion(drafter.file) and not has_native_mtp)
     return False
 

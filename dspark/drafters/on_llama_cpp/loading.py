@@ -56,7 +56,7 @@ _EXPERTS = re.compile(r"blk\.(\d+)\.ffn_(up|down|gate|gate_up)_(ch|)exps")
 class _Sizes(NamedTuple):
     """A `HeadSizes`."""
 
-    hidden_size: int
+    residual_width: int
     vocab_size: int
     experts: object
 
