@@ -54,7 +54,7 @@ class Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         assert self.path == "/v1/completions"
-        assert body["cache_prompt"] is False
+        assert body["cache_prompt"] is ("cache_salt" in body)
         assert body["ignore_eos"] is body["stream"] is True
         assert (body["top_p"], body["min_p"], body["repetition_penalty"]) == (1, 0, 1), "a default may change the law"
         Handler.completions += 1

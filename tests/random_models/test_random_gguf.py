@@ -20,6 +20,7 @@ from dspark.models.shapes import check_target
 from dspark.models.text.tokenizer import from_gguf
 from dspark.random_models import random_gguf
 from dspark.random_models.random_blocks import RandomBlocks
+from dspark.random_models.tiny_gguf import make_vocabulary
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 
@@ -141,3 +142,20 @@ def test_what_cannot_be_written_is_refused(tmp_path, monkeypatch):
     for name, layers, message in (("llama", None, "name one of qwen3-30b-a3b"), ("qwen3-30b-a3b", 49, "has 48")):
         with pytest.raises(UserError, match=message):
             random_gguf.named(name, layers)
+
+
+def test_qwen4_has_a_table_that_can_shrink_and_a_head(tmp_path):
+    model = random_gguf.named("qwen4-35b-a3b", 5, ngram_rows=90)
+    assert model.metadata["ple.head_vocab_sizes"][:3] == [97, 101, 103]
+    assert model.metadata["attention.compress_ratios"] == [0, 0, 0, 4, 0, 4]
+    small = replace(model, vocab=1000, metadata=model.metadata | {"expert_count": 8})
+    random_gguf.write(
+        file := tmp_path / "a.gguf", small, "Q4_K_M", print, hollow=True, vocabulary=make_vocabulary("gpt-2")
+    )
+    source = open_target(str(file))
+    check_target(source.config, dict(source.stored()))
+    assert source.ngram_table() is not None
+    assert mtp_tensors.in_gguf(source.file)
+    for name, rows, message in (("qwen3.5-4b", 9, "no n-gram table"), ("qwen4-35b-a3b", 10**8, "that many or fewer")):
+        with pytest.raises(UserError, match=message):
+            random_gguf.named(name, None, rows)

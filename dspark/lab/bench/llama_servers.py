@@ -181,6 +181,9 @@ class LlamaServer(ChildServer):
         return True
 
     def _adapted(self, body: Body) -> Body:
-        """Add the shortest sampler chain that gives the requested distribution, and turn the prompt cache off."""
+        """Add the shortest sampler chain that gives the requested distribution.
+
+        The prompt cache is off, unless the request names a cache to share with earlier ones.
+        """
         chain = {"samplers": ["temperature"]} if body["temperature"] else {"samplers": ["top_k"], "top_k": 1}
-        return {**body, **chain, "cache_prompt": False}
+        return {**body, **chain, "cache_prompt": "cache_salt" in body}

@@ -1,8 +1,8 @@
-"""`dspark bench step --mtp`: compare a round of three MTP drafts with a plain decode step.
+"""`dspark bench step --mtp`: compare a round of MTP drafts with a plain decode step.
 
-A round is the worker's drafting, and the target's pass over four tokens with their taps, which also rolls back what the
-previous round rejected. Only the wire is left out. The tokens are real text. Rounds cycle through accepting none to all
-of their drafts, whatever those are, so the times hold for random weights too.
+A round is the worker's drafting, and the target's pass over anchor and drafts with their taps, which also rolls back
+what the previous round rejected. Only the wire is left out. The tokens are real text. Rounds cycle through accepting
+none to all of their drafts, whatever those are, so the times hold for random weights too.
 """
 
 from __future__ import annotations
@@ -10,12 +10,13 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from itertools import pairwise
-from statistics import mean, median
+from statistics import mean
 
 from dspark.app.doctor.drafted_rounds import GREEDY
 from dspark.drafters.kind import Chain, LoadSettings
 from dspark.drafters.mtp import kind as mtp
 from dspark.errors import UserError
+from dspark.lab.bench.report import three_quartiles
 from dspark.models.segments import FINAL_NORM, Segment, Target
 from dspark.sampling.philox import Keys
 from dspark.targets.outline import TargetOutline
@@ -23,14 +24,13 @@ from dspark_workers.chain import Draft
 from dspark_workers.samplers import sampler_for
 from dspark_workers.slots import DraftSlots
 
-DEPTH = 3
 _PLAIN, _DRAFTED = range(2)
 _CHUNK = 256
 
 
-def positions(context: int, repetitions: int) -> int:
+def positions(context: int, repetitions: int, depth: int) -> int:
     """Return the context length that a slot needs, including the warm-up repetition."""
-    return context + (repetitions + 2) * (DEPTH + 1)
+    return context + (repetitions + 2) * (depth + 1)
 
 
 def run(
@@ -41,9 +41,10 @@ def run(
     context: int,
     repetitions: int,
     text: Sequence[int],
+    depth: int,
 ) -> dict[str, object]:
     """Return times in ms. They are means, since a recurrent state catches up only in some passes. Raises UserError."""
-    if (max_positions := positions(context, repetitions)) > model.description.max_context:
+    if (max_positions := positions(context, repetitions, depth)) > model.description.max_context:
         raise UserError(
             f"--context {context} and --turns {repetitions} take {max_positions} positions, which the target lacks"
         )
@@ -64,16 +65,16 @@ def run(
     timed = []
     end = context
     for repetition in range(repetitions + 1):
-        kept = repetition % (DEPTH + 1) + 1
+        kept = repetition % (depth + 1) + 1
         clock = [time.perf_counter()]
         model.forward(cache, [Segment(_PLAIN, context + repetition, [tokens[context + repetition]])])
         clock.append(time.perf_counter())
-        sampler.sample([draft := Draft(Chain(0, DEPTH, GREEDY, [tokens[end]]), end, Keys(0, 0, repetition))])
+        sampler.sample([draft := Draft(Chain(0, depth, GREEDY, [tokens[end]]), end, Keys(0, 0, repetition))])
         clock.append(time.perf_counter())
-        if draft.drawn < DEPTH:
-            raise UserError(f"the MTP head of {name} gave {draft.drawn} of {DEPTH} drafts ({draft.error})")
+        if draft.drawn < depth:
+            raise UserError(f"the MTP head of {name} gave {draft.drawn} of {depth} drafts ({draft.error})")
         taps = model.forward(
-            cache, [Segment(_DRAFTED, end, tokens[end : end + DEPTH + 1])], tap_layers=[FINAL_NORM]
+            cache, [Segment(_DRAFTED, end, tokens[end : end + depth + 1])], tap_layers=[FINAL_NORM]
         ).taps
         slots.extend(0, end, taps[:kept])
         slots.add_tokens(0, end, tokens[end : end + kept])
@@ -81,11 +82,13 @@ def run(
         timed.append([1e3 * (after - before) for before, after in pairwise(clock)])
         end += kept
     plain, drafting, verifying = map(mean, zip(*timed[1:], strict=True))
+    quartiles = three_quartiles([(drafts + rows) / row for row, drafts, rows in timed[1:]])
     return {
         "context": context,
         "ms, a plain row": round(plain, 2),
-        f"ms, {DEPTH} drafts": round(drafting, 2),
+        f"ms, {depth} drafts": round(drafting, 2),
         "ms, verifying them": round(verifying, 2),
         "ratio_round_to_row": round((drafting + verifying) / plain, 3),
-        "median of that ratio": round(median((drafts + rows) / row for row, drafts, rows in timed[1:]), 3),
+        "median of that ratio": quartiles[1],
+        "quartiles of that ratio": quartiles,
     }

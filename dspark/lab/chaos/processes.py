@@ -171,9 +171,18 @@ def rss_kib(pid: int) -> int:
 
 def peak_rss_kib(pid: int) -> int:
     """Return the peak of `rss_kib`."""
+    return _status_kib(pid, "VmHWM")
+
+
+def private_kib(pid: int) -> int:
+    """Return the resident memory that no file backs, and that the system therefore cannot simply drop."""
+    return _status_kib(pid, "RssAnon") + _status_kib(pid, "RssShmem")
+
+
+def _status_kib(pid: int, field: str) -> int:
     with suppress(FileNotFoundError, ProcessLookupError):
         for line in Path(f"/proc/{pid}/status").read_text("utf-8").splitlines():
-            if line.startswith("VmHWM:"):
+            if line.startswith(f"{field}:"):
                 return int(line.split()[1])
     return 0
 

@@ -216,8 +216,9 @@ def bench_step(
     repetitions: Annotated[int, repetitions_option("How often to measure; the result is the median.")] = 40,
     mtp: Annotated[
         bool,
-        typer.Option("--mtp", help="Instead, time a round of three drafts by the MTP head against a decode step."),
+        typer.Option("--mtp", help="Instead, time a round of drafts by the MTP head against a decode step."),
     ] = False,
+    mtp_drafts: Annotated[int, typer.Option(min=1, max=8, help="With --mtp: the drafts of each round.")] = 3,
     draft_shortlist: Annotated[
         int | None, typer.Option(min=0, help="With --mtp: as for `dspark worker`.", show_default=False)
     ] = None,
@@ -236,7 +237,7 @@ def bench_step(
     from dspark.targets.source import open_target
 
     source = open_target(target)
-    max_positions = mtp_round.positions(context, repetitions) if mtp else context + max(step.ROWS)
+    max_positions = mtp_round.positions(context, repetitions, mtp_drafts) if mtp else context + max(step.ROWS)
     text = source.tokenizer().encode(OWN_TEXT.read_text("utf-8"))
     model, _ = load_for_serving(
         source,
@@ -249,7 +250,7 @@ def bench_step(
     if mtp:
         loading = LoadSettings("cpu", machine.dtype, 1, max_positions, stop_below=0.0, shortlist=draft_shortlist)
         result = mtp_round.run(
-            model, target, SourceOutline(source, model.description), loading, context, repetitions, text
+            model, target, SourceOutline(source, model.description), loading, context, repetitions, text, mtp_drafts
         )
     else:
         result = (step.slowed if slowed else step.run)(model, context, repetitions, text)

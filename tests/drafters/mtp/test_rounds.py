@@ -114,13 +114,14 @@ def test_the_benchmark_times_a_round_beside_a_row(parts, good, monkeypatch):
     takes(ChainSampler, "sample", lambda *_: next(drafting_ms))
     takes(DraftSlots, "extend", lambda slots, slot, start, taps: len(taps))
     loading, outline = LoadSettings("cpu", "packed", 1, 64, 1, stop_below=0.0), open_outline(str(good))
-    assert mtp_round.run(parts.model, str(good), outline, loading, 20, 8, PROMPT) == {
+    assert mtp_round.run(parts.model, str(good), outline, loading, 20, 8, PROMPT, 3) == {
         "context": 20,
         "ms, a plain row": 10,
         "ms, 3 drafts": 9,
         "ms, verifying them": 18.5,  # four rows, and the taps of one to four that are kept
         "ratio_round_to_row": 2.75,
         "median of that ratio": 2.3,
+        "quartiles of that ratio": [2.2, 2.3, 2.4],
     }
     with pytest.raises(UserError, match="take 9040 positions"):
-        mtp_round.run(parts.model, str(good), outline, loading, 9000, 8, PROMPT)
+        mtp_round.run(parts.model, str(good), outline, loading, 9000, 8, PROMPT, 3)

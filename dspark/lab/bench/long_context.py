@@ -1,0 +1,224 @@
+"""`dspark bench long-context`: dspark against llama.cpp on one GGUF, from a short context to a long one.
+
+A long prompt takes minutes on a CPU, so each server computes it only once. Both servers run side by side with one slot
+and their prefix caches on, and take turns in four phases:
+
+1. They decode after a short prompt.
+2. They prefill fresh prompts.
+3. They extend the last of those to the long context, in steps of the same length.
+4. They decode after the long prompt, of which each repetition changes only the last token.
+
+Nobody drafts. The cost of an MTP round is measured afterwards, by `dspark bench step` in a process of its own.
+"""
+
+from __future__ import annotations
+
+import json
+import statistics
+import subprocess
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from dspark import __version__
+from dspark.app.serving import cores
+from dspark.drafters.mtp.companion import has_head
+from dspark.errors import UserError
+from dspark.lab.bench.cases import WARM_UP_TOKENS, Case, Prompts, Request
+from dspark.lab.bench.llama_servers import LlamaServer, Peer
+from dspark.lab.bench.peer_servers import NO_DRAFTS, Capacity, ChildServer, DsparkServer
+from dspark.lab.bench.perplexity import OWN_TEXT
+from dspark.lab.bench.record import Repetition, remarks, shown
+from dspark.lab.bench.report import three_quartiles
+from dspark.lab.bench.runner import Arm, BenchRunner
+from dspark.lab.bench.streamed_completions import call
+from dspark.lab.chaos.processes import private_kib, process_tree
+from dspark.models.files.gguf_container import gguf_paths
+from dspark.models.files.gguf_source import GgufFile
+from dspark.random_models.published_sizes import NGRAM_TABLE
+from dspark.reports import tables
+
+OWN = "dspark"
+PEER = "llama.cpp"
+MTP_DRAFTS = 2
+_MTP_REPETITIONS = 60
+_PROMPT_OFFSET_TOKENS = 61
+"""How far apart two fresh prompts begin in the text, so that they share no prefix."""
+_MIB = 2**20
+
+
+@dataclass(frozen=True, slots=True)
+class LongContextOptions:
+    """What is compared. `repetitions` applies to decoding, and `prefill_repetitions` to fresh prompts."""
+
+    peer: Peer
+    model: Path
+    peer_threads: int
+    short_tokens: int
+    prefill_tokens: int
+    long_tokens: int
+    max_tokens: int
+    repetitions: int
+    prefill_repetitions: int
+    serve_arguments: Sequence[str] = ()
+
+    def __post_init__(self) -> None:
+        if not self.model.is_file():
+            raise UserError(f"--model {self.model}: no such file: name a GGUF, such as one of `bench random-model`")
+        if self.long_tokens <= max(self.short_tokens, self.prefill_tokens):
+            raise UserError(f"--long {self.long_tokens}: give more tokens than --short and --prefill")
+
+
+class _Excerpts(Prompts):
+    """Prompts that are excerpts of one plain text, which is repeated as often as needed."""
+
+    def __init__(self, text: Sequence[int], options: LongContextOptions) -> None:
+        super().__init__(lambda _question: list(text), (), options.max_tokens, ignore_eos=True)
+        self._text = text
+        self._options = options
+        self.short = Case(f"decoding after {options.short_tokens:,}", 1, prefill=options.short_tokens, answered=True)
+        self.prefill = Case(f"prefill of {options.prefill_tokens:,}", 1, prefill=options.prefill_tokens)
+        self.extension = Case(f"prefill on to {options.long_tokens:,}", 1, prefill=options.long_tokens)
+        self.long = Case(f"decoding after {options.long_tokens:,}", 1, prefill=options.long_tokens, answered=True)
+
+    def plan(self) -> dict[Case, int]:
+        """Return the number of repetitions of each case, in the order in which they must run."""
+        options = self._options
+        return {
+            self.short: options.repetitions,
+            self.prefill: options.prefill_repetitions,
+            self.extension: (options.long_tokens - 1) // options.prefill_tokens,
+            self.long: options.repetitions,
+        }
+
+    def requests(self, case: Case, repetition: int) -> list[Request]:
+        options = self._options
+        if case is self.short:
+            tokens = self._excerpt(options.prefill_repetitions + repetition, case.prefill)
+        elif case is self.prefill:  # the last one begins the long prompt
+            tokens = self._excerpt(options.prefill_repetitions - 1 - repetition, case.prefill)
+        elif case is self.extension:
+            tokens = self._excerpt(0, min((repetition + 2) * options.prefill_tokens, case.prefill))
+        else:  # another last token gives another answer, with other experts and other rows of the n-gram table
+            tokens = [*self._excerpt(0, case.prefill - 1), self._text[repetition % len(self._text)]]
+        return [Request(tokens, options.max_tokens if case.answered else 1, 0.0, ignore_eos=True, cached=True)]
+
+    def warm_up(self, case: Case) -> list[Request]:
+        answer_tokens = min(WARM_UP_TOKENS, self._options.max_tokens)
+        return [Request(self._text[-min(WARM_UP_TOKENS, case.prefill) :], answer_tokens, 0.0, ignore_eos=True)]
+
+    def _excerpt(self, number: int, length: int) -> list[int]:
+        start = number * _PROMPT_OFFSET_TOKENS
+        return [self._text[at % len(self._text)] for at in range(start, start + length)]
+
+
+def run(options: LongContextOptions, log: Callable[[str], None]) -> dict[str, Any]:
+    """Run the benchmark, and return the result object. docs/reference/benchmark-methods.md lists its keys."""
+    file = GgufFile(options.model)
+    capacity = Capacity(slots=1, context=options.long_tokens + options.max_tokens + 1)
+    serve_arguments = ["--enable-prefix-caching", *options.serve_arguments]
+    own = DsparkServer(OWN, str(options.model), NO_DRAFTS, capacity, serve_arguments)
+    peer = LlamaServer(options.peer, options.model, options.peer_threads, capacity)
+    servers = {OWN: own, PEER: peer}
+    with BenchRunner(log) as runner:
+        runner.start(own, peer)
+        dtype = own.facts()["dtype"]
+        prompts = _Excerpts(call(own.url, "/tokenize", {"prompt": OWN_TEXT.read_text("utf-8")})["tokens"], options)
+        arms = [Arm(name, server) for name, server in servers.items()]
+        cases = {}
+        for case, repetitions in prompts.plan().items():
+            measured = runner.measure(case, arms, prompts, repetitions)
+            cases[case.name] = _compare_speeds(measured, _decode_rate if case.answered else _prefill_rate)
+        memory = {name: _measure_memory(server, file) for name, server in servers.items()}
+    return {
+        "model": options.model.name,
+        "layers": file.sizes().layers,
+        "version": __version__,
+        "peer_version": peer.version,
+        "peer_options": peer.tuning,
+        "dtype": dtype,
+        "processor": cores.cpu_name(),
+        "cores": len(cores.choose().cores),
+        "cases": cases,
+        "memory": memory,
+        "mtp_round": _measure_mtp_round(options, log) if has_head(file) else None,
+        **runner.record.shared_keys(),
+    }
+
+
+def _decode_rate(repetition: Repetition) -> float:
+    return repetition.decode_rate
+
+
+def _prefill_rate(repetition: Repetition) -> float:
+    """Return the computed tokens per second. Those from the prefix cache do not count."""
+    (answer,) = repetition.answers
+    return (answer.prompt_tokens - answer.cached_tokens) / answer.first_s
+
+
+def _compare_speeds(
+    measured: Mapping[str, Sequence[Repetition]], rate_of: Callable[[Repetition], float]
+) -> dict[str, Any]:
+    rates = {name: [rate_of(repetition) for repetition in repetitions] for name, repetitions in measured.items()}
+    return {
+        "tok_s": {name: round(statistics.median(values), 2) for name, values in rates.items()},
+        "ratio_quartiles": three_quartiles([own / peer for own, peer in zip(rates[OWN], rates[PEER], strict=True)]),
+        "cached_tokens": {name: [one.answers[0].cached_tokens for one in found] for name, found in measured.items()},
+    }
+
+
+def _measure_memory(server: ChildServer, file: GgufFile) -> dict[str, float]:
+    """Return a server's memory, also relative to the file without its n-gram table, with and without its MTP head."""
+    tensor_bytes = {name: tensor.data.nbytes for name, tensor in file.container.tensors.items()}
+    file_bytes = sum(path.stat().st_size for path in gguf_paths(file.path)) - tensor_bytes.get(NGRAM_TABLE, 0)
+    head_bytes = sum(size for name, size in tensor_bytes.items() if name.startswith(f"blk.{file.sizes().layers}."))
+    private_bytes = 1024 * sum(map(private_kib, process_tree(server.child.pid)))
+    return {
+        "private_mib": round(private_bytes / _MIB, 1),
+        "resident_mib": round(sum(server.resident_mib()), 1),
+        "private_over_file": round(private_bytes / file_bytes, 3),
+        "private_over_file_without_head": round(private_bytes / (file_bytes - head_bytes), 3),
+    }
+
+
+def _measure_mtp_round(options: LongContextOptions, log: Callable[[str], None]) -> dict[str, Any]:
+    """Return the result of `bench step --mtp`, or its error. The minutes of measurements before it must not be lost."""
+    log("timing rounds of the MTP head")
+    command = [sys.executable, "-P", "-m", "dspark.cli", "bench", "step", "--mtp", "--json"]
+    command += ["--target", str(options.model), "--context", str(options.short_tokens)]
+    command += ["--mtp-drafts", str(MTP_DRAFTS), "--turns", str(_MTP_REPETITIONS)]
+    ended = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
+    if ended.returncode:
+        return {"error": ended.stderr.strip().rpartition("\n")[2]}
+    return dict(json.loads(ended.stdout))
+
+
+def as_table(result: Mapping[str, Any]) -> str:
+    """Format the result as text."""
+    rows = [["", OWN, PEER, "ratio", "quartiles"]]
+    for name, case in result["cases"].items():
+        speeds = [shown(case["tok_s"][server], 1) for server in (OWN, PEER)]
+        rows.append([f"{name}, tokens/s", *speeds, *_quartile_cells(case["ratio_quartiles"])])
+    mtp_round = result["mtp_round"] or {}
+    if quartiles := mtp_round.get("quartiles of that ratio"):
+        rows.append([f"a round with {MTP_DRAFTS} MTP drafts, in plain steps", "", "", *_quartile_cells(quartiles)])
+    for label, key, digits in (
+        ("resident memory, MiB", "resident_mib", 0),
+        ("private memory, MiB", "private_mib", 0),
+        ("  over the file without its n-gram table", "private_over_file", 3),
+        ("  and without its MTP head", "private_over_file_without_head", 3),
+    ):
+        rows.append([label, *(shown(result["memory"][server][key], digits) for server in (OWN, PEER)), "", ""])
+    heading = (
+        f"{result['model']}, {result['layers']} layers, on {result['cores']} cores of {result['processor']}: "
+        f"dspark {result['version']} ({result['dtype']}), {PEER} {result['peer_version']}; medians, without drafts"
+    )
+    failures = [f"the MTP round was not measured: {mtp_round['error']}"] if "error" in mtp_round else []
+    return "\n".join([heading, "", tables.as_columns(rows), "", *failures, *remarks(result)])
+
+
+def _quartile_cells(quartiles: Sequence[float]) -> list[str]:
+    first, median, third = map(shown, quartiles)
+    return [median, f"{first} .. {third}"]
