@@ -9,12 +9,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from dspark.images.interface import PreparedImage
+from dspark_spark.chat.image_parts import ImagePart
+from dspark_spark.chat.media import ONLY_TEXT_MODEL, MediaReader
 from dspark_spark.chat.messages import PlainMessage, merge_adjacent, plain_messages, require_field
 from dspark_spark.chat.tools.selection import Toolbox, ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.engine.api import SamplingParams
 from dspark_spark.requests.errors import ContextOverflowError, bad_request, clip
-from dspark_spark.requests.prompts import Ids, check_size, max_prompt_bytes, not_empty, text_end
+from dspark_spark.requests.prompts import Ids, Prompt, check_size, max_prompt_bytes, not_empty, splice_images, text_end
 from dspark_spark.requests.sampling_parameters import max_prompt_tokens
 from dspark_spark.requests.schema import Message, TemplateFields, ToolChoice
 from dspark_spark.requests.tokenizer import APPENDED, ChatTokenizer
@@ -38,6 +41,9 @@ class Conversation:
     holds the field path and the value of the requested reasoning effort. `answer_schema` is the schema of a JSON
     answer. `drops_oldest` allows dropping old messages to fit the context. `ignored_fields` lists the request fields
     that have no effect.
+
+    The content of a message has a placeholder for each of the `image_parts`. `with_images` fills in `images`, which has
+    the prepared image for each placeholder.
     """
 
     messages: list[PlainMessage]
@@ -52,6 +58,23 @@ class Conversation:
     drops_oldest: bool = False
     ignored_fields: Sequence[str] = ()
     effort: tuple[str, str | None] = ("", None)
+    image_parts: Sequence[ImagePart] = ()
+    images: Mapping[str, PreparedImage] = field(default_factory=dict)
+
+    def with_images(
+        self, images: Mapping[str, PreparedImage], omitted: Sequence[tuple[ImagePart, str]]
+    ) -> Conversation:
+        """Return the conversation with its `images`, and with a note that gives the reason for each `omitted` one."""
+        messages = self.messages
+        if omitted:
+            notes = {str(part.placeholder): f"[An image was left out: {reason}.]" for part, reason in omitted}
+            placeholders = re.compile("|".join(notes))
+            messages = [
+                message | {"content": placeholders.sub(lambda found: notes[found[0]], message["content"])}
+                for message in messages
+            ]
+        ignored_fields = [*self.ignored_fields, *(part.path for part, _ in omitted)]
+        return replace(self, messages=messages, ignored_fields=ignored_fields, image_parts=(), images=images)
 
     def ignored(self, adapter: TemplateAdapter) -> list[str]:
         """Return the fields that have no effect. The reasoning effort is not among them if this model supports it."""
@@ -96,10 +119,14 @@ class Conversation:
         # length or more.
         return since(starts[max(range(first, end), key=lambda number: number & -number or len(starts))])
 
-    def prompt(
+    def prompt(self, tokenizer: ChatTokenizer, adapter: TemplateAdapter, max_context: int) -> Ids:
+        """Return the token ids of the whole prompt. Raises ApiError 400."""
+        return self.render(tokenizer, adapter, max_context).ids
+
+    def render(
         self, tokenizer: ChatTokenizer, adapter: TemplateAdapter, max_context: int, truncated: bool = False
-    ) -> Ids:
-        """Apply the chat template and return the prompt's token ids. Raises ApiError 400.
+    ) -> Prompt:
+        """Apply the chat template, and return the prompt's token ids with its images. Raises ApiError 400.
 
         With `truncated`, the caller uses only the end of the prompt, so a text of any length is accepted.
         """
@@ -120,16 +147,28 @@ class Conversation:
         if self.continues:
             variables["continue_final_message"] = True
         try:
-            ids = tokenizer.encode_chat(
-                messages, add_generation_prompt=self.add_generation_prompt, add_special=self.add_special, **variables
-            )
+            prompt = self._encode(tokenizer, messages, variables)
         except ValueError as error:
             raise bad_request(f"{self.param}: the chat template refuses them: {clip(str(error))}", self.param) from None
-        return not_empty(ids, self.param)
+        not_empty(prompt.ids, self.param)
+        return prompt
+
+    def _encode(self, tokenizer: ChatTokenizer, messages: list[PlainMessage], variables: Mapping[str, Any]) -> Prompt:
+        arguments = {"add_generation_prompt": self.add_generation_prompt, "add_special": self.add_special, **variables}
+        if not self.images:
+            return Prompt(tuple(tokenizer.encode_chat(messages, **arguments)))
+        id_by_placeholder = {placeholder: -number for number, placeholder in enumerate(self.images, 1)}
+        ids = tokenizer.encode_chat_with_placeholders(id_by_placeholder, messages, **arguments)
+        return splice_images(ids, {id_by_placeholder[placeholder]: image for placeholder, image in self.images.items()})
 
 
-def chat_conversation(fields: TemplateFields, messages: Sequence[Message]) -> Conversation:
-    """Convert a chat or /tokenize request. Special tokens are not added by default: templates write their own BOS."""
+def chat_conversation(
+    fields: TemplateFields, messages: Sequence[Message], image_refusal: str | None = ONLY_TEXT_MODEL
+) -> Conversation:
+    """Convert a chat or /tokenize request. Special tokens are not added by default: templates write their own BOS.
+
+    `image_refusal` says why the server takes no images, and is None if it does.
+    """
     continues = bool(fields.continue_final_message)
     choice = fields.tool_choice
     if continues and fields.add_generation_prompt:
@@ -147,8 +186,9 @@ def chat_conversation(fields: TemplateFields, messages: Sequence[Message]) -> Co
         else:
             toolbox.ignored_fields.append(f"tools[{index}]")
     enable_reasoning, effort = fields.requested_reasoning()
+    media = MediaReader(toolbox.ignored_fields, image_refusal)
     return Conversation(
-        merge_adjacent(plain_messages(messages, toolbox.ignored_fields), ("assistant",)),
+        merge_adjacent(plain_messages(messages, media), ("assistant",)),
         toolbox.select(*_parse_tool_choice(choice), fields.parallel_tool_calls),
         fields.chat_template_kwargs or {},
         add_generation_prompt=fields.add_generation_prompt is not False and not continues,
@@ -157,6 +197,7 @@ def chat_conversation(fields: TemplateFields, messages: Sequence[Message]) -> Co
         enable_reasoning=enable_reasoning,
         ignored_fields=toolbox.ignored_fields + non_default_fields(effort, ("verbosity", fields.verbosity)),
         effort=effort,
+        image_parts=media.images,
     )
 
 

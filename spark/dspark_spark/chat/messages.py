@@ -13,8 +13,10 @@ from typing import Any, TypeVar
 
 from pydantic_core import from_json
 
+from dspark_spark.chat.image_parts import join_parts
+from dspark_spark.chat.media import MediaReader
 from dspark_spark.chat.tools.selection import CUSTOM_INPUT
-from dspark_spark.requests.errors import ApiError, bad_request, clip, unsupported_parameter
+from dspark_spark.requests.errors import ApiError, bad_request, unsupported_parameter
 from dspark_spark.requests.schema import EarlierCall, Message, as_text
 from dspark_spark.requests.surrogates import replace_lone_surrogates
 
@@ -25,8 +27,6 @@ REASONING_KEY = "reasoning_content"
 """The key under which templates look for the reasoning of an earlier answer."""
 
 _REASONING_PARTS = ("thinking", "reasoning", "redacted_thinking")
-_MEDIA = {"image": "images", "audio": "audio", "video": "video"}
-_TEXT_MODEL = "it takes no {}, because only the text model is served, also of a multimodal one: send text"
 _TEXT_KEYS = {
     "text": "text",
     "input_text": "text",
@@ -36,13 +36,10 @@ _TEXT_KEYS = {
 }
 
 
-def plain_messages(messages: Sequence[Message], ignored_fields: list[str]) -> list[PlainMessage]:
-    """Normalize `messages`, and append the paths of omitted parts to `ignored_fields`. Raises ApiError 400."""
+def plain_messages(messages: Sequence[Message], media: MediaReader) -> list[PlainMessage]:
+    """Normalize `messages`. `media` reads their parts that are not text. Raises ApiError 400."""
     new = newest_index([message.role for message in messages])
-    return [
-        _normalize_message(one, f"messages[{index}]", ignored_fields, index >= new)
-        for index, one in enumerate(messages)
-    ]
+    return [_normalize_message(one, f"messages[{index}]", media, index >= new) for index, one in enumerate(messages)]
 
 
 def newest_index(roles: Sequence[str | None]) -> int:
@@ -50,14 +47,16 @@ def newest_index(roles: Sequence[str | None]) -> int:
     return max((index for index, role in enumerate(roles) if role not in ("system", "developer")), default=0)
 
 
-def _normalize_message(message: Message, path: str, ignored_fields: list[str], is_new: bool) -> PlainMessage:
-    for name in ("function_call", "audio") if is_new else ("function_call",):
-        if (message.model_extra or {}).get(name):
-            raise unsupported_parameter(f"{path}.{name}", remedy=_TEXT_MODEL.format(name) if name in _MEDIA else "")
+def _normalize_message(message: Message, path: str, media: MediaReader, is_new: bool) -> PlainMessage:
+    extra_fields = message.model_extra or {}
+    if extra_fields.get("function_call"):
+        raise unsupported_parameter(f"{path}.function_call")
+    if is_new and extra_fields.get("audio"):
+        raise media.refusal("audio", f"{path}.audio")
     if message.role == "tool":
-        plain = plain_result(message.tool_call_id, message.content, f"{path}.content", ignored_fields)
+        plain = plain_result(message.tool_call_id, message.content, f"{path}.content", media)
     else:
-        plain = plain_message(message.role, message.content, f"{path}.content", None if is_new else ignored_fields)
+        plain = plain_message(message.role, message.content, f"{path}.content", media, is_new=is_new)
     if message.tool_calls:
         if message.role != "assistant":
             raise bad_request(f"{path}.tool_calls: only assistant messages have calls", f"{path}.tool_calls")
@@ -100,10 +99,10 @@ def _normalize_call(call: EarlierCall, path: str) -> dict[str, Any]:
     return plain_call(call.id, function.name, arguments_of(function.arguments))
 
 
-def plain_message(role: str, content: object, path: str, ignored_fields: list[str] | None = None) -> PlainMessage:
+def plain_message(role: str, content: object, path: str, media: MediaReader, *, is_new: bool) -> PlainMessage:
     """Build a normalized message. The role `developer` becomes `system`, the older name that chat templates know.
 
-    For a message of the history, `ignored_fields` collects the paths of non-text parts. Without it they are refused.
+    If the message `is_new`, a part that the model cannot take is refused. In the history it becomes a note.
     """
     if (
         role == "assistant"
@@ -112,52 +111,30 @@ def plain_message(role: str, content: object, path: str, ignored_fields: list[st
     ):
         texts = (part.get(key) for part in reasoning_parts for key in ("thinking", "reasoning", "text"))
         contents = (
-            _part_text(part, f"{path}[{i}]", ignored_fields)
+            _part_text(part, f"{path}[{i}]", role, media, is_new)
             for i, part in enumerate(content)
             if not _is_reasoning_part(part)
         )
         reasoning = "\n".join(text for text in texts if isinstance(text, str))
         return {"role": role, "content": "\n".join(contents)} | ({REASONING_KEY: reasoning} if reasoning else {})
-    is_empty = (role == "assistant" or ignored_fields is not None) and content in (None, [])
-    text = "" if is_empty else _text(content, path, ignored_fields)
+    is_empty = (role == "assistant" or not is_new) and content in (None, [])
+    text = "" if is_empty else _text(content, path, role, media, is_new)
     return {"role": "system" if role == "developer" else role, "content": text}
 
 
-def plain_result(call_id: str | None, content: object, path: str, ignored_fields: list[str]) -> PlainMessage:
+def plain_result(call_id: str | None, content: object, path: str, media: MediaReader) -> PlainMessage:
     """Build a normalized tool result. Content that is neither text nor a list of parts is rendered as JSON.
 
-    The user does not control what a tool returns, so a non-text part is not refused. It is replaced by a note, and its
-    path is appended to `ignored_fields`.
+    The user does not control what a tool returns, so no part is refused, as in the history.
     """
     if isinstance(content, list) and (not content or any(map(_is_part, content))):
-        content = _text(content or "", path, ignored_fields)
+        content = _text(content or "", path, "tool", media, is_new=False)
     return {"role": "tool", "content": as_text(content) or "", "tool_call_id": call_id or ""}
 
 
-def placeholder_for(part: dict[str, Any], kind: str, path: str, ignored_fields: list[str]) -> str:
-    if kind in ("document", "search_result") and (text := _document_text(part)):
-        return text
-    ignored_fields.append(path)
-    if kind == "tool_reference" and isinstance(name := part.get("tool_name"), str):
-        return f"[The tool {clip(name)} can be called.]"
-    return _omission_note(kind)
-
-
-def _document_text(part: dict[str, Any]) -> str:
-    """Return the title and text of a search result or text document, or an empty string for others, such as a PDF."""
-    source = part.get("source")
-    body = part.get("content")
-    if isinstance(source, dict):
-        body = source.get("data") if source.get("type") == "text" else source.get("content")
-    texts = [one.get("text") for one in body if isinstance(one, dict)] if isinstance(body, list) else [body]
-    if not all(isinstance(text, str) for text in texts):
-        return ""
-    return lines(text for text in (part.get("title"), source, *texts) if isinstance(text, str))
-
-
-def _omission_note(kind: str) -> str:
-    """What the model reads in the place of a part of this type."""
-    return f"[A part of the type {clip(kind)} was left out, because you can read only text.]"
+def only_text(content: object, path: str) -> str:
+    """Return the text of a string or a list of text parts. Raises ApiError 400 for anything else."""
+    return _text(content, path, "user", MediaReader(image_refusal="this field holds only text"), is_new=True)
 
 
 def _is_part(part: object) -> bool:
@@ -198,36 +175,27 @@ def require_field(value: Value | None, path: str, allowed: str = "a string") -> 
     return value
 
 
-def _text(content: object, path: str, ignored_fields: list[str] | None) -> str:
+def _text(content: object, path: str, role: str, media: MediaReader, is_new: bool) -> str:
     if isinstance(content, str):
         return content
     if isinstance(content, list) and content:
-        return "\n".join(_part_text(part, f"{path}[{index}]", ignored_fields) for index, part in enumerate(content))
+        return join_parts(_part_text(part, f"{path}[{i}]", role, media, is_new) for i, part in enumerate(content))
     raise _wrong_content(path)
 
 
-def _part_text(part: object, path: str, ignored_fields: list[str] | None) -> str:
-    if ignored_fields is not None and not _is_part(part):
+def _part_text(part: object, path: str, role: str, media: MediaReader, is_new: bool) -> str:
+    if not is_new and not _is_part(part):
         return as_text(part) or ""
     if not isinstance(part, dict):
         raise _wrong_content(path)
-    key = _TEXT_KEYS.get(kind := str(part.get("type")))
+    key = _TEXT_KEYS.get(str(part.get("type")))
     if key is None:
-        if ignored_fields is None:
-            raise refused_part(kind, path)
-        return placeholder_for(part, kind, path, ignored_fields)
+        return media.read(part, path, role, is_new=is_new)
     text = part.get(key)
     if not isinstance(text, str):
         raise _wrong_content(f"{path}.{key}")
     return text
 
 
-def refused_part(kind: str, path: str) -> ApiError:
-    """Return the error for a non-text part. Each medium has many names, such as `image_url` and `input_image`."""
-    media = next((plural for word, plural in _MEDIA.items() if word in kind), None)
-    remedy = f"only text parts are supported, not {clip(kind)!r}" if media is None else _TEXT_MODEL.format(media)
-    return unsupported_parameter(f"{path}.type", remedy=remedy)
-
-
 def _wrong_content(path: str) -> ApiError:
-    return bad_request(f"{path}: give a string or a list of text parts", path)
+    return bad_request(f"{path}: give a string or a list of content parts", path)

@@ -14,13 +14,16 @@ from starlette.middleware import Middleware
 from starlette.requests import ClientDisconnect
 from starlette.routing import Route
 
+from dspark.images.interface import ImageEncoder, NoImageEncoder
 from dspark.process.api_keys import KeyFile, key_digests
 from dspark.process.origins import origin_pattern
 from dspark_spark.chat.format_detection import detect_chat_format
+from dspark_spark.chat.media import ONLY_TEXT_MODEL
 from dspark_spark.engine.api import AsyncEngine
 from dspark_spark.http.completions import CompletionRoutes
 from dspark_spark.http.cross_origin import OriginHeaders, Preflights
 from dspark_spark.http.hosts import HostGuard, RebindingGuard
+from dspark_spark.http.image_intake import ImageIntake
 from dspark_spark.http.infill.fim_tokens import find_fim_tokens
 from dspark_spark.http.limits import RequestLimits
 from dspark_spark.http.middleware import ApiKeyGuard, RequestEnvelope
@@ -39,16 +42,28 @@ from dspark_spark.requests.errors import (
 from dspark_spark.requests.tokenizer import ChatTokenizer
 
 
-def build_app(engine: AsyncEngine, tokenizer: ChatTokenizer, metrics: Metrics, settings: EndpointSettings) -> Starlette:
-    """The application, with `state.warnings` for the operator. Raises UserError for settings that cannot be used."""
+def build_app(
+    engine: AsyncEngine,
+    tokenizer: ChatTokenizer,
+    metrics: Metrics,
+    settings: EndpointSettings,
+    image_encoder: ImageEncoder | None = None,
+) -> Starlette:
+    """Build the application. Raises UserError for settings that cannot be used.
+
+    Its `state` has `warnings` for the operator, and `takes_images` for the page.
+    """
     defaults = settings.default_chat_template_kwargs, settings.reasoning_budget
     chat_format = detect_chat_format(tokenizer, settings.reasoning_parser, *defaults)
     adapter = chat_format.adapter
     reasoning_parser = chat_format.reasoning_parser
     depth = cast(int, engine.describe().get("num_speculative_tokens", 0))
     fim_tokens = find_fim_tokens(tokenizer)
-    completions = CompletionRoutes(engine, tokenizer, metrics, settings, adapter, depth, reasoning_parser, fim_tokens)
-    service = ServiceRoutes(engine, tokenizer, metrics, settings, adapter)
+    images = ImageIntake(image_encoder or NoImageEncoder(ONLY_TEXT_MODEL))
+    completions = CompletionRoutes(
+        engine, tokenizer, metrics, settings, adapter, depth, reasoning_parser, fim_tokens, images
+    )
+    service = ServiceRoutes(engine, tokenizer, metrics, settings, adapter, images)
     routes = _routes(completions, service)
     infill = Route("/infill", completions.infill, methods=["POST"])
     docs = ApiDocs([*routes, infill] if fim_tokens else routes, settings)
@@ -70,6 +85,7 @@ def build_app(engine: AsyncEngine, tokenizer: ChatTokenizer, metrics: Metrics, s
         },
     )
     app.state.warnings = chat_format.warnings
+    app.state.takes_images = images.takes_images
     return app
 
 

@@ -3,29 +3,46 @@
 Purpose: the steps between the socket and a route, in order: content type, size, coding, JSON, refusals, types and
 ranges.
 Invariants: the first step that fails answers; nothing is tokenised or generated before all of them passed;
-no more than `max_body_bytes` are parsed, and no more than `WITH_MEDIA` times that held.
+apart from files, no more than `max_body_bytes` are parsed, and `Media` bounds what is held with them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from enum import Enum
 from typing import TypeVar, get_args
 
 from pydantic import BaseModel, ValidationError
 from starlette.requests import Request
 
 from dspark_spark.http.refusals import Neutral, without_refusals
-from dspark_spark.http.unpacking import json_object, path_of, too_large, unpacked, without_media
+from dspark_spark.http.unpacking import (
+    check_size_apart_from_media,
+    json_object,
+    path_of,
+    too_large,
+    unpacked,
+    without_media,
+)
 from dspark_spark.requests.errors import ApiError, bad_request, clip
 from dspark_spark.requests.schema import StrictModel
 
 IGNORED_HEADER = "x-dspark-ignored-params"
-WITH_MEDIA = 8
-"""The factor by which media may take a body beyond the size limit. An agent resends all its images in every turn."""
 
 _MAX_IGNORED_NAMES = 20
 
 Model = TypeVar("Model", bound=StrictModel)
+
+
+class Media(Enum):
+    """What becomes of the files in a body. The value is the factor by which they may take it beyond the size limit.
+
+    The factors are large, because an agent resends all its images in every turn.
+    """
+
+    NONE = 1
+    DROPPED = 8
+    KEPT = 32
 
 
 async def read_model(
@@ -34,15 +51,17 @@ async def read_model(
     max_bytes: int,
     refusals: Mapping[str, Neutral] | None = None,
     *,
-    media: bool = False,
+    media: Media = Media.NONE,
 ) -> Model:
-    """Parse the body as `model`. With `media`, it may hold large files from tools. Raises ApiError 400, 413 or 415."""
+    """Parse the body as `model`. Raises ApiError 400, 413 or 415."""
     _require_json(request)
-    read_limit_bytes = max_bytes * (WITH_MEDIA if media else 1)
+    read_limit_bytes = max_bytes * media.value
     body = unpacked(
         await _read(request, read_limit_bytes), request.headers.get("content-encoding", ""), read_limit_bytes
     )
-    if len(body) > max_bytes and len(body := without_media(body)) > max_bytes:
+    if len(body) > max_bytes and media is Media.KEPT:
+        check_size_apart_from_media(body, max_bytes)
+    elif len(body) > max_bytes and len(body := without_media(body)) > max_bytes:
         raise too_large(max_bytes)
     return _validate(model, without_refusals(json_object(body), refusals or {}))
 

@@ -31,6 +31,7 @@ from dspark_spark.http.anthropic.request import CountRequest, MessageRequest
 from dspark_spark.http.body import ignored_headers, read_model
 from dspark_spark.http.disconnect import until_disconnect
 from dspark_spark.http.generation import Generation
+from dspark_spark.http.image_intake import ImageIntake
 from dspark_spark.http.infill.fim_tokens import NO_FIM_TOKENS, FimTokens, fim_prompt_budget
 from dspark_spark.http.infill.reply import InfillReply
 from dspark_spark.http.infill.request import InfillRequest
@@ -45,7 +46,7 @@ from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.stream import EventStream, Reply, failed_stream, frames
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.requests.errors import ApiError, ContextOverflowError, bad_request, json_response
-from dspark_spark.requests.prompts import Ids, completion_prompts
+from dspark_spark.requests.prompts import Ids, Prompt, completion_prompts
 from dspark_spark.requests.sampling_parameters import capped_headers, engine_requests, sampling_params
 from dspark_spark.requests.schema import ChatRequest, CompletionRequest, GenerationFields
 from dspark_spark.requests.structured import Constraint, constraint_of
@@ -59,7 +60,7 @@ COMPLETION_DEFAULT_TOKENS = 16
 class _Job:
     """The engine's work for a request, how its output is parsed, and the request fields that have no effect."""
 
-    prompts: Sequence[Ids]
+    prompts: Sequence[Prompt]
     params: SamplingParams
     ignored_fields: Sequence[str]
     output_spec: OutputSpec = field(default_factory=OutputSpec)
@@ -81,13 +82,16 @@ class CompletionRoutes:
     depth: int
     reasoning_parser: ReasoningParser | None
     fim_tokens: FimTokens | None
+    images: ImageIntake
 
     async def chat(self, request: Request) -> Response:
         """Answer a conversation."""
-        fields = await read_model(request, ChatRequest, self.settings.max_body_bytes, refusals.CHAT, media=True)
+        fields = await read_model(
+            request, ChatRequest, self.settings.max_body_bytes, refusals.CHAT, media=self.images.media
+        )
         head = self._head("chatcmpl-", fields)
-        conversation = chat_conversation(fields, fields.messages)
-        job = await self._chat_job(fields, conversation)
+        conversation = chat_conversation(fields, fields.messages, self.images.refusal)
+        job = await self._chat_job(request, fields, conversation)
         last = conversation.messages[-1]
         echo = last["content"] if fields.echo and last["role"] == "assistant" else ""
         return await self._answer(
@@ -96,10 +100,12 @@ class CompletionRoutes:
 
     async def respond(self, request: Request) -> Response:
         """Answer a conversation in the form of the Responses API; nothing is stored."""
-        fields = await read_model(request, ResponseRequest, self.settings.max_body_bytes, refusals.RESPONSE, media=True)
+        fields = await read_model(
+            request, ResponseRequest, self.settings.max_body_bytes, refusals.RESPONSE, media=self.images.media
+        )
         head = self._head("resp_", fields)
         try:
-            job = await self._chat_job(fields, fields.as_conversation())
+            job = await self._chat_job(request, fields, fields.as_conversation(self.images.refusal))
             return await self._answer(
                 request, fields, head, ResponseReply(head, fields, job.params, job.output_spec), job
             )
@@ -112,16 +118,20 @@ class CompletionRoutes:
 
     async def message(self, request: Request) -> Response:
         """Answer a conversation in the form of Anthropic's Messages API."""
-        fields = await read_model(request, MessageRequest, self.settings.max_body_bytes, refusals.MESSAGES, media=True)
+        fields = await read_model(
+            request, MessageRequest, self.settings.max_body_bytes, refusals.MESSAGES, media=self.images.media
+        )
         head = self._head("msg_", fields)
-        job = await self._chat_job(fields, fields.as_conversation(self.reasoning_parser is not None))
+        conversation = fields.as_conversation(self.reasoning_parser is not None, self.images.refusal)
+        job = await self._chat_job(request, fields, conversation)
         return await self._answer(request, fields, head, MessageReply(head, bool(fields.stream), job.output_spec), job)
 
     async def count_tokens(self, request: Request) -> Response:
         """How many tokens the prompt of such a conversation has."""
-        fields = await read_model(request, CountRequest, self.settings.max_body_bytes, media=True)
+        fields = await read_model(request, CountRequest, self.settings.max_body_bytes, media=self.images.media)
         checked_model(self.engine, self.settings, fields.model)
-        conversation = fields.as_conversation(self.reasoning_parser is not None)
+        conversation = fields.as_conversation(self.reasoning_parser is not None, self.images.refusal)
+        conversation = await self.images.prepare(request, conversation, self.engine.max_context)
         prompt = await asyncio.to_thread(conversation.prompt, self.tokenizer, self.adapter, self.engine.max_context)
         return json_response(
             TokenCount(len(prompt)), headers=ignored_headers(fields, conversation.ignored(self.adapter))
@@ -161,8 +171,9 @@ class CompletionRoutes:
         job = await self._raw_job(fields, [prompt], params)
         return await self._answer(request, fields, head, InfillReply(head.model, fields, is_cut), job)
 
-    async def _raw_job(self, fields: GenerationFields, prompts: Sequence[Ids], params: SamplingParams) -> _Job:
+    async def _raw_job(self, fields: GenerationFields, prompt_ids: Sequence[Ids], params: SamplingParams) -> _Job:
         """Build the job of a plain completion, which has neither reasoning nor tool calls."""
+        prompts = [Prompt(ids) for ids in prompt_ids]
         if (constraint := constraint_of(fields)) is None:
             return _Job(prompts, params, ())
         grammar = await constraint.compile(self.engine)
@@ -185,16 +196,19 @@ class CompletionRoutes:
             shapes=LogprobShapes(self.tokenizer, bool(fields.return_tokens_as_token_ids)),
         )
 
-    async def _chat_job(self, fields: GenerationFields, conversation: Conversation) -> _Job:
+    async def _chat_job(self, request: Request, fields: GenerationFields, conversation: Conversation) -> _Job:
         params = await self._params(fields, self.engine.max_context)
         constraint = constraint_of(fields)
         if constraint is not None:
             conversation = replace(conversation, answer_schema=constraint.schema)
+        context = self.engine.max_context
+        truncates = fields.truncate_prompt_tokens is not None or conversation.drops_oldest
+        conversation = await self.images.prepare(request, conversation, context, truncates=truncates)
         prompt = await asyncio.to_thread(self._prompt, fields, conversation, params)
-        if fields.truncate_prompt_tokens is None and len(prompt) >= self.engine.max_context:
-            raise ContextOverflowError(len(prompt), self.engine.max_context)  # before its tools take seconds to compile
+        if fields.truncate_prompt_tokens is None and len(prompt.ids) >= context:
+            raise ContextOverflowError(len(prompt.ids), context)  # before its tools take seconds to compile
         selection = conversation.selection
-        reasoning = self._reasoning_start(conversation, prompt, constrained=constraint is not None)
+        reasoning = self._reasoning_start(conversation, prompt.ids, constrained=constraint is not None)
         grammar, unenforced = await self._grammar(selection, constraint, reasoning)
         budget, ignored = self._reasoning_limit(fields, conversation, reasoning)
         names = [tool.name for tool in selection.allowed] if selection else []
@@ -268,11 +282,11 @@ class CompletionRoutes:
                 return tag_parser.before(start, grammar), unenforced
         return grammar, unenforced
 
-    def _prompt(self, fields: GenerationFields, conversation: Conversation, params: SamplingParams) -> Ids:
+    def _prompt(self, fields: GenerationFields, conversation: Conversation, params: SamplingParams) -> Prompt:
         context = self.engine.max_context
         if conversation.drops_oldest:
             conversation = conversation.truncate_history(self.tokenizer, self.adapter, context, params)
-        return conversation.prompt(self.tokenizer, self.adapter, context, fields.truncate_prompt_tokens is not None)
+        return conversation.render(self.tokenizer, self.adapter, context, fields.truncate_prompt_tokens is not None)
 
     def _reasoning_start(self, conversation: Conversation, prompt: Ids, constrained: bool) -> RequestReasoning | None:
         if self.reasoning_parser is None:

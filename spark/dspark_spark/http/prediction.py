@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from dspark_spark.chat.messages import plain_message
+from dspark_spark.chat.messages import only_text
 from dspark_spark.engine.api import GenerateRequest
 from dspark_spark.requests.errors import OVERFLOW, bad_request
 from dspark_spark.requests.prompts import text_prompt
@@ -18,7 +18,7 @@ def with_prediction(
     requests: list[GenerateRequest], prediction: Prediction, tokenizer: ChatTokenizer, max_context: int
 ) -> list[GenerateRequest]:
     """Attach the prediction to each request. Raises ApiError 400 if it is not text, or exceeds the context."""
-    text = plain_message("user", prediction.content, _PATH)["content"]
+    text = only_text(prediction.content, _PATH)
     ids = text_prompt(tokenizer, text, max_context, add_special=False, path=_PATH)
     if len(ids) > max_context:
         message = f"{_PATH}: {len(ids)} tokens are more than this model's context of {max_context}; shorten it"

@@ -19,6 +19,7 @@ from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.engine.api import AsyncEngine
 from dspark_spark.http.admission import checked_model, model_names, require_engine
 from dspark_spark.http.body import ignored_headers, read_model
+from dspark_spark.http.image_intake import ImageIntake
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.monitoring.metrics import CONTENT_TYPE, Metrics
 from dspark_spark.requests.errors import ApiError, bad_request, json_response
@@ -34,6 +35,13 @@ class ModelMeta(msgspec.Struct):
     n_vocab: int
 
 
+class Architecture(msgspec.Struct):
+    """What the model reads and writes, as llama.cpp and OpenRouter list it."""
+
+    input_modalities: list[str]
+    output_modalities: list[str]
+
+
 class ModelCard(msgspec.Struct, kw_only=True):
     """A name that is served; `root` is the model's own. Clients look for the context length under several names."""
 
@@ -45,6 +53,7 @@ class ModelCard(msgspec.Struct, kw_only=True):
     max_model_len: int
     context_length: int
     meta: ModelMeta
+    architecture: Architecture
 
 
 class ModelList(msgspec.Struct, kw_only=True):
@@ -107,6 +116,7 @@ class ServiceRoutes:
     metrics: Metrics
     settings: EndpointSettings
     adapter: TemplateAdapter
+    images: ImageIntake
     started: int = field(default_factory=lambda: int(time.time()))
 
     async def models(self, request: Request) -> Response:
@@ -120,9 +130,9 @@ class ServiceRoutes:
 
     async def tokenize(self, request: Request) -> Response:
         """The token ids of a text or a conversation."""
-        fields = await read_model(request, TokenizeRequest, self.settings.max_body_bytes)
+        fields = await read_model(request, TokenizeRequest, self.settings.max_body_bytes, media=self.images.media)
         checked_model(self.engine, self.settings, fields.model)
-        ids = await asyncio.to_thread(self._tokens, fields)
+        ids = await self._tokens(request, fields)
         body = Tokenized(len(ids), self.engine.max_context, ids)
         return json_response(body, headers=ignored_headers(fields))
 
@@ -155,7 +165,7 @@ class ServiceRoutes:
             model_alias=self.engine.model_name,
             model_path=self.engine.model_name,
             chat_template=self.tokenizer.template_source,
-            modalities={"vision": False, "audio": False},
+            modalities={"vision": self.images.takes_images, "audio": False},
             build_info=f"dspark {self.settings.version}",
         )
         return json_response(properties)
@@ -205,17 +215,20 @@ class ServiceRoutes:
             max_model_len=engine.max_context,
             context_length=engine.max_context,
             meta=ModelMeta(engine.max_context, self.tokenizer.vocab_size),
+            architecture=Architecture(["text", "image"] if self.images.takes_images else ["text"], ["text"]),
         )
 
     def _text(self, tokens: list[int]) -> str:
         ids = check_ids(self.tokenizer, tokens, "tokens")
         return self.tokenizer.decode_bytes(ids).decode("utf-8", "replace")
 
-    def _tokens(self, fields: TokenizeRequest) -> Ids:
+    async def _tokens(self, request: Request, fields: TokenizeRequest) -> Ids:
         if (fields.prompt is None) == (fields.messages is None):
             raise bad_request("prompt: give either prompt or messages", "prompt")
+        context = self.engine.max_context
         if fields.messages is not None:
-            conversation = chat_conversation(fields, fields.messages)
-            return conversation.prompt(self.tokenizer, self.adapter, self.engine.max_context)
+            conversation = chat_conversation(fields, fields.messages, self.images.refusal)
+            conversation = await self.images.prepare(request, conversation, context)
+            return await asyncio.to_thread(conversation.prompt, self.tokenizer, self.adapter, context)
         add_special = fields.add_special_tokens is not False
-        return text_prompt(self.tokenizer, fields.prompt or "", self.engine.max_context, add_special)
+        return await asyncio.to_thread(text_prompt, self.tokenizer, fields.prompt or "", context, add_special)

@@ -21,9 +21,9 @@ from dspark_spark.requests.surrogates import replace_lone_surrogates
 
 _CODINGS = "gzip, deflate"
 _GZIP_OR_ZLIB = 32 + zlib.MAX_WBITS
-_MEDIA = re.compile(
-    rb'("(?:file_data|data|url|image_url)" ?: ?"(?:data:[\w/.+-]{1,99};base64,)?)[A-Za-z0-9+/=]{1024,}+"'
-)
+_MEDIA_KEY = rb'"(?:file_data|data|url|image_url)" ?: ?"'
+_MEDIA_START = re.compile(_MEDIA_KEY)
+_MEDIA = re.compile(rb"(" + _MEDIA_KEY + rb'(?:data:[\w/.+-]{1,99};base64,)?)[A-Za-z0-9+/=]{1024,}+"')
 """A field whose whole value is a file in base64."""
 
 
@@ -54,8 +54,23 @@ def unpacked(body: bytes, coding: str, max_bytes: int) -> bytes:
 
 
 def without_media(body: bytes) -> bytes:
-    """The same JSON with empty files. No model here reads them."""
+    """Return the same JSON with empty files, for a model that reads none."""
     return _MEDIA.sub(rb'\1"', body)
+
+
+def check_size_apart_from_media(body: bytes, max_bytes: int) -> None:
+    """Raise ApiError 413 if more than `max_bytes` of the body lie outside the strings that can hold a file.
+
+    A long string costs only its bytes to parse, while as many bytes of small objects would cost many times that.
+    """
+    bytes_left = max_bytes
+    position = 0
+    while key := _MEDIA_START.search(body, position, position + bytes_left):
+        bytes_left -= key.end() - position
+        closing_quote = body.find(b'"', key.end())
+        position = key.end() if closing_quote < 0 else closing_quote
+    if len(body) - position > bytes_left:
+        raise too_large(max_bytes)
 
 
 def json_object(body: bytes) -> dict[str, object]:

@@ -88,11 +88,22 @@ class ApiError(Exception):
 class ContextOverflowError(ApiError):
     """400: the prompt leaves no room for an answer. Agents know by these very words that they must shorten it.
 
-    `tokens` is the prompt's length, or a lower bound if it was not tokenized because of its `size` in bytes.
+    `tokens` is the prompt's length, or a lower bound if it was not tokenized because of its `size` in bytes, or
+    if `is_lower_bound`.
     """
 
-    def __init__(self, tokens: int, max_context: int, param: str | None = None, size: int | None = None) -> None:
-        length = f"{tokens} input tokens" if size is None else f"{size} bytes of text, or {tokens} tokens at the least"
+    def __init__(
+        self,
+        tokens: int,
+        max_context: int,
+        param: str | None = None,
+        size: int | None = None,
+        *,
+        is_lower_bound: bool = False,
+    ) -> None:
+        length = f"{tokens} input tokens" if size is None else f"{size} bytes of text, or {tokens} tokens"
+        if is_lower_bound or size is not None:
+            length += " at the least"
         message = (
             f"This model's maximum context length is {max_context} tokens. However, your request has {length}, "
             f"and with an answer that exceeds the context window. Please reduce the length of the {param or 'prompt'}."

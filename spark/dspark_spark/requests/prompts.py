@@ -7,13 +7,55 @@ Invariants: every prompt that comes out has at least one token and only ids belo
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 
+from dspark.images.interface import PreparedImage, PromptImage, Tile
 from dspark_spark.requests.errors import ContextOverflowError, bad_request
 from dspark_spark.requests.schema import CompletionRequest
 from dspark_spark.requests.tokenizer import ChatTokenizer
 
 Ids = tuple[int, ...]
+
+IMAGE_TOKEN_ID = 0
+"""The id that a prompt has for each image token. The target gets an embedding in its place."""
+
+
+@dataclass(frozen=True, slots=True)
+class Prompt:
+    """The token ids of a prompt, and the images among them."""
+
+    ids: Ids
+    images: tuple[PromptImage, ...] = ()
+
+    def drop_first(self, count: int) -> Prompt:
+        """Return the prompt without its first `count` tokens, and without the rest of an image that they end in."""
+        for placed in self.images:
+            if placed.start < count:
+                count = max(count, placed.start + len(image_token_ids(placed.image)))
+        kept = tuple(replace(placed, start=placed.start - count) for placed in self.images if placed.start >= count)
+        return Prompt(self.ids[count:], kept)
+
+
+def image_token_ids(image: PreparedImage) -> list[int]:
+    """Return the ids that stand for an image in a prompt, with the text tokens around its tiles."""
+    ids: list[int] = []
+    for piece in image.pieces:
+        ids += [IMAGE_TOKEN_ID] * piece.token_count if isinstance(piece, Tile) else [piece]
+    return ids
+
+
+def splice_images(ids: Sequence[int], image_by_id: Mapping[int, PreparedImage]) -> Prompt:
+    """Build a prompt in which each id that is a key of `image_by_id` is replaced by that image's tokens."""
+    spliced: list[int] = []
+    images = []
+    for token_id in ids:
+        if token_id in image_by_id:
+            images.append(PromptImage(len(spliced), image_by_id[token_id]))
+            spliced += image_token_ids(image_by_id[token_id])
+        else:
+            spliced.append(token_id)
+    return Prompt(tuple(spliced), tuple(images))
 
 
 def max_prompt_bytes(tokenizer: ChatTokenizer, max_context: int) -> int:

@@ -7,6 +7,7 @@ Invariants: prompt tokens + max_tokens <= context; min_tokens <= max_tokens.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import TypeVar
@@ -17,7 +18,7 @@ from dspark_spark.requests.defaults import SamplingDefaults
 from dspark_spark.requests.errors import ContextOverflowError, bad_request
 from dspark_spark.requests.llama_cpp_samplers import add_llama_cpp_samplers
 from dspark_spark.requests.logit_fields import bias_by_id, word_sequences
-from dspark_spark.requests.prompts import Ids, check_ids
+from dspark_spark.requests.prompts import Prompt, check_ids, not_empty
 from dspark_spark.requests.schema import MAX_CHOICES, GenerationFields
 from dspark_spark.requests.tokenizer import ChatTokenizer
 
@@ -93,7 +94,7 @@ def _checked_lane(fields: GenerationFields, temperature: float) -> str:
 
 
 def engine_requests(
-    fields: GenerationFields, prompts: Sequence[Ids], params: SamplingParams, max_context: int, name: str, key: str
+    fields: GenerationFields, prompts: Sequence[Prompt], params: SamplingParams, max_context: int, name: str, key: str
 ) -> list[GenerateRequest]:
     """Build an engine request for each choice of each prompt. Raises ApiError 400.
 
@@ -107,12 +108,16 @@ def engine_requests(
     # When one prompt's masks are expensive, the drafts of all are cut. With a shared seed, that cut could depend on
     # their own draws.
     entangled = lane == "ratio" and params.seed is not None and params.grammar is not None and len(prompts) > 1
-    kept = [_truncated(ids, fields, params, max_context) for ids in prompts]
+    kept = [_truncated(prompt, fields, params, max_context) for prompt in prompts]
+    if params.prompt_logprobs is not None and any(prompt.images for prompt in kept):
+        message = "prompt_logprobs: image tokens have no logprobs; remove this field or the images"
+        raise bad_request(message, "prompt_logprobs", "unsupported_parameter")
     requests = [
         GenerateRequest(
             request_id=f"{name}-{index * best_of + choice}",
-            prompt_ids=ids,
-            params=_fitted(params, max_context, len(ids)),
+            prompt_ids=prompt.ids,
+            images=prompt.images,
+            params=_fitted(params, max_context, len(prompt.ids)),
             speculate=fields.dspark_speculate is not False and not entangled,
             lane=lane,
             choice=choice,
@@ -120,7 +125,7 @@ def engine_requests(
             # Keys share no cache: `cached_tokens` would tell one caller what another has asked.
             cache_salt=key + (fields.cache_salt or ""),
         )
-        for index, ids in enumerate(kept)
+        for index, prompt in enumerate(kept)
         for choice in range(best_of)
     ]
     # All are kept until the answer is sent. Those of one choice are bounded by the context.
@@ -146,15 +151,20 @@ def max_prompt_tokens(params: SamplingParams, max_context: int, fixed: int = 0) 
     return max(1, max_context - max(1, reserve, params.min_tokens))
 
 
-def _truncated(ids: Ids, fields: GenerationFields, params: SamplingParams, max_context: int) -> Ids:
-    count = fields.truncate_prompt_tokens
-    if count != -1:
-        return ids if count is None else ids[-count:]
-    prompt_budget = max_prompt_tokens(params, max_context)
-    step = max(
-        1, min(max_context // 4, prompt_budget // 2)
-    )  # a cut that moved with every turn would spoil the prefix cache
-    return ids[max(0, -((prompt_budget - len(ids)) // step) * step) :]
+def _truncated(prompt: Prompt, fields: GenerationFields, params: SamplingParams, max_context: int) -> Prompt:
+    kept_tokens = fields.truncate_prompt_tokens
+    if kept_tokens is None:
+        return prompt
+    if kept_tokens == -1:
+        prompt_budget = max_prompt_tokens(params, max_context)
+        # A cut that moved with every turn would spoil the prefix cache.
+        step = max(1, min(max_context // 4, prompt_budget // 2))
+        dropped_tokens = math.ceil((len(prompt.ids) - prompt_budget) / step) * step
+    else:
+        dropped_tokens = len(prompt.ids) - kept_tokens
+    kept = prompt.drop_first(max(0, dropped_tokens))
+    not_empty(kept.ids, "truncate_prompt_tokens")  # the prompt may end with an image that was cut
+    return kept
 
 
 def capped_headers(fields: GenerationFields, requests: Sequence[GenerateRequest]) -> dict[str, str]:

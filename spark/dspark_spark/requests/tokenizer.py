@@ -74,6 +74,19 @@ class ChatTokenizer(Protocol):
         """
         ...
 
+    def encode_chat_with_placeholders(
+        self,
+        id_by_placeholder: Mapping[str, int],
+        /,
+        messages: Sequence[Mapping[str, Any]],
+        *,
+        add_generation_prompt: bool,
+        add_special: bool,
+        **more: Any,
+    ) -> list[int]:
+        """Encode a conversation as `encode_chat` does, but give each placeholder in its text the caller's id."""
+        ...
+
 
 def spelled(tokenizer: ChatTokenizer, ids: Sequence[int]) -> bytes:
     """The text of the ids, special tokens included."""

@@ -172,11 +172,13 @@ def wait_until(condition: Callable[[], bool], seconds: float = 15.0) -> bool:
 
 
 @contextmanager
-def running_endpoint(settings: EndpointSettings, limits=None, tokenizer=None, compiler=None) -> Iterator[Endpoint]:
+def running_endpoint(
+    settings: EndpointSettings, limits=None, tokenizer=None, compiler=None, image_encoder=None
+) -> Iterator[Endpoint]:
     """Serve on 127.0.0.1 from a thread; the server is stopped on leaving."""
     tokenizer = tokenizer or ByteChatTokenizer()
     engine, metrics = ScriptedEngine(tokenizer, compiler), Metrics(num_speculative_tokens=3)
-    app = build_app(engine, tokenizer, metrics, settings)
+    app = build_app(engine, tokenizer, metrics, settings, image_encoder)
     ports: queue.Queue[int] = queue.Queue()
     server = make_server(app, "127.0.0.1", 0, on_listening=ports.put, drain_s=2, limits=limits)
     thread = threading.Thread(target=server.run, daemon=True)

@@ -9,16 +9,16 @@ from typing import Annotated, Any, Literal
 from pydantic import BeforeValidator, Field
 
 from dspark_spark.chat.conversation import Conversation
+from dspark_spark.chat.image_parts import join_parts
+from dspark_spark.chat.media import ONLY_TEXT_MODEL, MediaReader
 from dspark_spark.chat.messages import (
     REASONING_KEY,
     PlainMessage,
     arguments_of,
     merge_adjacent,
     newest_index,
-    placeholder_for,
     plain_call,
     plain_result,
-    refused_part,
     require_field,
 )
 from dspark_spark.chat.tools.selection import Toolbox, ToolDefinition
@@ -52,10 +52,11 @@ class ChangedTool(StrictModel):
 
 
 class Block(StrictModel):
-    """A text, a call (id, name, input), its result (tool_use_id, content), reasoning, or a further `tool`."""
+    """A text, an image (source), a call (id, name, input), its result (tool_use_id, content), reasoning or a `tool`."""
 
-    type: Annotated[str, Field(description='"text", "tool_use", "tool_result" or "thinking"')]
+    type: Annotated[str, Field(description='"text", "image", "tool_use", "tool_result" or "thinking"')]
     text: schema.Text = None
+    source: object = None
     id: schema.Text = None
     name: schema.Text = None
     input: schema.Arguments = None
@@ -134,20 +135,26 @@ class CountRequest(StrictModel):
             return "output_config.format.schema", self.output_config.format
         return "output_format.schema", self.output_format
 
-    def as_conversation(self, parses_reasoning: bool) -> Conversation:
-        """Convert the request, continuing a final assistant message. Raises ApiError 400."""
+    def as_conversation(self, parses_reasoning: bool, image_refusal: str | None = ONLY_TEXT_MODEL) -> Conversation:
+        """Convert the request, continuing a final assistant message. Raises ApiError 400.
+
+        `image_refusal` says why the server takes no images, and is None if it does.
+        """
         toolbox = Toolbox()
         later = Toolbox()
+        media = MediaReader(later.ignored_fields, image_refusal)
         for index, tool in enumerate(self.tools or ()):
             _add_tool(toolbox, tool, f"tools[{index}]")
-        messages = _normalize_blocks("system", self.system, "system", later) if self.system else []
-        # Clients of this API join a message that was refused with the next, so that no picture in it ever gets old.
+        messages = _normalize_blocks("system", self.system, "system", later, media) if self.system else []
+        # Clients of this API join a message that was refused with the next, so that no image in it ever gets old.
         roles = [turn.role for turn in self.messages]
         is_new = "assistant" not in roles
         last = newest_index(roles)
         # Messages of one role that follow each other are one turn in this API.
         for _, run in groupby(enumerate(self.messages), lambda numbered: numbered[1].role):
-            parts = (part for at, turn in run for part in _normalize_turn(turn, at, later, is_new and at == last))
+            parts = (
+                part for at, turn in run for part in _normalize_turn(turn, at, later, media, is_new and at == last)
+            )
             messages += sorted(parts, key=lambda part: part["role"] != "tool")
         messages = merge_adjacent(
             require_field(messages or None, "messages", "a message with text"), ("system", "user", "assistant")
@@ -170,6 +177,7 @@ class CountRequest(StrictModel):
             answer_schema=answer.json_schema if answer else None,
             ignored_fields=[*toolbox.ignored_fields, *(path for path, value in requested.items() if value)],
             effort=("output_config.effort", effort),
+            image_parts=media.images,
         )
 
 
@@ -200,24 +208,24 @@ def _add_tool(toolbox: Toolbox, tool: MessageTool, path: str) -> None:
         toolbox.ignored_fields.append(path)
 
 
-def _normalize_turn(turn: Turn, index: int, toolbox: Toolbox, is_new: bool) -> list[PlainMessage]:
+def _normalize_turn(turn: Turn, index: int, toolbox: Toolbox, media: MediaReader, is_new: bool) -> list[PlainMessage]:
     path = f"messages[{index}].content"
     if turn.role != "system":
-        return _normalize_blocks(turn.role, require_field(turn.content, path, _BLOCKS), path, toolbox, is_new)
+        return _normalize_blocks(turn.role, require_field(turn.content, path, _BLOCKS), path, toolbox, media, is_new)
     return [
         message
-        for message in _normalize_blocks(turn.role, turn.content or (), path, toolbox, is_new)
+        for message in _normalize_blocks(turn.role, turn.content or (), path, toolbox, media, is_new)
         if message["content"]
     ]
 
 
 def _normalize_blocks(
-    role: str, blocks: Sequence[Block], path: str, toolbox: Toolbox, is_new: bool = True
+    role: str, blocks: Sequence[Block], path: str, toolbox: Toolbox, media: MediaReader, is_new: bool = True
 ) -> list[PlainMessage]:
     """Convert content blocks to messages. Tool results become separate messages, before the user's text.
 
     `toolbox` receives the tools that the blocks define, and the paths of ignored blocks. If the message `is_new`, a
-    non-text block is refused.
+    block that the model cannot take is refused.
     """
     results = []
     texts = []
@@ -230,22 +238,20 @@ def _normalize_blocks(
         if block.type in _TOOL_CHANGES or block.type.endswith(_HOSTED):
             _add_tool_or_ignore(toolbox, block, at)
         elif block.type not in _BLOCK_TYPES:
-            if refuses_media:
-                raise refused_part(block.type, at)
-            texts.append(placeholder_for(dict(block), block.type, at, toolbox.ignored_fields))
+            texts.append(media.read(dict(block), at, role, is_new=refuses_media))
         elif block.type == "text":
             texts.append(require_field(block.text, f"{at}.text"))
         elif role != ("user" if block.type == "tool_result" else "assistant"):
             raise bad_request(f"{at}.type: a {block.type} block does not belong to the role {role}", f"{at}.type")
         elif block.type == "tool_result":
-            result = plain_result(block.tool_use_id, block.content, f"{at}.content", toolbox.ignored_fields)
+            result = plain_result(block.tool_use_id, block.content, f"{at}.content", media)
             result["content"] = f"Error: {result['content']}" if block.is_error else result["content"]
             results.append(result)
         elif block.type == "tool_use":
             calls.append(plain_call(block.id, block.name, arguments_of(block.input)))
         elif block.thinking:
             reasoning_parts.append(block.thinking)
-    message: PlainMessage = {"role": role, "content": "\n".join(texts)}
+    message: PlainMessage = {"role": role, "content": join_parts(texts)}
     message |= {"tool_calls": calls} if calls else {}
     message |= {REASONING_KEY: "\n".join(reasoning_parts)} if reasoning_parts else {}
     return results if results and not texts else [*results, message]

@@ -7,6 +7,7 @@ from typing import Annotated, Any, Literal
 from pydantic import BeforeValidator, Field, model_validator
 
 from dspark_spark.chat.conversation import Conversation, non_default_fields
+from dspark_spark.chat.media import ONLY_TEXT_MODEL, MediaReader
 from dspark_spark.chat.messages import (
     REASONING_KEY,
     PlainMessage,
@@ -169,10 +170,14 @@ class ResponseRequest(schema.GenerationFields):
         given = self.text.format
         return schema.AnswerFormat("text.format.schema", given.type, given.json_schema, bool(given.strict))
 
-    def as_conversation(self) -> Conversation:
-        """Convert the request's items and tools to a conversation. Raises ApiError 400."""
-        messages = [plain_message("system", self.instructions, "instructions")] if self.instructions else []
+    def as_conversation(self, image_refusal: str | None = ONLY_TEXT_MODEL) -> Conversation:
+        """Convert the request's items and tools to a conversation. Raises ApiError 400.
+
+        `image_refusal` says why the server takes no images, and is None if it does.
+        """
+        messages: list[PlainMessage] = [{"role": "system", "content": self.instructions}] if self.instructions else []
         toolbox = Toolbox()
+        media = MediaReader(toolbox.ignored_fields, image_refusal)
         later = Toolbox()
         for index, tool in enumerate(self.tools or ()):
             _add_tool(toolbox, tool, f"tools[{index}]")
@@ -184,7 +189,7 @@ class ResponseRequest(schema.GenerationFields):
             elif item.type in _WITH_TOOLS:
                 for number, tool in enumerate(require_field(item.tools, f"{path}.tools", schema.TOOLS)):
                     _add_tool(later, tool, f"{path}.tools[{number}]")
-            elif message := _normalize_item(item, path, toolbox.ignored_fields, index >= new):
+            elif message := _normalize_item(item, path, media, index >= new):
                 messages.append(message)
         toolbox.update(later)
         require_field(messages or None, "input", "at least one message")
@@ -201,6 +206,7 @@ class ResponseRequest(schema.GenerationFields):
             ignored_fields=toolbox.ignored_fields
             + non_default_fields(("reasoning.effort", effort), ("text.verbosity", verbosity)),
             effort=("reasoning.effort", effort),
+            image_parts=media.images,
         )
 
 
@@ -222,25 +228,25 @@ def _add_tool(toolbox: Toolbox, tool: InnerTool, path: str, group: InnerTool | N
         toolbox.add_function(path, function, namespace)
 
 
-def _normalize_item(item: InputItem, path: str, ignored_fields: list[str], is_new: bool) -> PlainMessage | None:
+def _normalize_item(item: InputItem, path: str, media: MediaReader, is_new: bool) -> PlainMessage | None:
     """Convert an item to a message, or return None if it has nothing to show, such as encrypted reasoning."""
     if item.type in (None, "message"):
         role = require_field(item.role, f"{path}.role")
-        return plain_message(role, item.content, f"{path}.content", None if is_new else ignored_fields)
+        return plain_message(role, item.content, f"{path}.content", media, is_new=is_new)
     if item.type in ("reasoning", "thinking"):
-        parts = plain_message("assistant", item.content, f"{path}.content", ignored_fields)
+        parts = plain_message("assistant", item.content, f"{path}.content", media, is_new=False)
         reasoning = lines([parts.get(REASONING_KEY), parts["content"]])
         return {"role": "assistant", "content": "", REASONING_KEY: reasoning} if reasoning else None
     if item.type in _RESULTS:
         # A result may come unasked, as the news of a task that ran in the background.
-        return plain_result(item.call_id, item.output, f"{path}.output", ignored_fields)
+        return plain_result(item.call_id, item.output, f"{path}.output", media)
     if item.type in _CALLS:
         name = item.name and full_name(item.namespace, item.name)
         values = arguments_of(item.arguments) if item.type == "function_call" else {CUSTOM_INPUT: item.input or ""}
         call = plain_call(item.call_id, name, values)
         return {"role": "assistant", "content": "", "tool_calls": [call]}
     if not is_new and str(item.type).endswith(("_call", "_call_output")):  # of a tool that only another server offers
-        ignored_fields.append(path)
+        media.ignored_fields.append(path)
         return None
     remedy = "send messages, reasoning, calls and their outputs, each whole: nothing is stored"
     raise unsupported_parameter(f"{path}.type", remedy=remedy)

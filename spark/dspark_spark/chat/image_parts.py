@@ -1,0 +1,82 @@
+"""The image parts of a request's messages, in the shapes of all three APIs.
+
+Only inline data is accepted: the server reads no local path and fetches no URL.
+"""
+
+from __future__ import annotations
+
+import binascii
+import uuid
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from dspark.images.interface import ImageError
+
+IMAGE_TYPES = ("image_url", "input_image", "image")
+"""The type of an image part in Chat Completions, in Responses, and in Anthropic's Messages and MCP."""
+
+_BASE64_SIGNATURES = ("iVBORw0KGgo", "/9j/", "UklGR", "R0lGOD")
+"""How PNG, JPEG, WebP and GIF files begin in base64. llama-server's clients may send that without `data:`."""
+_SEND_INLINE = (
+    "this server fetches no URL, reads no path and stores no files; "
+    "send the image's data inline, in base64 or as data:image/png;base64,..."
+)
+
+
+class Placeholder(str):
+    """The text that stands for an image in a message until the prompt is tokenized.
+
+    Being text, it passes through every rewrite of the messages and through any chat template. Being random, it cannot
+    be typed by a user.
+    """
+
+    __slots__ = ()
+
+
+@dataclass(frozen=True, slots=True)
+class ImagePart:
+    """An image as the client sent it, at `path` in the request."""
+
+    fields: Mapping[str, Any] = field(repr=False)
+    path: str
+    is_new: bool
+    """Whether the user can still replace the image. Only then may a bad one fail the request."""
+    placeholder: Placeholder = field(default_factory=lambda: Placeholder(uuid.uuid4().hex))
+
+    def read_file(self) -> bytes:
+        """Return the bytes of the image file. Raises ImageError."""
+        text = self._find_base64().replace("-", "+").replace("_", "/")
+        try:
+            return binascii.a2b_base64(text + "==")  # some clients leave the padding out, and too much does no harm
+        except ValueError:
+            raise ImageError("the image's data is not valid base64; encode the whole file again") from None
+
+    def _find_base64(self) -> str:
+        holder = self.fields.get("image_url") or self.fields.get("source") or self.fields
+        if isinstance(holder, Mapping):
+            text = holder.get("data") or holder.get("url")
+            is_base64 = bool(holder.get("data"))
+        else:
+            text = holder
+            is_base64 = False
+        if not isinstance(text, str):
+            raise ImageError(f"the part has no image data: {_SEND_INLINE}")
+        if text[:5].lower() == "data:":
+            header, _, data = text.partition(",")
+            if not header.lower().endswith(";base64"):
+                raise ImageError("the data URL is not in base64; write it as data:image/png;base64,...")
+            return data
+        if is_base64 or text.startswith(_BASE64_SIGNATURES):
+            return text
+        raise ImageError(_SEND_INLINE)
+
+
+def join_parts(texts: Iterable[str]) -> str:
+    """Join the texts of a message's parts with line breaks. As in llama-server, none is put next to an image."""
+    joined: list[str] = []
+    for text in texts:
+        if joined and not isinstance(joined[-1], Placeholder) and not isinstance(text, Placeholder):
+            joined.append("\n")
+        joined.append(text)
+    return "".join(joined)

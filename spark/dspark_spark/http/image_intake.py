@@ -1,0 +1,92 @@
+"""Has the encoder check the images of a conversation and lay out their tokens, before the prompt is built.
+
+Invariants:
+
+- A bad image fails the request only if it is new. Any other becomes a note, since the client would resend it for ever.
+- No image is read once the newer ones fill the context, which bounds the work of one request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+
+from starlette.requests import Request
+
+from dspark.images.interface import EncoderError, ImageEncoder, ImageError, NoImageEncoder, PreparedImage
+from dspark_spark.chat.conversation import Conversation
+from dspark_spark.chat.image_parts import ImagePart
+from dspark_spark.http.body import Media
+from dspark_spark.http.disconnect import until_disconnect
+from dspark_spark.requests.errors import ApiError, ContextOverflowError, bad_request
+from dspark_spark.requests.prompts import image_token_ids
+
+MAX_IMAGES = 500
+"""The limit on the images of one request, with its history."""
+
+_THREADS = 4
+_BEYOND_CONTEXT = "newer images fill the context"
+
+
+class ImageIntake:
+    """Prepares the images of all requests.
+
+    It has threads of its own, because waits for the encoder must not take those that tokenize other requests' text.
+    """
+
+    def __init__(self, encoder: ImageEncoder) -> None:
+        self._encoder = encoder
+        self._threads = ThreadPoolExecutor(_THREADS, "dspark-images")
+        self.refusal = encoder.reason if isinstance(encoder, NoImageEncoder) else None
+        """Why the server takes no images, or None if it does."""
+
+    @property
+    def takes_images(self) -> bool:
+        return self.refusal is None
+
+    @property
+    def media(self) -> Media:
+        """What becomes of the files in the body of a chat request."""
+        return Media.KEPT if self.takes_images else Media.DROPPED
+
+    async def prepare(
+        self, request: Request, conversation: Conversation, max_context: int, *, truncates: bool = False
+    ) -> Conversation:
+        """Return the conversation with its images prepared. Raises ApiError 400, or 500 if the encoder fails.
+
+        `truncates` says that the beginning of a prompt that is too long will be cut off. The work ends when the
+        client of `request` leaves.
+        """
+        if not conversation.image_parts:
+            return conversation
+        return await until_disconnect(request.receive, self._prepare_all(conversation, max_context, truncates))
+
+    async def _prepare_all(self, conversation: Conversation, max_context: int, truncates: bool) -> Conversation:
+        parts = conversation.image_parts
+        if len(parts) > MAX_IMAGES:
+            message = f"{len(parts)} images, at most {MAX_IMAGES} in one request; remove the oldest"
+            raise bad_request(f"{conversation.param}: {message}", conversation.param, "too_many_images")
+        images: dict[str, PreparedImage] = {}
+        omitted: list[tuple[ImagePart, str]] = []
+        image_tokens = 0
+        for part in reversed(parts):
+            if image_tokens >= max_context:
+                if not truncates:
+                    raise ContextOverflowError(image_tokens, max_context, conversation.param, is_lower_bound=True)
+                omitted.append((part, _BEYOND_CONTEXT))
+                continue
+            try:
+                image = await asyncio.wrap_future(self._threads.submit(self._prepare_one, part))
+            except ImageError as error:
+                if part.is_new:
+                    raise bad_request(f"{part.path}: {error}", part.path, "invalid_image") from None
+                omitted.append((part, str(error)))
+            except EncoderError as error:
+                raise ApiError(500, f"{part.path}: {error}", type="server_error", code="engine_error") from None
+            else:
+                images[part.placeholder] = image
+                image_tokens += len(image_token_ids(image))
+        return conversation.with_images(images, omitted[::-1])
+
+    def _prepare_one(self, part: ImagePart) -> PreparedImage:
+        return self._encoder.prepare(part.read_file())
