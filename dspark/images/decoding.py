@@ -31,7 +31,12 @@ MAX_DECODED_PIXELS = 4096 * 4096
 """The size above which an image is scaled down. At least a quarter of it then remains, which encoders do not exceed."""
 
 _FORMATS = ("PNG", "JPEG", "WEBP", "GIF")
-_SIGNATURE = re.compile(rb"\x89PNG|\xff\xd8\xff|RIFF....WEBP|GIF8[79]a", re.DOTALL)
+_SIGNATURES = {
+    "image/png": rb"\x89PNG",
+    "image/jpeg": rb"\xff\xd8\xff",
+    "image/webp": rb"(?s)RIFF....WEBP",
+    "image/gif": rb"GIF8[79]a",
+}
 _PNG_SIZE = re.compile(rb"\x00\x00\x00\x0dIHDR(....)(....)", re.DOTALL)
 _JPEG_SCAN = re.compile(rb"\xff\xda\x00[\x08\x0a\x0c\x0e][\x01-\x04]")
 _MAX_JPEG_SCANS = 100
@@ -89,13 +94,22 @@ def decode_image(file: bytes, max_pixels: int = MAX_DECODED_PIXELS) -> Pixels:
         raise ImageError(_DAMAGED) from error
 
 
-def check_file(file: bytes) -> None:
-    """Raise ImageError if `file` has too many bytes or another format. This decodes nothing."""
+def check_file(file: bytes) -> str:
+    """Return the media type of `file` without decoding it. Raises ImageError for too many bytes or another format."""
     if len(file) > MAX_FILE_BYTES:
         limit_mib = MAX_FILE_BYTES // 2**20
         raise ImageError(f"the image file is larger than {limit_mib} MiB; scale it down, or save it as JPEG")
-    if not _SIGNATURE.match(file):
-        raise ImageError("the data is not a PNG, JPEG, WebP or GIF image; convert it to one of these")
+    for media_type, signature in _SIGNATURES.items():
+        if re.match(signature, file):
+            return media_type
+    raise ImageError("the data is not a PNG, JPEG, WebP or GIF image; convert it to one of these")
+
+
+def to_upright_rgb(image: Image.Image, max_pixels: int = MAX_DECODED_PIXELS) -> Image.Image:
+    """Convert, scale and rotate an open image as `decode_image` does. One that needs none of that is not copied."""
+    rgb = _reduce_to_rgb(image, _reduction_factor(image, max_pixels))
+    transposition = _upright_transposition(image)
+    return rgb if transposition is None else rgb.transpose(transposition)
 
 
 def _decode(file: bytes, max_pixels: int) -> Pixels:
@@ -108,10 +122,7 @@ def _decode(file: bytes, max_pixels: int) -> Pixels:
             image.draft(None, (max(image.width // factor, 1), max(image.height // factor, 1)))
         reader.reads_left = _MAX_PIXEL_READS
         image.load()
-        rgb = _reduce_to_rgb(image, _reduction_factor(image, max_pixels))
-        if (transposition := _upright_transposition(image)) is not None:
-            rgb = rgb.transpose(transposition)
-        return np.asarray(rgb)
+        return np.asarray(to_upright_rgb(image, max_pixels))
 
 
 def _check_before_opening(file: bytes) -> None:
@@ -149,7 +160,7 @@ def _reduce_to_rgb(image: Image.Image, factor: int) -> Image.Image:
 
 
 def _convert_to_rgb(image: Image.Image) -> Image.Image:
-    if image.mode.startswith("I"):
+    if image.mode.startswith("I;16"):
         # Pillow's own conversion clips 16 bits of grey instead of scaling them.
         values = np.asarray(image)
         grey = (values >> 8).astype(np.uint8)

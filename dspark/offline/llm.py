@@ -15,6 +15,7 @@ from typing import Any, Self
 from tqdm import tqdm
 
 from dspark.offline.engine_client import EngineClient
+from dspark.offline.images import inline_images
 from dspark.offline.outputs import ANSWER_FORMAT, RequestOutput, read_answer
 from dspark.offline.params import SamplingParams
 
@@ -90,7 +91,11 @@ class LLM:
         add_generation_prompt: bool | None = None,
         continue_final_message: bool | None = None,
     ) -> list[RequestOutput]:
-        """Answer one conversation or a batch, as `generate` does. The further arguments are those of the HTTP API."""
+        """Answer one conversation or a batch, as `generate` does. The further arguments are those of the HTTP API.
+
+        Besides that API's image parts, a message may have `{"type": "image_pil", "image_pil": image}` with a PIL image,
+        or `{"type": "image", "image": image}` with a PIL image, a `pathlib.Path` or the bytes of a file.
+        """
         if isinstance(messages, str | Mapping):
             raise TypeError('a conversation is a list of messages, such as [{"role": "user", "content": "Hello"}]')
         items = list(messages)
@@ -102,7 +107,7 @@ class LLM:
             "add_generation_prompt": add_generation_prompt,
             "continue_final_message": continue_final_message,
         }
-        inputs = [{"messages": conversation, **shared_fields} for conversation in conversations]
+        inputs = [{"messages": inline_images(conversation), **shared_fields} for conversation in conversations]
         bodies = _add_sampling_fields(inputs, sampling_params, is_chat=True)
         return self._run("/v1/chat/completions", bodies, use_tqdm, raise_errors)
 
@@ -160,6 +165,8 @@ def _read_prompt(prompt: Prompt) -> str | list[int]:
     """Return the text or the token ids. Nothing else may pass, since the route takes a nested list for a batch."""
     if isinstance(prompt, str):
         return prompt
+    if isinstance(prompt, Mapping) and "multi_modal_data" in prompt:
+        raise TypeError('`generate` takes no images: give `chat` a part {"type": "image_pil", "image_pil": image}')
     if isinstance(prompt, Mapping) and len(prompt) == 1:
         if isinstance(text := prompt.get("prompt"), str):
             return text

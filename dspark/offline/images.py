@@ -1,0 +1,58 @@
+"""Converts the image objects in a conversation to inline data, which is all that the engine's process takes."""
+
+from __future__ import annotations
+
+import base64
+import io
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+
+def inline_images(conversation: object) -> object:
+    """Return a copy of `conversation` whose images are inline. What is no valid conversation is left to the engine."""
+    if not isinstance(conversation, list | tuple):
+        return conversation
+    return [_inline_message(message) for message in conversation]
+
+
+def _inline_message(message: object) -> object:
+    if isinstance(message, Mapping) and isinstance(message.get("content"), list | tuple):
+        return {**message, "content": [_inline_part(part) for part in message["content"]]}
+    return message
+
+
+def _inline_part(part: object) -> object:
+    """Convert vLLM's `image_pil` and transformers' `image`. As in vLLM, an image part may leave out its `type`."""
+    if not isinstance(part, Mapping):
+        return part
+    image = part.get("image_pil", part.get("image"))
+    if isinstance(image, str):  # a text is a URL, and never taken for a path
+        return {"type": "image_url", "image_url": image}
+    if image is not None:
+        return {"type": "image", "data": base64.b64encode(_read_file(image)).decode()}
+    return {"type": "image_url", **part} if "image_url" in part else part
+
+
+def _read_file(image: Any) -> bytes:
+    """Return the bytes of an image file for a PIL image, a path, or such bytes."""
+    if isinstance(image, bytes | bytearray):
+        return bytes(image)
+    if isinstance(image, os.PathLike):
+        return Path(image).read_bytes()
+
+    # Scripts without images need not wait for these imports.
+    from PIL import Image
+
+    from dspark.images.decoding import MAX_FILE_BYTES, to_upright_rgb
+
+    if not isinstance(image, Image.Image):
+        raise TypeError(f"an image is a PIL image, a pathlib.Path or the bytes of a file: got a {type(image).__name__}")
+    rgb = to_upright_rgb(image)
+    file = io.BytesIO()
+    rgb.save(file, "PNG", compress_level=1)
+    if file.tell() > MAX_FILE_BYTES:  # only a large photo compresses so badly
+        file = io.BytesIO()
+        rgb.save(file, "JPEG", quality=95)
+    return file.getvalue()
