@@ -23,7 +23,9 @@ from dspark.app.chat.session import Answer, ChatOptions, Conversation, verdict
 from dspark.app.cli import app
 from dspark.app.options.settings import Http
 from dspark.app.serving.endpoints import ready_lines
+from dspark.errors import UserError
 from tests.conftest import RunningEndpoint
+from tests.image_files import data_url, plain_file
 
 
 def options(url: str, prompt: str | None = "hi", **changes: object) -> ChatOptions:
@@ -249,10 +251,48 @@ def test_the_status_reports_a_limit_that_was_not_asked_for(canned, words, status
 
 
 @pytest.mark.parametrize("path", ["./my cat.PNG", "'my cat.PNG'", r"my\ cat.PNG", "missing.png"])
-def test_a_named_picture_is_said_not_to_be_sent(canned, monkeypatch, tmp_path, path):
+def test_a_named_image_is_said_not_to_be_sent(canned, monkeypatch, tmp_path, path):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "my cat.PNG").touch()
     assert ("is not sent" in typed(canned, "", f"What is in {path}?")) == ("cat" in path)
+
+
+def with_images(text, *urls):
+    return [*({"type": "image_url", "image_url": {"url": url}} for url in urls), {"type": "text", "text": text}]
+
+
+@pytest.fixture
+def image_urls(monkeypatch, tmp_path):
+    """The data URLs of the files `my cat.png` and `photo.png`. The latter is a JPEG in spite of its name."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "my cat.png").write_bytes(cat := plain_file())
+    (tmp_path / "photo.png").write_bytes(photo := plain_file(file_format="JPEG"))
+    return data_url(cat), data_url(photo, "image/jpeg")
+
+
+def test_images_go_with_the_first_question_and_stay_in_the_history(canned, image_urls):
+    shown = typed(canned, "What is in photo.png?\nAnd now?\n", "--image", "my cat.png", "--image", "photo.png")
+    first = with_images("What is in photo.png?", *image_urls)
+    assert questions(canned) == [[first], [first, "half an ans", "And now?"]]
+    assert "is not sent" not in shown
+
+
+@pytest.mark.parametrize("path", ["my cat.png", "'my cat.png' ", r"my\ cat.png"])
+def test_the_image_command_attaches_and_removes(canned, image_urls, path):
+    typed(canned, f"/image photo.png\n/image\n/image {path}\nWhat?\n")
+    assert questions(canned) == [[with_images("What?", image_urls[0])]]
+
+
+def test_a_bad_file_does_not_end_the_chat(canned, image_urls):
+    assert "missing.png cannot be read" in typed(canned, "/image missing.png\nhi\n", status=1)
+    assert questions(canned) == [["hi"]]
+
+
+@pytest.mark.parametrize("command", ["run", "chat"])
+@pytest.mark.parametrize(("path", "problem"), [("missing.png", "cannot be read"), (__file__, "is not a PNG")])
+def test_a_bad_file_is_refused_before_a_server_is_started_or_asked(command, path, problem):
+    with pytest.raises(UserError, match=problem):
+        CliRunner().invoke(app, [command, "--image", path, "What is this?"], catch_exceptions=False)
 
 
 def test_three_ways_to_give_a_key(canned, tmp_path):

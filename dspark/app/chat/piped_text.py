@@ -33,7 +33,7 @@ _COMMON_CODE_PAGES = [
     *("cp932", "euc_jp", "gb18030", "cp950", "cp949"),
 ]
 _BINARY_SIGNATURES = (b"%PDF-", b"\x89PNG", b"\xff\xd8\xff", b"PK\x03\x04", b"\x1f\x8b")
-_NOT_TEXT = "standard input is not text: dspark reads no pictures, PDFs or Word files, so convert it to text first"
+_NOT_TEXT = "standard input is not text: name an image with --image FILE, and convert a PDF or Word file to text first"
 
 
 def is_redirected() -> bool:

@@ -11,23 +11,26 @@ import re
 import secrets
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from itertools import groupby
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from rich.console import Console
 from rich.text import Text
 
-from dspark.app.chat import piped_text, question
+from dspark.app.chat import attachments, piped_text, question
 from dspark.app.chat.client import ChatError, Client
 from dspark.app.chat.markdown import DRAFT_STYLE, sanitize
 from dspark.app.chat.screen import Plain, Rendered, can_redraw, without_echo
+from dspark.errors import UserError
 from dspark_spark.monitoring import pool_view
 
 HELP = """\
 /compare [TEXT]  answer TEXT, or the last question, without and with drafts
+/image [FILE]    attach FILE to the next question, or remove the attached images
 /new             forget the conversation
 /exit            end, as Ctrl-D does; Ctrl-C stops an answer
 A pasted block is one question, and Alt+Enter begins a new line.
@@ -41,7 +44,7 @@ EXIT_FAILED = 1
 EXIT_CUT_OFF = 3
 EXIT_INTERRUPTED = 130
 
-Messages = list[dict[str, str]]
+Messages = list[dict[str, Any]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +62,8 @@ class ChatOptions:
     shows_statistics: bool = True
     fails_if_cut: bool = True
     """Whether the exit status reports an answer that was cut off by a limit other than `max_tokens`."""
+    image_urls: Sequence[str] = field(default=(), repr=False)
+    """The images of the first question, as data URLs."""
 
 
 class Piece(NamedTuple):
@@ -139,7 +144,12 @@ class Conversation:
     messages: Messages = field(default_factory=list)
     clock: Callable[[], float] = time.perf_counter
     last_answer: Answer = field(default_factory=Answer)
+    attached_urls: list[str] = field(default_factory=list)
+    """The images of the next question, as data URLs."""
     _warned: set[tuple[str, str, bool]] = field(default_factory=set)
+
+    def __post_init__(self) -> None:
+        self.attached_urls += self.options.image_urls
 
     @property
     def client(self) -> Client:
@@ -147,19 +157,17 @@ class Conversation:
 
     def ask(self, text: str) -> None:
         """One turn. Raises ChatError, and then the conversation stays as it was."""
-        self._warn_of_picture(text)
-        messages = [*self.messages, {"role": "user", "content": text}]
+        messages = [*self.messages, self._question(text)]
         self._keep(messages, answer := self._answer(messages))
         if not answer.is_stopped:
             self.warn_of_workers()
 
     def compare(self, text: str) -> None:
         """A turn that is answered twice; without text, the last one again."""
-        messages = [*self.messages, {"role": "user", "content": text}] if text else self.messages[:-1]
+        messages = [*self.messages, self._question(text)] if text else self.messages[:-1]
         if not messages:
             self._note("There is no question yet: write one after /compare.")
             return
-        self._warn_of_picture(text)
         seed = secrets.randbits(31)
         answers = []
         for title, speculate in (("Without drafts:", False), ("With drafts:", True)):
@@ -205,8 +213,11 @@ class Conversation:
                 self._note(HELP)
             case "compare":
                 self.compare((command and command[2]) or "")
+            case "image":
+                self._attach((command and command[2]) or "")
             case "new" | "clear" | "reset":
                 self.messages = []
+                self.attached_urls = []
                 self._note("The conversation is forgotten.")
             case "exit" | "quit" | "bye":
                 raise EOFError
@@ -219,11 +230,25 @@ class Conversation:
     def _warn(self, text: str) -> None:
         self.notes.print(sanitize(text), style="yellow", markup=False)
 
-    def _warn_of_picture(self, text: str) -> None:
-        if picture := question.find_picture(text):
-            self._warn(
-                f"warning: the picture {picture} is not sent. dspark reads only text, so the model sees its name."
-            )
+    def _attach(self, typed_path: str) -> None:
+        """Run the command /image. A terminal quotes or escapes the path of a file that is dragged into it."""
+        if not typed_path:
+            self.attached_urls = []
+            self._note("No image is attached now. To attach one, name its file after /image.")
+            return
+        path = Path(typed_path.strip("'\"").replace("\\ ", " "))
+        try:
+            self.attached_urls.append(attachments.read_image(path))
+        except UserError as error:
+            raise ChatError(str(error)) from None
+        self._note(sanitize(f"{path.name} goes with the next question."))
+
+    def _question(self, text: str) -> dict[str, Any]:
+        """Build the user's message with the attached images, and warn if it only names an image file."""
+        if not self.attached_urls and (path := question.find_image(text)):
+            remedy = "/image FILE" if self.options.prompt is None else "--image FILE"
+            self._warn(f"warning: the image {path} is not sent, so the model sees only its name. Use {remedy}.")
+        return attachments.user_message(text, self.attached_urls)
 
     def is_cut_by_server(self, answer: Answer) -> bool:
         """Return whether the answer ended at a limit that the user has not asked for."""
@@ -232,6 +257,7 @@ class Conversation:
     def _keep(self, messages: Messages, answer: Answer) -> None:
         if answer.text:
             self.messages = [*messages, {"role": "assistant", "content": answer.text}]
+            self.attached_urls = []
 
     def _answer(self, messages: Messages, **fields: object) -> Answer:
         """Stream one answer to the console."""
@@ -353,6 +379,8 @@ def _try_input(conversation: Conversation, line: str) -> bool:
         conversation.handle_input(line)
     except ChatError as error:
         _complain(conversation.notes, str(error))
+        if conversation.attached_urls:
+            conversation.notes.print("Your images stay attached. /image alone removes them.", style="dim")
         return False
     return True
 

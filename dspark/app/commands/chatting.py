@@ -11,7 +11,7 @@ import typer
 from typer import Argument, Option
 
 from dspark.app import console
-from dspark.app.chat import piped_text, question
+from dspark.app.chat import attachments, piped_text, question
 from dspark.app.installing import offer
 from dspark.app.instances import children, registry
 from dspark.app.instances.log_view import POLL_S
@@ -28,6 +28,14 @@ MaxTokens = Annotated[int | None, Option(min=1, help="The maximum tokens of an a
 SystemPrompt = Annotated[str | None, Option(help="The system prompt.")]
 Encoding = Annotated[
     str | None, Option(help="The encoding of piped text, such as cp1252 or shift_jis. By default it is detected.")
+]
+Images = Annotated[
+    list[Path] | None,
+    Option(
+        "--image",
+        metavar="FILE",
+        help="A PNG, JPEG, WebP or GIF image to send with the question, or with a chat's first. It can be repeated.",
+    ),
 ]
 ServerOption = Annotated[
     str | None, Option(help="As for `dspark serve`.", rich_help_panel="Options that always start a private server")
@@ -59,6 +67,7 @@ def run(
             show_default=False,
         ),
     ] = None,
+    images: Images = None,
     system: SystemPrompt = None,
     temperature: Temperature = None,
     max_tokens: MaxTokens = None,
@@ -88,6 +97,7 @@ def run(
     model, question_words = question.split_model([] if model is None else [model, *(words or [])])
     is_interactive = not question_words and sys.stdin.isatty()
     prompt = None if is_interactive else question.compose(question_words, encoding)
+    image_urls = [attachments.read_image(path) for path in images or ()]
     shows_progress = verbose or sys.stderr.isatty()
     server_options = {
         "--max-context": max_context,
@@ -119,7 +129,14 @@ def run(
             raise
 
     options = session.ChatOptions(
-        access.url, temperature, max_tokens, system, prompt, access.api_key, shows_statistics=shows_progress
+        access.url,
+        temperature,
+        max_tokens,
+        system,
+        prompt,
+        access.api_key,
+        shows_statistics=shows_progress,
+        image_urls=image_urls,
     )
     raise typer.Exit(session.run(options))
 
@@ -148,6 +165,7 @@ def chat(
             show_default=False,
         ),
     ] = None,
+    images: Images = None,
     url: Annotated[str, Option(help="The URL of a running server, with or without /v1.")] = DEFAULT_URL,
     api_key: ApiKey = None,
     api_key_file: ApiKeyFile = None,
@@ -175,8 +193,18 @@ def chat(
         console.note('warning: --prompt does not send piped text. To send it, leave the option out: dspark chat "..."')
     if compare and prompt is None:
         raise typer.BadParameter("give a question too, or type /compare in the chat", param_hint="--compare")
+    image_urls = [attachments.read_image(path) for path in images or ()]
     key = key_to_send(api_key_file) if api_key_file else api_key
     options = session.ChatOptions(
-        url, temperature, max_tokens, system, prompt, key, compare, encoding=encoding, fails_if_cut=bool(words)
+        url,
+        temperature,
+        max_tokens,
+        system,
+        prompt,
+        key,
+        compare,
+        encoding=encoding,
+        fails_if_cut=bool(words),
+        image_urls=image_urls,
     )
     raise typer.Exit(session.run(options))
