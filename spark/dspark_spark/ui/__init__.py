@@ -19,7 +19,7 @@ from dspark_spark.engine.api import AsyncEngine
 from dspark_spark.monitoring import pool_view
 from dspark_spark.monitoring.round_trace import RoundTrace
 
-_SCRIPTS = ("page.js", "answer.mjs", "markdown.mjs", "markdown-it/markdown-it.esm.min.mjs")
+_SCRIPTS = ("page.js", "answer.mjs", "attachments.mjs", "markdown.mjs", "markdown-it/markdown-it.esm.min.mjs")
 FILES = {
     "/": ("page.html", "text/html"),
     "/ui/page.css": ("page.css", "text/css"),
@@ -36,7 +36,9 @@ _HEADERS = {
 }
 
 
-def routes(engine: AsyncEngine, tokenizer: ChatTokenizer, trace: RoundTrace, *, page: bool) -> list[Route]:
+def routes(
+    engine: AsyncEngine, tokenizer: ChatTokenizer, trace: RoundTrace, *, page: bool, takes_images: bool = False
+) -> list[Route]:
     """Plain functions, so that Starlette runs them in threads and no stream waits for them."""
 
     def trace_file(request: Request) -> Response:
@@ -45,7 +47,8 @@ def routes(engine: AsyncEngine, tokenizer: ChatTokenizer, trace: RoundTrace, *, 
     def state(request: Request) -> Response:
         facts = engine.describe()
         rounds = trace.latest(ROUNDS_SHOWN)
-        return _json({"model": engine.model_name, "engine": facts, "workers": pool_view.views(facts), "rounds": rounds})
+        served_model = {"model": engine.model_name, "takes_images": takes_images}
+        return _json({**served_model, "engine": facts, "workers": pool_view.views(facts), "rounds": rounds})
 
     @cache
     def lengths() -> list[int]:

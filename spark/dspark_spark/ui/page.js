@@ -2,18 +2,22 @@
 // Paths are relative, so that it works behind a proxy's prefix. Text reaches the document as text nodes only.
 
 import { Answer, copyWith, element } from "./answer.mjs";
+import { Attachments, thumbnail, userMessage } from "./attachments.mjs";
 
 const POLL_MS = 1000;
 const REST = 10; // a drawing is followed by this many times its cost without one, so a long block cannot block the page
 const $ = (id) => document.getElementById(id);
 
-// Each has `question`, `answers` (two in a comparison), the `results` of those that ended, and perhaps `failure`.
+// Each has `question`, `answers` (two in a comparison), the `results` of those that ended, and perhaps `images` and
+// `failure`.
 // A repetition for "Was it faster?" has its own `messages`, and is no part of the conversation.
 let turns = [];
 let edited = null; // the turn that the next message replaces, with all after it
 let model = null;
 let tokenLengths = null;
 let running = null; // the AbortController of the answer under way
+// A message may consist of images alone.
+const attachments = new Attachments($("attachments"), (urls) => ($("prompt").required = !urls.length));
 
 async function call(path, options = {}) {
   const key = $("key").value.trim();
@@ -145,7 +149,7 @@ const textOf = (turn) => turn.answers.at(-1).text || turn.answers[0].text;
 function messagesFor(turn) {
   const system = $("system").value.trim() ? [{ role: "system", content: $("system").value }] : [];
   const earlier = turns.slice(0, turns.indexOf(turn)).filter((one) => !one.messages && textOf(one));
-  const user = (one) => ({ role: "user", content: one.question });
+  const user = (one) => userMessage(one.question, one.images);
   const history = earlier.flatMap((one) => [user(one), { role: "assistant", content: textOf(one) }]);
   return turn.messages ?? [...system, ...history, user(turn)];
 }
@@ -163,13 +167,14 @@ function show(turn) {
   if (!turn.messages) question.prepend(action("edit", "Edit this message, or cancel that", edit));
   turn.comparison = turn.answers.length > 1 ? new Comparison(turn.answers) : null;
   turn.node = element("div", "turn", question, (turn.comparison ?? turn.answers[0]).node, element("p", "note quiet"));
+  if (turn.images?.length) turn.node.prepend(element("div", "images", ...turn.images.map(thumbnail)));
   turns.push(turn);
   $("messages").append(turn.node);
 }
 
 // Writes the note under a turn that has ended.
 function conclude(turn) {
-  const { question, answers, results, failure, comparison, messages } = turn;
+  const { question, images, answers, results, failure, comparison, messages } = turn;
   const [note, actions] = [element("span", failure ? "bad" : ""), element("span", "actions")];
   turn.node.lastChild.append(note, actions);
   comparison?.conclude(results);
@@ -177,7 +182,8 @@ function conclude(turn) {
   else note.append(...(comparison ? [`With drafts: ${counts(results[1])}`] : summary(results[0])));
   if (textOf(turn)) actions.append(action("copy", "Copy the answer", (button) => copyWith(button, textOf(turn))));
   if (messages) return;
-  actions.append(action("regenerate", "Replace this answer by a new one", () => ask(question, comparison, turn)));
+  const regenerate = () => ask({ question, images }, comparison, turn);
+  actions.append(action("regenerate", "Replace this answer by a new one", regenerate));
   if (comparison || !results.length) return;
   const title = "Was it faster? Answer the same again, without drafts and then with them";
   actions.append(action("again", title, () => run({ question, messages: messagesFor(turn) }, true)));
@@ -216,14 +222,22 @@ function setRunning(controller) {
   $("messages").ariaBusy = Boolean(running);
 }
 
+const unsent = () => ({ question: $("prompt").value, images: attachments.urls });
+
+function setUnsent({ question, images = [] }) {
+  $("prompt").value = question;
+  attachments.urls = images;
+}
+
 // Nothing is forgotten until the new message is sent.
 function setEdited(turn) {
-  if (edited) $("prompt").value = edited.unsent;
+  if (edited) setUnsent(edited.unsent);
   edited?.node.classList.remove("edited");
   edited = turn;
   if (!turn) return;
   turn.node.classList.add("edited");
-  [turn.unsent, $("prompt").value] = [$("prompt").value, turn.question];
+  turn.unsent = unsent();
+  setUnsent(turn);
   $("prompt").focus();
 }
 
@@ -234,13 +248,13 @@ function forgetFrom(index) {
   return forgotten;
 }
 
-async function ask(question, twice, replaced) {
-  const turn = { question };
+async function ask(message, twice, replaced) {
+  const turn = { ...message };
   const forgotten = replaced ? forgetFrom(turns.indexOf(replaced)) : [];
   await run(turn, twice);
   if (textOf(turn) || !turns.includes(turn)) return;
   // No answer came, so nothing is lost: neither the question nor what it was to replace.
-  $("prompt").value ||= question;
+  if (!$("prompt").value && !attachments.urls.length) setUnsent(message);
   const answered = forgotten.filter(textOf);
   turns.splice(-1, 0, ...answered);
   following(() => turn.node.before(...answered.map((one) => one.node)));
@@ -252,8 +266,8 @@ const STORED = `dspark chat 1 ${location.pathname}`; // one proxy may have sever
 const KEPT_FIELDS = ["system", "temperature", "length", "prompt"];
 
 function save() {
-  const kept = turns.map(({ question, messages, answers, results, failure }) => {
-    return { question, messages, results, failure, answers: answers.map((answer) => answer.pieces) };
+  const kept = turns.map(({ question, images, messages, answers, results, failure }) => {
+    return { question, images, messages, results, failure, answers: answers.map((answer) => answer.pieces) };
   });
   try {
     sessionStorage.removeItem(STORED); // if there is no room for this chat, an older one must not come back
@@ -379,6 +393,7 @@ async function refresh() {
     const state = await (await call("ui/state", { signal: AbortSignal.timeout(10 * POLL_MS) })).json();
     const { engine, rounds } = state;
     if (model !== state.model) [model, tokenLengths] = [state.model, running && tokenLengths];
+    $("attach").hidden = !state.takes_images;
     const longest = Math.max(...rounds.map(lengthOf));
     const alarms = Object.entries(engine.alarms ?? {});
     fill("model", [`${model} · ${engine.dtype} on ${engine.device}`]);
@@ -402,9 +417,9 @@ async function saveTrace() {
 $("ask").onsubmit = (event) => {
   event.preventDefault();
   if (running) return;
-  const question = $("prompt").value;
-  $("prompt").value = "";
-  ask(question, event.submitter === $("compare"), edited);
+  const message = unsent();
+  setUnsent({ question: "" });
+  ask(message, event.submitter === $("compare"), edited);
 };
 $("prompt").onkeydown = (event) => {
   if (event.key === "Escape" && !event.isComposing) setEdited(null);
@@ -413,12 +428,33 @@ $("prompt").onkeydown = (event) => {
   $("ask").requestSubmit();
 };
 for (const example of $("examples").children) {
-  example.onclick = () => running || ask(example.textContent.replace(/\s+/g, " "), false);
+  example.onclick = () => running || ask({ question: example.textContent.replace(/\s+/g, " ") }, false);
 }
+$("attach").onclick = () => $("files").click();
+$("files").onchange = () => {
+  attachments.add($("files").files);
+  $("files").value = ""; // or the same file could not be chosen again
+  $("prompt").focus();
+};
+// Pasting and dropping work with any server, since one that takes no images answers with the reason and the remedy.
+document.onpaste = ({ clipboardData }) => {
+  // Office programs copy an image of the text along with it, which must not get in the way of a text model.
+  if ($("attach").hidden && clipboardData.getData("text/plain")) return;
+  attachments.add(clipboardData.files);
+};
+document.ondragover = (event) => {
+  if (event.dataTransfer.types.includes("Files")) event.preventDefault();
+};
+document.ondrop = (event) => {
+  if (!event.dataTransfer.files.length) return;
+  event.preventDefault(); // or the browser would leave the page to show the file
+  attachments.add(event.dataTransfer.files);
+};
 $("stop").onclick = () => running?.abort();
 $("clear").onclick = () => {
   running?.abort();
   forgetFrom(0);
+  attachments.urls = [];
   save();
 };
 $("messages").onclick = ({ target }) => {
