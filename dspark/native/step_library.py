@@ -15,7 +15,7 @@ from dspark.native import kernels
 from dspark.native.loader import VARIABLE, Library, Signatures
 from dspark.process import topology
 
-INTERFACE = 18
+INTERFACE = 19
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
 LARGEST_HEAD = 512
@@ -53,8 +53,29 @@ class DeltaLayer(ctypes.Structure):
 
 class DeltaSizes(ctypes.Structure):
     _fields_ = [
-        (name, _LONG) for name in ("layers", "key_heads", "value_heads", "key_dim", "value_dim", "taps", "tiled")
+        *((name, _LONG) for name in ("layers", "key_heads", "value_heads", "key_dim", "value_dim", "taps", "tiled")),
+        ("sigmoid_gate", _LONG),
     ]
+
+
+class Mixer(ctypes.Structure):
+    _fields_ = [("down", Matrix), ("up", Matrix), ("norm", _POINTER), ("inject", _POINTER)]
+
+
+class NgramLayer(ctypes.Structure):
+    _fields_ = [
+        *((name, Matrix) for name in ("key", "value")),
+        *((name, _POINTER) for name in ("key_norm", "query_norm", "convolution_norm", "convolution")),
+        *((name, _LONG) for name in ("layer", "taps", "dilation")),
+    ]
+
+
+class Indexer(ctypes.Structure):
+    _fields_ = [("q", Matrix), ("k", Matrix), ("q_norm", _POINTER), ("k_norm", _POINTER), ("number", _LONG)]
+
+
+class SparseSizes(ctypes.Structure):
+    _fields_ = [(name, _LONG) for name in ("layers", "heads", "head_dim", "block_positions", "selected_blocks")]
 
 
 class Layer(ctypes.Structure):
@@ -70,6 +91,8 @@ class Layer(ctypes.Structure):
         ("in_ring", _LONG),
         ("bidirectional_images", _LONG),
         *((name, ctypes.c_double) for name in ("query_scale", "scalar")),
+        *((name, Mixer) for name in ("attention_mixer", "feed_forward_mixer")),
+        ("indexer", Indexer),
     ]
 
 
@@ -89,6 +112,10 @@ class Network(ctypes.Structure):
         ("delta", DeltaSizes),
         ("join", Matrix),
         *((name, _POINTER) for name in ("join_embedding_norm", "join_hidden_norm")),
+        ("stream_count", _LONG),
+        ("last_mixer", Mixer),
+        ("ngrams", NgramLayer),
+        ("sparse", SparseSizes),
     ]
 
 
@@ -98,7 +125,8 @@ class KeyValues(ctypes.Structure):
         *((name, _LONG) for name in ("slots", "length", "number_bytes")),
         *((name, _POINTER) for name in ("states", "inputs")),
         ("kept_rows", _LONG),
-        ("rings", _POINTER),
+        *((name, _POINTER) for name in ("rings", "raw_index_keys", "block_keys", "ngram_inputs")),
+        ("ngram_ring_rows", _LONG),
     ]
 
 
@@ -110,7 +138,9 @@ class RankGroup(ctypes.Structure):
 
 
 class ImageInputs(ctypes.Structure):
-    _fields_ = [(name, _POINTER) for name in ("span_ends", "embeddings", "cosine", "sine")]
+    _fields_ = [
+        (name, _POINTER) for name in ("span_ends", "embeddings", "cosine", "sine", "block_cosine", "block_sine")
+    ]
 
 
 class Pass(ctypes.Structure):
@@ -122,6 +152,7 @@ class Pass(ctypes.Structure):
         ("before", _POINTER),
         ("work_ns", ctypes.POINTER(_LONG)),
         ("images", ctypes.POINTER(ImageInputs)),
+        *((name, _POINTER) for name in ("ngram_embeddings", "streams")),
     ]
 
 

@@ -363,7 +363,7 @@ def _writing_model(source: TargetSource, options: TrainOptions) -> PackedTarget 
     if obstacle(source.config) is not None:
         return load_target(source, device="cpu", dtype=torch.float32, max_positions=MAX_POSITIONS)
     stored = dict(quantize.quantized(source.stored(), options.quantization))
-    return PackedTarget(source.config, stored, max_positions=MAX_POSITIONS)
+    return PackedTarget(source.config, stored, max_positions=MAX_POSITIONS, ngram_table=source.ngram_table())
 
 
 def corpus_line(now: CorpusProgress, before: CorpusProgress, options: TrainOptions, seconds: float) -> str:

@@ -17,6 +17,8 @@ _Static_assert(SLICE_ROWS % TILE == 0, "a slice begins at a tile of the activati
 
 #define BF16_NAN 0x7fc0
 #define FNV_PRIME 0x100000001b3
+#define QUOTED(name) #name
+#define NAME_OF(macro) QUOTED(macro)
 
 /* The format. */
 
@@ -124,7 +126,7 @@ static void encode_experts(const member *me)
     const int64_t width = me->net->hidden;
     EACH_PASS_ROW(row) {
         float *shared = me->unnormed + row * width;
-        const float of_shared = at->experts.shared_gate ? shared_weight(me, at, me->x + row * width) : 1;
+        const float of_shared = at->experts.shared_gate ? shared_weight(me, at, row) : 1;
         sum_routed(me, row, me->line);
         if (me->reduction.shared_norm)
             encode_row(me, SHARED_SUM, row, shared);
@@ -240,12 +242,27 @@ static int receive_attention(member *team, const layer *at)
     return receive_sums(team, attention_reduction(team, at));
 }
 
-static int receive_attention_and_send_mlp(member *team, const layer *at)
+static int send_mlp(member *team, const layer *at)
 {
-    if (!receive_attention(team, at))
-        return 0;
     run_mlp_unadded(team, at);
     return send_sums(team, encode_product, feed_forward_reduction(team, at));
+}
+
+static int receive_attention_and_send_mlp(member *team, const layer *at)
+{
+    return receive_attention(team, at) && send_mlp(team, at);
+}
+
+/* Replace the router's scores by those of rank 0. */
+static int adopt_leaders_scores(member *team)
+{
+    const rank_group *g = team->pass->group;
+    const int64_t count = team->pass->rows * up(team->net->expert_count, BLOCK);
+    memcpy(team->parts + g->rank * count, team->routes.scores, (size_t)count * 4);
+    if (g->gather(g->context, team->parts, count * 4))
+        return 0;
+    memcpy(team->routes.scores, team->parts, (size_t)count * 4);
+    return 1;
 }
 
 static int send_experts(member *team, const layer *at)
@@ -253,6 +270,8 @@ static int send_experts(member *team, const layer *at)
     uint64_t *digest = team->pass->group->routing_digest;
     run_light(team, norm_for_router);
     run(team, score_experts_portably, for_matrix(team, &at->experts.router));
+    if (team->kernels_differ && !adopt_leaders_scores(team))
+        return 0;
     run_scored_experts(team, at);
     for (int64_t choice = 0; choice < team->pass->rows * team->net->active_experts; choice++)
         *digest = (*digest ^ (uint64_t)team->routes.experts[choice]) * FNV_PRIME;
@@ -273,13 +292,35 @@ static int reduce_embedded(member *team)
     return send_sums(team, encode_embedded, how) && receive_sums(team, how);
 }
 
+/* Find out whether the ranks use different instruction sets. Every rank computes the mixers for itself, so the routers'
+ * inputs then differ in their rounding, and only a further exchange in each layer makes all choose the same experts. */
+static int compare_kernels(member *team)
+{
+    static const char own_name[BLOCK] = NAME_OF(CODE);
+    const rank_group *g = team->pass->group;
+    char *names = (char *)team->parts;
+    memcpy(names + g->rank * BLOCK, own_name, BLOCK);
+    if (g->gather(g->context, names, BLOCK))
+        return 0;
+    for (int64_t rank = 0; rank < g->size; rank++)
+        if (memcmp(names + rank * BLOCK, own_name, BLOCK))
+            team->kernels_differ = 1;
+    return 1;
+}
+
 /* Begin a layer's first all-reduce. The residual stream lacks its result until `reduce_feed_forward`. */
 static int send_attention_output(member *team, const layer *at) { return run_slices(team, at, send_attention_slice); }
 
 /* Complete the first all-reduce, compute the dense MLP or the MoE, and make the second one. */
 static int reduce_feed_forward(member *team, const layer *at)
 {
-    if (team->net->expert_count) /* not in slices, each of which would read most experts again */
-        return run_slices(team, at, receive_attention) && send_experts(team, at) && receive_feed_forward(team, at);
-    return run_slices(team, at, receive_attention_and_send_mlp) && run_slices(team, at, receive_feed_forward);
+    const network *net = team->net;
+    if (!net->expert_count && !net->stream_count)
+        return run_slices(team, at, receive_attention_and_send_mlp) && run_slices(team, at, receive_feed_forward);
+    /* The rest is not cut into slices: each would read most experts again, and a mixer works on the whole pass. */
+    if (!run_slices(team, at, receive_attention))
+        return 0;
+    if (net->stream_count)
+        mix_after_attention(team, at);
+    return (net->expert_count ? send_experts : send_mlp)(team, at) && receive_feed_forward(team, at);
 }

@@ -7,6 +7,8 @@
  * A layer with a window may keep them in a ring, which is a whole number of panels. A position then has the same lane
  * and the same place in every sum, so no bit depends on where the ring wraps.
  *
+ * Layers with block-sparse attention keep theirs position by position instead, and sparse_attention.h reads them.
+ *
  * A text is cut into spans of SPAN positions. Each span that a query sees gives a partial result, and those are added
  * in their order. So threads can share the spans of one query, and its bits are the same whether they do or not.
  */
@@ -14,6 +16,8 @@
 
 /* It decides bits, so another size needs another INTERFACE. The scores of a tile fit into the first cache. */
 #define SPAN 512
+/* The same for block-sparse attention. A row sees fewer positions there, which several threads should still share. */
+#define SPARSE_SPAN 256
 
 typedef struct {
     int64_t begin, end;
@@ -25,6 +29,7 @@ typedef struct {
     float *key_scales, *value_scales; /* [length] each; NULL unless they are bytes */
     int64_t length, head_dim;
     int format;
+    int by_position; /* 1: keys and values lie as [length, head_dim], not in panels */
 } kept_head;
 
 INLINE kept_head head_at(const network *net, const key_values *cache, const layer *at, int64_t slot, int64_t kv)
@@ -44,6 +49,7 @@ INLINE kept_head head_at(const network *net, const key_values *cache, const laye
         .length = cache->length,
         .head_dim = at->head_dim,
         .format = formats[cache->number_bytes],
+        .by_position = net->sparse.layers > 0,
     };
 }
 
@@ -76,6 +82,12 @@ INLINE void into_column(const size_t bytes, const char *from, int64_t count, cha
         memcpy(to + bytes * i * COLUMNS, from + bytes * i, bytes);
 }
 
+/* Where a dimension of a position lies among keys or values that are kept `by_position`. */
+INLINE char *at_position(const kept_head *k, char *rows, int64_t position, int64_t dim)
+{
+    return rows + (position * k->head_dim + dim) * float_bytes(k->format);
+}
+
 /* Ask for the lines that `keep_key` is going to write: there are more of its stores than can wait for memory. */
 INLINE void fetch_key(const kept_head *k, int64_t position, int64_t first, int64_t count)
 {
@@ -96,6 +108,10 @@ INLINE void fetch_value(const kept_head *k, int64_t position, int64_t first, int
 /* Keep dimensions `first` to `first + count` of a key; in 8 bits that must be all of them. */
 static void keep_key(const kept_head *k, int64_t position, int64_t first, const float *x, int64_t count)
 {
+    if (k->by_position) {
+        compress(k->format, x, count, k->key_scales, position, at_position(k, k->keys, position, first));
+        return;
+    }
     char small[4 * LARGEST_HEAD];
     position = place_of(k, position);
     const int64_t at = (position / COLUMNS * k->head_dim + first) * COLUMNS + position % COLUMNS;
@@ -111,6 +127,10 @@ static void keep_key(const kept_head *k, int64_t position, int64_t first, const 
 
 static void keep_value(const kept_head *k, int64_t position, int64_t first, const float *x, int64_t count)
 {
+    if (k->by_position) {
+        compress(k->format, x, count, k->value_scales, position, at_position(k, k->values, position, first));
+        return;
+    }
     char small[4 * LARGEST_HEAD];
     const int bytes = float_bytes(k->format);
     position = place_of(k, position);

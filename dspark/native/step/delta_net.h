@@ -142,12 +142,12 @@ static void finish_head(const member *me, int64_t row, int64_t head, float *read
 {
     const layer *at = me->net->layers + me->layer;
     const delta_columns columns = columns_in(&at->delta);
-    const int64_t width = me->net->delta.value_dim;
+    const int64_t width = me->net->delta.value_dim, sigmoid_gate = me->net->delta.sigmoid_gate;
     const float *gate = me->projected + row * columns.width + columns.z + head * width;
     const activations attended = WANTED(&me->attended, &at->out);
     rms_norm(read, at->delta.norm, width, (float)me->net->epsilon, read);
     for (int64_t i = 0; i < width; i += LANES)
-        store(read + i, load(read + i) * silu(load(gate + i)));
+        store(read + i, load(read + i) * (sigmoid_gate ? sigmoid(load(gate + i)) : silu(load(gate + i))));
     activate(&attended, row, head * width, read, width);
 }
 

@@ -8,6 +8,8 @@
 #define DELTA_ROWS 8
 /* Members share the spans of a segment with up to so many rows. A longer one has queries enough for all. */
 #define DECODED_ROWS 16
+/* The indexer scores the blocks for so many rows at a time, which bounds the memory of their scores. */
+#define SELECTING_ROWS 32
 
 typedef struct {
     int64_t slot, position;
@@ -38,11 +40,30 @@ typedef struct {
     float *outputs; /* [choices, hidden] */
 } routing;
 
+/* The buffers of a network with several residual streams, see streams.h. */
+typedef struct {
+    float *values;        /* [rows, streams, hidden] */
+    float *norm_scales;   /* [rows, streams]: the inverse of each stream's root mean square */
+    float *low_rank;      /* [rows, streams, rank]: what each stream contributes to the mixer's first product */
+    float *inject_scores; /* [rows, stream that is read, stream that is written] */
+    float *mixed;         /* [rows, hidden]: the mixer's output */
+} stream_buffers;
+
+/* Which blocks the rows of a pass attend to in the layer at hand, see indexer.h. */
+typedef struct {
+    int needs_queries; /* 0 if no row has to choose */
+    float *queries;    /* [rows, heads, head_dim] */
+    range rows;        /* whose blocks are being scored */
+    float *scores;     /* [those rows, score_stride] */
+    int64_t score_stride;
+    int32_t *blocks; /* [rows, selected_blocks] in ascending order; only for rows that drop any */
+} block_selection;
+
 typedef struct member member;
 typedef void stage(const member *);
 
-/* Rows of x to be normed, or without a `weight` to be taken as they are: the `chosen` ones or all. `plain` gets the
- * values too, unless it is NULL. */
+/* Rows of `sublayer_input` to be normed, or without a `weight` to be taken as they are: the `chosen` ones or all.
+ * `plain` gets the values too, unless it is NULL. */
 typedef struct {
     const float *weight;
     int64_t count;
@@ -70,7 +91,9 @@ struct member {
     reduction reduction;
     int64_t slice_start; /* the row of the whole pass at which `x` and `pass` begin, see `run_slices` */
     int overlaps;        /* 1: other slices are computed while this one's sums travel */
+    int kernels_differ;  /* 1: the ranks use different instruction sets, see `compare_kernels` */
     norming norm;
+    const mixer *mixer;
     const float *output_norm; /* of the product that is added to x next, or NULL */
     const network *net;
     const key_values *cache;
@@ -96,34 +119,53 @@ struct member {
     int64_t partial_count, widest_head;
     activations normed, attended, between;
     routing routes;
+    stream_buffers streams;
+    block_selection selection;
     char *own_memory; /* of all members, `own_bytes` each */
     size_t own_bytes;
     int64_t widest; /* inputs of any matrix */
     /* its own */
     activations few_normed;
-    activations gathered;  /* the normed rows of a batch */
+    activations gathered;  /* the normed rows of a batch, or the inputs of a chunk in a mixer */
     common_scale *commons; /* of a chunk or a batch */
     float *line;           /* room for a row of any embedding */
-    float *weights;        /* of attention, a tile of rows */
-    char *own_partials;    /* [2, TILE]: of the spans so far, and of the next */
+    float *weights;        /* of attention: a tile of rows, or in sparse attention the heads of one */
+    char *own_partials;    /* [2, that many]: of the spans so far, and of the next */
     float *delta_rows;     /* [DELTA_ROWS, query, key and value of one head] */
     float *delta_state;    /* of one head, ahead of the slot's */
 };
 
 INLINE int64_t chunk_rows(int64_t inputs) { return up(CHUNK_BYTES / (3 * inputs) + 1, TILE); }
 
+INLINE int64_t streams_width(const network *net) { return net->stream_count * net->hidden; }
+
+/* The rows that attention, the MLP and the head read, before any norm. */
+INLINE const float *sublayer_input(const member *me, int64_t row)
+{
+    return (me->net->stream_count ? me->streams.mixed : me->x) + row * me->net->hidden;
+}
+
+INLINE const segment *segment_of(const member *me, int64_t row)
+{
+    const segment *s = me->pass->segments;
+    while (row >= s->first_row + s->count)
+        s++;
+    return s;
+}
+
 static size_t lay_out_own(member *me, void *base)
 {
     arena a = {.base = base};
     me->few_normed = take_whole_rows(&a, TILE, me->net->hidden);
-    if (me->net->expert_count)
+    if (me->net->expert_count || me->net->stream_count)
         me->gathered = take_whole_rows(&a, chunk_rows(me->net->hidden), me->net->hidden);
     if (WEAVES) /* no chunk of any width has more numbers than these */
         me->commons = take(&a, (CHUNK_BYTES / 3 + chunk_rows(me->net->hidden) * me->widest) / (TILE * SUPER) *
                                    (int64_t)sizeof(common_scale));
     me->line = take(&a, greater(me->net->hidden, me->net->own_inputs_embedding.inputs) * 4);
-    me->weights = take(&a, TILE * stride_of(SPAN) * 4);
-    me->own_partials = take(&a, 2 * TILE * partial_bytes(me->widest_head));
+    const int64_t queries = me->net->sparse.layers ? me->net->heads : TILE;
+    me->weights = take(&a, queries * stride_of(SPAN) * 4);
+    me->own_partials = take(&a, 2 * queries * partial_bytes(me->widest_head));
     me->delta_rows = take(&a, DELTA_ROWS * (2 * me->net->delta.key_dim + me->net->delta.value_dim) * 4);
     me->delta_state = take(&a, me->net->delta.key_dim * me->net->delta.value_dim * 4);
     return a.used;
@@ -187,6 +229,46 @@ static routing take_routes(arena *a, const network *net, int64_t rows)
     return r;
 }
 
+static stream_buffers take_streams(arena *a, const network *net, int64_t rows)
+{
+    const int64_t streams = rows * net->stream_count;
+    stream_buffers buffers = {.values = take(a, streams * net->hidden * 4)};
+    buffers.norm_scales = take(a, streams * 4);
+    buffers.low_rank = take(a, rows * net->last_mixer.down.outputs * 4);
+    buffers.inject_scores = take(a, streams * net->stream_count * 4);
+    buffers.mixed = take(a, rows * net->hidden * 4);
+    return buffers;
+}
+
+/* The scores' memory grows in steps of this many blocks, because each growth maps all scratch memory anew. */
+#define SCORES_GROWTH 4096
+
+static block_selection take_selection(arena *a, const sparse_sizes *sizes, const pass *p)
+{
+    int64_t longest = 0;
+    for (const segment *s = p->segments; s < p->segments + p->segment_count; s++)
+        longest = greater(longest, s->start + s->count);
+    block_selection selection = {.score_stride = stride_of(up(longest / sizes->block_positions, SCORES_GROWTH))};
+    selection.queries = take(a, p->rows * sizes->heads * sizes->head_dim * 4);
+    selection.scores = take(a, least(p->rows, SELECTING_ROWS) * selection.score_stride * 4);
+    selection.blocks = take(a, p->rows * sizes->selected_blocks * 4);
+    return selection;
+}
+
+/* Return the number of partials that members share in any layer's attention. */
+static int64_t count_partials(const network *net, const pass *p)
+{
+    if (net->sparse.layers) {
+        const int64_t max_positions = (net->sparse.selected_blocks + 1) * net->sparse.block_positions;
+        return p->rows <= DECODED_ROWS ? p->rows * net->heads * (up(max_positions, SPARSE_SPAN) / SPARSE_SPAN) : 0;
+    }
+    int64_t count = 0;
+    for (const segment *s = p->segments; s < p->segments + p->segment_count; s++)
+        if (s->count <= DECODED_ROWS && s->start + s->count > SPAN)
+            count += s->count * net->heads * spans_of((range){0, s->start + s->count}).end;
+    return count;
+}
+
 /* In a layer with the delta rule, a row of `projected` has the outputs of qkv, b, a and z, each in whole panels. */
 typedef struct {
     int64_t b, a, z, width;
@@ -197,6 +279,9 @@ INLINE delta_columns columns_in(const delta_layer *d)
     const int64_t b = d->qkv.outputs, heads = up(d->b.outputs, BLOCK);
     return (delta_columns){b, b + heads, b + 2 * heads, b + 2 * heads + d->z.outputs};
 }
+
+/* An MTP head joins each stream of a row with that row's embedding. */
+INLINE int64_t joined_rows(const member *me) { return me->pass->rows * greater(1, me->net->stream_count); }
 
 /* Returns the bytes that the team needs. */
 static size_t lay_out(member *me, int threads)
@@ -214,6 +299,8 @@ static size_t lay_out(member *me, int threads)
         projected = greater(projected, greater(at->attention_gate.outputs, columns_in(&at->delta).width));
         between = greater(between, greater(at->down.inputs, at->own_input_out.inputs));
     }
+    projected = greater(projected, net->ngrams.key.outputs);
+    between = greater(between, net->ngrams.key.inputs);
     me->unnormed = take(&a, p->rows * net->hidden * 4);
     me->own_inputs = take(&a, p->rows * net->own_inputs_projection.outputs * 4);
     me->query = take(&a, p->rows * attended * 4);
@@ -222,21 +309,23 @@ static size_t lay_out(member *me, int threads)
     me->peaks = take(&a, threads * p->logit_count * (int64_t)sizeof(peak));
     me->normed = take_whole_rows(&a, p->rows > p->logit_count ? p->rows : p->logit_count, net->hidden);
     me->attended = take_rows(&a, p->rows, attended);
-    me->between = take_rows(&a, p->rows, between);
+    me->between = take_rows(&a, net->join.outputs ? joined_rows(me) : p->rows, between);
+    if (net->stream_count)
+        me->streams = take_streams(&a, net, p->rows);
+    if (net->sparse.layers)
+        me->selection = take_selection(&a, &net->sparse, p);
     if (net->expert_count)
         me->routes = take_routes(&a, net, p->rows);
     if (ranks_reduce(me)) {
         me->encoded_sums = take(&a, p->group->size * p->rows * max_row_bytes(net->hidden));
         me->rounding_errors = take(&a, p->rows * net->hidden * 4);
+        if (net->stream_count) /* for `adopt_leaders_scores` */
+            me->parts = take(&a, p->group->size * p->rows * up(net->expert_count, BLOCK) * 4);
     }
     if (ranks_gather(me)) /* room for any cut, and for whole rows of the embedding */
         me->parts = take(&a, p->group->size * p->rows *
                                  (net->hidden + widest_part(p->group, HEADS) + widest_part(p->group, MLP)) * 4);
-    for (int64_t i = 0; i < p->segment_count; i++) {
-        const segment *s = p->segments + i;
-        if (s->count <= DECODED_ROWS && s->start + s->count > SPAN)
-            me->partial_count += s->count * net->heads * spans_of((range){0, s->start + s->count}).end;
-    }
+    me->partial_count = count_partials(net, p);
     me->partials = take(&a, me->partial_count * partial_bytes(me->widest_head));
     me->spans_done = take(&a, me->partial_count * (int64_t)sizeof *me->spans_done);
     me->widest = greater(greater(net->hidden, attended), greater(between, me->routes.between.inputs));

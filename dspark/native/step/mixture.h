@@ -177,12 +177,16 @@ static void contract_mlp(const member *me)
 }
 
 /* The sigmoid of the shared expert's score. It overwrites the member's line. */
-static float shared_weight(const member *me, const layer *at, const float *x)
+static float shared_weight(const member *me, const layer *at, int64_t row)
 {
+    const float *x = sublayer_input(me, row);
     floats score = {0};
-    rms_norm(x, at->post_norm, me->net->hidden, (float)me->net->epsilon, me->line);
+    if (at->post_norm) {
+        rms_norm(x, at->post_norm, me->net->hidden, (float)me->net->epsilon, me->line);
+        x = me->line;
+    }
     for (int64_t i = 0; i < me->net->hidden; i += LANES)
-        score = fused(load(me->line + i), load(at->experts.shared_gate + i), score);
+        score = fused(load(x + i), load(at->experts.shared_gate + i), score);
     return 1 / (1 + exp_of(-sum_of(score)));
 }
 
@@ -208,7 +212,7 @@ static void add_mixed(const member *me)
     const float epsilon = (float)me->net->epsilon;
     EACH_PASS_ROW(row) {
         float *x = me->x + row * width, *shared = me->unnormed + row * width, *sum = me->line;
-        const float of_shared = m->shared_gate ? shared_weight(me, at, x) : 1;
+        const float of_shared = m->shared_gate ? shared_weight(me, at, row) : 1;
         sum_routed(me, row, sum);
         if (m->output_norm) {
             rms_norm(sum, m->output_norm, width, epsilon, sum);

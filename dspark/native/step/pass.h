@@ -6,7 +6,7 @@
  * Invariant: a row's bits depend on its token, its position and its request's earlier rows alone. Neither the other
  * rows nor the number of threads change the order of any sum. Nor does the number of ranks, if they gather.
  */
-#include "all_reduce.h"
+#include "sparse_attention.h"
 #include "stored_products.h"
 
 /* A stage that ranks compute parts of, and may gather. Returns 0 if the other ranks are lost. */
@@ -57,6 +57,10 @@ static void run_head(member *team)
     for (int64_t i = 0; i < team->threads * rows; i++)
         team->peaks[i] = (peak){-INFINITY, -1};
     run_normed(team, predict, (norming){team->net->norm, rows, {&team->net->head}, p->logit_rows, p->hidden});
+    for (int64_t row = 0; p->streams && row < rows; row++) {
+        const int64_t width = streams_width(team->net), source = p->logit_rows ? p->logit_rows[row] : row;
+        memcpy(p->streams + row * width, team->streams.values + source * width, (size_t)width * 4);
+    }
     for (int64_t row = 0; p->best && row < rows; row++) {
         peak *top = team->peaks + row;
         for (int number = 1; number < team->threads; number++)
@@ -77,14 +81,24 @@ static int serves_head_alone(const member *team)
            !team->net->own_inputs_projection.outputs;
 }
 
+/* Move the rows that get logits to the front of an array. */
+static void move_predicting_rows(const pass *p, float *array, int64_t width)
+{
+    for (int64_t i = 0; i < p->logit_count; i++)
+        if (p->logit_rows[i] != i)
+            memcpy(array + i * width, array + p->logit_rows[i] * width, (size_t)width * 4);
+}
+
 /* From here on the pass, which becomes `rest`, has only the rows that get logits. Of a prompt that is one. */
 static void keep_predicting_rows(member *team, pass *rest)
 {
-    const int64_t width = team->net->hidden;
+    const network *net = team->net;
     *rest = *team->pass;
-    for (int64_t i = 0; i < rest->logit_count; i++)
-        if (rest->logit_rows[i] != i)
-            memcpy(team->x + i * width, team->x + rest->logit_rows[i] * width, (size_t)width * 4);
+    move_predicting_rows(rest, team->x, net->hidden);
+    if (net->stream_count) {
+        move_predicting_rows(rest, team->streams.values, streams_width(net));
+        move_predicting_rows(rest, team->streams.inject_scores, net->stream_count * net->stream_count);
+    }
     rest->rows = rest->logit_count, rest->logit_rows = NULL;
     team->pass = rest;
 }
@@ -93,12 +107,15 @@ static void keep_predicting_rows(member *team, pass *rest)
 static int run_attention(member *team, const layer *at, int unread)
 {
     const int64_t rows = team->pass->rows;
+    const int is_sparse = team->net->sparse.layers > 0;
     run_normed(team, project, (norming){at->input_norm, rows, .readers = {&at->q, &at->k, &at->v}});
+    if (is_sparse)
+        run_indexer(team, at, unread);
     if (unread)
         return 0;
     if (at->attention_gate.outputs)
         run_normed(team, project_gate, (norming){at->input_norm, rows, .readers = {&at->attention_gate}});
-    if (!run_cut(team, HEADS, attend_all, for_attention(team)))
+    if (!run_cut(team, HEADS, is_sparse ? attend_selected : attend_all, for_attention(team)))
         return 0;
     if (ranks_reduce(team))
         return send_attention_output(team, at);
@@ -124,6 +141,8 @@ static int run_feed_forward(member *team, const layer *at)
     const int64_t rows = team->pass->rows;
     if (ranks_reduce(team))
         return reduce_feed_forward(team, at);
+    if (team->net->stream_count)
+        mix_after_attention(team, at);
     if (team->net->expert_count) {
         run_normed(team, score_experts, (norming){at->experts.router_norm, rows, .readers = {&at->experts.router}});
         run_scored_experts(team, at);
@@ -151,6 +170,8 @@ static int run_layer(member *team, const layer *at, pass *rest)
     }
     if (at->scalar != 1)
         run_light(team, scale_stream);
+    if (team->net->stream_count)
+        mix_after_feed_forward(team);
     return 1;
 }
 
@@ -162,6 +183,8 @@ static void run_layers(member *team)
     run(team, embed, for_rows(team));
     if (p->group && p->group->split_embedding && !(ranks_reduce(team) ? reduce_embedded : gather_embedded)(team))
         return;
+    if (ranks_reduce(team) && net->stream_count && net->expert_count && !compare_kernels(team))
+        return;
     if (net->join.outputs) {
         run_light(team, norm_for_join);
         run(team, join, for_matrix(team, &net->join));
@@ -170,6 +193,8 @@ static void run_layers(member *team)
         run_normed(team, project_own_inputs, (norming){NULL, p->rows, .readers = {&net->own_inputs_projection}});
         run(team, finish_own_inputs, for_rows(team));
     }
+    if (net->stream_count)
+        start_streams(team);
     for (const layer *at = net->layers; team->layer < net->layer_count; team->layer++, at++) {
         if (!run_layer(team, at, &rest))
             return;

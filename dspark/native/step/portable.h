@@ -1,9 +1,10 @@
 /* Arithmetic whose bits are the same in every instruction set: nothing is fused, and no order depends on LANES.
  *
  * Each rank holds a part of every expert, so all must choose the same ones, even where two scores differ in their last
- * bit. In the compact exchange, the router and all that writes the residual stream therefore use only this.
+ * bit. In the compact exchange, the router and all that writes the residual stream therefore use only this. Mixers
+ * are too large for that, so see `compare_kernels` in all_reduce.h.
  */
-#include "running.h"
+#include "streams.h"
 
 /* The number of rows that share one reading of the router's weights. */
 #define ROUTER_ROWS 4
@@ -34,8 +35,13 @@ static void norm_for_router(const member *me)
 {
     const network *net = me->net;
     const float *weight = net->layers[me->layer].experts.router_norm;
-    EACH_PASS_ROW(row)
-        norm_portably(net, me->x + row * net->hidden, weight, me->unnormed + row * net->hidden);
+    EACH_PASS_ROW(row) {
+        float *input = me->unnormed + row * net->hidden;
+        if (weight)
+            norm_portably(net, sublayer_input(me, row), weight, input);
+        else
+            memcpy(input, sublayer_input(me, row), (size_t)net->hidden * 4);
+    }
 }
 
 /* Score one panel of an fp32 router for R rows. A lane belongs to one expert, and adds its inputs in order. */

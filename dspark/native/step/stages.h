@@ -10,9 +10,11 @@ static void norm_rows(const member *me, range rows, float *plain, const activati
     const int64_t width = me->net->hidden;
     for (int64_t r = rows.begin; r < rows.end; r++) {
         float *line = plain ? plain + r * width : me->line;
-        const float *x = me->x + (me->norm.chosen ? me->norm.chosen[r] : r) * width;
+        const float *x = sublayer_input(me, me->norm.chosen ? me->norm.chosen[r] : r);
         if (me->norm.weight)
             rms_norm(x, me->norm.weight, width, (float)me->net->epsilon, line);
+        else if (plain)
+            memcpy(line, x, (size_t)width * 4);
         activate(out, r, 0, me->norm.weight ? line : x, width);
     }
     keep_common_scales(out, rows.begin, rows.end);
@@ -45,14 +47,19 @@ typedef struct {
     int64_t count;
 } angles;
 
+INLINE angles angles_of_position(const layer *at, int64_t position)
+{
+    const int64_t offset = position * at->rotated;
+    return at->rotated ? (angles){at->cosine + offset, at->sine + offset, at->rotated} : (angles){0};
+}
+
 /* Return the angles of a row of the pass. With M-RoPE, they no longer follow from its position after an image. */
 INLINE angles angles_of_row(const member *me, const layer *at, int64_t row)
 {
     const image_inputs *images = me->pass->images;
     if (images && images->cosine)
         return (angles){images->cosine + row * at->rotated, images->sine + row * at->rotated, at->rotated};
-    const int64_t offset = me->places[row].position * at->rotated;
-    return at->rotated ? (angles){at->cosine + offset, at->sine + offset, at->rotated} : (angles){0};
+    return angles_of_position(at, me->places[row].position);
 }
 
 /* `count` numbers of a head from dimension `first` on, times `scale`, and rotated as far as the layer does that. Pairs
@@ -73,7 +80,11 @@ INLINE void fetch_kept(const member *me, int keys, range rows, int64_t head, int
 {
     for (const place *to = me->places + rows.begin; to < me->places + (keys ? rows.begin + 1 : rows.end); to++) {
         const kept_head kept = head_at(me->net, me->cache, me->net->layers + me->layer, to->slot, head);
-        keys ? fetch_key(&kept, to->position, first, count) : fetch_value(&kept, to->position, first, count);
+        if (kept.by_position)
+            fetch_to_write(at_position(&kept, keys ? kept.keys : kept.values, to->position, first),
+                           count * float_bytes(kept.format) / 64, 64);
+        else
+            keys ? fetch_key(&kept, to->position, first, count) : fetch_value(&kept, to->position, first, count);
     }
 }
 
@@ -213,15 +224,17 @@ static range attend_span(const member *me, const query_tile *t, int64_t span, pa
     return some;
 }
 
-/* p: of all spans that the tile's query r sees. */
-static void finish_query(const member *me, const query_tile *t, int64_t r, partial *p, const activations *attended)
+/* Turn `p`, the partial of all spans that one head of a row sees, into an input of the layer's last product. */
+static void finish_query(const member *me, int64_t row, int64_t head, float sink, partial *p,
+                         const activations *attended)
 {
-    const int64_t hd = t->kept.head_dim, gated = me->net->layers[me->layer].attention_gate.outputs;
-    const float *gate = me->projected + t->rows[r] * gated + t->heads[r] * hd;
-    finish_partial(p, t->sinks[r], hd);
+    const layer *at = me->net->layers + me->layer;
+    const int64_t hd = at->head_dim, gated = at->attention_gate.outputs;
+    const float *gate = me->projected + row * gated + head * hd;
+    finish_partial(p, sink, hd);
     for (int64_t i = 0; gated && i < hd; i += LANES)
         store(p->sums + i, load(p->sums + i) / (exponential(-load(gate + i)) + 1.0f));
-    hand_on(me, attended, t->rows[r], t->heads[r] * hd, p->sums, hd);
+    hand_on(me, attended, row, head * hd, p->sums, hd);
 }
 
 static void attend_alone(const member *me, const query_tile *t, const activations *attended, trickle *meanwhile)
@@ -238,7 +251,7 @@ static void attend_alone(const member *me, const query_tile *t, const activation
                 add_partial(partial_at(me->own_partials, r, hd), out[r], hd);
     }
     for (int r = 0; r < t->count; r++)
-        finish_query(me, t, r, partial_at(me->own_partials, r, hd), attended);
+        finish_query(me, t->rows[r], t->heads[r], t->sinks[r], partial_at(me->own_partials, r, hd), attended);
 }
 
 /* One of `spans`, whose partials [spans, queries of the tile] lie from `first` on. Who does the last one adds them up,
@@ -260,7 +273,7 @@ static void attend_shared(const member *me, const query_tile *t, range spans, in
         partial *sum = memcpy(me->own_partials, PARTIAL(seen.begin, r), (size_t)partial_bytes(hd));
         for (int64_t next = seen.begin + 1; next < seen.end; next++)
             add_partial(sum, PARTIAL(next, r), hd);
-        finish_query(me, t, r, sum, attended);
+        finish_query(me, t->rows[r], t->heads[r], t->sinks[r], sum, attended);
     }
 #undef PARTIAL
 }
@@ -316,6 +329,7 @@ static void attend_all(const member *me)
     fetch_share(me, next, COLUMNS);
 }
 
+INLINE floats sigmoid(floats x) { return 1.0f / (exponential(-x) + 1.0f); }
 INLINE floats silu(floats x) { return x / (exponential(-x) + 1.0f); }
 
 /* The tanh form, by (1 + tanh u) / 2 = 1 / (1 + exp -2u). Far below zero it is zero, not a slow subnormal number. */
@@ -352,21 +366,35 @@ static void expand(const member *me)
     fetch_share(me, &at->down, COLUMNS);
 }
 
-/* The residual stream behind a tapped layer, or behind the last norm, rounded to bf16. */
+/* Return the sum of the widths of the pass's first `count` taps. */
+static int64_t taps_width(const member *me, int64_t count)
+{
+    const network *net = me->net;
+    int64_t width = 0;
+    for (int64_t i = 0; i < count; i++)
+        width += net->stream_count && me->pass->tap_layers[i] >= net->layer_count ? streams_width(net) : net->hidden;
+    return width;
+}
+
+/* Write a tap in bf16. A layer's tap is the input of whatever follows that layer. The last tap is the residual stream
+ * after the last norm, or where there are several, all of them before the last mixer. */
 static void tap(const member *me)
 {
-    const int64_t width = me->net->hidden;
+    const int is_last = me->layer == me->net->layer_count;
+    const int64_t first = taps_width(me, me->tap), width = taps_width(me, me->tap + 1) - first;
+    const int64_t row_width = taps_width(me, me->pass->tap_count);
     EACH_PASS_ROW(row) {
-        const float *x = me->x + row * width;
-        if (me->layer == me->net->layer_count) {
+        const float *x = sublayer_input(me, row);
+        if (is_last && me->net->stream_count) {
+            x = me->streams.values + row * width;
+        } else if (is_last) {
             rms_norm(x, me->net->norm, width, (float)me->net->epsilon, me->line);
             x = me->line;
         }
         for (int64_t i = 0; i < width; i += LANES) {
             const ints bits = (ints)load(x + i), nan = (bits & 0x7fffffff) > 0x7f800000;
             const ints rounded = (bits & ~nan) + 0x7fff + ((bits >> 16) & 1);
-            to_shorts(me->pass->taps + (row * me->pass->tap_count + me->tap) * width + i,
-                      (rounded | ((bits | 0x400000) & nan)) >> 16);
+            to_shorts(me->pass->taps + row * row_width + first + i, (rounded | ((bits | 0x400000) & nan)) >> 16);
         }
     }
 }
@@ -421,7 +449,12 @@ static void add_attended(const member *me)
 {
     const layer *at = me->net->layers + me->layer;
     add_product(me, &at->out, &me->attended);
-    me->net->expert_count ? fetch_share(me, &at->experts.router, COLUMNS) : fetch_share(me, &at->gate, BLOCK);
+    if (me->net->stream_count)
+        fetch_share(me, &at->feed_forward_mixer.down, COLUMNS);
+    else if (me->net->expert_count)
+        fetch_share(me, &at->experts.router, COLUMNS);
+    else
+        fetch_share(me, &at->gate, BLOCK);
 }
 
 static void add_expanded(const member *me) { add_product(me, &me->net->layers[me->layer].down, &me->between); }
@@ -492,16 +525,24 @@ static void norm_for_join(const member *me)
 {
     const network *net = me->net;
     const activations both = WANTED(&me->between, &net->join);
-    const float *const from[] = {me->x, me->pass->before};
-    const float *const norms[] = {net->join_embedding_norm, net->join_hidden_norm};
+    const int64_t hidden = net->hidden, streams = greater(1, net->stream_count);
     EACH_PASS_ROW(row)
-        BOTH {
-            rms_norm(from[h] + row * net->hidden, norms[h], net->hidden, (float)net->epsilon, me->line);
-            activate(&both, row, h * net->hidden, me->line, net->hidden);
+        for (int64_t stream = 0; stream < streams; stream++) {
+            const int64_t joined = row * streams + stream;
+            const float *const from[] = {me->x + row * hidden, me->pass->before + joined * hidden};
+            const float *const norms[] = {net->join_embedding_norm, net->join_hidden_norm + stream * hidden};
+            BOTH {
+                rms_norm(from[h], norms[h], hidden, (float)net->epsilon, me->line);
+                activate(&both, joined, h * hidden, me->line, hidden);
+            }
         }
 }
 
-static void join(const member *me) { multiply(me, &me->net->join, &me->between, me->pass->rows, NULL, 1, me->x); }
+static void join(const member *me)
+{
+    float *residual = me->net->stream_count ? me->streams.values : me->x;
+    multiply(me, &me->net->join, &me->between, joined_rows(me), NULL, 1, residual);
+}
 
 static void read_taps(const member *me)
 {

@@ -83,7 +83,38 @@ typedef struct {
 
 typedef struct {
     int64_t layers, key_heads, value_heads, key_dim, value_dim, taps, tiled;
+    int64_t sigmoid_gate; /* 1: the output gate's activation is the sigmoid, not SiLU */
 } delta_sizes;
+
+/* What makes one input of several residual streams; see `HyperConnections` in dspark/models/config.py, and streams.h.
+ */
+typedef struct {
+    matrix down;         /* outputs [stream, rank], each of which reads only its stream */
+    matrix up;           /* outputs [hidden / BLOCK, stream, BLOCK] */
+    const float *norm;   /* [stream, hidden] */
+    const float *inject; /* [stream that is read, stream that is written, hidden], times `norm`; NULL before the head */
+} mixer;
+
+/* See `Ngrams` in dspark/models/config.py, and ngrams.h. In a network without n-grams, the matrices have no outputs. */
+typedef struct {
+    matrix key, value;
+    const float *key_norm, *query_norm, *convolution_norm; /* [stream, hidden] */
+    const float *convolution;                              /* [taps, stream, hidden], the oldest tap first */
+    int64_t layer;                                         /* the one that it comes before */
+    int64_t taps, dilation;
+} ngram_layer;
+
+/* What selects the blocks that a layer attends to; see `Indexer` in dspark/models/config.py, and indexer.h. */
+typedef struct {
+    matrix q, k;
+    const float *q_norm, *k_norm;
+    int64_t number; /* among the layers with attention */
+} indexer;
+
+/* The sizes of all indexers. They are 0 where attention is dense. */
+typedef struct {
+    int64_t layers, heads, head_dim, block_positions, selected_blocks;
+} sparse_sizes;
 
 /* A matrix that a layer lacks has no outputs. Without k it reads the keys and values of an earlier layer, and with k
  * but without v it takes its values from the keys. */
@@ -103,12 +134,14 @@ typedef struct {
     delta_layer delta;
     int64_t window; /* positions that a query sees, its own included; 0 for all */
     int64_t kv_heads, head_dim;
-    int64_t rotated;                      /* so many first numbers of a head, a multiple of BLOCK */
-    int64_t heads_before, numbers_before; /* in a position's keys, before those that it reads */
-    int64_t in_ring;                      /* 1: those lie in the cache's `rings` */
-    int64_t bidirectional_images;         /* 1: the tokens of an image attend to each other in both directions */
-    double query_scale;                   /* besides 1 / sqrt(head_dim) */
-    double scalar;                        /* of the residual stream behind it */
+    int64_t rotated;                           /* so many first numbers of a head, a multiple of BLOCK */
+    int64_t heads_before, numbers_before;      /* in a position's keys, before those that it reads */
+    int64_t in_ring;                           /* 1: those lie in the cache's `rings` */
+    int64_t bidirectional_images;              /* 1: the tokens of an image attend to each other in both directions */
+    double query_scale;                        /* besides 1 / sqrt(head_dim) */
+    double scalar;                             /* of the residual stream behind it */
+    mixer attention_mixer, feed_forward_mixer; /* with several streams, in place of `input_norm` and `post_norm` */
+    indexer indexer;
 } layer;
 
 typedef struct {
@@ -129,6 +162,10 @@ typedef struct {
     /* An MTP head begins with this product of a token's embedding and a hidden state, each normed, in that order. */
     matrix join;
     const float *join_embedding_norm, *join_hidden_norm;
+    int64_t stream_count; /* 0 for the usual single residual stream, which has no mixers */
+    mixer last_mixer;     /* in place of `norm` */
+    ngram_layer ngrams;
+    sparse_sizes sparse;
 } network;
 
 /* Keys and values [slot, layer, kv_head, length * head_dim], see attention.h; length is a multiple of BLOCK. They are
@@ -142,6 +179,11 @@ typedef struct key_values {
     int64_t kept_rows;
     /* Of the layers that keep only a window: there a position lies at position % length. */
     const struct key_values *rings;
+    /* The indexers' keys are floats if those above are, and else halves. */
+    char *raw_index_keys; /* [slot, layer, length, head_dim] */
+    char *block_keys;     /* [slot, layer, length / block_positions, head_dim] */
+    float *ngram_inputs;  /* [slot, position % ngram_ring_rows, stream, hidden] */
+    int64_t ngram_ring_rows;
 } key_values;
 
 /* New tokens of one request: `count` rows from `first_row` on, at positions start, start + 1 ... of `slot`.
@@ -172,13 +214,15 @@ typedef struct {
     const float *embeddings;  /* [rows, hidden]: the input of an image's row */
     /* [rows, rotated]: with M-RoPE, these replace the rows of the layers' tables. NULL otherwise. */
     const float *cosine, *sine;
+    /* The same for the first position of each row's block, if the network also has indexers. */
+    const float *block_cosine, *block_sine;
 } image_inputs;
 
 typedef struct {
     const int32_t *tokens;
     const segment *segments;
-    const int32_t *tap_layers; /* ascending; one beyond the layers is the tap behind the last norm */
-    uint16_t *taps;            /* [rows, taps, hidden] in bf16 */
+    const int32_t *tap_layers; /* ascending; one beyond the layers is the last tap, see `tap` in stages.h */
+    uint16_t *taps;            /* [rows, the widths of all taps] in bf16 */
     const int32_t *logit_rows;
     float *logits; /* [logit_count, vocabulary rounded up to BLOCK] */
     float *hidden; /* [logit_count, hidden]: what the head read */
@@ -186,11 +230,13 @@ typedef struct {
     void *scratch;
     int64_t scratch_bytes, rows, segment_count, tap_count, logit_count;
     const rank_group *group; /* NULL where the network is whole */
-    const float *before;     /* [rows, hidden]: the hidden states that `join` reads */
+    const float *before;     /* [rows, streams, hidden]: the hidden states that `join` reads */
     /* NULL, or for a measurement: the last member works at half its speed, and all add up here how long their shares
      * would have taken at full speed. */
     int64_t *work_ns;
-    const image_inputs *images; /* NULL if all sequences are text */
+    const image_inputs *images;    /* NULL if all sequences are text */
+    const float *ngram_embeddings; /* [rows, inputs of the n-gram layer] */
+    float *streams;                /* NULL, or [logit_count, streams, hidden]: what the last mixer read */
 } pass;
 
 /* Positions that a drafter's layers read without computing them: their keys and values are made from the target's

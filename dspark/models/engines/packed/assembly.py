@@ -8,12 +8,12 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from dspark.models.config import DecoderConfig
+from dspark.models.config import DecoderConfig, Indexer, Ngrams
 from dspark.models.engines.packed.rotations import Rotations
 from dspark.models.engines.packed.weights import Panels, in_pairs
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.models.shapes import LAYER_EMBEDDING
-from dspark.native.step_library import DeltaSizes, Layer, Matrix, Network, padded
+from dspark.native.step_library import DeltaSizes, Layer, Matrix, Mixer, Network, SparseSizes, padded
 
 _MLP = {"gate": "gate_proj", "up": "up_proj", "down": "down_proj"}
 _MATRICES = {
@@ -48,7 +48,10 @@ JOIN = "model.join.weight"
 
 @dataclass(frozen=True, slots=True)
 class Names:
-    """The names of a checkpoint's tensors. With tied embeddings, `head` equals `embedding`."""
+    """The names of a checkpoint's tensors. With tied embeddings, `head` equals `embedding`.
+
+    A network with several residual streams has no final norm, and ignores `norm`.
+    """
 
     layers: str
     embedding: str
@@ -59,7 +62,8 @@ class Names:
 class Assembly:
     """The builder of a network, which also owns the memory that the network points to.
 
-    `narrow` names the matrices whose activations may have 8 bits, by their fields or as "head".
+    `narrow` names the matrices whose activations may have 8 bits, by their fields, or as "head", "mixer",
+    "ngrams" or "indexer".
     """
 
     def __init__(
@@ -80,7 +84,7 @@ class Assembly:
         c = self._config
         layers = (Layer * c.layers)()
         self._kept.append(layers)
-        network = Network(layers=layers, norm=self.vector(names.norm), layer_count=c.layers, positions=positions)
+        network = Network(layers=layers, layer_count=c.layers, positions=positions)
         angles = window_angles = self.rotations.add(c.rotated_numbers, c.rope_theta, c.rope_scaling, positions)
         if c.window_rope_theta and c.windows:
             head_dim = c.window_heads[1] if c.window_heads else c.head_dim
@@ -112,7 +116,11 @@ class Assembly:
             network.expert_limit = experts.limit
         if net := c.delta_net:
             heads = (net.key_heads, net.value_heads, net.key_dim, net.value_dim)
-            network.delta = DeltaSizes(len(net.layers), *heads, net.convolution, net.tiled)
+            network.delta = DeltaSizes(len(net.layers), *heads, net.convolution, net.tiled, net.sigmoid_gate)
+        if c.ngrams:
+            self._fill_ngrams(network, c.ngrams, f"{names.layers}{c.ngrams.layer}.ngrams.")
+        if c.indexer:
+            self._fill_indexers(network, c.indexer, names.layers)
         return network
 
     def vector(self, name: str, head_dim: int = 0) -> int:
@@ -134,6 +142,11 @@ class Assembly:
         return int(kept.ctypes.data)
 
     def _fill_ends(self, network: Network, names: Names) -> None:
+        if connections := self._config.hyper_connections:
+            network.stream_count = connections.streams
+            network.last_mixer = self._mixer("model.head_mixer")
+        else:
+            network.norm = self.vector(names.norm)
         network.head = self._panels.matrix(names.head, narrow="head" in self._narrow)
         network.vocabulary = network.head.outputs
         network.embedding = network.head if names.head == names.embedding else self._panels.matrix(names.embedding)
@@ -159,6 +172,9 @@ class Assembly:
             if f"{prefix}{name}.weight" in self._stored:
                 heads = {"q": c.heads, "k": sizes.kv_heads}.get(field, 0)
                 setattr(layer, field, self._matrix(prefix + name, field, heads))
+        if c.hyper_connections:
+            layer.attention_mixer = self._mixer(f"{prefix}attention_mixer")
+            layer.feed_forward_mixer = self._mixer(f"{prefix}mlp_mixer")
         if c.delta_net and c.is_recurrent(index):
             self._fill_delta_rule(layer, c.delta_net.layers.index(index), f"{prefix}linear_attn.")
         if c.experts:
@@ -180,6 +196,35 @@ class Assembly:
         delta.convolution = self._keep(as_floats(self._stored[f"{prefix}conv1d.weight"]).T)
         delta.number = number
         layer.out = self._matrix(f"{prefix}out_proj", "out")
+
+    def _mixer(self, name: str) -> Mixer:
+        """Build a mixer from tensors that `mixers.rearranged` has put into the order of step.h."""
+        mixer = Mixer(self._matrix(f"{name}.down", "mixer"), self._matrix(f"{name}.up", "mixer"))
+        self._fill_vectors(mixer, f"{name}.", {"norm": "norm", "inject": "inject"})
+        return mixer
+
+    def _fill_ngrams(self, network: Network, sizes: Ngrams, prefix: str) -> None:
+        ngrams = network.ngrams
+        ngrams.key = self._matrix(f"{prefix}key_proj", "ngrams")
+        ngrams.value = self._matrix(f"{prefix}value_proj", "ngrams")
+        norms = {"key_norm": "key_norm", "query_norm": "query_norm", "convolution_norm": "conv_norm"}
+        self._fill_vectors(ngrams, prefix, norms)
+        ngrams.convolution = self._keep(as_floats(self._stored[f"{prefix}conv1d.weight"]).T)
+        ngrams.layer = sizes.layer
+        ngrams.taps = sizes.convolution
+        ngrams.dilation = sizes.size
+
+    def _fill_indexers(self, network: Network, sizes: Indexer, layers_prefix: str) -> None:
+        """Give each attention layer its indexer."""
+        indices = [index for index in range(self._config.layers) if not self._config.is_recurrent(index)]
+        network.sparse = SparseSizes(len(indices), sizes.heads, sizes.head_dim, sizes.block_tokens, sizes.budget_blocks)
+        for number, index in enumerate(indices):
+            prefix = f"{layers_prefix}{index}.indexer."
+            indexer = network.layers[index].indexer
+            indexer.q = self._matrix(f"{prefix}q_proj", "indexer", sizes.heads)
+            indexer.k = self._matrix(f"{prefix}k_proj", "indexer", 1)
+            self._fill_vectors(indexer, prefix, {"q_norm": "q_norm", "k_norm": "k_norm"}, sizes.head_dim)
+            indexer.number = number
 
     def _fill_vectors(self, into: ctypes.Structure, prefix: str, names: Mapping[str, str], head_dim: int = 0) -> None:
         for field, name in names.items():

@@ -9,6 +9,7 @@ from dspark.models.config import RING_SPARE_TOKENS, DecoderConfig
 from dspark.models.engines.packed.rings import PackedRings
 from dspark.models.engines.packed.rows import Rows
 from dspark.models.engines.packed.states import PackedStates
+from dspark.models.ngram_context import NgramContext
 from dspark.models.saved import Saved
 from dspark.native.step_library import padded
 
@@ -31,11 +32,13 @@ class PackedCache:
     ) -> None:
         self.slots = slots
         self.length = padded(length)
-        self._rows = Rows(config.kv_layers(window > 0), slots, self.length, number_bytes, columns)
+        self._rows = Rows(config.kv_layers(window > 0), slots, self.length, number_bytes, columns, config.indexer)
         self.description = self._rows.description
         self.states: PackedStates | PackedRings | None = None
+        self.ngram_context: NgramContext | None = None
         if config.delta_net:
-            self.states = PackedStates(config.delta_net, slots, self.description)
+            self.states = PackedStates(config, slots, self.description)
+            self.ngram_context = self.states.ngram_context
         elif window:
             ring = min(padded(window + RING_SPARE_TOKENS), self.length)
             rows = Rows(config.kv_layers(True, in_rings=True), slots, ring, number_bytes, columns)

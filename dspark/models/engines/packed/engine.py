@@ -75,6 +75,7 @@ class PackedEngine(DecoderEngine):
             threads=options.threads,
             kv_bytes=self._kv_bytes,
             share=share,
+            ngram_table=self.source.ngram_table() if self.source.config.ngrams else None,
         )
         if options.role == "verifier":
             step_library.share_threads_with_sampling(options.threads)

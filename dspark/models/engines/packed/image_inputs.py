@@ -27,6 +27,8 @@ class ImageInputs:
     embeddings: np.ndarray
     angles: np.ndarray | None
     """The cosines and the sines, or None for a model without M-RoPE."""
+    block_angles: np.ndarray | None
+    """The same for the first position of each token's block, or None for a model without an indexer."""
 
     def describe(self) -> step_library.ImageInputs:
         """Return the structure that the compiled pass reads."""
@@ -34,6 +36,9 @@ class ImageInputs:
         if self.angles is not None:
             described.cosine = self.angles[0].ctypes.data
             described.sine = self.angles[1].ctypes.data
+        if self.block_angles is not None:
+            described.block_cosine = self.block_angles[0].ctypes.data
+            described.block_sine = self.block_angles[1].ctypes.data
         return described
 
 
@@ -55,8 +60,12 @@ def gather_image_inputs(config: DecoderConfig, segments: Sequence[Segment], rota
             span_ends[rows] = image.end
             tokens[rows] = [PADDING_TOKEN] * (end - start)
         first_row += len(segment.tokens)
-    angles = _gather_angles(config, segments, rotations) if config.mrope_section else None
-    return ImageInputs(tokens, span_ends, embeddings, angles)
+    angles = block_angles = None
+    if config.mrope_section:
+        angles = _gather_angles(config, segments, rotations)
+        if config.indexer:
+            block_angles = _gather_angles(config, segments, rotations, config.indexer.block_tokens)
+    return ImageInputs(tokens, span_ends, embeddings, angles, block_angles)
 
 
 def _scaled_embeddings(config: DecoderConfig, image: ImageSpan, start: int, end: int) -> np.ndarray:
@@ -69,7 +78,15 @@ def _scaled_embeddings(config: DecoderConfig, image: ImageSpan, start: int, end:
     return image.embeddings[start - image.start : end - image.start] * np.float32(config.image_embedding_scale)
 
 
-def _gather_angles(config: DecoderConfig, segments: Sequence[Segment], rotations: Rotations) -> np.ndarray:
-    positions = [rotary_positions(one.images, one.start, one.start + len(one.tokens)) for one in segments]
+def _gather_angles(
+    config: DecoderConfig, segments: Sequence[Segment], rotations: Rotations, block_tokens: int = 1
+) -> np.ndarray:
+    """Return, for each token, the angles of the first position in its block of `block_tokens`."""
+    positions = []
+    for segment in segments:
+        end = segment.start + len(segment.tokens)
+        block_starts = np.arange(segment.start, end) // block_tokens * block_tokens
+        first = int(block_starts[0])
+        positions.append(rotary_positions(segment.images, first, end)[block_starts - first])
     axes = frequency_axes(config.mrope_section, step_library.padded(config.rotated_numbers) // 2)
     return rotations.gather(np.concatenate(positions)[:, axes])

@@ -54,6 +54,9 @@ _IMPLEMENTED = frozenset(
         "mrope_section",
         "image_attention",
         "image_embedding_scale",
+        "hyper_connections",
+        "ngrams",
+        "indexer",
         "bos_id",
         "eos_ids",
     }
@@ -67,4 +70,6 @@ def obstacle(config: DecoderConfig) -> str | None:
     used = {field.name for field in fields(config) if getattr(config, field.name) != field.default}
     if lacking := sorted(used - _IMPLEMENTED):
         return f"the native pass does not compute its {', '.join(lacking)}"
+    if config.hyper_connections and config.hyper_connections.rank > config.hidden_size:
+        return "the native pass needs an hc_lowrank of at most hidden_size"
     return None

@@ -13,12 +13,14 @@ from dataclasses import dataclass
 import numpy as np
 
 from dspark.models.config import DecoderConfig
+from dspark.models.engines.packed import mixers
 from dspark.models.engines.packed.assembly import Assembly, Names
 from dspark.models.engines.packed.cache import PackedCache
 from dspark.models.engines.packed.image_inputs import ImageInputs, gather_image_inputs
 from dspark.models.engines.packed.quantize import is_quantized
 from dspark.models.engines.packed.weights import Buffer, Panels
 from dspark.models.engines.shares import Share, compact_code_bytes
+from dspark.models.files.ngram_table import NgramTable
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.segments import ForwardResult, Segment
 from dspark.native import kernels, step_library
@@ -31,14 +33,22 @@ class PassResult(ForwardResult):
     """A `ForwardResult` with `hidden`, the input of the LM head: [tokens whose logits were requested, d]."""
 
     hidden: np.ndarray
+    residual: np.ndarray
+    """The hidden states that an MTP head continues from, for the same tokens.
+
+    For a head with several residual streams, they are all streams before the last mixer. Otherwise this is `hidden`.
+    """
 
 
 def is_supported(config: DecoderConfig) -> bool:
     """Whether the native passes have code for these sizes, and this machine has the library."""
     head_dims = [config.layer(index).head_dim for index in range(config.layers)]
+    head_dims += [config.indexer.head_dim] if config.indexer else []
     widths = [config.hidden_size, config.intermediate_size, config.layer_input_size, *head_dims]
     widths += [config.experts.width] if config.experts else []
     widths += [config.delta_net.key_dim, config.delta_net.value_dim] if config.delta_net else []
+    widths += [config.hyper_connections.rank] if config.hyper_connections else []
+    widths += [config.ngrams.width] if config.ngrams else []
     fits = max(head_dims) <= step_library.LARGEST_HEAD and not any(width % BLOCK for width in widths)
     fits &= config.position_numbers > 0
     return fits and step_library.library() is not None
@@ -55,6 +65,7 @@ class PackedNetwork:
         instructions: one of `step_library.usable_instructions()`.
         threads: the threads of a pass, by default `step_library.threads()`.
         share: the part of a larger network that `config` and `stored` describe.
+        ngram_table: the table of a config with `ngrams`.
     """
 
     def __init__(
@@ -70,7 +81,13 @@ class PackedNetwork:
         instructions: str | None = None,
         threads: int | None = None,
         share: Share | None = None,
+        ngram_table: NgramTable | None = None,
     ) -> None:
+        if config.ngrams and ngram_table is None:
+            raise ValueError("a network with n-grams needs their table")
+        if config.hyper_connections:
+            stored = mixers.rearranged(stored, config.hyper_connections.streams)
+        self._ngram_table = ngram_table
         self.config = config
         self.positions = positions
         self.threads = threads or step_library.threads()
@@ -82,6 +99,7 @@ class PackedNetwork:
         self._taps = Buffer(np.uint16)
         self._logits = Buffer(np.float32)
         self._hidden = Buffer(np.float32)
+        self._streams = Buffer(np.float32)
         self._work = step_library.Pass()
         self._images: ImageInputs | None = None
         self._share = share
@@ -120,17 +138,18 @@ class PackedNetwork:
         """Run one pass over all segments, with logits for `logit_rows` or for every token.
 
         With `best`, the pass also finds their argmaxes. For an MTP head, `before` is the hidden state that goes with
-        each token, as fp32 [tokens, d]. It may be the `hidden` of the last pass.
+        each token, as fp32 [tokens, `residual_width`]. It may be the `residual` of the last pass.
         """
         work = self._work
         self._place(cache, [(s.slot, s.start, len(s.tokens)) for s in segments])
         tokens = self._take_inputs(segments)
         rows = len(tokens)
         hidden_size = self.config.hidden_size
+        residual_width = self.config.residual_width
         vocabulary = self._network.vocabulary
         if self._network.join.outputs:
-            if before is None or before.shape != (rows, hidden_size):
-                raise ValueError(f"an MTP head needs a hidden state of {hidden_size} for each of the {rows} rows")
+            if before is None or before.shape != (rows, residual_width):
+                raise ValueError(f"an MTP head needs a hidden state of {residual_width} for each of the {rows} rows")
             before = np.ascontiguousarray(before, np.float32)
             work.before = kernels.address_of(before)
         wanted = range(rows) if logit_rows is None else logit_rows
@@ -147,9 +166,14 @@ class PackedNetwork:
         buffer[:given] = numbers
         width = padded(vocabulary)
         first = self._numbers.address
-        taps = self._taps.take(rows * len(tap_layers) * hidden_size).reshape(rows, -1)
+        taps_width = sum(hidden_size if layer < self.config.layers else residual_width for layer in tap_layers)
+        taps = self._taps.take(rows * taps_width).reshape(rows, -1)
         logits = self._logits.take(count * width).reshape(count, width)
         hidden = self._hidden.take(count * hidden_size).reshape(count, hidden_size)
+        residual = hidden
+        if self.config.hyper_connections and before is not None:
+            residual = self._streams.take(count * residual_width).reshape(count, residual_width)
+            work.streams = self._streams.address
         work.tokens = first
         work.logit_rows = first + 4 * rows
         work.tap_layers = first + 4 * (rows + count)
@@ -159,17 +183,14 @@ class PackedNetwork:
         work.tap_count = len(tap_layers)
         work.logit_count = count
         work.best = first + 4 * given if best else None
-        if cache.states:
-            advances = cache.states.tracker.plan(segments)
-            self._places.array[: 6 * len(segments)].reshape(-1, 6)[:, 4:] = advances
-        self._call(cache, None)
-        if cache.states:
-            cache.states.tracker.commit(segments, advances)
+        self._compute(cache, segments)
         if self._share is not None:
             self._share.ranks.check()
             if self.config.experts:
                 self._share.ranks.agree(self._routing_digest, "choice of experts")
-        return PassResult(logits[:, :vocabulary], taps, hidden, best=buffer[given:].tolist() if best else None)
+        return PassResult(
+            logits[:, :vocabulary], taps, hidden, residual, best=buffer[given:].tolist() if best else None
+        )
 
     def extend(
         self,
@@ -221,6 +242,7 @@ class PackedNetwork:
         """Yield the matrices that one token is multiplied with, and the number of outputs that it uses of each."""
         network = self._network
         whole = [network.head, network.own_inputs_projection, network.join]
+        whole += [network.last_mixer.down, network.last_mixer.up, network.ngrams.key, network.ngrams.value]
         for layer in network.layers[: network.layer_count]:
             whole += [
                 layer.q,
@@ -241,6 +263,9 @@ class PackedNetwork:
                 layer.delta.b,
                 layer.delta.a,
             ]
+            whole += [layer.indexer.q, layer.indexer.k]
+            for mixer in (layer.attention_mixer, layer.feed_forward_mixer):
+                whole += [mixer.down, mixer.up]
             for matrix in (layer.experts.gate, layer.experts.up, layer.experts.down) if network.expert_count else ():
                 yield matrix, matrix.outputs // network.expert_count * network.active_experts
         yield from ((matrix, matrix.outputs) for matrix in whole)
@@ -272,6 +297,21 @@ class PackedNetwork:
         if self._images is not None:
             self._images = self._work.images = None
         return [token for segment in segments for token in segment.tokens]
+
+    def _compute(self, cache: PackedCache, segments: Sequence[Segment]) -> None:
+        """Make the native call of a prepared pass, and record how it has advanced the slots' states."""
+        if not cache.states:
+            self._call(cache, None)
+            return
+        advances = cache.states.tracker.plan(segments)
+        self._places.array[: 6 * len(segments)].reshape(-1, 6)[:, 4:] = advances
+        if cache.ngram_context and self._ngram_table:
+            embeddings = self._ngram_table.embed(cache.ngram_context.windows(segments))
+            self._work.ngram_embeddings = kernels.address_of(embeddings)
+        self._call(cache, None)
+        cache.states.tracker.commit(segments, advances)
+        if cache.ngram_context:
+            cache.ngram_context.commit(segments)
 
     def _call(self, cache: PackedCache, tapped: step_library.Tapped | None) -> None:
         run = self.panels.native.dspark_step_pass

@@ -20,10 +20,11 @@ NONE = "none"
 _LAYERS = {"int8": Kind.Q8_0, "int4": Kind.Q4_1}
 _OUTSIDE_LAYERS = Kind.Q8_0
 """The format of embedding and LM head, which would lose the most in 4 bits."""
-_KEPT = tuple(f"{name}.weight" for name in ("mlp.router", "conv1d", "in_proj_a", "in_proj_b"))
+_KEPT = tuple(f"{name}.weight" for name in ("mlp.router", "conv1d", "in_proj_a", "in_proj_b", "mixer.inject"))
 """The small matrices that are never quantised.
 
-A rounded router would choose other experts, and the errors of the others would add up in a recurrent state.
+A rounded router would choose other experts, and the errors of the others would add up in a recurrent state or in the
+residual streams.
 """
 _FLOATS = frozenset({Kind.F32, Kind.F16, Kind.BF16})
 _CHUNK_WEIGHTS = 1 << 22

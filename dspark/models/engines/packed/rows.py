@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from itertools import groupby
 
 import numpy as np
 
 from dspark.models import saved
-from dspark.models.config import LayerSizes, kv_bytes_per_token
+from dspark.models.config import Indexer, LayerSizes, kv_bytes_per_token
 from dspark.models.saved import Bytes
 from dspark.native import step_library
 from dspark.system import MUST_COMMIT, address_of, commit, decommit, sparse_memory
@@ -17,19 +18,38 @@ _COMMITTED_AT_ONCE = 512
 """The number of positions committed at a time. Each stripe takes a system call, and a large model has thousands."""
 
 
+def _index_shapes(indexer: Indexer, layers: Sequence[LayerSizes], slots: int, length: int) -> list[tuple[int, ...]]:
+    """Return the shapes of the raw keys and of the block keys, in which each position has an equal part of a block."""
+    per_position = (slots, sum(1 for layer in layers if layer.kv_heads), length)
+    return [(*per_position, indexer.head_dim), (*per_position, indexer.head_dim // indexer.block_tokens)]
+
+
 class Rows:
     """The KV entries of some layers, for all slots. Memory is taken as positions are written.
 
     `length` is a multiple of `BLOCK`, and `columns` is the width of a panel. `number_bytes` is 4 for fp32, 2 for fp16,
     or 1 for 8-bit codes with a scale for each position and head.
+
+    With an `indexer`, keys and values lie position by position, and the entries include the indexer's keys.
     """
 
-    def __init__(self, layers: Sequence[LayerSizes], slots: int, length: int, number_bytes: int, columns: int) -> None:
+    def __init__(
+        self,
+        layers: Sequence[LayerSizes],
+        slots: int,
+        length: int,
+        number_bytes: int,
+        columns: int,
+        indexer: Indexer | None = None,
+    ) -> None:
         self.length = length
-        self._columns = columns
+        self._unit_positions = indexer.block_tokens if indexer else columns
         size = slots * length * number_bytes * sum(layer.kv_heads * layer.head_dim for layer in layers)
         whole = slots * length * kv_bytes_per_token(layers, number_bytes)
-        self._memory = sparse_memory(max(whole, 1))
+        index_dtype = np.dtype(f"u{max(2, number_bytes)}")
+        index_shapes = _index_shapes(indexer, layers, slots, length) if indexer else []
+        index_bytes = sum(math.prod(shape) * index_dtype.itemsize for shape in index_shapes)
+        self._memory = sparse_memory(max(whole + index_bytes, 1))
         first = address_of(self._memory)
         scales_at = first + 2 * size if number_bytes == 1 else None
         self.description = step_library.KeyValues(first, first + size, scales_at, slots, length, number_bytes)
@@ -39,7 +59,14 @@ class Rows:
         for head_dim, alike in groupby(layers, lambda layer: layer.head_dim):
             view, keys = np.split(keys, [sum(layer.kv_heads for layer in alike) * length * head_dim], axis=1)
             parts.append(view.reshape(slots, -1, length, head_dim))
-        parts += [values.reshape(slots, -1, length, columns), scales.view("f4").reshape(slots, -1, length)]
+        value_stripe = layers[0].head_dim if indexer else columns
+        parts += [values.reshape(slots, -1, length, value_stripe), scales.view("f4").reshape(slots, -1, length)]
+        if indexer:
+            index_memory = np.frombuffer(self._memory, np.uint8, index_bytes, offset=whole)
+            raw_keys, block_keys = saved.split_arrays(index_memory, [(shape, index_dtype) for shape in index_shapes])
+            self.description.raw_index_keys = raw_keys.ctypes.data
+            self.description.block_keys = block_keys.ctypes.data
+            parts += [raw_keys, block_keys]
         self._parts = [part for part in parts if part.size]
         self._committed = [0] * slots
 
@@ -60,12 +87,12 @@ class Rows:
     def views(self, slot: int, start: int, end: int) -> list[np.ndarray]:
         """Return views of the positions [start, end), which run along the second axis.
 
-        The range is widened to whole panels, because a panel's keys are interleaved. If it wraps around the end of a
-        ring buffer, a second set of views follows.
+        The range is widened to whole panels, because a panel's keys are interleaved, or to whole blocks of an indexer.
+        If it wraps around the end of a ring buffer, a second set of views follows.
         """
         if MUST_COMMIT:
             self.commit_memory(slot, end)
-        first = (start - start % self._columns) % self.length
+        first = (start - start % self._unit_positions) % self.length
         count = self._padded_count(start, end)
         spans = [(first, first + count)]
         if first + count > self.length:
@@ -99,7 +126,7 @@ class Rows:
                 decommit(self._memory, begin + kept, size - kept)
 
     def _padded_count(self, start: int, end: int) -> int:
-        return end + -end % self._columns - (start - start % self._columns)
+        return end + -end % self._unit_positions - (start - start % self._unit_positions)
 
     def _pair_views(self, data: Bytes, slot: int, start: int, end: int, saved_end: int) -> list[tuple[np.ndarray, ...]]:
         """Pair each of the `views` with its part of `data`."""

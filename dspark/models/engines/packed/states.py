@@ -1,53 +1,83 @@
-"""The recurrent states of the compiled pass, and the inputs that it replays; `native/step/delta_net.h` reads them."""
+"""The recurrent states of the compiled pass, and the recent inputs that it reads again after a rollback.
+
+`native/step/delta_net.h` and `ngrams.h` read them.
+"""
 
 from __future__ import annotations
 
 import numpy as np
 
 from dspark.models import saved
-from dspark.models.config import MAX_REPLAY_TOKENS, DeltaNet
+from dspark.models.config import MAX_REPLAY_TOKENS, DecoderConfig
+from dspark.models.ngram_context import NgramContext
 from dspark.models.rollback import RollbackTracker
 from dspark.models.saved import Saved
 from dspark.native.step_library import KeyValues
-from dspark.system import address_of, anonymous_memory, decommit
+from dspark.system import Memory, anonymous_memory, decommit
 
 
 class PackedStates:
     """The recurrent states of all slots, whose addresses are written to `into`. A slot takes memory on first use."""
 
-    def __init__(self, net: DeltaNet, slots: int, into: KeyValues) -> None:
+    def __init__(self, config: DecoderConfig, slots: int, into: KeyValues) -> None:
+        net = config.delta_net
+        assert net is not None
         self.tracker = RollbackTracker(slots)
-        self._earlier = net.convolution - 1
-        rows = MAX_REPLAY_TOKENS + self._earlier
+        self._slots = slots
+        self._memories: list[Memory] = []
         layers = len(net.layers)
-        states = anonymous_memory(4 * slots * layers * net.value_heads * net.key_dim * net.value_dim, huge=True)
-        inputs = anonymous_memory(4 * slots * rows * layers * (net.channels + 2 * net.value_heads))
-        self._states = np.frombuffer(states, np.float32).reshape(slots, -1)
-        self._inputs = np.frombuffer(inputs, np.float32).reshape(slots, rows, -1)
-        into.states = address_of(states)
-        into.inputs = address_of(inputs)
-        into.kept_rows = rows
-        self._memories = (states, inputs)
+        self._states = self._allocate(layers * net.value_heads * net.key_dim * net.value_dim, huge=True)
+        into.kept_rows = MAX_REPLAY_TOKENS + net.convolution - 1
+        inputs = self._allocate_ring(into.kept_rows, layers * (net.channels + 2 * net.value_heads))
+        into.states = self._states.ctypes.data
+        into.inputs = inputs.ctypes.data
+        # Each ring is [slots, rows, ...] and has a position at position % rows. It holds what a segment may have to
+        # replay, and as many positions before those as a convolution or the n-gram hash reaches back.
+        self._rings = [inputs]
+        self.ngram_context: NgramContext | None = None
+        if ngrams := config.ngrams:
+            self.ngram_context = NgramContext(ngrams, slots)
+            ngram_inputs = self._allocate_ring(ngrams.ring_rows, config.residual_width)
+            into.ngram_inputs = ngram_inputs.ctypes.data
+            into.ngram_ring_rows = ngrams.ring_rows
+            self._rings += [ngram_inputs, self.ngram_context.rings]
 
     def save(self, slot: int, position: int) -> Saved:
         """Copy a slot's states as they are, together with the inputs that lead from there to `position`."""
         state_position = self.tracker.state_position(slot, position)
-        inputs = [self._inputs[slot, row] for row in self._rows(state_position, position)]
-        return [saved.encode_header(state_position, position), saved.concatenate([self._states[slot], *inputs])]
+        parts = [self._states[slot]]
+        for ring in self._rings:
+            parts += [ring[slot, row : row + 1] for row in _needed_rows(ring, state_position, position)]
+        return [saved.encode_header(state_position, position), saved.concatenate(parts)]
 
     def restore(self, copy: Saved, slot: int) -> None:
         state_position, position = saved.decode_header(copy, 2)
         self.tracker.check_saved(state_position, position)
-        rows = self._rows(state_position, position)
-        floats = self._states.dtype
-        forms = [(self._states.shape[1:], floats), ((len(rows), self._inputs.shape[2]), floats)]
-        self._states[slot], self._inputs[slot, rows] = saved.split_arrays(copy[1], forms)
+        needed = [(ring, _needed_rows(ring, state_position, position)) for ring in self._rings]
+        layouts = [(self._states.shape[1:], self._states.dtype)]
+        layouts += [((len(rows), *ring.shape[2:]), ring.dtype) for ring, rows in needed]
+        self._states[slot], *ring_parts = saved.split_arrays(copy[1], layouts)
+        for (ring, rows), part in zip(needed, ring_parts, strict=True):
+            ring[slot, rows] = part
         self.tracker.reset(slot, state_position, position)
 
     def free(self, slot: int) -> None:
-        for memory, numbers in zip(self._memories, (self._states, self._inputs), strict=True):
-            decommit(memory, slot * numbers[slot].nbytes, numbers[slot].nbytes)
+        for memory in self._memories:
+            slot_bytes = len(memory) // self._slots
+            decommit(memory, slot * slot_bytes, slot_bytes)
 
-    def _rows(self, state_position: int, position: int) -> np.ndarray:
-        """Where the inputs lie that a segment from `position` on needs."""
-        return np.arange(max(0, state_position - self._earlier), position) % self._inputs.shape[1]
+    def _allocate(self, slot_floats: int, *, huge: bool = False) -> np.ndarray:
+        """Return an array [slots, slot_floats], whose memory `free` gives back."""
+        memory = anonymous_memory(4 * self._slots * slot_floats, huge=huge)
+        self._memories.append(memory)
+        return np.frombuffer(memory, np.float32).reshape(self._slots, -1)
+
+    def _allocate_ring(self, rows: int, width: int) -> np.ndarray:
+        return self._allocate(rows * width).reshape(self._slots, rows, width)
+
+
+def _needed_rows(ring: np.ndarray, state_position: int, position: int) -> np.ndarray:
+    """Return the rows of a ring that a segment may read if it starts between `state_position` and `position`."""
+    rows: int = ring.shape[1]
+    reach = rows - MAX_REPLAY_TOKENS
+    return np.arange(max(0, state_position - reach), position) % rows

@@ -23,13 +23,15 @@ from dspark.models.engines.packed.network import PackedNetwork, PassResult
 from dspark.models.engines.packed.rings import PackedRings
 from dspark.models.engines.packed.weights import packed_kind
 from dspark.models.engines.shares import Share
+from dspark.models.files.ngram_table import NgramTable
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.saved import Saved
 from dspark.models.segments import Segment
 from dspark.models.shapes import check_target
 from dspark.native.step_library import PANEL_COLUMNS
 
-_PROJECTIONS = frozenset({"q", "k", "v", "out", "gate", "up", "down", "attention_gate", "qkv", "z"})
+_PROJECTIONS = frozenset({"q", "k", "v", "out", "gate", "up", "down", "attention_gate", "qkv", "z", "mixer", "ngrams"})
+"""The indexer is not among them, because its rounding decides which positions a token attends to."""
 
 
 def _narrow_products(head: StoredTensor) -> frozenset[str]:
@@ -50,6 +52,7 @@ class PackedTarget:
         threads: the threads of a pass, by default `step_library.threads()`.
         kv_bytes: the size of one element of the KV cache.
         share: the part that this rank holds and computes. `config` and the logits are then those of the part.
+        ngram_table: the source's table, which a config with `ngrams` needs.
     """
 
     def __init__(
@@ -63,6 +66,7 @@ class PackedTarget:
         threads: int | None = None,
         kv_bytes: int = 2,
         share: Share | None = None,
+        ngram_table: NgramTable | None = None,
     ) -> None:
         if reason := obstacle(config):
             raise ModelConfigError(reason)
@@ -89,6 +93,7 @@ class PackedTarget:
             instructions=instructions,
             threads=threads,
             share=share,
+            ngram_table=ngram_table,
         )
         self._network.forget_file()
         self._columns = PANEL_COLUMNS[self._network.panels.code]
@@ -172,4 +177,5 @@ class PackedTarget:
             parts.append((one.logits.copy(), one.taps.copy(), one.hidden.copy(), np.array(one.best, np.int64)))
         logits, tapped, hidden, best = map(np.concatenate, zip(*parts, strict=True))
         order = np.argsort(np.concatenate(places))
-        return PassResult(logits[order], tapped, hidden[order], best=best[order].tolist())
+        hidden = hidden[order]
+        return PassResult(logits[order], tapped, hidden, residual=hidden, best=best[order].tolist())

@@ -1,0 +1,53 @@
+"""Reorders the tensors of mixers into the layout that `native/step/streams.h` reads. No matrix changes a value."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+import numpy as np
+
+from dspark.models.engines.tensor_cut import Cut
+from dspark.models.files.stored_tensor import Stack, StoredTensor, as_floats, from_floats
+from dspark.native.step_library import BLOCK
+
+
+def rearranged(stored: Mapping[str, StoredTensor], streams: int) -> dict[str, StoredTensor]:
+    """Return all tensors, with those of mixers as `mixer` in step.h describes them. Matrices are not read yet."""
+    tensors = dict(stored)
+    for name, tensor in stored.items():
+        if name.endswith("mixer.down.weight"):
+            tensors[name] = _stack_by_stream(tensor, streams)
+        elif name.endswith("mixer.up.weight"):
+            tensors[name] = _interleave_streams(tensor, streams)
+        elif name.endswith("mixer.inject.weight"):
+            tensors[name] = _fold_norm(tensor, stored[name.replace(".inject.", ".norm.")], streams)
+    return tensors
+
+
+def _stack_by_stream(down: StoredTensor, streams: int) -> StoredTensor:
+    """Cut the inputs into those of each stream, and put these matrices one below the other."""
+    rank, width = down.shape
+    hidden = width // streams
+    parts = [Cut(columns=[range(first, first + hidden)]).of_stored(down) for first in range(0, width, hidden)]
+    factors = parts[0].factors
+    return replace(
+        parts[0],
+        storage=Stack(streams, rank, lambda stream: parts[stream].data),
+        shape=(streams * rank, hidden),
+        factors=None if factors is None else np.tile(factors, streams),
+    )
+
+
+def _interleave_streams(up: StoredTensor, streams: int) -> StoredTensor:
+    """Order the outputs so that the same `BLOCK` of all streams lies together."""
+    width = up.shape[0]
+    hidden = width // streams
+    starts = [first for offset in range(0, hidden, BLOCK) for first in range(offset, width, hidden)]
+    return Cut(rows=[range(first, first + BLOCK) for first in starts]).of_stored(up)
+
+
+def _fold_norm(inject: StoredTensor, norm: StoredTensor, streams: int) -> StoredTensor:
+    """Multiply by the norm's weights. The result is a flat vector, because a panel would be mostly padding."""
+    weights = as_floats(inject) * as_floats(norm).reshape(-1)
+    return from_floats(weights.reshape(streams, streams, -1).transpose(1, 0, 2).flatten())
