@@ -84,6 +84,8 @@ class Options:
     rpc: str = ""
     with_head: bool = False
     """Whether to load the MTP head in the target's file too, because it drafts in the same process."""
+    with_images: bool = False
+    """Whether the model has an image encoder, so that a pass must always have room for a whole image span."""
     draft_depth: int | None = None
     """The depth of the chosen drafter, once that is known."""
     gpus: tuple[Device, ...] | None = None

@@ -24,7 +24,7 @@ from dspark.models.engines.llama_cpp.setup import Setup
 from dspark.models.engines.llama_cpp.target import HEADER_BYTES, MAX_BATCH_OUTPUTS, LlamaCppTarget
 from dspark.models.engines.llama_cpp.tokenizer import LlamaCppTokenizer
 from dspark.models.engines.shares import Share
-from dspark.models.files.gguf_container import gguf_paths
+from dspark.models.files.gguf_container import GgufContainer, gguf_paths
 from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_digests import file_digest
@@ -86,6 +86,7 @@ class LlamaCppEngine(ModelEngine):
         self.layout = f"keys {options.cache_type_k}, values {options.cache_type_v}, flash {options.flash_attn}"
         original_context = file.optional(f"{architecture}.rope.scaling.original_context_length", 0)
         self._short_context = original_context if "rope_factors_long.weight" in file.tensors else 0
+        self._has_bidirectional_images = _has_bidirectional_images(file, architecture)
         self._full_cache_description = self._describe_full_cache(gguf, sizes, architecture)
         self.description = self._describe_for_length(facts.max_context)
         self._check_moe_options()
@@ -149,6 +150,7 @@ class LlamaCppEngine(ModelEngine):
             Setup.of(self.options, step_library.threads()),
             short_context=self._short_context,
             cpu_lm_head=self._cpu_lm_head,
+            has_bidirectional_images=self._has_bidirectional_images,
         )
         gpus = self.gpus if setup.gpu_layers else ()
         host_weight_bytes = self.weight_bytes()
@@ -221,6 +223,8 @@ class LlamaCppEngine(ModelEngine):
             cuts_anywhere=True,  # see NEAR_TIES
             verifies_separately=facts.recurrent and self._snapshots > 0,
             shares_cells=True,
+            takes_images=True,
+            needs_whole_image_spans=facts.has_mrope or self._has_bidirectional_images,
         )
 
     def _describe_for_length(self, positions: int) -> Description:
@@ -253,6 +257,13 @@ def _require_gguf(source: TargetSource) -> tuple[GgufSource, list[Path]]:
     if not isinstance(source, GgufSource):
         raise OutOfScopeError("it reads only GGUF files")
     return source, gguf_paths(source.path)
+
+
+def _has_bidirectional_images(file: GgufContainer, architecture: str) -> bool:
+    """Return whether image tokens attend in both directions. Gemma 4's small models, E2B and E4B, are causal."""
+    if architecture == "gemma4":
+        return not file.optional("gemma4.embedding_length_per_layer_input", 0)
+    return architecture == "gemma3"
 
 
 def _choose_recurrent_slots(facts: probe.Facts, architecture: str) -> type[RecurrentSlots]:

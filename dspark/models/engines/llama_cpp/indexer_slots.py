@@ -65,7 +65,8 @@ class _RangeCutter:
         if staged is None or staged.slot != slot or not staged.start <= start <= end <= staged.end:
             self.unstage()
             first = start - start % STAGED_POSITIONS
-            staged = _Staged(slot, first, min(first + STAGED_POSITIONS, length))
+            # After an image with M-RoPE, blocks no longer begin at multiples of their size.
+            staged = _Staged(slot, first, max(min(first + STAGED_POSITIONS, length), end))
             self.share(slot, self._staging, staged.start, staged.end)
             self._staged = staged
         return self._staging

@@ -107,6 +107,17 @@ def rpc_obstacle() -> str | None:
     return f"{reason}: run `{packages.install_remedy('llama', '--build')}`"  # the official wheels have no RPC back end
 
 
+def mtmd_obstacle() -> str | None:
+    """Return why libmtmd cannot encode images and how to fix that, or None."""
+    if reason := obstacle():
+        return f"images need llama.cpp, and {reason}"
+    if _has_library("mtmd"):
+        return None
+    if library.FOLDER_VARIABLE in os.environ:
+        return f"the llama.cpp in {library.FOLDER_VARIABLE} has no libmtmd: build its target mtmd too"
+    return f"this llama-cpp-python was built without libmtmd: run `{packages.install_remedy('llama', '--build')}`"
+
+
 def lacks_gpu_build() -> bool:
     """Return whether no build for GPUs is installed, unless the user has disabled llama.cpp or provides a build."""
     is_chosen_by_user = os.environ.get(library.SWITCH) == "0" or library.FOLDER_VARIABLE in os.environ
@@ -118,14 +129,18 @@ def built_for_gpus() -> bool:
 
 
 def _has_backend(*names: str) -> bool:
-    """Return whether the installed build has any of these back ends.
+    return _has_library(*(f"ggml-{name}" for name in names))
+
+
+def _has_library(*names: str) -> bool:
+    """Return whether the installed build has any of these shared libraries.
 
     It looks only at the file names, because loading the libraries would add a second to every start on a CPU.
     """
     if library.obstacle() or (spec := importlib.util.find_spec("llama_cpp")) is None or spec.origin is None:
         return False
     folder = Path(os.environ.get(library.FOLDER_VARIABLE) or Path(spec.origin).with_name("lib"))
-    return any(any(folder.glob(f"*ggml-{name}.*")) for name in names)
+    return any(any(folder.glob(f"*{name}.*")) for name in names)
 
 
 def install_advice() -> str:

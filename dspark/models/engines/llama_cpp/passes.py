@@ -2,6 +2,7 @@
 
 An index counts the caller's tokens over all segments. Logits and taps are returned by those indices, in whatever order
 the passes have run. Replayed tokens, which only rebuild a recurrent state, have no index and give no results.
+Each image span gets passes of its own.
 """
 
 from __future__ import annotations
@@ -13,8 +14,9 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dspark.models.engines.llama_cpp.library import Context, TokenSpan
-from dspark.models.segments import FINAL_NORM, ForwardResult, Logits, Taps
+from dspark.models.engines.llama_cpp.library import Context, ImageInput, TokenSpan
+from dspark.models.engines.llama_cpp.slot_images import SlotImages
+from dspark.models.segments import FINAL_NORM, ForwardResult, ImageSpan, Logits, Taps
 
 
 class Chunk(NamedTuple):
@@ -27,12 +29,13 @@ class Chunk(NamedTuple):
     """The index of the first token that is not replayed."""
     replayed: int = 0
     """The number of leading tokens that are replayed."""
+    images: SlotImages = SlotImages()
 
     def part(self, begin: int, end: int) -> Chunk:
         """Return the chunk that holds `tokens[begin:end]`."""
         first_index = self.first_index + max(0, begin - self.replayed)
         replayed = max(0, min(end, self.replayed) - begin)
-        return Chunk(self.slot, self.start + begin, self.tokens[begin:end], first_index, replayed)
+        return Chunk(self.slot, self.start + begin, self.tokens[begin:end], first_index, replayed, self.images)
 
 
 class Passes:
@@ -51,6 +54,38 @@ class Passes:
 
     def run(self, chunks: Sequence[Chunk]) -> None:
         """Run the chunks in order, with as many in each pass as fit. Raises the errors of `Context.run`."""
+        text_chunks = []
+        for chunk in chunks:
+            if not chunk.images.spans:
+                text_chunks.append(chunk)
+                continue
+            for start, end, span in chunk.images.split(chunk.start, chunk.start + len(chunk.tokens)):
+                part = chunk.part(start - chunk.start, end - chunk.start)
+                if span is None:
+                    text_chunks.append(part)
+                else:
+                    self._run_text(text_chunks)
+                    text_chunks = []
+                    self._run_image(part, span)
+        self._run_text(text_chunks)
+
+    def result(self) -> ForwardResult:
+        """Return the logits in the order in which they were requested, and the taps of all tokens."""
+        parts = self._logits or [self._context.logits(0)]
+        logits = parts[0] if len(parts) == 1 else np.concatenate(parts)
+        if self._computed_indices != self._logit_indices:
+            row_of = {index: row for row, index in enumerate(self._computed_indices)}
+            logits = logits[[row_of[index] for index in self._logit_indices]]
+        return ForwardResult(logits, self._taps)
+
+    def _run_image(self, chunk: Chunk, span: ImageSpan) -> None:
+        parts = list(self._split(chunk))
+        if self._context.has_bidirectional_images and len(parts) > 1:
+            raise ValueError(f"an image of {len(chunk.tokens)} tokens, or its logits, do not fit one pass")
+        for part in parts:
+            self._run_batch([part], part.images.make_input(span, part.start, part.start + len(part.tokens)))
+
+    def _run_text(self, chunks: Sequence[Chunk]) -> None:
         batch = list[Chunk]()
         token_count = 0
         outputs = 0
@@ -70,15 +105,6 @@ class Passes:
         if batch:
             self._run_batch(batch)
 
-    def result(self) -> ForwardResult:
-        """Return the logits in the order in which they were requested, and the taps of all tokens."""
-        parts = self._logits or [self._context.logits(0)]
-        logits = parts[0] if len(parts) == 1 else np.concatenate(parts)
-        if self._computed_indices != self._logit_indices:
-            row_of = {index: row for row, index in enumerate(self._computed_indices)}
-            logits = logits[[row_of[index] for index in self._logit_indices]]
-        return ForwardResult(logits, self._taps)
-
     def _split(self, chunk: Chunk) -> Iterator[Chunk]:
         """Yield parts of a chunk that each fit one pass.
 
@@ -97,7 +123,7 @@ class Passes:
         end = chunk.first_index + len(chunk.tokens) - chunk.replayed
         return indices[bisect_left(indices, chunk.first_index) : bisect_left(indices, end)]
 
-    def _run_batch(self, batch: list[Chunk]) -> None:
+    def _run_batch(self, batch: list[Chunk], image: ImageInput | None = None) -> None:
         if self._logits:
             self._logits[-1] = self._logits[-1].copy()  # this pass may write over them
         spans = []
@@ -105,9 +131,13 @@ class Passes:
         for chunk in batch:
             outputs = self._logit_indices_in(chunk)
             shift = chunk.replayed - chunk.first_index
-            spans.append(TokenSpan(chunk.slot, chunk.start, chunk.tokens, [index + shift for index in outputs]))
+            start = chunk.images.translate(chunk.start)
+            spans.append(TokenSpan(chunk.slot, start, chunk.tokens, [index + shift for index in outputs]))
             self._computed_indices += outputs
-        self._context.run(spans)
+        if image is None:
+            self._context.run(spans)
+        else:
+            self._context.run_image(spans[0], image)
         if len(self._computed_indices) > computed_before:
             self._logits.append(self._context.logits(len(self._computed_indices) - computed_before))
         if self._tap_layers and self._context.taps_only_outputs:

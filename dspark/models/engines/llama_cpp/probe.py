@@ -30,7 +30,7 @@ from dspark.models.engines.llama_cpp.setup import Setup
 from dspark.process.shared_files import put_bytes
 
 TIMEOUT_S = 300
-_PROBE_VERSION = 3
+_PROBE_VERSION = 4
 """The version of the questions. It is part of the cache key, so answers to other versions are not used."""
 # llama.cpp reports the size of a KV cache only in its log, to a hundredth of a MiB. A large cache makes that precise.
 _CELLS = 1 << 16
@@ -61,6 +61,7 @@ class Facts:
     """The part of `position_bytes` that a `RingContext` keeps only for a window, or 0 if none can be used."""
     tapped: int = 0
     """The number of leading layers that give taps."""
+    has_mrope: bool = False
 
 
 def probe_model(path: Path, identity: str, setup: Setup) -> Facts:
@@ -163,7 +164,7 @@ def _read_facts(model: library.Model, context: library.Context) -> Facts:
         kv_caches_mib = [size / _SEQUENCES for size in kv_caches_mib]
         states_mib = _compressor_state_bytes(lines) * _SEQUENCES * (1 + context.snapshots) / 2**20
     has_window_cache = len(kv_caches_mib) == 2 and any(line.startswith("llama_kv_cache_iswa") for line in lines)
-    has_rings = has_window_cache and shares_entries and model.has_plain_cells and not model.recurrent
+    has_rings = has_window_cache and shares_entries and not model.has_mrope and not model.recurrent
     return Facts(
         max_context=model.max_context,
         window=model.window,
@@ -174,6 +175,7 @@ def _read_facts(model: library.Model, context: library.Context) -> Facts:
         moves_rows=shares_entries,
         ends={spelling: token for token, spelling in read_end_tokens(model)},
         window_bytes=math.ceil(kv_caches_mib[1] * 2**20 / _CELLS) if has_rings else 0,
+        has_mrope=model.has_mrope,
     )
 
 

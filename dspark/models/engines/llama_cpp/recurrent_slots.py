@@ -13,6 +13,8 @@ A pass over several sequences moves states between llama.cpp's cells, even those
 but leaves the snapshots where they are. A rollback would then load another sequence's state. A pass over one sequence
 moves nothing. So a slot that needs snapshots runs alone, and replaces them with a checkpoint before any pass over
 several sequences.
+
+An image span has a pass of its own, so a rollback across one takes a checkpoint, and replays the span's embeddings.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ import numpy as np
 from dspark.models import saved
 from dspark.models.engines.llama_cpp.library import Context
 from dspark.models.engines.llama_cpp.passes import Chunk, Passes
-from dspark.models.engines.llama_cpp.slots import Slots
+from dspark.models.engines.llama_cpp.slots import Slots, check_position
 from dspark.models.rollback import RollbackTracker
 from dspark.models.saved import Bytes, Saved
 from dspark.models.segments import Segment
@@ -54,9 +56,12 @@ class _Sequence:
 class RecurrentSlots(Slots):
     """Slots with a recurrent state each, which can be rolled back by up to `rollback` positions."""
 
+    _trailing_arrays = 1  # the tokens
+
     def __init__(self, context: Context, slots: int, length: int, rollback: int) -> None:
         super().__init__(context, slots, length)
         self._tracker = RollbackTracker(slots, rollback)
+        self._rollback = rollback
         self._sequences = [_Sequence() for _ in range(slots)]
         self._empty_state = context.save(0, state_only=True)
 
@@ -71,26 +76,31 @@ class RecurrentSlots(Slots):
         with_snapshots = []
         first_index = 0
         advances = self._tracker.plan(segments)
-        for segment, (_, rollback_floor) in zip(segments, advances, strict=True):
+        for segment, (_, promised_floor) in zip(segments, advances, strict=True):
             slot = segment.slot
             start = segment.start
             sequence = self._sequences[slot]
             self._tracker.reset(slot)  # a failed pass must leave the slot without a state
             # This pass overwrites the snapshots, so it is the last opportunity to reach the floor with them.
-            wanted_position = start if sequence.snapshot_floor is None else min(start, rollback_floor)
+            wanted_position = start if sequence.snapshot_floor is None else min(start, promised_floor)
             state_position = self._roll_back(slot, wanted_position)
             sequence.tokens[start:] = segment.tokens
             sequence.snapshot_floor = None
             if sequence.checkpoint and sequence.checkpoint.position > start:
                 sequence.checkpoint = None
 
-            whole = Chunk(slot, state_position, sequence.tokens[state_position:], first_index, start - state_position)
+            images = self._images[slot].updated(segment.images, start)
+            # A checkpoint may lie up to one rollback before the floor.
+            self._images[slot] = images.without_embeddings_before(promised_floor - self._rollback)
+            rollback_floor = images.next_boundary(promised_floor)
+            tokens = sequence.tokens[state_position:]
+            whole = Chunk(slot, state_position, tokens, first_index, start - state_position, images)
             end = len(sequence.tokens)
             split = self._last_pass_start(state_position, start, rollback_floor, end)
             if split > state_position:
                 before_checkpoints.append(whole.part(0, split - state_position))
             last = whole.part(split - state_position, end - state_position)
-            if self.context.snapshots and split < rollback_floor < end:
+            if self.context.snapshots and split < rollback_floor < end and not images.overlapping(split, end):
                 with_snapshots.append((last, rollback_floor))
             else:
                 after_checkpoints.append(last)
@@ -153,7 +163,7 @@ class RecurrentSlots(Slots):
         self._tracker.record_restore(slot, checkpoint.position)
 
     def _prepare_overwrite(self, slot: int, start: int) -> None:
-        self._check_position(slot, start, self._lengths[slot])
+        check_position(slot, start, self._lengths[slot])
         self._tracker.reset(slot)
         if start:  # llama.cpp refuses to truncate a sequence that has a state
             self.context.restore(self._empty_state, slot, state_only=True)
@@ -190,7 +200,7 @@ class RecurrentSlots(Slots):
         """
         floor = self._sequences[slot].snapshot_floor
         self._sequences[slot].snapshot_floor = None
-        return floor is not None and self.context.truncate(slot, position)
+        return floor is not None and self._drop_cells(slot, position)
 
     def _replace_snapshots(self, slot: int) -> None:
         """Roll a slot that has snapshots back to their floor, and take a checkpoint there."""
@@ -203,7 +213,7 @@ class RecurrentSlots(Slots):
         self._sequences[slot].has_state = False
         self._sequences[slot].snapshot_floor = None
         self.context.restore(checkpoint.data, slot, state_only=True)
-        self.context.truncate(slot, checkpoint.position)
+        self._drop_cells(slot, checkpoint.position)
         self._lengths[slot] = checkpoint.position
         self._sequences[slot].has_state = True
 
@@ -218,9 +228,15 @@ class RecurrentSlots(Slots):
     def _seek(self, slot: int, position: int) -> None:
         """Move the state to exactly `position`, by rolling back and replaying."""
         tokens = self._sequences[slot].tokens
-        self._check_position(slot, position, len(tokens))
+        check_position(slot, position, len(tokens))
         state_position = self._roll_back(slot, position)
-        replay = Chunk(slot, state_position, tokens[state_position:position], replayed=position - state_position)
+        replay = Chunk(
+            slot,
+            state_position,
+            tokens[state_position:position],
+            replayed=position - state_position,
+            images=self._images[slot],
+        )
         self._run(Passes(self.context), [replay])
 
     def _run(self, passes: Passes, chunks: Sequence[Chunk]) -> None:

@@ -55,6 +55,10 @@ class Setup:
     """Whether the host's weights must stay in the memory-mapped file, so that the system can evict them."""
     cpu_lm_head: bool = False
     """Whether the LM head stays on the CPU, although it counts as the first offloaded layer."""
+    has_bidirectional_images: bool = False
+    """Whether the tokens of an image span attend to each other in both directions."""
+    with_images: bool = False
+    """Whether a pass must have cells for a whole micro-batch even when all slots are full."""
 
     @classmethod
     def of(cls, options: Options, threads: int = 1) -> Setup:
@@ -81,6 +85,7 @@ class Setup:
             flash_attention=options.flash_attn,
             threads=options.threads or threads,
             with_head=options.with_head,
+            with_images=options.with_images,
             micro_batch_tokens=min(micro_batch_tokens, options.max_num_batched_tokens or micro_batch_tokens),
             moe_cache_bytes=0 if options.n_gpu_layers == 0 else options.moe_cache_mib << 20,
             maps_experts=options.mmap_experts,

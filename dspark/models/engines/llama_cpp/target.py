@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
@@ -138,6 +139,7 @@ class LlamaCppTarget:
             raise ValueError(f"logits are asked for up to token {max(logit_indices)}, and there are {token_count}")
         if len({segment.slot for segment in segments}) < len(segments):
             raise ValueError("a slot takes one segment a pass")
+        segments = [self._check_images(segment) if segment.images else segment for segment in segments]
         for segment in segments:
             slot = segment.slot
             tokens = segment.tokens
@@ -151,3 +153,20 @@ class LlamaCppTarget:
         passes = Passes(cache.context, token_count, logit_indices, tap_layers)
         cache.forward(segments, passes)
         return passes.result()
+
+    def _check_images(self, segment: Segment) -> Segment:
+        """Return the segment with a valid id for each image token. Raises ValueError for a span that cannot be run."""
+        start = segment.start
+        end = start + len(segment.tokens)
+        tokens = list(segment.tokens)
+        for span in segment.images:
+            if span.end <= start or span.start >= end:
+                continue
+            shape = (span.end - span.start, self.model.input_size)
+            if span.embeddings is None or span.embeddings.shape != shape:
+                raise ValueError(f"the image at position {span.start} needs embeddings of the shape {shape}")
+            if self.description.needs_whole_image_spans and (span.start < start or span.end > end):
+                raise ValueError(f"the positions {start} to {end} cut the image at position {span.start}")
+            for position in range(max(span.start, start), min(span.end, end)):
+                tokens[position - start] = 0
+        return replace(segment, tokens=tokens)

@@ -12,10 +12,11 @@ another slot's KV entries therefore drops the window that comes with them, and r
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 from dspark.models.description import Description
-from dspark.models.engines.llama_cpp.library import Context, Model, TokenSpan
+from dspark.models.engines.llama_cpp.library import Context, ImageInput, Model, TokenSpan
 from dspark.models.engines.llama_cpp.passes import Passes
 from dspark.models.engines.llama_cpp.slots import Slots
 from dspark.models.rollback import RollbackTracker
@@ -44,22 +45,27 @@ class RingContext(Context):
         self._description = description
         self._rollback = description.rollback or 0
         micro_batch_tokens = model.setup.micro_batch_tokens
+        # llama.cpp allocates one micro-batch of cells beside the windows. An image that cannot be cut may need all of
+        # them, so it is told of a larger micro-batch, which also covers the other slots' cells for rollback.
+        needs_whole_batch = model.setup.with_images and model.setup.has_bidirectional_images
+        spare_cells = micro_batch_tokens + ((slots - 1) * self._rollback if needs_whole_batch else 0)
         # So many tokens must fit one pass when all other slots are full, including their cells for rollback.
         min_batch_tokens = max(micro_batch_tokens // 2, self._rollback)
-        missing_cells = max((slots - 1) * self._rollback + min_batch_tokens - micro_batch_tokens, 0)
+        missing_cells = max((slots - 1) * self._rollback + min_batch_tokens - spare_cells, 0)
         # llama.cpp allocates one window for each declared sequence, so declaring more of them adds cells.
         windows = slots + math.ceil(missing_cells / description.window)
         super().__init__(
             model,
             windows,
             cells,
-            max_tokens=min(max_tokens, micro_batch_tokens),
+            max_tokens=min(max_tokens, spare_cells),
             max_outputs=max_outputs,
             window_only=True,
             moe_cache_bytes=moe_cache_bytes,
+            n_ubatch=spare_cells,
         )
         self.tracker = RollbackTracker(slots, self._rollback, description.window)
-        self._ring_cells = windows * description.window + micro_batch_tokens
+        self._ring_cells = windows * description.window + spare_cells
         self._max_batch_tokens = self.max_tokens
         self._pinned_end = [0] * slots
         """The position before which each slot's twin holds all cells that the slot still needs."""
@@ -77,9 +83,18 @@ class RingContext(Context):
 
         llama.cpp finds cells for all tokens of a pass at once, so only the cells of earlier passes are at risk.
         """
+        with self._updating_pins(spans):
+            super().run(spans)
+
+    def run_image(self, span: TokenSpan, image: ImageInput) -> None:
+        with self._updating_pins([span]):
+            super().run_image(span, image)
+
+    @contextmanager
+    def _updating_pins(self, spans: Sequence[TokenSpan]) -> Iterator[None]:
         for slot, start, tokens, _ in spans:
             self._unpin_unneeded(slot, min(start, self.tracker.ring_floor(start + len(tokens))))
-        super().run(spans)
+        yield
         for slot, start, tokens, _ in spans:
             self.pin(slot, start + len(tokens))
 

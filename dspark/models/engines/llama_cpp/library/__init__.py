@@ -5,12 +5,12 @@
 - `backends` lists the devices, including those of RPC servers.
 - `model` loads weights.
 - `context` runs a target's forward passes and manages its KV cache. `draft_context` does so for a drafter.
-- `vocabulary` tokenizes.
+- `vocabulary` tokenizes, and `mtmd` encodes images.
 """
 
 from dspark.models.engines.llama_cpp.library.backends import devices, gpus, serve_rpc
 from dspark.models.engines.llama_cpp.library.binding import PINNED, SWITCH, cpu_features, obstacle, version
-from dspark.models.engines.llama_cpp.library.context import MAX_SEQUENCES, Context, TokenSpan
+from dspark.models.engines.llama_cpp.library.context import MAX_SEQUENCES, Context, ImageInput, TokenSpan
 from dspark.models.engines.llama_cpp.library.draft_context import CANDIDATE, NO_TOKEN, DraftContext
 from dspark.models.engines.llama_cpp.library.model import Model
 from dspark.models.engines.llama_cpp.library.user_build import FOLDER_VARIABLE
@@ -25,6 +25,7 @@ __all__ = [
     "SWITCH",
     "Context",
     "DraftContext",
+    "ImageInput",
     "Model",
     "TokenAttribute",
     "TokenSpan",

@@ -12,7 +12,7 @@ import ctypes
 import re
 import weakref
 from collections.abc import Iterable, Sequence
-from ctypes import POINTER, c_int32, c_uint8, c_uint32, c_void_p
+from ctypes import POINTER, c_int32, c_size_t, c_uint8, c_uint32, c_void_p
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -47,6 +47,20 @@ class TokenSpan(NamedTuple):
     tokens: Sequence[int]
     outputs: Sequence[int] = ()
     """The indices into `tokens` for which to compute logits, in ascending order."""
+
+
+class ImageInput(NamedTuple):
+    """The inputs that take the place of a `TokenSpan`'s tokens and positions."""
+
+    embeddings: NDArray[np.float32]
+    positions: NDArray[np.int32]
+    """An array of shape [tokens, 4]. Without M-RoPE only the first column counts."""
+
+
+class Embedding(ctypes.Structure):
+    """The C structure `llama_embd`."""
+
+    _fields_ = (("data", c_void_p), ("rows", c_size_t), ("width", c_size_t))
 
 
 class Context:
@@ -84,6 +98,8 @@ class Context:
         api = load_api()
         setup = model.setup
         self._model = model
+        self.has_mrope = model.has_mrope
+        self.has_bidirectional_images = setup.has_bidirectional_images
         self._sequence_offsets = (0, sequences) if pin_windows else (0,)
         params = api.llama_context_default_params()
         params.n_seq_max = sequences * len(self._sequence_offsets)
@@ -168,6 +184,32 @@ class Context:
             first_index += len(tokens)
         self._process(load_api().LLAMA_PROCESS_TYPE_DECODE)
 
+    def run_image(self, span: TokenSpan, image: ImageInput) -> None:
+        """Run one forward pass over image tokens. It raises the same errors as `run`.
+
+        The direction of attention holds for a whole pass, so an image shares its pass with nothing else.
+        """
+        api = load_api()
+        batch = self._batch
+        if self.has_bidirectional_images and len(span.tokens) > api.llama_n_ubatch(self._handle):  # it would abort
+            raise ValueError(f"an image of {len(span.tokens)} tokens does not fit one micro-batch")
+        add_embedding = bind("llama_batch_ext_add_embd", c_int32, c_void_p, c_int32, Embedding)
+        bind_short_call("llama_batch_ext_clear")(batch)
+        for row, position in zip(np.ascontiguousarray(image.embeddings, np.float32), image.positions, strict=True):
+            index = add_embedding(batch, span.sequence, Embedding(row.ctypes.data, 1, len(row)))
+            if index < 0:
+                raise ValueError(f"llama.cpp refuses an image token with {len(row)} values")
+            for offset in self._sequence_offsets[1:]:
+                bind_short_call("llama_batch_ext_add_seq")(batch, index, span.sequence + offset)
+            bind_short_call("llama_batch_ext_set_pos")(batch, index, position.ctypes.data_as(POINTER(c_int32)))
+        for index in span.outputs:
+            bind_short_call("llama_batch_ext_set_output_logits")(batch, index, True)
+        api.llama_set_causal_attn(self._handle, not self.has_bidirectional_images)
+        try:
+            self._process(api.LLAMA_PROCESS_TYPE_DECODE)
+        finally:
+            api.llama_set_causal_attn(self._handle, True)
+
     def _process(self, process_type: int) -> None:
         """Compute the batch that has been built, and wait for the result."""
         with messages.capture_log() as log:
@@ -229,7 +271,7 @@ class Context:
         """Serialise a sequence as `save` does, even if its id is beyond the declared ones.
 
         The sequence has at most `cells` cells, either in sliding-window layers or in the others, and the model must
-        have `has_plain_cells`. For an undeclared sequence, llama.cpp writes each cell as (position, 0 owners), which it
+        not have M-RoPE. For an undeclared sequence, llama.cpp writes each cell as (position, 0 owners), which it
         would refuse to read back. This method rewrites those entries as (position, 1 owner, sequence).
         """
         if sequence < self._declared_sequences:

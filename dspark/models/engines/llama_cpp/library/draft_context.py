@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 import weakref
 from collections.abc import Sequence
-from ctypes import c_bool, c_int32, c_size_t, c_void_p
+from ctypes import c_bool, c_int32, c_void_p
 from typing import Any
 
 import numpy as np
@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from dspark.models.engines.footprint import DEFAULT_MICRO_BATCH_TOKENS
 from dspark.models.engines.llama_cpp.library.binding import bind_short_call, find_symbol, load_api
-from dspark.models.engines.llama_cpp.library.context import Context, TokenSpan
+from dspark.models.engines.llama_cpp.library.context import Context, Embedding, TokenSpan
 from dspark.models.engines.llama_cpp.library.model import Model
 from dspark.models.segments import FINAL_NORM
 
@@ -21,12 +21,6 @@ NO_TOKEN = -1
 """The placeholder in a `TokenSpan` for a position that has only a hidden state."""
 CANDIDATE = np.dtype([("id", np.int32), ("logit", np.float32)])
 """A token that the device has selected, with its logit."""
-
-
-class _Embedding(ctypes.Structure):
-    """The C structure `llama_embd`."""
-
-    _fields_ = (("data", c_void_p), ("rows", c_size_t), ("width", c_size_t))
 
 
 class DraftContext(Context):
@@ -59,7 +53,7 @@ class DraftContext(Context):
         load_api().llama_set_embeddings_nextn(self._handle, True, True)
         load_api().llama_set_causal_attn(self._handle, is_causal)
         symbol = find_symbol(load_api(), f"llama_batch_ext_set_embd_{'state' if is_head else 'token'}")
-        self._attach_state = ctypes.PYFUNCTYPE(c_bool, c_void_p, c_int32, _Embedding)(symbol)
+        self._attach_state = ctypes.PYFUNCTYPE(c_bool, c_void_p, c_int32, Embedding)(symbol)
         self._top_k = 0
 
     def select_top_k(self, count: int) -> None:
@@ -86,17 +80,13 @@ class DraftContext(Context):
         indices = range(-outputs, 0)  # a negative index counts outputs, while a positive one would count tokens
         if bind_short_call("llama_get_sampled_candidates_count_ith")(self._handle, -1) != self._top_k:
             # A backend without a top-k operator has passed all logits through.
-            logits = self._read_rows("llama_get_logits_ith", indices, self._model.vocab_size)
+            logits = _read_rows(self._handle, "llama_get_logits_ith", indices, self._model.vocab_size)
             self.stop_selecting()
             return logits
         candidates = np.empty((outputs, self._top_k), CANDIDATE)
-        candidates["id"] = self._read_rows("llama_get_sampled_candidates_ith", indices, self._top_k)
-        candidates["logit"] = self._read_rows("llama_get_sampled_logits_ith", indices, self._top_k)
+        candidates["id"] = _read_rows(self._handle, "llama_get_sampled_candidates_ith", indices, self._top_k)
+        candidates["logit"] = _read_rows(self._handle, "llama_get_sampled_logits_ith", indices, self._top_k)
         return candidates
-
-    def _read_rows(self, getter: str, indices: range, width: int) -> NDArray[Any]:
-        get_row = bind_short_call(getter)
-        return np.stack([np.ctypeslib.as_array(get_row(self._handle, index), (width,)) for index in indices])
 
     def run_with_states(self, spans: Sequence[TokenSpan], states: NDArray[np.float32], *, encode: bool = False) -> None:
         """Run one forward pass with a row of `states` for each token. A token may be `NO_TOKEN`.
@@ -108,7 +98,7 @@ class DraftContext(Context):
         states = np.ascontiguousarray(states, np.float32)
         index = 0
         position = (c_int32 * 4)()
-        embedding = _Embedding(states.ctypes.data, 1, states.shape[1])
+        embedding = Embedding(states.ctypes.data, 1, states.shape[1])
         add_token = bind_short_call("llama_batch_ext_add_token")
         add_without_token = bind_short_call("llama_batch_ext_add")
         set_position = bind_short_call("llama_batch_ext_set_pos")
@@ -144,3 +134,8 @@ class DraftContext(Context):
     def use_head(self, number: int) -> None:
         """Select the MTP head for later passes, in a model that has one head for each draft position."""
         bind_short_call("llama_set_nextn_layer_offset")(self._handle, number)
+
+
+def _read_rows(handle: Any, getter: str, indices: range, width: int) -> NDArray[Any]:
+    get_row = bind_short_call(getter)
+    return np.stack([np.ctypeslib.as_array(get_row(handle, index), (width,)) for index in indices])

@@ -118,8 +118,10 @@ class Model:
         self.max_context: int = api.llama_model_n_ctx_train(self.handle)
         self.window: int = api.llama_model_n_swa(self.handle)
         self.recurrent: bool = api.llama_model_is_recurrent(self.handle) or api.llama_model_is_hybrid(self.handle)
-        self.has_plain_cells: bool = api.llama_model_rope_type(self.handle) <= api.LLAMA_ROPE_TYPE_NEOX
-        """Whether a KV cell has a single position. With M-RoPE it has several, and is saved in another format."""
+        self.has_mrope: bool = api.llama_model_rope_type(self.handle) > api.LLAMA_ROPE_TYPE_NEOX
+        """Whether a KV cell has a position on several axes. It is then saved in another format."""
+        self.input_size: int = bind("llama_model_n_embd_inp", ctypes.c_int32, c_void_p)(self.handle)
+        """The width of an image token's embedding. With Qwen3-VL's DeepStack it is a multiple of `hidden_size`."""
         self.continues_text = not (
             api.llama_model_has_encoder(self.handle) or api.llama_model_is_diffusion(self.handle)
         )

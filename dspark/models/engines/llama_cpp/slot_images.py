@@ -1,0 +1,89 @@
+"""The image spans of one slot, which translate dspark's positions into llama.cpp's.
+
+dspark counts each image token as one position. With M-RoPE, llama.cpp gives all tokens of a span one position, and the
+text after it continues at that position plus the grid's longer side. llama.cpp removes and shares cells by position, so
+it cannot cut such a span. A range of positions therefore holds a span if it holds the span's last token.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from dspark.models.engines.llama_cpp.library import ImageInput
+from dspark.models.image_positions import rotary_positions
+from dspark.models.saved import Bytes
+from dspark.models.segments import ImageSpan
+
+
+@dataclass(frozen=True, slots=True)
+class SlotImages:
+    """A sequence's image spans in ascending order. Spans after the end of the slot's contents do no harm."""
+
+    spans: Sequence[ImageSpan] = ()
+    has_mrope: bool = False
+
+    def translate(self, position: int) -> int:
+        """Return llama.cpp's position for one of dspark's. Within a span, that is the position of the whole span."""
+        if not (self.has_mrope and self.spans):
+            return position
+        return int(rotary_positions(self.spans, position, position + 1)[0, 0])
+
+    def overlapping(self, start: int, end: int) -> list[ImageSpan]:
+        """Return the spans that have a token in [start, end)."""
+        return [span for span in self.spans if span.start < end and span.end > start]
+
+    def next_boundary(self, position: int) -> int:
+        """Return `position`, or the end of its span if llama.cpp cannot cut the sequence there."""
+        uncut_spans = self.spans if self.has_mrope else ()
+        return next((span.end for span in uncut_spans if span.start < position < span.end), position)
+
+    def split(self, start: int, end: int) -> Iterator[tuple[int, int, ImageSpan | None]]:
+        """Cut [start, end) into ranges of text and of one span each. Yield each range with its span, if it has one."""
+        for span in self.overlapping(start, end):
+            if start < span.start:
+                yield start, span.start, None
+            yield max(start, span.start), min(end, span.end), span
+            start = span.end
+        if start < end:
+            yield start, end, None
+
+    def make_input(self, span: ImageSpan, start: int, end: int) -> ImageInput:
+        """Return what llama.cpp takes for the tokens [start, end) of a span. Raises ValueError without embeddings."""
+        if span.embeddings is None:
+            raise ValueError(f"the image at position {span.start} has no embeddings")
+        positions = np.zeros((end - start, 4), np.int32)
+        if self.has_mrope:
+            positions[:, :3] = rotary_positions(self.spans, start, end)
+        else:
+            positions[:, 0] = range(start, end)
+        return ImageInput(span.embeddings[start - span.start : end - span.start], positions)
+
+    def updated(self, spans: Sequence[ImageSpan], start: int) -> SlotImages:
+        """Return the images for a segment from `start` on. Earlier spans keep their embeddings, for a replay."""
+        if not (spans or self.spans):
+            return self
+        kept = {span.start: span for span in self.spans if span.end <= start and span.embeddings is not None}
+        return replace(self, spans=[kept.get(span.start, span) for span in spans])
+
+    def without_embeddings_before(self, position: int) -> SlotImages:
+        """Return the images without the embeddings of the spans that end at or before `position`."""
+        if not self.spans:
+            return self
+        spans = [
+            replace(span, embeddings=None) if span.embeddings is not None and span.end <= position else span
+            for span in self.spans
+        ]
+        return replace(self, spans=spans)
+
+    def serialize(self, end: int) -> list[Bytes]:
+        """Return one array with the spans that `translate` needs up to `end`, or no array if it needs none."""
+        rows = [(span.start, span.grid_width, span.grid_height) for span in self.overlapping(0, end)]
+        return [np.array(rows, "<i4").reshape(-1).view(np.uint8)] if rows and self.has_mrope else []
+
+    def deserialized(self, arrays: Sequence[Bytes]) -> SlotImages:
+        """Return the images for what `serialize` returned."""
+        rows = np.frombuffer(arrays[0], "<i4").reshape(-1, 3).tolist() if arrays else []
+        return replace(self, spans=[ImageSpan(*row) for row in rows])
