@@ -10,6 +10,8 @@ from dspark.models.files.weight_files import GGUF_PART, gguf_files
 
 USUAL = ("Q4_K_M", "Q8_0")
 """The quantisations that are tried, in this order, when no tag is given."""
+QUANTISATION = re.compile(r"(?i)(?<=[-.])(UD-)?([IT]?Q\d\w*|B?F\d+|[A-Z]{2}FP4\w*)$")
+"""The quantisation at the end of a `short_name`."""
 _NEVER_A_MODEL = "mmproj"
 _BESIDE_A_MODEL = (_NEVER_A_MODEL, "imatrix", "mtp-", "dflash-", "eagle3-", "dspark-")
 """The words in the file names of image encoders, calibration data and drafters."""

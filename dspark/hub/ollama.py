@@ -38,13 +38,23 @@ _EXAMPLES = {
 
 def find(name: str) -> Path | None:
     """Return the GGUF of an Ollama model, or None. Raise ModelConfigError if it has an adapter, or no readable GGUF."""
+    found = _find_manifest(name)
+    return _weights(name, *found) if found else None
+
+
+def find_projector(name: str, gguf: Path) -> Path | None:
+    """Return the image encoder of the Ollama model `name`, or None if it has none or its weights are not `gguf`."""
+    found = _find_manifest(name) if gguf.parent.name == "blobs" else None
+    layers = _read_layers(*found) if found else {}
+    return layers["projector"][0] if "projector" in layers and gguf in layers["model"] else None
+
+
+def _find_manifest(name: str) -> tuple[Path, Path] | None:
+    """Return the folder of a model's store and its manifest, or None."""
     if (parts := _NAME.fullmatch(name.lower())) is None:
         return None
     wanted = _short_name(*parts.groups())
-    for found, root, manifest in _list_manifests():
-        if found.lower() == wanted:
-            return _weights(name, root, manifest)
-    return None
+    return next(((root, manifest) for found, root, manifest in _list_manifests() if found.lower() == wanted), None)
 
 
 def list_models() -> dict[str, list[Path]]:

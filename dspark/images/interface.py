@@ -73,9 +73,12 @@ class ImageEncoder(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class NoImageEncoder:
-    """The `ImageEncoder` of a server that takes no images. `reason` names cause and remedy, and clients may see it."""
+    """The `ImageEncoder` of a server that takes no images.
 
-    reason: str = "this server was started without an image encoder"
+    `reason` is a clause that follows "because". It names cause and remedy, and clients may see it.
+    """
+
+    reason: str = "the server was started without an image encoder"
 
     def prepare(self, file: bytes) -> PreparedImage:
         raise ImageError(self.reason)

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from dspark.drafters.kind import DrafterSpec
 from dspark.drafters.mtp.kind import MtpSpec
 from dspark.drafters.mtp.stored import NoHeadError
 from dspark.drafters.on_llama_cpp import kind as on_llama_cpp
 from dspark.drafters.on_llama_cpp.kind import GraphSpec
+from dspark.images.interface import NoImageEncoder
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.engine import LLAMA, ModelEngine
 from dspark.models.segments import FINAL_NORM
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.startup import drafter_choice
+from dspark.startup.encoder_choice import EncoderChoice
 from dspark.startup.speculative import (
     SUFFIX,
     NoDrafterError,
@@ -53,6 +55,8 @@ class Pair:
     """Whether this machine has memory for the drafter. If not, only other machines run it."""
     local_workers: int = 0
     """The argument of this name that `find_pair` was given."""
+    encoder: EncoderChoice = field(default_factory=NoImageEncoder)
+    """The target's image encoder, or the reason why it has none."""
 
     @property
     def engine(self) -> ModelEngine:

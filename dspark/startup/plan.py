@@ -112,6 +112,7 @@ class DrafterCost:
 
 
 NO_DRAFTER = DrafterCost()
+NOTHING_RESERVED = Memory(0)
 
 
 class DrafterFallback(Enum):
@@ -212,18 +213,19 @@ def make_plan(
     request: MemoryRequest,
     drafter: DrafterCost = NO_DRAFTER,
     find_int8_target: Callable[[], Footprint | None] = lambda: None,
+    reserved: Memory = NOTHING_RESERVED,
 ) -> Plan:
     """Plan the memory of one machine. Raises UserError for a request that cannot be met.
 
     `find_int8_target` returns the target's footprint with an 8-bit KV cache, or None if it cannot have one. It opens
-    the model again, so it is called only when needed.
+    the model again, so it is called only when needed. `reserved` is set aside for an image encoder.
     """
     _check_request(target, free, request)
     longest = _longest_context(target.max_context, request)
     lengths = _context_lengths_up_to(longest.tokens) if request.max_context is AUTO else [longest.tokens]
     ranked_lengths = [tokens for tokens in lengths if tokens <= PREFERRED_CONTEXT_TOKENS] or lengths
     smallest_shape = CacheShape(given_or(request.slots, 1), lengths[0], lengths[0])
-    requested = _Layout(target, drafter, smallest_shape, free, request)
+    requested = _Layout(target, drafter, smallest_shape, free, request, reserved)
 
     # Step 1: rank all combinations.
     candidates = _fitting_combinations(requested, ranked_lengths)
@@ -310,6 +312,8 @@ class _Layout:
     shape: CacheShape
     free: Memory
     request: MemoryRequest
+    reserved: Memory = NOTHING_RESERVED
+    """The memory of an image encoder, which counts as weights."""
     has_int8_kv_cache: bool = False
     reserved_cache_gib: float = 0
     """The RAM that is set aside for the prefix cache, where the user has not given its size."""
@@ -328,12 +332,14 @@ class _Layout:
         """Return what all models take of the device. Taps count as KV cache on the host."""
         padded = self.shape._replace(slots=self.shape.slots + self.request.padding_slots)
         if device is _Device.GPU:
-            return sum_usage([gpu_usage(model, padded) for model in self.models])
+            reserved = Usage(weight_bytes=self.reserved.gpu_bytes, kv_bytes=0)
+            return sum_usage([reserved, *(gpu_usage(model, padded) for model in self.models)])
+        reserved = Usage(weight_bytes=self.reserved.host_bytes, kv_bytes=0)
         tap_context_tokens = min(padded.context_tokens, self.drafter.max_tap_tokens or padded.context_tokens)
         tap_tokens = cached_tokens(self.target, padded._replace(context_tokens=tap_context_tokens))
         taps = Usage(weight_bytes=0, kv_bytes=tap_tokens * self.drafter.tap_bytes_per_token)
         models = [replace(model, on_gpu=False) for model in self.models] if self.free.is_unified else self.models
-        return sum_usage([taps, *(host_usage(model, padded) for model in models)])
+        return sum_usage([reserved, taps, *(host_usage(model, padded) for model in models)])
 
     def kv_budget(self, device: _Device, weight_bytes: float) -> _KvBudget:
         """Return how much of the device the KV caches may take beside its weights and the prefix cache."""

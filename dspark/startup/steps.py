@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 
 from dspark.drafters.draft_window import max_cached_taps, max_running_taps
 from dspark.drafters.mtp import companion
@@ -18,7 +18,8 @@ from dspark.models.engines.device import RPC
 from dspark.models.engines.engine import PACKED, ModelEngine, Options
 from dspark.models.engines.footprint import Footprint
 from dspark.models.segments import FINAL_NORM
-from dspark.startup import admission, memory
+from dspark.startup import admission, encoder_choice, memory
+from dspark.startup.encoder_choice import ChosenEncoder
 from dspark.startup.memory_use import GIB, MARGIN_BYTES, Memory
 from dspark.startup.pair import DescribedTarget, Pair, find_pair
 from dspark.startup.plan import NO_DRAFTER, DrafterCost, DrafterFallback, GpuLayers, Plan, make_plan
@@ -101,7 +102,9 @@ def fit(
         described = int8_target()
         return described.engine.footprint() if described else None
 
-    plan = make_plan(target, free, request, drafter_cost, int8_footprint)
+    plan_with = partial(make_plan, target, free, request, drafter_cost, int8_footprint)
+    encoder, plan = encoder_choice.place(pair.encoder, target, plan_with, say)
+    pair = replace(pair, encoder=encoder)
     if plan.has_int8_kv_cache:
         quantised = int8_target()
         assert quantised is not None
@@ -243,7 +246,9 @@ def download_target(target: DescribedTarget) -> DescribedTarget:
 
 
 def download(pair: Pair, say: Say, gpu_layers: GpuLayers | None = None) -> Pair:
-    """Download both models, and return the pair ready to load with the plan's `gpu_layers`. Raises ModelConfigError."""
+    """Download all files, and return the pair ready to load with the plan's `gpu_layers`. Raises ModelConfigError."""
+    # The target comes last, because the hub is not asked again once it is complete.
+    pair = replace(pair, encoder=encoder_choice.download(pair.encoder, say))
     if pair.drafter:
         try:
             pair.drafter.config.download()
@@ -256,6 +261,8 @@ def download(pair: Pair, say: Say, gpu_layers: GpuLayers | None = None) -> Pair:
         pair.engine.options = _apply_gpu_layers(pair.engine, gpu_layers)
     if pair.in_process and pair.in_process.is_inside:
         pair.engine.options = replace(pair.engine.options, with_head=True)
+    if isinstance(pair.encoder, ChosenEncoder):
+        pair.engine.options = replace(pair.engine.options, with_images=True)
     return pair
 
 

@@ -39,6 +39,7 @@ def pull(
         bool, typer.Option("--update", help="Fetch the newest version of a model that is already downloaded.")
     ] = False,
     drafter: Annotated[bool, typer.Option(help="Also download the drafter that `dspark serve` would choose.")] = True,
+    mmproj: Annotated[bool, typer.Option(help="Also download a GGUF's image encoder, if it has one.")] = True,
     check: Annotated[
         bool, typer.Option(help="Refuse a model that this machine cannot serve. --no-check also chooses no drafter.")
     ] = True,
@@ -52,7 +53,7 @@ def pull(
 
     name = hub.canonical_name(model)
     try:
-        path = pulling.pull(name, updates=update, checks=check, with_drafter=drafter)
+        path = pulling.pull(name, updates=update, checks=check, with_drafter=drafter, with_mmproj=mmproj)
     except UserError as error:
         raise UserError(str(error).removeprefix("--target ")) from None  # this command has no such option
     files = weight_files(path) if path.is_dir() else gguf_paths(path)

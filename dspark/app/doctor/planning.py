@@ -13,7 +13,7 @@ from dspark.errors import UserError
 from dspark.models.engines.device import Device
 from dspark.models.engines.engine import AUTO, LLAMA
 from dspark.process.host_memory import free_bytes
-from dspark.startup import steps
+from dspark.startup import encoder_choice, steps
 from dspark.startup.memory_use import GIB, MARGIN_BYTES, Memory
 from dspark.startup.pair import Pair
 from dspark.startup.plan import Plan
@@ -53,8 +53,9 @@ def plan_for_machine(
     process_setup.prepare(options)
 
     target = steps.describe(located, replace(process_setup.engine_options(options), role="verifier", gpus=gpus))
+    pair = steps.choose(target, SpeculativeConfig(), say, local_workers=1)
     return steps.fit(
-        steps.choose(target, SpeculativeConfig(), say, local_workers=1),
+        replace(pair, encoder=encoder_choice.choose(target, model_setup.image_request(options), say)),
         model_setup.memory_request(options),
         say,
         worker_options=replace(process_setup.draft_engine_options(options), gpus=gpus),
@@ -71,6 +72,8 @@ def _describe_plan(pair: Pair, plan: Plan, has_gpu: bool) -> dict[str, object]:
         layers = "all" if has_gpu else "none"
     cpu_moe_layers = plan.gpu_layers.cpu_moe_layers if plan.gpu_layers else 0
     experts = {"layers with experts in RAM": cpu_moe_layers} if cpu_moe_layers else {}
+    encoder = pair.encoder
+    images = {"image encoder": encoder.file.path.name} if isinstance(encoder, encoder_choice.ChosenEncoder) else {}
     unquantised_dtype = "f16" if pair.engine.options.packed else pair.engine.dtype
     return {
         "engine": pair.engine.name,
@@ -81,6 +84,7 @@ def _describe_plan(pair: Pair, plan: Plan, has_gpu: bool) -> dict[str, object]:
         "tokens of all slots": plan.kv_pool_tokens,
         "cache": "int8" if plan.has_int8_kv_cache else unquantised_dtype,
         "drafter": str(pair.drafter.directory) if pair.drafter else "copies",
+        **images,
         "GiB of the host": round(plan.peak_usage.host_bytes / GIB, 1),
         "GiB of the GPU": round(plan.peak_usage.gpu_bytes / GIB, 1),
         "GiB for saved prefixes": plan.prefix_cache_gib,

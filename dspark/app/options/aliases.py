@@ -26,6 +26,8 @@ OTHER_NAMES = {
     "--chat-template-file": ("--chat-template",),
     "--default-chat-template-kwargs": ("--chat-template-kwargs",),
     "--quantization": ("-q",),
+    "--mmproj": ("-mm",),
+    "--no-mmproj": ("--language-model-only",),
     "--threads": ("-t",),
     "--n-gpu-layers": ("-ngl", "--gpu-layers"),
     "--tensor-split": ("-ts",),
@@ -96,7 +98,13 @@ _INSTEAD = {
         "the depth adapts by itself; --stop-below says when a draft model ends its chain"
     ),
     "--enable-lora --lora-modules --lora": "dspark has no adapters: merge yours into the weights, and serve those",
-    "--mmproj --limit-mm-per-prompt": "dspark serves text only: leave it out",
+    "--limit-mm-per-prompt --mm-processor-kwargs": (
+        "--image-max-tokens limits the size of an image, and --no-mmproj turns images off"
+    ),
+    "--mmproj-url -mmu": "download the file and give --mmproj FILE; a hub repository's own mmproj is found by itself",
+    "--mmproj-offload --no-mmproj-offload": (
+        "the image encoder runs on the GPU if it fits beside the model, and otherwise on the CPU: leave it out"
+    ),
     "--ssl-keyfile --ssl-certfile --ssl-key-file --ssl-cert-file": (
         "the endpoint speaks plain HTTP: put a proxy with TLS in front of it"
     ),

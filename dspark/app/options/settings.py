@@ -48,6 +48,9 @@ class ModelOptions:
         "fit",
         "moe_cache_mib",
         "mmap_experts",
+        "mmproj",
+        "no_mmproj",
+        "image_max_tokens",
     )
     DRAFT_ONLY: ClassVar[tuple[str, ...]] = (
         "n_gpu_layers_draft",
@@ -120,6 +123,25 @@ class ModelOptions:
         ),
     ] = None
     prefix_cache_dir_gib: Annotated[float, Option(min=0, help="The size limit of --prefix-cache-dir, in GiB.")] = 16.0
+    mmproj: Annotated[
+        Path | None,
+        Option(
+            show_default="the one beside the GGUF, or in its repository",
+            help="The GGUF with the model's image encoder. Images need llama.cpp: `dspark install llama`.",
+        ),
+    ] = None
+    no_mmproj: Annotated[
+        bool, Option("--no-mmproj", help="Take no images, and spend no download or memory on an image encoder.")
+    ] = False
+    image_max_tokens: Annotated[
+        int | None,
+        Option(
+            min=1,
+            max=16_384,
+            show_default="the encoder's own limit",
+            help="Scale each image down to about this many tokens, if the encoder's resolution is variable.",
+        ),
+    ] = None
     n_gpu_layers: Annotated[
         int | None,
         common.gpu_layers(

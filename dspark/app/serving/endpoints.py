@@ -224,10 +224,12 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
     name = endpoint.http.served_model_name[0] if endpoint.http.served_model_name else spark.model_name
     settings = endpoint_settings(endpoint.http, defaults, spark.facts)
     bridge = EngineBridge(spark.engine, name, ChainMap(spark.group_facts, spark.facts))  # both follow the target
-    app = build_app(bridge, spark.tokenizer, spark.metrics, settings)
+    app = build_app(bridge, spark.tokenizer, spark.metrics, settings, spark.image_encoder)
     for warning in app.state.warnings:
         say(f"warning: {warning}")
-    app.router.routes += ui.routes(bridge, spark.tokenizer, spark.engine.trace, page=endpoint.http.ui)
+    app.router.routes += ui.routes(
+        bridge, spark.tokenizer, spark.engine.trace, page=endpoint.http.ui, takes_images=app.state.takes_images
+    )
     device = str(spark.facts["device"])
     spark.engine.on_idle = device_health.DeviceWatch(device).poll
     try:

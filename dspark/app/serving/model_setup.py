@@ -5,19 +5,21 @@ Every function here raises UserError for a request that cannot be met.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from dspark.app.console import say
 from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import process_setup
 from dspark.errors import UserError
+from dspark.images.interface import ImageEncoder, NoImageEncoder
 from dspark.models.engines.engine import ModelEngine
 from dspark.process import packages
 from dspark.startup.request import AUTO, MemoryRequest
 
 if TYPE_CHECKING:
     from dspark.app.serving.placement import RankPlacement
+    from dspark.startup.encoder_choice import ImageRequest
     from dspark.startup.memory_use import Memory
     from dspark.startup.pair import DescribedTarget, Pair
     from dspark.startup.plan import GpuLayers
@@ -37,6 +39,7 @@ class ResolvedModel:
     gpu_layers: GpuLayers | None
     """The target's layers on GPUs, or None if its engine cannot divide them."""
     draft_gpu_layers: GpuLayers | None
+    image_encoder: ImageEncoder = field(default_factory=NoImageEncoder)
 
     @property
     def child_options(self) -> ModelOptions:
@@ -62,6 +65,8 @@ def describe(options: ModelOptions, place: RankPlacement | None = None) -> Descr
     ranks = place.size if place else 1
     if options.prefix_cache_dir is not None and not options.enable_prefix_caching:
         raise UserError("--prefix-cache-dir does not work with --no-enable-prefix-caching: leave one of them out")
+    if options.mmproj is not None and options.no_mmproj:
+        raise UserError("--mmproj does not work with --no-mmproj: leave one of them out")
     engine_options = replace(process_setup.engine_options(options), ranks=ranks, role="verifier")
     target = steps.describe(locate(options.target, options.digest_whole_files), engine_options)
     if target.engine.name == "torch":  # a missing torch is reported now, and not after the download
@@ -82,18 +87,21 @@ def resolve(
     draft_shortlist: int | None = None,
     free: Memory | None = None,
 ) -> ResolvedModel:
-    """Choose the drafter, plan the memory, and download both models.
+    """Choose the drafter and the image encoder, plan the memory, and download all of them.
 
     `workers` counts the local workers, and `has_remote_workers` says that other machines can draft if those do not
-    fit. `find_pair` explains `has_workers`. `free` replaces this machine's free memory in the plan.
+    fit. `find_pair` explains `has_workers`. `free` replaces this machine's free memory in the plan,
+    because a paired machine computes a share of the target.
     """
-    from dspark.startup import steps
+    from dspark.startup import encoder_choice, steps
     from dspark.startup.speculative import parse
 
     llama_workers = workers if draft_shortlist is None else 0  # llama.cpp cannot draft from a shortlist
     pair = steps.choose(target, parse(speculative), say, has_workers=has_workers, local_workers=llama_workers)
-    model = fit(options, pair, place, workers, has_remote_workers, free)
-    return replace(model, pair=steps.download(model.pair, say, model.gpu_layers))
+    encoder = encoder_choice.choose(target, image_request(options), say, has_paired_rank=free is not None)
+    model = fit(options, replace(pair, encoder=encoder), place, workers, has_remote_workers, free)
+    pair = steps.download(model.pair, say, model.gpu_layers)
+    return replace(model, pair=pair, image_encoder=encoder_choice.open_encoder(pair.encoder, pair.engine, say))
 
 
 def fit(
@@ -141,6 +149,13 @@ def memory_request(options: ModelOptions) -> MemoryRequest:
         allows_host_layers=options.fit == "on",
         allows_host_experts=options.n_cpu_moe is AUTO,
     )
+
+
+def image_request(options: ModelOptions) -> ImageRequest:
+    """Return what the options ask of the image encoder."""
+    from dspark.startup.encoder_choice import ImageRequest
+
+    return ImageRequest(mmproj=options.mmproj, no_mmproj=options.no_mmproj, image_max_tokens=options.image_max_tokens)
 
 
 def open_engine(options: ModelOptions, place: RankPlacement | None = None) -> ModelEngine:

@@ -122,6 +122,7 @@ def spark_settings(model: ResolvedModel, options: VerifierOptions) -> SparkSetti
         answers_folder=options.remembering.answers_folder,
         prefix_cache_dir=model.requested.prefix_cache_dir,
         prefix_cache_dir_gib=model.requested.prefix_cache_dir_gib,
+        image_encoder=model.image_encoder,
     )
 
 

@@ -20,7 +20,6 @@ from dspark.models.files.weight_files import for_text, gguf_files, listed_weight
 
 _SHARED_BLOB = re.compile(r"blobs/[0-9a-f]{2}/[0-9a-f]{64}")
 """The path in the cache of a file that the client stores once for all repositories, whose blobs link to it."""
-_QUANTISATION = re.compile(r"(?i)(?<=[-.])(UD-)?([IT]?Q\d\w*|B?F\d+|[A-Z]{2}FP4\w*)$")
 
 
 def list_items() -> Iterator[Item]:
@@ -99,7 +98,7 @@ def _split_repository(whole: Item) -> Iterator[Item]:
 def _shortest_tag(name: str, names: list[str]) -> str:
     """Return a GGUF's quantisation if that tag selects it among `names`, and otherwise its file's name."""
     file_tag = gguf_names.short_name(name)
-    quantisation = _QUANTISATION.search(file_tag)
+    quantisation = gguf_names.QUANTISATION.search(file_tag)
     if quantisation and gguf_names.pick(sorted(names), quantisation[0], is_whole_list=False) == name:
         return quantisation[0]
     return file_tag

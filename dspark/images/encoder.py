@@ -1,0 +1,204 @@
+"""The `ImageEncoder` that runs llama.cpp's libmtmd.
+
+No image is decoded or encoded in the server's process. Two children do that, `decoder_process` and `tower_process`.
+The first image starts them, so a server that gets only text pays nothing for them.
+
+Invariants:
+
+- `prepare` never waits for an encoding, and for a file that it has seen recently it asks no child.
+- Each tile is encoded alone, so its embeddings do not depend on other requests.
+- A child's crash or hang fails only the request that caused it. A call that merely shared the child is repeated.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import queue
+import threading
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, InvalidStateError
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import TypeVar
+
+import numpy as np
+
+from dspark.images.child_process import BystanderError, ChildProcess, Connection
+from dspark.images.interface import Embeddings, EncoderError, ImageError, Tile
+from dspark.images.settings import TowerSettings
+from dspark.models.engines.llama_cpp import library
+from dspark.models.engines.llama_cpp.library import user_build
+from dspark.models.files.weight_digests import file_digest
+
+MAX_REMEMBERED_FILES = 4096
+"""The number of files whose layout is kept. An agent sends all its images again in every turn."""
+MAX_ASPECT_RATIO = 200
+"""The limit of Qwen's own preprocessing. Beyond it, scaling can leave a side without pixels."""
+LOAD_TIMEOUT_S = 300.0
+CALL_TIMEOUT_S = 60.0
+TIMEOUT_S_PER_TOKEN = 0.5
+"""The time that a tile may take in addition. It is generous, because a large tower on a few cores takes minutes."""
+
+Result = TypeVar("Result")
+Pieces = tuple[int | Tile, ...]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Image:
+    """A `PreparedImage`. It holds the file, which is far smaller than its pixels."""
+
+    digest: bytes
+    pieces: Pieces
+    file: bytes = field(repr=False)
+    encoder: MtmdEncoder
+
+    def encode(self) -> Future[list[Embeddings]]:
+        return self.encoder.submit(self)
+
+
+class MtmdEncoder:
+    """The encoder of one mmproj file. Creating it starts nothing."""
+
+    def __init__(self, settings: TowerSettings) -> None:
+        self.settings = settings
+        self.decoder = ChildProcess("the image decoder", "dspark.images.decoder_process")
+        self.tower = ChildProcess("the image encoder", "dspark.images.tower_process", [json.dumps(asdict(settings))])
+        self._decoder_lock = threading.Lock()
+        self._lock = threading.Lock()
+        self._pieces_by_file: OrderedDict[bytes, Pieces] = OrderedDict()
+        self._jobs: queue.SimpleQueue[tuple[_Image, Future[list[Embeddings]]]] = queue.SimpleQueue()
+        self._is_encoding = False
+
+    def load(self) -> None:
+        """Load the vision tower now, and not for the first image. Raises EncoderError."""
+        self._connect_tower()
+
+    def close(self) -> None:
+        """End both children. They also end by themselves when this process does."""
+        self.decoder.close()
+        self.tower.close()
+
+    def prepare(self, file: bytes) -> _Image:
+        file_hash = hashlib.sha256(file).digest()
+        with self._lock:
+            pieces = self._pieces_by_file.get(file_hash)
+        if pieces is None:
+            pieces = self._lay_out(file)
+        with self._lock:
+            self._pieces_by_file[file_hash] = pieces
+            self._pieces_by_file.move_to_end(file_hash)
+            if len(self._pieces_by_file) > MAX_REMEMBERED_FILES:
+                self._pieces_by_file.popitem(last=False)
+        return _Image(hashlib.sha256(self._identity + file_hash).digest(), pieces, file, self)
+
+    def submit(self, image: _Image) -> Future[list[Embeddings]]:
+        """Queue an image for encoding. The future can be cancelled until it is done, and stops after a tile."""
+        future: Future[list[Embeddings]] = Future()
+        with self._lock:
+            self._jobs.put((image, future))
+            if not self._is_encoding:
+                # An executor's thread would make the server finish the whole queue before it exits.
+                threading.Thread(target=self._encode_queued, name="dspark-image-encoder", daemon=True).start()
+                self._is_encoding = True
+        return future
+
+    @cached_property
+    def _identity(self) -> bytes:
+        """The digest of everything but the image that its embeddings depend on."""
+        settings = self.settings
+        try:
+            weights = file_digest([Path(settings.mmproj)], whole=True)
+        except OSError as error:
+            raise EncoderError(f"the image encoder's file cannot be read ({error.strerror})") from None
+        build = library.PINNED + user_build.identify()
+        facts = [weights, build, settings.max_tokens, settings.on_gpu, settings.flash_attention]
+        return hashlib.sha256(json.dumps(facts).encode()).digest()
+
+    def _lay_out(self, file: bytes) -> Pieces:
+        from dspark.images.decoding import check_file  # it imports Pillow, which a server of text does not need
+
+        check_file(file)
+        self.tower.connect()  # it starts while the file is decoded
+        with self._decoder_lock:
+            width, height = self.decoder.connect().call("measure", payload=file, timeout_s=CALL_TIMEOUT_S).value
+        if max(width, height) > MAX_ASPECT_RATIO * min(width, height):
+            raise ImageError(
+                f"the image has {width} x {height} pixels, and one side may be at most {MAX_ASPECT_RATIO} times the "
+                "other; crop or pad it"
+            )
+        reply = _repeat_for_bystander(
+            lambda: self._connect_tower().call("lay_out", width, height, timeout_s=CALL_TIMEOUT_S)
+        )
+        pieces = _read_pieces(reply.value)
+        longest_tile_tokens = max(tile.token_count for tile in _list_tiles(pieces))
+        limit = self.settings.max_tile_tokens
+        if limit is not None and longest_tile_tokens > limit:
+            raise ImageError(
+                f"the image needs {longest_tile_tokens} tokens in one pass, and this server computes at most {limit}; "
+                "send a less oblong image, or start the server without a small --ubatch-size or --batch-size"
+            )
+        return pieces
+
+    def _connect_tower(self) -> Connection:
+        connection = self.tower.connect()
+        connection.call("load", timeout_s=LOAD_TIMEOUT_S)
+        return connection
+
+    def _encode_queued(self) -> None:
+        while True:
+            with self._lock:
+                if self._jobs.empty():
+                    self._is_encoding = False
+                    return
+            self._run_job(*self._jobs.get())
+
+    def _run_job(self, image: _Image, future: Future[list[Embeddings]]) -> None:
+        with suppress(InvalidStateError):  # it has been cancelled
+            try:
+                embeddings = _repeat_for_bystander(lambda: self._encode(image, future.cancelled))
+            except (ImageError, EncoderError) as error:
+                future.set_exception(error)
+            except Exception as error:  # the request would otherwise wait for ever, and so would all later ones
+                future.set_exception(EncoderError(f"the image could not be encoded ({error!r})"))
+            else:
+                future.set_result(embeddings)
+
+    def _encode(self, image: _Image, is_cancelled: Callable[[], bool]) -> list[Embeddings]:
+        if is_cancelled():
+            return []
+        with self._decoder_lock:
+            size, pixels = self.decoder.connect().call("decode", payload=image.file, timeout_s=CALL_TIMEOUT_S)
+        tower = self._connect_tower()
+        opened = tower.call("open", *size, payload=pixels, timeout_s=CALL_TIMEOUT_S)
+        del pixels
+        if _read_pieces(opened.value) != image.pieces:
+            raise EncoderError("the image encoder has cut the image into other tiles than it announced")
+        embeddings = []
+        for index, tile in enumerate(_list_tiles(image.pieces)):
+            if is_cancelled():
+                break
+            reply = tower.call("encode", index, timeout_s=CALL_TIMEOUT_S + TIMEOUT_S_PER_TOKEN * tile.token_count)
+            tile_embeddings = np.frombuffer(reply.payload, np.float32).reshape(tile.token_count, -1)
+            if not np.isfinite(tile_embeddings).all():  # they would spoil the logits, and stay in the prefix cache
+                raise EncoderError("the image encoder has overflowed; use an mmproj file in BF16 or F32")
+            embeddings.append(tile_embeddings)
+        return embeddings
+
+
+def _repeat_for_bystander(work: Callable[[], Result]) -> Result:
+    try:
+        return work()
+    except BystanderError:
+        return work()
+
+
+def _read_pieces(listed: Sequence[int | list[int]]) -> Pieces:
+    return tuple(piece if isinstance(piece, int) else Tile(*piece) for piece in listed)
+
+
+def _list_tiles(pieces: Pieces) -> list[Tile]:
+    return [piece for piece in pieces if isinstance(piece, Tile)]

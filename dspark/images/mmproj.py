@@ -1,0 +1,160 @@
+"""Finds the mmproj file, which holds the image encoder of a GGUF, on disk or in the model's hub repository.
+
+An encoder of another model with the same width would load and give nonsense. So in a folder with several models, a file
+must show by its name or its metadata that it belongs to the target.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path, PurePosixPath
+
+from dspark.hub import gguf_names, hub, hub_api, hub_cache, ollama
+from dspark.hub.hub_api import Listing
+from dspark.models.config import ModelConfigError
+from dspark.models.files.gguf_container import GgufContainer
+from dspark.models.files.weight_files import visible_files
+from dspark.targets.source import GgufSource, LocatedTarget
+
+_WORD = "mmproj"
+_PREFERRED_TYPES = ("q8_0", "f16", "bf16", "f32")
+"""The number formats of an mmproj, from the smallest that loses little to the largest."""
+
+
+@dataclass(frozen=True, slots=True)
+class Mmproj:
+    """An mmproj file. With `listed`, it is still on the hub, and `path` is where `download` will put it."""
+
+    path: Path
+    size_bytes: int
+    listed: Listing | None = None
+
+    def download(self) -> None:
+        """Download the file if it is missing. Raises ModelConfigError."""
+        if self.listed is not None:
+            repository = self.listed.repository
+            name = self.path.relative_to(self.listed.snapshot).as_posix()
+            with hub.explained(repository, self.path.stem):
+                hub.fetch_weights(self.listed, f"the image encoder {name} of {repository}", [name])
+
+
+def open_named(path: Path) -> Mmproj:
+    """Return the file that the user has named. Raises ModelConfigError unless it holds an image encoder."""
+    path = path.expanduser()
+    if not path.is_file():
+        raise ModelConfigError(f"--mmproj {path}: there is no such file: name the GGUF of the model's image encoder")
+    if not _has_vision_tower(GgufContainer(path)):
+        raise ModelConfigError(f"--mmproj {path}: it holds no image encoder: name the model's mmproj file")
+    return Mmproj(path, path.stat().st_size)
+
+
+def find(target: LocatedTarget) -> Mmproj | None:
+    """Return the mmproj of a target that is a GGUF, or None. This makes no request to the hub."""
+    source = target.source
+    assert isinstance(source, GgufSource)
+    path = target.files.path
+    if find_snapshot(path):
+        return find_in_repository(target.files)
+    projector = ollama.find_projector(target.name, path)
+    return _first_usable([projector] if projector else _list_beside(path, source.file.container))
+
+
+def find_in_repository(model: hub.Located) -> Mmproj | None:
+    """Return the mmproj of a GGUF of the hub: one in the cache, or else one in the listing that `model` still has."""
+    snapshot = find_snapshot(model.path)
+    if snapshot is None:
+        return None
+    cached = (file.relative_to(snapshot).as_posix() for file in visible_files(snapshot, "**/*.gguf"))
+    names = _rank_in_repository(cached, model.path.relative_to(snapshot).as_posix())
+    found = _first_usable(snapshot / name for name in names)
+    return _find_in_listing(model.listed, model.path) if found is None and model.listed else found
+
+
+def _first_usable(files: Iterable[Path]) -> Mmproj | None:
+    for file in files:
+        container = _read_header(file)
+        if container is not None and _has_vision_tower(container):
+            return Mmproj(file, file.stat().st_size)
+    return None
+
+
+def _find_in_listing(listed: Listing, model: Path) -> Mmproj | None:
+    """Return the mmproj that a repository has for its GGUF `model`, which is a path in the listing's snapshot."""
+    names = _rank_in_repository(listed.files, model.relative_to(listed.snapshot).as_posix())
+    return Mmproj(listed.snapshot / names[0], listed.files[names[0]].size, listed) if names else None
+
+
+def find_on_hub(model: Path) -> Mmproj | None:
+    """Ask the hub for the mmproj of a GGUF in its cache. Raises ModelConfigError."""
+    snapshot = find_snapshot(model)
+    repository = hub_cache.repository_of(snapshot) if snapshot else None
+    if snapshot is None or repository is None:
+        return None
+    with hub.explained(repository):
+        return _find_in_listing(hub_api.listing(repository, snapshot.name, patient=False), model)
+
+
+def find_snapshot(file: Path) -> Path | None:
+    """Return the snapshot of the hub's cache that a file lies in, or None."""
+    snapshots = (folder for folder in file.parents if folder.parent.name == "snapshots")
+    return next((folder for folder in snapshots if hub_cache.repository_of(folder)), None)
+
+
+def _rank_in_repository(names: Iterable[str], model: str) -> list[str]:
+    """Return the mmproj files in the model's folder or above it, the best first."""
+    folders = list(PurePosixPath(model).parents)
+    encoders = (name for name in names if _is_mmproj_name(name) and PurePosixPath(name).parent in folders)
+
+    def rank(name: str) -> tuple[int, bool, int, str]:
+        is_named_otherwise = _base_name(name) != _base_name(model)
+        return folders.index(PurePosixPath(name).parent), is_named_otherwise, _rank_type(name), name
+
+    return sorted(encoders, key=rank)
+
+
+def _list_beside(model: Path, header: GgufContainer) -> list[Path]:
+    """Return the mmproj files in the model's folder that belong to it, the best first."""
+    names = [file.name for file in visible_files(model.parent, "*.gguf")]
+    base_name = _base_name(model.name)
+    is_only_model = all(_base_name(name) == base_name for name in gguf_names.models(names))
+    title = header.optional("general.name", "")
+    hidden_size = header.optional(f"{header.optional('general.architecture', '')}.embedding_length", 0)
+    files = []
+    for name in sorted(filter(_is_mmproj_name, names), key=lambda name: (_rank_type(name), name)):
+        encoder = _read_header(model.parent / name)
+        if encoder is None or encoder.optional("clip.vision.projection_dim", hidden_size) != hidden_size:
+            continue
+        has_same_title = bool(title) and encoder.optional("general.name", "") == title
+        is_anonymous = _base_name(name) in ("", "model")
+        if _base_name(name) == base_name or has_same_title or (is_anonymous and is_only_model):
+            files.append(model.parent / name)
+    return files
+
+
+def _read_header(file: Path) -> GgufContainer | None:
+    try:
+        return GgufContainer(file)
+    except (ModelConfigError, OSError):  # a damaged or unfinished file must not keep the model from serving text
+        return None
+
+
+def _has_vision_tower(file: GgufContainer) -> bool:
+    return bool(file.optional("clip.has_vision_encoder", False))
+
+
+def _is_mmproj_name(name: str) -> bool:
+    file_name = PurePosixPath(name).name.lower()
+    return _WORD in file_name and file_name.endswith(".gguf") and not file_name.startswith(".")
+
+
+def _base_name(name: str) -> str:
+    """Return the letters and digits of a GGUF's name, without its quantisation and the word for an encoder."""
+    stem = re.sub(rf"(?i)[-._]?{_WORD}", "", gguf_names.short_name(name))
+    return re.sub(r"[\W_]", "", gguf_names.QUANTISATION.sub("", f"-{stem}")).lower()
+
+
+def _rank_type(name: str) -> int:
+    words = re.split(r"[-./]", name.lower())
+    return next((rank for rank, word in enumerate(_PREFERRED_TYPES) if word in words), len(_PREFERRED_TYPES))

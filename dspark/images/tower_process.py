@@ -1,0 +1,96 @@
+"""The child process that holds the vision tower. Its only argument is a `TowerSettings` as JSON.
+
+Encoding runs in a second thread, so another request's image can be laid out meanwhile.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import json
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+from dspark.images.child_process import Handler, Reply, serve
+from dspark.images.interface import EncoderError, ImageError
+from dspark.images.settings import TowerSettings
+from dspark.models.config import ModelConfigError
+from dspark.models.engines.llama_cpp.library.mtmd import TokenizedImage, VisionTower
+
+
+class _Service:
+    """The functions that the parent calls. For one image at a time, it calls `open` and then `encode` per tile."""
+
+    def __init__(self, settings: TowerSettings) -> None:
+        self._settings = settings
+        self._tower: VisionTower | None = None
+        self._image: TokenizedImage | None = None
+
+    def load(self, _: bytes) -> Reply:
+        """Load the weights unless that is done. After a failure, the next call tries again."""
+        if self._tower is None:
+            try:
+                self._tower = _load_tower(self._settings)
+            except ModelConfigError as error:
+                reason = str(error)
+                for path in (self._settings.mmproj, self._settings.target):  # clients see this text
+                    reason = reason.replace(path, Path(path).name)
+                raise EncoderError(f"the image encoder does not load ({reason})") from None
+            faulthandler.disable()  # the last line of a crash should be the library's reason
+        return Reply()
+
+    def lay_out(self, _: bytes, width: int, height: int) -> Reply:
+        return Reply(self._tokenize(width, height, None).pieces)
+
+    def open(self, pixels: bytes, width: int, height: int) -> Reply:
+        self._image = None
+        self._image = self._tokenize(width, height, pixels)
+        return Reply(self._image.pieces)
+
+    def encode(self, _: bytes, tile_index: int) -> Reply:
+        assert self._tower is not None
+        assert self._image is not None
+        try:
+            embeddings = self._tower.encode(self._image, tile_index)
+        except ModelConfigError as error:
+            raise EncoderError(f"the image encoder has failed ({error}); try a smaller image") from None
+        if tile_index == len(self._image.tile_chunks) - 1:
+            self._image = None
+        return Reply(payload=embeddings.tobytes())
+
+    def _tokenize(self, width: int, height: int, pixels: bytes | None) -> TokenizedImage:
+        assert self._tower is not None
+        try:
+            return self._tower.tokenize(width, height, pixels)
+        except ModelConfigError as error:
+            raise ImageError(f"the image encoder refuses this image of {width} x {height} pixels ({error})") from None
+
+
+def _load_tower(settings: TowerSettings) -> VisionTower:
+    try:
+        tower = VisionTower(
+            Path(settings.mmproj),
+            Path(settings.target),
+            threads=settings.threads,
+            on_gpu=settings.on_gpu,
+            flash_attention=settings.flash_attention,
+            max_tokens=settings.max_tokens,
+        )
+    except ModelConfigError:
+        if not settings.on_gpu:
+            raise
+        return _load_tower(replace(settings, on_gpu=False))  # another program may have taken the planned VRAM
+    if settings.width not in (None, tower.width):
+        raise ModelConfigError(f"it gives {tower.width} values for each token, and the engine takes {settings.width}")
+    if tower.is_bidirectional and settings.max_tile_tokens is None:
+        raise ModelConfigError("dspark has no bidirectional attention over images for this architecture")
+    return tower
+
+
+def _make_handlers() -> dict[str, Handler]:
+    service = _Service(TowerSettings(**json.loads(sys.argv[1])))
+    return {"load": service.load, "lay_out": service.lay_out, "open": service.open, "encode": service.encode}
+
+
+if __name__ == "__main__":
+    serve(_make_handlers, slow_functions=("open", "encode"))

@@ -1,0 +1,192 @@
+"""Decides whether a target takes images, with which mmproj file, and in which memory its encoder runs.
+
+An encoder that the user has named is required, so whatever keeps it from working is an error. One that dspark has found
+is optional: the server then serves text as it would without that file, and tells a client why it takes no images.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeAlias
+
+from dspark.images import mmproj
+from dspark.images.encoder import MtmdEncoder
+from dspark.images.interface import EncoderError, ImageEncoder, NoImageEncoder
+from dspark.images.mmproj import Mmproj
+from dspark.images.settings import TowerSettings
+from dspark.models.config import ModelConfigError
+from dspark.models.description import MAX_WHOLE_SPAN_TOKENS
+from dspark.models.engines.device import RPC
+from dspark.models.engines.engine import LLAMA, ModelEngine
+from dspark.models.engines.footprint import Footprint
+from dspark.models.engines.llama_cpp import llama_install
+from dspark.startup.memory_use import GIB, MARGIN_BYTES, Memory
+from dspark.startup.plan import ESSENTIAL_CONTEXT_TOKENS, NOTHING_RESERVED, Plan
+from dspark.targets.source import GgufSource
+
+if TYPE_CHECKING:
+    from dspark.startup.pair import DescribedTarget
+
+COMPUTE_BYTES = GIB // 2
+"""An estimate of the vision tower's compute buffers."""
+HOST_BYTES = GIB // 4
+"""An estimate of the RAM of the two child processes, and of the embeddings that the engine keeps."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ImageRequest:
+    """What the user has asked for, under the names of the options."""
+
+    mmproj: Path | None = None
+    no_mmproj: bool = False
+    image_max_tokens: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class ChosenEncoder:
+    """An image encoder before it is downloaded or loaded."""
+
+    file: Mmproj
+    request: ImageRequest
+    on_gpu: bool = False
+
+    @property
+    def is_named(self) -> bool:
+        return self.request.mmproj is not None
+
+
+EncoderChoice: TypeAlias = ChosenEncoder | NoImageEncoder
+
+
+def choose(
+    target: DescribedTarget, request: ImageRequest, say: Callable[[str], None], *, has_paired_rank: bool = False
+) -> EncoderChoice:
+    """Choose the target's image encoder. Raises ModelConfigError if a named one cannot be used."""
+    if request.no_mmproj:
+        return NoImageEncoder("the server was started with --no-mmproj: leave that out")
+    obstacle = _find_engine_obstacle(target.engine, has_paired_rank)
+    if request.mmproj is not None:
+        if obstacle := obstacle or llama_install.mtmd_obstacle():
+            raise ModelConfigError(f"--mmproj {request.mmproj}: {obstacle}")
+        return ChosenEncoder(mmproj.open_named(request.mmproj), request)
+    file = mmproj.find(target.located) if isinstance(target.engine.source, GgufSource) else None
+    if file is None:
+        return NoImageEncoder(obstacle or _explain_missing_file(target))
+    if obstacle := obstacle or llama_install.mtmd_obstacle():
+        if file.listed:
+            obstacle += f", and then `dspark pull {target.located.name}`"
+        return _refuse(obstacle, say)
+    return ChosenEncoder(file, request)
+
+
+def _find_engine_obstacle(engine: ModelEngine, has_paired_rank: bool) -> str | None:
+    if not isinstance(engine.source, GgufSource):
+        return "the model is in safetensors, and images need a GGUF with its mmproj file: serve a GGUF of it"
+    if engine.options.ranks > 1 or has_paired_rank:
+        return "a model that is split over several ranks takes no images: serve it on one rank"
+    if not engine.description.takes_images:
+        return f"the engine {engine.name} takes no images for this model: give --engine {LLAMA}"
+    return None
+
+
+def _explain_missing_file(target: DescribedTarget) -> str:
+    located = target.located
+    remedy = "start the server with --mmproj FILE"
+    if located.files.is_whole and mmproj.find_snapshot(located.files.path) and not Path(located.name).exists():
+        remedy = f"run `dspark pull {located.name}` and start the server again, or give it --mmproj FILE"
+    return f"it has found no image encoder (mmproj) for the model: if the model has one, {remedy}"
+
+
+def _refuse(reason: str, say: Callable[[str], None]) -> NoImageEncoder:
+    say(f"warning: images are refused, because {reason}")
+    return NoImageEncoder(reason)
+
+
+def place(
+    choice: EncoderChoice, target: Footprint, plan_with: Callable[[Memory], Plan], say: Callable[[str], None]
+) -> tuple[EncoderChoice, Plan]:
+    """Put the encoder on a GPU, or else on the host, if the target loses nothing essential by that.
+
+    `plan_with` plans the memory with the given amount set aside. A named encoder stays on the host at any cost.
+    """
+    text_plan = plan_with(NOTHING_RESERVED)
+    if isinstance(choice, NoImageEncoder):
+        return choice, text_plan
+    tower_bytes = choice.file.size_bytes + COMPUTE_BYTES
+    gpus = target.offload.gpus if target.offload else ()
+    if gpus and all(gpu.backend != RPC for gpu in gpus) and text_plan.gpu_layers and text_plan.gpu_layers.offloaded:
+        # Layers are spread over all GPUs before the encoder loads, so each of them has to leave this much free.
+        gpu_bytes = len(gpus) * (tower_bytes + MARGIN_BYTES / 2)
+        shared_bytes = tower_bytes if any(gpu.shares_memory for gpu in gpus) else 0
+        plan = plan_with(Memory(HOST_BYTES + shared_bytes, gpu_bytes))
+        if _keeps_essentials(plan, text_plan):
+            return replace(choice, on_gpu=True), plan
+    plan = plan_with(Memory(HOST_BYTES + tower_bytes))
+    if choice.is_named or _keeps_essentials(plan, text_plan):
+        return choice, plan
+    needed_gib = (HOST_BYTES + tower_bytes) / GIB
+    reason = f"the image encoder ({needed_gib:.1f} GiB) would take memory that the model needs"
+    say(f"warning: images are refused, because {reason}: free some memory, or insist with --mmproj {choice.file.path}")
+    return NoImageEncoder(f"{reason}: insist with --mmproj FILE"), text_plan
+
+
+def _keeps_essentials(plan: Plan, text_plan: Plan) -> bool:
+    """Return whether a plan with the encoder differs from that without only by smaller caches."""
+    return (
+        plan.fits
+        and plan.context.tokens >= min(text_plan.context.tokens, ESSENTIAL_CONTEXT_TOKENS)
+        and plan.slots >= min(text_plan.slots, 2)
+        and plan.gpu_layers == text_plan.gpu_layers
+        and plan.drafter_fallback == text_plan.drafter_fallback
+        and plan.has_int8_kv_cache == text_plan.has_int8_kv_cache
+    )
+
+
+def download(choice: EncoderChoice, say: Callable[[str], None]) -> EncoderChoice:
+    """Download the encoder's file. If that fails, the server takes no images."""
+    if isinstance(choice, ChosenEncoder):
+        try:
+            choice.file.download()
+        except ModelConfigError as error:
+            say(f"warning: images are refused, because the image encoder is missing: {error}")
+            return NoImageEncoder("the download of its image encoder has failed: start the server again")
+    return choice
+
+
+def open_encoder(choice: EncoderChoice, engine: ModelEngine, say: Callable[[str], None]) -> ImageEncoder:
+    """Return the encoder for a downloaded target. A named one is tried at once, and raises ModelConfigError."""
+    if isinstance(choice, NoImageEncoder):
+        return choice
+    settings = _make_settings(choice, engine)
+    encoder = MtmdEncoder(settings)
+    if choice.is_named:
+        try:
+            encoder.load()
+        except EncoderError as error:
+            encoder.close()
+            raise ModelConfigError(f"--mmproj {choice.file.path}: {error}: name this model's mmproj file") from None
+    limit = f", with up to {settings.max_tokens:,} tokens for each" if settings.max_tokens else ""
+    say(f"images: encoded by {choice.file.path.name} on the {'GPU' if choice.on_gpu else 'CPU'}{limit}")
+    return encoder
+
+
+def _make_settings(choice: ChosenEncoder, engine: ModelEngine) -> TowerSettings:
+    is_llama = engine.name == LLAMA
+    max_tile_tokens = None
+    if engine.description.needs_whole_image_spans:
+        max_tile_tokens = MAX_WHOLE_SPAN_TOKENS
+        if is_llama:
+            max_tile_tokens = min(max_tile_tokens, engine.footprint().micro_batch_tokens)
+    limits = [limit for limit in (choice.request.image_max_tokens, max_tile_tokens) if limit is not None]
+    return TowerSettings(
+        mmproj=str(choice.file.path.absolute()),
+        target=str(engine.source.path.absolute()),
+        threads=engine.options.threads or 1,
+        on_gpu=choice.on_gpu,
+        flash_attention=engine.options.flash_attn,
+        max_tokens=min(limits, default=None),
+        max_tile_tokens=max_tile_tokens,
+        width=None if is_llama else engine.description.hidden_size,
+    )
