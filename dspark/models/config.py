@@ -49,6 +49,10 @@ class ModelConfigError(UserError):
     """A model directory or file describes something that cannot be served; the text names the field and the remedy."""
 
 
+class BrokenConversionError(ModelConfigError):
+    """A GGUF was written wrongly by its converter, so that no engine may take it."""
+
+
 @dataclass(frozen=True, slots=True)
 class RopeScaling:
     """What each rotary frequency is divided by, and a factor of every cos and sin."""

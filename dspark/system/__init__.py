@@ -9,7 +9,14 @@ which lets `mypy --platform` check each branch.
 """
 
 from dspark.system.disk_usage import stored_bytes
-from dspark.system.files import PrivateFolder, extend_sparse_file, is_owned_by_user, supports_sparse_files, try_lock
+from dspark.system.files import (
+    PrivateFolder,
+    extend_sparse_file,
+    is_owned_by_user,
+    read_at,
+    supports_sparse_files,
+    try_lock,
+)
 from dspark.system.libraries import find_exporting_library
 from dspark.system.memory import (
     MUST_COMMIT,
@@ -94,6 +101,7 @@ __all__ = [
     "prepare_process",
     "processor_name",
     "read_ahead",
+    "read_at",
     "release_pages",
     "sparse_memory",
     "stored_bytes",

@@ -1,4 +1,4 @@
-"""Provides file locks, sparse files, and folders that only their owner can change."""
+"""Provides file locks, positioned reads, sparse files, and folders that only their owner can change."""
 
 from __future__ import annotations
 
@@ -33,6 +33,15 @@ def is_owned_by_user(path: Path, file_stat: os.stat_result) -> bool:
         return owner in (win32_security.current_user_sid(), win32_security.ADMINISTRATORS_SID)
     else:
         return file_stat.st_uid == os.geteuid()
+
+
+def read_at(descriptor: int, offset: int, size: int) -> bytes:
+    """Read up to `size` bytes from `offset` on. Only one thread may use the descriptor at a time. Raises OSError."""
+    if sys.platform == "win32":
+        os.lseek(descriptor, offset, os.SEEK_SET)
+        return os.read(descriptor, size)
+    else:
+        return os.pread(descriptor, size, offset)
 
 
 def try_lock(descriptor: int) -> bool:

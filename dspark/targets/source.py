@@ -16,7 +16,14 @@ from pathlib import Path
 from dspark.hub import hub, hub_cache, ollama, wrong_names
 from dspark.hub.model_files import ModelFiles, weights_identity
 from dspark.models import families
-from dspark.models.config import DecoderConfig, ModelConfigError, add_path_to_errors, merged_ids, read_json
+from dspark.models.config import (
+    BrokenConversionError,
+    DecoderConfig,
+    ModelConfigError,
+    add_path_to_errors,
+    merged_ids,
+    read_json,
+)
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.families.family import Family, Fields
@@ -170,7 +177,7 @@ class LocatedTarget:
 
 
 def _in_a_known_layout(source: GgufSource) -> GgufSource:
-    """Refuse a GGUF in Ollama's layout, before any engine is asked or compiled.
+    """Refuse a GGUF in Ollama's layout or from a faulty converter, before any engine is asked or compiled.
 
     An unreadable file passes, because the engines explain what is wrong with it.
     """
@@ -179,6 +186,12 @@ def _in_a_known_layout(source: GgufSource) -> GgufSource:
         container = source.file.container
     if container is not None:
         ollama.check_layout(source.name, container)
+    try:
+        source.file.config()
+    except BrokenConversionError as error:  # llama.cpp would load it, and abort at the first request
+        raise ModelConfigError(f"{source.path}: {error}") from None
+    except ModelConfigError:
+        pass
     return source
 
 

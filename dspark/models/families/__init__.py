@@ -7,6 +7,7 @@ from importlib import import_module
 from typing import Any
 
 from dspark.models.config import DecoderConfig, ModelConfigError
+from dspark.models.families import gguf_advice
 from dspark.models.families.family import Family
 
 _MODULES = (
@@ -45,14 +46,22 @@ def of_directory(raw: Mapping[str, Any]) -> Family:
     if architecture == "DeepseekV4ForCausalLM":
         raise ModelConfigError(
             f"architectures {architecture!r} is not computed by dspark's own engine: let vLLM serve it, with "
-            "`dspark worker` as its drafter (docs/guides/deepseek-v4.md)"
+            f"`dspark worker` as its drafter (docs/guides/deepseek-v4.md); {_gguf_advice(raw)}"
         )
     if architecture not in _IN_DIRECTORIES:
         raise ModelConfigError(
-            f"architectures {architecture!r} is not supported in safetensors: name a GGUF of this model, since "
-            "llama.cpp knows more architectures, or take one of the families in docs/guides/models.md"
+            f"architectures {architecture!r} is not supported in safetensors: take one of the families in "
+            f"docs/guides/models.md; {_gguf_advice(raw)}"
         )
     return _IN_DIRECTORIES[architecture]
+
+
+def _gguf_advice(raw: Mapping[str, Any]) -> str:
+    """Say whether a GGUF of a refused checkpoint would run. The converter also reads a wrapper's text model."""
+    configs = [part for part in (raw, raw.get("text_config")) if isinstance(part, Mapping)]
+    family = _IN_DIRECTORIES.get(architecture_of(raw))
+    is_convertible = any(gguf_advice.is_convertible(architecture_of(config)) for config in configs)
+    return gguf_advice.advice(is_convertible or bool(family and family.gguf_architectures))
 
 
 def defaults_of(raw: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -87,6 +96,15 @@ def has_mtp(architecture: str) -> bool:
 def from_hf(raw: Mapping[str, Any]) -> DecoderConfig:
     """Read a config.json. Raises ModelConfigError naming a field that is missing or asks for what is not computed."""
     family = of_directory(raw)
+    try:
+        return _read(family, raw)
+    except ModelConfigError as error:
+        if "not supported" not in str(error):  # a damaged file needs no other format
+            raise
+        raise ModelConfigError(f"{error}; {_gguf_advice(raw)}") from None
+
+
+def _read(family: Family, raw: Mapping[str, Any]) -> DecoderConfig:
     if (kind := family.wrappers.get(architecture_of(raw))) is None:
         return family.read(raw)
     if not isinstance(text := raw.get("text_config"), dict):

@@ -26,7 +26,7 @@ _REFUSED = {
     "attention_bias": "use a checkpoint without biases",
     "mlp_bias": "use a checkpoint without biases",
     # Its tensors would convert to a float dtype without their scales and load as noise.
-    "quantization_config": "use a bf16, fp16 or fp32 checkpoint, or a GGUF",
+    "quantization_config": "use a bf16, fp16 or fp32 checkpoint",
     "attn_logit_softcapping": "use a model without it",
     "final_logit_softcapping": "use a model without it",
     "use_bidirectional_attention": "use a model that generates text",

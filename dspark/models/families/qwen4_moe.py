@@ -4,7 +4,15 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from dspark.models.config import DecoderConfig, ModelConfigError, Ngrams, check_sizes, integer, merged_ids
+from dspark.models.config import (
+    BrokenConversionError,
+    DecoderConfig,
+    ModelConfigError,
+    Ngrams,
+    check_sizes,
+    integer,
+    merged_ids,
+)
 from dspark.models.families import qwen2_moe, qwen3_5, qwen3_5_moe, qwen4
 from dspark.models.families.family import Fields
 
@@ -104,16 +112,14 @@ def _block_tokens(raw: Fields) -> int:
     recurrent_layers = qwen3_5.recurrent_layers(layers, raw)
     of_attention = {ratios[layer] for layer in range(layers) if layer not in recurrent_layers}
     if 0 in of_attention:
-        raise ModelConfigError(ZERO_RATIOS)
+        raise BrokenConversionError(
+            "qwen4exp.attention.compress_ratios is 0 for a layer with attention, as llama.cpp's converter writes it "
+            "when transformers respells layer_types: use another GGUF of this model, or its safetensors"
+        )
     if len(of_attention) > 1:
         raise ModelConfigError(f"qwen4exp.attention.compress_ratios {ratios} is not supported: only one block size is")
     return int(of_attention.pop())
 
-
-ZERO_RATIOS = (
-    "qwen4exp.attention.compress_ratios is 0 for a layer with attention, because llama.cpp's converter misread "
-    "layer_types: use another GGUF of this model, or its safetensors"
-)
 
 FAMILY = replace(
     qwen4.FAMILY,

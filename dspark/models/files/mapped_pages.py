@@ -1,9 +1,9 @@
-"""Hints for weights that are read from a mapped file: what comes next, and what this process is done with."""
+"""Hints for weights that are read once from a mapped file: what comes next, and what this process is done with."""
 
 from __future__ import annotations
 
 import mmap
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 
 import numpy as np
@@ -24,23 +24,6 @@ def read_once(*arrays: np.ndarray) -> Iterator[None]:
     yield
     for data in arrays:
         _release(data)
-
-
-class ScatteredRows:
-    """Reads a few rows at a time of a matrix that is much larger than memory. `shards` are its parts, in order."""
-
-    def __init__(self, shards: Sequence[np.ndarray]) -> None:
-        self._shards = shards
-        self._first_rows = np.cumsum([0, *map(len, shards)])
-
-    def gather(self, indices: np.ndarray) -> np.ndarray:
-        """Return a copy of these rows."""
-        shard_numbers = np.searchsorted(self._first_rows, indices, side="right") - 1
-        rows = np.empty((len(indices), self._shards[0].shape[1]), np.uint8)
-        for number in np.unique(shard_numbers):
-            in_shard = shard_numbers == number
-            rows[in_shard] = self._shards[number][indices[in_shard] - self._first_rows[number]]
-        return rows
 
 
 def _read_ahead(data: np.ndarray, beyond: int) -> None:

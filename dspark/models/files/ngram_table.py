@@ -18,8 +18,8 @@ from numpy.typing import NDArray
 from dspark.models.config import ModelConfigError, Ngrams
 from dspark.models.files import safetensors_file
 from dspark.models.files.gguf_container import GgufContainer
-from dspark.models.files.mapped_pages import ScatteredRows
 from dspark.models.files.safetensors_file import RawTensor
+from dspark.models.files.scattered_rows import ScatteredRows
 from dspark.models.files.stored_tensor import NewerFormat, StoredTensor, as_floats, check_format
 from dspark.models.shapes import REMEDY
 
@@ -41,7 +41,7 @@ class NgramHash:
 
 
 class NgramTable:
-    """A mapped table. `shards` are its rows in order, and `scale` multiplies all of their values.
+    """An opened table. `shards` are its rows in order, and `scale` multiplies all of their values.
 
     The constructor raises ModelConfigError unless every hash leads to a row.
     """

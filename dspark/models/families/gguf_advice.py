@@ -1,0 +1,44 @@
+"""Tells the user of a refused checkpoint whether a GGUF of that model would run, on the engine llama.cpp."""
+
+from __future__ import annotations
+
+import re
+
+_TASK = re.compile(r"(ForCausalLM|ForConditionalGeneration|LMHeadModel|Model)$")
+_NAMES = """
+    Afmoe Apertus Arcee Arctic AudioFlamingo3 BaiChuan Baichuan BailingMoe BailingMoeV2 BailingMoeV3 BailingMoeV3VL
+    Bamba Beam BitNet Bitnet Bloom Chameleon ChatGLM CodeShell CogVLM Cohere Cohere2 Cohere2Moe Dbrx DeciLM Deepseek
+    DeepseekOCR DeepseekV2 DeepseekV3 DeepseekV32 DeepseekV4 DeepseekV41 DomynEdge Dots1 Dots3Note Dots3NoteText DotsOCR
+    Ernie4_5 Ernie4_5_ Ernie4_5_Moe Exaone Exaone4 Exaone4_5_ ExaoneMoE ExaoneMoe Falcon FalconH1 FalconMamba Flint
+    Gemma Gemma2 Gemma3 Gemma3n Gemma4 Gemma4Unified Glm Glm4 Glm4Moe Glm4MoeLite Glm4v Glm4vMoe Glm5Next GlmMoeDsa
+    GlmOcr GPT2 GPTBigCode GPTNeoX GptOss GPTRefact Granite Granite4Vision GraniteMoe GraniteMoeHybrid GraniteMoeShared
+    GraniteMoeSWA GraniteSpeech GraniteSpeechPlus GraniteSWA GraniteSwitch Grok Grok1 GroveMoe HrmText HunYuanDenseV1
+    HunYuanMoEV1 HunYuanVL HYV3 HYV4 Inkling2 Inkling2Loop InternLM2 InternLM3 IQuestCoder JAIS Jais2 Jamba Janus
+    K2Horizon KimiK25 KimiK3 KimiK31 KimiLinear KimiVL Kolibri1 KORMo Laguna LFM2 Lfm2 Lfm2Moe Lfm3 Lfm3Omni Lfm3Vl
+    Limite LLaMA Llama Llama4 Llava LlavaOnevision2 LlavaStableLMEpoch Maincoder Mamba Mamba2 Maple Mellum Metis16
+    MiMoV2 MiMoV2Flash MiniCPM MiniCPM3 MiniCPMOcr MiniCPMV4_6 MiniCPMV4_7 MiniMaxM1 MiniMaxM2 MiniMaxM3Sparse
+    MiniMaxText01 Ministral3 Mistral Mistral3 MistralLarge4 Mixtral MPT MuseGlimmer MuseSpark Nanbeige Nemotron
+    Nemotron3_5Transcribe NemotronH NemotronHPuzzle OLMo Olmo Olmo2 Olmo3 Olmoe OpenELM Orion PaddleOCRVL PanguEmbedded
+    Phi Phi3 PhiMoE Plamo PLaMo2 Plamo2 PLaMo3 Plamo3 PLM QWen Qwen2 Qwen2_5_VL Qwen2Audio Qwen2Moe Qwen2VL Qwen3
+    Qwen3_5 Qwen3_5Moe Qwen3ASR Qwen3Moe Qwen3Next Qwen3OmniMoe Qwen3VL Qwen3VLMoe Qwen4Exp Ricursive RuGPT3XL RW Rwkv6
+    RWKV6Qwen2 RWKV7 Rwkv7 RwkvHybrid Sarashina2Vision SarvamMoE SeedOss SmallThinker SmolLM3 SolarOpen Spark2_5
+    StableLm StableLMEpoch Starcoder2 Step3p5 Step3p7 StepVL Talkie UnlimitedOCR VibeVoiceAsr VLlama3 Voxtral
+    VoxtralRealtime Xing4_0 Xverse Youtu YoutuVL Zaya
+"""
+CONVERTIBLE = frozenset(_NAMES.split())
+"""The text generators that the pinned llama.cpp converts, by their classes' names without the task.
+
+`tests/models/test_beside_llama_cpp.py` compares them with its converter.
+"""
+
+
+def is_convertible(architecture: str) -> bool:
+    """Return whether llama.cpp's converter knows this entry of a config.json's `architectures`."""
+    return _TASK.sub("", architecture) in CONVERTIBLE
+
+
+def advice(has_gguf: bool) -> str:
+    """Return the clause that ends a refusal."""
+    if has_gguf:
+        return "llama.cpp knows this architecture, so its GGUF should run: name a GGUF of this model"
+    return "llama.cpp's converter does not know this architecture, so a GGUF of it is unlikely to run either"

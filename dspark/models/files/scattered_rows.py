@@ -1,0 +1,88 @@
+"""Reads a few rows at a time of a mapped matrix that may be larger than memory.
+
+The mapping tells the system which pages are wanted, but the rows are copied with positioned reads. A page fault would
+map a row's whole neighbourhood, up to 2 MB, and that would soon make the whole matrix count as this process's memory.
+Releasing those pages again costs several times as much as the reads.
+"""
+
+from __future__ import annotations
+
+import mmap
+import weakref
+from collections.abc import Sequence
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dspark import system
+
+
+class _File:
+    """A file that is both mapped and open. `mapping` must cover all of it."""
+
+    def __init__(self, mapping: np.memmap) -> None:
+        assert isinstance(mapping.base, mmap.mmap)
+        self.address = mapping.ctypes.data
+        self._memory = mapping.base
+        self._stream = open(str(mapping.filename), "rb", buffering=0)  # noqa: SIM115
+        weakref.finalize(self, self._stream.close)
+
+    def request(self, offset: int, size: int) -> None:
+        """Have the disk read the pages of these bytes and no others, without waiting."""
+        system.read_ahead(self._memory, self.address, offset - offset % mmap.PAGESIZE, offset + size)
+
+    def read(self, offset: int, size: int) -> bytes:
+        data = system.read_at(self._stream.fileno(), offset, size)
+        if len(data) < size:
+            raise OSError(f"{self._stream.name} has become shorter since it was opened: restore it, and start again")
+        return data
+
+
+class ScatteredRows:
+    """A matrix of bytes, whose `shards` follow each other. They lie in mapped files, or all in ordinary memory."""
+
+    def __init__(self, shards: Sequence[NDArray[np.uint8]]) -> None:
+        self._shards = shards
+        self._row_bytes: int = shards[0].shape[1]
+        self._first_rows = np.cumsum([0, *map(len, shards)])
+        self._files = _open_files(shards)
+        self._file_offsets = np.array([shards[n].ctypes.data - file.address for n, file in enumerate(self._files)])
+
+    def gather(self, indices: NDArray[np.int64]) -> NDArray[np.uint8]:
+        """Return a copy of these rows. The disk gets the requests for all of them before the first is waited for."""
+        distinct, places = np.unique(indices, return_inverse=True)
+        shard_numbers = np.searchsorted(self._first_rows, distinct, side="right") - 1
+        rows_in_shard = distinct - self._first_rows[shard_numbers]
+        if not self._files:
+            pairs = zip(shard_numbers, rows_in_shard, strict=True)
+            return np.stack([self._shards[number][row] for number, row in pairs])[places]
+        size = self._row_bytes
+        offsets = (self._file_offsets[shard_numbers] + rows_in_shard * size).tolist()
+        reads = [(self._files[number], offset) for number, offset in zip(shard_numbers.tolist(), offsets, strict=True)]
+        for file, offset in reads:
+            file.request(offset, size)
+        data = b"".join([file.read(offset, size) for file, offset in reads])
+        return np.frombuffer(data, np.uint8).reshape(-1, size)[places]
+
+
+def _open_files(shards: Sequence[np.ndarray]) -> list[_File]:
+    """Return the file of each shard, and open none twice. The result is empty unless all shards are mapped."""
+    by_address: dict[int, _File] = {}
+    files = []
+    for mapping in map(_mapping_of, shards):
+        if mapping is None:
+            return []
+        if mapping.ctypes.data not in by_address:
+            by_address[mapping.ctypes.data] = _File(mapping)
+        files.append(by_address[mapping.ctypes.data])
+    return files
+
+
+def _mapping_of(data: np.ndarray) -> np.memmap | None:
+    """Return the mapping of the whole file that an array is a contiguous view of, if there is one."""
+    owner: object = data
+    while isinstance(owner, np.ndarray | memoryview):
+        if isinstance(owner, np.memmap) and isinstance(owner.base, mmap.mmap):
+            return owner if data.flags.c_contiguous and not owner.offset else None
+        owner = owner.base if isinstance(owner, np.ndarray) else owner.obj
+    return None
