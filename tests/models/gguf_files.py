@@ -14,7 +14,7 @@ from dspark.random_models.tiny_pair import SPECIALS, hf_config, target_weights
 from dspark.targets.source import open_target
 
 _PAIRED = ("llama", "smollm3", "granite", "granitemoe")
-_KEYS = {
+KEYS = {
     "context_length": "max_position_embeddings",
     "embedding_length": "hidden_size",
     "block_count": "num_hidden_layers",
@@ -48,7 +48,7 @@ def write_converted(path, architecture, config, tensors, metadata, vocabulary=No
     `metadata` has further keys, and None leaves one out. `tensors` are pairs of a name, GGUF's or Hugging Face's, and
     floats or the bits of bf16.
     """
-    sizes = {key: config[field] for key, field in _KEYS.items() if field in config} | metadata
+    sizes = {key: config[field] for key, field in KEYS.items() if field in config} | metadata
     sizes = {key: value for key, value in sizes.items() if value is not None}
     (kind,) = (kind for kind, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture)
     names = gguf.get_tensor_name_map(kind, sizes["block_count"])

@@ -20,7 +20,7 @@ _JOINED = {
     "attn_qkv": ("attn_q", "attn_k", "attn_v"),
     "ffn_gate_up_exps": ("ffn_gate_exps", "ffn_up_exps"),
 }
-_KEYS = {
+KEYS = {
     "expert_count": "num_experts",
     "expert_used_count": "num_experts_per_tok",
     "expert_feed_forward_length": "moe_intermediate_size",
@@ -37,7 +37,7 @@ def write_gguf(directory, path, *, joined=False, keep=lambda name: True, metadat
     """Convert a multimodal directory with its MTP head. With `joined`, fuse every tensor that the converter can."""
     config = json.loads((directory / "config.json").read_text())["text_config"]
     architecture, layers = "qwen35moe" if "num_experts" in config else "qwen35", config["num_hidden_layers"]
-    keys = {key: config[field] for key, field in _KEYS.items() if field in config}
+    keys = {key: config[field] for key, field in KEYS.items() if field in config}
     keys |= {"block_count": layers + 1, "nextn_predict_layers": 1, "rope.dimension_count": config["head_dim"] // 4}
     keys["rope.dimension_sections"] = [*config["rope_parameters"]["mrope_section"], 0]
     keys["ssm.inner_size"] = config["linear_num_value_heads"] * config["linear_value_head_dim"]
@@ -61,7 +61,7 @@ def _converted(directory, config):
         name = re.sub(r"^mtp\.(\w+)\.weight", lambda found: f"blk.{layers}.nextn.{_HEAD[found[1]]}.weight", name)
         name = name.replace("mtp.layers.0", f"model.layers.{layers}")
         if "linear_attn" in name:
-            values = _tiled(name, values.squeeze(), config)
+            values = tiled(name, values.squeeze(), config)
             yield name.replace("dt_bias", "dt_proj.bias"), -np.exp(values) if "A_log" in name else values
         elif re.search(r"experts\.\d", name):
             apart.setdefault(re.sub(r"experts\.\d", "experts", name), []).append(values)
@@ -76,7 +76,7 @@ def _converted(directory, config):
     yield from ((name, np.stack(matrices)) for name, matrices in apart.items())
 
 
-def _tiled(name, values, config):
+def tiled(name, values, config):
     """The first value head of every key head comes first, then the second of each."""
     heads, size = config["linear_num_value_heads"], config["linear_value_head_dim"]
     order = np.arange(heads).reshape(config["linear_num_key_heads"], -1).T.ravel()

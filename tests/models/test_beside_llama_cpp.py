@@ -5,9 +5,12 @@ DSPARK_TEST_LLAMA_CPP names llama.cpp's sources, and DSPARK_TEST_LLAMA_SERVER th
 
 import json
 import os
+import re
 import subprocess
 import sys
 import urllib.request
+from contextlib import contextmanager
+from itertools import pairwise
 from pathlib import Path
 
 import numpy as np
@@ -16,11 +19,16 @@ import tokenizers
 import transformers
 
 from dspark.app.serving.local_worker import free_port
+from dspark.models.config import ModelConfigError
+from dspark.models.engines import register
+from dspark.models.engines.engine import Options
+from dspark.models.families import gguf_advice
 from dspark.models.segments import Segment
 from dspark.random_models import tiny_hybrid
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from tests.drafters.blocks.outside_drafters import rewrite
+from tests.models import tiny_qwen4
 from tests.models.family_cases import CASES, WRAPPERS, YARN, in_mxfp4, random_model, wrapped_model
 from tests.processes import wait_until
 
@@ -79,6 +87,10 @@ def converted(name, directory):
     tokenizer.save_pretrained(directory)
     if "qwen3.5" in name:  # for this type, transformers would take Qwen's split of texts, and the digest would change
         rewrite(directory, lambda config: {field: value for field, value in config.items() if field != "model_type"})
+    return run_converter(directory, options)
+
+
+def run_converter(directory, options):
     file = directory / "converted.gguf"
     command = [sys.executable, Path(SOURCES, "convert_hf_to_gguf.py"), directory, "--outtype", "f32", "--outfile", file]
     subprocess.run([*command, *options], check=True)
@@ -99,33 +111,26 @@ def logits_of(path):
     return model.forward(model.new_cache(1, 32), [Segment(0, 0, PROMPT)]).logits.astype(np.float64)
 
 
-@pytest.mark.parametrize("name", CONVERTED)
-def test_log_probabilities_are_those_of_llama_cpp(name, tmp_path):
-    file, port = converted(name, tmp_path), free_port()
-    options = [
-        "--host",
-        "127.0.0.1",
-        "--port",
-        str(port),
-        "-c",
-        "256",
-        "-t",
-        "1",
-        "-fa",
-        "off",
-        "-ctk",
-        "f32",
-        "-ctv",
-        "f32",
-    ]
+@contextmanager
+def llama_server(file):
+    """Yield the port of a server that computes in fp32."""
+    port = free_port()
+    options = f"--host 127.0.0.1 --port {port} -c 256 -t 1 -fa off -ctk f32 -ctv f32".split()
     server = subprocess.Popen([SERVER, "-m", str(file), *options])
     try:
         wait_until(lambda: ask(port, "health"))
-        asked = {"n_predict": 1, "temperature": 0, "n_probs": 20, "cache_prompt": False}
-        answers = [ask(port, "completion", {"prompt": PROMPT[:end], **asked}) for end in range(1, len(PROMPT) + 1)]
+        yield port
     finally:
         server.kill()
         server.wait()
+
+
+@pytest.mark.parametrize("name", CONVERTED)
+def test_log_probabilities_are_those_of_llama_cpp(name, tmp_path):
+    file = converted(name, tmp_path)
+    with llama_server(file) as port:
+        asked = {"n_predict": 1, "temperature": 0, "n_probs": 20, "cache_prompt": False}
+        answers = [ask(port, "completion", {"prompt": PROMPT[:end], **asked}) for end in range(1, len(PROMPT) + 1)]
     logits = logits_of(file)
     if "qwen3.5" in name:  # the converter reorders its value heads
         np.testing.assert_allclose(logits, logits_of(tmp_path), atol=1e-4)
@@ -148,3 +153,44 @@ def test_the_vocabulary_of_qwen_3_5_cuts_texts_as_published():
     wanted = [list(map(int, line.split())) for line in Path(f"{file}.out").read_text().splitlines()]
     assert len(wanted) > 40
     assert list(map(open_target(str(file)).tokenizer().encode, texts)) == wanted
+
+
+def converted_qwen4(directory, variant, **config_changes):
+    """Convert the tiny Qwen4. The converter knows only the class of Qwen3.8-Flash-Next."""
+    tokenizer = transformers.AutoTokenizer.from_pretrained(KNOWN_TOKENIZER)
+    # llama.cpp always renormalises the experts' weights, and needs n-gram embeddings as wide as a stream.
+    sizes = {"vocab_size": len(tokenizer), "norm_topk_prob": True, "ple_embed_dim": None}
+    tiny_qwen4.random_model(variant, **sizes).save_pretrained(directory)
+    tokenizer.save_pretrained(directory)
+    published = {"architectures": ["Qwen4ExpForCausalLM"], "layer_types": tiny_qwen4.SIZES["layer_types"]}
+    rewrite(directory, lambda config: config | published | config_changes)
+    return run_converter(directory, ["--no-mtp"])
+
+
+@pytest.mark.parametrize("variant", ["experts", "no-table", "flash-next"])
+def test_qwen4_gives_the_tokens_of_llama_cpp_where_attention_drops_blocks(variant, tmp_path):
+    file = converted_qwen4(tmp_path, variant, model_type="read_as_written")
+    with llama_server(file) as port:
+        asked = {"prompt": tiny_qwen4.TOKENS, "n_predict": 24, "temperature": 0, "return_tokens": True}
+        tokens = ask(port, "completion", asked)["tokens"]
+    assert len(tokens) == 24
+    text = tiny_qwen4.TOKENS + tokens
+    for engine in "torch", "packed":
+        model = register.choose(open_target(str(file)), Options(engine=engine, dtype="fp32")).load(256)
+        cache = model.new_cache(1, 256)
+        cuts = [0, *range(len(tiny_qwen4.TOKENS), len(text))]
+        segments = [Segment(0, start, text[start:end]) for start, end in pairwise(cuts)]
+        assert [model.forward(cache, [segment]).logits[-1].argmax() for segment in segments] == tokens, engine
+
+
+def test_the_file_that_the_converter_writes_for_a_qwen4_that_transformers_knows_is_refused(tmp_path):
+    with pytest.raises(ModelConfigError, match="compress_ratios is 0"):
+        open_target(str(converted_qwen4(tmp_path, "experts")))
+
+
+def test_the_advice_on_a_refused_checkpoint_names_the_text_generators_that_the_converter_knows():
+    source = Path(SOURCES, "conversion", "__init__.py").read_text()
+    text_models = source[source.index("TEXT_MODEL_MAP") : source.index("MMPROJ_MODEL_MAP")]
+    names = re.findall(r'"(\w+)(?:ForCausalLM|ForConditionalGeneration|LMHeadModel)":', text_models)
+    generates_no_text_alone = re.compile("T5|TTS|Music|YuE|Assistant|Eagle")
+    assert {name for name in names if not generates_no_text_alone.search(name)} == gguf_advice.CONVERTIBLE

@@ -73,6 +73,30 @@ def test_refusals_name_the_field(changes: dict[str, Any], named: str) -> None:
 
 
 @pytest.mark.parametrize(
+    ("changes", "would_run"),
+    [
+        ({"architectures": ["MixtralForCausalLM"]}, True),
+        ({"architectures": ["DeepseekV4ForCausalLM"]}, True),
+        ({"architectures": ["InternVLChatModel"], "text_config": {"architectures": ["InternLM3ForCausalLM"]}}, True),
+        ({"quantization_config": {"quant_method": "awq"}}, True),
+        ({"architectures": ["Qwen4MoeForCausalLM"], "quantization_config": {"quant_method": "fp8"}}, True),
+        ({"architectures": ["Qwen4ForCausalLM"], "quantization_config": {"quant_method": "fp8"}}, False),
+        ({"architectures": ["NemoChonkForCausalLM"]}, False),
+        ({"architectures": ["BertModel"]}, False),
+    ],
+)
+def test_a_refused_checkpoint_says_whether_its_gguf_would_run(changes: dict[str, Any], would_run: bool) -> None:
+    with pytest.raises(ModelConfigError, match="its GGUF should run" if would_run else "GGUF of it is unlikely to run"):
+        from_hf(hf_config() | changes)
+
+
+def test_a_damaged_config_is_not_answered_with_another_format() -> None:
+    with pytest.raises(ModelConfigError) as refusal:
+        from_hf(hf_config() | {"head_dim": 15})
+    assert "GGUF" not in str(refusal.value)
+
+
+@pytest.mark.parametrize(
     "field", ["vocab_size", "hidden_size", "num_hidden_layers", "num_attention_heads", "intermediate_size"]
 )
 def test_a_missing_field_is_named(field: str) -> None:

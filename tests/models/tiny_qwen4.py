@@ -3,10 +3,17 @@
 From position 35 on, attention drops blocks. `TOKENS` has the end token at several places, which cuts the n-grams.
 """
 
+import re
+
+import gguf
+import numpy as np
 import torch
 import transformers
 
+from dspark.models.files.ngram_table import GGUF_TABLE
 from dspark.random_models import tiny_hybrid
+from dspark.random_models.gguf_writer import new_gguf
+from tests.models import gguf_files, hybrid_files
 
 END_ID = 256
 TOKENS = [END_ID if n in (20, 57, 58, 101) else (37 * n * n + 11 * n + 5) % 251 for n in range(150)]
@@ -55,6 +62,31 @@ VARIANTS = {
     "dense": ("qwen4_text", {"intermediate_size": 96, "output_gate_type": None}),
     "flash-next": ("qwen4_exp_text", EXPERTS | TABLE | {"ngram_size": 2, "ple_conv_kernel_size": 3, "hc_count": 2}),
 }
+_GGUF_KEYS = {
+    "hyper_connection.count": "hc_count",
+    "hyper_connection.low_rank": "hc_lowrank",
+    "attention.indexer.head_count": "indexer_n_heads",
+    "attention.indexer.key_length": "indexer_head_dim",
+    "attention.indexer.top_k": "indexer_budget",
+    "ple.ngram_size": "ngram_size",
+    "ple.heads_per_ngram": "heads_per_ngram",
+    "ple.conv_kernel": "ple_conv_kernel_size",
+}
+_GGUF_NAMES = {
+    r"model\.layers": "blk",
+    r"\.(hc_|input_mix_weight_)": ".",
+    r"model\.hyper_connection_mixer\.": "output_hc_",
+    r"attn_hyper_connection\.": "hc_attn_",
+    r"mlp_hyper_connection\.": "hc_ffn_",
+    r"block_inject_weight": "inject",
+    r"ple\.(\w+?)(_proj)?\.": r"ple_\1.",
+    r"self_attn\.indexer\.(.)_layernorm": r"indexer.\1_norm",
+}
+_HASH_KEYS = {
+    "layer_multipliers": "ple.layer_multipliers",
+    "ngram_heads_offsets": "ple.head_offsets",
+    "ngram_heads_vocab_sizes": "ple.head_vocab_sizes",
+}
 
 
 def random_model(variant="experts", **changes):
@@ -89,3 +121,68 @@ def write(directory, variant="experts", **changes):
     model.save_pretrained(directory)
     tiny_hybrid._write_tokenizer(directory, model.config.vocab_size)
     return model
+
+
+def write_gguf(model, path, *, metadata=(), table=None):
+    """Write a MoE model as llama.cpp's converter does, but with no tensors joined.
+
+    `metadata` overrides keys, and None leaves one out. `table` is a function that adds the n-gram table to the writer,
+    in place of the model's. `test_beside_llama_cpp.py` has the converter itself.
+    """
+    config = model.config.to_dict() | {"eos_token_id": END_ID}
+    is_recurrent = [kind == "linear_attention" for kind in config["layer_types"]]
+    keys = {
+        key: config[field]
+        for key, field in (gguf_files.KEYS | hybrid_files.KEYS | _GGUF_KEYS).items()
+        if field in config
+    }
+    keys |= {
+        "ssm.inner_size": config["linear_num_value_heads"] * config["linear_value_head_dim"],
+        "attention.recurrent_layers": is_recurrent,
+        "attention.compress_ratios": [0 if one else config["indexer_compress_ratio"] for one in is_recurrent],
+        "rope.dimension_count": config["head_dim"] // 2,
+        "rope.dimension_sections": [3, 3, 2, 0],
+    }
+    names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.QWEN35MOE, len(is_recurrent))
+    tensors = {}
+    for name, values in model.state_dict().items():
+        if key := _HASH_KEYS.get(name.rpartition(".")[2]):
+            keys[key] = values.tolist()
+        elif name.endswith("ngram_embedding.weight"):
+            keys |= {"ple.layers": [config["ple_layer_ids"][0] - 1], "ple.eos_token_id": END_ID}
+            keys["embedding_length_per_layer_input"] = values.shape[1]
+            table = table or (lambda writer, rows=values: writer.add_tensor(GGUF_TABLE, rows.numpy()))
+        else:
+            for part_name, part in _converted(name, values.numpy(), config):
+                tensors[names.get_name(part_name, [".weight", ".bias"]) or _own_gguf_name(part_name)] = part
+    keys = {key: value for key, value in (keys | dict(metadata)).items() if value is not None}
+    with new_gguf(path, "qwen4exp", keys) as writer:
+        writer.add_eos_token_id(END_ID)
+        for name, values in tensors.items():
+            writer.add_tensor(name, np.ascontiguousarray(values))
+        if table:
+            table(writer)
+    return path
+
+
+def _own_gguf_name(name):
+    """Return GGUF's name for a tensor that Qwen3.5 lacks, since the `gguf` library does not know Qwen4."""
+    for pattern, replacement in _GGUF_NAMES.items():
+        name = re.sub(pattern, replacement, name)
+    return name
+
+
+def _converted(name, values, config):
+    layer = name.removeprefix("model.layers.").partition(".")[0]
+    if "linear_attn" in name:
+        values = hybrid_files.tiled(name, values.squeeze(), config)
+        yield name.replace("dt_bias", "dt_proj.bias"), -np.exp(values) if "A_log" in name else values
+    elif "index_qk_proj" in name:
+        yield f"blk.{layer}.indexer.q_proj.weight", values[: -config["indexer_head_dim"]]
+        yield f"blk.{layer}.indexer.k_proj.weight", values[-config["indexer_head_dim"] :]
+    elif name.endswith("experts.gate_up_proj"):
+        yield f"blk.{layer}.ffn_gate_up_exps.weight", values
+    elif name.endswith("experts.down_proj"):
+        yield f"blk.{layer}.ffn_down_exps.weight", values
+    else:
+        yield name, values + 1 if "norm" in name else values.squeeze()

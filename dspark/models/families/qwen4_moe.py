@@ -98,6 +98,8 @@ def _gguf_implied(raw: Fields) -> Fields:
             raise ModelConfigError(f"the GGUF metadata lacks qwen4exp.{key}")
     implied = {**qwen3_5.gguf_implied(raw), "output_gate_type": "sigmoid"}
     implied["indexer_compress_ratio"] = _block_tokens({**FAMILY.defaults, **raw, **implied})
+    if "shared_expert_intermediate_size" not in raw:
+        implied["shared_expert_intermediate_size"] = raw["intermediate_size"]
     if has_table:
         implied["ple_layer_ids"] = [layer + 1 for layer in raw["ple_layers"]]
         implied["ple_embed_dim"] = raw["ple_head_dim"] * (raw["ngram_size"] - 1) * raw["heads_per_ngram"]
