@@ -28,7 +28,7 @@ logger = logging.getLogger("dspark_spark.http.access")
 REQUEST_ID_HEADER = "x-request-id"
 OPEN_PATHS = frozenset(
     {"/health", "/ready", "/docs", "/openapi.json", "/", "/ui/page.js", "/ui/page.css"}
-    | {"/ui/answer.mjs", "/ui/markdown.mjs", "/ui/markdown-it/markdown-it.esm.min.mjs"}
+    | {"/ui/answer.mjs", "/ui/attachments.mjs", "/ui/markdown.mjs", "/ui/markdown-it/markdown-it.esm.min.mjs"}
 )
 """Load balancers ask these without a key, and so do browsers for the docs and the static files of the page."""
 
