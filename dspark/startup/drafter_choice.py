@@ -219,6 +219,8 @@ def _find_mtp_head(
     chosen_separately: bool,
 ) -> mtp.MtpSpec | None:
     """Return the target's MTP head, or None if it has no usable one."""
+    if finding.may_bundle(mtp.METHOD, target):  # only llama.cpp knows its layout
+        return None
     try:
         head = mtp.inside(target_name, target, revision)
     except NoHeadError:

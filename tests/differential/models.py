@@ -6,6 +6,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from dspark.random_models import tiny_gguf, tiny_pair
+from tests.drafters.mtp import qwen4_head
 from tests.drafters.on_llama_cpp import tiny
 from tests.indexer_models import write_indexer_model
 from tests.llama_cpp_models import write_qwen
@@ -58,6 +59,10 @@ def write_recurrent_gguf(folder):
         return write_qwen(folder)
 
 
+def write_qwen4(folder):
+    return qwen4_head.write_often_right(folder / "target", max_position_embeddings=MAX_POSITIONS)
+
+
 def with_sliding_window(write_drafter=None, **fields):
     """Return a model whose context is long enough for its ring buffers to wrap around."""
     return Model(write_sliding_window, write_drafter, contexts=(1100,), **fields)
@@ -93,6 +98,9 @@ MODELS = {
     "recurrent-mtp": Model(write_recurrent),
     "recurrent-mtp-two_ranks": Model(write_recurrent, ranks=2),
     "recurrent-draft_model": Model(write_recurrent, tiny_pair.write_sibling),
+    "qwen4-mtp": Model(write_qwen4),
+    "qwen4-mtp-two_ranks": Model(write_qwen4, ranks=2),
+    "qwen4-lookup": Model(write_qwen4, uses_prompt_lookup=True),
     "gguf-qwen-mtp": on_llama_cpp(write_recurrent_gguf),
     "gguf-glm-mtp": gguf_with_drafter("glm"),
     "gguf-step-mtp": gguf_with_drafter("step"),

@@ -21,7 +21,7 @@ from dspark.native.kernels import address_of
 from dspark.native.step_library import BLOCK, PANEL_COLUMNS, Matrix, Product, padded
 
 _EMBEDDING = "model.embed_tokens.weight"
-_NARROW = frozenset({"q", "k", "v", "attention_gate", "out", "gate", "up", "down", "head"})
+_NARROW = frozenset({"q", "k", "v", "attention_gate", "out", "gate", "up", "down", "head", "mixer"})
 
 
 class PackedMtp(PackedNetwork):
@@ -66,11 +66,11 @@ class PackedMtp(PackedNetwork):
     def forward(
         self, cache: PackedCache, segments: Sequence[Segment], before: np.ndarray, wanted: Sequence[int]
     ) -> np.ndarray:
-        hidden = self.run(cache, segments, logit_rows=wanted, before=before).hidden
+        result = self.run(cache, segments, logit_rows=wanted, before=before)
         if wanted:
-            self._product.x = address_of(hidden)
+            self._product.x = address_of(result.hidden)
             self._product.rows = len(wanted)
-        return hidden
+        return result.residual
 
     def logits(self, ids: Sequence[range]) -> Logits:
         work = self._product

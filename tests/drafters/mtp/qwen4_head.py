@@ -1,7 +1,5 @@
 """A tiny Qwen4 with an MTP head under the published names, and that head as transformers computes it."""
 
-import json
-
 import torch
 from safetensors.torch import load_file, save_file
 from transformers.modeling_layers import MtpModel
@@ -21,14 +19,15 @@ _INTO_THE_STREAMS = ("o_proj", "out_proj", "down_proj", "value_proj", "ple.conv1
 
 def write(directory, variant="experts", **changes):
     """Save the model with its head, and return the head as transformers' `MtpModel`."""
-    model = tiny_qwen4.write(directory, variant, mtp_num_hidden_layers=1, **changes)
+    model = tiny_qwen4.write(directory, variant, **changes)
+    model.config.num_mtp_layers = 1
+    model.config.mtp_layer_types = ["indexed_attention"]
     head = MtpModel(model, 1).train(False)
     weights = load_file(directory / "model.safetensors")
     for name, weight in tiny_qwen4.randomised(head.layers[0]).state_dict().items():
         module, _, rest = name.partition(".")
         weights[f"mtp.{_PUBLISHED_NAMES[module]}.{rest}"] = weight
     save_file(weights, directory / "model.safetensors", {"format": "pt"})
-    assert json.loads((directory / "config.json").read_text())["mtp_num_hidden_layers"] == 1
     return head
 
 
