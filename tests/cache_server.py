@@ -11,6 +11,7 @@ from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import Metrics
 from tests.rig import Rig, plain_settings
+from tests.scripted_images import ScriptedEncoder, Seeing, assemble, embed_spans, replace_image_tokens
 from tests.state_models import END, VOCAB, Hashing, Tokens, continuation
 
 STATE, LAYOUT = 1000, "hashes"
@@ -93,7 +94,9 @@ class Server(Rig):
     ):
         self.inner = Watched(cuts_anywhere, _STORED_PAIRS if files else set())
         self.model, self.memory = self.inner if rollback is None else StrictStates(self.inner, STATE, rollback), memory
-        settings = plain_settings(slots, context, enable_prefix_caching=True, prefix_cache_gib=memory / 2**30, **others)
+        self.model = self.wrap_model(self.model)
+        others = {"enable_prefix_caching": True} | others
+        settings = plain_settings(slots, context, prefix_cache_gib=memory / 2**30, **others)
         copies = (
             PromptLookupSettings(depth=min(depth, rollback or depth), searches_request_text=False)
             if rollback != 0
@@ -104,6 +107,9 @@ class Server(Rig):
             EngineRunner(Engine(self.model, Tokens(), settings, lookup_settings=copies, files=files), Metrics(8)),
             None,
         )
+
+    def wrap_model(self, model):
+        return model
 
     def ask(self, prompt, **params):
         reader = super().ask(prompt, **({"max_tokens": 3} | params))
@@ -121,4 +127,29 @@ class Server(Rig):
         self.inner.rows = 0
         reader = self.answer(prompt, **params)
         assert self.inner.rows == len(prompt) - reader.last.cached_tokens + len(reader.ids) - 1
+        return reader.last.cached_tokens
+
+
+class ImageServer(Server):
+    """A `Server` whose prompts may have images of its `encoder` among their tokens."""
+
+    def __init__(self, *arguments, needs_whole_spans=False, encoder=None, **options):
+        self.encoder = encoder or ScriptedEncoder(hidden_size=1)
+        self._needs_whole_spans = needs_whole_spans
+        super().__init__(*arguments, **options)
+
+    def wrap_model(self, model):
+        return Seeing(model, self._needs_whole_spans)
+
+    def ask(self, prompt, **params):
+        ids, images = assemble(prompt)
+        reader = super().ask(ids, images=images, **params)
+        reader.prompt = replace_image_tokens(ids, 0, embed_spans(images))
+        return reader
+
+    def cached(self, prompt, **params):
+        self.inner.rows = 0
+        reader = self.answer(prompt, **params)
+        assert reader.last.error is None
+        assert self.inner.rows == len(reader.prompt) - reader.last.cached_tokens + len(reader.ids) - 1
         return reader.last.cached_tokens

@@ -67,7 +67,9 @@ class DraftSlots:
     def open(self, slot: int, start: int = 0, start_digest: bytes = b"") -> None:
         """Forget whatever the slot held; its context begins at position `start`, after tokens of this digest."""
         self._contexts[slot] = _Context(start)
-        self._drafter.open(slot, (start, start_digest))
+        # The digest is the whole scope, because KV entries do not depend on `start`. For a draft model, each further
+        # image of a chat moves the start of the same text.
+        self._drafter.open(slot, start_digest)
 
     def close(self, slot: int) -> None:
         self._contexts[slot].peak_tokens = 0

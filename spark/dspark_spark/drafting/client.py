@@ -16,6 +16,7 @@ from dspark.drafters.draft_window import positions_read, window_of
 from dspark.models.segments import FINAL_NORM, Taps
 from dspark.startup.speculative import ResolvedDrafter
 from dspark_proto import Lane
+from dspark_spark.drafting.images import limit_salt
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.leases import DraftLease, DraftRequest, DraftRound, make_request
 from dspark_spark.drafting.reply_reader import Answers, ReplyReader
@@ -94,6 +95,7 @@ class DraftClient:
         salt: Hashable = None,
         owner: Hashable = None,
         held_back: bool = False,
+        text_start: int = 0,
     ) -> DraftLease:
         """Start drafting for a request, or resume it after `end`.
 
@@ -104,6 +106,9 @@ class DraftClient:
         `salt` stands for whatever the taps depend on besides the tokens, such as an adapter. A worker shares a cached
         prefix only between requests with the same `salt` and `owner`, whereas stored taps have no owner. With
         `held_back`, no worker learns of the request until something is sent for it.
+
+        For a prompt with images, `salt` comes from `images.add_images_to_salt`. A drafter without taps reads `tokens`
+        only from `text_start` on, so the caller can move the image tokens before that position to hide them.
         """
         self.last_session += 1
         # Ids are all that the match and greedy lanes use: their rows have one entry.
@@ -111,7 +116,8 @@ class DraftClient:
         lease = DraftLease(slot, self.last_session, seed, lane, support, temperature, _NO_TAPS, tokens)
         lease.may_resume = self._resumes
         if self.taps is None:
-            self.contexts.begin(lease, computed, (salt, owner))
+            lease.text_start = text_start
+            self.contexts.begin(lease, computed, (limit_salt(salt, 0), owner))
         else:
             self.taps.begin(lease, computed, salt, owner)
         self._held_back.add(slot)

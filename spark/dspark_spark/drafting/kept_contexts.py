@@ -17,6 +17,7 @@ import numpy as np
 from dspark.drafters.draft_window import Window
 from dspark.models.segments import Taps
 from dspark_proto import EMPTY_DIGEST, prefix_digest
+from dspark_spark.drafting.images import limit_salt
 from dspark_spark.drafting.leases import DraftLease
 from dspark_spark.drafting.scopes import Scopes
 from dspark_spark.drafting.tap_store import BLOCK, PagedTaps, TapStore
@@ -82,28 +83,37 @@ class KeptContexts:
         """
         ends = _block_digests(tokens)[1:]
         needed = range(self._first_read(length - 1) // BLOCK, len(ends))
-        return BLOCK * next((i for i in needed if self.store.find((salt, ends[i])) is None), len(ends))
+        return BLOCK * next((i for i in needed if self._find(salt, i, ends[i]) is None), len(ends))
 
     def part_of_block(self, lease: DraftLease, end: int) -> Taps | None:
         """A copy of the taps from the last multiple of `BLOCK` to `end`, unless they are gone."""
         first = end - end % BLOCK
         if lease.start <= first:
             return lease.taps[first:end].copy() if end <= lease.known else None
-        name = _block_digests(lease.tokens[: first + BLOCK])[-1]
-        block = self.store.find((self._kept[lease.slot].salt, name)) if first + BLOCK <= lease.known else None
-        return None if block is None else self.store.rows[block * BLOCK :][: end - first].copy()
+        if first + BLOCK > lease.known:
+            return None
+        return self.copy_cached_part(lease.tokens, end, self._kept[lease.slot].salt)
+
+    def copy_cached_part(self, tokens: Sequence[int], end: int, salt: Hashable = None) -> Taps | None:
+        """Return a copy of the taps from the last multiple of `BLOCK` to `end`, if their whole block is cached."""
+        index, count = divmod(end, BLOCK)
+        digests = _block_digests(tokens[: (index + 1) * BLOCK])[1:]
+        block = self._find(salt, index, digests[index]) if index < len(digests) else None
+        return None if block is None else self.store.rows[block * BLOCK :][:count].copy()
 
     def discard(self, tokens: Sequence[int], start: int, salt: Hashable = None) -> None:
         """The engine's prefix cache has lost these tokens from `start` on, so nobody can use their taps."""
-        for end in reversed(_block_digests(tokens)[start // BLOCK + 1 :]):
-            self.store.discard((salt, end))
+        digests = _block_digests(tokens)[1:]
+        for index in reversed(range(start // BLOCK, len(digests))):
+            self.store.discard(_block_key(salt, index, digests[index]))
 
     def begin(self, lease: DraftLease, computed: int, salt: Hashable, owner: Hashable = None) -> None:
         """Start the context of a request whose first `computed` positions will bring no taps."""
         kept = self._kept[lease.slot] = _Kept(lease, PagedTaps(self.store), PagedTaps(self.store), salt)
         lease.taps = kept.taps
         lease.opening = kept.opening
-        lease.scope = lease.start_digest = lease.digest = self._scope((salt, owner)) if self._scope else EMPTY_DIGEST
+        scope = self._scope((limit_salt(salt, 0), owner)) if self._scope else EMPTY_DIGEST
+        lease.scope = lease.start_digest = lease.digest = scope
         kept.floor = self._first_read(len(lease.tokens) - 1)
         self._move_window(kept)
         if computed:
@@ -142,7 +152,7 @@ class KeptContexts:
                 begin = lease.known - BLOCK
                 kept.name = prefix_digest(lease.tokens[begin : lease.known], kept.name) if self._scope else lease.digest
                 if begin >= lease.start:
-                    self.store.name(blocks[-1], (kept.salt, kept.name))
+                    self.store.name(blocks[-1], _block_key(kept.salt, begin // BLOCK, kept.name))
                     self._hold_opening(kept, begin, blocks[-1])
             if lease.start < kept.floor:
                 self._drop_before(kept, min(kept.floor, lease.known) // BLOCK)
@@ -166,7 +176,7 @@ class KeptContexts:
 
     def blocks_of(self, tokens: Sequence[int], salt: Hashable = None) -> list[int | None]:
         """Return the store's block for each full block of `tokens`, or None where it is not cached."""
-        return [self.store.find((salt, end)) for end in _block_digests(tokens)[1:]]
+        return [self._find(salt, index, digest) for index, digest in enumerate(_block_digests(tokens)[1:])]
 
     def is_needed(self, lease: DraftLease) -> bool:
         """Return whether any of the lease's taps lie inside the window, so that a worker needs them."""
@@ -176,6 +186,9 @@ class KeptContexts:
         kept = self._kept.pop(lease.slot)
         for taps in (kept.taps, kept.opening):
             taps.drop(len(taps.blocks))
+
+    def _find(self, salt: Hashable, index: int, digest: bytes) -> int | None:
+        return self.store.find(_block_key(salt, index, digest))
 
     def _hold_opening(self, kept: _Kept, position: int, block: int | None) -> None:
         """Hold `block` if it is the next one of the text's opening. A missing opening is never recomputed."""
@@ -198,15 +211,15 @@ class KeptContexts:
         digests = _block_digests(lease.tokens[:computed], lease.start_digest) if self._scope else names
         kept.name = names[last]
         for index in range(min(last, self.opening // BLOCK)):
-            self._hold_opening(kept, index * BLOCK, store.find((kept.salt, names[index + 1])))
-        partial = store.find((kept.salt, names[last + 1])) if last + 1 < len(names) else None
+            self._hold_opening(kept, index * BLOCK, self._find(kept.salt, index, names[index + 1]))
+        partial = self._find(kept.salt, last, names[last + 1]) if last + 1 < len(names) else None
         if rest and partial is None:
             kept.taps.first_block = last
             lease.start = lease.known = computed
             lease.start_digest = lease.digest = prefix_digest(lease.tokens[last * BLOCK : computed], digests[last])
             return
         first = last
-        while first * BLOCK > kept.floor and (block := store.find((kept.salt, names[first]))) is not None:
+        while first * BLOCK > kept.floor and (block := self._find(kept.salt, first - 1, names[first])) is not None:
             store.hold(block)
             kept.taps.blocks.append(block)
             first -= 1
@@ -251,6 +264,11 @@ class KeptContexts:
             lease.start_digest = prefix_digest(lease.tokens[lease.start : start], lease.start_digest)
             lease.restart |= lease.start < kept.floor
             lease.start = start
+
+
+def _block_key(salt: Hashable, index: int, digest: bytes) -> Hashable:
+    """Return the store's key for block `index` of a text. `digest` covers the tokens up to that block's end."""
+    return limit_salt(salt, (index + 1) * BLOCK), digest
 
 
 def _block_digests(tokens: Sequence[int], scope: bytes = EMPTY_DIGEST) -> list[bytes]:

@@ -77,6 +77,9 @@ class DraftLease:
     start_digest: bytes = EMPTY_DIGEST
     """The digest of the tokens before `start`, starting from `scope`."""
     scope: bytes = EMPTY_DIGEST
+    text_start: int = 0
+    """The position at which the text begins for a drafter without taps. Earlier tokens are neither sent nor digested.
+    """
     opening: TapRows | None = None
     """The taps of the first `opening_rows` positions, which the drafter reads however late `start` is."""
     opening_rows: int = 0

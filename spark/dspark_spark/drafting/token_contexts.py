@@ -23,12 +23,13 @@ class TokenContexts:
 
     def begin(self, lease: DraftLease, computed: int, salt: Hashable) -> None:
         lease.scope = lease.start_digest = lease.digest = self._scope(salt)
+        lease.start = lease.known = lease.text_start
         self._move_window(lease)
         lease.restart = False  # no worker has it yet
 
     def extend(self, lease: DraftLease, *taps: Taps) -> None:
         """The context is all tokens but the last, whatever the engine has computed of them."""
-        end = len(lease.tokens) - 1
+        end = max(lease.text_start, len(lease.tokens) - 1)
         lease.digest = prefix_digest(lease.tokens[lease.known : end], lease.digest)
         lease.known = end
         self._move_window(lease)

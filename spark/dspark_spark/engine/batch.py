@@ -58,12 +58,14 @@ class Batch:
         segments = []
         for sequence, proposal in self.decoding:
             drafts = proposal.tokens if proposal else ()
-            segments.append(Segment(sequence.slot, sequence.anchor_position, (sequence.tokens[-1], *drafts)))
+            tokens = (sequence.tokens[-1], *drafts)
+            segments.append(Segment(sequence.slot, sequence.anchor_position, tokens, None, sequence.image_spans))
         for sequence, chunk in self.prefilling:
             start = sequence.computed
             end = sequence.computed + chunk
             rollback_floor = min([end, *sequence.checkpoints[:1]])  # the next checkpoint's state must stay available
-            segments.append(Segment(sequence.slot, start, sequence.tokens[start:end], rollback_floor))
+            chunk_tokens = sequence.tokens[start:end]
+            segments.append(Segment(sequence.slot, start, chunk_tokens, rollback_floor, sequence.image_spans))
         return segments
 
     def logit_rows(self) -> list[int]:

@@ -9,6 +9,7 @@ from dspark.models.segments import Taps
 from dspark.startup.speculative import ResolvedDrafter
 from dspark_proto import Lane
 from dspark_spark.drafting.client import DraftClient
+from dspark_spark.drafting.images import ShiftedTokens
 from dspark_spark.drafting.source import DraftSource
 from dspark_spark.drafting.tap_store import BLOCK, TapStore
 from dspark_spark.engine.lanes import MATCH_DRAFT_TEMPERATURE
@@ -50,15 +51,20 @@ class DraftContexts:
         """Give the request a lease, if it wants drafts. What it has computed already gets its taps from the cache."""
         if sequence.request.speculate:
             last = sequence.last_taps
+            text_tokens = sequence.text_tokens if self.client.taps is None else None
+            text_start = 0 if text_tokens is None else len(sequence.tokens) - len(text_tokens)
+            if not self._caches:
+                salt = self.client.last_session  # a unique salt: workers share nothing
             sequence.lease = self.client.begin(
                 sequence.slot,
-                sequence.tokens,
+                sequence.tokens if text_tokens is None else ShiftedTokens(text_tokens, text_start),
                 lane=sequence.lane,
                 temperature=self._draft_temperature(sequence),
                 seed=sequence.seed,
                 computed=sequence.computed - (0 if last is None else len(last)),
-                salt=salt if self._caches else self.client.last_session,  # a unique salt: workers share nothing
+                salt=sequence.images.salt_taps(salt),
                 held_back=True,
+                text_start=text_start,
             )
             if last is not None:
                 self.extend(sequence, last)

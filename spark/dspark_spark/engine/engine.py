@@ -30,6 +30,7 @@ from dataclasses import dataclass, replace
 
 from dspark.drafters.draft_window import max_cached_taps
 from dspark.errors import GroupBrokenError, UserError
+from dspark.images.interface import ImageError
 from dspark.models.description import Description
 from dspark.models.saved import TRANSFER_BLOCK, pool_slack
 from dspark.models.segments import Target
@@ -55,6 +56,8 @@ from dspark_spark.engine.cache.window_cache import WindowCache
 from dspark_spark.engine.draft_contexts import DraftContexts
 from dspark_spark.engine.draft_rounds import DraftRounds
 from dspark_spark.engine.events import Cancel, Event, Stage, StageOutput, Submit
+from dspark_spark.engine.image_embeddings import EMBEDDING_BUDGET_BYTES, ImageEmbeddings
+from dspark_spark.engine.image_layout import lay_out_images
 from dspark_spark.engine.mask_waits import select_with_ready_masks
 from dspark_spark.engine.pacing.depth import DepthPlanner
 from dspark_spark.engine.pacing.early_stop import cut_proposals, within_grammar
@@ -106,6 +109,8 @@ class EngineSettings:
     transfer_time_share: float = 0.5
     """The time that KV transfers may take between two steps, as a share of a forward pass. One piece is always allowed.
     """
+    embedding_budget_bytes: int = EMBEDDING_BUDGET_BYTES
+    """The memory for the embeddings of images."""
 
     def __post_init__(self) -> None:
         if self.kv_cache_tokens is not None and self.kv_cache_tokens < self.max_context:
@@ -226,6 +231,12 @@ class Engine:
         self._cache_config = cache_config
         self._earlier_counts = PrefixCounts()
         self.scheduler = Scheduler(self._on_start, self._on_stop)
+        self.embeddings = ImageEmbeddings(
+            settings.embedding_budget_bytes,
+            settings.prefill_chunk,
+            self.scheduler.list_requests,
+            keeps_unused=settings.enable_prefix_caching,
+        )
         self.disk_tier: DiskTier | None = None
         self.has_target = False
         self.attach_target(model)
@@ -338,6 +349,7 @@ class Engine:
         output.outbox += [(event.sink, end) for event in self._arrived if isinstance(event, Submit)]
         scheduler.waiting.clear()
         self._arrived.clear()
+        self.embeddings.cancel_all()
         if self._answers is not None:
             self._answers.close()
         self._report({})
@@ -346,7 +358,7 @@ class Engine:
     # The stages. Each returns the next one.
 
     def _admit(self) -> Stage:
-        """Handle new requests and cancellations in their order, poll the link, schedule, and advance KV transfers."""
+        """Handle new requests and cancellations in order, poll the link, schedule, and advance transfers and images."""
         while self._arrived:
             event = self._arrived[0]  # it stays until it is dealt with, so that `shut_down` can find it
             if isinstance(event, Cancel):
@@ -361,10 +373,13 @@ class Engine:
             self.link.pump()
         has_transfer_time = self._transfers.grant_piece(now_s)
         self.scheduler.admit(has_transfer_time)
+        if self.embeddings.has_work:
+            self._advance_embeddings()
         if self._tally.discards:
             self._report({})  # there may be no further step to count the drafts of cancelled requests
         if not self.scheduler.ready():
             self._output.awaits_disk = self._transfers.awaits_disk
+            self._output.awaits_encoder = self._awaits_only_encoder()
             return Stage.ADMIT
         return Stage.ASK if self._transfers.try_end_gap(now_s) else Stage.ADMIT
 
@@ -489,28 +504,40 @@ class Engine:
         context = self.settings.max_context
         try:
             sequence = new_sequence(
-                event.request, self.tokenizer, target.vocab_size, context, self._lookup_settings, target.suppressed_ids
+                event.request,
+                self.tokenizer,
+                target.vocab_size,
+                context,
+                self._lookup_settings,
+                target.suppressed_ids,
+                lay_out_images(event.request, target),
             )
             self.scheduler.add(sequence, event.sink)
         except ValueError as error:
-            end = Delta(finish_reason=FINISH_ERROR, error=str(error), refused=isinstance(error, PolicyError))
-            self._output.outbox.append((event.sink, end))
+            refused = isinstance(error, PolicyError | ImageError)
+            self._output.outbox.append(
+                (event.sink, Delta(finish_reason=FINISH_ERROR, error=str(error), refused=refused))
+            )
 
     def _on_start(self, sequence: Sequence) -> None:
-        """Set up drafting and the disk tier for a request that has got a slot, for the first time or again."""
+        """Set up drafting, the disk tier and images for a request that has got a slot, for the first time or again."""
         if self.contexts is not None:
             self.contexts.begin(sequence, sequence.request.cache_salt)
         if self._answers is not None:
             self._answers.begin(sequence)
         if self.disk_tier is not None:
             self.disk_tier.add_request(sequence)
+        if sequence.images:
+            self.embeddings.add_request(sequence)
 
     def _on_stop(self, sequence: Sequence, preempted: bool = False) -> None:
-        """End the drafting and loading of a request that is about to lose its slot."""
+        """End the drafting, loading and encoding of a request that is about to lose its slot."""
         if preempted:
             self._tally.preemptions += 1
         if self.disk_tier is not None:
             self.disk_tier.stop_loading(sequence)
+        if sequence.images:
+            self.embeddings.remove_request(sequence)
         self.rounds.leave(sequence, self._tally)
         if self.contexts is not None:
             if isinstance(self.cache, StateCache):
@@ -594,15 +621,33 @@ class Engine:
             sequence, sink = waiting
             self._output.outbox.append((sink, replace(end, stats=sequence.stats())))
 
-    def _finish(self, sequence: Sequence, end: Delta) -> None:
-        """Free everything that the request holds, and tell its client."""
+    def _finish(self, sequence: Sequence, end: Delta, *, is_kv_sound: bool = False) -> None:
+        """Free everything that the request holds, and tell its client.
+
+        After an error its KV entries may be NaN, so they stay cached only with `is_kv_sound`.
+        """
         self._on_stop(sequence)
         if sequence.lookup is not None and end.finish_reason != FINISH_ERROR:
             sequence.lookup.finish()
-        sink = self.scheduler.release(sequence, keep=end.finish_reason != FINISH_ERROR)  # KV entries may be NaN
+        sink = self.scheduler.release(sequence, keep=is_kv_sound or end.finish_reason != FINISH_ERROR)
         self._output.outbox.append((sink, replace(end, stats=sequence.stats())))
 
     # Helpers for the whole step.
+
+    def _advance_embeddings(self) -> None:
+        """Give the requests the embeddings that are ready, and end those whose images cannot be encoded."""
+        for sequence, error in self.embeddings.advance(self.model.description):
+            refused = isinstance(error, ImageError)
+            if not refused:
+                logger.error("a request ends: %s", str(error))
+            end = Delta(finish_reason=FINISH_ERROR, error=str(error), refused=refused)
+            self._finish(sequence, end, is_kv_sound=True)
+
+    def _awaits_only_encoder(self) -> bool:
+        """Return whether all running requests wait for embeddings, and the prefix cache has nothing to do."""
+        running = self.scheduler.sequences()
+        is_cache_busy = self._transfers.has_work or self.cache.transfers.busy
+        return bool(running) and all(sequence.awaits_image for sequence in running) and not is_cache_busy
 
     def _shrink_batch(self, batch: Batch) -> None:
         """Fail the largest request of a pass that ran out of memory, and take out all that cannot repeat the pass."""

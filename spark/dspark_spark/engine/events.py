@@ -58,6 +58,8 @@ class StageOutput:
     """The counts and times for the metrics."""
     awaits_disk: bool = False
     """Whether only a new event or the disk tier's threads can give the engine something to do."""
+    awaits_encoder: bool = False
+    """Whether only a new event or the end of an image's encoding can give the engine something to do."""
 
     @property
     def deltas(self) -> list[tuple[Sink, Delta]]:

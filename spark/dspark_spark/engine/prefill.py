@@ -20,10 +20,13 @@ class PrefillPlanner:
 
     `cuts_anywhere` and `rollback` are those of the target's `Description`. Without `cuts_anywhere` a prompt is always
     cut at the same positions, because a text must not depend on the other requests in its batch.
+
+    An image span that the target needs whole may exceed the budget. It is then the only chunk of a prompt in its step.
     """
 
     def __init__(self, budget_tokens: int, cuts_anywhere: bool, rollback: int) -> None:
         self._budget_tokens = budget_tokens
+        self._cuts_anywhere = cuts_anywhere
         self._rollback = rollback
         self._small_chunk_tokens = max(1, budget_tokens // SMALL_CHUNK_DIVISOR) if cuts_anywhere else budget_tokens
         self._scored_chunk_tokens = self._small_chunk_tokens
@@ -60,11 +63,27 @@ class PrefillPlanner:
             else:
                 max_chunk = self._budget_tokens
             chunk = self._cut_at_checkpoint(sequence, min(max_chunk, sequence.to_prefill))
-            if chunk <= tokens_left:
+            if sequence.images:
+                chunk = self._fit_to_images(sequence, sequence.computed + chunk) - sequence.computed
+            if chunk <= tokens_left or not chunks:
                 tokens_left -= chunk
                 chunks.append((sequence, chunk))
         self._passed_over = None if any(sequence is oldest for sequence, _ in chunks) else oldest.arrival
         return sorted(chunks, key=lambda chunk: chunk[0].arrival)
+
+    def _fit_to_images(self, sequence: Sequence, end: int) -> int:
+        """Return where a chunk that would go up to `end` must end, so that it has its embeddings and splits no span."""
+        start = sequence.computed
+        if not self._cuts_anywhere:  # a span may have moved the last cut, but the next one has its fixed place again
+            end = min(end, start - start % self._budget_tokens + self._budget_tokens)
+        if sequence.missing_image_start is not None:
+            end = min(end, sequence.missing_image_start)
+        if sequence.checkpoints and sequence.checkpoints[0] < sequence.images.end:
+            end = min(end, sequence.checkpoints[0])  # a rollback may repeat tokens, but has no embeddings
+        span = sequence.images.find_split_span(end)
+        if span is None:
+            return end
+        return span.start if span.start > start else span.end
 
     def _cut_at_checkpoint(self, sequence: Sequence, chunk: int) -> int:
         """End the chunk at the next checkpoint, unless a rollback can recover that state after the whole chunk."""

@@ -18,7 +18,7 @@ class RequestQueue:
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._items: queue.SimpleQueue[Submit | Cancel] = queue.SimpleQueue()
+        self._items: queue.SimpleQueue[Submit | Cancel | None] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self._pending = 0
         self._closed = False
@@ -39,15 +39,19 @@ class RequestQueue:
             if not self._closed:
                 self._items.put(Cancel(request_id))
 
+    def wake(self) -> None:
+        """End the wait of the current or the next `receive`."""
+        self._items.put(None)
+
     def receive(self, wait_s: float) -> list[Submit | Cancel]:
         """Return everything that has come in, waiting up to `wait_s` for the first."""
-        items: list[Submit | Cancel] = []
+        items: list[Submit | Cancel | None] = []
         if wait_s:
             with suppress(queue.Empty):
                 items.append(self._items.get(timeout=wait_s))
         while not self._items.empty():
             items.append(self._items.get_nowait())
-        return items
+        return [item for item in items if item is not None] if items else []
 
     def ended(self) -> None:
         """Record that one request has got its last delta."""

@@ -59,6 +59,7 @@ class EngineRunner:
         self._tasks = TargetTasks(core)
         self.trace = RoundTrace()
         self._inbox = RequestQueue(core.settings.queue_limit + core.settings.slots)
+        core.embeddings.on_encoded = self._inbox.wake
         self._reporter = LinkReporter(metrics)
         self._unread: deque[StageOutput] = deque()
         self._deltas: deque[tuple[Sink, Delta]] = deque()
@@ -119,7 +120,10 @@ class EngineRunner:
         core = self.core
         output = self._run_stage(self._inbox.receive(self._busy_wait_s if core.has_work else IDLE_WAIT_S))
         has_pass = output.stage is not Stage.ADMIT
-        self._busy_wait_s = DISK_WAIT_S if output.awaits_disk else 0.0
+        if output.awaits_encoder:
+            self._busy_wait_s = IDLE_WAIT_S  # the encoder ends this wait when it has finished an image
+        else:
+            self._busy_wait_s = DISK_WAIT_S if output.awaits_disk else 0.0
         while output.stage is not Stage.ADMIT:
             output = self._run_stage(())
             if output.stage is Stage.READ:

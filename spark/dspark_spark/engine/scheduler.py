@@ -94,6 +94,10 @@ class Scheduler:
     def sequences(self) -> list[Sequence]:
         return [sequence for sequence, _ in self.running.values()]
 
+    def list_requests(self) -> list[Sequence]:
+        """Return the running and the waiting requests."""
+        return [sequence for sequence, _ in (*self.running.values(), *self.waiting)]
+
     def locate_session(self, session: int) -> tuple[int, int] | None:
         """Return the slot and the number of committed KV entries of the decoding request with this lease.
 
@@ -105,10 +109,12 @@ class Scheduler:
         return None
 
     def ready(self) -> list[Sequence]:
-        """Return the running requests that do not wait for the prefix cache."""
+        """Return the running requests that wait neither for the prefix cache nor for the image encoder."""
         is_blocked = self._cache.transfers.is_blocked
         return [
-            sequence for sequence, _ in self.running.values() if not (sequence.loading or is_blocked(sequence.slot))
+            sequence
+            for sequence, _ in self.running.values()
+            if not (sequence.loading or sequence.awaits_image or is_blocked(sequence.slot))
         ]
 
     def add(self, sequence: Sequence, sink: Sink) -> None:

@@ -30,7 +30,7 @@ def score(step: Step, reader: LogprobReader) -> None:
     for sequence, rows in step.batch.scored() if step.batch.prefilling else ():
         start = sequence.computed
         top = sequence.request.params.prompt_logprobs or 0
-        following = sequence.tokens[start + 1 : start + 1 + len(rows)]
+        following = list(sequence.request.prompt_ids[start + 1 : start + 1 + len(rows)])
         try:
             sequence.prompt_logprobs[start:] = _read(reader, logits, row, following, top)
         except LogitsError as error:

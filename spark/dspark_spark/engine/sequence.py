@@ -7,7 +7,7 @@ import secrets
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 
-from dspark.models.segments import Taps
+from dspark.models.segments import ImageSpan, Taps
 from dspark.sampling.logit_edits import EditState, LogitEdits, first_state
 from dspark.sampling.logprobs import TokenLogprob
 from dspark.sampling.philox import Keys
@@ -17,6 +17,7 @@ from dspark_proto import Lane
 from dspark_proto.native import maker
 from dspark_spark.drafting.leases import DraftLease
 from dspark_spark.engine.api import NO_STATS, Delta, GenerateRequest, SamplingParams, SpeculationStats, TokenForcer
+from dspark_spark.engine.image_layout import NO_IMAGES, ImageLayout
 from dspark_spark.engine.lanes import choose_lane
 from dspark_spark.engine.prompt_lookup.proposer import LookupProposer, Prediction
 from dspark_spark.engine.text import EngineTokenizer, Pushed, TextStream
@@ -59,7 +60,10 @@ class Sequence:
     text: TextStream
     seed: int
     tokens: list[int]
-    """The prompt and the committed tokens. During decoding, the last one is the anchor."""
+    """The prompt and the committed tokens. During decoding, the last one is the anchor.
+
+    Image tokens have placeholders, which mean nothing to the target (see `ImageLayout.fill_image_tokens`).
+    """
     context_limit: int
     edits: EditState | None = None
     """The state of the logit edits. It may lag the committed tokens, until `edit_state` updates it."""
@@ -97,6 +101,15 @@ class Sequence:
     """Whether the cached prefix could not be brought into the last slot, so that the next attempt takes no hit."""
     loading: bool = False
     """Whether the request is blocked while its prefix is loaded from disk."""
+    images: ImageLayout = NO_IMAGES
+    text_tokens: list[int] | None = None
+    """`tokens` without the image tokens, or None if there are none. Prompt lookup and draft models read these."""
+    image_spans: tuple[ImageSpan, ...] = ()
+    """The spans of all images, of which those that the next chunks need have their embeddings."""
+    missing_image_start: int | None = None
+    """The position of the first image that the prefill needs and whose embeddings are not ready."""
+    awaits_image: bool = False
+    """Whether the request is blocked until the encoder has finished that image."""
 
     @property
     def prompt_length(self) -> int:
@@ -192,6 +205,8 @@ class Sequence:
         if pushed is not None:
             del run[pushed.kept_count :]
         self.tokens += run
+        if self.text_tokens is not None:
+            self.text_tokens += run
         for committed in run if self.token_forcer is not None else ():
             self.token_forcer = self.token_forcer and self.token_forcer.after(committed)
         self.catching_up = len(run) > accepted + 1
@@ -228,6 +243,7 @@ def new_sequence(
     max_context: int,
     lookup_settings: PromptLookupSettings | None = None,
     suppressed: Iterable[int] = (),
+    images: ImageLayout = NO_IMAGES,
 ) -> Sequence:
     """Make the sequence of a request. Raises ValueError for one that the endpoint should not have let through."""
     params = request.params
@@ -239,25 +255,31 @@ def new_sequence(
     if min(params.max_tokens, params.logprobs or 0, params.prompt_logprobs or 0) < 0:
         raise ValueError("max_tokens, logprobs and prompt_logprobs must not be negative")
     budget = replace(params, max_tokens=min(params.max_tokens, max_context - len(prompt)))
+    tokens = images.fill_image_tokens(prompt, vocab, tokenizer.eos_ids)
+    text_tokens = images.remove_image_tokens(prompt) if images else tokens
+    text_request = replace(request, prompt_ids=tuple(text_tokens)) if images else request
     sequence = Sequence(
         request=request,
         slot=NO_SLOT,
         policy=sampling_policy(params),
         text=TextStream(tokenizer, budget, tokenizer.eos_ids),
         seed=request_seed(params.seed, request.choice),
-        tokens=list(prompt),
+        tokens=tokens,
         context_limit=max_context,
         lane=choose_lane(request.lane, params.temperature, seeded=params.seed is not None),
-        edits=first_edits(request, tokenizer.eos_ids, vocab, suppressed),
+        edits=first_edits(text_request, tokenizer.eos_ids, vocab, suppressed),
         token_forcer=params.token_forcer,
         prefill_end=len(prompt),
+        images=images,
+        text_tokens=text_tokens if images else None,
+        image_spans=images.spans,
     )
     if predicted := request.prediction:
         if not 0 <= min(predicted) <= max(predicted) < vocab:
             raise ValueError(f"the prediction has a token id outside the vocabulary of {vocab}")
-        sequence.prediction = Prediction(predicted, sequence.tokens, len(prompt))
+        sequence.prediction = Prediction(predicted, text_tokens, len(text_tokens))
     if request.speculate and lookup_settings is not None and (lookup_settings.searches_request_text or predicted):
-        sequence.lookup = LookupProposer(lookup_settings, sequence.tokens, len(prompt), sequence.prediction)
+        sequence.lookup = LookupProposer(lookup_settings, text_tokens, len(text_tokens), sequence.prediction)
     sequence.keys()  # a seed outside its range is refused here, not in the middle of a batch
     return sequence
 

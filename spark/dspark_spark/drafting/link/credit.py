@@ -96,7 +96,9 @@ class ContextCredit:
 
     def origin(self, lease: DraftLease) -> tuple[int, bytes]:
         """Where a new context of the lease begins, and the digest before that."""
-        return (0, lease.scope) if self._takes_whole_text() else (lease.start, lease.start_digest)
+        if self._takes_whole_text():
+            return lease.text_start, lease.scope
+        return lease.start, lease.start_digest
 
     def restart(self, lease: DraftLease, cause: Cause) -> bool:
         """RESET the slot: its context is empty, and gets all the taps that the lease still has."""

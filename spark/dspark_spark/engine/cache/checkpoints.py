@@ -51,6 +51,8 @@ class CheckpointPolicy:
         new_message_start = max([hit, *positions[:-1]])
         if length - new_message_start > LONG_MESSAGE_STRIDES * self.stride_tokens:
             positions.append(length - self.stride_tokens)
+        # Another question about the last message's images must not compute them again.
+        positions += text.images.list_cut_ends(new_message_start, length - 1)[-1:]
         if not self.cuts_anywhere:
             positions.append(length)  # otherwise a last message that ends shortly before a cut costs a whole chunk
         closest = max(matches, key=lambda other: (matches[other], other.last_used), default=CachedText())

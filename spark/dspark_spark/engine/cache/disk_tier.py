@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
+from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -24,7 +25,7 @@ from dspark.models.segments import RecurrentTarget, SavingTarget, Target
 from dspark.process.device_health import if_memory_allows
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.disk_writer import MAX_FILES_IN_FLIGHT, MIN_TOKENS, DiskWriter
-from dspark_spark.engine.cache.index import CachedText, round_down
+from dspark_spark.engine.cache.index import CachedText
 from dspark_spark.engine.cache.prefix_cache import PrefixCache
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
 from dspark_spark.engine.cache.prefix_names import KV, STATE, TAPS, PrefixFile, PrefixNames
@@ -133,12 +134,12 @@ class DiskTier:
 
     def _match(self, sequence: Sequence, text: CachedText) -> list[PrefixFile]:
         """Return the files of the longest hit in loading order, or none if it adds fewer than `MIN_TOKENS`."""
-        alignment = self._cache.hit_alignment
-        kv_files = self._names.find_chain(KV, text, sequence.computed, round_down(sequence.max_hit_tokens, alignment))
+        max_hit = self._cache.align_hit(sequence, sequence.max_hit_tokens)
+        kv_files = self._names.find_chain(KV, text, sequence.computed, max_hit)
         if not kv_files:
             return []
         tap_files, end = self._match_taps(sequence, text, kv_files[-1].end)
-        for hit in range(round_down(end, alignment), sequence.computed + MIN_TOKENS - 1, -alignment):
+        for hit in self._list_hits(sequence, end):
             state_files = [self._names.find_file(STATE, text, hit - BLOCK, hit)] if self._recurrent else []
             if state_files and state_files[0].end != hit:
                 continue
@@ -148,6 +149,13 @@ class DiskTier:
             )  # within a piece, the taps stay before the KV entries
             return state_files + used
         return []
+
+    def _list_hits(self, sequence: Sequence, end: int) -> Iterator[int]:
+        """Yield the positions up to `end` at which a hit may end and is worth loading, in descending order."""
+        hit = self._cache.align_hit(sequence, end)
+        while hit >= sequence.computed + MIN_TOKENS:
+            yield hit
+            hit = self._cache.align_hit(sequence, hit - 1)
 
     def _match_taps(self, sequence: Sequence, text: CachedText, end: int) -> tuple[list[PrefixFile], int]:
         """Return the files with the taps that the drafter needs before `end`, and the longest hit that they allow."""
@@ -236,6 +244,8 @@ class DiskTier:
 
     def _is_inside_chunk(self, sequence: Sequence) -> bool:
         """Return whether the request stands at a position from which this target cannot resume a prefill."""
+        if sequence.images.find_split_span(sequence.computed) is not None:
+            return True
         return not self._model.description.cuts_anywhere and sequence.computed % self._cache.hit_alignment > 0
 
     def _restore(self, load: _Load, contents: dict[PrefixFile, Saved]) -> None:

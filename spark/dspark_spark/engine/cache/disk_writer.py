@@ -22,7 +22,7 @@ from dspark.models.segments import SavingTarget, Target
 from dspark.process.device_health import if_memory_allows
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.tap_store import BLOCK
-from dspark_spark.engine.cache.index import CachedText, round_down
+from dspark_spark.engine.cache.index import CachedText, round_down, round_up
 from dspark_spark.engine.cache.prefix_cache import PrefixCache
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
 from dspark_spark.engine.cache.prefix_names import KV, STATE, TAPS, PrefixFile, PrefixNames
@@ -150,7 +150,8 @@ class DiskWriter:
         return {
             position: state.buffer
             for position, state in text.states.items()
-            if state.holders[text] and state.buffer is not None and position >= MIN_TOKENS and position % BLOCK == 0
+            if state.holders[text] and state.buffer is not None and position >= MIN_TOKENS
+            if text.images.find_last_cut(position, BLOCK) == position
         }
 
     def _write_next(
@@ -241,25 +242,40 @@ class DiskWriter:
         """Yield the KV or tap files between `stored_until` and `goal`, each with the source of its content."""
         if stored_until >= goal:
             return
-        piece_starts = range(round_down(stored_until, TRANSFER_BLOCK), goal, TRANSFER_BLOCK)
+        pieces = self._list_pieces(text, stored_until, goal)
         if kind == KV:
-            for start in piece_starts:
-                yield self._names.name_file(KV, text, start, min(goal, start + TRANSFER_BLOCK)), location
+            for piece in pieces:
+                yield self._names.name_file(KV, text, piece.start, piece.stop), location
         else:
-            yield from self._list_tap_files(text, piece_starts, goal)
+            yield from self._list_tap_files(text, pieces)
 
-    def _list_tap_files(self, text: CachedText, piece_starts: range, goal: int) -> Iterator[tuple[PrefixFile, _Source]]:
-        """Yield a file for the taps that are cached without a gap at the end of each piece.
+    def _list_pieces(self, text: CachedText, stored_until: int, goal: int) -> list[range]:
+        """Return the positions of each file between `stored_until` and `goal`, ordered by their ends.
+
+        A piece in which an image ends within a block comes a second time, up to that end. Another question about the
+        image has other tokens in the rest of the block, so it could not match the whole piece that far.
+        """
+        ends = {*range(round_up(stored_until + 1, TRANSFER_BLOCK), goal, TRANSFER_BLOCK), goal}
+        for image_end in text.images.list_cut_ends(max(stored_until, MIN_TOKENS - 1), goal):
+            if image_end % BLOCK and (image_end in text.states or not self._recurrent):
+                ends.add(image_end)
+        return [range(round_down(end - 1, TRANSFER_BLOCK), end) for end in sorted(ends)]
+
+    def _list_tap_files(self, text: CachedText, pieces: list[range]) -> Iterator[tuple[PrefixFile, _Source]]:
+        """Yield a file for the taps that are cached without a gap at the end of each piece, in whole blocks.
 
         If those of the first piece do not go back to the start, the text's opening gets a file of its own.
         """
         assert self._taps is not None
-        blocks = self._taps.blocks_of(text.tokens[:goal], text.salt)
-        for start in piece_starts:
-            end = min(goal, start + TRANSFER_BLOCK)
-            tail = list(takewhile(lambda block: block is not None, reversed(blocks[start // BLOCK : end // BLOCK])))
+        blocks = self._taps.blocks_of(text.tokens[: round_up(pieces[-1].stop, BLOCK)], text.tap_salt)
+        for piece in pieces:
+            start = piece.start
+            end = piece.stop
+            blocks_end = round_up(end, BLOCK)
+            piece_blocks = blocks[start // BLOCK : blocks_end // BLOCK]
+            tail = list(takewhile(lambda block: block is not None, reversed(piece_blocks)))
             tail.reverse()
-            tail_start = end - BLOCK * len(tail)
+            tail_start = blocks_end - BLOCK * len(tail)
             if start == 0 and tail_start > 0:
                 opening = blocks[: self._taps.opening // BLOCK]
                 if opening and None not in opening:

@@ -1,7 +1,8 @@
 """The lookup index of the prefix cache: which texts are cached, and what evicting each of them would cost.
 
 A text is cut into blocks of `BLOCK` tokens. As in vLLM, the hash of a block covers the cache salt and every token up to
-the block's end. So a binary search over the hashes of two texts finds their common prefix.
+the block's end. So a binary search over the hashes of two texts finds their common prefix. The block in which an image
+begins also covers that image's whole SHA-256 digest, so two different images share no KV entry.
 
 Invariants:
 
@@ -17,6 +18,7 @@ import math
 from array import array
 from bisect import bisect_left
 from collections import Counter
+from collections.abc import Hashable
 from dataclasses import dataclass, field
 from hashlib import blake2b
 
@@ -24,6 +26,7 @@ from dspark.models.segments import Taps
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.transfers import HostBuffer
+from dspark_spark.engine.image_layout import NO_IMAGES, ImageLayout
 
 EARLIER_STATE_WEIGHT = 0.25
 """The assumed probability of a hit at an earlier state of a prompt, relative to that at its last state."""
@@ -66,6 +69,7 @@ class CachedText:
     """The request's own list, which grows while the request runs."""
     prompt_length: int = 0
     salt: str = ""
+    images: ImageLayout = NO_IMAGES
     cached_tokens: int = 0
     """The number of leading tokens that have valid KV entries. It is a multiple of `BLOCK`."""
     branch_position: int = 0
@@ -86,6 +90,11 @@ class CachedText:
         self.hash_new_blocks()
 
     @property
+    def tap_salt(self) -> Hashable:
+        """The salt under which the tap store keeps the text's taps."""
+        return self.images.salt_taps(self.salt)
+
+    @property
     def last_state_position(self) -> int:
         return max(self.states, default=0)
 
@@ -99,13 +108,38 @@ class CachedText:
         block_hash = self.block_hashes[-1] if self.block_hashes else self._hash_salt()
         for end in range((len(self.block_hashes) + 1) * BLOCK, len(self.tokens) + 1, BLOCK):
             block = array("I", self.tokens[end - BLOCK : end]).tobytes()
+            if end - BLOCK < self.images.end:
+                block += self.images.identify_images(end - BLOCK, end)
             block_hash = blake2b(block_hash + block, digest_size=16).digest()
             self.block_hashes.append(block_hash)
 
+    def hash_prefix(self, end: int) -> bytes:
+        """Return the hash of the first `end` tokens. Their whole blocks must have been hashed."""
+        block_count, remainder = divmod(end, BLOCK)
+        block_hash = self.block_hashes[block_count - 1] if block_count else self._hash_salt()
+        if not remainder:
+            return block_hash
+        part = array("I", self.tokens[end - remainder : end]).tobytes()
+        part += self.images.identify_images(end - remainder, end)
+        return blake2b(block_hash + part, digest_size=16, person=b"part %d" % remainder).digest()
+
     def match(self, other: CachedText) -> int:
-        """Return the tokens of the common prefix, in whole blocks, whether or not their KV entries are cached."""
+        """Return the tokens of the common prefix, whether or not their KV entries are cached.
+
+        They are counted in whole blocks, or up to the end of an image in the first block that differs.
+        """
         blocks = range(min(len(self.block_hashes), len(other.block_hashes)))
-        return BLOCK * bisect_left(blocks, True, key=lambda i: self.block_hashes[i] != other.block_hashes[i])
+        common = BLOCK * bisect_left(blocks, True, key=lambda i: self.block_hashes[i] != other.block_hashes[i])
+        if common >= self.images.end:
+            return common
+        image_ends = self.images.list_cut_ends(common, common + BLOCK - 1)
+        return max((end for end in image_ends if self.equals_between(other, common, end)), default=common)
+
+    def equals_between(self, other: CachedText, start: int, end: int) -> bool:
+        """Return whether two texts that agree before `start` have the same tokens and images up to `end`."""
+        if self.tokens[start:end] != other.tokens[start:end]:
+            return False
+        return self.images.identify_images(start, end) == other.images.identify_images(start, end)
 
     def find_state_position(self, limit: float) -> int:
         """Return the position of the last state at or before `limit`, or 0 if there is none."""
@@ -150,7 +184,7 @@ class PrefixIndex:
             if length == 0 or state.position >= length + BLOCK:
                 self.detach_state(text, state)
         if self._taps is not None:
-            self._taps.discard(text.tokens, self._count_referenced_tokens(text, min_references=1), text.salt)
+            self._taps.discard(text.tokens, self._count_referenced_tokens(text, min_references=1), text.tap_salt)
 
     def remove(self, text: CachedText) -> None:
         """Remove the whole text, without counting it as evicted."""

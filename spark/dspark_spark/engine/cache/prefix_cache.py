@@ -17,11 +17,11 @@ from typing import NamedTuple
 
 from dspark.models.message_ends import OPENING
 from dspark.models.saved import pool_slack
-from dspark.models.segments import Target
+from dspark.models.segments import Taps, Target
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.config import CacheConfig
-from dspark_spark.engine.cache.index import CachedState, CachedText, PrefixIndex, round_down
+from dspark_spark.engine.cache.index import CachedState, CachedText, PrefixIndex, round_down, round_up
 from dspark_spark.engine.cache.pool import KVPool
 from dspark_spark.engine.cache.ram_tier import RamTier
 from dspark_spark.engine.cache.slot_table import Matches, SlotTable
@@ -37,6 +37,8 @@ class Hit(NamedTuple):
     length: int = 0
     state: CachedState | None = None
     """The state at its end, for a target that needs one."""
+    taps: Taps | None = None
+    """The taps between the last whole block and its end. The tap store gives a request only whole blocks."""
 
 
 class PrefixCache:
@@ -60,8 +62,8 @@ class PrefixCache:
         self.pool = KVPool(model, self.kv_cache, config.slots, config.pool_tokens)
         self.transfers = TransferQueue(model, self.kv_cache, self.pool, config.piece_tokens)
         self.hit_alignment = BLOCK if self._cuts_anywhere else math.lcm(BLOCK, config.prefill_chunk)
-        """The number that hits are multiples of. If the last bits of a KV entry depend on its prefill chunk, a hit must
-        end where an uncached prompt would be cut too."""
+        """The number that hits are multiples of, unless they end with an image. If the last bits of a KV entry depend
+        on its prefill chunk, a hit must end where an uncached prompt would be cut too."""
         self.ram_tier = RamTier(
             model,
             self.kv_cache,
@@ -145,6 +147,7 @@ class PrefixCache:
         self.running[slot] = sequence, text
         sequence.slot = slot
         sequence.computed = hit.length
+        sequence.last_taps = hit.taps
         self._set_up_states(sequence, text, hit)
         self.transfers.block(slot)
 
@@ -225,25 +228,48 @@ class PrefixCache:
             return False
         text = self._make_text(sequence)
         for leader, leader_text in leaders:
-            hit = self._align_hit(sequence, min(text.match(leader_text), leader.prompt_length))
+            hit = self.align_hit(sequence, min(text.match(leader_text), leader.prompt_length))
             if self._arrange_future_hit(leader, leader_text, hit):
                 return True
         return False
+
+    def align_hit(self, sequence: Sequence, cached_tokens: int) -> int:
+        """Return how many of the `cached_tokens` the request can start from."""
+        return sequence.images.find_last_cut(min(cached_tokens, sequence.max_hit_tokens), self.hit_alignment)
 
     # Matching
 
     def _make_text(self, sequence: Sequence) -> CachedText:
         if not self._config.enabled:
             return CachedText()
-        return CachedText(sequence.tokens, sequence.prompt_length, sequence.request.cache_salt)
+        return CachedText(sequence.tokens, sequence.prompt_length, sequence.request.cache_salt, sequence.images)
 
     def _find_longest_hit(self, sequence: Sequence, text: CachedText, matches: Matches) -> Hit:
         """Return the longest hit, without changing anything. A free slot wins a tie."""
-        hits = {other: self._align_hit(sequence, min(common, other.cached_tokens)) for other, common in matches.items()}
-        hit = self._limit_to_cached_taps(sequence, text, max(hits.values(), default=0))
-        if not hit:
+        longest = self._find_longest_kv_hit(sequence, matches)
+        if not longest.length:
             return Hit(CachedText())
-        return Hit(next(other for other in hits if hits[other] >= hit), hit)
+        sources = (other for other, common in matches.items() if min(common, other.cached_tokens) >= longest.length)
+        return longest._replace(source=next(sources))
+
+    def _find_longest_kv_hit(self, sequence: Sequence, matches: Matches) -> Hit:
+        """Return the longest hit that has its KV entries, whether or not it has a state.
+
+        It is shortened to the tokens whose taps are cached. The others would be missing from the drafter's context.
+        """
+        source = max(matches, key=lambda other: min(matches[other], other.cached_tokens), default=CachedText())
+        length = self.align_hit(sequence, min(matches.get(source, 0), source.cached_tokens))
+        if length and sequence.request.speculate and self._taps is not None:
+            whole_blocks = source.tokens[: round_up(length, BLOCK)]
+            tokens_with_taps = self._taps.cached(whole_blocks, source.tap_salt, len(sequence.tokens))
+            length = self.align_hit(sequence, min(length, tokens_with_taps))
+        return Hit(source, length, taps=self._copy_last_taps(source, length))
+
+    def _copy_last_taps(self, source: CachedText, length: int) -> Taps | None:
+        """Return the source's cached taps between the last whole block and `length`, if there are any."""
+        if self._taps is None or length % BLOCK == 0:
+            return None
+        return self._taps.copy_cached_part(source.tokens, length, source.tap_salt)
 
     def _claim_hit(self, text: CachedText, matches: Matches, hit: Hit) -> Hit:
         """Secure what the hit needs besides KV entries, before anything is evicted. Return it, or else a miss."""
@@ -251,16 +277,6 @@ class PrefixCache:
 
     def _set_up_states(self, sequence: Sequence, text: CachedText, hit: Hit) -> None:
         """Restore the hit's state and plan the checkpoints, if the target has states. The request has its slot."""
-
-    def _align_hit(self, sequence: Sequence, cached_tokens: int) -> int:
-        """Return how many of the `cached_tokens` the request can start from."""
-        return round_down(min(cached_tokens, sequence.max_hit_tokens), self.hit_alignment)
-
-    def _limit_to_cached_taps(self, sequence: Sequence, text: CachedText, hit: int) -> int:
-        """Shorten a hit to the tokens whose taps are cached. The others would be missing from the drafter's context."""
-        if not hit or not sequence.request.speculate or self._taps is None:
-            return hit
-        return self._align_hit(sequence, self._taps.cached(sequence.tokens[:hit], text.salt, len(sequence.tokens)))
 
     def _arrange_future_hit(self, leader: Sequence, leader_text: CachedText, hit: int) -> bool:
         """Return whether it pays to wait until the running `leader` has computed its first `hit` tokens.

@@ -5,6 +5,9 @@ pieces. A recurrent state has a file of its own. Each block of a file has a *key
 format, the weights, the arithmetic, the cache salt and all tokens so far. A file is named `KIND-START-HEX`, where HEX
 holds the first bytes of each of its keys. So the names alone tell how much of a prompt is stored.
 
+A hit may also end where an image does, within a block. That piece then has a second file, whose last key covers the
+tokens up to the image's end.
+
 Keys and names are a stored format. Any change to them turns existing files into misses.
 """
 
@@ -28,7 +31,7 @@ _KEY_BYTES_IN_NAME = 4
 
 
 class PrefixFile(NamedTuple):
-    """A file that covers the positions [start, end). A state's file covers the one block that ends at the state."""
+    """A file that covers the positions [start, end). A state's file covers the last `BLOCK` tokens before it."""
 
     kind: str
     start: int
@@ -53,18 +56,19 @@ class PrefixNames:
 
     def name_file(self, kind: str, text: CachedText, start: int, end: int) -> PrefixFile:
         """Return the name and the keys that a file with these positions of the text would have."""
-        block_hashes = text.block_hashes[start // BLOCK : end // BLOCK]
-        keys = [blake2b(block, key=self._secrets[kind], digest_size=_KEY_BYTES).digest() for block in block_hashes]
+        hashes = [text.hash_prefix(position) for position in (*range(start + BLOCK, end, BLOCK), end)]
+        keys = [blake2b(prefix, key=self._secrets[kind], digest_size=_KEY_BYTES).digest() for prefix in hashes]
         name = f"{kind}-{start}-" + "".join(key[:_KEY_BYTES_IN_NAME].hex() for key in keys)
         return PrefixFile(kind, start, end, name, b"".join(keys))
 
     def find_file(self, kind: str, text: CachedText, start: int, end: int) -> PrefixFile:
         """Return the stored file that matches most of these positions, cut to the match. On a miss it covers none."""
-        wanted = self.name_file(kind, text, start, end)
-        name, common_characters = self._files.match(wanted.name)
-        hex_start = wanted.name.rindex("-") + 1
-        blocks = max(0, common_characters - hex_start) // (2 * _KEY_BYTES_IN_NAME)
-        return PrefixFile(kind, start, start + BLOCK * blocks, name, wanted.keys[: _KEY_BYTES * blocks])
+        found = self._match_name(self.name_file(kind, text, start, end))
+        for image_end in reversed(text.images.list_cut_ends(found.end, min(end, found.end + BLOCK) - 1)):
+            up_to_image = self._match_name(self.name_file(kind, text, start, image_end))
+            if up_to_image.end == image_end:
+                return up_to_image
+        return found
 
     def find_chain(self, kind: str, text: CachedText, position: int, end: int) -> list[PrefixFile]:
         """Return stored files that cover the text without a gap, from `position` as far towards `end` as they go."""
@@ -86,6 +90,14 @@ class PrefixNames:
 
     def find_stored_states(self, text: CachedText) -> dict[int, str]:
         """Return the names of the stored states that belong to the text, by position."""
-        starts = (start for start in self._files.list_starts(STATE) if start < text.cached_tokens)
+        starts = (start for start in self._files.list_starts(STATE) if start + BLOCK <= text.cached_tokens)
         files = (self.find_file(STATE, text, start, start + BLOCK) for start in starts)
         return {file.end: file.name for file in files if file.keys}
+
+    def _match_name(self, wanted: PrefixFile) -> PrefixFile:
+        """Return the stored file whose name has most of the `wanted` keys, cut to those."""
+        name, common_characters = self._files.match(wanted.name)
+        hex_start = wanted.name.rindex("-") + 1
+        key_count = max(0, common_characters - hex_start) // (2 * _KEY_BYTES_IN_NAME)
+        end = min(wanted.end, wanted.start + BLOCK * key_count)
+        return wanted._replace(end=end, name=name, keys=wanted.keys[: _KEY_BYTES * key_count])

@@ -23,7 +23,7 @@ COPIED_PER_COMPUTED = 16
 """The number of tokens whose KV entries can be copied in about the time that computing one takes."""
 
 Matches: TypeAlias = dict[CachedText, int]
-"""The number of leading tokens, in whole blocks, that each cached text has in common with a request."""
+"""The number of leading tokens that each cached text has in common with a request (see `CachedText.match`)."""
 
 
 class SlotTable:

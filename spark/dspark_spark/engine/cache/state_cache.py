@@ -11,7 +11,7 @@ from dspark.models.segments import Target
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.checkpoints import REASONING_END, CheckpointPolicy
 from dspark_spark.engine.cache.config import CacheConfig
-from dspark_spark.engine.cache.index import CachedState, CachedText, round_down
+from dspark_spark.engine.cache.index import CachedState, CachedText
 from dspark_spark.engine.cache.prefix_cache import Hit, PrefixCache
 from dspark_spark.engine.cache.slot_table import Matches
 from dspark_spark.engine.cache.transfers import HostBuffer
@@ -67,15 +67,15 @@ class StateCache(PrefixCache):
             for position, state in other.states.items()
             if position <= max_hit
             and position < common + BLOCK
-            and text.tokens[common:position] == other.tokens[common:position]  # hashes cover only whole blocks
+            and text.equals_between(other, common, position)  # hashes cover only whole blocks
         ]
         candidates += self._find_transient_states(sequence, text, matches)
         if candidates and sequence.request.speculate and self._taps is not None:
             longest = max(state.position for _, state in candidates)
-            tokens_with_taps = self._taps.cached(sequence.tokens[:longest], text.salt, len(sequence.tokens))
+            tokens_with_taps = self._taps.cached(sequence.tokens[:longest], text.tap_salt, len(sequence.tokens))
             candidates = [(other, state) for other, state in candidates if state.has_taps(tokens_with_taps)]
         candidates.sort(key=lambda pair: (pair[1].position, matches[pair[0]]), reverse=True)
-        hits = (Hit(source, state.position, state) for source, state in candidates)
+        hits = (Hit(source, state.position, state, state.taps) for source, state in candidates)
         return next((hit for hit in hits if self._can_copy_state(hit) or self._may_take_over(hit)), Hit(CachedText()))
 
     def _can_copy_state(self, hit: Hit) -> bool:
@@ -110,7 +110,6 @@ class StateCache(PrefixCache):
             buffer = self.ram_tier.reserve_state(hit.length)
             self.transfers.add_state(hit.state.slot, buffer, hit.length)
             self.transfers.add_state(buffer, sequence.slot, hit.length)
-        sequence.last_taps = hit.state.taps if hit.state else None
         expected = self._plan_checkpoints(sequence, text)
         self._prune_inherited_states(text, expected, hit.length)
 
@@ -144,12 +143,16 @@ class StateCache(PrefixCache):
         checkpoints = set()
         expected = set()
         for branch in text.predicted_branches:
-            aligned = round_down(branch, self.hit_alignment)
+            aligned = text.images.find_last_cut(branch, self.hit_alignment)
             if aligned > hit:
                 checkpoints.add(aligned)
             else:
                 expected.add(text.find_state_position(branch))
-        text.spare_checkpoints = self._policy.place_spares(text.prompt_length, hit) - checkpoints
+        spares = {
+            text.images.find_last_cut(position, self.hit_alignment)
+            for position in self._policy.place_spares(text.prompt_length, hit)
+        }
+        text.spare_checkpoints = {position for position in spares - checkpoints if position > hit}
         sequence.checkpoints = sorted(checkpoints | text.spare_checkpoints)
         self._policy.add_next_in_answer(sequence)
         return expected

@@ -44,25 +44,25 @@ class WindowCache(StateCache):
     ) -> list[tuple[CachedText, CachedState]]:
         model = cast(WindowTarget, self._model)
         slots = self.slots.by_text()
-        max_hit = self._align_hit(sequence, max(matches.values(), default=0))
-        max_hit = self._limit_to_cached_taps(sequence, text, max_hit)
+        max_hit = self._find_longest_kv_hit(sequence, matches).length
         found = []
         # A window may just have been copied, for example for another choice of the same call.
         copied_windows = {buffer.key: buffer for buffer in self.ram_tier.find_states_in_transit()}
         for other, common in matches.items():
-            hit = min(max_hit, common, other.cached_tokens)
+            hit = self.align_hit(sequence, min(max_hit, common, other.cached_tokens))
             if not hit:
                 continue
+            taps = self._copy_last_taps(other, hit)
             slot = slots.get(other)
             if (
                 slot is not None
                 and not self.transfers.count_backlog(slot, writing=False)
                 and hit in model.starts(self.kv_cache, slot)
             ):
-                found.append((other, CachedState(hit, slot, copied_windows.get((other, hit)))))
+                found.append((other, CachedState(hit, slot, copied_windows.get((other, hit)), taps)))
             for position, state in other.states.items():
                 if hit < position <= model.description.window and state.buffer is not None:
-                    found.append((other, CachedState(hit, state.slot, state.buffer)))
+                    found.append((other, CachedState(hit, state.slot, state.buffer, taps)))
         return found
 
     def _arrange_future_hit(self, leader: Sequence, leader_text: CachedText, hit: int) -> bool:

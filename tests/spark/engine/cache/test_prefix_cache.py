@@ -11,6 +11,7 @@ from dspark.models.description import Description
 from dspark_spark.engine.cache import ram_tier
 from dspark_spark.engine.cache.config import CacheConfig
 from dspark_spark.engine.cache.prefix_cache import PrefixCache
+from dspark_spark.engine.image_layout import NO_IMAGES
 
 _fresh = count()
 
@@ -57,7 +58,7 @@ class Server:
 
     def start(self, prompt, answer=(), salt=""):
         request = SimpleNamespace(cache_salt=salt, speculate=False)
-        one = SimpleNamespace(request=request, tokens=list(prompt), prompt_length=len(prompt))
+        one = SimpleNamespace(request=request, tokens=list(prompt), prompt_length=len(prompt), images=NO_IMAGES)
         one.max_hit_tokens = len(prompt) - 1
         self.cache.allocate(one)
         while self.cache.transfers.busy:

@@ -1,0 +1,163 @@
+"""Where the images of a prompt lie, and what that means for its tokens and for the places at which it may be cut.
+
+A layout holds neither pixels nor embeddings, so the prefix cache can keep it after the request has ended.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Collection, Hashable, Sequence
+from itertools import chain
+from typing import NamedTuple
+
+from dspark.images.interface import ImageError, PromptImage, Tile
+from dspark.models.description import MAX_WHOLE_SPAN_TOKENS, Description
+from dspark.models.segments import ImageSpan
+from dspark_spark.drafting.images import add_images_to_salt, derive_image_ids
+from dspark_spark.engine.api import GenerateRequest
+
+TAKES_NO_IMAGES = (
+    "this model takes no images on torch, or while several machines compute it: "
+    "send text only, or serve it on one machine with --compute off"
+)
+
+
+class PlacedImage(NamedTuple):
+    """An image at its place in a prompt. It has a span for each tile, and text tokens may lie between those."""
+
+    digest: bytes
+    spans: tuple[ImageSpan, ...]
+
+    @property
+    def start(self) -> int:
+        return self.spans[0].start
+
+    @property
+    def end(self) -> int:
+        return self.spans[-1].end
+
+
+class ImageLayout:
+    """The images of one prompt, in ascending order. It is false if there are none.
+
+    `needs_whole_spans` and `cuts_anywhere` come from the target's `Description`.
+    """
+
+    def __init__(
+        self, images: Sequence[PlacedImage] = (), *, needs_whole_spans: bool = False, cuts_anywhere: bool = False
+    ) -> None:
+        self.images = tuple(images)
+        self.spans = tuple(span for image in images for span in image.spans)
+        self.end = images[-1].end if images else 0
+        """The position after the last image token."""
+        self._starts = [image.start for image in images]
+        self._whole_spans = self.spans if needs_whole_spans else ()
+        self._cut_ends = [image.end for image in images] if cuts_anywhere else []
+
+    def __bool__(self) -> bool:
+        return bool(self.images)
+
+    def find_split_span(self, position: int) -> ImageSpan | None:
+        """Return the span that a cut at `position` would split, if the target needs that span whole."""
+        earlier_count = bisect_left(self._whole_spans, position, key=lambda span: span.start)
+        if earlier_count and position < self._whole_spans[earlier_count - 1].end:
+            return self._whole_spans[earlier_count - 1]
+        return None
+
+    def list_cut_ends(self, after: int, limit: int) -> list[int]:
+        """Return the ends of images in (after, limit] at which a cached prefix may end, whatever their alignment.
+
+        Prompts often diverge a few tokens after an image. An aligned hit would then end inside the image, which would
+        have to be encoded again for the sake of its last tokens.
+        """
+        return self._cut_ends[bisect_right(self._cut_ends, after) : bisect_right(self._cut_ends, limit)]
+
+    def find_last_cut(self, limit: int, alignment: int) -> int:
+        """Return the last position up to `limit` at which a cached prefix may end.
+
+        That is a multiple of `alignment` which splits no span, or the end of an image.
+        """
+        cut = limit - limit % alignment
+        if not self.images:
+            return cut
+        while (span := self.find_split_span(cut)) is not None:
+            cut = span.start - span.start % alignment
+        return max(self.list_cut_ends(cut, limit), default=cut)
+
+    def identify_images(self, start: int, end: int) -> bytes:
+        """Return the positions and the whole digests of the images that begin in [start, end)."""
+        images = self.images[bisect_left(self._starts, start) : bisect_left(self._starts, end)]
+        return b"".join(image.start.to_bytes(8) + image.digest for image in images)
+
+    def salt_taps(self, salt: Hashable) -> Hashable:
+        """Return the salt under which the tap store keeps the taps of this prompt."""
+        return add_images_to_salt(salt, ((image.start, image.digest) for image in self.images))
+
+    def remove_image_tokens(self, prompt: Sequence[int]) -> list[int]:
+        """Return the text tokens of the prompt, including those that wrap its images."""
+        starts = [0, *(span.end for span in self.spans)]
+        ends = [*(span.start for span in self.spans), len(prompt)]
+        return list(chain.from_iterable(prompt[start:end] for start, end in zip(starts, ends, strict=True)))
+
+    def fill_image_tokens(self, prompt: Sequence[int], vocab_size: int, eos_ids: Collection[int]) -> list[int]:
+        """Return the prompt with the placeholders that a drafter gets beside the taps of image tokens.
+
+        An image begins with ids that identify it. The rest repeats the token before it, which in most models marks the
+        start of an image, and so cannot be mistaken for text. No placeholder is among the `eos_ids`, by which the
+        prefix cache finds the ends of messages.
+        """
+        tokens = list(prompt)
+        for image in self.images:
+            ids = derive_image_ids(image.digest, vocab_size, eos_ids)
+            has_marker = image.start > 0 and tokens[image.start - 1] not in eos_ids
+            filler = tokens[image.start - 1] if has_marker else ids[-1]
+            positions = (position for span in image.spans for position in range(span.start, span.end))
+            for index, position in enumerate(positions):
+                tokens[position] = ids[index] if index < len(ids) else filler
+        return tokens
+
+
+NO_IMAGES = ImageLayout()
+
+
+def lay_out_images(request: GenerateRequest, target: Description) -> ImageLayout:
+    """Return the layout of the request's images.
+
+    Raises ImageError if the target cannot take them, and ValueError if they do not fit the request's prompt.
+    """
+    if not request.images:
+        return NO_IMAGES
+    if not target.takes_images:
+        raise ImageError(TAKES_NO_IMAGES)
+    placed = []
+    end = 0
+    for prompt_image in request.images:
+        if prompt_image.start < end:
+            raise ValueError("the images of a prompt must be in ascending order, and must not overlap")
+        image, end = _place_image(prompt_image)
+        placed.append(image)
+    if end > len(request.prompt_ids):
+        raise ValueError(f"an image ends at token {end} of a prompt that has only {len(request.prompt_ids)}")
+    layout = ImageLayout(placed, needs_whole_spans=target.needs_whole_image_spans, cuts_anywhere=target.cuts_anywhere)
+    longest_span_tokens = max(span.end - span.start for span in layout.spans)
+    if target.needs_whole_image_spans and longest_span_tokens > MAX_WHOLE_SPAN_TOKENS:
+        raise ImageError(
+            f"an image has {longest_span_tokens} tokens in one piece, and this model takes at most "
+            f"{MAX_WHOLE_SPAN_TOKENS}: send a smaller image"
+        )
+    return layout
+
+
+def _place_image(prompt_image: PromptImage) -> tuple[PlacedImage, int]:
+    """Return the image with its spans, and the position after its last piece."""
+    spans = []
+    position = prompt_image.start
+    for piece in prompt_image.image.pieces:
+        if isinstance(piece, Tile):
+            spans.append(ImageSpan(position, piece.grid_width, piece.grid_height))
+            position += piece.token_count
+        else:
+            position += 1
+    if not spans or any(span.grid_width < 1 or span.grid_height < 1 for span in spans):
+        raise ValueError("an image must have a tile, and each tile must have tokens")
+    return PlacedImage(prompt_image.image.digest, tuple(spans)), position

@@ -1,0 +1,121 @@
+"""Images whose encoder is scripted: their embeddings are random numbers that follow from their digests."""
+
+import hashlib
+from concurrent.futures import Future
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+
+from dspark.images.interface import PromptImage, Tile
+from dspark.models.segments import ImageSpan
+
+IMAGE_START_ID = 10
+IMAGE_END_ID = 11
+
+
+@dataclass
+class ScriptedEncoder:
+    """Makes images, and records their encodings. Unless it `is_slow`, each encoding ends at once."""
+
+    hidden_size: int
+    is_slow: bool = False
+    started: list = field(default_factory=list)
+    """The image of each call of `encode`."""
+    pending: list = field(default_factory=list)
+    """The images and futures of the encodings that `finish_next` has yet to end."""
+
+    def image(self, name, *grids):
+        """Return an image with a tile for each width and height. `name` is its digest, or else a text to hash."""
+        digest = name if isinstance(name, bytes) else hashlib.sha256(repr((name, grids)).encode()).digest()
+        return ScriptedImage(self, digest, tuple(Tile(*grid) for grid in grids))
+
+    def finish_next(self, error=None):
+        image, future = self.pending.pop(0)
+        if not future.set_running_or_notify_cancel():
+            return
+        if error:
+            future.set_exception(error)
+        else:
+            future.set_result(image.embeddings())
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class ScriptedImage:
+    encoder: ScriptedEncoder
+    digest: bytes
+    tiles: tuple[Tile, ...]
+
+    @property
+    def pieces(self):
+        return [*(piece for tile in self.tiles for piece in (IMAGE_START_ID, tile)), IMAGE_END_ID]
+
+    def embeddings(self):
+        generator = np.random.default_rng(list(self.digest))
+        shapes = [(tile.token_count, self.encoder.hidden_size) for tile in self.tiles]
+        return [generator.normal(0, 0.5, shape).astype(np.float32) for shape in shapes]
+
+    def encode(self):
+        future = Future()
+        self.encoder.started.append(self)
+        self.encoder.pending.append((self, future))
+        if not self.encoder.is_slow:
+            self.encoder.finish_next()
+        return future
+
+
+def assemble(parts):
+    """Return the token ids and the images of a prompt whose parts are token ids and scripted images."""
+    ids = []
+    images = []
+    for part in parts:
+        if isinstance(part, ScriptedImage):
+            images.append(PromptImage(len(ids), part))
+            for piece in part.pieces:
+                ids += [0] * piece.token_count if isinstance(piece, Tile) else [piece]
+        else:
+            ids.append(part)
+    return tuple(ids), tuple(images)
+
+
+def embed_spans(images):
+    """Return the spans of these `PromptImage`s with all their embeddings, without the help of the engine."""
+    spans = []
+    for prompt_image in images:
+        position = prompt_image.start
+        for tile, embeddings in zip(prompt_image.image.tiles, prompt_image.image.embeddings(), strict=True):
+            spans.append(ImageSpan(position + 1, tile.grid_width, tile.grid_height, embeddings))
+            position = spans[-1].end
+    return spans
+
+
+def replace_image_tokens(tokens, start, spans):
+    """Return the `tokens`, which begin at the position `start`, with a hash of its embedding for each image token."""
+    tokens = list(tokens)
+    for span in spans:
+        for position in range(max(start, span.start), min(start + len(tokens), span.end)):
+            tokens[position - start] = hash(tuple(span.embeddings[position - span.start].tolist()))
+    return tokens
+
+
+class Seeing:
+    """Lets a target without weights take images, and checks the rules for `Segment.images`.
+
+    `segments` has all that it has got, without their embeddings.
+    """
+
+    def __init__(self, inner, needs_whole_spans):
+        self.description = replace(inner.description, takes_images=True, needs_whole_image_spans=needs_whole_spans)
+        self.segments = []
+        self._inner = inner
+
+    def __getattr__(self, name):
+        return getattr(self._inner, name)
+
+    def forward(self, cache, segments, **options):
+        for segment in segments:
+            self.segments.append(replace(segment, images=[replace(span, embeddings=None) for span in segment.images]))
+            for cut in (segment.start, segment.start + len(segment.tokens)):
+                is_split = any(span.start < cut < span.end for span in segment.images)
+                assert not (is_split and self.description.needs_whole_image_spans), f"a span is cut at {cut}"
+        as_text = [replace(one, tokens=replace_image_tokens(one.tokens, one.start, one.images)) for one in segments]
+        return self._inner.forward(cache, as_text, **options)
