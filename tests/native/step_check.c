@@ -1,7 +1,8 @@
 /* The packed pass without Python, for processors that are only emulated: a small random network in every format, by
  * every usable set of instructions. Prints a line for each: instructions, format, narrow, the logits' relative distance
  * from the plain code's, whether rows kept their bits in passes of every size, and a digest of those bits. Products
- * from stored bf16, from FP8 in large and small tiles, and experts alone have the formats 100 to 103. */
+ * from stored bf16, from FP8 in large and small tiles, and experts alone have the formats 100 to 103. The networks
+ * in F32 and Q8_0 run again with Qwen4's arithmetic, as the formats 200 and 208. */
 #include <math.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -22,6 +23,7 @@ enum { WIDTH = 256, HEAD = 64, ROWS = 36, LENGTH = 64, VOCABULARY = 64, EXPERTS 
  * no halves: its scales are that byte or the next. */
 typedef struct {
     int stored, bytes, weights, scales_at, scales, high;
+    int is_qwen4;
 } format;
 static const format formats[] = {
     {0, 4, 1, 2, 1, 0x3c},        {1, 2, 1, 0, 1, 0x24},      {30, 2, 1, 0, 1, 0x3c},       {8, 34, 32, 0, 1, 0x0c},
@@ -29,8 +31,13 @@ static const format formats[] = {
     {12, 144, 256, 0, 2, 0x01},   {13, 176, 256, 0, 2, 0x02}, {14, 210, 256, 208, 1, 0x00}, {10, 84, 256, 80, 2, 0x14},
     {11, 110, 256, 108, 1, 0x10}, {20, 18, 32, 0, 1, 0x0c},   {23, 136, 256, 0, 1, 0x00},   {21, 110, 256, 0, 1, 0x0c},
     {18, 98, 256, 0, 1, 0x0c},    {22, 82, 256, 0, 1, 0x0c},  {19, 50, 256, 0, 1, 0x18},    {29, 56, 256, 54, 1, 0x10},
-    {34, 54, 256, 52, 1, 0x24},   {39, 17, 32, 0, 0, 0x78},   {40, 36, 64, 0, 0, 0x05},
+    {34, 54, 256, 52, 1, 0x24},   {39, 17, 32, 0, 0, 0x78},   {40, 36, 64, 0, 0, 0x05},     {0, 4, 1, 2, 1, 0x3c, 1},
+    {8, 34, 32, 0, 1, 0x0c, 1},
 };
+enum { STREAMS = 2, NGRAM_TAPS = 3, NGRAM_RING_ROWS = 6, QWEN4_FORMATS = 200 };
+
+/* Numbers for whatever needs some in floats. */
+static float waves[ROWS * WIDTH];
 
 static matrix random_matrix(int code, const format *f, int narrow, int outputs)
 {
@@ -60,10 +67,29 @@ static void run(int code, const network *n, const key_values *c, int start, int 
         counting + start,       &(segment){0, start, 0, rows, start - start % 2, start + rows - (start + rows) % 2},
         .logit_rows = counting, .logits = logits + start * VOCABULARY,
         .rows = rows,           .segment_count = 1,
-        .logit_count = rows};
+        .logit_count = rows,    .ngram_embeddings = waves + start * WIDTH};
     while ((p.scratch_bytes = dspark_step_pass(code, n, c, &p, NULL, 1 + (rows + 1) % 3)))
         p.scratch = aligned_alloc(64, p.scratch_bytes);
     free(p.scratch);
+}
+
+/* Give a layer with attention mixers, n-grams and an indexer. With quantised weights, the indexer's queries are zeros,
+ * so that rounding selects no other blocks. */
+static void make_qwen4(int code, const format *f, int narrow, network *n, layer *at)
+{
+    static float ones[STREAMS * WIDTH], zeros[HEAD];
+    for (int i = 0; i < STREAMS * WIDTH; i++)
+        ones[i] = 1;
+    for (int i = 0; i < ROWS * WIDTH; i++)
+        waves[i] = sinf(i) / 4;
+    const matrix wide = random_matrix(code, f, narrow, STREAMS * WIDTH);
+    n->stream_count = STREAMS;
+    n->last_mixer = (mixer){wide, wide, ones, NULL};
+    at->attention_mixer = at->feed_forward_mixer = (mixer){wide, wide, ones, waves};
+    n->norm = at->input_norm = at->post_norm = NULL;
+    n->ngrams = (ngram_layer){wide, at->up, ones, ones, ones, waves, .taps = NGRAM_TAPS, .dilation = 2};
+    n->sparse = (sparse_sizes){1, WIDTH / HEAD, HEAD, .block_positions = 2, .selected_blocks = 5};
+    at->indexer = (indexer){at->up, random_matrix(code, f, narrow, HEAD), f->stored ? zeros : ones, ones};
 }
 
 static int same_in_pieces(int code, const format *f, int narrow, float *logits)
@@ -85,13 +111,15 @@ static int same_in_pieces(int code, const format *f, int narrow, float *logits)
     n.epsilon = 1e-5, n.embedding_scale = n.residual_scale = n.logit_scale = 1;
     /* Weights in floats get the departures from a Llama; those in F32 also keys and values in floats. */
     const int number_bytes = narrow ? 1 : f->bytes == 4 ? 4 : 2;
-    if (f->weights == 1) {
+    if (f->is_qwen4) {
+        make_qwen4(code, f, narrow, &n, &at);
+    } else if (f->weights == 1) {
         at.attention_output_norm = at.mlp_output_norm = at.v_norm = at.sinks = ones;
         at.window = 3, at.query_scale = at.scalar = 2;
         n.gelu = 1, n.embedding_scale = n.residual_scale = n.logit_cap = 2;
     }
     /* Those in F32, Q8_0 and Q4_K get experts. Rounding must not choose other ones, so a bias alone routes codes. */
-    if (f->stored == 0 || f->stored == 8 || f->stored == 12) {
+    if (!f->is_qwen4 && (f->stored == 0 || f->stored == 8 || f->stored == 12)) {
         static const float scores[BLOCK] = {0.5f, 0, 1};
         at.experts = (mixture){random_matrix(code, formats, 0, EXPERTS), .router_norm = ones, .input_norm = ones};
         if (f->stored)
@@ -113,8 +141,14 @@ static int same_in_pieces(int code, const format *f, int narrow, float *logits)
         n.layers = both, n.layer_count = 2, n.delta = (delta_sizes){1, 2, 4, HEAD, HEAD, 4};
     }
     static float states[4 * HEAD * HEAD], inputs[5 * (2 * WIDTH + 8)];
-    const key_values c = {
-        (char *)keys, (char *)values, narrow ? scales : NULL, 1, LENGTH, number_bytes, states, inputs, 5, NULL};
+    static float raw_index_keys[LENGTH * HEAD], block_keys[LENGTH * HEAD],
+        ngram_inputs[NGRAM_RING_ROWS][STREAMS * WIDTH];
+    key_values c = {(char *)keys, (char *)values, narrow ? scales : NULL, 1, LENGTH, number_bytes, states, inputs, 5,
+                    NULL};
+    c.raw_index_keys = (char *)raw_index_keys;
+    c.block_keys = (char *)block_keys;
+    c.ngram_inputs = ngram_inputs[0];
+    c.ngram_ring_rows = NGRAM_RING_ROWS;
     run(code, &n, &c, 0, ROWS, logits);
     for (int start = 0, rows = 1; start < ROWS; start += rows++)
         run(code, &n, &c, start, rows, pieces);
@@ -185,7 +219,7 @@ int main(void)
 {
     for (const format *f = formats; f < formats + sizeof formats / sizeof *f; f++)
         for (int narrow = 0; narrow < 2; narrow++)
-            compare(f, f->stored, narrow);
+            compare(f, f->is_qwen4 ? QWEN4_FORMATS + f->stored : f->stored, narrow);
     for (int stored = STORED_BF16; stored <= STORED_FP4; stored++)
         compare(NULL, stored, 0);
     return 0;

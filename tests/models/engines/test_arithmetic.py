@@ -27,6 +27,7 @@ from dspark.random_models import tiny_hybrid
 from dspark.random_models.tiny_gguf import write_gguf
 from dspark.random_models.tiny_pair import hf_config
 from dspark.targets.source import open_target
+from tests.models import tiny_qwen4
 
 pytestmark = pytest.mark.skipif(not usable_instructions(), reason="no compiled pass")
 
@@ -51,9 +52,11 @@ KNOWN_BITS = {
     ("plain", "dense"): "fffd7ecbf3ed9f7f",
     ("plain", "window"): "e5c06c95c55e56f9",
     ("plain", "recurrent MoE"): "b1fe08aeb7691f92",
+    ("plain", "Qwen4"): "7a4b0c078117584f",
     ("avx2", "dense"): "db43c698ae3d4b64",
     ("avx2", "window"): "35ec87b208a756d8",
     ("avx2", "recurrent MoE"): "6c10bf5dae825199",
+    ("avx2", "Qwen4"): "d18e1916e805c16c",
 }
 """A digest by instructions and model. Every processor has the plain code, whose source the other sets share."""
 
@@ -67,7 +70,17 @@ def make_weights(name, shape):
     return 1 + values if "norm" in name else values
 
 
+def write_qwen4(folder):
+    model = tiny_qwen4.random_model()
+    for name, weight in model.named_parameters():
+        weight.numpy()[...] = make_weights(name, tuple(weight.shape))
+    model.save_pretrained(folder)
+    return folder
+
+
 def write_model(folder, name):
+    if name == "Qwen4":
+        return write_qwen4(folder)
     config = CONFIGS[name]
     if name == "recurrent MoE":
         tensors = tiny_hybrid.tensors(config, mtp=False)
@@ -146,7 +159,7 @@ def test_the_options_of_llama_cpp_change_the_layout(tmp_path):
 
 if __name__ == "__main__":
     for usable in usable_instructions():
-        for model_name in CONFIGS:
+        for model_name in [*CONFIGS, "Qwen4"]:
             with tempfile.TemporaryDirectory() as temporary:
                 bits = digest_saved_bytes(write_model(Path(temporary), model_name), usable)
             print(f'    ("{usable}", "{model_name}"): "{bits}",')
