@@ -21,6 +21,7 @@ from dspark_spark.drafting.reply_reader import Answers
 from dspark_spark.monitoring.metrics import Metrics, RoundRecord
 from dspark_spark.monitoring.tally import LinkReporter, Tally
 from dspark_vllm.confidences import handed_over
+from dspark_vllm.images import take_in_images
 from dspark_vllm.load import LoadPause
 from dspark_vllm.requests import Computed, PrefixOwners, Request, new_request
 
@@ -78,6 +79,8 @@ class BatchDrafter:
             self._remove(slot)
             if (request := new_request(data, self._rows, self._client.drafter.draft_temperature)) is None:
                 return
+            vocab_size = self._client.drafter.config.vocab_size
+            take_in_images(request, data.mm_features, vocab_size, reads_taps=self._client.taps is not None)
             self._requests[slot] = request
             if self._client.reads_tokens:  # such a drafter may keep what it has computed for a prefix
                 request.owner = self._owners.of(data)
@@ -274,6 +277,7 @@ class BatchDrafter:
             computed=request.computed,
             salt=None if self._client.taps is None else request.salt,  # tokens are the same under any adapter
             owner=request.owner,
+            text_start=request.text_start,
         )
         return request.lease
 

@@ -67,7 +67,7 @@ class Request:
     `longest` is its maximum length in tokens, and `computed` the position at which its next step should begin. It has a
     `lease` from its first step on, or from the start if the drafter reads no taps. `drafts` are those not yet verified.
     `owner` comes from `PrefixOwners`, for a drafter that reads tokens. `seeded` says that it samples with the user's
-    seed, so another request may have the same random numbers.
+    seed, so another request may have the same random numbers. `text_start` is that of its lease.
     """
 
     id: str
@@ -80,6 +80,7 @@ class Request:
     computed: int
     seeded: bool
     owner: str | None = None
+    text_start: int = 0
     lease: DraftLease | None = None
     drafts: list[int] | None = None
 
@@ -148,7 +149,7 @@ def _draft_seed(seed: int | None) -> int:
 
 
 def _salt(data: Any) -> Hashable:
-    """What makes the taps of equal tokens differ."""
+    """Return what makes the taps of equal tokens differ, besides images."""
     adapter = data.lora_request.lora_name if data.lora_request else None
     embeddings = None if data.prompt_embeds is None else data.req_id
-    return adapter, embeddings, *(feature.identifier for feature in data.mm_features)
+    return adapter, embeddings

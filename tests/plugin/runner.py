@@ -83,7 +83,7 @@ class Runner:
         self.now += self.tick
         return self.now
 
-    def add(self, name, slot, tokens=PROMPT, computed=0, adapter=None, block=1, **params):
+    def add(self, name, slot, tokens=PROMPT, computed=0, adapter=None, block=1, features=(), **params):
         self.running[name], self.texts[name], self.computed[name] = slot, list(tokens), computed
         self.prompts[name] = len(tokens)
         self.drafts.pop(name, None)
@@ -94,6 +94,7 @@ class Runner:
             ([0, 99], [block]),
         )  # as of recurrent layers and of attention
         data.lora_request = adapter and SimpleNamespace(lora_name=adapter)
+        data.mm_features = list(features)
         self.ranks[0].add(slot, data)
 
     def finish(self, *names):

@@ -53,6 +53,7 @@ class DraftSlots:
         window: Window | None = None,
         *,
         reads_tokens: bool = True,
+        reads_taps: bool = True,
         pool: int | None = None,
     ) -> None:
         self.length = length
@@ -60,6 +61,7 @@ class DraftSlots:
         self._drafter = drafter
         self._window = window or Window.halving(length)
         self._reads_tokens = reads_tokens
+        self._reads_taps = reads_taps
         self._contexts = [_Context() for _ in range(slots)]
         self._pool = pool
         self._kept: dict[int, Taps] = {}  # by slot, the taps with which its next window will begin
@@ -67,9 +69,8 @@ class DraftSlots:
     def open(self, slot: int, start: int = 0, start_digest: bytes = b"") -> None:
         """Forget whatever the slot held; its context begins at position `start`, after tokens of this digest."""
         self._contexts[slot] = _Context(start)
-        # The digest is the whole scope, because KV entries do not depend on `start`. For a draft model, each further
-        # image of a chat moves the start of the same text.
-        self._drafter.open(slot, start_digest)
+        # A draft model's KV entries do not depend on `start`, which moves with each further image of a chat.
+        self._drafter.open(slot, (start if self._reads_taps else 0, start_digest))
 
     def close(self, slot: int) -> None:
         self._contexts[slot].peak_tokens = 0

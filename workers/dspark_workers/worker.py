@@ -86,7 +86,8 @@ class Worker:
         self._chains, guess = sampler_for(drafter, self._vocab, parameters.max_support, self._recall)
         self.idle = IdleWork(drafter, guess, self.counters, ahead)
         reads_tokens = parameters.compatibility.reads_tokens
-        state = DraftSlots(drafter, slots, length, window, reads_tokens=reads_tokens, pool=pool)
+        reads_taps = parameters.compatibility.reads_taps
+        state = DraftSlots(drafter, slots, length, window, reads_tokens=reads_tokens, reads_taps=reads_taps, pool=pool)
         self._leases = Leases(state, self.peers, self.counters)
         self._pending: list[tuple[Peer, StepItem]] = []
         self._started_ns = 0

@@ -4,7 +4,7 @@ A drafter that reads taps gets the target's taps of every image token. Taps are 
 and in the worker of an MTP head, and all images have the same placeholder tokens. So two things tell them apart:
 
 - `ImageSalt` keys each block of the verifier's tap store by the images that begin before the block's end.
-- `derive_image_ids` replaces an image's first placeholders by ids that depend on its content. They lie in the
+- `write_placeholders` replaces an image's first placeholders by ids that depend on its content. They lie in the
   vocabulary, so any worker takes them.
 
 A drafter that reads only tokens would learn nothing from placeholders, so it gets the text without them. Its context
@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import hashlib
 from bisect import bisect_left
-from collections.abc import Collection, Hashable, Iterable, Sequence
+from collections.abc import Collection, Hashable, Iterable, MutableSequence, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -31,7 +31,7 @@ class ImageSalt:
     starts: tuple[int, ...]
     """The first position of each image, in ascending order."""
     digests: tuple[bytes, ...]
-    """For each image, a digest of it and of all images before it, with their positions."""
+    """The digests that cover each image and all images before it, with their positions."""
 
 
 def add_images_to_salt(salt: Hashable, images: Iterable[tuple[int, bytes]]) -> Hashable:
@@ -54,7 +54,26 @@ def limit_salt(salt: Hashable, end: int) -> Hashable:
     return (salt.base, salt.digests[image_count - 1]) if image_count else salt.base
 
 
-def derive_image_ids(digest: bytes, vocab_size: int, excluded_ids: Collection[int] = ()) -> list[int]:
+def write_placeholders(
+    tokens: MutableSequence[int],
+    positions: Sequence[int],
+    digest: bytes,
+    vocab_size: int,
+    excluded_ids: Collection[int] = (),
+) -> None:
+    """Write the ids that a drafter gets beside an image's taps to these `positions`. None is among `excluded_ids`.
+
+    The image begins with ids that identify it. The rest repeats the token before it, which in most models marks the
+    start of an image, and so cannot be mistaken for text.
+    """
+    ids = _derive_ids(digest, vocab_size, excluded_ids)
+    has_marker = positions[0] > 0 and tokens[positions[0] - 1] not in excluded_ids
+    filler = tokens[positions[0] - 1] if has_marker else ids[-1]
+    for index, position in enumerate(positions):
+        tokens[position] = ids[index] if index < len(ids) else filler
+
+
+def _derive_ids(digest: bytes, vocab_size: int, excluded_ids: Collection[int]) -> list[int]:
     """Return the ids for the first tokens of an image. Each of them depends on the whole `digest`."""
     ids: list[int] = []
     while len(ids) < IDENTIFYING_TOKENS:

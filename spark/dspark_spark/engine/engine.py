@@ -374,12 +374,14 @@ class Engine:
         has_transfer_time = self._transfers.grant_piece(now_s)
         self.scheduler.admit(has_transfer_time)
         if self.embeddings.has_work:
-            self._advance_embeddings()
+            for sequence, error in self.embeddings.advance(self.model.description):
+                end = Delta(finish_reason=FINISH_ERROR, error=str(error), refused=isinstance(error, ImageError))
+                self._finish(sequence, end, is_kv_sound=True)
         if self._tally.discards:
             self._report({})  # there may be no further step to count the drafts of cancelled requests
         if not self.scheduler.ready():
             self._output.awaits_disk = self._transfers.awaits_disk
-            self._output.awaits_encoder = self._awaits_only_encoder()
+            self._output.awaits_encoder = self.scheduler.awaits_encoder() and not self._transfers.has_work
             return Stage.ADMIT
         return Stage.ASK if self._transfers.try_end_gap(now_s) else Stage.ADMIT
 
@@ -633,21 +635,6 @@ class Engine:
         self._output.outbox.append((sink, replace(end, stats=sequence.stats())))
 
     # Helpers for the whole step.
-
-    def _advance_embeddings(self) -> None:
-        """Give the requests the embeddings that are ready, and end those whose images cannot be encoded."""
-        for sequence, error in self.embeddings.advance(self.model.description):
-            refused = isinstance(error, ImageError)
-            if not refused:
-                logger.error("a request ends: %s", str(error))
-            end = Delta(finish_reason=FINISH_ERROR, error=str(error), refused=refused)
-            self._finish(sequence, end, is_kv_sound=True)
-
-    def _awaits_only_encoder(self) -> bool:
-        """Return whether all running requests wait for embeddings, and the prefix cache has nothing to do."""
-        running = self.scheduler.sequences()
-        is_cache_busy = self._transfers.has_work or self.cache.transfers.busy
-        return bool(running) and all(sequence.awaits_image for sequence in running) and not is_cache_busy
 
     def _shrink_batch(self, batch: Batch) -> None:
         """Fail the largest request of a pass that ran out of memory, and take out all that cannot repeat the pass."""

@@ -14,6 +14,7 @@ Invariants:
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable
 from concurrent.futures import CancelledError, Future
 from dataclasses import dataclass, replace
@@ -26,6 +27,8 @@ from dspark.models.description import Description
 from dspark.models.segments import ImageSpan
 from dspark_spark.engine.image_layout import TAKES_NO_IMAGES, PlacedImage
 from dspark_spark.engine.sequence import Sequence
+
+logger = logging.getLogger(__name__)
 
 EMBEDDING_BUDGET_BYTES = 128 * 2**20
 """The default limit on all embeddings. A screenshot of 2,000 tokens takes 39 MiB for a model of width 5,120."""
@@ -110,6 +113,8 @@ class ImageEmbeddings:
         for sequence, own_demands in demands:
             error = self._collect(own_demands, target)
             if error is not None:
+                if isinstance(error, EncoderError):
+                    logger.error("a request ends: %s", str(error))
                 failures.append((sequence, error))
                 own_demands.clear()
         all_demands = [demand for _, own_demands in demands for demand in own_demands]

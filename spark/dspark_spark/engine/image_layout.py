@@ -13,7 +13,7 @@ from typing import NamedTuple
 from dspark.images.interface import ImageError, PromptImage, Tile
 from dspark.models.description import MAX_WHOLE_SPAN_TOKENS, Description
 from dspark.models.segments import ImageSpan
-from dspark_spark.drafting.images import add_images_to_salt, derive_image_ids
+from dspark_spark.drafting.images import add_images_to_salt, write_placeholders
 from dspark_spark.engine.api import GenerateRequest
 
 TAKES_NO_IMAGES = (
@@ -102,18 +102,12 @@ class ImageLayout:
     def fill_image_tokens(self, prompt: Sequence[int], vocab_size: int, eos_ids: Collection[int]) -> list[int]:
         """Return the prompt with the placeholders that a drafter gets beside the taps of image tokens.
 
-        An image begins with ids that identify it. The rest repeats the token before it, which in most models marks the
-        start of an image, and so cannot be mistaken for text. No placeholder is among the `eos_ids`, by which the
-        prefix cache finds the ends of messages.
+        None is among the `eos_ids`, by which the prefix cache finds the ends of messages.
         """
         tokens = list(prompt)
         for image in self.images:
-            ids = derive_image_ids(image.digest, vocab_size, eos_ids)
-            has_marker = image.start > 0 and tokens[image.start - 1] not in eos_ids
-            filler = tokens[image.start - 1] if has_marker else ids[-1]
-            positions = (position for span in image.spans for position in range(span.start, span.end))
-            for index, position in enumerate(positions):
-                tokens[position] = ids[index] if index < len(ids) else filler
+            positions = [position for span in image.spans for position in range(span.start, span.end)]
+            write_placeholders(tokens, positions, image.digest, vocab_size, eos_ids)
         return tokens
 
 

@@ -117,6 +117,11 @@ class Scheduler:
             if not (sequence.loading or sequence.awaits_image or is_blocked(sequence.slot))
         ]
 
+    def awaits_encoder(self) -> bool:
+        """Return whether all running requests wait for the embeddings of an image, and for nothing else."""
+        running = self.sequences()
+        return bool(running) and all(sequence.awaits_image for sequence in running) and not self._cache.transfers.busy
+
     def add(self, sequence: Sequence, sink: Sink) -> None:
         """Queue a new request. Raises ValueError for an id that is in use."""
         name = sequence.request.request_id

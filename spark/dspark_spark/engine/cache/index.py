@@ -223,6 +223,12 @@ class PrefixIndex:
             return text.find_state_position(max_tokens)
         return int(min(text.cached_tokens, max_tokens))
 
+    def copy_last_taps(self, text: CachedText, length: int) -> Taps | None:
+        """Return the text's cached taps between the last whole block and `length`, if there are any."""
+        if self._taps is None or length % BLOCK == 0:
+            return None
+        return self._taps.copy_cached_part(text.tokens, length, text.tap_salt)
+
     def count_unique_tokens(self, text: CachedText) -> int:
         """Count the usable tokens that no other text has cached. Without this text they would be recomputed."""
         usable_tokens = min(text.cached_tokens, self.longest_hit(text))

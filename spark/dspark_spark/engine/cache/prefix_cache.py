@@ -263,13 +263,7 @@ class PrefixCache:
             whole_blocks = source.tokens[: round_up(length, BLOCK)]
             tokens_with_taps = self._taps.cached(whole_blocks, source.tap_salt, len(sequence.tokens))
             length = self.align_hit(sequence, min(length, tokens_with_taps))
-        return Hit(source, length, taps=self._copy_last_taps(source, length))
-
-    def _copy_last_taps(self, source: CachedText, length: int) -> Taps | None:
-        """Return the source's cached taps between the last whole block and `length`, if there are any."""
-        if self._taps is None or length % BLOCK == 0:
-            return None
-        return self._taps.copy_cached_part(source.tokens, length, source.tap_salt)
+        return Hit(source, length, taps=self._index.copy_last_taps(source, length))
 
     def _claim_hit(self, text: CachedText, matches: Matches, hit: Hit) -> Hit:
         """Secure what the hit needs besides KV entries, before anything is evicted. Return it, or else a miss."""

@@ -100,7 +100,7 @@ def test_an_image_is_not_shared_between_scopes(hit_after, encoder):
 @pytest.mark.parametrize("text_tokens", [110, 97], ids=["first_row_ends_a_block", "image_within_a_block"])
 def test_digests_that_differ_in_one_bit_share_no_row(hit_after, encoder, monkeypatch, differing_byte, text_tokens):
     """Even the ids that identify the images to a drafter are equal here."""
-    monkeypatch.setattr("dspark_spark.engine.image_layout.derive_image_ids", lambda *_: [7] * 8)
+    monkeypatch.setattr("dspark_spark.drafting.images._derive_ids", lambda *_: [7] * 8)
     other_digest = bytearray(32)
     other_digest[differing_byte] = 1
     text = message(text_tokens - 1)
