@@ -118,7 +118,7 @@ class Description(TargetSizes):
         recurrent = config.delta_net
         state_bytes = 4 * recurrent.slot_numbers if recurrent else 0
         if ngrams := config.ngrams:
-            state_bytes += 4 * ngrams.ring_rows * config.residual_width + 8 * ngrams.ring_tokens
+            state_bytes += 4 * (ngrams.ring_rows * config.residual_width + ngrams.ring_tokens)
         window = config.ring_window(positions or config.max_context) if compiled else 0
         ring_position_bytes = kv_bytes_per_token(config.kv_layers(window > 0, in_rings=True), number_bytes)
         kv_bytes = kv_bytes_per_token(config.kv_layers(window > 0), number_bytes)

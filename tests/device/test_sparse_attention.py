@@ -78,7 +78,7 @@ def test_a_prefix_that_ends_within_a_block_goes_on_in_any_slot(model, run):
     run(0, 271, wrong=5)
     state = model.save_state(run.cache, 0, 270)
     pieces = {start: model.save_kv(run.cache, 0, count, start) for start, count in ((0, 256), (256, 270))}
-    assert sum(part.nbytes for part in state[1:]) <= model.description.saved_state_bytes
+    assert sum(part.nbytes for part in state[1:]) == model.description.saved_state_bytes
     assert model.saved_bytes(run.cache, 256) == 256 * model.description.position_bytes
     run(271, 300)
     for start, count in (0, 256), (256, 270):

@@ -148,7 +148,9 @@ MISTAKES = {
 }
 
 
-@each_engine
+@pytest.mark.parametrize(
+    "engine", [pytest.param("torch", marks=pytest.mark.slow), pytest.param("packed", marks=needs_native)]
+)
 def test_a_planted_mistake_is_caught(saved, engine):
     theirs = saved("experts")
     assert error(loaded(engine, Planted(theirs)), theirs.logits, CUTS[:1]) < CLOSE

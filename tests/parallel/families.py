@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from dspark.models.config import DeltaNet, Experts
+from dspark.models.config import DeltaNet, Experts, HyperConnections, Indexer, Ngrams
 from dspark.models.engines.packed import quantize
 from dspark.models.families import from_hf
 from dspark.models.files.stored_tensor import as_floats, from_floats
@@ -26,6 +26,14 @@ FAMILIES = {
     "qwen3.5": HYBRID,
     "qwen3.5-moe-gguf": replace(
         HYBRID, delta_net=replace(DELTA_NET, tiled=True), experts=replace(MOE, shared_gate=True)
+    ),
+    "qwen4": replace(
+        HYBRID,
+        delta_net=replace(DELTA_NET, sigmoid_gate=True),
+        experts=replace(MOE, shared_gate=True),
+        hyper_connections=HyperConnections(streams=4, rank=32),
+        ngrams=Ngrams(layer=0, size=3, heads_per_size=2, head_dim=32, convolution=4, end_id=11, image_id=11),
+        indexer=Indexer(heads=4, head_dim=32, block_tokens=4, budget_tokens=16),
     ),
     "gpt-oss": replace(
         DENSE,

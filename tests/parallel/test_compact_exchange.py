@@ -14,6 +14,7 @@ from dspark.models.engines.shares import Share, compact_bytes_per_token
 from dspark.models.files.stored_tensor import StoredTensor, as_floats, from_floats
 from dspark.models.segments import FINAL_NORM, Segment
 from dspark.native import step_library
+from tests.models.random_sources import table_of
 from tests.parallel.families import (
     DENSE,
     FAMILIES,
@@ -55,7 +56,9 @@ def shared(tmp_path_factory):
             models = []
             for group in groups:
                 share = Share.of(config, group, compact=True, weights=weights)
-                options = {"stored": stored} | (second if second and group.rank == 1 else {})
+                options = {"stored": stored, "ngram_table": table_of(config)} | (
+                    second if second and group.rank == 1 else {}
+                )
                 with libraries[group.rank]:
                     models.append(PackedTarget(config, share=share, threads=1, kv_bytes=4, **options))
             yield Together(models, groups)
@@ -64,7 +67,7 @@ def shared(tmp_path_factory):
 
 
 def alone(config, stored, **options):
-    return Together([PackedTarget(config, stored, threads=1, kv_bytes=4, **options)])
+    return Together([PackedTarget(config, stored, threads=1, kv_bytes=4, ngram_table=table_of(config), **options)])
 
 
 @each_family
@@ -131,9 +134,11 @@ def test_a_layer_makes_two_exchanges_of_the_stated_size(shared, config):
         ranks.forward(Segment(0, 0, [1, 2, 3]))
     embedding_bytes = config.hidden_size // 32 * 66
     digests = 1 if config.experts else 0
-    assert traffic.exchanges - before.exchanges == 1 + 2 * config.layers + digests
+    kernel_checks = 1 if config.experts and config.hyper_connections else 0
+    check_bytes = 8 * digests + 32 * kernel_checks
+    assert traffic.exchanges - before.exchanges == 1 + 2 * config.layers + digests + kernel_checks
     assert (
-        traffic.sent_bytes - before.sent_bytes == 3 * (embedding_bytes + compact_bytes_per_token(config)) + 8 * digests
+        traffic.sent_bytes - before.sent_bytes == 3 * (embedding_bytes + compact_bytes_per_token(config)) + check_bytes
     )
 
 

@@ -23,6 +23,7 @@ from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.ranks import group_target, stored_shares
 from tests.cache_server import Tokens
+from tests.models.random_sources import table_of
 from tests.parallel.families import FAMILIES, PROMPT, relative_error, tensors_of
 from tests.parallel.threads import leading, needs_native, own_library
 from tests.rig import Rig, plain_settings
@@ -33,7 +34,7 @@ CONTEXT = 1000
 
 
 def source_of(config, stored):
-    return SimpleNamespace(config=config, stored=lambda only=None: stored.items())
+    return SimpleNamespace(config=config, stored=lambda only=None: stored.items(), ngram_table=lambda: table_of(config))
 
 
 def on_torch(config, stored, share=None):
@@ -55,7 +56,7 @@ def group_of(tmp_path_factory):
             if engine == "torch":
                 model = on_torch(config, stored[rank], share)
             else:
-                model = PackedTarget(config, stored[rank], threads=1, share=share)
+                model = PackedTarget(config, stored[rank], threads=1, share=share, ngram_table=table_of(config))
                 model._network.panels.native = libraries[rank]
             model.description = replace(model.description, layout=kernels[rank])
             return model
@@ -123,7 +124,15 @@ def test_torch_ranks_keep_experts_in_fp4(group_of):
 
 
 @pytest.mark.parametrize(
-    ("family", "engine"), [("qwen2", "packed"), ("qwen3.5", "packed"), ("gemma4", "packed"), ("qwen3.5", "torch")]
+    ("family", "engine"),
+    [
+        ("qwen2", "packed"),
+        ("qwen3.5", "packed"),
+        ("gemma4", "packed"),
+        ("qwen3.5", "torch"),
+        ("qwen4", "packed"),
+        pytest.param("qwen4", "torch", marks=pytest.mark.slow),
+    ],
 )
 def test_hits_from_ram_and_from_disk_give_the_same_logprobs(group_of, tmp_path, monkeypatch, family, engine):
     monkeypatch.setattr(stored_shares, "CHUNK_BYTES", 20_001)
