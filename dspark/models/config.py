@@ -351,7 +351,7 @@ class DecoderConfig:
     rotary_dim: int = 0
     """Where set, only so many first numbers of a head are rotated, as if they were a head of their own."""
     mrope_section: tuple[int, ...] = ()
-    """With M-RoPE, the number of rotary frequencies for an image's time, height and width. See `image_positions`."""
+    """The number of M-RoPE's frequencies for an image's time, height and width. See `image_positions`."""
     image_attention: Literal["causal", "all_layers", "window_layers"] = "causal"
     """The layers in which the tokens of an image attend to each other in both directions."""
     image_embedding_scale: float = 1.0

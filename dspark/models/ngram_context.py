@@ -31,8 +31,9 @@ class NgramContext:
         end_id = self._ngrams.end_id
         parts = []
         for segment in segments:
+            ring = self.rings[segment.slot]
             earlier = np.arange(segment.start - size + 1, segment.start)
-            predecessors = np.where(earlier < 0, end_id, self.rings[segment.slot].take(earlier, mode="wrap"))
+            predecessors = np.where(earlier < 0, end_id, ring[earlier % len(ring)])
             text = np.concatenate([predecessors, self._hashed_tokens(segment)])
             parts.append(text[np.arange(size - 1, len(text))[:, None] - np.arange(size)])
         windows: NDArray[np.int64] = np.concatenate(parts)

@@ -113,8 +113,9 @@ class DirectorySource:
         return checkpoint_tensors.converted(self._family, self.config, self._raw(), only)
 
     def ngram_table(self) -> NgramTable | None:
+        ngrams = self.config.ngrams
         with add_path_to_errors(self.path):
-            return self.config.ngrams and ngram_table.in_checkpoint(self.config.ngrams, self._raw())
+            return ngram_table.in_checkpoint(ngrams, self._raw()) if ngrams else None
 
     def close(self) -> None:
         """Nothing is kept."""

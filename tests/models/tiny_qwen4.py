@@ -184,5 +184,7 @@ def _converted(name, values, config):
         yield f"blk.{layer}.ffn_gate_up_exps.weight", values
     elif name.endswith("experts.down_proj"):
         yield f"blk.{layer}.ffn_down_exps.weight", values
+    elif "hc_norm" in name:
+        yield name, values.reshape(config["hc_count"], -1) + 1  # llama.cpp takes this shape too
     else:
         yield name, values + 1 if "norm" in name else values.squeeze()

@@ -46,8 +46,9 @@ class GgufSource:
         return self.file.stored(only)
 
     def ngram_table(self) -> NgramTable | None:
+        ngrams = self.config.ngrams
         with add_path_to_errors(self.path):
-            return self.config.ngrams and ngram_table.in_gguf(self.config.ngrams, self.file.container)
+            return ngram_table.in_gguf(ngrams, self.file.container) if ngrams else None
 
     def close(self) -> None:
         self.__dict__.pop("file", None)  # a vocabulary alone is a quarter of a million objects

@@ -10,6 +10,7 @@ from __future__ import annotations
 import mmap
 import weakref
 from collections.abc import Sequence
+from typing import cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,9 +22,8 @@ class _File:
     """A file that is both mapped and open. `mapping` must cover all of it."""
 
     def __init__(self, mapping: np.memmap) -> None:
-        assert isinstance(mapping.base, mmap.mmap)
-        self.address = mapping.ctypes.data
-        self._memory = mapping.base
+        self.address: int = mapping.ctypes.data
+        self._memory = cast(mmap.mmap, mapping.base)
         self._stream = open(str(mapping.filename), "rb", buffering=0)  # noqa: SIM115
         weakref.finalize(self, self._stream.close)
 
@@ -82,7 +82,8 @@ def _mapping_of(data: np.ndarray) -> np.memmap | None:
     """Return the mapping of the whole file that an array is a contiguous view of, if there is one."""
     owner: object = data
     while isinstance(owner, np.ndarray | memoryview):
-        if isinstance(owner, np.memmap) and isinstance(owner.base, mmap.mmap):
+        base: object = owner.base if isinstance(owner, np.ndarray) else owner.obj
+        if isinstance(owner, np.memmap) and isinstance(base, mmap.mmap):
             return owner if data.flags.c_contiguous and not owner.offset else None
-        owner = owner.base if isinstance(owner, np.ndarray) else owner.obj
+        owner = base
     return None

@@ -73,7 +73,15 @@ def parts(name: str, config: DecoderConfig, renamed: Mapping[str, str]) -> dict[
 
 def gguf_parts(name: str, config: DecoderConfig, renamed: Mapping[str, str]) -> dict[str, Part]:
     """`parts` for a tensor of a GGUF."""
-    return parts(name, config, {**OUTSIDE_LAYERS, **_GGUF_LAYER, **renamed})
+    found = parts(name, config, {**OUTSIDE_LAYERS, **_GGUF_LAYER, **renamed})
+    if config.hyper_connections:
+        return {part_name: _flatten if part_name.endswith("norm.weight") else part for part_name, part in found.items()}
+    return found
+
+
+def _flatten(norm: StoredTensor) -> StoredTensor:
+    """Return a norm's weights as one row. llama.cpp also takes a row for each residual stream."""
+    return norm if len(norm.shape) == 1 else from_floats(as_floats(norm).reshape(-1))
 
 
 def _split(stem: str, config: DecoderConfig, layer: int) -> dict[str, Part]:

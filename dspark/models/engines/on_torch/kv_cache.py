@@ -17,7 +17,7 @@ from dspark.models.engines.on_torch.split_keys import SplitKeys
 from dspark.models.saved import Saved
 
 _INDEX_ALIGNMENT = 16
-"""With an indexer, a slot's length is a multiple of this: whole blocks of any size, and whole cache lines of keys."""
+"""The unit of a slot's length with an indexer. It gives whole blocks of any size, and whole cache lines of keys."""
 
 
 class Kind(NamedTuple):
