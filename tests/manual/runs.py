@@ -40,7 +40,7 @@ NOT_RUN = {
     r"dspark bench plan": "it takes minutes; tests/launcher/test_plan.py has a short run",
     r"dspark bench report": "it takes minutes; tests/lab/bench/test_machine_report.py has a short run",
     r"dspark bench ranks": "it takes minutes; tests/lab/bench/test_serving_benchmarks.py has a short run",
-    r"dspark bench long-context": "it takes minutes; tests/lab/bench/test_long_context.py has a short run",
+    r"dspark bench (random-model qwen4|long-context)": "tests/lab/bench/test_long_context.py runs both at a small size",
     r"python -m dspark.lab.model_check": "it takes minutes; tests/lab/test_model_check.py runs its checks",
     r"python -m tests.damaged_files.campaign": "it takes minutes; tests/damaged_files/test_readers.py has a short run",
     r"dspark conformance run --listen": "it waits for the reader's own verifier",

@@ -28,6 +28,7 @@ from dspark.targets.outline import SourceOutline, open_outline
 from dspark.targets.source import open_target
 from dspark_proto.join.messages import DRAFTS, PIECE
 from dspark_workers.server import WorkerSettings, build
+from tests.drafters.mtp import qwen4_head
 from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
 from tests.models.hybrid_files import write_gguf
 from tests.pairing.conftest import until
@@ -191,6 +192,20 @@ def test_a_guest_gets_what_its_worker_reads_and_little_else(
     tensors = assert_matches(two, workers[0])
     assert 0.9 * tensors < sum(two.sent) < tensors + 100_000
     assert workers[0]["HF_HUB_OFFLINE"] == "1"
+
+
+@pytest.mark.parametrize("is_gguf", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_a_guest_gets_qwen4s_head_without_the_ngram_table(is_gguf, two, workers, tmp_path, request):
+    if is_gguf:
+        request.getfixturevalue("with_llama_cpp")
+        target = qwen4_head.write_gguf(tmp_path)
+    else:
+        target = qwen4_head.write_often_right(tmp_path / "target", ngram_vocab_size_base=5000)  # a table of 2.6 MB
+    two.serve(target, {})
+    two.join()
+    two.wait_for_phase("ready")
+    tensors = assert_matches(two, workers[0])
+    assert 0.9 * tensors < sum(two.sent) < tensors + 100_000
 
 
 def test_identities_of_whole_files_match_too(two, workers, packed_pair):

@@ -94,6 +94,7 @@ def _ask_engines(report: Report, path: Path, options: Options) -> None:
         try:
             with add_path_to_errors(path):
                 check_target(engine.source.config, dict(engine.source.stored()))
+                engine.source.ngram_table()
         except UserError as error:
             report.findings.append(str(error))
             report.usable = False

@@ -1,9 +1,14 @@
 """A tiny Qwen4 with an MTP head under the published names, and that head as transformers computes it."""
 
+import math
+import re
+from unittest.mock import patch
+
 import torch
 from safetensors.torch import load_file, save_file
 from transformers.modeling_layers import MtpModel
 
+from tests import indexer_models
 from tests.models import tiny_qwen4
 
 _PUBLISHED_NAMES = {
@@ -44,6 +49,19 @@ def write_often_right(directory, **changes):
     weights["mtp.pre_fc_norm_embedding.weight"].zero_()
     save_file(weights, directory / "model.safetensors", {"format": "pt"})
     return directory
+
+
+def write_gguf(folder):
+    """Write another tiny Qwen4 with a head as a GGUF, and return its path. This needs llama.cpp."""
+    ask_for_shapes = indexer_models._ask_for_shapes
+
+    def shapes_of_converter(path):
+        """llama.cpp also takes biases, and shapes the norms of all streams as matrices."""
+        shapes = {name: shape for name, shape in ask_for_shapes(path).items() if not re.search(r"attn_\w+\.bias", name)}
+        return {name: (math.prod(shape),) if "norm" in name else shape for name, shape in shapes.items()}
+
+    with patch.object(indexer_models, "_ask_for_shapes", shapes_of_converter):
+        return indexer_models.write_indexer_model(folder, "qwen4exp")
 
 
 @torch.no_grad()

@@ -1,7 +1,5 @@
 """Qwen4's MTP head, whose taps are four residual streams: its logits, its files, and drafts behind the wire."""
 
-import math
-import re
 import shutil
 
 import numpy as np
@@ -10,7 +8,6 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from dspark.app.doctor.drafted_rounds import GREEDY
-from dspark.app.joining import task_files
 from dspark.drafters.kind import Chain, LoadSettings
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.on_llama_cpp import kind as on_llama_cpp
@@ -18,7 +15,8 @@ from dspark.lab.fake_cuda import FakeCuda
 from dspark.models.config import ModelConfigError
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
-from tests import indexer_models
+from tests.conftest import TinyPair
+from tests.drafters.blocks.outside_drafters import SECOND, DFlash
 from tests.drafters.mtp import qwen4_head
 from tests.drafters.mtp.heads import Named, load, parts_of
 from tests.e2e.roles import await_workers, drafted, role, verifier
@@ -112,16 +110,8 @@ def test_swapped_halves_of_the_join_would_show(checkpoint, tmp_path):
     assert np.abs(drafted_logits(load(tmp_path / "wrong")) - expected).max() > 1
 
 
-def test_from_a_gguf_the_logits_are_those_of_llama_cpp(with_llama_cpp, tmp_path, monkeypatch):
-    ask_for_shapes = indexer_models._ask_for_shapes
-
-    def shapes_of_converter(path):
-        """llama.cpp also takes biases, and shapes the norms of all streams as matrices."""
-        shapes = {name: shape for name, shape in ask_for_shapes(path).items() if not re.search(r"attn_\w+\.bias", name)}
-        return {name: (math.prod(shape),) if "norm" in name else shape for name, shape in shapes.items()}
-
-    monkeypatch.setattr(indexer_models, "_ask_for_shapes", shapes_of_converter)
-    file = write_indexer_model(tmp_path, "qwen4exp")
+def test_from_a_gguf_the_logits_are_those_of_llama_cpp(with_llama_cpp, tmp_path):
+    file = qwen4_head.write_gguf(tmp_path)
     loading = LoadSettings("cpu", "fp32", 1, 128, 1, stop_below=0.0)
     theirs = on_llama_cpp.load(mtp.name_of(str(file)), open_outline(str(file)), loading)
     # llama.cpp's head has one more position at the start: the first token, with a hidden state of zeros.
@@ -146,23 +136,6 @@ def test_a_head_with_streams_fits_no_target_without_them(checkpoint, dense):
             mtp.read(mtp.name_of(str(head)), open_target(str(target)).config)
 
 
-def test_a_paired_machine_drafts_from_the_pieces_of_its_task_without_the_table(checkpoint, tmp_path, monkeypatch):
-    monkeypatch.setattr(task_files, "_describe_file", lambda name, source, ranges=None: (name, tuple(ranges or ())))
-    directory, expected = checkpoint
-    outline = open_outline(str(directory))
-    files, _ = task_files.describe_files(directory, mtp.inside(str(directory), outline).needs(outline), False)
-    for (name, ranges), source in files.items():
-        content = source if isinstance(source, bytes) else source.read_bytes()
-        received = bytearray(len(content) if ranges else content)
-        for offset, size in ranges:
-            received[offset : offset + size] = content[offset : offset + size]
-        (tmp_path / name).write_bytes(received)
-    tables = [weight for name, weight in load_file(tmp_path / "model.safetensors").items() if ".shard_" in name]
-    assert len(tables) == 16
-    assert not any(table.any() for table in tables)
-    assert np.abs(drafted_logits(load(tmp_path)) - expected).max() < CLOSE
-
-
 @pytest.mark.slow
 def test_on_torch_drafts_are_accepted_and_rejected_and_the_text_stays(often_right):
     """tests/differential has the packed engine."""
@@ -183,3 +156,16 @@ def test_a_worker_in_another_process_drafts_from_an_outline(often_right, tmp_pat
     ):
         await_workers(client, 1)
         drafted(client)
+
+
+@pytest.mark.slow
+def test_a_dflash_drafter_gets_taps_of_one_streams_width(often_right, tmp_path):
+    pair = TinyPair(often_right, DFlash(often_right, SECOND, vocab_size=288).save(tmp_path))
+    with verifier("serve", pair, "--no-copy", "--max-context", "200", method="dflash", model=str(tmp_path)) as client:
+        await_workers(client, 1)
+        body = {"prompt": TOKENS[:50], "max_tokens": 20, "temperature": 0, "ignore_eos": True}
+        with_drafts, alone = (
+            client.post("/v1/completions", json=body | {"dspark_speculate": on}).json() for on in (True, False)
+        )
+    assert with_drafts["speculation"]["verified"] > 0
+    assert with_drafts["choices"][0]["text"] == alone["choices"][0]["text"]
