@@ -1,8 +1,10 @@
 """Images whose encoder is scripted: their embeddings are random numbers that follow from their digests."""
 
 import hashlib
+from bisect import bisect_right
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
+from itertools import accumulate
 
 import numpy as np
 
@@ -75,6 +77,23 @@ def assemble(parts):
         else:
             ids.append(part)
     return tuple(ids), tuple(images)
+
+
+def disassemble(ids, images):
+    """Return the parts from which `assemble` has made this prompt."""
+    parts = list(ids)
+    for prompt_image in reversed(images):
+        parts[prompt_image.start : prompt_image.start + count_tokens(prompt_image.image)] = [prompt_image.image]
+    return parts
+
+
+def truncate(parts, max_tokens):
+    """Return the leading parts that fit into `max_tokens`."""
+    return parts[: bisect_right(list(accumulate(map(count_tokens, parts))), max_tokens)]
+
+
+def count_tokens(part):
+    return len(assemble([part])[0])
 
 
 def embed_spans(images):

@@ -1,10 +1,13 @@
 """Checks a server's answers against one plain forward pass over each finished text, in a KV cache of its own."""
 
+import functools
+
 import numpy as np
 
 from dspark.models.segments import Segment
 from dspark_spark.engine.acceptance import sample
 from dspark_spark.engine.sequence import new_sequence
+from tests.scripted_images import embed_spans, replace_image_tokens
 
 
 def check_answers(server, history, tolerance):
@@ -18,20 +21,31 @@ def check_answers(server, history, tolerance):
             continue
         text = answer.all_ids[:-1]
         rows = range(len(answer.request.prompt_ids) - 1, len(text))
-        plain = target.forward(cache, [Segment(0, 0, text, len(text))], logit_rows=rows)
+        segment = Segment(0, 0, text, len(text), embed_spans(answer.request.images))
+        plain = target.forward(cache, [segment], logit_rows=rows)
         served_logits = _check_logits(answer, np.array(plain.logits), tolerance)
         if answer.request.lane != "ratio":  # that mode keeps the distribution, and not the text
             _check_tokens(server, answer, served_logits)
 
 
 def _check_scope(answer, history):
-    """Check that an earlier request with the same cache salt has had the tokens of the hit."""
+    """Check that an earlier request with the same cache salt has had the tokens and the images of the hit."""
     request = answer.request
-    hit = list(request.prompt_ids[: answer.last.cached_tokens])
+    hit = _list_inputs(answer)[: answer.last.cached_tokens]
     earlier = (other for other in history if other.first_pass < answer.first_pass)
     in_scope = (other for other in earlier if other.request.cache_salt == request.cache_salt)
-    is_explained = not hit or any(other.all_ids[: len(hit)] == hit for other in in_scope)
+    is_explained = not hit or any(_list_inputs(other)[: len(hit)] == hit for other in in_scope)
     assert is_explained, f"{request.request_id} has a hit from another scope"
+
+
+@functools.lru_cache(maxsize=64)
+def _list_prompt_inputs(prompt_ids, images):
+    return replace_image_tokens(prompt_ids, 0, embed_spans(images))
+
+
+def _list_inputs(answer):
+    """Return the ids of the whole text, with a hash of its embedding for each image token."""
+    return [*_list_prompt_inputs(answer.request.prompt_ids, answer.request.images), *answer.ids]
 
 
 def _check_logits(answer, plain_logits, tolerance):

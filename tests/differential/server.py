@@ -1,6 +1,7 @@
 """A server that is put together as by `dspark serve`, but runs in the test's thread and records its logits.
 
-Worker, disk and clock advance only with the engine's steps. So a seed gives the same run on a busy machine too.
+Worker, disk, image encoder and clock advance only with the engine's steps. So a seed gives the same run on a busy
+machine too.
 """
 
 import itertools
@@ -22,14 +23,17 @@ from dspark.lab.steady_depth import SteadyPlanner, steady_depth
 from dspark.models.engines import register
 from dspark.targets.source import open_target
 from dspark_spark.engine.api import GenerateRequest
+from dspark_spark.engine.image_embeddings import EMBEDDING_BUDGET_BYTES
 from dspark_spark.engine.step import Step
 from dspark_spark.ranks import group_target
 from dspark_workers import server as worker_server
 from dspark_workers.in_process import InProcessWorker
 from tests.parallel.threads import leading, own_library
 from tests.rig import Reader
+from tests.scripted_images import ScriptedEncoder
 
 MAX_STEPS_UNTIL_IDLE = 5000
+STEPS_PER_IMAGE = 3
 _pass_numbers = itertools.count()  # they go on after a restart
 
 
@@ -43,6 +47,7 @@ class Configuration:
     adaptive_depth: bool
     remember_answers: bool
     ranks: int
+    embedding_budget_bytes: int = EMBEDDING_BUDGET_BYTES
 
 
 @dataclass(kw_only=True, repr=False)
@@ -122,6 +127,7 @@ class Server:
         self.runner = spark.engine
         self.engine = spark.engine.core
         self.tokenizer = spark.tokenizer
+        self.encoder = ScriptedEncoder(self.engine.model.description.hidden_size, is_slow=True)
         self.answers = {}
         self._disk = disk
 
@@ -136,11 +142,13 @@ class Server:
         return answer
 
     def run(self, max_steps):
-        for _ in range(max_steps):
+        for step in range(max_steps):
             if not self.has_work:
                 return
             if self._disk.jobs:
                 self._disk.run_next()
+            if self.encoder.pending and step % STEPS_PER_IMAGE == STEPS_PER_IMAGE - 1:
+                self.encoder.finish_next()
             self.runner.step()
 
     def run_until_idle(self):
@@ -214,7 +222,9 @@ def _load_spark(configuration, stack):
     )
     settings = verifier_setup.spark_settings(model, verifier)
     # With one piece of a KV transfer in each step, cancellations and preemptions meet unfinished transfers.
-    engine_settings = replace(settings.engine, transfer_time_share=0)
+    engine_settings = replace(
+        settings.engine, transfer_time_share=0, embedding_budget_bytes=configuration.embedding_budget_bytes
+    )
     settings = replace(settings, engine=engine_settings, local_drafter=_make_worker(model, verifier))
     return verifier_setup.load_spark(model.pair, settings)
 
