@@ -5,6 +5,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from unittest.mock import patch
 
+from safetensors.torch import load_file, save_file
+
 from dspark.random_models import tiny_gguf, tiny_pair
 from tests.drafters.mtp import qwen4_head
 from tests.drafters.on_llama_cpp import tiny
@@ -25,10 +27,15 @@ class Model:
     uses_prompt_lookup: bool = False
     takes_draft_window: bool = True
     takes_disk_tier: bool = True
+    takes_images: bool = True
     ranks: int = 1
     contexts: tuple[int, ...] = (500, 760)
     tolerance: float = 0.0
     """The most by which batching may change a logit. The packed pass promises equal bits."""
+
+    @property
+    def has_images(self):
+        return self.takes_images and self.ranks == 1
 
     def write(self, folder):
         """Write the files, and return the target's path and the fields of its --speculative-config."""
@@ -50,6 +57,20 @@ def write_sliding_window(folder):
     )
 
 
+def write_bidirectional(folder):
+    """Write a Gemma 3, whose image tokens attend in both directions, so that the engine must not cut their spans."""
+    fields = {"sliding_window": 100, "sliding_window_pattern": 2, "query_pre_attn_scalar": 32}
+    target = write_dense(folder, architecture="Gemma3ForCausalLM", **fields)
+    weights = load_file(target / "model.safetensors")
+    for name in [name for name in weights if "post_attention_layernorm" in name]:
+        weights[name.replace("post_attention", "pre_feedforward")] = weights[name].clone()
+        weights[name.replace("post_attention", "post_feedforward")] = weights[name].clone()
+    for name in [name for name in weights if "norm" in name]:
+        weights[name] -= 1  # Gemma stores its norms as offsets from 1
+    save_file(weights, target / "model.safetensors")
+    return target
+
+
 def write_recurrent(folder):
     return tiny_pair.write_target_with_head(folder / "target", max_position_embeddings=MAX_POSITIONS)
 
@@ -68,8 +89,8 @@ def with_sliding_window(write_drafter=None, **fields):
     return Model(write_sliding_window, write_drafter, contexts=(1100,), **fields)
 
 
-def on_llama_cpp(write_target, tolerance=0.01, **fields):
-    return Model(write_target, engine="llama.cpp", tolerance=tolerance, **fields)
+def on_llama_cpp(write_target, tolerance=0.01, takes_images=False, **fields):
+    return Model(write_target, engine="llama.cpp", tolerance=tolerance, takes_images=takes_images, **fields)
 
 
 def gguf_with_drafter(name, **fields):
@@ -95,19 +116,21 @@ MODELS = {
     "window-dspark-two_ranks": with_sliding_window(tiny_pair.write_drafter, ranks=2),
     "window-draft_model": with_sliding_window(tiny_pair.write_sibling),
     "window-lookup": with_sliding_window(uses_prompt_lookup=True),
+    "bidirectional-dspark": Model(write_bidirectional, tiny_pair.write_drafter, contexts=(1100,)),
+    "bidirectional-translated": Model(write_bidirectional, tiny_pair.write_stranger, contexts=(1100,)),
     "recurrent-mtp": Model(write_recurrent),
     "recurrent-mtp-two_ranks": Model(write_recurrent, ranks=2),
     "recurrent-draft_model": Model(write_recurrent, tiny_pair.write_sibling),
     "qwen4-mtp": Model(write_qwen4),
     "qwen4-mtp-two_ranks": Model(write_qwen4, ranks=2),
     "qwen4-lookup": Model(write_qwen4, uses_prompt_lookup=True),
-    "gguf-qwen-mtp": on_llama_cpp(write_recurrent_gguf),
+    "gguf-qwen-mtp": on_llama_cpp(write_recurrent_gguf, takes_images=True),
     "gguf-glm-mtp": gguf_with_drafter("glm"),
     "gguf-step-mtp": gguf_with_drafter("step"),
     # llama.cpp takes GELU from a table of f16 values, which magnifies the last bits of its input.
-    "gguf-gemma-assistant": gguf_with_drafter("gemma", tolerance=0.2, takes_draft_window=False),
-    "gguf-llama-eagle3": gguf_with_drafter("eagle3"),
-    "gguf-llama-dspark": gguf_with_drafter("dspark"),
+    "gguf-gemma-assistant": gguf_with_drafter("gemma", tolerance=0.2, takes_draft_window=False, takes_images=True),
+    "gguf-llama-eagle3": gguf_with_drafter("eagle3", takes_images=True),
+    "gguf-llama-dspark": gguf_with_drafter("dspark", takes_images=True),
     "gguf-olmo2-lookup": gguf_with_lookup("olmo2"),
     "gguf-lfm2-lookup": gguf_with_lookup("lfm2"),
     "gguf-mamba-lookup": gguf_with_lookup("mamba"),

@@ -22,6 +22,7 @@ from tests.differential.models import MODELS
 from tests.differential.reference import check_answers
 from tests.differential.server import serve
 from tests.differential.traffic import Clients, draw_configuration
+from tests.scripted_images import embed_spans
 
 pytestmark = pytest.mark.system
 
@@ -29,6 +30,7 @@ PROMPTS_PER_RUN = 20
 SEEDS = range(8)
 SHORT_RUN_MODELS = ("dense-dspark", "window-lookup", "recurrent-mtp", "gguf-qwen-mtp", "gguf-glm-mtp")
 EVENTS = {"hits", "restored tokens", "preemptions", "cancellations", "accepted drafts", "forced tokens", "restarts"}
+IMAGE_EVENTS = {"encoded images", "hits after an image"}
 EXPECTED_ERRORS = re.compile("all workers are gone|zero_acceptance")
 """The errors that dropped links and random drafters cause in the log."""
 
@@ -68,7 +70,7 @@ def run(request, write_model, tmp_path_factory, caplog):
         history = []
         for _ in range(start_count):
             with serve(configuration) as server:
-                Clients(random, server, history).send(PROMPTS_PER_RUN // start_count)
+                Clients(random, server, history, model.has_images).send(PROMPTS_PER_RUN // start_count)
                 check_answers(server, history, model.tolerance)
                 counts += count_events(server)
         errors = [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR]
@@ -79,6 +81,10 @@ def run(request, write_model, tmp_path_factory, caplog):
     return run_and_check
 
 
+def has_hit_after_image(answer):
+    return any(span.end <= answer.last.cached_tokens for span in embed_spans(answer.request.images))
+
+
 def count_events(server):
     answers = server.answers.values()
     metrics = server.runner.metrics.render()
@@ -87,6 +93,8 @@ def count_events(server):
             "requests": len(answers),
             "tokens": sum(len(answer.ids) for answer in answers),
             "hits": sum(1 for answer in answers if answer.last.cached_tokens),
+            "encoded images": len(server.encoder.started),
+            "hits after an image": sum(1 for answer in answers if has_hit_after_image(answer)),
             "restored tokens": server.engine.cache.transfers.restored_tokens,
             "preemptions": int(re.search(rb"^dspark:num_preemptions_total (\d+)", metrics, re.MULTILINE)[1]),
             "cancellations": sum(1 for answer in answers if answer.finish == "abort"),
@@ -99,7 +107,7 @@ def count_events(server):
 @pytest.mark.parametrize("name", SHORT_RUN_MODELS)
 def test_runs_with_every_kind_of_event_match_a_plain_pass(run, name):
     """One run is usually enough."""
-    missing = set(EVENTS)
+    missing = EVENTS | IMAGE_EVENTS if MODELS[name].has_images else set(EVENTS)
     for seed in SEEDS:
         missing -= set(run(name, seed))
         if not missing:
