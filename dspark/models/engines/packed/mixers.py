@@ -8,6 +8,7 @@ from dataclasses import replace
 import numpy as np
 
 from dspark.models.engines.tensor_cut import Cut
+from dspark.models.files.mapped_pages import read_once
 from dspark.models.files.stored_tensor import Stack, StoredTensor, as_floats, from_floats
 from dspark.native.step_library import BLOCK
 
@@ -41,10 +42,16 @@ def _stack_by_stream(down: StoredTensor, streams: int) -> StoredTensor:
 
 def _interleave_streams(up: StoredTensor, streams: int) -> StoredTensor:
     """Order the outputs so that the same `BLOCK` of all streams lies together."""
-    width = up.shape[0]
-    hidden = width // streams
-    starts = [first for offset in range(0, hidden, BLOCK) for first in range(offset, width, hidden)]
-    return Cut(rows=[range(first, first + BLOCK) for first in starts]).of_stored(up)
+    order = np.arange(up.shape[0]).reshape(streams, -1, BLOCK).transpose(1, 0, 2).reshape(-1)
+
+    def read_rows(_: int) -> np.ndarray:
+        """Read the matrix as one piece. A `Cut` would ask the disk for each of its hundreds of spans."""
+        data = up.data
+        with read_once(data):
+            return data.take(order, axis=0)
+
+    factors = None if up.factors is None else up.factors[order]
+    return replace(up, storage=Stack(1, len(order), read_rows), factors=factors)
 
 
 def _fold_norm(inject: StoredTensor, norm: StoredTensor, streams: int) -> StoredTensor:
