@@ -443,8 +443,14 @@ def drafter_config(
 ) -> DrafterConfig:
     """A drafter shaped like the target's own layers. Raises ModelConfigError for options that fit no drafter."""
     uneven = len({(sizes.kv_heads, sizes.head_dim) for sizes in map(target.layer, range(target.layers))}) > 1
-    if target.experts or uneven or target.values_from_keys or target.reusing_layers:
-        what = "experts" if target.experts else "attention that differs from layer to layer"
+    what = ""
+    if target.experts:
+        what = "experts"
+    elif target.hyper_connections:
+        what = "several residual streams"
+    elif uneven or target.values_from_keys or target.reusing_layers:
+        what = "attention that differs from layer to layer"
+    if what:
         raise UserError(
             f"--target has {what}, which a new drafter cannot copy for its own layers: move the drafter of a model "
             "with the same tokenizer by --initial and --initial-target"
