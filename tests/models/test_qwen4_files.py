@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
 import gguf
@@ -19,12 +20,14 @@ from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.families import from_hf
+from dspark.models.files import gguf_config
+from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.ngram_table import GGUF_SCALE, GGUF_TABLE
 from dspark.models.files.scattered_rows import ScatteredRows
 from dspark.models.files.stored_tensor import NewerFormat
 from dspark.models.ngram_context import NgramContext
 from dspark.models.segments import ImageSpan, Segment
-from dspark.models.shapes import check_target
+from dspark.models.shapes import check_target, target_shapes
 from dspark.targets.source import open_target
 from tests.models import tiny_qwen4
 from tests.models.tiny_qwen4 import END_ID, TOKENS
@@ -260,3 +263,15 @@ def test_a_checkpoints_table_is_refused_by_its_tensor(model, directory, tmp_path
 
     with pytest.raises(ModelConfigError, match=named):
         open_target(str(changed_copy(directory, tmp_path, change))).ngram_table()
+
+
+def test_no_damaged_field_raises_anything_but_a_refusal(model, stated, tmp_path):
+    file = GgufFile(tiny_qwen4.write_gguf(model, tmp_path / "a.gguf"))
+    metadata = file.container.under("qwen4exp.")
+    for value in None, 0, -1, 1 << 62, 0.5, "4", [], [0], [1 << 40] * 4, [[1]], {}:
+        for field in stated:
+            with suppress(ModelConfigError):
+                target_shapes(from_hf(stated | {field: value}))
+        for key in metadata:
+            with suppress(ModelConfigError):
+                target_shapes(gguf_config.read(file.family, "", metadata | {key: value}, file.container.tensors))
