@@ -101,9 +101,13 @@ def embed_spans(images):
     spans = []
     for prompt_image in images:
         position = prompt_image.start
-        for tile, embeddings in zip(prompt_image.image.tiles, prompt_image.image.embeddings(), strict=True):
-            spans.append(ImageSpan(position + 1, tile.grid_width, tile.grid_height, embeddings))
-            position = spans[-1].end
+        embeddings = iter(prompt_image.image.embeddings())
+        for piece in prompt_image.image.pieces:
+            if isinstance(piece, Tile):
+                spans.append(ImageSpan(position, piece.grid_width, piece.grid_height, next(embeddings)))
+                position += piece.token_count
+            else:
+                position += 1
     return spans
 
 

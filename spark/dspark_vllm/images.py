@@ -17,26 +17,27 @@ from dspark_vllm.requests import Request
 
 def take_in_images(request: Request, features: Iterable[Any], vocab_size: int, *, reads_taps: bool) -> None:
     """Rewrite the request's tokens and salt for its `features`, which are vLLM's `MultiModalFeatureSpec`s."""
-    images = sorted((positions, _digest(feature)) for feature in features if (positions := _list_positions(feature)))
-    if not images:
-        return
     tokens = request.tokens.ids
     if reads_taps:
+        images = sorted((positions, _digest(one)) for one in features if (positions := _list_embedded_positions(one)))
         request.salt = add_images_to_salt(request.salt, ((positions[0], digest) for positions, digest in images))
         for positions, digest in images:
             write_placeholders(tokens, positions, digest, vocab_size)
-    else:
-        hidden = {position for positions, _ in images for position in positions}
+    elif hidden := {position for feature in features for position in _list_positions(feature)}:
         text = [token for position, token in enumerate(tokens) if position not in hidden]
         request.text_start = len(hidden)
         tokens[:] = array("i", [0] * len(hidden) + text)
 
 
-def _list_positions(feature: Any) -> list[int]:
-    """Return the positions that get the feature's embeddings. Its range may also hold text tokens."""
-    placeholder = feature.mm_position
-    positions = range(placeholder.offset, placeholder.offset + placeholder.length)
-    return list(positions if placeholder.is_embed is None else compress(positions, placeholder.is_embed.tolist()))
+def _list_positions(feature: Any) -> range:
+    """Return all positions of a feature. Some of them may hold markers, which are ordinary tokens."""
+    return range(feature.mm_position.offset, feature.mm_position.offset + feature.mm_position.length)
+
+
+def _list_embedded_positions(feature: Any) -> list[int]:
+    is_embedded = feature.mm_position.is_embed
+    positions = _list_positions(feature)
+    return list(positions if is_embedded is None else compress(positions, is_embedded.tolist()))
 
 
 def _digest(feature: Any) -> bytes:

@@ -61,7 +61,8 @@ def test_an_mtp_head_tells_images_apart_by_valid_ids_within_one_scope(parts, mon
     runner = Runner(scribed)
     prefill(runner, FIRST_TURN, [OLD_IMAGE])
     prefill(runner, SECOND_TURN, [OLD_IMAGE, NEW_IMAGE], computed=64)
-    prefill(runner, FIRST_TURN, [feature("other", len(TEXT))], computed=16)
+    with_markers = torch.tensor([False, *[True] * IMAGE_TOKENS, False])
+    prefill(runner, FIRST_TURN, [feature("other", len(TEXT) - 1, IMAGE_TOKENS + 2, with_markers)], computed=16)
     scopes, (first, second, other), _ = zip(*rounds, strict=True)
     assert len(set(scopes)) == 1
     assert max(second) < VOCAB
@@ -82,7 +83,5 @@ def test_a_draft_model_reads_the_text_around_images(packed_pair, sibling_pair, m
         return logits(contexts, tails, *others)
 
     monkeypatch.setattr(ModelContexts, "logits", record_text)
-    with_markers = torch.tensor([False, *[True] * IMAGE_TOKENS, False])
-    old_image = feature("old", len(TEXT) - 1, IMAGE_TOKENS + 2, with_markers)
-    assert prefill(runner, SECOND_TURN, [NEW_IMAGE, old_image]) != FILLERS
+    assert prefill(runner, SECOND_TURN, [NEW_IMAGE, OLD_IMAGE]) != FILLERS
     assert texts[0] == [token for token in SECOND_TURN if token != PLACEHOLDER]

@@ -23,10 +23,12 @@ TAKES_NO_IMAGES = (
 
 
 class PlacedImage(NamedTuple):
-    """An image at its place in a prompt. It has a span for each tile, and text tokens may lie between those."""
+    """An image at its place in a prompt. It has a span for each tile, and `start` and `end` enclose those."""
 
     digest: bytes
     spans: tuple[ImageSpan, ...]
+    piece_positions: range
+    """The positions of all its pieces, which include the markers around its tiles."""
 
     @property
     def start(self) -> int:
@@ -94,9 +96,9 @@ class ImageLayout:
         return add_images_to_salt(salt, ((image.start, image.digest) for image in self.images))
 
     def remove_image_tokens(self, prompt: Sequence[int]) -> list[int]:
-        """Return the text tokens of the prompt, including those that wrap its images."""
-        starts = [0, *(span.end for span in self.spans)]
-        ends = [*(span.start for span in self.spans), len(prompt)]
+        """Return the prompt without its images and their markers, which would only confuse a draft model."""
+        starts = [0, *(image.piece_positions.stop for image in self.images)]
+        ends = [*(image.piece_positions.start for image in self.images), len(prompt)]
         return list(chain.from_iterable(prompt[start:end] for start, end in zip(starts, ends, strict=True)))
 
     def fill_image_tokens(self, prompt: Sequence[int], vocab_size: int, eos_ids: Collection[int]) -> list[int]:
@@ -128,8 +130,8 @@ def lay_out_images(request: GenerateRequest, target: Description) -> ImageLayout
     for prompt_image in request.images:
         if prompt_image.start < end:
             raise ValueError("the images of a prompt must be in ascending order, and must not overlap")
-        image, end = _place_image(prompt_image)
-        placed.append(image)
+        placed.append(_place_image(prompt_image))
+        end = placed[-1].piece_positions.stop
     if end > len(request.prompt_ids):
         raise ValueError(f"an image ends at token {end} of a prompt that has only {len(request.prompt_ids)}")
     layout = ImageLayout(placed, needs_whole_spans=target.needs_whole_image_spans, cuts_anywhere=target.cuts_anywhere)
@@ -142,8 +144,7 @@ def lay_out_images(request: GenerateRequest, target: Description) -> ImageLayout
     return layout
 
 
-def _place_image(prompt_image: PromptImage) -> tuple[PlacedImage, int]:
-    """Return the image with its spans, and the position after its last piece."""
+def _place_image(prompt_image: PromptImage) -> PlacedImage:
     spans = []
     position = prompt_image.start
     for piece in prompt_image.image.pieces:
@@ -154,4 +155,4 @@ def _place_image(prompt_image: PromptImage) -> tuple[PlacedImage, int]:
             position += 1
     if not spans or any(span.grid_width < 1 or span.grid_height < 1 for span in spans):
         raise ValueError("an image must have a tile, and each tile must have tokens")
-    return PlacedImage(prompt_image.image.digest, tuple(spans)), position
+    return PlacedImage(prompt_image.image.digest, tuple(spans), range(prompt_image.start, position))

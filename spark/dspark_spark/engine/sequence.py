@@ -103,7 +103,7 @@ class Sequence:
     """Whether the request is blocked while its prefix is loaded from disk."""
     images: ImageLayout = NO_IMAGES
     text_tokens: list[int] | None = None
-    """`tokens` without the image tokens, or None if there are none. Prompt lookup and draft models read these."""
+    """`tokens` without the images, or None if there are none. Prompt lookup and draft models read these."""
     image_spans: tuple[ImageSpan, ...] = ()
     """The spans of all images, of which those that the next chunks need have their embeddings."""
     missing_image_start: int | None = None

@@ -19,7 +19,7 @@ from dspark_spark.engine.image_layout import lay_out_images
 from dspark_spark.engine.sequence import new_sequence
 from tests.cache_server import ImageServer, Server, words
 from tests.processes import wait_until
-from tests.scripted_images import IMAGE_END_ID, IMAGE_START_ID, ScriptedEncoder, ScriptedImage, assemble
+from tests.scripted_images import ScriptedEncoder, ScriptedImage, assemble
 from tests.state_models import VOCAB, Tokens, continuation
 
 ROW_BYTES = 4
@@ -279,12 +279,13 @@ def start_sequence(parts, **params):
     return new_sequence(request, Tokens(), VOCAB, 999, PromptLookupSettings(depth=8), (), layout)
 
 
-def test_penalties_see_only_the_text():
+@pytest.mark.parametrize("text", [[20, 21, 22, 30, 20, 21, 22], []])
+def test_penalties_see_only_the_text(text):
     image = ScriptedEncoder(1).image("a", (5, 3))
     params = {"repetition_penalty": 2.0, "dry": DryPenalty(multiplier=1.0)}
-    before = [20, 21, IMAGE_START_ID, IMAGE_END_ID, 30]
-    with_image = start_sequence([*before, 20, 21, image], **params)
-    text_only = start_sequence([*before, 20, 21, IMAGE_START_ID, IMAGE_END_ID], **params)
+    with_image = start_sequence([*text, image], **params)
+    with_image.commit([], 0, 30)
+    text_only = start_sequence([*text, 30], **params)
     logits = np.ones(VOCAB, np.float32)
     assert np.array_equal(with_image.edit_state().edit(logits.copy()), text_only.edit_state().edit(logits.copy()))
 
@@ -293,7 +294,7 @@ def test_prompt_lookup_sees_only_the_text():
     image = ScriptedEncoder(1).image("a", (5, 3))
     sequence = start_sequence([20, 21, 22, 23, image, 30, 31, 32, 33, 34, 35, 20, 21, 22], ignore_eos=True)
     sequence.commit([], 0, 23)
-    assert sequence.lookup.offer(4).tokens == [IMAGE_START_ID, IMAGE_END_ID, 30, 31]
+    assert sequence.lookup.offer(4).tokens == [30, 31, 32, 33]
 
 
 def test_prompt_logprobs_name_the_tokens_of_the_request():
