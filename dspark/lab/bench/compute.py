@@ -156,7 +156,10 @@ def _summarize(
     }
     if isinstance(server, DsparkServer):
         figures["tokens_per_step"] = pooled([(one.decoded, one.steps) for one in chats[row.name]])
+        figures["drafts_per_step"] = pooled([(one.speculation_total("verified"), one.steps) for one in chats[row.name]])
+        figures["step_ms"] = pooled([(1000 * (one.seconds - one.first_s), one.steps) for one in chats[row.name]])
         figures["draft_wait_ms"] = pooled([(_sum_draft_wait_ms(one), one.steps) for one in chats[row.name]])
+        figures["drafters"] = [worker["place"] for worker in server.facts().get("workers", ()) if worker["is_used"]]
         figures["memory_mib"] = [round(sum(server.resident_mib()))]
         if isinstance(server.far, SecondSide):
             figures["memory_mib"].append(round(server.far.resident_mib()))

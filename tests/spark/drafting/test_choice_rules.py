@@ -153,3 +153,14 @@ def test_a_machine_that_joined_for_speed_does_not_draft_at_a_small_loss(joined_f
     server.rules.joined_for_speed = frozenset(joined_for_speed)
     server.links["far"] = 18
     assert server.rounds(200).rules.used == {used}
+
+
+@pytest.mark.parametrize(("round_trip_ms", "is_tried"), [(2, True), (25, False)])
+def test_a_machine_that_joined_for_speed_gets_no_trial_that_its_round_trip_rules_out(round_trip_ms, is_tried):
+    server = Server()
+    server.rules.joined_for_speed = frozenset(["far"])
+    server.links["far"] = round_trip_ms
+    server.slowness["far"] = 0.7
+    asked = server.rounds(300).asked
+    assert asked[: rules.ROUNDS] == [LOCAL] * rules.ROUNDS
+    assert ("far" in asked) == is_tried

@@ -38,6 +38,9 @@ MIN_KEPT_GAIN = 0.90
 """The speedup below which a kept machine gets a new trial."""
 MIN_SPEED_GAIN = 0.99
 """The speedup that replaces both for a machine that has joined to add speed, where freed memory excuses no loss."""
+MAX_HIDDEN_WAIT_SHARE = 1 / 3
+"""The share of the local drafter's wait that a remote one can be expected to save by working ahead. A machine that has
+joined to add speed gets no trial if its round trip is longer than that, since the trial itself would cost speed."""
 ROUNDS = 12
 """The number of rounds in a measurement, and between two reviews of a kept machine."""
 MAX_DRAFTLESS_STEPS = 16
@@ -195,12 +198,16 @@ class Rules:
         """Return whether the machine's trial begins. It does not if its round trip alone makes it clearly slower."""
         if record.verdict != "untried":
             return False
-        if ((round_trip_ms := up[name]) or 0) > FAR_MS and LOCAL in up and not self._local_waits.is_measured:
+        round_trip_ms = up[name]
+        must_add_speed = name in self.joined_for_speed
+        may_need_no_trial = must_add_speed or (round_trip_ms or 0) > FAR_MS
+        if may_need_no_trial and LOCAL in up and not self._local_waits.is_measured:
             return False
         if round_trip_ms is not None and self._is_local_fresh:
             wait_ms = 1e3 * self._target_s * mean_share(self._local_waits.seen)
             target_ms = 1e3 * self._target_s
-            if (target_ms + wait_ms) / (target_ms + round_trip_ms) < MIN_TRIAL_GAIN:
+            is_clearly_slower = (target_ms + wait_ms) / (target_ms + round_trip_ms) < MIN_TRIAL_GAIN
+            if is_clearly_slower or (must_add_speed and round_trip_ms > MAX_HIDDEN_WAIT_SHARE * wait_ms):
                 why = f"a round trip to it takes {round_trip_ms:.3g} ms, and drafting here only {wait_ms:.3g} ms"
                 _record_rejection(name, record, why)
                 return False
