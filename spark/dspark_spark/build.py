@@ -95,7 +95,7 @@ class TargetLoading:
         engine = engine or self.engine
         for name in ("group_epoch", "ranks", "tp_sampler"):
             self.group_facts.pop(name, None)
-        for name in ("tensor_parallel_size", "distributed_backend", "rank_exchange"):
+        for name in ("tensor_parallel_size", "distributed_backend", "rank_exchange", "rank_shares"):
             self.facts.pop(name, None)
         if group is None:
             return engine.load(self.slot_tokens)
@@ -103,6 +103,8 @@ class TargetLoading:
         self.facts.update(tensor_parallel_size=group.size, distributed_backend=group.backend)
         if group.compact:
             self.facts.update(rank_exchange="compact")
+        if group.weights:
+            self.facts.update(rank_shares=list(group.weights))
         self.group_facts.update(group_epoch=group.epoch, ranks=group.hosts, tp_sampler=str(self.tp_sampler))
         return model
 

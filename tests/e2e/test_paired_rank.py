@@ -111,6 +111,7 @@ def test_a_stream_survives_a_pulled_cable(machines, packed_pair):
             if number == 5:
                 machines.hosts.set_plugged(False)
     assert "tensor_parallel_size" not in machines.facts()
+    fingerprint_alone = machines.http.get("/version").json()["system_fingerprint"]
     assert len(tokens) == 900
     reference = GreedyReference(str(packed_pair.target), 1000)
     # The answer is the group's text up to some token, and from there on what one machine writes after that text.
@@ -123,6 +124,7 @@ def test_a_stream_survives_a_pulled_cable(machines, packed_pair):
     machines.hosts.set_cable(Cable())
     machines.wait_for_state("computing")
     assert machines.facts()["tensor_parallel_size"] == 2
+    assert machines.http.get("/version").json()["system_fingerprint"] != fingerprint_alone
     assert machines.log(machines.guest).count("fetched the model") == 1
 
     store = Store(machines.home / "server-pairings")

@@ -177,7 +177,11 @@ def ignored_by_tokenizer(target: SourceOutline) -> list[str]:
 
 
 def endpoint_settings(http: Http, defaults: SamplingDefaults, engine_facts: Mapping[str, object]) -> EndpointSettings:
-    """Return the settings of the HTTP application. Its fingerprint covers every default that can change an answer."""
+    """Return the settings of the HTTP application.
+
+    Its fingerprint covers every default that can change an answer. It follows `engine_facts`, which change when the
+    target is split with another machine.
+    """
     from dspark_spark.http import EndpointSettings, fingerprint
 
     changed: dict[str, object] = dict(defaults.changed())
@@ -185,10 +189,10 @@ def endpoint_settings(http: Http, defaults: SamplingDefaults, engine_facts: Mapp
         changed["reasoning_budget"] = http.reasoning_budget
     if http.default_chat_template_kwargs != Http().default_chat_template_kwargs:
         changed["default_chat_template_kwargs"] = http.default_chat_template_kwargs
-    facts = {**engine_facts, "defaults": changed} if changed else engine_facts
+    default_facts = {"defaults": changed} if changed else {}
     return EndpointSettings(
         version=__version__,
-        system_fingerprint=fingerprint(__version__, facts),
+        system_fingerprint=lambda: fingerprint(__version__, {**engine_facts, **default_facts}),
         defaults=defaults,
         model_aliases=tuple(http.served_model_name or ())[1:],
         unlisted_model_names=default_pair.unlisted_names(http),

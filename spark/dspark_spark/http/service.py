@@ -200,7 +200,7 @@ class ServiceRoutes:
         return json_response(
             {
                 "version": self.settings.version,
-                "system_fingerprint": self.settings.system_fingerprint,
+                "system_fingerprint": self.settings.current_fingerprint(),
                 "tool_calls": {"format": self.adapter.call_format.name, "from_template": self.adapter.lists_tools},
                 "engine": self.engine.describe(),
             }

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -24,8 +24,8 @@ class EndpointSettings:
 
     version: str = "unknown"
     """The version of dspark, for /version."""
-    system_fingerprint: str = "dspark"
-    """The value that is sent with every completion (see `fingerprint`)."""
+    system_fingerprint: str | Callable[[], str] = "dspark"
+    """The value that is sent with every completion (see `fingerprint`). It is a function if it can change."""
     defaults: SamplingDefaults = field(default_factory=SamplingDefaults)
     """The sampling parameters of requests that leave them out."""
     model_aliases: tuple[str, ...] = ()
@@ -65,6 +65,10 @@ class EndpointSettings:
         for name in ("max_body_bytes", "max_prompts", "keepalive_s", "admission_grace_s", "retry_after_s"):
             if getattr(self, name) <= 0:
                 raise ValueError(f"{name}: {getattr(self, name)} is not positive; give a positive number")
+
+    def current_fingerprint(self) -> str:
+        """Return `system_fingerprint` as it is now."""
+        return self.system_fingerprint if isinstance(self.system_fingerprint, str) else self.system_fingerprint()
 
 
 def fingerprint(version: str, facts: Mapping[str, object]) -> str:
