@@ -7,9 +7,10 @@ must show by its name or its metadata that it belongs to the target.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
+from typing import NamedTuple
 
 from dspark.hub import gguf_names, hub, hub_api, hub_cache, ollama
 from dspark.hub.hub_api import Listing
@@ -73,11 +74,7 @@ def find_in_repository(model: hub.Located) -> Mmproj | None:
 
 
 def _first_usable(files: Iterable[Path]) -> Mmproj | None:
-    for file in files:
-        container = _read_header(file)
-        if container is not None and _has_vision_tower(container):
-            return Mmproj(file, file.stat().st_size)
-    return None
+    return next((Mmproj(file, file.stat().st_size) for file in files if _read_facts(file)), None)
 
 
 def _find_in_listing(listed: Listing, model: Path) -> Mmproj | None:
@@ -114,28 +111,41 @@ def _rank_in_repository(names: Iterable[str], model: str) -> list[str]:
     return sorted(encoders, key=rank)
 
 
-def _list_beside(model: Path, header: GgufContainer) -> list[Path]:
-    """Return the mmproj files in the model's folder that belong to it, the best first."""
-    names = [file.name for file in visible_files(model.parent, "*.gguf")]
+def _list_beside(model: Path, header: GgufContainer) -> Iterator[Path]:
+    """Yield the mmproj files near the model that belong to it, the best first."""
+    folders = [model.parent]
+    if not _base_name(f"{model.parent.name}.gguf"):  # a split GGUF often has a folder named after its quantisation
+        folders.append(model.parent.parent)
     base_name = _base_name(model.name)
-    is_only_model = all(_base_name(name) == base_name for name in gguf_names.models(names))
     title = header.optional("general.name", "")
     hidden_size = header.optional(f"{header.optional('general.architecture', '')}.embedding_length", 0)
-    files = []
-    for name in sorted(filter(_is_mmproj_name, names), key=lambda name: (_rank_type(name), name)):
-        encoder = _read_header(model.parent / name)
-        if encoder is None or encoder.optional("clip.vision.projection_dim", hidden_size) != hidden_size:
-            continue
-        has_same_title = bool(title) and encoder.optional("general.name", "") == title
-        is_anonymous = _base_name(name) in ("", "model")
-        if _base_name(name) == base_name or has_same_title or (is_anonymous and is_only_model):
-            files.append(model.parent / name)
-    return files
+    for folder in folders:
+        names = [file.name for file in visible_files(folder, "*.gguf")]
+        is_only_model = all(_base_name(name) == base_name for name in gguf_names.models(names))
+        for name in sorted(filter(_is_mmproj_name, names), key=lambda name: (_rank_type(name), name)):
+            facts = _read_facts(folder / name)
+            if facts is None or facts.width not in (None, hidden_size):
+                continue
+            has_same_title = bool(title) and facts.title == title
+            is_anonymous = _base_name(name) in ("", "model")
+            if _base_name(name) == base_name or has_same_title or (is_anonymous and is_only_model):
+                yield folder / name
 
 
-def _read_header(file: Path) -> GgufContainer | None:
+class _Facts(NamedTuple):
+    """What an mmproj's header says about the model that it was made for."""
+
+    title: str
+    width: int | None
+
+
+def _read_facts(file: Path) -> _Facts | None:
+    """Return None unless the file is a readable GGUF with a vision tower."""
     try:
-        return GgufContainer(file)
+        header = GgufContainer(file)
+        if not _has_vision_tower(header):
+            return None
+        return _Facts(header.optional("general.name", ""), header.optional("clip.vision.projection_dim", None))
     except (ModelConfigError, OSError):  # a damaged or unfinished file must not keep the model from serving text
         return None
 

@@ -17,6 +17,9 @@ from dspark.images.settings import TowerSettings
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.llama_cpp.library.mtmd import TokenizedImage, VisionTower
 
+_TRIAL_SIZE = (1024, 768)
+"""The size of an image that is laid out after loading. It is large enough to be cut into several tiles."""
+
 
 class _Service:
     """The functions that the parent calls. For one image at a time, it calls `open` and then `encode` per tile."""
@@ -84,6 +87,9 @@ def _load_tower(settings: TowerSettings) -> VisionTower:
         raise ModelConfigError(f"it gives {tower.width} values for each token, and the engine takes {settings.width}")
     if tower.is_bidirectional and settings.max_tile_tokens is None:
         raise ModelConfigError("dspark has no bidirectional attention over images for this architecture")
+    pieces = tower.tokenize(*_TRIAL_SIZE).pieces
+    if any(isinstance(piece, int) and piece < 0 for piece in pieces):
+        raise ModelConfigError("it is another model's mmproj, because this model lacks its tokens that mark an image")
     return tower
 
 

@@ -87,7 +87,8 @@ def _find_engine_obstacle(engine: ModelEngine, has_paired_rank: bool) -> str | N
     if engine.options.ranks > 1 or has_paired_rank:
         return "a model that is split over several ranks takes no images: serve it on one rank"
     if not engine.description.takes_images:
-        return f"the engine {engine.name} takes no images for this model: give --engine {LLAMA}"
+        remedy = "serve a vision model" if engine.name == LLAMA else f"give --engine {LLAMA}"
+        return f"the engine {engine.name} takes no images for this model: {remedy}"
     return None
 
 

@@ -223,7 +223,7 @@ class LlamaCppEngine(ModelEngine):
             cuts_anywhere=True,  # see NEAR_TIES
             verifies_separately=facts.recurrent and self._snapshots > 0,
             shares_cells=True,
-            takes_images=True,
+            takes_images=_takes_embeddings(facts, architecture),
             needs_whole_image_spans=facts.has_mrope or self._has_bidirectional_images,
         )
 
@@ -257,6 +257,13 @@ def _require_gguf(source: TargetSource) -> tuple[GgufSource, list[Path]]:
     if not isinstance(source, GgufSource):
         raise OutOfScopeError("it reads only GGUF files")
     return source, gguf_paths(source.path)
+
+
+def _takes_embeddings(facts: probe.Facts, architecture: str) -> bool:
+    """Return whether a pass may have embeddings in place of tokens. llama.cpp aborts on them for a few text models."""
+    if architecture in ("glm4", "glm4moe"):
+        return facts.has_mrope
+    return architecture != "graniteswitch"
 
 
 def _has_bidirectional_images(file: GgufContainer, architecture: str) -> bool:

@@ -1,0 +1,174 @@
+"""libmtmd in its child processes, with tiny vision towers: results, crashes, hangs, and the end with the server."""
+
+import os
+import signal
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from dspark import system
+from dspark.images import encoder as encoder_module
+from dspark.images.child_process import BystanderError, ChildProcess
+from dspark.images.encoder import MtmdEncoder
+from dspark.images.interface import EncoderError, ImageError, Tile
+from dspark.images.settings import TowerSettings
+from dspark.random_models.tiny_gguf import HIDDEN, write_gguf
+from tests.image_files import plain_file
+from tests.images.tiny_towers import QWEN_TOKEN_PIXELS, write_idefics_target, write_mmproj
+from tests.indexer_models import write_indexer_model
+from tests.processes import wait_until
+
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
+
+
+@pytest.fixture(scope="module")
+def settings(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("encoder")
+    mmproj = write_mmproj(folder / "mmproj.gguf")
+    return TowerSettings(mmproj=str(mmproj), target=write_idefics_target(folder / "model.gguf"))
+
+
+@pytest.fixture(scope="module")
+def encoder(settings, with_llama_cpp):
+    with closing(MtmdEncoder(settings)) as opened:
+        yield opened
+
+
+def tiles_of(image):
+    return [piece for piece in image.pieces if isinstance(piece, Tile)]
+
+
+def embed(encoder, file):
+    return np.concatenate(encoder.prepare(file).encode().result())
+
+
+def test_embeddings_and_digests_follow_the_image_and_the_weights(encoder, settings, tmp_path):
+    red, blue = (encoder.prepare(plain_file(colour)) for colour in ("red", "blue"))
+    assert tiles_of(red) == [Tile(4, 1)] * 3  # two tiles and the overview
+    assert red.pieces == blue.pieces
+    assert red.digest != blue.digest
+    assert [tile.shape for tile in red.encode().result()] == [(4, HIDDEN)] * 3
+    assert np.array_equal(embed(encoder, plain_file("red")), embed(encoder, plain_file("red", file_format="GIF")))
+    assert not np.allclose(embed(encoder, plain_file("red")), embed(encoder, plain_file("blue")))
+
+    retrained = replace(settings, mmproj=str(write_mmproj(tmp_path / "mmproj.gguf", seed=1)))
+    identities = {MtmdEncoder(one)._identity for one in (settings, retrained, replace(settings, max_tokens=9))}
+    assert len(identities) == 3
+
+
+def test_a_known_file_asks_no_child_until_it_is_forgotten(encoder, monkeypatch):
+    monkeypatch.setattr(encoder_module, "MAX_REMEMBERED_FILES", 1)
+    encoder._pieces_by_file.clear()
+    encoder.prepare(plain_file("green"))
+    first = encoder.prepare(plain_file("red"))
+    monkeypatch.setattr(ChildProcess, "connect", lambda _: pytest.fail("a child is asked"))
+    assert encoder.prepare(plain_file("red")).digest == first.digest
+    with pytest.raises(pytest.fail.Exception):
+        encoder.prepare(plain_file("green"))
+
+
+@pytest.mark.parametrize(
+    ("file", "message"),
+    [(plain_file()[:60], "damaged"), (b"text", "not a PNG"), (plain_file(size=(1, 201)), "crop or pad")],
+    ids=["damaged", "text", "thin"],
+)
+def test_a_bad_file_is_refused_and_no_child_ends(encoder, file, message):
+    encoder.prepare(plain_file())
+    children = [encoder.decoder.connect(), encoder.tower.connect()]
+    with pytest.raises(ImageError, match=message):
+        encoder.prepare(file)
+    assert all(child.is_alive for child in children)
+
+
+@pytest.mark.skipif(not system.IS_LINUX, reason="the test reads /proc")
+def test_the_decoder_has_a_limit_on_memory_and_no_child_loads_torch(encoder):
+    embed(encoder, plain_file())
+    with open(f"/proc/{encoder.decoder.connect().pid}/limits") as limits:
+        (line,) = (line for line in limits if line.startswith("Max data size"))
+    assert int(line.split()[3]) < 2 << 30
+    with open(f"/proc/{encoder.tower.connect().pid}/maps") as maps:
+        libraries = maps.read()
+    assert "libmtmd" in libraries
+    assert "libtorch" not in libraries
+
+
+def test_a_crash_or_a_hang_costs_one_request(encoder, monkeypatch):
+    image = encoder.prepare(plain_file())
+    expected = embed(encoder, plain_file())
+    tower = encoder.tower.connect()
+    os.kill(tower.pid, signal.SIGSTOP)
+    crashing = image.encode()
+    wait_until(lambda: tower._pending)
+    cancelled = image.encode()
+    waiting = image.encode()
+    assert cancelled.cancel()
+    with pytest.raises(ImageError, match="damaged"):  # it does not wait for the encoding
+        encoder.prepare(plain_file()[:61])
+    os.kill(tower.pid, signal.SIGKILL)
+    with pytest.raises(EncoderError, match="has crashed"):
+        crashing.result()
+    assert np.array_equal(np.concatenate(waiting.result()), expected)
+
+    tower = encoder.tower.connect()
+    os.kill(tower.pid, signal.SIGSTOP)
+    with monkeypatch.context() as patch:
+        patch.setattr(encoder_module, "LOAD_TIMEOUT_S", 0.05)
+        with pytest.raises(EncoderError, match="has not answered"):
+            image.encode().result()
+    assert not tower.is_alive
+    assert np.array_equal(embed(encoder, plain_file()), expected)
+
+
+def test_a_slow_call_delays_no_quick_one_and_its_crash_marks_the_others(tmp_path, monkeypatch):
+    (tmp_path / "slow_child.py").write_text(
+        "import os, threading\n"
+        "from dspark.images.child_process import Reply, serve\n"
+        "def echo(payload):\n"
+        "    print('noise', flush=True)\n"
+        "    return Reply(1, payload)\n"
+        "handlers = {'block': lambda _: threading.Event().wait(), 'echo': echo, 'crash': lambda _: os.abort()}\n"
+        "serve(lambda: handlers, ['block'])\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
+    with closing(ChildProcess("the child", "slow_child")) as child, ThreadPoolExecutor() as pool:
+        connection = child.connect()
+        blocked = pool.submit(connection.call, "block", timeout_s=600)
+        wait_until(lambda: connection._pending)
+        assert connection.call("echo", payload=b"\n" * 200_000, timeout_s=600) == (1, b"\n" * 200_000)
+        with pytest.raises(EncoderError):
+            connection.call("crash", timeout_s=600)
+        assert isinstance(blocked.exception(), BystanderError)
+
+        # The system closes the pipe of a server that is killed.
+        connection = child.connect()
+        blocked = pool.submit(connection.call, "block", timeout_s=600)
+        wait_until(lambda: connection._pending)
+        connection.call("echo", timeout_s=600)
+        connection._process.stdin.close()
+        assert "status 0" in str(blocked.exception())
+
+
+def test_qwen_gets_a_grid_within_the_limit_of_a_span(tmp_path):
+    target = str(write_indexer_model(tmp_path, "qwen4exp"))
+    mmproj = str(write_mmproj(tmp_path / "mmproj.gguf", "qwen3vl_merger"))
+    with closing(MtmdEncoder(TowerSettings(mmproj=mmproj, target=target, max_tokens=32, max_tile_tokens=32))) as qwen:
+        image = qwen.prepare(plain_file(size=(5 * QWEN_TOKEN_PIXELS, 3 * QWEN_TOKEN_PIXELS)))
+        assert tiles_of(image) == [Tile(5, 3)]
+        assert image.encode().result()[0].shape == (15, HIDDEN)
+        assert tiles_of(qwen.prepare(plain_file(size=(400, 800)))) == [Tile(4, 8)]
+        with pytest.raises(ImageError, match="tokens in one pass"):
+            qwen.prepare(plain_file(size=(1600, 8)))
+
+
+def test_another_models_encoder_is_refused(settings, tmp_path):
+    wide = replace(settings, mmproj=str(write_mmproj(tmp_path / "mmproj.gguf", width=96)))
+    with closing(MtmdEncoder(wide)) as encoder, pytest.raises(EncoderError, match=r"does not load .*64.*96"):
+        encoder.prepare(plain_file())
+    unmarked = replace(settings, target=write_gguf(tmp_path / "model.gguf"))
+    with closing(MtmdEncoder(unmarked)) as encoder, pytest.raises(EncoderError, match="another model's mmproj"):
+        encoder.load()

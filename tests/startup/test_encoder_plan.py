@@ -1,0 +1,50 @@
+"""The image encoder in the memory plan: one that dspark has found by itself never costs the target an essential."""
+
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from dspark.images.interface import NoImageEncoder
+from dspark.images.mmproj import Mmproj
+from dspark.models.engines.device import Device
+from dspark.models.engines.footprint import Footprint, Offload, OffloadedPart
+from dspark.startup.encoder_choice import ChosenEncoder, ImageRequest, place
+from dspark.startup.memory_use import GIB, Memory
+from dspark.startup.plan import NO_DRAFTER, make_plan
+from dspark.startup.request import MemoryRequest
+
+FILE = Mmproj(Path("mmproj.gguf"), GIB)
+
+
+def plans(host_gib, vram_gib=0, named=False):
+    """Return the encoder's place, the plan with it, and the plan without it, for a target of 8 GiB."""
+    gpu = Device("GPU0", "a GPU", "gpu", int(vram_gib * GIB), int(vram_gib * GIB), "CUDA")
+    offload = Offload([gpu], [OffloadedPart(layers * GIB, layers / 8) for layers in range(9)]) if vram_gib else None
+    target = Footprint(
+        max_context=32_768, weight_bytes=8 * GIB, position_bytes=1 << 16, has_kv_pool=True, offload=offload
+    )
+    plan_with = partial(make_plan, target, Memory(host_gib * GIB), MemoryRequest(), NO_DRAFTER, lambda: None)
+    chosen = ChosenEncoder(FILE, ImageRequest(mmproj=FILE.path if named else None))
+    placed, plan = place(chosen, target, plan_with, print)
+    where = "nowhere" if isinstance(placed, NoImageEncoder) else "GPU" if placed.on_gpu else "host"
+    return where, plan, plan_with()
+
+
+@pytest.mark.parametrize(
+    ("host_gib", "vram_gib", "expected"),
+    [(32, 0, "host"), (11, 0, "nowhere"), (4, 0, "nowhere"), (32, 24, "GPU"), (32, 11, "host"), (1, 11, "nowhere")],
+)
+def test_the_encoder_goes_where_the_target_loses_nothing_essential(host_gib, vram_gib, expected):
+    where, plan, text_plan = plans(host_gib, vram_gib)
+    assert where == expected
+    assert plan.gpu_layers == text_plan.gpu_layers
+    assert (plan == text_plan) is (where == "nowhere")
+
+
+def test_its_memory_is_counted_and_a_named_one_stays():
+    where, plan, text_plan = plans(12, named=True)
+    assert where == "host"
+    assert plan.context.tokens < text_plan.context.tokens
+    assert plan.peak_usage.host_bytes > 9 * GIB + plan.kv_pool_tokens * (1 << 16)
+    assert plans(4, named=True)[0] == "host"
