@@ -1,7 +1,7 @@
 """Decides what becomes of a message's parts that are not text: an image for the model, a note, or an error.
 
 Clients resend the history in every turn, and the user does not control what a tool returns. Refusing a part of either
-would end the conversation, so only a part of the user's new message is ever refused.
+would end the conversation, so only a part of the user's new message is refused, apart from the limit on images.
 """
 
 from __future__ import annotations
@@ -10,7 +10,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from dspark_spark.chat.image_parts import IMAGE_TYPES, ImagePart
-from dspark_spark.requests.errors import ApiError, clip, unsupported_parameter
+from dspark_spark.requests.errors import ApiError, bad_request, clip, unsupported_parameter
+
+MAX_IMAGES = 500
+"""The limit on the images of one request, with its history."""
 
 _MEDIA = {"image": "images", "audio": "audio", "video": "video"}
 _ROLES_WITH_IMAGES = ("user", "tool")
@@ -35,6 +38,9 @@ class MediaReader:
         """Return the text that stands for `part`. Raises ApiError 400 if it `is_new` and the model cannot take it."""
         kind = str(part.get("type"))
         if self.image_refusal is None and kind in IMAGE_TYPES and role in _ROLES_WITH_IMAGES:
+            if len(self.images) == MAX_IMAGES:
+                message = f"{path}: a request may have {MAX_IMAGES} images; remove the oldest"
+                raise bad_request(message, path, "too_many_images")
             self.images.append(ImagePart(part, path, is_new))
             return self.images[-1].placeholder
         if is_new:

@@ -21,9 +21,6 @@ from dspark_spark.http.disconnect import until_disconnect
 from dspark_spark.requests.errors import ApiError, ContextOverflowError, bad_request
 from dspark_spark.requests.prompts import image_token_ids
 
-MAX_IMAGES = 500
-"""The limit on the images of one request, with its history."""
-
 _THREADS = 4
 _BEYOND_CONTEXT = "newer images fill the context"
 
@@ -62,14 +59,10 @@ class ImageIntake:
         return await until_disconnect(request.receive, self._prepare_all(conversation, max_context, truncates))
 
     async def _prepare_all(self, conversation: Conversation, max_context: int, truncates: bool) -> Conversation:
-        parts = conversation.image_parts
-        if len(parts) > MAX_IMAGES:
-            message = f"{len(parts)} images, at most {MAX_IMAGES} in one request; remove the oldest"
-            raise bad_request(f"{conversation.param}: {message}", conversation.param, "too_many_images")
         images: dict[str, PreparedImage] = {}
         omitted: list[tuple[ImagePart, str]] = []
         image_tokens = 0
-        for part in reversed(parts):
+        for part in reversed(conversation.image_parts):
             if image_tokens >= max_context:
                 if not truncates:
                     raise ContextOverflowError(image_tokens, max_context, conversation.param, is_lower_bound=True)

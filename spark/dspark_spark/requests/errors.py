@@ -88,8 +88,8 @@ class ApiError(Exception):
 class ContextOverflowError(ApiError):
     """400: the prompt leaves no room for an answer. Agents know by these very words that they must shorten it.
 
-    `tokens` is the prompt's length, or a lower bound if it was not tokenized because of its `size` in bytes, or
-    if `is_lower_bound`.
+    `tokens` is the prompt's length. It is a lower bound with `is_lower_bound`, and for a text that was not tokenized
+    because of its `size` in bytes.
     """
 
     def __init__(

@@ -16,10 +16,10 @@ from PIL import ExifTags, Image
 
 from dspark.images.decoding import decode_image
 from dspark.images.interface import EncoderError, NoImageEncoder, Tile
+from dspark_spark.chat.media import MAX_IMAGES
 from dspark_spark.chat.tools.template_adapter import probe_template
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.anthropic.request import CountRequest
-from dspark_spark.http.image_intake import MAX_IMAGES
 from dspark_spark.requests.tokenizer import spelled
 from tests.image_files import as_base64, data_url, plain_file, saved
 from tests.spark.chat import families
