@@ -5,6 +5,7 @@ import shutil
 
 import pytest
 
+from tests.image_files import data_url, plain_file
 from tests.markdown_texts import DEEP, HOSTILE, TOUR
 from tests.operating.conftest import API_KEY
 
@@ -242,3 +243,75 @@ def test_chat_rounds_trace_and_a_lost_worker(page, deployment):
     deployment.worker.process.kill()
     page.wait_for_selector("#workers :text('nobody listens')")
     page.wait_for_selector("#alarms :text('pool_degraded')")
+
+
+STATE_WITH_IMAGES = {"model": "m", "takes_images": True, "engine": {}, "workers": [], "rounds": []}
+GIVE_FILE = """([kind, bytes, type]) => {
+    const files = new DataTransfer();
+    files.items.add(new File([new Uint8Array(bytes)], "<b>file</b>", { type }));
+    const options = { bubbles: true, cancelable: true, clipboardData: files, dataTransfer: files };
+    document.querySelector("#prompt").dispatchEvent(new (kind === "paste" ? ClipboardEvent : DragEvent)(kind, options));
+}"""
+
+
+def test_images_are_pasted_dropped_attached_and_kept_with_their_message(page):
+    sent = []
+
+    def answer(route):
+        sent.append(route.request.post_data_json["messages"])
+        chunk = {"choices": [{"delta": {"content": "Red."}}], "usage": {"completion_tokens": 1}}
+        route.fulfill(body=f"data: {json.dumps(chunk)}\n\ndata: [DONE]\n\n")
+
+    def wait_for_answer(count):
+        page.wait_for_selector(f".turn:nth-child({count}) .regenerate")
+
+    page.route("**/completions", answer)
+    page.route("**/ui/state", lambda route: route.fulfill(json=STATE_WITH_IMAGES))
+    page.route("**/token-lengths", lambda route: route.fulfill(json=[]))  # a reload forgets the API key
+    red, green, blue = map(plain_file, ("red", "green", "blue"))
+    page.evaluate(GIVE_FILE, ["paste", list(red), "image/png"])
+    page.wait_for_selector(".attachment")
+    page.evaluate(GIVE_FILE, ["drop", list(green), "image/png"])
+    page.wait_for_selector(".attachment:nth-child(2)")
+    with page.expect_file_chooser() as chooser:
+        page.click("#attach")
+    chooser.value.set_files({"name": "blue.png", "mimeType": "image/png", "buffer": blue})
+    page.wait_for_selector(".attachment:nth-child(3)")
+    page.evaluate(GIVE_FILE, ["drop", [1], "application/pdf"])
+    assert page.inner_text("#attachments .bad") == "<b>file</b> is not a PNG, JPEG, WebP or GIF image."
+    page.click(".attachment:nth-child(2) button")
+
+    page.click("#send")  # images alone are a message
+    wait_for_answer(1)
+    images = [{"type": "image_url", "image_url": {"url": data_url(file)}} for file in (red, blue)]
+    first = {"role": "user", "content": [*images, {"type": "text", "text": ""}]}
+    assert sent == [[first]]
+
+    page.reload()
+    page.wait_for_selector(".images img:nth-child(2)")
+    page.click(".regenerate")
+    wait_for_answer(1)
+    page.fill("#prompt", "Sure?")
+    page.click("#send")
+    wait_for_answer(2)
+    assert sent[1:] == [
+        [first],
+        [first, {"role": "assistant", "content": "Red."}, {"role": "user", "content": "Sure?"}],
+    ]
+
+    page.click(".turn:first-child .edit")
+    assert page.locator(".attachment").count() == 2
+    page.click(".turn:first-child .edit")
+    assert page.locator(".attachment").count() == 0
+
+
+def test_a_server_without_images_says_why_and_the_message_is_not_lost(page):
+    page.wait_for_selector("#model:not(:empty)")
+    assert page.is_hidden("#attach")
+    page.evaluate(GIVE_FILE, ["paste", list(plain_file()), "image/png"])
+    page.wait_for_selector(".attachment")
+    page.fill("#prompt", "What is this?")
+    page.press("#prompt", "Enter")
+    assert "it takes no images, because" in page.inner_text(".note:not(:empty)")
+    assert page.input_value("#prompt") == "What is this?"
+    assert page.locator(".attachment").count() == 1
