@@ -10,6 +10,8 @@ import re
 import httpx
 
 from dspark.random_models.tiny_gguf import write_gguf
+from tests.image_files import plain_file
+from tests.images.tiny_towers import write_mmproj
 from tests.manual.blocks import printed
 from tests.manual.terminal import end, value_of
 from tests.processes import ROOT
@@ -159,6 +161,13 @@ def make_serves_a_gguf(terminal, command):
 def serves_a_gguf(terminal, command):
     a_gguf_for_llama_cpp(terminal)
     accepts_drafts_on_llama_cpp(terminal.start(command, "--threads 1 --port 0"))
+
+
+def a_gguf_with_an_encoder(terminal):
+    write_gguf(terminal.folder / "model.gguf")
+    write_mmproj(terminal.folder / "mmproj-model.gguf", "qwen3vl_merger")
+    (terminal.folder / "photo.jpg").write_bytes(plain_file(file_format="JPEG"))
+    terminal.switch_on_llama_cpp()
 
 
 def listens(terminal, command):
@@ -334,6 +343,7 @@ SERVING = {
     r"dspark worker": listens,
     r"dspark spark": joins,
     r"dspark chat": chats,
+    r"dspark run .*--image": after(a_gguf_with_an_encoder, says("The answer reached its limit", "--max-tokens 1")),
     r"dspark run": says("The answer reached its limit", "--max-tokens 1"),
     r"cat notes.txt \| dspark run": summarises,
     r"dspark --install-completion": installs_completion,
