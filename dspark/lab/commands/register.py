@@ -13,6 +13,7 @@ from dspark.lab.commands import (
     conformance,
     device_bench,
     fuzz,
+    images,
     long_context,
     offline,
     peers,
@@ -42,6 +43,7 @@ for group, name, parts in (
 for part in (prove, fuzz, sim, chaos):
     part.register(app)
 app.command()(soak.soak)
+bench_app.command("images")(images.bench_images)
 bench_app.command("long-context")(long_context.bench_long_context)
 bench_app.command("plan")(plan.bench_plan)
 bench_app.command("offline")(offline.bench_offline)
