@@ -95,7 +95,7 @@ def test_drafts_are_accepted_after_an_image_and_after_a_preemption(serving, name
         assert drafted.last.stats.accepted > accepted_before
 
 
-@pytest.mark.parametrize("name", [*TAP_READERS, "window-draft_model"])
+@pytest.mark.parametrize("name", [*TAP_READERS, pytest.param("window-draft_model", marks=pytest.mark.slow)])
 def test_a_hit_at_the_end_of_an_image_drafts_as_a_miss_does_also_after_a_restart(serving, name, tmp_path):
     """The drafter's context is compared too, since a gap in it would only lower the acceptance."""
 

@@ -53,7 +53,7 @@ class PrefillPlanner:
     def _share_budget(self, prompts: list[Sequence], others_decode: bool) -> list[tuple[Sequence, int]]:
         oldest = min(prompts, key=lambda s: (s.request.priority, s.arrival))
         prompts.sort(key=lambda s: (s.request.priority, s.arrival != self._passed_over, s.to_prefill))
-        chunks = []
+        chunks: list[tuple[Sequence, int]] = []
         tokens_left = self._budget_tokens
         for sequence in prompts:
             if sequence.scores_prompt:
