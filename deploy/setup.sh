@@ -72,14 +72,16 @@ if [ "$extras" = torch ]; then
     install --quiet "$torch"
     exit
 fi
-# This build stays on this machine, and on one with AVX-512 it would still run with AVX2.
-if [ "$extras" = serve ] && [ -r /proc/cpuinfo ] && ! grep -q avx512bw /proc/cpuinfo; then
-    kernels=-DNO_AVX512
+# This build stays on this machine, so it leaves out code that cannot run here. Elsewhere it would still run with AVX2.
+kernels=
+if [ -r /proc/cpuinfo ]; then
+    grep -q avx512bw /proc/cpuinfo || kernels=-DNO_AVX512
+    grep -q -w avx_vnni /proc/cpuinfo || kernels="$kernels -DNO_AVX_VNNI"
 fi
 
 # Compiling the kernels takes one core for minutes, so all the rest runs beside it: dspark itself needs none of its
 # dependencies to be built.
-CPPFLAGS="${CPPFLAGS:-} ${kernels:-}" "$venv/bin/python" -m pip --disable-pip-version-check install \
+CPPFLAGS="${CPPFLAGS:-} $kernels" "$venv/bin/python" -m pip --disable-pip-version-check install \
     --no-compile --quiet --no-deps -e . &
 building=$!
 trap 'kill "$building" 2>/dev/null || true' EXIT

@@ -19,8 +19,8 @@ INTERFACE = 19
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
 LARGEST_HEAD = 512
-PANEL_COLUMNS = (8, 16, 32, 32, 8, 8)  # `COLUMNS` in the code of each of the INSTRUCTIONS
-INSTRUCTIONS = ("plain", "avx2", "avx512", "avx512_vnni", "neon_dotprod", "neon_i8mm")
+PANEL_COLUMNS = (8, 16, 16, 32, 32, 8, 8)  # `COLUMNS` in the code of each of the INSTRUCTIONS
+INSTRUCTIONS = ("plain", "avx2", "avx_vnni", "avx512", "avx512_vnni", "neon_dotprod", "neon_i8mm")
 
 _SIZE = ctypes.c_size_t
 _POINTER = ctypes.c_void_p

@@ -18,7 +18,8 @@ _FLAGS = [
     "-Dalways_inline=unused",  # with inlining, the code of one set of instructions compiles for half a minute
     "-DDSPARK_NO_CLONES",
 ]
-_CODES = dict(zip(step_library.INSTRUCTIONS, ("plain", "avx2", "avx512", "vnni", "dotprod", "i8mm"), strict=True))
+_FILE_STEMS = ("plain", "avx2", "avx_vnni", "avx512", "vnni", "dotprod", "i8mm")
+_CODES = dict(zip(step_library.INSTRUCTIONS, _FILE_STEMS, strict=True))
 
 
 def runtime(name="asan"):

@@ -1,19 +1,31 @@
-/* The two instructions of VNNI as loops, so that its code can be run on any processor with AVX-512. */
+/* The two instructions of VNNI as loops. The code for AVX-VNNI then runs on any processor with AVX2, and the code for
+ * AVX-512 with VNNI on any with AVX-512. */
 #include <cpuid.h>
 #include <immintrin.h>
 
-#define DOT(name, Weight, Input)                                                                                       \
-    __attribute__((target("avx512f"), noipa, unused)) static __m512i name(__m512i total, __m512i w, __m512i x)         \
+#define EMULATE(name, bytes, feature, Weight, Input)                                                                   \
+    typedef long long name##_vector __attribute__((vector_size(bytes)));                                               \
+    __attribute__((target(feature), noipa, unused)) static name##_vector name(name##_vector total, name##_vector w,    \
+                                                                              name##_vector x)                         \
     {                                                                                                                  \
-        __v16si sums = (__v16si)total;                                                                                 \
-        for (unsigned i = 0; i < 64 / sizeof(Weight); i++)                                                             \
-            sums[i * sizeof(Weight) / 4] +=                                                                            \
-                ((Weight __attribute__((vector_size(64))))w)[i] * ((Input __attribute__((vector_size(64))))x)[i];      \
-        return (__m512i)sums;                                                                                          \
+        typedef int sums_vector __attribute__((vector_size(bytes)));                                                   \
+        typedef Weight weights __attribute__((vector_size(bytes)));                                                    \
+        typedef Input inputs __attribute__((vector_size(bytes)));                                                      \
+        sums_vector sums = (sums_vector)total;                                                                         \
+        for (unsigned i = 0; i < bytes / sizeof(Weight); i++)                                                          \
+            sums[i * sizeof(Weight) / 4] += ((weights)w)[i] * ((inputs)x)[i];                                          \
+        return (name##_vector)sums;                                                                                    \
     }
-DOT(dot_of_bytes, unsigned char, signed char)
-DOT(dot_of_shorts, short, short)
-#define _mm512_dpbusd_epi32 dot_of_bytes
-#define _mm512_dpwssd_epi32 dot_of_shorts
+EMULATE(dot_of_32_bytes, 32, "avx2", unsigned char, signed char)
+EMULATE(dot_of_16_shorts, 32, "avx2", short, short)
+EMULATE(dot_of_64_bytes, 64, "avx512f", unsigned char, signed char)
+EMULATE(dot_of_32_shorts, 64, "avx512f", short, short)
+#define _mm256_dpbusd_avx_epi32 dot_of_32_bytes
+#define _mm256_dpwssd_avx_epi32 dot_of_16_shorts
+#define _mm512_dpbusd_epi32 dot_of_64_bytes
+#define _mm512_dpwssd_epi32 dot_of_32_shorts
+
+/* No bit of CPUID is asked for. */
 #undef bit_AVX512VNNI
-#define bit_AVX512VNNI 0 /* so that no bit is asked for */
+#define bit_AVX512VNNI 0
+#define X86_BIT_AVX_VNNI 0

@@ -33,7 +33,7 @@ def by_clang(name, folder, unoptimised=()):
 @pytest.mark.parametrize(
     "unoptimised",
     [
-        pytest.param(("step_plain", "step_avx512", "step_vnni", "step_i8mm"), id="one set optimised"),
+        pytest.param(("step_plain", "step_avx_vnni", "step_avx512", "step_vnni", "step_i8mm"), id="one set optimised"),
         pytest.param((), id="all optimised", marks=pytest.mark.slow),
     ],
 )

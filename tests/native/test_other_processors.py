@@ -57,4 +57,10 @@ def test_the_wheel_for_arm(tmp_path):
 @pytest.mark.skipif("avx512" not in usable_instructions(), reason="needs AVX-512")
 def test_vnni(tmp_path):
     program = built(tmp_path, "gcc", "-D_GNU_SOURCE=", "-include", HERE / "emulated_vnni.h")
-    assert instructions_that_agree(program) == {"avx2", "avx512", "avx512_vnni"}
+    assert instructions_that_agree(program) == {"avx2", "avx_vnni", "avx512", "avx512_vnni"}
+
+
+@pytest.mark.skipif("avx2" not in usable_instructions(), reason="needs AVX2")
+def test_avx_vnni(tmp_path):
+    program = built(tmp_path, "gcc", "-D_GNU_SOURCE=", "-DNO_AVX512", "-include", HERE / "emulated_vnni.h")
+    assert instructions_that_agree(program) == {"avx2", "avx_vnni"}

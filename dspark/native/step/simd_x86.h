@@ -1,8 +1,9 @@
-/* What simd.h asks for, in AVX2 or AVX-512. */
+/* What simd.h asks for, in AVX2 or AVX-512, each with or without VNNI. */
 #include <immintrin.h>
 
 #if LANES == 16
 #define X86(name) _mm512_##name
+#define DOT(name) _mm512_##name##_epi32
 typedef __m512i whole;
 typedef __m256i half_of_whole;
 INLINE float sum_of(floats v) { return _mm512_reduce_add_ps(v); }
@@ -13,6 +14,7 @@ INLINE void to_shorts(void *to, ints v) { _mm256_storeu_si256(to, _mm512_cvtepi3
 INLINE void to_bytes(void *to, ints v) { _mm_storeu_si128(to, _mm512_cvtepi32_epi8((whole)v)); }
 #else
 #define X86(name) _mm256_##name
+#define DOT(name) _mm256_##name##_avx_epi32
 typedef __m256i whole;
 typedef __m128i half_of_whole;
 #define FOLD(v, with)                                                                                                  \
@@ -72,8 +74,8 @@ INLINE void to_half(void *to, floats v)
 
 #define UNSIGNED_WEIGHTS
 #ifdef BYTE_DOTS
-INLINE ints add_pairs(ints total, ints w, ints x) { return (ints)X86(dpwssd_epi32)((whole)total, (whole)w, (whole)x); }
-INLINE ints add_bytes(ints total, ints w, ints x) { return (ints)X86(dpbusd_epi32)((whole)total, (whole)w, (whole)x); }
+INLINE ints add_pairs(ints total, ints w, ints x) { return (ints)DOT(dpwssd)((whole)total, (whole)w, (whole)x); }
+INLINE ints add_bytes(ints total, ints w, ints x) { return (ints)DOT(dpbusd)((whole)total, (whole)w, (whole)x); }
 INLINE ints finish_bytes(ints total) { return total; }
 #else
 #define SHORT_SUMS

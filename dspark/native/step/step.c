@@ -19,16 +19,19 @@ static int has(const char *feature)
 /* Raised whenever an argument or a structure changes its meaning; step_library.py asks for it. */
 #define INTERFACE 19
 
-enum { PLAIN, AVX2, AVX512, VNNI, DOTPROD, I8MM };
-extern const step_code step_plain, step_avx2, step_avx512, step_vnni, step_dotprod, step_i8mm;
+enum { PLAIN, AVX2, AVX_VNNI, AVX512, VNNI, DOTPROD, I8MM };
+extern const step_code step_plain, step_avx2, step_avx_vnni, step_avx512, step_vnni, step_dotprod, step_i8mm;
 
 const step_code *const step_codes[] = {
     [PLAIN] = &step_plain,
 #if defined(STEP_X86)
     [AVX2] = &step_avx2,
-#ifndef NO_AVX512 /* which halves the time of a build that stays on a machine without it */
-    [AVX512] = &step_avx512,
-    [VNNI] = &step_vnni,
+/* These two shorten a build that stays on a machine which would not use that code. */
+#ifndef NO_AVX_VNNI
+    [AVX_VNNI] = &step_avx_vnni,
+#endif
+#ifndef NO_AVX512
+    [AVX512] = &step_avx512,     [VNNI] = &step_vnni,
 #endif
 #elif defined(STEP_ARM)
     [DOTPROD] = &step_dotprod,
@@ -45,6 +48,9 @@ EXPORT int dspark_step_instructions(void)
 #if defined(STEP_X86)
     const int has = x86_features();
     usable |= !!(has & X86_AVX2) << AVX2;
+#ifndef NO_AVX_VNNI
+    usable |= !!(has & X86_AVX_VNNI) << AVX_VNNI;
+#endif
 #ifndef NO_AVX512
     usable |= !!(has & X86_AVX512) << AVX512 | !!(has & X86_VNNI) << VNNI;
 #endif
