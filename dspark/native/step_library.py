@@ -15,7 +15,7 @@ from dspark.native import kernels
 from dspark.native.loader import VARIABLE, Library, Signatures
 from dspark.process import topology
 
-INTERFACE = 19
+INTERFACE = 20
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
 LARGEST_HEAD = 512
