@@ -9,6 +9,7 @@ from itertools import accumulate
 import numpy as np
 
 from dspark.images.interface import PromptImage, Tile
+from dspark.models.description import MAX_WHOLE_SPAN_TOKENS
 from dspark.models.segments import ImageSpan
 
 IMAGE_START_ID = 10
@@ -127,7 +128,12 @@ class Seeing:
     """
 
     def __init__(self, inner, needs_whole_spans):
-        self.description = replace(inner.description, takes_images=True, needs_whole_image_spans=needs_whole_spans)
+        self.description = replace(
+            inner.description,
+            takes_images=True,
+            needs_whole_image_spans=needs_whole_spans,
+            max_image_span_tokens=MAX_WHOLE_SPAN_TOKENS if needs_whole_spans else None,
+        )
         self.segments = []
         self._inner = inner
 

@@ -18,6 +18,6 @@ class TowerSettings:
     max_tokens: int | None = None
     """The tokens to which an encoder with a variable resolution scales an image down, or None for its default."""
     max_tile_tokens: int | None = None
-    """The longest tile that the target takes, or None if it does not need a tile in one piece."""
+    """The longest tile that the target takes, or None if it does not need a tile in one pass."""
     width: int | None = None
     """The values for each token that the target takes, or None if that is whatever llama.cpp says."""

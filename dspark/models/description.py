@@ -17,7 +17,7 @@ FINAL_NORM = 0xFFFF
 PANEL = 32
 """The maximum number of positions that an engine saves as one unit."""
 MAX_WHOLE_SPAN_TOKENS = RING_SPARE_TOKENS
-"""The longest image span that an engine computes in one piece."""
+"""The longest image span that an engine computes in one pass."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,8 +94,9 @@ class Description(TargetSizes):
     """Whether no segment, cached prefix or saved state may begin or end inside an image span.
 
     That is so if the tokens of a span attend to each other in both directions, or share one position in the KV cache.
-    Such a span has at most `MAX_WHOLE_SPAN_TOKENS` tokens.
     """
+    max_image_span_tokens: int | None = None
+    """The longest image span that the engine takes, or None if it may divide a span among several passes."""
 
     @property
     def ring_positions(self) -> int:
@@ -151,4 +152,5 @@ class Description(TargetSizes):
             cuts_anywhere=compiled,
             takes_images=compiled,
             needs_whole_image_spans=config.image_attention != "causal",
+            max_image_span_tokens=None if config.image_attention == "causal" else MAX_WHOLE_SPAN_TOKENS,
         )

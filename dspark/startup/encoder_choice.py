@@ -17,7 +17,6 @@ from dspark.images.interface import EncoderError, ImageEncoder, NoImageEncoder
 from dspark.images.mmproj import Mmproj
 from dspark.images.settings import TowerSettings
 from dspark.models.config import ModelConfigError
-from dspark.models.description import MAX_WHOLE_SPAN_TOKENS
 from dspark.models.engines.device import RPC
 from dspark.models.engines.engine import LLAMA, ModelEngine
 from dspark.models.engines.footprint import Footprint
@@ -175,11 +174,9 @@ def open_encoder(choice: EncoderChoice, engine: ModelEngine, say: Callable[[str]
 
 def _make_settings(choice: ChosenEncoder, engine: ModelEngine) -> TowerSettings:
     is_llama = engine.name == LLAMA
-    max_tile_tokens = None
-    if engine.description.needs_whole_image_spans:
-        max_tile_tokens = MAX_WHOLE_SPAN_TOKENS
-        if is_llama:
-            max_tile_tokens = min(max_tile_tokens, engine.footprint().micro_batch_tokens)
+    max_tile_tokens = engine.description.max_image_span_tokens
+    if max_tile_tokens is not None and is_llama:
+        max_tile_tokens = min(max_tile_tokens, engine.footprint().micro_batch_tokens)
     limits = [limit for limit in (choice.request.image_max_tokens, max_tile_tokens) if limit is not None]
     return TowerSettings(
         mmproj=str(choice.file.path.absolute()),

@@ -15,7 +15,7 @@ from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from tests.differential.models import MODELS
 from tests.differential.reference import check_answers
 from tests.differential.server import Configuration, serve
-from tests.differential.traffic import ASSISTANT_HEADER_IDS, LETTER_IDS
+from tests.differential.traffic import ASSISTANT_HEADER_IDS, LETTER_IDS, UNROUNDED_LLAMA_CPP
 from tests.scripted_images import assemble
 
 pytestmark = pytest.mark.system
@@ -179,3 +179,27 @@ def test_a_prompt_of_nothing_but_image_tokens_gets_drafts(serving, name, monkeyp
         image = server.encoder.image("a", (10, 7))
         monkeypatch.setattr(type(image), "pieces", image.tiles)
         assert answer(server, [image]).last.stats.accepted > 0
+
+
+@pytest.mark.usefixtures("with_llama_cpp")
+def test_on_llama_cpp_qwen_takes_a_screenshot_of_many_passes_and_finds_it_in_ram(write_model):
+    model = MODELS["gguf-qwen-mtp"]
+    target, speculative = write_model("gguf-qwen-mtp")
+    sizes = {"slots": 1, "max_context": 1500, "kv_cache_tokens": 1500, "prefix_cache_gib": 0.1}
+    configuration = Configuration(
+        options=ModelOptions(target, engine="llama.cpp", threads=1, **sizes, **UNROUNDED_LLAMA_CPP),
+        speculative=speculative,
+        request_groups="1",
+        adaptive_depth=False,
+        remember_answers=False,
+        ranks=1,
+        embedding_budget_bytes=0,
+    )
+    with serve(configuration) as server:
+        screenshot = server.encoder.image("a", (48, 25))
+        first = answer(server, [*SYSTEM, screenshot, *question(1)])
+        answer(server, question(2, length=300))
+        second = answer(server, [*SYSTEM, screenshot, *question(3)])
+        assert second.last.cached_tokens > len(SYSTEM) + 48 * 25
+        assert min(first.last.stats.accepted, second.last.stats.accepted) > 0
+        check_answers(server, list(server.answers.values()), model.tolerance)

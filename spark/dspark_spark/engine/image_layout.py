@@ -11,7 +11,7 @@ from itertools import chain
 from typing import NamedTuple
 
 from dspark.images.interface import ImageError, PromptImage, Tile
-from dspark.models.description import MAX_WHOLE_SPAN_TOKENS, Description
+from dspark.models.description import Description
 from dspark.models.segments import ImageSpan
 from dspark_spark.drafting.images import add_images_to_salt, write_placeholders
 from dspark_spark.engine.api import GenerateRequest
@@ -136,10 +136,10 @@ def lay_out_images(request: GenerateRequest, target: Description) -> ImageLayout
         raise ValueError(f"an image ends at token {end} of a prompt that has only {len(request.prompt_ids)}")
     layout = ImageLayout(placed, needs_whole_spans=target.needs_whole_image_spans, cuts_anywhere=target.cuts_anywhere)
     longest_span_tokens = max(span.end - span.start for span in layout.spans)
-    if target.needs_whole_image_spans and longest_span_tokens > MAX_WHOLE_SPAN_TOKENS:
+    if target.max_image_span_tokens is not None and longest_span_tokens > target.max_image_span_tokens:
         raise ImageError(
             f"an image has {longest_span_tokens} tokens in one piece, and this model takes at most "
-            f"{MAX_WHOLE_SPAN_TOKENS}: send a smaller image"
+            f"{target.max_image_span_tokens}: send a smaller image"
         )
     return layout
 

@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from dspark.models.config import MAX_REPLAY_TOKENS, RING_SPARE_TOKENS, ModelConfigError, TargetSizes
-from dspark.models.description import Description
+from dspark.models.description import MAX_WHOLE_SPAN_TOKENS, Description
 from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.device import RPC, Device
 from dspark.models.engines.engine import AUTO, PACKED, ModelEngine, Options, OutOfScopeError
@@ -225,7 +225,13 @@ class LlamaCppEngine(ModelEngine):
             shares_cells=True,
             takes_images=_takes_embeddings(facts, architecture),
             needs_whole_image_spans=facts.has_mrope or self._has_bidirectional_images,
+            max_image_span_tokens=self._find_max_image_span_tokens(),
         )
+
+    def _find_max_image_span_tokens(self) -> int | None:
+        # With M-RoPE, the tokens of a span share one position, so none of them leaves a sliding window before the rest.
+        stays_in_window = self._facts.has_mrope and self._facts.window > 0
+        return MAX_WHOLE_SPAN_TOKENS if self._has_bidirectional_images or stays_in_window else None
 
     def _describe_for_length(self, positions: int) -> Description:
         """Describe the model for slots of this length. Sliding-window layers keep only a window if that is smaller."""

@@ -120,6 +120,15 @@ def test_the_comparison_notices_a_wrong_grid_and_a_wrong_mask(models, monkeypatc
     assert relative_error(prefill(load(file), tokens, images), expected) > 10 * tolerance("gemma3")
 
 
+def test_with_mrope_an_image_may_take_several_micro_batches(models):
+    file, reference = models("qwen3.5")
+    model = load(file, ubatch_size=64)
+    assert model.description.max_image_span_tokens is None
+    tokens, images = image_prompt(model.description.hidden_size, [(21, 15)], (9, 12))
+    expected = expected_logits(reference, tokens, images)[text_rows(tokens)]
+    assert relative_error(prefill(model, tokens, images), expected) < tolerance("qwen3.5")
+
+
 def long_prompt(model):
     """Return a prompt in which one image crosses a block's end, and another covers a whole block."""
     tokens, images = image_prompt(model.description.hidden_size, [(10, 3), (15, 20)], (TRANSFER_BLOCK - 9, 215, 12))
