@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import cache
 
 from dspark.errors import UserError
 from dspark.lab.bench.history import Messages, history, question_about
+from dspark.lab.bench.json_prompts import SCHEMA_BY_QUESTION, SCHEMAS
 from dspark.training.held_out import PREDICTIONS, PROMPT_SETS, chat
 
 UNTRUNCATED_SAMPLING = {"top_p": 1.0, "top_k": 0, "min_p": 0.0, "repetition_penalty": 1.0}
@@ -18,7 +19,10 @@ WARM_UP_TOKENS = 16
 """The length of a warm-up request's prompt, and of its answer."""
 MAX_STREAMS = 256
 MAX_TEMPERATURE = 2.0
-_ANSWERS = re.compile(rf"(?:({'|'.join(PROMPT_SETS)})_)?(?:([1-9][0-9]{{0,2}})_)?t([0-9](?:\.[0-9]+)?)")
+JSON_SET = "json"
+"""The set of prompts whose answers must fit a JSON schema."""
+_CASE_SETS = {**PROMPT_SETS, JSON_SET: tuple(SCHEMA_BY_QUESTION)}
+_ANSWERS = re.compile(rf"(?:({'|'.join(_CASE_SETS)})_)?(?:([1-9][0-9]{{0,2}})_)?t([0-9](?:\.[0-9]+)?)")
 _PREFILL = re.compile(r"(prefill|after)_([1-9][0-9]{0,5})")
 _HISTORY = re.compile(r"(?:behind|(about)(?!_0))_(0|[1-9][0-9]{0,5})")
 QUESTION_TOKENS = 128
@@ -69,7 +73,7 @@ def named_case(name: str) -> Case:
     if not found or int(found[2] or 1) > MAX_STREAMS or float(found[3]) > MAX_TEMPERATURE:
         raise UserError(
             f"--case {name}: write [SET_][REQUESTS_]tTEMPERATURE, such as t0, code_t0.7 or people_16_t0, or "
-            f"prefill_TOKENS, after_TOKENS, behind_TOKENS or about_TOKENS; the sets are {', '.join(PROMPT_SETS)}, "
+            f"prefill_TOKENS, after_TOKENS, behind_TOKENS or about_TOKENS; the sets are {', '.join(_CASE_SETS)}, "
             f"with at most {MAX_STREAMS} requests and a temperature of at most {MAX_TEMPERATURE:g}"
         )
     return Case(name, int(found[2] or 1), float(found[3]), prompt_set=found[1])
@@ -80,7 +84,7 @@ class Request:
     """One request of a benchmark.
 
     Every server gets the same prompt `tokens`, which were made from the text `question`. Requests with `cached` share a
-    prefix cache.
+    prefix cache. The answer must fit `schema`, if there is one.
     """
 
     tokens: Sequence[int]
@@ -90,6 +94,7 @@ class Request:
     question: str = ""
     seed: int | None = None
     cached: bool = False
+    schema: Mapping[str, object] | None = None
 
     def body(self, predicted: bool = False) -> dict[str, object]:
         """Return the body of a completion, or with `predicted` of a chat, since only chats take a prediction."""
@@ -99,6 +104,8 @@ class Request:
             prompt = {**chat(self.question), "prediction": prediction}
         if self.cached:
             prompt["cache_salt"] = "history"
+        if self.schema is not None:
+            prompt["structured_outputs"] = {"json": self.schema}
         sampling = {"max_tokens": self.max_tokens, "temperature": self.temperature, "ignore_eos": self.ignore_eos}
         return {**prompt, **sampling, **UNTRUNCATED_SAMPLING, **({} if self.seed is None else {"seed": self.seed})}
 
@@ -136,7 +143,7 @@ class Prompts:
                 self._tokens(text)
 
     def texts(self, case: Case) -> Sequence[str]:
-        return PROMPT_SETS[case.prompt_set] if case.prompt_set else self._texts
+        return _CASE_SETS[case.prompt_set] if case.prompt_set else self._texts
 
     def have_predictions(self, case: Case) -> bool:
         return not case.prefill and case.history is None and all(text in PREDICTIONS for text in self.texts(case))
@@ -158,7 +165,18 @@ class Prompts:
         count = case.requests or case.streams
         seed = repetition if case.seeded else None
         chosen = [texts[number % len(texts)] for number in range(repetition * count, (repetition + 1) * count)]
-        return [Request(self._tokens(t), self._max_tokens, case.temperature, self._ignore_eos, t, seed) for t in chosen]
+        requests = [
+            Request(self._tokens(text), self._max_tokens, case.temperature, self._ignore_eos, text, seed)
+            for text in chosen
+        ]
+        return [replace(request, schema=SCHEMA_BY_QUESTION.get(request.question)) for request in requests]
+
+    def schema_warm_up(self, case: Case) -> list[Request]:
+        """Return the requests that make a server compile the case's schemas, so that no arm pays for that."""
+        if case.prompt_set != JSON_SET:
+            return []
+        tokens = self._tokens("Answer in JSON.")
+        return [Request(tokens, WARM_UP_TOKENS, case.temperature, ignore_eos=False, schema=one) for one in SCHEMAS]
 
     def earlier_turn(self, case: Case) -> list[Request]:
         """Return the request that makes a server and its drafter prefill the case's chat history, if it has one."""

@@ -13,7 +13,7 @@ from pathlib import Path
 from dspark import __version__
 from dspark.app.serving import cores
 from dspark.errors import UserError
-from dspark.lab.bench.cases import Case, Prompts, named_case
+from dspark.lab.bench.cases import JSON_SET, Case, Prompts, named_case
 from dspark.lab.bench.far_side import FarSide, Spreading
 from dspark.lab.bench.llama_servers import IK, LLAMA, LlamaServer, Peer
 from dspark.lab.bench.peer_servers import NO_DRAFTS, Capacity, ChildServer, DsparkServer, Server
@@ -58,6 +58,8 @@ def chosen_cases(names: Sequence[str]) -> Sequence[Case]:
     cases = list(dict.fromkeys(case for name in names for case in known.get(name) or [named_case(name)]))
     if name := next((case.name for case in cases if case.history is not None), None):
         raise UserError(f"--case {name} needs a prefix cache, which is off here: give after_TOKENS")
+    if name := next((case.name for case in cases if case.prompt_set == JSON_SET), None):
+        raise UserError(f"--case {name} sends schemas in a field that the peers lack: give it to `dspark bench spec`")
     return cases or list(CASES)
 
 

@@ -135,6 +135,8 @@ class BenchRunner(ExitStack):
                 self._warm.add(kind)
                 self._ask(Arm("warm-up", server), prompts.warm_up(case), case.streams)
                 server.wait_until_idle()
+            if compiling := prompts.schema_warm_up(case):
+                self._ask(Arm("schemas", server), compiling, 1)
             if earlier := prompts.earlier_turn(case):
                 self._ask(Arm("history", server), earlier, 1)
 

@@ -8,6 +8,7 @@ Invariant: sources and depths are chosen before anything is drawn, and from noth
 
 from __future__ import annotations
 
+from dspark.sampling.dyadic import CertainRows
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_proto import Lane
 from dspark_spark.drafting.client import Ask, DraftClient, Pending
@@ -94,6 +95,20 @@ class DraftRounds:
         lanes = frozenset(s.lane for s in running if s.lease is not None)
         return self._planner is None or self._planner.will_draft(len(running), lanes)
 
+    def max_grammar_drafts(self, sequence: Sequence) -> int:
+        """Return the length up to which the request's next round takes a grammar draft.
+
+        Such a draft needs logits for its forced tokens too, which does not pay where verification is expensive.
+        """
+        if self._lookup_settings is None or not sequence.drafts_under_grammar:
+            return 0
+        return 0 if self._is_verification_expensive(max(1, self.backoff.load)) else self._lookup_settings.depth
+
+    def join(self, sequence: Sequence) -> None:
+        """Tell the planner about a request that has got a slot."""
+        if self._planner is not None and sequence.drafts_under_grammar:
+            self._planner.grammar_slots.add(sequence.slot)
+
     def prepare(self, prefilling: list[Sequence], running: list[Sequence], contexts: DraftContexts | None) -> None:
         """Let prompt lookup and the workers process these prompts while the target does."""
         for sequence in prefilling:
@@ -136,6 +151,7 @@ class DraftRounds:
         reasons: dict[int, str] = {}
         planned = self._plan(batch, limits)
         lookup_drafts = {} if self.backoff.state is State.BARE else self._choose_lookup_drafts(batch, planned)
+        lookup_drafts |= _list_grammar_drafts(batch)
         if lookup_drafts:
             self.backoff.record_lookup_draft()
             batch.decoding = [(sequence, lookup_drafts.get(sequence.slot)) for sequence, _ in batch.decoding]
@@ -177,7 +193,7 @@ class DraftRounds:
         )
         for sequence, _ in batch.decoding:
             proposer = sequence.lookup
-            if proposer is None:
+            if proposer is None or sequence.grammar_draft:
                 continue
             # Only a long match pays for expensive verification, or beats a worker, which finds repetitions too.
             has_worker = planned[sequence.slot] > 0
@@ -231,3 +247,12 @@ class DraftRounds:
         if sequence.lease is None or self._link is None:
             return "speculation_off" if sequence.lookup is None else "no_copy"
         return "budget" if self._link.up else "worker_down"
+
+
+def _list_grammar_drafts(batch: Batch) -> dict[int, Proposal]:
+    """Return the grammar drafts by slot. They need no worker and involve no draw, so they pass as lookup drafts."""
+    return {
+        sequence.slot: Proposal(drafts, CertainRows(drafts), from_lookup=True)
+        for sequence, _ in batch.decoding
+        if (drafts := sequence.grammar_draft)
+    }

@@ -60,7 +60,7 @@ from dspark_spark.engine.image_embeddings import EMBEDDING_BUDGET_BYTES, ImageEm
 from dspark_spark.engine.image_layout import lay_out_images
 from dspark_spark.engine.mask_waits import select_with_ready_masks
 from dspark_spark.engine.pacing.depth import DepthPlanner
-from dspark_spark.engine.pacing.early_stop import cut_proposals, within_grammar
+from dspark_spark.engine.pacing.early_stop import cut_proposals, drop_useless_drafts, within_grammar
 from dspark_spark.engine.pacing.group_choice import GroupChoice
 from dspark_spark.engine.pacing.pass_times import PROFILED_TEXT, make_forward_timer
 from dspark_spark.engine.prefill import PrefillPlanner
@@ -428,6 +428,7 @@ class Engine:
                 tally.audits_failed += answers.audits_failed
                 if round_.curve is not None:
                     asked = {slot: request.depth for slot, request in round_.asked.items()}
+                    proposals = drop_useless_drafts(round_.batch, proposals)
                     proposals = cut_proposals(round_.curve, round_.batch, proposals, asked)
             for sequence, lookup_draft in round_.batch.decoding:
                 proposal = lookup_draft or proposals.get(sequence.slot)
@@ -523,6 +524,7 @@ class Engine:
 
     def _on_start(self, sequence: Sequence) -> None:
         """Set up drafting, the disk tier and images for a request that has got a slot, for the first time or again."""
+        self.rounds.join(sequence)
         if self.contexts is not None:
             self.contexts.begin(sequence, sequence.request.cache_salt)
         if self._answers is not None:
@@ -566,7 +568,7 @@ class Engine:
         if outcome.proposal is not None:
             depth = len(outcome.proposal.tokens)
             if self.planner is not None and not outcome.proposal.from_lookup:
-                self.planner.record_acceptance(sequence.slot, sequence.lane, depth, outcome.accepted)
+                self.planner.record_acceptance(sequence.slot, sequence.lane, depth, outcome.saved_steps)
         elif len(sequence.tokens) > sequence.prompt_length:
             sequence.counters.target_only_steps += 1
             if outcome.taps is None:
@@ -577,7 +579,9 @@ class Engine:
         proposal = outcome.proposal
         accepted = outcome.accepted
         length_before = len(sequence.tokens)
-        delta = sequence.commit(proposal.tokens if proposal else [], accepted, outcome.token, outcome.logprobs)
+        drafts = proposal.tokens if proposal else []
+        max_grammar_drafts = 0 if sequence.edits is None else self.rounds.max_grammar_drafts(sequence)
+        delta = sequence.commit(drafts, accepted, outcome.token, outcome.logprobs, max_grammar_drafts)
         if proposal is not None:
             delivered = min(accepted, len(sequence.tokens) - length_before)  # not those after the end of the text
             sequence.counters.count_verified(len(proposal.tokens), delivered, from_lookup=proposal.from_lookup)

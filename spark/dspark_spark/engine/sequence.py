@@ -17,6 +17,7 @@ from dspark_proto import Lane
 from dspark_proto.native import maker
 from dspark_spark.drafting.leases import DraftLease
 from dspark_spark.engine.api import NO_STATS, Delta, GenerateRequest, SamplingParams, SpeculationStats, TokenForcer
+from dspark_spark.engine.grammar_drafts import make_grammar_draft
 from dspark_spark.engine.image_layout import NO_IMAGES, ImageLayout
 from dspark_spark.engine.lanes import choose_lane
 from dspark_spark.engine.prompt_lookup.proposer import LookupProposer, Prediction
@@ -88,6 +89,9 @@ class Sequence:
     """
     catching_up: bool = False
     """Whether the current prefill computes tokens that a grammar has forced."""
+    grammar_draft: list[int] = field(default_factory=list)
+    """The drafts that the grammar suggests after the committed tokens. If there are any, the next round verifies them.
+    """
     cached_tokens: int | None = None
     """The number of prompt tokens that the prefix cache had, once that is known."""
     prompt_logprobs: list[TokenLogprob] = field(default_factory=list)
@@ -138,6 +142,10 @@ class Sequence:
         return self.policy.temperature == 0
 
     @property
+    def drafts_under_grammar(self) -> bool:
+        return self.request.speculate and self.request.params.grammar is not None
+
+    @property
     def anchor_position(self) -> int:
         return len(self.tokens) - 1
 
@@ -158,6 +166,11 @@ class Sequence:
                 state = state.after(token)
             self.edits = state
         return state
+
+    def forcing_state(self) -> EditState | None:
+        """Return `edit_state` if a grammar may force tokens. These get no logits, so logprobs rule that out."""
+        params = self.request.params
+        return None if params.grammar is None or params.logprobs is not None else self.edit_state()
 
     def depth_limit(self) -> int:
         """Return how many drafts could still be committed, beside the one token that every round yields."""
@@ -190,9 +203,17 @@ class Sequence:
         self.lost_state = False
 
     def commit(
-        self, drafted: list[int], accepted: int, token: int, logprobs: tuple[TokenLogprob, ...] = ()
+        self,
+        drafted: list[int],
+        accepted: int,
+        token: int,
+        logprobs: tuple[TokenLogprob, ...] = (),
+        max_grammar_drafts: int = 0,
     ) -> Delta | Callable[[], Delta]:
         """Take `accepted` drafts, the token after them, and the tokens that a grammar then leaves no choice about.
+
+        The forced tokens are left to the next round if they begin a `grammar_draft` of at most `max_grammar_drafts`.
+        Its pass has to compute them anyway, and can then verify the guess after them too.
 
         Returns what the client gets, cut at a stop. If the ids show that the text goes on, it returns a call that makes
         this: the next STEP needs no text, and does not wait for it.
@@ -200,7 +221,7 @@ class Sequence:
         run = drafted[:accepted]
         run.append(token)
         if self.edits is not None:
-            run += self._find_forced_tokens(run)
+            run += self._take_forced_tokens(run, max_grammar_drafts)
         pushed = None if self.text.try_defer(run) else self.text.push(run)
         if pushed is not None:
             del run[pushed.kept_count :]
@@ -226,14 +247,17 @@ class Sequence:
             pushed.text, tuple(kept), from_draft, *end, logprobs[: len(kept)], scores, self.cached_tokens or 0
         )
 
-    def _find_forced_tokens(self, run: list[int]) -> list[int]:
-        """Return the tokens that the grammar forces after `run`. They need no logits, unless logprobs are requested."""
-        params = self.request.params
-        if params.grammar is None or params.logprobs is not None or (state := self.edit_state()) is None:
+    def _take_forced_tokens(self, run: list[int], max_grammar_drafts: int) -> list[int]:
+        """Return the forced tokens to commit after `run`, which are none if they begin the new `grammar_draft`."""
+        if (state := self.forcing_state()) is None:
             return []
         for token in run:
             state = state.after(token)
-        return state.forced(min(MAX_FORCED_TOKENS, self.text.remaining - len(run)))
+        forced = state.forced(min(MAX_FORCED_TOKENS, self.text.remaining - len(run)))
+        self.grammar_draft = []
+        if 0 < len(forced) < min(max_grammar_drafts, self.depth_limit() - len(run)):
+            self.grammar_draft = make_grammar_draft(state, forced, self.text.tokenizer)
+        return [] if self.grammar_draft else forced
 
 
 def new_sequence(

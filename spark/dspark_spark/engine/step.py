@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
+from collections.abc import Sequence as Tokens
 from dataclasses import dataclass, field
 from typing import cast
 
@@ -25,6 +26,7 @@ from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.acceptance import sample, verify_proposal
 from dspark_spark.engine.batch import Batch, width
 from dspark_spark.engine.device_rows import DeviceRows
+from dspark_spark.engine.grammar_drafts import list_saving_drafts
 from dspark_spark.engine.pacing.depth import StepTiming
 from dspark_spark.engine.pacing.request_groups import GroupRound
 from dspark_spark.engine.sequence import Sequence
@@ -49,6 +51,8 @@ class Outcome:
     """The error that ends the request instead."""
     logprobs: tuple[TokenLogprob, ...] = ()
     """The logprobs of the committed tokens, if the request asks for them."""
+    saved_steps: int = 0
+    """The steps that the accepted drafts have saved: one each, unless a grammar forces the token after it."""
 
 
 @dataclass(slots=True)
@@ -89,10 +93,10 @@ class Step:
             requests=len(decoding),
         )
         for outcome in self.outcomes:
-            timing.committed_tokens += outcome.accepted
+            timing.committed_tokens += outcome.saved_steps
             if outcome.proposal and outcome.proposal.from_lookup:
                 timing.lookup_drafts += len(outcome.proposal.tokens)
-                timing.lookup_accepted += outcome.accepted
+                timing.lookup_accepted += outcome.saved_steps
         # Failed attempts for an overlong request say nothing about drafting for the others. Late rounds do.
         has_overlong = refused and any(sequence.lease and sequence.lease.is_too_long for sequence, _ in decoding)
         if self.asked and not has_overlong:
@@ -170,8 +174,15 @@ class Step:
                 outcome.accepted, outcome.token = apply_forced_tokens(
                     token_forcer, drafts, outcome.accepted, outcome.token
                 )
+            outcome.saved_steps = outcome.accepted
             if sequence.edits is not None:
                 outcome.accepted, outcome.token = apply_substitution(sequence, drafts, outcome.accepted, outcome.token)
+                outcome.saved_steps = _count_saved_steps(sequence, drafts[: outcome.accepted])
         except (LogitsError, GrammarError, ResidualIdentityError) as error:
             outcome.error = error
         self.outcomes.append(outcome)
+
+
+def _count_saved_steps(sequence: Sequence, accepted: Tokens[int]) -> int:
+    state = sequence.forcing_state()
+    return len(accepted) if state is None else list_saving_drafts(state, accepted).count(True)

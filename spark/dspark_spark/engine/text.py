@@ -171,6 +171,7 @@ class TextStream:
         self, tokenizer: ByteTokenizer, params: SamplingParams, eos_ids: Iterable[int], already: int = 0
     ) -> None:
         """Start a stream. One that is rebuilt gets the number of tokens that were `already` counted."""
+        self.tokenizer = tokenizer
         self._detokenizer = IncrementalDetokenizer(tokenizer, params.shown_tokens)
         self._scanner = StopScanner(params.stop, params.include_stop_str_in_output)
         self._scope = params.stop_scope() if params.stop and params.stop_scope else None

@@ -172,6 +172,15 @@ def test_a_long_prompt_gets_a_whole_answer_only_where_that_is_measured() -> None
     assert [(len(request.tokens), request.max_tokens) for request in requests] == [(500, 1), (500, 8)]
 
 
+def test_json_cases_send_schemas_that_the_warm_up_has_compiled() -> None:
+    prompts = Prompts(lambda text: list(text.encode()), PROMPT_SETS["people"], 8, ignore_eos=False)
+    case = named_case("json_t0")
+    compiled = [request.body()["structured_outputs"] for request in prompts.schema_warm_up(case)]
+    sent = [prompts.requests(case, repetition)[0].body()["structured_outputs"] for repetition in range(4)]
+    assert sent == compiled
+    assert "structured_outputs" not in prompts.requests(named_case("t0"), 0)[0].body()
+
+
 def test_only_edits_have_a_prediction_and_it_is_their_file() -> None:
     prompts = Prompts(lambda text: list(text.encode()), PROMPT_SETS["edit"], 8, ignore_eos=False)
     names = ("t0", "edit_t0", "code_t0", "prefill_9")

@@ -2,7 +2,7 @@
 
 There are three levels: a fixed prior, the history of the acceptance mode (`Lane`), and the history of the request. Each
 level is the prior of the next. Histories decay towards the optimistic prior, so a depth that was given up is tried
-again.
+again. Requests with a grammar have histories of their own for each mode, because the drafter does not know the grammar.
 """
 
 from __future__ import annotations
@@ -60,7 +60,10 @@ class AcceptanceRates:
 
     def __init__(self, depth: int) -> None:
         self._depth = depth
-        self._lane_history: dict[Lane, AcceptanceHistory] = defaultdict(lambda: AcceptanceHistory(depth))
+        self.grammar_slots: set[int] = set()
+        """The slots of the requests that have a grammar."""
+        self._lane_history: dict[tuple[Lane, bool], AcceptanceHistory] = defaultdict(lambda: AcceptanceHistory(depth))
+        """The histories by acceptance mode, and by whether there is a grammar."""
         self._request_history: dict[int, AcceptanceHistory] = defaultdict(lambda: AcceptanceHistory(depth))
         self._pending_outcomes: list[tuple[int, Lane, int, int]] = []
 
@@ -71,30 +74,35 @@ class AcceptanceRates:
     def estimate(self, slot: int, lane: Lane) -> list[float]:
         """Return a request's acceptance rate at each position, given that it is reached."""
         self._apply_outcomes()
-        lane_rates = self._lane_history[lane].rates([PRIOR_RATE] * self._depth, PRIOR_WEIGHT)
+        lane_rates = self._lane_history[self._key(slot, lane)].rates([PRIOR_RATE] * self._depth, PRIOR_WEIGHT)
         return self._request_history[slot].rates(lane_rates, LANE_WEIGHT)
 
     def decay(self, lanes_by_slot: Mapping[int, Lane], steps: int) -> None:
         """Age the histories of these requests and of their acceptance modes. An unused mode keeps its history."""
         self._apply_outcomes()
-        for lane in set(lanes_by_slot.values()):
-            self._lane_history[lane].decay(DECAY_PER_STEP**steps)
+        for key in {self._key(slot, lane) for slot, lane in lanes_by_slot.items()}:
+            self._lane_history[key].decay(DECAY_PER_STEP**steps)
         for slot in lanes_by_slot:
             self._request_history[slot].decay(DECAY_PER_STEP**steps)
 
     def decay_for_trial(self, lanes: Iterable[Lane]) -> None:
         """Forget most of what these acceptance modes and all requests have shown, because speculation resumes."""
         self._apply_outcomes()
-        for history in (*(self._lane_history[lane] for lane in lanes), *self._request_history.values()):
+        of_lanes = [self._lane_history[lane, bool(self.grammar_slots)] for lane in lanes]
+        for history in (*of_lanes, *self._request_history.values()):
             history.decay(DECAY_AT_TRIAL)
 
     def forget(self, slot: int) -> None:
         """Drop the history of a request that leaves its slot."""
         self._apply_outcomes()
         self._request_history.pop(slot, None)
+        self.grammar_slots.discard(slot)
+
+    def _key(self, slot: int, lane: Lane) -> tuple[Lane, bool]:
+        return lane, slot in self.grammar_slots
 
     def _apply_outcomes(self) -> None:
         for slot, lane, verified, accepted in self._pending_outcomes:
-            self._lane_history[lane].record(verified, accepted)
+            self._lane_history[self._key(slot, lane)].record(verified, accepted)
             self._request_history[slot].record(verified, accepted)
         self._pending_outcomes.clear()

@@ -70,6 +70,7 @@ class StepTiming:
     batch_tokens: int
     """The anchors and drafts of the decoding requests."""
     committed_tokens: int
+    """The tokens that would each have taken a step without drafts, which those that a grammar forces would not."""
     verify_s: float
     sample_s: float
     draft_s: float | None
@@ -115,7 +116,10 @@ class CachedPlan:
 
 @dataclass(slots=True)
 class LoadStats:
-    """The measurements for one *load*: a set of acceptance modes, and a number of requests within a power of two."""
+    """The measurements for one *load*.
+
+    That is a number of requests within a power of two, a set of acceptance modes, and whether any has a grammar.
+    """
 
     account: DraftAccount
     draft_times: DraftTimes = field(default_factory=DraftTimes)
@@ -162,7 +166,9 @@ class DepthPlanner:
         self._measure = measure
         self._times: PassTimes | None = None
         self._acceptance = AcceptanceRates(depth)
-        self._loads: dict[tuple[int, frozenset[Lane]], LoadStats] = {}
+        self.grammar_slots = self._acceptance.grammar_slots
+        """The slots of requests with a grammar, which the caller adds. They are measured apart from free text."""
+        self._loads: dict[tuple[int, frozenset[Lane], bool], LoadStats] = {}
         self._load = LoadStats(DraftAccount(1))
         self._decoding = 1
         self._plans: list[CachedPlan] = []  # the one that was last asked for comes first
@@ -172,7 +178,7 @@ class DepthPlanner:
 
         `decoding` is the number of its requests, and `lanes` has the acceptance modes of those that can take drafts.
         """
-        key = (decoding.bit_length(), lanes)
+        key = (decoding.bit_length(), lanes, bool(self.grammar_slots))
         if key not in self._loads:
             self._loads[key] = LoadStats(DraftAccount(decoding))
         self._load = self._loads[key]
@@ -185,7 +191,7 @@ class DepthPlanner:
 
     def will_draft(self, decoding: int, lanes: frozenset[Lane]) -> bool:
         """Return whether such a load is likely to ask for drafts."""
-        stats = self._loads.get((decoding.bit_length(), lanes))
+        stats = self._loads.get((decoding.bit_length(), lanes, bool(self.grammar_slots)))
         return stats is None or (stats.account.last_plan_had_drafts and not stats.account.is_paused)
 
     def plan(self, limits: Mapping[int, tuple[Lane, int]], batch_tokens: int) -> dict[int, int]:

@@ -12,7 +12,7 @@ Invariants, which keep the ratio mode exact (see `dspark.sampling.stopping_rules
 - Step times and load are those of the moment when the drafts were requested. Anything that was learned since could have
   been learned from a draw.
 
-The match and greedy modes are exact under any rule.
+The match and greedy modes are exact under any rule, so `drop_useless_drafts` may read their tokens before the stop.
 
 `within_grammar` runs afterwards, and does read tokens. But it drops only drafts that would change no outcome, or for
 whose masks there is no time, which it knows before it looks at them.
@@ -31,6 +31,7 @@ from dspark.sampling.stopping_rules import EarlyStop, Load, StepCurve, admit, be
 from dspark_proto import Lane
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.batch import Batch, width
+from dspark_spark.engine.grammar_drafts import list_saving_drafts
 from dspark_spark.engine.sequence import Sequence as Request
 
 
@@ -66,6 +67,23 @@ def cut_proposals(
     for slot, depth in worth_verifying(curve, confidences, Load(len(batch.decoding), batch_tokens)).items():
         shortened[slot] = proposals[slot].cut(depth)
     return shortened
+
+
+def drop_useless_drafts(batch: Batch, proposals: dict[int, Proposal]) -> dict[int, Proposal]:
+    """Return the proposals by slot, each ending with its last draft that could save a step under a grammar.
+
+    This reads the drafts, so it leaves those of the ratio mode alone.
+    """
+    useful = dict(proposals)
+    for sequence, _ in batch.decoding:
+        if sequence.edits is None or sequence.lane is Lane.RATIO or sequence.slot not in proposals:
+            continue
+        if (state := sequence.forcing_state()) is not None:
+            saves_step = list_saving_drafts(state, proposals[sequence.slot].tokens)
+            while saves_step and not saves_step[-1]:
+                saves_step.pop()
+            useful[sequence.slot] = proposals[sequence.slot].cut(len(saves_step))
+    return useful
 
 
 def within_grammar(sequence: Request, proposal: Proposal | None) -> Proposal | None:

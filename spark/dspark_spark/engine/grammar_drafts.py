@@ -1,0 +1,66 @@
+"""Drafts under a grammar: those that the grammar suggests itself, and what a drafter's are worth beside forced tokens.
+
+A token is *forced* if the grammar allows no other. It is committed without a step of its own, with or without drafts.
+So an accepted draft saves a step only if the token after it is not forced.
+
+A grammar often fixes more text than it forces tokens. After a JSON key, a space and a quote must follow, but several
+tokens begin with these two. The model nearly always takes the token that has just the fixed text, so that is a good
+draft. A *grammar draft* is a run of forced tokens followed by this guess.
+
+Invariant: a grammar draft is a function of committed tokens, as a lookup draft is. So it is exact in every mode.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+import numpy as np
+
+from dspark.sampling.grammar import Grammar, GrammarError
+from dspark.sampling.logit_edits import EditState
+from dspark_spark.engine.text import ByteTokenizer
+
+MAX_CANDIDATES = 512
+"""The most allowed tokens among which a guess is looked for. A mask with more is taken to fix no text."""
+
+
+def make_grammar_draft(state: EditState, forced: list[int], tokenizer: ByteTokenizer) -> list[int]:
+    """Return the `forced` tokens of `state` and a guess at the token after them, or nothing if there is no guess."""
+    with suppress(GrammarError):  # it comes again if the text gets there
+        for token in forced:
+            state = state.after(token)
+        if state.grammar is not None and (guess := _guess_token(state.grammar, tokenizer)) is not None:
+            return [*forced, guess]
+    return []
+
+
+def _guess_token(grammar: Grammar, tokenizer: ByteTokenizer) -> int | None:
+    """Return the longest allowed token with which all longer ones begin, if the model is likely to choose it."""
+    if grammar.costly or np.count_nonzero(allowed := grammar.allowed()) > MAX_CANDIDATES:
+        return None
+    token_by_text = {tokenizer.decode_bytes((token,)): token for token in np.flatnonzero(allowed).tolist()}
+    longer = sorted(token_by_text, key=len)
+    guess = None
+    while len(longer) > 1 and longer[0] and all(text.startswith(longer[0]) for text in longer):
+        guess = token_by_text[longer.pop(0)]
+    if guess is None or grammar.costly:
+        return None
+    # Where most continuations have a token together with the fixed text, as " true" has, the model takes that one.
+    continuations = np.count_nonzero(grammar.after(guess).allowed())
+    return guess if continuations > 2 * len(longer) else None
+
+
+def list_saving_drafts(state: EditState, drafts: Sequence[int]) -> list[bool]:
+    """Return for each draft whether accepting it saves a step.
+
+    The list ends before a draft that is forbidden, or that needs a mask for which the request has no time left.
+    """
+    saves_step = []
+    with suppress(GrammarError):
+        for token in drafts:
+            if state.grammar is not None and state.grammar.costly:
+                break
+            state = state.after(token)
+            saves_step.append(not state.forced(1))
+    return saves_step
