@@ -116,7 +116,7 @@ def test_the_report_has_the_processor_and_its_figures(wine):
     wine.run(*DSPARK, "bench", "report", "--seconds", "1", "--output", wine.home / "отчёт.md", HF_HUB_OFFLINE="1")
     page = (wine.home / "отчёт.md").read_text("utf-8")
     assert ("| system | Windows AMD64" in page, f"| processor | {cpu_name()} |" in page) == (True, True), page
-    assert len(re.findall(r"^\| [01] \| \d+( \| [\d.]+){4} \|$", page, re.MULTILINE)) == 2
+    assert len(re.findall(r"^\| [01] \| \d+( \| [\d.]+){4} \| ([\d.]+|-) \|$", page, re.MULTILINE)) == 2
 
 
 def test_the_launcher_and_the_laboratory_refuse_in_one_line(wine):

@@ -15,7 +15,9 @@ from typing import Any
 from dspark.errors import UserError
 from dspark.lab.bench.peer_servers import DsparkServer
 from dspark.lab.bench.record import Repetition, pooled, pooled_ratio, remarks, shown
+from dspark.lab.bench.report import three_quartiles
 from dspark.lab.bench.runner import Arm, BenchRunner
+from dspark.lab.bench.serial_time import pass_logs
 from dspark.lab.bench.speculation import BenchOptions
 from dspark.reports import tables
 
@@ -63,15 +65,34 @@ def run(options: BenchOptions, other: Path, log: Callable[[str], None]) -> dict[
     )
     ours = DsparkServer("this build", *served)
     theirs = DsparkServer(f"the other build ({other})", *served, other)
-    with BenchRunner(log) as runner:
+    serial: dict[str, dict[str, list[float]]] = {}
+    with pass_logs() as our_logs, pass_logs() as their_logs, BenchRunner(log) as runner:
+        ours.child.environment = our_logs.add_to(ours.child.environment)
+        theirs.child.environment = their_logs.add_to(theirs.child.environment)
         runner.start(theirs, ours)  # first the one that may refuse an option
         builds = {THIS: ours.facts(), OTHER: theirs.facts() | {"program": str(other)}}
         prompts = options.prompts_for(ours)
         for case in options.cases:
             count = options.prompts if case.one_by_one else options.repetitions
-            runner.measure(case, [Arm(THIS, ours), Arm(OTHER, theirs)], prompts, count)
+            arms = runner.measure(case, [Arm(THIS, ours), Arm(OTHER, theirs)], prompts, count)
+            if case.one_by_one:
+                our_ms = our_logs.serial_ms_per_step([one.answers[0] for one in arms[THIS]])
+                their_ms = their_logs.serial_ms_per_step([one.answers[0] for one in arms[OTHER]])
+                serial[case.name] = _compare_serial_times(our_ms, their_ms)
     cases = {case: compared(arms[THIS], arms[OTHER]) for case, arms in runner.record.repetitions.items()}
-    return {"builds": builds, **options.facts, "cases": cases, **runner.record.shared_keys()}
+    return {"builds": builds, **options.facts, "cases": cases, "serial_ms": serial, **runner.record.shared_keys()}
+
+
+def _compare_serial_times(ours: Sequence[float | None], theirs: Sequence[float | None]) -> dict[str, list[float]]:
+    """Return the quartiles of both builds and of their ratio, or nothing if no repetition has both."""
+    pairs = [(this, other) for this, other in zip(ours, theirs, strict=True) if this and other]
+    if not pairs:
+        return {}
+    return {
+        THIS: three_quartiles([this for this, _ in pairs]),
+        OTHER: three_quartiles([other for _, other in pairs]),
+        "ratio": three_quartiles([this / other for this, other in pairs]),
+    }
 
 
 def compared(ours: Sequence[Repetition], theirs: Sequence[Repetition]) -> dict[str, dict[str, float | None]]:
@@ -98,4 +119,7 @@ def as_table(result: Mapping[str, Any]) -> str:
             ratio = shown(one["ratio"], 3), shown(one["error"], 3)
             rows.append([f"  {_FIGURES[key][0]}", shown(one[THIS]), shown(one[OTHER]), *ratio])
         lines += ["", tables.as_columns(rows)]
+        if serial := result["serial_ms"].get(case):
+            quartiles = (f"{name} {' '.join(shown(cut, 3) for cut in cuts)}" for name, cuts in serial.items())
+            lines.append(f"  serial ms per step, quartiles: {'; '.join(quartiles)}")
     return "\n".join([*lines, "", *remarks(result)])

@@ -5,6 +5,7 @@ The report holds nothing private: no path, no name of a host or of a model, and 
 
 from __future__ import annotations
 
+import os
 import platform
 import subprocess
 import sys
@@ -22,6 +23,7 @@ from dspark.app.options.settings import Http, ModelOptions
 from dspark.app.serving import cores, default_pair, model_setup, process_setup
 from dspark.errors import UserError
 from dspark.lab.bench.perplexity import OWN_TEXT
+from dspark.lab.bench.serial_time import PassLogs, pass_logs
 from dspark.lab.bench.streamed_completions import Answer, ask, call
 from dspark.models.engines.engine import ModelEngine
 from dspark.models.engines.packed.target import PackedTarget
@@ -34,6 +36,7 @@ from dspark.training.held_out import PROMPT_SETS, chat
 
 PROMPT_TOKENS = 128
 ANSWER_TOKENS = 96
+SERIAL_NOTE = "The serial time is the part of a step with drafts that lies outside the passes of both models."
 Log = Callable[[str], None]
 
 
@@ -50,10 +53,11 @@ def page(target: str | None, seconds: float, log: Log) -> str:
         "The machine": as_markdown(_machine()),
         f"Speed by threads, with {_sizes(engine)}": as_markdown(_by_threads(engine, 0.3 * seconds, log)),
     }
-    with _served(target, log) as url:
+    with pass_logs() as logs, _served(target, logs, log) as url:
         facts = call(url, "/version")["engine"]
         how = ", ".join(f"{key} {facts[key]}" for key in ("engine", "kernels", "dtype", "num_speculative_tokens"))
-        sections[f"The gain of drafts, with {_sizes(served)}"] = f"{how}\n\n{as_markdown(_gains(url, seconds, log))}"
+        gains = as_markdown(_gains(url, logs, seconds, log))
+        sections[f"The gain of drafts, with {_sizes(served)}"] = f"{how}\n\n{gains}\n\n{SERIAL_NOTE}"
     return f"# dspark {__version__} on one machine\n" + "".join(f"\n## {k}\n\n{v}\n" for k, v in sections.items())
 
 
@@ -113,11 +117,11 @@ def _by_threads(engine: ModelEngine, seconds: float, log: Log) -> Rows:
     return rows
 
 
-def _gains(url: str, seconds: float, log: Log) -> Rows:
+def _gains(url: str, logs: PassLogs, seconds: float, log: Log) -> Rows:
     """Measure the speedup by answering each prompt with and without drafts, in alternating order."""
     prompts = PROMPT_SETS["people"]
     rows: list[Sequence[object]] = [
-        ["temperature", "prompts", "alone, tokens/s", "with drafts", "gain", "tokens per step"]
+        ["temperature", "prompts", "alone, tokens/s", "with drafts", "gain", "tokens per step", "serial ms per step"]
     ]
     for temperature in (0, 1):
         log(f"answering with and without drafts at temperature {temperature}, for {0.3 * seconds:.0f} s")
@@ -132,12 +136,14 @@ def _gains(url: str, seconds: float, log: Log) -> Rows:
         tokens = {drafts: sum(one.completion_tokens for one in arm) for drafts, arm in arms.items()}
         alone, drafted = (tokens[drafts] / sum(one.total_s for one in arm) for drafts, arm in arms.items())
         steps = tokens[True] - sum(one.speculation.get("accepted", 0) for one in arms[True])
-        rows.append([temperature, len(arms[True]), *_rounded(alone, drafted, drafted / alone, tokens[True] / steps)])
+        figures = _rounded(alone, drafted, drafted / alone, tokens[True] / steps)
+        serial_ms = [ms for ms in logs.serial_ms_per_step(arms[True]) if ms is not None]
+        rows.append([temperature, len(arms[True]), *figures, f"{median(serial_ms):.2f}" if serial_ms else "-"])
     return rows
 
 
 @contextmanager
-def _served(target: str | None, log: Log) -> Iterator[str]:
+def _served(target: str | None, logs: PassLogs, log: Log) -> Iterator[str]:
     """`dspark serve` as the user would start it, and its URL."""
     command = [
         sys.executable,
@@ -155,6 +161,7 @@ def _served(target: str | None, log: Log) -> Iterator[str]:
         "stdout": subprocess.PIPE,
         "stderr": subprocess.STDOUT,
         "text": True,
+        "env": logs.add_to(os.environ),
     }
     with system.Child(command, **pipes) as server:
         assert server.stdout is not None

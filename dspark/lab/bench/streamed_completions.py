@@ -46,6 +46,8 @@ class Answer:
     predicted_tokens: int = 0
     speculation: Mapping[str, Any] = field(default_factory=dict)
     token_ids: tuple[int, ...] = ()
+    began_s: float = 0.0
+    """When the request was sent, by `time.perf_counter`."""
 
 
 def call(url: str, path: str, body: Body | None = None, timeout_s: float = 10.0) -> Any:
@@ -146,6 +148,7 @@ def _read(began: float, pieces: Sequence[tuple[float, bytes]]) -> Answer:
         predicted_tokens=(usage.get("completion_tokens_details") or {}).get("accepted_prediction_tokens", 0),
         speculation=events[-1].get("speculation") or {},
         token_ids=tuple(token for choice in choices for token in choice.get("dspark", {}).get("token_ids", ())),
+        began_s=began,
     )
 
 

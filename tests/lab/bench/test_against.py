@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import re
 import shlex
 import statistics
 import sys
@@ -27,7 +28,7 @@ def script(file, text):
 def test_the_other_arm_is_the_other_program_and_imports_nothing_of_ours(packed_pair, tmp_path, monkeypatch):
     """The other build is this one without drafts."""
     seen, path = tmp_path / "environment", shlex.quote(os.environ.get("PYTHONPATH", ""))
-    serve = f"""PYTHONPATH={path} exec {sys.executable} -m dspark.cli "$@" --speculative-config \
+    serve = f"""PYTHONPATH="$PYTHONPATH":{path} exec {sys.executable} -m dspark.cli "$@" --speculative-config \
         '{{"method": "dspark", "num_speculative_tokens": 0}}'"""
     script(tmp_path / ".venv/bin/dspark", f'echo "[$PYTHONPATH] $PYTHONSAFEPATH" > {seen}\n{serve}')
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([*shlex.split(path), str(tmp_path / "ours")]))
@@ -35,13 +36,14 @@ def test_the_other_arm_is_the_other_program_and_imports_nothing_of_ours(packed_p
     words += ["--speculative-config", packed_pair.speculative(), "--case", "t0", "--case", "people_t0.7"]
     words += ["--prompts", "2", "--max-tokens", "24", "--max-context", "256", "--threads", "1", "--fixed-depth"]
     result = json.loads(CliRunner().invoke(app, words, catch_exceptions=False).stdout)
-    assert seen.read_text() == "[] 1\n"
+    assert re.fullmatch(r"\[[^:]*dspark-passes-[^:]*\] 1\n", seen.read_text())
     assert (result["greedy_texts_compared"], result["text_differences"]) == (2, [])
     sampled = result["cases"]["people_t0.7"]
     assert sampled["drafted_per_step"]["this"] > sampled["drafted_per_step"]["other"] == 0
     greedy = result["cases"]["t0"]["tokens_per_step"]
     assert greedy["ratio"] == greedy["this"] > greedy["other"] == 1
     assert sampled["tok_s"]["ratio"] == pytest.approx(sampled["tok_s"]["this"] / sampled["tok_s"]["other"], abs=0.002)
+    assert list(result["serial_ms"]["t0"]) == ["this", "other", "ratio"]
     assert "people_t0.7, 2 repetitions" in against.as_table(result)
 
 

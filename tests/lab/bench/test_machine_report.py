@@ -26,7 +26,7 @@ def test_the_page_has_its_figures_and_nothing_of_the_user(packed_pair, tmp_path)
     assert done.returncode == 0, done.stderr
     page = (tmp_path / "dspark-report.md").read_text("utf-8")
     assert re.search(r"^\| 1 \| \d+ \| [\d.]+ \| [\d.]+ \| [\d.]+ \|$", page, re.MULTILINE)
-    assert len(re.findall(r"^\| [01] \| \d+( \| [\d.]+){4} \|$", page, re.MULTILINE)) == 2
+    assert len(re.findall(r"^\| [01] \| \d+( \| [\d.]+){4} \| ([\d.]+|-) \|$", page, re.MULTILINE)) == 2
     assert "engine packed" in page
     words = set(re.findall(r"[\w.-]+", page))
     assert words.isdisjoint({"my-secret-model", "target", tmp_path.name, getpass.getuser(), socket.gethostname()})
