@@ -40,6 +40,7 @@ from dspark.sampling.logprobs import LogprobReader
 from dspark.sampling.processors import NothingLeftError, PolicyError
 from dspark.sampling.tickets import ResidualIdentityError
 from dspark.startup.speculative import PromptLookupSettings, ResolvedDrafter
+from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import NS
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.drafting.source import DraftSource
@@ -77,9 +78,9 @@ from dspark_spark.monitoring.tally import Tally
 
 logger = logging.getLogger(__name__)
 
-PAUSED_PUMP_INTERVAL_S = 0.1
-"""The interval at which the link is polled while speculation is paused. It carries only heartbeats then, and polling it
-in every step takes 2 % of a small model's step."""
+QUIET_PUMP_INTERVAL_S = 0.1
+"""The interval at which the link is polled while speculation is paused, or while every step reads it for its drafts.
+Only heartbeats are left to do then, and polling it in every step takes up to 2 % of a small model's step."""
 NO_MEMORY = "a forward pass ran out of memory: the server needs fewer --slots, or a smaller --max-context"
 
 
@@ -197,6 +198,8 @@ class Engine:
         self._lookup_settings = lookup_settings
         self._tap_layers = drafter.config.target_layer_ids if drafter else ()
         self._next_pump_s = 0.0
+        self._got_all_drafts = False
+        """Whether the last step, with adaptive depths, has read the drafts of all its requests from a lone worker."""
         self.groups = GroupChoice(settings.request_groups, self.stopwatch.now_s)
         self._pass_seconds = pass_seconds
         self.planner: DepthPlanner | None = None
@@ -367,9 +370,10 @@ class Engine:
                 self._submit(event)
             self._arrived.popleft()
         now_s = self.stopwatch.now_s()
-        is_paused = self.rounds.backoff.is_paused and self.scheduler.running
-        if self.link is not None and not (is_paused and now_s < self._next_pump_s):
-            self._next_pump_s = now_s + PAUSED_PUMP_INTERVAL_S
+        is_quiet = (self.rounds.backoff.is_paused or self._got_all_drafts) and self.scheduler.running
+        self._got_all_drafts = False
+        if self.link is not None and not (is_quiet and now_s < self._next_pump_s):
+            self._next_pump_s = now_s + QUIET_PUMP_INTERVAL_S
             self.link.pump()
         has_transfer_time = self._transfers.grant_piece(now_s)
         self.scheduler.admit(has_transfer_time)
@@ -487,6 +491,8 @@ class Engine:
         if not batch.prefilling:
             self._transfers.pass_s = laps.get("verify", 0.0)
         is_typical = step.asked and not batch.prefilling and not self._tally.target_only["discarded"]
+        if self.planner is not None and isinstance(self.link, DraftLink):  # a pool has leases to move in every step
+            self._got_all_drafts = is_typical and not any(self._tally.target_only.values())
         waited_s = laps.get("drafter", 0.0) + laps.get("link", 0.0)
         if self.planner is not None and is_typical and len(batch.decoding) > 1:
             waited_s = max(0.0, waited_s - self.planner.split_overhead_s(len(batch.decoding), batch.decode_rows()))

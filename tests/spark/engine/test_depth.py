@@ -19,7 +19,7 @@ from dspark_spark.engine.pacing.acceptance_rates import (
 from dspark_spark.engine.pacing.account import DraftAccount
 from dspark_spark.engine.pacing.depth import MAX_PLAN_AGE_STEPS, DepthPlanner, StepTiming
 from dspark_spark.engine.pacing.draft_times import DraftTimes
-from dspark_spark.engine.pacing.pass_times import PassTimes
+from dspark_spark.engine.pacing.pass_times import STEPS_PER_REBUILD, PassTimes
 from tests.spark.engine.pass_times import DEPTH, flat, steep
 
 
@@ -208,6 +208,22 @@ def test_a_plan_for_other_requests_ends_that_of_those_among_them(monkeypatch) ->
     for limits in (alone, {**alone, 1: (Lane.RATIO, DEPTH)}, alone):
         made.plan(limits, len(limits))
     assert made._choose_depths.call_count == 3
+
+
+def test_the_curve_is_rebuilt_while_the_worker_drafts() -> None:
+    made = planner(expensive)
+    turns(made, 20)
+    rebuilds = 0
+    for _ in range(3 * STEPS_PER_REBUILD):
+        before = made.profile().curve(1)
+        made.plan({0: (Lane.RATIO, DEPTH)}, 1)
+        made.plan_ahead()
+        ahead = made.profile().curve(1)
+        made.profile().observe(1, 2, expensive(2))
+        assert made.profile().curve(1) is ahead
+        if ahead is not before:
+            rebuilds += 1
+    assert rebuilds >= 3
 
 
 def test_plans_that_are_made_ahead_follow_acceptance_and_hold_no_step_up(monkeypatch) -> None:

@@ -145,17 +145,17 @@ def test_a_request_that_finds_the_server_idle_inherits_no_rest(resting_for_two) 
     assert rig.answer(PROMPT, max_tokens=3).last.stats.drafted > 0
 
 
-def test_while_drafting_rests_the_link_is_looked_at_by_the_clock(parts, monkeypatch) -> None:
+def test_while_drafts_come_or_drafting_rests_the_link_is_looked_at_by_the_clock(parts, monkeypatch) -> None:
     rig = adaptive(parts, flat, monkeypatch)
     core = rig.engine.core
     rig.laps_take(verify=22)
     monkeypatch.setattr(rig.link, "pump", Mock(wraps=rig.link.pump))
     reader = rig.ask(PROMPT, max_tokens=100)
     rig.turns(4)
-    assert rig.link.pump.call_count == 4
+    assert rig.link.pump.call_count == 2  # a step that has got its drafts has just read the link
     core.planner._load.account.pause_steps_left = 22
     rig.turns(21)
-    assert rig.link.pump.call_count == 4 + 1 + 4
+    assert rig.link.pump.call_count == 2 + 4
     drafted = core.scheduler.sequences()[0].counters.drafted
     rig.finish(reader)
     assert reader.last.stats.drafted > drafted

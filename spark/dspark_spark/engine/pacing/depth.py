@@ -221,7 +221,11 @@ class DepthPlanner:
         return plan.depths
 
     def plan_ahead(self) -> None:
-        """Renew an expired plan. Call this while a worker drafts, so that the next STEP message need not wait."""
+        """Renew the costs and an expired plan. Call this while a worker drafts, so that the next STEP need not wait."""
+        if self._plans:
+            requests = len(self._plans[0].limits)
+            self.profile().rebuild_ahead(requests)
+            self._costs(requests)
         if self._plans and self._plans[0].age_steps >= MAX_PLAN_AGE_STEPS:
             expired = self._plans[0]
             self.plan(expired.limits, expired.batch_tokens)

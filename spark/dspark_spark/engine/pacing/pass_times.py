@@ -185,6 +185,10 @@ class PassTimes:
             self._recent_sizes.append(size)
         self._curve_for(requests).observe(size, seconds)
 
+    def rebuild_ahead(self, requests: int) -> None:
+        """Rebuild the curve now if the next pass would, so that the work is done while a worker drafts."""
+        self._curve_for(requests).rebuild_after(STEPS_PER_REBUILD - 1)
+
     def _curve_for(self, requests: int) -> _FittedCurve:
         if self._even_passes and not self._verifies_separately:
             requests = 1
@@ -228,7 +232,11 @@ class _FittedCurve:
 
     def observe(self, size: int, seconds: float) -> None:
         self._new_passes.append((size, seconds))
-        if self._batches and len(self._new_passes) < STEPS_PER_REBUILD:  # the first pass sets the level at once
+        self.rebuild_after(STEPS_PER_REBUILD if self._batches else 1)  # the first pass sets the level at once
+
+    def rebuild_after(self, passes: int) -> None:
+        """Take the new passes into the curve, if there are at least that many."""
+        if len(self._new_passes) < max(1, passes):
             return
         for new_pass in self._new_passes:
             self._noise.observe(*new_pass)
