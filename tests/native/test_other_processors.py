@@ -37,7 +37,8 @@ def test_arm(tmp_path):
     for cpu, wanted in ARM_SETS.items():
         assert instructions_that_agree(ARM_EMULATOR, "-cpu", cpu, program) == wanted
     by_gcc = digests(ARM_EMULATOR, "-cpu", "max", program)
-    program = built(tmp_path, "clang", "--target=aarch64-linux-gnu", "-static")
+    # clang warns where an inlined loop has a variable count, so that it cannot follow the hint to unroll it.
+    program = built(tmp_path, "clang", "--target=aarch64-linux-gnu", "-static", "-Wno-pass-failed")
     assert digests(ARM_EMULATOR, "-cpu", "max", program) == by_gcc
 
 

@@ -55,6 +55,9 @@ class Turn:
     second_ttft_s: float
     tokens_per_s: float
 
+    def __str__(self) -> str:
+        return f"TTFT {self.first_ttft_s:.2f} s, then {self.second_ttft_s:.3f} s, {self.tokens_per_s:.1f} tokens/s"
+
 
 @dataclass(frozen=True, slots=True)
 class Repetition:
@@ -131,7 +134,7 @@ def run(settings: Settings, log: Callable[[str], None]) -> Result:
             turns = {server: _take_turn(server, image_url, settings.max_tokens) for server in order}
             undrafted = _ask(ours, {**_question(image_url, SECOND_QUESTION, settings.max_tokens), **TARGET_ONLY})
             repetitions.append(Repetition(turns[ours], turns[theirs], _decode_speed(ours, undrafted)))
-            log(f"image {number + 1} of {settings.repetitions}: {repetitions[-1]}")
+            log(f"image {number + 1} of {settings.repetitions}: dspark {turns[ours]}; llama-server {turns[theirs]}")
         return Result(ours.facts()["engine"], repetitions)
 
 

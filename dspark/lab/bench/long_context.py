@@ -32,7 +32,7 @@ from dspark.lab.bench.peer_servers import NO_DRAFTS, Capacity, ChildServer, Dspa
 from dspark.lab.bench.perplexity import OWN_TEXT
 from dspark.lab.bench.record import Repetition, remarks, shown
 from dspark.lab.bench.report import three_quartiles
-from dspark.lab.bench.runner import Arm, BenchRunner
+from dspark.lab.bench.runner import Arm, BenchRunner, RateOf
 from dspark.lab.bench.streamed_completions import call
 from dspark.lab.chaos.processes import private_kib, process_tree
 from dspark.models.files.gguf_container import gguf_paths
@@ -129,8 +129,9 @@ def run(options: LongContextOptions, log: Callable[[str], None]) -> dict[str, An
         arms = [Arm(name, server) for name, server in servers.items()]
         cases = {}
         for case, repetitions in prompts.plan().items():
-            measured = runner.measure(case, arms, prompts, repetitions)
-            cases[case.name] = _compare_speeds(measured, _decode_rate if case.answered else _prefill_rate)
+            rate_of = _decode_rate if case.answered else _prefill_rate
+            measured = runner.measure(case, arms, prompts, repetitions, logged_rate=rate_of)
+            cases[case.name] = _compare_speeds(measured, rate_of)
         memory = {name: _measure_memory(server, file) for name, server in servers.items()}
     return {
         "model": options.model.name,
@@ -158,9 +159,7 @@ def _prefill_rate(repetition: Repetition) -> float:
     return (answer.prompt_tokens - answer.cached_tokens) / answer.first_s
 
 
-def _compare_speeds(
-    measured: Mapping[str, Sequence[Repetition]], rate_of: Callable[[Repetition], float]
-) -> dict[str, Any]:
+def _compare_speeds(measured: Mapping[str, Sequence[Repetition]], rate_of: RateOf) -> dict[str, Any]:
     rates = {name: [rate_of(repetition) for repetition in repetitions] for name, repetitions in measured.items()}
     return {
         "tok_s": {name: round(statistics.median(values), 2) for name, values in rates.items()},

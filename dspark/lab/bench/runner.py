@@ -22,6 +22,13 @@ from dspark.lab.bench.record import Cores, Record, Repetition
 from dspark.lab.bench.streamed_completions import Answer
 from dspark.process.signals import exit_on_signals
 
+RateOf = Callable[[Repetition], float]
+"""A function that gives one of a repetition's speeds, in tokens per second."""
+
+
+def _overall_rate(repetition: Repetition) -> float:
+    return repetition.rate
+
 
 @dataclass(frozen=True, slots=True)
 class Arm:
@@ -79,11 +86,11 @@ class BenchRunner(ExitStack):
         server.stop()
 
     def measure(
-        self, case: Case, arms: Sequence[Arm], prompts: Prompts, repetitions: int
+        self, case: Case, arms: Sequence[Arm], prompts: Prompts, repetitions: int, logged_rate: RateOf = _overall_rate
     ) -> dict[str, list[Repetition]]:
         """Return each arm's repetitions. Raises UserError if a server fails, or if answers cannot be compared."""
         found = self.record.repetitions[case.name] = {}
-        self._measure_interleaved(case, arms, prompts, range(repetitions))
+        self._measure_interleaved(case, arms, prompts, range(repetitions), logged_rate)
         self._compare(case, repetitions)
         return found
 
@@ -111,7 +118,9 @@ class BenchRunner(ExitStack):
         for case in plan:
             self._compare(case, repetitions)
 
-    def _measure_interleaved(self, case: Case, arms: Sequence[Arm], prompts: Prompts, repetitions: range) -> None:
+    def _measure_interleaved(
+        self, case: Case, arms: Sequence[Arm], prompts: Prompts, repetitions: range, logged_rate: RateOf = _overall_rate
+    ) -> None:
         arms = _taking_part(case, arms, prompts)
         self._warm_up(case, arms, prompts)
         found = {arm.name: self.record.repetitions[case.name].setdefault(arm.name, []) for arm in arms}
@@ -120,7 +129,7 @@ class BenchRunner(ExitStack):
             first = repetition % len(arms)
             for arm in (*arms[first:], *arms[:first]):
                 found[arm.name].append(self._measure_once(case, arm, requests))
-            rates = ", ".join(f"{name} {of_arm[-1].rate:.1f}" for name, of_arm in found.items())
+            rates = ", ".join(f"{name} {logged_rate(of_arm[-1]):.1f}" for name, of_arm in found.items())
             self._log(f"{case.name}, repetition {repetition + 1}/{repetitions.stop}, tokens/s: {rates}")
 
     def _compare(self, case: Case, repetitions: int) -> None:
