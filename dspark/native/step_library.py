@@ -15,7 +15,7 @@ from dspark.native import kernels
 from dspark.native.loader import VARIABLE, Library, Signatures
 from dspark.process import topology
 
-INTERFACE = 20
+INTERFACE = 21
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
 LARGEST_HEAD = 512
@@ -153,6 +153,7 @@ class Pass(ctypes.Structure):
         ("work_ns", ctypes.POINTER(_LONG)),
         ("images", ctypes.POINTER(ImageInputs)),
         *((name, _POINTER) for name in ("ngram_embeddings", "streams")),
+        ("expert_bytes", ctypes.POINTER(_LONG)),
     ]
 
 
@@ -228,7 +229,7 @@ _SIGNATURES: Signatures = {
     "dspark_exchange_bytes": ((_LONG,), _LONG),
     "dspark_exchange_sum": ((_POINTER, _POINTER, _LONG), _INT),
     "dspark_exchange_gather": ((_POINTER, _POINTER, _LONG), _INT),
-    "dspark_step_only_multiply": ((_INT, _LONG, _INT), None),
+    "dspark_step_only_multiply": ((_INT, _LONG, _INT, _INT), None),
     "dspark_step_interleave": ((_POINTER, _SIZE, _POINTER, _SIZE), _INT),
     "dspark_step_read": ((_POINTER, _LONG, _INT), None),
     "dspark_step_markov": ((_INT, ctypes.POINTER(Matrix), _LONG, _POINTER, ctypes.POINTER(Product), _INT), _SIZE),

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import ctypes
 import json
-import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from statistics import median
 
 from dspark.errors import UserError
+from dspark.lab.bench.timed_passes import COMPUTED_TOKENS, as_packed, fill_slot, milliseconds, tokens_from
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.engines.packed.weights import best_instructions
 from dspark.models.segments import Segment, Target
@@ -31,7 +31,8 @@ def run(model: Target, context: int, repetitions: int, text: Sequence[int]) -> d
     Raises UserError for a target on torch.
     """
     model = _packed(model, context)
-    forward = partial(model.forward, model.new_cache(STREAMS, context + max(ROWS)))
+    cache = model.new_cache(STREAMS, context + max(ROWS))
+    forward = partial(model.forward, cache)
     segment = partial(_segment, text)
 
     def cases(slot: int) -> dict[str, Callable[[], object]]:
@@ -43,9 +44,9 @@ def run(model: Target, context: int, repetitions: int, text: Sequence[int]) -> d
         }
 
     for slot in range(STREAMS):
-        forward([segment(slot, 0, context)], logit_rows=())
+        fill_slot(model, cache, slot, context, segment(slot, 0, COMPUTED_TOKENS).tokens)
     timed = [
-        {name: _milliseconds(case) for name, case in cases(repetition % STREAMS).items()}
+        {name: milliseconds(case) for name, case in cases(repetition % STREAMS).items()}
         for repetition in range(repetitions)
     ]
     return {
@@ -69,14 +70,14 @@ def slowed(model: Target, context: int, repetitions: int, text: Sequence[int]) -
     """
     packed = _packed(model, context)
     cache = packed.new_cache(2, context + max(ROWS))
-    packed.forward(cache, [_segment(text, 0, 0, context)], logit_rows=())
+    fill_slot(packed, cache, 0, context, tokens_from(text, 0, COMPUTED_TOKENS))
     passes = {f"{rows} row(s)": _segment(text, 0, context, rows) for rows in (1, max(ROWS))}
     passes["prompt"] = _segment(text, 1, 0, min(context, PROMPT_TOKENS))
 
     def timed(segment: Segment, threads: int, work_ns: ctypes.c_int64 | None = None) -> float:
         packed.use_threads(threads, work_ns)
         rows = [len(segment.tokens) - 1] if segment.slot else None
-        return _milliseconds(partial(packed.forward, cache, [segment], logit_rows=rows))
+        return milliseconds(partial(packed.forward, cache, [segment], logit_rows=rows))
 
     def repetition(segment: Segment) -> dict[str, float]:
         work_ns = ctypes.c_int64()
@@ -100,8 +101,7 @@ def slowed(model: Target, context: int, repetitions: int, text: Sequence[int]) -
 
 
 def _packed(model: Target, context: int) -> PackedTarget:
-    if not isinstance(model, PackedTarget):
-        raise UserError("this measures the pass from packed weights: use --dtype packed and a target that has it")
+    model = as_packed(model)
     if context + max(ROWS) > model.description.max_context:
         raise UserError(f"--context {context}: use {model.description.max_context - max(ROWS)} or less for this target")
     return model
@@ -109,13 +109,7 @@ def _packed(model: Target, context: int) -> PackedTarget:
 
 def _segment(text: Sequence[int], slot: int, start: int, rows: int) -> Segment:
     first = slot * len(text) // STREAMS + start
-    return Segment(slot, start, [text[at % len(text)] for at in range(first, first + rows)], rollback_floor=start)
-
-
-def _milliseconds(work: Callable[[], object]) -> float:
-    started = time.perf_counter()
-    work()
-    return 1e3 * (time.perf_counter() - started)
+    return Segment(slot, start, tokens_from(text, first, rows), rollback_floor=start)
 
 
 def shown(result: dict[str, object], *, as_json: bool) -> str:

@@ -206,6 +206,20 @@ def bench_report(
     typer.echo(f"{page}\nwrote {output}; nothing was sent")
 
 
+_MAX_PASS_TOKENS = 4096
+
+
+def _token_counts(text: str, option: str, largest: int = 1 << 24) -> list[int]:
+    """Parse an option's list of numbers of tokens."""
+    try:
+        counts = [int(part) for part in text.split(",")]
+    except ValueError:
+        counts = []
+    if not counts or not 1 <= min(counts) <= max(counts) <= largest:
+        raise typer.BadParameter(f"give numbers from 1 to {largest}, separated by commas", param_hint=option)
+    return counts
+
+
 def bench_step(
     target: Target = "embedded",
     dtype: Dtype = "auto",
@@ -225,9 +239,39 @@ def bench_step(
     slowed: Annotated[
         bool, typer.Option("--slowed", help="Time passes on two threads, one of them at half its speed, instead.")
     ] = False,
+    contexts: Annotated[
+        str | None,
+        typer.Option(help="Instead, time passes and attention after each of these numbers of tokens: 4096,16384."),
+    ] = None,
+    rows: Annotated[str, typer.Option(help="With --contexts: the numbers of tokens in the passes.")] = "1,4",
+    prefill_tokens: Annotated[
+        int,
+        typer.Option(min=0, max=_MAX_PASS_TOKENS, help="With --contexts: the size of a prefill chunk, or 0 for none."),
+    ] = 64,
+    against: Annotated[
+        Path | None,
+        typer.Option(help="With --contexts: also time the passes of another build, given as for `bench spec`."),
+    ] = None,
     as_json: Json = False,
 ) -> None:
     """Time the target's passes from packed weights by batch size, beside a plain read of the weights."""
+    if contexts is None and against:
+        raise typer.BadParameter("it needs --contexts, such as --contexts 64", param_hint="--against")
+    if contexts is not None:
+        if mtp or slowed:
+            raise typer.BadParameter("it goes with neither --mtp nor --slowed", param_hint="--contexts")
+        lengths = _token_counts(contexts, "--contexts")
+        row_counts = _token_counts(rows, "--rows", _MAX_PASS_TOKENS)
+        from dspark.lab.bench import step_sweep
+        from dspark.lab.bench.against import other_build
+        from dspark.lab.bench.timed_passes import Setup
+
+        positions = max(lengths) + max(*row_counts, prefill_tokens)
+        setup = Setup(target, dtype, quantization, kv_cache_dtype, threads, positions)
+        passes = step_sweep.passes_of(lengths, row_counts, prefill_tokens)
+        sweep = step_sweep.run(setup, passes, repetitions, other_build(against) if against else None)
+        typer.echo(json.dumps(sweep, indent=1) if as_json else step_sweep.as_table(sweep))
+        return
     machine = standalone.prepare_options(target, "cpu", dtype, threads, 1, 16, quantization)
     from dspark.drafters.kind import LoadSettings
     from dspark.lab.bench import mtp_round, step

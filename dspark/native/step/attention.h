@@ -1,8 +1,9 @@
 /* Keys and values, and attention over them.
  *
  * Both lie as panels, so attention is two products: the keys of a head are a matrix whose outputs are positions,
- * [length / COLUMNS, head_dim, COLUMNS], its values one whose inputs are, [head_dim / COLUMNS, length, COLUMNS]. A tile
- * of query rows, of all heads that share them, reads them once.
+ * [length / COLUMNS, head_dim, COLUMNS], its values one whose inputs are, [head_dim / COLUMNS, length, COLUMNS]. A
+ * *bundle* of queries, from all heads that share them, reads them once. This file multiplies keys and values that are
+ * floats or halves, and byte_attention.h those that are bytes.
  *
  * A layer with a window may keep them in a ring, which is a whole number of panels. A position then has the same lane
  * and the same place in every sum, so no bit depends on where the ring wraps.
@@ -14,10 +15,16 @@
  */
 #include "products.h"
 
-/* It decides bits, so another size needs another INTERFACE. The scores of a tile fit into the first cache. */
+/* It decides bits, so another size needs another `arithmetic.VERSION`. The scores of a tile fit into the L1 cache. */
 #define SPAN 512
 /* The same for block-sparse attention. A row sees fewer positions there, which several threads should still share. */
 #define SPARSE_SPAN 256
+/* The most queries that share one reading of a span. They take turns, tile by tile, while a panel is in the L1 cache.
+ */
+#define BUNDLE_TILES 4
+#define BUNDLE (BUNDLE_TILES * TILE)
+/* One instruction multiplies this many neighbouring inputs of a panel of bytes, which therefore lie together. */
+#define BYTE_GROUP 4
 
 typedef struct {
     int64_t begin, end;
@@ -82,6 +89,17 @@ INLINE void into_column(const size_t bytes, const char *from, int64_t count, cha
         memcpy(to + bytes * i * COLUMNS, from + bytes * i, bytes);
 }
 
+/* Add 128 to each byte where the instructions multiply weights without a sign. */
+INLINE void raise_bytes(char *codes, int64_t count)
+{
+    for (int64_t i = 0; RAISED(FORMAT_Q8, 1) && i < count; i += 8) {
+        uint64_t eight;
+        memcpy(&eight, codes + i, sizeof eight);
+        eight ^= 0x8080808080808080u;
+        memcpy(codes + i, &eight, sizeof eight);
+    }
+}
+
 /* Where a dimension of a position lies among keys or values that are kept `by_position`. */
 INLINE char *at_position(const kept_head *k, char *rows, int64_t position, int64_t dim)
 {
@@ -114,15 +132,17 @@ static void keep_key(const kept_head *k, int64_t position, int64_t first, const 
     }
     char small[4 * LARGEST_HEAD];
     position = place_of(k, position);
-    const int64_t at = (position / COLUMNS * k->head_dim + first) * COLUMNS + position % COLUMNS;
-    char *to = k->keys + at * float_bytes(k->format);
+    char *panel = k->keys + (position / COLUMNS * k->head_dim + first) * COLUMNS * float_bytes(k->format);
+    const int64_t column = position % COLUMNS;
     compress(k->format, x, count, k->key_scales, position, small);
-    if (k->format == FORMAT_F32)
-        into_column(4, small, count, to);
-    else if (k->format == FORMAT_F16)
-        into_column(2, small, count, to);
-    else
-        into_column(1, small, count, to);
+    if (k->format == FORMAT_F32) {
+        into_column(4, small, count, panel + 4 * column);
+    } else if (k->format == FORMAT_F16) {
+        into_column(2, small, count, panel + 2 * column);
+    } else {
+        raise_bytes(small, count);
+        into_column(BYTE_GROUP, small, count / BYTE_GROUP, panel + BYTE_GROUP * column);
+    }
 }
 
 static void keep_value(const kept_head *k, int64_t position, int64_t first, const float *x, int64_t count)
@@ -135,6 +155,13 @@ static void keep_value(const kept_head *k, int64_t position, int64_t first, cons
     const int bytes = float_bytes(k->format);
     position = place_of(k, position);
     compress(k->format, x, count, k->value_scales, position, small);
+    if (k->format == FORMAT_BYTES) {
+        char *group = k->values + (position - position % BYTE_GROUP) * COLUMNS + position % BYTE_GROUP;
+        for (int64_t i = 0; i < count; i += COLUMNS, group += k->length * COLUMNS) UNROLLED
+            for (int column = 0; column < COLUMNS; column++)
+                group[column * BYTE_GROUP] = small[i + column];
+        return;
+    }
     for (int64_t i = 0; i < count; i += COLUMNS) {
         char *to = k->values + ((first + i) * k->length + position * COLUMNS) * bytes;
         /* In pieces of a fixed size: else it becomes a string instruction, which waits for the cold line. */
@@ -161,30 +188,65 @@ INLINE partial *partial_at(char *all, int64_t index, int64_t head_dim)
 
 INLINE range spans_of(range seen) { return (range){seen.begin / SPAN, up(seen.end, SPAN) / SPAN}; }
 
-/* Scores of the positions `seen` become weights, the others up to `count` zeros. `out` gets their top and total. sink:
- * a score without a value, or -INFINITY. base: the place of w[0] in the head. */
-static void soften(float *w, range seen, int64_t count, const kept_head *k, int64_t base, float sink, partial *out)
+/* Give the positions outside `seen` the score -INFINITY, up to the end of their last block. Return the best score, or
+ * `sink` if that is higher. */
+INLINE float mask_scores(float *scores, range seen, float sink)
 {
-    const int64_t vectors_end = up(seen.end, LANES);
-    floats most = all(-INFINITY), total = {0};
+    floats best[BLOCK / LANES];
     for (int64_t i = 0; i < seen.begin; i++)
-        w[i] = -INFINITY;
-    store(w + seen.end, most);
-    for (int64_t i = 0; i < vectors_end; i += LANES)
-        most = larger(most, load(w + i));
-    const float top = largest_of(larger(all(sink), most));
-    const float *const scales = k->value_scales;
-    const int64_t length = k->length;
-    for (int64_t i = 0, at = base; i < vectors_end; i += LANES, at = at + LANES < length ? at + LANES : 0) {
-        const floats score = load(w + i) - top;
-        const ints counts = score > NEGLIGIBLE;
-        const floats weight = (floats)((ints)exponential(score) & counts);
-        total += weight;
-        store(w + i, scales ? (floats)((ints)(weight * load(scales + at)) & counts) : weight);
+        scores[i] = -INFINITY;
+    for (int64_t i = seen.end; i < up(seen.end, BLOCK); i += LANES)
+        store(scores + i, all(-INFINITY));
+    UNROLLED for (int v = 0; v < BLOCK / LANES; v++)
+        best[v] = all(sink);
+    for (int64_t i = 0; i < seen.end; i += BLOCK) UNROLLED
+        for (int v = 0; v < BLOCK / LANES; v++)
+            best[v] = larger(best[v], load(scores + i + v * LANES));
+    UNROLLED for (int v = 1; v < BLOCK / LANES; v++)
+        best[0] = larger(best[0], best[v]);
+    return largest_of(best[0]);
+}
+
+/* Turn the scores of the positions `seen` into softmax weights, and the others up to `count` into zeros. `out` gets
+ * their top and total. `w` has room for whole blocks.
+ *
+ * sink: a score without a value, or -INFINITY. With FOR_BYTES, the weights are multiplied by the scales of k's values,
+ * where `base` is the place of w[0]. */
+INLINE void soften(const int FOR_BYTES, float *w, range seen, int64_t count, float sink, const kept_head *k,
+                   int64_t base, partial *out)
+{
+    const float top = mask_scores(w, seen, sink);
+    floats total = {0};
+    for (int64_t i = 0, at = base; i < seen.end; i += BLOCK) {
+        floats weights[BLOCK / LANES];
+        UNROLLED for (int v = 0; v < BLOCK / LANES; v++)
+            weights[v] = load(w + i + v * LANES) - top;
+        ints counts[BLOCK / LANES];
+        UNROLLED for (int v = 0; v < BLOCK / LANES; v++)
+            counts[v] = weights[v] > NEGLIGIBLE;
+        if (FOR_BYTES)
+            exponentiate_roughly(BLOCK / LANES, weights);
+        else
+            exponentiate(BLOCK / LANES, weights);
+        UNROLLED for (int v = 0; v < BLOCK / LANES; v++) {
+            floats weight = (floats)((ints)weights[v] & counts[v]);
+            total += weight;
+            if (FOR_BYTES) /* the scale of a position that is not seen may be anything */
+                weight *= (floats)((ints)load(k->value_scales + at + v * LANES) & counts[v]);
+            store(w + i + v * LANES, weight);
+        }
+        if (FOR_BYTES)
+            at = at + BLOCK < k->length ? at + BLOCK : 0;
     }
-    for (int64_t i = vectors_end; i < count; i += LANES)
+    for (int64_t i = up(seen.end, BLOCK); i < count; i += LANES)
         store(w + i, (floats){0});
-    out->top = top, out->total = sum_of(total);
+    out->top = top;
+    out->total = sum_of(total);
+}
+
+static void soften_floats(float *w, range seen, int64_t count, float sink, partial *out)
+{
+    soften(0, w, seen, count, sink, NULL, 0, out);
 }
 
 /* The partial of the next span joins that of those before it. A top that is not finite spoils the result, as it must.
@@ -214,48 +276,73 @@ static void add_values(int format, int rows, const char *panel, const float *x, 
 {
     if (format == FORMAT_F32)
         BY_ROWS(float_rows, FORMAT_F32, 1, panel, x, stride, inputs, y)
-    else if (format == FORMAT_F16)
-        BY_ROWS(float_rows, FORMAT_F16, 1, panel, x, stride, inputs, y)
     else
-        BY_ROWS(float_rows, FORMAT_BYTES, 1, panel, x, stride, inputs, y)
+        BY_ROWS(float_rows, FORMAT_F16, 1, panel, x, stride, inputs, y)
 }
 
-/* Partials of up to TILE queries [rows, head_dim] in one span. Row r sees the positions seen[r], which neither begin
- * nor end before those of the row before. What only other rows see adds exact zeros, and because scores are counted
- * from the start of a panel, a position has the same lane in every tile: so a row's bits do not depend on the others.
+/* A bundle's queries in tiles of even sizes: a last tile of one query would take as long as one of four. */
+typedef struct {
+    int count;
+    int first[BUNDLE_TILES + 1]; /* query of each tile, and then the number of queries */
+} tiling;
+
+INLINE tiling tiles_of(int queries)
+{
+    tiling tiles = {.count = (queries + TILE - 1) / TILE};
+    for (int tile = 1; tile < tiles.count; tile++)
+        tiles.first[tile] = queries * tile / tiles.count;
+    tiles.first[tiles.count] = queries;
+    return tiles;
+}
+
+/* Runs its body for each tile. It declares the tile's number, its first query, and the number of its queries. */
+#define EACH_QUERY_TILE(tile, query, rows, tiles)                                                                      \
+    for (int tile = 0, query = 0, rows; tile < (tiles).count && (rows = (tiles).first[tile + 1] - query, 1);           \
+         query += rows, tile++)
+
+/* Write the partials of up to BUNDLE queries [query_count, head_dim] in one span.
+ *
+ * Query q sees the positions seen[q], which neither begin nor end before those of the query before. What only other
+ * queries see adds exact zeros, and because scores are counted from the start of a panel, a position has the same lane
+ * in every bundle: so a query's bits do not depend on the others.
  */
-static void attend_rows(const kept_head *k, const float *queries, int rows, const range *seen, const float *sinks,
-                        float *weights, partial *const *out, trickle *meanwhile)
+static void attend_floats(const kept_head *k, const float *queries, int query_count, const range *seen,
+                          const float *sinks, float *weights, partial *const *out, trickle *meanwhile)
 {
     float_kernel *const times = float_kernels[k->format];
-    const int64_t first = seen[0].begin, base = first - first % COLUMNS, count = seen[rows - 1].end - base;
-    const int64_t stride = stride_of(up(count, COLUMNS)), bytes = float_bytes(k->format);
+    const tiling tiles = tiles_of(query_count);
+    const int64_t first = seen[0].begin, base = first - first % COLUMNS, count = seen[query_count - 1].end - base;
+    const int64_t stride = stride_of(up(count, BLOCK)), bytes = float_bytes(k->format);
     const int64_t base_at = place_of(k, base), first_at = base_at + first - base, inputs = base + count - first;
     const int64_t before_wrap = least(inputs, k->length - first_at);
     const char *values = k->values + first_at * COLUMNS * bytes;
     tile_sums y;
     for (int64_t i = 0, at = base_at; i < count; i += COLUMNS, at = at + COLUMNS < k->length ? at + COLUMNS : 0) {
         drip(meanwhile, 4);
-        times(rows, k->keys + at * k->head_dim * bytes, queries, k->head_dim, k->head_dim, y);
-        for (int r = 0; r < rows; r++)
-            BOTH
-                store(weights + r * stride + i + h * LANES,
-                      k->key_scales ? y[r][h] * load(k->key_scales + at + h * LANES) : y[r][h]);
+        EACH_QUERY_TILE(tile, query, rows, tiles) {
+            times(rows, k->keys + at * k->head_dim * bytes, queries + query * k->head_dim, k->head_dim, k->head_dim, y);
+            for (int r = 0; r < rows; r++)
+                BOTH
+                    store(weights + (query + r) * stride + i + h * LANES, y[r][h]);
+        }
     }
     fetch(values, AHEAD / 4);
-    for (int r = 0; r < rows; r++) {
+    for (int query = 0; query < query_count; query++) {
+        const range in_span = {seen[query].begin - base, seen[query].end - base};
         drip(meanwhile, 4);
-        soften(weights + r * stride, (range){seen[r].begin - base, seen[r].end - base}, count, k, base_at, sinks[r],
-               out[r]);
+        soften_floats(weights + query * stride, in_span, count, sinks[query], out[query]);
     }
     for (int64_t d = 0; d < k->head_dim; d += COLUMNS) {
         drip(meanwhile, 4);
-        times(rows, values + d * k->length * bytes, weights + first - base, stride, before_wrap, y);
-        if (before_wrap < inputs)
-            add_values(k->format, rows, k->values + d * k->length * bytes, weights + first - base + before_wrap, stride,
-                       inputs - before_wrap, y);
-        for (int r = 0; r < rows; r++)
-            BOTH
-                store(out[r]->sums + d + h * LANES, y[r][h]);
+        EACH_QUERY_TILE(tile, query, rows, tiles) {
+            const float *tile_weights = weights + query * stride + first - base;
+            times(rows, values + d * k->length * bytes, tile_weights, stride, before_wrap, y);
+            if (before_wrap < inputs)
+                add_values(k->format, rows, k->values + d * k->length * bytes, tile_weights + before_wrap, stride,
+                           inputs - before_wrap, y);
+            for (int r = 0; r < rows; r++)
+                BOTH
+                    store(out[query + r]->sums + d + h * LANES, y[r][h]);
+        }
     }
 }

@@ -4,7 +4,7 @@
  */
 #include <stdatomic.h>
 
-#include "attention.h"
+#include "byte_attention.h"
 
 /* So many members cost a stage next to nothing, and find each other's shares quickest by looking at all of them. */
 #define FEW_MEMBERS 4

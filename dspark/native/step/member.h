@@ -115,7 +115,7 @@ struct member {
     place *places;
     peak *peaks;             /* [threads, logit_count] */
     char *partials;          /* of each query and span of the segments whose spans are shared */
-    _Atomic int *spans_done; /* of a tile of such queries, at its first partial's index; 0 between stages */
+    _Atomic int *spans_done; /* of a bundle of such queries, at its first partial's index; 0 between stages */
     int64_t partial_count, widest_head;
     activations normed, attended, between;
     routing routes;
@@ -129,7 +129,7 @@ struct member {
     activations gathered;  /* the normed rows of a batch, or the inputs of a chunk in a mixer */
     common_scale *commons; /* of a chunk or a batch */
     float *line;           /* room for a row of any embedding */
-    float *weights;        /* of attention: a tile of rows, or in sparse attention the heads of one */
+    float *weights;        /* of attention: a bundle of queries, or in sparse attention the heads of one */
     char *own_partials;    /* [2, that many]: of the spans so far, and of the next */
     float *delta_rows;     /* [DELTA_ROWS, query, key and value of one head] */
     float *delta_state;    /* of one head, ahead of the slot's */
@@ -163,7 +163,7 @@ static size_t lay_out_own(member *me, void *base)
         me->commons = take(&a, (CHUNK_BYTES / 3 + chunk_rows(me->net->hidden) * me->widest) / (TILE * SUPER) *
                                    (int64_t)sizeof(common_scale));
     me->line = take(&a, greater(me->net->hidden, me->net->own_inputs_embedding.inputs) * 4);
-    const int64_t queries = me->net->sparse.layers ? me->net->heads : TILE;
+    const int64_t queries = me->net->sparse.layers ? me->net->heads : BUNDLE;
     me->weights = take(&a, queries * stride_of(SPAN) * 4);
     me->own_partials = take(&a, 2 * queries * partial_bytes(me->widest_head));
     me->delta_rows = take(&a, DELTA_ROWS * (2 * me->net->delta.key_dim + me->net->delta.value_dim) * 4);

@@ -289,7 +289,7 @@ INLINE void coded_rows(const int R, const int F, const int N, const char *panel,
     }
 }
 
-/* Keys and values of 8 bits are panels too; their scales are attention's business. */
+/* Keys and values of 8 bits. Their scales are attention's business. */
 #define FORMAT_BYTES FORMATS
 
 INLINE int float_bytes(const int F) { return F == FORMAT_F32 ? 4 : F == FORMAT_BYTES ? 1 : 2; }
@@ -390,7 +390,7 @@ typedef void float_kernel(int rows, const char *panel, const float *x, int64_t s
     FINE(X, Q8) FINE(X, Q40) FINE(X, Q4) FINE(X, Q5) FINE(X, Q4K) FINE(X, Q5K) FINE(X, Q6K)                            \
     COARSE(X, MXFP4) COARSE(X, IQ4NL) COARSE(X, IQ4XS) COARSE(X, Q3K) COARSE(X, Q2K) RARE(X, NVFP4) RARE(X, TQ)
 // clang-format on
-#define FLOAT_KERNELS(X) X(F32) X(F16) X(BF16) X(BYTES)
+#define FLOAT_KERNELS(X) X(F32) X(F16) X(BF16)
 
 #define DEFINE_CODED(F, N, BY)                                                                                         \
     static void times_##F##_##N(int rows, const char *panel, const char *a, int64_t blocks, tile_sums y,               \
@@ -414,25 +414,36 @@ FLOAT_KERNELS(DEFINE_FLOAT)
 static coded_kernel *const coded_kernels[FORMATS][2] = {CODED_KERNELS(LIST_CODED)};
 static float_kernel *const float_kernels[] = {FLOAT_KERNELS(LIST_FLOAT)};
 
-/* A member's share of `*count` products of bytes, in registers and with nothing else: what no product here can beat. */
-static void only_multiply(void *count, int number, int members)
+INLINE void multiply_in_registers(const int IN_FLOATS, int64_t count)
 {
     const int R = TILE;
-    volatile ints unknown = (ints){0} + number; /* or the compiler would know the result */
+    volatile ints unknown = {0}; /* or the compiler would know the result */
     ints sums[TILE][2] = {{{0}}};
     const ints w = unknown;
-    for (int64_t left = *(int64_t *)count / members; left > 0; left -= TILE * COLUMNS * 4) {
+    for (int64_t left = count; left > 0; left -= TILE * COLUMNS * (IN_FLOATS ? 1 : 4)) {
         ints x = unknown;
         EACH_ROW
             BOTH {
                 KEEP(x);
-                sums[r][h] = add_bytes(sums[r][h], w, x);
+                sums[r][h] =
+                    IN_FLOATS ? (ints)fused((floats)w, (floats)x, (floats)sums[r][h]) : add_bytes(sums[r][h], w, x);
                 KEEP(sums[r][h]);
             }
     }
     EACH_ROW
         BOTH
             unknown = sums[r][h];
+}
+
+/* A member's share of some `bare_products`, in registers and with nothing else: what no product here can beat. */
+static void only_multiply(void *context, int number, int members)
+{
+    const bare_products *asked = context;
+    (void)number;
+    if (asked->in_floats)
+        multiply_in_registers(1, asked->count / members);
+    else
+        multiply_in_registers(0, asked->count / members);
 }
 
 /* The panel that begins with output `column`. */

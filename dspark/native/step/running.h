@@ -97,8 +97,23 @@ static void run_normed(member *team, stage *work, norming norm)
     run(team, work, for_matrix(team, norm.readers[0]));
 }
 
+INLINE int64_t matrix_bytes(const matrix *m) { return m->outputs * m->column_bytes; }
+
+/* Return the size of the experts that at least one row has chosen. */
+static int64_t chosen_expert_bytes(const member *team, const mixture *m)
+{
+    const routing *r = &team->routes;
+    int64_t chosen = 0;
+    for (int64_t i = 0; i < r->batch_count; i++)
+        if (!i || r->batches[i].expert != r->batches[i - 1].expert)
+            chosen++;
+    return chosen * (matrix_bytes(&m->gate) + matrix_bytes(&m->up) + matrix_bytes(&m->down)) / team->net->expert_count;
+}
+
 static void run_batches(member *team, const mixture *m)
 {
+    if (team->pass->expert_bytes)
+        *team->pass->expert_bytes += chosen_expert_bytes(team, m);
     normalise(team, (norming){m->input_norm, team->pass->rows, .readers = {&m->gate, &m->up}});
     run(team, expand_batches, for_batches(team, &m->gate));
     run(team, contract_batches, for_batches(team, &m->down));

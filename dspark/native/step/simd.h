@@ -80,21 +80,67 @@ INLINE floats neighbours(floats v) { return (floats)((longs)v << 32 | (longs)v >
 #define ROUNDING 12582912.0f /* 1.5 * 2^23 */
 INLINE ints nearest(floats v) { return (ints)(v + ROUNDING) - 0x4b400000; }
 
-/* exp within 2 ulp for values in [-87, 87], clamped outside: 2^n times a polynomial of the rest (Cephes). */
+/* x * 2^n, where `shifted` is n + ROUNDING. */
+INLINE floats times_power_of_two(floats x, floats shifted)
+{
+    typedef uint32_t words __attribute__((vector_size(4 * LANES)));
+    return (floats)((words)x + ((words)shifted << 23));
+}
+
+/* Replace `count` vectors, at most those of a BLOCK, by their exp. It is within 2 ulp for values in [-87, 87], and
+ * meaningless outside: 2^n times a polynomial of the rest (Cephes).
+ *
+ * It takes one step for all vectors at a time, because each is a long chain, and the processor overlaps only short
+ * ones.
+ */
+INLINE void exponentiate(const int count, floats *x)
+{
+    static const float coefficients[] = {1.3981999507e-3f, 8.3334519073e-3f, 4.1665795894e-2f, 1.6666665459e-1f,
+                                         5.0000001201e-1f};
+    floats shifted[BLOCK / LANES], p[BLOCK / LANES]; /* `shifted` has n in its low bits */
+    UNROLLED for (int i = 0; i < count; i++)
+        shifted[i] = x[i] * 1.44269504f + ROUNDING;
+    UNROLLED for (int i = 0; i < count; i++) {
+        const floats n = shifted[i] - ROUNDING;
+        x[i] = fused(n, all(2.12194440e-4f), fused(n, all(-0.693359375f), x[i]));
+        p[i] = all(1.9875691500e-4f);
+    }
+    UNROLLED for (int degree = 0; degree < 5; degree++) {
+        UNROLLED for (int i = 0; i < count; i++) {
+            p[i] = fused(p[i], x[i], all(coefficients[degree]));
+            if (count > 1)
+                KEEP(p[i]);
+        }
+    }
+    UNROLLED for (int i = 0; i < count; i++)
+        x[i] = times_power_of_two(fused(p[i] * x[i], x[i], x[i] + 1.0f), shifted[i]);
+}
+
+/* The same with half the instructions and a relative error of 1e-4, for results that are rounded to 8 bits. */
+INLINE void exponentiate_roughly(const int count, floats *x)
+{
+    floats shifted[BLOCK / LANES], p[BLOCK / LANES];
+    UNROLLED for (int i = 0; i < count; i++)
+        shifted[i] = fused(x[i], all(1.44269504f), all(ROUNDING));
+    UNROLLED for (int i = 0; i < count; i++) {
+        x[i] = fused(x[i], all(1.44269504f), ROUNDING - shifted[i]);
+        KEEP(x[i]);
+    }
+    UNROLLED for (int i = 0; i < count; i++) {
+        p[i] = fused(fused(x[i], all(0.05500893f), all(0.24221097f)), x[i], all(0.69328293f));
+        KEEP(p[i]);
+    }
+    UNROLLED for (int i = 0; i < count; i++)
+        x[i] = times_power_of_two(fused(p[i], x[i], all(1.0f)), shifted[i]);
+}
+
+/* The exp of one vector, whose values are clamped to [-87, 87]. */
 INLINE floats exponential(floats x)
 {
     x = larger(x, all(-87.0f));
     x = -larger(-x, all(-87.0f));
-    const floats n = (x * 1.44269504f + ROUNDING) - ROUNDING;
-    const floats r = fused(n, all(2.12194440e-4f), fused(n, all(-0.693359375f), x));
-    floats p = all(1.9875691500e-4f);
-    p = fused(p, r, all(1.3981999507e-3f));
-    p = fused(p, r, all(8.3334519073e-3f));
-    p = fused(p, r, all(4.1665795894e-2f));
-    p = fused(p, r, all(1.6666665459e-1f));
-    p = fused(p, r, all(5.0000001201e-1f));
-    p = fused(p * r, r, r + 1.0f);
-    return (floats)((ints)p + (__builtin_convertvector(n, ints) << 23));
+    exponentiate(1, &x);
+    return x;
 }
 
 #endif

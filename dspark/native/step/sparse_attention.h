@@ -150,7 +150,6 @@ INLINE int64_t group_heads(const member *me) { return me->net->heads / me->net->
 static void attend_listed(const member *me, int64_t row, int64_t kv, int64_t span, char *partials)
 {
     const kept_head kept = head_at(me->net, me->cache, me->net->layers + me->layer, me->places[row].slot, kv);
-    const kept_head without_scales = {.length = kept.length};
     const int64_t heads = group_heads(me), stride = stride_of(SPARSE_SPAN);
     const float *queries = me->query + (kv * me->pass->rows + row) * heads * kept.head_dim;
     position_list list;
@@ -162,8 +161,8 @@ static void attend_listed(const member *me, int64_t row, int64_t kv, int64_t spa
                         to_fetch.end - to_fetch.begin);
         float *weights = me->weights + head * stride;
         apply_scales(weights, kept.key_scales, &list);
-        soften(weights, (range){0, list.count}, list.count, &without_scales, 0, -INFINITY,
-               partial_at(partials, head, kept.head_dim));
+        soften_floats(weights, (range){0, list.count}, list.count, -INFINITY,
+                      partial_at(partials, head, kept.head_dim));
         apply_scales(weights, kept.value_scales, &list);
     }
     BY_FORMAT(kept.format, sum_values, &kept, &list, me->weights, stride, heads, partials);

@@ -185,17 +185,17 @@ INLINE range seen_by(const member *me, const segment *s, int64_t row)
     return seen;
 }
 
-/* Up to TILE queries of a segment and a kv head, from `first` on. They are ordered by position, then by head. */
+/* Up to BUNDLE queries of a segment and a kv head, from `first` on. They are ordered by position, then by head. */
 typedef struct {
     kept_head kept;
     const float *queries;
     int count;
-    range seen[TILE];
-    float sinks[TILE];
-    int64_t rows[TILE], heads[TILE];
-} query_tile;
+    range seen[BUNDLE];
+    float sinks[BUNDLE];
+    int64_t rows[BUNDLE], heads[BUNDLE];
+} query_bundle;
 
-static void find_queries(const member *me, const segment *s, int64_t kv, range queries, query_tile *t)
+static void find_queries(const member *me, const segment *s, int64_t kv, range queries, query_bundle *t)
 {
     const layer *at = me->net->layers + me->layer;
     const int64_t group = me->net->heads / at->kv_heads;
@@ -210,17 +210,18 @@ static void find_queries(const member *me, const segment *s, int64_t kv, range q
     }
 }
 
-/* Fills out[r] for the tile's queries that see some of this span, and returns which those are. */
-static range attend_span(const member *me, const query_tile *t, int64_t span, partial *const *out, trickle *meanwhile)
+/* Fills out[r] for the bundle's queries that see some of this span, and returns which those are. */
+static range attend_span(const member *me, const query_bundle *t, int64_t span, partial *const *out, trickle *meanwhile)
 {
-    range seen[TILE], some = {0, 0};
+    range seen[BUNDLE], some = {0, 0};
     for (int r = 0; r < t->count; r++) {
         seen[r] = (range){greater(t->seen[r].begin, span * SPAN), least(t->seen[r].end, (span + 1) * SPAN)};
         some.begin += t->seen[r].end <= span * SPAN, some.end += t->seen[r].begin < (span + 1) * SPAN;
     }
+    __typeof__(attend_floats) *const attend = t->kept.format == FORMAT_BYTES ? attend_bytes : attend_floats;
     if (some.begin < some.end)
-        attend_rows(&t->kept, t->queries + some.begin * t->kept.head_dim, (int)(some.end - some.begin),
-                    seen + some.begin, t->sinks + some.begin, me->weights, out + some.begin, meanwhile);
+        attend(&t->kept, t->queries + some.begin * t->kept.head_dim, (int)(some.end - some.begin), seen + some.begin,
+               t->sinks + some.begin, me->weights, out + some.begin, meanwhile);
     return some;
 }
 
@@ -237,14 +238,14 @@ static void finish_query(const member *me, int64_t row, int64_t head, float sink
     hand_on(me, attended, row, head * hd, p->sums, hd);
 }
 
-static void attend_alone(const member *me, const query_tile *t, const activations *attended, trickle *meanwhile)
+static void attend_alone(const member *me, const query_bundle *t, const activations *attended, trickle *meanwhile)
 {
     const int64_t hd = t->kept.head_dim;
     const range spans = spans_of((range){t->seen[0].begin, t->seen[t->count - 1].end});
     for (int64_t span = spans.begin; span < spans.end; span++) {
-        partial *out[TILE];
+        partial *out[BUNDLE];
         for (int r = 0; r < t->count; r++)
-            out[r] = partial_at(me->own_partials, t->seen[r].begin < span * SPAN ? TILE + r : r, hd);
+            out[r] = partial_at(me->own_partials, t->seen[r].begin < span * SPAN ? t->count + r : r, hd);
         const range some = attend_span(me, t, span, out, meanwhile);
         for (int64_t r = some.begin; r < some.end; r++)
             if (t->seen[r].begin < span * SPAN)
@@ -254,14 +255,14 @@ static void attend_alone(const member *me, const query_tile *t, const activation
         finish_query(me, t->rows[r], t->heads[r], t->sinks[r], partial_at(me->own_partials, r, hd), attended);
 }
 
-/* One of `spans`, whose partials [spans, queries of the tile] lie from `first` on. Who does the last one adds them up,
- * which is quicker than a stage more. */
-static void attend_shared(const member *me, const query_tile *t, range spans, int64_t span, int64_t first,
+/* One of `spans`, whose partials [spans, queries of the bundle] lie from `first` on. Who does the last one adds them
+ * up, which is quicker than a stage more. */
+static void attend_shared(const member *me, const query_bundle *t, range spans, int64_t span, int64_t first,
                           const activations *attended, trickle *meanwhile)
 {
     const int64_t hd = t->kept.head_dim;
 #define PARTIAL(span, r) partial_at(me->partials, first + ((span) - spans.begin) * t->count + (r), hd)
-    partial *out[TILE];
+    partial *out[BUNDLE];
     for (int r = 0; r < t->count; r++)
         out[r] = PARTIAL(span, r);
     attend_span(me, t, span, out, meanwhile);
@@ -278,14 +279,17 @@ static void attend_shared(const member *me, const query_tile *t, range spans, in
 #undef PARTIAL
 }
 
-/* A segment's attention has a piece for each kv head, shared span and tile of queries. They are in that order, so that
- * keys and values come from memory once. */
+/* A segment's attention has a piece for each kv head, shared span and bundle of queries. They are in that order, so
+ * that keys and values come from memory once. */
 typedef struct {
     range spans;
-    int64_t shared;         /* spans; 1 where a piece has them all */
-    int64_t queries, tiles; /* of a kv head */
+    int64_t shared;           /* spans; 1 where a piece has them all */
+    int64_t queries, bundles; /* of a kv head */
     int64_t pieces, partials;
 } attention_cut;
+
+/* Larger bundles read a long context less often, but each member needs a few pieces for the work to be even. */
+#define PIECES_PER_MEMBER 6
 
 static attention_cut cut_attention(const member *me, const segment *s)
 {
@@ -293,9 +297,14 @@ static attention_cut cut_attention(const member *me, const segment *s)
     attention_cut c = {spans_of((range){seen_by(me, s, 0).begin, s->start + s->count}),
                        .queries = me->net->heads / kv_heads * s->count};
     c.shared = s->count <= DECODED_ROWS ? c.spans.end - c.spans.begin : 1;
-    const int64_t to_busy_all = me->members / (me->pass->segment_count * kv_heads * c.shared);
-    c.tiles = greater(up(c.queries, TILE) / TILE, least(c.queries, to_busy_all));
-    c.pieces = kv_heads * c.shared * c.tiles, c.partials = c.shared > 1 ? kv_heads * c.shared * c.queries : 0;
+    const int64_t pieces_per_bundle = me->pass->segment_count * kv_heads * c.shared;
+    c.bundles = up(c.queries, TILE) / TILE;
+    if (c.spans.end - c.spans.begin > 1) {
+        const int64_t for_balance = up(PIECES_PER_MEMBER * me->members, pieces_per_bundle) / pieces_per_bundle;
+        c.bundles = greater(up(c.queries, BUNDLE) / BUNDLE, least(c.bundles, for_balance));
+    }
+    c.bundles = greater(c.bundles, least(c.queries, me->members / pieces_per_bundle)); /* no member is left idle */
+    c.pieces = kv_heads * c.shared * c.bundles, c.partials = c.shared > 1 ? kv_heads * c.shared * c.queries : 0;
     return c;
 }
 
@@ -314,12 +323,11 @@ static void attend_all(const member *me)
             pieces_before += c.pieces, partials_before += c.partials;
         for (; piece < pieces_before; pieces_before -= c.pieces, partials_before -= c.partials)
             c = cut_attention(me, --s);
-        const int64_t tile = (piece - pieces_before) % c.tiles, above = (piece - pieces_before) / c.tiles;
+        const int64_t bundle = (piece - pieces_before) % c.bundles, above = (piece - pieces_before) / c.bundles;
         const int64_t kv = above / c.shared, span = c.spans.begin + above % c.shared;
-        /* Even tiles: a last one of one row would take as long as four. */
-        const range queries = {c.queries * tile / c.tiles, c.queries * (tile + 1) / c.tiles};
+        const range queries = {c.queries * bundle / c.bundles, c.queries * (bundle + 1) / c.bundles};
         const int64_t first = partials_before + (kv * c.queries + queries.begin) * c.shared;
-        query_tile t;
+        query_bundle t;
         find_queries(me, s, kv, queries, &t);
         if (c.shared > 1)
             attend_shared(me, &t, c.spans, span, first, &attended, &coming);

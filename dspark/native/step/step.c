@@ -17,7 +17,7 @@ static int has(const char *feature)
 #endif
 
 /* Raised whenever an argument or a structure changes its meaning; step_library.py asks for it. */
-#define INTERFACE 20
+#define INTERFACE 21
 
 enum { PLAIN, AVX2, AVX_VNNI, AVX512, VNNI, DOTPROD, I8MM };
 extern const step_code step_plain, step_avx2, step_avx_vnni, step_avx512, step_vnni, step_dotprod, step_i8mm;
@@ -115,7 +115,7 @@ EXPORT void dspark_step_read(void *memory, int64_t bytes, int threads)
     dspark_team_run(read_share, &(matrix){memory, .outputs = 1, .column_bytes = bytes}, threads);
 }
 
-EXPORT void dspark_step_only_multiply(int instructions, int64_t count, int threads)
+EXPORT void dspark_step_only_multiply(int instructions, int64_t count, int in_floats, int threads)
 {
-    dspark_team_run(step_codes[instructions]->only_multiply, &count, threads);
+    dspark_team_run(step_codes[instructions]->only_multiply, &(bare_products){count, in_floats}, threads);
 }

@@ -237,6 +237,8 @@ typedef struct {
     const image_inputs *images;    /* NULL if all sequences are text */
     const float *ngram_embeddings; /* [rows, inputs of the n-gram layer] */
     float *streams;                /* NULL, or [logit_count, streams, hidden]: what the last mixer read */
+    /* NULL, or for a measurement: the pass adds the bytes of the distinct experts that its rows chose in each layer. */
+    int64_t *expert_bytes;
 } pass;
 
 /* Positions that a drafter's layers read without computing them: their keys and values are made from the target's
@@ -309,6 +311,11 @@ void dspark_team_share(void (*work)(void *, int, int), void *context, int member
 void dspark_team_end(void);
 EXPORT void dspark_team_run(void (*work)(void *, int, int), void *context, int members);
 
+/* A measurement of arithmetic alone: so many products, of floats or else of bytes. */
+typedef struct {
+    int64_t count, in_floats;
+} bare_products;
+
 /* The code for one set of instructions. What returns a size returns 0, or does nothing and returns the bytes of
  * scratch memory that it needs. */
 typedef struct {
@@ -317,7 +324,7 @@ typedef struct {
     void (*read_column)(const matrix *, int64_t column, float *out);
     void (*multiply_stored)(const stored_product *, const crew *);
     size_t (*sum_experts)(const experts *, const routed *, const crew *);
-    void (*only_multiply)(void *count, int number, int members);
+    void (*only_multiply)(void *bare_products, int number, int members);
     int columns; /* of a panel */
     int weaves;  /* see `is_woven` in panels.h */
     int raises;  /* 1: narrow Q8 lies in panels without its sign */

@@ -1,7 +1,8 @@
 """Whatever changes the bytes of a stored prefix must change `Description.layout`, to which its files are bound.
 
 If the known bits change, raise `arithmetic.VERSION`, and only then record them anew with
-`python -m tests.models.engines.test_arithmetic`.
+`python -m tests.models.engines.test_arithmetic`. If only the bits with an 8-bit KV cache change, and not Qwen4's, raise
+`arithmetic.BYTE_ATTENTION_VERSION` instead.
 """
 
 import hashlib
@@ -43,22 +44,25 @@ OPTIONS = [
     {"quantization": "int8"},
     {"quantization": "int8", "dtype": "packed16"},
     {"quantization": "int4"},
-    {"kv_cache_dtype": "int8"},
 ]
+BYTE_CACHE = {"kv_cache_dtype": "int8"}
 TOKENS = [n * n % 251 for n in range(544)]  # more than one of attention's spans
 
-KNOWN_VERSION = 1
+KNOWN_VERSIONS = (1, 2)
 KNOWN_BITS = {
-    ("plain", "dense"): "fffd7ecbf3ed9f7f",
-    ("plain", "window"): "e5c06c95c55e56f9",
-    ("plain", "recurrent MoE"): "b1fe08aeb7691f92",
-    ("plain", "Qwen4"): "7a4b0c078117584f",
-    ("avx2", "dense"): "db43c698ae3d4b64",
-    ("avx2", "window"): "35ec87b208a756d8",
-    ("avx2", "recurrent MoE"): "6c10bf5dae825199",
-    ("avx2", "Qwen4"): "d18e1916e805c16c",
+    ("plain", "dense"): ("0bf4af062261fcca", "6b1214f3c2279bf1"),
+    ("plain", "window"): ("a4e9f0c6fdcfe2f2", "8ca89806890e8393"),
+    ("plain", "recurrent MoE"): ("c5c658a4af38b4bb", "91a7d38a7b98e61c"),
+    ("plain", "Qwen4"): ("cb3383e1625c6d99", "d6bdfc35d896d8b3"),
+    ("avx2", "dense"): ("09ef6e472a2dbe1a", "c243c79a31f5a45f"),
+    ("avx2", "window"): ("083d70b91232dd95", "1300be80bfed88c6"),
+    ("avx2", "recurrent MoE"): ("d82f77d0ed73c04a", "59599f92befdfaed"),
+    ("avx2", "Qwen4"): ("543569c9c340248a", "e5cbc8abd0b84139"),
 }
-"""A digest by instructions and model. Every processor has the plain code, whose source the other sets share."""
+"""Two digests by instructions and model: under `OPTIONS`, and with `BYTE_CACHE`.
+
+Every processor has the plain code, whose source the other sets share.
+"""
 
 
 def make_weights(name, shape):
@@ -104,10 +108,10 @@ def load_packed(path, instructions="plain", **options):
         return load(path, engine="packed", **options)
 
 
-def digest_saved_bytes(path, instructions):
+def digest_saved_bytes(path, instructions, all_options):
     """Digest the KV entries, the state and the taps that the disk tier would store, under each of the options."""
     digest = hashlib.sha256()
-    for options in OPTIONS:
+    for options in all_options:
         model = load_packed(path, instructions, **options)
         cache = model.new_cache(1, 1024)
         for start in range(0, len(TOKENS), 256):
@@ -121,19 +125,26 @@ def digest_saved_bytes(path, instructions):
     return digest.hexdigest()[:16]
 
 
+def both_digests(path, instructions):
+    return tuple(digest_saved_bytes(path, instructions, options) for options in (OPTIONS, [BYTE_CACHE]))
+
+
 @pytest.mark.parametrize(("instructions", "name"), KNOWN_BITS)
 def test_this_version_of_the_arithmetic_has_known_bits(tmp_path, instructions, name):
     if instructions not in usable_instructions():
         pytest.skip(f"needs {instructions}")
-    found = digest_saved_bytes(write_model(tmp_path, name), instructions)
-    assert (arithmetic.VERSION, found) == (KNOWN_VERSION, KNOWN_BITS[instructions, name])
+    found = both_digests(write_model(tmp_path, name), instructions)
+    versions = (arithmetic.VERSION, arithmetic.BYTE_ATTENTION_VERSION)
+    assert (versions, found) == (KNOWN_VERSIONS, KNOWN_BITS[instructions, name])
 
 
 def test_each_fact_of_the_arithmetic_changes_the_layout(tmp_path, monkeypatch):
     path = write_model(tmp_path, "window")
-    changes = [*OPTIONS, {"positions": 64}]  # short slots keep no ring
+    changes = [*OPTIONS, BYTE_CACHE, {"positions": 64}]  # short slots keep no ring
     changes += [{"instructions": name} for name in usable_instructions()[1:]]
     layouts = [load_packed(path, **change).description.layout for change in changes]
+    monkeypatch.setattr(arithmetic, "BYTE_ATTENTION_VERSION", 999)
+    layouts.append(load_packed(path, **BYTE_CACHE).description.layout)
     monkeypatch.setattr(arithmetic, "LABEL", "the next version")
     layouts.append(load_packed(path).description.layout)
     assert len(set(layouts)) == len(layouts)
@@ -144,6 +155,8 @@ def test_what_changes_no_bit_leaves_the_layout_as_it_was_released(tmp_path, monk
     monkeypatch.setattr("dspark.native.step_library.INTERFACE", 999)
     packed = load_packed(path, positions=2048, kv_cache_dtype="f16").description.layout
     assert packed == "dspark 0.5.0.dev0; packed 16, panels of 8; plain; packed; none; auto; window 64"
+    sparse = load_packed(write_model(tmp_path / "sparse", "Qwen4"), **BYTE_CACHE).description.layout
+    assert sparse == "dspark 0.5.0.dev0; packed 16, panels of 8; plain; packed; none; int8; window 0"
     on_torch = load(path, engine="torch", dtype="fp32").description.layout
     kernels = weights.best_instructions()
     assert on_torch == f"dspark 0.5.0.dev0; torch {torch_version()} on cpu; {kernels}; fp32; none; auto; window 0"
@@ -161,5 +174,5 @@ if __name__ == "__main__":
     for usable in usable_instructions():
         for model_name in [*CONFIGS, "Qwen4"]:
             with tempfile.TemporaryDirectory() as temporary:
-                bits = digest_saved_bytes(write_model(Path(temporary), model_name), usable)
-            print(f'    ("{usable}", "{model_name}"): "{bits}",')
+                bits = both_digests(write_model(Path(temporary), model_name), usable)
+            print(f'    ("{usable}", "{model_name}"): ("{bits[0]}", "{bits[1]}"),')

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
+from dspark.models.engines import arithmetic
 from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.engine import PACKED, Options
 from dspark.models.engines.packed import native_support, quantize
@@ -33,6 +34,8 @@ class PackedEngine(DecoderEngine):
         columns = step_library.PANEL_COLUMNS[step_library.INSTRUCTIONS.index(self.kernels)]
         # The 16 is in the keys of released prefix files, and stays. Changes are counted by `arithmetic.VERSION`.
         self.layout = f"packed 16, panels of {columns}"
+        if self._kv_bytes == 1 and not source.config.indexer:
+            self.layout += f", 8-bit attention {arithmetic.BYTE_ATTENTION_VERSION}"
 
     @staticmethod
     def check_machine() -> None:

@@ -225,14 +225,31 @@ class PackedNetwork:
     def read_weights(self) -> int:
         """Read as many bytes of the panels as a pass of one token does, and compute nothing; returns how many."""
         size = sum(outputs * matrix.column_bytes for matrix, outputs in self._matrices_per_token())
-        self.panels.native.dspark_step_read(self.panels.base, size, self.threads)
+        self.read_bytes(size)
         return size
+
+    def read_bytes(self, size: int) -> None:
+        """Read `size` bytes of the panels and compute nothing. At their end it starts again."""
+        for start in range(0, size, self.panels.size):
+            self.panels.native.dspark_step_read(self.panels.base, min(size - start, self.panels.size), self.threads)
+
+    def dense_weight_bytes(self) -> int:
+        """Return the size of the matrices that every pass reads whole, which are all but the routed experts."""
+        return sum(matrix.outputs * matrix.column_bytes for matrix in self._dense_matrices())
+
+    def count_expert_bytes(self, total: ctypes.c_int64 | None) -> None:
+        """Let later passes add to `total` the bytes of the distinct experts that they read. None ends that."""
+        self._work.expert_bytes = None if total is None else ctypes.pointer(total)
 
     def only_multiply(self, rows: int) -> int:
         """Do as many products of bytes as a pass of so many tokens does, and read nothing; returns how many."""
         count = rows * sum(outputs * matrix.inputs for matrix, outputs in self._matrices_per_token())
-        self.panels.native.dspark_step_only_multiply(self.panels.code, count, self.threads)
+        self.multiply(count, in_floats=False)
         return count
+
+    def multiply(self, count: int, *, in_floats: bool) -> None:
+        """Do `count` products of floats or of bytes in registers, and read nothing."""
+        self.panels.native.dspark_step_only_multiply(self.panels.code, count, in_floats, self.threads)
 
     def vector(self, name: str) -> int:
         """Address of a vector in fp32, which stays alive as long as this."""
@@ -240,6 +257,13 @@ class PackedNetwork:
 
     def _matrices_per_token(self) -> Iterator[tuple[step_library.Matrix, int]]:
         """Yield the matrices that one token is multiplied with, and the number of outputs that it uses of each."""
+        network = self._network
+        for layer in network.layers[: network.layer_count] if network.expert_count else ():
+            for matrix in (layer.experts.gate, layer.experts.up, layer.experts.down):
+                yield matrix, matrix.outputs // network.expert_count * network.active_experts
+        yield from ((matrix, matrix.outputs) for matrix in self._dense_matrices())
+
+    def _dense_matrices(self) -> list[step_library.Matrix]:
         network = self._network
         whole = [network.head, network.own_inputs_projection, network.join]
         whole += [network.last_mixer.down, network.last_mixer.up, network.ngrams.key, network.ngrams.value]
@@ -266,9 +290,7 @@ class PackedNetwork:
             whole += [layer.indexer.q, layer.indexer.k]
             for mixer in (layer.attention_mixer, layer.feed_forward_mixer):
                 whole += [mixer.down, mixer.up]
-            for matrix in (layer.experts.gate, layer.experts.up, layer.experts.down) if network.expert_count else ():
-                yield matrix, matrix.outputs // network.expert_count * network.active_experts
-        yield from ((matrix, matrix.outputs) for matrix in whole)
+        return whole
 
     def _place(self, cache: PackedCache, places: Sequence[tuple[int, int, int]]) -> None:
         """Say where the tokens go: (slot, start, count). Native code writes where it is told, so they must fit."""

@@ -76,7 +76,7 @@ class PackedTarget:
             config = share.sizes(config)
             stored = share.packed(stored)
         self.config = config
-        self._kv_bytes = kv_bytes
+        self.kv_bytes = kv_bytes
         positions = min(config.max_context, max_positions or config.max_context)
         self.description = Description.of_decoder(config, kv_bytes, compiled=True, positions=positions)
         if share is not None:  # the ranks' plans carry no embeddings
@@ -101,9 +101,7 @@ class PackedTarget:
     def new_cache(self, slots: int, length: int, pool: int | None = None) -> PackedCache:
         """Create a KV cache. `pool` is not needed: each slot reserves addresses, and only written pages take memory."""
         window = self.description.window
-        return PackedCache(
-            self.config, slots, length, number_bytes=self._kv_bytes, columns=self._columns, window=window
-        )
+        return PackedCache(self.config, slots, length, number_bytes=self.kv_bytes, columns=self._columns, window=window)
 
     def copy_kv(self, cache: PackedCache, source: int, slot: int, count: int, start: int = 0) -> None:
         cache.copy_rows(source, slot, count, start)
@@ -143,6 +141,22 @@ class PackedTarget:
     def only_multiply(self, rows: int) -> int:
         """Do the multiplications of a pass of `rows` tokens, without reading weights, and return their number."""
         return self._network.only_multiply(rows)
+
+    def read_bytes(self, size: int) -> None:
+        """Read `size` bytes of the weights, without computing."""
+        self._network.read_bytes(size)
+
+    def multiply(self, count: int, *, in_floats: bool) -> None:
+        """Do `count` products of floats or of bytes, without reading memory."""
+        self._network.multiply(count, in_floats=in_floats)
+
+    def dense_weight_bytes(self) -> int:
+        """Return the size of the weights that every pass reads, which are all but the routed experts."""
+        return self._network.dense_weight_bytes()
+
+    def count_expert_bytes(self, total: ctypes.c_int64 | None) -> None:
+        """Count the experts that later passes read, as `PackedNetwork.count_expert_bytes` describes."""
+        self._network.count_expert_bytes(total)
 
     def forward(
         self,
