@@ -93,7 +93,7 @@ class PassTimer:
 
 
 def as_packed(model: Target) -> PackedTarget:
-    """Raises UserError for a target on another engine."""
+    """Return the model as a `PackedTarget`. Raises UserError for a target on another engine."""
     if not isinstance(model, PackedTarget):
         raise UserError("this measures the pass from packed weights: use --dtype packed and a target that has it")
     return model
