@@ -13,8 +13,8 @@ from dspark.models.engines import register
 from dspark.models.engines.engine import PACKED, ModelEngine
 from dspark.models.engines.llama_cpp import offload
 from dspark.models.files.gguf_target import GgufSource
+from dspark.startup.described_target import DescribedTarget
 from dspark.startup.memory_use import Memory
-from dspark.startup.pair import DescribedTarget
 
 MMAP_REMEDY = "--mmap-experts serves it more slowly, by reading its experts from disk as they are needed"
 

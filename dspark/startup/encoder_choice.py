@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
 from dspark.images import mmproj
 from dspark.images.encoder import MtmdEncoder
@@ -21,12 +21,10 @@ from dspark.models.engines.device import RPC
 from dspark.models.engines.engine import LLAMA, ModelEngine
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.llama_cpp import llama_install
+from dspark.startup.described_target import DescribedTarget
 from dspark.startup.memory_use import GIB, MARGIN_BYTES, Memory
 from dspark.startup.plan import ESSENTIAL_CONTEXT_TOKENS, NOTHING_RESERVED, Plan
 from dspark.targets.source import GgufSource
-
-if TYPE_CHECKING:
-    from dspark.startup.pair import DescribedTarget
 
 COMPUTE_BYTES = GIB // 2
 """An estimate of the vision tower's compute buffers."""

@@ -16,6 +16,7 @@ from dspark.models.engines.engine import LLAMA, ModelEngine
 from dspark.models.segments import FINAL_NORM
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.startup import drafter_choice
+from dspark.startup.described_target import DescribedTarget
 from dspark.startup.encoder_choice import EncoderChoice
 from dspark.startup.speculative import (
     SUFFIX,
@@ -27,17 +28,7 @@ from dspark.startup.speculative import (
     read_drafter,
 )
 from dspark.targets.outline import SourceOutline
-from dspark.targets.source import LocatedTarget
 from dspark_proto.limits import DEPTH_MAX
-
-
-@dataclass(frozen=True, slots=True)
-class DescribedTarget:
-    """A target with the engine that will compute it."""
-
-    located: LocatedTarget
-    engine: ModelEngine
-    outline: SourceOutline
 
 
 @dataclass(frozen=True, slots=True)

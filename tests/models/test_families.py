@@ -5,6 +5,7 @@ from dataclasses import asdict, make_dataclass
 import numpy as np
 import pytest
 import torch
+import transformers
 
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.engines.on_torch.loading import load_target, read_weights
@@ -20,6 +21,7 @@ from dspark.targets.source import open_target
 from dspark.training.writing_targets import TorchWriting
 from tests.models.family_cases import CASES, published_config, random_model
 from tests.models.gguf_files import convert
+from tests.models.tiny_qwen4 import VARIANTS as QWEN4_VARIANTS
 
 TOKENS = [(37 * n * n + 11) % 288 for n in range(48)]
 needs_native = pytest.mark.skipif(step_library.library() is None, reason="the native pass is not compiled")
@@ -94,7 +96,10 @@ def test_a_directory_gives_both_networks_the_same_tensors(sources):
 
 def test_every_family_has_a_case():
     known = {name for family in FAMILIES for name in (family.architecture, *family.aliases)}
-    assert known == {f"{case.family}ForCausalLM" for case in CASES.values()}
+    # Qwen4 needs a longer text than these cases have, so test_qwen4_logits.py runs its variants.
+    qwen4_configs = [transformers.AutoConfig.for_model(model_type) for model_type, _ in QWEN4_VARIANTS.values()]
+    qwen4_names = {type(config).__name__.replace("TextConfig", "ForCausalLM") for config in qwen4_configs}
+    assert known == {f"{case.family}ForCausalLM" for case in CASES.values()} | qwen4_names
 
 
 @needs_native

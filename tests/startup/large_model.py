@@ -6,7 +6,8 @@ from dspark.models.config import DecoderConfig
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.shapes import target_shapes
-from dspark.startup.pair import DescribedTarget, Pair
+from dspark.startup.described_target import DescribedTarget
+from dspark.startup.pair import Pair
 
 GIB = 1 << 30
 LLAMA_8B = DecoderConfig(128256, 4096, 32, 32, 8, 128, 14336, 1e-5, 131072, False)

@@ -51,7 +51,7 @@ from dspark_proto.transports.endpoint import completed
 
 if TYPE_CHECKING:
     from dspark.app.joining.paired_machines import PairedMachines
-    from dspark.startup.pair import DescribedTarget
+    from dspark.startup.described_target import DescribedTarget
     from dspark_spark.requests.defaults import SamplingDefaults
 
 MAX_LOCAL_WORKERS = 16

@@ -30,7 +30,7 @@ from dspark.startup.memory_use import GIB
 from dspark_proto.join.messages import MEMORY
 
 if TYPE_CHECKING:
-    from dspark.startup.pair import DescribedTarget
+    from dspark.startup.described_target import DescribedTarget
 
 POLL_INTERVAL_S = 0.2
 RETRY_INTERVAL_S = 30.0

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from dspark.app.joining.compute.partner import Guests
     from dspark.app.joining.drafting_guests import DraftingGuests
     from dspark.pairing.host import Host
-    from dspark.startup.pair import DescribedTarget
+    from dspark.startup.described_target import DescribedTarget
 
 
 @dataclass(slots=True)

@@ -19,9 +19,10 @@ from dspark.startup.request import AUTO, MemoryRequest
 
 if TYPE_CHECKING:
     from dspark.app.serving.placement import RankPlacement
+    from dspark.startup.described_target import DescribedTarget
     from dspark.startup.encoder_choice import ImageRequest
     from dspark.startup.memory_use import Memory
-    from dspark.startup.pair import DescribedTarget, Pair
+    from dspark.startup.pair import Pair
     from dspark.startup.plan import GpuLayers
 
 

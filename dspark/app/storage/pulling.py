@@ -15,7 +15,7 @@ from dspark.hub import hub
 from dspark.images import mmproj
 from dspark.models.config import ModelConfigError
 from dspark.startup import steps
-from dspark.startup.pair import DescribedTarget
+from dspark.startup.described_target import DescribedTarget
 from dspark.startup.speculative import SpeculativeConfig
 from dspark.targets import source
 
