@@ -30,7 +30,7 @@ READY = $(VENV)/.ready
 # Serving needs no test tools, but an environment that has them will do.
 SERVABLE = $(or $(wildcard $(READY)),$(VENV)/.servable)
 
-.PHONY: setup torch optional serve chat test test-all test-slow test-rdma test-windows check lint types format reference docs coverage ci bench installed wheels prove clean
+.PHONY: setup torch optional serve chat test test-all test-slow test-rdma test-windows check lint types format reference docs coverage ci bench installed wheels prove release-check clean
 
 setup: $(READY)
 
@@ -81,7 +81,7 @@ lint: setup
 	$(BIN)/clang-format --dry-run -Werror $(C_SOURCES) $(wildcard tests/native/*.[ch])
 
 types: setup
-	$(BIN)/mypy -p dspark_proto -p dspark -p dspark_workers -p dspark_spark -p dspark_vllm
+	$(BIN)/mypy -p dspark_proto -p dspark -p dspark_workers -p dspark_spark -p dspark_vllm -p tests.release
 
 format: setup
 	$(BIN)/ruff check --fix-only --quiet .
@@ -151,10 +151,15 @@ test-windows: setup
 	$(MAKE) wheels PLATFORMS=win_amd64
 	tests/windows/install.sh "$(WINE_FOLDER)" $(WHEEL_TOOLS)/bin/python
 	WINE_FOLDER="$(WINE_FOLDER)" WINDOWS_WHEEL="$$(ls -t dist/*-win_amd64.whl | head -n 1)" unshare --net --map-root-user \
-		sh -c 'ip link set lo up && $(BIN)/python -m pytest --tb=short tests/windows/part_*.py'
+		sh -c 'ip link set lo up && $(BIN)/python -m pytest -ra --tb=short tests/windows/part_*.py'
 
 prove: setup
 	$(BIN)/dspark prove
+
+# Every check that `make ci` leaves out. It takes hours, and goes on where an earlier run on this commit has stopped.
+#   make release-check [CHECKS="prove slow-*"]
+release-check: optional
+	set -f; exec $(BIN)/python -m tests.release $(CHECKS)
 
 clean:
 	rm -rf $(VENV)

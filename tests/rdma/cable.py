@@ -24,6 +24,9 @@ def pytest_runtest_logreport(report):
     """At once, for the end of a part can be many minutes away."""
     if report.failed:
         print(f"\n{report.longreprtext}")
+    elif report.skipped:
+        file, line, reason = report.longrepr
+        print(f"\nSKIPPED [1] {file}:{line}: {reason.removeprefix('Skipped: ')}")  # as `pytest -rs` would at the end
 
 
 def ip(words):

@@ -1,0 +1,112 @@
+"""Run the checks that `make ci` leaves out, except those that already have a result for this commit.
+
+The exit code is 0 if every chosen check has passed, 130 after an interruption, and otherwise 1.
+"""
+
+import argparse
+import signal
+import sys
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+from tests.release import table
+from tests.release.checks import CHECKS, Check
+from tests.release.results import STATUS_PAGE, Checkout, Result, ResultStore, Status
+from tests.release.runner import Runner
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def parse_options(arguments: list[str]) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m tests.release", description=__doc__)
+    parser.add_argument("names", nargs="*", default=["*"], metavar="CHECK", help="a name, or a pattern like 'slow-*'")
+    parser.add_argument("--results", type=Path, metavar="FOLDER", help="for results and logs (runs/release-check)")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--again", action="store_true", help="also run the checks that have a result for this commit")
+    mode.add_argument(
+        "--keep-older", action="store_true", help="do not repeat the checks that have passed on another commit"
+    )
+    mode.add_argument("--list", action="store_true", help="run nothing, and show each check's command and needs")
+    mode.add_argument("--table", action="store_true", help="run nothing, and show the results")
+    mode.add_argument("--write-status", action="store_true", help=f"run nothing, and put the table into {STATUS_PAGE}")
+    return parser.parse_args(arguments)
+
+
+def choose(checks: list[Check], patterns: list[str]) -> list[Check]:
+    """Return the checks whose names match, in the order of the patterns."""
+    chosen: dict[str, Check] = {}
+    for pattern in patterns:
+        matches = {check.name: check for check in checks if fnmatchcase(check.name, pattern)}
+        if not matches:
+            raise SystemExit(f"No check is named {pattern}. --list shows all.")
+        chosen |= matches
+    return list(chosen.values())
+
+
+def list_checks(checks: list[Check]) -> None:
+    for check in checks:
+        print(f"{check.name}, about {check.minutes:g} min{' in the background' if check.in_background else ''}")
+        print(f"    $ {check.command}")
+        for need in check.needs:
+            if obstacle := need():
+                print(f"    cannot run: {obstacle}")
+
+
+def find_standing_status(result: Result | None, checkout: Checkout, keep_older: bool) -> Status:
+    """Return what a saved result means for this run, where NOT_RUN means that the check is still due."""
+    if result is None:
+        return Status.NOT_RUN
+    is_kept = keep_older and result.status in (Status.PASSED, Status.PARTLY_RUN) and not result.checkout.is_dirty
+    return result.status if is_kept or result.counts_for(checkout) else Status.NOT_RUN
+
+
+def run_checks(checks: list[Check], root: Path, store: ResultStore, options: argparse.Namespace) -> int:
+    checkout = Checkout.read(root)
+    if checkout.is_dirty:
+        print("The checkout has uncommitted changes, so these results will not count for any commit.")
+
+    def find_status(check: Check) -> Status:
+        return find_standing_status(store.find_result(check.name, checkout), checkout, options.keep_older)
+
+    due = [check for check in checks if options.again or find_status(check) is Status.NOT_RUN]
+    if len(due) < len(checks):
+        print(f"{len(checks) - len(due)} of {len(checks)} checks already have a result. --again repeats them.")
+    runner = Runner(due, root, store)
+    handlers = {number: signal.signal(number, lambda *_: runner.interrupt()) for number in interrupting_signals()}
+    try:
+        runner.run()
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+
+    print(f"\n{table.render(checks, store, checkout)}")
+    if runner.is_interrupted:
+        print("Interrupted. Without --again, the same command goes on from here.")
+        return 130
+    return 0 if all(find_status(check) is Status.PASSED for check in checks) else 1
+
+
+def interrupting_signals() -> list[signal.Signals]:
+    """Return the signals that end a run. A closed terminal is one of them, except under `nohup`."""
+    hang_up = [] if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [signal.SIGHUP]
+    return [signal.SIGINT, signal.SIGTERM, *hang_up]
+
+
+def main(arguments: list[str], all_checks: list[Check] = CHECKS, root: Path = ROOT) -> int:
+    options = parse_options(arguments)
+    checks = choose(all_checks, options.names)
+    store = ResultStore((options.results or root / "runs" / "release-check").resolve())
+    if options.list:
+        list_checks(checks)
+    elif options.table:
+        print(table.render(checks, store, Checkout.read(root)), end="")
+    elif options.write_status:
+        # The page always gets all checks, so that it cannot leave a failure out.
+        table.write_into_page(root / STATUS_PAGE, table.render(all_checks, store, Checkout.read(root)))
+    else:
+        return run_checks(checks, root, store, options)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,180 @@
+"""The list of checks. To add one, add a line to `CHECKS`. A new slow test needs no line."""
+
+import shlex
+import sys
+from dataclasses import dataclass
+from pathlib import PurePosixPath
+
+from tests.release import needs
+from tests.release.needs import Need
+
+PYTHON = shlex.quote(sys.executable)
+DSPARK = f"{PYTHON} -m dspark.cli"
+
+
+@dataclass(frozen=True)
+class Check:
+    """A shell command that runs in the checkout's root, and exits with 0 if the check has passed.
+
+    The variable `OUT` names an empty folder for its reports.
+    """
+
+    name: str
+    command: str
+    minutes: float
+    """About how long it takes on two idle cores."""
+    needs: tuple[Need, ...] = ()
+    runs_pytest: bool = False
+    """pytest also exits with 0 when it skips tests, so its output is read too."""
+    in_background: bool = False
+    """It leaves the processor mostly idle, and runs beside the other checks."""
+
+    @property
+    def timeout_s(self) -> float:
+        """Leave time for a slower or busier machine, and for a first run's downloads."""
+        return 60 * (4 * self.minutes + 15)
+
+
+@dataclass(frozen=True)
+class Tests:
+    """The marked tests of a file or folder, without those of the other `Tests` that lie inside it."""
+
+    name: str
+    path: str
+    minutes: float
+    needs: tuple[Need, ...] = ()
+    markers: str = "slow or install"
+    is_isolated: bool = False
+    """They start another project's program, which must not reach any network."""
+    preparation: str = ""
+    """A command that runs first, and has the network."""
+
+
+def isolate(command: str) -> str:
+    """Wrap `command` in a network namespace that has only loopback."""
+    return f"{needs.UNSHARE_NETWORK} sh -c {shlex.quote(f'ip link set lo up && HF_HUB_OFFLINE=1 {command}')}"
+
+
+def split_tests(parts: list[Tests]) -> list[Check]:
+    """Make a check of each part. Every marked test under one of the paths is in exactly one of the checks."""
+    checks = []
+    for part in parts:
+        inner_paths = [other.path for other in parts if PurePosixPath(part.path) in PurePosixPath(other.path).parents]
+        arguments = ["-ra", "--durations=5", "-m", part.markers, part.path]
+        arguments += [f"--ignore={path}" for path in inner_paths]
+        command = f"{PYTHON} -m pytest {shlex.join(arguments)}"
+        all_needs = part.needs
+        if part.is_isolated:
+            command = isolate(command)
+            all_needs += (needs.network_namespaces,)
+        if part.preparation:
+            command = f"{part.preparation} && {command}"
+        checks.append(Check(part.name, command, part.minutes, all_needs, runs_pytest=True))
+    return checks
+
+
+def chaos(name: str, options: str, minutes: float, *more_needs: Need, in_background: bool = False) -> Check:
+    """Make a check of `dspark chaos`, which is isolated because it uses OpenAI's client, and mDNS to pair machines."""
+    command = isolate(f'{DSPARK} chaos {options} --minutes {minutes} --report "$OUT"')
+    return Check(name, command, minutes + 1, (needs.network_namespaces, *more_needs), in_background=in_background)
+
+
+def fuzzer(name: str, module_and_options: str, minutes: float, *its_needs: Need) -> Check:
+    return Check(name, f'{PYTHON} -m {module_and_options} --out "$OUT"', minutes, its_needs)
+
+
+def rdma(part: str, minutes: float) -> Check:
+    return Check(f"rdma-{part}", f"make test-rdma PARTS={part}", minutes, (*EMULATED_SYSTEM, UCXX), runs_pytest=True)
+
+
+GCC = needs.programs("gcc")
+LLAMA_CPP = needs.package("llama_cpp", "make optional")
+UCXX = needs.package("ucxx", "make optional")
+NEMO = needs.package("nemo_automodel", "pip install --no-deps nemo-automodel==0.7.0")
+BROWSER = (needs.programs("chromium"), needs.package("playwright", "pip install -e .[browser]"))
+EMULATED_SYSTEM = (needs.debian_on_x86, needs.programs("micromamba"))
+LLAMA_SERVER = needs.variable("DSPARK_TEST_LLAMA_SERVER", "llama.cpp's `llama-server`")
+LLAMA_PEER = (LLAMA_SERVER, needs.variable("DSPARK_TEST_LLAMA_CPP", "llama.cpp's sources"))
+TEMPLATES = needs.variable("DSPARK_TEST_TEMPLATES", "a folder of chat templates")
+VLLM_RIG = needs.variable("DSPARK_VLLM_RIG", "the folder that `tests/plugin/vllm-cpu-rig.sh` has made")
+EVERY_TEST = "slow or not slow"
+
+
+def on_vllm(name: str, path: str, minutes: float) -> Tests:
+    download = f"{DSPARK} pull HuggingFaceTB/SmolLM2-135M-Instruct"
+    return Tests(name, path, minutes, (VLLM_RIG,), is_isolated=True, preparation=download)
+
+
+TESTS = [
+    # Mixed versions work together, and what a release has offered or stored stays.
+    Tests("compatibility-wire", "tests/compatibility/test_released_wire.py", 6, markers=EVERY_TEST),
+    Tests("compatibility-stored", "tests/compatibility", 3, (LLAMA_CPP,), markers=EVERY_TEST),
+    Tests("slow-cache", "tests/spark/engine/cache", 5),
+    Tests("slow-verifier", "tests/spark", 3),
+    Tests("slow-differential", "tests/differential", 8, (LLAMA_CPP,)),
+    Tests("slow-drafters", "tests/drafters", 2),
+    Tests("slow-models", "tests/models", 4),
+    Tests("slow-startup", "tests/startup", 2, (LLAMA_CPP,)),
+    Tests("slow-parallel", "tests/parallel", 2),
+    Tests("slow-native", "tests/native", 3),
+    Tests("slow-e2e", "tests/e2e", 6),
+    Tests("slow-embedded", "tests/e2e/test_embedded.py", 3),
+    Tests("slow-launcher", "tests/launcher", 4),
+    Tests("slow-schedulers", "tests/launcher/test_schedulers.py", 3),
+    Tests("slow-bench", "tests/lab/bench", 4),
+    Tests("slow-lab", "tests/lab", 8, is_isolated=True),
+    Tests("slow-page", "tests/operating/test_page.py", 2, BROWSER, is_isolated=True),
+    # This one takes every marked test that no other line names.
+    Tests("slow-other", "tests", 4),
+    Tests("published-weights", "tests/models/test_published_weights.py", 5),
+    Tests("published-models", "tests/e2e/test_published_models.py", 6),
+    Tests("published-templates", "tests/spark/chat/test_published_templates.py", 1, (TEMPLATES,)),
+    Tests("peer-families", "tests/models/test_beside_llama_cpp.py", 5, LLAMA_PEER),
+    Tests("peer-drafters", "tests/drafters/on_llama_cpp/test_beside_llama_server.py", 1, (LLAMA_SERVER,)),
+    Tests("peer-mtp", "tests/drafters/mtp/test_trained.py", 4, LLAMA_PEER),
+    Tests("peer-images", "tests/images/test_smolvlm.py", 3, LLAMA_PEER),
+    Tests("peer-deepseek", "tests/drafters/deepseek_v4/test_beside_nvidia.py", 1, (NEMO,)),
+    on_vllm("vllm-serving", "tests/plugin/test_in_vllm.py", 15),
+    on_vllm("vllm-sparing", "tests/plugin/test_sparing_vllm.py", 5),
+    # One test runs the newest wheel for ARM in dist/, which must be of this commit.
+    Tests(
+        "emulated-processors",
+        "tests/native/test_other_processors.py",
+        10,
+        preparation="make wheels PLATFORMS=manylinux_2_17_aarch64",
+    ),
+    Tests("installed-packages", "tests/test_installed.py", 20),
+    Tests("installed-tools", "tests/test_tool_installation.py", 12),
+    Tests("installed-debian", "tests/test_clean_debian.py", 6),
+]
+
+CHECKS = [
+    chaos(
+        "soak",
+        "--scenario joined-endurance --concurrency 3 --pause 4 --fault-every 120 --deadline 600",
+        120,
+        LLAMA_CPP,
+        in_background=True,
+    ),
+    Check("prove", f'{DSPARK} prove --report "$OUT"', 10),
+    Check("prove-two-ranks", f"{DSPARK} prove --quick --tp 2", 4),
+    Check("simulator", f"{DSPARK} sim --rounds 200000 --seed 1", 4),
+    Check("conformance", f'{DSPARK} conformance run --self --report "$OUT"', 2, (UCXX,)),
+    Check("conformance-mutants", f"{DSPARK} conformance selftest", 2),
+    Check("fuzz-wire", f'{DSPARK} fuzz --frames 1000000 --out "$OUT"', 2),
+    fuzzer("fuzz-model-files", "tests.damaged_files.campaign --seed 1 --cases 10000", 4, GCC),
+    fuzzer("fuzz-image-input", "tests.fuzzing.image_input --seed 1 --cases 10000", 2),
+    fuzzer("fuzz-rank-frames", "tests.fuzzing.rank_frames --seed 1 --cases 5000", 2),
+    fuzzer("fuzz-rank-sanitized", "tests.fuzzing.rank_frames --seed 2 --cases 1000 --sanitize", 2, GCC),
+    chaos("chaos-mixed", "--scenario mixed", 3),
+    chaos("chaos-joined", "--scenario joined --pair tiny --concurrency 4 --fault-every 5", 2),
+    chaos("chaos-compute", "--scenario compute --pair tiny --concurrency 4 --fault-every 5", 2),
+    *split_tests(TESTS),
+    Check("wheels", "make wheels", 8),
+    Check("windows", "make test-windows", 10, (*EMULATED_SYSTEM, needs.network_namespaces), runs_pytest=True),
+    rdma("transport", 3),
+    rdma("conformance", 3),
+    rdma("rounds", 3),
+    rdma("faults", 2),
+    rdma("serving", 3),
+]

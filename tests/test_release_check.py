@@ -1,0 +1,191 @@
+"""The runner of `make release-check`, on checks that are lines of shell in a repository of their own."""
+
+import os
+import shlex
+import signal
+from pathlib import Path
+
+import psutil
+import pytest
+
+from tests.installations import ROOT, call, commit_all
+from tests.processes import wait_until
+from tests.release import __main__ as command_line
+from tests.release import checks, needs, pytest_output, runner, table
+from tests.release.checks import Check
+from tests.release.results import STATUS_PAGE, Status
+
+PAGE = f"# Status\n\n{table.BEGIN_MARKER}\n{table.END_MARKER}\n\nLimits\n"
+
+
+class Project:
+    """A repository whose checks append their names to a file outside it."""
+
+    def __init__(self, folder, capsys):
+        self.root = folder / "repository"
+        self.trace = folder / "trace"
+        self.checks = []
+        self.capsys = capsys
+        (self.root / "docs").mkdir(parents=True)
+        (self.root / STATUS_PAGE).write_text(PAGE)
+        (self.root / ".gitignore").write_text("/runs/\n")
+        call("git", "init", "--quiet", cwd=self.root)
+        self.commit()
+
+    def commit(self):
+        with (self.root / "code").open("a") as code:
+            code.write("a change\n")
+        commit_all(self.root)
+        return call("git", "rev-parse", "HEAD", cwd=self.root)[:8]
+
+    def add(self, name, command="true", **fields):
+        self.checks.append(Check(name, f"echo {name} >> {self.trace}; {command}", 1, **fields))
+
+    def run(self, *arguments):
+        """Return the exit code, and the names of the checks that were started."""
+        self.trace.write_text("")
+        return command_line.main(list(arguments), self.checks, self.root), self.trace.read_text().split()
+
+    def read_row(self, name):
+        """Return the result, the commit and the note of a check in the table."""
+        self.capsys.readouterr()
+        self.run("--table", name)
+        _, _, result, commit, _, note, _ = self.capsys.readouterr().out.splitlines()[-1].split("|")
+        return result.strip(), commit.strip(), note.strip()
+
+
+@pytest.fixture
+def project(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(runner, "POLL_S", 0.005)
+    return Project(tmp_path, capsys)
+
+
+def has_ended(pid_file):
+    try:
+        return psutil.Process(int(pid_file.read_text())).status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+def test_a_second_run_repeats_only_what_could_not_run(project, monkeypatch):
+    project.add("good", "echo its output")
+    project.add("bad", "exit 3")
+    project.add("peer", needs=(needs.variable("A_PEER", "a program"),))
+    commit = project.commit()
+    assert project.run() == (1, ["good", "bad"])
+    assert project.read_row("good") == ("passed", commit, "")
+    assert project.read_row("bad") == ("failed", commit, "the exit code was 3")
+    assert project.read_row("peer") == ("not run", "", "`A_PEER` is not set: it names a program")
+    (log,) = project.root.glob("runs/release-check/good/*/log.txt")
+    assert log.read_text().endswith("\nits output\n")
+    assert project.run("good", "peer") == (1, [])
+
+    monkeypatch.setenv("A_PEER", str(project.root))
+    assert project.run() == (1, ["peer"])
+    assert project.run("--again", "p*", "good") == (0, ["peer", "good"])
+    with pytest.raises(SystemExit, match="No check is named typo"):
+        project.run("good", "typo")
+
+
+def test_a_result_of_another_commit_is_shown_and_never_counted(project):
+    project.add("good")
+    project.add("fixed", "test -e fix")
+    old_commit = project.commit()
+    project.run()
+    (project.root / "fix").touch()
+    new_commit = project.commit()
+    assert project.run("--keep-older") == (0, ["fixed"])
+    assert project.read_row("good") == ("passed on other code", old_commit, "")
+
+    project.run("--write-status", "fixed")
+    page = (project.root / STATUS_PAGE).read_text()
+    assert f"{new_commit}: 1 passed, 0 failed, 0 partly run, 0 not run, 1 passed on other code." in page
+    assert page.startswith("# Status\n")
+    assert page.endswith(f"|\n\n{table.END_MARKER}\n\nLimits\n")
+    project.run("--write-status")
+    assert (project.root / STATUS_PAGE).read_text() == page
+    assert project.run() == (0, ["good"])
+
+
+def test_a_result_does_not_count_if_the_tree_was_dirty_before_or_after_the_check(project):
+    project.add("edits", "touch new.py")
+    project.add("removes", "rm new.py")
+    commit = project.commit()
+    assert project.run() == (1, ["edits", "removes"])
+    assert project.read_row("edits") == ("passed on other code", f"{commit} with changes", "")
+    assert project.run("--keep-older") == (1, ["edits", "removes"])
+
+
+def test_a_pass_does_not_hide_a_failure_on_the_same_commit(project, tmp_path):
+    project.add("flaky", f"test -e {tmp_path}/luck")
+    project.run()
+    (tmp_path / "luck").touch()
+    assert project.run("--again") == (0, ["flaky"])
+    assert project.read_row("flaky")[2] == "it failed in 1 of 2 runs on this commit"
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_an_interruption_ends_all_processes_of_the_check_and_loses_only_that_check(project, tmp_path, number):
+    # A shell's background processes ignore SIGINT. The second one also leaves the process group, as servers do.
+    start = f"sleep 600 & echo $! > {tmp_path}/child; setsid sleep 600 & echo $! > {tmp_path}/server"
+    project.add("first")
+    project.add("second", f"test -e {tmp_path}/server && exit; {start}; kill -{number:d} {os.getpid()}; wait")
+    project.add("third")
+    assert project.run() == (130, ["first", "second"])
+    wait_until(lambda: has_ended(tmp_path / "child") and has_ended(tmp_path / "server"))
+    assert project.run() == (0, ["second", "third"])
+
+
+def test_a_check_that_hangs_fails(project, monkeypatch):
+    monkeypatch.setattr(Check, "timeout_s", 0)
+    project.add("hangs", "exec sleep 600")
+    assert project.run()[0] == 1
+    assert project.read_row("hangs")[::2] == ("failed", "it did not end in time")
+
+
+def test_a_background_check_runs_beside_the_others(project, tmp_path):
+    """Each end of a named pipe waits for the other."""
+    os.mkfifo(tmp_path / "pipe")
+    project.add("writes", f"echo > {tmp_path}/pipe")
+    project.add("soak", f"cat {tmp_path}/pipe", in_background=True)
+    assert project.run()[0] == 0
+
+
+@pytest.mark.parametrize(
+    ("output", "exit_code", "status", "note"),
+    [
+        ("3 passed, 7 deselected in 61.20s (0:01:01)", 0, Status.PASSED, "3 passed"),
+        ("SKIPPED [2] a.py:3: no: GPU\n2 skipped in 0.01s", 0, Status.NOT_RUN, "2 skipped: no: GPU (2)"),
+        ("== 1 passed in 1.00s ==\n2 passed, 1 skipped in 1.00s", 0, Status.PARTLY_RUN, "3 passed, 1 skipped"),
+        ("1 failed, 2 passed, 2 errors in 1.00s", 0, Status.FAILED, "1 failed, 2 passed, 2 error"),
+        ("3 passed in 1.00s", 2, Status.FAILED, "3 passed"),
+        ("7 deselected in 1.00s", 0, Status.FAILED, "no test ran, and the exit code was 0"),
+    ],
+)
+def test_only_tests_that_ran_count_as_passed(output, exit_code, status, note):
+    assert pytest_output.judge(output, exit_code) == (status, note)
+
+
+def test_the_skips_of_a_real_pytest_are_reported(project, monkeypatch):
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
+    (project.root / ".gitignore").write_text("/runs/\n.pytest_cache/\n")
+    tests = "def test_runs(): pass\ndef test_skips(): pytest.skip('needs a GPU')\n"
+    (project.root / "test_a.py").write_text(f"import pytest\npytestmark = pytest.mark.slow\n{tests}")
+    project.checks = checks.split_tests([checks.Tests("all", ".", 1)])
+    commit = project.commit()
+    assert project.run()[0] == 1
+    assert project.read_row("all") == ("partly run", commit, "1 passed, 1 skipped: needs a GPU (1)")
+
+
+def test_every_test_file_belongs_to_exactly_one_check():
+    assert len({check.name for check in checks.CHECKS}) == len(checks.CHECKS)
+    assert [part.path for part in checks.TESTS if not (ROOT / part.path).exists()] == []
+    parts = [checks.Tests(part.name, part.path, 1) for part in checks.TESTS]
+    files = []
+    for part, check in zip(parts, checks.split_tests(parts), strict=True):
+        words = shlex.split(check.command)
+        ignored = [Path(word.removeprefix("--ignore=")) for word in words if word.startswith("--ignore=")]
+        found = [ROOT / part.path] if part.path.endswith(".py") else (ROOT / part.path).rglob("test_*.py")
+        files += [file for file in found if not {*file.parents, file} & {ROOT / path for path in ignored}]
+    assert sorted(files) == sorted((ROOT / "tests").rglob("test_*.py"))
