@@ -34,8 +34,9 @@ from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.pool_members import Member
 from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
-from dspark_spark.engine.engine import Engine, EngineSettings
+from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
+from dspark_spark.engine.settings import EngineSettings
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_workers.worker import Worker
 from tests.drafts import compatibility

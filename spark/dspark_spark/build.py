@@ -31,9 +31,10 @@ from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.member_maker import InProcessDrafter, MemberMaker
 from dspark_spark.drafting.workers_file import WorkersWatch
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
-from dspark_spark.engine.engine import Engine, EngineSettings
+from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.prompt_lookup.earlier_answers import EarlierAnswers
 from dspark_spark.engine.runner import EngineRunner
+from dspark_spark.engine.settings import EngineSettings
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.ranks import group_target
 

@@ -28,7 +28,7 @@ from dspark.app.options.settings import (
 from dspark.app.serving import endpoints, process_setup, standalone, verifier_setup, worker_setup
 from dspark.app.serving.verifier_setup import VerifierOptions
 from dspark.startup.request import AUTO
-from dspark_spark.engine.engine import EngineSettings
+from dspark_spark.engine.settings import EngineSettings
 from dspark_spark.requests.defaults import SamplingDefaults
 
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from dspark.startup.pair import Pair
     from dspark_spark.build import Spark, SparkSettings
     from dspark_spark.drafting.choice.machines import PairedMachine
-    from dspark_spark.engine.engine import EngineSettings
+    from dspark_spark.engine.settings import EngineSettings
     from dspark_spark.requests.defaults import SamplingDefaults
 
 
@@ -128,7 +128,7 @@ def spark_settings(model: ResolvedModel, options: VerifierOptions) -> SparkSetti
 
 def engine_settings(model: ResolvedModel, decoding: Decoding) -> EngineSettings:
     """Return the settings of the verifier's scheduler and caches."""
-    from dspark_spark.engine.engine import EngineSettings
+    from dspark_spark.engine.settings import EngineSettings
 
     return EngineSettings(
         slots=model.slots,

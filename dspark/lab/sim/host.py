@@ -37,8 +37,9 @@ from dspark_spark.drafting.leases import DraftLease
 from dspark_spark.drafting.source import DraftSource
 from dspark_spark.engine.api import Delta
 from dspark_spark.engine.cache.transfers import URGENT_PIECES
-from dspark_spark.engine.engine import Engine, EngineSettings
+from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.events import Event, Stage, StageOutput
+from dspark_spark.engine.settings import EngineSettings
 from dspark_spark.monitoring.finish_reasons import FINISH_ERROR
 
 SESSIONS_PER_HOST = 10_000_000

@@ -26,13 +26,10 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
-from dspark.drafters.draft_window import max_cached_taps
-from dspark.errors import GroupBrokenError, UserError
+from dspark.errors import GroupBrokenError
 from dspark.images.interface import ImageError
-from dspark.models.description import Description
-from dspark.models.saved import TRANSFER_BLOCK, pool_slack
 from dspark.models.segments import Target
 from dspark.process.device_health import is_out_of_memory
 from dspark.sampling.grammar import GrammarError
@@ -46,18 +43,15 @@ from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.drafting.source import DraftSource
 from dspark_spark.engine.api import Delta
 from dspark_spark.engine.batch import Batch
-from dspark_spark.engine.cache.config import CacheConfig
 from dspark_spark.engine.cache.disk_tier import DiskTier
-from dspark_spark.engine.cache.prefix_cache import PrefixCache
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
-from dspark_spark.engine.cache.ram_tier import MAX_OFFLOADED_TEXTS
 from dspark_spark.engine.cache.state_cache import StateCache
 from dspark_spark.engine.cache.transfer_scheduler import TransferScheduler
-from dspark_spark.engine.cache.window_cache import WindowCache
+from dspark_spark.engine.cache_setup import configure_cache, make_cache, make_draft_contexts
 from dspark_spark.engine.draft_contexts import DraftContexts
 from dspark_spark.engine.draft_rounds import DraftRounds
 from dspark_spark.engine.events import Cancel, Event, Stage, StageOutput, Submit
-from dspark_spark.engine.image_embeddings import EMBEDDING_BUDGET_BYTES, ImageEmbeddings
+from dspark_spark.engine.image_embeddings import ImageEmbeddings
 from dspark_spark.engine.image_layout import lay_out_images
 from dspark_spark.engine.mask_waits import select_with_ready_masks
 from dspark_spark.engine.pacing.depth import DepthPlanner
@@ -69,6 +63,7 @@ from dspark_spark.engine.prompt_lookup.earlier_answers import EarlierAnswers
 from dspark_spark.engine.scheduler import Scheduler
 from dspark_spark.engine.scoring import score
 from dspark_spark.engine.sequence import Sequence, new_sequence
+from dspark_spark.engine.settings import EngineSettings
 from dspark_spark.engine.step import Outcome, Step
 from dspark_spark.engine.stopwatch import Stopwatch
 from dspark_spark.engine.text import EngineTokenizer
@@ -84,87 +79,12 @@ Only heartbeats are left to do then, and polling it in every step takes up to 2 
 NO_MEMORY = "a forward pass ran out of memory: the server needs fewer --slots, or a smaller --max-context"
 
 
-@dataclass(frozen=True, slots=True)
-class EngineSettings:
-    """The sizes and policies of the engine. Lengths are in tokens, and the defaults are those of `dspark serve`."""
-
-    slots: int = 8
-    max_context: int = 2048
-    prefill_chunk: int = 256
-    queue_limit: int = 128
-    """The maximum number of requests that wait for a slot."""
-    audit_rate: float = 1.0
-    """The share of drafted tokens whose draw the verifier repeats to check it, from 0 to 1."""
-    adaptive_depth: bool = True
-    """Whether depths follow past acceptance and measured times, and the worker's confidences stop rounds early."""
-    request_groups: int | None = None
-    """The number of groups that alternate between drafting and verification: 1, 2, or None to choose by measurement."""
-    enable_prefix_caching: bool = True
-    kv_cache_tokens: int | None = None
-    """The capacity of the KV pool, which all slots share, or None for no limit."""
-    prefix_cache_gib: float | None = None
-    """The capacity of the prefix cache's RAM tier, or None for no such tier. `dspark serve` chooses it by the machine.
-    """
-    transfer_piece_tokens: int = TRANSFER_BLOCK
-    """The number of tokens that a KV transfer copies at a time."""
-    transfer_time_share: float = 0.5
-    """The time that KV transfers may take between two steps, as a share of a forward pass. One piece is always allowed.
-    """
-    embedding_budget_bytes: int = EMBEDDING_BUDGET_BYTES
-    """The memory for the embeddings of images."""
-
-    def __post_init__(self) -> None:
-        if self.kv_cache_tokens is not None and self.kv_cache_tokens < self.max_context:
-            raise UserError(
-                f"--kv-cache-tokens {self.kv_cache_tokens} cannot hold one request of full length: "
-                f"give at least {self.max_context}, or a smaller --max-context"
-            )
-
-
-def _configure_cache(settings: EngineSettings, target: Description, drafter_depth: int, max_drafts: int) -> CacheConfig:
-    enabled = settings.enable_prefix_caching and target.copies_prefixes
-    can_offload = enabled and (target.saves_prefixes or target.saves_states)
-    return CacheConfig(
-        slots=settings.slots,
-        slot_tokens=settings.max_context + drafter_depth + 1,  # drafts write KV entries past the committed length
-        enabled=enabled,
-        prefill_chunk=settings.prefill_chunk,
-        ram_bytes=int((settings.prefix_cache_gib or 0) * 2**30) if can_offload else 0,
-        pool_tokens=settings.kv_cache_tokens,
-        max_drafts=max_drafts,
-        piece_tokens=settings.transfer_piece_tokens,
-    )
-
-
-def _make_cache(
-    model: Target, config: CacheConfig, tokenizer: EngineTokenizer, contexts: DraftContexts | None
-) -> PrefixCache:
-    if not (config.enabled and model.description.saves_states):
-        return PrefixCache(model, config, contexts.client.taps if contexts else None)
-    if model.description.window:
-        return WindowCache(model, config, tokenizer, contexts)
-    return StateCache(model, config, tokenizer, contexts)
-
-
-def _max_cached_taps(config: CacheConfig, max_context: int, target: Description, drafter: ResolvedDrafter) -> int:
-    """Return the most tokens whose taps the prefix cache can hold, for the slots and the RAM tier together."""
-    if not config.enabled:
-        return 0
-    per_text = max_cached_taps(drafter.config, max_context, target.saves_states)
-    in_slots = config.slots * per_text
-    if config.pool_tokens:
-        in_slots = min(in_slots, config.pool_tokens)
-    token_bytes = target.position_bytes + 2 * drafter.config.tap_width  # taps are bf16
-    in_ram_tier = min(config.ram_bytes // max(1, token_bytes), MAX_OFFLOADED_TEXTS * per_text)
-    return in_slots + in_ram_tier
-
-
 class Engine:
     """The owner of the target, its KV cache and the link to the workers. It is not thread-safe.
 
     Args:
         pass_seconds: gives the time of a pass over a number of tokens, for a caller whose clock is not the machine's.
-        copies: the settings of prompt lookup, or None to turn it off.
+        lookup_settings: the settings of prompt lookup, or None to turn it off.
         answers: the memory of earlier answers, which the engine closes. Without it, workers remember none either.
         files: the folder of the disk tier. The caller closes `disk_tier` after `shut_down`.
     """
@@ -191,7 +111,7 @@ class Engine:
         self.stopwatch = Stopwatch()
         drafter_depth = drafter.depth if drafter else 0
         max_drafts = max(drafter_depth, lookup_settings.depth if lookup_settings else 0)
-        cache_config = _configure_cache(settings, target, drafter_depth, max_drafts)
+        cache_config = configure_cache(settings, target, drafter_depth, max_drafts)
 
         # Speculation
         self._answers = answers
@@ -216,17 +136,7 @@ class Engine:
             )
         self.contexts: DraftContexts | None = None
         if drafter and link:
-            pool_tokens = settings.kv_cache_tokens
-            self.contexts = DraftContexts(
-                drafter,
-                link,
-                settings.slots,
-                settings.max_context,
-                settings.audit_rate,
-                cached_positions=_max_cached_taps(cache_config, settings.max_context, target, drafter),
-                recurrent=target.saves_states,
-                pool=pool_tokens + pool_slack(settings.slots, max_drafts) if pool_tokens else None,
-            )
+            self.contexts = make_draft_contexts(settings, cache_config, target, drafter, link)
         client = self.contexts.client if self.contexts else None
         self.rounds = DraftRounds(client, drafter_depth, self.groups, self.planner, lookup_settings)
 
@@ -291,7 +201,7 @@ class Engine:
         time_pass = self._pass_seconds
         if self.planner is not None and time_pass is None:
             time_pass = make_forward_timer(model, self.tokenizer.encode(PROFILED_TEXT))
-        cache = _make_cache(model, self._cache_config, self.tokenizer, self.contexts)
+        cache = make_cache(model, self._cache_config, self.tokenizer, self.contexts)
         self.disk_tier = DiskTier(self.files, model, cache, self.contexts) if self.files else None
         self.model = model
         self.cache = cache

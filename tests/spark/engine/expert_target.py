@@ -13,8 +13,9 @@ from dspark.models.description import Description
 from dspark.models.segments import ForwardResult
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
-from dspark_spark.engine.engine import Engine, EngineSettings
+from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.events import Submit
+from dspark_spark.engine.settings import EngineSettings
 
 VOCAB, ACTIVE, STEP_S = 8192, 8, 0.02
 EXPERT_SHARE, ROW_SHARE = 0.71, 0.04

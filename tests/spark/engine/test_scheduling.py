@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from dspark.errors import UserError
-from dspark_spark.engine.engine import EngineSettings
 from dspark_spark.engine.sequence import Sequence
+from dspark_spark.engine.settings import EngineSettings
 from tests.rig import LENGTH, build_rig, plain_settings
 
 

@@ -1,0 +1,75 @@
+"""Sizes and creates an engine's KV cache, prefix cache and draft contexts, from its settings and its models."""
+
+from __future__ import annotations
+
+from dspark.drafters.draft_window import max_cached_taps
+from dspark.models.description import Description
+from dspark.models.saved import pool_slack
+from dspark.models.segments import Target
+from dspark.startup.speculative import ResolvedDrafter
+from dspark_spark.drafting.source import DraftSource
+from dspark_spark.engine.cache.config import CacheConfig
+from dspark_spark.engine.cache.prefix_cache import PrefixCache
+from dspark_spark.engine.cache.ram_tier import MAX_OFFLOADED_TEXTS
+from dspark_spark.engine.cache.state_cache import StateCache
+from dspark_spark.engine.cache.window_cache import WindowCache
+from dspark_spark.engine.draft_contexts import DraftContexts
+from dspark_spark.engine.settings import EngineSettings
+from dspark_spark.engine.text import EngineTokenizer
+
+
+def configure_cache(settings: EngineSettings, target: Description, drafter_depth: int, max_drafts: int) -> CacheConfig:
+    """Return the sizes of the caches. `max_drafts` is the most drafts of a round, from a drafter or prompt lookup."""
+    enabled = settings.enable_prefix_caching and target.copies_prefixes
+    can_offload = enabled and (target.saves_prefixes or target.saves_states)
+    return CacheConfig(
+        slots=settings.slots,
+        slot_tokens=settings.max_context + drafter_depth + 1,  # drafts write KV entries past the committed length
+        enabled=enabled,
+        prefill_chunk=settings.prefill_chunk,
+        ram_bytes=int((settings.prefix_cache_gib or 0) * 2**30) if can_offload else 0,
+        pool_tokens=settings.kv_cache_tokens,
+        max_drafts=max_drafts,
+        piece_tokens=settings.transfer_piece_tokens,
+    )
+
+
+def make_cache(
+    model: Target, config: CacheConfig, tokenizer: EngineTokenizer, contexts: DraftContexts | None
+) -> PrefixCache:
+    """Create the prefix cache that the model needs: for KV entries alone, sliding windows, or recurrent states."""
+    if not (config.enabled and model.description.saves_states):
+        return PrefixCache(model, config, contexts.client.taps if contexts else None)
+    if model.description.window:
+        return WindowCache(model, config, tokenizer, contexts)
+    return StateCache(model, config, tokenizer, contexts)
+
+
+def make_draft_contexts(
+    settings: EngineSettings, config: CacheConfig, target: Description, drafter: ResolvedDrafter, link: DraftSource
+) -> DraftContexts:
+    """Create the draft contexts, with memory for the taps of all that the KV cache and the prefix cache can hold."""
+    pool_tokens = settings.kv_cache_tokens
+    return DraftContexts(
+        drafter,
+        link,
+        settings.slots,
+        settings.max_context,
+        settings.audit_rate,
+        cached_positions=_count_cacheable_taps(config, settings.max_context, target, drafter),
+        recurrent=target.saves_states,
+        pool=pool_tokens + pool_slack(settings.slots, config.max_drafts) if pool_tokens else None,
+    )
+
+
+def _count_cacheable_taps(config: CacheConfig, max_context: int, target: Description, drafter: ResolvedDrafter) -> int:
+    """Return the most tokens whose taps the prefix cache can hold, for the slots and the RAM tier together."""
+    if not config.enabled:
+        return 0
+    per_text = max_cached_taps(drafter.config, max_context, target.saves_states)
+    in_slots = config.slots * per_text
+    if config.pool_tokens:
+        in_slots = min(in_slots, config.pool_tokens)
+    token_bytes = target.position_bytes + 2 * drafter.config.tap_width  # taps are bf16
+    in_ram_tier = min(config.ram_bytes // max(1, token_bytes), MAX_OFFLOADED_TEXTS * per_text)
+    return in_slots + in_ram_tier

@@ -1,0 +1,46 @@
+"""The settings of the engine."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from dspark.errors import UserError
+from dspark.models.saved import TRANSFER_BLOCK
+from dspark_spark.engine.image_embeddings import EMBEDDING_BUDGET_BYTES
+
+
+@dataclass(frozen=True, slots=True)
+class EngineSettings:
+    """The sizes and policies of the engine. Lengths are in tokens, and the defaults are those of `dspark serve`."""
+
+    slots: int = 8
+    max_context: int = 2048
+    prefill_chunk: int = 256
+    queue_limit: int = 128
+    """The maximum number of requests that wait for a slot."""
+    audit_rate: float = 1.0
+    """The share of drafted tokens whose draw the verifier repeats to check it, from 0 to 1."""
+    adaptive_depth: bool = True
+    """Whether depths follow past acceptance and measured times, and the worker's confidences stop rounds early."""
+    request_groups: int | None = None
+    """The number of groups that alternate between drafting and verification: 1, 2, or None to choose by measurement."""
+    enable_prefix_caching: bool = True
+    kv_cache_tokens: int | None = None
+    """The capacity of the KV pool, which all slots share, or None for no limit."""
+    prefix_cache_gib: float | None = None
+    """The capacity of the prefix cache's RAM tier, or None for no such tier. `dspark serve` chooses it by the machine.
+    """
+    transfer_piece_tokens: int = TRANSFER_BLOCK
+    """The number of tokens that a KV transfer copies at a time."""
+    transfer_time_share: float = 0.5
+    """The time that KV transfers may take between two steps, as a share of a forward pass. One piece is always allowed.
+    """
+    embedding_budget_bytes: int = EMBEDDING_BUDGET_BYTES
+    """The memory for the embeddings of images."""
+
+    def __post_init__(self) -> None:
+        if self.kv_cache_tokens is not None and self.kv_cache_tokens < self.max_context:
+            raise UserError(
+                f"--kv-cache-tokens {self.kv_cache_tokens} cannot hold one request of full length: "
+                f"give at least {self.max_context}, or a smaller --max-context"
+            )
