@@ -68,7 +68,7 @@ def _tap_store(gib: float, drafter: ResolvedDrafter, slots: int, caches: bool) -
     positions = tap_positions(gib, drafter, slots)
     try:
         return TapStore(positions, drafter.config.tap_width, positions if caches else 0)
-    except (OSError, OverflowError):
+    except (MemoryError, OverflowError):
         raise UserError(f"tap_memory_gib {gib:g} is more than this machine grants: give less") from None
 
 
