@@ -106,9 +106,10 @@ class WorkerSettings:
 def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, Kind, DrafterSpec, LoadSettings]:
     """Return the target, the drafter and how to load it. Raises ModelConfigError if they are incompatible."""
     target = open_outline(settings.target, settings.digest_whole_files, in_parts=True)
-    location = str(
-        settings.drafter or default_drafter(settings.target, "--drafter ORG/NAME", logger.info, outline=target)
-    )
+    if settings.drafter is None:
+        location = default_drafter(settings.target, "--drafter ORG/NAME", logger.info, outline=target)
+    else:
+        location = settings.drafter.as_posix()  # a name on the hub must keep its slash on Windows
     location = mtp.name_of(settings.target) if location == mtp.METHOD else location
     kind = kind_of(location)
     if (
@@ -266,7 +267,7 @@ def _worker(
         ahead=settings.work_ahead,
         answers=answers,
     )
-    worker.log.names = ModelNames(target.name, str(spec.location))
+    worker.log.names = ModelNames(target.name, spec.location.as_posix())
     if settings.parent_pid is not None or loading.beside:  # whoever started this worker reports these events
         worker.log.routine_level = logging.DEBUG
     return worker

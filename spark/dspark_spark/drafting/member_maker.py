@@ -77,7 +77,7 @@ class MemberMaker:
             authentication=None if own else self._authentication(line.address),
         )
         connect = own.connect if own else partial(open_client, line.address, self.security)
-        return Member(line.address, parameters, self.deadline_ms, connect, str(config.location), self.source.name)
+        return Member(line.address, parameters, self.deadline_ms, connect, config.location.as_posix(), self.source.name)
 
     def _checked_config(self, line: WorkerLine) -> DrafterSpec:
         """Return the configuration of the checkpoint that this worker serves. Errors name the offending line."""
