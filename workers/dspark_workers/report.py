@@ -107,7 +107,8 @@ class VerifierLog:
             if len(self._targets) >= MAX_TARGET_NAMES:
                 self._targets.clear()
             self._targets[peer_target] = name
-        self._counters.refusals[code.counter] += 0 if peer.is_probe or name else 1
+        if not (peer.is_probe or name):
+            self._counters.refusals[code.counter] += 1
         reason = explain_to_worker(
             code, found, self.names, reject_remark, peer_target, self._targets.get(peer_target, "")
         )

@@ -275,7 +275,7 @@ class World:
         choice = None
         if self.options.chooses:
             members[0] = replace(members[0], place="own")
-            choice = DrafterChoice(has_own=True, in_passes=self.options.reads_tokens)
+            choice = DrafterChoice(has_local=True, in_passes=self.options.reads_tokens)
         pool = DraftPool(members, spark.clock, choice)
         for client, worker in zip(spark.clients, pool._workers, strict=True):
             worker.link.fail = _raised  # type: ignore[method-assign]

@@ -128,7 +128,7 @@ def open_with_local_drafter(
 
     if local_drafter is not None and not named and joined is None:
         return _link_or_pool([replace(member_at(endpoint), place="own") for endpoint in local_drafter.endpoints]), None
-    pool = DraftPool([], choice=DrafterChoice(has_own=local_drafter is not None, in_passes=maker.drafter.in_passes))
+    pool = DraftPool([], choice=DrafterChoice(has_local=local_drafter is not None, in_passes=maker.drafter.in_passes))
     with _named("--worker"):
         return pool, MemberSync(pool, local_drafter, _members(maker, named), joined or tuple, member_at)
 

@@ -34,12 +34,15 @@ from dspark_spark.drafting.workers_file import WorkerLine
 
 @runtime_checkable
 class InProcessDrafter(Protocol):
-    """An `LocalDrafter` in this process, which runs a step whenever its transport is polled."""
+    """A `LocalDrafter` in this process, which runs a step whenever its transport is polled."""
 
     def connect(self) -> ClientTransport: ...
 
-    def load(self, target: Target, cache: Any, place_of: Callable[[int], tuple[int, int] | None]) -> None:
-        """Load the drafter before the engine starts, or raise UserError. `place_of` is the `Scheduler`'s method."""
+    def load(self, target: Target, cache: Any, locate_request: Callable[[int], tuple[int, int] | None]) -> None:
+        """Load the drafter before the engine starts, or raise UserError.
+
+        `locate_request` is `Scheduler.locate_session`.
+        """
 
 
 @dataclass(frozen=True, slots=True)

@@ -150,7 +150,7 @@ class Sequence:
         return len(self.tokens) - 1
 
     def keys(self) -> Keys:
-        """The random number keys of this round. Spark's domains need no generation: rounds never repeat."""
+        """The random number keys of this round. They need no generation, since the verifier repeats no round."""
         if self.lane is Lane.MATCH:
             return Keys.for_position_noise(self.seed)
         return Keys(seed=self.seed, generation=0, round=self.round)

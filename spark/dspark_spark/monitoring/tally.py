@@ -9,7 +9,6 @@ import time
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from operator import add
 
 from dspark_spark.drafting.leases import WorkerStatus
 from dspark_spark.drafting.source import DraftSource
@@ -42,8 +41,14 @@ class Tally:
 
     def count_verified(self, depth: int, accepted: int, *, from_lookup: bool = False, times: int = 1) -> None:
         """A proposal was verified, and its first `accepted` tokens taken."""
-        for _ in range(times if from_lookup else 0):
-            self.lookups = LookupCounts(*map(add, self.lookups, (1, depth, accepted, accepted > 0)))
+        if from_lookup:
+            earlier = self.lookups
+            self.lookups = LookupCounts(
+                proposals=earlier.proposals + times,
+                tokens=earlier.tokens + depth * times,
+                accepted=earlier.accepted + accepted * times,
+                begun=earlier.begun + times if accepted else earlier.begun,
+            )
         self.verified += depth * times
         if depth > 0:
             self.verified_drafts += times

@@ -28,7 +28,7 @@ class Served:
 
     def __init__(self, parts, link_ms=0, **settings):
         self.parts, self.link_ms, self.is_ready, self.is_away, self.wires = parts, link_ms, False, False, {}
-        pool = DraftPool([], CLOCK.now_ns, DrafterChoice(has_own=True, in_passes=False))
+        pool = DraftPool([], CLOCK.now_ns, DrafterChoice(has_local=True, in_passes=False))
         sizes = plain_settings(slots=4, max_context=LENGTH, prefill_chunk=32, **settings)
         self.core = Engine(parts.model, parts.tokenizer, sizes, parts.drafter, pool, lambda rows: 0.01)
         self.rig = PoolRig(parts, EngineRunner(self.core, Metrics(parts.drafter.depth)), None)
@@ -117,7 +117,7 @@ def test_a_link_so_bad_that_drafting_rests_does_not_rest_the_local_drafter(parts
 
 
 def test_a_trial_ends_although_each_lost_round_shares_its_turn_with_the_local_drafter():
-    choice, up = DrafterChoice(has_own=True, in_passes=False), {rules.LOCAL: None, "laptop": None}
+    choice, up = DrafterChoice(has_local=True, in_passes=False), {rules.LOCAL: None, "laptop": None}
     answered = SimpleNamespace(worker=WorkerTotals("own", "own"), steps=2, asked_ns=None)
     unanswered = SimpleNamespace(worker=WorkerTotals("laptop"), steps=1, asked_ns=1)
     choice.rules.update(0.0, up)
@@ -155,7 +155,7 @@ def test_after_a_farewell_the_local_drafter_starts_at_once_and_each_event_has_on
 def test_of_two_idle_machines_the_faster_gets_a_request(parts, faster):
     served = Served(parts)
     choice = served.rig.pool.choice
-    choice.rules = rules.Rules(has_own=False, in_passes=False)
+    choice.rules = rules.Rules(has_local=False, in_passes=False)
     machines = [PairedMachine(WorkerStatus(name, "connecting", 0, None), name) for name in ("laptop", "mini")]
     served.machines = MemberSync(served.rig.pool, None, [], lambda: machines, served.member_at)
     for name in ("laptop", "mini"):

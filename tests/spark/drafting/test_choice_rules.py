@@ -14,10 +14,10 @@ PASS_S, DRAFT_S, LOADING_S = 0.35, 0.015, 4.0
 class Server:
     """A simulated server. `links` holds each machine's round trip in ms, and `slowness` scales its passes."""
 
-    def __init__(self, seed=0, *, pings=True, has_own=True):
-        self.rules, self.rng, self.pings = Rules(has_own=has_own, in_passes=True), Random(seed), pings
+    def __init__(self, seed=0, *, pings=True, has_local=True):
+        self.rules, self.rng, self.pings = Rules(has_local=has_local, in_passes=True), Random(seed), pings
         self.links, self.slowness, self.asked = {}, {}, []
-        self.now_s, self.own_from_s, self.starts, self.changes = 1e4, 0.0 if has_own else None, 0, 0
+        self.now_s, self.own_from_s, self.starts, self.changes = 1e4, 0.0 if has_local else None, 0, 0
 
     def look(self):
         up = {name: ms if self.pings else None for name, ms in self.links.items()}
@@ -140,7 +140,7 @@ def test_of_two_machines_only_the_slow_one_is_set_aside_and_the_local_drafter_st
 
 
 def test_without_a_local_drafter_any_machine_will_do():
-    server = Server(has_own=False)
+    server = Server(has_local=False)
     server.links["far"] = 100
     assert server.rounds(100).asked == ["far"] * 100
     server.links.clear()

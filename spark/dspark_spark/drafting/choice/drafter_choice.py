@@ -18,8 +18,8 @@ class DrafterChoice:
     freed, for as long as it is stopped.
     """
 
-    def __init__(self, *, has_own: bool, in_passes: bool) -> None:
-        self.rules = Rules(has_own=has_own, in_passes=in_passes)
+    def __init__(self, *, has_local: bool, in_passes: bool) -> None:
+        self.rules = Rules(has_local=has_local, in_passes=in_passes)
         self.outside: Mapping[str, WorkerStatus] = {}
         self.freed_bytes: int | None = None
 

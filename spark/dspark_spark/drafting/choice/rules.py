@@ -91,8 +91,8 @@ class Rules:
     called when earlier measurements of the draft latency no longer apply.
     """
 
-    def __init__(self, *, has_own: bool, in_passes: bool) -> None:
-        self.wants_local = self._has_local = has_own
+    def __init__(self, *, has_local: bool, in_passes: bool) -> None:
+        self.wants_local = self._has_local = has_local
         self.used: frozenset[str] = frozenset([LOCAL])
         self.trial: str | None = None
         self.standings: dict[str, MachineRecord] = {}
