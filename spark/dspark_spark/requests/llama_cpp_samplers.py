@@ -7,6 +7,7 @@ request. A sampler that dspark lacks is named in the log instead.
 from __future__ import annotations
 
 import logging
+import re
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import replace
@@ -89,19 +90,28 @@ def _make_dry_penalty(multiplier: float, fields: GenerationFields, tokenizer: Ch
 
 @lru_cache(maxsize=8)
 def _tokenize_breakers(tokenizer: ChatTokenizer, breakers: frozenset[bytes]) -> Breakers:
-    """Return the token sequences of `breakers`. This searches the whole vocabulary, so the result is cached."""
-    pieces = [spelled(tokenizer, (token,)) for token in range(tokenizer.vocab_size)]
-    tails: dict[int, set[tuple[int, ...]]] = defaultdict(set)
+    """Return the token sequences of `breakers`. This searches the whole vocabulary, so the result is cached.
+
+    A client chooses the breakers, so the search makes one pass however many and however long they are.
+    """
+    splits: dict[bytes, list[tuple[bytes, tuple[int, ...]]]] = defaultdict(list)
     for breaker in breakers:
-        splits = list(_split_breaker(tokenizer, breaker))
-        for token, piece in enumerate(pieces):
-            if breaker[0] not in piece:
-                continue
-            if breaker in piece:
-                tails[token].add(())
-            else:
-                tails[token].update(tail for beginning, tail in splits if piece.endswith(beginning))
-    return {token: frozenset(found) for token, found in tails.items() if found}
+        for beginning, tail in _split_breaker(tokenizer, breaker):
+            splits[beginning].append((breaker, tail))
+    any_breaker = re.compile(b"|".join(map(re.escape, breakers)))
+    first_bytes = {breaker[0] for breaker in breakers}
+    tails: dict[int, set[tuple[int, ...]]] = defaultdict(set)
+    for token in range(tokenizer.vocab_size):
+        piece = spelled(tokenizer, (token,))
+        if first_bytes.isdisjoint(piece):
+            continue
+        if has_breaker := any_breaker.search(piece):
+            tails[token].add(())
+        for start in range(len(piece)):
+            for breaker, tail in splits.get(piece[start:], ()):
+                if not (has_breaker and breaker in piece):
+                    tails[token].add(tail)
+    return {token: frozenset(found) for token, found in tails.items()}
 
 
 def _split_breaker(tokenizer: ChatTokenizer, breaker: bytes) -> Iterator[tuple[bytes, tuple[int, ...]]]:

@@ -1,6 +1,7 @@
 """What front ends that were made for llama.cpp's server send and read."""
 
 import json
+import sys
 from dataclasses import replace
 
 import numpy as np
@@ -14,6 +15,7 @@ from dspark_spark.http.timings import timings_of
 from dspark_spark.requests import llama_cpp_samplers
 from dspark_spark.requests.schema import LlamaCppFields
 from tests.spark.http.answers import IGNORED
+from tests.spark.http.conftest import ByteChatTokenizer
 
 
 def params_of(endpoint, **fields):
@@ -50,6 +52,30 @@ def test_no_value_fails_a_request(endpoint, name):
         assert target_row(logits, sampling_policy(request.params), first_edits(request, (), 258)).argmax() == ord("a")
     assert answer.headers[IGNORED] == name
     assert endpoint.chat(**{name: "high"}, top_p=7).json()["error"]["param"] == "top_p"
+
+
+class WordTokenizer(ByteChatTokenizer):
+    """Has words with a leading space beyond the bytes, as real vocabularies do."""
+
+    vocab_size = 2000
+
+    def decode_bytes(self, token_ids):
+        return b"".join(bytes([token]) if token < 256 else b" word%d" % token for token in token_ids)
+
+
+def count_calls_for_breakers(breakers):
+    calls = []
+    sys.setprofile(lambda frame, event, argument: calls.append(event))
+    try:
+        llama_cpp_samplers._tokenize_breakers(WordTokenizer(), frozenset(breakers))
+    finally:
+        sys.setprofile(None)
+    return len(calls)
+
+
+def test_many_long_breakers_do_not_multiply_the_search_of_the_vocabulary():
+    many = [(b" %d" % number).ljust(40, b"x") for number in range(64)]
+    assert count_calls_for_breakers(many) < 3 * count_calls_for_breakers(many[:1])
 
 
 def test_a_sampler_that_is_missing_is_logged_once(endpoint, caplog):
