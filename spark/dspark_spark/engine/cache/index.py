@@ -128,6 +128,9 @@ class CachedText:
 
         They are counted in whole blocks, or up to the end of an image in the first block that differs.
         """
+        # The hashes cover the salt, but the direct comparison up to an image's end does not.
+        if other.salt != self.salt:
+            return 0
         blocks = range(min(len(self.block_hashes), len(other.block_hashes)))
         common = BLOCK * bisect_left(blocks, True, key=lambda i: self.block_hashes[i] != other.block_hashes[i])
         if common >= self.images.end:

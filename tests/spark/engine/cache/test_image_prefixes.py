@@ -8,7 +8,10 @@ from contextlib import contextmanager
 
 import pytest
 
+from dspark.models.segments import ImageSpan
+from dspark_spark.engine.cache.index import CachedText
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
+from dspark_spark.engine.image_layout import ImageLayout, PlacedImage
 from tests.cache_server import ASSISTANT, ImageServer, message, words
 from tests.scripted_images import ScriptedEncoder
 from tests.state_models import END
@@ -134,3 +137,13 @@ def test_a_load_that_fails_inside_a_span_starts_again(encoder, tmp_path):
         path.write_bytes(b"damaged")
     with serving(encoder, tmp_path, **TARGETS["dense-whole_spans"]) as server:
         assert server.cached(prompt) <= IMAGE_START
+
+
+def test_an_image_within_the_first_block_matches_only_under_its_salt():
+    images = ImageLayout([PlacedImage(b"digest", (ImageSpan(2, 2, 2),), range(1, 7))], cuts_anywhere=True)
+
+    def text(salt, last_token):
+        return CachedText([*range(10), last_token], 11, salt, images)
+
+    assert text("ours", 1).match(text("ours", 2)) == 6
+    assert text("ours", 1).match(text("theirs", 2)) == 0
