@@ -198,10 +198,6 @@ class AsyncEngine(Protocol):
         """Compile a value for `SamplingParams.grammar`, which all choices of a call share. Raises GrammarError."""
         ...
 
-    def is_ready(self) -> bool:
-        """Return whether the model is loaded and the engine's loop runs."""
-        ...
-
     def is_alive(self) -> bool:
         """Return False once the engine's thread has died."""
         ...

@@ -30,5 +30,3 @@ def require_engine(engine: AsyncEngine, settings: EndpointSettings) -> None:
     """Raise ApiError 503 unless the engine accepts requests."""
     if not engine.is_alive():
         raise unavailable("the engine has stopped; see the server's log", "engine_stopped", settings.retry_after_s)
-    if not engine.is_ready():
-        raise unavailable("the model is still loading; try again later", "engine_not_ready", settings.retry_after_s)

@@ -176,9 +176,8 @@ class ServiceRoutes:
         raise ApiError(404, message, code="unsupported_route")
 
     async def health(self, request: Request) -> Response:
-        """200 while the engine lives, loading or not."""
-        if not self.engine.is_alive():
-            require_engine(self.engine, self.settings)
+        """200 while the engine lives."""
+        require_engine(self.engine, self.settings)
         return json_response({"status": "ok"})
 
     async def ready(self, request: Request) -> Response:

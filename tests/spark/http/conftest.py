@@ -78,14 +78,10 @@ class ScriptedEngine:
         self.requests: list[GenerateRequest] = []
         self.running = 0
         self.aborted: list[str] = []
-        self.ready = True
         self.alive = True
 
     async def compile_grammar(self, spec):
         return (self._compiler or byte_compiler()).compile(spec)
-
-    def is_ready(self) -> bool:
-        return self.ready
 
     def is_alive(self) -> bool:
         return self.alive

@@ -438,9 +438,7 @@ def test_refusing_one_choice_ends_the_others(endpoint: Any, eventually: Any, str
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_engine_that_is_not_ready_or_dead(endpoint: Any, stream: bool) -> None:
-    endpoint.engine.ready = False
-    assert error_of(endpoint.chat(stream=stream), 503)["code"] == "engine_not_ready"
+def test_engine_that_is_dead(endpoint: Any, stream: bool) -> None:
     endpoint.engine.alive = False
     response = endpoint.chat(stream=stream)
     assert error_of(response, 503)["code"] == "engine_stopped"

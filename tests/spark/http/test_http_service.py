@@ -108,16 +108,14 @@ def test_words_are_encoded_off_the_event_loop(endpoint: Any, monkeypatch: Any) -
     assert on_the_loop == {"hi": False, "ab": False, " ab": False}
 
 
-def test_health_is_about_life_and_ready_about_service(endpoint: Any) -> None:
+def test_health_and_ready_fail_once_the_engine_has_stopped(endpoint: Any) -> None:
     assert endpoint.get("/health").status_code == 200
     assert endpoint.get("/ready").json()["engine"]["dtype"] == "float32"
-    endpoint.engine.ready = False
-    assert endpoint.get("/health").status_code == 200
+    endpoint.engine.alive = False
     response = endpoint.get("/ready")
     assert response.status_code == 503
-    assert response.json()["error"]["code"] == "engine_not_ready"
+    assert response.json()["error"]["code"] == "engine_stopped"
     assert response.json()["engine"]["speculation"] == "on"
-    endpoint.engine.alive = False
     assert endpoint.get("/health").json()["error"]["code"] == "engine_stopped"
 
 
