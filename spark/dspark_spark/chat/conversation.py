@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from dspark.images.interface import PreparedImage
+from dspark.models.text.control_text import any_of
 from dspark_spark.chat.image_parts import ImagePart
 from dspark_spark.chat.media import ONLY_TEXT_MODEL, MediaReader
 from dspark_spark.chat.messages import PlainMessage, merge_adjacent, plain_messages, require_field
@@ -68,7 +69,7 @@ class Conversation:
         messages = self.messages
         if omitted:
             notes = {str(part.placeholder): f"[An image was left out: {reason}.]" for part, reason in omitted}
-            placeholders = re.compile("|".join(notes))
+            placeholders = re.compile(any_of(notes))
             messages = [
                 message | {"content": placeholders.sub(lambda found: notes[found[0]], message["content"])}
                 for message in messages

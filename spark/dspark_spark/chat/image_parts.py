@@ -11,6 +11,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+import msgspec
+
 from dspark.images.interface import ImageError
 
 IMAGE_TYPES = ("image_url", "input_image", "image")
@@ -18,6 +20,7 @@ IMAGE_TYPES = ("image_url", "input_image", "image")
 
 _BASE64_SIGNATURES = ("iVBORw0KGgo", "/9j/", "UklGR", "R0lGOD")
 """How PNG, JPEG, WebP and GIF files begin in base64. llama-server's clients may send that without `data:`."""
+_NOT_BASE64 = "the image's data is not valid base64; encode the whole file again"
 _SEND_INLINE = (
     "this server fetches no URL, reads no path and stores no files; "
     "send the image's data inline, in base64 or as data:image/png;base64,..."
@@ -44,15 +47,18 @@ class ImagePart:
     """Whether the user can still replace the image. Only then may a bad one fail the request."""
     placeholder: Placeholder = field(default_factory=lambda: Placeholder(uuid.uuid4().hex))
 
-    def read_file(self) -> bytes:
-        """Return the bytes of the image file. Raises ImageError."""
-        text = self._find_base64().replace("-", "+").replace("_", "/")
+    def read_file(self, files: Mapping[str, memoryview] | None = None) -> bytes:
+        """Return the bytes of the image file. Raises ImageError.
+
+        `files` has the JSON strings that were taken out of a large body, by the references that stand for them.
+        """
+        text = self._find_base64(files or {}).replace("-", "+").replace("_", "/")
         try:
             return binascii.a2b_base64(text + "==")  # some clients leave the padding out, and too much does no harm
         except ValueError:
-            raise ImageError("the image's data is not valid base64; encode the whole file again") from None
+            raise ImageError(_NOT_BASE64) from None
 
-    def _find_base64(self) -> str:
+    def _find_base64(self, files: Mapping[str, memoryview]) -> str:
         holder = self.fields.get("image_url") or self.fields.get("source") or self.fields
         if isinstance(holder, Mapping):
             text = holder.get("data") or holder.get("url")
@@ -62,6 +68,11 @@ class ImagePart:
             is_base64 = False
         if not isinstance(text, str):
             raise ImageError(f"the part has no image data: {_SEND_INLINE}")
+        if text in files:
+            try:
+                text = msgspec.json.decode(files[text], type=str)
+            except (msgspec.DecodeError, UnicodeDecodeError):
+                raise ImageError(_NOT_BASE64) from None
         if text[:5].lower() == "data:":
             header, _, data = text.partition(",")
             if not header.lower().endswith(";base64"):

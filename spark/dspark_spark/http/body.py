@@ -3,11 +3,12 @@
 Purpose: the steps between the socket and a route, in order: content type, size, coding, JSON, refusals, types and
 ranges.
 Invariants: the first step that fails answers; nothing is tokenised or generated before all of them passed;
-apart from files, no more than `max_body_bytes` are parsed, and `Media` bounds what is held with them.
+no more than `max_body_bytes` are parsed, and `Media` bounds the files that are held beside them.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping, Sequence
 from enum import Enum
 from typing import TypeVar, get_args
@@ -16,20 +17,14 @@ from pydantic import BaseModel, ValidationError
 from starlette.requests import Request
 
 from dspark_spark.http.refusals import Neutral, without_refusals
-from dspark_spark.http.unpacking import (
-    check_size_apart_from_media,
-    json_object,
-    path_of,
-    too_large,
-    unpacked,
-    without_media,
-)
+from dspark_spark.http.unpacking import Files, extract_files, json_object, path_of, too_large, unpacked
 from dspark_spark.requests.errors import ApiError, bad_request, clip
 from dspark_spark.requests.schema import StrictModel
 
 IGNORED_HEADER = "x-dspark-ignored-params"
 
 _MAX_IGNORED_NAMES = 20
+_FILES_KEY = "dspark.files"
 
 Model = TypeVar("Model", bound=StrictModel)
 
@@ -56,14 +51,20 @@ async def read_model(
     """Parse the body as `model`. Raises ApiError 400, 413 or 415."""
     _require_json(request)
     read_limit_bytes = max_bytes * media.value
-    body = unpacked(
-        await _read(request, read_limit_bytes), request.headers.get("content-encoding", ""), read_limit_bytes
-    )
-    if len(body) > max_bytes and media is Media.KEPT:
-        check_size_apart_from_media(body, max_bytes)
-    elif len(body) > max_bytes and len(body := without_media(body)) > max_bytes:
-        raise too_large(max_bytes)
+    body = await _read(request, read_limit_bytes)
+    if coding := request.headers.get("content-encoding"):
+        body = await asyncio.to_thread(unpacked, body, coding, read_limit_bytes)  # streams must not wait for zlib
+    if len(body) > max_bytes:
+        body, files = await asyncio.to_thread(extract_files, body, max_bytes)
+        if media is Media.KEPT:
+            request.scope[_FILES_KEY] = files
     return _validate(model, without_refusals(json_object(body), refusals or {}))
+
+
+def take_files(request: Request) -> Files:
+    """Return the files that `read_model` has kept from a large body. They are freed once the caller drops them."""
+    files: Files = request.scope.pop(_FILES_KEY, {})
+    return files
 
 
 def _validate(model: type[Model], fields: Mapping[str, object]) -> Model:

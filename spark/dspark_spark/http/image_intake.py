@@ -16,8 +16,9 @@ from starlette.requests import Request
 from dspark.images.interface import EncoderError, ImageEncoder, ImageError, NoImageEncoder, PreparedImage
 from dspark_spark.chat.conversation import Conversation
 from dspark_spark.chat.image_parts import ImagePart
-from dspark_spark.http.body import Media
+from dspark_spark.http.body import Media, take_files
 from dspark_spark.http.disconnect import until_disconnect
+from dspark_spark.http.unpacking import Files
 from dspark_spark.requests.errors import ApiError, ContextOverflowError, bad_request
 from dspark_spark.requests.prompts import image_token_ids
 
@@ -54,11 +55,14 @@ class ImageIntake:
         `truncates` says that the beginning of a prompt that is too long will be cut off. The work ends when the
         client of `request` leaves.
         """
+        files = take_files(request)
         if not conversation.image_parts:
             return conversation
-        return await until_disconnect(request.receive, self._prepare_all(conversation, max_context, truncates))
+        return await until_disconnect(request.receive, self._prepare_all(conversation, files, max_context, truncates))
 
-    async def _prepare_all(self, conversation: Conversation, max_context: int, truncates: bool) -> Conversation:
+    async def _prepare_all(
+        self, conversation: Conversation, files: Files, max_context: int, truncates: bool
+    ) -> Conversation:
         images: dict[str, PreparedImage] = {}
         omitted: list[tuple[ImagePart, str]] = []
         image_tokens = 0
@@ -69,7 +73,7 @@ class ImageIntake:
                 omitted.append((part, _BEYOND_CONTEXT))
                 continue
             try:
-                image = await asyncio.wrap_future(self._threads.submit(self._prepare_one, part))
+                image = await asyncio.wrap_future(self._threads.submit(self._prepare_one, part, files))
             except ImageError as error:
                 if part.is_new:
                     raise bad_request(f"{part.path}: {error}", part.path, "invalid_image") from None
@@ -81,5 +85,5 @@ class ImageIntake:
                 image_tokens += len(image_token_ids(image))
         return conversation.with_images(images, omitted[::-1])
 
-    def _prepare_one(self, part: ImagePart) -> PreparedImage:
-        return self._encoder.prepare(part.read_file())
+    def _prepare_one(self, part: ImagePart, files: Files) -> PreparedImage:
+        return self._encoder.prepare(part.read_file(files))

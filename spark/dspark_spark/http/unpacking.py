@@ -21,10 +21,16 @@ from dspark_spark.requests.surrogates import replace_lone_surrogates
 
 _CODINGS = "gzip, deflate"
 _GZIP_OR_ZLIB = 32 + zlib.MAX_WBITS
-_MEDIA_KEY = rb'"(?:file_data|data|url|image_url)" ?: ?"'
-_MEDIA_START = re.compile(_MEDIA_KEY)
-_MEDIA = re.compile(rb"(" + _MEDIA_KEY + rb'(?:data:[\w/.+-]{1,99};base64,)?)[A-Za-z0-9+/=]{1024,}+"')
-"""A field whose whole value is a file in base64."""
+_FILE_START = re.compile(
+    rb'"(?:file_data|data|url|image_url)"\s{0,8}:\s{0,8}(")(?:(?i:data):[^,"]{0,200},)?[A-Za-z0-9+/=_\\-]{1024}'
+)
+"""The beginning of a field whose value is a file in base64. JSON writers may escape its slashes and line breaks."""
+_MAX_FILE_START_BYTES = 2048
+_TEXT_ESCAPE = re.compile(rb"\\u(?:[^0]|0[^0]|00[^23])")
+"""An escape that stands for no character of base64. Escaped Chinese, which has no spaces, would pass for a file."""
+
+Files = dict[str, memoryview]
+"""The JSON strings that were taken out of a body, with their quotes, by the references that stand for them."""
 
 
 def too_large(max_bytes: int) -> ApiError:
@@ -53,24 +59,35 @@ def unpacked(body: bytes, coding: str, max_bytes: int) -> bytes:
     return plain
 
 
-def without_media(body: bytes) -> bytes:
-    """Return the same JSON with empty files, for a model that reads none."""
-    return _MEDIA.sub(rb'\1"', body)
+def extract_files(body: bytes, max_bytes: int) -> tuple[bytes, Files]:
+    """Return the same JSON with a short reference in place of each file, and the files.
 
-
-def check_size_apart_from_media(body: bytes, max_bytes: int) -> None:
-    """Raise ApiError 413 if more than `max_bytes` of the body lie outside the strings that can hold a file.
-
-    A long string costs only its bytes to parse, while as many bytes of small objects would cost many times that.
+    Only the reader of an image follows a reference, so nothing else in a request can exceed `max_bytes`. References are
+    numbered and not random, because one in a tool's result becomes part of the prompt, whose prefix must stay cached.
+    Raises ApiError 413 if the rest of the body is larger than `max_bytes`.
     """
-    bytes_left = max_bytes
+    view = memoryview(body)
+    files: Files = {}
+    rest = bytearray()
     position = 0
-    while key := _MEDIA_START.search(body, position, position + bytes_left):
-        bytes_left -= key.end() - position
-        closing_quote = body.find(b'"', key.end())
-        position = key.end() if closing_quote < 0 else closing_quote
-    if len(body) - position > bytes_left:
+    while found := _FILE_START.search(body, position, position + max_bytes - len(rest) + _MAX_FILE_START_BYTES):
+        end = body.find(b'"', found.end()) + 1
+        if not end:
+            break
+        has_inner_quote = body.endswith(b'\\"', 0, end)
+        if has_inner_quote or _TEXT_ESCAPE.search(found[0]):
+            rest += view[position:end][: max_bytes + 1]
+        else:
+            reference = f"[file {len(files) + 1}]"
+            files[reference] = view[found.start(1) : end]
+            rest += view[position : found.start(1)]
+            rest += f'"{reference}"'.encode()
+        if len(rest) > max_bytes:
+            raise too_large(max_bytes)
+        position = end
+    if len(rest) + len(body) - position > max_bytes:
         raise too_large(max_bytes)
+    return b"".join((rest, view[position:])), files
 
 
 def json_object(body: bytes) -> dict[str, object]:

@@ -1,6 +1,7 @@
 """Images in the three APIs, with a scripted encoder that decodes real files."""
 
 import base64
+import gzip
 import hashlib
 import http.client
 import io
@@ -316,6 +317,38 @@ def test_images_may_take_a_body_beyond_the_limit_on_text(server, api):
     assert ENCODER.files == [large, large]
     error_of(ask(server, api, user(image(api, large * 4))), 413)
     error_of(ask(server, api, user("a" * 2**16, image(api, large), "a" * 2**16)), 413)
+
+
+def post_text(server, text):
+    headers = {"content-type": "application/json", "content-encoding": "gzip"}
+    return server.http.post("/v1/chat/completions", content=gzip.compress(text.encode(), 1), headers=headers)
+
+
+def test_a_large_image_arrives_however_json_escapes_it(server):
+    large = WIDE + bytes(range(256)) * 1024
+    url = "data:image/png;base64," + base64.encodebytes(large).decode()
+    text = json.dumps({"messages": [user(linked("chat/completions", url))]}, indent=1, separators=(",", " : "))
+    assert post_text(server, text.replace("/", r"\/").replace("+", r"\u002B")).status_code == 200
+    assert ENCODER.files == [large]
+    assert error_of(post_text(server, text.replace("+", r"\x")))["code"] == "invalid_image"
+
+
+def test_only_images_get_the_files_of_a_large_body(server):
+    """Whatever else reads the request, such as a chat template, must never get more than the limit on text."""
+    history = tool_round("chat/completions")
+    history[-1]["content"] = {"data": "QUJD" * 2**16}
+    assert ask(server, "chat/completions", user("Look."), *history, user(image("chat/completions"))).status_code == 200
+    assert 'returned: {"data":"[file 1]"}' in seen(server)
+    assert ENCODER.files == [WIDE]
+
+
+@pytest.mark.parametrize(
+    "value",
+    ["some words " * 2**14, r"\u4e2d" * 2**15, "A" * 2**17 + '\\"', "A" * 1024 + '\\"' + "A" * 2**17],
+    ids=["words", "escaped Chinese", "quote at the end", "quote inside"],
+)
+def test_text_under_the_key_of_a_file_counts_as_text(server, value):
+    error_of(post_text(server, f'{{"data": "{value}"}}'), 413)
 
 
 def test_text_is_served_while_images_wait_and_a_client_that_leaves_ends_the_work(server):
