@@ -37,7 +37,10 @@ class Outage:
             return
         self._up = up
         try:
-            self._flag_path.unlink(missing_ok=True) if up else self._flag_path.touch()
+            if up:
+                self._flag_path.unlink(missing_ok=True)
+            else:
+                self._flag_path.touch()
         except OSError as error:
             if not self._warned:
                 logger.warning("vLLM's scheduler cannot be told that no worker is up, and verifies fillers: %s", error)

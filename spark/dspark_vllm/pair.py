@@ -30,8 +30,9 @@ class Pair:
         return [layer + 1 for layer in self.drafter.config.target_layer_ids if layer != FINAL_NORM]
 
     def taps(self, aux: Sequence[Tensor] | None, normed: Tensor) -> Sequence[Tensor]:
-        """Select the drafter's taps from a step's outputs. `normed` is the LM head's input, which vLLM always
-        passes.
+        """Select the drafter's taps from a step's outputs.
+
+        `normed` is the LM head's input, which vLLM always passes.
         """
         return (*(aux or ()), normed) if FINAL_NORM in self.drafter.config.target_layer_ids else aux or ()
 

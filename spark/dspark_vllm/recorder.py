@@ -21,7 +21,7 @@ from dspark_vllm.requests import Computed, new_request
 
 logger = logging.getLogger(__name__)
 
-MOST_ROUNDS = 1000
+MAX_ROUNDS = 1000
 
 
 @dataclass(slots=True)
@@ -113,6 +113,6 @@ class Recorder:
             followed.computed += end - start
             if drafted:
                 self._rounds += 1
-            if self._rounds == MOST_ROUNDS:
+            if self._rounds == MAX_ROUNDS:
                 return False
         return True

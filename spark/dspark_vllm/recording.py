@@ -21,7 +21,7 @@ from dspark.errors import UserError
 from dspark.models.segments import Taps
 
 MAGIC = b"dspark recording 1\n"
-MOST_BYTES = 256 << 20
+MAX_FILE_BYTES = 256 << 20
 """The size limit of a recording."""
 LONGEST_TEXT = 1024
 """The limit on a recorded request's tokens, which fits into any worker's context."""
@@ -74,7 +74,7 @@ class Writer:
         return self._record(numbers + np.array([*tokens, *drafts], "<i4").tobytes() + taps.astype("<u2").tobytes())
 
     def _record(self, body: bytes) -> bool:
-        if self._file.tell() + _FRAME.size + len(body) > MOST_BYTES:
+        if self._file.tell() + _FRAME.size + len(body) > MAX_FILE_BYTES:
             return False
         self._file.write(_FRAME.pack(len(body), zlib.crc32(body)) + body)
         self._file.flush()  # it can be replayed while vLLM runs, and after vLLM was killed
@@ -87,7 +87,7 @@ def read(path: Path) -> tuple[Header, list[Text]]:
         with path.open("rb") as file:
             if file.read(len(MAGIC)) != MAGIC:
                 raise UserError(f'{path} is no recording: vLLM writes one with "method": "dspark_record"')
-            records = _records(memoryview(file.read(MOST_BYTES)))
+            records = _records(memoryview(file.read(MAX_FILE_BYTES)))
         header = _header(next(records, None))
         texts = _texts(records, header)
     except OSError as error:

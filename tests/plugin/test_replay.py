@@ -71,13 +71,13 @@ def test_a_recording_is_private_and_has_the_greedy_requests_that_began_at_0(part
 
 @pytest.mark.parametrize(
     ("module", "limit", "value", "rounds"),
-    [(recorder, "MOST_ROUNDS", 5, 5), (recording, "MOST_BYTES", 22_000, 4), (recorder, "LONGEST_TEXT", 43, 6)],
+    [(recorder, "MAX_ROUNDS", 5, 5), (recording, "MAX_FILE_BYTES", 22_000, 4), (recorder, "LONGEST_TEXT", 43, 6)],
 )
 def test_a_recording_is_bounded(parts, tmp_path, monkeypatch, module, limit, value, rounds):
     monkeypatch.setattr(module, limit, value)
     record(parts, tmp_path / "rounds", rounds=4)
     assert sum(len(text.rounds) for text in recording.read(tmp_path / "rounds")[1]) == rounds
-    assert (tmp_path / "rounds").stat().st_size <= recording.MOST_BYTES
+    assert (tmp_path / "rounds").stat().st_size <= recording.MAX_FILE_BYTES
 
 
 def test_a_full_disk_ends_the_recording_and_not_vllm(parts, tmp_path, monkeypatch):

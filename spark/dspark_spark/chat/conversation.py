@@ -28,8 +28,9 @@ RESERVED_VARIABLES = {"self", "messages", "tools", "add_generation_prompt", "con
 _OTHER_PROMPT_KEYS = ("tool_calls", "tool_responses", APPENDED)
 """The message keys besides `content` that reach the prompt, and so count towards its size."""
 _ATTRIBUTION = re.compile(r"x-anthropic-billing-header:(?: ?[\w-]++=[^;\s]*+;?)++\s*")
-"""The header that opens Claude Code's system prompt, even through proxies. Its changing values defeat prefix
-caching.
+"""The header that opens Claude Code's system prompt, even through proxies.
+
+Its changing values would defeat prefix caching.
 """
 
 

@@ -337,7 +337,8 @@ class ChoiceFields(GenerationFields):
         if best_of < n:
             raise bad_request(f"best_of: give at least n, which is {n}", "best_of")
         if best_of > n and self.stream:
-            raise bad_request("best_of: the best choices are known only at the end; remove it or stream", "best_of")
+            message = "best_of: the best choices are known only at the end; remove it, or send stream=false"
+            raise bad_request(message, "best_of")
         if self.asked_tokens() == 0 and not self.echo and self.prompt_logprobs is None:
             raise bad_request("max_tokens: give 1 or more; 0 needs echo or prompt_logprobs", "max_tokens")
 

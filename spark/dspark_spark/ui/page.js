@@ -5,7 +5,8 @@ import { Answer, copyWith, element } from "./answer.mjs";
 import { Attachments, thumbnail, userMessage } from "./attachments.mjs";
 
 const POLL_MS = 1000;
-const REST = 10; // a drawing is followed by this many times its cost without one, so a long block cannot block the page
+// After a drawing, the next waits for this many times its duration, so that a long answer cannot freeze the page.
+const DRAW_PAUSE_FACTOR = 10;
 const $ = (id) => document.getElementById(id);
 
 // Each has `question`, `answers` (two in a comparison), the `results` of those that ended, and perhaps `images` and
@@ -123,7 +124,7 @@ async function stream(fields, answer, signal, onDraw) {
     const began = performance.now();
     following(() => answer.draw());
     onDraw?.(result.seconds);
-    [timer, due] = [null, performance.now() + REST * (performance.now() - began)];
+    [timer, due] = [null, performance.now() + DRAW_PAUSE_FACTOR * (performance.now() - began)];
   };
   try {
     for await (const chunk of chunksOf(await call("v1/chat/completions", { method: "POST", body, signal }))) {

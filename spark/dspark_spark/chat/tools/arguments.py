@@ -22,8 +22,9 @@ class ArgumentDelta(NamedTuple):
 
 
 class ArgumentReader(Protocol):
-    """A streaming converter of arguments to JSON. It checks and repairs nothing, since a grammar constrains the
-    text.
+    """A streaming converter of arguments to JSON.
+
+    It checks and repairs nothing, since a grammar constrains the text.
     """
 
     complete: bool
@@ -83,8 +84,9 @@ class GemmaReader:
 
 
 class XmlReader:
-    """Converts XML-like notations. A value is streamed if its type is certain, and otherwise buffered until
-    complete.
+    """Converts XML-like notations.
+
+    A value is streamed if its type is certain, and otherwise buffered until it is complete.
     """
 
     def __init__(self, tags: xml_values.Tags, parameters: xml_values.ParameterKinds) -> None:

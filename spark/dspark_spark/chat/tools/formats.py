@@ -45,8 +45,9 @@ class ToolCallFormat:
     in_header: bool = False
     """Whether the marker counts only in a message header (see `channels`)."""
     reasoning_key: str | None = None
-    """The key for earlier reasoning, if the template has no place for content next to calls. Content moves there
-    too.
+    """The key for earlier reasoning, if the template has no place for content next to calls.
+
+    Such content moves there too.
     """
     end: str = ""
     """The tag after which a turn of calls may end, if there is one."""

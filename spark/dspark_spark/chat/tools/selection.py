@@ -53,8 +53,9 @@ def full_name(namespace: str | None, name: str) -> str:
 
 @dataclass(slots=True)
 class Toolbox:
-    """Collects a request's tools. `ignored_fields` lists the tools that are omitted and the formats that are
-    unenforced.
+    """Collects a request's tools.
+
+    `ignored_fields` lists the tools that are omitted and the formats that are not enforced.
     """
 
     tools: list[ToolDefinition] = field(default_factory=list)
