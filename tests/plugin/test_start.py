@@ -96,7 +96,7 @@ def test_a_pair_that_does_not_fit_is_refused(tiny_pair, changes, message):
         find_pair(spec(tiny_pair, **changes))
 
 
-@pytest.mark.parametrize(("gib", "message"), [(1e-6, "at least 0.001"), (1e12, "give less")])
+@pytest.mark.parametrize(("gib", "message"), [(1e-6, "at least 0.001"), (1e6, "give less"), (1e12, "give less")])
 def test_tap_memory_that_cannot_work_is_refused(tiny_pair, gib, message):
     pair = find_pair(spec(tiny_pair))
     with pytest.raises(UserError, match=f"speculator_options.tap_memory_gib .*{message}"), field_names():
