@@ -1,6 +1,7 @@
 """Records what this checkout offers and stores: `python -m tests.compatibility.record tests/compatibility/COMMIT`.
 
 Run it at the commit of a release, and never edit what it wrote. Before that, add what the release has brought.
+It needs llama.cpp, from `make optional`.
 No program writes cluster files and `--config` files: for these it records what the release read from them.
 """
 
@@ -30,7 +31,7 @@ from dspark.targets.source import open_target
 from dspark.training import phrase_fitting
 from dspark.training.run import TrainOptions, train
 from tests.app.offered import offered
-from tests.compatibility import meanings, stored_prefixes, stored_state, surface
+from tests.compatibility import meanings, real_prefixes, stored_prefixes, stored_state, surface
 from tests.compatibility.record_wire import ROOT, started
 from tests.conftest import TinyPair
 from tests.drafts import compatibility
@@ -287,6 +288,7 @@ def record(output):
         write_head()
         write_files()
         write_offered()
+        real_prefixes.record(Path.cwd())
         link_to_earlier_files()
         shutil.copytree(".", output, symlinks=True)
 

@@ -217,7 +217,7 @@ def test_the_released_guide_to_the_drafting_client_holds(release, worker, tmp_pa
 
 
 @pytest.mark.slow
-def test_the_recorder_is_ready_for_the_next_release(tmp_path):
+def test_the_recorder_is_ready_for_the_next_release(tmp_path, with_llama_cpp):
     subprocess.run([sys.executable, "-m", "tests.compatibility.record", tmp_path / "next"], cwd=ROOT, check=True)
     last = RECORDED[RELEASES[-1]]
     assert json.loads((tmp_path / "next" / "offered.json").read_text()).keys() >= last.offered.keys()

@@ -1,0 +1,63 @@
+"""Prefix files that `dspark serve` writes on the real engines, for the recorder and for the test that reads them."""
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import httpx
+
+from dspark.random_models.tiny_gguf import write_gguf
+
+ARCHIVE = "real-prefixes.zip"
+REQUEST = {"prompt": [5 + n * n % 191 for n in range(90)], "max_tokens": 1, "temperature": 0, "logprobs": 3}
+HIT = 80
+
+# Files are bound to the processor's instructions, so each server reports those that every processor has.
+ON_ANY_PROCESSOR = {
+    "packed": """
+from dspark.native import step_library
+step_library.usable_instructions = lambda: ("plain",)
+""",
+    "llama.cpp": """
+import llama_cpp, dspark_spark.build
+llama_cpp.llama_print_system_info = llama_cpp.llama_cpp.llama_print_system_info = lambda: b""
+dspark_spark.build.file_digest = lambda *_, **__: "the same weights, whichever version of gguf has written them"
+""",
+}
+
+
+def complete(release, engine, folder, scratch, prelude=""):
+    """Start a server on the folder for one request, and return its hit and the logprobs of its first token.
+
+    `release` is the release's recorded folder, which has the packed engine's model.
+    """
+    if engine == "packed":  # a recurrent model with an MTP head has all three kinds of files
+        model = [release / "head", "--drafter", f"mtp:{release / 'head'}"]
+    else:
+        model = [write_gguf(scratch / "model.gguf", "lfm2"), "--n-gpu-layers", "0"]
+    program = f"{prelude}\n{ON_ANY_PROCESSOR[engine]}\nfrom dspark.cli import main\nmain()"
+    options = ["--engine", engine, "--port", "0", "--threads", "1", "--max-context", "256"]
+    command = [sys.executable, "-c", program, "serve", *model, *options, "--prefix-cache-dir", folder]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
+        try:
+            url = next(found[1] for line in server.stdout if (found := re.match(r"ready: (\S+)", line)))
+            response = httpx.post(f"{url}/v1/completions", json=REQUEST, timeout=120, trust_env=False)
+        finally:
+            server.terminate()
+            server.communicate()
+    answer = response.raise_for_status().json()
+    logprobs = answer["choices"][0]["logprobs"]["top_logprobs"][0]
+    return answer["usage"]["prompt_tokens_details"]["cached_tokens"], sorted(logprobs.values())
+
+
+def record(release):
+    """Archive the files that one request leaves on each engine, with the logprobs that it got."""
+    with tempfile.TemporaryDirectory() as recorded, tempfile.TemporaryDirectory() as models:
+        for engine in ON_ANY_PROCESSOR:
+            _, logprobs = complete(release, engine, Path(recorded, engine), Path(models))
+            Path(recorded, engine, "logprobs.json").write_text(json.dumps(logprobs))
+        shutil.make_archive((release / ARCHIVE).with_suffix(""), "zip", recorded)
