@@ -173,13 +173,16 @@ def host_bytes_per_token(path, log):
 
 @pytest.fixture
 def rpc_address():
+    program = Path(LLAMA_SERVER).with_name("ggml-rpc-server")
+    if not program.exists():
+        pytest.skip("needs ggml-rpc-server beside llama-server")
     port = free_port()
 
     def is_listening():
         with socket.socket() as client:
             return client.connect_ex(("127.0.0.1", port)) == 0
 
-    command = [Path(LLAMA_SERVER).with_name("ggml-rpc-server"), "--host", "127.0.0.1", "--port", str(port)]
+    command = [program, "--host", "127.0.0.1", "--port", str(port)]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as server:
         try:
             wait_until(is_listening)
