@@ -72,7 +72,8 @@ class V4Network(TorchBlockNetwork[Tensor]):
         self._norm = weights.floats(f"{last}norm.weight")
         self._head = weights.matrix(HEAD, self._tokens)
         looked_up, multiplied = markov(c)
-        self._markov_w1 = weights.table(looked_up)
+        # Rows of this table are read after random draws, so their time must not depend on what is still on disk.
+        self._markov_w1 = weights.table(looked_up).clone()
         self._markov_w2 = weights.matrix(multiplied, self._tokens)
         self._confidence = weights.floats(f"{last}confidence_head.proj.weight")
         turning = c.rope_theta ** (-torch.arange(0, c.rotated, 2) / c.rotated)

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from dspark.drafters.deepseek_v4 import config, network, small_steps, stage, weights
+from dspark.drafters.deepseek_v4 import config, network, small_steps, stage, tensors, weights
 from dspark.drafters.deepseek_v4.network import V4Network
 from dspark.lab.fake_cuda import FakeCuda
 from dspark.models.engines.on_torch.coded import on_cpu
@@ -73,6 +73,17 @@ def distance_from_the_answer(net, length, piece=None):
 @pytest.mark.parametrize(("c", "stored"), [(SMALL, FLOATS), (SMALL_V41, FLOATS_V41)], ids=["V4", "V4.1"])
 def test_the_known_answers(c, stored, length, rounds_keys, piece):
     assert distance_from_the_answer(V4Network(replace(c, rounds_keys=rounds_keys), stored), length, piece) < 1e-4
+
+
+def test_a_drawn_token_is_not_looked_up_in_the_file():
+    """A read from disk would make the time of a reply depend on its drafts, which biases the `ratio` mode."""
+    stored = in_floats(SMALL)
+    net = V4Network(SMALL, stored)
+    block = block_after(net, 8)
+    expected = net.draft_logits(block, [7, 35]).copy()
+    looked_up, _ = tensors.markov(SMALL)
+    stored[looked_up].data[:] = 0
+    assert np.array_equal(net.draft_logits(block, [7, 35]), expected)
 
 
 MISTAKES = {

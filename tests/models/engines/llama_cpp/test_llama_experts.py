@@ -128,6 +128,9 @@ def test_options_for_experts_are_refused_where_they_cannot_work(hollow_moe):
         resolved(hollow_moe, moe_cache_mib=100, n_gpu_layers=0)
 
 
+GPU_THAT_CANNOT_MAP = Device("Vulkan0", "an integrated GPU", "igpu", GIB, GIB, "Vulkan")
+
+
 def write_gemma_with_table(folder, monkeypatch, width):
     """Write a hollow Gemma 4 whose lookup table has `width` numbers for each token and layer."""
     written = []
@@ -159,7 +162,13 @@ def uncharged_mib(path, *gpus):
 def test_a_large_lookup_table_is_charged_only_beside_a_gpu_that_cannot_map_it(tmp_path, monkeypatch):
     path = write_gemma_with_table(tmp_path, monkeypatch, 1 << 20)
     assert uncharged_mib(path) == 4 * tiny.VOCAB * tiny.LAYERS
-    assert uncharged_mib(path, Device("Vulkan0", "an integrated GPU", "igpu", GIB, GIB, "Vulkan")) == 0
+    assert uncharged_mib(path, GPU_THAT_CANNOT_MAP) == 0
+
+
+def test_a_lookup_table_on_disk_makes_the_time_of_a_pass_depend_on_its_tokens(tmp_path, monkeypatch):
+    source = open_target(str(write_gemma_with_table(tmp_path, monkeypatch, 1 << 20)))
+    assert not register.choose(source, Options("llama.cpp", gpus=())).description.even_passes
+    assert register.choose(source, Options("llama.cpp", gpus=(GPU_THAT_CANNOT_MAP,))).description.even_passes
 
 
 @pytest.mark.slow
