@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
-from pathlib import Path
+from pathlib import PureWindowsPath
 from typing import Any
 
 from dspark.drafters.blocks.phrases import BREAK
@@ -143,7 +143,9 @@ def command(options: TrainOptions) -> str:
 def _public(value: object) -> str:
     """Cut a path outside the working directory to its last part, since it could publish a user's name."""
     text = str(value)
-    return Path(text).name if text.startswith(("/", "~", "../")) else text
+    path = PureWindowsPath(text)  # it takes both kinds of slash, and drive letters
+    is_outside = path.anchor or text.startswith("~") or path.parts[:1] == ("..",)
+    return path.name if is_outside else text
 
 
 def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

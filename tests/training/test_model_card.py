@@ -30,6 +30,8 @@ def test_the_command_makes_the_same_run(monkeypatch, words):
     assert seen[1] == seen[0]
     private = replace(seen[0], target="/home/me/big", initial=Path("~/me/old"), initial_target="../me/small")
     assert "me/" not in model_card.command(private) + model_card.origin(private)
+    on_windows = replace(seen[0], target=r"C:\Users\me\big", initial_target=r"..\me\small")
+    assert "me\\" not in model_card.command(on_windows) + model_card.origin(on_windows)
 
 
 def test_the_curve_has_few_points_and_both_ends():

@@ -54,7 +54,7 @@ def find_companion(
         return GgufFile(found) if found else None
     folder = model.path.absolute().parent  # the parts of a large model have a folder of their own, beside `MTP/`
     near = [*folder.glob("*.gguf"), *(file for one in (folder, folder.parent) for file in one.glob(_HEADS))]
-    for name in ranked(map(str, near), str(folder / model.path.name), method):
+    for name in ranked(map(Path.as_posix, near), (folder / model.path.name).as_posix(), method):
         with suppress(ModelConfigError):  # any file may lie there, also one that is still being written
             file = GgufFile(Path(name))
             if belongs(file) if belongs else is_head_of(model, file):

@@ -148,7 +148,7 @@ class VisionTower:
         params.flash_attn_type = FLASH_ATTENTION[flash_attention]
         params.image_max_tokens = max_tokens or -1
         with messages.capture_log() as log:
-            self._handle = library.mtmd_init_from_file(str(mmproj).encode(), self._target.handle, params)
+            self._handle = library.mtmd_init_from_file(bytes(mmproj), self._target.handle, params)
             if not self._handle:
                 raise ModelConfigError(log.reason().removeprefix("mtmd_init_from_file: error: "))
         if not library.mtmd_support_vision(self._handle):
