@@ -42,11 +42,11 @@ class Configuration:
     """The options of one server."""
 
     options: ModelOptions
-    speculative: dict
-    request_groups: str
-    adaptive_depth: bool
-    remember_answers: bool
-    ranks: int
+    speculative: dict = field(default_factory=dict)
+    request_groups: str = "1"
+    adaptive_depth: bool = False
+    remember_answers: bool = False
+    ranks: int = 1
     embedding_budget_bytes: int = EMBEDDING_BUDGET_BYTES
 
 

@@ -45,10 +45,7 @@ def serving(write_model):
         configuration = Configuration(
             options=ModelOptions(target, engine="packed", dtype="packed", threads=1, **options),
             speculative=speculative,
-            request_groups="1",
-            adaptive_depth=False,
             remember_answers=remember_answers,
-            ranks=1,
             embedding_budget_bytes=0,
         )
         with serve(configuration) as server:
@@ -121,7 +118,7 @@ def test_a_hit_at_the_end_of_an_image_drafts_as_a_miss_does_also_after_a_restart
 
 @pytest.fixture
 def drafter_texts(monkeypatch):
-    """Return a list that gets, the text of each context of a draft model or an MTP head, and its hit."""
+    """Return a list that gets the text of each new context of a draft model or MTP head, and its cached length."""
     rounds = []
     assign_line = ModelContexts._assign_line
 
@@ -189,10 +186,6 @@ def test_on_llama_cpp_qwen_takes_a_screenshot_of_many_passes_and_finds_it_in_ram
     configuration = Configuration(
         options=ModelOptions(target, engine="llama.cpp", threads=1, **sizes, **UNROUNDED_LLAMA_CPP),
         speculative=speculative,
-        request_groups="1",
-        adaptive_depth=False,
-        remember_answers=False,
-        ranks=1,
         embedding_budget_bytes=0,
     )
     with serve(configuration) as server:

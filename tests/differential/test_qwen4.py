@@ -37,9 +37,7 @@ def configure(target, prefix_folder, ranks, slots):
         prefix_cache_gib=0.1,
         prefix_cache_dir=prefix_folder,
     )
-    return Configuration(
-        options=options, speculative={}, request_groups="1", adaptive_depth=False, remember_answers=False, ranks=ranks
-    )
+    return Configuration(options=options, ranks=ranks)
 
 
 def submit(server, history, prompt, max_tokens=20):
