@@ -31,7 +31,7 @@ from numpy.typing import NDArray
 from dspark.sampling.dyadic import Float32s, Int64s
 from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logit_edits import BlockStates, EditState
-from dspark.sampling.processors import LogitsError, SamplingPolicy, target_row
+from dspark.sampling.processors import LogitsError, SamplingPolicy, scale_logits, target_row
 from dspark.sampling.target_shards import (
     MAX_CANDIDATES,
     Candidates,
@@ -43,7 +43,6 @@ from dspark.sampling.target_shards import (
     SumSpans,
     pack_ids,
     pack_mask,
-    scale_logits,
     weigh_logits,
 )
 from dspark.sampling.tickets import ResidualIdentityError, target_tickets

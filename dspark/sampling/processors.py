@@ -125,7 +125,7 @@ def process(logits: Float32s, policy: SamplingPolicy, state: EditState | None = 
         with np.errstate(divide="ignore"):
             logarithms: Float64s = np.log(weights / weights.max())
         return logarithms
-    scaled = _scaled(logits, peak, policy.temperature)
+    scaled = scale_logits(logits, peak, policy.temperature)
     survivors = _survivors(logits, scaled, policy)
     return scaled if survivors is None else _keep(scaled, survivors)
 
@@ -151,7 +151,7 @@ def target_row(logits: Float32s, policy: SamplingPolicy, state: EditState | None
     peak = _checked_peak(logits)
     if peak_fills_nucleus(logits, peak, policy):
         return one_hot_tickets(logits.size, int(logits.argmax()))
-    scaled = _scaled(logits, peak, policy.temperature)
+    scaled = scale_logits(logits, peak, policy.temperature)
     survivors = _survivors(logits, scaled, policy)
     if survivors is None:
         return target_tickets(scaled)
@@ -177,11 +177,12 @@ def peak_fills_nucleus(logits: Float32s, peak: np.floating, policy: SamplingPoli
     if policy.top_p >= 1 or policy.temperature > _COLD:
         return False
     near = logits[logits >= peak - np.float32(_FAR * policy.temperature)]
-    mass = np.exp(_scaled(near, peak, policy.temperature)).sum() + logits.size * math.exp(1 - _FAR)
+    mass = np.exp(scale_logits(near, peak, policy.temperature)).sum() + logits.size * math.exp(1 - _FAR)
     return bool(mass * policy.top_p < 1 - _ROUNDING)
 
 
-def _scaled(logits: Float32s, peak: np.floating, temperature: float) -> Float64s:
+def scale_logits(logits: Float32s | Float64s, peak: float | np.floating, temperature: float) -> Float64s:
+    """Return (logits - peak) / temperature."""
     # Shift before dividing: a tiny temperature would overflow otherwise.
     scaled: Float64s = np.subtract(logits, peak, dtype=np.float64)
     if temperature != 1.0:
@@ -224,7 +225,7 @@ def _within_sigmas(logits: Float32s, top_n_sigma: float) -> Float32s:
 
 def _xtc_mixture(logits: Float32s, policy: SamplingPolicy) -> Float64s:
     """Return the probabilities [V] after min_p, top_k, top_p, XTC and the temperature, averaged over XTC's coin."""
-    shifted = _scaled(logits, _checked_peak(logits), 1.0)
+    shifted = scale_logits(logits, _checked_peak(logits), 1.0)
     survivors = _survivors(logits, shifted, policy)
     ids = np.arange(logits.size) if survivors is None else np.sort(survivors)
     ids = ids[shifted[ids] > -np.inf]  # or a threshold of 0 would leave only a banned token

@@ -26,8 +26,9 @@ import numpy as np
 from msgspec import Meta, Struct
 
 from dspark.sampling.collectives import Group, gather_each, split_sums
-from dspark.sampling.dyadic import Float32s, Float64s, Int64s, Mask, cool, top_indices
+from dspark.sampling.dyadic import Float32s, Float64s, Int64s, Mask, top_indices
 from dspark.sampling.exponential import exponentiate
+from dspark.sampling.processors import scale_logits
 from dspark.sampling.tickets import TOTAL
 
 MAX_CANDIDATES = 2048
@@ -173,14 +174,6 @@ def _unpack_mask(data: bytes, vocab: int) -> Mask:
 def _require(condition: bool | np.bool_, what: str) -> None:
     if not condition:
         raise ShardError(f"another rank has sent {what}")
-
-
-def scale_logits(logits: Float32s | Float64s, peak: float, temperature: float) -> Float64s:
-    """Return (logits - peak) / temperature, with the bits that ``processors`` gets."""
-    scaled: Float64s = np.subtract(logits, peak, dtype=np.float64)
-    if temperature != 1.0:
-        cool(scaled, temperature)
-    return scaled
 
 
 def weigh_logits(logits: Float32s | Float64s, peak: float, temperature: float) -> Float64s:

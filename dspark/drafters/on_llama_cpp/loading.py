@@ -29,7 +29,7 @@ from dspark.models.engines.footprint import (
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.engine import select_gpus
 from dspark.models.engines.llama_cpp.indexer_slots import INDEXER_ARCHITECTURES
-from dspark.models.engines.llama_cpp.setup import Setup
+from dspark.models.engines.llama_cpp.setup import EXPERTS_PATTERN, Setup
 from dspark.native import step_library
 from dspark.targets.outline import TargetOutline
 
@@ -50,7 +50,7 @@ _VRAM_OVERHEAD_SHARE = 0.25
 
 It needs no second driver context, and only the buffers of a few layers.
 """
-_EXPERTS = re.compile(r"blk\.(\d+)\.ffn_(up|down|gate|gate_up)_(ch|)exps")
+_EXPERTS = re.compile(rf"blk\.(\d+)\.{EXPERTS_PATTERN}")
 
 
 class _Sizes(NamedTuple):

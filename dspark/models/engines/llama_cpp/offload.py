@@ -12,7 +12,7 @@ from dspark.models.engines.engine import AUTO_LAYERS, ModelEngine, Options
 from dspark.models.engines.footprint import DEFAULT_MICRO_BATCH_TOKENS, PLANNED, Offload, OffloadedPart, Planned
 from dspark.models.engines.llama_cpp import library, llama_install
 from dspark.models.engines.llama_cpp.rpc import servers
-from dspark.models.engines.llama_cpp.setup import Setup
+from dspark.models.engines.llama_cpp.setup import EXPERTS_PATTERN, Setup
 from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.target_source import TargetSource
 
@@ -26,7 +26,7 @@ _LAZY_TENSOR = "per_layer_token_embd.weight"
 _LAZY_ARCHITECTURES = frozenset({"deepseek41", "gemma4", "qwen4exp"})
 _LAZY_ABOVE_BYTES = 4 << 30
 _LAYER = re.compile(r"blk\.(\d+)\.")
-_EXPERTS = re.compile(r"\.ffn_(up|down|gate|gate_up)_(ch|)exps")
+_EXPERTS = re.compile(rf"\.{EXPERTS_PATTERN}")
 _FLOAT_TYPES = ("F32", "F16", "BF16")
 
 

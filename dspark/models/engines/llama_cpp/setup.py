@@ -25,6 +25,8 @@ CACHE_TYPES = {
 """The `ggml_type` of each value of `--cache-type-k` and `--cache-type-v`."""
 FLASH_ATTENTION = {"auto": -1, "off": 0, "on": 1}
 MAX_DEVICES = 16
+EXPERTS_PATTERN = r"ffn_(up|down|gate|gate_up)_(ch|)exps"
+"""A regular expression for the tensors of a layer's MoE experts, after `blk.N.` in their names."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +99,7 @@ class Setup:
         patterns = []
         if self.cpu_experts > 0:
             layers = "|".join(map(str, range(min(self.cpu_experts, 1024))))
-            patterns.append(rf"blk\.({layers})\.ffn_(up|down|gate|gate_up)_(ch|)exps")
+            patterns.append(rf"blk\.({layers})\.{EXPERTS_PATTERN}")
         if self.cpu_lm_head:
             patterns.append(r"^(output|token_embd)\.")  # a tied LM head has the embedding's name
         return "|".join(patterns)
