@@ -224,7 +224,7 @@ def _path_difference(start: _Path, end: _Path) -> tuple[int, list[int]]:
     while start is not end:
         if start.length > end.length:
             start = start.before or _NO_TOKENS
-            back = back + 1
+            back += 1
         else:
             tokens.append(end.token)
             end = end.before or _NO_TOKENS

@@ -177,7 +177,7 @@ class EarlyStop:
             if not then > now:
                 break
             now = then
-            depth = depth + 1
+            depth += 1
         return depth
 
 
@@ -212,7 +212,7 @@ def admit(
         if not rule.admits(Visible(request, position, seen, survival, past, load, admitted, expected)):
             continue
         depths[request] = position
-        admitted = admitted + 1
+        admitted += 1
         expected = expected + survival
         if position < len(confidences[request]):
             heapq.heappush(frontier, _candidate(confidences, request, position, survival))

@@ -3,8 +3,7 @@
 `SELF_WRITTEN` are held-out instructions of the drafter's own corpus: the target wrote them, like those that it was
 trained on (every complete instruction of the held-out conversations, in corpus order). `PROMPTS` are model-written
 imitations of chat questions, although their set is named `people`. They are another distribution, and harder.
-The sets `code` and `edit` are in
-`code_prompts`. `FOREIGN` and `REASONING_PROMPTS` are model-written too.
+The sets `code` and `edit` are in `code_prompts`. `FOREIGN` and `REASONING_PROMPTS` are model-written too.
 """
 
 from __future__ import annotations

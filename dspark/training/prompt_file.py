@@ -111,7 +111,7 @@ def read_prompts(path: Path) -> list[Prompt]:
     counted = 0
     try:
         for start, record in _records(text):
-            line = line + text.count("\n", counted, start)
+            line += text.count("\n", counted, start)
             counted = start
             prompts.append(_prompt(record, line))
     except json.JSONDecodeError as error:

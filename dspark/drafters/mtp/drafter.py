@@ -75,7 +75,7 @@ class _NetworkAdapter:
         return self._network.new_cache(slots, length)
 
     def free_slot(self, cache: Any, slot: int, keep: int = 0) -> None:
-        """Free a slot's KV entries. Only the packed network has a KV pool, so this is never called on torch."""
+        """Free a slot's KV entries. The network on torch has no KV pool, so this is never called for it."""
         cast("PackedMtp", self._network).free_slot(cache, slot, keep)
 
     def copy_kv(self, cache: Any, source: int, slot: int, count: int) -> None:

@@ -174,9 +174,8 @@ class ModelContexts:
                 self.compute(slot, len(context.text))
             matched = min(context.matched, len(context.text) + len(tail) - count)
             wanted = [*context.text[matched:], *tail]
-            same = min(
-                _common_length(line.tokens[matched:], wanted), len(wanted) - count
-            )  # the last ones give the logits
+            # The last `count` tokens give the logits, so they are computed even if the cache has them.
+            same = min(_common_length(line.tokens[matched:], wanted), len(wanted) - count)
             if (start := self._roll_back(line, matched + same)) < matched + same:
                 matched = 0
                 same = start

@@ -39,9 +39,8 @@ class Vocabulary:
         for stretch in _INVALID_UTF8.split(data.decode(errors="surrogateescape")):
             part = stretch.encode(errors="surrogateescape")
             if part:
-                tokens += (not _INVALID_UTF8.match(stretch) and self._encode(stretch, part)) or self._longest_matches(
-                    part
-                )
+                encoded = None if _INVALID_UTF8.match(stretch) else self._encode(stretch, part)
+                tokens += encoded or self._longest_matches(part)
         return tuple(tokens)
 
     def spell_unfinished(self, data: bytes) -> tuple[int, ...]:

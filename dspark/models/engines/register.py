@@ -65,6 +65,7 @@ def _gpu_reason(source: TargetSource, options: Options) -> str | None:
 
 
 def _without_llama(options: Options, name: str) -> Options:
+    """Return the options without those that need llama.cpp, for a draft model that it cannot read."""
     if given := options.needs_llama:
         _warn_once(
             f"the draft model {name} is a directory, which {LLAMA} does not read, so it runs without {given} and "

@@ -46,7 +46,8 @@ def _mrope_section(raw: Fields) -> tuple[int, ...]:
 def recurrent_layers(layers: int, raw: Fields) -> tuple[int, ...]:
     """Return those of a model's `layers` that have a Gated DeltaNet."""
     if (kinds := raw.get("layer_types")) is None:
-        check_sizes(full_attention_interval=(interval := integer(raw, "full_attention_interval")))
+        interval = integer(raw, "full_attention_interval")
+        check_sizes(full_attention_interval=interval)
         kinds = [_LINEAR if (layer + 1) % interval else _FULL for layer in range(layers)]
     if len(kinds) != layers or set(kinds) - {_LINEAR, _FULL}:
         raise ModelConfigError(f"layer_types must be {_LINEAR} or {_FULL}, {layers} times")
@@ -57,7 +58,8 @@ def recurrent_layers(layers: int, raw: Fields) -> tuple[int, ...]:
 
 def gguf_implied(raw: Fields) -> Fields:
     """The list of recurrent layers goes on over the MTP head's, and older files have only the interval."""
-    check_sizes(linear_num_value_heads=(heads := integer(raw, "linear_num_value_heads")))
+    heads = integer(raw, "linear_num_value_heads")
+    check_sizes(linear_num_value_heads=heads)
     found = {"linear_value_head_dim": integer(raw, "inner_size") // heads, "tiled_value_heads": True}
     if "recurrent_layers" not in raw:
         return found

@@ -108,7 +108,8 @@ def _gguf_implied(raw: Fields) -> Fields:
 
 def _block_tokens(raw: Fields) -> int:
     """Return the indexer's block size, which a GGUF states for each layer."""
-    check_sizes(num_hidden_layers=(layers := integer(raw, "num_hidden_layers")))
+    layers = integer(raw, "num_hidden_layers")
+    check_sizes(num_hidden_layers=layers)
     stated = raw["compress_ratios"]
     ratios = stated if isinstance(stated, list) else [stated] * layers
     recurrent_layers = qwen3_5.recurrent_layers(layers, raw)

@@ -106,7 +106,7 @@ def write(file: Path, tensors: Mapping[str, StoredTensor | RawTensor]) -> None:
     end = 0
     for name, tensor in raws.items():
         begin = end
-        end = end + tensor.data.nbytes
+        end += tensor.data.nbytes
         header[name] = {"dtype": tensor.dtype, "shape": tensor.shape, "data_offsets": [begin, end]}
     text = json.dumps(header).encode()
     text += b" " * (-len(text) % 8)

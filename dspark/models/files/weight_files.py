@@ -21,6 +21,8 @@ ADAPTER_WEIGHTS = "adapter_model.safetensors"
 """The files of a LoRA adapter, as PEFT writes them."""
 DRAFTER_PREFIX = "mtp."
 """The prefix of the tensors of a drafter that is stored in its target's files."""
+V4_DRAFTER_MARK = "dspark_target_layer_ids"
+"""The field of DeepSeek-V4's config.json that announces such a drafter."""
 TOWER_PREFIX = "model.visual."
 """The prefix of the tensors of Qwen's vision tower."""
 GGUF_PART = re.compile(r"-\d{5}-of-((?!00000)\d{5})(?=\.gguf$)")
@@ -112,9 +114,6 @@ def weight_files(directory: Path) -> list[Path]:
         if not file.is_file():
             raise ModelConfigError(f"{file} is missing, and {INDEX} names it: fetch the file")
     return files
-
-
-V4_DRAFTER_MARK = "dspark_target_layer_ids"
 
 
 def has_drafter(raw: Mapping[str, Any]) -> bool:

@@ -271,14 +271,14 @@ class Shapes:
         """Keys that match one pattern and no other, and those that match none. A kind without any key is left out."""
         for pattern in (*patterns, *([None] if is_open else [])):
             pattern_key = None if pattern is None else patterns[pattern]
-            taken = [key for key in patterns.values() if key and key != pattern_key] + list(
-                map(terminals.literal, listed)
-            )
-            conditions = [
-                terminals.PLAIN_KEY if patterns else terminals.ANY_KEY,
-                *([pattern_key] if pattern_key else []),
-            ]
-            key = " & ".join(conditions + ([f"~({' | '.join(taken)})"] if taken else []))
+            taken = [key for key in patterns.values() if key and key != pattern_key]
+            taken += map(terminals.literal, listed)
+            conditions = [terminals.PLAIN_KEY if patterns else terminals.ANY_KEY]
+            if pattern_key:
+                conditions.append(pattern_key)
+            if taken:
+                conditions.append(f"~({' | '.join(taken)})")
+            key = " & ".join(conditions)
             if not patterns or not problem(key):
                 self._keys.append(Node([Scalar(key)]))
                 yield self._keys[-1], self._value(parts, None, set() if pattern is None else {pattern})

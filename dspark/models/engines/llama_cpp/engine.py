@@ -243,9 +243,7 @@ class LlamaCppEngine(ModelEngine):
         if not window_bytes or positions <= window + rollback:
             return full
         padding_cells = -window % TRANSFER_BLOCK  # llama.cpp allocates cells in multiples of this
-        timing_cells = (
-            TRANSFER_BLOCK if self.options.role == "verifier" else 0
-        )  # the cache in which a verifier times passes
+        timing_cells = TRANSFER_BLOCK if self.options.role == "verifier" else 0  # it times passes in a second cache
         spare_cells = RING_SPARE_TOKENS - rollback + padding_cells + timing_cells
         return replace(
             full,

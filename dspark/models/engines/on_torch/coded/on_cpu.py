@@ -44,7 +44,8 @@ class Product:
         assert native is not None
         if tile not in ((0,) if scales is None else (32, 128)):
             raise ValueError(f"compiled code has no tiles of {tile}")
-        self._native, self._arrays = native, (codes, scales)  # compiled code holds their addresses
+        self._native = native
+        self._arrays = (codes, scales)  # compiled code holds their addresses
         self._code = step_library.INSTRUCTIONS.index(instructions or best_instructions())
         self._matrix = step_library.StoredMatrix(codes.ctypes.data, stride=codes.strides[0], tile=tile)
         if scales is not None:
