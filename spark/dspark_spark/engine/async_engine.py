@@ -72,9 +72,6 @@ class EngineBridge:
             with contextlib.suppress(RuntimeError):
                 loop.call_soon_threadsafe(_distribute, outbox)
 
-    def is_ready(self) -> bool:
-        return self._engine.alive
-
     def is_alive(self) -> bool:
         return self._engine.alive
 
