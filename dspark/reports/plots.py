@@ -6,6 +6,7 @@ import base64
 import html
 import importlib.util
 import io
+import json
 from pathlib import Path
 from typing import Any
 
@@ -51,6 +52,14 @@ def save(figure: Any, file: Path) -> None:
     try:
         with matplotlib.rc_context({"svg.hashsalt": "dspark"}):
             figure.savefig(file, dpi=160, metadata={"Date": None})
+    except OSError as error:
+        raise UserError(f"{file}: {error.strerror}") from None
+
+
+def save_figures(figures: object, file: Path) -> None:
+    """Save the data that a picture shows as JSON, from which it can be redrawn. Raises UserError."""
+    try:
+        file.write_text(json.dumps(figures, indent=1) + "\n", "utf-8")
     except OSError as error:
         raise UserError(f"{file}: {error.strerror}") from None
 

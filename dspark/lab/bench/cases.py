@@ -62,6 +62,11 @@ class Case:
         """Whether each repetition sends a single prompt of a set."""
         return self.streams == 1 and not self.prefill
 
+    @property
+    def allows_drafts(self) -> bool:
+        """Whether the peers of `bench peers` may speculate in it."""
+        return not (self.alone or self.prefill)
+
 
 def named_case(name: str) -> Case:
     """`[SET_][REQUESTS_]tTEMPERATURE`, or `prefill_`, `after_`, `behind_` or `about_` and TOKENS. Raises UserError."""

@@ -216,7 +216,7 @@ def create_llama_server(testbed: Testbed, peer: Peer, rpc_program: str, layers: 
     sides = RpcSides(testbed, rpc_program, on_both=layers is None)
     placement = ["-sm", "tensor", "-ts", "1,1", "-ngl", "999"] if layers is None else ["-ngl", str(layers)]
     peer = replace(peer, arguments=["--rpc", sides.addresses, *placement, "--fit", "off", *peer.arguments])
-    server = LlamaServer(peer, Path(testbed.target), len(testbed.cores.worker), testbed.capacity, alone=True)
+    server = LlamaServer(peer, Path(testbed.target), len(testbed.cores.worker), testbed.capacity, in_huge_pages=True)
     server.name = f"llama.cpp by {'tensors' if layers is None else 'layers'}"
     server.far = sides
     return server

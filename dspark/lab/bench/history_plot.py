@@ -72,7 +72,4 @@ def draw(figures: Mapping[str, Any], file: Path, figures_file: Path | None) -> N
     figure.supxlabel(textwrap.fill(figures["method"], 130), x=0.01, ha="left", fontsize=8)
     plots.save(figure, file)
     if figures_file:
-        try:
-            figures_file.write_text(json.dumps(figures, indent=1) + "\n", "utf-8")
-        except OSError as error:
-            raise UserError(f"{figures_file}: {error.strerror}") from None
+        plots.save_figures(figures, figures_file)

@@ -21,16 +21,22 @@ NEVER = "\0"
 """A ready line that no process prints."""
 _ENVIRONMENT = {"LLAMA_ARG_CACHE_RAM": "0"}
 """Turns off llama.cpp's RAM cache of finished prompts, which no request here may use. Old versions ignore this."""
-_LOW_MEMORY_ENVIRONMENT = {
+_HUGE_PAGES_ENVIRONMENT = {
     "LLAMA_ARG_LOAD_MODE": "none",
     "LLAMA_ARG_NO_MMAP": "1",
     "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
 }
-"""The environment for a model that fits into memory only once.
+"""Makes a peer read its weights into its own memory, in huge pages. Old and new versions have different variables.
 
-llama.cpp's repacked weights would evict its mapped ones. So it reads all of them into its own memory, for which old and
-new versions have different variables, and that memory gets huge pages.
+That is faster than a mapped file. A model that fits into memory only once also needs it, because llama.cpp's repacked
+weights would evict its mapped ones.
 """
+NGRAM_MODES = ("ngram-simple", "ngram-mod")
+"""The ways to speculate that need no draft model. Both peers have the same names for them."""
+_MODES_WITH_DRAFT_FILE = ("draft", "dflash", "dspark")
+"""How the names of the ways to speculate begin that read a draft model's file."""
+_HEAD_MODES = ("draft-mtp", "mtp")
+"""The ways to speculate whose head may lie in the model's own file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,8 +47,9 @@ class Kind:
     options for its settings.
 
     `settings` holds named sets of its options. Each gets a server, since none is the fastest for all models and loads.
-    `usual_modes` are the speculation modes to try if it has a draft model and none is named. With `one_slot`, it
-    speculates only in a server with a single slot.
+    The name "" stands for its defaults, and `usually_fastest` names the set to use where only one is tried.
+    `draft_model_mode` is its name for speculation with an ordinary draft model. With `one_slot`, it speculates only in
+    a server with a single slot.
     """
 
     engine: str
@@ -50,12 +57,19 @@ class Kind:
     option: str
     prefix: str
     settings: Mapping[str, Sequence[str]]
-    usual_modes: Sequence[str]
+    usually_fastest: str
+    draft_model_mode: str
     one_slot: bool = False
 
 
 LLAMA = Kind(
-    "llama.cpp", "llama-server", "--llama-server", "--peer", {"": ()}, ("draft-simple", "ngram-simple", "ngram-mod")
+    engine="llama.cpp",
+    server="llama-server",
+    option="--llama-server",
+    prefix="--peer",
+    settings={"": ()},
+    usually_fastest="",
+    draft_model_mode="draft-simple",
 )
 _IK_OPTIONS = ("--log-disable", "--cache-ram", "0", "--ubatch-size", "2048")
 """The options of every ik_llama.cpp server.
@@ -64,12 +78,13 @@ Its log would leave a llama.log in the working directory. MoE models gain from l
 more tokens. Fused experts and reused graphs are already its defaults.
 """
 IK = Kind(
-    "ik_llama.cpp",
-    "ik_llama.cpp",
-    "--ik-server",
-    "--ik",
-    {"": _IK_OPTIONS, "repacked": (*_IK_OPTIONS, "--run-time-repack")},
-    ("draft", "ngram-simple", "ngram-mod"),
+    engine="ik_llama.cpp",
+    server="ik_llama.cpp",
+    option="--ik-server",
+    prefix="--ik",
+    settings={"": _IK_OPTIONS, "repacked": (*_IK_OPTIONS, "--run-time-repack")},
+    usually_fastest="repacked",
+    draft_model_mode="draft",
     one_slot=True,
 )
 
@@ -82,6 +97,7 @@ class Peer:
     program: str
     arguments: Sequence[str] = ()
     modes: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    draft_model: Path | None = None
 
     @staticmethod
     def of(kind: Kind, name: str | None, arguments: str, modes: Sequence[str], draft_model: Path | None) -> Peer | None:
@@ -95,12 +111,13 @@ class Peer:
                 f"{kind.option} {name}: no program there that can be run: give the path of {kind.engine}'s "
                 "llama-server, built for this processor (docs/reference/benchmark-methods.md says how)"
             )
-        return Peer(kind, program, _words(f"{kind.prefix}-args", arguments), peer_modes(kind, modes, draft_model))
+        words = _words(f"{kind.prefix}-args", arguments)
+        return Peer(kind, program, words, peer_modes(kind, modes, draft_model), draft_model)
 
-    def servers(self, model: Path, threads: int, capacity: Capacity, *, alone: bool) -> list[LlamaServer]:
-        """Return a server for each setting, without drafts and in each mode. `alone` means that memory is short."""
+    def servers(self, model: Path, threads: int, capacity: Capacity, *, in_huge_pages: bool) -> list[LlamaServer]:
+        """Return a server for each setting, without drafts and in each mode."""
         return [
-            LlamaServer(self, model, threads, capacity, setting, mode, alone=alone)
+            LlamaServer(self, model, threads, capacity, setting, mode, in_huge_pages=in_huge_pages)
             for mode in ("", *self.modes)
             for setting in self.kind.settings
         ]
@@ -112,13 +129,16 @@ def peer_modes(kind: Kind, named: Sequence[str], draft_model: Path | None) -> di
         raise UserError(f"--peer-draft-model {draft_model}: no such file: give the draft model as a GGUF")
     modes = {}
     option = f"{kind.prefix}-spec"
-    for mode in named or (kind.usual_modes if draft_model else ()):
+    for mode in named or ((kind.draft_model_mode, *NGRAM_MODES) if draft_model else ()):
         words = _words(option, mode)
         if not words or words[0].startswith("-"):
             raise UserError(f"{option} {mode!r}: begin with a --spec-type of {kind.engine}, such as ngram-mod")
-        if "draft" in words[0] and (words[0] != "draft-mtp" or draft_model):  # a head may lie in the model's file
-            if draft_model is None:
-                raise UserError(f"{option} {words[0]} needs a draft model: name its GGUF with --peer-draft-model")
+        names = words[0].partition(":")[0].split(",")
+        uses_head = any(name in _HEAD_MODES for name in names)
+        needs_file = not uses_head and any(name.startswith(_MODES_WITH_DRAFT_FILE) for name in names)
+        if needs_file and draft_model is None:
+            raise UserError(f"{option} {words[0]} needs a draft model: name its GGUF with --peer-draft-model")
+        if draft_model is not None and (needs_file or uses_head):
             words += ["-md", str(draft_model)]
         modes[mode] = ["--spec-type", *words]
     return modes
@@ -135,7 +155,7 @@ class LlamaServer(ChildServer):
     """A peer's server with one model file, one of its settings, and at most one speculation mode.
 
     `tuning` holds its options beyond model, address, threads and capacity. `version` is its build, once it has run and
-    if it reports one.
+    if it reports one. Its name says what it serves and how, or ends in `label` if there is one.
     """
 
     def __init__(
@@ -146,7 +166,9 @@ class LlamaServer(ChildServer):
         capacity: Capacity,
         setting: str = "",
         mode: str = "",
-        alone: bool = False,
+        *,
+        in_huge_pages: bool = False,
+        label: str = "",
     ) -> None:
         self.kind = peer.kind
         self.model = model
@@ -157,8 +179,9 @@ class LlamaServer(ChildServer):
         self.tuning = ["-fa", "on", *peer.kind.settings[setting], *peer.arguments, *peer.modes.get(mode, ())]
         self._command = [peer.program, "--model", str(model), "--host", "127.0.0.1", "--threads", str(threads)]
         self._command += ["-np", str(slots), "-c", str(slots * capacity.context), *self.tuning]
-        name = ", ".join(filter(None, (f"{peer.kind.server} with {model.name}", setting, mode)))
-        environment = _ENVIRONMENT | (_LOW_MEMORY_ENVIRONMENT if alone else {})
+        details = [label] if label else [setting, mode]
+        name = ", ".join(filter(None, (f"{peer.kind.server} with {model.name}", *details)))
+        environment = _ENVIRONMENT | (_HUGE_PAGES_ENVIRONMENT if in_huge_pages else {})
         super().__init__(name, Child(name, self._command, NEVER, Path(os.devnull), environment=environment))
 
     def start(self) -> None:

@@ -1,12 +1,14 @@
-"""`dspark bench long-context`: dspark against llama.cpp on one GGUF, from a short context to a long one.
+"""`dspark bench long-context`: dspark against one peer on one GGUF, from a short context to a long one.
 
 A long prompt takes minutes on a CPU, so each server computes it only once. Both servers run side by side with one slot
-and their prefix caches on, and take turns in four phases:
+and their prefix caches on, and take turns:
 
 1. They decode after a short prompt.
 2. They prefill fresh prompts.
 3. They extend the last of those to the long context, in steps of the same length.
-4. They decode after the long prompt, of which each repetition changes only the last token.
+
+After phase 2 and after each step of phase 3, they decode from the cached prompt, of which each repetition changes only
+the last token. That gives a curve of both speeds against the context's length.
 
 Nobody drafts. The cost of an MTP round is measured afterwards, by `dspark bench step` in a process of its own.
 """
@@ -41,12 +43,13 @@ from dspark.random_models.published_sizes import NGRAM_TABLE
 from dspark.reports import tables
 
 OWN = "dspark"
-PEER = "llama.cpp"
 MTP_DRAFTS = 2
 _MTP_REPETITIONS = 60
 _PROMPT_OFFSET_TOKENS = 61
 """How far apart two fresh prompts begin in the text, so that they share no prefix."""
 _MIB = 2**20
+_Measured = Mapping[str, Sequence[Repetition]]
+"""The repetitions of one case, by the name of each server. dspark comes first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,18 +83,20 @@ class _Excerpts(Prompts):
         self._options = options
         self.short = Case(f"decoding after {options.short_tokens:,}", 1, prefill=options.short_tokens, answered=True)
         self.prefill = Case(f"prefill of {options.prefill_tokens:,}", 1, prefill=options.prefill_tokens)
-        self.extension = Case(f"prefill on to {options.long_tokens:,}", 1, prefill=options.long_tokens)
-        self.long = Case(f"decoding after {options.long_tokens:,}", 1, prefill=options.long_tokens, answered=True)
+        lengths = [*range(options.prefill_tokens, options.long_tokens, options.prefill_tokens), options.long_tokens]
+        self.extensions = [Case(f"prefill on to {tokens:,}", 1, prefill=tokens) for tokens in lengths[1:]]
+        self.continuations = [
+            Case(f"decoding after {tokens:,} cached", 1, prefill=tokens, answered=True) for tokens in lengths
+        ]
 
     def plan(self) -> dict[Case, int]:
         """Return the number of repetitions of each case, in the order in which they must run."""
         options = self._options
-        return {
-            self.short: options.repetitions,
-            self.prefill: options.prefill_repetitions,
-            self.extension: (options.long_tokens - 1) // options.prefill_tokens,
-            self.long: options.repetitions,
-        }
+        plan = {self.short: options.repetitions}
+        for prefill, continuation in zip((self.prefill, *self.extensions), self.continuations, strict=True):
+            plan[prefill] = options.prefill_repetitions if prefill is self.prefill else 1
+            plan[continuation] = options.repetitions
+        return plan
 
     def requests(self, case: Case, repetition: int) -> list[Request]:
         options = self._options
@@ -99,8 +104,8 @@ class _Excerpts(Prompts):
             tokens = self._excerpt(options.prefill_repetitions + repetition, case.prefill)
         elif case is self.prefill:  # the last one begins the long prompt
             tokens = self._excerpt(options.prefill_repetitions - 1 - repetition, case.prefill)
-        elif case is self.extension:
-            tokens = self._excerpt(0, min((repetition + 2) * options.prefill_tokens, case.prefill))
+        elif case in self.extensions:
+            tokens = self._excerpt(0, case.prefill)
         else:  # another last token gives another answer, with other experts and other rows of the n-gram table
             tokens = [*self._excerpt(0, case.prefill - 1), self._text[repetition % len(self._text)]]
         return [Request(tokens, options.max_tokens if case.answered else 1, 0.0, ignore_eos=True, cached=True)]
@@ -120,33 +125,62 @@ def run(options: LongContextOptions, log: Callable[[str], None]) -> dict[str, An
     capacity = Capacity(slots=1, context=options.long_tokens + options.max_tokens + 1)
     serve_arguments = ["--enable-prefix-caching", *options.serve_arguments]
     own = DsparkServer(OWN, str(options.model), NO_DRAFTS, capacity, serve_arguments)
-    peer = LlamaServer(options.peer, options.model, options.peer_threads, capacity)
-    servers = {OWN: own, PEER: peer}
+    kind = options.peer.kind
+    peer = LlamaServer(options.peer, options.model, options.peer_threads, capacity, kind.usually_fastest)
+    servers = {OWN: own, kind.engine: peer}
     with BenchRunner(log) as runner:
         runner.start(own, peer)
         dtype = own.facts()["dtype"]
         prompts = _Excerpts(call(own.url, "/tokenize", {"prompt": OWN_TEXT.read_text("utf-8")})["tokens"], options)
         arms = [Arm(name, server) for name, server in servers.items()]
-        cases = {}
-        for case, repetitions in prompts.plan().items():
-            rate_of = _decode_rate if case.answered else _prefill_rate
-            measured = runner.measure(case, arms, prompts, repetitions, logged_rate=rate_of)
-            cases[case.name] = _compare_speeds(measured, rate_of)
+        measured = {
+            case: runner.measure(case, arms, prompts, repetitions, logged_rate=_rate_of(case))
+            for case, repetitions in prompts.plan().items()
+        }
         memory = {name: _measure_memory(server, file) for name, server in servers.items()}
     return {
         "model": options.model.name,
         "layers": file.sizes().layers,
         "version": __version__,
+        "peer": kind.engine,
         "peer_version": peer.version,
         "peer_options": peer.tuning,
         "dtype": dtype,
         "processor": cores.cpu_name(),
         "cores": len(cores.choose().cores),
-        "cases": cases,
+        "serve_arguments": list(options.serve_arguments),
+        "cases": _summarize_cases(prompts, measured),
+        "curves": _curves(prompts, measured),
         "memory": memory,
         "mtp_round": _measure_mtp_round(options, log) if has_head(file) else None,
         **runner.record.shared_keys(),
     }
+
+
+def _summarize_cases(prompts: _Excerpts, measured: Mapping[Case, _Measured]) -> dict[str, Any]:
+    """Return the rows of the table. All extensions together make one row, and only the last continuation has one."""
+    short, prefill = prompts.short, prompts.prefill
+    long = prompts.continuations[-1]
+    extensions = {name: [measured[case][name][0] for case in prompts.extensions] for name in measured[prefill]}
+    return {
+        short.name: _compare_speeds(measured[short], _decode_rate),
+        prefill.name: _compare_speeds(measured[prefill], _prefill_rate),
+        prompts.extensions[-1].name: _compare_speeds(extensions, _prefill_rate),
+        f"decoding after {long.prefill:,}": _compare_speeds(measured[long], _decode_rate),
+    }
+
+
+def _curves(prompts: _Excerpts, measured: Mapping[Case, _Measured]) -> dict[str, list[dict[str, Any]]]:
+    """Return the speeds of decoding after each length, and of the prefill of the step that ends there."""
+    cases = {"decoding": [prompts.short, *prompts.continuations], "prefill": [prompts.prefill, *prompts.extensions]}
+    return {
+        work: [{"context": case.prefill, **_compare_speeds(measured[case], _rate_of(case))} for case in of_work]
+        for work, of_work in cases.items()
+    }
+
+
+def _rate_of(case: Case) -> RateOf:
+    return _decode_rate if case.answered else _prefill_rate
 
 
 def _decode_rate(repetition: Repetition) -> float:
@@ -159,11 +193,11 @@ def _prefill_rate(repetition: Repetition) -> float:
     return (answer.prompt_tokens - answer.cached_tokens) / answer.first_s
 
 
-def _compare_speeds(measured: Mapping[str, Sequence[Repetition]], rate_of: RateOf) -> dict[str, Any]:
+def _compare_speeds(measured: _Measured, rate_of: RateOf) -> dict[str, Any]:
     rates = {name: [rate_of(repetition) for repetition in repetitions] for name, repetitions in measured.items()}
     return {
         "tok_s": {name: round(statistics.median(values), 2) for name, values in rates.items()},
-        "ratio_quartiles": three_quartiles([own / peer for own, peer in zip(rates[OWN], rates[PEER], strict=True)]),
+        "ratio_quartiles": three_quartiles([own / peer for own, peer in zip(*rates.values(), strict=True)]),
         "cached_tokens": {name: [one.answers[0].cached_tokens for one in found] for name, found in measured.items()},
     }
 
@@ -196,9 +230,10 @@ def _measure_mtp_round(options: LongContextOptions, log: Callable[[str], None]) 
 
 def as_table(result: Mapping[str, Any]) -> str:
     """Format the result as text."""
-    rows = [["", OWN, PEER, "ratio", "quartiles"]]
+    peer = result["peer"]
+    rows = [["", OWN, peer, "ratio", "quartiles"]]
     for name, case in result["cases"].items():
-        speeds = [shown(case["tok_s"][server], 1) for server in (OWN, PEER)]
+        speeds = [shown(case["tok_s"][server], 1) for server in (OWN, peer)]
         rows.append([f"{name}, tokens/s", *speeds, *_quartile_cells(case["ratio_quartiles"])])
     mtp_round = result["mtp_round"] or {}
     if quartiles := mtp_round.get("quartiles of that ratio"):
@@ -209,10 +244,10 @@ def as_table(result: Mapping[str, Any]) -> str:
         ("  over the file without its n-gram table", "private_over_file", 3),
         ("  and without its MTP head", "private_over_file_without_head", 3),
     ):
-        rows.append([label, *(shown(result["memory"][server][key], digits) for server in (OWN, PEER)), "", ""])
+        rows.append([label, *(shown(result["memory"][server][key], digits) for server in (OWN, peer)), "", ""])
     heading = (
         f"{result['model']}, {result['layers']} layers, on {result['cores']} cores of {result['processor']}: "
-        f"dspark {result['version']} ({result['dtype']}), {PEER} {result['peer_version']}; medians, without drafts"
+        f"dspark {result['version']} ({result['dtype']}), {peer} {result['peer_version']}; medians, without drafts"
     )
     failures = [f"the MTP round was not measured: {mtp_round['error']}"] if "error" in mtp_round else []
     return "\n".join([heading, "", tables.as_columns(rows), "", *failures, *remarks(result)])

@@ -1,23 +1,26 @@
 """`dspark bench peers`: `dspark serve` against llama.cpp and ik_llama.cpp, same model and prompts, through HTTP.
 
 The servers alternate (see `runner`). Where a peer has several model files, settings or speculation modes, each is a
-server of its own, and each case is compared with the one that is fastest in it.
+server of its own, and each case is compared with the one that is fastest in it. With `tune`, each peer instead has one
+server with its defaults, and for each case one with the settings that `peer_tuning` has found.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from dspark import __version__
 from dspark.app.serving import cores
 from dspark.errors import UserError
+from dspark.lab.bench import peer_tuning
 from dspark.lab.bench.cases import JSON_SET, Case, Prompts, named_case
 from dspark.lab.bench.far_side import FarSide, Spreading
 from dspark.lab.bench.llama_servers import IK, LLAMA, LlamaServer, Peer
 from dspark.lab.bench.peer_servers import NO_DRAFTS, Capacity, ChildServer, DsparkServer, Server
-from dspark.lab.bench.peers_report import OWN, OWN_ALONE, OWN_LENT, OWN_PREDICTED, result_of
+from dspark.lab.bench.peers_report import DEFAULTS, OWN, OWN_ALONE, OWN_LENT, OWN_PREDICTED, TUNED, result_of
+from dspark.lab.bench.record import Record
 from dspark.lab.bench.runner import Arm, BenchRunner
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import embedded_gguf
@@ -81,6 +84,7 @@ class PeersOptions:
     """What is compared. `target` and `speculative` are those of `dspark serve`; `peer_models` are GGUF files.
 
     With `starts`, the servers run one at a time, and each is started that often. With 0, all run side by side.
+    `tune` searches for each peer's fastest settings first.
     """
 
     peers: Sequence[Peer]
@@ -96,12 +100,15 @@ class PeersOptions:
     serve_arguments: Sequence[str] = ()
     starts: int = 0
     spreading: Spreading | None = None
+    tune: bool = False
 
     def __post_init__(self) -> None:
         if not self.peers:
             raise UserError(f"name a server to compare with: give {LLAMA.option}, {IK.option} or both")
         if self.spreading and any(peer.kind is IK for peer in self.peers):
             raise UserError(f"--rpc-server is llama.cpp's, which {IK.engine} cannot use: leave out {IK.option}")
+        if self.tune and (self.starts or self.spreading):
+            raise UserError("--tune compares servers side by side on this machine: leave out --starts and --rpc-server")
         if self.starts > self.repetitions:
             raise UserError(
                 f"--starts {self.starts}: each start needs a repetition: give at most --turns, {self.repetitions}"
@@ -109,18 +116,21 @@ class PeersOptions:
 
 
 def run(options: PeersOptions, log: Callable[[str], None]) -> dict[str, object]:
-    """Run the benchmark; returns the result object (see docs/reference/benchmark-methods.md for the keys)."""
-    peers = [
-        server
-        for peer in options.peers
-        for model in options.peer_models
-        for server in peer.servers(model, options.peer_threads, options.capacity, alone=bool(options.starts))
-    ]
-    peers.sort(key=lambda server: server.drafts)
+    """Run the benchmark, and return the result object. docs/reference/benchmark-methods.md lists its keys."""
     own = {
         alone: DsparkServer(name, options.target, speculative, options.capacity, options.serve_arguments)
         for alone, name, speculative in ((False, OWN, options.speculative), (True, OWN_ALONE, NO_DRAFTS))
     }
+    if options.tune:
+        return _run_with_tuning(options, own, log)
+    in_huge_pages = bool(options.starts)
+    peers = [
+        server
+        for peer in options.peers
+        for model in options.peer_models
+        for server in peer.servers(model, options.peer_threads, options.capacity, in_huge_pages=in_huge_pages)
+    ]
+    peers.sort(key=lambda server: server.drafts)
     plan = {case: _arms(case, own[case.alone], peers) for case in sorted(options.cases, key=lambda case: case.alone)}
     lent = _add_layer_offload(options, [*own.values(), *peers], plan)
     first = own[next(iter(plan)).alone]
@@ -141,11 +151,48 @@ def run(options: PeersOptions, log: Callable[[str], None]) -> dict[str, object]:
                     runner.stop(server)
             for other in (*peers, *lent):
                 runner.stop(other)
+    return _result(options, peers, dtype, runner.record)
+
+
+def _run_with_tuning(
+    options: PeersOptions, own: Mapping[bool, DsparkServer], log: Callable[[str], None]
+) -> dict[str, object]:
+    """Measure each case against every peer with its defaults, and with its fastest settings for that case."""
+    peer_models = [(peer, model) for peer in options.peers for model in options.peer_models]
+    threads = options.peer_threads
+    defaults = [LlamaServer(peer, model, threads, options.capacity, label=DEFAULTS) for peer, model in peer_models]
+    peers = list(defaults)
+    tuning: dict[str, dict[str, object]] = {}
+    with BenchRunner(log) as runner:
+        for case in options.cases:
+            server = own[case.alone]
+            runner.start(server)
+            server.wait_until_idle()
+            dtype = server.facts()["dtype"]
+            prompts = Prompts(server.tokenize, options.prompts, options.max_tokens, ignore_eos=True)
+            # The search takes its prompts from the end of the set, and the comparison from its beginning.
+            search_tokens = min(options.max_tokens, peer_tuning.MAX_TOKENS)
+            search_prompts = Prompts(server.tokenize, prompts.texts(case)[::-1], search_tokens, ignore_eos=True)
+            tuned = []
+            for peer, model in peer_models:
+                tuner = peer_tuning.PeerTuner(peer, model, threads, options.capacity, log)
+                winner = tuner.find_fastest(replace(case, prompt_set=None), search_prompts)
+                tuned.append(tuner.server_for(winner, TUNED))
+                tuning.setdefault(case.name, {})[tuned[-1].name] = {"chosen": str(winner), "heats": tuner.heats}
+            runner.start(*defaults, *tuned)
+            runner.measure(case, _arms(case, server, [*defaults, *tuned]), prompts, options.repetitions)
+            for finished in (server, *defaults, *tuned):
+                runner.stop(finished)
+            peers += tuned
+    return _result(options, peers, dtype, runner.record) | {"tuning": tuning}
+
+
+def _result(options: PeersOptions, peers: Sequence[LlamaServer], dtype: str, record: Record) -> dict[str, object]:
     files = {peer.name: peer.model for peer in peers}
     if not Path(options.target).is_dir():
         files |= dict.fromkeys((OWN, OWN_ALONE), peer_files(options.target, ())[0])
     file_mib = {name: sum(part.stat().st_size for part in gguf_paths(file)) / 2**20 for name, file in files.items()}
-    return {**_facts(options, peers), "dtype": dtype, **result_of(runner.record, file_mib)}
+    return {**_facts(options, peers), "dtype": dtype, **result_of(record, file_mib)}
 
 
 class _Borrower(DsparkServer):
@@ -168,7 +215,7 @@ def _add_layer_offload(
 
 
 def _arms(case: Case, own: DsparkServer, peers: Sequence[LlamaServer]) -> list[Arm]:
-    drafts = not (case.alone or case.prefill)
+    drafts = case.allows_drafts
     able = [peer for peer in peers if (drafts or not peer.drafts) and (case.streams == 1 or not peer.one_slot)]
     arms = [Arm(server.name, server) for server in (own, *able)]
     return [*arms, Arm(OWN_PREDICTED, own, predicts=True)] if drafts else arms

@@ -1,4 +1,4 @@
-"""The picture of `dspark bench peers`: a panel for each result, and in it a pair of bars for each case.
+"""The picture of `dspark bench peers`: a panel for each model, and in it a group of bars for each case.
 
 Prefill is many times as fast as decoding, so bars are scaled to the peer's and labelled with their rates.
 """
@@ -9,14 +9,14 @@ import json
 import math
 import textwrap
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from dspark.errors import UserError
 from dspark.lab.bench.llama_servers import IK, LLAMA, Kind
 from dspark.lab.bench.peers import chosen_cases
-from dspark.lab.bench.peers_report import OWN, OWN_ALONE, peer_builds
+from dspark.lab.bench.peers_report import DEFAULTS, OWN, OWN_ALONE, TUNED, peer_builds
 from dspark.lab.bench.record import NOTABLE_CORES
 from dspark.lab.bench.report import three_quartiles
 from dspark.reports import plots
@@ -26,13 +26,15 @@ _THEIRS = plots.GREY
 _SLOWER = "#d1d9e0"
 _INK = "#1f2328"
 _FAINT = "#59636e"
-_WIDTH = 9.0
-_LABEL_WIDTH = 1.75
-_CASE_HEIGHT = 0.52
+_MIN_WIDTH = 9.0
+_MIN_PANEL_WIDTH = 3.3
+_LABEL_WIDTH = 1.5
+_BAR_HEIGHT = 0.235
 _TITLE_HEIGHT = 0.5
 _HEADING_HEIGHT = 0.5
 _LINE_HEIGHT = 0.19
 """The widths and heights above are in inches."""
+_CAPTION_CHARACTERS_PER_INCH = 14.5
 _STYLE: Any = {"font.size": 10, "text.color": _INK}
 
 
@@ -42,6 +44,7 @@ class Pair:
 
     `ours` and `theirs` are quartiles of tokens per second. `peer` says how the fastest peer differs from a plain server
     on our file. If two engines took part, `slower` has the quartiles of the other one's fastest server, by its name.
+    After `--tune` it has those of each engine both tuned and with its defaults, except for the fastest of all.
     """
 
     ours: Sequence[float]
@@ -62,20 +65,10 @@ class Panel:
     @classmethod
     def of(cls, result: Mapping[str, Any]) -> Panel:
         model = result["peer_models"][0] if result["target"] == "embedded" else Path(result["target"]).name
-        pairs = {}
-        for case, arms in result["raw"].items():
-            own = arms.get(OWN) or arms[OWN_ALONE]
-            best = result[f"peer_{case}"]
-            server, _, how = best.partition(" with ")
-            how = _without_common_start(how.removeprefix(model).removeprefix(", "), model)
-            slower = {
-                kind.engine: max(found, key=lambda rates: rates[1])
-                for kind in (LLAMA, IK)
-                if kind.server != server and (found := _rates_of(kind, arms))
-            }
-            engine = (LLAMA.engine if slower else "") if server == LLAMA.server else server
-            rates = three_quartiles(own["tok_s"]), three_quartiles(arms[best]["tok_s"])
-            pairs[case] = Pair(*rates, float(result[f"ratio_{case}"]), ", ".join(filter(None, (engine, how))), slower)
+        if "tuning" in result:
+            pairs = {case: _tuned_pair(result, case) for case in result["raw"]}
+        else:
+            pairs = {case: _untuned_pair(result, case, model) for case in result["raw"]}
         return cls(model, pairs, _method(result))
 
     def __post_init__(self) -> None:
@@ -90,8 +83,59 @@ class Panel:
                 raise ValueError(f"{case} lacks ascending quartiles, a ratio or a peer")
 
 
-def _rates_of(kind: Kind, arms: Mapping[str, Any]) -> list[Sequence[float]]:
-    return [three_quartiles(arm["tok_s"]) for name, arm in arms.items() if name.startswith(f"{kind.server} with ")]
+def _untuned_pair(result: Mapping[str, Any], case: str, model: str) -> Pair:
+    """Return the bars of dspark and of each engine's fastest server."""
+    arms = result["raw"][case]
+    best = result[f"peer_{case}"]
+    server, _, how = best.partition(" with ")
+    how = _without_common_start(how.removeprefix(model).removeprefix(", "), model)
+    slower = {
+        kind.engine: rates for kind in (LLAMA, IK) if kind.server != server and (rates := _fastest_rates(kind, arms))
+    }
+    engine = (LLAMA.engine if slower else "") if server == LLAMA.server else server
+    peer = ", ".join(filter(None, (engine, how)))
+    return Pair(_own_rates(arms), three_quartiles(arms[best]["tok_s"]), float(result[f"ratio_{case}"]), peer, slower)
+
+
+def _tuned_pair(result: Mapping[str, Any], case: str) -> Pair:
+    """Return the bars of dspark, and of each engine both tuned and with its defaults."""
+    arms = result["raw"][case]
+    bars = {
+        f"{kind.engine}, {label}": rates
+        for label in (TUNED, DEFAULTS)
+        for kind in (LLAMA, IK)
+        if (rates := _fastest_rates(kind, arms, label))
+    }
+    fastest, *slower = sorted(bars, key=lambda name: bars[name][1], reverse=True)
+    ratio = float(result[f"ratio_{case}"])
+    return Pair(_own_rates(arms), bars[fastest], ratio, fastest, {name: bars[name] for name in slower})
+
+
+def _own_rates(arms: Mapping[str, Any]) -> Sequence[float]:
+    return three_quartiles((arms.get(OWN) or arms[OWN_ALONE])["tok_s"])
+
+
+def _fastest_rates(kind: Kind, arms: Mapping[str, Any], name_ending: str = "") -> Sequence[float] | None:
+    """Return the quartiles of the engine's fastest server among those whose names end so, or None if there is none."""
+    rates = [
+        three_quartiles(arm["tok_s"])
+        for name, arm in arms.items()
+        if name.startswith(f"{kind.server} with ") and name.endswith(name_ending)
+    ]
+    return max(rates, key=lambda quartiles: quartiles[1], default=None)
+
+
+def merge_panels(panels: Sequence[Panel]) -> list[Panel]:
+    """Put the cases of runs with the same model and method into one panel, unless they have a case in common."""
+    merged: list[Panel] = []
+    for panel in panels:
+        previous = merged[-1] if merged else None
+        is_same_run = previous is not None and (previous.model, previous.method) == (panel.model, panel.method)
+        if previous is not None and is_same_run and previous.pairs.keys().isdisjoint(panel.pairs):
+            merged[-1] = replace(previous, pairs={**previous.pairs, **panel.pairs})
+        else:
+            merged.append(panel)
+    return merged
 
 
 def read(file: Path) -> list[Panel]:
@@ -115,30 +159,25 @@ def read(file: Path) -> list[Panel]:
 
 def write_figures(panels: Sequence[Panel], file: Path) -> None:
     """Save only the data that the plot shows, which is small enough to commit with it. Raises UserError."""
-    try:
-        file.write_text(json.dumps({"panels": [asdict(panel) for panel in panels]}, indent=1) + "\n", "utf-8")
-    except OSError as error:
-        raise UserError(f"--figures {file}: {error.strerror}") from None
+    plots.save_figures({"panels": [asdict(panel) for panel in panels]}, file)
 
 
 def draw(panels: Sequence[Panel], file: Path) -> None:
-    """Draw the panels into `file`, two in each row. Raises UserError."""
+    """Draw the panels into `file`, three in one row and otherwise two in each. Raises UserError."""
     import matplotlib
     from matplotlib.patches import Patch
 
-    columns = min(2, len(panels))
-    caption = _caption(panels)
+    columns = len(panels) if len(panels) <= 3 else 2
+    figure_width = max(_MIN_WIDTH, _LABEL_WIDTH + columns * _MIN_PANEL_WIDTH)
+    caption = _caption(panels, round(figure_width * _CAPTION_CHARACTERS_PER_INCH))
     rows = [panels[first : first + columns] for first in range(0, len(panels), columns)]
     names = [list(dict.fromkeys(case for panel in row for case in panel.pairs)) for row in rows]
-    heights = [
-        _CASE_HEIGHT * len(cases) * (1.45 if _has_three_bars(row) else 1)
-        for row, cases in zip(rows, names, strict=True)
-    ]
-    width = (_WIDTH - _LABEL_WIDTH) / columns
+    heights = [_BAR_HEIGHT * _bars_per_case(row) * len(cases) for row, cases in zip(rows, names, strict=True)]
+    width = (figure_width - _LABEL_WIDTH) / columns
     total = _HEADING_HEIGHT + len(rows) * _TITLE_HEIGHT + sum(heights) + _LINE_HEIGHT * (len(caption) + 1.5)
     longest = max(max(pair.ours[2], pair.theirs[2]) / pair.theirs[1] for one in panels for pair in one.pairs.values())
     with matplotlib.rc_context(_STYLE):
-        figure = plots.new_figure(_WIDTH, total, layout=None)
+        figure = plots.new_figure(figure_width, total, layout=None)
         inches = figure.dpi_scale_trans
         for number, panel in enumerate(panels):
             row, column = divmod(number, columns)
@@ -146,7 +185,7 @@ def draw(panels: Sequence[Panel], file: Path) -> None:
             height = heights[row]
             left = _LABEL_WIDTH + column * width
             bottom = total - _HEADING_HEIGHT - (row + 1) * _TITLE_HEIGHT - sum(heights[: row + 1])
-            axes = figure.add_axes((left / _WIDTH, bottom / total, (width - 0.25) / _WIDTH, height / total))
+            axes = figure.add_axes((left / figure_width, bottom / total, (width - 0.25) / figure_width, height / total))
             _draw_panel(axes, panel, cases, longest * (width - 0.25) / (width - 1.5))
             axes.set_yticks(range(len(cases)), [""] * len(cases) if column else [*map(_label, cases)], color=_INK)
         heading = f"Tokens per second, and the lead over {_rival(panels)}"
@@ -165,7 +204,7 @@ def _draw_panel(axes: Any, panel: Panel, cases: Sequence[str], limit: float) -> 
     for case, pair in panel.pairs.items():
         row = cases.index(case)
         bars = [(pair.ours, _OURS, ""), (pair.theirs, _THEIRS, pair.peer)]
-        bars += [(rates, _SLOWER, engine) for engine, rates in pair.slower.items()]
+        bars += [(rates, _THEIRS if name.endswith(TUNED) else _SLOWER, name) for name, rates in pair.slower.items()]
         step = 0.76 / len(bars)
         for number, (rates, color, note) in enumerate(bars):
             y = row - 0.38 + (number + 0.5) * step
@@ -178,8 +217,8 @@ def _draw_panel(axes: Any, panel: Panel, cases: Sequence[str], limit: float) -> 
         axes.text(limit, row - 0.38 + step / 2, ratio, ha="right", va="center", weight="bold")
 
 
-def _has_three_bars(panels: Sequence[Panel]) -> bool:
-    return any(pair.slower for panel in panels for pair in panel.pairs.values())
+def _bars_per_case(panels: Sequence[Panel]) -> int:
+    return max(2 + len(pair.slower) for panel in panels for pair in panel.pairs.values())
 
 
 def _rival(panels: Sequence[Panel]) -> str:
@@ -216,7 +255,7 @@ def _method(result: Mapping[str, Any]) -> str:
     )
 
 
-def _caption(panels: Sequence[Panel]) -> list[str]:
+def _caption(panels: Sequence[Panel], line_characters: int) -> list[str]:
     methods = list(dict.fromkeys(panel.method for panel in panels))
     if len(methods) > 1:
         methods = [f"{panel.model}: {panel.method}" for panel in panels]
@@ -224,4 +263,4 @@ def _caption(panels: Sequence[Panel]) -> list[str]:
         f"Time counts from sending the request. Bars are medians, scaled to {_rival(panels)}'s; whiskers span the "
         "middle half of the turns. A ratio is the median of those within each turn."
     )
-    return [line for text in (*methods, reading) for line in textwrap.wrap(text, 130)]
+    return [line for text in (*methods, reading) for line in textwrap.wrap(text, line_characters)]

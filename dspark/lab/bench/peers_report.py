@@ -13,6 +13,9 @@ OWN = "dspark"
 OWN_ALONE = "dspark, target alone"
 OWN_PREDICTED = "dspark with prediction"
 OWN_LENT = "dspark, target alone, with a lender"
+DEFAULTS = "defaults"
+TUNED = "tuned"
+"""With `--tune`, the name of each peer's server ends in one of these two."""
 ROUND_TRIPS = "round_trips"
 _LINE = "{:>9}{:>8}{:>10}{:>8}{:>16}  {}".format
 
@@ -71,6 +74,11 @@ def _add_case(
     for prefix, name in (("", own), ("peer_", best)):
         result |= {f"{prefix}{key}_{case}": arms[name][key] for key in ("tok_s", "ttft_ms")}
     result[f"peer_{case}"] = best
+    if with_defaults := [name for name in peers if name.endswith(f", {DEFAULTS}")]:
+        best_default = max(with_defaults, key=lambda name: _median(repetitions[name], "rate"))
+        over_defaults = ratios(repetitions[own], repetitions[best_default], "rate")
+        result[f"defaults_ratio_{case}"] = median(over_defaults)
+        quartiles[f"defaults_ratio_{case}"] = spread(over_defaults)
     if OWN_LENT in repetitions:
         result["ratio_lender"] = median(ratios(repetitions[OWN_LENT], repetitions[own], "rate"))
         quartiles["ratio_lender"] = spread(ratios(repetitions[OWN_LENT], repetitions[own], "rate"))
@@ -124,6 +132,8 @@ def as_table(result: Mapping[str, Any]) -> str:
             decode = shown(arm["decode_tok_s"], 1), shown(arm["decode_ratio"])
             trips = [f"{shown(arm[key])} {key.replace('_', ' ')}" for key in arm if key.startswith(ROUND_TRIPS)]
             lines.append(_LINE(*whole, *decode, shown(arm["ttft_ms"], 0), "; ".join([name, *trips])))
+        for name, search in result.get("tuning", {}).get(case, {}).items():
+            lines.append(f"  {name}: {search['chosen']}")
     if "link_ms" in result:
         lines.append(f"{result['rpc_layers']} layers lay on half of the cores, {result['link_ms']:g} ms away")
     if result.get("link_mbit"):

@@ -10,29 +10,38 @@ from typing import Annotated
 import typer
 
 from dspark.app.options.common import Json
+from dspark.errors import UserError
 from dspark.lab.commands.bench import repetitions_option
 from dspark.lab.commands.serving_bench import progress
+from dspark.reports import plots
 
 
 def bench_long_context(
     model: Annotated[Path, typer.Option(help="The .gguf file of both servers.")],
-    llama_server: Annotated[str, typer.Option(help="llama.cpp's llama-server, built for this CPU.")],
+    llama_server: Annotated[str | None, typer.Option(help="llama.cpp's llama-server, built for this CPU.")] = None,
+    ik_server: Annotated[str | None, typer.Option(help="ik_llama.cpp's llama-server, to run in its place.")] = None,
     short: Annotated[int, typer.Option(min=1, help="The tokens of the short prompt.")] = 256,
     prefill: Annotated[int, typer.Option(min=1, help="The tokens of each prompt whose prefill is measured.")] = 4000,
     long: Annotated[int, typer.Option(min=2, help="The tokens of the long prompt.")] = 16_000,
     max_tokens: Annotated[int, typer.Option(min=2, help="The tokens of each answer.")] = 32,
     repetitions: Annotated[int, repetitions_option("How often to measure decoding; the result is the median.")] = 5,
     prefill_turns: Annotated[int, typer.Option(min=1, help="How often to measure the prefill.")] = 3,
-    peer_args: Annotated[str, typer.Option(help="More options for llama.cpp, in one string.")] = "",
+    peer_args: Annotated[str, typer.Option(help="More options for the peer, in one string.")] = "",
     serve_args: Annotated[str, typer.Option(help="More options for `dspark serve`, in one string.")] = "",
+    plot: Annotated[Path | None, typer.Option(help="Also draw the result into this .svg or .png file.")] = None,
     as_json: Json = False,
 ) -> None:
-    """Compare `dspark serve` with llama.cpp from a short context to a long one: decoding, prefill and memory."""
-    from dspark.lab.bench import long_context
-    from dspark.lab.bench.llama_servers import LLAMA, Peer
+    """Compare `dspark serve` with a peer from a short context to a long one: decoding, prefill and memory."""
+    from dspark.lab.bench import long_context, long_context_plot
+    from dspark.lab.bench.llama_servers import IK, LLAMA, Peer
     from dspark.process.topology import default_threads
 
-    peer = Peer.of(LLAMA, llama_server, peer_args, (), None)
+    if (llama_server is None) == (ik_server is None):
+        raise UserError(f"name one server to compare with: give either {LLAMA.option} or {IK.option}")
+    if plot:
+        plots.check_output(plot, "--plot")
+    kind, program = (LLAMA, llama_server) if ik_server is None else (IK, ik_server)
+    peer = Peer.of(kind, program, peer_args, (), None)
     assert peer is not None
     options = long_context.LongContextOptions(
         peer,
@@ -48,3 +57,5 @@ def bench_long_context(
     )
     result = long_context.run(options, progress)
     typer.echo(json.dumps(result, indent=1) if as_json else long_context.as_table(result))
+    if plot:
+        long_context_plot.draw(long_context_plot.figures_of(result), plot)

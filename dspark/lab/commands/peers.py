@@ -21,6 +21,9 @@ _PeerModels = Annotated[
 _PeerDraftModel = Annotated[
     Path | None, typer.Option(help="A draft model's GGUF. The peers are then also tried with it, and with n-grams.")
 ]
+_IkDraftModel = Annotated[
+    Path | None, typer.Option(help="The draft model's GGUF for ik_llama.cpp, if it needs another than llama.cpp.")
+]
 _PeerSpec = Annotated[
     list[str] | None,
     typer.Option(
@@ -31,6 +34,14 @@ _PeerSpec = Annotated[
 _IkSpec = Annotated[
     list[str] | None,
     typer.Option(help="As --peer-spec, for ik_llama.cpp and in its words, such as ngram-simple:n_max=8."),
+]
+_Tune = Annotated[
+    bool,
+    typer.Option(
+        "--tune",
+        help="Search for each peer's fastest drafts and settings in each case, and show it both tuned and with its "
+        "defaults.",
+    ),
 ]
 _Starts = Annotated[
     int,
@@ -58,8 +69,10 @@ def peers(
     model: Annotated[str, typer.Option(help="The model of all servers: 'embedded', or a .gguf file.")] = "embedded",
     peer_model: _PeerModels = None,
     peer_draft_model: _PeerDraftModel = None,
+    ik_draft_model: _IkDraftModel = None,
     peer_spec: _PeerSpec = None,
     ik_spec: _IkSpec = None,
+    tune: _Tune = False,
     speculative: Speculative = DEFAULT_SPECULATIVE,
     repetitions: Annotated[int, repetitions_option("How often to measure each case; the result is the median.")] = 8,
     starts: _Starts = 0,
@@ -92,9 +105,10 @@ def peers(
 
     if plot:
         plots.check_output(plot, "--plot")
-    given = ((LLAMA, llama_server, peer_args, peer_spec or ()), (IK, ik_server, ik_args, ik_spec or ()))
+    llama = Peer.of(LLAMA, llama_server, peer_args, peer_spec or (), peer_draft_model)
+    ik = Peer.of(IK, ik_server, ik_args, ik_spec or (), ik_draft_model or peer_draft_model)
     options = peers_benchmark.PeersOptions(
-        [peer for words in given if (peer := Peer.of(*words, peer_draft_model))],
+        [peer for peer in (llama, ik) if peer is not None],
         model,
         peers_benchmark.peer_files(model, peer_model or ()),
         speculative,
@@ -107,6 +121,7 @@ def peers(
         serve_arguments=shlex.split(serve_args),
         starts=starts,
         spreading=Spreading.of(rpc_server, rpc_layers, link_ms, link_mbit),
+        tune=tune,
     )
     result = peers_benchmark.run(options, progress)
     typer.echo(json.dumps(result, indent=1) if as_json else peers_report.as_table(result))
@@ -124,17 +139,19 @@ def plot(
         typer.Option(help="Also write the picture's figures to this JSON file, from which it can be redrawn."),
     ] = None,
 ) -> None:
-    """Draw saved results of `dspark bench peers` into one picture, with a panel for each.
+    """Draw saved results of `dspark bench peers` into one picture, with a panel for each model.
 
-    One result of `dspark bench spec` becomes a plot of tokens per step against its cases behind_TOKENS.
+    One result of `dspark bench spec` becomes a plot of tokens per step against its cases behind_TOKENS, and one of
+    `dspark bench long-context` a plot of speed against the context's length.
     """
-    from dspark.lab.bench import history_plot, peers_plot
+    from dspark.lab.bench import history_plot, long_context_plot, peers_plot
 
     plots.check_output(output, "--output")
-    if len(results) == 1 and (curves := history_plot.figures_in(results[0])):
-        history_plot.draw(curves, output, figures)
-        return
-    panels = [panel for file in results for panel in peers_plot.read(file)]
+    for curve_plot in (long_context_plot, history_plot) if len(results) == 1 else ():
+        if curves := curve_plot.figures_in(results[0]):
+            curve_plot.draw(curves, output, figures)
+            return
+    panels = peers_plot.merge_panels([panel for file in results for panel in peers_plot.read(file)])
     peers_plot.draw(panels, output)
     if figures:
         peers_plot.write_figures(panels, figures)

@@ -1,12 +1,15 @@
 """`dspark bench long-context`: its prompts, its arithmetic, and a short run against a mock of llama-server."""
 
 import json
+import re
 from dataclasses import replace
 
 import pytest
+from typer.testing import CliRunner
 
+from dspark.app.cli import app
 from dspark.errors import UserError
-from dspark.lab.bench import long_context
+from dspark.lab.bench import long_context, long_context_plot
 from dspark.lab.bench.llama_servers import LLAMA, Peer
 from dspark.lab.bench.record import Repetition
 from dspark.lab.bench.streamed_completions import Answer
@@ -33,14 +36,44 @@ def options(tmp_path):
 
 def test_fresh_prompts_share_nothing_and_the_long_one_grows_from_the_last(options):
     prompts = long_context._Excerpts(range(1000, 1400), options)
-    short, prefill, extension, long = (
-        [prompts.requests(case, repetition)[0].tokens for repetition in range(count)]
+    sent = [
+        prompts.requests(case, repetition)[0].tokens
         for case, count in prompts.plan().items()
-    )
-    assert [len(tokens) for tokens in (*short, *prefill, *extension, *long)] == [20, 20, 200, 200, 400, 500, 500, 500]
-    assert len({tokens[0] for tokens in (*short, *prefill)}) == 4
-    assert all(tokens[:499] == extension[-1][: min(499, len(tokens))] for tokens in (prefill[-1], *extension, *long))
-    assert long[0][-1] != long[1][-1]
+        for repetition in range(count)
+    ]
+    assert [len(tokens) for tokens in sent] == [20, 20, 200, 200, 200, 200, 400, 400, 400, 500, 500, 500]
+    assert len({tokens[0] for tokens in sent[:4]}) == 4
+    assert all(tokens[:-1] == sent[-1][: len(tokens) - 1] for tokens in sent[3:])
+    assert sent[-2][-1] != sent[-1][-1]
+
+
+def test_the_plot_shows_each_length_and_can_be_redrawn_from_its_figures(options, tmp_path):
+    def repetitions(case, count, slowness):
+        cached_tokens = case.prefill - 100
+        answer = Answer(slowness, slowness, case.prefill, 1, cached_tokens)
+        return [Repetition(0, slowness, 4000 / case.prefill / slowness, answers=[answer])] * count
+
+    prompts = long_context._Excerpts(range(1000, 1400), options)
+    measured = {
+        case: {"dspark": repetitions(case, count, 1), "ik_llama.cpp": repetitions(case, count, 4)}
+        for case, count in prompts.plan().items()
+    }
+    rows = long_context._summarize_cases(prompts, measured)
+    assert list(rows) == ["decoding after 20", "prefill of 200", "prefill on to 500", "decoding after 500"]
+    assert rows["prefill on to 500"]["cached_tokens"]["dspark"] == [300, 400]
+    facts = {"model": "m.gguf", "peer": "ik_llama.cpp", "peer_version": "", "version": "1", "serve_arguments": []}
+    result = facts | {"cores": 2, "processor": "Z80", "curves": long_context._curves(prompts, measured)}
+    (tmp_path / "result.json").write_text(json.dumps(result), "utf-16")
+    for source, picture in (("result.json", "one.svg"), ("figures.json", "two.svg")):
+        files = [tmp_path / source, "--output", tmp_path / picture, "--figures", tmp_path / "figures.json"]
+        CliRunner().invoke(app, ["bench", "plot", *map(str, files)], catch_exceptions=False)
+    picture = (tmp_path / "one.svg").read_text("utf-8")
+    assert picture == (tmp_path / "two.svg").read_text("utf-8")
+    texts = re.findall(r"<!-- (.*?) -->", picture)
+    assert {"m.gguf", "ik_llama.cpp", "200", "20", "10.0", "8.0", "50", "5.0", "2.5", "2.0", "25"} <= set(texts)
+    (tmp_path / "result.json").write_text(json.dumps(result | {"curves": {"decoding": []}}))
+    with pytest.raises(UserError, match=r"result\.json is not what"):
+        long_context_plot.figures_in(tmp_path / "result.json")
 
 
 def test_cached_tokens_do_not_count_as_prefill():

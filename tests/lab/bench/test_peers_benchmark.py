@@ -210,7 +210,7 @@ def test_the_peer_s_ways_to_speculate(gguf: Path) -> None:
 
 
 def test_ik_speculates_with_one_slot_and_for_one_request(gguf: Path) -> None:
-    servers = Peer(IK, "ik", modes=peer_modes(IK, ["ngram-mod"], None)).servers(gguf, 1, CAPACITY, alone=False)
+    servers = Peer(IK, "ik", modes=peer_modes(IK, ["ngram-mod"], None)).servers(gguf, 1, CAPACITY, in_huge_pages=False)
     assert [server.child.command[server.child.command.index("-np") + 1] for server in servers] == ["2", "2", "1", "1"]
     peers = [[arm.server for arm in peers_benchmark._arms(CASES[n], servers[0], servers)[1:-1]] for n in (0, 2)]
     assert peers == [servers, servers[:2]]
