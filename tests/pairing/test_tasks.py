@@ -144,7 +144,9 @@ def assert_matches(two, worker):
     """HELLO is the verifier's, and no tensor that the worker reads is a hole."""
     spec, outline, whole = two.pair.drafter.config, two.pair.outline, "--digest-whole-files" in worker
     target, drafter = worker["--target"], worker["--drafter"]
-    settings = WorkerSettings("tcp://127.0.0.1:1", target, drafter, max_context=64, slots=1, digest_whole_files=whole)
+    settings = WorkerSettings(
+        "tcp://127.0.0.1:1", target, Path(drafter), max_context=64, slots=1, digest_whole_files=whole
+    )
     wanted = spec.compatibility(outline, tokenizer_hash(outline.tokenizer()))
     settings = replace(settings, draft_turns=tuple(json.loads(worker["--draft-turns"])))
     assert build(replace(settings, dtype="packed")).parameters.compatibility == wanted

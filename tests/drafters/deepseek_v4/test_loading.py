@@ -57,6 +57,7 @@ def model(tmp_path_factory):
 
 
 def settings(target, drafter=None, **others):
+    drafter = None if drafter is None else Path(drafter)
     return WorkerSettings("tcp://127.0.0.1:1", str(target), drafter, slots=1, **others)
 
 

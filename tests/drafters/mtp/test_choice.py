@@ -1,6 +1,7 @@
 """Where an MTP head is found, what is downloaded of its model, and what is refused."""
 
 import json
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -39,6 +40,7 @@ def chosen(target, config="{}", **how):
 
 
 def of_worker(target, drafter=None, **settings):
+    drafter = None if drafter is None else Path(drafter)
     return server.find_drafter(server.WorkerSettings("tcp://127.0.0.1:0", str(target), drafter, **settings))
 
 

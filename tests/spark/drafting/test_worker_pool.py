@@ -4,6 +4,7 @@ import ctypes
 import mmap
 import random
 from dataclasses import replace
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
@@ -26,9 +27,9 @@ def served(request, monkeypatch):
     """Gives a rig whose worker is built as `dspark worker` builds it, and that worker's cache."""
     parts = request.getfixturevalue(request.param)
     parts = replace(parts, drafter=replace(parts.drafter, config=with_draft_window(parts.drafter.config, 0)))
-    where = str(parts.drafter.directory)
+    where = Path(parts.drafter.directory)
     target = {"block": "packed_pair", "model": "sibling_pair"}.get(request.param)
-    target = str(request.getfixturevalue(target).target) if target else where.removeprefix("mtp:")
+    target = str(request.getfixturevalue(target).target) if target else str(where).removeprefix("mtp:")
     caches, make = [], PackedCache.__init__
     monkeypatch.setattr(PackedCache, "__init__", lambda self, *a, **k: caches.append(self) or make(self, *a, **k))
     monkeypatch.setattr(server, "STEP_TOKENS", 0)
