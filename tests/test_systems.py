@@ -22,6 +22,7 @@ OF_ONE_SYSTEM = re.compile(
     | \bselect\.(poll|epoll|POLL\w+)\b | \bsocket\.(AF_UNIX|SO_REUSE\w+|MSG_DONTWAIT)\b | \.(sendmsg|recvmsg|madvise)\(
     | \bmmap\.(MA[PD]\w+|PROT_\w+|mmap\(-1) | \bCDLL\(None | \bWinDLL\b | \.st_[ug]id\b
     | \b(start_new_session|process_group|pass_fds|preexec_fn|creationflags)=
+    | \bstr\([\w.]*\blocation\)  # a drafter's may be a name on the hub, whose slash must stay
     | \bstr\([\w.]+\.relative_to\([\w.]+\)\) | \.read_text\(\)  # names and texts that Windows would spell otherwise
     """,
     re.VERBOSE | re.MULTILINE,

@@ -167,7 +167,7 @@ def read(where: str, target: DecoderConfig | TargetSizes) -> ModelSpec:
 
 
 def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafter:
-    engine = _choose_engine(open_target(str(location)), loading.options)
+    engine = _choose_engine(open_target(location.as_posix()), loading.options)
     description = engine.description
     capacity = _slot_capacity(engine, loading)
     with _as_drafter(location):
@@ -212,12 +212,12 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
 
 
 def sizes(location: Path) -> DecoderConfig:
-    return open_target(str(location)).config
+    return open_target(location.as_posix()).config
 
 
 def follow(location: Path, target: TargetOutline, loading: LoadSettings) -> None:
     assert loading.group is not None
-    engine = _choose_engine(open_target(str(location)), loading.options)
+    engine = _choose_engine(open_target(location.as_posix()), loading.options)
     ShardedModel(loading.group, _load_model(engine, loading), engine.description.vocab_size).follow()
 
 

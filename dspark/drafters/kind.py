@@ -46,7 +46,10 @@ class DrafterSpec(Protocol):
 
     @property
     def location(self) -> Path:
-        """The value of `--drafter` that makes a worker load it."""
+        """The value of `--drafter` that makes a worker load it.
+
+        It may be a name on the hub. So its text is `as_posix()`, which keeps the slash on Windows.
+        """
 
     @property
     def vocab_size(self) -> int:

@@ -180,14 +180,14 @@ def _find_default_drafter(
     head = _find_mtp_head(target_name, target, reporter.say, revision, chosen_separately=chosen_separately)
     if head is not None:
         reporter.announce(f"the MTP head in the target's {head.place}")
-        return str(head.location), head
+        return head.location.as_posix(), head
 
     # 4. A drafter on llama.cpp. A separately started peer may be of an earlier release, or lack llama.cpp.
     if not without_workers and not chosen_separately:
         graph = _find_llama_cpp_drafter(target_name, target, reporter.say, revision, target_engine)
         if graph is not None:
             reporter.announce(f"the {graph.words}")
-            return str(graph.location), graph
+            return graph.location.as_posix(), graph
 
     # 5. A small draft model.
     *preferred, last_resort = _list_draft_models(target, reporter.option, only_sibling=without_workers)

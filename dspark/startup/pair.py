@@ -160,7 +160,7 @@ def _place_drafter(
     elif may_use_llama and isinstance(spec, MtpSpec):
         try:
             llama_spec = replace(
-                on_llama_cpp.read(str(spec.location), engine.description), draft_window=spec.draft_window
+                on_llama_cpp.read(spec.location.as_posix(), engine.description), draft_window=spec.draft_window
             )
             return llama_spec.colocate_with(engine) if may_share_process else llama_spec
         except NoHeadError:

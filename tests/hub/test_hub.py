@@ -2,9 +2,11 @@
 
 import hashlib
 import json
+from pathlib import PureWindowsPath
 
 import pytest
 
+from dspark.drafters import draft_model
 from dspark.hub import hub_api
 from dspark.hub.hub import locate, locate_drafter
 from dspark.hub.hub_cache import cached_snapshot
@@ -40,6 +42,10 @@ def test_a_drafter_is_downloaded_once(hub, tiny_pair, tmp_path, monkeypatch):
     assert locate_drafter("org/Tiny").download().is_dir()
     assert not locate_drafter("original/checkpoint").download().exists()
     assert hub.asked == []
+
+
+def test_a_draft_model_keeps_its_name_in_a_path_of_windows(hub):
+    assert draft_model.sizes(PureWindowsPath("org/Tiny")) == open_target("org/Tiny").config
 
 
 def test_a_drafters_phrases_come_with_it(hub, tiny_pair):

@@ -95,6 +95,16 @@ def test_serve_answers_and_keeps_its_files_across_ctrl_c_and_its_children_end_wi
         wait_until(lambda: not server.family())
 
 
+def test_a_worker_finds_a_draft_model_by_its_name_on_the_hub(wine, pair, hub):  # noqa: F811
+    hub.files = {file.name: file.read_bytes() for file in pair.target.iterdir()}
+    places = {"HF_HOME": wine.path(wine.home / "drafts"), "HF_ENDPOINT": hub.endpoint}
+    drafting = ("--drafter", "org/Tiny", "--fixed-depth", "--draft-deadline-ms", "60000")
+    with wine.started(*DSPARK, "serve", pair.target, *MACHINE, "--port", "0", *drafting, **places) as server:
+        with client_of(server.wait_for(r"^ready: (\S+)")) as client:
+            assert greedy(client)
+        assert server.ctrl_c() == 0
+
+
 def test_a_model_is_downloaded_served_and_leaves_no_temporary_files(wine, pair, hub):  # noqa: F811
     hub.files = {file.name: file.read_bytes() for file in pair.target.iterdir()}
     places = {"HF_HOME": wine.path(wine.home / "кэш"), "HF_ENDPOINT": hub.endpoint}

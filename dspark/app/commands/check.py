@@ -85,5 +85,5 @@ def _expected(target: str, drafter: str | None, digest_whole_files: bool) -> tup
         SpeculativeConfig(model=drafter or default_drafter(target, "--drafter ORG/NAME")), target, source.config
     )
     assert found is not None
-    names = ModelNames(source.name, str(found.directory))
+    names = ModelNames(source.name, found.directory.as_posix())
     return found.config.compatibility(source, tokenizer_hash(source.tokenizer())), names

@@ -297,10 +297,11 @@ def worker(
     http: WorkerHttp,
     model: ModelName = None,
     drafter: Annotated[
-        Path | None,
+        str | None,
         typer.Option(
+            metavar="PATH",
             help="A DSpark or DFlash checkpoint, a drafter's GGUF, a small model with any tokenizer, or mtp:MODEL for "
-            "a model's MTP head. By default dspark chooses."
+            "a model's MTP head. By default dspark chooses.",
         ),
     ] = None,
     listen: Annotated[
@@ -317,6 +318,8 @@ def worker(
 
     Give it the same --target as the verifiers.
     """
+    from dspark.hub import hub
+
     place = placement.place(ranks)
     logs.start(place.name("worker"))
     options = place.share_of(_read_model_options(context, parsed, model, is_worker=True))
@@ -324,8 +327,9 @@ def worker(
     if parent_pid is None and place.rank == 0:
         unused_gpu.mention(options)
     rank_link = link if place.rank == 0 else Link()  # only rank 0 talks to verifiers, so only its host needs the keys
+    location = Path(hub.canonical_name(drafter)) if drafter else None  # a path would lose a slash of `https://`
     settings = worker_setup.worker_settings(
-        options, drafting, rank_link, http, drafter, completed(listen), parent_pid, remembering
+        options, drafting, rank_link, http, location, completed(listen), parent_pid, remembering
     )
     if draft_turns is not None:
         settings = replace(settings, draft_turns=tuple(json.loads(draft_turns)))

@@ -83,7 +83,7 @@ def _describe_plan(pair: Pair, plan: Plan, has_gpu: bool) -> dict[str, object]:
         "slots": plan.slots,
         "tokens of all slots": plan.kv_pool_tokens,
         "cache": "int8" if plan.has_int8_kv_cache else unquantised_dtype,
-        "drafter": str(pair.drafter.directory) if pair.drafter else "copies",
+        "drafter": pair.drafter.directory.as_posix() if pair.drafter else "copies",
         **images,
         "GiB of the host": round(plan.peak_usage.host_bytes / GIB, 1),
         "GiB of the GPU": round(plan.peak_usage.gpu_bytes / GIB, 1),

@@ -164,7 +164,7 @@ class Demands:
             elif isinstance(found.config, GraphSpec) and (self.kind != WORKER or self.ranks == 1):
                 found.config.check_runs_in_worker()
             elif self.kind == WORKER:
-                check_ranks(kind_of(str(found.directory)).sizes(found.directory), self.ranks)
+                check_ranks(kind_of(found.directory.as_posix()).sizes(found.directory), self.ranks)
 
 
 def check_here(cluster: Cluster, service: Service) -> list[str]:

@@ -114,7 +114,7 @@ def run_worker(place: RankPlacement, options: ModelOptions, secret_file: Path | 
     words = [
         *binding.arguments(process_setup.pin_runtime(options), without=ModelOptions.TARGET_ONLY),
         "--drafter",
-        str(spec.location),
+        spec.location.as_posix(),
     ]
     words += ["--draft-block-size", str(settings.draft_block_size)] if settings.draft_block_size else []
     words += ["--draft-reach", str(settings.draft_reach)] if settings.draft_reach is not None else []

@@ -64,7 +64,7 @@ def local_workers(
         remembering or Remembering(),
         without=ModelOptions.TARGET_ONLY + ModelOptions.DRAFT_ONLY,
     )
-    arguments += ["--drafter", str(pair.drafter.directory), *logs.child_arguments()]
+    arguments += ["--drafter", pair.drafter.directory.as_posix(), *logs.child_arguments()]
 
     def relay(line: str) -> None:
         # The verifier reports when the drafter is ready. The worker's private address would mean nothing to a user.
@@ -98,7 +98,7 @@ def _check_loadable(drafter: ResolvedDrafter, options: ModelOptions) -> None:
     if isinstance(drafter.config, ModelSpec):
         drafter.config.engine(process_setup.draft_engine_options(options))
     elif not isinstance(drafter.config, GraphSpec):
-        kind_of(str(drafter.directory)).sizes(drafter.directory)
+        kind_of(drafter.directory.as_posix()).sizes(drafter.directory)
 
 
 def drafting_for(pair: Pair, drafting: Drafting) -> Drafting:

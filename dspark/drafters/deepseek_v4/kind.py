@@ -120,7 +120,7 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
 
 def sizes(location: Path) -> V4Config:
     """Downloads and checks the weights too: whoever asks is about to start processes that have a deadline to load."""
-    checkpoint = _checkpoint(str(location))
+    checkpoint = _checkpoint(location.as_posix())
     checkpoint.tensors()
     return checkpoint.config
 
@@ -144,7 +144,7 @@ def _checkpoint(where: str) -> V4Checkpoint:
 
 def _network(location: Path, target: TargetOutline, loading: LoadSettings) -> tuple[V4Network, V4Config]:
     """This rank's part, and the sizes of the whole."""
-    checkpoint = _checkpoint(str(location))
+    checkpoint = _checkpoint(location.as_posix())
     stored = checkpoint.with_embedding(target)
     if checkpoint.config.design is V41:
         logger.info("%s", releases.described(checkpoint.paths()))

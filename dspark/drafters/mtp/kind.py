@@ -67,7 +67,7 @@ class MtpSpec:
         """Do nothing, because a verifier needs only the head's digest."""
 
     def needs(self, target: TargetOutline) -> RequiredTensors:
-        return needs_of(_head(str(self.location), in_parts=not target.digest_whole_files), target)
+        return needs_of(_head(self.location.as_posix(), in_parts=not target.digest_whole_files), target)
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         """Return the identity for HELLO. Shortlists are private to the worker, so the token map covers all tokens."""
@@ -75,7 +75,7 @@ class MtpSpec:
         return Compatibility(
             vocab_size=self.vocab_size,
             token_map_hash=token_map_hash(np.arange(self.vocab_size)),
-            draft_identity=_head(str(self.location), in_parts=False).identity(True) if whole else self.digest,
+            draft_identity=_head(self.location.as_posix(), in_parts=False).identity(True) if whole else self.digest,
             target_identity=target.identity(),
             tokenizer_hash=tokenizer_hash,
             tap_layers=self.target_layer_ids,
@@ -110,7 +110,7 @@ def read(where: str, target: DecoderConfig | TargetSizes) -> MtpSpec:
 def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafter:
     if loading.group is not None:
         raise ModelConfigError(ONE_RANK)
-    head = _head(str(location))
+    head = _head(location.as_posix())
     capacity = min(loading.length + MAX_DEPTH, head.config.max_context)
     loaded = network.load(head.config, with_shared_matrices(head, target), loading.options, capacity)
     stop_below = STOP_BELOW if loading.stop_below is None else loading.stop_below
@@ -118,7 +118,7 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
 
 
 def sizes(location: Path) -> DecoderConfig:
-    return _head(str(location)).config
+    return _head(location.as_posix()).config
 
 
 def follow(location: Path, target: TargetOutline, loading: LoadSettings) -> None:

@@ -139,7 +139,7 @@ class GraphSpec:
         whole = target.digest_whole_files
         located = self.found.located
         is_partial = whole and self.found.model is not None
-        file = finding.find(str(self.location), in_parts=False).file if is_partial else self.graph.file
+        file = finding.find(self.location.as_posix(), in_parts=False).file if is_partial else self.graph.file
         return Compatibility(
             vocab_size=self.vocab_size,
             token_map_hash=token_map_hash(np.arange(self.vocab_size)),
@@ -196,13 +196,13 @@ def read(where: str, target: DecoderConfig | TargetSizes) -> GraphSpec:
 def load(location: Path, target: TargetOutline, wanted: LoadSettings) -> Drafter:
     if wanted.group is not None:
         sizes(location)
-    spec = read(str(location), target.config)
+    spec = read(location.as_posix(), target.config)
     if wanted.beside is None:
         spec.check_runs_in_worker()
     _require_library(spec)
     if spec.found.located is not None:
         spec.download()
-        spec = read(str(location), target.config)
+        spec = read(location.as_posix(), target.config)
     if spec.found.model is not None:
         spec.found.model.fetch(tuple(spec.graph.tensor_bytes()))
     return loading.load(spec.graph, target, wanted)

@@ -1,6 +1,7 @@
 """Qwen4's MTP head, whose taps are four residual streams: its logits, its files, and drafts behind the wire."""
 
 import shutil
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -113,7 +114,7 @@ def test_swapped_halves_of_the_join_would_show(checkpoint, tmp_path):
 def test_from_a_gguf_the_logits_are_those_of_llama_cpp(with_llama_cpp, tmp_path):
     file = qwen4_head.write_gguf(tmp_path)
     loading = LoadSettings("cpu", "fp32", 1, 128, 1, stop_below=0.0)
-    theirs = on_llama_cpp.load(mtp.name_of(str(file)), open_outline(str(file)), loading)
+    theirs = on_llama_cpp.load(Path(mtp.name_of(str(file))), open_outline(str(file)), loading)
     # llama.cpp's head has one more position at the start: the first token, with a hidden state of zeros.
     taps = np.concatenate([np.zeros_like(TAP_BITS[:1]), TAP_BITS])
     ours = drafted_logits(load(file), 0, [start + 1 for start in ROUND_STARTS], taps, [TOKENS[0], *TOKENS])

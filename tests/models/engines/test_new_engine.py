@@ -10,6 +10,7 @@ import sys
 import urllib.request
 from contextlib import contextmanager
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -218,7 +219,7 @@ def test_a_draft_model_is_never_taken_back_too_far(reciter):
 
 def test_a_draft_model_drafts_no_more_than_it_can_take_back(reciter):
     target = standalone.open_pair(ModelOptions(reciter, dtype="packed"), "{}").outline
-    drafter = draft_model.load(reciter, target, LoadSettings("cpu", "packed", 1, 64))
+    drafter = draft_model.load(Path(reciter), target, LoadSettings("cpu", "packed", 1, 64))
     drafter.open(0, None)
     chain = Chain(0, 8, DraftPolicy(0, 1, Lane.RATIO), [0])
     drafter.begin([chain])
