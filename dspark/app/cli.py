@@ -1,7 +1,7 @@
 """The `dspark` command: its groups, and where each command is.
 
 Nothing heavy is imported before a command runs: `--help` answers at once, and a role is imported after the OpenMP
-settings that it needs are in place (see `roles`).
+settings that it needs are in place (see `dspark.app.serving.process_setup`).
 """
 
 from __future__ import annotations
@@ -189,7 +189,8 @@ def main(transport: Transport | None = None) -> None:
             explain_out_of_memory(),
             packages.explain_missing_torch("this command, as it is given,"),
         ):
-            app(obj=transport)
+            # On Windows, typer would expand `*`, `$NAME` and `%NAME%` even in a quoted question or API key.
+            app(obj=transport, windows_expand_args=False)
     except (UserError, GroupBrokenError) as error:
         if venv and packages.NEEDS_TORCH in str(error):  # by its text, which may be a worker's
             _restart_with_torch(venv, variables)

@@ -1,12 +1,17 @@
 """Values as people type them: they arrive unchanged, or are refused in one line before anything is loaded."""
 
+import os
+import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+import typer
 from typer.testing import CliRunner
 
 from dspark.app import cli
 from dspark.app.serving import cores, groups
+from dspark.errors import UserError
 
 
 @pytest.fixture(autouse=True)
@@ -33,3 +38,30 @@ def dspark(*words):
 def test_a_worker_takes_the_address_of_its_drafter_as_serve_does(workers):
     dspark("worker", "--drafter", "https://huggingface.co/org/Tiny")
     assert [settings.drafter for _, settings in workers] == [Path("org/Tiny")]
+
+
+def test_windows_expands_nothing_in_a_question_or_an_origin(monkeypatch, tmp_path):
+    seen = []
+    app = typer.Typer()
+
+    @app.command()
+    def echo(words: list[str]):
+        seen.extend(words)
+
+    (tmp_path / "file").touch()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(cli, "app", app)
+    monkeypatch.setattr(cli.interrupts, "ignore", lambda: None)
+    monkeypatch.setattr(cli.streams, "prepare", lambda: None)
+    monkeypatch.setattr(typer.core, "os", SimpleNamespace(**{**vars(os), "name": "nt"}))
+    monkeypatch.setattr(sys, "argv", ["dspark", "*", "What is in $PATH?"])
+    with pytest.raises(SystemExit):
+        cli.main()
+    assert seen == ["*", "What is in $PATH?"]
+
+
+def test_a_tilde_that_no_shell_has_expanded_is_the_home(monkeypatch, tmp_path, workers):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "worker.yaml").write_text("slots: 3")
+    dspark("worker", "--config=~/worker.yaml", "--answers-folder=~/answers")
+    assert [(settings.slots, settings.answers_folder) for _, settings in workers] == [(3, tmp_path / "answers")]

@@ -122,7 +122,7 @@ def _read_config(context: typer.Context, path: Path | None) -> Path | None:
     if path is not None:
         from dspark.app.options import config_file
 
-        context.default_map = file_defaults(context, config_file.read(path, "--config"))
+        context.default_map = file_defaults(context, config_file.read(command_line.expand_home(path), "--config"))
     return path
 
 

@@ -5,8 +5,10 @@ The parser knows no aliases, and would read llama.cpp's `-ngl` as `-n -g -l`.
 
 from __future__ import annotations
 
+import os
 import re
 from itertools import islice
+from pathlib import Path
 from typing import Any
 
 from dspark.app.options import aliases
@@ -53,6 +55,16 @@ def resolve_aliases(context: Any, words: list[str]) -> list[str]:
         if canonical in options and not equals and not options[canonical].is_flag:
             result += islice(remaining, options[canonical].nargs)  # a value may look like a flag
     return result
+
+
+def expand_home(value: Any) -> Any:
+    """Return a parsed value with `~` expanded in its paths.
+
+    No shell does that in `--option=~/file`, on Windows, or for a keyword of the Python API.
+    """
+    if isinstance(value, list | tuple):
+        return type(value)(map(expand_home, value))
+    return Path(os.path.expanduser(value)) if isinstance(value, Path) else value
 
 
 def hint(context: Any, flag: str) -> str | None:

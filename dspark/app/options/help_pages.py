@@ -91,7 +91,9 @@ class Command(TyperCommand):
         args = command_line.resolve_aliases(ctx, args)
         ctx.meta[ARGUMENTS] = list(args)
         ctx.meta[HELP_ALL] = HELP_ALL in args
-        return super().parse_args(ctx, args)
+        remaining = super().parse_args(ctx, args)
+        ctx.params = {name: command_line.expand_home(value) for name, value in ctx.params.items()}
+        return remaining
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         self.format_usage(ctx, formatter)

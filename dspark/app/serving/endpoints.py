@@ -6,7 +6,6 @@ import errno
 import ipaddress
 import json
 import re
-import shlex
 import shutil
 import socket
 import sys
@@ -23,7 +22,7 @@ from dspark.app.options.common import DEFAULT_URL
 from dspark.app.options.settings import Http
 from dspark.app.serving import default_pair, ports
 from dspark.errors import UserError
-from dspark.process import certificates, device_health, garbage
+from dspark.process import certificates, device_health, garbage, packages
 from dspark.process.api_keys import check_api_key, read_api_keys
 from dspark.process.origins import origin_pattern
 from dspark_proto.transports.endpoint import is_local
@@ -346,7 +345,7 @@ def ready_lines(http: Http, model: str) -> list[str]:
         words += ["--api-key", "KEY"]
     return [
         f"ready: {url} (open it in a browser to chat)" if http.ui else f"ready: {url}",
-        f"  in a terminal:   {shlex.join(words)}",
+        f"  in a terminal:   {packages.quote_command(words)}",
         f"  OpenAI clients:  {url}/v1",
         f"  the model:       {model}",
     ]
