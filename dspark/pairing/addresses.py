@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from dspark.errors import UserError
+from dspark.process import host_names
 from dspark_proto.transports.endpoint import is_local
 
 DEFAULT_PORT = 7780
@@ -50,7 +51,8 @@ def parse_address(text: str) -> HostAddress:
     with suppress(ValueError):
         return HostAddress(str(ipaddress.ip_address(text)))  # without a port, an IPv6 address needs no brackets
     if match := _ADDRESS.fullmatch(text):
+        host = match["ipv6"] or match["name"]
         port = int(match["port"] or DEFAULT_PORT)
-        if 1 <= port <= MAX_LINK_PORT:
-            return HostAddress(match["ipv6"] or match["name"], port)
+        if host_names.is_well_formed(host) and 1 <= port <= MAX_LINK_PORT:
+            return HostAddress(host, port)
     raise UserError(f"{text!r} is not an address: give HOST or HOST:PORT, with a port from 1 to {MAX_LINK_PORT}")

@@ -82,3 +82,7 @@ def test_a_model_is_told_from_a_question(tmp_path):
         assert question.split_model([name, "why"]) == (name, ["why"])
     for text in ("Why?", "Summarise.", "What is TCP/IP", "你好", "long " * 2000):
         assert question.split_model([text]) == (None, [text])
+
+
+def test_a_long_run_of_carriage_returns_is_read_at_once():
+    assert piped_text.decode(b"a\r\r\nb" + b"\r" * 1_000_000) == "a\nb" + "\n" * 1_000_000

@@ -65,3 +65,36 @@ def test_a_tilde_that_no_shell_has_expanded_is_the_home(monkeypatch, tmp_path, w
     (tmp_path / "worker.yaml").write_text("slots: 3")
     dspark("worker", "--config=~/worker.yaml", "--answers-folder=~/answers")
     assert [(settings.slots, settings.answers_folder) for _, settings in workers] == [(3, tmp_path / "answers")]
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("serve --host 127.0.0..1", "--host 127.0.0..1: it is malformed"),
+        ("serve --port 0 --invite --join-listen 127.0.0..1", "--join-listen '127.0.0..1' is not an address"),
+        ("serve --nnodes 2 --node-rank 1 --master-addr 127.0.0..1", "--master-addr 127.0.0..1: it is malformed"),
+        ("join 127.0.0..1 7-copper-violin", "'127.0.0..1' is not an address"),
+        ("spark ./absent.gguf --max-context 1000 --kv-cache-tokens 100", "--kv-cache-tokens 100 .* at least 1000"),
+    ],
+)
+def test_a_mistake_is_named_before_the_model_is_opened(words, message):
+    with pytest.raises(UserError, match=message):
+        dspark(*words.split())
+
+
+def test_chat_names_a_malformed_url():
+    assert "--url '127.0.0..1'" in dspark("chat", "--url", "127.0.0..1", "--prompt", "Hi").stderr
+
+
+@pytest.mark.parametrize(("command", "name"), [("serve", "prefix_cache_dir_gib"), ("join", "lend_cache_gib")])
+def test_a_disk_cache_may_be_unlimited(command, name):
+    parser = typer.main.get_command(cli.app).get_command(None, command)
+    limit_gib = parser.make_context(command, [f"--{name}", "inf"]).params[name]
+    assert int(limit_gib * 2**30) >= 2**50
+
+
+@pytest.mark.parametrize("text", ["speculative-config: &self {model: *self}", "[" * 1000], ids=["loop", "depth"])
+def test_an_endless_config_file_is_refused(tmp_path, text):
+    (tmp_path / "serve.yaml").write_text(text)
+    with pytest.raises(UserError, match="its own anchor, or is nested too deeply"):
+        dspark("serve", "--config", str(tmp_path / "serve.yaml"))

@@ -7,12 +7,13 @@ import json
 import re
 import socket
 from collections.abc import Generator, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import SplitResult, urlsplit
 
 from dspark import system
+from dspark.process import host_names
 
 _API_PATH = re.compile(r"(/v1(/chat/completions|/completions|/models)?)?/*$")
 """People paste what their client takes as its base URL, or a whole route."""
@@ -92,11 +93,12 @@ class Client:
             "http": http.client.HTTPConnection,
             "https": http.client.HTTPSConnection,
         }
-        try:
+        with suppress(KeyError, ValueError, http.client.InvalidURL):
             parts = self._split_url()
-            return kinds[parts.scheme](parts.hostname or "", parts.port)
-        except (KeyError, ValueError, http.client.InvalidURL):
-            raise ChatError(f"--url {self.url!r}: give the endpoint's base URL, e.g. http://127.0.0.1:8000") from None
+            host = parts.hostname or ""
+            if host_names.is_well_formed(host):
+                return kinds[parts.scheme](host, parts.port)
+        raise ChatError(f"--url {self.url!r}: give the endpoint's base URL, e.g. http://127.0.0.1:8000")
 
 
 def _events(response: http.client.HTTPResponse) -> Iterator[dict[str, Any]]:

@@ -86,7 +86,8 @@ def decode(raw: bytes, encoding: str | None = None) -> str:
         text = raw.decode(encoding, "replace")
     if "\0" in text:
         raise UserError(_NOT_TEXT)
-    return re.sub(r"\r+\n|\r", "\n", text.replace("\ufeff", ""))
+    # The lookbehind keeps the time linear in a long run of carriage returns.
+    return re.sub(r"(?<!\r)\r+\n|\r", "\n", text.replace("\ufeff", ""))
 
 
 def _wide_encoding(raw: bytes) -> str | None:

@@ -37,8 +37,7 @@ def open_services(lend: Lend, options: ModelOptions) -> Iterator[dict[str, Servi
         raise UserError(f"--lend: {reason}")
     threads = cores.choose(given_or(options.threads, None)).threads
     device = "cpu" if options.n_gpu_layers == 0 else "auto"
-    cache_gib = min(lend.lend_cache_gib, 2**30)  # the option may be infinite
-    cache_bytes = int(cache_gib * 2**30)
+    cache_bytes = int(lend.lend_cache_gib * 2**30)
     say(TRUST_WARNING)
     with closing(Lender(LenderSettings(threads, tensor_cache.default_folder(), cache_bytes, device))) as lender:
         yield {MEMORY: lambda request: lender.connect()}

@@ -20,6 +20,7 @@ LONGEST_CONTEXT = 1 << 24
 _UNITS = {"": 1, "k": 1000, "K": 1024, "m": 1000**2, "M": 1024**2}
 _OTHER_DTYPES = {"bfloat16": "bf16", "float32": "fp32", "float": "fp32", "f32": "fp32"}
 _MAX_LAYERS = 1 << 20
+_UNLIMITED_GIB = float(1 << 30)
 
 
 def complete_model(incomplete: str) -> list[str]:
@@ -102,6 +103,11 @@ def _cache_type(value: str | None) -> str | None:
     if value is not None and value not in CACHE_TYPES:
         raise typer.BadParameter(f"use one of {', '.join(CACHE_TYPES)}")
     return value
+
+
+def finite_gib(limit_gib: float) -> float:
+    """Replace the size limit `inf` by one that no disk reaches, so that it can be converted to bytes."""
+    return min(limit_gib, _UNLIMITED_GIB)
 
 
 def llama_option(text: str, *flags: str, **settings: Any) -> Any:

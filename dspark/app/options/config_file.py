@@ -100,6 +100,9 @@ def read(path: Path, option: str) -> Value:
     try:
         # YAML forbids tabs, which editors put into JSON and before comments; web pages bring no-break spaces.
         node = yaml.compose(text.expandtabs(4).replace("\xa0", " "), yaml.SafeLoader)
+        _visit(node, finished=set())
+    except RecursionError:
+        raise UserError(f"{file}: a value contains its own anchor, or is nested too deeply: write it out") from None
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark
         reason = ", ".join(part for part in (error.context, error.problem) if part)
@@ -109,3 +112,13 @@ def read(path: Path, option: str) -> Value:
     except yaml.YAMLError as error:
         raise UserError(f"{file}: it is not valid YAML or JSON: {str(error).splitlines()[0]}") from None
     return Value(node or yaml.ScalarNode(_NULL, ""), file)
+
+
+def _visit(node: yaml.Node | None, finished: set[int]) -> None:
+    """Descend into every value once. An alias inside its own anchor raises RecursionError here, and not in a reader."""
+    if not isinstance(node, yaml.CollectionNode) or id(node) in finished:
+        return
+    children = [value for _, value in node.value] if isinstance(node, yaml.MappingNode) else node.value
+    for child in children:
+        _visit(child, finished)
+    finished.add(id(node))

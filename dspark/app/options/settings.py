@@ -122,7 +122,9 @@ class ModelOptions:
             help="A folder that keeps cached prefixes across restarts. Users' text can be recovered from its files."
         ),
     ] = None
-    prefix_cache_dir_gib: Annotated[float, Option(min=0, help="The size limit of --prefix-cache-dir, in GiB.")] = 16.0
+    prefix_cache_dir_gib: Annotated[
+        float, Option(min=0, callback=common.finite_gib, help="The size limit of --prefix-cache-dir, in GiB.")
+    ] = 16.0
     mmproj: Annotated[
         Path | None,
         Option(
@@ -587,7 +589,12 @@ class Lend:
         ),
     ] = False
     lend_cache_gib: Annotated[
-        float, Option(min=0, help="The size limit, in GiB, of the disk cache that saves receiving weights again.")
+        float,
+        Option(
+            min=0,
+            callback=common.finite_gib,
+            help="The size limit, in GiB, of the disk cache that saves receiving weights again.",
+        ),
     ] = 64.0
     secret_file: Annotated[
         Path | None, Option(help="In place of a pairing: the secret of the `dspark spark --lenders` at HOST.")

@@ -15,7 +15,7 @@ from dspark.errors import UserError
 from dspark.images.interface import ImageEncoder, NoImageEncoder
 from dspark.models.engines.engine import ModelEngine
 from dspark.process import packages
-from dspark.startup.request import AUTO, MemoryRequest
+from dspark.startup.request import AUTO, MemoryRequest, given_or
 
 if TYPE_CHECKING:
     from dspark.app.serving.placement import RankPlacement
@@ -64,16 +64,26 @@ def describe(options: ModelOptions, place: RankPlacement | None = None) -> Descr
     from dspark.targets.source import locate
 
     ranks = place.size if place else 1
-    if options.prefix_cache_dir is not None and not options.enable_prefix_caching:
-        raise UserError("--prefix-cache-dir does not work with --no-enable-prefix-caching: leave one of them out")
-    if options.mmproj is not None and options.no_mmproj:
-        raise UserError("--mmproj does not work with --no-mmproj: leave one of them out")
+    _refuse_contradictions(options)
     engine_options = replace(process_setup.engine_options(options), ranks=ranks, role="verifier")
     target = steps.describe(locate(options.target, options.digest_whole_files), engine_options)
     if target.engine.name == "torch":  # a missing torch is reported now, and not after the download
         chosen_by = f"--engine {options.engine}, --device {options.device}, {engine_options.dtype}"
         packages.need_torch(f"{options.target} ({target.engine.choice_reason or chosen_by})", options.device)
     return target
+
+
+def _refuse_contradictions(options: ModelOptions) -> None:
+    if options.prefix_cache_dir is not None and not options.enable_prefix_caching:
+        raise UserError("--prefix-cache-dir does not work with --no-enable-prefix-caching: leave one of them out")
+    if options.mmproj is not None and options.no_mmproj:
+        raise UserError("--mmproj does not work with --no-mmproj: leave one of them out")
+    context_tokens = given_or(options.max_context, 0)
+    if given_or(options.kv_cache_tokens, context_tokens) < context_tokens:
+        raise UserError(
+            f"--kv-cache-tokens {options.kv_cache_tokens} cannot hold one request of full length: "
+            f"give at least {context_tokens}, or a smaller --max-context"
+        )
 
 
 def resolve(

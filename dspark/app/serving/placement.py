@@ -10,6 +10,7 @@ from dspark.app import systems
 from dspark.app.options.settings import ModelOptions, Ranks
 from dspark.app.serving import cores
 from dspark.errors import UserError
+from dspark.process import host_names
 from dspark.startup.request import AUTO
 
 MASTER_PORT = 29500
@@ -82,6 +83,8 @@ def place(options: Ranks, environment: MutableMapping[str, str] = os.environ) ->
         raise UserError("--headless: node 0 serves; give this node its --node-rank")
     if nodes > 1 and not address:
         raise UserError(f"--nnodes {nodes}: give every node the address of node 0 as --master-addr")
+    if address and not host_names.is_well_formed(address):
+        raise UserError(f"--master-addr {address}: it is malformed: give the address or the name of node 0")
     local_rank = options.local_rank
     local_size = size // nodes
     return RankPlacement(
@@ -108,7 +111,8 @@ def _from_torchrun(options: Ranks, environment: MutableMapping[str, str]) -> Ran
     port = number("MASTER_PORT")
     local_rank = number("LOCAL_RANK", "0")
     local_size = max(1, number("LOCAL_WORLD_SIZE", "1"))
-    if rank >= size or not address or not 0 < port < 65536:
+    has_address = bool(address) and host_names.is_well_formed(address)
+    if rank >= size or not has_address or not 0 < port < 65536:
         raise UserError("the environment needs a RANK below WORLD_SIZE, a MASTER_ADDR, and a MASTER_PORT up to 65535")
     for flag, given, name, found in (
         ("--tensor-parallel-size", options.tensor_parallel_size, "WORLD_SIZE", size),

@@ -10,6 +10,7 @@ from typing import Any
 from dspark import system
 from dspark.app.instances import registry
 from dspark.errors import UserError
+from dspark.process import host_names
 
 Address = tuple[int, tuple[Any, ...]]
 """An address family, and an address as `socket` takes it."""
@@ -56,6 +57,8 @@ def port_in_use(host: str, port: object) -> UserError:
 
 
 def _addresses(host: str, port: int) -> list[Address]:
+    if not host_names.is_well_formed(host):
+        raise UserError(f"--host {host}: it is malformed: give an address or a name of this machine")
     try:
         found = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except OSError as error:
