@@ -98,3 +98,15 @@ def test_an_endless_config_file_is_refused(tmp_path, text):
     (tmp_path / "serve.yaml").write_text(text)
     with pytest.raises(UserError, match="its own anchor, or is nested too deeply"):
         dspark("serve", "--config", str(tmp_path / "serve.yaml"))
+
+
+def test_a_private_child_is_no_rank_of_its_parents_torchrun_job(monkeypatch, workers):
+    for name, value in {"RANK": "1", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1"}.items():
+        monkeypatch.setenv(name, value)
+    dspark("worker", "--parent-pid", str(os.getppid()))
+    assert [place.size for place, _ in workers] == [1]
+
+    monkeypatch.setenv("RANK", "1")
+    monkeypatch.setattr(groups, "follow_verifier", lambda *_: pytest.fail("it waits for rank 0"))
+    with pytest.raises(UserError, match="--host"):  # only rank 0 opens a port
+        dspark("serve", "embedded", "--parent-pid", str(os.getppid()), "--host", "127.0.0..1")

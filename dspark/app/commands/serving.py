@@ -142,7 +142,7 @@ def serve(
 
     # 1. Read the options. A rank above 0 only follows rank 0.
     speculative = shorthands.merge_into(decoding.speculative)
-    place = placement.place(ranks)
+    place = _place(ranks, parent_pid)
     requested = _read_model_options(context, parsed, model)
     logs.start(place.name("spark"))
     if detach and background_folder is None:
@@ -320,7 +320,7 @@ def worker(
     """
     from dspark.hub import hub
 
-    place = placement.place(ranks)
+    place = _place(ranks, parent_pid)
     logs.start(place.name("worker"))
     options = place.share_of(_read_model_options(context, parsed, model, is_worker=True))
     process_setup.prepare(options)
@@ -334,6 +334,13 @@ def worker(
     if draft_turns is not None:
         settings = replace(settings, draft_turns=tuple(json.loads(draft_turns)))
     groups.run_worker(place, options, link.secret_file, settings)
+
+
+def _place(ranks: Ranks, parent_pid: int | None) -> RankPlacement:
+    """Return this process's rank. A private child, such as the engine of an `LLM`, is no part of its parent's job."""
+    if parent_pid is not None:
+        placement.ignore_torchrun()
+    return placement.place(ranks)
 
 
 def _read_model_options(

@@ -99,6 +99,11 @@ def place(options: Ranks, environment: MutableMapping[str, str] = os.environ) ->
     )
 
 
+def ignore_torchrun(environment: MutableMapping[str, str] = os.environ) -> None:
+    """Keep this process and its children from taking themselves for ranks of a job that torchrun has started."""
+    environment.pop("RANK", None)
+
+
 def _from_torchrun(options: Ranks, environment: MutableMapping[str, str]) -> RankPlacement:
     def number(name: str, default: str = "") -> int:
         if not (text := environment.get(name, default)).isdecimal():
@@ -123,7 +128,7 @@ def _from_torchrun(options: Ranks, environment: MutableMapping[str, str]) -> Ran
     ):
         if given and given != found:
             raise UserError(f"{flag} {given} contradicts {name}={environment[name]} in the environment: remove one")
-    del environment["RANK"]  # or the workers that `serve` starts would take themselves for ranks
+    ignore_torchrun(environment)  # for the workers that `serve` starts
     port_is_torchruns = environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
     return RankPlacement(
         options, rank, size, local_rank, local_size, address.strip("[]"), port, port_is_torchruns=port_is_torchruns
