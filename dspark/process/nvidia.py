@@ -10,6 +10,8 @@ from typing import Any
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 CudaVersion = tuple[int, int]
+TIMEOUT_S = 60.0
+"""The longest wait for nvidia-smi. It takes seconds to wake several GPUs, and hangs on a failed one."""
 
 
 def list_gpus() -> list[dict[str, Any]]:
@@ -17,10 +19,8 @@ def list_gpus() -> list[dict[str, Any]]:
 
     Both sizes are None for a GPU that shares the host's memory, as on a DGX Spark.
     """
-    if not shutil.which("nvidia-smi"):
-        return []
-    query = ["nvidia-smi", "--query-gpu=index,uuid,memory.total,memory.free", "--format=csv,noheader,nounits"]
-    rows = [line.split(", ") for line in subprocess.run(query, capture_output=True, text=True).stdout.splitlines()]
+    report = _run_smi("--query-gpu=index,uuid,memory.total,memory.free", "--format=csv,noheader,nounits")
+    rows = [line.split(", ") for line in report.stdout.splitlines()] if report else []
     return [
         {"index": row[0], "uuid": row[1], "total": _bytes(row[2]), "free": _bytes(row[3])}
         for row in rows
@@ -47,10 +47,31 @@ def has_visible_gpu() -> bool:
     return visible() not in ([], ["-1"]) and bool(list_gpus())
 
 
+def has_driver() -> bool:
+    """Return whether NVIDIA's driver is installed and finds a GPU."""
+    report = _run_smi("-L")
+    return report is not None and report.returncode == 0
+
+
 def driver_cuda_version() -> CudaVersion | None:
     """Return the newest version of CUDA that the driver supports, or None without a driver."""
-    if not shutil.which("nvidia-smi"):
-        return None
-    banner = subprocess.run(["nvidia-smi"], capture_output=True, text=True, errors="replace").stdout
+    report = _run_smi()
+    banner = report.stdout if report else ""
     match = re.search(r"CUDA (?:UMD )?Version *: *(\d+)\.(\d+)", banner)  # drivers from 610 on add "UMD"
     return (int(match[1]), int(match[2])) if match else None
+
+
+def _run_smi(*arguments: str) -> subprocess.CompletedProcess[str] | None:
+    """Run nvidia-smi, or return None if it is missing, hangs or cannot be started.
+
+    An image that was saved from a container with a GPU can have an empty file in its place.
+    """
+    program = shutil.which("nvidia-smi")
+    if program is None:
+        return None
+    try:
+        return subprocess.run(
+            [program, *arguments], capture_output=True, text=True, errors="replace", timeout=TIMEOUT_S
+        )
+    except (OSError, subprocess.TimeoutExpired):
+        return None

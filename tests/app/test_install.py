@@ -22,7 +22,7 @@ from dspark.errors import UserError
 from dspark.models.engines import register
 from dspark.models.engines.engine import AUTO_LAYERS, Options
 from dspark.models.engines.llama_cpp import library, llama_install
-from dspark.process import addons, packages
+from dspark.process import addons, nvidia, packages
 from dspark.random_models.tiny_gguf import write_gguf
 from dspark.targets.source import open_target
 from tests.processes import ROOT
@@ -411,3 +411,12 @@ def test_the_wheel_of_the_tests_is_built_once_for_each_processor_and_a_failure_l
     script["main"]()
     assert (len(builds), len(list(tmp_path.rglob("*.whl")))) == (2, 1)
     assert len({script["key"]("a==1", script["settings"](flags)) for flags in ([], ["avx2"], ["avx2", "sha_ni"])}) == 2
+
+
+@pytest.mark.parametrize("script", ["", "#!/bin/sh\nexec /bin/sleep 600\n"])
+def test_an_nvidia_smi_that_is_empty_or_hangs_counts_as_no_gpu(machine, tmp_path, monkeypatch, script):
+    machine("nvidia-smi")
+    (tmp_path / "nvidia-smi").write_text(script)
+    monkeypatch.setattr(nvidia, "TIMEOUT_S", 0.05)
+    assert (nvidia.list_gpus(), nvidia.driver_cuda_version()) == ([], None)
+    assert llama_install.detect_backend() is llama_install.CPU

@@ -9,7 +9,6 @@ import importlib.util
 import os
 import platform
 import shutil
-import subprocess
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from dspark.errors import UserError
 from dspark.models.engines.llama_cpp import library
-from dspark.process import packages
+from dspark.process import nvidia, packages
 
 if TYPE_CHECKING:
     from dspark.models.files.gguf_target import GgufSource
@@ -65,8 +64,8 @@ def detect_backend() -> Backend:
     if platform.system() == "Darwin":
         return METAL if platform.machine() == "arm64" else CPU
     if DXG.exists():
-        return CUDA if _has_nvidia() else next((backend for backend in (ROCM, CUDA) if backend.can_build()), CPU)
-    if _has_nvidia():
+        return CUDA if nvidia.has_driver() else next((backend for backend in (ROCM, CUDA) if backend.can_build()), CPU)
+    if nvidia.has_driver():
         return CUDA
     if platform.system() == "Windows":  # GPU drivers install `vulkaninfo` there
         return VULKAN if shutil.which("vulkaninfo") else CPU
@@ -82,11 +81,6 @@ def detect_backend() -> Backend:
 def fallback_backend(backend: Backend) -> Backend | None:
     """Return the back end to try for the same GPU after the vendor's has failed, or None."""
     return VULKAN if backend in (CUDA, ROCM) and not DXG.exists() else None
-
-
-def _has_nvidia() -> bool:
-    program = shutil.which("nvidia-smi")
-    return program is not None and subprocess.run([program, "-L"], capture_output=True).returncode == 0
 
 
 def is_missing() -> bool:
