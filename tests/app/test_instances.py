@@ -57,6 +57,21 @@ def test_stop_never_guesses_among_servers_and_prefers_a_running_cluster(monkeypa
     assert stopped == [first] * 4 + ["cluster"]
 
 
+def test_a_port_names_its_log_however_many_clusters_run(monkeypatch):
+    def several(which):
+        raise UserError("several clusters run")
+
+    server(81, log="loading\n")
+    monkeypatch.setattr(cluster, "_control", several)
+    assert dspark("logs", "81") == "loading\n"
+
+
+def test_a_user_without_a_home_has_nothing_to_stop(monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", "~nobody-has-this-name")
+    with pytest.raises(UserError, match="no server or cluster runs here"):
+        dspark("stop")
+
+
 def test_run_uses_only_a_live_server_of_its_model():
     first = server(81)
     second = server(82)

@@ -8,6 +8,7 @@ from contextlib import closing
 
 import pytest
 
+from dspark.app.doctor import machine as doctor
 from dspark.app.serving import ports
 from dspark.errors import UserError
 
@@ -35,7 +36,13 @@ def test_connections_of_a_server_that_has_ended_do_not_keep_its_port(held: socke
         accepted, _ = held.accept()
         accepted.close()  # the side that closes first is the one that waits
         assert client.recv(1) == b""
+    report = doctor.Report()
+    doctor._check_port(report, port)
+    assert report.findings == [f"port {port} is taken: give another one with --port"]
     held.close()
+    report = doctor.Report()
+    doctor._check_port(report, port)
+    assert report.findings == []
     (again,) = ports.take_port("127.0.0.1", port)
     again.close()
 

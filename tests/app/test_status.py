@@ -66,6 +66,11 @@ def test_a_machine_that_does_not_draft_is_explained(other, said, is_healthy):
     assert pool_table.is_healthy(facts) == is_healthy
 
 
+def test_a_model_that_is_down_is_not_said_to_run_alone():
+    facts = {"ready": False, "worker": "down", "worker_error": "the model is down: laptop is lost"}
+    assert pool_table.render(facts) == "error: the model is down: laptop is lost\nthe server takes no requests now"
+
+
 def test_chat_says_once_that_a_worker_is_down_and_once_that_it_is_back(monkeypatch):
     looks = iter((JOINED, AWAY, AWAY, JOINED))
     monkeypatch.setattr(Client, "engine", lambda self: next(looks))

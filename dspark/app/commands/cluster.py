@@ -282,9 +282,8 @@ def logs(
     """Print the output of a background server, or of a cluster's roles."""
     server = None
     if cluster is None:
-        found = _find_cluster(None)
         is_port = role is not None and role.isdigit() and bool(servers.matching(role))
-        server = _find_server(role, None if is_port else found, "logs")
+        server = _find_server(role, None if is_port else _find_cluster(None), "logs")
     if server:
         servers.show_log(server, follow=follow, last_lines=tail, previous=previous)
     else:

@@ -43,7 +43,6 @@ def is_healthy(facts: Mapping[str, Any]) -> bool:
 def render(facts: Mapping[str, Any]) -> str:
     """One row for each worker, why those that do not draft do not, and a line for each alarm."""
     workers = pool_view.views(facts)
-    alone = "drafts come from prompt lookup" if facts.get("num_speculative_tokens") else "the target runs alone"
     lines = [worker.why for worker in workers if worker.why]
     if facts.get("worker_error") not in (None, *(worker["last_error"] for worker in facts.get("workers", ()))):
         lines.append(f"error: {facts['worker_error']}")
@@ -52,7 +51,13 @@ def render(facts: Mapping[str, Any]) -> str:
         lines.append("the server takes no requests now")
     if any(worker.figures["gain"] for worker in workers):
         lines.append("GAIN is the speed with that worker over the speed with the server's local drafter.")
-    return "\n".join([_table(workers) if workers else f"no workers: {alone}", *map(pool_view.printable, lines)])
+    lines = [pool_view.printable(line) for line in lines]
+    if workers:
+        lines.insert(0, _table(workers))
+    elif facts.get("ready", True):  # the placeholder of a model that is down knows nothing of its workers
+        alone = "drafts come from prompt lookup" if facts.get("num_speculative_tokens") else "the target runs alone"
+        lines.insert(0, f"no workers: {alone}")
+    return "\n".join(lines)
 
 
 def _table(workers: list[pool_view.WorkerView]) -> str:

@@ -7,7 +7,6 @@ import json
 import os
 import platform
 import shutil
-import socket
 import sys
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
@@ -16,7 +15,7 @@ import psutil
 
 from dspark import __version__, native, system
 from dspark.app.instances import registry
-from dspark.app.serving import cores
+from dspark.app.serving import cores, ports
 from dspark.errors import UserError
 from dspark.models.engines import register
 from dspark.models.engines.engine import AUTO, AUTO_LAYERS, Options
@@ -231,11 +230,12 @@ def _check_port(report: Report, port: int) -> None:
         if instance.record.port == port:
             report.facts["running_server"] = instance.describe()
             return
-    with socket.socket() as probe:
-        try:
-            probe.bind(("127.0.0.1", port))
-        except OSError:
-            report.findings.append(f"port {port} is taken: give another one with --port")
+    try:
+        (taken,) = ports.take_port("127.0.0.1", port)  # as a server does, which an ended one's connections do not stop
+    except UserError:
+        report.findings.append(f"port {port} is taken: give another one with --port")
+    else:
+        taken.close()
 
 
 def as_json(report: Report) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 from dspark.app.doctor.machine import Report, engine_options
@@ -123,6 +124,8 @@ def _files(path: Path) -> list[Path]:
 def _problem(file: Path) -> str | None:
     if not file.is_file():
         return "it is missing"
+    if not os.access(file, os.R_OK):
+        return "this user may not read it"
     if digest := cache_digests.recorded_digest(file):
         return None if cache_digests.matches(file, digest) else "its digest is not the hub's"
     try:

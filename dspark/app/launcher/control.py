@@ -26,7 +26,10 @@ def find(given: str | None) -> state.Folder:
 
     By default, that is the running cluster, or else the last one that ran.
     """
-    files = sorted(state_root().glob("*/run.json"), key=lambda file: file.stat().st_mtime)
+    try:
+        files = sorted(state_root().glob("*/run.json"), key=lambda file: file.stat().st_mtime)
+    except RuntimeError:  # a user without a home has launched none
+        files = []
     folders = [folder for file in files if (folder := state.Folder(file.parent.name)).record()]
     if not folders:
         raise NoClusterError("no cluster was launched here: run `dspark launch FILE`")
