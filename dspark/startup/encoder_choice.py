@@ -22,8 +22,9 @@ from dspark.models.engines.engine import LLAMA, ModelEngine
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.llama_cpp import llama_install
 from dspark.startup.described_target import DescribedTarget
+from dspark.startup.layout import NOTHING_RESERVED
 from dspark.startup.memory_use import GIB, MARGIN_BYTES, Memory
-from dspark.startup.plan import ESSENTIAL_CONTEXT_TOKENS, NOTHING_RESERVED, Plan
+from dspark.startup.plan import ESSENTIAL_CONTEXT_TOKENS, Plan
 from dspark.targets.source import GgufSource
 
 COMPUTE_BYTES = GIB // 2

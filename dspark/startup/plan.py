@@ -2,7 +2,7 @@
 
 The planner is pure arithmetic on footprints. It neither measures a machine nor changes an engine, so it can plan for
 any machine. It keeps the sizes that the user has given, and chooses the others so that all caches can be full at once
-while a safety margin stays free.
+while a safety margin stays free. Each candidate is a `Layout`, which knows whether it fits.
 
 1. Try every combination of a context up to 32K tokens, one or two slots, a place for the drafter or none, and a
    micro-batch size. Give each as many GPU layers as fit, offloading MoE experts to the host before whole layers. Take
@@ -34,35 +34,30 @@ from dspark.models.config import ModelConfigError
 from dspark.models.engines.device import RPC
 from dspark.models.engines.footprint import PLANNED, Footprint
 from dspark.startup.capacity import VERIFIER_SLOTS
+from dspark.startup.layout import (
+    ESSENTIAL_SAVED_STATES,
+    MIN_CONTEXT_TOKENS,
+    NO_DRAFTER,
+    NOTHING_RESERVED,
+    PREFERRED_CONTEXT_TOKENS,
+    DrafterCost,
+    Layout,
+    MemoryKind,
+)
 from dspark.startup.memory_use import (
     GIB,
-    MARGIN_BYTES,
     CacheShape,
     Memory,
-    Usage,
-    cached_tokens,
-    gpu_overhead_bytes,
-    gpu_usage,
     host_usage,
     obtainable_host_bytes,
-    pageable_host_bytes,
     sum_usage,
-    usable_vram_bytes,
 )
 from dspark.startup.request import AUTO, MemoryRequest, given_or
 
-MIN_CONTEXT_TOKENS = 2048
-"""The shortest context that the planner chooses, even where it does not fit."""
 ESSENTIAL_CONTEXT_TOKENS = 16_384
 """The context that a coding agent needs to work at all. It comes before everything else."""
-PREFERRED_CONTEXT_TOKENS = 32_768
-"""The context that reasoning models need. Up to here the KV cache may use its hard limit, and later the soft one."""
-ESSENTIAL_SAVED_STATES = 2
-"""The states without which a recurrent or sliding-window model recomputes a chat whose last answer was edited."""
 SAVED_STATES_PER_SLOT = 4
 """The recurrent states that a chat saves: after its system prompt, its last question, its prompt and its answer."""
-SAVED_KV_OVERHEAD = 1.05
-"""The size of a prefix in the RAM tier, with its headers, relative to its size in the KV cache."""
 SLOT_GROWTH_TOLERANCE = 0.1
 """The share by which further slots may grow the KV cache past its soft limit."""
 MAX_PREFIX_CACHE_GIB = 8.0
@@ -90,29 +85,6 @@ class Rank(NamedTuple):
     micro_batch_tokens: int
     """Each pass over a prompt uploads the host's experts to the GPU, so there fewer and larger passes are faster."""
     gpu_expert_bytes: int
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DrafterCost:
-    """The memory that drafting takes on the target's machine, and whether the planner may save it."""
-
-    workers: Sequence[Footprint] = ()
-    """One equal footprint for each local worker."""
-    tap_bytes_per_token: int = 0
-    """The RAM in which the verifier keeps a token's taps (auxiliary hidden states), also for a remote drafter."""
-    max_tap_tokens: int | None = None
-    """The most tokens of a slot whose taps are kept, or None if the drafter reads the whole context."""
-    is_optional: bool = False
-    """Whether it may be dropped. One that the user named never is."""
-    is_target_specific: bool = False
-    """Whether it was trained for this target, like an MTP head. A generic draft model gains less, and ranks lower."""
-    is_in_target_file: bool = False
-    """Whether llama.cpp loads it as part of the target, so that it stays on the host if the whole target does."""
-    has_remote_workers: bool = False
-
-
-NO_DRAFTER = DrafterCost()
-NOTHING_RESERVED = Memory(0)
 
 
 class DrafterFallback(Enum):
@@ -225,7 +197,7 @@ def make_plan(
     lengths = _context_lengths_up_to(longest.tokens) if request.max_context is AUTO else [longest.tokens]
     ranked_lengths = [tokens for tokens in lengths if tokens <= PREFERRED_CONTEXT_TOKENS] or lengths
     smallest_shape = CacheShape(given_or(request.slots, 1), lengths[0], lengths[0])
-    requested = _Layout(target, drafter, smallest_shape, free, request, reserved)
+    requested = Layout(target, drafter, smallest_shape, free, request, reserved)
 
     # Step 1: rank all combinations.
     candidates = _fitting_combinations(requested, ranked_lengths)
@@ -260,7 +232,7 @@ def make_plan(
         kv_pool_tokens=layout.shape.pool_tokens,
         prefix_cache_gib=prefix_cache_gib,
         needed_prefix_cache_gib=layout.chat_cache_gib(),
-        peak_usage=Memory(layout.usage(_Device.HOST).total_bytes, layout.usage(_Device.GPU).total_bytes),
+        peak_usage=Memory(layout.usage(MemoryKind.HOST).total_bytes, layout.usage(MemoryKind.GPU).total_bytes),
         fits=bool(candidates),
         gpu_layers=_describe_layers(target, layout.target),
         draft_gpu_layers=_describe_layers(drafter.workers[0], workers[0]) if workers else None,
@@ -286,130 +258,7 @@ def check_context(requested_tokens: int, model_max_tokens: int) -> None:
         )
 
 
-class _Device(Enum):
-    """The two kinds of memory. All GPUs count as one."""
-
-    HOST = auto()
-    GPU = auto()
-
-
-class _KvBudget(NamedTuple):
-    """The limits for all KV caches on one device, which are negative if the weights alone exceed it.
-
-    The hard limit leaves only the safety margin. The soft limit also leaves memory to other programs.
-    """
-
-    soft_bytes: float
-    hard_bytes: float
-
-
-@dataclass(frozen=True, slots=True)
-class _Layout:
-    """One configuration of the target, its local drafters and their caches. It answers whether it fits a machine."""
-
-    target: Footprint
-    drafter: DrafterCost
-    shape: CacheShape
-    free: Memory
-    request: MemoryRequest
-    reserved: Memory = NOTHING_RESERVED
-    """The memory of an image encoder, which counts as weights."""
-    has_int8_kv_cache: bool = False
-    reserved_cache_gib: float = 0
-    """The RAM that is set aside for the prefix cache, where the user has not given its size."""
-
-    @property
-    def models(self) -> list[Footprint]:
-        workers = self.drafter.workers
-        if self.drafter.is_in_target_file and self.target.offload and self.target.offload.layers == 0:
-            workers = [worker.with_gpu_layers(0) for worker in workers]
-        return [*workers, self.target]
-
-    def with_context(self, tokens: int) -> _Layout:
-        return replace(self, shape=CacheShape(self.shape.slots, tokens, tokens))
-
-    def usage(self, device: _Device) -> Usage:
-        """Return what all models take of the device. Taps count as KV cache on the host."""
-        padded = self.shape._replace(slots=self.shape.slots + self.request.padding_slots)
-        if device is _Device.GPU:
-            reserved = Usage(weight_bytes=self.reserved.gpu_bytes, kv_bytes=0)
-            return sum_usage([reserved, *(gpu_usage(model, padded) for model in self.models)])
-        reserved = Usage(weight_bytes=self.reserved.host_bytes, kv_bytes=0)
-        tap_context_tokens = min(padded.context_tokens, self.drafter.max_tap_tokens or padded.context_tokens)
-        tap_tokens = cached_tokens(self.target, padded._replace(context_tokens=tap_context_tokens))
-        taps = Usage(weight_bytes=0, kv_bytes=tap_tokens * self.drafter.tap_bytes_per_token)
-        models = [replace(model, on_gpu=False) for model in self.models] if self.free.is_unified else self.models
-        return sum_usage([reserved, taps, *(host_usage(model, padded) for model in models)])
-
-    def kv_budget(self, device: _Device, weight_bytes: float) -> _KvBudget:
-        """Return how much of the device the KV caches may take beside its weights and the prefix cache."""
-        if device is _Device.HOST:
-            taken_bytes = weight_bytes + given_or(self.request.prefix_cache_gib, 0) * GIB
-            left_bytes = obtainable_host_bytes(self.target, self.free.host_bytes) - taken_bytes
-            hard_bytes = _after_margin(left_bytes, MARGIN_BYTES) - self.reserved_cache_gib * GIB
-            # A preallocated KV cache takes all its RAM at once, from a host that has other uses for it.
-            is_preallocated = not (self.target.on_gpu or self.target.cache_grows)
-            idle_bytes = max(self.idle_host_bytes() - taken_bytes, 0)
-            soft_bytes = idle_bytes / 4 if is_preallocated else idle_bytes / 2
-            return _KvBudget(min(soft_bytes, hard_bytes), hard_bytes)
-
-        # The limits below already leave one process's overhead free, so the largest is not counted here.
-        models = self.models
-        overheads = sorted(gpu_overhead_bytes(model) for model in models)
-        taken_bytes = weight_bytes + sum(overheads[:-1])
-        offload = next((model.offload for model in reversed(models) if model.offload), None)
-        if offload and not self.target.on_gpu:
-            left_bytes = usable_vram_bytes(offload) - taken_bytes
-            return _KvBudget(left_bytes, left_bytes)
-        left_bytes = self.free.gpu_bytes - taken_bytes
-        return _KvBudget(left_bytes / 2, _after_margin(left_bytes, 2 * MARGIN_BYTES))
-
-    def idle_host_bytes(self) -> float:
-        """Return the RAM that can be taken without displacing other programs or memory-mapped experts."""
-        return self.free.host_bytes - pageable_host_bytes(self.target)
-
-    def fits_on(self, device: _Device) -> bool:
-        """Return whether the device holds its part, before step 4 adds slots."""
-        usage = self.usage(device)
-        budget = self.kv_budget(device, usage.weight_bytes)
-        requested_shape = self.shape._replace(slots=given_or(self.request.slots, 1))
-        is_modest = cached_tokens(self.target, requested_shape) <= PREFERRED_CONTEXT_TOKENS
-        # A context that cannot be any shorter may use the hard limit too.
-        is_shortest = self.request.max_context is not AUTO or self.shape.context_tokens <= MIN_CONTEXT_TOKENS
-        return usage.kv_bytes <= (budget.hard_bytes if is_modest or is_shortest else budget.soft_bytes)
-
-    def fits(self) -> bool:
-        # With a sliding window only the rotary tables grow with the context. They may take 1 % of the memory.
-        free_bytes = self.free.gpu_bytes if self.target.on_gpu else self.free.host_bytes
-        if self.shape.context_tokens * self.target.table_bytes > free_bytes / 100:
-            return False
-        return self.fits_on(_Device.HOST) and self.fits_on(_Device.GPU)
-
-    def can_grow_to(self, larger: CacheShape, tolerance: float) -> bool:
-        """Return whether the larger shape fits. Growth by a share up to `tolerance` may exceed the soft limit."""
-        grown = replace(self, shape=larger)
-        for device in _Device:
-            current = self.usage(device)
-            budget = self.kv_budget(device, current.weight_bytes)
-            tolerated_bytes = min(budget.hard_bytes, (1 + tolerance) * current.kv_bytes)
-            if grown.usage(device).kv_bytes > max(current.kv_bytes, budget.soft_bytes, tolerated_bytes):
-                return False
-        return True
-
-    def states_gib(self, count: int) -> float:
-        """Return the size of a prefix cache that holds this many saved states."""
-        return _round_up_to_gib(count * self.target.saved_state_bytes)
-
-    def chat_cache_gib(self) -> float:
-        """Return the size of a prefix cache with which a chat of up to 32K tokens survives a side request."""
-        needed_bytes: float = ESSENTIAL_SAVED_STATES * self.target.saved_state_bytes
-        if self.shape.slots == 1:  # the side request takes the chat's slot
-            tokens = min(self.shape.context_tokens, PREFERRED_CONTEXT_TOKENS)
-            needed_bytes += SAVED_KV_OVERHEAD * tokens * (self.target.position_bytes + self.drafter.tap_bytes_per_token)
-        return _round_up_to_gib(needed_bytes)
-
-
-def _rank(layout: _Layout) -> Rank:
+def _rank(layout: Layout) -> Rank:
     offload = layout.target.offload
     workers = layout.drafter.workers
     draft_offload = workers[0].offload if workers else None
@@ -432,21 +281,21 @@ def _rank(layout: _Layout) -> Rank:
     )
 
 
-def _meets_main_goals(layout: _Layout, requested: _Layout, preferred_tokens: int) -> bool:
+def _meets_main_goals(layout: Layout, requested: Layout, preferred_tokens: int) -> bool:
     """Return whether the layout reaches every goal that ranks above an unquantised KV cache."""
     ideal_shape = CacheShape(given_or(requested.request.slots, 2), preferred_tokens, preferred_tokens)
     ideal = replace(requested, shape=ideal_shape, reserved_cache_gib=math.inf)
     return _rank(layout) > _rank(replace(ideal, has_int8_kv_cache=True))
 
 
-def _fitting_combinations(requested: _Layout, lengths: Sequence[int]) -> list[_Layout]:
+def _fitting_combinations(requested: Layout, lengths: Sequence[int]) -> list[Layout]:
     """Return the combinations that fit, except those whose short context rules them out (step 1)."""
     request = requested.request
     slot_counts = [1, 2] if request.slots is AUTO else [request.slots]
     drafters = list(_drafter_choices(requested.drafter))
     placements_by_batch = [_placements(target, request) for target in _micro_batch_choices(requested.target)]
 
-    fitting: list[_Layout] = []
+    fitting: list[Layout] = []
     for tokens in reversed(lengths):
         for slots, drafter, placements in product(slot_counts, drafters, placements_by_batch):
             layout = replace(requested, drafter=drafter, shape=CacheShape(slots, tokens, tokens))
@@ -512,12 +361,12 @@ def _placements(model: Footprint, request: MemoryRequest) -> list[Footprint]:
     return [replace(model, offload=one) for one in placed]
 
 
-def _fill_gpus(layout: _Layout, placements: Sequence[Footprint]) -> _Layout:
-    target = _largest(placements, lambda placed: replace(layout, target=placed).fits_on(_Device.GPU))
+def _fill_gpus(layout: Layout, placements: Sequence[Footprint]) -> Layout:
+    target = _largest(placements, lambda placed: replace(layout, target=placed).fits_on(MemoryKind.GPU))
     return replace(layout, target=target)
 
 
-def _reserve_prefix_cache(layout: _Layout) -> _Layout:
+def _reserve_prefix_cache(layout: Layout) -> Layout:
     """Set aside as much of the RAM that keeps a chat cached as fits, unless the user has sized the prefix cache."""
     if layout.request.prefix_cache_gib is not AUTO:
         return layout
@@ -525,10 +374,10 @@ def _reserve_prefix_cache(layout: _Layout) -> _Layout:
     if layout.request.kv_cache_tokens is AUTO and layout.chat_cache_gib() <= MAX_PREFIX_CACHE_GIB:
         sizes_gib.append(layout.chat_cache_gib())
     reserving = [replace(layout, reserved_cache_gib=gib) for gib in sizes_gib]
-    return _largest(reserving, lambda one: one.fits_on(_Device.HOST))
+    return _largest(reserving, lambda one: one.fits_on(MemoryKind.HOST))
 
 
-def _last_resort(requested: _Layout) -> _Layout:
+def _last_resort(requested: Layout) -> Layout:
     """Return the smallest configuration, for a machine on which nothing fits (step 3).
 
     It may still work, since the system can evict memory-mapped weights, and some KV caches take memory only as they
@@ -560,7 +409,7 @@ def _context_lengths_up_to(max_tokens: int) -> list[int]:
     return [*(tokens for tokens in round_lengths if MIN_CONTEXT_TOKENS <= tokens < max_tokens), max_tokens]
 
 
-def _add_draft_layers(layout: _Layout, requested: DrafterCost) -> _Layout:
+def _add_draft_layers(layout: Layout, requested: DrafterCost) -> Layout:
     """Give the remaining VRAM to a drafter that did not fit there whole (step 4)."""
     if not layout.drafter.workers:
         return layout
@@ -569,18 +418,18 @@ def _add_draft_layers(layout: _Layout, requested: DrafterCost) -> _Layout:
         return layout
     layer_counts = range(placed.offloaded, placed.total + 1)
     layouts = [replace(layout, drafter=_with_draft_layers(requested, layers)) for layers in layer_counts]
-    return _largest(layouts, lambda one: one.fits_on(_Device.GPU))
+    return _largest(layouts, lambda one: one.fits_on(MemoryKind.GPU))
 
 
-def _lengthen_context(layout: _Layout, lengths: Sequence[int]) -> _Layout:
+def _lengthen_context(layout: Layout, lengths: Sequence[int]) -> Layout:
     """Grow a context that has reached `PREFERRED_CONTEXT_TOKENS` as far as fits (step 4)."""
     current_tokens = layout.shape.context_tokens
     if current_tokens < PREFERRED_CONTEXT_TOKENS:
         return layout
-    return _largest([layout.with_context(tokens) for tokens in lengths if tokens >= current_tokens], _Layout.fits)
+    return _largest([layout.with_context(tokens) for tokens in lengths if tokens >= current_tokens], Layout.fits)
 
 
-def _add_slots(layout: _Layout) -> _Layout:
+def _add_slots(layout: Layout) -> Layout:
     """Add as many slots as fit, unless the user has given their number (step 4)."""
     if layout.request.slots is not AUTO:
         return layout
@@ -588,7 +437,7 @@ def _add_slots(layout: _Layout) -> _Layout:
     return replace(layout, shape=_largest(shapes, lambda larger: layout.can_grow_to(larger, SLOT_GROWTH_TOLERANCE)))
 
 
-def _enlarge_pool(layout: _Layout) -> _Layout:
+def _enlarge_pool(layout: Layout) -> Layout:
     """Grow the KV pool from one context towards a full context for every slot (step 4)."""
     shape = layout.shape
     requested_tokens = layout.request.kv_cache_tokens
@@ -603,20 +452,20 @@ def _enlarge_pool(layout: _Layout) -> _Layout:
     return replace(layout, shape=_largest(shapes, lambda larger: layout.can_grow_to(larger, tolerance)))
 
 
-def _default_prefix_cache_gib(layout: _Layout) -> float:
+def _default_prefix_cache_gib(layout: Layout) -> float:
     """Return the default size of the prefix cache's RAM tier (step 5).
 
     It gets a quarter of the remaining RAM, or none if the user has bounded the KV cache. A recurrent model has few
     cache hits without saved states, so those get what they need in either case, up to half of the remaining RAM. It
     keeps what was reserved for it, and never uses the safety margin.
     """
-    usage = layout.usage(_Device.HOST)
+    usage = layout.usage(MemoryKind.HOST)
     left_bytes = max(layout.idle_host_bytes() - usage.total_bytes, 0)
     state_bytes = min(SAVED_STATES_PER_SLOT * layout.shape.slots * layout.target.saved_state_bytes, left_bytes / 2)
     kv_bytes = left_bytes / 4 if layout.request.kv_cache_tokens is AUTO else 0
     wanted_gib = max(math.ceil(state_bytes / GIB * 10), math.floor(kv_bytes / GIB * 10)) / 10
 
-    unreserved_bytes = layout.kv_budget(_Device.HOST, usage.weight_bytes).hard_bytes - usage.kv_bytes
+    unreserved_bytes = layout.kv_budget(MemoryKind.HOST, usage.weight_bytes).hard_bytes - usage.kv_bytes
     available_gib = math.floor((layout.reserved_cache_gib + unreserved_bytes / GIB) * 100) / 100
     return max(layout.reserved_cache_gib, min(wanted_gib, available_gib, MAX_PREFIX_CACHE_GIB))
 
@@ -632,16 +481,6 @@ def _describe_layers(requested: Footprint, placed: Footprint) -> GpuLayers | Non
         cpu_moe_layers=placed.offload.cpu_moe_layers,
         micro_batch_tokens=placed.micro_batch_tokens,
     )
-
-
-def _after_margin(left_bytes: float, margin_bytes: float) -> float:
-    """Return what remains after a safety margin, which takes at most half of the memory that is left."""
-    return left_bytes - min(margin_bytes, left_bytes / 2)
-
-
-def _round_up_to_gib(size_bytes: float) -> float:
-    """Return the size in GiB, rounded up to two decimals."""
-    return math.ceil(size_bytes / GIB * 100) / 100
 
 
 def _largest(options: Sequence[Option], fits: Callable[[Option], bool]) -> Option:
@@ -665,7 +504,7 @@ def _check_request(target: Footprint, free: Memory, request: MemoryRequest) -> N
         )
 
 
-def _check_zero_filled_caches(layout: _Layout) -> None:
+def _check_zero_filled_caches(layout: Layout) -> None:
     """Raise ModelConfigError for a KV cache that would get the process killed while llama.cpp fills it with zeros.
 
     Weights count for at most half of the RAM, because they are memory-mapped and the system can evict them.

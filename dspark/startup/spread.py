@@ -10,8 +10,8 @@ from dataclasses import replace
 
 from dspark.models.engines.device import RAM, RPC
 from dspark.models.engines.footprint import Footprint, Offload
+from dspark.startup.layout import MIN_CONTEXT_TOKENS, PREFERRED_CONTEXT_TOKENS
 from dspark.startup.memory_use import MARGIN_BYTES, CacheShape, gpu_usage, host_usage
-from dspark.startup.plan import MIN_CONTEXT_TOKENS, PREFERRED_CONTEXT_TOKENS
 from dspark.startup.request import AUTO, MemoryRequest, given_or
 
 MAX_DRAFTER_RESERVE_BYTES = 8 << 30

@@ -21,9 +21,10 @@ from dspark.models.segments import FINAL_NORM
 from dspark.startup import admission, encoder_choice, memory
 from dspark.startup.described_target import DescribedTarget
 from dspark.startup.encoder_choice import ChosenEncoder
+from dspark.startup.layout import NO_DRAFTER, DrafterCost
 from dspark.startup.memory_use import GIB, MARGIN_BYTES, Memory
 from dspark.startup.pair import Pair, find_pair
-from dspark.startup.plan import NO_DRAFTER, DrafterCost, DrafterFallback, GpuLayers, Plan, make_plan
+from dspark.startup.plan import DrafterFallback, GpuLayers, Plan, make_plan
 from dspark.startup.request import AUTO, MemoryRequest
 from dspark.startup.speculative import SpeculativeConfig
 from dspark.targets.outline import SourceOutline

@@ -10,8 +10,9 @@ from dspark.images.mmproj import Mmproj
 from dspark.models.engines.device import Device
 from dspark.models.engines.footprint import Footprint, Offload, OffloadedPart
 from dspark.startup.encoder_choice import ChosenEncoder, ImageRequest, place
+from dspark.startup.layout import NO_DRAFTER
 from dspark.startup.memory_use import GIB, Memory
-from dspark.startup.plan import NO_DRAFTER, make_plan
+from dspark.startup.plan import make_plan
 from dspark.startup.request import MemoryRequest
 
 FILE = Mmproj(Path("mmproj.gguf"), GIB)

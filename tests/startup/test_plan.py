@@ -20,8 +20,9 @@ from dspark.models.engines.footprint import Footprint
 from dspark.native import step_library
 from dspark.random_models import random_gguf
 from dspark.startup import memory, steps
+from dspark.startup.layout import DrafterCost
 from dspark.startup.memory_use import Memory
-from dspark.startup.plan import DrafterCost, DrafterFallback, make_plan
+from dspark.startup.plan import DrafterFallback, make_plan
 from dspark.startup.request import AUTO, MemoryRequest
 from dspark.targets.source import open_target
 from dspark_workers.server import plan_drafter

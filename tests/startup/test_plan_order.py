@@ -11,8 +11,9 @@ import pytest
 
 from dspark.models.engines.device import Device
 from dspark.models.engines.footprint import Footprint, Offload, OffloadedPart
+from dspark.startup.layout import NO_DRAFTER, DrafterCost
 from dspark.startup.memory_use import GIB, Memory
-from dspark.startup.plan import NO_DRAFTER, DrafterCost, make_plan
+from dspark.startup.plan import make_plan
 from dspark.startup.request import AUTO, MemoryRequest
 
 LAYERS = 16
