@@ -20,7 +20,8 @@ from dspark.hub.resumable import PARTIAL_SUFFIX, Downloader, Job
 IN_THREAD_MAX_BYTES = 32 << 20
 """The size up to which files are fetched one by one in the caller's thread, which is faster than starting a process."""
 _ABANDONED_S = 60
-_STOP_S = 5
+"""The time without a write after which a partial file counts as abandoned."""
+_STOP_TIMEOUT_S = 5
 PLAIN_PROGRESS_S = 10
 """The time between two lines of progress where there is no terminal for a bar."""
 
@@ -41,9 +42,10 @@ def fetch(listed: Listing, names: Sequence[str]) -> Path:
         _delete_partial_files(folder)
         _check_disk_space(folder, _missing_bytes(folder, files))
         job = Job(constants.ENDPOINT, str(folder), listed.repository, listed.commit, files)
-        is_little = all(file.size for file in files) and sum(file.size for file in files) <= IN_THREAD_MAX_BYTES
+        is_small = all(file.size for file in files) and sum(file.size for file in files) <= IN_THREAD_MAX_BYTES
+        download = _download_in_thread if is_small else _download_in_child
         with _bar(files) as show:
-            (_download_in_thread if is_little else _download_in_child)(job, show)
+            download(job, show)
         _delete_partial_files(folder)
     return snapshot
 
@@ -157,7 +159,7 @@ def _download_in_child(job: Job, show: Progress) -> None:
                     print(line.decode(errors="replace").rstrip(), file=sys.stderr, flush=True)
     finally:
         with suppress(subprocess.TimeoutExpired):
-            child.communicate(timeout=_STOP_S)  # closes its input
+            child.communicate(timeout=_STOP_TIMEOUT_S)  # closes its input
         child.kill()
     if child.wait():
         raise failure or HubError("other", f"its process ended with status {child.returncode}")

@@ -57,7 +57,9 @@ DESCRIPTIONS = [
     PHRASES,
     INDEX,
 ]
+"""The files that dspark reads besides the weights. They are downloaded first."""
 REMEMBERED_S = 24 * 3600
+"""The time for which a refusal or a timeout of the hub is remembered, so that not every start waits for it."""
 
 Check = Callable[[dict[str, Any]], object]
 """Gets a config.json before the weights are downloaded, and raises ModelConfigError if it is of no use."""
@@ -118,7 +120,7 @@ class Located:
 
     @contextmanager
     def named(self) -> Iterator[None]:
-        """An error about the headers names the repository instead of their temporary folder."""
+        """Make an error in the block name the repository, instead of the temporary folder of its headers."""
         try:
             yield
         except ModelConfigError as error:
@@ -204,7 +206,7 @@ def locate(where: str, role: _Role = _TARGET, check: Check | None = None) -> Loc
     if found.suffix == ".gguf":
         hub_cache.note_gguf(repository, tag, found)
     elif role is _TARGET:
-        _look_for(repository, found, "tokenizer_config.json")
+        _fetch_if_missing(repository, found, "tokenizer_config.json")
     return Located(found)
 
 
@@ -217,12 +219,13 @@ def update(name: str) -> None:
         hub_cache.refer_to(listed)
 
 
-def _look_for(repository: str, snapshot: Path, name: str) -> None:
+def _fetch_if_missing(repository: str, snapshot: Path, name: str) -> None:
     """Fetch a missing file that nearly every model has. If the hub lacks it too, it is not asked again."""
     if tokenizer_file(snapshot, name).is_file() or absence(snapshot, name).exists():
         return
     with suppress(Exception):  # offline: the model starts, and says what it lacks
-        if name in (listed := hub_api.listing(repository, snapshot.name, patient=False)).files:
+        listed = hub_api.listing(repository, snapshot.name, patient=False)
+        if name in listed.files:
             print(f"missing in the cache: {name} of {repository}; fetching it", file=sys.stderr, flush=True)
             download.fetch(listed, [name])
         else:
@@ -234,7 +237,8 @@ def indexed_weights(repository: str, snapshot: Path) -> list[str]:
     names = listed_weights(snapshot)
     if not any((snapshot / name).is_file() for name in names) and not absence(snapshot, SINGLE).exists():
         with suppress(Exception):  # offline: the index counts
-            if SINGLE in (listed := hub_api.listing(repository, snapshot.name, patient=False)).files:
+            listed = hub_api.listing(repository, snapshot.name, patient=False)
+            if SINGLE in listed.files:
                 return _weights_in(listed)
             shared_files.put_bytes(absence(snapshot, SINGLE), b"")
     return names
@@ -256,21 +260,24 @@ def _cached(repository: str, tag: str, role: _Role) -> Path | None:
 
 
 def has_safetensors(listed: Listing) -> bool:
-    """Repositories of GGUFs often keep the config.json and the index of the model that they were made from."""
+    """Return whether a repository has a model in safetensors.
+
+    Repositories of GGUFs often keep the config.json and the index of the model that they were made from.
+    """
     names = listed.files.keys()
     return "config.json" in names and bool({SINGLE, INDEX} & names) and any(n.endswith(".safetensors") for n in names)
 
 
 def _on_hub(repository: str, tag: str, role: _Role, check: Check | None) -> Located:
-    at_hand = hub_cache.any_cached_gguf(repository, tag) if role is _TARGET else None
+    cached = hub_cache.any_cached_gguf(repository, tag) if role is _TARGET else None
     try:
-        listed = hub_api.listing(repository, patient=at_hand is None)
+        listed = hub_api.listing(repository, patient=cached is None)
     except Exception as error:  # as in `explained`
-        if at_hand is None:
+        if cached is None:
             raise
         reason = hub_api.diagnosis(error)
-        print(f"taking {at_hand.name} from the cache, since the hub fails ({reason})", file=sys.stderr, flush=True)
-        return Located(at_hand)
+        print(f"taking {cached.name} from the cache, since the hub fails ({reason})", file=sys.stderr, flush=True)
+        return Located(cached)
     located = _in_listing(listed, tag, role, check)
     main = cached_snapshot(repository)
     name = located.weights[0]
@@ -285,8 +292,8 @@ def _in_listing(listed: Listing, tag: str, role: _Role, check: Check | None) -> 
     if tag or not has_safetensors(listed):
         name = _chosen_gguf(listed, tag, role)
         return Located(listed.snapshot / name, listed, gguf_files(name), tag, role)
-    spare = "tekken.json" if "tokenizer.json" in listed.files else None
-    folder = download.fetch(listed, [name for name in DESCRIPTIONS if name in listed.files and name != spare])
+    redundant = "tekken.json" if "tokenizer.json" in listed.files else None
+    folder = download.fetch(listed, [name for name in DESCRIPTIONS if name in listed.files and name != redundant])
     if check:
         check(read_json(folder / "config.json"))
     return Located(folder, listed, for_text(folder, _weights_in(listed)), tag, role)
@@ -330,18 +337,19 @@ def _weights_in(listed: Listing) -> list[str]:
 
 
 def download_obstacle(repository: str, *, ask_again: bool) -> HubError | None:
-    """Why a model cannot be downloaded, by one small request.
+    """Return why a model cannot be downloaded, or None if one small request succeeds.
 
     A refusal, and the silence of a firewall, are remembered for a day, or until the hub's address or the token changes.
     """
     from huggingface_hub import constants, get_token
 
-    asker = hashlib.sha256(f"{constants.ENDPOINT} {get_token()} {repository}".encode()).hexdigest()[:16]
-    note = Path(constants.HF_ASSETS_CACHE, "dspark", "refusals", asker)
+    request_digest = hashlib.sha256(f"{constants.ENDPOINT} {get_token()} {repository}".encode()).hexdigest()[:16]
+    note = hub_api.assets_folder("refusals") / request_digest
     with suppress(OSError, ValueError):
-        if not ask_again and 0 <= (age := time.time() - note.stat().st_mtime) < REMEMBERED_S:
+        age_s = time.time() - note.stat().st_mtime
+        if not ask_again and 0 <= age_s < REMEMBERED_S:
             cause, _, reason = note.read_text("utf-8").partition("\n")
-            return HubError(cast(hub_api.Cause, cause), f"{reason}, {age / 3600:.0f} h ago")
+            return HubError(cast(hub_api.Cause, cause), f"{reason}, {age_s / 3600:.0f} h ago")
     try:
         with suppress(hub_api.NoRangesError):
             hub_api.part_of(repository, "main", "config.json", 0, 1)
@@ -360,7 +368,7 @@ def download_obstacle(repository: str, *, ask_again: bool) -> HubError | None:
 
 @contextmanager
 def explained(repository: str, tag: str = "", role: _Role = _TARGET) -> Iterator[None]:
-    """The client's errors as one line with the next command."""
+    """Turn any error of the hub's client in the block into an UnavailableError that names the remedy."""
     try:
         yield
     except ModelConfigError:
@@ -369,7 +377,8 @@ def explained(repository: str, tag: str = "", role: _Role = _TARGET) -> Iterator
         failure = hub_api.diagnosis(error)
         if trouble := _disk_trouble(failure):
             raise UnavailableError(f"{role.option} {repository}: {trouble}") from None
-        only, result = (f' --include "*{tag}*"', "DIR/FILE.gguf") if tag else ("", "DIR")
+        only = f' --include "*{tag}*"' if tag else ""
+        result = "DIR/FILE.gguf" if tag else "DIR"
         by_cause = {
             "gated": "it is gated: accept its terms on the hub, then run `dspark hf auth login`",
             "unknown name": f"the hub has no such model: check the name{wrong_names.near_match(repository)}; "

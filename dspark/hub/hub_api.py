@@ -50,6 +50,8 @@ class HubFile(NamedTuple):
 
 
 class Listing(NamedTuple):
+    """The files of one commit of a repository, by their names."""
+
     repository: str
     commit: str
     files: dict[str, HubFile]
@@ -65,7 +67,15 @@ class Listing(NamedTuple):
         return [self.files[name] for name in names]
 
 
+def assets_folder(name: str) -> Path:
+    """Return the path of one of dspark's folders in Hugging Face's assets cache, which lies next to the hub's cache."""
+    from huggingface_hub import constants
+
+    return Path(constants.HF_ASSETS_CACHE, "dspark", name)
+
+
 def folder_of(repository: str) -> Path:
+    """Return a repository's folder in the hub's cache."""
     from huggingface_hub import constants
 
     return Path(constants.HF_HUB_CACHE) / f"models--{repository.replace('/', '--')}"
@@ -120,7 +130,7 @@ def listing(repository: str, revision: str | None = None, *, patient: bool = Tru
 
 
 def _file(entry: dict[str, Any]) -> HubFile:
-    """A mirror may leave out any field."""
+    """Read one entry of a listing. A mirror may leave out any field."""
     size = entry.get("size")
     if lfs := entry.get("lfs"):
         size = lfs.get("size") or size

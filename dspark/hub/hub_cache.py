@@ -95,7 +95,7 @@ def cached_gguf(repository: str, tag: str) -> Path | None:
 
 
 def any_cached_gguf(repository: str, tag: str) -> Path | None:
-    """The best of all snapshots, whoever has fetched them; of several with one name, the last that came."""
+    """Return the best GGUF for a tag in any snapshot, whoever has fetched it. Of equal names, the newest wins."""
     snapshots = (folder_of(repository) / "snapshots").glob("*")
     found = [(name, snapshot / name) for snapshot in snapshots for name in _whole_ggufs(snapshot)]
     files = dict(sorted(found, key=lambda one: one[1].lstat().st_mtime))
@@ -103,8 +103,10 @@ def any_cached_gguf(repository: str, tag: str) -> Path | None:
 
 
 def note_gguf(repository: str, tag: str, file: Path) -> None:
+    """Record that a tag stands for this file of the cache."""
     snapshot = snapshot_of(repository, file)
-    if _noted(repository, tag) != (choice := (snapshot.name, file.relative_to(snapshot).as_posix())):
+    choice = (snapshot.name, file.relative_to(snapshot).as_posix())
+    if _noted(repository, tag) != choice:
         with suppress(OSError):  # a cache may be read-only
             shared_files.put_bytes(_note(repository, tag), "/".join(choice).encode())
 
@@ -114,7 +116,7 @@ def _note(repository: str, tag: str) -> Path:
 
 
 def _noted(repository: str, tag: str) -> tuple[str, str]:
-    """Commit and name; empty without a note."""
+    """Return the commit and the file's name that were recorded for a tag, or two empty strings."""
     with suppress(OSError, ValueError):
         commit, _, name = _note(repository, tag).read_text("utf-8").partition("/")
         return commit, name

@@ -150,19 +150,17 @@ class ModelFiles:
         return sorted({file for tensor, file in self.tensors().items() if tensor.startswith(DRAFTER_PREFIX)})
 
     def digest(self, whole: bool, only: Sequence[str] | None = None) -> str:
-        """`file_digest` of the weights, or of some of their files.
+        """Return the `file_digest` of the weights, or of `only` some of their files.
 
-        That of shards on the hub is remembered, so the next start needs no network.
+        The digest of shards that are still on the hub is remembered, so the next start needs no network.
         """
         everything = self.weights()
         names = everything if only is None else only
-        here = all((self.directory / name).is_file() for name in names)
-        if whole or here or self.repository is None or len(everything) == 1:
+        are_on_disk = all((self.directory / name).is_file() for name in names)
+        if whole or are_on_disk or self.repository is None or len(everything) == 1:
             return file_digest(self.fetch(names) if whole else [self.path(name) for name in names], whole)
-        from huggingface_hub import constants
-
         part = "" if only is None else "-" + hashlib.sha256("/".join(only).encode()).hexdigest()[:16]
-        note = Path(constants.HF_ASSETS_CACHE, "dspark", "identities", self.directory.name + part)
+        note = hub_api.assets_folder("identities") / (self.directory.name + part)
         if note.is_file() and (known := note.read_text("utf-8")):
             return known
         with hub.explained(self.repository):
@@ -219,7 +217,8 @@ def find_files(where: str, revision: str | None = None) -> ModelFiles | None:
     Raise ModelConfigError if the hub fails.
     """
     path = local_paths.find(where) or Path(where)
-    folder, repository = (_snapshot(where, revision), where) if _is_untagged(where) else (path, None)
+    repository = where if _is_untagged(where) else None
+    folder = _snapshot(repository, revision) if repository else path
     return ModelFiles(folder, repository) if folder and _matching(folder, CONFIGS) else None
 
 

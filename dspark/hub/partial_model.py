@@ -40,13 +40,14 @@ class PartialModel:
     def fetch(self, files: Sequence[Path], wanted: Callable[[str], bool]) -> None:
         """Fill in the tensors of these files whose names are wanted. Raises ModelConfigError."""
         pieces = [(file, *piece) for file in files for piece in _pieces(file, wanted)]
-        if missing := [piece for piece in pieces if not _done_marker(*piece).exists()]:
-            if (size := sum(count for *_, count in missing)) >= 1e6:
-                logger.info("downloading %s MB of %s, which drafting needs", f"{size / 1e6:,.0f}", self.repository)
-            with hub.explained(self.repository):
-                for file, start, count in missing:
-                    _fill(self, file, start, count)
-                    _done_marker(file, start, count).touch()
+        missing = [piece for piece in pieces if not _done_marker(*piece).exists()]
+        missing_mb = sum(count for *_, count in missing) / 1e6
+        if missing_mb >= 1:
+            logger.info("downloading %s MB of %s, which drafting needs", f"{missing_mb:,.0f}", self.repository)
+        with hub.explained(self.repository):
+            for file, start, count in missing:
+                _fill(self, file, start, count)
+                _done_marker(file, start, count).touch()
 
 
 def checkpoint_folder(repository: str, snapshot: Path) -> Path:
@@ -85,14 +86,13 @@ def of_gguf(where: str) -> tuple[PartialModel, Path] | None:
         return None
     note = gguf_note(repository, tag)
     part = note.parent.name
-    with suppress(Exception):  # as above
+    with suppress(Exception):  # the whole file is tried then, and says what is wrong
         if not note.is_file():
             listed = hub_api.listing(repository, patient=False)
             if (name := gguf_names.pick(list(listed.files), tag)) is None:
                 return None
-            if any(
-                hub_cache.is_whole(one, name) for one in (listed.snapshot, hub_cache.cached_snapshot(repository)) if one
-            ):
+            snapshots = filter(None, (listed.snapshot, hub_cache.cached_snapshot(repository)))
+            if any(hub_cache.is_whole(snapshot, name) for snapshot in snapshots):
                 return None
             if not _make(_folder(repository, listed.commit, part), listed, gguf_files(name)):
                 return None
@@ -104,15 +104,14 @@ def of_gguf(where: str) -> tuple[PartialModel, Path] | None:
 
 
 def _folder(repository: str, commit: str, part: str) -> Path:
-    from huggingface_hub import constants
-
-    return Path(
-        constants.HF_ASSETS_CACHE, "dspark", "parts", hub_api.folder_of(repository).name, part, "snapshots", commit
-    )
+    return hub_api.assets_folder("parts") / hub_api.folder_of(repository).name / part / "snapshots" / commit
 
 
 def _make(folder: Path, listed: Listing, weights: Sequence[str], whole: Sequence[Path] = ()) -> bool:
-    """The folder gets its name when it has all headers and ends. Workers that start together may each make one."""
+    """Create a partial model in `folder`, and return whether it exists now.
+
+    The folder gets its name only when it has all headers and ends, because workers that start together each make one.
+    """
     folder.parent.mkdir(parents=True, exist_ok=True)
     with hollow_model(listed, weights, whole, kept_in=folder.parent) as hollow:
         if hollow is None:

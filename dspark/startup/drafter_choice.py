@@ -85,7 +85,7 @@ def choose(
         has_workers: True if the user has started workers, False if there will be none, and None if the caller starts
             the workers that it needs.
         outline: the target, if the caller has already opened it.
-        beside: the target's llama.cpp engine, if the drafter may run in the target's process.
+        target_engine: the target's llama.cpp engine, if the drafter may run in the target's process.
 
     Returns:
         The config with a model or a method filled in, and the drafter's spec if the choice had to read it.

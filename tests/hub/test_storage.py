@@ -13,11 +13,11 @@ from typer.testing import CliRunner
 from dspark import system
 from dspark.app.cli import app
 from dspark.app.instances import registry
-from dspark.app.joining.task_files import assets_folder
 from dspark.app.storage import inventory, removal
 from dspark.errors import UserError
 from dspark.hub import hub_api, hub_cache
 from dspark.hub.hub import locate
+from dspark.hub.hub_api import assets_folder
 from dspark.models.engines.llama_cpp.rpc import tensor_cache
 from dspark.models.files.weight_files import SINGLE
 from dspark.process import addons

@@ -85,6 +85,10 @@ class TaskDownload:
 
         self._check_shard_names()
 
+    def describe_sources(self) -> str:
+        """Return how much was downloaded from where, or an empty string if nothing was."""
+        return " and ".join(f"{size / 1e6:,.1f} MB {source}" for source, size in self.bytes_by_source.items() if size)
+
     def _check_shard_names(self) -> None:
         """Refuse a safetensors index that would make the worker read a file outside the task's folder."""
         for index in self._folder.glob(f"*/{INDEX}"):

@@ -19,8 +19,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from dspark import system
-from dspark.app.joining.task_files import assets_folder
 from dspark.errors import UserError
+from dspark.hub.hub_api import assets_folder
 from dspark_proto.join.task import PIECE_BYTES_MAX, Task
 
 GIB = 1 << 30

@@ -18,6 +18,7 @@ from pydantic import ValidationError
 
 from dspark.drafters.kind import RequiredTensors
 from dspark.hub import hub_cache
+from dspark.hub.hub_api import assets_folder
 from dspark.hub.model_files import IDENTITY, ModelFiles, identity_record
 from dspark.hub.partial_model import places_in
 from dspark.models.files.gguf_config import ROPE_TENSORS
@@ -39,13 +40,6 @@ Source = Path | bytes
 """A file on this disk, or the content of a file that was generated for the task."""
 Sources = dict[File, Source]
 """The files of one model as the task lists them, each with the source from which the host reads it."""
-
-
-def assets_folder(name: str) -> Path:
-    """Return the path of one of dspark's folders in Hugging Face's assets cache, which lies next to the hub's cache."""
-    from huggingface_hub import constants
-
-    return Path(constants.HF_ASSETS_CACHE, "dspark", name)
 
 
 def read_chunks(source: Source, offset: int, size: int) -> Iterator[bytes]:

@@ -151,8 +151,8 @@ class DraftTaskRunner:
             for done_bytes in progress:
                 show_progress(done_bytes)
                 yield Status(task=task.number, phase="fetching", done=done_bytes, total=task.size)
-        amounts = [f"{size / 1e6:,.1f} MB {source}" for source, size in files.bytes_by_source.items() if size]
-        summary = f"fetched {' and '.join(amounts)}" if amounts else "nothing to fetch"
+        amounts = files.describe_sources()
+        summary = f"fetched {amounts}" if amounts else "nothing to fetch"
         say(f"{summary}; loading the drafter")
 
     def _run_worker(self, folder: Path) -> Iterator[Status]:

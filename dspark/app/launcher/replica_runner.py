@@ -14,7 +14,7 @@ from dspark.app.launcher.cluster import LENDER, VLLM, WORKER, Replica
 from dspark.app.launcher.host_link import HostLink, Process
 from dspark.app.launcher.role_commands import Layout
 from dspark.app.launcher.state import POLL_S, Folder
-from dspark.errors import UserError
+from dspark.errors import GroupBrokenError, UserError
 
 PROBE_INTERVAL_S = 0.5
 RECONNECT_S = 2.0
@@ -23,7 +23,7 @@ FAREWELL_S = 2.0
 """How long the other ranks of a broken group have to tell their clients and end by themselves."""
 BUSY_TRIES = 10
 """A group that is too busy for the first token this often is serving clients, and counts as ready."""
-GROUP_BROKE = 75
+GROUP_BROKE = GroupBrokenError.EXIT_STATUS
 """Exit code of a rank that ends because of another."""
 
 

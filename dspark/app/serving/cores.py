@@ -53,7 +53,7 @@ def choose(threads: int | None = None, environment: Mapping[str, str] = os.envir
 def prepare(placement: Placement) -> None:
     """Set up this process. Must be called before torch is imported."""
     if "torch" in sys.modules:
-        raise RuntimeError("placement.prepare() was called after torch was imported: OpenMP is set up by then")
+        raise RuntimeError("cores.prepare() was called after torch was imported: OpenMP is set up by then")
     os.environ.update(placement.environment())
     keep_big_buffers()
 
@@ -68,11 +68,6 @@ def keep_big_buffers(environment: Mapping[str, str] = os.environ) -> None:
     # The trim threshold alone would do harm: setting it stops the mmap threshold from growing by itself.
     if libc.mallopt(_M_MMAP_THRESHOLD, _KEEP_BYTES) or libc.mallopt(_M_MMAP_THRESHOLD, _OLD_GLIBC_KEEP_BYTES):
         libc.mallopt(_M_TRIM_THRESHOLD, _KEEP_BYTES)
-
-
-def release_freed_buffers() -> None:
-    """Release the freed buffers that glibc has kept. A model that loads again would not fit into their holes."""
-    getattr(system.c_library(), "malloc_trim", int)(0)
 
 
 def cpu_flags() -> frozenset[str]:

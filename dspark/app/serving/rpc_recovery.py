@@ -9,7 +9,7 @@ import logging
 import threading
 import time
 
-from dspark.app.serving import cores
+from dspark import system
 from dspark.app.serving.endpoints import Endpoint
 from dspark.app.serving.verifier_setup import Verifier, free_unloaded_model
 from dspark.errors import GroupBrokenError, UserError
@@ -42,7 +42,7 @@ def serve(verifier: Verifier, endpoint: Endpoint) -> None:
             _report(str(error), placeholder)  # only its text: a traceback would keep the weights
         free_unloaded_model()
         servers.close_all()
-        cores.release_freed_buffers()
+        system.trim_heap()  # a model that loads again would not fit into the holes of glibc's heap
         time.sleep(pause_s)
 
 

@@ -10,6 +10,7 @@ from dspark.app.instances import registry
 from dspark.app.storage import hub_items
 from dspark.app.storage.items import DSPARK, Entries, Item, format_size, merge_entries, real_path, scan, size_bytes
 from dspark.hub import lm_studio, ollama
+from dspark.hub.hub_api import assets_folder
 from dspark.models.engines.llama_cpp.rpc import tensor_cache
 from dspark.process import addons
 from dspark.reports import tables
@@ -40,19 +41,16 @@ def _list_models_of_other_programs() -> Iterator[Item]:
 
 
 def _list_caches() -> Iterator[Item]:
-    from huggingface_hub import constants
-
     def cache(name: str, note: str, *folders: Path) -> Item:
         locks = [(folder, "*/lock") for folder in folders]
         path = next(filter(os.path.lexists, folders), folders[0])
         return Item(name=name, kind="cache", path=path, entries=_scan_all(folders), note=note, locks=locks)
 
-    assets = Path(constants.HF_ASSETS_CACHE, "dspark")
     lent = tensor_cache.default_folder()
-    yield cache("joined", "weights that `dspark join` has fetched", assets / "joined")
+    yield cache("joined", "weights that `dspark join` has fetched", assets_folder("joined"))
     yield cache("lent", "layers that other machines have offloaded to this one", lent)
-    yield cache("worker-parts", "the parts of targets that workers read", assets / "parts")
-    metadata = [assets / "identities", assets / "pieces", assets / "refusals", lent.with_name("llama.cpp")]
+    yield cache("worker-parts", "the parts of targets that workers read", assets_folder("parts"))
+    metadata = [*map(assets_folder, ("identities", "pieces", "refusals")), lent.with_name("llama.cpp")]
     yield cache("metadata", "digests and facts about models", *metadata)
     yield from _list_logs()
 

@@ -11,12 +11,13 @@ import logging
 import time
 from dataclasses import asdict, dataclass
 
+from dspark import system
 from dspark.app.console import say
 from dspark.app.joining.compute import probes, sizing
 from dspark.app.joining.compute.control import SHARE_PARTS
 from dspark.app.joining.compute.partner import Guests, Partner, find_obstacle
 from dspark.app.joining.compute.status import FACTS_KEY, ComputeStatus
-from dspark.app.serving import cores, groups
+from dspark.app.serving import groups
 from dspark.app.serving.endpoints import Endpoint
 from dspark.app.serving.verifier_setup import Verifier, free_unloaded_model
 from dspark.errors import GroupBrokenError, UserError
@@ -120,7 +121,7 @@ def serve(guests: Guests, split: FixedSplit, verifier: Verifier, endpoint: Endpo
             message = "%s does not compute, because %s; answering 503 until it is back"
             logger.error(message, name, str(error), extra=logs.event("compute_lost", guest=name))
         free_unloaded_model()
-        cores.release_freed_buffers()
+        system.trim_heap()  # a model that loads again would not fit into the holes of glibc's heap
         time.sleep(pause_s)
 
 

@@ -132,8 +132,8 @@ class ComputeService:
                     channel.send(control.Progress(done_bytes))
                     report_at_s = time.monotonic() + PROGRESS_INTERVAL_S
         channel.send(control.Fetched())
-        amounts = [f"{size / 1e6:,.1f} MB {source}" for source, size in files.bytes_by_source.items() if size]
-        say(f"fetched the model: {' and '.join(amounts)}" if amounts else "the model is on this disk already")
+        amounts = files.describe_sources()
+        say(f"fetched the model: {amounts}" if amounts else "the model is on this disk already")
 
 
 def _run_rank(job: rank_main.Job, channel: control.Channel) -> None:
