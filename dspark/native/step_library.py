@@ -15,7 +15,7 @@ from dspark.native import kernels
 from dspark.native.loader import VARIABLE, Library, Signatures
 from dspark.process import topology
 
-INTERFACE = 21
+INTERFACE = 22
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
 LARGEST_HEAD = 512
@@ -126,7 +126,7 @@ class KeyValues(ctypes.Structure):
         *((name, _POINTER) for name in ("states", "inputs")),
         ("kept_rows", _LONG),
         *((name, _POINTER) for name in ("rings", "raw_index_keys", "block_keys", "ngram_inputs")),
-        ("ngram_ring_rows", _LONG),
+        *((name, _LONG) for name in ("ngram_ring_rows", "is_int16")),
     ]
 
 

@@ -2,7 +2,10 @@
  * every usable set of instructions. Prints a line for each: instructions, format, narrow, the logits' relative distance
  * from the plain code's, whether rows kept their bits in passes of every size, and a digest of those bits. Products
  * from stored bf16, from FP8 in large and small tiles, and experts alone have the formats 100 to 103. The networks
- * in F32 and Q8_0 run again with Qwen4's arithmetic, as the formats 200 and 208. */
+ * in F32 and Q8_0 run again with Qwen4's arithmetic, as the formats 200 and 208.
+ *
+ * With any argument, it also checks attention beyond its first span, as the formats 300 to 303: with a KV cache in
+ * fp32, fp16, 16-bit integers and bytes. */
 #include <math.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -145,6 +148,7 @@ static int same_in_pieces(int code, const format *f, int narrow, float *logits)
         ngram_inputs[NGRAM_RING_ROWS][STREAMS * WIDTH];
     key_values c = {(char *)keys, (char *)values, narrow ? scales : NULL, 1, LENGTH, number_bytes, states, inputs, 5,
                     NULL};
+    c.is_int16 = number_bytes == 2 && f->stored % 2 == 0 && !f->is_qwen4;
     c.raw_index_keys = (char *)raw_index_keys;
     c.block_keys = (char *)block_keys;
     c.ngram_inputs = ngram_inputs[0];
@@ -153,6 +157,73 @@ static int same_in_pieces(int code, const format *f, int narrow, float *logits)
     for (int start = 0, rows = 1; start < ROWS; start += rows++)
         run(code, &n, &c, start, rows, pieces);
     return !memcmp(pieces, logits, sizeof pieces);
+}
+
+enum { LONG_FP32 = 300, LONG_FP16, LONG_INT16, LONG_BYTES };
+/* The compared rows lie around the end of the first span. Their windows reach back across the wrap of the ring. */
+enum { LONG_START = 490, LONG_LENGTH = 544, WINDOW = 100, RING_LENGTH = 224, PREFILL_ROWS = 35, DRAFT_ROWS = 4 };
+
+/* Run `rows` positions from `start` on. `token_shift` makes their tokens those of rejected drafts. */
+static void run_long(int code, const network *n, const key_values *c, int start, int rows, int token_shift, int threads,
+                     float *logits)
+{
+    int32_t tokens[ROWS], counting[ROWS];
+    for (int i = 0; i < rows; i++) {
+        tokens[i] = ((start + i) * (start + i) / 3 + token_shift) % VOCABULARY;
+        counting[i] = i;
+    }
+    pass p = {tokens, &(segment){0, start, 0, rows}, .logit_rows = counting, .logits = logits, .rows = rows};
+    p.segment_count = 1;
+    p.logit_count = logits ? rows : 0;
+    while ((p.scratch_bytes = dspark_step_pass(code, n, c, &p, NULL, threads)))
+        p.scratch = aligned_alloc(64, p.scratch_bytes);
+    free(p.scratch);
+}
+
+/* Compute ROWS rows after a long prompt: at once, each alone, and in growing pieces after rejected drafts. */
+static int long_same_in_pieces(int code, int cache_format, float *logits)
+{
+    static float ones[WIDTH], pieces[ROWS * VOCABULARY];
+    static float keys[2][LONG_LENGTH * HEAD], values[2][LONG_LENGTH * HEAD], scales[2][2 * LONG_LENGTH];
+    for (int i = 0; i < WIDTH; i++)
+        ones[i] = 1;
+    srand(1);
+    layer at = {.input_norm = ones, .post_norm = ones, .kv_heads = 1, .head_dim = HEAD, .query_scale = 8, .scalar = 1};
+    matrix *const all[] = {&at.k, &at.v, &at.q, &at.out, &at.gate, &at.up, &at.down};
+    for (int i = 0; i < 7; i++)
+        *all[i] = random_matrix(code, formats, 0, i < 2 ? HEAD : WIDTH);
+    layer both[2] = {at, at};
+    both[1].window = WINDOW;
+    both[1].in_ring = 1;
+    const matrix tied = random_matrix(code, formats, 0, VOCABULARY);
+    network n = {both, ones, .embedding = tied, .head = tied, .layer_count = 2, WIDTH, 4, VOCABULARY, LONG_LENGTH};
+    n.kept_heads = n.ring_heads = 1;
+    n.kept_numbers = n.ring_numbers = HEAD;
+    n.epsilon = 1e-5;
+    n.embedding_scale = n.residual_scale = n.logit_scale = 1;
+
+    const int number_bytes = cache_format == LONG_FP32 ? 4 : cache_format == LONG_BYTES ? 1 : 2;
+    key_values caches[2];
+    for (int i = 0; i < 2; i++) {
+        caches[i] = (key_values){memset(keys[i], 0, sizeof keys[i]),   memset(values[i], 0, sizeof values[i]),
+                                 number_bytes == 1 ? scales[i] : NULL, 1,
+                                 i ? RING_LENGTH : LONG_LENGTH,        number_bytes};
+        caches[i].is_int16 = cache_format == LONG_INT16;
+    }
+    caches[0].rings = caches + 1;
+    for (int start = 0; start < LONG_START; start += PREFILL_ROWS)
+        run_long(code, &n, caches, start, PREFILL_ROWS, 0, 1, NULL);
+    run_long(code, &n, caches, LONG_START, ROWS, 0, 1, logits);
+    int same = 1;
+    for (int growth = 0; growth < 2; growth++) {
+        for (int done = 0, rows = 1; done < ROWS; done += rows, rows += growth) {
+            if (growth)
+                run_long(code, &n, caches, LONG_START + done, rows + DRAFT_ROWS, 1, 1, NULL);
+            run_long(code, &n, caches, LONG_START + done, rows, 0, 1 + done % 3, pieces + done * VOCABULARY);
+        }
+        same &= !memcmp(pieces, logits, sizeof pieces);
+    }
+    return same;
 }
 
 enum { STORED_BF16 = 100, STORED_FP8, STORED_SMALL_TILES, STORED_FP4 };
@@ -194,19 +265,22 @@ static int stored_same_in_pieces(int code, int stored, float *y)
     return !memcmp(pieces, y, sizeof pieces);
 }
 
-/* f: NULL for a product from stored bytes. */
+/* f: NULL for a product from stored bytes, and for a long context. */
 static void compare(const format *f, int stored, int narrow)
 {
     static float plain[ROWS * WIDTH], found[ROWS * WIDTH];
     for (int code = 0; code < 8; code++) {
         if (!(dspark_step_instructions() >> code & 1))
             continue;
-        const int same = f ? same_in_pieces(code, f, narrow, found) : stored_same_in_pieces(code, stored, found);
+        const int is_long = stored >= LONG_FP32;
+        const int same = f         ? same_in_pieces(code, f, narrow, found)
+                         : is_long ? long_same_in_pieces(code, stored, found)
+                                   : stored_same_in_pieces(code, stored, found);
         if (code == 0)
             memcpy(plain, found, sizeof plain);
         double apart = 0, size = 0;
         uint32_t digest = 0, bits;
-        for (int i = 0; i < ROWS * (f ? VOCABULARY : WIDTH); i++) {
+        for (int i = 0; i < ROWS * (f || is_long ? VOCABULARY : WIDTH); i++) {
             apart += pow(found[i] - plain[i], 2), size += pow(plain[i], 2);
             memcpy(&bits, found + i, sizeof bits);
             digest = (digest << 5 | digest >> 27) * 2654435761u + bits;
@@ -215,12 +289,14 @@ static void compare(const format *f, int stored, int narrow)
     }
 }
 
-int main(void)
+int main(int argument_count, char **arguments)
 {
     for (const format *f = formats; f < formats + sizeof formats / sizeof *f; f++)
         for (int narrow = 0; narrow < 2; narrow++)
             compare(f, f->is_qwen4 ? QWEN4_FORMATS + f->stored : f->stored, narrow);
     for (int stored = STORED_BF16; stored <= STORED_FP4; stored++)
         compare(NULL, stored, 0);
+    for (int cache_format = LONG_FP32; argument_count > 1 && cache_format <= LONG_BYTES; cache_format++)
+        compare(NULL, cache_format, cache_format == LONG_BYTES);
     return 0;
 }

@@ -1,4 +1,8 @@
-"""The packed pass for processors that this machine is not, against the plain code. Each build takes a minute."""
+"""The packed pass for processors that this machine is not, against the plain code. Each build takes a minute.
+
+In every instruction set, a row's logits must have the same bits alone and among drafts, with every format of weights
+and of the KV cache. That is why greedy text is the same with and without drafts.
+"""
 
 import re
 import shutil
@@ -15,6 +19,7 @@ pytestmark = pytest.mark.slow
 HERE = Path(__file__).parent
 ARM_COMPILER, ARM_EMULATOR = "aarch64-linux-gnu-gcc", "qemu-aarch64"
 ARM_SETS = {"max": {"neon_dotprod", "neon_i8mm"}, "neoverse-n1": {"neon_dotprod"}, "cortex-a53": set()}
+LAST_LONG_CONTEXT = "303"  # the last of the formats that step_check.c prints
 ARM_WHEELS = sorted(ROOT.glob("dist/*manylinux*aarch64.whl"))
 
 
@@ -26,7 +31,8 @@ def built(folder, *compiler, step=NATIVE / "step", level="-O2"):
 
 
 def instructions_that_agree(*command):
-    return {instructions for instructions, *_ in digests(*command)} - {"plain"}
+    found = digests(*command, "with long contexts")
+    return {instructions for instructions, checked, _ in found if checked == LAST_LONG_CONTEXT} - {"plain"}
 
 
 @pytest.mark.skipif(

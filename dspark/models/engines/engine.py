@@ -100,7 +100,8 @@ class Options:
     def cache_bits(self) -> str:
         """The value of `kv_cache_dtype` that identifies the KV cache's contents.
 
-        `f16` only forbids the planner to quantise the KV cache, and gives the same bits as `auto`.
+        `f16` counts as `auto`, because both take two bytes a number. An engine in which their bits differ says so in
+        its `layout`.
         """
         return AUTO if self.kv_cache_dtype == "f16" else self.kv_cache_dtype
 

@@ -3,7 +3,7 @@
  * Both lie as panels, so attention is two products: the keys of a head are a matrix whose outputs are positions,
  * [length / COLUMNS, head_dim, COLUMNS], its values one whose inputs are, [head_dim / COLUMNS, length, COLUMNS]. A
  * *bundle* of queries, from all heads that share them, reads them once. This file multiplies keys and values that are
- * floats or halves, and byte_attention.h those that are bytes.
+ * floats or halves, byte_attention.h those that are bytes, and int16_attention.h those that are 16-bit integers.
  *
  * A layer with a window may keep them in a ring, which is a whole number of panels. A position then has the same lane
  * and the same place in every sum, so no bit depends on where the ring wraps.
@@ -13,7 +13,7 @@
  * A text is cut into spans of SPAN positions. Each span that a query sees gives a partial result, and those are added
  * in their order. So threads can share the spans of one query, and its bits are the same whether they do or not.
  */
-#include "products.h"
+#include "int16_codes.h"
 
 /* It decides bits, so another size needs another `arithmetic.VERSION`. The scores of a tile fit into the L1 cache. */
 #define SPAN 512
@@ -55,7 +55,7 @@ INLINE kept_head head_at(const network *net, const key_values *cache, const laye
         .value_scales = scales_at ? scales_at + cache->length : NULL,
         .length = cache->length,
         .head_dim = at->head_dim,
-        .format = formats[cache->number_bytes],
+        .format = cache->is_int16 ? FORMAT_INT16 : formats[cache->number_bytes],
         .by_position = net->sparse.layers > 0,
     };
 }
@@ -123,7 +123,7 @@ INLINE void fetch_value(const kept_head *k, int64_t position, int64_t first, int
                    COLUMNS * k->length * bytes);
 }
 
-/* Keep dimensions `first` to `first + count` of a key; in 8 bits that must be all of them. */
+/* Keep dimensions `first` to `first + count` of a key. In integers that must be all of them. */
 static void keep_key(const kept_head *k, int64_t position, int64_t first, const float *x, int64_t count)
 {
     if (k->by_position) {
@@ -134,6 +134,11 @@ static void keep_key(const kept_head *k, int64_t position, int64_t first, const 
     position = place_of(k, position);
     char *panel = k->keys + (position / COLUMNS * k->head_dim + first) * COLUMNS * float_bytes(k->format);
     const int64_t column = position % COLUMNS;
+    if (k->format == FORMAT_INT16) {
+        encode_int16_key(x, count, small);
+        into_column(4, small, count / 2, panel + 4 * column);
+        return;
+    }
     compress(k->format, x, count, k->key_scales, position, small);
     if (k->format == FORMAT_F32) {
         into_column(4, small, count, panel + 4 * column);
@@ -145,6 +150,16 @@ static void keep_key(const kept_head *k, int64_t position, int64_t first, const 
     }
 }
 
+/* Write a value's integer codes, of that many bytes each. Neighbouring positions share the four bytes of a lane. */
+INLINE void interleave_value(const size_t bytes, const kept_head *k, int64_t place, const char *codes)
+{
+    const int64_t in_lane = place % (4 / bytes);
+    char *group = k->values + ((place - in_lane) * COLUMNS + in_lane) * bytes;
+    for (int64_t i = 0; i < k->head_dim; i += COLUMNS, group += k->length * COLUMNS * bytes) UNROLLED
+        for (int column = 0; column < COLUMNS; column++)
+            memcpy(group + 4 * column, codes + (i + column) * bytes, bytes);
+}
+
 static void keep_value(const kept_head *k, int64_t position, int64_t first, const float *x, int64_t count)
 {
     if (k->by_position) {
@@ -154,12 +169,14 @@ static void keep_value(const kept_head *k, int64_t position, int64_t first, cons
     char small[4 * LARGEST_HEAD];
     const int bytes = float_bytes(k->format);
     position = place_of(k, position);
+    if (k->format == FORMAT_INT16) {
+        encode_int16_value(x, count, small);
+        interleave_value(2, k, position, small);
+        return;
+    }
     compress(k->format, x, count, k->value_scales, position, small);
     if (k->format == FORMAT_BYTES) {
-        char *group = k->values + (position - position % BYTE_GROUP) * COLUMNS + position % BYTE_GROUP;
-        for (int64_t i = 0; i < count; i += COLUMNS, group += k->length * COLUMNS) UNROLLED
-            for (int column = 0; column < COLUMNS; column++)
-                group[column * BYTE_GROUP] = small[i + column];
+        interleave_value(1, k, position, small);
         return;
     }
     for (int64_t i = 0; i < count; i += COLUMNS) {
@@ -207,36 +224,42 @@ INLINE float mask_scores(float *scores, range seen, float sink)
     return largest_of(best[0]);
 }
 
+/* The scales of values in integers: those of a run of positions begin at `first`, and wrap around at `length`. */
+typedef struct {
+    const float *scales;
+    int64_t first, length;
+} scale_ring;
+
 /* Turn the scores of the positions `seen` into softmax weights, and the others up to `count` into zeros. `out` gets
  * their top and total. `w` has room for whole blocks.
  *
- * sink: a score without a value, or -INFINITY. With FOR_BYTES, the weights are multiplied by the scales of k's values,
- * where `base` is the place of w[0]. */
-INLINE void soften(const int FOR_BYTES, float *w, range seen, int64_t count, float sink, const kept_head *k,
-                   int64_t base, partial *out)
+ * sink: a score without a value, or -INFINITY. With FOR_INTEGERS, the weights will be rounded, and are multiplied by
+ * the scales `of_values`. */
+INLINE void soften(const int FOR_INTEGERS, float *w, range seen, int64_t count, float sink, scale_ring of_values,
+                   partial *out)
 {
     const float top = mask_scores(w, seen, sink);
     floats total = {0};
-    for (int64_t i = 0, at = base; i < seen.end; i += BLOCK) {
+    for (int64_t i = 0, at = of_values.first; i < seen.end; i += BLOCK) {
         floats weights[BLOCK / LANES];
         UNROLLED for (int v = 0; v < BLOCK / LANES; v++)
             weights[v] = load(w + i + v * LANES) - top;
-        ints counts[BLOCK / LANES];
+        ints is_counted[BLOCK / LANES];
         UNROLLED for (int v = 0; v < BLOCK / LANES; v++)
-            counts[v] = weights[v] > NEGLIGIBLE;
-        if (FOR_BYTES)
+            is_counted[v] = weights[v] > NEGLIGIBLE;
+        if (FOR_INTEGERS)
             exponentiate_roughly(BLOCK / LANES, weights);
         else
             exponentiate(BLOCK / LANES, weights);
         UNROLLED for (int v = 0; v < BLOCK / LANES; v++) {
-            floats weight = (floats)((ints)weights[v] & counts[v]);
+            floats weight = (floats)((ints)weights[v] & is_counted[v]);
             total += weight;
-            if (FOR_BYTES) /* the scale of a position that is not seen may be anything */
-                weight *= (floats)((ints)load(k->value_scales + at + v * LANES) & counts[v]);
+            if (FOR_INTEGERS) /* the scale of a position that is not seen may be anything */
+                weight *= (floats)((ints)load(of_values.scales + at + v * LANES) & is_counted[v]);
             store(w + i + v * LANES, weight);
         }
-        if (FOR_BYTES)
-            at = at + BLOCK < k->length ? at + BLOCK : 0;
+        if (FOR_INTEGERS)
+            at = at + BLOCK < of_values.length ? at + BLOCK : 0;
     }
     for (int64_t i = up(seen.end, BLOCK); i < count; i += LANES)
         store(w + i, (floats){0});
@@ -246,7 +269,12 @@ INLINE void soften(const int FOR_BYTES, float *w, range seen, int64_t count, flo
 
 static void soften_floats(float *w, range seen, int64_t count, float sink, partial *out)
 {
-    soften(0, w, seen, count, sink, NULL, 0, out);
+    soften(0, w, seen, count, sink, (scale_ring){0}, out);
+}
+
+static void soften_for_integers(float *w, range seen, int64_t count, float sink, scale_ring of_values, partial *out)
+{
+    soften(1, w, seen, count, sink, of_values, out);
 }
 
 /* The partial of the next span joins that of those before it. A top that is not finite spoils the result, as it must.
@@ -259,7 +287,8 @@ static void add_partial(partial *to, const partial *next, int64_t head_dim)
     const partial *lower = rises ? to : next, *higher = rises ? next : to;
     for (int64_t i = 0; i < head_dim; i += LANES)
         store(to->sums + i, fused(load(lower->sums + i), all(factor), load(higher->sums + i)));
-    to->total = lower->total * factor + higher->total, to->top = higher->top;
+    to->total = lower->total * factor + higher->total;
+    to->top = higher->top;
 }
 
 /* The partial of all spans becomes the query's result, in its `sums`. */

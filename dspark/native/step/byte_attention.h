@@ -25,6 +25,7 @@ typedef struct {
     int64_t part_bytes, step_bytes;
 } prefetch_split;
 
+/* In bytes and in 16-bit integers alike, one step of a product reads four bytes of each column. */
 INLINE prefetch_split split_prefetches(int64_t panel_bytes, int tile_count)
 {
     return (prefetch_split){panel_bytes / tile_count, (BYTE_GROUP * COLUMNS + tile_count - 1) / tile_count};
@@ -91,15 +92,6 @@ INLINE void add_byte_rows(const int R, const int SIDE, const char *panel, const 
     }
 }
 
-static void add_key_products(int rows, const char *panel, const char *tile, int64_t blocks, prefetch_stream coming,
-                             tile_sums y)
-{
-    BY_ROWS(add_byte_rows, KEY_SIDE, panel, tile, blocks, coming, y)
-}
-
-static void add_value_products(int rows, const char *panel, const char *tile, int64_t blocks, prefetch_stream coming,
-                               tile_sums y){BY_ROWS(add_byte_rows, VALUE_SIDE, panel, tile, blocks, coming, y)}
-
 INLINE void clear_sums(tile_sums y)
 {
     UNROLLED for (int r = 0; r < TILE; r++)
@@ -143,6 +135,18 @@ static void encode_weights(const float *weights, int64_t blocks, char *tile, int
     }
 }
 
+static void add_key_products(int rows, const char *panel, const char *tile, int64_t blocks, prefetch_stream coming,
+                             tile_sums y)
+{
+    BY_ROWS(add_byte_rows, KEY_SIDE, panel, tile, blocks, coming, y)
+}
+
+static void add_value_products(int rows, const char *panel, const char *tile, int64_t blocks, prefetch_stream coming,
+                               tile_sums y)
+{
+    BY_ROWS(add_byte_rows, VALUE_SIDE, panel, tile, blocks, coming, y)
+}
+
 /* What `attend_floats` does, for keys and values of 8 bits. */
 static void attend_bytes(const kept_head *k, const float *queries, int query_count, const range *seen,
                          const float *sinks, float *weights, partial *const *out, trickle *meanwhile)
@@ -182,6 +186,7 @@ static void attend_bytes(const kept_head *k, const float *queries, int query_cou
     }
 
     const int64_t panel_bytes = blocks * BLOCK * COLUMNS; /* of the values in this span */
+    const scale_ring value_scales = {k->value_scales, base_at, k->length};
     const int64_t bytes_per_query = up(panel_bytes / query_count, 64);
     EACH_QUERY_TILE(tile, first, rows, tiles)
         for (int query = first; query < first + rows; query++) {
@@ -189,7 +194,8 @@ static void attend_bytes(const kept_head *k, const float *queries, int query_cou
             drip(meanwhile, 4);
             for (int64_t i = 0; i < bytes_per_query; i += 64)
                 fetch(values + query * bytes_per_query + i, 64);
-            soften(1, weights + query * stride, in_span, blocks * BLOCK, sinks[query], k, base_at, out[query]);
+            soften_for_integers(weights + query * stride, in_span, blocks * BLOCK, sinks[query], value_scales,
+                                out[query]);
             encode_weights(weights + query * stride, blocks, codes[tile], query - first);
         }
 

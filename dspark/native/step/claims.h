@@ -4,14 +4,12 @@
  */
 #include <stdatomic.h>
 
-#include "byte_attention.h"
+#include "int16_attention.h"
 
 /* So many members cost a stage next to nothing, and find each other's shares quickest by looking at all of them. */
 #define FEW_MEMBERS 4
 /* A further member must have this much to read, or as much work: some microseconds, which outweigh its coming. */
 #define SHARE_BYTES (64 << 10)
-
-INLINE int64_t greater(int64_t a, int64_t b) { return a > b ? a : b; }
 
 INLINE int members_for(int threads, int64_t bytes)
 {

@@ -9,7 +9,7 @@
  */
 #include "all_reduce.h"
 
-/* The blocks of one piece of work. Their keys stay in the first cache while all rows of a batch are scored. */
+/* The blocks of one piece of work. Their keys stay in the L1 cache while all rows of a batch are scored. */
 #define SCORED_BLOCKS 48
 /* The queries and the keys whose products are summed in registers at once. */
 #define QUERY_TILE 4

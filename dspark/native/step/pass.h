@@ -99,7 +99,8 @@ static void keep_predicting_rows(member *team, pass *rest)
         move_predicting_rows(rest, team->streams.values, streams_width(net));
         move_predicting_rows(rest, team->streams.inject_scores, net->stream_count * net->stream_count);
     }
-    rest->rows = rest->logit_count, rest->logit_rows = NULL;
+    rest->rows = rest->logit_count;
+    rest->logit_rows = NULL;
     team->pass = rest;
 }
 

@@ -289,8 +289,9 @@ INLINE void coded_rows(const int R, const int F, const int N, const char *panel,
     }
 }
 
-/* Keys and values of 8 bits. Their scales are attention's business. */
+/* Keys and values in integers of 8 and of 16 bits. Their scales are attention's business. */
 #define FORMAT_BYTES FORMATS
+#define FORMAT_INT16 (FORMATS + 1)
 
 INLINE int float_bytes(const int F) { return F == FORMAT_F32 ? 4 : F == FORMAT_BYTES ? 1 : 2; }
 

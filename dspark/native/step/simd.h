@@ -116,7 +116,7 @@ INLINE void exponentiate(const int count, floats *x)
         x[i] = times_power_of_two(fused(p[i] * x[i], x[i], x[i] + 1.0f), shifted[i]);
 }
 
-/* The same with half the instructions and a relative error of 1e-4, for results that are rounded to 8 bits. */
+/* The same with half the instructions and a relative error of 1e-4, for results that are rounded to integers. */
 INLINE void exponentiate_roughly(const int count, floats *x)
 {
     floats shifted[BLOCK / LANES], p[BLOCK / LANES];

@@ -12,9 +12,9 @@
  */
 #include "indexer.h"
 
-/* The positions whose values stay in the first cache while all queries and dimensions go through them. */
+/* The positions whose values stay in the L1 cache while all queries and dimensions go through them. */
 #define VALUE_RUN 32
-/* How many positions ahead keys are fetched. The processor cannot guess where the next block lies. */
+/* How many positions ahead keys are prefetched. The processor cannot guess where the next block lies. */
 #define KEYS_AHEAD 12
 
 /* The positions of one span. The last one is repeated after them, so that tiles and fetches need not stop short. */
@@ -54,7 +54,7 @@ static void list_positions(const member *me, int64_t row, int64_t span, position
         list->positions[i] = list->positions[list->count - 1];
 }
 
-/* Ask for the keys or the values of `count` positions. */
+/* Prefetch the keys or the values of `count` positions. */
 INLINE void fetch_positions(const char *rows, int64_t row_bytes, const int32_t *positions, int64_t count)
 {
     for (int64_t i = 0; i < count; i++)

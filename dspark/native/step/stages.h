@@ -97,7 +97,9 @@ typedef struct {
 
 INLINE const projection *projection_at(const projection *const in_order[3], int64_t column)
 {
-    return in_order[(column >= in_order[1]->first) + (column >= in_order[2]->first)];
+    if (column >= in_order[2]->first)
+        return in_order[2];
+    return column >= in_order[1]->first ? in_order[1] : in_order[0];
 }
 
 /* A whole head of keys, not yet normed, as a value. Keys have their dimensions in pairs, and values do not. */
@@ -121,7 +123,7 @@ static void project(const member *me)
     const projection queries = {&at->q, at->q_norm, 0};
     const projection keys = {&at->k, at->k_norm, me->tapped ? 0 : at->q.outputs};
     const projection values = {&at->v, at->v_norm, keys.first + at->k.outputs};
-    const int whole_heads = at->q_norm || at->v_norm || !at->v.outputs || me->cache->scales;
+    const int whole_heads = at->q_norm || at->v_norm || !at->v.outputs || me->cache->scales || me->cache->is_int16;
     const int64_t unit = whole_heads ? hd : COLUMNS;
     const float query_scale = (float)at->query_scale / sqrtf((float)hd);
     const projection *const in_order[] = {&queries, &keys, &values};
@@ -195,34 +197,44 @@ typedef struct {
     int64_t rows[BUNDLE], heads[BUNDLE];
 } query_bundle;
 
-static void find_queries(const member *me, const segment *s, int64_t kv, range queries, query_bundle *t)
+static void find_queries(const member *me, const segment *s, int64_t kv, range queries, query_bundle *bundle)
 {
     const layer *at = me->net->layers + me->layer;
     const int64_t group = me->net->heads / at->kv_heads;
-    t->kept = head_at(me->net, me->cache, at, s->slot, kv);
-    t->queries = me->query + ((kv * me->pass->rows + s->first_row) * group + queries.begin) * at->head_dim;
-    t->count = (int)(queries.end - queries.begin);
-    for (int64_t r = 0, row = queries.begin / group, head = queries.begin % group; r < t->count; r++) {
-        t->seen[r] = seen_by(me, s, row), t->rows[r] = s->first_row + row, t->heads[r] = kv * group + head;
-        t->sinks[r] = at->sinks ? at->sinks[t->heads[r]] : -INFINITY;
-        if (++head == group)
-            head = 0, row++;
+    bundle->kept = head_at(me->net, me->cache, at, s->slot, kv);
+    bundle->queries = me->query + ((kv * me->pass->rows + s->first_row) * group + queries.begin) * at->head_dim;
+    bundle->count = (int)(queries.end - queries.begin);
+    for (int64_t r = 0, row = queries.begin / group, head = queries.begin % group; r < bundle->count; r++) {
+        bundle->seen[r] = seen_by(me, s, row);
+        bundle->rows[r] = s->first_row + row;
+        bundle->heads[r] = kv * group + head;
+        bundle->sinks[r] = at->sinks ? at->sinks[bundle->heads[r]] : -INFINITY;
+        if (++head == group) {
+            head = 0;
+            row++;
+        }
     }
 }
 
-/* Fills out[r] for the bundle's queries that see some of this span, and returns which those are. */
-static range attend_span(const member *me, const query_bundle *t, int64_t span, partial *const *out, trickle *meanwhile)
+/* Fill out[r] for the bundle's queries that see some of this span, and return which those are. */
+static range attend_span(const member *me, const query_bundle *bundle, int64_t span, partial *const *out,
+                         trickle *meanwhile)
 {
-    range seen[BUNDLE], some = {0, 0};
-    for (int r = 0; r < t->count; r++) {
-        seen[r] = (range){greater(t->seen[r].begin, span * SPAN), least(t->seen[r].end, (span + 1) * SPAN)};
-        some.begin += t->seen[r].end <= span * SPAN, some.end += t->seen[r].begin < (span + 1) * SPAN;
+    range seen[BUNDLE], seeing = {0, 0};
+    for (int r = 0; r < bundle->count; r++) {
+        seen[r] = (range){greater(bundle->seen[r].begin, span * SPAN), least(bundle->seen[r].end, (span + 1) * SPAN)};
+        if (bundle->seen[r].end <= span * SPAN)
+            seeing.begin++;
+        if (bundle->seen[r].begin < (span + 1) * SPAN)
+            seeing.end++;
     }
-    __typeof__(attend_floats) *const attend = t->kept.format == FORMAT_BYTES ? attend_bytes : attend_floats;
-    if (some.begin < some.end)
-        attend(&t->kept, t->queries + some.begin * t->kept.head_dim, (int)(some.end - some.begin), seen + some.begin,
-               t->sinks + some.begin, me->weights, out + some.begin, meanwhile);
-    return some;
+    __typeof__(attend_floats) *const attend = bundle->kept.format == FORMAT_INT16   ? attend_int16
+                                              : bundle->kept.format == FORMAT_BYTES ? attend_bytes
+                                                                                    : attend_floats;
+    if (seeing.begin < seeing.end)
+        attend(&bundle->kept, bundle->queries + seeing.begin * bundle->kept.head_dim, (int)(seeing.end - seeing.begin),
+               seen + seeing.begin, bundle->sinks + seeing.begin, me->weights, out + seeing.begin, meanwhile);
+    return seeing;
 }
 
 /* Turn `p`, the partial of all spans that one head of a row sees, into an input of the layer's last product. */
@@ -238,43 +250,44 @@ static void finish_query(const member *me, int64_t row, int64_t head, float sink
     hand_on(me, attended, row, head * hd, p->sums, hd);
 }
 
-static void attend_alone(const member *me, const query_bundle *t, const activations *attended, trickle *meanwhile)
+static void attend_alone(const member *me, const query_bundle *bundle, const activations *attended, trickle *meanwhile)
 {
-    const int64_t hd = t->kept.head_dim;
-    const range spans = spans_of((range){t->seen[0].begin, t->seen[t->count - 1].end});
+    const int64_t hd = bundle->kept.head_dim;
+    const range spans = spans_of((range){bundle->seen[0].begin, bundle->seen[bundle->count - 1].end});
     for (int64_t span = spans.begin; span < spans.end; span++) {
         partial *out[BUNDLE];
-        for (int r = 0; r < t->count; r++)
-            out[r] = partial_at(me->own_partials, t->seen[r].begin < span * SPAN ? t->count + r : r, hd);
-        const range some = attend_span(me, t, span, out, meanwhile);
-        for (int64_t r = some.begin; r < some.end; r++)
-            if (t->seen[r].begin < span * SPAN)
+        for (int r = 0; r < bundle->count; r++)
+            out[r] = partial_at(me->own_partials, bundle->seen[r].begin < span * SPAN ? bundle->count + r : r, hd);
+        const range seeing = attend_span(me, bundle, span, out, meanwhile);
+        for (int64_t r = seeing.begin; r < seeing.end; r++)
+            if (bundle->seen[r].begin < span * SPAN)
                 add_partial(partial_at(me->own_partials, r, hd), out[r], hd);
     }
-    for (int r = 0; r < t->count; r++)
-        finish_query(me, t->rows[r], t->heads[r], t->sinks[r], partial_at(me->own_partials, r, hd), attended);
+    for (int r = 0; r < bundle->count; r++)
+        finish_query(me, bundle->rows[r], bundle->heads[r], bundle->sinks[r], partial_at(me->own_partials, r, hd),
+                     attended);
 }
 
 /* One of `spans`, whose partials [spans, queries of the bundle] lie from `first` on. Who does the last one adds them
  * up, which is quicker than a stage more. */
-static void attend_shared(const member *me, const query_bundle *t, range spans, int64_t span, int64_t first,
+static void attend_shared(const member *me, const query_bundle *bundle, range spans, int64_t span, int64_t first,
                           const activations *attended, trickle *meanwhile)
 {
-    const int64_t hd = t->kept.head_dim;
-#define PARTIAL(span, r) partial_at(me->partials, first + ((span) - spans.begin) * t->count + (r), hd)
+    const int64_t hd = bundle->kept.head_dim;
+#define PARTIAL(span, r) partial_at(me->partials, first + ((span) - spans.begin) * bundle->count + (r), hd)
     partial *out[BUNDLE];
-    for (int r = 0; r < t->count; r++)
+    for (int r = 0; r < bundle->count; r++)
         out[r] = PARTIAL(span, r);
-    attend_span(me, t, span, out, meanwhile);
+    attend_span(me, bundle, span, out, meanwhile);
     if (atomic_fetch_add_explicit(me->spans_done + first, 1, memory_order_acq_rel) + 1 < spans.end - spans.begin)
         return;
     atomic_store_explicit(me->spans_done + first, 0, memory_order_relaxed);
-    for (int r = 0; r < t->count; r++) {
-        const range seen = spans_of(t->seen[r]);
+    for (int r = 0; r < bundle->count; r++) {
+        const range seen = spans_of(bundle->seen[r]);
         partial *sum = memcpy(me->own_partials, PARTIAL(seen.begin, r), (size_t)partial_bytes(hd));
         for (int64_t next = seen.begin + 1; next < seen.end; next++)
             add_partial(sum, PARTIAL(next, r), hd);
-        finish_query(me, t->rows[r], t->heads[r], t->sinks[r], sum, attended);
+        finish_query(me, bundle->rows[r], bundle->heads[r], bundle->sinks[r], sum, attended);
     }
 #undef PARTIAL
 }
@@ -283,7 +296,7 @@ static void attend_shared(const member *me, const query_bundle *t, range spans, 
  * that keys and values come from memory once. */
 typedef struct {
     range spans;
-    int64_t shared;           /* spans; 1 where a piece has them all */
+    int64_t shared_spans;     /* 1 where a piece has them all */
     int64_t queries, bundles; /* of a kv head */
     int64_t pieces, partials;
 } attention_cut;
@@ -294,18 +307,20 @@ typedef struct {
 static attention_cut cut_attention(const member *me, const segment *s)
 {
     const int64_t kv_heads = me->net->layers[me->layer].kv_heads;
-    attention_cut c = {spans_of((range){seen_by(me, s, 0).begin, s->start + s->count}),
-                       .queries = me->net->heads / kv_heads * s->count};
-    c.shared = s->count <= DECODED_ROWS ? c.spans.end - c.spans.begin : 1;
-    const int64_t pieces_per_bundle = me->pass->segment_count * kv_heads * c.shared;
-    c.bundles = up(c.queries, TILE) / TILE;
-    if (c.spans.end - c.spans.begin > 1) {
+    attention_cut cut = {spans_of((range){seen_by(me, s, 0).begin, s->start + s->count}),
+                         .queries = me->net->heads / kv_heads * s->count};
+    cut.shared_spans = s->count <= DECODED_ROWS ? cut.spans.end - cut.spans.begin : 1;
+    const int64_t pieces_per_bundle = me->pass->segment_count * kv_heads * cut.shared_spans;
+    cut.bundles = up(cut.queries, TILE) / TILE;
+    if (cut.spans.end - cut.spans.begin > 1) {
         const int64_t for_balance = up(PIECES_PER_MEMBER * me->members, pieces_per_bundle) / pieces_per_bundle;
-        c.bundles = greater(up(c.queries, BUNDLE) / BUNDLE, least(c.bundles, for_balance));
+        cut.bundles = greater(up(cut.queries, BUNDLE) / BUNDLE, least(cut.bundles, for_balance));
     }
-    c.bundles = greater(c.bundles, least(c.queries, me->members / pieces_per_bundle)); /* no member is left idle */
-    c.pieces = kv_heads * c.shared * c.bundles, c.partials = c.shared > 1 ? kv_heads * c.shared * c.queries : 0;
-    return c;
+    const int64_t for_every_member = least(cut.queries, me->members / pieces_per_bundle);
+    cut.bundles = greater(cut.bundles, for_every_member);
+    cut.pieces = kv_heads * cut.shared_spans * cut.bundles;
+    cut.partials = cut.shared_spans > 1 ? kv_heads * cut.shared_spans * cut.queries : 0;
+    return cut;
 }
 
 static void attend_all(const member *me)
@@ -314,25 +329,25 @@ static void attend_all(const member *me)
     const activations attended = WANTED(&me->attended, next);
     trickle coming = trickle_from(first_panel(me, next, COLUMNS));
     const segment *s = me->pass->segments;
-    attention_cut c = cut_attention(me, s);
-    int64_t pieces = c.pieces, pieces_before = 0, partials_before = 0;
+    attention_cut cut = cut_attention(me, s);
+    int64_t pieces = cut.pieces, pieces_before = 0, partials_before = 0;
     for (int64_t i = 1; i < me->pass->segment_count; i++)
         pieces += cut_attention(me, s + i).pieces;
     EACH_OF(piece, pieces, 1, 1) {
-        for (; piece >= pieces_before + c.pieces; c = cut_attention(me, ++s))
-            pieces_before += c.pieces, partials_before += c.partials;
-        for (; piece < pieces_before; pieces_before -= c.pieces, partials_before -= c.partials)
-            c = cut_attention(me, --s);
-        const int64_t bundle = (piece - pieces_before) % c.bundles, above = (piece - pieces_before) / c.bundles;
-        const int64_t kv = above / c.shared, span = c.spans.begin + above % c.shared;
-        const range queries = {c.queries * bundle / c.bundles, c.queries * (bundle + 1) / c.bundles};
-        const int64_t first = partials_before + (kv * c.queries + queries.begin) * c.shared;
-        query_bundle t;
-        find_queries(me, s, kv, queries, &t);
-        if (c.shared > 1)
-            attend_shared(me, &t, c.spans, span, first, &attended, &coming);
+        for (; piece >= pieces_before + cut.pieces; cut = cut_attention(me, ++s))
+            pieces_before += cut.pieces, partials_before += cut.partials;
+        for (; piece < pieces_before; pieces_before -= cut.pieces, partials_before -= cut.partials)
+            cut = cut_attention(me, --s);
+        const int64_t number = (piece - pieces_before) % cut.bundles, above = (piece - pieces_before) / cut.bundles;
+        const int64_t kv = above / cut.shared_spans, span = cut.spans.begin + above % cut.shared_spans;
+        const range queries = {cut.queries * number / cut.bundles, cut.queries * (number + 1) / cut.bundles};
+        const int64_t first = partials_before + (kv * cut.queries + queries.begin) * cut.shared_spans;
+        query_bundle bundle;
+        find_queries(me, s, kv, queries, &bundle);
+        if (cut.shared_spans > 1)
+            attend_shared(me, &bundle, cut.spans, span, first, &attended, &coming);
         else
-            attend_alone(me, &t, &attended, &coming);
+            attend_alone(me, &bundle, &attended, &coming);
     }
     fetch_share(me, next, COLUMNS);
 }

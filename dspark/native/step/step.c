@@ -17,7 +17,7 @@ static int has(const char *feature)
 #endif
 
 /* Raised whenever an argument or a structure changes its meaning; step_library.py asks for it. */
-#define INTERFACE 21
+#define INTERFACE 22
 
 enum { PLAIN, AVX2, AVX_VNNI, AVX512, VNNI, DOTPROD, I8MM };
 extern const step_code step_plain, step_avx2, step_avx_vnni, step_avx512, step_vnni, step_dotprod, step_i8mm;

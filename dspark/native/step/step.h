@@ -25,6 +25,7 @@
 
 INLINE int64_t up(int64_t n, int64_t to) { return (n + to - 1) / to * to; }
 INLINE int64_t least(int64_t a, int64_t b) { return a < b ? a : b; }
+INLINE int64_t greater(int64_t a, int64_t b) { return a > b ? a : b; }
 
 /* How the weights of a matrix are stored. The packed formats keep the file's own codes and scales. */
 enum format {
@@ -169,7 +170,8 @@ typedef struct {
 } network;
 
 /* Keys and values [slot, layer, kv_head, length * head_dim], see attention.h; length is a multiple of BLOCK. They are
- * floats, halves or bytes, as `number_bytes` says; bytes have scales [slot, layer, kv_head, 2, length]. */
+ * floats, halves or integers, as `number_bytes` and `is_int16` say; bytes have scales [slot, layer, kv_head, 2,
+ * length]. */
 typedef struct key_values {
     char *keys, *values;
     float *scales;
@@ -184,6 +186,7 @@ typedef struct key_values {
     char *block_keys;     /* [slot, layer, length / block_positions, head_dim] */
     float *ngram_inputs;  /* [slot, position % ngram_ring_rows, stream, hidden] */
     int64_t ngram_ring_rows;
+    int64_t is_int16; /* 1: keys and values of two bytes are integers, not halves. Never with an indexer */
 } key_values;
 
 /* New tokens of one request: `count` rows from `first_row` on, at positions start, start + 1 ... of `slot`.

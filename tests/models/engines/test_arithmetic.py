@@ -2,7 +2,7 @@
 
 If the known bits change, raise `arithmetic.VERSION`, and only then record them anew with
 `python -m tests.models.engines.test_arithmetic`. If only the bits with an 8-bit KV cache change, and not Qwen4's, raise
-`arithmetic.BYTE_ATTENTION_VERSION` instead.
+`arithmetic.BYTE_ATTENTION_VERSION` instead, and if only those with the default KV cache, `INT16_ATTENTION_VERSION`.
 """
 
 import hashlib
@@ -45,21 +45,22 @@ OPTIONS = [
     {"quantization": "int8", "dtype": "packed16"},
     {"quantization": "int4"},
 ]
+FLOAT_CACHES = [{**options, "kv_cache_dtype": "f16"} for options in OPTIONS]
 BYTE_CACHE = {"kv_cache_dtype": "int8"}
 TOKENS = [n * n % 251 for n in range(544)]  # more than one of attention's spans
 
-KNOWN_VERSIONS = (1, 2)
+KNOWN_VERSIONS = (1, 2, 1)
 KNOWN_BITS = {
-    ("plain", "dense"): ("0bf4af062261fcca", "6b1214f3c2279bf1"),
-    ("plain", "window"): ("a4e9f0c6fdcfe2f2", "8ca89806890e8393"),
-    ("plain", "recurrent MoE"): ("c5c658a4af38b4bb", "91a7d38a7b98e61c"),
-    ("plain", "Qwen4"): ("cb3383e1625c6d99", "d6bdfc35d896d8b3"),
-    ("avx2", "dense"): ("09ef6e472a2dbe1a", "c243c79a31f5a45f"),
-    ("avx2", "window"): ("083d70b91232dd95", "1300be80bfed88c6"),
-    ("avx2", "recurrent MoE"): ("d82f77d0ed73c04a", "59599f92befdfaed"),
-    ("avx2", "Qwen4"): ("543569c9c340248a", "e5cbc8abd0b84139"),
+    ("plain", "dense"): ("0bf4af062261fcca", "6b1214f3c2279bf1", "eb442c1cd861f4b1"),
+    ("plain", "window"): ("a4e9f0c6fdcfe2f2", "8ca89806890e8393", "baf6db816247ef82"),
+    ("plain", "recurrent MoE"): ("c5c658a4af38b4bb", "91a7d38a7b98e61c", "dfefb283b49212b8"),
+    ("plain", "Qwen4"): ("cb3383e1625c6d99", "d6bdfc35d896d8b3", "feb7329119e12b2e"),
+    ("avx2", "dense"): ("09ef6e472a2dbe1a", "c243c79a31f5a45f", "49127b8de448dc88"),
+    ("avx2", "window"): ("083d70b91232dd95", "1300be80bfed88c6", "d3b2563b8b7fee8b"),
+    ("avx2", "recurrent MoE"): ("d82f77d0ed73c04a", "59599f92befdfaed", "921cefead7d7cf95"),
+    ("avx2", "Qwen4"): ("543569c9c340248a", "e5cbc8abd0b84139", "1cba0ba8bdcd9916"),
 }
-"""Two digests by instructions and model: under `OPTIONS`, and with `BYTE_CACHE`.
+"""Three digests by instructions and model: with `FLOAT_CACHES`, with `BYTE_CACHE`, and with the default options.
 
 Every processor has the plain code, whose source the other sets share.
 """
@@ -125,16 +126,16 @@ def digest_saved_bytes(path, instructions, all_options):
     return digest.hexdigest()[:16]
 
 
-def both_digests(path, instructions):
-    return tuple(digest_saved_bytes(path, instructions, options) for options in (OPTIONS, [BYTE_CACHE]))
+def all_digests(path, instructions):
+    return tuple(digest_saved_bytes(path, instructions, options) for options in (FLOAT_CACHES, [BYTE_CACHE], [{}]))
 
 
 @pytest.mark.parametrize(("instructions", "name"), KNOWN_BITS)
 def test_this_version_of_the_arithmetic_has_known_bits(tmp_path, instructions, name):
     if instructions not in usable_instructions():
         pytest.skip(f"needs {instructions}")
-    found = both_digests(write_model(tmp_path, name), instructions)
-    versions = (arithmetic.VERSION, arithmetic.BYTE_ATTENTION_VERSION)
+    found = all_digests(write_model(tmp_path, name), instructions)
+    versions = (arithmetic.VERSION, arithmetic.BYTE_ATTENTION_VERSION, arithmetic.INT16_ATTENTION_VERSION)
     assert (versions, found) == (KNOWN_VERSIONS, KNOWN_BITS[instructions, name])
 
 
@@ -148,6 +149,19 @@ def test_each_fact_of_the_arithmetic_changes_the_layout(tmp_path, monkeypatch):
     monkeypatch.setattr(arithmetic, "LABEL", "the next version")
     layouts.append(load_packed(path).description.layout)
     assert len(set(layouts)) == len(layouts)
+
+
+@pytest.mark.skipif("avx2" not in usable_instructions(), reason="needs AVX2")
+def test_only_the_default_on_x86_has_integers_and_their_version(tmp_path, monkeypatch):
+    path = write_model(tmp_path, "dense")
+    monkeypatch.setattr(arithmetic, "INT16_ATTENTION_VERSION", 999)
+    default = load_packed(path, "avx2")
+    assert default.int16_kv
+    assert "16-bit attention 999" in default.description.layout
+    for change in ({"kv_cache_dtype": "f16"}, BYTE_CACHE, {"dtype": "packed16"}, {"instructions": "plain"}):
+        other = load_packed(path, **{"instructions": "avx2", **change})
+        assert not other.int16_kv
+        assert "16-bit attention" not in other.description.layout
 
 
 def test_what_changes_no_bit_leaves_the_layout_as_it_was_released(tmp_path, monkeypatch):
@@ -174,5 +188,5 @@ if __name__ == "__main__":
     for usable in usable_instructions():
         for model_name in [*CONFIGS, "Qwen4"]:
             with tempfile.TemporaryDirectory() as temporary:
-                bits = both_digests(write_model(Path(temporary), model_name), usable)
-            print(f'    ("{usable}", "{model_name}"): ("{bits[0]}", "{bits[1]}"),')
+                bits = all_digests(write_model(Path(temporary), model_name), usable)
+            print(f"    {(usable, model_name)}: {bits},".replace("'", '"'))

@@ -72,11 +72,19 @@ def whole(model, text):
 
 
 @pytest.mark.parametrize("instructions", step_library.usable_instructions() if step_library.library() else [])
-@pytest.mark.parametrize(("name", "kv_bytes"), [("some layers", 1), ("all layers", 4), ("reusing layers", 2)])
-def test_packed_bits_are_those_without_a_ring(name, kv_bytes, instructions, monkeypatch):
-    model = packed(CONFIGS[name], kv_bytes=kv_bytes, instructions=instructions)
+@pytest.mark.parametrize(
+    ("name", "cache_format"),
+    [
+        ("some layers", {"kv_bytes": 1}),
+        ("some layers", {"int16_kv": True}),
+        ("all layers", {"kv_bytes": 4}),
+        ("reusing layers", {"kv_bytes": 2}),
+    ],
+)
+def test_packed_bits_are_those_without_a_ring(name, cache_format, instructions, monkeypatch):
+    model = packed(CONFIGS[name], **cache_format, instructions=instructions)
     monkeypatch.setattr(DecoderConfig, "ring_window", lambda *_: 0)
-    without = packed(CONFIGS[name], kv_bytes=kv_bytes, instructions=instructions)
+    without = packed(CONFIGS[name], **cache_format, instructions=instructions)
     assert model.description.position_bytes < without.description.position_bytes
     check_any_calls(model, [whole(without, text) for text in TEXTS], 3, 20, np.testing.assert_array_equal)
 

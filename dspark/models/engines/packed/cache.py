@@ -17,7 +17,8 @@ from dspark.native.step_library import padded
 class PackedCache:
     """Keys and values of every position, and the `states` of recurrent layers or of those that keep a window.
 
-    `Rows` explains `number_bytes` and `columns`. `window` is that of the network's ring buffers, or 0.
+    `Rows` explains `number_bytes` and `columns`. `window` is that of the network's ring buffers, or 0. With `is_int16`,
+    numbers of two bytes are integers instead of fp16, in the same memory.
     """
 
     def __init__(
@@ -29,11 +30,13 @@ class PackedCache:
         number_bytes: int = 2,
         columns: int,
         window: int = 0,
+        is_int16: bool = False,
     ) -> None:
         self.slots = slots
         self.length = padded(length)
         self._rows = Rows(config.kv_layers(window > 0), slots, self.length, number_bytes, columns, config.indexer)
         self.description = self._rows.description
+        self.description.is_int16 = is_int16
         self.states: PackedStates | PackedRings | None = None
         self.ngram_context: NgramContext | None = None
         if config.delta_net:
@@ -42,6 +45,7 @@ class PackedCache:
         elif window:
             ring = min(padded(window + RING_SPARE_TOKENS), self.length)
             rows = Rows(config.kv_layers(True, in_rings=True), slots, ring, number_bytes, columns)
+            rows.description.is_int16 = is_int16
             self.states = PackedRings(rows, slots, self.length, window)
             self.description.rings = ctypes.addressof(rows.description)
 

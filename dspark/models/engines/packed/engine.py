@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from dspark.models.config import ModelConfigError
+from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.description import Description
 from dspark.models.engines import arithmetic
 from dspark.models.engines.decoders import DecoderEngine
-from dspark.models.engines.engine import PACKED, Options
+from dspark.models.engines.engine import AUTO, PACKED, Options
 from dspark.models.engines.packed import native_support, quantize
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.engines.packed.weights import best_instructions, packed_bytes, packed_kind
@@ -14,6 +14,15 @@ from dspark.models.engines.shares import Share, in_blocks
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.target_source import TargetSource
 from dspark.native import step_library
+
+_FAST_INT16_INSTRUCTIONS = ("avx2", "avx_vnni", "avx512", "avx512_vnni")
+"""The instruction sets that multiply two pairs of 16-bit integers in each lane. NEON multiplies one, as for floats."""
+
+
+def _prefers_int16_kv(config: DecoderConfig, options: Options, instructions: str) -> bool:
+    """Return whether the KV cache holds 16-bit integers instead of fp16. Block-sparse attention cannot read those."""
+    is_default = options.dtype == PACKED and options.kv_cache_dtype == AUTO
+    return is_default and instructions in _FAST_INT16_INSTRUCTIONS and not config.indexer
 
 
 class PackedEngine(DecoderEngine):
@@ -34,6 +43,9 @@ class PackedEngine(DecoderEngine):
         columns = step_library.PANEL_COLUMNS[step_library.INSTRUCTIONS.index(self.kernels)]
         # The 16 is in the keys of released prefix files, and stays. Changes are counted by `arithmetic.VERSION`.
         self.layout = f"packed 16, panels of {columns}"
+        self._int16_kv = _prefers_int16_kv(source.config, options, self.kernels)
+        if self._int16_kv:
+            self.layout += f", 16-bit attention {arithmetic.INT16_ATTENTION_VERSION}"
         if self._kv_bytes == 1 and not source.config.indexer:
             self.layout += f", 8-bit attention {arithmetic.BYTE_ATTENTION_VERSION}"
 
@@ -77,6 +89,7 @@ class PackedEngine(DecoderEngine):
             narrow=options.dtype == PACKED,
             threads=options.threads,
             kv_bytes=self._kv_bytes,
+            int16_kv=self._int16_kv,
             share=share,
             ngram_table=self.source.ngram_table() if self.source.config.ngrams else None,
         )

@@ -27,8 +27,8 @@ def _index_shapes(indexer: Indexer, layers: Sequence[LayerSizes], slots: int, le
 class Rows:
     """The KV entries of some layers, for all slots. Memory is taken as positions are written.
 
-    `length` is a multiple of `BLOCK`, and `columns` is the width of a panel. `number_bytes` is 4 for fp32, 2 for fp16,
-    or 1 for 8-bit codes with a scale for each position and head.
+    `length` is a multiple of `BLOCK`, and `columns` is the width of a panel. `number_bytes` is 4 for fp32, 2 for fp16
+    or 16-bit integers, or 1 for 8-bit codes with a scale for each position and head.
 
     With an `indexer`, keys and values lie position by position, and the entries include the indexer's keys.
     """

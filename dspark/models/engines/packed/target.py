@@ -51,6 +51,7 @@ class PackedTarget:
         narrow: use 8-bit activations with quantised weights, which moves logits by about 3 percent instead of 0.1.
         threads: the threads of a pass, by default `step_library.threads()`.
         kv_bytes: the size of one element of the KV cache.
+        int16_kv: keep keys and values of two bytes in integers instead of fp16. A model with an indexer cannot.
         share: the part that this rank holds and computes. `config` and the logits are then those of the part.
         ngram_table: the source's table, which a config with `ngrams` needs.
     """
@@ -65,6 +66,7 @@ class PackedTarget:
         narrow: bool = True,
         threads: int | None = None,
         kv_bytes: int = 2,
+        int16_kv: bool = False,
         share: Share | None = None,
         ngram_table: NgramTable | None = None,
     ) -> None:
@@ -77,6 +79,7 @@ class PackedTarget:
             stored = share.packed(stored)
         self.config = config
         self.kv_bytes = kv_bytes
+        self.int16_kv = int16_kv
         positions = min(config.max_context, max_positions or config.max_context)
         self.description = Description.of_decoder(config, kv_bytes, compiled=True, positions=positions)
         if share is not None:  # the ranks' plans carry no embeddings
@@ -100,8 +103,15 @@ class PackedTarget:
 
     def new_cache(self, slots: int, length: int, pool: int | None = None) -> PackedCache:
         """Create a KV cache. `pool` is not needed: each slot reserves addresses, and only written pages take memory."""
-        window = self.description.window
-        return PackedCache(self.config, slots, length, number_bytes=self.kv_bytes, columns=self._columns, window=window)
+        return PackedCache(
+            self.config,
+            slots,
+            length,
+            number_bytes=self.kv_bytes,
+            columns=self._columns,
+            window=self.description.window,
+            is_int16=self.int16_kv,
+        )
 
     def copy_kv(self, cache: PackedCache, source: int, slot: int, count: int, start: int = 0) -> None:
         cache.copy_rows(source, slot, count, start)

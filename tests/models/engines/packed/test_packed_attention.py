@@ -20,6 +20,11 @@ LENGTH = 1152
 TOKENS = [(7 * n * n + n) % 61 for n in range(1100)]
 # Five heads share a kv head, so that tiles and bundles end inside a row. The window is longer than a span.
 CONFIG = DecoderConfig(64, 64, 2, 5, 1, 64, 64, 1e-5, LENGTH, True, windows=(0, 530))
+ONE_LAYER = replace(CONFIG, layers=1, windows=(), unrotated_layers=(0,))
+CACHE_FORMATS = {"int8": {"kv_bytes": 1}, "int16": {"int16_kv": True}, "fp16": {}}
+TOLERANCES = {"int8": 0.02, "int16": 0.002}
+# The unit of 16-bit integers is a power of two, so only some sizes come near the largest codes.
+SCALES_WITHIN_AN_OCTAVE = 2 ** (np.arange(4) / 4)
 
 
 def logits_of(model, cache, start, count):
@@ -31,12 +36,33 @@ def prefilled(stored, config=CONFIG, **options):
     return logits_of(model, model.new_cache(1, LENGTH), 0, len(TOKENS))
 
 
-@pytest.mark.parametrize("kv_bytes", [1, 2])
-def test_a_row_has_the_same_bits_with_any_drafts_chunks_and_threads(kv_bytes, instructions):
+def with_projections(config, **changes):
+    """Return random tensors, in which the first layer's projections are changed by these functions of their weights."""
+    stored = dict(source_of(config).stored())
+    for projection, change in changes.items():
+        name = f"model.layers.0.self_attn.{projection}_proj.weight"
+        values = np.array(change(as_floats(stored[name])), np.float32)
+        stored[name] = StoredTensor(0, values.view(np.uint8), values.shape)
+    return stored
+
+
+def repeat_first_row(rows):
+    return np.tile(rows[:1], (len(rows), 1))
+
+
+def last_logits(stored, tokens, **options):
+    model = PackedTarget(ONE_LAYER, stored, threads=1, **options)
+    cache = model.new_cache(1, LENGTH)
+    model.forward(cache, [Segment(0, 0, tokens[:-1])], logit_rows=())
+    return model.forward(cache, [Segment(0, len(tokens) - 1, tokens[-1:])]).logits.copy()
+
+
+@pytest.mark.parametrize("cache_format", ["int8", "int16", "fp16"])
+def test_a_row_has_the_same_bits_with_any_drafts_chunks_and_threads(cache_format, instructions):
     stored = dict(source_of(CONFIG).stored())
-    wanted = prefilled(stored, kv_bytes=kv_bytes, instructions=instructions)
+    wanted = prefilled(stored, **CACHE_FORMATS[cache_format], instructions=instructions)
     for threads in (1, 3):
-        model = PackedTarget(CONFIG, stored, kv_bytes=kv_bytes, instructions=instructions, threads=threads)
+        model = PackedTarget(CONFIG, stored, **CACHE_FORMATS[cache_format], instructions=instructions, threads=threads)
         cache = model.new_cache(1, LENGTH)
         start = 0
         for count in (505, 1, 2, 7, 16, 477, 3, 4, 5, 6, 1, 16, 17, 40):
@@ -46,23 +72,44 @@ def test_a_row_has_the_same_bits_with_any_drafts_chunks_and_threads(kv_bytes, in
         assert start == len(TOKENS)
 
 
-def test_products_of_bytes_are_close_to_those_of_floats(instructions):
+def test_products_of_integers_are_close_to_those_of_floats(instructions):
     stored = dict(source_of(CONFIG).stored())
-    found, wanted = (prefilled(stored, kv_bytes=kv_bytes, instructions=instructions) for kv_bytes in (1, 4))
-    assert 0 < (found - wanted).std() < 0.02 * wanted.std()
+    wanted = prefilled(stored, kv_bytes=4, instructions=instructions)
+    for cache_format, tolerance in TOLERANCES.items():
+        found = prefilled(stored, **CACHE_FORMATS[cache_format], instructions=instructions)
+        assert 0 < (found - wanted).std() < tolerance * wanted.std()
 
 
-def test_even_weights_on_the_largest_values_overflow_no_sum(instructions):
+@pytest.mark.parametrize("cache_format", TOLERANCES)
+def test_even_weights_on_the_largest_values_overflow_no_sum(cache_format, instructions):
     """With queries of zero and equal dimensions of a value, every product has the largest codes that it can have."""
-    config = replace(CONFIG, layers=1, windows=())
-    stored = dict(source_of(config).stored())
-    for projection, change in (("q", np.zeros_like), ("v", lambda rows: np.tile(rows[:1], (len(rows), 1)))):
-        name = f"model.layers.0.self_attn.{projection}_proj.weight"
-        values = change(np.array(as_floats(stored[name]), np.float32))
-        stored[name] = StoredTensor(0, values.view(np.uint8), values.shape)
-    results = []
-    for kv_bytes in (1, 4):
-        model = PackedTarget(config, stored, threads=1, kv_bytes=kv_bytes, instructions=instructions)
-        results.append(model.forward(model.new_cache(1, 128), [Segment(0, 0, [9] * 70)]).logits.copy())
-    found, wanted = results
-    assert np.abs(found - wanted).max() < 0.02 * np.abs(wanted).max()
+    for scale in SCALES_WITHIN_AN_OCTAVE:
+        stored = with_projections(ONE_LAYER, q=np.zeros_like, v=lambda rows, by=scale: by * repeat_first_row(rows))
+        found = last_logits(stored, [9] * 520, **CACHE_FORMATS[cache_format], instructions=instructions)
+        wanted = last_logits(stored, [9] * 520, kv_bytes=4, instructions=instructions)
+        assert np.abs(found - wanted).max() < 0.02 * np.abs(wanted).max()
+
+
+@pytest.mark.parametrize("cache_format", TOLERANCES)
+def test_a_query_that_is_parallel_to_its_keys_overflows_no_sum(cache_format, instructions):
+    for scale in SCALES_WITHIN_AN_OCTAVE:
+        stored = with_projections(ONE_LAYER, q=repeat_first_row, k=lambda rows, by=scale: by * repeat_first_row(rows))
+        found = last_logits(stored, TOKENS[:20], **CACHE_FORMATS[cache_format], instructions=instructions)
+        wanted = last_logits(stored, TOKENS[:20], kv_bytes=4, instructions=instructions)
+        assert np.abs(found - wanted).max() < 10 * TOLERANCES[cache_format] * np.abs(wanted).max()
+
+
+@pytest.mark.parametrize("scale", [0, 1e-30, 1e-5, 1e5])
+def test_sixteen_bit_integers_hold_values_of_any_usual_size(scale, instructions):
+    stored = with_projections(ONE_LAYER, v=lambda rows: scale * rows)
+    found = last_logits(stored, TOKENS[:20], int16_kv=True, instructions=instructions)
+    wanted = last_logits(stored, TOKENS[:20], kv_bytes=4, instructions=instructions)
+    assert (found - wanted).std() < TOLERANCES["int16"] * wanted.std()
+
+
+@pytest.mark.parametrize("scale", [1e20, np.inf, np.nan])
+@pytest.mark.parametrize("projection", ["k", "v"])
+def test_what_sixteen_bit_integers_cannot_hold_spoils_the_logits(projection, scale, instructions):
+    """A pass that is broken must not look sound, because the engine ends only requests whose logits are not finite."""
+    stored = with_projections(ONE_LAYER, **{projection: lambda rows: scale * rows})
+    assert not np.isfinite(last_logits(stored, TOKENS[:20], int16_kv=True, instructions=instructions)).any()
