@@ -2,6 +2,7 @@
 
 import shutil
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -47,7 +48,7 @@ def test_an_assistant_is_refused_by_name_in_a_worker_and_not_chosen_for_one(file
     pair = started(target).pair
     for refused in (
         lambda: worker_of(target, assistant),
-        lambda: worker_of(target, "mtp"),
+        lambda: worker_of(target, Path("mtp")),
         lambda: started(target, {"method": "mtp"}, workers=2),
         lambda: pair.drafter.config.needs(pair.outline),
     ):
@@ -140,7 +141,7 @@ def test_a_joined_machine_drafts_alike_from_the_bytes_that_it_is_given(name, fil
             own.append(tmp_path / f"{number}.gguf")
             own[-1].write_bytes(data)
     assert own[0].read_bytes() != target.read_bytes()
-    guest = worker_of(own[0], f"mtp:{own[-1]}" if needs.is_head else str(own[-1]))
+    guest = worker_of(own[0], Path(f"mtp:{own[-1]}" if needs.is_head else own[-1]))
     with served(target) as here, served(target, worker=guest) as there:
         assert here.answers(letters(1, 9))[0].rounds == there.answers(letters(1, 9))[0].rounds
 

@@ -2,6 +2,7 @@
 
 import os
 import weakref
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -127,7 +128,7 @@ def test_the_copy_that_a_killed_worker_has_left_is_removed(files, tmp_path, monk
         folder.mkdir(parents=True)
         (folder / "head.gguf").write_bytes(b"weights")
     os.utime(left, (0, 0))
-    worker_of(files("glm")[0], "mtp")
+    worker_of(files("glm")[0], Path("mtp"))
     assert list(left.parent.glob("drafter-*")) == [loading_now]
 
 
