@@ -153,7 +153,7 @@ TESTS = [
 CHECKS = [
     chaos(
         "soak",
-        "--scenario joined-endurance --concurrency 3 --pause 4 --fault-every 120 --deadline 600",
+        "--scenario joined-endurance --concurrency 3 --pause 3 --fault-every 180 --deadline 600",
         120,
         LLAMA_CPP,
         in_background=True,

@@ -30,7 +30,9 @@ class Checkout:
     @classmethod
     def read(cls, root: Path) -> "Checkout":
         def git(*arguments: str) -> str:
-            return subprocess.check_output(["git", "--no-optional-locks", *arguments], cwd=root, text=True).strip()
+            # In the terminal's session, a Ctrl-C would end git, and lose the result that is about to be saved.
+            command = ["git", "--no-optional-locks", *arguments]
+            return subprocess.check_output(command, cwd=root, text=True, start_new_session=True).strip()
 
         # The status page does not count, because the runner writes its table there.
         changes = git("status", "--porcelain", "--untracked-files=normal", "--", f":(exclude){STATUS_PAGE}")
