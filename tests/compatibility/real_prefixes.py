@@ -1,6 +1,7 @@
 """Prefix files that `dspark serve` writes on the real engines, for the recorder and for the test that reads them."""
 
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -42,7 +43,9 @@ def complete(release, engine, folder, scratch, prelude=""):
     program = f"{prelude}\n{ON_ANY_PROCESSOR[engine]}\nfrom dspark.cli import main\nmain()"
     options = ["--engine", engine, "--port", "0", "--threads", "1", "--max-context", "256"]
     command = [sys.executable, "-c", program, "serve", *model, *options, "--prefix-cache-dir", folder]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
+    # Importing tests/conftest.py switches llama.cpp off, also in the recorder.
+    environment = {name: value for name, value in os.environ.items() if name != "DSPARK_LLAMA_CPP"}
+    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as server:
         try:
             url = next(found[1] for line in server.stdout if (found := re.match(r"ready: (\S+)", line)))
             response = httpx.post(f"{url}/v1/completions", json=REQUEST, timeout=120, trust_env=False)
