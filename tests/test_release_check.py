@@ -114,6 +114,8 @@ def test_a_result_does_not_count_if_the_tree_was_dirty_before_or_after_the_check
     assert project.run() == (1, ["edits", "removes"])
     assert project.read_row("edits") == ("passed on other code", f"{commit} with changes", "")
     assert project.run("--keep-older") == (1, ["edits", "removes"])
+    project.run("edits")
+    assert project.run("edits") == (1, ["edits"]), "a dirty tree may have changed since its last result"
 
 
 def test_a_pass_does_not_hide_a_failure_on_the_same_commit(project, tmp_path):
