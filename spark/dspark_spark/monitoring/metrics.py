@@ -63,6 +63,8 @@ class PrefixCounts(NamedTuple):
     evicted: int = 0
     saved_texts: int = 0
     saved_bytes: int = 0
+    restored_from_disk: int = 0
+    """The tokens that came from the disk tier. Unlike the other totals, it begins anew with each target."""
 
 
 @dataclass(slots=True)
@@ -195,6 +197,8 @@ class Metrics:
         self._prefixes = counts
         if counts != before:
             self._prefix_restored.inc(counts.restored - before.restored)
+            growth = counts.restored_from_disk - before.restored_from_disk
+            self._prefix_from_disk.inc(growth if growth >= 0 else counts.restored_from_disk)
             self._prefix_evicted.inc(counts.evicted - before.evicted)
             self._saved_texts.set(counts.saved_texts)
             self._saved_bytes.set(counts.saved_bytes)
@@ -267,6 +271,7 @@ class Metrics:
         self._prefix_queries = self._counter("prefix_cache_queries", "Prompt tokens of requests that got a slot")
         self._prefix_hits = self._counter("prefix_cache_hits", "Prompt tokens served from the prefix cache")
         self._prefix_restored = self._counter("prefix_cache_restored", "Tokens restored from offloaded prefixes")
+        self._prefix_from_disk = self._counter("prefix_cache_restored_from_disk", "Tokens restored from the disk tier")
         self._prefix_evicted = self._counter("prefix_cache_evicted", "Tokens evicted from the prefix cache")
         self._saved_texts = self._gauge("prefix_cache_saved_prefixes", "Prefixes in the prefix cache's RAM tier")
         self._saved_bytes = self._gauge("prefix_cache_saved_bytes", "Size of the prefix cache's RAM tier, with taps")

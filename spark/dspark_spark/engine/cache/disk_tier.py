@@ -263,6 +263,7 @@ class DiskTier:
         cast(SavingTarget, self._model).restore_kv(self._cache.kv_cache, arrays, sequence.slot, file.end, file.start)
         self._restore_taps(sequence, taps, file.end)
         self._cache.transfers.restored_tokens += file.end - sequence.computed
+        self._cache.transfers.restored_from_disk_tokens += file.end - sequence.computed
         sequence.computed = file.end
 
     def _restore_state(self, load: _Load) -> None:

@@ -98,6 +98,7 @@ class PrefixCache:
             self._index.evicted_tokens,
             len(self.ram_tier.buffers),
             self.ram_tier.used_bytes,
+            self.transfers.restored_from_disk_tokens,
         )
 
     def allocate(self, sequence: Sequence) -> None:

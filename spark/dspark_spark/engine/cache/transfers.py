@@ -83,6 +83,7 @@ class TransferQueue:
         """The number of tokens that one `advance` copies."""
         self.restored_tokens = 0
         """The number of tokens that have been restored from RAM or from disk."""
+        self.restored_from_disk_tokens = 0
         self._model = model
         self._kv_cache = kv_cache
         self._pool = pool
