@@ -48,20 +48,21 @@ class ChildProcess:
         self._command = [sys.executable, "-P", "-m", module, *arguments]
         self._lock = threading.Lock()
         self._connection: Connection | None = None
+        self._close_connection: Callable[[], object] = lambda: None
 
     def connect(self) -> Connection:
         """Return the connection to the child, and start one if none runs. This does not wait until it is ready."""
         with self._lock:
             if self._connection is None or not self._connection.is_alive:
+                self._close_connection()  # a finalizer keeps its connection until it has been called
                 self._connection = Connection(self._title, self._command)
-                weakref.finalize(self, self._connection.close)
+                self._close_connection = weakref.finalize(self, self._connection.close)
             return self._connection
 
     def close(self) -> None:
         """End the child, which fails the calls that are under way."""
         with self._lock:
-            if self._connection is not None:
-                self._connection.close()
+            self._close_connection()
 
 
 class Connection:

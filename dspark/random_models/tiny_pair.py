@@ -35,6 +35,8 @@ CHAT_TEMPLATE = (
 SPECIALS = ("<|mask|>", "<|end|>", "<|user|>", "<|assistant|>", "<|system|>")
 LETTERS = (64, 65, 66)
 """The ids of a, b and c."""
+PACKABLE_SIZES: dict[str, Any] = {"head_dim": 32}
+PACKABLE_SCALE = 0.04
 _PRINTABLE = 94
 """The first ids are the visible characters of ASCII."""
 
@@ -127,7 +129,7 @@ def write_target(directory: Path, seed: int = 0, scale: float = 0.08, **changes:
 
 def write_packable_target(directory: Path) -> Path:
     """The target of the checks: its sizes let the compiled pass run it and its drafter, as it does users' models."""
-    return write_target(directory, scale=0.04, head_dim=32)
+    return write_target(directory, scale=PACKABLE_SCALE, **PACKABLE_SIZES)
 
 
 def write_sibling(directory: Path, target: Path, seed: int = 1) -> Path:

@@ -1,8 +1,10 @@
 """libmtmd in its child processes, with tiny vision towers: results, crashes, hangs, and the end with the server."""
 
+import gc
 import os
 import signal
 import sys
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
@@ -17,8 +19,8 @@ from dspark.images.encoder import MtmdEncoder
 from dspark.images.interface import EncoderError, ImageError, Tile
 from dspark.images.settings import TowerSettings
 from dspark.random_models.tiny_gguf import HIDDEN, write_gguf
+from dspark.random_models.tiny_vision import QWEN_TOKEN_PIXELS, write_idefics_target, write_mmproj
 from tests.image_files import plain_file
-from tests.images.tiny_towers import QWEN_TOKEN_PIXELS, write_idefics_target, write_mmproj
 from tests.indexer_models import write_indexer_model
 from tests.processes import wait_until
 
@@ -145,9 +147,12 @@ def test_a_slow_call_delays_no_quick_one_and_its_crash_marks_the_others(tmp_path
         assert isinstance(blocked.exception(), BystanderError)
 
         # The system closes the pipe of a server that is killed.
+        crashed = weakref.ref(connection)
         connection = child.connect()
         blocked = pool.submit(connection.call, "block", timeout_s=600)
         wait_until(lambda: connection._pending)
+        gc.collect()
+        assert crashed() is None
         connection.call("echo", timeout_s=600)
         connection._process.stdin.close()
         assert "status 0" in str(blocked.exception())

@@ -13,12 +13,12 @@ from dspark.images.encoder import MtmdEncoder
 from dspark.models.engines.llama_cpp import llama_install
 from dspark.models.families import from_hf
 from dspark.random_models.tiny_pair import SPECIALS, hf_config, target_weights, write_target
+from dspark.random_models.tiny_vision import write_mmproj
 from dspark.startup import encoder_choice, memory
 from dspark.startup.encoder_choice import ImageRequest
 from dspark.targets.source import locate
 from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
 from tests.hub.other_programs import home, pulled  # noqa: F401 (a fixture)
-from tests.images.tiny_towers import write_mmproj
 from tests.models.gguf_files import vocabulary_with, write_converted
 
 NO_DRAFTS = '{"num_speculative_tokens": 0}'

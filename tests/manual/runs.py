@@ -10,8 +10,8 @@ import re
 import httpx
 
 from dspark.random_models.tiny_gguf import write_gguf
+from dspark.random_models.tiny_vision import write_mmproj
 from tests.image_files import plain_file
-from tests.images.tiny_towers import write_mmproj
 from tests.manual.blocks import printed
 from tests.manual.terminal import end, value_of
 from tests.processes import ROOT

@@ -12,6 +12,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
+from dspark.lab.chaos import images
+
 DISTRIBUTION_PROMPT = (*range(100, 114), 3, 14, 15, 92, 65, 35)
 """Longer than a block of the prefix cache, so that requests begin with a hit."""
 DISTRIBUTION_TOKENS = 3
@@ -49,6 +51,9 @@ class Case:
     With `chat`, the prompt is a user's message, and `prediction` is its predicted output. Only requests with the same
     `cache_salt` share cached prefixes. With `letters`, the answer has at most three different tokens, so it repeats
     itself and is valid text with any weights.
+
+    A chat may show the `image` of that number before its prompt, and go on with a `follow_up` question. An
+    `image_stamp` makes a new file of the same pixels.
     """
 
     key: str
@@ -61,6 +66,20 @@ class Case:
     letters: bool = False
     prediction: str = ""
     speculate: bool = True
+    image: int | None = None
+    image_stamp: str = ""
+    follow_up: str = ""
+
+    def messages(self) -> list[dict[str, object]]:
+        """Return the messages of a chat."""
+        content: object = self.prompt
+        if self.image is not None:
+            url = images.data_url(self.image, self.image_stamp)
+            content = [{"type": "image_url", "image_url": {"url": url}}, {"type": "text", "text": self.prompt}]
+        messages = [{"role": "user", "content": content}]
+        if self.follow_up:
+            messages += [{"role": "assistant", "content": "Colours."}, {"role": "user", "content": self.follow_up}]
+        return messages
 
     def body(self) -> dict[str, object]:
         """Fields beside prompt, model and stream. End-of-text is ignored, so that lengths are the same."""
@@ -93,6 +112,18 @@ def fixed_cases(max_tokens: int) -> list[Case]:
         replace(case, key=f"{case.key}-letters", letters=True, max_tokens=min(max_tokens, 24)) for case in cases[:4]
     ]
     return [*cases, Case("greedy-long", Lane.GREEDY, LONG_PROMPT, min(max_tokens, 32))]
+
+
+def image_cases(max_tokens: int) -> list[Case]:
+    """Return two turns of a chat about each image. All chats have the same text and seed.
+
+    They are sampled, because an image moves a tiny model's logits too little to change a greedy text.
+    """
+    cases = []
+    for number in range(images.COUNT):
+        first = Case(f"image-{number}", Lane.MATCH, "What is this?", max_tokens, seed=7, chat=True, image=number)
+        cases += [first, replace(first, key=f"{first.key}-again", follow_up="Which ones?")]
+    return cases
 
 
 def predicting(case: Case, text: str) -> Case:

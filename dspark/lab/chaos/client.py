@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, cast
 
 from dspark.errors import UserError
 from dspark.lab.chaos.catalogue import Case
@@ -21,7 +21,7 @@ class Answer:
     """The outcome of one request. Times are monotonic seconds.
 
     `arrivals` has the time, the tokens and the drafted tokens of each chunk of a stream. `usage` has the prompt,
-    completion and total tokens.
+    completion and total tokens, and `cached_tokens` is the prefix cache's hit.
     """
 
     case: Case
@@ -33,6 +33,7 @@ class Answer:
     text: str = ""
     finish_reason: str | None = None
     usage: tuple[int, int, int] | None = None
+    cached_tokens: int = 0
     cancelled: bool = False
     error: str | None = None
 
@@ -44,6 +45,12 @@ class Answer:
             self.arrivals.append((at, len(origins["token_ids"]), sum(origins["from_draft"])))
         self.text += _text(choice)
         self.finish_reason = choice.finish_reason or self.finish_reason
+
+    def set_usage(self, usage: Any) -> None:
+        """Take the answer's token counts, which may be missing."""
+        if usage is not None:
+            self.usage = (usage.prompt_tokens, usage.completion_tokens, usage.total_tokens)
+            self.cached_tokens = getattr(usage.prompt_tokens_details, "cached_tokens", 0)
 
 
 def _text(choice: Any) -> str:
@@ -73,7 +80,7 @@ class Client:
                 self._read(reply, answer, leave)
             else:
                 answer.add(reply.choices[0], time.monotonic())
-                answer.usage = _usage(reply.usage)
+                answer.set_usage(reply.usage)
         except Exception as error:  # whatever the client library raises is a failed request, never a failed run
             answer.error = f"{type(error).__name__}: {error}"
         answer.ended = time.monotonic()
@@ -83,9 +90,7 @@ class Client:
         if stream:
             options["stream_options"] = {"include_usage": True}
         if case.chat:
-            return self._openai.chat.completions.create(
-                messages=[{"role": "user", "content": str(case.prompt)}], **options
-            )
+            return self._openai.chat.completions.create(messages=cast(Any, case.messages()), **options)
         prompt = case.prompt if isinstance(case.prompt, str) else list(case.prompt)
         return self._openai.completions.create(prompt=prompt, **options)
 
@@ -96,11 +101,7 @@ class Client:
                 if chunk.choices:
                     answer.add(chunk.choices[0], time.monotonic())
                 if chunk.usage is not None:
-                    answer.usage = _usage(chunk.usage)
+                    answer.set_usage(chunk.usage)
                 elif answer.finish_reason is None and leave(answer):
                     answer.cancelled = True
                     return
-
-
-def _usage(usage: Any) -> tuple[int, int, int] | None:
-    return None if usage is None else (usage.prompt_tokens, usage.completion_tokens, usage.total_tokens)

@@ -23,11 +23,14 @@ from dspark.app.serving.local_worker import READY_PREFIX, ReservedPort
 from dspark.errors import UserError
 from dspark.lab.chaos.endpoint_view import EndpointView
 from dspark.lab.chaos.pairs import Pair
-from dspark.lab.chaos.processes import Child
+from dspark.lab.chaos.prefix_folder import PrefixFolder
+from dspark.lab.chaos.process_names import ENDPOINT, IMAGE_DECODER, IMAGE_ENCODER, JOINED_WORKER, LOCAL_WORKER
+from dspark.lab.chaos.processes import Child, command_line, process_tree
 from dspark.lab.chaos.proxy_handle import ProxyHandle
 from dspark.lab.proof.target_distribution import checked_dtype
 
 UP_S = 90.0
+ENDPOINT_MODULE = "dspark.lab.chaos.endpoint"
 
 
 @dataclass(eq=False)
@@ -49,7 +52,7 @@ class Link:
 
 @dataclass(eq=False)
 class Cluster:
-    """Everything that runs. `workers_file` is what the endpoint reads."""
+    """Everything that runs. `workers_file` is what the endpoint reads, and `prefix_folder` is its disk tier."""
 
     pair: Pair
     links: list[Link]
@@ -57,11 +60,21 @@ class Cluster:
     view: EndpointView
     workers_file: Path
     listed: set[int]
+    prefix_folder: PrefixFolder | None = None
     _writing: threading.Lock = field(default_factory=threading.Lock)
 
     def children(self) -> list[Child]:
         """All processes."""
         return [self.endpoint, *(link.worker for link in self.links), *(link.proxy.child for link in self.links)]
+
+    def name_processes(self) -> dict[str, int]:
+        """Return the ids of all processes by name, with those that the `children` have started themselves."""
+        pids = {child.name: child.pid for child in self.children()}
+        for child in self.children():
+            for pid in process_tree(child.pid)[1:]:
+                if name := _name_descendant(pid, is_local=child is self.endpoint):
+                    pids.setdefault(name, pid)
+        return pids
 
     def list_workers(self, numbers: set[int]) -> None:
         """Write the workers file with these links."""
@@ -89,6 +102,16 @@ class Cluster:
             if time.monotonic() > until:
                 raise UserError(f"the workers are {states} after {timeout_s:.0f} s, not all up: {self.view.workers()}")
             time.sleep(0.1)
+
+
+def _name_descendant(pid: int, *, is_local: bool) -> str | None:
+    """Return a process's role by its command line, or None if it has none yet or has ended."""
+    names = {
+        "dspark.images.decoder_process": IMAGE_DECODER,
+        "dspark.images.tower_process": IMAGE_ENCODER,
+        "worker": LOCAL_WORKER if is_local else JOINED_WORKER,
+    }
+    return next((names[word] for word in command_line(pid) if word in names), None)
 
 
 def _write_workers(path: Path, pair: Pair, links: list[Link]) -> None:
@@ -150,16 +173,16 @@ def _worker_command(pair: Pair, address: str, http_port: int, slots: int) -> lis
 def start_endpoint(
     role: str,
     pair: Pair,
-    link_options: Mapping[str, object],
+    role_options: Mapping[str, object],
     slots: int,
     report: Path,
     stack: ExitStack,
     environment: Mapping[str, str] | None = None,
 ) -> Child:
-    """Start the server in `role`. `link_options` say where the other machines are."""
+    """Start the server in `role`. `role_options` say where the other machines are, and where it stores prefixes."""
     model = {"model": str(pair.drafters[0])} if pair.drafters else {}
     options: dict[str, object] = {
-        **link_options,
+        **role_options,
         "--target": pair.target,
         "--port": 0,
         "--slots": slots,
@@ -169,7 +192,9 @@ def start_endpoint(
         "--speculative-config": json.dumps({"method": pair.method, **model}),
     }
     command = [*command_of(role, options), *pair.options, *([] if pair.copy else ["--no-copy"])]
-    endpoint = Child("endpoint", command, "ready: ", report / "endpoint.log", environment=environment)
+    if pair.mmproj:
+        command += ["--mmproj", str(pair.mmproj)]
+    endpoint = Child(ENDPOINT, command, "ready: ", report / "endpoint.log", environment=environment)
     stack.callback(endpoint.stop)
     endpoint.start()
     return endpoint
@@ -185,5 +210,5 @@ def common_options(pair: Pair) -> dict[str, object]:
 
 
 def command_of(role: str, options: dict[str, object]) -> list[str]:
-    module = "dspark.lab.chaos.endpoint" if role in ("spark", "serve") else "dspark.cli"
+    module = ENDPOINT_MODULE if role in ("spark", "serve") else "dspark.cli"
     return [sys.executable, "-P", "-m", module, role, *(str(part) for option in options.items() for part in option)]

@@ -1,14 +1,23 @@
-"""The endpoint of a run: `dspark`, whose depths and choice of drafter do not depend on the machine's load."""
+"""The endpoint of a run: `dspark`, whose depths and choice of drafter do not depend on the machine's load.
+
+Its caches of images are small, since at their real sizes they would fill so slowly that it looked like a leak.
+"""
 
 from collections.abc import Mapping, Sequence
+from typing import Any
 from unittest import mock
 
 from dspark.app.cli import main
+from dspark.images import encoder
 from dspark.lab.steady_depth import steady_depth
 from dspark_spark.drafting.choice import drafter_choice, rules
+from dspark_spark.engine import engine
+from dspark_spark.engine.image_embeddings import ImageEmbeddings
 
 WAITS_S = {"AWAY_S": 1.0, "STAY_S": 1.0, "LONGEST_STAY_S": 1.0, "RETRY_S": 3.0, "LONGEST_RETRY_S": 3.0}
 """Shortened waits between changes of drafter. The production values would allow only a few changes in an hour."""
+EMBEDDING_BUDGET_BYTES = 64 << 10
+REMEMBERED_IMAGE_FILES = 16
 
 
 class SteadyRules(rules.Rules):
@@ -24,6 +33,17 @@ class SteadyRules(rules.Rules):
         return super().update(now_s, dict.fromkeys(up), leaving)
 
 
+class FewEmbeddings(ImageEmbeddings):
+    def __init__(self, _budget_bytes: int, *arguments: Any, **options: Any) -> None:
+        super().__init__(EMBEDDING_BUDGET_BYTES, *arguments, **options)
+
+
 if __name__ == "__main__":
-    with steady_depth(), mock.patch.object(drafter_choice, "Rules", SteadyRules), mock.patch.dict(vars(rules), WAITS_S):
+    with (
+        steady_depth(),
+        mock.patch.object(drafter_choice, "Rules", SteadyRules),
+        mock.patch.dict(vars(rules), WAITS_S),
+        mock.patch.object(engine, "ImageEmbeddings", FewEmbeddings),
+        mock.patch.object(encoder, "MAX_REMEMBERED_FILES", REMEMBERED_IMAGE_FILES),
+    ):
         main()

@@ -1,17 +1,21 @@
-"""Whether memory, open files and acceptance are flat after the warm-up. What cannot be checked is a problem, no pass.
+"""Checks that what the processes hold, the disk tier's size and acceptance are flat after the warm-up.
 
-Only processes that live from the warm-up to the end are checked, since a restart hides a leak. No check looks at a rate
+A restart hides a leak, so a process is checked only if it lives from the warm-up to the end, or in the case of the
+joined machine for a good part of that time. What cannot be checked is a problem, and no pass. No check looks at a rate
 or a latency, so a busy machine gives the same verdict.
 """
 
 from __future__ import annotations
 
 import statistics
-from collections.abc import Iterator, Mapping, Sequence
-from itertools import pairwise
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import pairwise, takewhile
 from typing import Any
 
-from dspark.lab.chaos.acceptance import acceptance, fading, thirds
+from dspark.lab.chaos.acceptance import Drafts, acceptance, fading, thirds
+from dspark.lab.chaos.prefix_folder import CAPACITY_BYTES
+from dspark.lab.chaos.process_names import ENDPOINT, IMAGE_DECODER, IMAGE_ENCODER, JOINED_MACHINE, JOINED_WORKER
+from dspark.lab.chaos.programs import JOINED_ENDURANCE
 from dspark.lab.chaos.timeline import Moment, Timeline
 
 WARM_UP_S = 20 * 60.0
@@ -20,7 +24,10 @@ BOUND_SHARE = 0.02
 PARTS = 6
 """Workers must have drafts accepted in each of this many parts: prompt lookup alone would keep acceptance high."""
 CALM_MIN = 30
-ENDPOINT = "endpoint"
+MIN_JOINED_LIFE_SHARE = 1 / 3
+"""The share of the time after the warm-up that the joined machine's processes must live. Later faults end them."""
+UNITS = {"mib": "MiB", "files": "open files", "threads": "threads", "children": "child processes"}
+"""What is checked in each process, by its key in the result."""
 LONGER = "run longer, or with a shorter --pause"
 
 
@@ -38,23 +45,50 @@ def check_endurance(timeline: Timeline) -> dict[str, Any]:
     if len(calm) < CALM_MIN:
         problem = "too few samples between faults after the warm-up: run longer, or raise --fault-every"
         return {**span, "processes": {}, "acceptance": [], "problems": [problem]}
-    lasting = [name for name in warm[0].processes if _is_alive_throughout(name, warm)]
-    processes = {name: _figures(name, calm, timeline.concurrency) for name in lasting}
-    totals = [moment.drafts for moment in warm]
+    lives = {name: _list_checked_moments(name, warm) for name in warm[0].processes}
+    processes = {name: _figures(name, life, timeline.concurrency) for name, life in lives.items() if life}
+    totals = sum_calm_drafts(warm)
     return {
         **span,
         "processes": processes,
         "acceptance": [round(acceptance(*third) or 0.0, 4) for third in thirds(totals)],
-        "problems": [*_growing(processes), *fading(totals, LONGER), *_without_workers(warm)],
+        "problems": [
+            *_unchecked(timeline.program, processes),
+            *_growing(processes),
+            *_overflowing(timeline.moments),
+            *fading(totals, LONGER),
+            *_without_workers(warm),
+        ],
     }
 
 
-def _is_alive_throughout(name: str, moments: Sequence[Moment]) -> bool:
-    return all(name in m.processes and m.processes[name].pid == moments[0].processes[name].pid for m in moments)
+def sum_calm_drafts(moments: Sequence[Moment]) -> list[Drafts]:
+    """Return the running totals of the drafts between faults.
+
+    While no worker drafts, only prompt lookup does, whose acceptance is far higher. So the faults' share of a period
+    would otherwise decide its acceptance.
+    """
+    totals = [Drafts(0, 0)]
+    for start, end in pairwise(moments):
+        proposals, accepted = totals[-1]
+        if start.calm and end.calm:
+            proposals += end.drafts.proposals - start.drafts.proposals
+            accepted += end.drafts.accepted - start.drafts.accepted
+        totals.append(Drafts(proposals, accepted))
+    return totals
 
 
-def usual_files(counts: Sequence[int]) -> int:
-    """The lower quartile: clients' connections come and go above it, and a link that is down lies below it."""
+def _list_checked_moments(name: str, warm: Sequence[Moment]) -> list[Moment]:
+    """Return the samples between faults of the process that has this name at first, or none if it ends too soon."""
+    pid = warm[0].processes[name].pid
+    life = list(takewhile(lambda moment: name in moment.processes and moment.processes[name].pid == pid, warm))
+    min_share = MIN_JOINED_LIFE_SHARE if name in (JOINED_MACHINE, JOINED_WORKER) else 1
+    calm = [moment for moment in life if moment.calm]
+    return calm if len(life) >= min_share * len(warm) and len(calm) >= CALM_MIN else []
+
+
+def usual_count(counts: Sequence[int]) -> int:
+    """Return the lower quartile. Clients' connections come and go above it, and a link that is down lies below it."""
     return sorted(counts)[len(counts) // 4]
 
 
@@ -62,26 +96,44 @@ def _figures(name: str, calm: Sequence[Moment], concurrency: int) -> dict[str, f
     times = [moment.at_s for moment in calm]
     usages = [moment.processes[name] for moment in calm]
     sizes = [one.mib for one in usages]
-    files = [one.open_files for one in usages]
-    third = len(calm) // 3
     mib = statistics.fmean(sizes)
-    first = usual_files(files[:third])
-    last = usual_files(files[-third:])
+    # On a busy machine every client stays connected, and each may have had a thread of a pool at some time.
+    clients = concurrency if name == ENDPOINT else 0
     return {
         "mib": round(mib, 1),
         "growth_mib": round(statistics.linear_regression(times, sizes).slope * (times[-1] - times[0]), 2),
         "bound_mib": round(max(BOUND_MIB, BOUND_SHARE * mib), 1),
-        "files": first,
-        "growth_files": last - first,
-        "bound_files": concurrency if name == ENDPOINT else 0,  # on a busy machine every client stays connected
+        **_compare_thirds("files", [one.open_files for one in usages], bound=clients),
+        **_compare_thirds("threads", [one.threads for one in usages], bound=clients),
+        **_compare_thirds("children", [one.children for one in usages], bound=0),
     }
 
 
-def _growing(processes: Mapping[str, Mapping[str, float]]) -> Iterator[str]:
-    if ENDPOINT not in processes or len(processes) < 2:
+def _compare_thirds(key: str, counts: Sequence[int], bound: int) -> dict[str, int]:
+    third = len(counts) // 3
+    first = usual_count(counts[:third])
+    last = usual_count(counts[-third:])
+    return {key: first, f"growth_{key}": last - first, f"bound_{key}": bound}
+
+
+def _unchecked(program: str, checked: Collection[str]) -> Iterator[str]:
+    if program == JOINED_ENDURANCE:
+        for name in (ENDPOINT, IMAGE_DECODER, IMAGE_ENCODER, JOINED_MACHINE, JOINED_WORKER):
+            if name not in checked:
+                yield f"{name} has too few samples between faults for a leak to show: it was restarted, or run longer"
+    elif ENDPOINT not in checked or not any(name.startswith("worker") for name in checked):
         yield "the endpoint and one worker must live from the warm-up to the end, or a leak cannot show"
+
+
+def _overflowing(moments: Sequence[Moment]) -> Iterator[str]:
+    peak_bytes = max(moment.prefix_folder_bytes or 0 for moment in moments)
+    if peak_bytes > CAPACITY_BYTES:
+        yield f"the prefix folder grew to {peak_bytes:,} bytes; its limit is {CAPACITY_BYTES:,}"
+
+
+def _growing(processes: Mapping[str, Mapping[str, float]]) -> Iterator[str]:
     for name, row in processes.items():
-        for key, unit in (("mib", "MiB"), ("files", "open files")):
+        for key, unit in UNITS.items():
             if row[f"growth_{key}"] > row[f"bound_{key}"]:
                 yield f"{name} grew by {row[f'growth_{key}']:g} {unit}; the bound is {row[f'bound_{key}']:g}"
 
@@ -95,8 +147,10 @@ def _without_workers(warm: Sequence[Moment]) -> Iterator[str]:
 def endurance_lines(values: Mapping[str, Any]) -> list[str]:
     """The figures of `check_endurance` as a table."""
     span = f"minute {values['from_minute']:g} to {values['to_minute']:g}"
-    lines = [f"{span:22}{'MiB':>8}{'growth':>8}{'bound':>8}{'files':>8}{'growth':>8}{'bound':>8}"]
-    lines += [f"{name:22}" + "".join(f"{v:>8g}" for v in row.values()) for name, row in values["processes"].items()]
+    lines = [f"{span:22}" + "".join(f"{title:>10}{'growth':>7}{'bound':>6}" for title in ("MiB", *list(UNITS)[1:]))]
+    for name, row in values["processes"].items():
+        cells = (f"{row[key]:>10g}{row[f'growth_{key}']:>7g}{row[f'bound_{key}']:>6g}" for key in UNITS)
+        lines.append(f"{name:22}" + "".join(cells))
     if values["acceptance"]:
         lines.append(
             "first drafts accepted: {:.1%} in the first third, {:.1%} in the last".format(*values["acceptance"])

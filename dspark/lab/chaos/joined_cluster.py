@@ -1,4 +1,4 @@
-"""The processes of `--scenario joined`, and who of them drafts, as seen from outside.
+"""The processes of the scenarios `joined` and `joined-endurance`, and who of them drafts, as seen from outside.
 
     client --> endpoint (dspark serve) --> its local drafter
                         <-- relay <-- the second machine (dspark join) --> its worker
@@ -13,7 +13,7 @@ import tempfile
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -22,7 +22,9 @@ from dspark.app.serving.local_worker import ReservedPort
 from dspark.lab.chaos.cluster import Cluster, command_of, common_options, start_endpoint
 from dspark.lab.chaos.endpoint_view import EndpointView
 from dspark.lab.chaos.pairs import Pair
-from dspark.lab.chaos.processes import Child, process_tree
+from dspark.lab.chaos.prefix_folder import PrefixFolder
+from dspark.lab.chaos.process_names import JOINED_MACHINE, LOCAL_WORKER
+from dspark.lab.chaos.processes import Child
 from dspark.lab.relay import RelayThread
 from dspark.pairing.store import FOLDER_VARIABLE, Store
 
@@ -66,11 +68,7 @@ class JoinedCluster(Cluster):
 
     def own_pid(self) -> int | None:
         """Return the process id of the local drafter, or None if it is not running."""
-        for pid in process_tree(self.endpoint.pid):
-            with suppress(FileNotFoundError, ProcessLookupError):
-                if b"worker" in Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0"):
-                    return pid
-        return None
+        return self.name_processes().get(LOCAL_WORKER)
 
 
 def pair_stores(folder: Path, allowed: Sequence[str] = ()) -> tuple[Store, Store]:
@@ -83,7 +81,9 @@ def pair_stores(folder: Path, allowed: Sequence[str] = ()) -> tuple[Store, Store
 
 
 @contextmanager
-def running_joined(pair: Pair, slots: int, report: Path, say: Callable[[str], None]) -> Iterator[JoinedCluster]:
+def running_joined(
+    pair: Pair, slots: int, report: Path, say: Callable[[str], None], *, stores_prefixes: bool = False
+) -> Iterator[JoinedCluster]:
     """Run all processes for the duration of the block, with their logs in `report`. Raises UserError."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dspark-chaos-")))
@@ -91,14 +91,17 @@ def running_joined(pair: Pair, slots: int, report: Path, say: Callable[[str], No
         port, closed = (stack.enter_context(closing(ReservedPort())).number for _ in range(2))
         relay = stack.enter_context(closing(RelayThread(port)))
         say("starting the endpoint and the second machine")
-        listen = {"--join-listen": f"127.0.0.1:{port}"}
-        endpoint = start_endpoint("serve", pair, listen, slots, report, stack, {FOLDER_VARIABLE: str(host.folder)})
+        prefixes = PrefixFolder(folder / "prefixes") if stores_prefixes else None
+        options = {"--join-listen": f"127.0.0.1:{port}", **(prefixes.options if prefixes else {})}
+        endpoint = start_endpoint("serve", pair, options, slots, report, stack, {FOLDER_VARIABLE: str(host.folder)})
         url = endpoint.wait_ready().split()[0]
         command = [*command_of("join", common_options(pair)), f"127.0.0.1:{relay.port}"]
         environment = {FOLDER_VARIABLE: str(guest.folder), "XDG_CACHE_HOME": str(folder), "HF_HUB_OFFLINE": "1"}
-        second = Child("joined", command, "ready to draft", report / "joined.log", environment=environment)
+        second = Child(JOINED_MACHINE, command, "ready to draft", report / "joined.log", environment=environment)
         stack.callback(second.stop)
         second.start()
         second.wait_ready()
         view = EndpointView(url)
-        yield JoinedCluster(pair, [], endpoint, view, Path(), set(), second=second, relay=relay, closed_port=closed)
+        yield JoinedCluster(
+            pair, [], endpoint, view, Path(), set(), prefixes, second=second, relay=relay, closed_port=closed
+        )

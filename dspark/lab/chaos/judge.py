@@ -34,8 +34,15 @@ CHANGES = ("changes_to_own", "changes_to_joined", "moved_requests", "accepted_fr
 """The counts of a run with a joined machine. The faults decide who drafts how long, so one of each is enough."""
 RANK_CHANGES = ("changes_to_alone", "changes_to_split")
 """The same for a run whose joined machine is a rank."""
+IMAGES = ("new_images", "cached_images", "images_told_apart")
+"""The counts of a run with images, from `count_images`. One of each is enough."""
+DISK_TIER = ("stored_files", "evicted_files", "tokens_from_disk")
+"""The same for a run whose prefix cache has a disk tier."""
+_ONE_IS_ENOUGH = (*GUESSES, *CHANGES, *RANK_CHANGES, *IMAGES, *DISK_TIER)
 ONE_IN = 50
 """A run shows nothing unless each other count has grown by one for so many tokens that were answered."""
+_FIRST_TILE_END = 32
+"""A position in the prompt of a chat about an image that lies after the image's first tile."""
 
 
 @dataclass(frozen=True)
@@ -108,6 +115,20 @@ def exercised(before: Metrics, after: Metrics, *, workers: bool, copies: bool) -
     if workers:
         counts["accepted_from_workers"] = counts["accepted_drafts"] - counts["accepted_copies"]
     return {key: count for key, count in counts.items() if copies or key not in COPIED}
+
+
+def count_images(answers: Sequence[Answer]) -> dict[str, int]:
+    """Return the counts of `IMAGES`, among the answers that were completed.
+
+    Images are told apart if the same question about them has other answers. Otherwise a mix-up would go unnoticed.
+    """
+    completed = [answer for answer in answers if answer.case.image is not None and answer.usage is not None]
+    first_turns = [answer for answer in completed if not answer.case.follow_up]
+    return {
+        "new_images": sum(bool(answer.case.image_stamp) for answer in completed),
+        "cached_images": sum(answer.cached_tokens >= _FIRST_TILE_END for answer in first_turns),
+        "images_told_apart": max(len({tuple(answer.ids) for answer in first_turns}) - 1, 0),
+    }
 
 
 def judge(findings: Findings) -> Verdict:
@@ -186,7 +207,7 @@ def _check_run(findings: Findings, verdict: Verdict) -> None:
         verdict.problems.append("nothing that was answered had been drafted: the run shows nothing")
     tokens = sum(len(answer.ids) for answer in findings.answers)
     for name, count in findings.exercised.items():
-        is_too_low = count == 0 if name in (*GUESSES, *CHANGES, *RANK_CHANGES) else count * ONE_IN < tokens
+        is_too_low = count == 0 if name in _ONE_IS_ENOUGH else count * ONE_IN < tokens
         if is_too_low:
             verdict.problems.append(
                 f"{name}: only {count} for {tokens} tokens that were answered: the run shows little"

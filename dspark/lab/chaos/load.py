@@ -19,6 +19,8 @@ from dspark.lab.chaos.client import Answer, Client
 
 RETRY_S = 0.5
 """Pause of a thread whose request failed."""
+NEW_IMAGE_SHARE = 0.5
+"""The share of the requests with an image whose file the server has never seen."""
 
 
 @dataclass(frozen=True)
@@ -105,6 +107,8 @@ class Load:
             case = next(cases) if random.random() >= self._mix.distribution else self._next_distribution_case()
             if random.random() < self._mix.uncached:
                 case = replace(case, cache_salt=f"once-{random.getrandbits(64)}")
+            if case.image is not None and random.random() < NEW_IMAGE_SHARE:
+                case = replace(case, image_stamp=str(random.getrandbits(64)))
             answer = Answer(case, random.random() < self._mix.stream, time.monotonic())
             with self._lock:
                 self.answers.append(answer)

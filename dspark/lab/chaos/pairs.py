@@ -2,7 +2,8 @@
 
 ``tiny`` is a pair of random weights, written on the fly, for quick runs; ``embedded`` is the target and the drafter
 that ship, or with a draft model SmolLM2-360M and its small sibling; ``translated`` is ``tiny`` with a draft model
-of another tokenizer; ``recurrent`` is ``tiny`` with a Qwen3.5; ``llama.cpp`` is a random OLMo 2 on that engine.
+of another tokenizer; ``recurrent`` is ``tiny`` with a Qwen3.5; ``llama.cpp`` is a random OLMo 2 on that engine;
+``vision`` is ``tiny`` as a GGUF with an image encoder.
 The second version of a drafter has another identity: a worker that serves it is another worker.
 
 torch is imported when a pair is written.
@@ -16,9 +17,12 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from dspark.errors import UserError
+
 DSPARK = "dspark"
 DRAFT_MODEL = "draft_model"
 PROMPT_LOOKUP = "suffix"
+VISION = "vision"
 LARGER = "HuggingFaceTB/SmolLM2-360M-Instruct"
 SIBLING = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
@@ -29,7 +33,7 @@ class Pair:
 
     `max_tokens` limits an answer, `context` is that of endpoint and workers, and `draft_deadline_ms` limits a round.
     `method` is the source of drafts, as users name it. With `copy`, prompt lookup may take rounds from a drafter, as in
-    production. `options` go to the endpoint.
+    production. `options` go to the endpoint. With an `mmproj`, some requests have images.
     """
 
     target: str
@@ -40,6 +44,7 @@ class Pair:
     method: str = DSPARK
     copy: bool = True
     options: tuple[str, ...] = ()
+    mmproj: Path | None = None
 
 
 def tiny_pair(directory: Path, method: str = DSPARK, *, translated: bool = False, recurrent: bool = False) -> Pair:
@@ -51,6 +56,23 @@ def tiny_pair(directory: Path, method: str = DSPARK, *, translated: bool = False
     seeds = () if method == PROMPT_LOOKUP else (1, 2)
     drafters = tuple(write(directory / f"drafter-{seed}", target, seed=seed) for seed in seeds)
     return Pair(str(target), drafters, max_tokens=128, context=320, draft_deadline_ms=300, method=method)
+
+
+def vision_pair(directory: Path, method: str = DSPARK) -> Pair:
+    """Write a tiny GGUF and its image encoder, which takes milliseconds for an image. Raises UserError."""
+    from dspark.models.engines.llama_cpp.llama_install import mtmd_obstacle
+    from dspark.random_models.tiny_pair import write_drafter
+    from dspark.random_models.tiny_vision import write_mmproj, write_packable_idefics_target
+
+    if method == DRAFT_MODEL:
+        raise UserError(f"--pair {VISION} has no draft model: use another --method")
+    if obstacle := mtmd_obstacle():
+        raise UserError(obstacle)
+    target = write_packable_idefics_target(directory / "target.gguf")
+    seeds = () if method == PROMPT_LOOKUP else (1, 2)
+    drafters = tuple(write_drafter(directory / f"drafter-{seed}", target, seed=seed) for seed in seeds)
+    mmproj = write_mmproj(directory / "mmproj.gguf")
+    return Pair(str(target), drafters, max_tokens=128, context=320, draft_deadline_ms=300, method=method, mmproj=mmproj)
 
 
 def llama_pair(directory: Path, method: str = DRAFT_MODEL) -> Pair:
@@ -112,4 +134,5 @@ PAIRS: Mapping[str, Callable[[Path, str], Pair]] = {
     "translated": partial(tiny_pair, translated=True),
     "recurrent": partial(tiny_pair, recurrent=True),
     "llama.cpp": llama_pair,
+    VISION: vision_pair,
 }

@@ -195,6 +195,20 @@ def open_files(pid: int) -> int:
         return 0
 
 
+def count_threads(pid: int) -> int:
+    """Return the number of a process's threads, or 0 if there is no such process."""
+    fields = _stat_fields(pid)
+    return int(fields[17]) if fields else 0
+
+
+def command_line(pid: int) -> list[str]:
+    """Return the words of a process's command, or none if it has ended."""
+    try:
+        return os.fsdecode(Path(f"/proc/{pid}/cmdline").read_bytes()).split("\0")[:-1]
+    except (FileNotFoundError, ProcessLookupError):
+        return []
+
+
 def cpu_seconds(pid: int) -> float:
     """Processor time that a process has used, all threads together; 0 when there is no such process."""
     fields = _stat_fields(pid)

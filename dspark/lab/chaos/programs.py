@@ -4,6 +4,7 @@
 affected requests go without drafts; ``swap`` replaces every worker by another checkpoint version under load.
 ``endurance`` never ends the first worker, so that it lives as long as the endpoint and a slow leak has time to show.
 ``joined`` has other processes (`joined_cluster`), and faults that make the drafter change.
+``joined-endurance`` looks for slow leaks in those processes, with images and the prefix cache's disk tier.
 ``compute`` makes a server lose and regain its second rank (`compute_cluster`).
 """
 
@@ -14,7 +15,7 @@ from dataclasses import dataclass, replace
 
 from dspark.lab.chaos.compute_cluster import COMPUTE_FAULTS
 from dspark.lab.chaos.faults import FAULTS, Disconnect, Drain, KillAll, KillWorker, Swap, SwapOne, Takeover
-from dspark.lab.chaos.joined_faults import JOINED_FAULTS
+from dspark.lab.chaos.joined_faults import JOINED_FAULTS, DrainJoined, KillJoined
 from dspark.lab.chaos.load import Mix
 from dspark.lab.chaos.schedule import Planned, plan
 
@@ -23,7 +24,11 @@ APART_S = 20.0
 KILLS = 3
 ENDURANCE = "endurance"
 JOINED = "joined"
+JOINED_ENDURANCE = "joined-endurance"
 COMPUTE = "compute"
+UNINTERRUPTED_SHARE = 0.6
+"""The first part of `joined-endurance`, in which no fault ends the joined machine's process."""
+_ENDURANCE_MIX = Mix(distribution=0.3, leave=0.2, uncached=0.2)
 
 
 @dataclass(frozen=True)
@@ -58,7 +63,7 @@ def endurance(links: int, seconds: float, every_s: float, seed: int) -> Program:
     left_out = (KillAll.kind, Swap.kind, Takeover.kind, *(ending if links == 1 else ()))
     faults = plan([kind for kind in FAULTS if kind not in left_out], links, seconds, every_s, seed)
     aimed = [replace(fault, link=links - 1) if fault.kind in ending else fault for fault in faults]
-    return Program(aimed, Mix(distribution=0.3, leave=0.2, uncached=0.2), seconds)
+    return Program(aimed, _ENDURANCE_MIX, seconds)
 
 
 def takeover(links: int, _seconds: float, _every_s: float, seed: int) -> Program:
@@ -78,6 +83,17 @@ def joined(_links: int, seconds: float, every_s: float, seed: int) -> Program:
     return Program(plan(list(JOINED_FAULTS), 1, seconds, every_s, seed), Mix(), seconds)
 
 
+def joined_endurance(_links: int, seconds: float, every_s: float, seed: int) -> Program:
+    """Return the faults of `joined`, with those that end the joined machine last, so that its own leaks can show."""
+    ending = [KillJoined.kind, DrainJoined.kind]
+    early = plan([kind for kind in JOINED_FAULTS if kind not in ending], 1, seconds, every_s, seed)
+    late = plan(ending, 1, seconds, every_s, seed)
+    faults = [
+        one if one.at_s < UNINTERRUPTED_SHARE * seconds else other for one, other in zip(early, late, strict=True)
+    ]
+    return Program(faults, _ENDURANCE_MIX, seconds)
+
+
 def compute(_links: int, seconds: float, every_s: float, seed: int) -> Program:
     """Return faults of the second rank, under greedy requests alone."""
     return Program(plan(list(COMPUTE_FAULTS), 1, seconds, every_s, seed), Mix(distribution=0.0), seconds, copies=False)
@@ -89,5 +105,6 @@ PROGRAMS: Mapping[str, Make] = {
     "swap": swap,
     ENDURANCE: endurance,
     JOINED: joined,
+    JOINED_ENDURANCE: joined_endurance,
     COMPUTE: compute,
 }

@@ -15,8 +15,10 @@ from dspark.lab.chaos.judge import (
     CHANGES,
     COPIED,
     COUNTS,
+    DISK_TIER,
     EXERCISED,
     GUESSES,
+    IMAGES,
     RANK_CHANGES,
     SHOWN_PROBLEMS,
     Findings,
@@ -109,7 +111,8 @@ def as_text(values: Mapping[str, Any]) -> str:
 
 
 def _tables(values: Mapping[str, Any]) -> list[str]:
-    names = (*COUNTS, *EXERCISED, "accepted_from_workers", *COPIED, *GUESSES, *CHANGES, *RANK_CHANGES, "predictions")
+    names = [*COUNTS, *EXERCISED, "accepted_from_workers", *COPIED, *GUESSES, *CHANGES, *RANK_CHANGES]
+    names += [*IMAGES, *DISK_TIER, "predictions"]
     lines = [f"{name:22} {values[name]:>10,}" for name in names if name in values]
     lines += ["", f"{'fault':16}{'injected':>10}{'verified':>10}{'longest, s':>12}"]
     for kind, row in values["kinds"].items():

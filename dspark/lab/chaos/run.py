@@ -23,7 +23,7 @@ from typing import Any, cast
 
 from dspark.errors import UserError
 from dspark.lab.chaos import report as reports
-from dspark.lab.chaos.catalogue import LETTERS, Case, Lane, fixed_cases, predicting
+from dspark.lab.chaos.catalogue import LETTERS, Case, Lane, fixed_cases, image_cases, predicting
 from dspark.lab.chaos.client import Answer, Client
 from dspark.lab.chaos.cluster import Cluster, Link, running
 from dspark.lab.chaos.compute_cluster import (
@@ -39,12 +39,12 @@ from dspark.lab.chaos.folder import HISTORY, PLOT, RESULT, plot, with_endurance
 from dspark.lab.chaos.history import History
 from dspark.lab.chaos.joined_cluster import JoinedCluster, running_joined
 from dspark.lab.chaos.joined_faults import JOINED_FAULTS
-from dspark.lab.chaos.judge import GUESSES, Findings, Reference, exercised, judge
+from dspark.lab.chaos.judge import GUESSES, Findings, Reference, count_images, exercised, judge
 from dspark.lab.chaos.load import Load
 from dspark.lab.chaos.memory import SHORTEST_S, WARM_UP_S
 from dspark.lab.chaos.nemesis import Injected, Nemesis
-from dspark.lab.chaos.pairs import DRAFT_MODEL, DSPARK, PAIRS, PROMPT_LOOKUP, Pair
-from dspark.lab.chaos.programs import COMPUTE, ENDURANCE, JOINED, LEAD_S, PROGRAMS, Program
+from dspark.lab.chaos.pairs import DRAFT_MODEL, DSPARK, PAIRS, PROMPT_LOOKUP, VISION, Pair
+from dspark.lab.chaos.programs import COMPUTE, ENDURANCE, JOINED, JOINED_ENDURANCE, LEAD_S, PROGRAMS, Program
 from dspark.lab.chaos.quiesce import leaks
 from dspark.lab.chaos.sampler import Sampler
 from dspark.lab.chaos.schedule import Planned
@@ -84,6 +84,8 @@ class Options:
             )
         if self.program == COMPUTE and self.pair == "llama.cpp":
             raise UserError(f"--scenario {COMPUTE} needs the packed engine: use another --pair")
+        if self.program == COMPUTE and self.pair == VISION:
+            raise UserError(f"--scenario {COMPUTE} splits the target, which then takes no images: use another --pair")
 
 
 class Interrupt:
@@ -118,6 +120,8 @@ def run(options: Options, interrupt: Interrupt, say: Say) -> dict[str, Any]:
         options = replace(options, workers=0)
     elif options.program in (JOINED, COMPUTE):
         options = replace(options, workers=1)
+    elif options.program == JOINED_ENDURANCE:
+        options = replace(options, workers=1, pair=VISION)
     options.report.mkdir(parents=True, exist_ok=True)
     program = PROGRAMS[options.program](options.workers, options.seconds, options.fault_every_s, options.seed)
     for stale in (RESULT, PLOT):  # of an earlier run, they would pass for this one's
@@ -129,18 +133,19 @@ def run(options: Options, interrupt: Interrupt, say: Say) -> dict[str, Any]:
         distribution = exact_distribution(pair.target)
         with _start_cluster(options, pair, say) as cluster:
             values = _Run(options, program, cluster, history, distribution, say).go(interrupt)
-    if options.program == ENDURANCE:
+    is_endurance = options.program in (ENDURANCE, JOINED_ENDURANCE)
+    if is_endurance:
         values = with_endurance(values, options.report)
     (options.report / RESULT).write_text(reports.as_json(values) + "\n", "utf-8")
-    if options.program == ENDURANCE and plots.available():
+    if is_endurance and plots.available():
         plot(options.report, options.report / PLOT)
     return values
 
 
 def _start_cluster(options: Options, pair: Pair, say: Say) -> AbstractContextManager[Cluster]:
     slots = min(options.concurrency, MAX_SLOTS)
-    if options.program == JOINED:
-        return running_joined(pair, slots, options.report, say)
+    if options.program in (JOINED, JOINED_ENDURANCE):
+        return running_joined(pair, slots, options.report, say, stores_prefixes=options.program == JOINED_ENDURANCE)
     if options.program == COMPUTE:
         return running_compute(pair, slots, options.report, say)
     return running(pair, options.workers, slots, options.seed, options.report, say)
@@ -166,6 +171,8 @@ class _Run:
         self._say = say
         list_cases = greedy_cases if isinstance(cluster, ComputeCluster) else fixed_cases
         self._cases = list_cases(cluster.pair.max_tokens)
+        if cluster.pair.mmproj:
+            self._cases += image_cases(cluster.pair.max_tokens)
         self._model = cluster.view.model()
 
     def go(self, interrupt: Interrupt) -> dict[str, Any]:
@@ -176,7 +183,7 @@ class _Run:
             self._history.write("reference", case=key, ids=reference.ids, prompt_tokens=reference.prompt_tokens)
         if self._options.seconds >= WARM_UP_S + SHORTEST_S:  # in a shorter run memory is not judged
             fill_caches(self._client(), references, min(self._options.concurrency, MAX_SLOTS))
-        chats = [case for case in self._cases if case.chat and self._program.copies]
+        chats = [case for case in self._cases if case.chat and case.image is None and self._program.copies]
         load = Load(
             self._client,
             [*self._cases, *(predicting(case, references[case.key].text) for case in chats)],
@@ -208,6 +215,10 @@ class _Run:
         sampler.finish()
         after = self._cluster.view.metrics()
         counts = exercised(before, after, workers=bool(self._options.workers), copies=self._program.copies)
+        if self._cluster.pair.mmproj:
+            counts |= count_images(load.answers)
+        if self._cluster.prefix_folder:
+            counts |= self._cluster.prefix_folder.exercised(before, after)
         findings = self._findings(load, nemesis, sampler, references, held, counts)
         name = "request_respeculate_seconds"
         count, total = (after.total(f"{name}_{part}") - before.total(f"{name}_{part}") for part in ("count", "sum"))

@@ -1,4 +1,4 @@
-"""Once a second: the memory and open files of every process, the acceptance alarm, and counters for the history.
+"""Once a second: what every process holds, the disk tier's size, the acceptance alarm, and counters for the history.
 
 A reading that fails (an endpoint that is busy) is left out. Runs in a thread of its own.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import threading
 import time
 from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 
 from dspark.lab.chaos.cluster import Cluster
@@ -15,9 +16,15 @@ from dspark.lab.chaos.history import History
 from dspark.lab.chaos.judge import GUESSES
 from dspark.lab.chaos.memory import MemoryTable
 from dspark.lab.chaos.pairs import DRAFT_MODEL
-from dspark.lab.chaos.processes import open_files, process_state, rss_kib
+from dspark.lab.chaos.processes import count_threads, open_files, process_state, process_tree, rss_kib
 
 EVERY_S = 1.0
+_READINGS: dict[str, Callable[[int], int]] = {
+    "open_files": open_files,
+    "threads": count_threads,
+    "children": lambda pid: len(process_tree(pid)) - 1,
+    "rss_kib": rss_kib,  # last, so that a process that ends during a sample has no size, and is left out
+}
 
 
 class Sampler:
@@ -51,9 +58,11 @@ class Sampler:
 
     def _sample(self) -> None:
         at = time.monotonic()
-        sizes = {child.name: (child.pid, rss_kib(child.pid)) for child in self._cluster.children()}
-        for name, (pid, kib) in sizes.items():
-            self.memory.add(name, pid, at, kib)
+        pids = self._cluster.name_processes()
+        usage = {key: {name: read(pid) for name, pid in pids.items()} for key, read in _READINGS.items()}
+        for name, pid in pids.items():
+            self.memory.add(name, pid, at, usage["rss_kib"][name])
+        folder = self._cluster.prefix_folder
         for link in self._cluster.links if self._cluster.pair.method == DRAFT_MODEL else ():
             with suppress(OSError, ValueError):
                 if process_state(pid := link.worker.pid) != "T":  # a stopped one would hold up the samples
@@ -71,8 +80,8 @@ class Sampler:
             running=metrics.total("num_requests_running"),
             alarm=alarm,
             trouble=metrics.trouble(),
-            rss_kib={name: kib for name, (_, kib) in sizes.items()},
-            pids={name: pid for name, (pid, _) in sizes.items()},
-            open_files={name: open_files(pid) for name, (pid, _) in sizes.items()},
+            pids=pids,
+            **usage,
+            prefix_folder_bytes=folder.measure() if folder else None,
             drafts={name: value for name, value in metrics.series.items() if name.startswith("spec_decode_num")},
         )

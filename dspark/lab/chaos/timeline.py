@@ -11,20 +11,24 @@ from dspark.errors import UserError
 from dspark.lab.chaos.acceptance import Drafts
 from dspark.lab.chaos.endpoint_view import Metrics
 from dspark.lab.chaos.judge import exercised
+from dspark.lab.chaos.programs import ENDURANCE, JOINED_ENDURANCE
 
 
 class Held(NamedTuple):
-    """What a process holds."""
+    """What a process holds. `children` counts all its descendants, also those that have ended and were not reaped."""
 
     pid: int
     mib: float
     open_files: int
+    threads: int
+    children: int
 
 
 class Moment(NamedTuple):
     """One sample of the living processes, `at_s` after the load began.
 
     `calm` means that no fault is under way. `from_workers` is the total of accepted tokens without lookup drafts.
+    `prefix_folder_bytes` is None without a disk tier.
     """
 
     at_s: float
@@ -32,12 +36,14 @@ class Moment(NamedTuple):
     processes: dict[str, Held]
     drafts: Drafts
     from_workers: int
+    prefix_folder_bytes: int | None
 
 
 @dataclass
 class Timeline:
     """The samples of a load that was planned to last `seconds`. `faults_s` says when each fault began."""
 
+    program: str
     seconds: float
     concurrency: int
     moments: list[Moment] = field(default_factory=list)
@@ -46,14 +52,14 @@ class Timeline:
 
 def read_timeline(history: Path) -> Timeline:
     """Read the samples. Raises UserError unless `history` is that of an endurance run whose load has begun."""
-    remedy = "give the --report of a run with --scenario endurance, once its load has begun"
+    remedy = f"give the --report of a run with --scenario {ENDURANCE} or {JOINED_ENDURANCE}, once its load has begun"
     try:
         with history.open(encoding="utf-8") as file:
             events = (json.loads(line) for line in file if line.endswith("\n"))  # the last may be half written
             load = next((event for event in events if event["event"] == "load"), None)
-            if load is None or load["program"] != "endurance":
+            if load is None or load["program"] not in (ENDURANCE, JOINED_ENDURANCE):
                 raise UserError(f"{history} has no samples to judge: {remedy}")
-            timeline = Timeline(float(load["seconds"]), int(load["concurrency"]))
+            timeline = Timeline(load["program"], float(load["seconds"]), int(load["concurrency"]))
             under_way = 0
             for event in events:
                 at_s = event["at"] - load["at"]
@@ -76,11 +82,20 @@ def read_timeline(history: Path) -> Timeline:
 
 def _moment(sample: dict[str, Any], at_s: float, calm: bool) -> Moment:
     """Parse a sample. Proxies are left out, since they belong to the test and not to the deployment."""
+    threads = sample.get("threads", {})  # earlier releases did not record these two
+    children = sample.get("children", {})
     processes = {
-        name: Held(sample["pids"][name], kib / 1024, int(sample["open_files"][name]))
+        name: Held(
+            sample["pids"][name],
+            kib / 1024,
+            int(sample["open_files"][name]),
+            int(threads.get(name, 0)),
+            int(children.get(name, 0)),
+        )
         for name, kib in sample["rss_kib"].items()
         if kib and not name.startswith("proxy")
     }
     metrics = Metrics(sample["drafts"])
     counts = exercised(Metrics({}), metrics, workers=True, copies=False)
-    return Moment(at_s, calm, processes, Drafts.of(metrics), counts["accepted_from_workers"])
+    folder_bytes = sample.get("prefix_folder_bytes")
+    return Moment(at_s, calm, processes, Drafts.of(metrics), counts["accepted_from_workers"], folder_bytes)

@@ -26,6 +26,7 @@ class PairName(StrEnum):
     TRANSLATED = "translated"
     RECURRENT = "recurrent"
     LLAMA = "llama.cpp"
+    VISION = "vision"
 
 
 class Method(StrEnum):
@@ -44,6 +45,7 @@ class Scenario(StrEnum):
     SWAP = "swap"
     ENDURANCE = "endurance"
     JOINED = "joined"
+    JOINED_ENDURANCE = "joined-endurance"
     COMPUTE = "compute"
 
 
@@ -52,7 +54,8 @@ PairOption = Annotated[
     typer.Option(
         help="The models: 'tiny' has random weights, and 'embedded' has real ones. 'translated' is 'tiny' with a draft "
         "model of another tokenizer, whatever the --method. 'recurrent' is 'tiny' with a Qwen3.5, which has a state. "
-        "'llama.cpp' is a tiny model on that engine, with a draft model unless --method is 'suffix'."
+        "'llama.cpp' is a tiny model on that engine, with a draft model unless --method is 'suffix'. 'vision' is "
+        "'tiny' with an image encoder."
     ),
 ]
 MethodOption = Annotated[
@@ -64,7 +67,8 @@ ScenarioOption = Annotated[
     typer.Option(
         help="'mixed' injects all kinds of faults, 'takeover' kills workers while answers stream, 'swap' "
         "replaces them one by one under load, 'endurance' looks for slow leaks, 'joined' makes `dspark serve` "
-        "change between its local drafter and a joined machine, and 'compute' makes it lose and regain a second rank."
+        "change between its local drafter and a joined machine, and 'compute' makes it lose and regain a second rank. "
+        "'joined-endurance' looks for slow leaks in 'joined', with stored prefixes and always with the pair 'vision'."
     ),
 ]
 JudgeOption = Annotated[

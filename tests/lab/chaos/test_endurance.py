@@ -10,6 +10,9 @@ from typer.testing import CliRunner
 from dspark.errors import UserError
 from dspark.lab.chaos.endurance_plot import draw
 from dspark.lab.chaos.folder import HISTORY, RESULT, judge_again
+from dspark.lab.chaos.joined_faults import JOINED_FAULTS
+from dspark.lab.chaos.prefix_folder import CAPACITY_BYTES
+from dspark.lab.chaos.programs import PROGRAMS
 from dspark.lab.chaos.timeline import read_timeline
 from dspark.lab.commands.chaos import register
 
@@ -23,6 +26,15 @@ FLAT = {
     "share": lambda minute: 0.4,
     "rounds": lambda minute: 25,
     "copied": lambda minute: 0.5,
+}
+FLAT_JOINED = {
+    "encoder_mib": lambda minute: 0,
+    "decoder_pid": lambda minute: 3,
+    "joined_mib": lambda minute: 0,
+    "joined_pid": lambda minute: 5 + max(0, minute - 70) // 2,
+    "threads": lambda minute: 0,
+    "children": lambda minute: 0,
+    "folder_bytes": lambda minute: CAPACITY_BYTES,
 }
 
 
@@ -51,6 +63,25 @@ def write_run(folder, minutes=120, problems=(), **changes):
         events.append({"at": at, "event": "sample", **sample})
     (folder / HISTORY).write_text("".join(json.dumps(event) + "\n" for event in events))
     (folder / RESULT).write_text(json.dumps({"problems": list(problems)}))
+    return folder
+
+
+def write_joined_run(folder, **changes):
+    """Turn the samples of a flat run into those of `joined-endurance`."""
+    history = write_run(folder) / HISTORY
+    load, *events = map(json.loads, history.read_text().splitlines())
+    for sample in (event for event in events if event["event"] == "sample"):
+        now = {name: function(sample["at"] / 60) for name, function in (FLAT_JOINED | changes).items()}
+        pids = {"endpoint": 1, "image encoder": 2, "image decoder": now["decoder_pid"], "joined": now["joined_pid"]}
+        pids["joined worker"] = 1000
+        growth_mib = {"image encoder": now["encoder_mib"], "joined": now["joined_mib"]}
+        sample["pids"] = pids
+        sample["rss_kib"] = {name: 1024 * (100 + growth_mib.get(name, 0)) for name in pids}
+        sample["open_files"] = dict.fromkeys(pids, 9)
+        sample["threads"] = dict.fromkeys(pids, 2) | {"joined": 2 + now["threads"]}
+        sample["children"] = dict.fromkeys(pids, 0) | {"endpoint": 2 + now["children"]}
+        sample["prefix_folder_bytes"] = now["folder_bytes"]
+    history.write_text("".join(json.dumps(event) + "\n" for event in [load | {"program": "joined-endurance"}, *events]))
     return folder
 
 
@@ -102,6 +133,37 @@ def test_each_drift_fails_the_run(tmp_path, changes, said):
     assert not values["ok"]
 
 
+def test_a_flat_run_with_a_joined_machine_is_checked_and_drawn(tmp_path):
+    values = judge_again(write_joined_run(tmp_path))
+    assert values["problems"] == []
+    assert len(values["endurance"]["processes"]) == 5
+    *_, threads, folder, _ = (axes.lines[0].get_ydata() for axes in draw(read_timeline(tmp_path / HISTORY)).axes)
+    assert (threads[0], folder[0]) == (2, CAPACITY_BYTES / 2**20)
+
+
+@pytest.mark.parametrize(
+    ("changes", "said"),
+    [
+        ({"encoder_mib": lambda minute: minute / 10}, "image encoder grew by 9.9"),
+        ({"joined_mib": lambda minute: minute / 5 if minute < 72 else 0}, "joined grew by 10"),
+        ({"threads": lambda minute: int(minute > 50)}, "joined grew by 1 threads"),
+        ({"children": lambda minute: int(minute > 80)}, "endpoint grew by 1 child processes"),
+        ({"folder_bytes": lambda minute: CAPACITY_BYTES + int(minute == 5)}, "the prefix folder grew to"),
+        ({"decoder_pid": lambda minute: 3 if minute < 100 else 4}, "image decoder has too few samples"),
+        ({"joined_pid": lambda minute: 5 + minute // 40}, "joined has too few samples"),
+    ],
+)
+def test_each_drift_fails_a_run_with_a_joined_machine(tmp_path, changes, said):
+    (problem,) = judge_again(write_joined_run(tmp_path, **changes))["problems"]
+    assert said in problem
+
+
+def test_the_joined_machine_lives_long_enough_to_be_checked_and_is_then_ended():
+    faults = PROGRAMS["joined-endurance"](1, 7200, 120, 1).faults
+    assert {fault.kind for fault in faults} == set(JOINED_FAULTS)
+    assert 70 * 60 < min(fault.at_s for fault in faults if fault.kind in ("kill_joined", "drain_joined")) < 75 * 60
+
+
 def test_a_run_that_goes_on_is_judged_so_far_and_does_not_pass(tmp_path):
     (write_run(tmp_path, minutes=60) / RESULT).unlink()
     with (tmp_path / HISTORY).open("a") as file:
@@ -117,7 +179,7 @@ def test_a_run_that_goes_on_is_judged_so_far_and_does_not_pass(tmp_path):
 def test_the_plot_shows_the_samples(tmp_path):
     result = chaos("--judge", write_run(tmp_path), "--plot", tmp_path / "run.svg")
     assert (result.exit_code, "</svg>" in (tmp_path / "run.svg").read_text()) == (0, True)
-    memory, files, accepted = (axes.lines[0].get_ydata() for axes in draw(read_timeline(tmp_path / HISTORY)).axes)
+    memory, files, _, accepted = (axes.lines[0].get_ydata() for axes in draw(read_timeline(tmp_path / HISTORY)).axes)
     assert (memory[0], memory[-2]) == pytest.approx((205, 300), abs=2)
     assert set(files[:-1]) == {34, 35, 36, 37}
     assert list(accepted) == pytest.approx([40] * 24, abs=6)

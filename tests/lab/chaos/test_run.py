@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from dspark.errors import UserError
+from dspark.lab.chaos import cluster, endurance
 from dspark.lab.chaos import run as runs
 from dspark.lab.chaos.endpoint_view import Metrics
 from dspark.lab.chaos.folder import judge_again
 from dspark.lab.chaos.joined_faults import JOINED_FAULTS
-from dspark.lab.chaos.judge import CHANGES, COPIED, COUNTS, EXERCISED, exercised
+from dspark.lab.chaos.judge import CHANGES, COPIED, COUNTS, DISK_TIER, EXERCISED, IMAGES, exercised
 from dspark.lab.chaos.load import Mix
 from dspark.lab.chaos.pairs import PAIRS
 from dspark.lab.chaos.processes import process_state
@@ -22,6 +24,7 @@ from dspark.lab.chaos.report import as_text
 from dspark.lab.chaos.schedule import Planned
 from dspark.lab.chaos.timeline import read_timeline
 from dspark.lab.proof.target_distribution import checked_dtype
+from tests.processes import ROOT
 
 KINDS = ("kill", "corrupt", "reset", "stop_proxy")
 
@@ -106,6 +109,24 @@ def test_texts_stay_right_while_the_drafter_changes(tmp_path, monkeypatch) -> No
     assert values["law"]["samples"] > 0
     assert all(process_state(row["pid"]) == "" for row in values["rss"])
     assert {*kinds, *CHANGES} <= set(as_text(values).split())
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("with_llama_cpp")
+def test_a_leak_for_each_image_fails_a_run_with_images_and_stored_prefixes(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(cluster, "ENDPOINT_MODULE", "tests.lab.chaos.leaky_endpoint")
+    monkeypatch.setenv("PYTHONPATH", str(ROOT), prepend=":")
+    monkeypatch.setattr(endurance, "CALM_MIN", 9)
+    make = PROGRAMS["joined-endurance"]
+    monkeypatch.setitem(PROGRAMS, "joined-endurance", lambda *how: replace(make(*how), faults=[]))
+    options = runs.Options(40.0, 1, 3, 10.0, "embedded", 2, tmp_path, 120.0, "joined-endurance")
+    values = runs.run(options, runs.Interrupt(), lambda text: None)
+    assert min(values[key] for key in (*IMAGES, *DISK_TIER)) > 0
+    assert values["wrong_tokens"] == values["failed"] == 0
+    for unit in ("MiB", "open files", "threads"):
+        assert any(re.match(f"endurance: endpoint grew by [0-9.]+ {unit}", problem) for problem in values["problems"])
+    assert {"image decoder", "image encoder", "joined", "joined worker"} < values["endurance"]["processes"].keys()
+    assert all(process_state(row["pid"]) in ("", "Z") for row in values["rss"])
 
 
 @pytest.mark.slow
