@@ -21,6 +21,9 @@ MESSAGE = b"dsrm"
 ARRAY = b"dsra"
 WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 """The errors by which a non-blocking socket asks to be called again."""
+DECODE_ERRORS = (msgspec.DecodeError, UnicodeError, RecursionError)
+"""The errors of msgspec for a bad message. The last comes from deep nesting, also in a field that is skipped."""
+MAX_LINE_CHARACTERS = 4096
 _BUSY_POLL_S = 0.0005
 """The time for which a rank polls before it sleeps. Most waits within a pass are shorter, and waking up is slow."""
 _yield_core = getattr(os, "sched_yield", lambda: time.sleep(0))
@@ -28,6 +31,11 @@ _yield_core = getattr(os, "sched_yield", lambda: time.sleep(0))
 
 class OutOfStepError(OSError):
     """The other end sent something else than what is due."""
+
+
+def printable_line(text: str) -> str:
+    """Return text that another machine may have written as one line that is safe in a log or a terminal."""
+    return " ".join("".join(one if one.isprintable() else " " for one in text[:MAX_LINE_CHARACTERS]).split())
 
 
 class Connection:
@@ -75,8 +83,8 @@ class Connection:
         self._read(body)
         try:
             return decoder.decode(body)
-        except msgspec.DecodeError as error:
-            raise OutOfStepError(f"its message cannot be read: {error}") from None
+        except DECODE_ERRORS as error:
+            raise OutOfStepError(f"its message cannot be read: {printable_line(str(error))}") from None
 
     def send_array(self, data: memoryview, step: int) -> None:
         self._write(ARRAY, step, data)

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 
-from dspark.parallel.connection import WOULD_BLOCK, Connection
+from dspark.parallel.connection import MAX_LINE_CHARACTERS, WOULD_BLOCK, Connection, printable_line
 from dspark.parallel.rendezvous import Membership
 from dspark.parallel.system import System
 
@@ -20,7 +20,6 @@ STOPPED = "rank 0 was stopped"
 _BEAT_S = 0.2
 _BEAT = b"\n"
 _DRAINING_BEAT = b"\r"
-_MAX_REASON_BYTES = 4096
 
 
 class Heartbeats:
@@ -65,11 +64,12 @@ class Heartbeats:
 
     def end(self, reason: str) -> None:
         """End the group on all ranks. The first reason stands."""
+        reason = printable_line(reason)
         with self._lock:
             if self.reason is not None:
                 return
             self.reason = reason
-            self._send(" ".join(reason[:1000].split()).encode(errors="replace") + b"\n")
+            self._send(reason[:1000].encode() + b"\n")
         self.ended.set()
         while self._listeners:
             self._listeners.pop(0)(reason)
@@ -119,7 +119,8 @@ class Heartbeats:
         if _DRAINING_BEAT in data:
             self.draining = True
         line += data if line else data.lstrip(_BEAT + _DRAINING_BEAT)
-        if b"\n" in line or len(line) > _MAX_REASON_BYTES:
-            self.end(line[:_MAX_REASON_BYTES].decode(errors="replace").strip())
+        if b"\n" in line or len(line) > MAX_LINE_CHARACTERS:
+            reason = printable_line(line.partition(b"\n")[0].decode(errors="replace"))
+            self.end(reason or f"{self.name(connection.peer)} has ended the group without a reason")
         elif not data:
             self.end(f"{self.name(connection.peer)} has died")

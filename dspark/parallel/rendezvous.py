@@ -24,7 +24,7 @@ import msgspec
 from msgspec.msgpack import Decoder
 
 from dspark.errors import GroupBrokenError, UserError
-from dspark.parallel.connection import Connection
+from dspark.parallel.connection import Connection, printable_line
 
 logger = logging.getLogger(__name__)
 
@@ -236,9 +236,11 @@ def _apply(address: str, port: int, me: RankInfo, until: float) -> Membership:
         for connection in connections:
             connection.socket.settimeout(max(_RETRY_S, until - time.monotonic()))
             answer = connection.receive(Decoder(_Answer))
-            if answer.refusal:
-                raise (GroupBrokenError if answer.is_temporary else UserError)(answer.refusal)
+            if refusal := printable_line(answer.refusal):
+                raise (GroupBrokenError if answer.is_temporary else UserError)(refusal)
             if not hmac.compare_digest(answer.proof, _proof(me, 0, nonce)):
                 raise UserError(f"--master-addr {address}: whoever listens there lacks the secret: give rank 0's")
+            if len(answer.hosts) != me.size:
+                raise UserError(f"rank 0 counts {len(answer.hosts)} ranks, not {me.size}: give all the same options")
         opened.pop_all()
     return Membership(me.rank, challenge.epoch, answer.hosts, connections[:1], connections[1:])

@@ -2,7 +2,6 @@
 
 import argparse
 import json
-import subprocess
 import sys
 import tempfile
 from collections import Counter
@@ -12,26 +11,18 @@ from dspark.native.step_library import usable_instructions
 from tests.damaged_files import sanitizers
 from tests.damaged_files.cases import READERS, Case
 from tests.damaged_files.reading import NEEDS_TORCH, RAN, REFUSED, write
-from tests.native.compiler import ROOT
+from tests.fuzzing.campaign import run_in_children
 
 PROGRAM = ("-m", "tests.damaged_files.reading")
 
 
 def outcomes(folder, seed, numbers, instructions, *, with_torch=False, program=PROGRAM):
     """The number and outcome of each case. folder: where `sanitizers.build` has put the libraries."""
-    first = numbers.start
-    while first < numbers.stop:
-        arguments = json.dumps([str(folder), seed, first, numbers.stop, instructions, with_torch])
-        command, environment = [sys.executable, *program, arguments], sanitizers.environment()
-        ended = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
-        lines = [json.loads(line) for line in ended.stdout.splitlines()]
-        if len(lines) % 2:
-            report = ended.stderr.partition("Shadow bytes around")[0][:6000]
-            lines.append(f"the process ended with status {ended.returncode}\n{report}")
-        else:
-            assert ended.returncode == 0, ended.stderr
-        yield from zip(lines[::2], lines[1::2], strict=True)
-        first = lines[-2] + 1
+
+    def command_from(first):
+        return [*program, json.dumps([str(folder), seed, first, numbers.stop, instructions, with_torch])]
+
+    return run_in_children(command_from, numbers, sanitizers.environment())
 
 
 def summary(results):

@@ -45,6 +45,7 @@ NOT_RUN = {
     r"dspark bench (random-model qwen4|long-context)": "tests/lab/bench/test_long_context.py runs both at a small size",
     r"python -m dspark.lab.model_check": "it takes minutes; tests/lab/test_model_check.py runs its checks",
     r"python -m tests.damaged_files.campaign": "it takes minutes; tests/damaged_files/test_readers.py has a short run",
+    r"\.venv/bin/python -m tests\.fuzzing\.": "it takes minutes; tests/fuzzing/test_short_runs.py has short runs",
     r"dspark conformance run --listen": "it waits for the reader's own verifier",
 }
 """The commands that are not run, each with its reason. Their shell syntax and dspark options are still parsed."""

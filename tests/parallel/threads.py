@@ -42,9 +42,9 @@ def groups_of(size, backend="auto", deadline_s=120, device="cpu"):
 
 
 @contextmanager
-def leading(size, follow):
+def leading(size, follow, backend="auto"):
     """Rank 0's group, while the others run `follow`; they must end without an error when it stops."""
-    with ThreadPoolExecutor(size) as pool, groups_of(size) as (leader, *others):
+    with ThreadPoolExecutor(size) as pool, groups_of(size, backend) as (leader, *others):
         followers = [pool.submit(follow, group) for group in others]
         yield leader
         leader.close()

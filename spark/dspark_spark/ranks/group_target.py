@@ -22,7 +22,7 @@ from dspark.parallel.group import RankGroup
 from dspark.sampling.target_shards import ShardError, Shards
 from dspark_spark.ranks import plans, stored_shares
 from dspark_spark.ranks.judging import GroupLogits
-from dspark_spark.ranks.plan_checks import PlanChecker
+from dspark_spark.ranks.plan_checks import PlanChecker, PlanError
 from dspark_spark.ranks.rank import REPLICATED, VOCABULARY, Rank, breaking_on_invalid_data
 
 Loader = Callable[[int, Share], Target]
@@ -52,19 +52,28 @@ def follow(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, 
         checker = PlanChecker(rank.model.description, config.vocab_size, max_bytes)
         for plan in group.plans(Decoder(plans.Plan)):
             checker.admit(plan)
-            match plan:
-                case plans.Forward():
-                    rank.forward(plan)
-                case plans.Answer(queries):
-                    rank.answer(queries)
-                case plans.Fetch(rows):
-                    rank.fetch(rows)
-                case plans.Collect(name):
-                    stored_shares.collect(group, rank.saved[name])
-                case plans.Distribute():
-                    rank.restore_stored(plan)
-                case _:
-                    rank.change_cache(plan)
+            try:
+                _run_plan(rank, plan)
+            except ShardError:
+                raise
+            except ValueError as error:  # only the model knows some rules, such as how far a state can roll back
+                raise PlanError(f"rank 0 has sent a plan that the model refuses: {error}") from error
+
+
+def _run_plan(rank: Rank, plan: plans.Plan) -> None:
+    match plan:
+        case plans.Forward():
+            rank.forward(plan)
+        case plans.Answer(queries):
+            rank.answer(queries)
+        case plans.Fetch(rows):
+            rank.fetch(rows)
+        case plans.Collect(name):
+            stored_shares.collect(rank.group, rank.saved[name])
+        case plans.Distribute():
+            rank.restore_stored(plan)
+        case _:
+            rank.change_cache(plan)
 
 
 def _load(

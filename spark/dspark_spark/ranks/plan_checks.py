@@ -92,6 +92,7 @@ class PlanChecker:
                 self._find(cache, slot, start, count)
                 self._save(plan, PANEL * math.ceil((count - start) / PANEL) * self._share.position_bytes)
             case plans.SaveState(cache, slot, position):
+                _require(self._share.saves_states, "a state, which this model does not have")
                 self._find(cache, slot, 0, position)
                 self._save(plan, self._share.state_bytes(position))
             case plans.RestoreRows() | plans.RestoreState():
@@ -102,6 +103,7 @@ class PlanChecker:
         if isinstance(plan, plans.RestoreRows):
             self._write(plan.cache, plan.slot, plan.start, plan.count)
         else:
+            _require(self._share.saves_states, "a state, which this model does not have")
             self._find(plan.cache, plan.slot)
 
     def _admit_pass(self, plan: plans.Forward) -> int:

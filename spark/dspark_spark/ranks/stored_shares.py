@@ -44,7 +44,9 @@ def split_shares(joined: Saved, rank_count: int) -> list[Saved]:
 
 
 def distribute(group: RankGroup, sizes: Sequence[Sequence[int]], shares: Sequence[Saved]) -> Saved:
-    """Send each rank its arrays, and return this rank's. Only rank 0 gives `shares`."""
+    """Send each rank its arrays, and return this rank's. Only rank 0 gives `shares`. Raises ShardError."""
+    if len(sizes) != group.size:
+        raise ShardError(f"rank 0 has announced the shares of {len(sizes)} ranks")
     local = list(shares[0]) if shares else []
     for rank in range(1, group.size):
         local += _move(group, shares[rank] if shares else [], sizes[rank], source=0, destination=rank)

@@ -28,6 +28,7 @@ from dspark import __version__
 from dspark.app.options.settings import Sampler
 from dspark.errors import UserError
 from dspark.models.engines import arithmetic
+from dspark.parallel.connection import DECODE_ERRORS
 from dspark.parallel.group import RankGroup
 from dspark_proto.join.fields import shown
 
@@ -150,10 +151,10 @@ class Channel:
             raise StoppedError(f"the other machine sent a message of {length} bytes")
         try:
             message = _DECODER.decode(self._read(length))
-        except (msgspec.DecodeError, UnicodeError) as error:
+        except DECODE_ERRORS as error:
             raise StoppedError(shown(f"the other machine sent a bad message: {error}")) from None
         if isinstance(message, Stop):
-            raise StoppedError(shown(message.reason))
+            raise StoppedError(shown(message.reason).strip() or "the other machine has stopped without a reason")
         if not isinstance(message, kinds):
             raise StoppedError(f"the other machine sent an unexpected {type(message).__name__}")
         return message
