@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shlex
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated
@@ -27,7 +26,14 @@ from dspark.app.options.common import (
     Threads,
 )
 from dspark.app.serving import process_setup, standalone
-from dspark.lab.commands.serving_bench import AdaptiveDepth, bench_features, bench_load, bench_prefixes, progress
+from dspark.lab.commands.serving_bench import (
+    AdaptiveDepth,
+    bench_features,
+    bench_load,
+    bench_prefixes,
+    progress,
+    split_options,
+)
 from dspark.process.signals import exit_on_signals
 from dspark.random_models.published_sizes import MODELS
 
@@ -171,7 +177,7 @@ def bench_spec(
         cases or speculation.CASES,
         repetitions,
         max_context,
-        arguments=[*every_role, "--quantization", quantization, depth, *shlex.split(serve_args)],
+        arguments=[*every_role, "--quantization", quantization, depth, *split_options(serve_args, "--serve-args")],
         local_arguments=["--threads", str(threads)] if threads else [],
         delays_ms=delays_ms,
         worker_arguments=[*every_role, *([] if adaptive_depth else ["--stop-below", "0"])],

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shlex
 from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated
@@ -12,6 +11,7 @@ import typer
 
 from dspark.app.options.common import Json
 from dspark.errors import UserError
+from dspark.lab.commands.serving_bench import split_options
 
 
 def bench_images(
@@ -36,10 +36,6 @@ def bench_images(
     encoder = mmproj.find(located) if isinstance(located.source, GgufSource) else None
     if encoder is None:
         raise UserError(f"--target {target}: no mmproj file for it lies beside it: put the model's there")
-    try:
-        dspark_arguments = shlex.split(dspark_args)
-    except ValueError as error:
-        raise UserError(f"--dspark-args {dspark_args!r}: {error}: write the options as for a shell") from None
     settings = images.Settings(
         target=target,
         mmproj=encoder.path,
@@ -48,7 +44,7 @@ def bench_images(
         size=(width, height),
         max_tokens=max_tokens,
         repetitions=repetitions,
-        dspark_arguments=dspark_arguments,
+        dspark_arguments=split_options(dspark_args, "--dspark-args"),
     )
     result = images.run(settings, log=lambda line: typer.echo(line, err=True))
     typer.echo(json.dumps(asdict(result) | {"ratios": result.ratios()}) if as_json else result.as_text())

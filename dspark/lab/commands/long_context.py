@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shlex
 from pathlib import Path
 from typing import Annotated
 
@@ -12,7 +11,7 @@ import typer
 from dspark.app.options.common import Json
 from dspark.errors import UserError
 from dspark.lab.commands.bench import repetitions_option
-from dspark.lab.commands.serving_bench import progress
+from dspark.lab.commands.serving_bench import progress, split_options
 from dspark.reports import plots
 
 
@@ -53,7 +52,7 @@ def bench_long_context(
         max_tokens=max_tokens,
         repetitions=repetitions,
         prefill_repetitions=prefill_turns,
-        serve_arguments=shlex.split(serve_args),
+        serve_arguments=split_options(serve_args, "--serve-args"),
     )
     result = long_context.run(options, progress)
     typer.echo(json.dumps(result, indent=1) if as_json else long_context.as_table(result))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shlex
 from pathlib import Path
 from typing import Annotated
 
@@ -11,7 +10,7 @@ import typer
 
 from dspark.app.options.common import DEFAULT_SPECULATIVE, Json, Speculative
 from dspark.lab.commands.bench import Cases, Prompts, PromptSet, repetitions_option
-from dspark.lab.commands.serving_bench import progress
+from dspark.lab.commands.serving_bench import progress, split_options
 from dspark.reports import plots
 
 _PeerModels = Annotated[
@@ -118,7 +117,7 @@ def peers(
         max_tokens=max_tokens,
         capacity=Capacity(slots, max_context),
         cases=peers_benchmark.chosen_cases(case or ()),
-        serve_arguments=shlex.split(serve_args),
+        serve_arguments=split_options(serve_args, "--serve-args"),
         starts=starts,
         spreading=Spreading.of(rpc_server, rpc_layers, link_ms, link_mbit),
         tune=tune,

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import shlex
 import sys
 from typing import Annotated
 
 import typer
 
 from dspark.app.options.common import DEFAULT_SPECULATIVE, Json, Quantization, Speculative, Target, Threads
+from dspark.errors import UserError
 
 MaxTokens = Annotated[int, typer.Option(min=8, help="The tokens of each answer.")]
 AdaptiveDepth = Annotated[
@@ -22,6 +24,14 @@ AdaptiveDepth = Annotated[
 
 def progress(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
+
+
+def split_options(text: str, option: str) -> list[str]:
+    """Split the value of an `option` that passes options on to a server. Raises UserError."""
+    try:
+        return shlex.split(text)
+    except ValueError as error:
+        raise UserError(f"{option} {text!r}: {error}: write the options as for a shell") from None
 
 
 def _arguments(quantization: str, threads: int | None) -> list[str]:

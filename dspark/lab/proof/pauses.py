@@ -66,4 +66,4 @@ def expect_pauses(served: Served, evidence: Evidence, tier: str, series: str) ->
     assert isinstance(planner, PlannerOnAClock)
     steps = served.count("target_only_steps_total", reason="adaptive_depth")
     detail = f"{planner.trials} trials after pauses, {steps:.0f} tokens without drafts"
-    evidence.fact(tier, f"{series}: drafting rested and was tried again", planner.trials > 0 and steps > 0, detail)
+    evidence.fact(tier, f"{series}: speculation was paused and resumed", planner.trials > 0 and steps > 0, detail)

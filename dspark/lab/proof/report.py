@@ -114,7 +114,7 @@ def _intro(proof: Proof) -> list[str]:
     command = f"dspark prove{' --quick' if proof.mode == 'quick' else ''} --seed {proof.seed}"
     served = (
         f"Tiers 2 and 3 served a tiny pair of random weights, using {proof.configuration}. The engine planned depths "
-        "on fixed step times, rested only in the series that says so, and drafted the long texts of the token-by-token "
+        "on fixed step times, paused only in the series that says so, and drafted the long texts of the token-by-token "
         "rule at a fixed depth. A test of another source of drafts has that source in its name."
     )
     return [

@@ -48,12 +48,12 @@ AHEAD = Series("draft model working ahead", copied=False, ahead=True)
 BESIDE_MODEL = Series("copies and a prediction beside a draft model", copied=True, predicted=True)
 ALONE = Series("copies alone", copied=True)
 PREDICTED = Series("a prediction alone", copied=True, predicted=True)
-RESTING = Series("draft model between rests", copied=False)
+PAUSING = Series("draft model between pauses", copied=False)
 TRANSLATED = Series("draft model with another tokenizer", copied=False)
 MTP = Series("MTP head of a recurrent target", copied=False)
 REMEMBERING = Series("draft model that remembers answers", copied=False, ahead=True)
 EARLIER = Series("copies from earlier answers", copied=True)
-SERIES = (BESIDE, IN_TURN, AHEAD, BESIDE_MODEL, ALONE, PREDICTED, RESTING, TRANSLATED, MTP, REMEMBERING, EARLIER)
+SERIES = (BESIDE, IN_TURN, AHEAD, BESIDE_MODEL, ALONE, PREDICTED, PAUSING, TRANSLATED, MTP, REMEMBERING, EARLIER)
 _LONG_TESTS = {
     "places in the target rows, chi2": place_test,
     "places of consecutive tokens, chi2": neighbour_test,
@@ -83,9 +83,9 @@ class Run:
         with (
             pauses.short_pauses(),
             self._serve(pair, worker, planner=pauses.PlannerOnAClock) as served,
-            pauses.expect_pauses(served, self.evidence, TIER, RESTING.name),
+            pauses.expect_pauses(served, self.evidence, TIER, PAUSING.name),
         ):
-            self.series(replace(served, clients=pauses.CLIENTS), RESTING)
+            self.series(replace(served, clients=pauses.CLIENTS), PAUSING)
 
     def other_tokens(self, pair: Pair, worker: Worker) -> None:
         """Test a draft model with another tokenizer, with so few clients that the worker also works ahead."""

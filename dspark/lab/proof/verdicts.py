@@ -1,4 +1,4 @@
-"""What a run of the proof found: the figures after the exit code, the JSON object and the report."""
+"""What a run of the proof found: the figures from which its exit code, JSON object and report are made."""
 
 from __future__ import annotations
 

@@ -157,7 +157,7 @@ def _any_control() -> list[Change]:
 
 
 def _repeated_step() -> list[Change]:
-    allocate = drafter_rounds.Rounds._take_item
+    take_item = drafter_rounds.Rounds._take_item
 
     def redraw(self: drafter_rounds.Rounds, item: StepItem, *more: Any) -> Any:
         slot = self._table.get(item.slot)
@@ -166,7 +166,7 @@ def _repeated_step() -> list[Change]:
             slot.round = item.round - 1
             slot.context_end = item.tap_first
             slot.known_tokens = ()  # else the digest check, which has moved on, would refuse the STEP
-        return allocate(self, item, *more)
+        return take_item(self, item, *more)
 
     return [(drafter_rounds.Rounds, "_take_item", redraw)]
 
@@ -201,14 +201,14 @@ def _early_reuse() -> list[Change]:
 
 
 def _shared_block() -> list[Change]:
-    allocate = Staging.take
+    take = Staging.take
 
     def share(self: Staging, key: Key, layout: Any) -> Lease:
         for lease in self.leases:
             if lease.state is LeaseState.FILLED and lease.key != key:
                 lease._clear()
                 lease.state = LeaseState.FREE
-        return allocate(self, key, layout)
+        return take(self, key, layout)
 
     return [(Staging, "take", share)]
 
