@@ -84,10 +84,10 @@ def test_the_readme_serves_and_chats(debian):
         try:
             url = read_until_ready(server)
             with open_terminal(debian, f"{chat} --url {url}") as client:
-                answer, _ = client.communicate("What is the capital of France?\n")
+                answer, _ = client.communicate("Why is the sky blue?\n")
             print(answer)
             assert client.returncode == 0
-            assert "Paris" in answer
+            assert "scatter" in answer
             assert re.search(r"[1-9]\d* of \d+ draft tokens accepted", answer)
         finally:
             with suppress(ProcessLookupError):
