@@ -1,0 +1,46 @@
+"""Declares the options of `serve`, `spark`, `worker` and `join`: one field each, with its type, help and default.
+
+These classes hold what the user has requested. A size that is left to dspark is `AUTO`, and what dspark then chooses
+is a `Runtime` or a `ResolvedModel` of `dspark.app.serving`.
+
+A new field appears on the command line, in `--help` and in `--config` files by itself (see `binding`). Pass it on by
+keyword where `dspark.app.serving` builds the settings of the verifier or the worker. Options that benchmarks offer too
+are declared in `common`.
+"""
+
+from dspark.app.options.settings.endpoint import Http
+from dspark.app.options.settings.links import ComputeMode, Joining, Lend, Link
+from dspark.app.options.settings.model import ModelOptions
+from dspark.app.options.settings.monitoring import LogFormat, LogLevel, Logs, WorkerHttp
+from dspark.app.options.settings.ranks import Backend, RankExchange, Ranks, Sampler
+from dspark.app.options.settings.speculation import (
+    Decoding,
+    Drafting,
+    Remembering,
+    RequestGroups,
+    Shorthands,
+    WorkAhead,
+)
+
+__all__ = [
+    "Backend",
+    "ComputeMode",
+    "Decoding",
+    "Drafting",
+    "Http",
+    "Joining",
+    "Lend",
+    "Link",
+    "LogFormat",
+    "LogLevel",
+    "Logs",
+    "ModelOptions",
+    "RankExchange",
+    "Ranks",
+    "Remembering",
+    "RequestGroups",
+    "Sampler",
+    "Shorthands",
+    "WorkAhead",
+    "WorkerHttp",
+]

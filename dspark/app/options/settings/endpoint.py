@@ -1,0 +1,119 @@
+"""The options of the verifier's HTTP endpoint."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Annotated, ClassVar, Literal
+
+from typer import Option
+
+from dspark.app.options import common
+
+
+@dataclass(frozen=True, slots=True)
+class Http:
+    """The address, the access rules, the limits and the request defaults of the HTTP endpoint."""
+
+    TITLE: ClassVar[str] = "HTTP endpoint"
+
+    host: Annotated[str, Option(help="The interface to listen on; 0.0.0.0 opens the server to other machines.")] = (
+        "127.0.0.1"
+    )
+    port: Annotated[int, Option(min=0, max=65535, help="The port to listen on; 0 takes a free one.")] = 8000
+    api_key_file: Annotated[
+        Path | None,
+        Option(
+            help="A file with one API key, or its hash as sha256:HEX, on each line. Without keys the server asks for "
+            "none."
+        ),
+    ] = None
+    api_key: Annotated[
+        list[str] | None,
+        Option(help="An API key; repeat it for more. Other users of this machine can read it: prefer --api-key-file."),
+    ] = field(default=None, repr=False)
+    allowed_host: Annotated[
+        list[str] | None,
+        Option(help="Answer only requests for this host name, such as '*.example.org'; repeat it for more."),
+    ] = None
+    allowed_origins: Annotated[
+        list[str] | None,
+        Option(
+            help="Let web pages of this origin, such as http://localhost:3000, use the server from a browser; repeat "
+            "it for more, or give a JSON list."
+        ),
+    ] = None
+    max_requests: Annotated[int, Option(min=1, help="The most requests in progress. Further ones get status 503.")] = (
+        1024
+    )
+    max_requests_per_key: Annotated[
+        int | None,
+        Option(
+            min=1,
+            help="The most requests in progress for one API key, or without keys for one address. Further ones get "
+            "status 429.",
+        ),
+    ] = None
+    requests_per_minute: Annotated[
+        int | None,
+        Option(
+            min=1,
+            help="The most requests a minute for one API key, or without keys for one address. Further ones get "
+            "status 429.",
+        ),
+    ] = None
+    min_priority: Annotated[
+        int | None,
+        Option(max=0, help="The lowest `priority` that a request may ask for; with 0, none can jump the queue."),
+    ] = None
+    chat_template_file: Annotated[
+        Path | None, Option(help="A file with a chat template in Jinja, which replaces the model's own.")
+    ] = None
+    reasoning_parser: Annotated[
+        Literal["qwen3", "deepseek_r1", "mistral", "none"] | None,
+        Option(
+            show_default="as the chat template shows",
+            help="How reasoning is separated from the answer: as a `<think>` block for `qwen3` and `deepseek_r1`, or a "
+            "`[THINK]` block for `mistral`. With `none` it stays in the text.",
+        ),
+    ] = None
+    reasoning_budget: Annotated[
+        int,
+        Option(
+            min=-1,
+            help="How many reasoning tokens are allowed where the request sets no budget: -1 is no limit, and 0 turns "
+            "reasoning off for requests that do not turn it on.",
+        ),
+    ] = -1
+    default_chat_template_kwargs: Annotated[
+        str,
+        Option(
+            callback=common.json_text,
+            help="Variables of the chat template that requests may override, as JSON: '{\"enable_thinking\": false}'.",
+        ),
+    ] = "{}"
+    client_timeout: Annotated[
+        int,
+        Option(
+            min=1, help="How many seconds a client may take to send its request, or to read the next part of an answer."
+        ),
+    ] = 60
+    ui: Annotated[bool, Option(help="Serve the web page at /, which shows a chat, rounds, workers and alarms.")] = True
+    served_model_name: Annotated[
+        list[str] | None,
+        Option(help="The model's name in requests and answers; repeat it for further names that requests may use."),
+    ] = None
+    generation_config: Annotated[
+        str,
+        Option(
+            help="Where sampling defaults come from: 'auto' (the target's generation_config.json or GGUF), "
+            "'vllm' (no file), or a folder that holds a generation_config.json."
+        ),
+    ] = "auto"
+    override_generation_config: Annotated[
+        str,
+        Option(
+            callback=common.json_text,
+            help="Sampling defaults that override --generation-config, as JSON: '{\"temperature\": 0.5}'.",
+        ),
+    ] = "{}"

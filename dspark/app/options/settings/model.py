@@ -1,0 +1,200 @@
+"""The options that choose the model, and the hardware and memory that it may use."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Annotated, ClassVar, Literal
+
+from typer import Option
+
+from dspark.app.options import common
+from dspark.app.options.binding import PARSED_AUTO
+from dspark.models.engines.llama_cpp.setup import CACHE_TYPES
+from dspark.startup.capacity import VERIFIER_SLOTS, WORKER_SLOTS
+from dspark.startup.request import AUTO, Auto
+
+MIN_BATCH_TOKENS = 64
+"""The smallest batch that can be requested. It holds a request's deepest round, which must not be divided."""
+
+
+@dataclass(frozen=True, slots=True)
+class ModelOptions:
+    """The model to run, and the hardware and memory that it may use, as the user has requested them."""
+
+    TITLE: ClassVar[str] = "Model and machine"
+    TARGET_ONLY: ClassVar[tuple[str, ...]] = (
+        "quantization",
+        "kv_cache_dtype",
+        "enable_prefix_caching",
+        "prefix_cache_gib",
+        "prefix_cache_dir",
+        "prefix_cache_dir_gib",
+        "rpc",
+        "max_num_batched_tokens",
+        "ubatch_size",
+        "fit",
+        "moe_cache_mib",
+        "mmap_experts",
+        "mmproj",
+        "no_mmproj",
+        "image_max_tokens",
+    )
+    DRAFT_ONLY: ClassVar[tuple[str, ...]] = (
+        "n_gpu_layers_draft",
+        "n_cpu_moe_draft",
+        "cpu_moe_draft",
+        "cache_type_k_draft",
+        "cache_type_v_draft",
+    )
+
+    target: common.Target = "embedded"
+    device: common.Device = "cpu"
+    dtype: common.Dtype = "auto"
+    threads: Annotated[int | Auto, common.THREADS_OPTION] = AUTO
+    slots: Annotated[
+        int | Auto,
+        Option(
+            min=1,
+            max=256,
+            show_default=f"up to {VERIFIER_SLOTS} as memory allows, and {WORKER_SLOTS} on a worker",
+            help="How many requests decode at once, by continuous batching.",
+        ),
+    ] = AUTO
+    max_context: Annotated[int | Auto, common.SERVED_CONTEXT_OPTION] = field(default=AUTO, metadata={PARSED_AUTO: 0})
+    quantization: common.Quantization = "none"
+    kv_cache_dtype: common.KvCacheDtype = "auto"
+    engine: common.Engine = "auto"
+    digest_whole_files: Annotated[
+        bool,
+        Option(
+            "--digest-whole-files",
+            help="Verifier and worker compare digests of their whole weight files, not only of the files' sizes and "
+            "ends. Give it to both.",
+        ),
+    ] = False
+    enable_prefix_caching: Annotated[
+        bool, Option(help="Reuse the longest prefix of a prompt that an earlier request has computed.")
+    ] = True
+    kv_cache_tokens: Annotated[
+        int | Auto,
+        Option(
+            min=1,
+            show_default="as memory allows",
+            help="The most tokens that the KV cache holds for all requests together. Beyond that, requests wait or "
+            "are preempted; at a worker they wait for drafts.",
+        ),
+    ] = AUTO
+    max_num_batched_tokens: Annotated[
+        int | Auto,
+        Option(
+            min=MIN_BATCH_TOKENS,
+            show_default="256, or --ubatch-size with llama.cpp on a GPU",
+            help="The most prompt tokens of one engine step (chunked prefill). Larger steps can compute a prompt "
+            "faster, but delay the tokens of other requests.",
+        ),
+    ] = AUTO
+    prefix_cache_gib: Annotated[
+        float | Auto,
+        Option(
+            min=0,
+            help="The RAM, in GiB, for cached prefixes that were evicted from their slot; 0 keeps none. The default "
+            "is a quarter of what the weights and the KV cache leave, or what keeps one chat cached, and at most 8. "
+            "With --kv-cache-tokens, it covers only the saved states of a model that has them, such as Qwen3.5 or "
+            "Gemma 4.",
+        ),
+    ] = AUTO
+    prefix_cache_dir: Annotated[
+        Path | None,
+        Option(
+            help="A folder that keeps cached prefixes across restarts. Users' text can be recovered from its files."
+        ),
+    ] = None
+    prefix_cache_dir_gib: Annotated[
+        float, Option(min=0, callback=common.finite_gib, help="The size limit of --prefix-cache-dir, in GiB.")
+    ] = 16.0
+    mmproj: Annotated[
+        Path | None,
+        Option(
+            show_default="the one beside the GGUF, or in its repository",
+            help="The GGUF with the model's image encoder. Images need llama.cpp: `dspark install llama`.",
+        ),
+    ] = None
+    no_mmproj: Annotated[
+        bool, Option("--no-mmproj", help="Take no images, and spend no download or memory on an image encoder.")
+    ] = False
+    image_max_tokens: Annotated[
+        int | None,
+        Option(
+            min=1,
+            max=16_384,
+            show_default="the encoder's own limit",
+            help="Scale each image down to about this many tokens, if the encoder's resolution is variable.",
+        ),
+    ] = None
+    n_gpu_layers: Annotated[
+        int | None,
+        common.gpu_layers(
+            "How many layers to offload to the GPUs, counting the output head. 'auto' takes as many as fit, or none "
+            "with --device cpu."
+        ),
+    ] = None
+    tensor_split: common.TensorSplit = ""
+    fit: Annotated[
+        Literal["on", "off"],
+        common.llama_option("Whether experts and layers that exceed the VRAM stay in RAM. Other engines ignore it."),
+    ] = "on"
+    n_cpu_moe: Annotated[
+        int | Auto,
+        common.llama_option(
+            "Keep the MoE experts of the first N layers in RAM. With one GPU and --n-gpu-layers auto, a target's "
+            "default is the smallest number with which all layers fit.",
+            min=0,
+            metavar="N",
+        ),
+    ] = AUTO
+    cpu_moe: Annotated[bool, common.llama_option("Keep all MoE experts in RAM.", "--cpu-moe")] = False
+    moe_cache_mib: Annotated[
+        int,
+        common.llama_option(
+            "The VRAM, in MiB, for llama.cpp's experimental cache of the experts that stay in RAM.", min=0, metavar="N"
+        ),
+    ] = 0
+    mmap_experts: Annotated[
+        bool,
+        common.llama_option(
+            "Serve a MoE GGUF that exceeds the RAM, by reading its experts from disk as they are needed.",
+            "--mmap-experts",
+        ),
+    ] = False
+    ubatch_size: Annotated[
+        int | Auto,
+        common.llama_option(
+            "The most tokens that are computed at once: by default 512, or 2048 on a GPU with experts in RAM. On "
+            "other engines it limits an engine step.",
+            min=MIN_BATCH_TOKENS,
+            metavar="N",
+        ),
+    ] = AUTO
+    cache_type_k: Annotated[str, common.cache_type(f"The type of the KV cache's keys: {', '.join(CACHE_TYPES)}.")] = (
+        "f16"
+    )
+    cache_type_v: Annotated[str, common.cache_type("The type of the KV cache's values.")] = "f16"
+    flash_attn: Annotated[
+        Literal["auto", "on", "off"], common.llama_option("Whether to use flash attention. Other engines ignore it.")
+    ] = "auto"
+    rpc: Annotated[
+        str,
+        common.llama_option(
+            "llama.cpp's RPC servers, with commas between them. Their devices count as GPUs, before this machine's. "
+            "Nothing on that link is encrypted or authenticated.",
+            metavar="HOST:PORT",
+        ),
+    ] = ""
+    n_gpu_layers_draft: Annotated[int | None, common.gpu_layers("--n-gpu-layers for a draft model.")] = None
+    n_cpu_moe_draft: Annotated[
+        int | None, common.llama_option("--n-cpu-moe for a draft model.", min=0, metavar="N")
+    ] = None
+    cpu_moe_draft: Annotated[bool, common.llama_option("--cpu-moe for a draft model.", "--cpu-moe-draft")] = False
+    cache_type_k_draft: Annotated[str | None, common.cache_type("--cache-type-k for a draft model.")] = None
+    cache_type_v_draft: Annotated[str | None, common.cache_type("--cache-type-v for a draft model.")] = None

@@ -1,0 +1,57 @@
+"""The options of the log, and of a worker's port for health and metrics."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Annotated, ClassVar
+
+from typer import Option
+
+from dspark.process import logs
+
+
+class LogLevel(StrEnum):
+    DEBUG = "debug"
+    INFO = "info"
+    WARNING = "warning"
+    ERROR = "error"
+
+
+class LogFormat(StrEnum):
+    TEXT = "text"
+    JSON = "json"
+
+
+@dataclass(frozen=True, slots=True)
+class Logs:
+    """The level and the format of the log."""
+
+    TITLE: ClassVar[str] = "Logs and monitoring"
+
+    log_level: Annotated[
+        LogLevel,
+        Option(case_sensitive=False, help="The lowest level that is logged; 'debug' adds a line for every round."),
+    ] = LogLevel.INFO
+    log_format: Annotated[
+        LogFormat, Option(case_sensitive=False, help="'json' makes every line of output one JSON object.")
+    ] = LogFormat.TEXT
+    access_log: Annotated[bool, Option(help="Log a line for every HTTP request, at any --log-level.")] = False
+
+    def start(self, role: str) -> None:
+        """Set up this process's log."""
+        logs.configure(self.log_level, self.log_format, role, self.access_log)
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerHttp:
+    """The HTTP port on which a worker reports its health and metrics."""
+
+    TITLE: ClassVar[str] = Logs.TITLE
+
+    http_port: Annotated[
+        int | None, Option(min=0, max=65535, help="Serve /health, /ready, /metrics and /version on this port.")
+    ] = None
+    http_host: Annotated[str, Option(help="The interface for --http-port. That port asks for no API key.")] = (
+        "127.0.0.1"
+    )
