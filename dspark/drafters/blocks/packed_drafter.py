@@ -1,6 +1,6 @@
 """The drafter in native passes: context rows, the block and its base logits, and the Markov head's part of each draft.
 
-It takes the place of `drafter.DrafterNetwork` on CPUs. The matrices of the checkpoint become 8-bit codes while they are
+It takes the place of torch's `DrafterNetwork` on CPUs. The matrices of the checkpoint become 8-bit codes while they are
 loaded; what is drafted is drawn from the rows that travel, so this moves acceptance a little and no text at all.
 """
 

@@ -149,7 +149,7 @@ class _Native(ctypes.Structure):
 
 
 class PhraseIndex:
-    """Phrases, sorted for looking up. Not thread-safe. It needs that there is no `obstacle`.
+    """A sorted index of phrases that have no `obstacle`. It is not thread-safe.
 
     Its methods take the network's logits; the text, of which the tokens before `end` count; the chain, which is the
     anchor and the drafts so far; and the logit of the confidence head.

@@ -15,7 +15,7 @@ OWN_PREDICTED = "dspark with prediction"
 OWN_LENT = "dspark, target alone, with a lender"
 DEFAULTS = "defaults"
 TUNED = "tuned"
-"""With `--tune`, the name of each peer's server ends in one of these two."""
+"""The endings of the names of a peer's two servers in a run with `--tune`."""
 ROUND_TRIPS = "round_trips"
 _LINE = "{:>9}{:>8}{:>10}{:>8}{:>16}  {}".format
 
