@@ -77,7 +77,7 @@ def test_doctor_calls_it_usable_unless_the_kernels_lack_too(lacks_it, monkeypatc
     ("error", "status", "steps"), [(packages.NEEDS_TORCH, 0, 2), (packages.NEEDS_TORCH, 1, 1), ("no such file", 0, 0)]
 )
 def test_make_serve_installs_it_and_starts_again_only_once(monkeypatch, error, status, steps):
-    def fail(obj):
+    def fail(**_):
         raise UserError(error)
 
     done = []

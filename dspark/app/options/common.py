@@ -194,8 +194,9 @@ KvCacheDtype = Annotated[
     str,
     typer.Option(
         callback=_kv_cache_dtype,
-        help="The type of the target's KV cache beside packed weights: 'f16', or 'int8' for half the memory. Without "
-        "it, int8 is taken only where f16 would leave a context below 16K. Other weights have a cache in --dtype.",
+        help="The type of the target's KV cache beside packed weights: 'f16', or 'int8' for half the memory. The "
+        "default is f16, or on x86 faster 16-bit integers, and int8 only where those would leave too short a context. "
+        "Other weights have a cache in --dtype.",
     ),
 ]
 THREADS_OPTION = typer.Option(min=1, help="The threads of each process; by default one for each fast physical core.")

@@ -100,8 +100,9 @@ Lie = Callable[[Proposal], Proposal]
 
 
 def _another_token(proposal: Proposal) -> Proposal:
-    row = proposal.rows[0]
-    other = next(int(v) for v in row.ids if v != proposal.tokens[0])
+    """Replace the first draft by another token of its row, unless the row has no other."""
+    drawn = proposal.tokens[0]
+    other = next((int(token) for token in proposal.rows[0].ids if token != drawn), drawn)
     return replace(proposal, tokens=[other, *proposal.tokens[1:]])
 
 
@@ -185,8 +186,16 @@ def test_a_stale_reply_is_found(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> No
 def test_with_the_audit_off_a_wrong_draw_passes(parts: Parts, rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     """The control: nothing else in the engine sees it."""
     rig = build_rig(parts, settings=replace(rig.engine.settings, audit_rate=0.0))
-    tamper(monkeypatch, rig.wire.worker, lambda draft: _another_token(draft.proposal))
+    were_changed = []
+
+    def lie(draft):
+        changed = _another_token(draft.proposal)
+        were_changed.append(changed.tokens[0] != draft.proposal.tokens[0])
+        return changed
+
+    tamper(monkeypatch, rig.wire.worker, lie)
     reader = rig.answer(PROMPT, **HOT)
+    assert any(were_changed)
     assert rig.link.up
     assert reader.last.stats.verified > 0
     assert rig.labelled("proposal_discards_total") == {}
