@@ -143,7 +143,7 @@ class PeerTuner:
                 try:
                     runner.start(server)
                     server.ask([request.body() for request in prompts.warm_up(case)], case.streams)
-                except UserError as error:  # such as llama.cpp with a draft model of another vocabulary
+                except UserError as error:  # such as a build that does not know the option
                     self._log(str(error))
                     heat[str(challenger)] = str(error)
                 else:
