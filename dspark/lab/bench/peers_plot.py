@@ -204,7 +204,7 @@ def _draw_panel(axes: Any, panel: Panel, cases: Sequence[str], limit: float) -> 
     for case, pair in panel.pairs.items():
         row = cases.index(case)
         bars = [(pair.ours, _OURS, ""), (pair.theirs, _THEIRS, pair.peer)]
-        bars += [(rates, _THEIRS if name.endswith(TUNED) else _SLOWER, name) for name, rates in pair.slower.items()]
+        bars += [(rates, _SLOWER, name) for name, rates in pair.slower.items()]
         step = 0.76 / len(bars)
         for number, (rates, color, note) in enumerate(bars):
             y = row - 0.38 + (number + 0.5) * step

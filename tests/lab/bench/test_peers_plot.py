@@ -64,8 +64,9 @@ def test_the_committed_picture_the_table_and_the_readme_show_the_committed_figur
     panels = peers_plot.read(FIGURES)
     for panel in panels:
         for case, pair in panel.pairs.items():
-            rates = {pair.peer.partition(",")[0]: pair.theirs, **pair.slower}
-            cells = (f"{one[1]:.1f}" for one in (pair.ours, rates["llama.cpp"], rates["ik_llama.cpp"]))
+            rates = {pair.peer: pair.theirs, **pair.slower}
+            names = [f"{engine}, {how}" for engine in ("llama.cpp", "ik_llama.cpp") for how in ("defaults", "tuned")]
+            cells = (f"{one[1]:.1f}" for one in (pair.ours, *(rates[name] for name in names)))
             assert f"| `{case}` | {' | '.join(cells)} | {pair.ratio:.2f} |" in page
     leads = [f"{panel.pairs['1_t0'].ratio:.1f}" for panel in panels]
     assert re.findall(r"([\d.]+) times as fast as the faster peer", readme) == leads
