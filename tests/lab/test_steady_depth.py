@@ -4,6 +4,8 @@ import pytest
 
 from dspark.lab.steady_depth import SteadyPlanner
 from dspark_proto import Lane
+from dspark_spark.engine.prompt_lookup.choice import choose_depths_by_gain
+from dspark_spark.engine.prompt_lookup.proposer import Offer
 
 LANES = frozenset({Lane.RATIO})
 
@@ -24,3 +26,11 @@ def last_plan(requests, accepted):
 def test_rejections_shorten_the_drafts_but_never_end_them(requests):
     assert set(last_plan(requests, accepted=0).values()) == {1}
     assert set(last_plan(requests, accepted=4).values()) == {4}
+
+
+@pytest.mark.parametrize("requests", [1, 2, 8])
+def test_an_unlikely_lookup_draft_is_verified_in_a_batch_of_any_size(requests):
+    planner = SteadyPlanner(4, 40, lambda rows: 1.0)
+    planner.begin_step(requests, LANES)
+    baseline = planner.estimate_without_lookup(dict.fromkeys(range(requests), 0), requests)
+    assert choose_depths_by_gain({0: Offer([7], iter([0.3]))}, baseline) == {0: 1}
