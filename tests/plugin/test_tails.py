@@ -124,8 +124,19 @@ def test_vllm_learns_of_a_drafter_that_would_read_zeros(tail, width, declared):
     assert config.sliding_window == declared
 
 
+def measure_memory(*options):
+    command = [sys.executable, "-P", "-m", "dspark.cli", "bench", "vllm-memory", "--json", *options]
+    return json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
+
+
+@pytest.mark.system
+def test_a_prompt_beyond_the_window_gets_drafts_and_downloads_only_its_tail():
+    found = measure_memory("--requests", "1", "--tokens", "1000")
+    all_taps_mib = 1000 * 2 * V41.tap_width / 2**20
+    assert 0 < found["downloaded_mib"] < all_taps_mib / 4
+
+
 @pytest.mark.slow
 def test_four_requests_of_300_000_tokens_take_under_64_mib():
-    command = [sys.executable, "-P", "-m", "dspark.cli", "bench", "vllm-memory", "--json"]
-    found = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
+    found = measure_memory()
     assert 30 < found["pinned_mib"] + found["taps_mib"] < found["host_mib"] < 64

@@ -45,7 +45,11 @@ SLOTS = 16  # vLLM's --max-num-seqs
 CHUNK = 8192  # vLLM's --max-num-batched-tokens
 ROUNDS = 8
 """A run ends after this many rounds in which every request got drafts."""
-WIDTH, WINDOW, VOCAB = (FLASH_V41["text_config"][name] for name in ("hidden_size", "sliding_window", "vocab_size"))
+WIDTH = FLASH_V41["text_config"]["hidden_size"]
+WINDOW = FLASH_V41["text_config"]["sliding_window"]
+TOKEN_RANGE = (257, tiny_pair.hf_config()["vocab_size"])
+"""The ids of a prompt. The worker gets all of them, so they must lie in its small vocabulary. Python shares the objects
+of smaller integers, which would hide memory that real prompts take."""
 
 
 def measure(requests: int, tokens: int) -> dict[str, float]:
@@ -102,9 +106,7 @@ def _steps(proposer: Proposer, taps: list[torch.Tensor], requests: int, tokens: 
         drafts.update({slot: found[slot] for slot, _, _ in scheduled if ended[slot]})
 
     for slot in range(requests):
-        # Only the last tokens reach the worker, whose vocabulary is small.
-        prompt = random.integers(VOCAB, size=tokens, dtype=np.int32)
-        prompt[-WINDOW:] %= 256
+        prompt = random.integers(*TOKEN_RANGE, size=tokens, dtype=np.int32)
         proposer.add(slot, request_data(str(slot), prompt.tolist()))
         size = CHUNK - sum(1 + len(drafted) for drafted in drafts.values())
         for first in range(0, tokens, size):
