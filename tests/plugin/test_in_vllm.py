@@ -277,14 +277,16 @@ def test_a_worker_drafts_with_the_mtp_head_of_a_hybrid_target(tmp_path, monkeypa
     worker = build(WorkerSettings("tcp://127.0.0.1:0", str(target), None, threads=1, stop_below=0.0))
     options = ("--dtype", "bfloat16", "--language-model-only", "--enable-prefix-caching")
     options += ("--max-model-len", 512, "--max-num-batched-tokens", 256)
-    prompt, answers = [token for prompt in PROMPTS[6:] for token in prompt], []
+    prompt = [token for prompt in PROMPTS[6:] for token in prompt]
+    answers = []
+    reused = []
     with serving(worker) as address:
         own = {"workers": [address], "draft_deadline_ms": 20_000}
         with vllm(target, *options, speculative={"method": "dspark_remote", "speculator_options": own}) as server:
             until(lambda: server.count("dspark:worker_up"))
             for _ in range(2):
                 answers += server.complete([prompt], 48)
-                check_taps(target, prompt + answers[-1], told, rows)
+                reused.append(check_taps(target, prompt + answers[-1], told, rows))
             until(lambda: server.count("dspark:pool_leases") == 0)
             accepted, verified = (server.count(f"dspark:{name}") for name in (ACCEPTED, VERIFIED))
             hits = server.count("vllm:prefix_cache_hits_total")
@@ -295,23 +297,29 @@ def test_a_worker_drafts_with_the_mtp_head_of_a_hybrid_target(tmp_path, monkeypa
         print(f"{accepted} of {verified} drafts accepted; {hits} tokens hit, {restored} taps restored")
     assert verified / 5 < accepted < verified
     assert restored == hits > 0
+    assert reused[0] == 0 < reused[1] <= len(prompt)
     assert "drafts come from the MTP head" in printed
     assert "auxiliary layers" not in printed
     assert "Qwen3_5MTP" not in printed
 
 
 def check_taps(target, text, told, rows):
-    """Check the tokens and taps that a worker received for `text`, by position, and clear both records."""
+    """Check the tokens and taps that a worker received for `text`, by position, and clear both records.
+
+    Return the number of leading positions that came without taps, because the worker still had them in its KV cache.
+    """
     assert [told[position] for position in range(len(rows))] == text[: len(rows)]
     assert len(rows) >= len(text) - 8
     model = load_target(open_target(str(target)), device="cpu", dtype=torch.float32)
     wanted = model.forward(model.new_cache(1, len(text)), [Segment(0, 0, text[: len(rows)])], tap_layers=(FINAL_NORM,))
-    seen = torch.tensor([rows[at] for at in range(len(rows))], dtype=torch.uint16).view(torch.bfloat16).float()
-    error = (seen - wanted.taps.float()).norm(dim=1) / seen.norm(dim=1)
-    print(f"taps of {len(rows)} positions: at most {error.max():.1e} off")
+    first = min(position for position, row in rows.items() if row)
+    seen = torch.tensor([rows[at] for at in range(first, len(rows))], dtype=torch.uint16).view(torch.bfloat16).float()
+    error = (seen - wanted.taps[first:].float()).norm(dim=1) / seen.norm(dim=1)
+    print(f"taps of {len(seen)} positions: at most {error.max():.1e} off")
     assert error.max() < 0.03  # bf16 makes up to 0.01, and a token too many in the text 0.15
     told.clear()
     rows.clear()
+    return first
 
 
 def test_two_ranks_serve_a_family_that_our_engine_does_not_know(pair, tmp_path):

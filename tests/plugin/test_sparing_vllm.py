@@ -79,8 +79,10 @@ def check_long_prompt(pair, server, rows):
     (answer,) = server.complete([prompt], 8)
     check_greedy(pair, [prompt], [answer], 8)
     model = load_target(open_target(str(pair.target)), device="cpu", dtype=torch.float32)
-    wanted = model.forward(model.new_cache(1, 1500), [Segment(0, 0, prompt)], tap_layers=(0, 2)).taps.float()[1456:]
-    seen = torch.from_numpy(np.stack([rows[at] for at in range(len(wanted))])).view(torch.bfloat16).float()
+    first = min(rows)
+    assert first == 1456  # the start of the block in which the prompt's last TAIL positions begin
+    wanted = model.forward(model.new_cache(1, 1500), [Segment(0, 0, prompt)], tap_layers=(0, 2)).taps.float()[first:]
+    seen = torch.from_numpy(np.stack([rows[at] for at in range(first, 1500)])).view(torch.bfloat16).float()
     assert ((seen - wanted).norm(dim=1) / wanted.norm(dim=1)).max() < 0.004  # one step of bf16 in every feature
     until(lambda: server.count("dspark:tap_memory_bytes", "running") == 0)
     kept = (server.count("dspark:tap_memory_bytes") - cached) / 256

@@ -72,7 +72,10 @@ def of_vllm(directory, reference, options):
 
 
 def lend(layer, theirs, given):
-    layer.attn.forward = lambda positions, x, _: theirs.self_attn(x[None].float(), **given)[0][0].bfloat16()
+    def attend(positions, x, _):
+        return theirs.self_attn(**given | {"hidden_states": x[None].float()})[0][0].bfloat16()
+
+    layer.attn.forward = attend
     layer.ffn.forward = lambda x, ids: theirs.mlp(x[None].float(), input_ids=ids[None])[0].bfloat16()
     layer.attn_norm.weight.copy_(theirs.input_layernorm.weight)
     layer.ffn_norm.weight.copy_(theirs.post_attention_layernorm.weight)
