@@ -62,7 +62,8 @@ def serve(worker_tree, verifier_tree, target=PAIR.target, drafter=PAIR.drafter, 
             recorder = ("conformance", "capture", "--to", address, "--output", capture)
             address = stack.enter_context(started(worker_tree, *recorder))
         drafting = ("--worker", address, "--speculative-config", speculative, "--draft-deadline-ms", "60000")
-        has_option = any(verifier_tree.glob("dspark/app/**/settings.py"))  # the first release always drafts
+        # The first release lacks the option, and always drafts.
+        has_option = any("fixed-depth" in file.read_text("utf-8") for file in verifier_tree.glob("dspark/app/**/*.py"))
         depth = ("--fixed-depth",) if has_option else ()
         url = stack.enter_context(started(verifier_tree, "spark", *machine, "--port", "0", *drafting, *depth))
         client = stack.enter_context(httpx.Client(base_url=url, timeout=300, trust_env=False))
