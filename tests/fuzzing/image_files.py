@@ -12,6 +12,8 @@ from tests.fuzzing.mutations import damage_bytes
 from tests.image_files import saved
 
 _SIDES = (0, 1, 2, 3, 17, 201, 4097, 8193, 32768, 32769, 65535)
+_SCALED_DOWN_SIDES = (4097, 4099, 5000)
+"""An image with two such sides is taken and scaled down. Few pairs of `_SIDES` are."""
 _CHUNK_TYPES = (b"PLTE", b"tRNS", b"eXIf", b"iCCP", b"zTXt", b"iTXt", b"acTL", b"fcTL", b"fdAT", b"IHDR", b"IDAT")
 
 
@@ -53,8 +55,9 @@ def damage_file(random, file):
 
 def _claim_size(random, file):
     """Return `file` with another width and height in its header."""
-    width = random.choice(_SIDES)
-    height = random.choice(_SIDES)
+    sides = _SCALED_DOWN_SIDES if random.random() < 0.15 else _SIDES
+    width = random.choice(sides)
+    height = random.choice(sides)
     if file.startswith(b"\x89PNG"):
         return file[:8] + _chunk(b"IHDR", struct.pack(">II", width, height) + file[24:29]) + file[33:]
     if file.startswith(b"GIF"):
