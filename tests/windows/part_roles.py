@@ -101,6 +101,7 @@ def test_a_worker_finds_a_draft_model_by_its_name_on_the_hub(wine, pair, hub):  
     drafting = ("--drafter", "org/Tiny", "--fixed-depth", "--draft-deadline-ms", "60000")
     with wine.started(*DSPARK, "serve", pair.target, *MACHINE, "--port", "0", *drafting, **places) as server:
         with client_of(server.wait_for(r"^ready: (\S+)")) as client:
+            hub.reachable.append((client.base_url.host, client.base_url.port))
             assert greedy(client)
         assert server.ctrl_c() == 0
 

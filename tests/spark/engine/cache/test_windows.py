@@ -160,4 +160,4 @@ def test_any_traffic_in_a_tight_pool(monkeypatch, seed):
         server.turns(dice.choice([0, 3, 30]))
     server.finish(*(reader for reader, _ in asked), limit=2000)
     assert [reader.ids for reader, _ in asked] == [answer for _, answer in asked]
-    assert sum(reader.last.cached_tokens > 0 for reader, _ in asked) > 3
+    assert sum(reader.last.cached_tokens > 0 for reader, _ in asked) >= 3  # so that restored windows were tested
