@@ -1,7 +1,7 @@
 # Two commands do all the set-up on a fresh machine: `make serve` and `make test`.
 #   make serve [PORT=8000] [SPARK_TP=2] [DTYPE=auto|fp32|bf16] [SPEC=5 | SPEC='{"method":"dspark",...}'] [TARGET=ORG/NAME]
 #   It installs llama.cpp for a GGUF that needs it, or that it can run on this machine's GPU, unless DSPARK_LLAMA_CPP=0.
-#   It installs torch when the target, its drafter or DTYPE needs it. `make torch` does that for GPUs and training.
+#   It installs torch when the target, a named drafter or DTYPE needs it. `make torch` does that for GPUs and training.
 # Without it, deploy/setup.sh chooses.
 PYTHON ?=
 VENV ?= .venv

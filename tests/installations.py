@@ -9,12 +9,15 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 OURS = {"PYTHONPATH", "VIRTUAL_ENV", "DSPARK_NATIVE", "DSPARK_LLAMA_CPP"}
+TIMEOUT_S = 1800
+"""Enough to compile llama.cpp on a busy machine. It ends a server that should have refused to start."""
 
 
 def call(*command: object, cwd: Path, status: int = 0) -> str:
     """What the command prints, errors too."""
     words = [str(word) for word in command]
-    done = subprocess.run(words, cwd=cwd, env=clean(), text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+    output = {"text": True, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    done = subprocess.run(words, cwd=cwd, env=clean(), timeout=TIMEOUT_S, **output)
     assert done.returncode == status, f"{shlex.join(words)}\n{done.stdout}"
     return done.stdout
 

@@ -51,11 +51,14 @@ def test_it_serves_with_drafts(packed_pair, children_lack_it):
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("way", ["--dtype bf16", "--dtype fp32", "--device cuda", "train"])
+@pytest.mark.parametrize("way", ["--dtype bf16", "--dtype fp32", "--device cuda", "train", "unnamed drafter"])
 def test_what_needs_it_names_the_command(packed_pair, children_lack_it, tmp_path, way):
     """The worker is the process that needs torch for fp32."""
-    train = "train", "--target", packed_pair.target, "--output", tmp_path / "run"
-    words = train if way == "train" else serve(packed_pair, *way.split())
+    commands = {
+        "train": ("train", "--target", packed_pair.target, "--output", tmp_path / "run"),
+        "unnamed drafter": ("serve", "embedded", "--dtype", "fp32", "--port", "0", "--max-context", "128"),
+    }
+    words = commands.get(way) or serve(packed_pair, *way.split())
     done = subprocess.run([sys.executable, "-m", "dspark.cli", *words], capture_output=True, text=True, timeout=120)
     assert (done.returncode, "Traceback" in done.stdout + done.stderr) == (2, False), done.stderr
     lacks_gpu = "cuda" in way and not nvidia.list_gpus()

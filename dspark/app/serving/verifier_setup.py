@@ -14,6 +14,7 @@ from dspark.app.serving import endpoints, worker_setup
 from dspark.app.serving.local_worker import LocalWorker, LocalWorkers, WorkerStartError
 from dspark.app.serving.model_setup import ResolvedModel
 from dspark.process.device_health import check_device
+from dspark.process.packages import NEEDS_TORCH
 from dspark_proto.transports import Security
 from dspark_proto.transports.security import NO_SECURITY
 
@@ -86,12 +87,16 @@ class Verifier:
         return spark
 
     def _await_worker(self, worker: LocalWorker) -> None:
-        """Wait until a local worker is ready. Its failure ends the start only if the user has named the drafter."""
+        """Wait until a local worker is ready. Its failure ends the start only if an option of the user has caused it.
+
+        Such options are a named drafter, and a `--dtype` that needs torch, which `make serve` installs after the error.
+        """
         assert self._local_workers is not None
         try:
             worker.wait_ready()
         except WorkerStartError as error:
-            if self.model.pair.is_named:
+            dtype_needs_torch = self.model.requested.dtype != "auto" and NEEDS_TORCH in str(error)
+            if self.model.pair.is_named or dtype_needs_torch:
                 raise
             self._local_workers.drop(worker)
             say(f"warning: answers are unchanged but may be slower until the next start, because {error}")
