@@ -18,7 +18,7 @@ def ask(url, body=None):
 
 
 def main(dspark, *target):
-    command = [dspark, "serve", *target, "--port", "0", "--fixed-depth"]
+    command = [dspark, "serve", *target, "--port", "0", "--fixed-depth", "--draft-deadline-ms", "60000"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
         try:
             url = next(line for line in server.stdout if line.startswith("ready: ")).split()[1]

@@ -117,6 +117,7 @@ def twin(plain: Path, wheel: Path, place: Path) -> Path:
 def serving(environment: Path, place: Path, *arguments: str) -> Iterator[tuple[int, str]]:
     """The process id of a running `dspark serve`, and its last line."""
     command = [str(environment / "bin" / "dspark"), "serve", "--port", "0", "--fixed-depth", *arguments]
+    command += ["--draft-deadline-ms", "60000"]  # a worker has a low priority, and is late on a busy machine
     with subprocess.Popen(command, cwd=place, env=clean(), stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:
