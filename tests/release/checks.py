@@ -94,7 +94,11 @@ NEMO = needs.package("nemo_automodel", "pip install --no-deps nemo-automodel==0.
 BROWSER = (needs.programs("chromium"), needs.package("playwright", "pip install -e .[browser]"))
 EMULATED_SYSTEM = (needs.debian_on_x86, needs.programs("micromamba"))
 LLAMA_SERVER = needs.variable("DSPARK_TEST_LLAMA_SERVER", "llama.cpp's `llama-server`")
-LLAMA_PEER = (LLAMA_SERVER, needs.variable("DSPARK_TEST_LLAMA_CPP", "llama.cpp's sources"))
+LLAMA_PEER = (
+    LLAMA_SERVER,
+    needs.variable("DSPARK_TEST_LLAMA_CPP", "llama.cpp's sources"),
+    needs.package("sentencepiece", "pip install sentencepiece"),  # for llama.cpp's converter
+)
 TEMPLATES = needs.variable("DSPARK_TEST_TEMPLATES", "a folder of chat templates")
 VLLM_RIG = needs.variable("DSPARK_VLLM_RIG", "the folder that `tests/plugin/vllm-cpu-rig.sh` has made")
 EVERY_TEST = "slow or not slow"
