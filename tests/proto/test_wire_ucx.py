@@ -177,7 +177,13 @@ def module() -> Any:
 
 
 @pytest.mark.parametrize(
-    ("named", "words"), [(None, "set UCX_TLS"), ("", "set UCX_TLS"), ("shm,self", "dead peer"), ("rc", "UCX_TLS=rc")]
+    ("named", "words"),
+    [
+        (None, "set UCX_TLS"),
+        ("", "set UCX_TLS"),
+        ("shm,self", "dead peer"),
+        pytest.param("rc", "UCX_TLS=rc", id="rc_without_devices"),
+    ],
 )
 def test_transports_are_named_or_nothing_starts(
     module: Any, monkeypatch: pytest.MonkeyPatch, named: str | None, words: str

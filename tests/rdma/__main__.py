@@ -14,7 +14,8 @@ from tests.rdma import guest
 
 _TRANSPORT = [f"tests/proto/test_wire_{name}.py" for name in ("transports", "ucx", "ucx_staging")]
 _OWN = ("rounds", "serving", "faults", "conformance")
-PARTS = {name: ["-s", "-vv", f"tests/rdma/part_{name}.py"] for name in _OWN} | {"transport": ["-k", "ucx", *_TRANSPORT]}
+PARTS = {name: ["-s", "-vv", f"tests/rdma/part_{name}.py"] for name in _OWN}
+PARTS["transport"] = ["-k", "ucx and not without_devices", *_TRANSPORT]  # CI runs the case of a machine without RDMA
 PYTEST = [sys.executable, "-m", "pytest", "-p", "asyncio", "-p", "tests.rdma.cable"]
 PYTEST += ["--tb=short", "--no-header", "--no-summary", "--color=no"]
 NO_PLUGINS = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
