@@ -47,7 +47,7 @@ ROUNDS = 8
 """A run ends after this many rounds in which every request got drafts."""
 WIDTH = FLASH_V41["text_config"]["hidden_size"]
 WINDOW = FLASH_V41["text_config"]["sliding_window"]
-TOKEN_RANGE = (257, tiny_pair.hf_config()["vocab_size"])
+TOKEN_RANGE = (257, from_hf(tiny_pair.hf_config()).vocab_size)
 """The ids of a prompt. The worker gets all of them, so they must lie in its small vocabulary. Python shares the objects
 of smaller integers, which would hide memory that real prompts take."""
 
