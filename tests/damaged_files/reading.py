@@ -58,7 +58,8 @@ def serve(case, folder):
     source = open_target(path)
     if is_gguf:
         source.tokenizer().encode("ab")
-    options = case.random.choice(_OPTIONS[:3] if is_gguf or native_support.obstacle(source.config) else _OPTIONS)
+    is_quantised = is_gguf or any(b"_blocks" in content for content in case.files.values())  # gpt-oss's MXFP4
+    options = case.random.choice(_OPTIONS[:3] if is_quantised or native_support.obstacle(source.config) else _OPTIONS)
     length, last = min(source.config.max_context, 12), source.config.vocab_size - 1
     model, _ = load_for_serving(source, device="cpu", max_positions=length, **options)
     segments = [Segment(0, 0, [last] * length), Segment(1, 0, [0])]

@@ -41,6 +41,12 @@ def test_a_damaged_file_runs_or_is_refused_by_name(built):
     assert min(counts[reader, outcome] for reader in READERS for outcome in (RAN, REFUSED)) >= 20
 
 
+@pytest.mark.parametrize("number", [960, 1072, 9950], ids=["MXFP4", "NaNs in attention", "a matrix too narrow to pack"])
+def test_cases_that_a_long_run_has_found(built, number):
+    ((_, outcome),) = outcomes(built, SEED, range(number, number + 1), INSTRUCTIONS)
+    assert outcome in (RAN, REFUSED)
+
+
 def test_without_the_checks_of_sizes_that_run_finds_the_packer_reading_past_a_tensor(built):
     claims = [number for number in range(0, CASES, len(READERS)) if Case(SEED, number).damage == {"claim"}]
     program = ("-c", WITHOUT_SIZE_CHECKS)

@@ -35,7 +35,8 @@ def load_drafter(
     with add_path_to_errors(checkpoint.directory):
         check_drafter(config, stored, embedding=True)
     if options.packed and packed_drafter.is_supported(config, max_positions):
-        return PackedDrafter(config, stored, max_positions=max_positions, share=share)
+        with add_path_to_errors(checkpoint.directory):
+            return PackedDrafter(config, stored, max_positions=max_positions, share=share)
     from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
     from dspark.models.engines.on_torch.loading import DTYPES, load_tensors
 

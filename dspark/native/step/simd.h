@@ -3,7 +3,8 @@
  * That file defines LANES, TILE (rows that share one reading of the weights: two registers each) and INSTRUCTIONS, a
  * header with conversions, reductions, and these:
  *
- *   add_pairs(total, w, x)  adds to each lane the two products of its 16-bit halves
+ *   add_pairs(total, w, x)  adds to each lane the two products of its 16-bit halves. The sum wraps around, because
+ *                           a damaged model's NaNs saturate the integers of attention.
  *   add_bytes(total, w, x)  the same for its four bytes; `finish_bytes` ends a run of them. With SHORT_SUMS
  *                           they collect until then in the lane's 16-bit halves, two bytes in each, where a sum may
  *                           wrap around but the two products together must fit. With UNSIGNED_WEIGHTS w has no sign
@@ -38,6 +39,7 @@
 
 typedef float floats __attribute__((vector_size(4 * LANES)));
 typedef int32_t ints __attribute__((vector_size(4 * LANES)));
+typedef uint32_t unsigned_ints __attribute__((vector_size(4 * LANES)));
 typedef uint64_t longs __attribute__((vector_size(4 * LANES)));
 typedef uint16_t shorts __attribute__((vector_size(4 * LANES)));
 typedef int16_t signed_shorts __attribute__((vector_size(4 * LANES)));

@@ -90,7 +90,9 @@ INLINE void to_half(void *to, floats v)
 #define SHORT_SUMS
 INLINE ints add_pairs(ints total, ints w, ints x)
 {
-    return total + (w << 16 >> 16) * (x << 16 >> 16) + (w >> 16) * (x >> 16);
+    const ints low = (w << 16 >> 16) * (x << 16 >> 16);
+    const ints high = (w >> 16) * (x >> 16);
+    return (ints)((unsigned_ints)total + (unsigned_ints)low + (unsigned_ints)high);
 }
 INLINE ints add_bytes(ints total, ints w, ints x)
 {

@@ -80,7 +80,10 @@ INLINE ints finish_bytes(ints total) { return total; }
 #else
 #define SHORT_SUMS
 #define WEAVES 1
-INLINE ints add_pairs(ints total, ints w, ints x) { return total + (ints)X86(madd_epi16)((whole)w, (whole)x); }
+INLINE ints add_pairs(ints total, ints w, ints x)
+{
+    return (ints)((unsigned_ints)total + (unsigned_ints)X86(madd_epi16)((whole)w, (whole)x));
+}
 INLINE ints add_bytes(ints total, ints w, ints x)
 {
     return (ints)((shorts)total + (shorts)X86(maddubs_epi16)((whole)w, (whole)x));
