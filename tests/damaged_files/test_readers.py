@@ -43,7 +43,9 @@ def test_a_damaged_file_runs_or_is_refused_by_name(built):
 
 @pytest.mark.parametrize("number", [960, 1072, 9950], ids=["MXFP4", "NaNs in attention", "a matrix too narrow to pack"])
 def test_cases_that_a_long_run_has_found(built, number):
-    ((_, outcome),) = outcomes(built, SEED, range(number, number + 1), INSTRUCTIONS)
+    # Attention in integers needs the best kernels. That run drew from two sets, and the draw shifts the later ones.
+    best_twice = [usable_instructions()[-1]] * 2
+    ((_, outcome),) = outcomes(built, SEED, range(number, number + 1), best_twice)
     assert outcome in (RAN, REFUSED)
 
 
