@@ -107,6 +107,30 @@ def test_a_result_of_another_commit_is_shown_and_never_counted(project):
     assert project.run() == (0, ["good"])
 
 
+def test_the_status_page_keeps_the_results_of_another_machine_without_counting_them(project, tmp_path):
+    project.add("good")
+    project.add("bad", "exit 3")
+    project.add("fixed", "test -e fix")
+    project.add("peer", needs=(needs.variable("A_PEER", "a program"),))
+    old_commit = project.commit()
+    other_machine = ("--results", str(tmp_path / "other"))
+    project.run(*other_machine)
+    project.run(*other_machine, "--write-status")
+    (project.root / "fix").touch()
+    new_commit = project.commit()
+
+    project.run("fixed")
+    project.run("--write-status")
+    page = (project.root / STATUS_PAGE).read_text()
+    assert "1 passed, 0 failed, 0 partly run, 1 not run, 1 passed on other code, 1 failed on other code." in page
+    assert f"| `good` | passed on other code | {old_commit} |" in page
+    assert f"| `fixed` | passed | {new_commit} |" in page
+    assert "| the exit code was 3 |" in page
+    project.run("--write-status")
+    assert (project.root / STATUS_PAGE).read_text() == page
+    assert project.run("good") == (0, ["good"])
+
+
 def test_a_result_does_not_count_if_the_tree_was_dirty_before_or_after_the_check(project):
     project.add("edits", "touch new.py")
     project.add("removes", "rm new.py")

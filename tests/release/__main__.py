@@ -102,7 +102,7 @@ def main(arguments: list[str], all_checks: list[Check] = CHECKS, root: Path = RO
         print(table.render(checks, store, Checkout.read(root)), end="")
     elif options.write_status:
         # The page always gets all checks, so that it cannot leave a failure out.
-        table.write_into_page(root / STATUS_PAGE, table.render(all_checks, store, Checkout.read(root)))
+        table.write_into_page(root / STATUS_PAGE, all_checks, store, Checkout.read(root))
     else:
         return run_checks(checks, root, store, options)
     return 0
