@@ -148,7 +148,7 @@ def draw(result: dict[str, Any], file: Path) -> None:
         axes.axhline(forgets, color=plots.GREY, linestyle="--", label="without, on the last point's prompts")
         axes.set(title=f"{kind}: {one['gain']:.2f} times after {result['earlier']}", xlabel="answers seen")
         axes.spines[["top", "right"]].set_visible(False)
-    panels[0].set(ylabel="tokens a step", ylim=(1, 1.05 * panels[0].get_ylim()[1]))
+    panels[0].set(ylabel="acceptance length", ylim=(1, 1.05 * panels[0].get_ylim()[1]))
     panels[0].legend(loc="lower right", frameon=False, fontsize="small")
     figure.supxlabel(f"{result['model']}. Each point has new, model-written prompts.", fontsize="small")
     plots.save(figure, file)

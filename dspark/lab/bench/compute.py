@@ -13,6 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from dspark import __version__
+from dspark.app.serving.cores import cpu_name
 from dspark.errors import UserError
 from dspark.lab.bench import compute_servers
 from dspark.lab.bench.cases import Case, Prompts
@@ -100,6 +102,8 @@ def run(options: Options, log: Callable[[str], None]) -> dict[str, Any]:
         prefills = runner.measure(Case("prefill", 1, prefill=options.prefill_tokens), arms, prompts, options.prefills)
         return {
             "model": Path(alone.facts()["model"]).name,
+            "version": __version__,
+            "processor": cpu_name(),
             "threads": len(cores.worker),
             "speculative_config": options.speculative,
             "chat": f"{options.prompts} answers of {options.max_tokens} tokens",
@@ -223,4 +227,7 @@ def draw(result: Mapping[str, Any], file: Path) -> None:
 
 
 def _describe_method(result: Mapping[str, Any]) -> str:
-    return "two network namespaces with --threads {threads} each; {chat}, and {prefill}".format(**result)
+    return (
+        "dspark {version} on {processor}, in two network namespaces with --threads {threads} each;\n"
+        "{chat}, and {prefill}"
+    ).format(**result)

@@ -48,7 +48,8 @@ def _figures_of(result: Mapping[str, Any]) -> dict[str, Any]:
     return {
         "model": Path(result["model"]).name,
         "method": f"dspark bench spec: {result['prompts']} questions of the set '{result['prompt_set']}' behind a chat "
-        f"on another subject, greedy, with answers of up to {result['max_tokens']} tokens.",
+        f"on another subject, greedy, with answers of up to {result['max_tokens']} tokens. "
+        f"Measured with dspark {result['version']}.",
         "curves": {arm: [[n, by_arm[arm]["tokens_per_step"]] for n, by_arm in arms if arm in by_arm] for arm in _LINES},
     }
 
@@ -64,7 +65,7 @@ def draw(figures: Mapping[str, Any], file: Path, figures_file: Path | None) -> N
         place = {"xytext": (0, 8 if is_default else -15), "textcoords": "offset points", "ha": "center"}
         for point in points:
             axes.annotate(f"{point[1]:.2f}", point, color=colour, **place)
-    axes.set(xlabel="tokens of history before the question", ylabel="tokens a step (1 without drafts)")
+    axes.set(xlabel="tokens of history before the question", ylabel="acceptance length (1 without drafts)")
     axes.set_ylim(1, 1.12 * max(tokens for points in figures["curves"].values() for _, tokens in points))
     axes.set_title(figures["model"], loc="left", fontweight="bold")
     axes.spines[["top", "right"]].set_visible(False)

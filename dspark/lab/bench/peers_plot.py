@@ -251,7 +251,7 @@ def _method(result: Mapping[str, Any]) -> str:
     disturbance = f" Other programs used {others:.1f} cores meanwhile." if others > NOTABLE_CORES else ""
     return (
         f"{machine} ({sets}); {own}, {peer_builds(result)}; "
-        f"{result['turns']} turns, answers of {result['max_tokens']} tokens{prompts}.{disturbance}"
+        f"{result['turns']} repetitions, answers of {result['max_tokens']} tokens{prompts}.{disturbance}"
     )
 
 
@@ -261,6 +261,6 @@ def _caption(panels: Sequence[Panel], line_characters: int) -> list[str]:
         methods = [f"{panel.model}: {panel.method}" for panel in panels]
     reading = (
         f"Time counts from sending the request. Bars are medians, scaled to {_rival(panels)}'s; whiskers span the "
-        "middle half of the turns. A ratio is the median of those within each turn."
+        "middle half of the repetitions. A ratio is the median of those within each repetition."
     )
     return [line for text in (*methods, reading) for line in textwrap.wrap(text, line_characters)]

@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from dspark import __version__
 from dspark.lab.bench import compute
 from dspark.lab.bench.peer_servers import NO_DRAFTS
 
@@ -38,4 +39,5 @@ def test_every_row_is_measured_over_its_own_link(packed_pair, tmp_path):
     compact, gathered = (rows[f"{name}, 300 Mbit/s"]["bytes_per_token_and_layer"] for name in ("split", "--nnodes 2"))
     assert 0 < compact < gathered / 2
     assert "second computes" in compute.as_table(result)
+    assert f"dspark {__version__} on {result['processor']}" in compute.as_table(result)
     assert (tmp_path / "gain.svg").exists()
