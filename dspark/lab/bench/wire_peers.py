@@ -22,6 +22,7 @@ from typing import Any
 
 import numpy as np
 
+from dspark.errors import UserError
 from dspark_proto import (
     Buffer,
     Compatibility,
@@ -34,7 +35,7 @@ from dspark_proto import (
 )
 from dspark_proto.memory import aligned_memory
 from dspark_proto.placement import Place
-from dspark_proto.transports import ServerTransport, open_server
+from dspark_proto.transports import ServerTransport, TransportError, open_server
 from dspark_proto.transports.base import LARGE_SEND_BYTES, PeerFrame
 
 DEPTH = 5
@@ -227,9 +228,13 @@ class MemoryClient:
 def _run_stub(layout: Layout, slots: int, scheme: str, cores: list[int], tell: Connection) -> None:
     _end_with_parent()
     with bound_to(cores):
-        server = open_server(f"{scheme}://127.0.0.1:0")
+        try:
+            server = open_server(f"{scheme}://127.0.0.1:0")
+        except TransportError as error:
+            tell.send(UserError(str(error)))
+            return
         stub = StubDrafter(layout, slots)
-        tell.send_bytes(server.endpoint.encode())
+        tell.send(server.endpoint)
         while True:
             stub.step(server)
 
@@ -237,7 +242,7 @@ def _run_stub(layout: Layout, slots: int, scheme: str, cores: list[int], tell: C
 def _run_plain(cores: list[int], tell: Connection) -> None:
     _end_with_parent()
     with bound_to(cores), socket.create_server(("127.0.0.1", 0)) as listener:
-        tell.send_bytes(str(listener.getsockname()[1]).encode())
+        tell.send(str(listener.getsockname()[1]))
         while True:
             accepted, _ = listener.accept()
             threading.Thread(target=_ping_pong, args=(accepted,), daemon=True).start()
@@ -290,15 +295,27 @@ def plain_process(cores: list[int]) -> Iterator[int]:
 
 
 def _process(run: Callable[..., None], *arguments: object) -> Iterator[str]:
-    """Start `run` in a fresh interpreter and give the text that it tells first."""
+    """Start `run` in a fresh interpreter and yield the address that it sends. Raises UserError."""
     context = multiprocessing.get_context("spawn")
     ours, theirs = context.Pipe(duplex=False)
     process = context.Process(target=run, args=(*arguments, theirs), daemon=True)
     process.start()
+    theirs.close()  # so that the pipe ends if the process dies
     try:
-        if not ours.poll(_START_S):
-            raise TimeoutError(f"{run.__name__} did not start")
-        yield ours.recv_bytes().decode()
+        yield _receive_address(ours)
     finally:
         process.kill()
         process.join()
+
+
+def _receive_address(pipe: Connection) -> str:
+    """Wait for the address of a peer process, or raise the error that it sends instead."""
+    if not pipe.poll(_START_S):
+        raise UserError(f"the benchmark's peer process did not listen within {_START_S} s: try an idle machine")
+    try:
+        answer: str | UserError = pipe.recv()
+    except EOFError:
+        raise UserError("the benchmark's peer process ended before it listened: see its lines above") from None
+    if isinstance(answer, UserError):
+        raise answer
+    return answer

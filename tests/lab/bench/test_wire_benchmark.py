@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from dspark.errors import UserError
 from dspark.lab.bench import wire as wire_benchmark
 from dspark.lab.bench.wire import DEPTH, TAP_ROWS, Round, Series
 from dspark.lab.bench.wire_peers import (
@@ -22,6 +23,7 @@ from dspark.lab.bench.wire_peers import (
     bound_to,
     plain_process,
     split_cores,
+    stub_process,
 )
 from dspark_proto import Buffer, MessageType
 from dspark_proto.reply_frames import ReplyFrames
@@ -230,3 +232,16 @@ def test_both_sides_of_a_ratio_begin_with_cold_caches(monkeypatch) -> None:
     monkeypatch.setattr(wire_benchmark, "_read_through", lambda memory: events.append(len(memory)))
     wire_benchmark.run(8, ("memory",), CASES[:1], evict_mb=2)
     assert events[-32:] == [2_000_000, "Verifier", 2_000_000, "PlainEnd"] * 8
+
+
+@pytest.mark.system
+def test_a_stub_that_cannot_listen_says_why() -> None:
+    with pytest.raises(UserError, match="pigeon"), stub_process(CASES[0][0], 1, "pigeon", []):
+        pass
+
+
+@pytest.mark.system
+def test_a_peer_that_crashes_is_not_waited_for() -> None:
+    missing_core = 100_000
+    with pytest.raises(UserError, match="ended before it listened"), plain_process([missing_core]):
+        pass
