@@ -165,7 +165,7 @@ def build(pair: Pair, settings: SparkSettings) -> Spark:
         "torch": packages.torch_version(),
         "dtype": target.dtype,
         "quantization": options.quantization,
-        "kv_cache_dtype": options.cache_bits,
+        "kv_cache_dtype": options.kv_cache_dtype,
         "device": options.device,
         "num_speculative_tokens": depth,
         "q_semantics": "dyadic24-standard-v1" if drafter else None,

@@ -67,14 +67,17 @@ def test_a_quantised_target_is_that_of_a_quantised_file(
 
 
 @needs_library
-def test_the_fingerprint_names_the_format(source: TargetSource) -> None:
+@pytest.mark.parametrize(
+    ("option", "formats"), [("quantization", ("none", "int8", "int4")), ("kv_cache_dtype", ("auto", "f16", "int8"))]
+)
+def test_the_fingerprint_names_the_format(source: TargetSource, option, formats) -> None:
     seen = set()
-    for how in ("none", "int8", "int4"):
-        machine = ModelOptions(str(source.path), dtype=PACKED, max_context=64, quantization=how)
+    for how in formats:
+        machine = ModelOptions(str(source.path), dtype=PACKED, max_context=64, **{option: how})
         facts = standalone.load_spark(
             machine, VerifierOptions(decoding=Decoding('{"num_speculative_tokens": 0}'))
         ).facts
-        assert facts["quantization"] == how
+        assert facts[option] == how
         seen.add(fingerprint("1", facts))
     assert len(seen) == 3
 
