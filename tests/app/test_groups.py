@@ -1,5 +1,7 @@
 """The command line that starts a further rank must make it the same as rank 0."""
 
+from dataclasses import replace
+
 import pytest
 import typer
 from typer.testing import CliRunner
@@ -31,6 +33,26 @@ def test_ranks_of_a_verifier_agree_on_a_cache_that_nobody_has_named(started, pac
     own = "--port=0", "--num-speculative-tokens=0"
     command, facts = started("spark", str(packed_pair.target), *own)
     assert started(*command, *own)[1] == facts
+
+
+@pytest.mark.parametrize(
+    "options", [[], ["--kv-cache-dtype=f16"], ["--kv-cache-dtype=int8"], ["--dtype=packed16"], ["--quantization=int8"]]
+)
+def test_a_further_rank_gets_the_engine_options_of_rank_0(started, packed_pair, monkeypatch, options):
+    """The facts do not show every difference: they allow KV caches in fp16 beside those in 16-bit integers."""
+    engines = []
+    describe_rank = groups.verifier_process
+
+    def record_engine(place, model_options, engine, secret_file):
+        engines.append(engine)
+        return describe_rank(place, model_options, engine, secret_file)
+
+    monkeypatch.setattr(groups, "verifier_process", record_engine)
+    command, _ = started("spark", str(packed_pair.target), "--port=0", "--num-speculative-tokens=0", *options)
+    started(*command, "--local-rank=1", "--master-port=29500")
+    # Only llama.cpp reads `n_gpu_layers`, and it has no ranks.
+    leader, follower = (replace(engine.options, n_gpu_layers=None) for engine in engines)
+    assert follower == leader
 
 
 def test_ranks_of_a_worker_have_the_same_reach(started, sibling_pair):

@@ -348,10 +348,9 @@ def _read_model_options(
 ) -> ModelOptions:
     """Complete the parsed options with the positional model name, and with defaults that depend on other options."""
     options = llama_options.apply_defaults(parsed, binding.is_given(context, "device"), is_worker=is_worker)
-    if not is_worker and options.kv_cache_dtype == "auto":
-        cache_types = ("kv_cache_dtype", "cache_type_k", "cache_type_v")
-        if any(binding.is_given(context, name) for name in cache_types):
-            options = replace(options, kv_cache_dtype="f16")  # the planner must not quantise a type that is given
+    has_default_cache = not is_worker and options.kv_cache_dtype == "auto"
+    if has_default_cache and any(binding.is_given(context, name) for name in ModelOptions.KV_CACHE_TYPES):
+        options = replace(options, kv_cache_dtype="f16")  # the planner must not quantise a type that is given
     if model is None:
         return options
     # The positional name overrides a file's `target`, as everything on the command line does.

@@ -139,7 +139,10 @@ def verifier_process(
         "--rank-exchange": place.options.rank_exchange.value,
         "--tp-sampler": place.options.tp_sampler.value,
     }
-    words = binding.arguments(process_setup.pin_runtime(options), without=ModelOptions.DRAFT_ONLY)
+    omitted = set(ModelOptions.DRAFT_ONLY)
+    if options.kv_cache_dtype == "auto":
+        omitted.update(ModelOptions.KV_CACHE_TYPES)  # or the other ranks would get fp16 instead of rank 0's default
+    words = binding.arguments(process_setup.pin_runtime(options), without=omitted)
     return _rank_process(place, options, secret_file, ["spark", *words], facts)
 
 
