@@ -57,7 +57,8 @@ def test_the_committed_picture_and_table_show_the_committed_figures(tmp_path):
     table = bench("--saved", FIGURES, "--plot", tmp_path / "new.svg")
     new, old = (file.read_text("utf-8") for file in (tmp_path / "new.svg", FIGURES.with_suffix(".svg")))
     assert re.findall(r"<!-- (.*?) -->", new) == re.findall(r"<!-- (.*?) -->", old), "redraw it with --saved and --plot"
-    for line in table.splitlines()[1:4]:
+    _, shop, chat, *_ = table.splitlines()
+    for line in (shop, chat):
         kind, *cells = re.split(r"\s{2,}", line)
         assert f"| `{kind}` | {' | '.join(cells)} |" in (ROOT / "docs/reference/benchmarks.md").read_text("utf-8")
 
