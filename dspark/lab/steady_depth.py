@@ -23,9 +23,17 @@ TOKEN_COST = 0.02
 """The cost of a batch token as a share of an empty pass. With it most first drafts pay, and unlikely ones are cut."""
 
 
+def _pass_seconds(batch_tokens: int) -> float:
+    return 1 + TOKEN_COST * batch_tokens
+
+
 class SteadyPlanner(DepthPlanner):
     def __init__(self, depth: int, max_batch_tokens: int, _measure: Callable[[int], float], **options: bool) -> None:
-        super().__init__(depth, max_batch_tokens, lambda batch_tokens: 1 + TOKEN_COST * batch_tokens, **options)
+        super().__init__(depth, max_batch_tokens, _pass_seconds, **options)
+
+    def change_target(self, measure: Callable[[int], float] | None) -> None:
+        """Keep the fixed curve. The engine brings a real timer with every target, also with its first."""
+        super().change_target(_pass_seconds)
 
     def record_timing(self, timing: StepTiming) -> None:
         """Ignore the machine's times."""

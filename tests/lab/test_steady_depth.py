@@ -2,6 +2,7 @@
 
 import pytest
 
+from dspark.lab.proof.pauses import PlannerOnAClock
 from dspark.lab.steady_depth import SteadyPlanner
 from dspark_proto import Lane
 from dspark_spark.engine.prompt_lookup.choice import choose_depths_by_gain
@@ -34,3 +35,17 @@ def test_an_unlikely_lookup_draft_is_verified_in_a_batch_of_any_size(requests):
     planner.begin_step(requests, LANES)
     baseline = planner.estimate_without_lookup(dict.fromkeys(range(requests), 0), requests)
     assert choose_depths_by_gain({0: Offer([7], iter([0.3]))}, baseline) == {0: 1}
+
+
+@pytest.mark.parametrize("planner_class", [SteadyPlanner, PlannerOnAClock])
+def test_the_timer_that_comes_with_the_engines_target_is_not_used(planner_class):
+    timed_sizes = []
+
+    def time_real_pass(batch_tokens):
+        timed_sizes.append(batch_tokens)
+        return 0.001
+
+    planner = planner_class(4, 40, None)
+    planner.change_target(time_real_pass)
+    planner.profile()
+    assert timed_sizes == []

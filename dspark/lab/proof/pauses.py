@@ -41,6 +41,10 @@ class PlannerOnAClock(DepthPlanner):
         self._rounds = 0
         self.trials = 0
 
+    def change_target(self, measure: Callable[[int], float] | None) -> None:
+        """Keep the fixed curve. The engine brings a real timer with every target, also with its first."""
+        super().change_target(_pass_seconds)
+
     def record_timing(self, timing: StepTiming) -> None:
         if timing.draft_s is not None:
             self._rounds += 1
