@@ -85,8 +85,7 @@ INLINE ints nearest(floats v) { return (ints)(v + ROUNDING) - 0x4b400000; }
 /* x * 2^n, where `shifted` is n + ROUNDING. */
 INLINE floats times_power_of_two(floats x, floats shifted)
 {
-    typedef uint32_t words __attribute__((vector_size(4 * LANES)));
-    return (floats)((words)x + ((words)shifted << 23));
+    return (floats)((unsigned_ints)x + ((unsigned_ints)shifted << 23));
 }
 
 /* Replace `count` vectors, at most those of a BLOCK, by their exp. It is within 2 ulp for values in [-87, 87], and
