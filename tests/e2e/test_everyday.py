@@ -117,3 +117,7 @@ def test_a_drafter_that_dies_while_loading_ends_the_start_only_if_it_was_named(
     assert re.search(r"the drafter worker ended at start \(Killed", said)
     if not is_named:
         assert dspark("run", "Where is Rome?", *SHORT).stdout.strip()
+        wait_until(lambda: "is unreachable" in dspark("logs").stdout)
+        log = dspark("logs").stdout
+        assert "the local drafter has ended" in log
+        assert "start the worker" not in log

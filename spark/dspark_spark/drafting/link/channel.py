@@ -13,11 +13,14 @@ from dspark_proto import (
     LocalProtocolError,
     VerifierConnection,
 )
-from dspark_proto.transports.base import ClientTransport, HasBacklog, Knocks
+from dspark_proto.transports.base import NOBODY_LISTENS, ClientTransport, HasBacklog, Knocks
 from dspark_spark.drafting.leases import WorkerTotals
 from dspark_spark.drafting.link.guard import Reopening
 from dspark_spark.drafting.link.journal import Journal
 from dspark_spark.drafting.link.records import LinkCounts, LinkHealth
+
+LOCAL_DRAFTER_ENDED = "nobody listens there: the local drafter has ended, and the server's log says why"
+"""The transport's own advice is to start the worker or to check the firewall, but the server has started this one."""
 
 BULK_BYTES = 2 << 20
 """The size of a chunk of context. At most two are queued at a time, so that the rest of the queue is free for STEPs."""
@@ -87,6 +90,8 @@ class Channel:
     def trouble(self) -> str | None:
         """Why there is no connection, where the transport knows."""
         trouble: str | None = getattr(self.client, "trouble", None)
+        if trouble == NOBODY_LISTENS and self.journal.is_local:
+            return LOCAL_DRAFTER_ENDED
         return trouble
 
     def give_up_client(self, pause_s: float) -> None:
