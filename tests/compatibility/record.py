@@ -22,6 +22,7 @@ import torch
 import yaml
 
 import dspark_proto.conformance
+from dspark import __all__ as EXPORTED_BY_DSPARK
 from dspark.app.cli import app
 from dspark.drafters.blocks import drafter_config, phrases
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
@@ -31,7 +32,7 @@ from dspark.targets.source import open_target
 from dspark.training import phrase_fitting
 from dspark.training.run import TrainOptions, train
 from tests.app.offered import offered
-from tests.compatibility import meanings, real_prefixes, stored_prefixes, stored_state, surface
+from tests.compatibility import everyday_state, meanings, real_prefixes, stored_prefixes, stored_state, surface
 from tests.compatibility.record_wire import ROOT, started
 from tests.conftest import TinyPair
 from tests.drafts import compatibility
@@ -44,7 +45,7 @@ ROUTES = [
     *(f"{route} streamed" for route in APIS),
     *(f"POST /{path}" for path in ("v1/messages/count_tokens", "tokenize", "detokenize")),
     *(f"GET /{path}" for path in ("v1/models", "v1/models/target", "health", "ready", "metrics", "version")),
-    *(f"GET /{path}" for path in ("", "docs", "openapi.json", "trace", "tokenizer_info")),
+    *(f"GET /{path}" for path in ("", "docs", "openapi.json", "trace", "tokenizer_info", "props")),
 ]
 HEAD_ROUTES = [route + form for route in (*APIS, "POST /infill") for form in ("", " streamed")]
 WORKER_ROUTES = ["GET /health", "GET /ready", "GET /metrics", "GET /version"]
@@ -68,6 +69,9 @@ prefix-cache-dir-gib: 2
 join-listen: 127.0.0.1:7790
 lenders: 1
 rpc: 127.0.0.1:50052
+mmproj: mmproj.gguf
+image-max-tokens: 256
+max-num-batched-tokens: 128
 """
 LLAMA_CPP = """\
 engine: llama.cpp
@@ -80,7 +84,7 @@ flash-attn: on
 """
 DRAFT_MODEL = "n-gpu-layers-draft: auto\ncpu-moe-draft: yes\ncache-type-k-draft: q4_0\ncache-type-v-draft: f32\n"
 DRAFTING = "copy: off\nremember-answers: yes\nanswers-folder: answers\nkv-cache-tokens: 512\n"
-OTHER_MACHINES = "invite: yes\nworkers: 0\nworker: [tcp://127.0.0.1:7777]\n"
+OTHER_MACHINES = "invite: yes\ncompute: always\nworkers: 0\nworker: [tcp://127.0.0.1:7777]\n"
 CONFIGS = {
     "serve": MACHINE + ENDPOINT + LLAMA_CPP + DRAFT_MODEL + DRAFTING + OTHER_MACHINES + "draft-shortlist: 64\n",
     "join": LLAMA_CPP + "threads: 1\ncache-gib: 5\nlend: yes\nlend-cache-gib: 9\nsecret-file: link.secret\n",
@@ -117,6 +121,7 @@ CLUSTER_WITH_LENDERS = {
     "groups": {"main": {"lenders": 2, "master_port": 4000, "prefix_cache_dir": "prefixes", "reasoning_budget": 256}},
     "workers": {"pool": {"draft_reach": 1024, "remember_answers": True, "kv_cache_tokens": 4096}},
 }
+PYTHON_API = [f"dspark.{name}" for name in EXPORTED_BY_DSPARK if name != "__version__"]
 SMALL_RUN = surface.TRAINING | {"tokens": 100, "rows": 2}
 """Fewer tokens than the command takes, since each stores the target's 128 likeliest."""
 
@@ -231,6 +236,7 @@ def write_stored_state():
 
 def write_offered():
     exports = surface.exports() + [f"dspark_proto.conformance.{name}" for name in dspark_proto.conformance.__all__]
+    exports += PYTHON_API
     checkpoint = Path("run/checkpoint")
     read_phrases = asdict(phrases.read(checkpoint, open_target("target").config.vocab_size))
     with started(ROOT, "serve", Path("head").absolute(), "--port", "0", "--threads", "1", "--fixed-depth") as url:
@@ -250,6 +256,7 @@ def write_offered():
         "phrases": {name: meanings.weighted_sum(one) for name, one in read_phrases.items()},
         "small_run": SMALL_RUN,
         "head": with_head,
+        "background_log": everyday_state.record(Path("target").absolute()),
         **write_stored_state(),
         **launched(),
     }

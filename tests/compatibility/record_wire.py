@@ -17,7 +17,7 @@ import httpx
 
 from tests.conftest import TinyPair
 
-RELEASES = ("83edc55", "4975fc1", "debe3e8", "df77da4", "09af47bd")
+RELEASES = ("83edc55", "4975fc1", "debe3e8", "df77da4", "09af47bd", "06ac9416")
 ROOT = Path(__file__).parents[2]
 RELEASED = Path(__file__).parent / "0.1.0"
 PAIR = TinyPair(RELEASED / "target", RELEASED / "run" / "checkpoint")

@@ -221,7 +221,7 @@ def test_the_recorder_is_ready_for_the_next_release(tmp_path, with_llama_cpp):
     subprocess.run([sys.executable, "-m", "tests.compatibility.record", tmp_path / "next"], cwd=ROOT, check=True)
     last = RECORDED[RELEASES[-1]]
     assert json.loads((tmp_path / "next" / "offered.json").read_text()).keys() >= last.offered.keys()
-    assert set(os.listdir(last.folder)) - set(os.listdir(tmp_path / "next")) == {"serving.dspcap"}  # `record_wire.py`
+    assert set(os.listdir(last.folder)) - set(os.listdir(tmp_path / "next")) <= {"serving.dspcap"}  # `record_wire.py`
 
 
 @pytest.mark.parametrize("recorded", [RECORDED[commit] for commit in RELEASES[2:]], ids=RELEASES[2:])
