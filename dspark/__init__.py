@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from dspark.process import addons
 
-__version__ = "0.6.0"
+__version__ = "0.7.0.dev0"
 __all__ = ["LLM", "CompletionOutput", "RequestOutput", "SamplingParams", "StructuredOutputsParams", "__version__"]
 
 _API_MODULES = {
