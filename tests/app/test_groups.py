@@ -59,3 +59,11 @@ def test_ranks_of_a_worker_have_the_same_reach(started, sibling_pair):
     worker = "worker", str(sibling_pair.target), f"--drafter={sibling_pair.drafter}", "--max-context=2000"
     command, facts = started(*worker, "--draft-reach=0")
     assert started(*command)[1] == facts != started(*worker)[1]
+
+
+@pytest.mark.parametrize(
+    ("option", "expected"), [("--kv-cache-dtype=auto", "auto"), ("--cache-type-k=f16", "f16"), ("--slots=1", "auto")]
+)
+def test_only_a_named_type_replaces_the_default_kv_cache(started, packed_pair, option, expected):
+    command, _ = started("spark", str(packed_pair.target), "--port=0", "--num-speculative-tokens=0", option)
+    assert command[command.index("--kv-cache-dtype") + 1] == expected

@@ -40,7 +40,7 @@ class ModelOptions:
         "no_mmproj",
         "image_max_tokens",
     )
-    KV_CACHE_TYPES: ClassVar[tuple[str, ...]] = ("kv_cache_dtype", "cache_type_k", "cache_type_v")
+    KV_CACHE_TYPES: ClassVar[tuple[str, ...]] = ("cache_type_k", "cache_type_v")
     """The options that replace the default KV cache as soon as they are given, even with their default values."""
     DRAFT_ONLY: ClassVar[tuple[str, ...]] = (
         "n_gpu_layers_draft",
