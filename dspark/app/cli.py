@@ -22,7 +22,7 @@ from dspark.app.options import help_pages
 from dspark.app.options.common import Engine, Json, known_device
 from dspark.app.serving.endpoints import Transport
 from dspark.errors import DeviceFailedError, GroupBrokenError, UserError
-from dspark.process import garbage, logs, packages, streams
+from dspark.process import garbage, handover, logs, packages, streams
 
 LABORATORY = "dspark.lab.commands.register:app"
 TORCH_SETUP = "DSPARK_ADDS_TORCH_TO"
@@ -169,7 +169,7 @@ def _restart_with_torch(venv: str, variables: dict[str, str]) -> None:
     """
     print("setup: this needs torch, so it is installed now, and then dspark starts again", flush=True)
     if not subprocess.run([Path(__file__).parents[2] / "deploy" / "setup.sh", venv, "torch"]).returncode:
-        os.execve(sys.executable, [sys.executable, "-P", "-m", "dspark.cli", *sys.argv[1:]], variables)
+        handover.replace_process([sys.executable, "-P", "-m", "dspark.cli", *sys.argv[1:]], variables)
 
 
 def main(transport: Transport | None = None) -> None:
@@ -189,6 +189,7 @@ def main(transport: Transport | None = None) -> None:
             explain_out_of_memory(),
             packages.explain_missing_torch("this command, as it is given,"),
         ):
+            handover.receive()
             # On Windows, typer would expand `*`, `$NAME` and `%NAME%` even in a quoted question or API key.
             app(obj=transport, windows_expand_args=False)
     except (UserError, GroupBrokenError) as error:

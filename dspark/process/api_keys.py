@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from dspark.errors import UserError
+from dspark_proto.transports import settings_files
 from dspark_proto.transports.text_file import TextFileError, entries
 
 logger = logging.getLogger(__name__)
@@ -26,10 +27,10 @@ def read_api_keys(path: Path, option: str) -> tuple[str, ...]:
     Raises UserError, which names the option, also when there is no key: an endpoint that was meant to be guarded must
     not start open.
     """
-    if not path.is_file():
+    if not (settings_files.is_transient(path) or path.is_file()):
         raise UserError(f"{option} {path}: no such file: write one key a line into it")
     try:
-        lines = entries(path.read_bytes(), path)
+        lines = entries(settings_files.read(path, is_watched=True).content, path)
     except OSError as error:
         raise UserError(f"{option} {path}: {error.strerror}") from None
     except TextFileError as error:
@@ -82,6 +83,7 @@ class KeyFile:
 
     def __init__(self, path: Path) -> None:
         self._path = path
+        self._can_change = settings_files.can_reopen(path)
         self._version = self._stat()
         self._digests = read_key_digests(path)
 
@@ -101,6 +103,8 @@ class KeyFile:
         return self._digests
 
     def _stat(self) -> tuple[int, ...]:
+        if not self._can_change:
+            return ()
         try:
             status = self._path.stat()
         except OSError:

@@ -37,6 +37,7 @@ def test_every_variable_of_ours_is_listed():
     between_our_processes = {
         "DSPARK_ADDS_TORCH_TO",
         "DSPARK_END_EVENT",
+        "DSPARK_SETTINGS_DESCRIPTOR",
         "DSPARK_FIRST_GPU",
         "DSPARK_RANK",
         "DSPARK_VLLM_METRICS",

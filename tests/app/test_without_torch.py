@@ -1,6 +1,5 @@
 """An installation without torch serves and drafts, and what needs torch says so in one line, with the command."""
 
-import os
 import subprocess
 import sys
 from contextlib import nullcontext
@@ -89,7 +88,7 @@ def test_make_serve_installs_it_and_starts_again_only_once(monkeypatch, error, s
     monkeypatch.setattr(cli.garbage, "defer_collection", nullcontext)
     monkeypatch.setattr(cli.interrupts, "ignore", lambda: None)
     monkeypatch.setattr(subprocess, "run", lambda w: done.append(w[1:]) or subprocess.CompletedProcess(w, status))
-    monkeypatch.setattr(os, "execve", lambda _, words, variables: done.append(cli.TORCH_SETUP in variables))
+    monkeypatch.setattr(cli.handover, "replace_process", lambda _, variables: done.append(cli.TORCH_SETUP in variables))
     with pytest.raises(SystemExit):
         cli.main()
     assert done == [["venv", "torch"], False][:steps]

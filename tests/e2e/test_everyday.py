@@ -72,6 +72,33 @@ def test_a_background_server_is_found_asked_and_stopped_and_a_private_one_answer
     assert set(psutil.Process().children()) <= set(before)
 
 
+def test_a_background_server_gets_its_piped_settings_and_they_stay_in_memory(packed_pair, tmp_path):
+    script = """
+        mkfifo "$FIFO"
+        (echo '{{ raise_exception("piped template") if messages[0].content == "Why?" }}' > "$FIFO"; rm "$FIFO") &
+        printf 'api_key: hush-one\\nchat_template_file: %s' "$FIFO" | "$@" --config /dev/stdin \\
+            --api-key-file <(echo hush-two) --secret-file <(echo hush-of-sixteen-bytes)
+    """
+    serve = ["serve", "-d", packed_pair.target, "--port=0", "--num-speculative-tokens=0", "--join-listen=off"]
+    command = ["bash", "-c", script, "bash", sys.executable, "-m", "dspark.cli", *serve]
+    subprocess.run(command, env=os.environ | {"FIFO": str(tmp_path / "fifo")}, check=True, timeout=300)
+    (server,) = registry.running()
+
+    def ask(key):
+        body = {"messages": [{"role": "user", "content": "Why?"}]}
+        headers = {"authorization": f"Bearer {key}"}
+        url = f"{server.record.url}/v1/chat/completions"
+        return httpx.post(url, json=body, headers=headers, trust_env=False, timeout=60)
+
+    assert ask("wrong").status_code == 401
+    assert "piped template" in ask("hush-one").text
+    assert "piped template" in ask("hush-two").text
+    assert server.record.api_key_file is None
+    process = psutil.Process(server.record.pid)
+    stored = [file.read_text() for file in server.folder.iterdir()]
+    assert "hush-" not in str([process.cmdline(), process.environ(), stored])
+
+
 def test_a_failed_start_gives_its_cause_and_status(capfd):
     assert "missing.gguf" in dspark("serve", "-d", "./missing.gguf", "--port", "0", status=2).stdout
     assert dspark("run", "./missing.gguf", "Why?", status=2).stdout == ""

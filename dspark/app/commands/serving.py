@@ -16,7 +16,7 @@ import typer
 from dspark.app import console
 from dspark.app.installing import offer
 from dspark.app.instances import children, lifetime, registry
-from dspark.app.options import binding, common, help_pages, llama_options
+from dspark.app.options import binding, common, file_options, help_pages, llama_options
 from dspark.app.options.settings import (
     Decoding,
     Drafting,
@@ -369,7 +369,7 @@ def _detach(context: typer.Context, requested: ModelOptions, place: RankPlacemen
         device = offer.offer_installation(requested).device  # the child has no terminal at which to ask
         if device != requested.device:
             arguments = ["--device", device, *arguments]
-    children.start_in_background(arguments)
+    children.start_in_background(arguments, file_options.collect_for_command(context.params))
 
 
 def _tie_to_parent(context: typer.Context, endpoint: endpoints.Endpoint, parent_pid: int | None) -> endpoints.Endpoint:
@@ -385,12 +385,13 @@ def _register(
     """Let `run`, `status`, `logs` and `stop` find this server, and return an endpoint that reports its readiness."""
     http = endpoint.http
     port = ports.number(endpoint.sockets)
+    key_file = endpoints.key_file_for_clients(http)
     record = registry.Record(
         pid=os.getpid(),
         port=port,
         url=endpoints.local_url(http.host, port),
         target=registry.canonical_name(target),
-        api_key_file=str(http.api_key_file.absolute()) if http.api_key_file else None,
+        api_key_file=str(key_file.absolute()) if key_file else None,
     )
     return replace(endpoint, on_ready=context.with_resource(lifetime.registered(record, background_folder)))
 

@@ -10,7 +10,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -21,8 +21,9 @@ from dspark.app import console, interrupts
 from dspark.app.instances import registry
 from dspark.app.instances.log_view import POLL_S, LogView
 from dspark.errors import UserError
-from dspark.process import logs
+from dspark.process import handover, logs
 from dspark.process.signals import exit_on_signals
+from dspark_proto.transports.settings_files import SettingsFile
 
 STOP_TIMEOUT_S = 10.0
 _SERVE = (sys.executable, "-P", "-m", "dspark.cli", "serve")
@@ -38,9 +39,10 @@ class Access:
     api_key: str | None = field(repr=False)
 
 
-def start_in_background(arguments: Sequence[str]) -> None:
+def start_in_background(arguments: Sequence[str], files: Mapping[str, SettingsFile]) -> None:
     """Start a server that outlives this process, and show its log until it is ready.
 
+    It inherits `files`, which are those that its `arguments` name.
     If it fails to start, SystemExit is raised with its status. Ctrl-C before it is ready stops it.
     """
     try:
@@ -50,11 +52,11 @@ def start_in_background(arguments: Sequence[str]) -> None:
     except (OSError, RuntimeError) as error:
         raise UserError(f"--detach: {error}: set XDG_STATE_HOME to a folder that you can write to") from None
     with open(descriptor, "ab") as output:
-        server = system.Child(
+        server = handover.start_child(
             [*_SERVE, "--background-folder", str(folder), *arguments],
+            files,
             outlives_parent=True,
             env=os.environ | {"PYTHONIOENCODING": "utf-8"},
-            stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.STDOUT,
         )

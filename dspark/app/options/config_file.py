@@ -14,6 +14,7 @@ from pathlib import Path
 import yaml
 
 from dspark.errors import UserError
+from dspark_proto.transports import settings_files
 from dspark_proto.transports.text_file import TextFileError, decode
 
 _NULL, _MERGE, _BOOL = (f"tag:yaml.org,2002:{name}" for name in ("null", "merge", "bool"))
@@ -89,12 +90,19 @@ class Value:
 
 
 def read(path: Path, option: str) -> Value:
-    """The whole file; `option` begins every message about it. Raises UserError."""
+    """Read and parse a whole file. `option` begins every message about it. Raises UserError."""
+    try:
+        content = settings_files.read(path).content
+    except OSError as error:
+        raise UserError(f"{option} {path}: {error.strerror}") from None
+    return parse(content, path, option)
+
+
+def parse(content: bytes, path: Path, option: str) -> Value:
+    """Parse the `content` of the file at `path`, as `read` does."""
     file = f"{option} {path}"
     try:
-        text = decode(path.read_bytes(), path)
-    except OSError as error:
-        raise UserError(f"{file}: {error.strerror}") from None
+        text = decode(content, path)
     except TextFileError as error:
         raise UserError(f"{option} {error}") from None
     try:

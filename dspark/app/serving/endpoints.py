@@ -25,7 +25,9 @@ from dspark.errors import UserError
 from dspark.process import certificates, device_health, garbage, packages
 from dspark.process.api_keys import check_api_key, read_api_keys
 from dspark.process.origins import origin_pattern
+from dspark_proto.transports import settings_files
 from dspark_proto.transports.endpoint import is_local
+from dspark_proto.transports.text_file import TextFileError, decode
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp
@@ -88,16 +90,19 @@ def open_endpoint(http: Http, transport: Transport | None = None) -> Endpoint:
 
 def read_chat_template(file: Path) -> str:
     """Read and check the --chat-template-file. Raises UserError."""
-    from dspark.models.config import ModelConfigError, read_text
+    from dspark.models.config import ModelConfigError
     from dspark.models.text.chat_template import ChatTemplate
 
     try:
-        template = read_text(file, verbatim=False)
+        template = decode(settings_files.read(file).content, file)
         if "messages" not in template or re.match(r'\s*\{\s*"', template):
             raise ModelConfigError(f"{file} is no template over `messages`: give the text of a chat_template.jinja")
         if fault := ChatTemplate(template, {}).fault:
             raise ModelConfigError(f"{file} is {fault}")
-    except ModelConfigError as error:
+    except OSError as error:
+        remedy = "check its path and permissions"
+        raise UserError(f"--chat-template-file: {file} cannot be read ({error.strerror}): {remedy}") from None
+    except (ModelConfigError, TextFileError) as error:
         raise UserError(f"--chat-template-file: {error}") from None
     return template
 
@@ -332,6 +337,11 @@ def local_url(host: str, port: int) -> str:
     return f"http://{f'[{host}]' if ':' in host else host}:{port}"
 
 
+def key_file_for_clients(http: Http) -> Path | None:
+    """Return the --api-key-file, unless it is a pipe, in which a client would find nothing or its own input."""
+    return None if http.api_key_file is None or settings_files.is_transient(http.api_key_file) else http.api_key_file
+
+
 def ready_lines(http: Http, model: str) -> list[str]:
     """Return the last lines of a start. Programs wait for the first, whose second word is the endpoint's URL."""
     url = local_url(http.host, http.port)
@@ -339,9 +349,9 @@ def ready_lines(http: Http, model: str) -> list[str]:
     words = ["dspark" if shutil.which("dspark") or not script.is_file() else _shorten_path(script), "chat"]
     if url != DEFAULT_URL:
         words += ["--url", url]
-    if http.api_key_file:
-        words += ["--api-key-file", str(http.api_key_file)]
-    elif http.api_key:
+    if key_file := key_file_for_clients(http):
+        words += ["--api-key-file", str(key_file)]
+    elif http.api_key or http.api_key_file:
         words += ["--api-key", "KEY"]
     return [
         f"ready: {url} (open it in a browser to chat)" if http.ui else f"ready: {url}",

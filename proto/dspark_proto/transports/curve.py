@@ -17,6 +17,7 @@ import zmq
 from zmq.utils import z85
 
 from .. import system
+from . import settings_files
 from .base import OnRefusal, TransportError
 from .renewal import Renewed
 from .security import CurveFiles, read_private
@@ -130,7 +131,7 @@ def read_public_keys(path: Path) -> list[bytes]:
 
 def _listed_keys(path: Path) -> list[bytes]:
     try:
-        raw = path.read_bytes()
+        raw = settings_files.read(path, is_watched=True).content
     except OSError as error:
         raise TransportError(f"{path}: {error.strerror}") from None
     return [_checked_key(entry) for entry in _entries(path, raw)]

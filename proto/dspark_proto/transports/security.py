@@ -8,7 +8,6 @@ before a socket exists.
 
 from __future__ import annotations
 
-import os
 import secrets
 import stat
 from dataclasses import dataclass
@@ -20,6 +19,7 @@ from ..auth import Authentication
 from ..errors import LocalProtocolError
 from ..limits import AUTH_NONCE_BYTES, AUTH_SECRET_BYTES_MIN
 from ..registry import ErrorCode
+from . import settings_files
 from .base import TransportError
 from .endpoint import PLAIN_TCP, TLS_TCP, UCX, ZEROMQ_TCP, is_local, scheme_of
 from .text_file import plain_bytes
@@ -116,19 +116,23 @@ def check_fits(endpoint: str, security: Security) -> None:
 
 
 def read_private(path: Path) -> bytes:
-    """The contents of a file that only its owner may read.
+    """Return the contents of a file or a pipe that only its owner may read.
 
-    Raises :class:`TransportError` when it is missing, no regular file, open to others, or too large.
+    Raises :class:`TransportError` when it is missing, of another kind, open to others, or too large.
     """
     try:
-        with path.open("rb") as file:
-            facts = os.fstat(file.fileno())
-            content = file.read(_FILE_BYTES_MAX + 1)
-        exposure = stat.S_ISREG(facts.st_mode) and system.describe_exposure(path, facts)
+        if settings_files.is_transient(path):
+            exposure = settings_files.read(path).exposure
+        else:
+            status = path.stat()
+            if stat.S_ISDIR(status.st_mode):
+                raise TransportError(f"{path}: Is a directory")
+            if not stat.S_ISREG(status.st_mode):
+                raise TransportError(f"{path}: not a regular file or a pipe")
+            exposure = system.describe_exposure(path, status)
+        content = settings_files.read(path, is_watched=True).content
     except OSError as error:
         raise TransportError(f"{path}: {error.strerror}") from None
-    if not stat.S_ISREG(facts.st_mode):
-        raise TransportError(f"{path}: not a regular file")
     if exposure:
         raise TransportError(f"{path}: {exposure}")
     if len(content) > _FILE_BYTES_MAX:

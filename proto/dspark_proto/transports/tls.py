@@ -11,6 +11,7 @@ import ssl
 from collections.abc import Callable
 from typing import Final
 
+from . import settings_files
 from .base import TransportError
 from .renewal import Renewed
 from .security import TlsFiles, read_private
@@ -57,6 +58,9 @@ def client_context(files: TlsFiles) -> ssl.SSLContext:
 
 
 def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
+    for path in (files.ca, files.certificate, files.key):
+        if not settings_files.can_reopen(path):
+            raise TransportError(f"{path}: OpenSSL opens this file several times, so it cannot be piped: give its path")
     read_private(files.key)  # its mode; the ssl module wants the path
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3

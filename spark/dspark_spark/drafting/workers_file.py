@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dspark.errors import UserError
-from dspark_proto.transports import TransportError
+from dspark_proto.transports import TransportError, settings_files
 from dspark_proto.transports.endpoint import check_peer, completed
 from dspark_proto.transports.inproc import IN_PROCESS
 from dspark_proto.transports.text_file import COMMENT_ANYWHERE, TextFileError, entries
@@ -52,8 +52,7 @@ class WorkerLine:
 def read(path: Path) -> bytes:
     """The file's bytes. Raises UserError when it cannot be read or is too large."""
     try:
-        with path.open("rb") as file:
-            raw = file.read(BYTES_MAX + 1)
+        raw = settings_files.read(path, is_watched=True).content
     except OSError as error:
         raise UserError(f"--workers-file {path}: {error.strerror}: write one worker address a line into it") from None
     if len(raw) > BYTES_MAX:

@@ -1,0 +1,96 @@
+"""Collects the files that the options of `dspark serve` name, for a child that `handover.start_child` starts."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+
+from dspark.app.options import aliases
+from dspark.errors import UserError
+from dspark_proto.transports import settings_files
+from dspark_proto.transports.settings_files import SettingsFile
+
+JSON_OPTIONS = ("--speculative-config", "--override-generation-config", "--default-chat-template-kwargs")
+"""The options whose value is either JSON or the path of a file with it. The parser reads such a file."""
+FIXED_FILE_OPTIONS = ("--config", "--chat-template-file")
+"""The options whose file counts as it was at the start."""
+WATCHED_FILE_OPTIONS = ("--api-key-file", "--workers-file", "--secret-file", "--curve-secret-key", "--curve-server-key")
+"""The options whose file a running server may read again."""
+
+_pipes_of_keywords: dict[str, SettingsFile] = {}
+"""The latest content of each pipe that `collect_for_keywords` has read, by its absolute path."""
+
+
+def collect_for_command(parameters: Mapping[str, object]) -> dict[str, SettingsFile]:
+    """Return the files for a child that repeats the running command, whose `context.params` are `parameters`.
+
+    Keep the result to restart the child with the same settings. Raises UserError.
+    """
+    for name, value in parameters.items():
+        flag = aliases.as_flag(name)
+        # The parser has read --config, and a second read might find other settings than this process has.
+        if flag != "--config" and flag in (*FIXED_FILE_OPTIONS, *WATCHED_FILE_OPTIONS) and (path := _as_path(value)):
+            with _blaming(flag, path):
+                settings_files.read(path, is_watched=flag in WATCHED_FILE_OPTIONS)
+    return settings_files.snapshot()
+
+
+def collect_for_keywords(keywords: Mapping[str, object]) -> dict[str, SettingsFile]:
+    """Return the pipes that the keywords of an `LLM`, or its `config`, name. Raises UserError.
+
+    A script may create several `LLM`s, and the same path may be another pipe each time. So each pipe is read anew, and
+    only one that is already drained gives its earlier content.
+    """
+    paths = _paths_by_flag(keywords)
+    configured = {}
+    files = {}
+    if config_path := paths.pop("--config", None):
+        from dspark.app.options import config_file
+
+        config = _read_keyword_file("--config", config_path)
+        files[os.path.abspath(config_path)] = config
+        fields = config_file.parse(config.content, config_path, "--config").fields()
+        # The parser checks the file's values even where a keyword overrides them.
+        configured = _paths_by_flag({name: value.node.value for name, value in fields.items()})
+    for flag, path in (*paths.items(), *configured.items()):
+        key = os.path.abspath(path)
+        if key not in files and settings_files.is_transient(path):
+            files[key] = _read_keyword_file(flag, path)
+    return files
+
+
+def _paths_by_flag(options: Mapping[str, object]) -> dict[str, Path]:
+    """Return those `options` that may name a settings file, under any of their aliases."""
+    file_flags = (*JSON_OPTIONS, *FIXED_FILE_OPTIONS, *WATCHED_FILE_OPTIONS)
+    paths = {}
+    for name, value in options.items():
+        flag = aliases.canonical_flag(aliases.as_flag(name), file_flags)
+        if flag and (path := _as_path(value)):
+            paths[flag] = path
+    return paths
+
+
+def _read_keyword_file(flag: str, path: Path) -> SettingsFile:
+    with _blaming(flag, path):
+        file = settings_files.read_afresh(path)
+    if file.is_regular:
+        return file
+    key = os.path.abspath(path)
+    if file.content:
+        _pipes_of_keywords[key] = file
+    return _pipes_of_keywords.get(key, file)
+
+
+def _as_path(value: object) -> Path | None:
+    return Path(os.path.expanduser(value)) if isinstance(value, str | os.PathLike) else None
+
+
+@contextmanager
+def _blaming(flag: str, path: Path) -> Iterator[None]:
+    """Turn a failure to read `path` into a UserError that names its option."""
+    try:
+        yield
+    except OSError as error:
+        raise UserError(f"{flag} {path}: {error.strerror}") from None
