@@ -249,6 +249,9 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
             say(f"serving without a worker until there is one: {why}")
         with certificates.watch_expiry(tls, spark.metrics.alarms), garbage.freeze_existing_objects():
             if endpoint.transport:
+                app.state.with_chat_template = lambda template: build_app(
+                    bridge, spark.tokenizer.with_template(template), spark.metrics, settings, spark.image_encoder
+                )
                 say(*endpoint.last_lines())
                 endpoint.transport(app, bridge.is_alive, endpoint.on_signal)
             else:
