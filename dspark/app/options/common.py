@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 from pathlib import Path
 from typing import Annotated, Any
@@ -138,13 +137,14 @@ def json_text(given: str) -> str:
 
     A byte order mark, as `$(cat FILE)` may leave it, is removed.
     """
+    from dspark_proto.transports import settings_files
     from dspark_proto.transports.text_file import TextFileError, decode
 
     text = given.removeprefix("\ufeff")
-    if text.lstrip().startswith("{") or not os.path.exists(text):
+    if text.lstrip().startswith("{") or not (text and settings_files.exists(Path(text))):
         return text
     try:
-        return decode(Path(text).read_bytes(), Path(text))
+        return decode(settings_files.read(Path(text)).content, Path(text))
     except (OSError, TextFileError) as error:
         raise typer.BadParameter(str(error)) from None
 
