@@ -8,6 +8,7 @@ import subprocess
 import sys
 import tomllib
 from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -206,7 +207,7 @@ def test_an_addon_is_replaced_whole_or_not_at_all():
     def files():
         return sorted(path.name for path in addons.root().rglob("version*"))
 
-    (addons.root() / ".staging" / "llama" / "version of a killed installation").mkdir(parents=True)
+    (addons.root() / staging.STAGING_FOLDER / "llama" / "version of a killed installation").mkdir(parents=True)
     stage_version("version 1")
     with pytest.raises(KeyboardInterrupt):
         stage_version("version 2", interrupt)
@@ -216,6 +217,64 @@ def test_an_addon_is_replaced_whole_or_not_at_all():
     stage_version("version 5")
     assert files() == ["version 5"]
     assert sys.path[0] == str(addons.folder("llama"))
+
+
+@pytest.mark.parametrize(("failure", "raised"), [(OSError, UserError), (KeyboardInterrupt, KeyboardInterrupt)])
+def test_the_earlier_addon_comes_back_if_the_new_one_cannot_be_moved_in(monkeypatch, failure, raised):
+    rename = Path.rename
+
+    def rename_all_but_the_new_one(folder, destination):
+        if (folder / "version 2").exists():
+            raise failure
+        return rename(folder, destination)
+
+    stage_version("version 1")
+    monkeypatch.setattr(Path, "rename", rename_all_but_the_new_one)
+    with pytest.raises(raised):
+        stage_version("version 2")
+    assert (addons.folder("llama") / "version 1").exists()
+
+
+def put(name, text=""):
+    file = addons.root() / name
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text(text)
+    return file
+
+
+@pytest.mark.parametrize("name", ["llama", "llama/weights.gguf", "llama/.git/HEAD", "llama/llama_cpp/mine.py"])
+def test_a_namesake_of_an_addon_is_neither_replaced_nor_listed_nor_imported(name):
+    file = put(name)
+    with pytest.raises(UserError, match="DSPARK_ADDONS"):
+        stage_version("version 1", lambda: pytest.fail("the refusal must come before the download"))
+    addons.activate()
+    assert file.exists()
+    assert addons.installed() == {}
+    assert str(addons.folder("llama")) not in sys.path
+
+
+def test_the_user_s_folders_beside_an_addon_stay_and_are_not_listed():
+    files = [put(name) for name in (".staging/mine", "llama-finetune/weights.gguf", "llama-backup/.dspark-addon")]
+    stage_version("version 1")
+    assert all(file.exists() for file in files)
+    assert list(addons.installed()) == ["llama"]
+
+
+@pytest.mark.parametrize("has_marker", [True, False])
+def test_an_addon_is_not_replaced_or_removed_while_it_holds_a_file_of_the_user(has_marker):
+    if has_marker:
+        stage_version("version 1")
+    else:
+        put("llama/llama_cpp_python-0.3.1.dist-info/RECORD", "../../bin/tool,,\nlib/libllama.so,,\n")
+        for name in ("bin/tool", "lib/libllama.so", "cuda-runtime/nvidia", ".DS_Store"):
+            put(f"llama/{name}")
+    assert list(addons.installed()) == ["llama"]
+    with pytest.raises(UserError, match=r"such as weights\.gguf:"):
+        stage_version("version 2", lambda: put("llama/weights.gguf"))
+    assert addons.installed() == {}
+    assert addons.is_addon(addons.folder("llama"))
+    (addons.folder("llama") / "weights.gguf").unlink()
+    stage_version("version 2")
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 Invariants:
 
 - A failed or interrupted installation leaves the earlier add-on as it was.
+- A folder that holds anything of the user's is never replaced.
 - One installation runs at a time, and it first deletes what a killed one has left.
 - All output goes to standard error, because `dspark run` keeps standard output for the answer.
 """
@@ -26,6 +27,7 @@ from dspark.process import addons, packages
 from dspark.process.signals import exit_on_signals
 
 CHECK_TIMEOUT_S = 600
+STAGING_FOLDER = ".dspark-staging"
 _STDERR_DESCRIPTOR = 2
 
 
@@ -96,16 +98,22 @@ def _run(command: Sequence[str], environment: Mapping[str, str]) -> int:
 def staged(name: str) -> Iterator[Stage]:
     """Yield an empty stage, which replaces the add-on `name` if the block succeeds. Raises UserError."""
     root = addons.root()
-    stage = Stage(root / ".staging", name)
+    stage = Stage(root / STAGING_FOLDER, name)
     try:
+        _check_replaceable(addons.folder(name))
         root.mkdir(parents=True, exist_ok=True)
         with (root / ".lock").open("ab") as lock, exit_on_signals():
             if not system.try_lock(lock.fileno()):
                 raise UserError(f"another `dspark install` is writing to {root}: wait until it has finished")
             shutil.rmtree(stage.root, ignore_errors=True)
+            if not os.environ.get(addons.ROOT_VARIABLE):  # elsewhere, release 0.6.0's name may be the user's too
+                shutil.rmtree(root / ".staging", ignore_errors=True)
             try:
                 stage.folder.mkdir(parents=True)
+                addons.mark(stage.folder)  # so that `check` imports it
                 yield stage
+                addons.mark(stage.folder)
+                _check_replaceable(addons.folder(name))  # again, because a build can take half an hour
                 _swap_in(stage, addons.folder(name))
             finally:
                 shutil.rmtree(stage.root, ignore_errors=True)
@@ -117,6 +125,16 @@ def staged(name: str) -> Iterator[Stage]:
     addons.activate()
     importlib.invalidate_caches()
     say(f"{name} is installed in {addons.folder(name)}")
+
+
+def _check_replaceable(destination: Path) -> None:
+    """Raise UserError unless `destination` is missing, empty, or nothing but an add-on."""
+    remedy = f"move that away, or set {addons.ROOT_VARIABLE} to a folder that only dspark uses"
+    if os.path.lexists(destination) and not (destination.is_dir() and os.access(destination, os.R_OK)):
+        raise UserError(f"{destination} exists, and is not an add-on: {remedy}")
+    if foreign := addons.list_foreign_entries(destination):
+        examples = ", ".join(foreign[:3])
+        raise UserError(f"{destination} holds what dspark has not installed, such as {examples}: {remedy}")
 
 
 def _swap_in(stage: Stage, destination: Path) -> None:
