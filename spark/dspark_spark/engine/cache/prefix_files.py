@@ -13,7 +13,7 @@ Invariants:
 - A file appears whole, by a rename. It is not synced, since the checksum detects what a power cut leaves.
 - Servers that share the folder write under a lock on it, and read without one.
 - A write leaves a reserve of the disk free for other programs, whatever the capacity allows.
-- Files with other names than ours are left alone.
+- Files with other names than ours are left alone, and so are the user's files that happen to have such a name.
 """
 
 from __future__ import annotations
@@ -49,8 +49,12 @@ logger = logging.getLogger(__name__)
 MAGIC = b"dspfx\0\0\1"
 """The first bytes of every file. The last of them is the version of the format."""
 SECRET_FILE = "secret"
+SPARE_SECRET_FILE = "secret.dspark"
+"""The secret's name in a folder where `SECRET_FILE` is something else, such as the user's --secret-file."""
 SECRET_BYTES = 32
-TEMPORARY_FILE = "unfinished"
+TEMPORARY_FILE = "unfinished.dspark"
+_EARLIER_TEMPORARY_FILE = "unfinished"
+"""The name that releases up to 0.6.0 used."""
 MAX_FILES = 16_384
 MAX_ARRAYS = 4096
 SCAN_INTERVAL_S = 0.2
@@ -142,6 +146,7 @@ class PrefixFiles:
             self._folder = system.PrivateFolder(path)
             self._path_of = self._folder.at
             self._dir_fd = self._folder.descriptor
+            self._secret_file = self._choose_secret_file()
             self._prepare_folder()
         except OSError as error:
             raise UserError(f"--prefix-cache-dir {path}: {error.strerror}: name a folder of your own") from None
@@ -206,6 +211,8 @@ class PrefixFiles:
         """Load or create the secret, and evict down to the capacity. A full or locked folder causes only a warning."""
         try:
             with self._locked():
+                if self._read_head(_EARLIER_TEMPORARY_FILE) == MAGIC:
+                    self._unlink(_EARLIER_TEMPORARY_FILE)
                 if not self._load_secret():
                     self._write_secret()
                 self._evict_for(size_bytes=0, used_ns=time.time_ns(), start=0)
@@ -215,9 +222,32 @@ class PrefixFiles:
             self._load_secret()
             self._warn_once(error)
 
+    def _choose_secret_file(self) -> str:
+        """Return the name under which the secret is stored. A power cut may have left its file empty."""
+        if SPARE_SECRET_FILE in self._folder.names():
+            return SPARE_SECRET_FILE
+        try:
+            status = os.stat(self._path_of(SECRET_FILE), dir_fd=self._dir_fd, follow_symlinks=False)
+        except FileNotFoundError:
+            return SECRET_FILE
+        has_usual_form = stat.S_ISREG(status.st_mode) and status.st_size in (0, SECRET_BYTES)
+        is_readable = has_usual_form and self._read_head(SECRET_FILE) is not None
+        return SECRET_FILE if is_readable else SPARE_SECRET_FILE
+
+    def _read_head(self, name: str) -> bytes | None:
+        """Return the bytes of a file where `MAGIC` would be, or None if it cannot be read."""
+        with suppress(OSError), open(self._folder.open(name, os.O_RDONLY), "rb", 0) as file:
+            return file.read(len(MAGIC))
+        return None
+
+    def _is_prefix_file(self, name: str) -> bool:
+        """Return whether a file has any version of our format, or only the zeros that a power cut leaves of one."""
+        head = self._read_head(name)
+        return head is not None and (head.startswith(MAGIC[:-1]) or not any(head))
+
     def _load_secret(self) -> bool:
         """Adopt the secret that the folder has. Return whether there is a valid one."""
-        with suppress(OSError), open(self._folder.open(SECRET_FILE, os.O_RDONLY), "rb") as file:
+        with suppress(OSError), open(self._folder.open(self._secret_file, os.O_RDONLY), "rb") as file:
             secret = file.read(SECRET_BYTES + 1) or b""
             if len(secret) == SECRET_BYTES:
                 self.secret = secret
@@ -225,7 +255,7 @@ class PrefixFiles:
         return False
 
     def _write_secret(self) -> None:
-        self._write_atomically(SECRET_FILE, [memoryview(self.secret)], time.time_ns())
+        self._write_atomically(self._secret_file, [memoryview(self.secret)], time.time_ns())
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
@@ -263,11 +293,12 @@ class PrefixFiles:
             with self._scan_lock:  # two listings of one descriptor would disturb each other
                 self._folder.recreate_if_removed()
             with self._locked():
-                if not os.access(self._path_of(SECRET_FILE), os.F_OK, dir_fd=self._dir_fd):
+                if not os.access(self._path_of(self._secret_file), os.F_OK, dir_fd=self._dir_fd):
                     self._write_secret()  # somebody may empty the folder at any time
                 if not self._evict_and_write(name, arrays, used_ns):
                     return False
-                self._remove([other for other in self._names if name.startswith(other) and other != name])
+                superseded = [other for other in self._names if name.startswith(other) and other != name]
+                self._remove(list(filter(self._is_prefix_file, superseded)))
         except OSError as error:
             self._warn_once(error)
             return False
@@ -322,7 +353,8 @@ class PrefixFiles:
             outranks_new_file = rank > (used_ns, -start) and entries[name].used_ns <= time.time_ns()
             if fits or (size_bytes and outranks_new_file):
                 break
-            victims.append(name)
+            if self._is_prefix_file(name):  # `state-1-20250101` may be the user's, and then takes none of the capacity
+                victims.append(name)
             excess_bytes -= entries[name].size_bytes
             excess_files -= 1
             fits = excess_bytes <= 0 and excess_files <= 0

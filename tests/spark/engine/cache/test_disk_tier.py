@@ -312,6 +312,20 @@ def test_a_folder_that_is_removed_comes_back(tmp_path, fate):
     assert (stat.S_IMODE(folder.stat().st_mode), hit(folder)) == (0o700, HIT)
 
 
+@pytest.mark.parametrize("name", ["secret", "unfinished", "state-1-20250101"])
+def test_a_file_of_the_user_stays_although_it_has_one_of_our_names(tmp_path, name):
+    (tmp_path / name).write_text("this is the user's")
+    assert [hit(tmp_path) for _ in range(2)] == [0, HIT]
+    assert hit(tmp_path, limit=1) == 0
+    assert (tmp_path / name).read_text() == "this is the user's"
+
+
+def test_the_half_written_file_of_an_earlier_release_is_removed(tmp_path):
+    (tmp_path / "unfinished").write_bytes(prefix_files.MAGIC)
+    PrefixFiles(tmp_path, 1 << 30, "weights").close()
+    assert os.listdir(tmp_path) == ["secret"]
+
+
 def test_a_folder_that_is_emptied_fills_again(tmp_path):
     with serving(tmp_path) as server:
         (tmp_path / "secret").unlink()
@@ -361,9 +375,9 @@ def test_a_kill_during_a_save_leaves_the_rest_of_use(tmp_path):
     last = stored(tmp_path)[-1]
     last.unlink()
     killed = subprocess.run([sys.executable, "-c", DYING, tmp_path, last.name], timeout=120, check=False)
-    assert (killed.returncode, (tmp_path / "unfinished").stat().st_size) == (-signal.SIGKILL, 100_000)
+    assert (killed.returncode, (tmp_path / "unfinished.dspark").stat().st_size) == (-signal.SIGKILL, 100_000)
     assert [hit(tmp_path) for _ in range(2)] == [768, HIT]
-    assert not (tmp_path / "unfinished").exists()
+    assert not (tmp_path / "unfinished.dspark").exists()
 
 
 @pytest.mark.system
