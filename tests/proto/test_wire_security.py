@@ -322,3 +322,11 @@ def test_tls_files_that_cannot_be_used_are_named(keys: Keys) -> None:
     ):
         with pytest.raises(TransportError, match=words):
             open_server("tls+tcp://127.0.0.1:0", Security(tls=changed))
+
+
+def test_listening_on_a_path_deletes_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("drafter").write_text("weights")
+    with pytest.raises(TransportError, match="would delete"):
+        open_server("ipc://drafter")
+    assert Path("drafter").read_text() == "weights"

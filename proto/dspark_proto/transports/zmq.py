@@ -10,6 +10,7 @@ mapping".
 from __future__ import annotations
 
 import math
+import os
 import time
 import weakref
 from collections.abc import Iterator, Sequence
@@ -26,6 +27,7 @@ from ..placement import Place
 from .base import OnRefusal, PeerFrame, TransportError, ignore_refusal, with_remedy
 from .curve import CurveGate, connect_curve, serve_curve
 from .dialer import has_name, is_ipv6_only
+from .endpoint import ZEROMQ_IPC
 from .message_memory import keep_message_memory
 from .renewal import Renewed
 from .security import NO_SECURITY, Security, check_fits, check_listen
@@ -250,6 +252,16 @@ class ZmqClient(_Link):
         return [part.buffer for parts in self._receive_messages(timeout_ms) for part in parts]
 
 
+def _check_socket_path(endpoint: str) -> None:
+    """Refuse an ``ipc://`` path that holds the user's data, because ZeroMQ deletes it before it binds.
+
+    An empty file may go: scripts reserve a name with ``mktemp``.
+    """
+    scheme, _, path = endpoint.partition("://")
+    if scheme == ZEROMQ_IPC and os.path.isfile(path) and os.path.getsize(path):
+        raise TransportError(f"{endpoint}: listening there would delete the file {path}: give another path")
+
+
 class ZmqServer(_Link):
     """ROUTER bound to ``endpoint`` (``tcp://127.0.0.1:0`` picks a port). Implements ``ServerTransport``.
 
@@ -260,6 +272,7 @@ class ZmqServer(_Link):
     def __init__(self, endpoint: str = "tcp://127.0.0.1:0", security: Security = NO_SECURITY) -> None:
         check_fits(endpoint, security)
         check_listen(endpoint, security)
+        _check_socket_path(endpoint)
         super().__init__(zmq.ROUTER)
         with self._closing_on_error():
             if security.curve is not None:
