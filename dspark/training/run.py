@@ -38,7 +38,7 @@ from dspark.models.shapes import EMBED, target_shapes
 from dspark.startup.memory import free_memory
 from dspark.startup.speculative import shipped_drafter
 from dspark.targets.source import open_target
-from dspark.training import phrase_fitting, portable, transfer, vocabulary
+from dspark.training import phrase_fitting, portable, run_folder, transfer, vocabulary
 from dspark.training.corpus import CorpusProgress, CorpusSettings, CorpusWriter, check_prompts, read_progress
 from dspark.training.dataset import Batch, Corpus
 from dspark.training.estimate import REMEDY, Estimate, Job, duration, measured_speed
@@ -104,6 +104,7 @@ class _Run:
     """One training run. It refuses impossible options when it is created, and not after hours of writing."""
 
     def __init__(self, options: TrainOptions) -> None:
+        run_folder.check(options.output)
         self._options = options
         self._console = Console(stderr=True)
         self._source = source = open_target(options.target)
@@ -135,6 +136,7 @@ class _Run:
 
     def go_on(self) -> None:
         options = self._options
+        run_folder.mark(options.output)
         trainer = None
         steps = max(1, options.blocks // STEP_BLOCKS)
         for done in range(1, options.rounds + 1):

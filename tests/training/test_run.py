@@ -25,7 +25,7 @@ from dspark.models.engines.on_torch.loading import load_embedding, read_weights
 from dspark.random_models.tiny_pair import drafter_config, write_target
 from dspark.startup.speculative import parse, resolve
 from dspark.targets.source import open_target
-from dspark.training import phrase_fitting, run
+from dspark.training import phrase_fitting, run, run_folder
 from dspark.training.corpus import CorpusProgress, CorpusWriter, read_progress
 from dspark.training.dataset import Corpus
 from dspark.training.report import write_report
@@ -59,6 +59,31 @@ def test_a_corpus_smaller_than_one_shard_is_kept(finished: TrainOptions) -> None
     progress = read_progress(finished.output / "corpus")
     assert progress.answer_tokens >= 1500
     assert progress.shards == 1
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "checkpoint/model.safetensors",
+        "corpus/corpus.json",
+        "corpus/shard-00000.safetensors",
+        "curve.csv",
+        "report.html",
+    ],
+)
+def test_the_files_of_another_project_are_not_overwritten(target: Path, tmp_path: Path, name: str) -> None:
+    (tmp_path / name).parent.mkdir(exist_ok=True)
+    (tmp_path / name).write_text("{}")
+    with pytest.raises(UserError, match=f"would overwrite {name}"):
+        train(options_for(target, tmp_path))
+    assert files(tmp_path) == {name: b"{}"}
+
+
+@pytest.mark.parametrize("kept", [run_folder.MARKER_FILE, "corpus", "curve.csv"])
+def test_any_sign_of_an_earlier_run_lets_it_go_on(finished: TrainOptions, tmp_path: Path, kept: str) -> None:
+    for name in ("checkpoint", kept):
+        (tmp_path / name).symlink_to(finished.output / name)
+    run_folder.check(tmp_path)
 
 
 def test_the_checkpoint_is_a_drafter_for_the_target(finished: TrainOptions) -> None:

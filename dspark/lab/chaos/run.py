@@ -48,6 +48,7 @@ from dspark.lab.chaos.programs import COMPUTE, ENDURANCE, JOINED, JOINED_ENDURAN
 from dspark.lab.chaos.quiesce import leaks
 from dspark.lab.chaos.sampler import Sampler
 from dspark.lab.chaos.schedule import Planned
+from dspark.process.output_folders import refuse_to_overwrite
 from dspark.reports import plots
 from dspark.system import termination_signals
 
@@ -122,6 +123,8 @@ def run(options: Options, interrupt: Interrupt, say: Say) -> dict[str, Any]:
         options = replace(options, workers=1)
     elif options.program == JOINED_ENDURANCE:
         options = replace(options, workers=1, pair=VISION)
+    if not (options.report / HISTORY).exists():
+        refuse_to_overwrite("--report", options.report, [RESULT, PLOT])
     options.report.mkdir(parents=True, exist_ok=True)
     program = PROGRAMS[options.program](options.workers, options.seconds, options.fault_every_s, options.seed)
     for stale in (RESULT, PLOT):  # of an earlier run, they would pass for this one's

@@ -25,6 +25,7 @@ from dspark.lab.chaos.acceptance import Drafts
 from dspark.lab.chaos.catalogue import PROMPTS
 from dspark.lab.chaos.endpoint_view import Metrics
 from dspark.lab.chaos.soak_report import Sample, evaluate
+from dspark.process.output_folders import refuse_to_overwrite
 
 SAMPLES = 60
 SAMPLE_MAX_S = 60.0
@@ -144,6 +145,8 @@ class Soak:
 
 def run(plan: Plan, say: Callable[[str], None]) -> dict[str, Any]:
     """The result, which is also in the report directory. Raises UserError when the soak cannot begin."""
+    if not (plan.report / "samples.ndjson").exists():
+        refuse_to_overwrite("--report", plan.report, ["result.json"])
     try:
         soak = Soak(plan)
         soak.ask(0)

@@ -1,0 +1,18 @@
+"""A run does not overwrite another program's files in its --report folder."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from dspark.errors import UserError
+from dspark.lab.chaos import run, soak
+
+
+def test_a_result_of_the_user_s_stays(tmp_path):
+    (tmp_path / "result.json").write_text("mine")
+    options = SimpleNamespace(report=tmp_path, method="dspark", program="random")
+    with pytest.raises(UserError, match="would overwrite"):
+        run.run(options, None, print)
+    with pytest.raises(UserError, match="would overwrite"):
+        soak.run(options, print)
+    assert (tmp_path / "result.json").read_text() == "mine"
