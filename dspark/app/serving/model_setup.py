@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from dspark.app.console import say
 from dspark.app.options.settings import ModelOptions
-from dspark.app.serving import process_setup
+from dspark.app.serving import pinned_names, process_setup
 from dspark.errors import UserError
 from dspark.images.interface import ImageEncoder, NoImageEncoder
 from dspark.models.engines.engine import ModelEngine
@@ -47,6 +47,7 @@ class ResolvedModel:
         """The options that make a local worker or another rank use these sizes instead of choosing its own."""
         options = replace(
             process_setup.pin_runtime(self.requested),
+            target=pinned_names.of_target(self.pair.target.located),
             slots=self.slots,
             max_context=self.max_context,
             kv_cache_tokens=AUTO if self.kv_pool_tokens is None else self.kv_pool_tokens,

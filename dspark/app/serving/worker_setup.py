@@ -12,7 +12,7 @@ from dspark.app import interrupts
 from dspark.app.console import say
 from dspark.app.options import binding, llama_options
 from dspark.app.options.settings import Drafting, Link, ModelOptions, Remembering, WorkAhead, WorkerHttp
-from dspark.app.serving import connect_hint, link_keys, local_worker, process_setup
+from dspark.app.serving import connect_hint, link_keys, local_worker, pinned_names, process_setup
 from dspark.process import logs
 from dspark.process.device_health import check_device
 from dspark.startup.capacity import WORKER_SLOTS
@@ -64,7 +64,7 @@ def local_workers(
         remembering or Remembering(),
         without=ModelOptions.TARGET_ONLY + ModelOptions.DRAFT_ONLY,
     )
-    arguments += ["--drafter", pair.drafter.directory.as_posix(), *logs.child_arguments()]
+    arguments += ["--drafter", pinned_names.of_drafter(pair.drafter), *logs.child_arguments()]
 
     def relay(line: str) -> None:
         # The verifier reports when the drafter is ready. The worker's private address would mean nothing to a user.

@@ -1,0 +1,33 @@
+"""Names a model for a child process, so that it opens the same files as its parent.
+
+A worker or a rank may restart days later, when `dspark pull --update` has given ORG/NAME other weights. Its digests
+would then differ from its parent's, which would refuse it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from dspark.startup.speculative import ResolvedDrafter
+    from dspark.targets.source import LocatedTarget
+
+
+def of_target(located: LocatedTarget) -> str:
+    """Return the path of a model that was downloaded from the hub, and the name of any other."""
+    from dspark.targets.source import DirectorySource
+
+    if not located.files.is_whole or "snapshots" not in located.files.path.parts:
+        return located.name
+    if isinstance(located.source, DirectorySource) and located.source.lacks_tower:
+        return located.name  # a worker needs the repository's name for the digests of the shards that stay on the hub
+    return located.on_disk
+
+
+def of_drafter(drafter: ResolvedDrafter) -> str:
+    """Return the value of a worker's --drafter. An MTP head keeps its model's name, by which its file is found."""
+    from dspark.drafters.draft_model import ModelSpec
+
+    if isinstance(drafter.config, ModelSpec):
+        return of_target(drafter.config.located)
+    return drafter.directory.as_posix()
