@@ -28,7 +28,7 @@ from dspark.random_models import tiny_hybrid
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from tests.drafters.blocks.outside_drafters import rewrite
-from tests.models import tiny_qwen4
+from tests.models import llama_cpp_keys, tiny_qwen4
 from tests.models.family_cases import CASES, WRAPPERS, YARN, in_mxfp4, random_model, wrapped_model
 from tests.processes import wait_until
 
@@ -194,3 +194,7 @@ def test_the_advice_on_a_refused_checkpoint_names_the_text_generators_that_the_c
     names = re.findall(r'"(\w+)(?:ForCausalLM|ForConditionalGeneration|LMHeadModel)":', text_models)
     generates_no_text_alone = re.compile("T5|TTS|Music|YuE|Assistant|Eagle")
     assert {name for name in names if not generates_no_text_alone.search(name)} == gguf_advice.CONVERTIBLE
+
+
+def test_the_recorded_metadata_keys_are_those_of_the_sources():
+    assert llama_cpp_keys.find_keys(SOURCES) == json.loads(llama_cpp_keys.RECORD.read_text())

@@ -87,3 +87,10 @@ def test_text_that_is_no_utf8_names_its_key(tmp_path):
     container = GgufContainer(written(tmp_path, header([key(b"k", TEXT, text(b"\xff"))])))
     with pytest.raises(ModelConfigError, match=r"m\.gguf: k is not in UTF-8"):
         container.required("k")
+
+
+@pytest.mark.parametrize(("kind", "name"), [(142, "PQ2_0"), (143, "PTQ1_0"), (42, "Q2_0 with groups of 128")])
+def test_a_format_of_prismmls_fork_is_named_and_not_called_damage(tmp_path, kind, name):
+    tensors = [tensor(b"v", (128, 16), kind), tensor(offset=16 * 34)]
+    with pytest.raises(ModelConfigError, match=f"is in the format {name}, which only PrismML's fork"):
+        GgufContainer(written(tmp_path, header(tensors=tensors)))

@@ -17,8 +17,9 @@ from pathlib import Path
 import gguf
 import numpy as np
 
-from dspark.drafters.on_llama_cpp.graph import EMBEDDING, Graph
+from dspark.drafters.on_llama_cpp.graph import EMBEDDING, LM_HEAD, Graph
 from dspark.models.config import ModelConfigError
+from dspark.models.files import hadamard
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.tensor_names import OUTSIDE_LAYERS
 from dspark.targets.outline import SourceOutline, TargetOutline, is_tied
@@ -44,6 +45,8 @@ def temporary_gguf(graph: Graph, target: TargetOutline) -> Iterator[Path]:
     tensors = {name: _read_tensor(container, name) for name in container.tensors if graph.reads(name)}
     for name in graph.borrowed_tensors:
         tensors |= _read_from_target(name, target)
+    if container.optional(f"{hadamard.PREFIX}tied_output", False):
+        tensors[LM_HEAD] = tensors[EMBEDDING]  # see `_add_rotation`
     folder = Path(os.path.expanduser(os.environ.get("XDG_CACHE_HOME") or "~/.cache"), "dspark", "llama.cpp")
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -86,6 +89,25 @@ def _read_from_target(name: str, target: TargetOutline) -> dict[str, Tensor]:
     return tensors
 
 
+def _add_rotation(writer: gguf.GGUFWriter, container: GgufContainer, tensors: dict[str, Tensor]) -> None:
+    """Add the keys of the Hadamard rotation, if any of these tensors has it.
+
+    llama.cpp refuses a list of rotated matrices that is empty or names a missing one. An MTP head's own matrices may
+    all be unrotated, so a tied LM head is listed as a matrix of its own.
+    """
+    keys = container.under(hadamard.PREFIX)
+    rotated_names = [name for name in keys.get("weight_names", ()) if name in tensors]
+    if keys.pop("tied_output", False):
+        rotated_names.append(LM_HEAD)
+        keys["version"] = 1  # version 2 is that with a tied LM head
+    if not rotated_names:
+        return
+    for name, value in (keys | {"weight_names": rotated_names}).items():
+        if value != []:  # the library cannot write an empty list
+            key = hadamard.PREFIX + name
+            writer.add_key_value(key, value, *container.types_of(key))
+
+
 def _write(path: Path, graph: Graph, tensors: dict[str, Tensor]) -> None:
     """Write the GGUF, without a tokenizer and without the per-layer embeddings that only the target reads."""
     container = graph.file.container
@@ -94,6 +116,7 @@ def _write(path: Path, graph: Graph, tensors: dict[str, Tensor]) -> None:
         for key in container.keys_under(prefix):
             if not key.removeprefix(prefix).startswith(("ple.", "vocab_size")):
                 writer.add_key_value(key, container.required(key), *container.types_of(key))
+        _add_rotation(writer, container, tensors)
         writer.add_vocab_size(graph.vocab_size)
         writer.add_tokenizer_model("none")
         for name, (kind, shape, data) in tensors.items():

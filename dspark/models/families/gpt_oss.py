@@ -44,6 +44,6 @@ FAMILY = Family(
     inputs_first=True,
     gguf_architectures=("gpt-oss",),
     gguf_renamed={"attn_sinks": "self_attn.sinks", "post_attention_norm": "post_attention_layernorm"},
-    gguf_fields=GGUF_EXPERTS,
+    gguf_fields=GGUF_EXPERTS | {"expert_feed_forward_length": "intermediate_size"},
     gguf_implied=lambda raw: {"truncate": False},  # as it was trained; the first GGUFs do not say so
 )

@@ -11,6 +11,7 @@ import numpy as np
 from dspark.models import rotary
 from dspark.models.config import DecoderConfig, ModelConfigError, fields_of, number
 from dspark.models.families.family import Family, Fields
+from dspark.models.files import gguf_keys
 
 _FREQUENCIES = "rope_freqs.weight"
 _SHORT = "rope_factors_short.weight"
@@ -35,7 +36,6 @@ _OPTIONAL = {
     "final_logit_softcapping": "final_logit_softcapping",
 }
 _BY_LAYER = ("feed_forward_length", "expert_feed_forward_length", "attention.head_count", "attention.head_count_kv")
-_REFUSED = ("attention.temperature_scale",)
 _SCALING = {
     "type": "rope_type",
     "factor": "factor",
@@ -62,6 +62,8 @@ def read(family: Family, prefix: str, metadata: Fields, tensors: Mapping[str, gg
     head_dim = metadata.get("attention.key_length") or raw["hidden_size"] // raw["num_attention_heads"]
     if family.mtp:  # the head's layers count among the blocks
         raw["num_hidden_layers"] -= metadata.get("nextn_predict_layers", 0)
+    elif metadata.get("nextn_predict_layers"):
+        raise ModelConfigError(f"{prefix}nextn_predict_layers is not supported in this architecture")
     rotated = metadata.get("rope.dimension_count", head_dim)
     if family.partial_rotation:
         raw["partial_rotary_factor"] = 1 if rotated == head_dim else (rotated + 0.5) / head_dim  # it is rounded down
@@ -75,8 +77,11 @@ def read(family: Family, prefix: str, metadata: Fields, tensors: Mapping[str, gg
         "rope_scaling": _scaling(metadata, prefix),
     }
     if _SHORT in tensors:
+        if raw["rope_scaling"].get("rope_type") == "linear":
+            raise ModelConfigError(f"{prefix}rope.scaling.factor is not supported beside the tensor {_SHORT}")
         raw["rope_scaling"] = {"rope_type": "longrope", "short_factor": tensors[_SHORT].data, "attention_factor": 1}
     config = family.read({**raw, **(family.gguf_implied({**raw, "tensors": tensors}) if family.gguf_implied else {})})
+    gguf_keys.check(prefix, metadata, config)
     if _FREQUENCIES in tensors:
         config = rotary.scaled(config, tensors[_FREQUENCIES].data)
     amplitude = number(float, f"{prefix}rope.scaling.attn_factor", metadata.get("rope.scaling.attn_factor", 1))
@@ -92,8 +97,6 @@ def _check_supported(prefix: str, metadata: Fields, tensors: Mapping[str, gguf.R
         raise ModelConfigError("the GGUF lacks the matrix token_embd.weight: fetch it again")
     if not metadata.get("attention.causal", True):
         raise ModelConfigError(f"{prefix}attention.causal false is not supported: use a model that generates text")
-    for key in filter(metadata.get, _REFUSED):
-        raise ModelConfigError(f"{prefix}{key} is not supported: use a model without it")
 
 
 def _alike(value: object) -> bool:

@@ -44,6 +44,12 @@ _WORDS = {
     _Type.FLOAT64: "float",
     _Type.BOOL: "bool",
 }
+_FORK_FORMATS = {142: "PQ2_0", 143: "PTQ1_0"}
+"""The formats that only PrismML's fork of llama.cpp reads. It also had a Q2_0 with 128 weights in 34 bytes."""
+
+
+class _ForkFormatError(ValueError):
+    """The file is intact, but in a format of PrismML's fork. The message is the format's name."""
 
 
 class _CutOffError(ValueError):
@@ -110,6 +116,7 @@ class _Reader(gguf.GGUFReader):
 
     def _build_tensors(self, start_offs: int, fields: list[gguf.ReaderField]) -> None:
         self._end = len(self.data)
+        _refuse_fork_formats(fields)
         spans = []
         for field in fields:
             *_, dimensions, (kind,), (offset,) = field.parts
@@ -142,6 +149,20 @@ class _Reader(gguf.GGUFReader):
         if int(offset) + int(count) * np.dtype(dtype).itemsize > self._end:
             raise _CutOffError("its header is cut off")
         return np.frombuffer(self.data, dtype, int(count), int(offset))
+
+
+def _refuse_fork_formats(fields: list[gguf.ReaderField]) -> None:
+    """Raise _ForkFormatError if one of these tensors is in such a format, which would otherwise look like damage."""
+    offsets = {int(field.parts[-1][0]) for field in fields}
+    for field in fields:
+        *_, dimensions, (kind,), (offset,) = field.parts
+        if int(kind) in _FORK_FORMATS:
+            raise _ForkFormatError(_FORK_FORMATS[int(kind)])
+        # Both kinds of Q2_0 have one number, so only the start of the next tensor tells them apart.
+        if kind == NewerFormat.Q2_0 and len(dimensions) == 2:
+            legacy_bytes = math.prod(dimensions.tolist()) // 128 * 34
+            if legacy_bytes and int(offset) + legacy_bytes in offsets:
+                raise _ForkFormatError("Q2_0 with groups of 128")
 
 
 def _end_of_strings(data: memoryview, begin: int, count: int) -> int:
@@ -179,6 +200,11 @@ def _read(path: Path) -> _Reader:
         return _Reader(path)
     except OSError as error:
         raise ModelConfigError(f"{path} cannot be read ({error.strerror}): check its path and permissions") from None
+    except _ForkFormatError as error:
+        raise ModelConfigError(
+            f"{path} is in the format {error}, which only PrismML's fork of llama.cpp reads: take this model's file "
+            "with groups of 64, whose name has Q2_g64, or else Q2_0"
+        ) from None
     except ValueError as error:
         raise ModelConfigError(f"{path} is no GGUF file that can be read ({error}): fetch it again") from None
 

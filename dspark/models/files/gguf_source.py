@@ -15,7 +15,7 @@ import numpy as np
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, add_path_to_errors, fields_of
 from dspark.models.families.family import Family
-from dspark.models.files import gguf_config, ngram_table
+from dspark.models.files import gguf_config, hadamard, ngram_table
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.models.files.tensor_names import OUTSIDE_LAYERS, Part, gguf_parts
@@ -75,12 +75,15 @@ class GgufFile:
             return self.sizes().hidden_size * (int(streams) if self._architecture in ("deepseek4", "qwen4exp") else 1)
 
     def outside_layers(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
-        """Embedding, last norm and head of any architecture, under Llama's names."""
+        """Yield the embedding, final norm and LM head of any architecture, unrotated and under Llama's names."""
         for gguf_name, name in OUTSIDE_LAYERS.items():
             if gguf_name in self.container.tensors and (only is None or name in only):
-                yield name, self.with_factors(gguf_name, self.container.stored(gguf_name))
+                tensor = self.with_factors(gguf_name, self.container.stored(gguf_name))
+                yield name, hadamard.unrotate(self.container, gguf_name, tensor)
 
     def config(self) -> DecoderConfig:
+        if hadamard.is_rotated(self.container):
+            raise ModelConfigError(f"{hadamard.PREFIX}* is not supported: only llama.cpp computes rotated weights")
         prefix = f"{self._architecture}."
         config = gguf_config.read(self.family, prefix, self.container.under(prefix), self.container.tensors)
         # Further tensors change the arithmetic: a model without them is another model.
