@@ -173,7 +173,9 @@ class Plan:
         if self.gpu_layers:
             parts.append(str(self.gpu_layers))
         if self.has_int8_kv_cache:
-            parts.append("the KV cache has 8 bits to save memory (--kv-cache-dtype f16 keeps 16)")
+            parts.append(
+                "the KV cache has 8 bits to save memory, at some cost in quality (--kv-cache-dtype f16 keeps 16)"
+            )
         if self.prefix_cache_gib:
             parts.append(f"prefix cache: up to {self.prefix_cache_gib:g} GiB of RAM")
         return "; ".join(parts)

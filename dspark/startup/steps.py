@@ -13,6 +13,7 @@ from functools import cache, partial
 from dspark.drafters.draft_window import max_cached_taps, max_running_taps
 from dspark.drafters.mtp import companion
 from dspark.models.config import ModelConfigError
+from dspark.models.description import Description
 from dspark.models.engines import register
 from dspark.models.engines.device import RPC
 from dspark.models.engines.engine import PACKED, ModelEngine, Options
@@ -84,14 +85,17 @@ def fit(
     """
     if free is None:
         admit(pair.target, device_count)
-    description = pair.engine.description
-    caches_prefixes = request.enable_prefix_caching and description.copies_prefixes
-    has_ram_tier = caches_prefixes and (description.saves_prefixes or description.saves_states)
-    if not has_ram_tier:
-        request = replace(request, prefix_cache_gib=0.0)
+    request = _adapt_request(request, pair.engine.description)
+    caches_prefixes = request.enable_prefix_caching and pair.engine.description.copies_prefixes
 
     target = pair.engine.footprint()
-    workers = [pair.drafter.config.footprint(worker_options)] * worker_count if pair.drafter and worker_count else []
+    try:
+        workers = (
+            [pair.drafter.config.footprint(worker_options)] * worker_count if pair.drafter and worker_count else []
+        )
+    except ModelConfigError as error:  # no engine takes the drafter with these options
+        pair = _replace_failed_drafter(pair, error, say)
+        workers = []
     drafter_cost = _drafter_cost(pair, target, workers, device_count, caches_prefixes, has_remote_workers)
     if free is None:
         free = memory.memory_for([target, *workers], pair.engine.options.device, device_count)
@@ -122,6 +126,17 @@ def fit(
     return pair, plan
 
 
+def _adapt_request(request: MemoryRequest, description: Description) -> MemoryRequest:
+    """Rule out a RAM tier that the model cannot use, and an 8-bit KV cache that would harm it."""
+    caches_prefixes = request.enable_prefix_caching and description.copies_prefixes
+    has_ram_tier = caches_prefixes and (description.saves_prefixes or description.saves_states)
+    if not has_ram_tier:
+        request = replace(request, prefix_cache_gib=0.0)
+    if description.has_key_bias:
+        request = replace(request, allows_int8_kv_cache=False)
+    return request
+
+
 def _list_warnings(pair: Pair, plan: Plan, request: MemoryRequest, free: Memory) -> Iterator[str]:
     description = pair.engine.description
     caches_prefixes = request.enable_prefix_caching and description.copies_prefixes
@@ -133,6 +148,11 @@ def _list_warnings(pair: Pair, plan: Plan, request: MemoryRequest, free: Memory)
         yield _explain_uncached_chat(plan, request)
     if _has_experts_before_layers(plan, pair.engine.footprint()):
         yield "whole layers stay in RAM while experts take VRAM, which is slow: give a larger --n-cpu-moe"
+    if description.has_key_bias and pair.engine.options.kv_cache_dtype == "int8":
+        yield (
+            "--kv-cache-dtype int8 can make this model's answers clearly worse, because its keys have biases: "
+            "leave it out unless you have checked the quality"
+        )
 
 
 def _explain_lack_of_memory(pair: Pair, free: Memory) -> str:

@@ -75,9 +75,34 @@ def test_a_row_has_the_same_bits_with_any_drafts_chunks_and_threads(cache_format
 def test_products_of_integers_are_close_to_those_of_floats(instructions):
     stored = dict(source_of(CONFIG).stored())
     wanted = prefilled(stored, kv_bytes=4, instructions=instructions)
+    in_fp16 = prefilled(stored, instructions=instructions)
     for cache_format, tolerance in TOLERANCES.items():
         found = prefilled(stored, **CACHE_FORMATS[cache_format], instructions=instructions)
         assert 0 < (found - wanted).std() < tolerance * wanted.std()
+        assert not np.array_equal(found, in_fp16), "fp16 is within the tolerance too, and must not stand in"
+
+
+def test_outlier_channels_of_the_keys_spoil_only_the_8_bit_cache(instructions):
+    """Four channels, which no query reads, are a hundred times as large as the others, as with Qwen2.5's key biases."""
+    outliers = [30, 31, 62, 63]
+
+    def scale_outliers(rows, factor):
+        heads = rows.reshape(-1, ONE_LAYER.head_dim, ONE_LAYER.hidden_size).copy()
+        heads[:, outliers] *= factor
+        return heads.reshape(rows.shape)
+
+    stored = with_projections(
+        ONE_LAYER, q=lambda rows: scale_outliers(rows, 0), k=lambda rows: scale_outliers(rows, 100)
+    )
+    wanted = last_logits(stored, TOKENS[:20], kv_bytes=4, instructions=instructions)
+    errors = {
+        name: (last_logits(stored, TOKENS[:20], **options, instructions=instructions) - wanted).std() / wanted.std()
+        for name, options in CACHE_FORMATS.items()
+    }
+    assert errors["int16"] < 0.01
+    assert errors["int8"] > TOLERANCES["int8"], (
+        "the planner avoids this cache for key biases, which may now be needless"
+    )
 
 
 @pytest.mark.parametrize("cache_format", TOLERANCES)
