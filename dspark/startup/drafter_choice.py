@@ -29,6 +29,7 @@ from dspark.drafters.on_llama_cpp import finding
 from dspark.drafters.on_llama_cpp import kind as on_llama_cpp
 from dspark.drafters.on_llama_cpp.kind import GraphSpec
 from dspark.hub import hub
+from dspark.models import families
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
 from dspark.models.engines.engine import ModelEngine
@@ -43,11 +44,15 @@ from dspark.startup.speculative import (
     model_fingerprint,
 )
 from dspark.targets.identity import tokenizer_hash
-from dspark.targets.outline import TargetOutline, open_outline
+from dspark.targets.outline import SourceOutline, TargetOutline, architecture_of, open_outline
 
 _DRAFTER_OPTION = "--drafter ORG/NAME (or --num-speculative-tokens 0 for none)"
 _TARGET_TOO_SMALL = "it is too small to gain from a draft model (that takes about 1.7B parameters)"
 _DRAFTS_COME_FROM = "speculative decoding: drafts come from"
+_MISSING_HEAD_HINT = (
+    "this GGUF lacks the MTP head, which is the best drafter of such a Qwen: for faster answers take a GGUF that has "
+    "it, such as those in Unsloth's repositories NAME-MTP-GGUF, or name the original model with --drafter mtp:ORG/NAME"
+)
 
 
 class DraftModelUnavailableError(NoDrafterError):
@@ -224,6 +229,8 @@ def _find_mtp_head(
     try:
         head = mtp.inside(target_name, target, revision)
     except NoHeadError:
+        if isinstance(target, SourceOutline) and target.gguf and families.has_mtp(architecture_of(target)):
+            say(_MISSING_HEAD_HINT)
         return None
     except ModelConfigError as error:
         say(f"warning: the target's MTP head is not used, because {error}")

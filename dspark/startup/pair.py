@@ -10,9 +10,11 @@ from dspark.drafters.mtp.kind import MtpSpec
 from dspark.drafters.mtp.stored import NoHeadError
 from dspark.drafters.on_llama_cpp import kind as on_llama_cpp
 from dspark.drafters.on_llama_cpp.kind import GraphSpec
+from dspark.drafters.register import kind_of
 from dspark.images.interface import NoImageEncoder
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.engine import LLAMA, ModelEngine
+from dspark.models.files import hadamard
 from dspark.models.segments import FINAL_NORM
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.startup import drafter_choice
@@ -113,6 +115,12 @@ def find_pair(
         outline=target.outline,
         target_engine=engine if may_share_process else None,
     )
+    is_named = chosen == requested
+    if chosen.model and spec is None and not is_named and not has_workers:
+        try:
+            spec = kind_of(chosen.model).read(chosen.model, engine.description)
+        except ModelConfigError as error:  # such as a shipped drafter, for a fine-tune with further tokens
+            return Pair(target, chosen, None).with_prompt_lookup(str(error), say)
     try:
         drafter = read_drafter(chosen, name, engine.description, outline=target.outline, spec=spec)
     except NoDrafterError as error:
@@ -124,16 +132,35 @@ def find_pair(
         return Pair(target, chosen, None)
 
     drafter = replace(drafter, depth=min(drafter.depth, max_depth))
-    pair = Pair(target, chosen, drafter, is_named=chosen == requested, local_workers=local_workers)
+    pair = Pair(target, chosen, drafter, is_named=is_named, local_workers=local_workers)
+    return _adapt_to_target(pair, say, has_workers=bool(has_workers))
+
+
+def _adapt_to_target(pair: Pair, say: Callable[[str], None], *, has_workers: bool) -> Pair:
+    """Place the pair's drafter, or replace it if the target does not give what it reads. Raises ModelConfigError."""
+    drafter = pair.drafter
+    assert drafter is not None
+    engine = pair.engine
+    if _borrows_rotated_matrices(drafter.config, pair.outline):
+        reason = f"llama.cpp does not apply the target's Hadamard rotation for the drafter {drafter.directory}"
+        if not pair.is_named:
+            return pair.with_prompt_lookup(reason, say)
+        say(f"warning: hardly any draft will be accepted, because {reason}: use an MTP head or a draft model")
     missing = _missing_taps(drafter.config, engine)
     if not missing:
-        placed = _place_drafter(drafter.config, engine, local_workers, say)
+        placed = _place_drafter(drafter.config, engine, pair.local_workers, say)
         return replace(pair, drafter=replace(drafter, config=placed))
     needed = "the hidden state after the final norm" if FINAL_NORM in missing else f"layers {missing}"
     reason = f"the drafter {drafter.directory} reads {needed}, of which the engine {engine.name} gives no taps"
     if has_workers or pair.is_named:
         raise ModelConfigError(f'{reason}: name a draft model instead, or use {{"method": "{SUFFIX}"}}')
     return pair.with_prompt_lookup(reason, say)
+
+
+def _borrows_rotated_matrices(spec: DrafterSpec, target: SourceOutline) -> bool:
+    """Return whether llama.cpp would run the drafter with the embedding or LM head of a rotated target."""
+    is_rotated = target.gguf is not None and hadamard.is_rotated(target.gguf.container)
+    return is_rotated and isinstance(spec, GraphSpec) and bool(spec.graph.borrowed_tensors)
 
 
 def _missing_taps(spec: DrafterSpec, engine: ModelEngine) -> list[int]:

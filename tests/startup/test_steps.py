@@ -99,6 +99,23 @@ def test_prompt_lookup_replaces_a_chosen_drafter_whose_download_fails(hub, sibli
         steps.download(named, print)
 
 
+def test_prompt_lookup_replaces_a_chosen_drafter_that_no_engine_takes(hub, sibling, monkeypatch):
+    def refuse(*_):
+        raise ModelConfigError("no engine takes it")
+
+    monkeypatch.setattr("dspark.drafters.draft_model.ModelSpec.engine", refuse)
+    assert fitted().speculative.is_prompt_lookup
+    with pytest.raises(ModelConfigError, match="no engine takes it"):
+        fitted(json.dumps({"model": "org/Small"}))
+
+
+def test_prompt_lookup_replaces_a_shipped_drafter_that_does_not_fit_the_target(hub, monkeypatch, capsys):
+    """A fine-tune can have the final norm by which its base model is recognised, and yet a larger vocabulary."""
+    monkeypatch.setattr(drafter_choice, "model_fingerprint", lambda _: next(iter(drafter_choice.SHIPPED)))
+    assert fitted().speculative.is_prompt_lookup
+    assert "warning: drafts come from prompt lookup instead" in capsys.readouterr().out
+
+
 def test_a_drafter_without_room_is_left_to_other_machines_if_there_are_any(hub, sibling):
     def with_memory(pair, size, **more):
         options = process_setup.draft_engine_options(MACHINE)

@@ -50,6 +50,10 @@ class WorkerStartError(UserError):
     """The worker exited or timed out before it was ready. The message quotes its last output."""
 
 
+class WorkerSlowError(WorkerStartError):
+    """The worker is not ready yet, but its process is alive."""
+
+
 def free_port() -> int:
     """Return a loopback port that was free a moment ago."""
     with socket.socket() as probe:
@@ -153,6 +157,7 @@ class LocalWorker:
         self._stopping = threading.Event()
         self._ready = threading.Event()
         self._was_ever_ready = False
+        self._is_overdue = False
         self.was_ready_since_start = False
         self._last_lines: list[str] = []
         self._port = None if scheme == "plain+ipc" else ReservedPort()
@@ -192,7 +197,8 @@ class LocalWorker:
             if self._final_exit_code() is not None:
                 raise self._start_error("ended at start")
             if time.monotonic() > deadline:
-                raise self._start_error(f"was not ready after {timeout_s:.0f} s")
+                self._is_overdue = True
+                raise WorkerSlowError(str(self._start_error(f"was not ready after {timeout_s:.0f} s")))
 
     def is_ready(self) -> bool:
         """Return whether the child listens, without waiting. Raise WorkerStartError once it has exited for good."""
@@ -292,7 +298,11 @@ class LocalWorker:
             assert process is not None
             started = time.monotonic()
             exit_code = process.wait()
-            if stopping.is_set() or not self._should_restart():
+            if stopping.is_set():
+                return
+            if not self._should_restart():
+                if self._is_overdue:  # nobody waits for it any more, so nobody else would report this
+                    self._log(f"[{self._name}] ended with code {exit_code}, and is not started again")
                 return
             was_stable = time.monotonic() - started > STABLE_AFTER_S
             backoff_s = RESTART_FIRST_S if was_stable else min(RESTART_MAX_S, backoff_s * 2)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -11,7 +12,13 @@ from typing import TYPE_CHECKING
 from dspark.app.console import say
 from dspark.app.options.settings import Decoding, Drafting, Link, Remembering, Sampler
 from dspark.app.serving import endpoints, worker_setup
-from dspark.app.serving.local_worker import LocalWorker, LocalWorkers, WorkerStartError
+from dspark.app.serving.local_worker import (
+    START_TIMEOUT_S,
+    LocalWorker,
+    LocalWorkers,
+    WorkerSlowError,
+    WorkerStartError,
+)
 from dspark.app.serving.model_setup import ResolvedModel
 from dspark.process.device_health import check_device
 from dspark.process.packages import NEEDS_TORCH
@@ -82,18 +89,22 @@ class Verifier:
             group=group,
         )
         spark = load_spark(self.model.pair, settings)
+        deadline_s = time.monotonic() + START_TIMEOUT_S
         while self._starting_workers:
-            self._await_worker(self._starting_workers.pop())
+            self._await_worker(self._starting_workers.pop(), deadline_s)
         return spark
 
-    def _await_worker(self, worker: LocalWorker) -> None:
+    def _await_worker(self, worker: LocalWorker, deadline_s: float) -> None:
         """Wait until a local worker is ready. Its failure ends the start only if an option of the user has caused it.
 
         Such options are a named drafter, and a `--dtype` that needs torch, which `make serve` installs after the error.
+        A worker that is still loading at the deadline has not failed: its link comes up once it listens.
         """
         assert self._local_workers is not None
         try:
-            worker.wait_ready()
+            worker.wait_ready(deadline_s - time.monotonic())
+        except WorkerSlowError:
+            say(f"warning: the drafter is still loading after {START_TIMEOUT_S:.0f} s: it will draft once it is ready")
         except WorkerStartError as error:
             dtype_needs_torch = self.model.requested.dtype != "auto" and NEEDS_TORCH in str(error)
             if self.model.pair.is_named or dtype_needs_torch:
@@ -104,7 +115,7 @@ class Verifier:
     def serve(self, spark: Spark, endpoint: endpoints.Endpoint) -> None:
         """Answer requests until a signal arrives or the engine fails."""
         self.has_served = True
-        if self._local_workers and not self._local_workers.endpoints:
+        if self._local_workers and not self._local_workers.is_ready:
             endpoint = replace(endpoint, waits_for_worker=False)
         endpoints.serve_endpoint(spark, endpoint, self._sampling_defaults, self.options.security.tls)
 

@@ -52,7 +52,8 @@ def local_workers(
         yield []
         return
 
-    _check_loadable(pair.drafter, options)
+    if pair.is_named:  # the worker of any other drafter may fail, which costs only a warning
+        _check_loadable(pair.drafter, options)
     drafting = drafting_for(pair, drafting or Drafting())
     # This machine idles while other machines compute their layers, so the drafter can use that time for free.
     has_remote_layers = bool(options.rpc)

@@ -75,6 +75,12 @@ def test_a_launcher_finds_it_on_a_host(dense):
     assert "runs on one rank" in inspection._drafters(wanted | {"ranks": 2})["drafter"]["error"]
 
 
+def test_a_gguf_without_its_head_gets_a_hint(dense, tmp_path):
+    hint = "this GGUF lacks the MTP head"
+    assert hint in chosen(write_gguf(dense, tmp_path / "headless.gguf", keep=WITHOUT_HEAD))[1]
+    assert hint not in chosen(write_gguf(dense, tmp_path / "whole.gguf"))[1]
+
+
 def test_a_fine_tune_without_a_head_gets_copies_or_the_originals(dense, tmp_path):
     tuned = tiny_hybrid.write(tmp_path / "tuned", mtp=False, seed=1)
     assert chosen(tuned)[0] is None

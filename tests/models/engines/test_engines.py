@@ -124,7 +124,7 @@ def test_start_up_opens_target_and_drafter_once(monkeypatch, sibling_pair, role,
     monkeypatch.setattr(outline, "find_files", lambda *_: pytest.fail("the target was opened as an outline"))
     monkeypatch.setattr(endpoints, "serve_endpoint", end)
     for name in ("start", "wait_ready"):
-        monkeypatch.setattr(local_worker.LocalWorker, name, lambda self: None)
+        monkeypatch.setattr(local_worker.LocalWorker, name, lambda *_: None)
     monkeypatch.setattr(local_worker, "stop_all", contextlib.nullcontext)
     names = ["embedded"] if drafter in ("shipped", "method") else [str(sibling_pair.target), str(sibling_pair.drafter)]
     config = json.dumps({"draft model": {"model": names[-1]}, "method": {"method": "dspark"}}.get(drafter, {}))

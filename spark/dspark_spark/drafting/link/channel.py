@@ -19,7 +19,7 @@ from dspark_spark.drafting.link.guard import Reopening
 from dspark_spark.drafting.link.journal import Journal
 from dspark_spark.drafting.link.records import LinkCounts, LinkHealth
 
-LOCAL_DRAFTER_ENDED = "nobody listens there: the local drafter has ended, and the server's log says why"
+LOCAL_DRAFTER_ENDED = "nobody listens there: the local drafter has ended or is still loading, as the log says"
 """The transport's own advice is to start the worker or to check the firewall, but the server has started this one."""
 
 BULK_BYTES = 2 << 20
