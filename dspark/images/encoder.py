@@ -116,6 +116,8 @@ class MtmdEncoder:
             raise EncoderError(f"the image encoder's file cannot be read ({error.strerror})") from None
         build = library.PINNED + user_build.identify()
         facts = [weights, build, settings.max_tokens, settings.on_gpu, settings.flash_attention]
+        if settings.min_tokens:  # without it, stored prefixes keep the digests of earlier releases
+            facts.append(settings.min_tokens)
         return hashlib.sha256(json.dumps(facts).encode()).digest()
 
     def _lay_out(self, file: bytes) -> Pieces:

@@ -15,6 +15,8 @@ class TowerSettings:
     threads: int = 1
     on_gpu: bool = False
     flash_attention: str = "auto"
+    min_tokens: int | None = None
+    """The tokens to which an encoder with a variable resolution scales an image up, or None for its default."""
     max_tokens: int | None = None
     """The tokens to which an encoder with a variable resolution scales an image down, or None for its default."""
     max_tile_tokens: int | None = None

@@ -15,7 +15,7 @@ from dspark.images.child_process import Handler, Reply, serve
 from dspark.images.interface import EncoderError, ImageError
 from dspark.images.settings import TowerSettings
 from dspark.models.config import ModelConfigError
-from dspark.models.engines.llama_cpp.library.mtmd import TokenizedImage, VisionTower
+from dspark.models.engines.llama_cpp.library.mtmd import CROSSED_LIMITS, TokenizedImage, VisionTower
 
 _TRIAL_SIZE = (1024, 768)
 """The size of an image that is laid out after loading. It is large enough to be cut into several tiles."""
@@ -77,9 +77,15 @@ def _load_tower(settings: TowerSettings) -> VisionTower:
             threads=settings.threads,
             on_gpu=settings.on_gpu,
             flash_attention=settings.flash_attention,
+            min_tokens=settings.min_tokens,
             max_tokens=settings.max_tokens,
         )
-    except ModelConfigError:
+    except ModelConfigError as error:
+        # Only the library knows the encoder's own limits. The one that contradicts a given limit has to give way.
+        if CROSSED_LIMITS in str(error) and settings.max_tokens and not settings.min_tokens:
+            return _load_tower(replace(settings, min_tokens=1))
+        if CROSSED_LIMITS in str(error) and settings.min_tokens and not settings.max_tokens:
+            return _load_tower(replace(settings, max_tokens=settings.min_tokens))
         if not settings.on_gpu:
             raise
         return _load_tower(replace(settings, on_gpu=False))  # another program may have taken the planned VRAM

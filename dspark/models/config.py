@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -359,6 +360,11 @@ class DecoderConfig:
     hyper_connections: HyperConnections | None = None
     ngrams: Ngrams | None = None
     indexer: Indexer | None = None
+    ring_spare_tokens: int = dataclasses.field(default=RING_SPARE_TOKENS, repr=False)
+    """The positions that a ring buffer holds beyond its window, and so the longest image span of one pass.
+
+    It changes no arithmetic, and is therefore left out of the `repr` by which ranks compare their models.
+    """
 
     @property
     def residual_width(self) -> int:
@@ -408,7 +414,7 @@ class DecoderConfig:
     def ring_window(self, positions: int) -> int:
         """Return the window of the packed engine's ring buffers for slots of this length, or 0 if it uses none."""
         window = max(self.windows, default=0)
-        return window if positions > window + RING_SPARE_TOKENS and not self.delta_net else 0
+        return window if positions > window + self.ring_spare_tokens and not self.delta_net else 0
 
     def kv_layers(self, rings: bool = False, *, in_rings: bool = False) -> list[LayerSizes]:
         """Return the layers that compute keys and values.

@@ -17,7 +17,7 @@ FINAL_NORM = 0xFFFF
 PANEL = 32
 """The maximum number of positions that an engine saves as one unit."""
 MAX_WHOLE_SPAN_TOKENS = RING_SPARE_TOKENS
-"""The longest image span that an engine computes in one pass."""
+"""The longest image span that an engine computes in one pass, unless its options ask for more."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -130,7 +130,7 @@ class Description(TargetSizes):
         if recurrent:
             rollback = MAX_REPLAY_TOKENS
         elif window:
-            rollback = RING_SPARE_TOKENS
+            rollback = config.ring_spare_tokens
         return cls(
             config.hidden_size,
             config.vocab_size,
@@ -139,7 +139,7 @@ class Description(TargetSizes):
             max_context=config.max_context,
             even_passes=config.experts is None,
             position_bytes=kv_bytes + config.index_bytes_per_token(number_bytes),
-            slot_bytes=state_bytes + (padded_window + RING_SPARE_TOKENS) * ring_position_bytes,
+            slot_bytes=state_bytes + (padded_window + config.ring_spare_tokens) * ring_position_bytes,
             saved_state_bytes=state_bytes + (padded_window + PANEL) * ring_position_bytes,
             cache_grows=compiled,
             has_kv_pool=compiled,
@@ -155,5 +155,5 @@ class Description(TargetSizes):
             cuts_anywhere=compiled,
             takes_images=compiled,
             needs_whole_image_spans=config.image_attention != "causal",
-            max_image_span_tokens=None if config.image_attention == "causal" else MAX_WHOLE_SPAN_TOKENS,
+            max_image_span_tokens=None if config.image_attention == "causal" else config.ring_spare_tokens,
         )

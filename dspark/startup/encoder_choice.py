@@ -21,7 +21,9 @@ from dspark.models.engines.device import RPC
 from dspark.models.engines.engine import LLAMA, ModelEngine
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.llama_cpp import llama_install
+from dspark.startup import image_limits
 from dspark.startup.described_target import DescribedTarget
+from dspark.startup.image_limits import TokenLimits
 from dspark.startup.layout import NOTHING_RESERVED
 from dspark.startup.memory_use import GIB, MARGIN_BYTES, Memory
 from dspark.startup.plan import ESSENTIAL_CONTEXT_TOKENS, Plan
@@ -39,7 +41,13 @@ class ImageRequest:
 
     mmproj: Path | None = None
     no_mmproj: bool = False
+    mmproj_offload: bool | None = None
+    image_min_tokens: int | None = None
     image_max_tokens: int | None = None
+
+    @property
+    def token_limits(self) -> TokenLimits:
+        return TokenLimits(self.image_min_tokens, self.image_max_tokens)
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,20 +116,27 @@ def place(
 ) -> tuple[EncoderChoice, Plan]:
     """Put the encoder on a GPU, or else on the host, if the target loses nothing essential by that.
 
-    `plan_with` plans the memory with the given amount set aside. A named encoder stays on the host at any cost.
+    `plan_with` plans the memory with the given amount set aside. A named encoder stays on the host at any cost. With
+    `--mmproj-offload`, the target makes room on the GPU.
     """
     text_plan = plan_with(NOTHING_RESERVED)
     if isinstance(choice, NoImageEncoder):
         return choice, text_plan
     tower_bytes = choice.file.size_bytes + COMPUTE_BYTES
     gpus = target.offload.gpus if target.offload else ()
-    if gpus and all(gpu.backend != RPC for gpu in gpus) and text_plan.gpu_layers and text_plan.gpu_layers.offloaded:
+    offloaded_layers = text_plan.gpu_layers.offloaded if text_plan.gpu_layers else 0
+    uses_local_gpus = offloaded_layers > 0 and all(gpu.backend != RPC for gpu in gpus)
+    wants_gpu = choice.request.mmproj_offload
+    if uses_local_gpus and wants_gpu is not False:
         # Layers are spread over all GPUs before the encoder loads, so each of them has to leave this much free.
         gpu_bytes = len(gpus) * (tower_bytes + MARGIN_BYTES / 2)
         shared_bytes = tower_bytes if any(gpu.shares_memory for gpu in gpus) else 0
         plan = plan_with(Memory(HOST_BYTES + shared_bytes, gpu_bytes))
-        if _keeps_essentials(plan, text_plan):
+        if wants_gpu or _keeps_essentials(plan, text_plan):
             return replace(choice, on_gpu=True), plan
+        say("the image encoder gets no VRAM, since the model needs it: --mmproj-offload makes room, for faster images")
+    elif wants_gpu:
+        say("warning: --mmproj-offload has no effect, because llama.cpp does not run the model on local GPUs alone")
     plan = plan_with(Memory(HOST_BYTES + tower_bytes))
     if choice.is_named or _keeps_essentials(plan, text_plan):
         return choice, plan
@@ -166,9 +181,22 @@ def open_encoder(choice: EncoderChoice, engine: ModelEngine, say: Callable[[str]
         except EncoderError as error:
             encoder.close()
             raise ModelConfigError(f"--mmproj {choice.file.path}: {error}: name this model's mmproj file") from None
-    limit = f", with up to {settings.max_tokens:,} tokens for each" if settings.max_tokens else ""
+    _warn_of_lowered_limits(choice.request, settings, say)
+    limit = f", with up to {settings.max_tokens:,} tokens for each (--image-max-tokens)" if settings.max_tokens else ""
     say(f"images: encoded by {choice.file.path.name} on the {'GPU' if choice.on_gpu else 'CPU'}{limit}")
     return encoder
+
+
+def _warn_of_lowered_limits(request: ImageRequest, settings: TowerSettings, say: Callable[[str], None]) -> None:
+    for option, requested_tokens, tokens in (
+        ("--image-min-tokens", request.image_min_tokens, settings.min_tokens),
+        ("--image-max-tokens", request.image_max_tokens, settings.max_tokens),
+    ):
+        if requested_tokens not in (None, tokens):
+            say(
+                f"warning: {option} {requested_tokens} is lowered to {tokens}, because this model computes an image "
+                "in one pass, which its resolution and any given batch size limit"
+            )
 
 
 def _make_settings(choice: ChosenEncoder, engine: ModelEngine) -> TowerSettings:
@@ -176,14 +204,17 @@ def _make_settings(choice: ChosenEncoder, engine: ModelEngine) -> TowerSettings:
     max_tile_tokens = engine.description.max_image_span_tokens
     if max_tile_tokens is not None and is_llama:
         max_tile_tokens = min(max_tile_tokens, engine.footprint().micro_batch_tokens)
-    limits = [limit for limit in (choice.request.image_max_tokens, max_tile_tokens) if limit is not None]
+    limits = image_limits.choose(
+        choice.request.token_limits, choice.file.path, max_span_tokens=max_tile_tokens, on_gpu=choice.on_gpu
+    )
     return TowerSettings(
         mmproj=str(choice.file.path.absolute()),
         target=str(engine.source.path.absolute()),
         threads=engine.options.threads or 1,
         on_gpu=choice.on_gpu,
         flash_attention=engine.options.flash_attn,
-        max_tokens=min(limits, default=None),
+        min_tokens=limits.min_tokens,
+        max_tokens=limits.max_tokens,
         max_tile_tokens=max_tile_tokens,
         width=None if is_llama else engine.description.hidden_size,
     )

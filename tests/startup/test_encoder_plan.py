@@ -18,7 +18,7 @@ from dspark.startup.request import MemoryRequest
 FILE = Mmproj(Path("mmproj.gguf"), GIB)
 
 
-def plans(host_gib, vram_gib=0, named=False):
+def plans(host_gib, vram_gib=0, named=False, mmproj_offload=None):
     """Return the encoder's place, the plan with it, and the plan without it, for a target of 8 GiB."""
     gpu = Device("GPU0", "a GPU", "gpu", int(vram_gib * GIB), int(vram_gib * GIB), "CUDA")
     offload = Offload([gpu], [OffloadedPart(layers * GIB, layers / 8) for layers in range(9)]) if vram_gib else None
@@ -26,7 +26,7 @@ def plans(host_gib, vram_gib=0, named=False):
         max_context=32_768, weight_bytes=8 * GIB, position_bytes=1 << 16, has_kv_pool=True, offload=offload
     )
     plan_with = partial(make_plan, target, Memory(host_gib * GIB), MemoryRequest(), NO_DRAFTER, lambda: None)
-    chosen = ChosenEncoder(FILE, ImageRequest(mmproj=FILE.path if named else None))
+    chosen = ChosenEncoder(FILE, ImageRequest(mmproj=FILE.path if named else None, mmproj_offload=mmproj_offload))
     placed, plan = place(chosen, target, plan_with, print)
     where = "nowhere" if isinstance(placed, NoImageEncoder) else "GPU" if placed.on_gpu else "host"
     return where, plan, plan_with()
@@ -41,6 +41,15 @@ def test_the_encoder_goes_where_the_target_loses_nothing_essential(host_gib, vra
     assert where == expected
     assert plan.gpu_layers == text_plan.gpu_layers
     assert (plan == text_plan) is (where == "nowhere")
+
+
+def test_the_user_can_decide_where_it_runs(capsys):
+    where, plan, text_plan = plans(32, 11, mmproj_offload=True)
+    assert (where, plan.fits) == ("GPU", True)
+    assert plan.gpu_layers.offloaded < text_plan.gpu_layers.offloaded
+    assert plans(32, 24, mmproj_offload=False)[0] == "host"
+    assert plans(32, mmproj_offload=True)[0] == "host"
+    assert "warning: --mmproj-offload has no effect" in capsys.readouterr().out
 
 
 def test_its_memory_is_counted_and_a_named_one_stays():

@@ -61,12 +61,15 @@ class ResolvedModel:
 
 def describe(options: ModelOptions, place: RankPlacement | None = None) -> DescribedTarget:
     """Locate the target and choose its engine, without downloading its weights."""
-    from dspark.startup import steps
+    from dspark.startup import image_limits, steps
     from dspark.targets.source import locate
 
     ranks = place.size if place else 1
     _refuse_contradictions(options)
     engine_options = replace(process_setup.engine_options(options), ranks=ranks, role="verifier")
+    if not options.no_mmproj:
+        span_tokens = image_limits.count_span_tokens(image_request(options).token_limits)
+        engine_options = replace(engine_options, image_span_tokens=span_tokens)
     target = steps.describe(locate(options.target, options.digest_whole_files), engine_options)
     if target.engine.name == "torch":  # a missing torch is reported now, and not after the download
         chosen_by = f"--engine {options.engine}, --device {options.device}, {engine_options.dtype}"
@@ -79,6 +82,11 @@ def _refuse_contradictions(options: ModelOptions) -> None:
         raise UserError("--prefix-cache-dir does not work with --no-enable-prefix-caching: leave one of them out")
     if options.mmproj is not None and options.no_mmproj:
         raise UserError("--mmproj does not work with --no-mmproj: leave one of them out")
+    if options.image_min_tokens and options.image_max_tokens and options.image_min_tokens > options.image_max_tokens:
+        raise UserError(
+            f"--image-min-tokens {options.image_min_tokens} is more than --image-max-tokens "
+            f"{options.image_max_tokens}: lower the first, or raise the second"
+        )
     context_tokens = given_or(options.max_context, 0)
     if given_or(options.kv_cache_tokens, context_tokens) < context_tokens:
         raise UserError(
@@ -167,7 +175,13 @@ def image_request(options: ModelOptions) -> ImageRequest:
     """Return what the options ask of the image encoder."""
     from dspark.startup.encoder_choice import ImageRequest
 
-    return ImageRequest(mmproj=options.mmproj, no_mmproj=options.no_mmproj, image_max_tokens=options.image_max_tokens)
+    return ImageRequest(
+        mmproj=options.mmproj,
+        no_mmproj=options.no_mmproj,
+        mmproj_offload=options.mmproj_offload,
+        image_min_tokens=options.image_min_tokens,
+        image_max_tokens=options.image_max_tokens,
+    )
 
 
 def open_engine(options: ModelOptions, place: RankPlacement | None = None) -> ModelEngine:

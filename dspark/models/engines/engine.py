@@ -69,6 +69,8 @@ class Options:
     """The most prompt tokens of an engine step, or None to let the engine choose."""
     ubatch_size: int | None = None
     """The most tokens that are computed at once, or None to let the engine choose."""
+    image_span_tokens: int = 0
+    """The longest image span that the user asks for, or 0. It matters where an image must fit one pass."""
     n_gpu_layers: int | None = None
     """The number of layers to offload. None or a negative number means all, unless the planner finds too little VRAM.
 

@@ -38,6 +38,8 @@ class ModelOptions:
         "mmap_experts",
         "mmproj",
         "no_mmproj",
+        "mmproj_offload",
+        "image_min_tokens",
         "image_max_tokens",
     )
     KV_CACHE_TYPES: ClassVar[tuple[str, ...]] = ("cache_type_k", "cache_type_v")
@@ -125,12 +127,28 @@ class ModelOptions:
     no_mmproj: Annotated[
         bool, Option("--no-mmproj", help="Take no images, and spend no download or memory on an image encoder.")
     ] = False
-    image_max_tokens: Annotated[
+    mmproj_offload: Annotated[
+        bool | None,
+        Option(
+            show_default="only if nothing of the model has to leave the GPU",
+            help="Whether the image encoder runs on the GPU, even if experts or layers then stay in RAM.",
+        ),
+    ] = None
+    image_min_tokens: Annotated[
         int | None,
         Option(
             min=1,
             max=16_384,
             show_default="the encoder's own limit",
+            help="Scale each image up to about this many tokens, if the encoder's resolution is variable.",
+        ),
+    ] = None
+    image_max_tokens: Annotated[
+        int | None,
+        Option(
+            min=1,
+            max=16_384,
+            show_default="the encoder's own limit, but 1024 for Qwen on a CPU, and 512 for Gemma 4 from 12B up",
             help="Scale each image down to about this many tokens, if the encoder's resolution is variable.",
         ),
     ] = None

@@ -87,6 +87,10 @@ class LlamaCppEngine(ModelEngine):
         original_context = file.optional(f"{architecture}.rope.scaling.original_context_length", 0)
         self._short_context = original_context if "rope_factors_long.weight" in file.tensors else 0
         self._has_bidirectional_images = _has_bidirectional_images(file, architecture)
+        # Gemma 3's images have a fixed size, which the default micro-batch holds.
+        has_scalable_spans = self._has_bidirectional_images and architecture != "gemma3"
+        if has_scalable_spans and options.image_span_tokens > MAX_WHOLE_SPAN_TOKENS and not options.ubatch_size:
+            self.options = replace(options, ubatch_size=options.image_span_tokens)
         self._full_cache_description = self._describe_full_cache(gguf, sizes, architecture)
         self.description = self._describe_for_length(facts.max_context)
         self._check_moe_options()
@@ -231,9 +235,11 @@ class LlamaCppEngine(ModelEngine):
         )
 
     def _find_max_image_span_tokens(self) -> int | None:
+        if self._has_bidirectional_images:
+            return max(MAX_WHOLE_SPAN_TOKENS, Setup.of(self.options).micro_batch_tokens)
         # With M-RoPE, the tokens of a span share one position, so none of them leaves a sliding window before the rest.
         stays_in_window = self._facts.has_mrope and self._facts.window > 0
-        return MAX_WHOLE_SPAN_TOKENS if self._has_bidirectional_images or stays_in_window else None
+        return MAX_WHOLE_SPAN_TOKENS if stays_in_window else None
 
     def _describe_for_length(self, positions: int) -> Description:
         """Describe the model for slots of this length. Sliding-window layers keep only a window if that is smaller."""

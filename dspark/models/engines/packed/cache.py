@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 
 from dspark.models import saved
-from dspark.models.config import RING_SPARE_TOKENS, DecoderConfig
+from dspark.models.config import DecoderConfig
 from dspark.models.engines.packed.rings import PackedRings
 from dspark.models.engines.packed.rows import Rows
 from dspark.models.engines.packed.states import PackedStates
@@ -43,10 +43,10 @@ class PackedCache:
             self.states = PackedStates(config, slots, self.description)
             self.ngram_context = self.states.ngram_context
         elif window:
-            ring = min(padded(window + RING_SPARE_TOKENS), self.length)
+            ring = min(padded(window + config.ring_spare_tokens), self.length)
             rows = Rows(config.kv_layers(True, in_rings=True), slots, ring, number_bytes, columns)
             rows.description.is_int16 = is_int16
-            self.states = PackedRings(rows, slots, self.length, window)
+            self.states = PackedRings(rows, slots, self.length, window, config.ring_spare_tokens)
             self.description.rings = ctypes.addressof(rows.description)
 
     def commit_memory(self, slot: int, end: int) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.description import Description
 from dspark.models.engines import arithmetic
@@ -25,6 +27,14 @@ def _prefers_int16_kv(config: DecoderConfig, options: Options, instructions: str
     return is_default and instructions in _FAST_INT16_INSTRUCTIONS and not config.indexer
 
 
+def _fit_rings_to_images(config: DecoderConfig, options: Options) -> DecoderConfig:
+    """Enlarge Gemma 4's ring buffers for the requested images. Gemma 3's have a fixed size, and ranks take none."""
+    if config.image_attention != "window_layers" or options.ranks > 1:
+        return config
+    spare_tokens = max(config.ring_spare_tokens, step_library.padded(options.image_span_tokens))
+    return replace(config, ring_spare_tokens=spare_tokens)
+
+
 class PackedEngine(DecoderEngine):
     def __init__(self, source: TargetSource, options: Options) -> None:
         super().__init__(source, options)
@@ -37,7 +47,8 @@ class PackedEngine(DecoderEngine):
         if reason or not (options.packed or in_blocks(source.config, options.ranks)):
             raise ModelConfigError(reason or f"the native pass needs {step_library.BLOCK} columns for each rank")
         self._kv_bytes = (1 if options.kv_cache_dtype == "int8" else 2) if options.packed else 4
-        self.description = Description.of_decoder(source.config, self._kv_bytes, compiled=True)
+        self._config = _fit_rings_to_images(source.config, options)
+        self.description = Description.of_decoder(self._config, self._kv_bytes, compiled=True)
         self.dtype = options.dtype
         self.kernels = best_instructions()
         columns = step_library.PANEL_COLUMNS[step_library.INSTRUCTIONS.index(self.kernels)]
@@ -83,7 +94,7 @@ class PackedEngine(DecoderEngine):
     def _load(self, positions: int | None, share: Share | None) -> PackedTarget:
         options = self.options
         model = PackedTarget(
-            self.source.config,
+            self._config,
             self._tensors(),
             max_positions=positions,
             narrow=options.dtype == PACKED,

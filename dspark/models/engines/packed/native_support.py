@@ -57,6 +57,7 @@ _IMPLEMENTED = frozenset(
         "hyper_connections",
         "ngrams",
         "indexer",
+        "ring_spare_tokens",
         "bos_id",
         "eos_ids",
     }

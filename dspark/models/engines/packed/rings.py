@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dspark.models import saved
-from dspark.models.config import RING_SPARE_TOKENS
 from dspark.models.engines.packed.rows import Rows
 from dspark.models.rollback import RollbackTracker
 from dspark.models.saved import Saved
@@ -15,14 +14,15 @@ from dspark.models.segments import ImageSpan, Segment
 class PackedRings:
     """The windows of all slots, with the same methods as `PackedStates`.
 
-    `rows` holds the window plus `RING_SPARE_TOKENS` positions, or the whole slot if that is shorter.
+    `rows` holds the window plus `spare_tokens` positions, or the whole slot if that is shorter.
     """
 
-    def __init__(self, rows: Rows, slots: int, length: int, window: int) -> None:
+    def __init__(self, rows: Rows, slots: int, length: int, window: int, spare_tokens: int) -> None:
         self.rows = rows
-        self.tracker = RollbackTracker(slots, RING_SPARE_TOKENS, window)
+        self.tracker = RollbackTracker(slots, spare_tokens, window)
         self._length = length
         self._window = window
+        self._spare_tokens = spare_tokens
 
     def save(self, slot: int, position: int) -> Saved:
         self.tracker.state_position(slot, position)
@@ -50,7 +50,7 @@ class PackedRings:
             slot = segment.slot
             start = segment.start
             tokens = segment.tokens
-            while len(tokens) > (max_tokens := max(RING_SPARE_TOKENS, self._window + RING_SPARE_TOKENS - start)):
+            while len(tokens) > (max_tokens := max(self._spare_tokens, self._window + self._spare_tokens - start)):
                 count = _tokens_before_cut(segment.images, start, max_tokens)
                 passes[-1].append(Segment(slot, start, tokens[:count], images=segment.images))
                 passes.append([])

@@ -14,7 +14,7 @@ from itertools import accumulate, pairwise
 import gguf
 import numpy as np
 
-from dspark.models.config import RING_SPARE_TOKENS, DecoderConfig, ModelConfigError
+from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.description import Description
 from dspark.models.engines.packed.assembly import Names
 from dspark.models.engines.packed.cache import PackedCache
@@ -178,7 +178,7 @@ class PackedTarget:
     ) -> PassResult:
         """Run all segments, in several native passes if one is too long for the ring buffers."""
         if isinstance(rings := cache.states, PackedRings) and any(
-            len(one.tokens) > RING_SPARE_TOKENS for one in segments
+            len(one.tokens) > self.config.ring_spare_tokens for one in segments
         ):
             rings.tracker.plan(segments)  # what it refuses changes nothing
             return self._run_passes(cache, rings.passes(segments), tap_layers, logit_rows)

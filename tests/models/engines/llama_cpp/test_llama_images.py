@@ -2,18 +2,23 @@
 
 import json
 import random
+import shutil
 from dataclasses import replace
 from functools import cache, partial
 from unittest import mock
 
+import gguf
 import numpy as np
 import pytest
 import transformers
 
+from dspark.models.engines import register
+from dspark.models.engines.engine import Options
 from dspark.models.engines.llama_cpp import engine, indexer_slots
 from dspark.models.saved import TRANSFER_BLOCK
 from dspark.models.segments import ImageSpan, Segment
 from dspark.random_models.tiny_gguf import write_gguf
+from dspark.targets.source import open_target
 from tests.indexer_models import write_indexer_model
 from tests.models import gguf_files, hybrid_files
 from tests.models.engines.llama_cpp.checked import load
@@ -187,6 +192,23 @@ def test_the_longest_image_fits_beside_full_sliding_windows(models):
     model.forward(slots, [Segment(slot, 0, [slot] * 60, 60) for slot in range(7)], logit_rows=[])
     logits = model.forward(slots, [Segment(7, 0, tokens, len(tokens), images)], logit_rows=[len(tokens) - 1]).logits
     assert relative_error(logits[0], prefill(model, tokens, images)[-1]) < tolerance("gemma3")
+
+
+@pytest.mark.parametrize("engine_name", ["packed", pytest.param("llama.cpp", marks=pytest.mark.slow)])
+def test_gemma_4_takes_an_image_of_its_full_resolution_on_request(models, engine_name, tmp_path):
+    """The prompt is longer than the ring buffers."""
+    file, reference = models("gemma4-experts")
+    file = shutil.copy(file, tmp_path)
+    gguf.GGUFReader(file, "r+").fields["gemma4.context_length"].parts[-1][0] = 4096
+    if engine_name == "packed":
+        model = register.choose(open_target(file), Options("packed", dtype="fp32", image_span_tokens=1120)).load()
+    else:
+        model = load(file, with_images=True, image_span_tokens=1120)
+    assert model.description.max_image_span_tokens == 1120
+    assert model.description.window
+    tokens, images = image_prompt(model.description.hidden_size, [(40, 28)], (60, 3))
+    expected = expected_logits(reference, tokens, images)[text_rows(tokens)]
+    assert relative_error(prefill(model, tokens, images), expected) < tolerance("gemma4")
 
 
 def test_an_image_that_would_abort_the_library_is_refused(models):

@@ -23,6 +23,8 @@ from dspark.models.engines.llama_cpp.library.binding import load_api
 from dspark.models.engines.llama_cpp.library.model import Model
 from dspark.models.engines.llama_cpp.setup import FLASH_ATTENTION, Setup
 
+CROSSED_LIMITS = "is less than image_min_pixels"
+"""The words with which libmtmd refuses a maximum of tokens that is below the minimum."""
 _TEXT_CHUNK = 0
 _MARKER = b"<__media__>"
 _DEFAULT_BATCH_MAX_TOKENS = 1024
@@ -129,7 +131,15 @@ class VisionTower:
     """
 
     def __init__(
-        self, mmproj: Path, target: Path, *, threads: int, on_gpu: bool, flash_attention: str, max_tokens: int | None
+        self,
+        mmproj: Path,
+        target: Path,
+        *,
+        threads: int,
+        on_gpu: bool,
+        flash_attention: str,
+        min_tokens: int | None,
+        max_tokens: int | None,
     ) -> None:
         library = _load_library()
         # With the target's headers, libmtmd knows its vocabulary and its kind of RoPE, and checks the encoder's width.
@@ -146,6 +156,7 @@ class VisionTower:
         params.n_threads = threads
         params.media_marker = _MARKER
         params.flash_attn_type = FLASH_ATTENTION[flash_attention]
+        params.image_min_tokens = min_tokens or -1
         params.image_max_tokens = max_tokens or -1
         with messages.capture_log() as log:
             self._handle = library.mtmd_init_from_file(bytes(mmproj), self._target.handle, params)
