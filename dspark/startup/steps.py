@@ -279,12 +279,23 @@ def download(pair: Pair, say: Say, gpu_layers: GpuLayers | None = None) -> Pair:
     target = download_target(pair.target)
     if target is not pair.target:
         pair = _read_drafter_again(replace(pair, target=target), say)
+    pair = _try_chosen_drafter(pair, say)
     if gpu_layers:
         pair.engine.options = _apply_gpu_layers(pair.engine, gpu_layers)
     if pair.in_process and pair.in_process.is_inside:
         pair.engine.options = replace(pair.engine.options, with_head=True)
     if isinstance(pair.encoder, ChosenEncoder):
         pair.engine.options = replace(pair.engine.options, with_images=True)
+    return pair
+
+
+def _try_chosen_drafter(pair: Pair, say: Say) -> Pair:
+    """Replace a chosen drafter on which llama.cpp aborts, since in the target's process that would end the server."""
+    if pair.in_process and not pair.is_named:
+        try:
+            pair.in_process.try_pass()
+        except ModelConfigError as error:
+            return pair.with_prompt_lookup(str(error), say)
     return pair
 
 

@@ -158,6 +158,7 @@ def read(file: GgufFile) -> Graph:
         taps: tuple[int, ...] = (FINAL_NORM,)
         if form is Form.HEAD:
             blocks = blocks[-read_int("nextn_predict_layers") :]
+            _check_compress_ratios(file, blocks)
             width = file.head_width()
             depth = len(blocks) if len(blocks) > 1 else depth  # each draft then has a head of its own
         elif form is Form.ASSISTANT:
@@ -169,6 +170,17 @@ def read(file: GgufFile) -> Graph:
             depth = depth if form is Form.EAGLE else _count_block_drafts(file, form)
         vocab = len(container.optional("tokenizer.ggml.token_type", ())) or read_int("vocab_size")
         return Graph(file, architecture, form, blocks, taps, width, hidden, vocab, read_int("context_length"), depth)
+
+
+def _check_compress_ratios(file: GgufFile, head_blocks: range) -> None:
+    """Refuse a head of Qwen4 that is marked as dense in a model with sparse attention, as some published ones are.
+
+    llama.cpp loads it, and aborts in the first pass, because it fills the inputs of an indexer that it has left out.
+    """
+    key = "qwen4exp.attention.compress_ratios"
+    ratios = file.container.optional(key, None)
+    if isinstance(ratios, list) and any(ratios) and 0 in ratios[head_blocks.start :]:
+        raise ModelConfigError(f"{key} is 0 for the MTP head's layer, which llama.cpp cannot run")
 
 
 def _read_tap_layers(file: GgufFile, architecture: str) -> tuple[int, ...]:

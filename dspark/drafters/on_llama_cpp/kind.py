@@ -6,6 +6,7 @@ need not use the same one.
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -26,12 +27,16 @@ from dspark.models.engines.engine import LLAMA, ModelEngine, Options
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.llama_cpp import llama_install, offload, probe
 from dspark.models.files.gguf_container import gguf_paths
+from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.tensor_names import OUTSIDE_LAYERS
 from dspark.models.files.weight_digests import file_digest
+from dspark.process import host_memory
 from dspark.targets.identity import token_map_hash
 from dspark.targets.outline import TargetOutline, tensor_filter
 from dspark_proto import Compatibility, Dtype
+
+logger = logging.getLogger(__name__)
 
 METHOD = None
 DEFAULT_PASSES = 3
@@ -112,6 +117,15 @@ class GraphSpec:
         probe.check_drafter(*paths, identity, is_head=drafter.is_head)
         return spec
 
+    def try_pass(self) -> None:
+        """Run a pass of a downloaded MTP head in a child process. Raises ModelConfigError if llama.cpp aborts.
+
+        The child reads the whole file, so this is skipped unless the page cache can keep that for the real load.
+        """
+        paths = gguf_paths(self.graph.file.path)
+        if self.graph.form is Form.HEAD and sum(path.stat().st_size for path in paths) < host_memory.free_bytes():
+            probe.try_head(paths[0], file_digest(paths))
+
     def footprint(self, options: Options) -> Footprint:
         _require_library(self)
         return limit_to_window(self, loading.footprint(self.graph, options, self.beside, self.embedding_bytes))
@@ -168,16 +182,28 @@ def claims(where: str) -> bool:
 def should_run_mtp(where: str, options: Options) -> bool:
     """Return whether a worker with these options runs a drafter of the kind `mtp` on llama.cpp.
 
-    It does so whenever it would run the whole model there.
+    It does so whenever it would run the whole model there, unless llama.cpp cannot run the head.
     """
     if llama_install.obstacle():
         return False
     with suppress(ModelConfigError):  # it is no GGUF
         is_requested = options.engine == LLAMA or replace(options, role="draft model").needs_llama
         if is_requested or llama_install.built_for_gpus():
-            source = GgufSource(where, finding.find(where).file.path)
-            return bool(is_requested or offload.gpu_reason(source, options))
+            file = finding.find(where).file
+            if is_requested or offload.gpu_reason(GgufSource(where, file.path), options):
+                return _can_run_head(file)
     return False
+
+
+def _can_run_head(file: GgufFile) -> bool:
+    paths = gguf_paths(file.path)
+    try:
+        graph.read(file)
+        probe.check_drafter(None, paths[0], file_digest(paths), is_head=True)
+    except ModelConfigError as error:
+        logger.info("dspark's own code computes the MTP head, because %s", error)
+        return False
+    return True
 
 
 def read_bundled(method: str, target_name: str, target: TargetOutline, revision: str | None = None) -> GraphSpec:

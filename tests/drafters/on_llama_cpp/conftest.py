@@ -16,3 +16,4 @@ def files(tmp_path_factory):
 def unprobed(monkeypatch):
     """Asking llama.cpp about a drafter takes a process."""
     monkeypatch.setattr("dspark.models.engines.llama_cpp.probe.check_drafter", lambda *_, **__: None)
+    monkeypatch.setattr("dspark.models.engines.llama_cpp.probe.try_head", lambda *_: None)

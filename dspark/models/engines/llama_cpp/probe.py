@@ -1,8 +1,8 @@
 """Asks llama.cpp about a GGUF in a child process, and caches the answers on disk.
 
 The library has no call that says whether an architecture gives taps. It aborts if one does not, as it does on many
-damaged files, so the server's process cannot try. The child reads no weights, so it can also check a model of the hub
-when only the headers have been downloaded.
+damaged files, so the server's process cannot try. Except in `try_head`, the child reads no weights, so it can also
+check a model of the hub when only the headers have been downloaded.
 
 The child prints its answers as lines of JSON. The last line counts, even if the child aborts afterwards.
 """
@@ -20,6 +20,8 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
+
+import numpy as np
 
 from dspark import system
 from dspark.models.config import ModelConfigError
@@ -75,13 +77,23 @@ def check_vocabulary(path: Path, identity: str) -> None:
     _ask_cached(path, identity, ["vocabulary"], {"tokens"})
 
 
-def check_drafter(target: Path, drafter: Path, identity: str, *, is_head: bool) -> None:
+def check_drafter(target: Path | None, drafter: Path, identity: str, *, is_head: bool) -> None:
     """Raise ModelConfigError unless llama.cpp can load the drafter with this target and build its graph.
 
-    `identity` is a digest of both files.
+    `identity` is a digest of both files. Without a `target`, the drafter must be an MTP head, which is loaded alone.
     """
+    question = ["lone head"] if target is None else ["head" if is_head else "drafter", str(target)]
+    _ask_about_drafter(drafter, identity, question)
+
+
+def try_head(path: Path, identity: str) -> None:
+    """Raise ModelConfigError unless llama.cpp survives a pass of this MTP head. The child maps the whole file."""
+    _ask_about_drafter(path, identity, ["pass of head"])
+
+
+def _ask_about_drafter(path: Path, identity: str, question: list[str]) -> None:
     try:
-        _ask_cached(drafter, identity, ["head" if is_head else "drafter", str(target)], {"cells"})
+        _ask_cached(path, identity, question, {"cells"})
     except ModelConfigError as error:
         raise ModelConfigError(str(error).replace("cannot be served", "cannot draft")) from None
 
@@ -197,10 +209,21 @@ def _examine_drafter(path: Path, target: Path, *, is_head: bool) -> None:
         raise ModelConfigError(f"llama.cpp cannot run the drafter in {path} ({error})") from None
 
 
+def _examine_lone_head(path: Path, *, runs_pass: bool) -> None:
+    # With `maps_experts`, no weights are copied out of the mapped file.
+    model = library.Model(path, Setup(with_head=True, maps_experts=True), headers_only=not runs_pass)
+    context = library.DraftContext(model, 1, 256, max_tokens=32, is_head=True)
+    if runs_pass:
+        context.run_with_states([library.TokenSpan(0, 0, [0], [0])], np.zeros((1, model.state_size), np.float32))
+    _print_answer({"cells": context.cells})
+
+
 def _main(path: str, question: str, *arguments: str) -> None:
     try:
         if question in ("head", "drafter"):
             _examine_drafter(Path(path), Path(arguments[0]), is_head=question == "head")
+        elif question in ("lone head", "pass of head"):
+            _examine_lone_head(Path(path), runs_pass=question == "pass of head")
         elif question == "vocabulary":
             vocabulary = library.Vocabulary(Path(path))
             vocabulary.tokenize(_EVERY_BYTE)
