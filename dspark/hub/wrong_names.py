@@ -59,7 +59,7 @@ def _similarity(name: str, candidate: str) -> float:
     """Compare two names, ignoring publisher, case and punctuation. The candidate counts with and without its tag."""
 
     def simplify(text: str) -> str:
-        return re.sub(r"gguf|instruct|[\W_]", "", Path(text).name.lower())
+        return re.sub(r"gguf|instruct|mtp|[\W_]", "", Path(text).name.lower())
 
     forms = (candidate, candidate.partition(":")[0])
     return max(difflib.SequenceMatcher(None, simplify(name), simplify(form)).ratio() for form in forms)

@@ -35,8 +35,8 @@ def test_a_card_counts_before_llama_cpp_is_installed(monkeypatch):
     monkeypatch.setattr(llama_install, "detect_backend", lambda: llama_install.CUDA)
     report = json.loads(CliRunner().invoke(app, ["ls", "--suggest", "--json"]).stdout)
     found = {model["name"]: (model["runs_on"], model["tested"]) for model in report["suggestions"]}
-    assert found["unsloth/Qwen3.6-35B-A3B-GGUF:UD-Q4_K_M"] == ("GPU+CPU", False)
-    assert found["unsloth/Qwen3.5-9B-GGUF:Q4_K_M"] == ("GPU", False)
+    assert found["unsloth/Qwen3.6-35B-A3B-MTP-GGUF:UD-Q4_K_M"] == ("GPU+CPU", False)
+    assert found["unsloth/Qwen3.5-9B-MTP-GGUF:Q4_K_M"] == ("GPU", False)
     assert found["HuggingFaceTB/SmolLM2-360M-Instruct"] == ("CPU", True)
     assert "`dspark install llama`" in CliRunner().invoke(app, ["ls", "--suggest"]).stdout
 
