@@ -11,14 +11,28 @@ from pathlib import Path
 DIGEST = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
 LARGEST_IN_GIT = 10 << 20
 """The size of the largest file that the hub keeps in git. The id of a larger one is that of its LFS pointer."""
+_MAX_GIT_OBJECT_BYTES = 1 << 30
+"""A generous bound on such files, which keeps damaged weights from being hashed twice."""
 
 
 def matches(file: Path, digest: str) -> bool:
-    """Return whether the whole file has this digest. The hub uses SHA-256 for large files, and git's id for others."""
-    size = file.stat().st_size
-    hasher = hashlib.sha256() if len(digest) == 64 else hashlib.sha1(b"blob %d\0" % size, usedforsecurity=False)
+    """Return whether the whole file has this digest.
+
+    The hub uses the content's SHA-256 for a file in LFS, and git's object id for any other. That id also covers a
+    header, and is a SHA-1 or a SHA-256, depending on the repository's format.
+    """
+    git_header = b"blob %d\0" % file.stat().st_size
+    if len(digest) == 40:
+        return _hash_file(file, "sha1", git_header) == digest
+    if _hash_file(file, "sha256") == digest:
+        return True
+    return file.stat().st_size <= _MAX_GIT_OBJECT_BYTES and _hash_file(file, "sha256", git_header) == digest
+
+
+def _hash_file(file: Path, algorithm: str, header: bytes = b"") -> str:
+    hasher = hashlib.new(algorithm, header, usedforsecurity=False)
     with file.open("rb") as opened:
-        return hashlib.file_digest(opened, lambda: hasher).hexdigest() == digest
+        return hashlib.file_digest(opened, lambda: hasher).hexdigest()
 
 
 def blob_of(file: Path) -> Path | None:

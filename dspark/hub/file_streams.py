@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import re
+import sys
+import threading
 from collections.abc import Generator, Iterator
-from contextlib import suppress
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from dspark.hub import hub_api, proxies
 
 if TYPE_CHECKING:
     from huggingface_hub import HfFileMetadata
+
+MAX_REQUEST_BYTES = 1 << 30
+"""The most that one HTTP request asks for. The hub's CDN serves very large files only in bounded ranges."""
+_XET_SESSION_LOCK = threading.Lock()
 
 
 def stream(url: str, metadata: HfFileMetadata, offset: int, *, allows_xet: bool) -> Generator[tuple[int, bytes]]:
@@ -22,13 +28,30 @@ def stream(url: str, metadata: HfFileMetadata, offset: int, *, allows_xet: bool)
 
     # Xet has its own HTTP stack, which is not known to obey a SOCKS proxy.
     if allows_xet and metadata.xet_file_data and not constants.HF_HUB_DISABLE_XET and not proxies.uses_socks(url):
-        # Xet may be missing or blocked by a firewall. If the network is down, the request below reports that.
-        with suppress(Exception):
+        try:
             for chunk in _stream_xet(metadata, offset):
                 yield offset, chunk
                 offset += len(chunk)
             return
-    yield from _stream_http(url, offset)
+        except Exception as error:  # Xet may be missing, or blocked by a firewall
+            say(f"Xet has failed ({hub_api.diagnosis(error)}), so the download goes on over plain HTTP")
+    if metadata.size and metadata.size > MAX_REQUEST_BYTES:
+        yield from _stream_http_ranges(url, offset, metadata.size)
+    else:
+        yield from _stream_http(url, offset)
+
+
+def say(line: str) -> None:
+    """Print a line in one write, since the progress messages of other threads share the pipe."""
+    print(f"{line}\n", end="", file=sys.stderr, flush=True)
+
+
+@cache
+def _xet_session() -> Any:
+    """Return the session that all files share, because Xet's limit on its buffers applies to each session."""
+    import hf_xet
+
+    return hf_xet.XetSession()
 
 
 def _stream_xet(metadata: HfFileMetadata, offset: int) -> Iterator[bytes]:
@@ -37,16 +60,30 @@ def _stream_xet(metadata: HfFileMetadata, offset: int) -> Iterator[bytes]:
 
     client: Any = utils  # it does not list what it exports
     assert metadata.xet_file_data is not None
-    group = hf_xet.XetSession().new_download_stream_group(
+    with _XET_SESSION_LOCK:
+        session = _xet_session()
+    group = session.new_download_stream_group(
         token_refresh_url=metadata.xet_file_data.refresh_route, token_refresh_headers=client.build_hf_headers()
     )
     file = hf_xet.XetFileInfo(metadata.xet_file_data.file_hash, metadata.size)
     yield from group.download_stream(file, start=offset, end=metadata.size)
 
 
-def _stream_http(url: str, offset: int) -> Iterator[tuple[int, bytes]]:
+def _stream_http_ranges(url: str, offset: int, size_bytes: int) -> Iterator[tuple[int, bytes]]:
+    while offset < size_bytes:
+        start = offset
+        for position, chunk in _stream_http(url, start, min(start + MAX_REQUEST_BYTES, size_bytes)):
+            yield position, chunk
+            offset = position + len(chunk)
+        if offset <= start:
+            raise ConnectionError(f"the server sent nothing after byte {start:,}")
+
+
+def _stream_http(url: str, offset: int, end: int | None = None) -> Iterator[tuple[int, bytes]]:
     headers = {"Accept-Encoding": "identity"}
-    if offset:
+    if end is not None:
+        headers["Range"] = f"bytes={offset}-{end - 1}"
+    elif offset:
         headers["Range"] = f"bytes={offset}-"
     with hub_api.get(url, headers, patient=True, is_download=True) as reply:
         content_range = re.match(r"bytes (\d+)-", reply.headers.get("Content-Range", ""))

@@ -249,6 +249,12 @@ def is_cached(repository: str) -> bool:
     return _cached(repository, "", _TARGET) is not None
 
 
+def find_cached(name: str) -> Path | None:
+    """Return the cached GGUF or snapshot of ORG/NAME[:TAG] without a request. It may be incomplete or damaged."""
+    repository, _, tag = name.partition(":")
+    return hub_cache.cached_gguf(repository, tag) or cached_snapshot(repository)
+
+
 def _cached(repository: str, tag: str, role: _Role) -> Path | None:
     folder = None if tag else cached_snapshot(repository)
     # Weights are fetched last, so a download that was interrupted lacks some of them.
@@ -389,7 +395,7 @@ def explained(repository: str, tag: str = "", role: _Role = _TARGET) -> Iterator
             "`dspark hf auth login` raises the limit",
         }
         otherwise = (
-            f"the download failed ({failure}): where the hub can be reached, run "
+            f"the download failed ({failure}): run the command again to resume; or, where the hub can be reached, run "
             f"`dspark hf download {repository}{only} --local-dir DIR`, then name {result} instead"
         )
         start = f"{role.option} {repository}: it is not on this disk ({Path(repository).absolute()}), and"

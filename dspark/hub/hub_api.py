@@ -20,6 +20,8 @@ from dspark.hub import cache_digests, proxies
 TIMEOUT_S = 30.0
 RETRY_S = 1.0
 PUBLIC_TIMEOUT_S = 5.0
+MAX_REFUSED_URLS = 3
+"""The number of signed URLs in a row that the CDN may refuse before a download fails."""
 _BUSY = (408, 429, 500, 502, 503, 504)
 
 Cause = Literal["gated", "unknown name", "refused", "limit", "silence", "outage", "proxy", "full", "read-only", "other"]
@@ -145,8 +147,14 @@ def part_of(
     repository: str, commit: str, name: str, start: int, count: int, *, patient: bool = True
 ) -> tuple[int, bytes]:
     """The size of a file, and at most `count` of its bytes. Raises NoRangesError and the client's errors."""
-    with _range(repository, commit, name, start, count, patient=patient) as (size, reply):
-        part = reply.read()
+    for attempt in range(1, MAX_REFUSED_URLS + 1):
+        try:
+            with _range(repository, commit, name, start, count, patient=patient) as (size, reply):
+                part = reply.read()
+            break
+        except OSError as error:
+            if attempt == MAX_REFUSED_URLS or not is_refused_url(error):
+                raise
     if len(part) != min(count, size - start):
         raise OSError(f"the server sent {len(part)} bytes of {name} in place of {count}")
     return size, part
@@ -176,6 +184,15 @@ def _range(repository: str, commit: str, name: str, start: int, count: int, **ho
         if not size.isdecimal():
             raise NoRangesError("the server does not send parts of files")
         yield int(size), reply
+
+
+def is_refused_url(error: Exception) -> bool:
+    """Return whether the CDN may have refused a file's signed URL. The hub signs a new one for each request."""
+    from huggingface_hub import errors
+
+    if not isinstance(error, errors.HfHubHTTPError) or isinstance(error, errors.RepositoryNotFoundError):
+        return False
+    return bool(error.response.status_code == 403 and error.response.request.method == "GET")
 
 
 def diagnosis(error: BaseException) -> HubError:

@@ -16,7 +16,6 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import sys
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing
@@ -25,6 +24,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dspark.hub import cache_digests, file_streams, hub_api, hub_cache, proxies
+from dspark.hub.file_streams import say
 from dspark.hub.hub_api import HubError, HubFile
 from dspark.process import shared_files
 
@@ -68,21 +68,28 @@ class Downloader:
     def download(self, file: HubFile) -> None:
         """Put a file into the snapshot, and wait out network outages. Raises the client's errors and OSError."""
         waited_s = 0.0
+        refusals = 0
         while True:
             earlier_offset = self._received_up_to.get(file.name)
             try:
                 self._attempt(file)
                 break
             except Exception as error:
-                if not _is_transient(error):
+                is_refused = hub_api.is_refused_url(error)
+                if not is_refused and not _is_transient(error):
                     raise
                 reason = str(hub_api.diagnosis(error))
             if self._received_up_to.get(file.name) != earlier_offset:
                 waited_s = 0.0
+                refusals = 0
+            if is_refused:
+                refusals += 1
+                if refusals == hub_api.MAX_REFUSED_URLS:
+                    raise HubError("refused", reason)
             if waited_s >= (MAX_OUTAGE_S if self._received_up_to else MAX_FIRST_WAIT_S):
                 raise HubError("outage" if self._received_up_to else "other", reason)
             if not waited_s:
-                _say(f"the download of {file.name} is interrupted ({reason}); it resumes when the hub answers")
+                say(f"the download of {file.name} is interrupted ({reason}); it resumes when the hub answers")
             pause_s = min(waited_s + hub_api.RETRY_S, _MAX_PAUSE_S)
             time.sleep(pause_s)
             waited_s += pause_s
@@ -111,7 +118,7 @@ class Downloader:
             try:
                 locks.enter_context(hub_cache.lock_blob(blob, timeout_s=1))
             except TimeoutError:
-                _say(f"waiting for another process that is downloading {file.name}")
+                say(f"waiting for another process that is downloading {file.name}")
                 locks.enter_context(hub_cache.lock_blob(blob, timeout_s=None))
             if snapshot_file.is_file():
                 return
@@ -141,7 +148,7 @@ class Downloader:
         partial.unlink()
         if not is_resumed:
             raise OSError(f"{file.name} arrived with a wrong digest")
-        _say(f"the resumed {file.name} has a wrong digest, so it is downloaded again")  # as after a power cut
+        say(f"the resumed {file.name} has a wrong digest, so it is downloaded again")  # as after a power cut
         self._download_blob(file, url, metadata, blob)
 
     def _complete(self, partial: Path, file: HubFile, url: str, metadata: HfFileMetadata) -> None:
@@ -157,7 +164,7 @@ class Downloader:
         with closing(chunks), partial.open("r+b") as output:
             for number, (offset, chunk) in enumerate(chunks):
                 if number == 0 and offset:
-                    _say(f"resuming the download of {file.name} after {offset / 1e6:,.0f} MB")
+                    say(f"resuming the download of {file.name} after {offset / 1e6:,.0f} MB")
                 output.seek(offset)
                 output.write(chunk)
                 end = offset + len(chunk)
@@ -191,7 +198,3 @@ def _is_transient(error: Exception) -> bool:
     if isinstance(error, errors.HfHubHTTPError):
         return error.response.status_code >= 500 or error.response.status_code == 408
     return isinstance(error, (client.httpx.TransportError, ConnectionError, SOCKSError))
-
-
-def _say(line: str) -> None:
-    print(f"{line}\n", end="", file=sys.stderr, flush=True)  # in one write, since progress messages share the pipe

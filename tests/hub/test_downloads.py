@@ -10,6 +10,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import huggingface_hub
 import psutil
@@ -185,7 +186,7 @@ def test_xet_brings_the_missing_bytes(sharded, shown, monkeypatch, kept_bytes):
     assert sharded.xet_start == kept_bytes
 
 
-def test_http_takes_over_where_xet_has_failed(sharded, monkeypatch):
+def test_http_takes_over_where_xet_has_failed(sharded, monkeypatch, capsys):
     def fail_midway(metadata, offset):
         yield XetHub.CONTENT[:1001]
         raise RuntimeError("blocked")
@@ -197,6 +198,28 @@ def test_http_takes_over_where_xet_has_failed(sharded, monkeypatch):
     chunks = file_streams.stream(url, huggingface_hub.get_hf_file_metadata(url), 0, allows_xet=True)
     assert b"".join(chunk for _, chunk in chunks) == XetHub.CONTENT
     assert sharded.sent == [len(XetHub.CONTENT) - 1001]
+    assert "Xet has failed (blocked)" in capsys.readouterr().err
+
+
+def test_all_files_share_one_xet_session(hub, monkeypatch, request):
+    xet = MagicMock()
+    monkeypatch.setitem(sys.modules, "hf_xet", xet)
+    request.addfinalizer(lambda: file_streams._xet_session.cache_clear())
+    for _ in range(2):
+        list(file_streams._stream_xet(MagicMock(), 0))
+    assert xet.XetSession.call_count == 1
+
+
+def test_a_repository_in_gits_sha256_format_is_downloaded_and_checked(hub, monkeypatch):
+    def object_id(content):
+        return hashlib.sha256(b"blob %d\0" % len(content) + content).hexdigest()
+
+    monkeypatch.setattr("tests.hub.local_hub.digest_of", object_id)
+    hub.commit = "c" * 64
+    config = locate("org/Tiny").download() / "config.json"
+    assert config.read_bytes() == hub.files["config.json"]
+    config.write_text("{}")
+    assert not cache_digests.matches(config, cache_digests.recorded_digest(config))
 
 
 @pytest.mark.parametrize("path", ["/api/", SINGLE])

@@ -53,7 +53,9 @@ def interrupt_halfway(hub, interrupt):
                 if pending and start >= len(content) / 2:
                     pending.pop()()
                     return
-                written.append(request.wfile.write(content[start : start + CHUNK_BYTES]))
+                chunk = content[start : start + CHUNK_BYTES]
+                written.append(len(chunk))  # first, since the download can end before this thread runs again
+                request.wfile.write(chunk)
 
     hub.send = send
     return written
@@ -119,6 +121,44 @@ def test_a_mirror_that_always_starts_over_is_given_up(hub, pauses, monkeypatch):
     hub.send = lambda request, name, content: request.wfile.write(content[:1000] if name == SINGLE else content)
     with pytest.raises(ModelConfigError, match="stayed down"):
         fetch()
+
+
+def refuse_weights(hub, times):
+    refusals = iter([(403, {})] * times)
+    hub.answer = lambda request: next(refusals, None) if (request.command, request.name) == ("GET", SINGLE) else None
+
+
+def test_a_refused_url_is_asked_for_again(hub, pauses):
+    refuse_weights(hub, times=2)
+    assert locate("org/Tiny").headers()
+    refuse_weights(hub, times=2)
+    assert fetch() == hub.files[SINGLE]
+
+
+def test_a_lasting_refusal_ends_soon_and_the_same_command_resumes(hub, pauses):
+    written = interrupt_halfway(hub, lambda: refuse_weights(hub, times=hub_api.MAX_REFUSED_URLS))
+    with pytest.raises(ModelConfigError, match=r"403.*again to resume"):
+        fetch()
+    assert fetch() == hub.files[SINGLE]
+    assert sum(written) == len(hub.files[SINGLE])
+
+
+@pytest.mark.parametrize("kept_bytes", [0, 12345])
+@pytest.mark.parametrize("has_ranges", [True, False])
+def test_a_very_large_file_is_asked_for_in_bounded_ranges(hub, monkeypatch, kept_bytes, has_ranges):
+    def answer(request):
+        is_unbounded = request.headers.get("Range", "-").endswith("-")
+        return (400, {}) if is_unbounded and (request.command, request.name) == ("GET", SINGLE) else None
+
+    monkeypatch.setattr(file_streams, "MAX_REQUEST_BYTES", 200_000)
+    located = locate("org/Tiny")
+    hub.answer = answer
+    hub.has_ranges = has_ranges
+    hub.sent.clear()
+    weights = hub.files[SINGLE]
+    leave_partial_file(hub, SINGLE, weights[:kept_bytes])
+    assert (located.download() / SINGLE).read_bytes() == weights
+    assert hub.sent == ([*[200_000] * 3, len(weights) - 600_000 - kept_bytes] if has_ranges else [len(weights)])
 
 
 LEFTOVERS = {
