@@ -95,7 +95,7 @@ class Connection:
     def is_alive(self) -> bool:
         return not self._has_ended and self._process.poll() is None
 
-    def call(self, function: str, *arguments: object, payload: bytes = b"", timeout_s: float) -> Reply:
+    def call(self, function: str, *arguments: object, payload: bytes | memoryview = b"", timeout_s: float) -> Reply:
         """Call a function of the child, and kill the child after `timeout_s`. Raises ImageError or EncoderError."""
         future: Future[Reply] = Future()
         with self._lock:
@@ -213,7 +213,7 @@ def serve(make_handlers: Callable[[], Mapping[str, Handler]], slow_functions: Co
     os._exit(0)  # without waiting for the slow thread
 
 
-def _write(stream: IO[bytes], header: Mapping[str, object], payload: bytes) -> None:
+def _write(stream: IO[bytes], header: Mapping[str, object], payload: bytes | memoryview) -> None:
     stream.write(json.dumps({**header, "payload_bytes": len(payload)}).encode() + b"\n")
     stream.write(payload)
     stream.flush()

@@ -6,18 +6,24 @@ have a tight limit on its memory.
 
 from __future__ import annotations
 
+from dataclasses import astuple
+
+from PIL import AvifImagePlugin
+
 from dspark import system
 from dspark.images.child_process import Handler, Reply, serve
-from dspark.images.decoding import decode_image
+from dspark.images.decoding import decode_image, decode_with_tone_mapping
+from dspark.images.tone_mapping import ToneMapping
 
 MAX_MEMORY_BYTES = 3 << 29
 """Enough for the largest permitted WebP file, whose decoder keeps several copies of the image."""
 
 
 def _measure(file: bytes) -> Reply:
-    """Decode the whole file, so that any damage shows, and return only its width and height."""
-    height, width, _ = decode_image(file).shape
-    return Reply([width, height])
+    """Decode the whole file, so that any damage shows. Return its size, and its tone mapping if not the default."""
+    pixels, tone_mapping = decode_with_tone_mapping(file)
+    height, width, _ = pixels.shape
+    return Reply([width, height, "" if tone_mapping == ToneMapping() else str(astuple(tone_mapping))])
 
 
 def _decode(file: bytes) -> Reply:
@@ -28,6 +34,7 @@ def _decode(file: bytes) -> Reply:
 
 def _make_handlers() -> dict[str, Handler]:
     system.limit_memory(MAX_MEMORY_BYTES)
+    AvifImagePlugin.DEFAULT_MAX_THREADS = 2  # by default each core gets one, and their stacks count against the limit
     return {"measure": _measure, "decode": _decode}
 
 

@@ -2,7 +2,7 @@
 
 Invariants:
 
-- Only Pillow's PNG, JPEG, WebP and GIF decoders ever see a file. Its content chooses among them, never a media type.
+- Only Pillow's decoders for `PILLOW_FORMATS` ever see a file. Its content chooses among them, never a media type.
 - The limits on bytes and pixels are checked before any pixel is decoded.
 - An upright RGB image of at most `max_pixels` keeps its size and every value.
 """
@@ -13,37 +13,42 @@ import io
 import math
 import re
 import warnings
-from typing import TypeAlias
+from itertools import islice
+from typing import NamedTuple, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
-from PIL import ExifTags, Image
+from PIL import ExifTags, Image, ImageSequence, JpegImagePlugin
 
-from dspark.images.interface import ImageError
+from dspark.images.formats import FORMAT_NAMES, PILLOW_FORMATS, detect_media_type
+from dspark.images.interface import ImageError, ImageFile
+from dspark.images.tone_mapping import ToneMapping, choose_tone_mapping, reduce_to_rgb
 
 Pixels: TypeAlias = NDArray[np.uint8]
 """A contiguous array of shape [height, width, 3]."""
 
-MAX_FILE_BYTES = 32 * 2**20
+MAX_FILE_BYTES = 64 * 2**20
 MAX_FILE_PIXELS = 8192 * 8192
+MAX_JPEG_PIXELS = 16384 * 12288
+"""The size of a phone's 200-megapixel sensor. A JPEG may be larger than other files, because it is decoded scaled."""
 MAX_FILE_SIDE_PIXELS = 32768
 MAX_DECODED_PIXELS = 4096 * 4096
 """The size above which an image is scaled down. At least a quarter of it then remains, which encoders do not exceed."""
 
-_FORMATS = ("PNG", "JPEG", "WEBP", "GIF")
-_SIGNATURES = {
-    "image/png": rb"\x89PNG",
-    "image/jpeg": rb"\xff\xd8\xff",
-    "image/webp": rb"(?s)RIFF....WEBP",
-    "image/gif": rb"GIF8[79]a",
-}
 _PNG_SIZE = re.compile(rb"\x00\x00\x00\x0dIHDR(....)(....)", re.DOTALL)
 _JPEG_SCAN = re.compile(rb"\xff\xda\x00[\x08\x0a\x0c\x0e][\x01-\x04]")
+_JPEG_TRAILER = re.compile(rb"\xff(?![\x00\xff\xd0-\xd7]|\xc4[\x00-\x02]|\xda\x00|\xdd\x00\x04)|\Z")
+"""The first marker that cannot be part of a JPEG's scans, or of the tables between them."""
+_JPEG_END = b"\xff\xd9"
+_JPEG_PADDINGS = (b"\x00" * 16, b"\x6d" * 16)
+"""Two different runs of bytes, each longer than libjpeg reads ahead."""
 _MAX_JPEG_SCANS = 100
 """A progressive JPEG has about ten scans. Each takes a pass over the whole image, however few bytes it has."""
 _MAX_HEADER_READS = 20_000
 _MAX_PIXEL_READS = 400_000
-_BAND_ROWS = 256
+_MAX_TIFF_FRAMES = 32
+_TIFF_PREVIEW_OR_MASK = 0b101
+_BMP_RUN_LENGTH_CODINGS = (1, 2)
 _UPRIGHT_BY_ORIENTATION = {
     2: Image.Transpose.FLIP_LEFT_RIGHT,
     3: Image.Transpose.ROTATE_180,
@@ -54,7 +59,13 @@ _UPRIGHT_BY_ORIENTATION = {
     8: Image.Transpose.ROTATE_90,
 }
 _DAMAGED = "the image file is damaged or incomplete; save it again and resend it"
-_PIXEL_LIMITS = f"at most {MAX_FILE_PIXELS:,} pixels, and {MAX_FILE_SIDE_PIXELS:,} on a side; scale it down"
+
+
+class DecodedImage(NamedTuple):
+    """The pixels of an image file, and the tone mapping that was chosen for them."""
+
+    pixels: Pixels
+    tone_mapping: ToneMapping
 
 
 class _LimitedReader(io.BytesIO):
@@ -72,57 +83,121 @@ class _LimitedReader(io.BytesIO):
         return super().read(size)
 
 
-def decode_image(file: bytes, max_pixels: int = MAX_DECODED_PIXELS) -> Pixels:
+def decode_image(file: ImageFile, max_pixels: int = MAX_DECODED_PIXELS) -> Pixels:
     """Return the pixels of an image file as a viewer shows them. Raises ImageError.
 
-    The image is rotated as its EXIF data says, and laid over white where it is transparent. An animation gives its
-    first frame. An image of more than `max_pixels` is scaled down by a whole factor.
+    The image is rotated as its EXIF data says, and laid over a contrasting background where it is transparent. An
+    animation gives its first frame. An image of more than `max_pixels` is scaled down by a whole factor.
     """
+    return decode_with_tone_mapping(file, max_pixels).pixels
+
+
+def decode_with_tone_mapping(file: ImageFile, max_pixels: int = MAX_DECODED_PIXELS) -> DecodedImage:
+    """Decode a file as `decode_image` does, and also return its tone mapping."""
     check_file(file)
     try:
         with warnings.catch_warnings():
             # Pillow warns of odd metadata, and of sizes that are refused here anyway.
             warnings.simplefilter("ignore")
-            return _decode(file, max_pixels)
+            return _decode(bytes(file), max_pixels)
     except ImageError:
         raise
     except Image.DecompressionBombError:
-        raise ImageError(f"the image is too large: it may have {_PIXEL_LIMITS}") from None
+        raise ImageError(f"the image is too large: it may have {_describe_limits(MAX_FILE_PIXELS)}") from None
     except MemoryError:
         raise ImageError("the server has too little memory to decode this image; scale it down") from None
     except Exception as error:  # a damaged file makes Pillow raise errors of many types
         raise ImageError(_DAMAGED) from error
 
 
-def check_file(file: bytes) -> str:
+def check_file(file: ImageFile) -> str:
     """Return the media type of `file` without decoding it. Raises ImageError for too many bytes or another format."""
     if len(file) > MAX_FILE_BYTES:
         limit_mib = MAX_FILE_BYTES // 2**20
         raise ImageError(f"the image file is larger than {limit_mib} MiB; scale it down, or save it as JPEG")
-    for media_type, signature in _SIGNATURES.items():
-        if re.match(signature, file):
-            return media_type
-    raise ImageError("the data is not a PNG, JPEG, WebP or GIF image; convert it to one of these")
+    media_type = detect_media_type(file)
+    if media_type is None:
+        raise ImageError(f"the data is not a {FORMAT_NAMES} image; convert it to one of these")
+    return media_type
 
 
 def to_upright_rgb(image: Image.Image, max_pixels: int = MAX_DECODED_PIXELS) -> Image.Image:
     """Convert, scale and rotate an open image as `decode_image` does. One that needs none of that is not copied."""
-    rgb = _reduce_to_rgb(image, _reduction_factor(image, max_pixels))
+    image.load()  # Pillow rotates a TIFF while it loads it, and only then removes the orientation tag
+    return _convert(image, choose_tone_mapping(image), max_pixels)
+
+
+def _convert(image: Image.Image, tone_mapping: ToneMapping, max_pixels: int) -> Image.Image:
+    rgb = reduce_to_rgb(image, tone_mapping, _reduction_factor(image, max_pixels))
     transposition = _upright_transposition(image)
     return rgb if transposition is None else rgb.transpose(transposition)
 
 
-def _decode(file: bytes, max_pixels: int) -> Pixels:
+def _decode(file: bytes, max_pixels: int) -> DecodedImage:
     _check_before_opening(file)
+    try:
+        return _decode_intact(file, max_pixels)
+    except OSError:
+        if detect_media_type(file) != "image/jpeg":
+            raise
+    return _decode_unterminated_jpeg(file, max_pixels)
+
+
+def _decode_intact(file: bytes, max_pixels: int) -> DecodedImage:
     reader = _LimitedReader(file)
-    with Image.open(reader, formats=_FORMATS) as image:
-        _check_size(*image.size)
+    # `Image.open` has a limit on pixels that is below ours for a JPEG, and can only be changed for the whole process.
+    is_jpeg = detect_media_type(file) == "image/jpeg"
+    with JpegImagePlugin.JpegImageFile(reader) if is_jpeg else Image.open(reader, formats=PILLOW_FORMATS) as image:
+        _check_size(*image.size, _max_file_pixels(image))
+        if image.format == "TIFF":
+            _check_single_page(file)
         if (factor := _reduction_factor(image, max_pixels)) > 1:
             # A JPEG can be decoded at a half, a quarter or an eighth of its size. Other formats ignore this.
             image.draft(None, (max(image.width // factor, 1), max(image.height // factor, 1)))
         reader.reads_left = _MAX_PIXEL_READS
         image.load()
-        return np.asarray(to_upright_rgb(image, max_pixels))
+        tone_mapping = choose_tone_mapping(image)
+        return DecodedImage(np.asarray(_convert(image, tone_mapping, max_pixels)), tone_mapping)
+
+
+def _decode_unterminated_jpeg(file: bytes, max_pixels: int) -> DecodedImage:
+    """Decode a JPEG that has all its pixels but no end marker, such as a phone's panorama with a video appended.
+
+    libjpeg makes up missing pixels without an error. So the scans are decoded twice, with different padding after
+    them. They are complete if the padding has no effect.
+    """
+    reader = _LimitedReader(file)
+    is_progressive = "progressive" in JpegImagePlugin.JpegImageFile(reader).info
+    trailer = _JPEG_TRAILER.search(file, reader.tell())
+    assert trailer is not None
+    scans = file[: trailer.start()]
+    if is_progressive and not _ends_with_finest_scan(scans):
+        raise ImageError(_DAMAGED)
+    # Only a progressive JPEG needs the marker. Without it, any other fails if it is cut at a restart marker.
+    ending = _JPEG_END if is_progressive else b""
+    first, second = (_decode_intact(scans + padding + ending, max_pixels) for padding in _JPEG_PADDINGS)
+    if not np.array_equal(first.pixels, second.pixels):
+        raise ImageError(_DAMAGED)
+    return first
+
+
+def _ends_with_finest_scan(jpeg: bytes) -> bool:
+    """Return whether the last scan of a progressive JPEG has the lowest bit of the highest frequency."""
+    *_, scan = _JPEG_SCAN.finditer(jpeg)
+    header_end = scan.start() + 2 + int.from_bytes(scan[0][2:4])
+    last_coefficient, bit_positions = jpeg[header_end - 2 : header_end]
+    return last_coefficient == 63 and bit_positions & 0x0F == 0
+
+
+def _check_single_page(tiff: bytes) -> None:
+    """Refuse a TIFF of which the first frame is not the whole content."""
+    with Image.open(_LimitedReader(tiff), formats=["TIFF"]) as image:
+        for index, frame in enumerate(islice(ImageSequence.Iterator(image), _MAX_TIFF_FRAMES)):
+            is_page = not frame.getexif().get(ExifTags.Base.NewSubfileType, 0) & _TIFF_PREVIEW_OR_MASK
+            if index == 0 and not is_page:
+                raise ImageError("the TIFF begins with a preview, as a camera's raw file does; export it as JPEG")
+            if index > 0 and is_page:
+                raise ImageError("the TIFF has several pages; send each page as an image of its own")
 
 
 def _check_before_opening(file: bytes) -> None:
@@ -134,9 +209,23 @@ def _check_before_opening(file: bytes) -> None:
         raise ImageError(f"the JPEG has more than {_MAX_JPEG_SCANS} scans; save it again and resend it")
 
 
-def _check_size(width: int, height: int) -> None:
-    if width * height > MAX_FILE_PIXELS or max(width, height) > MAX_FILE_SIDE_PIXELS:
-        raise ImageError(f"the image has {width} x {height} pixels, and may have {_PIXEL_LIMITS}")
+def _max_file_pixels(image: Image.Image) -> int:
+    # libjpeg keeps all coefficients of a progressive file. With four channels, they would exceed the limit on memory.
+    if image.format == "JPEG" and image.mode != "CMYK":
+        return MAX_JPEG_PIXELS
+    # Pillow expands these runs in Python, which is slow however small the file is.
+    if image.format == "BMP" and image.info["compression"] in _BMP_RUN_LENGTH_CODINGS:
+        return MAX_DECODED_PIXELS
+    return MAX_FILE_PIXELS
+
+
+def _check_size(width: int, height: int, max_pixels: int = MAX_FILE_PIXELS) -> None:
+    if width * height > max_pixels or max(width, height) > MAX_FILE_SIDE_PIXELS:
+        raise ImageError(f"the image has {width} x {height} pixels, and may have {_describe_limits(max_pixels)}")
+
+
+def _describe_limits(max_pixels: int) -> str:
+    return f"at most {max_pixels:,} pixels, and {MAX_FILE_SIDE_PIXELS:,} on a side; scale it down"
 
 
 def _reduction_factor(image: Image.Image, max_pixels: int) -> int:
@@ -145,34 +234,6 @@ def _reduction_factor(image: Image.Image, max_pixels: int) -> int:
     while math.ceil(image.width / factor) * math.ceil(image.height / factor) > max_pixels:
         factor += 1
     return factor
-
-
-def _reduce_to_rgb(image: Image.Image, factor: int) -> Image.Image:
-    """Convert `image` to RGB and shrink it by `factor`. Working in bands avoids further copies at full size."""
-    if image.mode == "RGB" and not image.has_transparency_data:
-        return image.reduce(factor) if factor > 1 else image
-    reduced = Image.new("RGB", (math.ceil(image.width / factor), math.ceil(image.height / factor)))
-    band_rows = _BAND_ROWS * factor
-    for top in range(0, image.height, band_rows):
-        band = image.crop((0, top, image.width, min(top + band_rows, image.height)))
-        reduced.paste(_convert_to_rgb(band).reduce(factor), (0, top // factor))
-    return reduced
-
-
-def _convert_to_rgb(image: Image.Image) -> Image.Image:
-    if image.mode.startswith("I;16"):
-        # Pillow's own conversion clips 16 bits of grey instead of scaling them.
-        values = np.asarray(image)
-        grey = (values >> 8).astype(np.uint8)
-        if image.has_transparency_data:
-            grey[values == image.info["transparency"]] = 255
-        return Image.fromarray(grey).convert("RGB")
-    if not image.has_transparency_data:
-        return image.convert("RGB")
-    rgba = image.convert("RGBA")
-    background = Image.new("RGB", image.size, "white")
-    background.paste(rgba, mask=rgba)
-    return background
 
 
 def _upright_transposition(image: Image.Image) -> Image.Transpose | None:

@@ -5,7 +5,7 @@ The first image starts them, so a server that gets only text pays nothing for th
 
 Invariants:
 
-- `prepare` never waits for an encoding, and for a file that it has seen recently it asks no child.
+- `prepare` never waits for an encoding, and for a file that it has seen recently in the same scope it asks no child.
 - Each tile is encoded alone, so its embeddings do not depend on other requests.
 - A child's crash or hang fails only the request that caused it. A call that merely shared the child is repeated.
 """
@@ -28,7 +28,7 @@ from typing import TypeVar
 import numpy as np
 
 from dspark.images.child_process import BystanderError, ChildProcess, Connection
-from dspark.images.interface import Embeddings, EncoderError, ImageError, Tile
+from dspark.images.interface import Embeddings, EncoderError, ImageError, ImageFile, Tile
 from dspark.images.settings import TowerSettings
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.library import user_build
@@ -47,13 +47,21 @@ Result = TypeVar("Result")
 Pieces = tuple[int | Tile, ...]
 
 
+@dataclass(frozen=True, slots=True)
+class _Layout:
+    """What is cached about a file. `tone_mapping` is empty for the default one."""
+
+    pieces: Pieces
+    tone_mapping: str
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class _Image:
     """A `PreparedImage`. It holds the file, which is far smaller than its pixels."""
 
     digest: bytes
     pieces: Pieces
-    file: bytes = field(repr=False)
+    file: ImageFile = field(repr=False)
     encoder: MtmdEncoder
 
     def encode(self) -> Future[list[Embeddings]]:
@@ -69,7 +77,7 @@ class MtmdEncoder:
         self.tower = ChildProcess("the image encoder", "dspark.images.tower_process", [json.dumps(asdict(settings))])
         self._decoder_lock = threading.Lock()
         self._lock = threading.Lock()
-        self._pieces_by_file: OrderedDict[bytes, Pieces] = OrderedDict()
+        self._layouts: OrderedDict[tuple[str, bytes], _Layout] = OrderedDict()
         self._jobs: queue.SimpleQueue[tuple[_Image, Future[list[Embeddings]]]] = queue.SimpleQueue()
         self._is_encoding = False
 
@@ -82,18 +90,21 @@ class MtmdEncoder:
         self.decoder.close()
         self.tower.close()
 
-    def prepare(self, file: bytes) -> _Image:
+    def prepare(self, file: ImageFile, scope: str = "") -> _Image:
         file_hash = hashlib.sha256(file).digest()
+        key = (scope, file_hash)
         with self._lock:
-            pieces = self._pieces_by_file.get(file_hash)
-        if pieces is None:
-            pieces = self._lay_out(file)
+            layout = self._layouts.get(key)
+        if layout is None:
+            layout = self._lay_out(file)
         with self._lock:
-            self._pieces_by_file[file_hash] = pieces
-            self._pieces_by_file.move_to_end(file_hash)
-            if len(self._pieces_by_file) > MAX_REMEMBERED_FILES:
-                self._pieces_by_file.popitem(last=False)
-        return _Image(hashlib.sha256(self._identity + file_hash).digest(), pieces, file, self)
+            self._layouts[key] = layout
+            self._layouts.move_to_end(key)
+            if len(self._layouts) > MAX_REMEMBERED_FILES:
+                self._layouts.popitem(last=False)
+        # The disk tier may hold a prefix from a release that chose another tone mapping for the same file.
+        digest = hashlib.sha256(self._identity + file_hash + layout.tone_mapping.encode()).digest()
+        return _Image(digest, layout.pieces, file, self)
 
     def submit(self, image: _Image) -> Future[list[Embeddings]]:
         """Queue an image for encoding. The future can be cancelled until it is done, and stops after a tile."""
@@ -120,13 +131,14 @@ class MtmdEncoder:
             facts.append(settings.min_tokens)
         return hashlib.sha256(json.dumps(facts).encode()).digest()
 
-    def _lay_out(self, file: bytes) -> Pieces:
+    def _lay_out(self, file: ImageFile) -> _Layout:
         from dspark.images.decoding import check_file  # it imports Pillow, which a server of text does not need
 
         check_file(file)
         self.tower.connect()  # it starts while the file is decoded
         with self._decoder_lock:
-            width, height = self.decoder.connect().call("measure", payload=file, timeout_s=CALL_TIMEOUT_S).value
+            measured = self.decoder.connect().call("measure", payload=file, timeout_s=CALL_TIMEOUT_S)
+        width, height, tone_mapping = measured.value
         if max(width, height) > MAX_ASPECT_RATIO * min(width, height):
             raise ImageError(
                 f"the image has {width} x {height} pixels, and one side may be at most {MAX_ASPECT_RATIO} times the "
@@ -143,7 +155,7 @@ class MtmdEncoder:
                 f"the image needs {longest_tile_tokens} tokens in one pass, and this server computes at most {limit}; "
                 "send a less oblong image, or start the server without a small --ubatch-size or --batch-size"
             )
-        return pieces
+        return _Layout(pieces, tone_mapping)
 
     def _connect_tower(self) -> Connection:
         connection = self.tower.connect()

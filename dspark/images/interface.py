@@ -17,6 +17,8 @@ from numpy.typing import NDArray
 
 Embeddings: TypeAlias = NDArray[np.float32]
 """An array of shape [image tokens, hidden size]."""
+ImageFile: TypeAlias = bytes | memoryview
+"""The bytes of an image file. A large one is a view of its request's body."""
 
 
 class ImageError(ValueError):
@@ -66,8 +68,12 @@ class PreparedImage(Protocol):
 class ImageEncoder(Protocol):
     """The encoder of a served model. Any thread may call it."""
 
-    def prepare(self, file: bytes) -> PreparedImage:
-        """Check an image file and lay out its tokens. This blocks, and raises ImageError or EncoderError."""
+    def prepare(self, file: ImageFile, scope: str = "") -> PreparedImage:
+        """Check an image file and lay out its tokens. This blocks, and raises ImageError or EncoderError.
+
+        `scope` is the request's scope in the prefix cache. No work is reused across scopes, because the time saved
+        would tell one client which images another has sent.
+        """
         ...
 
 
@@ -80,7 +86,7 @@ class NoImageEncoder:
 
     reason: str = "the server was started without an image encoder"
 
-    def prepare(self, file: bytes) -> PreparedImage:
+    def prepare(self, file: ImageFile, scope: str = "") -> PreparedImage:
         raise ImageError(self.reason)
 
 

@@ -37,6 +37,10 @@ def whole_files():
         saved(noise, "WEBP", lossless=True),
         saved(rgb, "WEBP"),
         saved(rgb.quantize(), "GIF", transparency=3, interlace=True),
+        saved(noise, "AVIF", exif=exif),
+        *(saved(rgb.convert(mode), "BMP") for mode in ("1", "P", "RGB")),
+        *(saved(noise.convert(mode), "TIFF", exif=exif) for mode in ("RGBA", "I", "F")),
+        *(saved(rgb, "TIFF", compression=compression) for compression in ("tiff_lzw", "jpeg")),
         *(saved(rgb, file_format, **animated) for file_format in ("PNG", "WEBP", "GIF", "MPO")),
     )
 

@@ -5,15 +5,15 @@ import zlib
 
 import numpy as np
 import pytest
-from PIL import ExifTags, Image, ImageFile, ImageOps
+from PIL import ExifTags, Image, ImageDraw, ImageFile, ImageOps
 
-from dspark.images.decoding import MAX_FILE_BYTES, decode_image
+from dspark.images.decoding import MAX_FILE_BYTES, decode_image, to_upright_rgb
 from dspark.images.interface import ImageError
 from tests.image_files import plain_file, saved
 
 RED = (255, 0, 0)
 WHITE = (255, 255, 255)
-FORMATS = ["PNG", "JPEG", "WEBP", "GIF"]
+FORMATS = ["PNG", "JPEG", "WEBP", "GIF", "AVIF", "BMP", "TIFF"]
 
 
 def noise(width, height, channels=3):
@@ -51,7 +51,7 @@ def test_an_animation_gives_its_first_frame(file_format):
 
 
 @pytest.mark.parametrize("orientation", range(1, 9))
-@pytest.mark.parametrize("file_format", ["PNG", "JPEG", "WEBP"])
+@pytest.mark.parametrize("file_format", ["PNG", "JPEG", "WEBP", "AVIF", "TIFF"])
 def test_exif_orientation_is_applied(tmp_path, file_format, orientation):
     exif = Image.Exif()
     exif[ExifTags.Base.Orientation] = orientation
@@ -59,6 +59,8 @@ def test_exif_orientation_is_applied(tmp_path, file_format, orientation):
     path.write_bytes(saved(Image.fromarray(noise(24, 8)), file_format, exif=exif))
     with Image.open(path) as stored:
         np.testing.assert_array_equal(decode_image(path.read_bytes()), ImageOps.exif_transpose(stored))
+    with Image.open(path) as unloaded:
+        np.testing.assert_array_equal(to_upright_rgb(unloaded), decode_image(path.read_bytes()))
 
 
 def test_damaged_exif_data_is_ignored():
@@ -92,8 +94,77 @@ def test_16_bits_of_colour_are_scaled():
     assert tuple(decode_image(png(1, 1, b"\0\xff\xff\x40\x00\x00\x00", bits=16))[0, 0]) == (255, 64, 0)
 
 
-def test_a_48_megapixel_photo_is_never_decoded_at_its_full_size(monkeypatch):
-    photo = saved(Image.new("L", (8064, 6048), 90), "JPEG")
+def label(*inks):
+    image = Image.new("RGBA", (96, 32 * len(inks)))
+    for line, ink in enumerate(inks):
+        ImageDraw.Draw(image).text((4, 4 + 32 * line), "GATE 12", fill=ink, font_size=20)
+    return image
+
+
+@pytest.mark.parametrize("file_format", ["PNG", "WEBP", "GIF", "TIFF"])
+@pytest.mark.parametrize(
+    ("inks", "background"), [(["black"], 255), (["red"], 255), (["white"], 0), (["white", "black"], 128)]
+)
+def test_the_background_hides_no_letters(file_format, inks, background):
+    assert decode_image(saved(label(*inks), file_format))[0, 0].tolist() == [background] * 3
+
+
+def test_small_white_letters_stay_visible_beside_a_large_logo():
+    image = Image.new("RGBA", (400, 300))
+    image.paste("red", (100, 10, 390, 290))
+    image.paste(label("white"))
+    assert np.ptp(decode_image(saved(image))[:32, :96]) == 255
+
+
+@pytest.mark.parametrize(
+    ("dtype", "darkest", "lightest"),
+    [
+        *(("int32", 0, lightest) for lightest in (255, 65535, 2**30)),
+        *(("float32", 0, lightest) for lightest in (0.001, 1, 1.5, 255)),
+        ("int32", -1000, 3000),
+        ("uint16", 0, 4095),
+        (">u2", 0, 65535),
+    ],
+)
+def test_a_high_bit_depth_keeps_its_shades(dtype, darkest, lightest):
+    gradient = Image.fromarray(np.linspace([darkest], [lightest], 600).astype(dtype))
+    for pixels in (np.asarray(to_upright_rgb(gradient)), decode_image(saved(gradient, "TIFF"))):
+        np.testing.assert_allclose(pixels[:, 0, 0], np.linspace(0, 255, 600), atol=1.5)
+
+
+def test_values_that_are_not_finite_spoil_no_others():
+    image = Image.fromarray(np.array([[np.nan, np.inf, 0.5]], np.float32))
+    assert np.asarray(to_upright_rgb(image))[0, :, 0].tolist() == [0, 255, 128]
+
+
+@pytest.mark.parametrize("mode", Image.MODES)
+def test_every_mode_of_a_pil_image_is_converted(mode):
+    assert to_upright_rgb(Image.new(mode, (4, 4))).mode == "RGB"
+
+
+@pytest.mark.parametrize("options", [{}, {"progressive": True}, {"restart_marker_rows": 1}])
+@pytest.mark.parametrize("trailer", [b"", b"\0\0\0\x18ftypmp42\xff\x17 video"])
+def test_a_jpeg_needs_all_its_pixels_but_no_end_marker(options, trailer):
+    file = saved(Image.fromarray(noise(64, 48)), "JPEG", **options)
+    np.testing.assert_array_equal(decode_image(file[:-2] + trailer), decode_image(file))
+    with pytest.raises(ImageError, match="damaged or incomplete"):
+        decode_image(file[: len(file) // 2] + trailer)
+    for length in range(20, len(file) - 20, 97):
+        with pytest.raises(ImageError, match="damaged or incomplete"):
+            decode_image(file[:length])
+
+
+def grey_jpeg(width, height):
+    """Return a large JPEG without drawing it. With optimised tables, each block of mid-grey is two zero bits."""
+    file = saved(Image.new("L", (8, 8), 128), "JPEG", optimize=True)
+    size_offset = file.index(b"\xff\xc0") + 5
+    headers = file[:size_offset] + struct.pack(">HH", height, width) + file[size_offset + 4 : -3]
+    return headers + bytes(width * height // 256) + file[-2:]
+
+
+@pytest.mark.parametrize("size", [(8160, 6120), (16320, 12240)], ids=["50 megapixels", "200 megapixels"])
+def test_a_large_photo_is_never_decoded_at_its_full_size(monkeypatch, size):
+    photo = grey_jpeg(*size)
     allocated_sizes = []
     allocate = ImageFile.ImageFile.load_prepare
 
@@ -102,8 +173,8 @@ def test_a_48_megapixel_photo_is_never_decoded_at_its_full_size(monkeypatch):
         allocate(image)
 
     monkeypatch.setattr(ImageFile.ImageFile, "load_prepare", record)
-    assert decode_image(photo).shape == (3024, 4032, 3)
-    assert allocated_sizes == [(4032, 3024)]
+    assert decode_image(photo).shape == (3060, 4080, 3)
+    assert allocated_sizes == [(4080, 3060)]
 
 
 def test_scaling_in_bands_equals_scaling_the_whole():
@@ -115,7 +186,7 @@ def test_scaling_in_bands_equals_scaling_the_whole():
 @pytest.mark.parametrize("file_format", FORMATS)
 def test_a_truncated_file_is_refused(file_format):
     file = saved(Image.fromarray(noise(64, 64)), file_format)
-    for length in (14, len(file) // 2):
+    for length in (20, len(file) // 2):
         with pytest.raises(ImageError, match="damaged or incomplete"):
             decode_image(file[:length])
 
@@ -149,15 +220,18 @@ def gif_of_size(width, height):
 @pytest.mark.parametrize(
     ("make_file", "message"),
     [
-        (lambda: b"", "not a PNG, JPEG, WebP or GIF"),
-        (lambda: b"<svg xmlns='http://www.w3.org/2000/svg'/>", "not a PNG, JPEG, WebP or GIF"),
-        (lambda: plain_file(file_format="TIFF"), "not a PNG, JPEG, WebP or GIF"),
-        (lambda: plain_file().ljust(MAX_FILE_BYTES + 1), "larger than 32 MiB"),
+        (lambda: b"", "not a PNG, JPEG, WebP, GIF, AVIF, BMP or TIFF"),
+        (lambda: b"<svg xmlns='http://www.w3.org/2000/svg'/>", "not a PNG, JPEG, WebP, GIF, AVIF, BMP or TIFF"),
+        (lambda: b"\0\0\0\x18ftypheic\0\0\0\0mif1heic", "not a PNG, JPEG, WebP, GIF, AVIF, BMP or TIFF"),
+        (lambda: plain_file().ljust(MAX_FILE_BYTES + 1), "larger than 64 MiB"),
         (lambda: png(8193, 8192), "8193 x 8192 pixels"),
         (lambda: png(1, 40_000), "32,768 on a side"),
         (lambda: gif_of_size(10_000, 10_000), "10000 x 10000 pixels"),
         (lambda: gif_of_size(60_000, 60_000), "at most 67,108,864 pixels"),
         (lambda: png(1, 1, b"\0abc", chunks=png_chunk(b"juNk", b"") * 20_000), "damaged"),
+        (lambda: grey_jpeg(16384, 12296), "at most 201,326,592 pixels"),
+        (lambda: saved(label("red"), "TIFF", save_all=True, append_images=[label("blue")]), "several pages"),
+        (lambda: saved(label("red"), "TIFF", tiffinfo={ExifTags.Base.NewSubfileType: 1}), "begins with a preview"),
         (jpeg_with_repeated_scans, "more than 100 scans"),
     ],
 )

@@ -1,6 +1,7 @@
 """libmtmd in its child processes, with tiny vision towers: results, crashes, hangs, and the end with the server."""
 
 import gc
+import hashlib
 import os
 import signal
 import sys
@@ -11,6 +12,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from PIL import Image
 
 from dspark import system
 from dspark.images import encoder as encoder_module
@@ -20,7 +22,7 @@ from dspark.images.interface import EncoderError, ImageError, Tile
 from dspark.images.settings import TowerSettings
 from dspark.random_models.tiny_gguf import HIDDEN, write_gguf
 from dspark.random_models.tiny_vision import QWEN_TOKEN_PIXELS, write_idefics_target, write_mmproj
-from tests.image_files import plain_file
+from tests.image_files import plain_file, saved
 from tests.indexer_models import write_indexer_model
 from tests.processes import wait_until
 
@@ -64,13 +66,29 @@ def test_embeddings_and_digests_follow_the_image_and_the_weights(encoder, settin
 
 def test_a_known_file_asks_no_child_until_it_is_forgotten(encoder, monkeypatch):
     monkeypatch.setattr(encoder_module, "MAX_REMEMBERED_FILES", 1)
-    encoder._pieces_by_file.clear()
+    encoder._layouts.clear()
     encoder.prepare(plain_file("green"))
     first = encoder.prepare(plain_file("red"))
     monkeypatch.setattr(ChildProcess, "connect", lambda _: pytest.fail("a child is asked"))
     assert encoder.prepare(plain_file("red")).digest == first.digest
     with pytest.raises(pytest.fail.Exception):
         encoder.prepare(plain_file("green"))
+
+
+def test_a_file_is_known_only_within_its_scope(encoder, monkeypatch):
+    encoder.prepare(plain_file(), "one")
+    monkeypatch.setattr(ChildProcess, "connect", lambda _: pytest.fail("a child is asked"))
+    encoder.prepare(memoryview(plain_file()), "one")
+    with pytest.raises(pytest.fail.Exception):
+        encoder.prepare(plain_file(), "two")
+
+
+@pytest.mark.parametrize(("ink", "is_on_white"), [("black", True), ("white", False)])
+def test_a_stored_prefix_of_an_image_on_white_is_found_only_if_it_is_still_on_white(encoder, ink, is_on_white):
+    image = Image.new("RGBA", (32, 16))
+    image.paste(ink, (4, 4, 12, 12))
+    digest_on_white = hashlib.sha256(encoder._identity + hashlib.sha256(saved(image)).digest()).digest()
+    assert (encoder.prepare(saved(image)).digest == digest_on_white) is is_on_white
 
 
 @pytest.mark.parametrize(

@@ -278,7 +278,7 @@ def test_images_are_pasted_dropped_attached_and_kept_with_their_message(page):
     chooser.value.set_files({"name": "blue.png", "mimeType": "image/png", "buffer": blue})
     page.wait_for_selector(".attachment:nth-child(3)")
     page.evaluate(GIVE_FILE, ["drop", [1], "application/pdf"])
-    assert page.inner_text("#attachments .bad") == "<b>file</b> is not a PNG, JPEG, WebP or GIF image."
+    assert page.inner_text("#attachments .bad") == "<b>file</b> is not a PNG, JPEG, WebP, GIF, AVIF, BMP or TIFF image."
     page.click(".attachment:nth-child(2) button")
 
     page.click("#send")  # images alone are a message

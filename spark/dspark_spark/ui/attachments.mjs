@@ -2,12 +2,12 @@
 
 import { element } from "./answer.mjs";
 
-const TYPES = ["image/png", "image/jpeg", "image/webp", "image/gif"];
-const MAX_FILE_MIB = 32;
+const TYPES = ["image/png", "image/jpeg", "image/webp", "image/gif", "image/avif", "image/bmp", "image/tiff"];
+const MAX_FILE_MIB = 64;
 
 function readAsDataUrl(file) {
   return new Promise((resolve, reject) => {
-    if (!TYPES.includes(file.type)) throw new Error("is not a PNG, JPEG, WebP or GIF image");
+    if (!TYPES.includes(file.type)) throw new Error("is not a PNG, JPEG, WebP, GIF, AVIF, BMP or TIFF image");
     if (file.size > MAX_FILE_MIB * 2 ** 20) throw new Error(`is larger than ${MAX_FILE_MIB} MiB`);
     const reader = new FileReader();
     reader.onload = () => resolve(reader.result);
