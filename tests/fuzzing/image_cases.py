@@ -78,7 +78,7 @@ def fuzz_encoder(random, encoders):
 class DecodingEncoder:
     """Decodes a file as the real encoder does, and gives it one tile."""
 
-    def prepare(self, file):
+    def prepare(self, file, scope):
         decode_image(file)
         return SimpleNamespace(digest=hashlib.sha256(file).digest(), pieces=(Tile(2, 2),))
 

@@ -190,7 +190,7 @@ def chat_conversation(
     enable_reasoning, effort = fields.requested_reasoning()
     media = MediaReader(toolbox.ignored_fields, image_refusal)
     return Conversation(
-        merge_adjacent(plain_messages(messages, media), ("assistant",)),
+        merge_adjacent(plain_messages(messages, media, continues=continues), ("assistant",)),
         toolbox.select(*_parse_tool_choice(choice), fields.parallel_tool_calls),
         fields.chat_template_kwargs or {},
         add_generation_prompt=fields.add_generation_prompt is not False and not continues,

@@ -6,6 +6,7 @@ Only inline data is accepted: the server reads no local path and fetches no URL.
 from __future__ import annotations
 
 import binascii
+import re
 import uuid
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -13,13 +14,12 @@ from typing import Any
 
 import msgspec
 
+from dspark.images.formats import BASE64_SIGNATURE
 from dspark.images.interface import ImageError
 
 IMAGE_TYPES = ("image_url", "input_image", "image")
 """The type of an image part in Chat Completions, in Responses, and in Anthropic's Messages and MCP."""
 
-_BASE64_SIGNATURES = ("iVBORw0KGgo", "/9j/", "UklGR", "R0lGOD")
-"""How PNG, JPEG, WebP and GIF files begin in base64. llama-server's clients may send that without `data:`."""
 _NOT_BASE64 = "the image's data is not valid base64; encode the whole file again"
 _SEND_INLINE = (
     "this server fetches no URL, reads no path and stores no files; "
@@ -61,8 +61,9 @@ class ImagePart:
     def _find_base64(self, files: Mapping[str, memoryview]) -> str:
         holder = self.fields.get("image_url") or self.fields.get("source") or self.fields
         if isinstance(holder, Mapping):
-            text = holder.get("data") or holder.get("url")
-            is_base64 = bool(holder.get("data"))
+            data = holder.get("data") or holder.get("base64")  # the latter is LangChain's
+            text = data or holder.get("url") or holder.get("image")
+            is_base64 = bool(data)
         else:
             text = holder
             is_base64 = False
@@ -78,7 +79,7 @@ class ImagePart:
             if not header.lower().endswith(";base64"):
                 raise ImageError("the data URL is not in base64; write it as data:image/png;base64,...")
             return data
-        if is_base64 or text.startswith(_BASE64_SIGNATURES):
+        if is_base64 or re.match(BASE64_SIGNATURE, text):  # llama-server's and Ollama's clients leave out `data:`
             return text
         raise ImageError(_SEND_INLINE)
 

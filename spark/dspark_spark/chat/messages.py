@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from pydantic_core import from_json
 
 from dspark_spark.chat.image_parts import join_parts
-from dspark_spark.chat.media import MediaReader
+from dspark_spark.chat.media import MediaReader, find_new_messages, newest_index
 from dspark_spark.chat.tools.selection import CUSTOM_INPUT
 from dspark_spark.requests.errors import ApiError, bad_request, unsupported_parameter
 from dspark_spark.requests.schema import EarlierCall, Message, as_text
@@ -36,27 +36,35 @@ _TEXT_KEYS = {
 }
 
 
-def plain_messages(messages: Sequence[Message], media: MediaReader) -> list[PlainMessage]:
-    """Normalize `messages`. `media` reads their parts that are not text. Raises ApiError 400."""
-    new = newest_index([message.role for message in messages])
-    return [_normalize_message(one, f"messages[{index}]", media, index >= new) for index, one in enumerate(messages)]
+def plain_messages(messages: Sequence[Message], media: MediaReader, *, continues: bool = False) -> list[PlainMessage]:
+    """Normalize `messages`. Raises ApiError 400.
+
+    `media` reads their parts that are not text. `continues` says that the answer continues the last message.
+    """
+    roles = [message.role for message in messages]
+    newest = newest_index(roles)
+    new_indices = find_new_messages(roles, continues=continues)
+    normalized = []
+    for index, message in enumerate(messages):
+        reader = media.for_message(is_new=index in new_indices and message.role != "tool")
+        normalized.append(_normalize_message(message, f"messages[{index}]", reader, is_strict=index >= newest))
+    return normalized
 
 
-def newest_index(roles: Sequence[str | None]) -> int:
-    """Return the index of the newest message, ignoring the instructions that some clients put after it."""
-    return max((index for index, role in enumerate(roles) if role not in ("system", "developer")), default=0)
-
-
-def _normalize_message(message: Message, path: str, media: MediaReader, is_new: bool) -> PlainMessage:
+def _normalize_message(message: Message, path: str, media: MediaReader, is_strict: bool) -> PlainMessage:
     extra_fields = message.model_extra or {}
     if extra_fields.get("function_call"):
         raise unsupported_parameter(f"{path}.function_call")
-    if is_new and extra_fields.get("audio"):
-        raise media.refusal("audio", f"{path}.audio")
+    attachments = media.read_attachments(message, path, message.role)
     if message.role == "tool":
         plain = plain_result(message.tool_call_id, message.content, f"{path}.content", media)
     else:
-        plain = plain_message(message.role, message.content, f"{path}.content", media, is_new=is_new)
+        plain = plain_message(
+            message.role, message.content, f"{path}.content", media, is_strict=is_strict and not attachments
+        )
+        if message.name:
+            media.ignored_fields.append(f"{path}.name")
+    plain["content"] = attachments + plain["content"]
     if message.tool_calls:
         if message.role != "assistant":
             raise bad_request(f"{path}.tool_calls: only assistant messages have calls", f"{path}.tool_calls")
@@ -99,10 +107,10 @@ def _normalize_call(call: EarlierCall, path: str) -> dict[str, Any]:
     return plain_call(call.id, function.name, arguments_of(function.arguments))
 
 
-def plain_message(role: str, content: object, path: str, media: MediaReader, *, is_new: bool) -> PlainMessage:
+def plain_message(role: str, content: object, path: str, media: MediaReader, *, is_strict: bool) -> PlainMessage:
     """Build a normalized message. The role `developer` becomes `system`, the older name that chat templates know.
 
-    If the message `is_new`, a part that the model cannot take is refused. In the history it becomes a note.
+    `is_strict` refuses content that is missing, and parts that are malformed. That is for the newest message only.
     """
     if (
         role == "assistant"
@@ -111,14 +119,14 @@ def plain_message(role: str, content: object, path: str, media: MediaReader, *, 
     ):
         texts = (part.get(key) for part in reasoning_parts for key in ("thinking", "reasoning", "text"))
         contents = (
-            _part_text(part, f"{path}[{i}]", role, media, is_new)
+            _part_text(part, f"{path}[{i}]", role, media, is_strict)
             for i, part in enumerate(content)
             if not _is_reasoning_part(part)
         )
         reasoning = "\n".join(text for text in texts if isinstance(text, str))
         return {"role": role, "content": "\n".join(contents)} | ({REASONING_KEY: reasoning} if reasoning else {})
-    is_empty = (role == "assistant" or not is_new) and content in (None, [])
-    text = "" if is_empty else _text(content, path, role, media, is_new)
+    is_empty = (role == "assistant" or not is_strict) and content in (None, [])
+    text = "" if is_empty else _text(content, path, role, media, is_strict)
     return {"role": "system" if role == "developer" else role, "content": text}
 
 
@@ -128,13 +136,15 @@ def plain_result(call_id: str | None, content: object, path: str, media: MediaRe
     The user does not control what a tool returns, so no part is refused, as in the history.
     """
     if isinstance(content, list) and (not content or any(map(_is_part, content))):
-        content = _text(content or "", path, "tool", media, is_new=False)
+        content = _text(content or "", path, "tool", media.for_message(is_new=False), is_strict=False)
     return {"role": "tool", "content": as_text(content) or "", "tool_call_id": call_id or ""}
 
 
 def only_text(content: object, path: str) -> str:
     """Return the text of a string or a list of text parts. Raises ApiError 400 for anything else."""
-    return _text(content, path, "user", MediaReader(image_refusal="this field holds only text"), is_new=True)
+    return _text(
+        content, path, "user", MediaReader(image_refusal="this field holds only text", is_new=True), is_strict=True
+    )
 
 
 def _is_part(part: object) -> bool:
@@ -175,22 +185,24 @@ def require_field(value: Value | None, path: str, allowed: str = "a string") -> 
     return value
 
 
-def _text(content: object, path: str, role: str, media: MediaReader, is_new: bool) -> str:
+def _text(content: object, path: str, role: str, media: MediaReader, is_strict: bool) -> str:
     if isinstance(content, str):
         return content
     if isinstance(content, list) and content:
-        return join_parts(_part_text(part, f"{path}[{i}]", role, media, is_new) for i, part in enumerate(content))
+        return join_parts(_part_text(part, f"{path}[{i}]", role, media, is_strict) for i, part in enumerate(content))
     raise _wrong_content(path)
 
 
-def _part_text(part: object, path: str, role: str, media: MediaReader, is_new: bool) -> str:
-    if not is_new and not _is_part(part):
+def _part_text(part: object, path: str, role: str, media: MediaReader, is_strict: bool) -> str:
+    if role == "user" and isinstance(part, dict) and "image_url" in part:
+        part = {"type": "image_url", **part}  # vLLM lets an image part leave out its type
+    if not is_strict and not _is_part(part):
         return as_text(part) or ""
     if not isinstance(part, dict):
         raise _wrong_content(path)
     key = _TEXT_KEYS.get(str(part.get("type")))
     if key is None:
-        return media.read(part, path, role, is_new=is_new)
+        return media.read(part, path, role)
     text = part.get(key)
     if not isinstance(text, str):
         raise _wrong_content(f"{path}.{key}")

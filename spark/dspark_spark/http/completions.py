@@ -37,7 +37,7 @@ from dspark_spark.http.infill.reply import InfillReply
 from dspark_spark.http.infill.request import InfillRequest
 from dspark_spark.http.infill.suffix import fim_prompts
 from dspark_spark.http.logprobs import LogprobShapes
-from dspark_spark.http.middleware import access_record
+from dspark_spark.http.middleware import access_record, cache_scope
 from dspark_spark.http.prediction import with_prediction
 from dspark_spark.http.reply import ChatReply, ReplyHead, TextReply
 from dspark_spark.http.responses.reply import ResponseReply
@@ -131,7 +131,7 @@ class CompletionRoutes:
         fields = await read_model(request, CountRequest, self.settings.max_body_bytes, media=self.images.media)
         checked_model(self.engine, self.settings, fields.model)
         conversation = fields.as_conversation(self.reasoning_parser is not None, self.images.refusal)
-        conversation = await self.images.prepare(request, conversation, self.engine.max_context)
+        conversation = await self.images.prepare(request, conversation, fields.cache_salt)
         prompt = await asyncio.to_thread(conversation.prompt, self.tokenizer, self.adapter, self.engine.max_context)
         return json_response(
             TokenCount(len(prompt)), headers=ignored_headers(fields, conversation.ignored(self.adapter))
@@ -203,7 +203,7 @@ class CompletionRoutes:
             conversation = replace(conversation, answer_schema=constraint.schema)
         context = self.engine.max_context
         truncates = fields.truncate_prompt_tokens is not None or conversation.drops_oldest
-        conversation = await self.images.prepare(request, conversation, context, truncates=truncates)
+        conversation = await self.images.prepare(request, conversation, fields.cache_salt, context, truncates=truncates)
         prompt = await asyncio.to_thread(self._prompt, fields, conversation, params)
         if fields.truncate_prompt_tokens is None and len(prompt.ids) >= context:
             raise ContextOverflowError(len(prompt.ids), context)  # before its tools take seconds to compile
@@ -308,8 +308,8 @@ class CompletionRoutes:
     ) -> Response:
         record = access_record(request.scope)
         record["answer_id"] = head.id
-        key = str(record.get("key", ""))
-        requests = engine_requests(fields, job.prompts, job.params, self.engine.max_context, head.id, key)
+        scope = cache_scope(request, fields.cache_salt)
+        requests = engine_requests(fields, job.prompts, job.params, self.engine.max_context, head.id, scope)
         headers = ignored_headers(fields, job.ignored_fields) | capped_headers(fields, requests)
         if isinstance(fields, ChatRequest) and fields.prediction is not None:
             context = self.engine.max_context

@@ -3,7 +3,8 @@
 Invariants:
 
 - A bad image fails the request only if it is new. Any other becomes a note, since the client would resend it for ever.
-- No image is read once the newer ones fill the context, which bounds the work of one request.
+- A request that generates has no image read once the newer ones fill the context. One that only counts tokens has all
+  read, since its client wants to know how many to drop. `MAX_IMAGES` bounds that work.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from dspark_spark.chat.conversation import Conversation
 from dspark_spark.chat.image_parts import ImagePart
 from dspark_spark.http.body import Media, take_files
 from dspark_spark.http.disconnect import until_disconnect
+from dspark_spark.http.middleware import cache_scope
 from dspark_spark.http.unpacking import Files
 from dspark_spark.requests.errors import ApiError, ContextOverflowError, bad_request
 from dspark_spark.requests.prompts import image_token_ids
@@ -48,32 +50,39 @@ class ImageIntake:
         return Media.KEPT if self.takes_images else Media.DROPPED
 
     async def prepare(
-        self, request: Request, conversation: Conversation, max_context: int, *, truncates: bool = False
+        self,
+        request: Request,
+        conversation: Conversation,
+        cache_salt: str | None,
+        max_context: int | None = None,
+        *,
+        truncates: bool = False,
     ) -> Conversation:
         """Return the conversation with its images prepared. Raises ApiError 400, or 500 if the encoder fails.
 
-        `truncates` says that the beginning of a prompt that is too long will be cut off. The work ends when the
-        client of `request` leaves.
+        `max_context` is None if the tokens are only counted. `truncates` says that the beginning of a prompt that is
+        too long will be cut off. The work ends when the client of `request` leaves.
         """
         files = take_files(request)
         if not conversation.image_parts:
             return conversation
-        return await until_disconnect(request.receive, self._prepare_all(conversation, files, max_context, truncates))
+        work = self._prepare_all(conversation, files, cache_scope(request, cache_salt), max_context, truncates)
+        return await until_disconnect(request.receive, work)
 
     async def _prepare_all(
-        self, conversation: Conversation, files: Files, max_context: int, truncates: bool
+        self, conversation: Conversation, files: Files, scope: str, max_context: int | None, truncates: bool
     ) -> Conversation:
         images: dict[str, PreparedImage] = {}
         omitted: list[tuple[ImagePart, str]] = []
         image_tokens = 0
         for part in reversed(conversation.image_parts):
-            if image_tokens >= max_context:
+            if max_context is not None and image_tokens >= max_context:
                 if not truncates:
                     raise ContextOverflowError(image_tokens, max_context, conversation.param, is_lower_bound=True)
                 omitted.append((part, _BEYOND_CONTEXT))
                 continue
             try:
-                image = await asyncio.wrap_future(self._threads.submit(self._prepare_one, part, files))
+                image = await asyncio.wrap_future(self._threads.submit(self._prepare_one, part, files, scope))
             except ImageError as error:
                 if part.is_new:
                     raise bad_request(f"{part.path}: {error}", part.path, "invalid_image") from None
@@ -85,5 +94,5 @@ class ImageIntake:
                 image_tokens += len(image_token_ids(image))
         return conversation.with_images(images, omitted[::-1])
 
-    def _prepare_one(self, part: ImagePart, files: Files) -> PreparedImage:
-        return self._encoder.prepare(part.read_file(files))
+    def _prepare_one(self, part: ImagePart, files: Files, scope: str) -> PreparedImage:
+        return self._encoder.prepare(part.read_file(files), scope)

@@ -41,6 +41,14 @@ def access_record(scope: Scope) -> dict[str, object]:
     return record
 
 
+def cache_scope(request: Request, cache_salt: str | None) -> str:
+    """Return the scope within which a request shares cached work: its API key and its salt.
+
+    Keys share no cache, because `cached_tokens` or the response time would tell one caller what another has asked.
+    """
+    return str(access_record(request.scope).get("key", "")) + (cache_salt or "")
+
+
 class RequestEnvelope:
     """Gives each request an id and a plain path, logs how it ended, and answers for errors that nothing else caught."""
 

@@ -132,9 +132,9 @@ class ServiceRoutes:
         """The token ids of a text or a conversation."""
         fields = await read_model(request, TokenizeRequest, self.settings.max_body_bytes, media=self.images.media)
         checked_model(self.engine, self.settings, fields.model)
-        ids = await self._tokens(request, fields)
+        ids, ignored_fields = await self._tokens(request, fields)
         body = Tokenized(len(ids), self.engine.max_context, ids)
-        return json_response(body, headers=ignored_headers(fields))
+        return json_response(body, headers=ignored_headers(fields, ignored_fields))
 
     async def detokenize(self, request: Request) -> Response:
         """The text of token ids."""
@@ -221,13 +221,15 @@ class ServiceRoutes:
         ids = check_ids(self.tokenizer, tokens, "tokens")
         return self.tokenizer.decode_bytes(ids).decode("utf-8", "replace")
 
-    async def _tokens(self, request: Request, fields: TokenizeRequest) -> Ids:
+    async def _tokens(self, request: Request, fields: TokenizeRequest) -> tuple[Ids, list[str]]:
+        """Return the token ids, and the paths of the parts and fields that have no effect on them."""
         if (fields.prompt is None) == (fields.messages is None):
             raise bad_request("prompt: give either prompt or messages", "prompt")
         context = self.engine.max_context
         if fields.messages is not None:
             conversation = chat_conversation(fields, fields.messages, self.images.refusal)
-            conversation = await self.images.prepare(request, conversation, context)
-            return await asyncio.to_thread(conversation.prompt, self.tokenizer, self.adapter, context)
+            conversation = await self.images.prepare(request, conversation, fields.cache_salt)
+            ids = await asyncio.to_thread(conversation.prompt, self.tokenizer, self.adapter, context)
+            return ids, conversation.ignored(self.adapter)
         add_special = fields.add_special_tokens is not False
-        return await asyncio.to_thread(text_prompt, self.tokenizer, fields.prompt or "", context, add_special)
+        return await asyncio.to_thread(text_prompt, self.tokenizer, fields.prompt or "", context, add_special), []

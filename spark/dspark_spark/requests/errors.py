@@ -110,6 +110,8 @@ class ContextOverflowError(ApiError):
         )
         super().__init__(400, message, param=param, code=OVERFLOW)
         self._anthropic_message = f"prompt is too long: {tokens} tokens > {max_context - 1} maximum"
+        if is_lower_bound:
+            self._anthropic_message += " (a lower bound, since not all images were read)"
 
     @property
     def anthropic_body(self) -> MessagesErrorBody:

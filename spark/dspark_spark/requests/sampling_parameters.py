@@ -94,11 +94,11 @@ def _checked_lane(fields: GenerationFields, temperature: float) -> str:
 
 
 def engine_requests(
-    fields: GenerationFields, prompts: Sequence[Prompt], params: SamplingParams, max_context: int, name: str, key: str
+    fields: GenerationFields, prompts: Sequence[Prompt], params: SamplingParams, max_context: int, name: str, scope: str
 ) -> list[GenerateRequest]:
     """Build an engine request for each choice of each prompt. Raises ApiError 400.
 
-    `name` is the response's id, and `key` identifies the caller's API key.
+    `name` is the response's id, and `scope` is the request's scope in the prefix cache.
     """
     n, best_of = fields.choice_counts()
     if best_of > 1 and best_of * len(prompts) > MAX_CHOICES:
@@ -122,8 +122,7 @@ def engine_requests(
             lane=lane,
             choice=choice,
             priority=fields.priority or 0,
-            # Keys share no cache: `cached_tokens` would tell one caller what another has asked.
-            cache_salt=key + (fields.cache_salt or ""),
+            cache_salt=scope,
         )
         for index, prompt in enumerate(kept)
         for choice in range(best_of)

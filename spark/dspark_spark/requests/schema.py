@@ -83,6 +83,9 @@ Bias = Annotated[float, Field(ge=-100, le=100)]
 ModelName = Annotated[str, Field(max_length=256)]
 Switch = Annotated[bool | None, Field(description="true or false")]
 Text = Annotated[str | None, Field(description="a string")]
+CacheSalt = Annotated[
+    Annotated[str, Field(max_length=1024)] | None, Field(description="a string of at most 1024 characters")
+]
 TopCount = Annotated[
     Annotated[int, Field(ge=0, le=MAX_TOP), _WHOLE] | None, Field(description=f"an integer from 0 to {MAX_TOP}")
 ]
@@ -275,7 +278,7 @@ class GenerationFields(LlamaCppFields):
     priority: Annotated[int, Field(ge=-_INT32_MAX, le=_INT32_MAX), _WHOLE] | None = optional(
         f"an integer from {-_INT32_MAX} to {_INT32_MAX}; lower runs first"
     )
-    cache_salt: Annotated[str, Field(max_length=1024)] | None = optional("a string of at most 1024 characters")
+    cache_salt: CacheSalt = None
     dspark_speculate: Switch = None
     dspark_lane: Literal["auto", "ratio", "match", "greedy"] | None = optional('"auto", "ratio", "match" or "greedy"')
     # Accepted without effect.
@@ -427,7 +430,13 @@ class EarlierCall(StrictModel):
     custom: CalledCustom | None = optional("an object with name and input")
 
 
-class Message(StrictModel):
+class MessageFields(StrictModel):
+    """What a message may have in all three APIs. `images` is Ollama's way to attach them."""
+
+    images: object = optional("a list of images, each in base64 or as a data URL")
+
+
+class Message(MessageFields):
     """One message of a conversation."""
 
     role: Annotated[
@@ -565,9 +574,12 @@ class CompletionRequest(ChoiceFields):
 class TokenizeRequest(TemplateFields):
     """Body of POST /tokenize: either `prompt` or `messages`."""
 
+    lenient_fields = frozenset({"cache_salt"})
+
     model: ModelName | None = optional(MODEL)
     prompt: Text = None
     messages: Messages | None = optional(MESSAGES)
+    cache_salt: CacheSalt = None
 
 
 class DetokenizeRequest(StrictModel):

@@ -16,6 +16,7 @@ import pytest
 from PIL import ExifTags, Image
 
 from dspark.images.decoding import decode_image
+from dspark.images.formats import PILLOW_FORMATS
 from dspark.images.interface import EncoderError, NoImageEncoder, Tile
 from dspark_spark.chat.media import MAX_IMAGES
 from dspark_spark.chat.tools.template_adapter import probe_template
@@ -52,8 +53,9 @@ class ScriptedEncoder:
         self.may_work = threading.Event()
         self.may_work.set()
 
-    def prepare(self, file):
+    def prepare(self, file, scope=""):
         self.files.append(file)
+        self.last_scope = scope
         self.may_work.wait()
         if file == b"crash":
             raise EncoderError("the image encoder has crashed")
@@ -211,8 +213,20 @@ def test_tokenize_gives_the_prompt_that_the_engine_gets(server):
         lambda file: linked("chat/completions", "DATA:;charset=utf-8;base64," + base64.encodebytes(file).decode()),
         lambda file: linked("chat/completions", "data:;base64," + base64.urlsafe_b64encode(file).decode().rstrip("=")),
         lambda file: {"type": "image", "mimeType": "image/jpeg", "data": as_base64(file)},
+        lambda file: {"type": "image", "mime_type": "image/jpeg", "base64": as_base64(file)},
+        lambda file: {"type": "image", "image": data_url(file)},
+        lambda file: {"image_url": data_url(file)},
     ],
-    ids=["wrong media type", "no scheme", "line breaks", "url-safe without padding", "mcp"],
+    ids=[
+        "wrong media type",
+        "no scheme",
+        "line breaks",
+        "url-safe without padding",
+        "mcp",
+        "langchain",
+        "transformers",
+        "no type",
+    ],
 )
 def test_a_rotated_photo_arrives_however_it_is_written(server, make_part):
     exif = Image.Exif()
@@ -235,7 +249,7 @@ def test_no_url_is_fetched_and_no_path_is_read(server, api, tmp_path):
     ("part", "problem"),
     [
         (image("responses", WIDE[:50]), "damaged or incomplete"),
-        (image("responses", b"%PDF-1.7"), "not a PNG, JPEG, WebP or GIF"),
+        (image("responses", b"%PDF-1.7"), "not a PNG, JPEG, WebP, GIF, AVIF, BMP or TIFF"),
         (linked("responses", "data:image/png;base64,\u00e9"), "not valid base64"),
         (linked("responses", "data:image/svg+xml,<svg/>"), "not in base64"),
         ({"type": "input_image", "file_id": "file-1"}, "no image data"),
@@ -265,6 +279,91 @@ def test_other_parts_and_roles_are_refused_or_noted(server):
     assert "messages of users" in error_of(ask(server, api, user("a"), system))["message"]
     ask(server, api, system, user({"type": "file"}), ANSWER, user("a"))
     assert seen(server).count("you can read only text, and images from the user and from tools") == 2
+
+
+PREFILL = {"role": "assistant", "content": "The total is $"}
+
+
+@pytest.mark.parametrize("part", [image("messages", WIDE[:50]), {"type": "input_audio"}], ids=["damaged", "audio"])
+@pytest.mark.parametrize(
+    ("api", "ending"),
+    [
+        ("chat/completions", [PREFILL]),
+        ("chat/completions", [PREFILL, PREFILL]),
+        ("messages", [PREFILL]),
+        ("responses", [{"type": "additional_tools", "tools": []}]),
+    ],
+)
+def test_only_an_answer_turns_a_question_into_history(server, api, ending, part):
+    assert "[0].content[0]" in error_of(ask(server, api, user(part), *ending, continue_final_message=True))["param"]
+    assert ask(server, api, user(part), ANSWER, user("a"), *ending, continue_final_message=True).status_code == 200
+
+
+def test_a_question_before_a_prefill_may_have_loose_content(server):
+    ask(server, "chat/completions", {"role": "user", "content": ["a"]}, PREFILL, continue_final_message=True)
+    assert seen(server) == "(user)a</s>(assistant)The total is $"
+
+
+@pytest.mark.parametrize("api", APIS)
+def test_an_image_in_the_instructions_of_a_first_question_is_refused(server, api):
+    system = {"role": "system", "content": [image(api)]}
+    assert "messages of users" in error_of(ask(server, api, system, user("a")))["message"]
+
+
+@pytest.mark.parametrize("api", APIS)
+def test_ollama_s_images_stand_before_the_text(server, api):
+    files = [plain_file(file_format=file_format) for file_format in PILLOW_FORMATS]
+    answer = ask(server, api, user("What?") | {"images": [data_url(TALL), *map(as_base64, files)]})
+    assert seen(server) == "(user){1x3}" + "{4x2}" * len(files) + "What?</s>(assistant)"
+    assert IGNORED not in answer.headers
+
+
+@pytest.mark.parametrize("api", APIS)
+@pytest.mark.parametrize("name", ["images", "image", "image_url", "audio", "videos"])
+def test_media_beside_the_content_is_refused_or_named(server, api, name):
+    message = user("What?") | {name: ["a.file"]}
+    assert f"[0].{name}" in error_of(ask(server, api, message))["param"]
+    assert f"[0].{name}" in ask(server, api, message, ANSWER, user("a")).headers[IGNORED]
+
+
+@pytest.mark.parametrize("api", APIS)
+def test_a_document_is_read_whole_in_the_first_message(server, api):
+    plain = {"type": "document", "title": "T", "context": "C", "source": {"type": "text", "data": "D"}}
+    illustrated = {"type": "document", "source": {"type": "content", "content": as_parts(["E", image(api)])}}
+    answer = ask(server, api, user(plain, illustrated))
+    assert seen(server) == "(user)T\nC\nD\nE{4x2}</s>(assistant)"
+    assert IGNORED not in answer.headers
+
+
+@pytest.mark.parametrize("route", ["/tokenize", "/v1/chat/completions"])
+def test_what_the_prompt_lacks_is_named(server, route):
+    answer = server.post(route, {"messages": [user({"type": "file"}), ANSWER, user("a") | {"name": "Ann"}]})
+    assert answer.headers[IGNORED] == "messages[0].content[0], messages[2].name"
+
+
+def test_stop_applies_beside_stop_sequences(server):
+    ask(server, "messages", user("a"), stop_sequences=["x"], stop=["y"])
+    assert list(server.engine.requests[-1].params.stop) == ["x", "y"]
+
+
+@pytest.mark.parametrize(("route", "name"), [("/tokenize", "count"), ("/v1/messages/count_tokens", "input_tokens")])
+def test_images_are_counted_past_the_context(server, route, name):
+    message = user(*[image("messages")] * 12)
+    count = server.post(route, {"messages": [message]}).json()[name]
+    server.engine.max_context = 35
+    assert server.post(route, {"messages": [message]}).json()[name] == count
+    assert "a lower bound" in error_of(ask(server, "messages", message))["message"]
+
+
+def test_every_route_prepares_images_in_the_scope_of_the_prefix_cache():
+    routes = [*(f"/v1/{api}" for api in APIS), "/v1/messages/count_tokens", "/tokenize"]
+    messages = [user(image("messages"))]
+    with running_endpoint(EndpointSettings(api_key=["a", "b"]), tokenizer=TOKENIZER, image_encoder=ENCODER) as server:
+        for key, salt in (("a", None), ("b", None), ("b", "salt")):
+            body = {"messages": messages, "input": messages, "max_tokens": 1, "cache_salt": salt}
+            for route in routes:
+                assert server.http.post(route, json=body, headers={"x-api-key": key}).status_code == 200
+                assert ENCODER.last_scope == server.engine.requests[-1].cache_salt
 
 
 def test_a_crash_of_the_encoder_costs_one_request(server):
@@ -379,5 +478,6 @@ def test_a_server_without_an_encoder_gives_its_reason():
     with running_endpoint(EndpointSettings(), image_encoder=NoImageEncoder("it lacks X: run Y")) as server:
         for api in APIS:
             assert "it lacks X: run Y" in error_of(ask(server, api, user(image(api))))["message"]
+            assert "it lacks X" in error_of(ask(server, api, user("a") | {"images": [as_base64(WIDE)]}))["message"]
         assert server.get("/props").json()["modalities"]["vision"] is False
         assert server.get("/v1/models").json()["data"][0]["architecture"]["input_modalities"] == ["text"]

@@ -10,13 +10,12 @@ from pydantic import BeforeValidator, Field
 
 from dspark_spark.chat.conversation import Conversation
 from dspark_spark.chat.image_parts import join_parts
-from dspark_spark.chat.media import ONLY_TEXT_MODEL, MediaReader
+from dspark_spark.chat.media import ONLY_TEXT_MODEL, MediaReader, find_new_messages
 from dspark_spark.chat.messages import (
     REASONING_KEY,
     PlainMessage,
     arguments_of,
     merge_adjacent,
-    newest_index,
     plain_call,
     plain_result,
     require_field,
@@ -57,6 +56,10 @@ class Block(StrictModel):
     type: Annotated[str, Field(description='"text", "image", "tool_use", "tool_result" or "thinking"')]
     text: schema.Text = None
     source: object = None
+    title: object = None
+    context: object = None
+    data: object = None
+    base64: object = None
     id: schema.Text = None
     name: schema.Text = None
     input: schema.Arguments = None
@@ -77,7 +80,7 @@ _Blocks = Annotated[list[Block], BeforeValidator(_as_blocks, json_schema_input_t
 _BLOCKS = "a string or a list of blocks"
 
 
-class Turn(StrictModel):
+class Turn(schema.MessageFields):
     """One message. That of the system may have settings alone, and no content."""
 
     role: Annotated[Literal["user", "assistant", "system"], Field(description='"user", "assistant" or "system"')]
@@ -119,6 +122,8 @@ class OutputConfig(StrictModel):
 class CountRequest(StrictModel):
     """Body of POST /v1/messages/count_tokens: what makes the prompt."""
 
+    lenient_fields = frozenset({"cache_salt"})
+
     model: schema.ModelName | None = optional(schema.MODEL)
     messages: Annotated[list[Turn], Field(min_length=1, max_length=schema.MAX_MESSAGES, description=schema.MESSAGES)]
     system: _Blocks | None = optional(_BLOCKS)
@@ -128,6 +133,7 @@ class CountRequest(StrictModel):
     output_config: OutputConfig | None = optional("an object with a format or an effort")
     output_format: OutputFormat | None = optional("the older name of output_config.format")
     chat_template_kwargs: schema.Variables = None
+    cache_salt: schema.CacheSalt = None
     cache_control: object = None
 
     def requested_format(self) -> tuple[str, OutputFormat | None]:
@@ -142,19 +148,16 @@ class CountRequest(StrictModel):
         """
         toolbox = Toolbox()
         later = Toolbox()
-        media = MediaReader(later.ignored_fields, image_refusal)
+        media = MediaReader(later.ignored_fields, image_refusal, is_new=True)
         for index, tool in enumerate(self.tools or ()):
             _add_tool(toolbox, tool, f"tools[{index}]")
         messages = _normalize_blocks("system", self.system, "system", later, media) if self.system else []
-        # Clients of this API join a message that was refused with the next, so that no image in it ever gets old.
-        roles = [turn.role for turn in self.messages]
-        is_new = "assistant" not in roles
-        last = newest_index(roles)
+        new_indices = self._find_new_turns()
         # Messages of one role that follow each other are one turn in this API.
         for _, run in groupby(enumerate(self.messages), lambda numbered: numbered[1].role):
-            parts = (
-                part for at, turn in run for part in _normalize_turn(turn, at, later, media, is_new and at == last)
-            )
+            parts = []
+            for index, turn in run:
+                parts += _normalize_turn(turn, index, later, media.for_message(is_new=index in new_indices))
             messages += sorted(parts, key=lambda part: part["role"] != "tool")
         messages = merge_adjacent(
             require_field(messages or None, "messages", "a message with text"), ("system", "user", "assistant")
@@ -180,15 +183,29 @@ class CountRequest(StrictModel):
             image_parts=media.images,
         )
 
+    def _find_new_turns(self) -> set[int]:
+        """Return the indices of the turns in which a part that the model cannot take is refused.
+
+        There are none after the first answer. Clients of this API join a message that was refused with the next, so
+        such a part would never become history.
+        """
+        roles = [turn.role for turn in self.messages]
+        indices = find_new_messages(roles, continues=True)
+        has_answer = any(role == "assistant" and index not in indices for index, role in enumerate(roles))
+        has_call = any(block.type == "tool_use" for turn in self.messages for block in turn.content or ())
+        return set() if has_answer or has_call else {index for index in indices if roles[index] != "assistant"}
+
 
 class MessageRequest(CountRequest, schema.GenerationFields):
     """Body of POST /v1/messages."""
+
+    lenient_fields = schema.GenerationFields.lenient_fields
 
     max_tokens: Annotated[schema.TokenBudget, Field(description=schema.BUDGET)]
     stop_sequences: schema.Stops | None = optional(schema.STOPS)
 
     def stops(self) -> Sequence[str]:
-        return self.stop_sequences or super().stops()
+        return [*(self.stop_sequences or ()), *super().stops()]
 
     def reasoning_token_limit(self) -> int | None:
         given = super().reasoning_token_limit()
@@ -208,37 +225,37 @@ def _add_tool(toolbox: Toolbox, tool: MessageTool, path: str) -> None:
         toolbox.ignored_fields.append(path)
 
 
-def _normalize_turn(turn: Turn, index: int, toolbox: Toolbox, media: MediaReader, is_new: bool) -> list[PlainMessage]:
+def _normalize_turn(turn: Turn, index: int, toolbox: Toolbox, media: MediaReader) -> list[PlainMessage]:
     path = f"messages[{index}].content"
-    if turn.role != "system":
-        return _normalize_blocks(turn.role, require_field(turn.content, path, _BLOCKS), path, toolbox, media, is_new)
-    return [
-        message
-        for message in _normalize_blocks(turn.role, turn.content or (), path, toolbox, media, is_new)
-        if message["content"]
-    ]
+    attachments = media.read_attachments(turn, f"messages[{index}]", turn.role)
+    if turn.role == "system":
+        messages = _normalize_blocks(turn.role, turn.content or (), path, toolbox, media)
+        return [message for message in messages if message["content"]]
+    messages = _normalize_blocks(turn.role, require_field(turn.content, path, _BLOCKS), path, toolbox, media)
+    messages[-1]["content"] = attachments + messages[-1]["content"]
+    return messages
 
 
 def _normalize_blocks(
-    role: str, blocks: Sequence[Block], path: str, toolbox: Toolbox, media: MediaReader, is_new: bool = True
+    role: str, blocks: Sequence[Block], path: str, toolbox: Toolbox, media: MediaReader
 ) -> list[PlainMessage]:
     """Convert content blocks to messages. Tool results become separate messages, before the user's text.
 
-    `toolbox` receives the tools that the blocks define, and the paths of ignored blocks. If the message `is_new`, a
-    block that the model cannot take is refused.
+    `toolbox` receives the tools that the blocks define, and the paths of ignored blocks.
     """
     results = []
     texts = []
     reasoning_parts = []
     calls = []
     # Agents also put what a tool has read, such as a PDF, next to its result.
-    refuses_media = is_new and not any(block.type == "tool_result" for block in blocks)
+    if any(block.type == "tool_result" for block in blocks):
+        media = media.for_message(is_new=False)
     for index, block in enumerate(blocks):
         at = f"{path}[{index}]"
         if block.type in _TOOL_CHANGES or block.type.endswith(_HOSTED):
             _add_tool_or_ignore(toolbox, block, at)
         elif block.type not in _BLOCK_TYPES:
-            texts.append(media.read(dict(block), at, role, is_new=refuses_media))
+            texts.append(media.read(dict(block), at, role))
         elif block.type == "text":
             texts.append(require_field(block.text, f"{at}.text"))
         elif role != ("user" if block.type == "tool_result" else "assistant"):

@@ -7,14 +7,13 @@ from typing import Annotated, Any, Literal
 from pydantic import BeforeValidator, Field, model_validator
 
 from dspark_spark.chat.conversation import Conversation, non_default_fields
-from dspark_spark.chat.media import ONLY_TEXT_MODEL, MediaReader
+from dspark_spark.chat.media import ONLY_TEXT_MODEL, MediaReader, find_new_messages, newest_index
 from dspark_spark.chat.messages import (
     REASONING_KEY,
     PlainMessage,
     arguments_of,
     lines,
     merge_adjacent,
-    newest_index,
     plain_call,
     plain_message,
     plain_result,
@@ -26,6 +25,7 @@ from dspark_spark.requests.errors import unsupported_parameter
 from dspark_spark.requests.schema import StrictModel, optional
 
 _LOGPROBS = "message.output_text.logprobs"
+_MESSAGES = (None, "message")
 _CALLS = ("function_call", "custom_tool_call")
 _RESULTS = ("function_call_output", "custom_tool_call_output")
 _WITH_TOOLS = ("additional_tools", "tool_search_output")
@@ -53,7 +53,7 @@ class ResponseTool(InnerTool):
     tools: Annotated[list[InnerTool], schema.FEW_ENOUGH] | None = optional(schema.TOOLS)
 
 
-class InputItem(StrictModel):
+class InputItem(schema.MessageFields):
     """An item of the input.
 
     It is a message (role, content), reasoning (content), a call (call_id, name, arguments or input), a call's
@@ -181,15 +181,19 @@ class ResponseRequest(schema.GenerationFields):
         later = Toolbox()
         for index, tool in enumerate(self.tools or ()):
             _add_tool(toolbox, tool, f"tools[{index}]")
-        new = newest_index([item.role for item in self.input])
+        newest = newest_index([item.role for item in self.input])
+        # Tools that follow a question do not answer it, any more than instructions do.
+        roles = ["system" if item.type == "additional_tools" else item.role for item in self.input]
+        new_indices = find_new_messages(roles)
         for index, item in enumerate(self.input):
             path = f"input[{index}]"
+            reader = media.for_message(is_new=index in new_indices and item.type in _MESSAGES)
             if item.type in _HOSTED:
                 toolbox.ignored_fields.append(path)
             elif item.type in _WITH_TOOLS:
                 for number, tool in enumerate(require_field(item.tools, f"{path}.tools", schema.TOOLS)):
                     _add_tool(later, tool, f"{path}.tools[{number}]")
-            elif message := _normalize_item(item, path, media, index >= new):
+            elif message := _normalize_item(item, path, reader, is_strict=index >= newest):
                 messages.append(message)
         toolbox.update(later)
         require_field(messages or None, "input", "at least one message")
@@ -228,13 +232,17 @@ def _add_tool(toolbox: Toolbox, tool: InnerTool, path: str, group: InnerTool | N
         toolbox.add_function(path, function, namespace)
 
 
-def _normalize_item(item: InputItem, path: str, media: MediaReader, is_new: bool) -> PlainMessage | None:
+def _normalize_item(item: InputItem, path: str, media: MediaReader, is_strict: bool) -> PlainMessage | None:
     """Convert an item to a message, or return None if it has nothing to show, such as encrypted reasoning."""
-    if item.type in (None, "message"):
+    if item.type in _MESSAGES:
         role = require_field(item.role, f"{path}.role")
-        return plain_message(role, item.content, f"{path}.content", media, is_new=is_new)
+        attachments = media.read_attachments(item, path, role)
+        message = plain_message(role, item.content, f"{path}.content", media, is_strict=is_strict and not attachments)
+        return message | {"content": attachments + message["content"]}
+    if item.images:
+        media.ignored_fields.append(f"{path}.images")
     if item.type in ("reasoning", "thinking"):
-        parts = plain_message("assistant", item.content, f"{path}.content", media, is_new=False)
+        parts = plain_message("assistant", item.content, f"{path}.content", media, is_strict=False)
         reasoning = lines([parts.get(REASONING_KEY), parts["content"]])
         return {"role": "assistant", "content": "", REASONING_KEY: reasoning} if reasoning else None
     if item.type in _RESULTS:
@@ -245,7 +253,9 @@ def _normalize_item(item: InputItem, path: str, media: MediaReader, is_new: bool
         values = arguments_of(item.arguments) if item.type == "function_call" else {CUSTOM_INPUT: item.input or ""}
         call = plain_call(item.call_id, name, values)
         return {"role": "assistant", "content": "", "tool_calls": [call]}
-    if not is_new and str(item.type).endswith(("_call", "_call_output")):  # of a tool that only another server offers
+    if not is_strict and str(item.type).endswith(
+        ("_call", "_call_output")
+    ):  # of a tool that only another server offers
         media.ignored_fields.append(path)
         return None
     remedy = "send messages, reasoning, calls and their outputs, each whole: nothing is stored"
