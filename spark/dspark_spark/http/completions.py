@@ -54,6 +54,8 @@ from dspark_spark.requests.tokenizer import ChatTokenizer
 
 COMPLETION_DEFAULT_TOKENS = 16
 """OpenAI's default budget of /v1/completions."""
+VALIDATE_ONLY = "dspark.validate_only"
+"""The key of an ASGI scope by which the Python API checks a request without running it. No HTTP client can set it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -314,6 +316,8 @@ class CompletionRoutes:
         if isinstance(fields, ChatRequest) and fields.prediction is not None:
             context = self.engine.max_context
             requests = await asyncio.to_thread(with_prediction, requests, fields.prediction, self.tokenizer, context)
+        if request.scope.get(VALIDATE_ONLY):
+            return json_response({})
         generation = Generation(
             self.engine, self.metrics, requests, self.settings.retry_after_s, record, job.output_spec.reasoning
         )
