@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from dspark.images.formats import BASE64_SIGNATURE
-from dspark.images.interface import ImageError
+from dspark.images.interface import ImageError, ImageFile
 
 IMAGE_TYPES = ("image_url", "input_image", "image")
 """The type of an image part in Chat Completions, in Responses, and in Anthropic's Messages and MCP."""
@@ -47,18 +47,25 @@ class ImagePart:
     """Whether the user can still replace the image. Only then may a bad one fail the request."""
     placeholder: Placeholder = field(default_factory=lambda: Placeholder(uuid.uuid4().hex))
 
-    def read_file(self, files: Mapping[str, memoryview] | None = None) -> bytes:
+    def read_file(self, files: dict[str, memoryview] | None = None) -> ImageFile:
         """Return the bytes of the image file. Raises ImageError.
 
-        `files` has the JSON strings that were taken out of a large body, by the references that stand for them.
+        `files` has the JSON strings that were taken out of a large body, by the references that stand for them. Such a
+        string is removed from `files` and overwritten with its file, so that the request does not hold both.
         """
-        text = self._find_base64(files or {}).replace("-", "+").replace("_", "/")
+        text, is_base64 = self._find_data()
+        if not files or text not in files:
+            return _decode_base64(text, is_base64)
+        buffer = files.pop(text)
         try:
-            return binascii.a2b_base64(text + "==")  # some clients leave the padding out, and too much does no harm
-        except ValueError:
+            file = _decode_base64(msgspec.json.decode(buffer, type=str), is_base64)
+        except (msgspec.DecodeError, UnicodeDecodeError):
             raise ImageError(_NOT_BASE64) from None
+        buffer[: len(file)] = file
+        return buffer[: len(file)]
 
-    def _find_base64(self, files: Mapping[str, memoryview]) -> str:
+    def _find_data(self) -> tuple[str, bool]:
+        """Return the text that holds the image, and whether its key says that it is base64."""
         holder = self.fields.get("image_url") or self.fields.get("source") or self.fields
         if isinstance(holder, Mapping):
             data = holder.get("data") or holder.get("base64")  # the latter is LangChain's
@@ -69,19 +76,22 @@ class ImagePart:
             is_base64 = False
         if not isinstance(text, str):
             raise ImageError(f"the part has no image data: {_SEND_INLINE}")
-        if text in files:
-            try:
-                text = msgspec.json.decode(files[text], type=str)
-            except (msgspec.DecodeError, UnicodeDecodeError):
-                raise ImageError(_NOT_BASE64) from None
-        if text[:5].lower() == "data:":
-            header, _, data = text.partition(",")
-            if not header.lower().endswith(";base64"):
-                raise ImageError("the data URL is not in base64; write it as data:image/png;base64,...")
-            return data
-        if is_base64 or re.match(BASE64_SIGNATURE, text):  # llama-server's and Ollama's clients leave out `data:`
-            return text
+        return text, is_base64
+
+
+def _decode_base64(text: str, is_base64: bool) -> bytes:
+    if text[:5].lower() == "data:":
+        header, _, text = text.partition(",")
+        if not header.lower().endswith(";base64"):
+            raise ImageError("the data URL is not in base64; write it as data:image/png;base64,...")
+    elif not is_base64 and not re.match(BASE64_SIGNATURE, text):  # llama-server's and Ollama's clients omit `data:`
         raise ImageError(_SEND_INLINE)
+    text = text.replace("-", "+").replace("_", "/")
+    text += "=="  # some clients leave the padding out, and too much does no harm
+    try:
+        return binascii.a2b_base64(text)
+    except ValueError:
+        raise ImageError(_NOT_BASE64) from None
 
 
 def join_parts(texts: Iterable[str]) -> str:

@@ -20,6 +20,7 @@ from dspark.process.origins import origin_pattern
 from dspark_spark.chat.format_detection import detect_chat_format
 from dspark_spark.chat.media import ONLY_TEXT_MODEL
 from dspark_spark.engine.api import AsyncEngine
+from dspark_spark.http.body_budget import BodyBudget, LingeringClose
 from dspark_spark.http.completions import CompletionRoutes
 from dspark_spark.http.cross_origin import OriginHeaders, Preflights
 from dspark_spark.http.hosts import HostGuard, RebindingGuard
@@ -121,4 +122,9 @@ def _middleware(settings: EndpointSettings) -> list[Middleware]:
     if settings.asks_for_key:
         file = KeyFile(settings.api_key_file) if settings.api_key_file else None
         stack.append(Middleware(ApiKeyGuard, file=file, keys=key_digests(settings.api_key or ())))
-    return [*stack, Middleware(RequestLimits, settings=settings)]
+    return [
+        *stack,
+        Middleware(LingeringClose),
+        Middleware(RequestLimits, settings=settings),
+        Middleware(BodyBudget, settings=settings),
+    ]

@@ -3,7 +3,8 @@
 Purpose: the steps between the socket and a route, in order: content type, size, coding, JSON, refusals, types and
 ranges.
 Invariants: the first step that fails answers; nothing is tokenised or generated before all of them passed;
-no more than `max_body_bytes` are parsed, and `Media` bounds the files that are held beside them.
+no more than `max_body_bytes` are parsed, and `Media` bounds the files that are held beside them; every byte that
+is held counts against the budget of `body_budget`.
 """
 
 from __future__ import annotations
@@ -16,15 +17,16 @@ from typing import TypeVar, get_args
 from pydantic import BaseModel, ValidationError
 from starlette.requests import Request
 
+from dspark_spark.http.body_budget import body_share
+from dspark_spark.http.inline_files import parse_with_files
 from dspark_spark.http.refusals import Neutral, without_refusals
-from dspark_spark.http.unpacking import Files, extract_files, json_object, path_of, too_large, unpacked
+from dspark_spark.http.unpacking import decompress, json_object, path_of, too_large
 from dspark_spark.requests.errors import ApiError, bad_request, clip
 from dspark_spark.requests.schema import StrictModel
 
 IGNORED_HEADER = "x-dspark-ignored-params"
 
 _MAX_IGNORED_NAMES = 20
-_FILES_KEY = "dspark.files"
 
 Model = TypeVar("Model", bound=StrictModel)
 
@@ -48,23 +50,22 @@ async def read_model(
     *,
     media: Media = Media.NONE,
 ) -> Model:
-    """Parse the body as `model`. Raises ApiError 400, 413 or 415."""
+    """Parse the body as `model`. Raises ApiError 400, 413, 415 or 503."""
     _require_json(request)
     read_limit_bytes = max_bytes * media.value
     body = await _read(request, read_limit_bytes)
-    if coding := request.headers.get("content-encoding"):
-        body = await asyncio.to_thread(unpacked, body, coding, read_limit_bytes)  # streams must not wait for zlib
-    if len(body) > max_bytes:
-        body, files = await asyncio.to_thread(extract_files, body, max_bytes)
-        if media is Media.KEPT:
-            request.scope[_FILES_KEY] = files
-    return _validate(model, without_refusals(json_object(body), refusals or {}))
-
-
-def take_files(request: Request) -> Files:
-    """Return the files that `read_model` has kept from a large body. They are freed once the caller drops them."""
-    files: Files = request.scope.pop(_FILES_KEY, {})
-    return files
+    coding = request.headers.get("content-encoding", "").strip().lower()
+    if coding not in ("", "identity"):
+        body = await _decompress(request, body, coding, read_limit_bytes)
+    if len(body) <= max_bytes:
+        fields = json_object(bytes(body))
+    else:
+        fields, files = await asyncio.to_thread(parse_with_files, body, max_bytes)
+        if media is Media.DROPPED:
+            files.strings.clear()
+            body_share(request.scope).resize(max_bytes)
+        body_share(request.scope).files = files
+    return _validate(model, without_refusals(fields, refusals or {}))
 
 
 def _validate(model: type[Model], fields: Mapping[str, object]) -> Model:
@@ -118,16 +119,33 @@ def _require_json(request: Request) -> None:
         raise ApiError(415, f"content type {seen}: send application/json", code="unsupported_media_type")
 
 
-async def _read(request: Request, max_bytes: int) -> bytes:
+async def _read(request: Request, max_bytes: int) -> bytearray:
     declared = request.headers.get("content-length", "")
-    if declared.isdecimal() and int(declared) > max_bytes:
-        raise too_large(max_bytes)
+    share = body_share(request.scope)
+    if declared.isdecimal():
+        if int(declared) > max_bytes:
+            raise too_large(max_bytes)
+        share.check(int(declared))
     body = bytearray()
     async for piece in request.stream():
-        body += piece
-        if len(body) > max_bytes:
+        if len(body) + len(piece) > max_bytes:
             raise too_large(max_bytes)
-    return bytes(body)
+        share.resize(len(body) + len(piece))
+        body += piece
+    return body
+
+
+async def _decompress(request: Request, compressed: bytearray, coding: str, max_bytes: int) -> bytearray:
+    share = body_share(request.scope)
+    pieces = decompress(compressed, coding)
+    body = bytearray()
+    while piece := await asyncio.to_thread(next, pieces, b""):  # streams must not wait for zlib
+        if len(body) + len(piece) > max_bytes:
+            raise too_large(max_bytes)
+        share.resize(len(compressed) + len(body) + len(piece))
+        body += piece
+    share.resize(len(body))
+    return body
 
 
 def _first_problem(model: type[BaseModel], error: ValidationError) -> ApiError:

@@ -11,16 +11,18 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 from starlette.requests import Request
 
 from dspark.images.interface import EncoderError, ImageEncoder, ImageError, NoImageEncoder, PreparedImage
 from dspark_spark.chat.conversation import Conversation
 from dspark_spark.chat.image_parts import ImagePart
-from dspark_spark.http.body import Media, take_files
+from dspark_spark.http.body import Media
+from dspark_spark.http.body_budget import body_share
 from dspark_spark.http.disconnect import until_disconnect
+from dspark_spark.http.inline_files import InlineFiles
 from dspark_spark.http.middleware import cache_scope
-from dspark_spark.http.unpacking import Files
 from dspark_spark.requests.errors import ApiError, ContextOverflowError, bad_request
 from dspark_spark.requests.prompts import image_token_ids
 
@@ -63,14 +65,17 @@ class ImageIntake:
         `max_context` is None if the tokens are only counted. `truncates` says that the beginning of a prompt that is
         too long will be cut off. The work ends when the client of `request` leaves.
         """
-        files = take_files(request)
+        files = body_share(request.scope).files
+        image_paths = [part.path for part in conversation.image_parts]
+        if unread_paths := files.paths_outside([*image_paths, *conversation.ignored_fields]):
+            conversation = replace(conversation, ignored_fields=[*conversation.ignored_fields, *unread_paths])
         if not conversation.image_parts:
             return conversation
         work = self._prepare_all(conversation, files, cache_scope(request, cache_salt), max_context, truncates)
         return await until_disconnect(request.receive, work)
 
     async def _prepare_all(
-        self, conversation: Conversation, files: Files, scope: str, max_context: int | None, truncates: bool
+        self, conversation: Conversation, files: InlineFiles, scope: str, max_context: int | None, truncates: bool
     ) -> Conversation:
         images: dict[str, PreparedImage] = {}
         omitted: list[tuple[ImagePart, str]] = []
@@ -94,5 +99,5 @@ class ImageIntake:
                 image_tokens += len(image_token_ids(image))
         return conversation.with_images(images, omitted[::-1])
 
-    def _prepare_one(self, part: ImagePart, files: Files, scope: str) -> PreparedImage:
-        return self._encoder.prepare(part.read_file(files), scope)
+    def _prepare_one(self, part: ImagePart, files: InlineFiles, scope: str) -> PreparedImage:
+        return self._encoder.prepare(part.read_file(files.strings), scope)

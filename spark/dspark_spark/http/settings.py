@@ -36,6 +36,10 @@ class EndpointSettings:
     """A file with one key per line."""
     max_body_bytes: int = 4 * 1024 * 1024
     """The size above which a request body gets status 413."""
+    body_budget_bytes: int = 512 * 1024 * 1024
+    """The size of all bodies in progress above which a further one with large files gets status 503."""
+    text_reserve_bytes: int = 256 * 1024 * 1024
+    """What bodies of at most `max_body_bytes` may take beyond that budget."""
     max_prompts: int = 2048
     """The limit on the prompts of one /v1/completions request."""
     keepalive_s: float = 15.0

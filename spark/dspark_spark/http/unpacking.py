@@ -1,7 +1,7 @@
 """Decompresses a request's body and parses it into a JSON object.
 
 Purpose: content codings and strict JSON, with an error that names the field where there is one to name.
-Invariants: never more than `max_bytes` are unpacked.
+Invariants: a body is unpacked in small steps, so that its reader can stop at a limit.
 Never: knows a parameter.
 """
 
@@ -10,8 +10,8 @@ from __future__ import annotations
 import codecs
 import json
 import math
-import re
 import zlib
+from collections.abc import Iterator
 from contextlib import suppress
 
 import msgspec
@@ -21,16 +21,8 @@ from dspark_spark.requests.surrogates import replace_lone_surrogates
 
 _CODINGS = "gzip, deflate"
 _GZIP_OR_ZLIB = 32 + zlib.MAX_WBITS
-_FILE_START = re.compile(
-    rb'"(?:file_data|data|url|image_url)"\s{0,8}:\s{0,8}(")(?:(?i:data):[^,"]{0,200},)?[A-Za-z0-9+/=_\\-]{1024}'
-)
-"""The beginning of a field whose value is a file in base64. JSON writers may escape its slashes and line breaks."""
-_MAX_FILE_START_BYTES = 2048
-_TEXT_ESCAPE = re.compile(rb"\\u(?:[^0]|0[^0]|00[^23])")
-"""An escape that stands for no character of base64. Escaped Chinese, which has no spaces, would pass for a file."""
-
-Files = dict[str, memoryview]
-"""The JSON strings that were taken out of a body, with their quotes, by the references that stand for them."""
+_INPUT_STEP_BYTES = 2**20
+_OUTPUT_STEP_BYTES = 2**21
 
 
 def too_large(max_bytes: int) -> ApiError:
@@ -38,56 +30,23 @@ def too_large(max_bytes: int) -> ApiError:
     return ApiError(413, f"the request body is larger than {max_bytes} bytes; send less", code="body_too_large")
 
 
-def unpacked(body: bytes, coding: str, max_bytes: int) -> bytes:
-    """The body without its Content-Encoding. Raises ApiError 400, 413 or 415."""
-    coding = coding.strip().lower()
-    if coding in ("", "identity"):
-        return body
+def decompress(body: bytearray, coding: str) -> Iterator[bytes]:
+    """Yield the body without its Content-Encoding, in pieces that are not empty. Raises ApiError 400 or 415."""
     if coding not in ("gzip", "x-gzip", "deflate"):
         message = f"content encoding {clip(coding)}: send {_CODINGS} or none"
         headers = {"Accept-Encoding": _CODINGS}
         raise ApiError(415, message, code="unsupported_content_encoding", headers=headers)
     stream = zlib.decompressobj(_GZIP_OR_ZLIB)
-    try:
-        plain = stream.decompress(body, max_bytes + 1)
-    except zlib.error:
-        plain = b""
-    if len(plain) > max_bytes:
-        raise too_large(max_bytes)
+    with suppress(zlib.error):
+        for start in range(0, len(body), _INPUT_STEP_BYTES):
+            piece = stream.decompress(body[start : start + _INPUT_STEP_BYTES], _OUTPUT_STEP_BYTES)
+            while piece:
+                yield piece
+                piece = stream.decompress(stream.unconsumed_tail, _OUTPUT_STEP_BYTES)
+            if stream.unused_data:
+                break
     if not stream.eof or stream.unused_data:
         raise bad_request(f"the body is not whole {coding} data, which its Content-Encoding says", None)
-    return plain
-
-
-def extract_files(body: bytes, max_bytes: int) -> tuple[bytes, Files]:
-    """Return the same JSON with a short reference in place of each file, and the files.
-
-    Only the reader of an image follows a reference, so nothing else in a request can exceed `max_bytes`. References are
-    numbered and not random, because one in a tool's result becomes part of the prompt, whose prefix must stay cached.
-    Raises ApiError 413 if the rest of the body is larger than `max_bytes`.
-    """
-    view = memoryview(body)
-    files: Files = {}
-    rest = bytearray()
-    position = 0
-    while found := _FILE_START.search(body, position, position + max_bytes - len(rest) + _MAX_FILE_START_BYTES):
-        end = body.find(b'"', found.end()) + 1
-        if not end:
-            break
-        has_inner_quote = body.endswith(b'\\"', 0, end)
-        if has_inner_quote or _TEXT_ESCAPE.search(found[0]):
-            rest += view[position:end][: max_bytes + 1]
-        else:
-            reference = f"[file {len(files) + 1}]"
-            files[reference] = view[found.start(1) : end]
-            rest += view[position : found.start(1)]
-            rest += f'"{reference}"'.encode()
-        if len(rest) > max_bytes:
-            raise too_large(max_bytes)
-        position = end
-    if len(rest) + len(body) - position > max_bytes:
-        raise too_large(max_bytes)
-    return b"".join((rest, view[position:])), files
 
 
 def json_object(body: bytes) -> dict[str, object]:

@@ -418,6 +418,25 @@ def test_images_may_take_a_body_beyond_the_limit_on_text(server, api):
     error_of(ask(server, api, user("a" * 2**16, image(api, large), "a" * 2**16)), 413)
 
 
+@pytest.mark.parametrize("api", APIS)
+def test_langchain_s_and_ollama_s_images_may_be_large_too(server, api):
+    large = WIDE.ljust(2**18)
+    message = user({"type": "image", "base64": as_base64(large)}) | {"images": [as_base64(large), data_url(large)]}
+    assert IGNORED not in ask(server, api, message).headers
+    assert ENCODER.files == [large] * 3
+
+
+def test_a_text_document_that_looks_like_base64_is_read_beside_a_large_image(server):
+    def ask_about(text):
+        document = {"type": "document", "source": {"type": "text", "data": text}}
+        return ask(server, "messages", user(document, image("messages", WIDE.ljust(2**18))))
+
+    server.engine.max_context = 2000
+    ask_about("12\n" * 400)
+    assert "12\n" * 400 in seen(server)
+    error_of(ask_about("12\n" * 2**16), 413)
+
+
 def post_text(server, text):
     headers = {"content-type": "application/json", "content-encoding": "gzip"}
     return server.http.post("/v1/chat/completions", content=gzip.compress(text.encode(), 1), headers=headers)
@@ -436,7 +455,8 @@ def test_only_images_get_the_files_of_a_large_body(server):
     """Whatever else reads the request, such as a chat template, must never get more than the limit on text."""
     history = tool_round("chat/completions")
     history[-1]["content"] = {"data": "QUJD" * 2**16}
-    assert ask(server, "chat/completions", user("Look."), *history, user(image("chat/completions"))).status_code == 200
+    answer = ask(server, "chat/completions", user("Look."), *history, user(image("chat/completions")))
+    assert answer.headers[IGNORED] == "messages[2].content.data"
     assert 'returned: {"data":"[file 1]"}' in seen(server)
     assert ENCODER.files == [WIDE]
 

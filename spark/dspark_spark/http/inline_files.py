@@ -1,0 +1,108 @@
+"""Parses a body that exceeds the limit on text because it has files in base64.
+
+Each file stays where it is in the body, and the parsed JSON has a short reference in its place. Only the reader of an
+image follows a reference, so nothing else in a request can exceed the limit.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+from dspark.images.formats import BASE64_SIGNATURE
+from dspark_spark.http.unpacking import json_object, path_of, too_large
+
+_FILE_KEY = rb'"(?:file_data|data|base64|url|image_url|image)"\s{0,8}:\s{0,8}'
+_IMAGE_IN_LIST = rb'[\[,]\s{0,64}+(?="(?:data:image|%b))' % BASE64_SIGNATURE.encode()
+_FILE_START = re.compile(
+    rb'(?:%b|%b)(")(?:(?i:data):[^,"]{0,200},)?[A-Za-z0-9+/=_\\-]{1024}' % (_FILE_KEY, _IMAGE_IN_LIST)
+)
+"""The beginning of a value that is a file in base64. JSON writers may escape its slashes and line breaks."""
+_MAX_FILE_START_BYTES = 2048
+_TEXT_ESCAPE = re.compile(rb"\\u(?:[^0]|0[^0]|00[^23])")
+"""An escape that stands for no character of base64. Escaped Chinese, which has no spaces, would pass for a file."""
+_MAX_PATH_CHARACTERS = 200
+
+_Location = tuple[str | int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class InlineFiles:
+    """The files that were left out of a parsed body."""
+
+    strings: dict[str, memoryview] = field(default_factory=dict)
+    """The JSON string of each file, with its quotes, by its reference."""
+    paths: list[str] = field(default_factory=list)
+    """Where the references stand in the request."""
+
+    def paths_outside(self, part_paths: Iterable[str]) -> list[str]:
+        """Return the paths of the files that belong to none of these parts."""
+        parts = set(part_paths)
+        return [path for path in self.paths if parts.isdisjoint(_enclosing_paths(path))]
+
+
+def parse_with_files(body: bytearray, max_text_bytes: int) -> tuple[dict[str, object], InlineFiles]:
+    """Return the body's JSON object and its files. Raises ApiError 400, or 413 for too much text."""
+    text, strings = _extract_files(body, max_text_bytes)
+    fields = json_object(text)
+    text_bytes = len(text)
+    path_by_reference = {}
+    for container, location, reference in _find_references(fields, (), strings):
+        if location[-1] == "data" and container.get("type") == "text":
+            # A text document only looks like base64, as a column of numbers does.
+            text_bytes += len(strings[reference])
+            if text_bytes > max_text_bytes:
+                raise too_large(max_text_bytes)
+            container.update(json_object(b'{"data":%b}' % strings[reference]))
+        elif reference not in path_by_reference:
+            path_by_reference[reference] = path_of(location)[:_MAX_PATH_CHARACTERS]
+    return fields, InlineFiles(strings, list(path_by_reference.values()))
+
+
+def _extract_files(body: bytearray, max_bytes: int) -> tuple[bytes, dict[str, memoryview]]:
+    """Return the same JSON with a reference in place of each file, and the files.
+
+    References are numbered and not random, because one in a tool's result becomes part of the prompt, whose prefix must
+    stay cached. Raises ApiError 413 if the rest of the body is larger than `max_bytes`.
+    """
+    view = memoryview(body)
+    files: dict[str, memoryview] = {}
+    rest = bytearray()
+    position = 0
+    while found := _FILE_START.search(body, position, position + max_bytes - len(rest) + _MAX_FILE_START_BYTES):
+        end = body.find(b'"', found.end()) + 1
+        if not end:
+            break
+        has_inner_quote = body.endswith(b'\\"', 0, end)
+        if has_inner_quote or _TEXT_ESCAPE.search(found[0]):
+            rest += view[position:end][: max_bytes + 1]
+        else:
+            reference = f"[file {len(files) + 1}]"
+            files[reference] = view[found.start(1) : end]
+            rest += view[position : found.start(1)]
+            rest += f'"{reference}"'.encode()
+        if len(rest) > max_bytes:
+            raise too_large(max_bytes)
+        position = end
+    if len(rest) + len(body) - position > max_bytes:
+        raise too_large(max_bytes)
+    return b"".join((rest, view[position:])), files
+
+
+def _find_references(
+    container: Any, location: _Location, strings: dict[str, memoryview]
+) -> Iterator[tuple[Any, _Location, str]]:
+    """Yield the object or list, the location and the text of each reference within `container`."""
+    for key, value in container.items() if isinstance(container, dict) else enumerate(container):
+        if isinstance(value, dict | list):
+            yield from _find_references(value, (*location, key), strings)
+        elif value in strings:
+            yield container, (*location, key), value
+
+
+def _enclosing_paths(path: str) -> Iterator[str]:
+    """Yield "a", "a[0]" and "a[0].b" for "a[0].b"."""
+    for step in re.finditer(r"[.\[]|$", path):
+        yield path[: step.start()]
