@@ -17,6 +17,7 @@ from typing import TypeVar, get_args
 from pydantic import BaseModel, ValidationError
 from starlette.requests import Request
 
+from dspark import system
 from dspark_spark.http.body_budget import body_share
 from dspark_spark.http.inline_files import parse_with_files
 from dspark_spark.http.refusals import Neutral, without_refusals
@@ -27,6 +28,7 @@ from dspark_spark.requests.schema import StrictModel
 IGNORED_HEADER = "x-dspark-ignored-params"
 
 _MAX_IGNORED_NAMES = 20
+_MAX_HEAP_BODY_BYTES = 2**20
 
 Model = TypeVar("Model", bound=StrictModel)
 
@@ -40,6 +42,34 @@ class Media(Enum):
     NONE = 1
     DROPPED = 8
     KEPT = 32
+
+
+class _BodyBuffer:
+    """Collects a body of at most `max_bytes`.
+
+    A large one moves to a mapping of its own, whose pages take memory only once they are written. On the heap it would
+    leave holes as it grows, and the server tunes malloc to keep what is freed.
+    """
+
+    def __init__(self, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
+        self._memory: bytearray | memoryview = bytearray()
+        self.size_bytes = 0
+
+    def append(self, piece: bytes) -> None:
+        """Add `piece` at the end. Raises ApiError 413."""
+        end = self.size_bytes + len(piece)
+        if end > self._max_bytes:
+            raise too_large(self._max_bytes)
+        if self.size_bytes <= _MAX_HEAP_BODY_BYTES < end:
+            mapping = memoryview(system.anonymous_memory(self._max_bytes)).cast("B")
+            mapping[: self.size_bytes] = self._memory
+            self._memory = mapping
+        self._memory[self.size_bytes : end] = piece
+        self.size_bytes = end
+
+    def view(self) -> memoryview:
+        return memoryview(self._memory)[: self.size_bytes]
 
 
 async def read_model(
@@ -119,33 +149,30 @@ def _require_json(request: Request) -> None:
         raise ApiError(415, f"content type {seen}: send application/json", code="unsupported_media_type")
 
 
-async def _read(request: Request, max_bytes: int) -> bytearray:
+async def _read(request: Request, max_bytes: int) -> memoryview:
     declared = request.headers.get("content-length", "")
     share = body_share(request.scope)
     if declared.isdecimal():
         if int(declared) > max_bytes:
             raise too_large(max_bytes)
-        share.check(int(declared))
-    body = bytearray()
+        max_bytes = int(declared)
+        share.check(max_bytes)
+    body = _BodyBuffer(max_bytes)
     async for piece in request.stream():
-        if len(body) + len(piece) > max_bytes:
-            raise too_large(max_bytes)
-        share.resize(len(body) + len(piece))
-        body += piece
-    return body
+        body.append(piece)
+        share.resize(body.size_bytes)
+    return body.view()
 
 
-async def _decompress(request: Request, compressed: bytearray, coding: str, max_bytes: int) -> bytearray:
+async def _decompress(request: Request, compressed: memoryview, coding: str, max_bytes: int) -> memoryview:
     share = body_share(request.scope)
     pieces = decompress(compressed, coding)
-    body = bytearray()
+    body = _BodyBuffer(max_bytes)
     while piece := await asyncio.to_thread(next, pieces, b""):  # streams must not wait for zlib
-        if len(body) + len(piece) > max_bytes:
-            raise too_large(max_bytes)
-        share.resize(len(compressed) + len(body) + len(piece))
-        body += piece
-    share.resize(len(body))
-    return body
+        body.append(piece)
+        share.resize(len(compressed) + body.size_bytes)
+    share.resize(body.size_bytes)
+    return body.view()
 
 
 def _first_problem(model: type[BaseModel], error: ValidationError) -> ApiError:

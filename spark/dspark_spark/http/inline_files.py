@@ -23,6 +23,7 @@ _FILE_START = re.compile(
 _MAX_FILE_START_BYTES = 2048
 _TEXT_ESCAPE = re.compile(rb"\\u(?:[^0]|0[^0]|00[^23])")
 """An escape that stands for no character of base64. Escaped Chinese, which has no spaces, would pass for a file."""
+_QUOTE = re.compile(b'"')
 _MAX_PATH_CHARACTERS = 200
 
 _Location = tuple[str | int, ...]
@@ -43,7 +44,7 @@ class InlineFiles:
         return [path for path in self.paths if parts.isdisjoint(_enclosing_paths(path))]
 
 
-def parse_with_files(body: bytearray, max_text_bytes: int) -> tuple[dict[str, object], InlineFiles]:
+def parse_with_files(body: memoryview, max_text_bytes: int) -> tuple[dict[str, object], InlineFiles]:
     """Return the body's JSON object and its files. Raises ApiError 400, or 413 for too much text."""
     text, strings = _extract_files(body, max_text_bytes)
     fields = json_object(text)
@@ -61,34 +62,34 @@ def parse_with_files(body: bytearray, max_text_bytes: int) -> tuple[dict[str, ob
     return fields, InlineFiles(strings, list(path_by_reference.values()))
 
 
-def _extract_files(body: bytearray, max_bytes: int) -> tuple[bytes, dict[str, memoryview]]:
+def _extract_files(body: memoryview, max_bytes: int) -> tuple[bytes, dict[str, memoryview]]:
     """Return the same JSON with a reference in place of each file, and the files.
 
     References are numbered and not random, because one in a tool's result becomes part of the prompt, whose prefix must
     stay cached. Raises ApiError 413 if the rest of the body is larger than `max_bytes`.
     """
-    view = memoryview(body)
     files: dict[str, memoryview] = {}
     rest = bytearray()
     position = 0
     while found := _FILE_START.search(body, position, position + max_bytes - len(rest) + _MAX_FILE_START_BYTES):
-        end = body.find(b'"', found.end()) + 1
-        if not end:
+        quote = _QUOTE.search(body, found.end())
+        if quote is None:
             break
-        has_inner_quote = body.endswith(b'\\"', 0, end)
+        end = quote.end()
+        has_inner_quote = body[end - 2 : end] == b'\\"'
         if has_inner_quote or _TEXT_ESCAPE.search(found[0]):
-            rest += view[position:end][: max_bytes + 1]
+            rest += body[position:end][: max_bytes + 1]
         else:
             reference = f"[file {len(files) + 1}]"
-            files[reference] = view[found.start(1) : end]
-            rest += view[position : found.start(1)]
+            files[reference] = body[found.start(1) : end]
+            rest += body[position : found.start(1)]
             rest += f'"{reference}"'.encode()
         if len(rest) > max_bytes:
             raise too_large(max_bytes)
         position = end
     if len(rest) + len(body) - position > max_bytes:
         raise too_large(max_bytes)
-    return b"".join((rest, view[position:])), files
+    return b"".join((rest, body[position:])), files
 
 
 def _find_references(

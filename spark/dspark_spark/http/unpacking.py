@@ -21,8 +21,8 @@ from dspark_spark.requests.surrogates import replace_lone_surrogates
 
 _CODINGS = "gzip, deflate"
 _GZIP_OR_ZLIB = 32 + zlib.MAX_WBITS
-_INPUT_STEP_BYTES = 2**20
-_OUTPUT_STEP_BYTES = 2**21
+_INPUT_STEP_BYTES = 2**17
+_OUTPUT_STEP_BYTES = 2**18
 
 
 def too_large(max_bytes: int) -> ApiError:
@@ -30,7 +30,7 @@ def too_large(max_bytes: int) -> ApiError:
     return ApiError(413, f"the request body is larger than {max_bytes} bytes; send less", code="body_too_large")
 
 
-def decompress(body: bytearray, coding: str) -> Iterator[bytes]:
+def decompress(body: memoryview, coding: str) -> Iterator[bytes]:
     """Yield the body without its Content-Encoding, in pieces that are not empty. Raises ApiError 400 or 415."""
     if coding not in ("gzip", "x-gzip", "deflate"):
         message = f"content encoding {clip(coding)}: send {_CODINGS} or none"
