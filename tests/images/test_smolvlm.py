@@ -100,7 +100,7 @@ def test_answers_are_right_and_drafts_change_no_word(model, peer_token_counts, e
         for (image, text, expected), peer_tokens in zip(QUESTIONS, peer_token_counts, strict=True):
             answer = question(server, image, text)
             assert expected in answer.text.lower()
-            assert answer.prompt_tokens == peer_tokens
+            assert answer.prompt_tokens == peer_tokens - 1  # the template writes no space before an image part
             assert answer.cached_tokens < 16  # no image shares a row with an earlier one
 
         describe = partial(question, server, QUESTIONS[0][0], "Describe this image in detail.", 32)

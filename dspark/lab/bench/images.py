@@ -30,6 +30,8 @@ SECOND_QUESTION = "Describe this image in detail."
 _CAPACITY = Capacity(slots=1, context=4096)
 _COLOURS = ("red", "green", "blue", "orange", "purple", "black")
 _SHAPE_COUNT = 4
+_MAX_TEMPLATE_DIFFERENCE_TOKENS = 2
+"""A template may write other white space on either side of an image part than beside llama-server's text marker."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,7 +79,10 @@ class Result:
 
     @property
     def has_equal_prompts(self) -> bool:
-        return all(one.dspark.prompt_tokens == one.peer.prompt_tokens for one in self.repetitions)
+        return all(
+            abs(one.dspark.prompt_tokens - one.peer.prompt_tokens) <= _MAX_TEMPLATE_DIFFERENCE_TOKENS
+            for one in self.repetitions
+        )
 
     def ratios(self) -> dict[str, list[float]]:
         """Return the quartiles of each ratio. A ratio is taken within a repetition, so slow drift cancels out."""

@@ -12,6 +12,7 @@ from typing import Any
 from dspark.images.interface import PreparedImage
 from dspark.models.text.control_text import any_of
 from dspark_spark.chat.image_parts import ImagePart
+from dspark_spark.chat.image_templates import ImageSupport
 from dspark_spark.chat.media import ONLY_TEXT_MODEL, MediaReader
 from dspark_spark.chat.messages import PlainMessage, merge_adjacent, plain_messages, require_field
 from dspark_spark.chat.tools.selection import Toolbox, ToolSelection
@@ -149,19 +150,55 @@ class Conversation:
         if self.continues:
             variables["continue_final_message"] = True
         try:
-            prompt = self._encode(tokenizer, messages, variables)
+            prompt = self._encode(tokenizer, adapter, messages, variables)
         except ValueError as error:
             raise bad_request(f"{self.param}: the chat template refuses them: {clip(str(error))}", self.param) from None
         not_empty(prompt.ids, self.param)
         return prompt
 
-    def _encode(self, tokenizer: ChatTokenizer, messages: list[PlainMessage], variables: Mapping[str, Any]) -> Prompt:
+    def _encode(
+        self,
+        tokenizer: ChatTokenizer,
+        adapter: TemplateAdapter,
+        messages: list[PlainMessage],
+        variables: Mapping[str, Any],
+    ) -> Prompt:
         arguments = {"add_generation_prompt": self.add_generation_prompt, "add_special": self.add_special, **variables}
         if not self.images:
             return Prompt(tuple(tokenizer.encode_chat(messages, **arguments)))
         id_by_placeholder = {placeholder: -number for number, placeholder in enumerate(self.images, 1)}
-        ids = tokenizer.encode_chat_with_placeholders(id_by_placeholder, messages, **arguments)
+        ids = None
+        if adapter.image_support is not None:
+            ids = self._encode_image_parts(tokenizer, adapter.image_support, id_by_placeholder, messages, arguments)
+        if ids is None:
+            ids = tokenizer.encode_chat_with_placeholders(id_by_placeholder, messages, **arguments)
         return splice_images(ids, {id_by_placeholder[placeholder]: image for placeholder, image in self.images.items()})
+
+    def _encode_image_parts(
+        self,
+        tokenizer: ChatTokenizer,
+        support: ImageSupport,
+        id_by_placeholder: dict[str, int],
+        messages: list[PlainMessage],
+        arguments: Mapping[str, Any],
+    ) -> list[int] | None:
+        """Encode the messages with their images as content parts, and give each marker the id of its image.
+
+        Return None if the template refuses the parts, or if the prompt does not have exactly one marker for each.
+        """
+        # A message can be continued only if its content is a string.
+        finished_count = len(messages) - 1 if self.continues else len(messages)
+        finished, placeholders = support.split_into_parts(messages[:finished_count], id_by_placeholder)
+        marker_id = min(id_by_placeholder.values()) - 1
+        id_by_text = id_by_placeholder | {support.marker: marker_id}
+        try:
+            ids = tokenizer.encode_chat_with_placeholders(id_by_text, finished + messages[finished_count:], **arguments)
+        except ValueError:
+            return None
+        if ids.count(marker_id) != len(placeholders):
+            return None
+        image_ids = (id_by_placeholder[placeholder] for placeholder in placeholders)
+        return [next(image_ids) if token_id == marker_id else token_id for token_id in ids]
 
 
 def chat_conversation(

@@ -15,6 +15,7 @@ from functools import partial
 from itertools import groupby, zip_longest
 from typing import Any
 
+from dspark_spark.chat.image_templates import ImageSupport, probe_image_support
 from dspark_spark.chat.message_order import RETURNED, SAMPLE_FUNCTION, OrderFix, find_order_fixes, move_system_into_user
 from dspark_spark.chat.messages import REASONING_KEY, PlainMessage, lines, merge_adjacent
 from dspark_spark.chat.reasoning_switches import ReasoningSwitches, probe_switches
@@ -64,6 +65,8 @@ class TemplateAdapter:
     """The rewrites that the template needs in order to render every message in its place."""
     order_fixes_with_tools: tuple[OrderFix, ...] = ()
     """The rewrites for a request with tools, for which many templates take another path."""
+    image_support: ImageSupport | None = None
+    """How the template writes image parts, if it takes them."""
 
     @property
     def shown_tokens(self) -> dict[int, bytes]:
@@ -127,7 +130,7 @@ class TemplateAdapter:
 
 
 def probe_template(tokenizer: ChatTokenizer) -> TemplateAdapter:
-    """Detect the template's tool call format, and then the message orders that it accepts."""
+    """Detect the template's tool call format, and then the message orders and image parts that it accepts."""
     adapter = _detect_tool_format(tokenizer)
 
     def prompt_of(
@@ -140,7 +143,8 @@ def probe_template(tokenizer: ChatTokenizer) -> TemplateAdapter:
 
     plain = find_order_fixes(partial(prompt_of, ()))
     with_tools = find_order_fixes(partial(prompt_of, (ToolDefinition(SAMPLE_FUNCTION),)))
-    return replace(adapter, order_fixes=plain, order_fixes_with_tools=with_tools)
+    image_support = probe_image_support(partial(rendered, tokenizer))
+    return replace(adapter, order_fixes=plain, order_fixes_with_tools=with_tools, image_support=image_support)
 
 
 def rendered(tokenizer: ChatTokenizer, *messages: PlainMessage, **variables: Any) -> str:
