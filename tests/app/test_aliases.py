@@ -8,7 +8,7 @@ import typer
 from typer.testing import CliRunner
 
 from dspark.app import cli
-from dspark.app.options import aliases, command_line
+from dspark.app.options import aliases, command_line, ignored_options
 from dspark.app.options.settings import Http, Shorthands
 from dspark.app.serving import endpoints
 from dspark.errors import UserError
@@ -68,11 +68,16 @@ def test_the_words_for_the_models_own_context(word):
         ("serve -ot exps=CPU", "-ot: .*--n-cpu-moe"),
         ("serve -mg 1", "-mg: --device cuda:1"),
         ("spark -ngld 9", "belongs to `dspark serve` and `dspark worker`"),
-        ("spark --gpu_memory_utilization=0.9", "--kv-cache-tokens sizes"),
-        ("serve --no-enable-chunked-prefill", "chunked prefill are always on"),
+        ("serve -dp 2", "start several servers"),
+        ("serve --revision v2", "hf download"),
+        ("serve --enable-lora", "no adapters"),
+        ("serve --context-shift", "No such option"),
+        ("serve --load-format dummy", "those of --target"),
+        ("serve --ssl-keyfile key.pem", "plain HTTP"),
+        ("serve --seed --api-key=hush", "'--seed' requires an argument"),
+        ("ls --jinja", "No such option"),
         ("serve --hf-token=hush", "HF_TOKEN"),
         ("serve --speculative-config.method ngram", "one JSON object"),
-        ("serve --dtype half", "use 'bf16'"),
         ("serve -c 1.5", "8192 or 8K"),
         ("serve --listen a", "belongs to `dspark worker`"),
         ("worker --port 1", "--listen"),
@@ -88,11 +93,60 @@ def test_what_has_no_meaning_here_gets_a_sentence(words, said):
     assert "hush" not in shown
 
 
+@pytest.mark.parametrize(
+    "words",
+    [
+        "--trust-remote-code",
+        "--gpu_memory_utilization=0.9",
+        "--gpu-memory-utilization 0.9",
+        "--no-enable-chunked-prefill",
+        "--no-context-shift",
+        "--dtype half",
+        "--seed -1",
+        "-np -1",
+        "-dp 1",
+        "-O3",
+        "-cc.mode 3",
+        "--jinja --jinja",
+    ],
+)
+@pytest.mark.parametrize("name", command_line.ROLES)
+def test_a_harmless_option_gets_one_warning_and_changes_nothing_else(name, words, capfd):
+    assert parsed(name, *words.split(), "model", "-c", "512") == parsed(name, "model", "-c", "512")
+    (warning,) = capfd.readouterr().err.splitlines()
+    assert re.match(f"warning: {words[:2]}.* is ignored: .", warning)
+
+
+def test_harmless_keys_of_a_config_file_get_one_warning_each(tmp_path, capfd):
+    lines = [
+        "enforce_eager: true",
+        "dtype: half",
+        "compilation-config: {mode: 3}",
+        "enable-lora: no",
+        "tb: 4",
+        "c: 512",
+    ]
+    (tmp_path / "c").write_text("\n".join(lines))
+    words = ["serve", "--config", str(tmp_path / "c"), "--enforce-eager"]
+    assert parsed(*words) | {"config": None} == parsed("serve", "-c", "512")
+    parsed(*words, "--background-folder", "folder")  # the child of `serve -d`, whose log the parent shows
+    warned = [line.split()[1] for line in capfd.readouterr().err.splitlines()]
+    assert warned == ["--enforce-eager", "--dtype", "--compilation-config", "--enable-lora", "-tb"]
+
+
+def test_the_short_names_of_vllm_s_speculative_config():
+    options = parsed("serve", "--spec-model", "d", "--spec-tokens", "3", "--spec-method", "draft_model")
+    merged = Shorthands(options["drafter"], options["num_speculative_tokens"], options["spec_method"]).merge_into("{}")
+    assert json.loads(merged) == {"method": "draft_model", "model": "d", "num_speculative_tokens": 3}
+
+
 def test_sentences_name_options_that_exist_and_hide_none():
     offered = {flag for name in command_line.ROLES for flag in command_line.options_of(ROOT.commands[name])}
-    named = {flag for text in aliases.INSTEAD.values() for flag in re.findall(r"--[a-z-]+", re.sub("`.*?`", "", text))}
+    sentences = [*aliases.INSTEAD.values(), *(group.reason for group in ignored_options.GROUPS)]
+    named = {flag for text in sentences for flag in re.findall(r"--[a-z-]+", re.sub("`.*?`", "", text))}
     assert named - offered == set()
     assert [flag for flag in aliases.INSTEAD if aliases.canonical_flag(flag, offered)] == []
+    assert [flag for flag in offered if aliases.reason_to_ignore(flag, "true")] == []
     everywhere = {flag for _, command in walk(ROOT) for flag in command_line.options_of(command)}
     assert aliases.OTHER_NAMES.keys() - everywhere == set()
 
@@ -107,7 +161,7 @@ def test_h_is_help(path):
 @pytest.mark.parametrize(
     ("content", "said"),
     [
-        ("gpu-memory-utilization: 0.9", "line 1: .*--kv-cache-tokens sizes"),
+        ("cpu-offload-gb: 4", "line 1: .*--n-gpu-layers"),
         ("zzz: 1", "use .*target, .*max-context, .*access-log"),
     ],
 )

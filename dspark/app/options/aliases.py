@@ -1,13 +1,15 @@
 """The options that people know from vLLM, SGLang and llama.cpp, on the command line and in files.
 
-An option that means the same as one of dspark's is an alias of it. Any other is refused with a hint that says what
-dspark has instead.
+An option that means the same as one of dspark's is an alias of it. The harmless ones are in `ignored_options`. Any
+other is refused with a hint that says what dspark has instead.
 """
 
 from __future__ import annotations
 
 import difflib
 from collections.abc import Collection
+
+from dspark.app.options import ignored_options
 
 OTHER_NAMES = {
     "--target": ("--model", "-m", "--model-path", "--hf-repo", "-hf"),
@@ -16,8 +18,16 @@ OTHER_NAMES = {
     "--max-num-batched-tokens": ("--batch-size", "-b", "--chunked-prefill-size"),
     "--ubatch-size": ("-ub",),
     "--tensor-parallel-size": ("-tp", "--tp-size"),
-    "--drafter": ("--model-draft", "-md", "--speculative-model", "--speculative-draft-model-path", "-hfd"),
-    "--num-speculative-tokens": ("--spec-draft-n-max", "--draft-max", "--draft"),
+    "--drafter": (
+        "--model-draft",
+        "-md",
+        "--speculative-model",
+        "--speculative-draft-model-path",
+        "-hfd",
+        "--spec-model",
+        "--spec-draft-model",
+    ),
+    "--num-speculative-tokens": ("--spec-draft-n-max", "--draft-max", "--draft", "--spec-tokens"),
     "--speculative-config": ("-sc",),
     "--copy": ("--prompt-lookup",),
     "--no-copy": ("--no-prompt-lookup",),
@@ -28,6 +38,7 @@ OTHER_NAMES = {
     "--quantization": ("-q",),
     "--mmproj": ("-mm",),
     "--no-mmproj": ("--language-model-only",),
+    "--no-ui": ("--no-webui",),
     "--threads": ("-t",),
     "--n-gpu-layers": ("-ngl", "--gpu-layers"),
     "--tensor-split": ("-ts",),
@@ -48,11 +59,7 @@ OTHER_NAMES = {
 """The aliases of each option. They work in every command that has the option, unless it uses the name itself."""
 
 _INSTEAD = {
-    "--gpu-memory-utilization --mem-fraction-static --kv-cache-memory-bytes --num-gpu-blocks-override": (
-        "dspark reserves no fixed share of the memory: --kv-cache-tokens sizes the KV cache that all requests share, "
-        "and by default it is as large as memory allows"
-    ),
-    "--cpu-offload-gb --swap-space -ot --override-tensor": (
+    "--cpu-offload-gb -ot --override-tensor": (
         "--n-gpu-layers and --n-cpu-moe keep parts of a GGUF in the host's memory"
     ),
     "-mg --main-gpu": "--device cuda:1 chooses a GPU, and so does --tensor-split 0,1 for llama.cpp",
@@ -62,13 +69,6 @@ _INSTEAD = {
     ),
     "-dp --data-parallel-size --dp-size": "start several servers, or give a group `replicas` in a cluster file",
     "--distributed-executor-backend": "dspark starts its ranks itself, and `dspark launch` runs them on Ray or Slurm",
-    "--trust-remote-code": "dspark never runs code from a model's repository: leave it out",
-    "--enforce-eager --compilation-config -O -cc": "dspark does not compile the target: leave it out",
-    "--attention-backend": "dspark chooses its attention kernel itself: leave it out",
-    "--enable-auto-tool-choice --tool-call-parser": (
-        "tool calls are always on, and their format is read from the chat template: leave it out"
-    ),
-    "--jinja": "the model's own chat template is used unless --chat-template-file names another: leave it out",
     "--tokenizer --tokenizer-mode --load-format --config-format": (
         "tokenizer, configuration and weights are those of --target: safetensors in a directory, or a GGUF"
     ),
@@ -76,46 +76,21 @@ _INSTEAD = {
     "--download-dir": "downloads go where the variable HF_HUB_CACHE or HF_HOME says",
     "--hf-token -hft": "run `dspark hf auth login`, or set the variable HF_TOKEN",
     "-hff --hf-file": "name a repository's GGUF by its tag or its name, as in --target ORG/NAME:Q8_0",
-    "--enable-chunked-prefill -cb --cont-batching": (
-        "continuous batching and chunked prefill are always on; --slots and --max-num-batched-tokens limit a batch"
-    ),
-    "-fitt --fit-target -fitc --fit-ctx": (
-        "dspark leaves 1 GiB of VRAM free: --n-gpu-layers, --n-cpu-moe and --max-context override its plan"
-    ),
-    "--block-size": "the KV cache has no block size to set; --kv-cache-tokens limits its total size",
-    "-cram --cache-ram --kv-offloading-size": "--prefix-cache-gib sets the RAM of the prefix cache",
-    "--mlock --mmap -lm --load-mode": (
-        "dspark chooses itself how weights are read: leave it out, or give --mmap-experts if a MoE GGUF exceeds the RAM"
-    ),
-    "--seed -s": "a seed belongs to a request: send it as the field `seed`",
     "--temp --temperature --top-p --top-k --min-p -n --n-predict": (
         """requests carry sampling parameters; --override-generation-config '{"temperature": 0.5}' sets defaults"""
     ),
     "--speculative-algorithm --speculative-method --spec-type": (
-        """--speculative-config '{"method": "ngram"}' names a method; without one, it follows from --drafter"""
-    ),
-    "--draft-min --draft-p-min --spec-draft-n-min --spec-draft-p-min": (
-        "the depth adapts by itself; --stop-below says when a draft model ends its chain"
+        "--spec-method names a method, such as ngram; without one, it follows from --drafter"
     ),
     "--enable-lora --lora-modules --lora": "dspark has no adapters: merge yours into the weights, and serve those",
-    "--limit-mm-per-prompt --mm-processor-kwargs": (
-        "--image-max-tokens limits the size of an image, and --no-mmproj turns images off"
-    ),
+    "--mm-processor-kwargs": ("--image-max-tokens limits the size of an image, and --no-mmproj turns images off"),
     "--mmproj-url -mmu": "download the file and give --mmproj FILE; a hub repository's own mmproj is found by itself",
-    "--mmproj-offload --no-mmproj-offload": (
-        "the image encoder runs on the GPU if it fits beside the model, and otherwise on the CPU: leave it out"
-    ),
     "--ssl-keyfile --ssl-certfile --ssl-key-file --ssl-cert-file": (
         "the endpoint speaks plain HTTP: put a proxy with TLS in front of it"
     ),
     "--cors-origins --cors-methods --cors-headers --cors-credentials --allowed-methods --allowed-headers "
     "--allow-credentials": "--allowed-origins names the pages that may call; they may send any header, but no cookies",
-    "--metrics --enable-metrics": "/metrics is always served: leave it out",
-    "--uvicorn-log-level --disable-log-requests --enable-log-requests --disable-log-stats -v --verbose": (
-        "--log-level says how much is logged, and --access-log adds a line for every request"
-    ),
     "-rea --reasoning": "--reasoning-budget 0 turns reasoning off, and --default-chat-template-kwargs can turn it on",
-    "--no-webui": "--no-ui turns the page off",
 }
 INSTEAD = {flag: sentence for flags, sentence in _INSTEAD.items() for flag in flags.split()}
 """The hint for each option that dspark lacks. Only `serve`, `spark` and `worker` give these hints."""
@@ -138,7 +113,8 @@ def other_names(flag: str, offered: Collection[str]) -> list[str]:
 def as_flag(key: str) -> str:
     """Return the flag for a key in a file. Keys such as vLLM's `tp` and llama.cpp's `ngl` get a single dash."""
     name = key.lstrip("-").replace("_", "-")
-    return f"-{name}" if f"-{name}" in _CANONICAL_NAME or f"-{name}" in INSTEAD else f"--{name}"
+    is_short = any(f"-{name}" in flags for flags in (_CANONICAL_NAME, INSTEAD, ignored_options.FLAGS))
+    return f"-{name}" if is_short else f"--{name}"
 
 
 def as_key(flag: str) -> str:
@@ -147,8 +123,7 @@ def as_key(flag: str) -> str:
 
 def canonical_key(key: str) -> str:
     """Return dspark's name for a key in a file, with `_` for `-`."""
-    flag = as_flag(key)
-    return as_key(_CANONICAL_NAME.get(flag, flag))
+    return as_key(own_name(as_flag(key)))
 
 
 def instead(flag: str) -> str | None:
@@ -157,7 +132,18 @@ def instead(flag: str) -> str | None:
     name = name.replace("_", "-")
     if dot and _CANONICAL_NAME.get(name, name) == "--speculative-config":
         return f"""give all fields in one JSON object: --speculative-config '{{"{field}": ...}}'"""
-    return INSTEAD.get(name) or INSTEAD.get(name.replace("--no-", "--"))
+    return INSTEAD.get(name) or INSTEAD.get(name.replace("--no-", "--")) or reason_to_ignore(name, "true")
+
+
+def own_name(flag: str) -> str:
+    """Return dspark's name for an alias, and any other flag as it is, with `-` for `_`."""
+    flag = flag.replace("_", "-")
+    return _CANONICAL_NAME.get(flag, flag)
+
+
+def reason_to_ignore(flag: str, value: str) -> str | None:
+    """Return why an option, under any of its names, is harmless with this value, or None if it is not."""
+    return ignored_options.reason_to_ignore(own_name(flag), value)
 
 
 def similar(flag: str, offered: Collection[str]) -> str | None:

@@ -97,6 +97,8 @@ def file_defaults(context: typer.Context, section: Value) -> dict[str, object]:
     lines: dict[str, int] = {}
     for key, value in section.fields().items():
         spelled = aliases.as_flag(key)
+        if command_line.ignore_harmless_key(context, spelled, value):
+            continue
         if (flag := aliases.canonical_flag(spelled, options)) is None:
             keys = ", ".join(dict.fromkeys(one.opts[0][2:] for one in options.values() if not one.hidden))
             remedy = command_line.hint(context, spelled) or f"use {keys}"

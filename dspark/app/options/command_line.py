@@ -1,4 +1,4 @@
-"""Resolves the aliases on a command line before the parser sees it, and explains unknown options.
+"""Resolves the aliases on a command line before the parser sees it, drops harmless options, and explains unknown ones.
 
 The parser knows no aliases, and would read llama.cpp's `-ngl` as `-n -g -l`.
 """
@@ -7,14 +7,19 @@ from __future__ import annotations
 
 import os
 import re
-from itertools import islice
+from collections import deque
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from dspark.app.options import aliases
+from dspark.app.options import aliases, ignored_options
+
+if TYPE_CHECKING:
+    from dspark.app.options.config_file import Value
 
 ROLES = ("serve", "spark", "worker")
 _FLAG = re.compile(r"--?[A-Za-z]")
+_IGNORED = "dspark.ignored_options"
+"""The key in a context's `meta` of the reasons why options were ignored, by their flags."""
 
 
 def options_of(command: Any) -> dict[str, Any]:
@@ -28,33 +33,83 @@ def is_top_level(context: Any) -> bool:
     return context.parent is not None and context.parent.parent is None
 
 
+def _is_role(context: Any) -> bool:
+    return context.command.name in ROLES and is_top_level(context)
+
+
 def resolve_aliases(context: Any, words: list[str]) -> list[str]:
-    """Return `words` with dspark's name for every option. An unknown option is a usage error with a hint."""
+    """Return `words` with dspark's name for every option, and without the harmless options of other servers.
+
+    An unknown option is a usage error with a hint.
+    """
     options = options_of(context.command)
-    remaining = iter(words)
+    remaining = deque(words)
     offered = [*options, *context.help_option_names]
     result: list[str] = []
-    for word in remaining:
+    while remaining:
+        word = remaining.popleft()
         if word == "--":
             return [*result, word, *remaining]
         if not _FLAG.match(word):
             result.append(word)
             continue
-        flag, equals, value = word.partition("=")
-        if glued := re.fullmatch(r"(-[a-z]+)(\d+)", word):  # -c4096
-            flag = glued[1]
-            equals = "="
-            value = glued[2]
+        flag, value = _split_option(word)
+        if _is_role(context) and _ignore_harmless_flag(context, flag, value, remaining):
+            continue
         canonical = aliases.canonical_flag(flag, offered)
-        if canonical is None and flag[:2] not in options:  # else it combines short options, as in -fn5
+        combines_short_options = flag[:2] in options and not (_is_role(context) and aliases.instead(flag))  # -fn5
+        if canonical is None and not combines_short_options:
             context.fail(f"No such option: {flag}: {hint(context, flag) or 'see --help-all'}")
         if canonical is None or canonical == flag:
             result.append(word)
         else:
-            result.append(canonical + equals + value)
-        if canonical in options and not equals and not options[canonical].is_flag:
-            result += islice(remaining, options[canonical].nargs)  # a value may look like a flag
+            result.append(canonical if value is None else f"{canonical}={value}")
+        if canonical in options and value is None and not options[canonical].is_flag:
+            value_count = min(options[canonical].nargs, len(remaining))
+            result += [remaining.popleft() for _ in range(value_count)]  # a value may look like a flag
     return result
+
+
+def _split_option(word: str) -> tuple[str, str | None]:
+    """Return a word's flag, and its value if it has one, as `--port=80` and `-c4096` do."""
+    if glued := re.fullmatch(r"(-[a-z]+|-O)(\d+)", word):
+        return glued[1], glued[2]
+    flag, equals, value = word.partition("=")
+    return flag, value if equals else None
+
+
+def _ignore_harmless_flag(context: Any, flag: str, value: str | None, remaining: deque[str]) -> bool:
+    """Return whether the option is ignored. If so, and its value is the next of the `remaining` words, remove that."""
+    if value is not None:
+        return _ignore_if_harmless(context, flag, value)
+    if not ignored_options.takes_value(aliases.own_name(flag)):
+        return _ignore_if_harmless(context, flag, "true")
+    if not remaining or _FLAG.match(remaining[0]):  # the next option, which may be the API key, must not vanish with it
+        context.fail(f"Option '{flag}' requires an argument.")
+    is_ignored = _ignore_if_harmless(context, flag, remaining[0])
+    if is_ignored:
+        remaining.popleft()
+    return is_ignored
+
+
+def ignore_harmless_key(context: Any, flag: str, value: Value) -> bool:
+    """Return whether the key for `flag` in a `--config` file is ignored."""
+    written = value.node.value
+    return _is_role(context) and _ignore_if_harmless(context, flag, written if isinstance(written, str) else "")
+
+
+def _ignore_if_harmless(context: Any, flag: str, value: str) -> bool:
+    reason = aliases.reason_to_ignore(flag, value)
+    if reason is not None:
+        context.meta.setdefault(_IGNORED, {})[flag.replace("_", "-")] = reason
+    return reason is not None
+
+
+def list_warnings(context: Any) -> list[str]:
+    """Return a warning for each ignored option of the parsed command line and its `--config` file."""
+    if context.params.get("background_folder"):  # the parent of this background server has shown them
+        return []
+    return [f"warning: {flag} is ignored: {reason}" for flag, reason in context.meta.get(_IGNORED, {}).items()]
 
 
 def expand_home(value: Any) -> Any:
@@ -69,7 +124,7 @@ def expand_home(value: Any) -> Any:
 
 def hint(context: Any, flag: str) -> str | None:
     """Explain a flag that the command lacks: what replaces it, which role takes it, or what may have been meant."""
-    if context.command.name in ROLES and is_top_level(context):
+    if _is_role(context):
         if sentence := aliases.instead(flag):
             return sentence
         roles = {name: options_of(context.parent.command.get_command(context, name)) for name in ROLES}

@@ -16,8 +16,9 @@ from typing import Any
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-from dspark.app import systems
+from dspark.app import console, systems
 from dspark.app.options import aliases, command_line
+from dspark.process import logs
 
 HELP_ALL = "--help-all"
 HELP_FLAGS = ["--help", "-h", HELP_ALL]
@@ -93,6 +94,7 @@ class Command(TyperCommand):
         ctx.meta[HELP_ALL] = HELP_ALL in args
         remaining = super().parse_args(ctx, args)
         ctx.params = {name: command_line.expand_home(value) for name, value in ctx.params.items()}
+        _warn_of_ignored_options(ctx)
         return remaining
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
@@ -129,6 +131,14 @@ def use_for_commands(*apps: typer.Typer) -> None:
         for command in app.registered_commands:
             if command.cls is None or not issubclass(command.cls, Command):
                 command.cls = Command
+
+
+def _warn_of_ignored_options(context: Any) -> None:
+    warnings = command_line.list_warnings(context)
+    if warnings and context.params["log_format"] == "json":  # the command has not set up its log yet
+        logs.configure(context.params["log_level"], "json", context.command.name)
+    for warning in warnings:
+        console.note(warning)
 
 
 def _list_all_options(context: Any) -> _Sections:

@@ -62,7 +62,7 @@ class Decoding:
 
 @dataclass(frozen=True, slots=True)
 class Shorthands:
-    """The two fields of --speculative-config that other engines have options for."""
+    """The fields of --speculative-config that other engines have options for."""
 
     TITLE: ClassVar[str] = "Speculation"
 
@@ -81,19 +81,26 @@ class Shorthands:
             "in --speculative-config.",
         ),
     ] = None
+    spec_method: Annotated[
+        str | None,
+        Option(help="The drafting method, such as mtp or ngram. It is short for `method` in --speculative-config."),
+    ] = None
 
     def merge_into(self, speculative: str) -> str:
         """Return the --speculative-config with these options added. Raises UserError where the two disagree."""
         from dspark.startup.speculative import parse
 
-        values = {"model": self.drafter, "num_speculative_tokens": self.num_speculative_tokens}
-        given = {name: value for name, value in values.items() if value is not None}
+        shorthands = [
+            ("--drafter", "model", self.drafter),
+            ("--num-speculative-tokens", "num_speculative_tokens", self.num_speculative_tokens),
+            ("--spec-method", "method", self.spec_method),
+        ]
+        given = [(flag, name, value) for flag, name, value in shorthands if value is not None]
         if not given:
             return speculative
         fields = parse(speculative).model_dump(exclude_defaults=True)
-        for name, value in given.items():
+        for flag, name, value in given:
             if fields.setdefault(name, value) != value:
-                flag = "--drafter" if name == "model" else "--num-speculative-tokens"
                 raise UserError(f"{flag} {value}: --speculative-config has {name} {fields[name]}: keep one of them")
         return json.dumps(fields)
 
