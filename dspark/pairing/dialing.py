@@ -49,7 +49,7 @@ async def redeem_code(code: Code, identity: Party, given: HostAddress | None) ->
         f"no machine nearby has a code that begins with {code.number}. A code is good once, and for ten minutes. "
         f"If this one is fresh, the network blocks mDNS: run `dspark join HOST {code}`"
     )
-    raise UserError(client.failure or not_found)
+    raise UserError(client.failure or not_found + networks.local_network_hint())
 
 
 async def _search_for_code(client: PairingClient, code: Code) -> Destination | None:

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from dspark.errors import UserError
-from dspark.pairing import permissions
+from dspark.pairing import networks, permissions
 from dspark.pairing.addresses import HostAddress
 from dspark.pairing.connection import Connection
 from dspark.pairing.dialing import Destination, Dialer, redeem_code
@@ -202,7 +202,7 @@ class _LinkClient:
         elif destination.host.key in self._disconnect_reasons:
             return  # an earlier reason, such as why the link ended, says more
         else:
-            reason = "it does not answer: start `dspark serve` there"
+            reason = f"it does not answer: start `dspark serve` there{networks.local_network_hint()}"
         self._report_disconnected(destination, reason)
 
     async def _keep_connected(self, destination: Destination, connection: Connection) -> None:

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 
-from dspark.pairing import listening
+from dspark.pairing import listening, networks
 from dspark.pairing.addresses import HostAddress
 from dspark_proto.join import pairing
 from dspark_proto.join.fields import JoinError
@@ -138,7 +138,8 @@ def _explain_unreachable(address: HostAddress, error: OSError) -> str:
         return f"{address.host} has no open invitation. A code is good once, and for ten minutes: {remedy}"
     why = error.strerror or "no answer"
     ports = f"{address.port} and {address.invitation_port}"
-    return f"{address.host}: {why}: check the address, and open TCP ports {ports} in its firewall"
+    remedy = f"check the address, and open TCP ports {ports} in its firewall{networks.local_network_hint()}"
+    return f"{address.host}: {why}: {remedy}"
 
 
 def _explain_refusal(address: HostAddress, refusal: Refuse) -> str:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import functools
 import ipaddress
+import platform
 import re
 import socket
+import subprocess
 from collections.abc import Sequence
 from enum import IntEnum
 from typing import NamedTuple
@@ -13,6 +16,11 @@ import psutil
 
 _WIRELESS_NAME = re.compile(r"wl|ww|wi-?fi|awdl|llw", re.IGNORECASE)
 _VIRTUAL_NAME = re.compile(r"u?tun|tap|wg|ppp|zt|zerotier|tailscale|.*vpn|docker|br-|virbr|vmnet|vbox", re.IGNORECASE)
+_THUNDERBOLT_NAME = re.compile(r"bridge0|thunderbolt\d+")
+"""The names of macOS's Thunderbolt Bridge, and of such a link on Linux."""
+_THUNDERBOLT_MBIT = 10_000
+"""The speed of the slowest Thunderbolt, for a link that reports none."""
+_NETWORKSETUP_TIMEOUT_S = 2.0
 
 
 class Medium(IntEnum):
@@ -39,12 +47,37 @@ class Interface(NamedTuple):
 
 
 def rank_interface(name: str, speed_mbit: int) -> RouteRank:
-    """Guess an interface's medium. macOS names Wi-Fi like a cable, but reports no speed for it."""
+    """Guess an interface's medium. A speed of 0 is unknown, as on a Mac for Wi-Fi, Thunderbolt and 2.5 GBase-T."""
     if _VIRTUAL_NAME.match(name):
         return RouteRank(Medium.OTHER)
-    if _WIRELESS_NAME.match(name):
+    if _WIRELESS_NAME.match(name) or name in _list_mac_wifi_names():
         return RouteRank(Medium.WIRELESS)
+    if speed_mbit <= 0 and _THUNDERBOLT_NAME.fullmatch(name):
+        speed_mbit = _THUNDERBOLT_MBIT
     return RouteRank(Medium.CABLE, -max(speed_mbit, 0))
+
+
+@functools.cache
+def _list_mac_wifi_names() -> list[str]:
+    """Return a Mac's Wi-Fi interfaces, which are named like its cables. Return none if the system does not say."""
+    if platform.system() != "Darwin":
+        return []
+    command = ["/usr/sbin/networksetup", "-listallhardwareports"]
+    try:
+        ports = subprocess.check_output(command, text=True, errors="replace", timeout=_NETWORKSETUP_TIMEOUT_S)
+    except (OSError, subprocess.SubprocessError):
+        return []
+    return re.findall(r"^Hardware Port: (?:Wi-Fi|WLAN|AirPort)\nDevice: (\S+)", ports, re.MULTILINE)
+
+
+def local_network_hint() -> str:
+    """Return a sentence that continues a message on an unreachable machine, or nothing if this is no Mac.
+
+    Since macOS 15, a program without this permission gets "No route to host", and its mDNS finds nothing.
+    """
+    if platform.system() != "Darwin":
+        return ""
+    return ". On this Mac, also allow your terminal or editor in System Settings > Privacy & Security > Local Network"
 
 
 def list_interfaces() -> list[Interface]:
