@@ -1,6 +1,6 @@
 #!/bin/sh
 # Prepare a virtual environment. Usage: deploy/setup.sh [DIRECTORY [EXTRAS]]
-# PYTHON names the interpreter; without it, python3 or SYSTEM_PYTHON is chosen.
+# PYTHON names the interpreter; without it, python3 or SYSTEM_PYTHON is chosen, or another if those are too old.
 # EXTRAS: "serve" goes without torch; "train" also trains; "dev", the default, also tests; "torch" adds only that.
 # TORCH_INDEX names a mirror of torch's CPU builds.
 set -eu
@@ -26,9 +26,32 @@ sys.exit(not headers or str(sys.version_info[:2]) != sys.argv[1])' "$series" 2>/
     fi
 }
 
-python=${PYTHON:-$(default_python)}
-"$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' || {
-    echo "dspark needs Python 3.11 or newer; set PYTHON=/path/to/python3" >&2
+is_supported() {
+    "$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
+}
+
+# A Mac's own python3 is 3.9, and stays first on the PATH beside the versioned commands of Homebrew and uv.
+find_python() {
+    if is_supported python3; then
+        default_python
+        return
+    fi
+    from_uv=$(uv python find --system --no-project '>=3.11' 2>/dev/null) || true
+    for candidate in python3.14 python3.13 python3.12 python3.11 python3.15 "$from_uv" "$system_python" \
+        "$venv/bin/python"; do
+        if is_supported "$candidate"; then
+            echo "$candidate"
+            return
+        fi
+    done
+    echo python3
+}
+
+python=${PYTHON:-$(find_python)}
+is_supported "$python" || {
+    echo "dspark needs Python 3.11 or newer, and $python is $("$python" --version 2>/dev/null || echo missing)." >&2
+    echo "Install one with 'brew install python', with 'uv python install' or from python.org, and try again." >&2
+    echo "If you have one that is not on the PATH, set PYTHON=/path/to/python3." >&2
     exit 1
 }
 # pip comes last, so an environment without it is one whose creation was interrupted, or lacked python3-venv.
@@ -116,4 +139,5 @@ if [ "${extras#*dev}" != "$extras" ] && ! has dflash; then
 fi
 wait "$building"
 trap - EXIT
+[ "$(uname -s)" != Darwin ] || "$venv/bin/python" deploy/import_stubs.py
 echo "setup: done; to have dspark on your PATH, run: . $venv/bin/activate"

@@ -2,9 +2,11 @@
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tomllib
+import venv
 from importlib.metadata import requires
 from pathlib import Path
 
@@ -21,7 +23,7 @@ PYTHON = f"""case "$*" in
     *tomllib*) exec {sys.executable} "$@";;
     *find_spec*) exit 1;;
     *" install "*) echo "pip $*";;
-    *pytest*|*sphinx*) echo "$*";;
+    *pytest*|*sphinx*|deploy/*) echo "$*";;
 esac
 case "$*" in
     *"pip --version") [ -z "$NO_PIP" ];;
@@ -117,6 +119,40 @@ def test_an_unoptimised_python_yields_to_the_systems(tmp_path, usual, system, na
     command = ["make", "setup", f"VENV={tmp_path}/venv", *["PYTHON=python3"] * named]
     said = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True).stderr
     assert f"venv by {wanted}\n" in said
+
+
+@pytest.mark.parametrize(
+    ("new_python", "named", "said"),
+    [
+        ("python3.12", "", "venv by python3.12"),
+        ("managed", "", "venv by managed"),
+        ("elsewhere", "", "python3 is Python 3.9.6.\nInstall one with"),
+        ("python3.12", "python3", "python3 is Python 3.9.6"),
+    ],
+)
+def test_a_mac_s_old_python_yields_to_a_newer_one_unless_it_is_named(tmp_path, new_python, named, said):
+    scripts = {
+        "python3": '[ "$1" = --version ] && echo Python 3.9.6',
+        "uv": f"echo {tmp_path}/managed",
+        new_python: f'[ "$1" = -c ] || ! echo venv by {new_python} >&2',
+    }
+    for name, text in scripts.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    for tool in ("dirname", "rm"):
+        (tmp_path / tool).symlink_to(shutil.which(tool))
+    environment = {"PATH": str(tmp_path), "SYSTEM_PYTHON": "python3", "PYTHON": named}
+    command = [ROOT / "deploy" / "setup.sh", tmp_path / "venv"]
+    assert said in subprocess.run(command, env=environment, capture_output=True, text=True).stderr
+
+
+def test_on_a_mac_dspark_is_found_without_the_pth_file_that_icloud_hides(make, tmp_path):
+    assert "deploy/import_stubs.py" in make("setup", SYSTEM="Darwin").stdout
+    venv.create(tmp_path / "empty")
+    python = tmp_path / "empty" / "bin" / "python"
+    subprocess.run([python, ROOT / "deploy" / "import_stubs.py"], check=True)
+    program = "import dspark.errors, dspark_spark; print(dspark.errors.__file__)"
+    assert subprocess.check_output([python, "-I", "-c", program], text=True) == f"{ROOT}/dspark/errors.py\n"
 
 
 def test_an_environment_without_pip_is_made_again(make):
