@@ -134,6 +134,24 @@ def is_parent_alive(pid: int) -> bool:
         return os.getppid() == pid
 
 
+def identify_process(pid: int) -> str | None:
+    """Return what tells the process `pid` from one with that id on another machine or in another container.
+
+    The result is None if there is no such process here. A host name would not do: a laptop's changes with its network,
+    and a container may share its host's. On Linux, neither would a start time, which moves when the clock is set.
+    """
+    import psutil
+
+    if sys.platform == "linux" and psutil.pid_exists(pid):
+        with suppress(OSError):
+            boot_id = Path("/proc/sys/kernel/random/boot_id").read_text("ascii").strip()
+            return " ".join([boot_id, os.readlink("/proc/self/ns/pid"), os.readlink("/proc/self/ns/net")])
+    try:
+        return f"started {psutil.Process(pid).create_time():.3f}"
+    except psutil.Error:
+        return None
+
+
 def termination_signals() -> list[signal.Signals]:
     """Return the signals that `kill` and a closing terminal send, except those that are ignored, as under `nohup`."""
     if sys.platform == "win32":

@@ -283,6 +283,44 @@ def test_the_image_command_attaches_and_removes(canned, image_urls, path):
     assert questions(canned) == [[with_images("What?", image_urls[0])]]
 
 
+@pytest.mark.parametrize("words", [["--image", "my cat.png", "photo.png"], ["--image=my cat.png", "photo.png"]])
+def test_all_files_of_a_wildcard_are_sent(canned, image_urls, words):
+    typed(canned, "", *words, "What differs?")
+    assert questions(canned) == [[with_images("What differs?", *image_urls)]]
+
+
+def test_each_named_image_that_the_model_cannot_see_gets_a_warning(canned, image_urls):
+    both = "Compare ./photo.png with my cat.png\n"
+    shown = typed(canned, f"{both}{both}/new\n{both}", "--image", "photo.png")
+    assert shown.count("my cat.png is not sent") == 3
+    assert shown.count("photo.png is not sent") == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "dragged"),
+    [
+        ("com~apple (1) [a] & b.png", r"com\~apple\ \(1\)\ \[a\]\ \&\ b.png "),
+        ("Bob's cat.png", r"'Bob'\''s cat.png'"),
+        ("Bob's cat.png", "Bob's cat.png"),
+        ("at 9.41\u202fAM.png", "at\\ 9.41\u202fAM.png"),
+        ("café 1.png", "file://{folder}/caf%C3%A9%201.png"),
+        (r"C:\my files\a.png", r'"C:\my files\a.png"'),
+        (r"C:\my files\a.png", r"& 'C:\my files\a.png'"),
+    ],
+)
+def test_a_dragged_file_is_found_in_a_question_and_after_the_command(canned, image_urls, tmp_path, name, dragged):
+    (tmp_path / "photo.png").rename(tmp_path / name)
+    dragged = dragged.format(folder=tmp_path)
+    shown = typed(canned, f"What is {dragged}\n/new\n/image {dragged}\nWhat?\n")
+    assert "is not sent" in " ".join(shown.split())
+    assert questions(canned)[-1] == [with_images("What?", image_urls[1])]
+
+
+def test_several_files_can_be_dragged_at_once(canned, image_urls):
+    typed(canned, "/image my\\ cat.png photo.png\nWhat?\n")
+    assert questions(canned) == [[with_images("What?", *image_urls)]]
+
+
 def test_a_bad_file_does_not_end_the_chat(canned, image_urls):
     assert "missing.png cannot be read" in typed(canned, "/image missing.png\nhi\n", status=1)
     assert questions(canned) == [["hi"]]

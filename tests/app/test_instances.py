@@ -2,14 +2,16 @@
 
 import os
 import sys
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 from typer.testing import CliRunner
 
+from dspark import system
 from dspark.app.cli import app
 from dspark.app.commands import chatting, cluster
-from dspark.app.instances import control, lifetime, registry
+from dspark.app.instances import control, lifetime, loaded_model, registry
 from dspark.app.instances.log_view import LogView
 from dspark.app.options.settings import Http
 from dspark.app.serving import endpoints
@@ -78,6 +80,49 @@ def test_run_uses_only_a_live_server_of_its_model():
     server(83, has_crashed=True)
     assert [chatting._find_server(name) for name in ("org/81", None, "org/83")] == [first, second, None]
     assert chatting._find_server("hf.co/org/81") == first
+
+
+def publish(**changes):
+    instance = registry.Instance(registry.create_folder(), replace(record(81), **changes))
+    registry.publish(instance.folder, instance.record)
+    (instance.folder / registry.READY_FILE).touch()
+    return instance
+
+
+@pytest.mark.parametrize(
+    "foreign", [{"process_identity": "of another machine"}, {"pid": os.getppid()}], ids=["today", "release 0.6.0"]
+)
+def test_a_server_that_only_shares_the_home_is_neither_asked_nor_stopped(foreign):
+    elsewhere = publish(**foreign)
+    assert chatting._find_server(None) is None
+    with pytest.raises(UserError, match="stop it there"):
+        dspark("stop")
+    here = publish(process_identity=system.identify_process(os.getpid()))
+    assert registry.running() == [here]
+    assert registry.known() == [elsewhere, here]
+
+
+@pytest.mark.parametrize("has_stamps", [True, False], ids=["today", "release 0.6.0"])
+@pytest.mark.parametrize(
+    ("model", "changed"),
+    [("", "model.safetensors"), ("", "chat_template.jinja"), ("m-00001-of-00002.gguf", "m-00002-of-00002.gguf")],
+)
+def test_a_server_with_older_files_does_not_answer_for_the_model(tmp_path, capsys, has_stamps, model, changed):
+    for name in ("config.json", "model.safetensors", "m-00001-of-00002.gguf", "m-00002-of-00002.gguf"):
+        (tmp_path / name).write_text("old")
+    target = str(tmp_path / model)
+    instance = publish(target=target)
+    if has_stamps:
+        loaded_model.record_for_this_server()
+    (tmp_path / "README.md").write_text("no part of the model")
+    assert chatting._find_server(target) == instance
+
+    (tmp_path / changed).write_text("new")
+    modified_s = 1 if has_stamps else 1 << 32  # stamps also notice a change back to an earlier version
+    os.utime(tmp_path / changed, (modified_s, modified_s))
+    assert chatting._find_server(target) is None
+    assert chatting._find_server(None) == instance
+    assert capsys.readouterr().err.count("warning:") == 2
 
 
 def test_the_latest_logs_outlive_their_servers():

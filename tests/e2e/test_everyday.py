@@ -14,7 +14,7 @@ import pytest
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
-from dspark.app.instances import children, registry
+from dspark.app.instances import children, loaded_model, registry
 from dspark.errors import UserError
 from tests.processes import child, wait_until
 
@@ -51,6 +51,8 @@ def test_a_background_server_is_found_asked_and_stopped_and_a_private_one_answer
     (server,) = registry.running()
     family = psutil.Process(server.record.pid).children()
     assert f"\nready: {server.record.url} " in started
+    assert server.record.process_identity
+    assert "model.safetensors" in (server.folder / loaded_model.STAMPS_FILE).read_text()
     assert "the model:" in dspark("logs").stdout
 
     shared = dspark("run", os.path.relpath(packed_pair.target), "Why?", "-v", *SHORT, piped="text")
@@ -76,8 +78,10 @@ def test_a_background_server_gets_its_piped_settings_and_they_stay_in_memory(pac
     script = """
         mkfifo "$FIFO"
         (echo '{{ raise_exception("piped template") if messages[0].content == "Why?" }}' > "$FIFO"; rm "$FIFO") &
+        trap "kill $! 2>/dev/null" EXIT
         printf 'api_key: hush-one\\nchat_template_file: %s' "$FIFO" | "$@" --config /dev/stdin \\
-            --api-key-file <(echo hush-two) --secret-file <(echo hush-of-sixteen-bytes)
+            --api-key-file <(echo hush-two) --secret-file <(echo hush-of-sixteen-bytes) \\
+            --override-generation-config <(echo '{"temperature": 0.125}')
     """
     serve = ["serve", "-d", packed_pair.target, "--port=0", "--num-speculative-tokens=0", "--join-listen=off"]
     command = ["bash", "-c", script, "bash", sys.executable, "-m", "dspark.cli", *serve]
@@ -93,6 +97,7 @@ def test_a_background_server_gets_its_piped_settings_and_they_stay_in_memory(pac
     assert ask("wrong").status_code == 401
     assert "piped template" in ask("hush-one").text
     assert "piped template" in ask("hush-two").text
+    assert "temperature 0.125" in server.log.read_text()
     assert server.record.api_key_file is None
     process = psutil.Process(server.record.pid)
     stored = [file.read_text() for file in server.folder.iterdir()]

@@ -15,13 +15,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from itertools import groupby
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from rich.console import Console
 from rich.text import Text
 
-from dspark.app.chat import attachments, piped_text, question
+from dspark.app.chat import attachments, piped_text, typed_paths
 from dspark.app.chat.client import ChatError, Client
 from dspark.app.chat.markdown import DRAFT_STYLE, sanitize
 from dspark.app.chat.screen import Plain, Rendered, can_redraw, without_echo
@@ -62,8 +61,8 @@ class ChatOptions:
     shows_statistics: bool = True
     fails_if_cut: bool = True
     """Whether the exit status reports an answer that was cut off by a limit other than `max_tokens`."""
-    image_urls: Sequence[str] = field(default=(), repr=False)
-    """The images of the first question, as data URLs."""
+    images: Sequence[attachments.Image] = ()
+    """The images of the first question."""
 
 
 class Piece(NamedTuple):
@@ -144,12 +143,14 @@ class Conversation:
     messages: Messages = field(default_factory=list)
     clock: Callable[[], float] = time.perf_counter
     last_answer: Answer = field(default_factory=Answer)
-    attached_urls: list[str] = field(default_factory=list)
-    """The images of the next question, as data URLs."""
+    attached_images: list[attachments.Image] = field(default_factory=list)
+    """The images of the next question."""
+    _sent_paths: set[str] = field(default_factory=set)
+    """The files of the images that `messages` has."""
     _warned: set[tuple[str, str, bool]] = field(default_factory=set)
 
     def __post_init__(self) -> None:
-        self.attached_urls += self.options.image_urls
+        self.attached_images += self.options.images
 
     @property
     def client(self) -> Client:
@@ -217,7 +218,8 @@ class Conversation:
                 self._attach((command and command[2]) or "")
             case "new" | "clear" | "reset":
                 self.messages = []
-                self.attached_urls = []
+                self._sent_paths.clear()
+                self.attached_images = []
                 self._note("The conversation is forgotten.")
             case "exit" | "quit" | "bye":
                 raise EOFError
@@ -231,24 +233,27 @@ class Conversation:
         self.notes.print(sanitize(text), style="yellow", markup=False)
 
     def _attach(self, typed_path: str) -> None:
-        """Run the command /image. A terminal quotes or escapes the path of a file that is dragged into it."""
+        """Run the command /image, which attaches either all of its files or none."""
         if not typed_path:
-            self.attached_urls = []
+            self.attached_images = []
             self._note("No image is attached now. To attach one, name its file after /image.")
             return
-        path = Path(typed_path.strip("'\"").replace("\\ ", " "))
+        paths = typed_paths.parse(typed_path)
         try:
-            self.attached_urls.append(attachments.read_image(path))
+            self.attached_images += [attachments.read_image(path) for path in paths]
         except UserError as error:
             raise ChatError(str(error)) from None
-        self._note(sanitize(f"{path.name} goes with the next question."))
+        for path in paths:
+            self._note(sanitize(f"{path.name} goes with the next question."))
 
     def _question(self, text: str) -> dict[str, Any]:
-        """Build the user's message with the attached images, and warn if it only names an image file."""
-        if not self.attached_urls and (path := question.find_image(text)):
-            remedy = "/image FILE" if self.options.prompt is None else "--image FILE"
-            self._warn(f"warning: the image {path} is not sent, so the model sees only its name. Use {remedy}.")
-        return attachments.user_message(text, self.attached_urls)
+        """Build the user's message with the attached images, and warn of each image file that it only names."""
+        visible_paths = self._sent_paths | {image.path for image in self.attached_images}
+        remedy = "/image FILE" if self.options.prompt is None else "--image FILE"
+        for path in typed_paths.find_images(text):
+            if attachments.real_path(path) not in visible_paths:
+                self._warn(f"warning: the image {path} is not sent, so the model sees only its name. Use {remedy}.")
+        return attachments.user_message(text, self.attached_images)
 
     def is_cut_by_server(self, answer: Answer) -> bool:
         """Return whether the answer ended at a limit that the user has not asked for."""
@@ -257,7 +262,8 @@ class Conversation:
     def _keep(self, messages: Messages, answer: Answer) -> None:
         if answer.text:
             self.messages = [*messages, {"role": "assistant", "content": answer.text}]
-            self.attached_urls = []
+            self._sent_paths.update(image.path for image in self.attached_images)
+            self.attached_images = []
 
     def _answer(self, messages: Messages, **fields: object) -> Answer:
         """Stream one answer to the console."""
@@ -379,7 +385,7 @@ def _try_input(conversation: Conversation, line: str) -> bool:
         conversation.handle_input(line)
     except ChatError as error:
         _complain(conversation.notes, str(error))
-        if conversation.attached_urls:
+        if conversation.attached_images:
             conversation.notes.print("Your images stay attached. /image alone removes them.", style="dim")
         return False
     return True

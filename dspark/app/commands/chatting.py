@@ -5,18 +5,20 @@ from __future__ import annotations
 import sys
 import time
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 from typer import Argument, Option
 
 from dspark.app import console
-from dspark.app.chat import attachments, piped_text, question
+from dspark.app.chat import attachments, piped_text, question, typed_paths
 from dspark.app.installing import offer
-from dspark.app.instances import children, registry
+from dspark.app.instances import children, loaded_model, registry
 from dspark.app.instances.log_view import POLL_S
+from dspark.app.options import help_pages
 from dspark.app.options.common import DEFAULT_URL, complete_model, known_device
 from dspark.process.api_keys import key_to_send
+from dspark_proto.transports import settings_files
 
 ApiKey = Annotated[str | None, Option(envvar="DSPARK_API_KEY", help="The API key to send.")]
 ApiKeyFile = Annotated[Path | None, Option(help="A key file; its first key that is not a hash is sent.")]
@@ -34,7 +36,8 @@ Images = Annotated[
     Option(
         "--image",
         metavar="FILE",
-        help="A PNG, JPEG, WebP or GIF image to send with the question, or with a chat's first. It can be repeated.",
+        help="A PNG, JPEG, WebP, GIF, AVIF, BMP or TIFF image to send with the question, or with a chat's first. It "
+        "can be repeated, or followed by several files.",
     ),
 ]
 ServerOption = Annotated[
@@ -42,10 +45,24 @@ ServerOption = Annotated[
 ]
 
 
+class _CommandWithImages(help_pages.Command):
+    """A command whose --image also takes the image files that directly follow, to which a shell expands `*.png`."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        words: list[str] = []
+        follows_image = False
+        for word in args:
+            if follows_image and typed_paths.is_image_file(word):
+                words.append("--image")
+            follows_image = words[-1:] == ["--image"] or word.startswith("--image=")
+            words.append(word)
+        return super().parse_args(ctx, words)
+
+
 def register(app: typer.Typer) -> None:
     """Add the commands."""
-    app.command()(run)
-    app.command()(chat)
+    app.command(cls=_CommandWithImages)(run)
+    app.command(cls=_CommandWithImages)(chat)
 
 
 def run(
@@ -95,9 +112,12 @@ def run(
     from dspark.app.chat import session
 
     model, question_words = question.split_model([] if model is None else [model, *(words or [])])
+    # Files come before the question, which would otherwise swallow a piped image or key.
+    attached = [attachments.read_image(path) for path in images or ()]
+    if api_key_file and settings_files.is_transient(api_key_file):
+        key_to_send(api_key_file)
     is_interactive = not question_words and sys.stdin.isatty()
     prompt = None if is_interactive else question.compose(question_words, encoding)
-    image_urls = [attachments.read_image(path) for path in images or ()]
     shows_progress = verbose or sys.stderr.isatty()
     server_options = {
         "--max-context": max_context,
@@ -113,7 +133,9 @@ def run(
         if shows_progress and not is_interactive:
             console.note(f"asking {instance.describe()}")
         if not (api_key or api_key_file) and instance.record.api_key_file:
-            api_key_file = Path(instance.record.api_key_file)
+            recorded_file = Path(instance.record.api_key_file)
+            # Release 0.6.0 also recorded /dev/stdin, which here holds the question.
+            api_key_file = None if settings_files.is_transient(recorded_file) else recorded_file
         access = children.Access(instance.record.url, key_to_send(api_key_file) if api_key_file else api_key)
     else:
         if not (device or quantization):  # the child has no terminal at which to ask
@@ -136,24 +158,41 @@ def run(
         prompt,
         access.api_key,
         shows_statistics=shows_progress,
-        image_urls=image_urls,
+        images=attached,
     )
     raise typer.Exit(session.run(options))
 
 
 def _find_server(model: str | None) -> registry.Instance | None:
-    """Return the latest running server of `model`, or of any model for None. Wait for one that is still starting."""
+    """Return the latest running server of `model`, or of any model for None.
+
+    A server that has loaded older files than those that `model` now names is passed over.
+    """
     target = model and registry.canonical_name(model)
     for instance in reversed(registry.running()):
-        if target not in (None, instance.record.target):
+        if target not in (None, instance.record.target) or not _wait_until_ready(instance):
             continue
-        if not instance.is_ready():
-            console.note(f"waiting for {instance.describe()}, which is starting")
-        while instance.is_running():
-            if instance.is_ready():
-                return instance
-            time.sleep(POLL_S)
+        if not loaded_model.is_outdated(instance):
+            return instance
+        effect = "so it is not asked" if model else "and answers with those"
+        console.note(
+            f"warning: {instance.describe()} has loaded older files of its model, {effect}. "
+            f"To update it, run `dspark stop {instance.record.port}`, and start it again."
+        )
+        if not model:
+            return instance
     return None
+
+
+def _wait_until_ready(instance: registry.Instance) -> bool:
+    """Wait for a server that is still starting. Return False if it ends instead."""
+    if not instance.is_ready():
+        console.note(f"waiting for {instance.describe()}, which is starting")
+    while instance.is_running():
+        if instance.is_ready():
+            return True
+        time.sleep(POLL_S)
+    return False
 
 
 def chat(
@@ -186,6 +225,9 @@ def chat(
 
     if words and prompt is not None:
         raise typer.BadParameter("put the whole question in quotes, and give it only once", param_hint="--prompt")
+    # Files come before the question, which would otherwise swallow a piped image or key.
+    attached = [attachments.read_image(path) for path in images or ()]
+    key = key_to_send(api_key_file) if api_key_file else api_key
     if words:
         prompt = question.compose(words, encoding)
     elif prompt is not None and piped_text.is_redirected():
@@ -193,8 +235,6 @@ def chat(
         console.note('warning: --prompt does not send piped text. To send it, leave the option out: dspark chat "..."')
     if compare and prompt is None:
         raise typer.BadParameter("give a question too, or type /compare in the chat", param_hint="--compare")
-    image_urls = [attachments.read_image(path) for path in images or ()]
-    key = key_to_send(api_key_file) if api_key_file else api_key
     options = session.ChatOptions(
         url,
         temperature,
@@ -205,6 +245,6 @@ def chat(
         compare,
         encoding=encoding,
         fails_if_cut=bool(words),
-        image_urls=image_urls,
+        images=attached,
     )
     raise typer.Exit(session.run(options))

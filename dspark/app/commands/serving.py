@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from dspark import system
 from dspark.app import console
 from dspark.app.installing import offer
-from dspark.app.instances import children, lifetime, registry
+from dspark.app.instances import children, lifetime, loaded_model, registry
 from dspark.app.options import binding, common, file_options, help_pages, llama_options
 from dspark.app.options.settings import (
     Decoding,
@@ -205,6 +206,7 @@ def serve(
         free=paired.fixed_split.memory if paired and paired.fixed_split else None,
     )
     sampling_defaults = _read_sampling_defaults(resolved, http)
+    loaded_model.record_for_this_server()
 
     # 5. Start the drafters, which load while the target does, and serve.
     list_paired_machines = None
@@ -392,6 +394,7 @@ def _register(
         url=endpoints.local_url(http.host, port),
         target=registry.canonical_name(target),
         api_key_file=str(key_file.absolute()) if key_file else None,
+        process_identity=system.identify_process(os.getpid()),
     )
     return replace(endpoint, on_ready=context.with_resource(lifetime.registered(record, background_folder)))
 

@@ -60,6 +60,8 @@ def show_log(instance: Instance, *, follow: bool, last_lines: int | None, previo
 def stop(instance: Instance) -> None:
     """Let a server finish its requests, and wait until its process has ended."""
     if not instance.is_running():
+        if instance.is_locked():
+            raise UserError(f"{instance.describe()} runs on another machine or in another container: stop it there")
         print(f"{instance.describe()} has already ended")
         return
     print(f"stopping {instance.describe()}", flush=True)

@@ -8,6 +8,8 @@ Invariants:
   record that outlives a crash or a reboot never counts as a running server.
 - A stop is requested through a file, and the server then signals itself. That works on Windows too, and cannot hit
   another process that has been given the same process id.
+- In a shared home, a server of another machine or container does not count as running. Its loopback URL may belong to
+  any other program here, which must not get its API key.
 - A record holds no API key.
 """
 
@@ -41,6 +43,8 @@ class Record:
     url: str
     target: str
     api_key_file: str | None = None
+    process_identity: str | None = None
+    """The server's `system.identify_process`, which release 0.6.0 did not record."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,9 +67,20 @@ class Instance:
 
     def is_running(self) -> bool:
         """Return whether the server runs on this machine. In a shared home, another machine may hold the lock."""
+        if not self.is_locked():
+            return False
+        if self.record.process_identity is None:
+            return self._process_has_lock_file_open()
+        return system.identify_process(self.record.pid) == self.record.process_identity
+
+    def _process_has_lock_file_open(self) -> bool:
         import psutil
 
-        return self.is_locked() and psutil.pid_exists(self.record.pid)
+        with suppress(psutil.Error):
+            open_files = psutil.Process(self.record.pid).open_files()
+            # The folder's name is unique, while its whole path depends on links and mounts.
+            return any(Path(file.path).parts[-2:] == (self.folder.name, LOCK_FILE) for file in open_files)
+        return False
 
     def is_locked(self) -> bool:
         try:

@@ -1,0 +1,83 @@
+"""Finds files in typed text. A terminal quotes or escapes the path of a file that is dragged into it."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+_IMAGE_SUFFIX = re.compile(r"\.(png|jpe?g|gif|webp|avif|bmp|hei[cf]|tiff?)\b", re.IGNORECASE)
+_PATH_START = re.compile(r"""^|(?<=[\s"'`(?:,])""")
+_NETWORK_PATH = re.compile(r"[/\\]{2}|[/\\]\?")
+_FILE_URL = re.compile(r"file://(?:localhost)?(/.*)")
+_MAX_PATH_CHARACTERS = 260
+_MAX_IMAGES = 10
+
+
+def parse(typed: str) -> list[Path]:
+    """Return the files that `typed` consists of. If they do not all exist, return one path to name in an error."""
+    for names in _list_readings(typed):
+        paths = [_from_url(name) for name in names]
+        if paths and all(map(_is_file, paths)):
+            return [Path(path) for path in paths]
+    return [Path(typed.strip("'\""))]
+
+
+def is_image_file(word: str) -> bool:
+    """Return whether a word of a command line is the path of an existing image."""
+    return bool(_IMAGE_SUFFIX.fullmatch(os.path.splitext(word)[1])) and _is_local_file(word)
+
+
+def find_images(text: str) -> list[Path]:
+    """Return the existing image files that a question names, up to `_MAX_IMAGES` from its end."""
+    found = []
+    for suffix in list(_IMAGE_SUFFIX.finditer(text))[-_MAX_IMAGES:]:
+        tail = text[max(0, suffix.end() - _MAX_PATH_CHARACTERS) : suffix.end()]
+        endings = (tail[start.start() :] for start in _PATH_START.finditer(tail))
+        candidates = (path for ending in endings for path in (_from_url(ending), _unescape(ending)))
+        if longest := next(filter(_is_local_file, candidates), None):
+            found.append(Path(longest))
+    return list(dict.fromkeys(found))
+
+
+def _list_readings(typed: str) -> Iterator[list[str]]:
+    """Yield the lists of paths that `typed` may mean. The literal one comes first, as a name may have any character."""
+    yield [typed]
+    unquoted = typed.strip("'\"")
+    yield [unquoted]
+    yield [_unescape(unquoted)]
+    with suppress(ValueError):  # a quote is not closed
+        yield shlex.split(typed)
+    # On Windows, a backslash separates folders, and PowerShell's form is `& 'it''s.png'`.
+    yield [word.strip('"') for word in re.findall(r'"[^"]*"|\S+', typed)]
+    yield [typed.removeprefix("& ").strip("'").replace("''", "'")]
+
+
+def _unescape(path: str) -> str:
+    """Undo a shell's backslashes, and its way of writing an apostrophe between single quotes."""
+    return re.sub(r"\\(.)", r"\1", path.replace(r"'\''", "'"))
+
+
+def _from_url(name: str) -> str:
+    """Return the path of a `file://` URL, which some file managers paste, and any other name unchanged."""
+    if url := _FILE_URL.fullmatch(name):
+        from urllib.request import url2pathname
+
+        with suppress(OSError, ValueError):
+            return url2pathname(url[1])
+    return name
+
+
+def _is_local_file(path: str) -> bool:
+    """Return whether a file exists. A network path is not tried, because Windows would log in to its host."""
+    return not _NETWORK_PATH.match(path) and _is_file(path)
+
+
+def _is_file(path: str) -> bool:
+    try:
+        return os.path.isfile(os.path.expanduser(path))
+    except ValueError:  # a null character after `~`
+        return False

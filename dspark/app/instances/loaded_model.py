@@ -1,0 +1,70 @@
+"""Notices that a model's files have changed since a server loaded them, as they do with `dspark pull --update`.
+
+A file counts as the same while its size and modification time are. Links are followed, so a new commit on the hub that
+keeps the model's files is no change. Nothing here asks the hub.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from dspark.app.instances import registry
+from dspark.errors import UserError
+
+STAMPS_FILE = "model-files.json"
+
+
+class _Stamp(NamedTuple):
+    size_bytes: int
+    modified_ns: int
+
+
+def record_for_this_server() -> None:
+    """Note the files of the model that this process is about to load, unless it is a private server."""
+    for instance in registry.running():
+        if instance.record.pid == os.getpid():
+            with suppress(OSError, UserError):
+                (instance.folder / STAMPS_FILE).write_text(json.dumps(_stamp_files(instance.record.target)), "utf-8")
+
+
+def is_outdated(instance: registry.Instance) -> bool:
+    """Return whether the name of a ready server's model now stands for other files. A removed model has none."""
+    stamps_file = instance.folder / STAMPS_FILE
+    try:
+        current = _stamp_files(instance.record.target)
+        if not stamps_file.exists():  # a server of release 0.6.0
+            ready_ns = (instance.folder / registry.READY_FILE).stat().st_mtime_ns
+            return any(stamp.modified_ns > ready_ns for stamp in current.values() if stamp)
+        loaded = json.loads(stamps_file.read_bytes())
+    except (OSError, ValueError):
+        return False
+    # A further shard is no change: another program may download a vision tower that dspark has left on the hub.
+    has_changed = any(current.get(name) != (stamp and _Stamp(*stamp)) for name, stamp in loaded.items())
+    return has_changed and any(current.values())
+
+
+def _stamp_files(target: str) -> dict[str, _Stamp | None]:
+    """Return a stamp for each file that the model has on disk, and None for each optional one that it lacks."""
+    from dspark.hub import hub
+    from dspark.models.files.weight_files import gguf_files, visible_files
+
+    path = hub.on_disk(target)
+    if path is None and hub.NAME.fullmatch(target):
+        path = hub.find_cached(target)
+    if path is None:
+        return {}
+    if path.is_dir():
+        names = [*hub.DESCRIPTIONS, *(file.name for file in visible_files(path, "*.safetensors"))]
+        return {name: _stamp(path / name) for name in names}
+    return {name: _stamp(path.with_name(name)) for name in gguf_files(path.name)}
+
+
+def _stamp(file: Path) -> _Stamp | None:
+    if not file.is_file():
+        return None
+    status = file.stat()
+    return _Stamp(status.st_size, status.st_mtime_ns)
