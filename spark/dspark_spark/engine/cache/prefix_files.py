@@ -146,7 +146,7 @@ class PrefixFiles:
             self._folder = system.PrivateFolder(path)
             self._path_of = self._folder.at
             self._dir_fd = self._folder.descriptor
-            self._secret_file = self._choose_secret_file()
+            self._secret_file = _choose_secret_file(self._folder)
             self._prepare_folder()
         except OSError as error:
             raise UserError(f"--prefix-cache-dir {path}: {error.strerror}: name a folder of your own") from None
@@ -211,7 +211,7 @@ class PrefixFiles:
         """Load or create the secret, and evict down to the capacity. A full or locked folder causes only a warning."""
         try:
             with self._locked():
-                if self._read_head(_EARLIER_TEMPORARY_FILE) == MAGIC:
+                if _read_head(self._folder, _EARLIER_TEMPORARY_FILE) == MAGIC:
                     self._unlink(_EARLIER_TEMPORARY_FILE)
                 if not self._load_secret():
                     self._write_secret()
@@ -221,29 +221,6 @@ class PrefixFiles:
                 raise
             self._load_secret()
             self._warn_once(error)
-
-    def _choose_secret_file(self) -> str:
-        """Return the name under which the secret is stored. A power cut may have left its file empty."""
-        if SPARE_SECRET_FILE in self._folder.names():
-            return SPARE_SECRET_FILE
-        try:
-            status = os.stat(self._path_of(SECRET_FILE), dir_fd=self._dir_fd, follow_symlinks=False)
-        except FileNotFoundError:
-            return SECRET_FILE
-        has_usual_form = stat.S_ISREG(status.st_mode) and status.st_size in (0, SECRET_BYTES)
-        is_readable = has_usual_form and self._read_head(SECRET_FILE) is not None
-        return SECRET_FILE if is_readable else SPARE_SECRET_FILE
-
-    def _read_head(self, name: str) -> bytes | None:
-        """Return the bytes of a file where `MAGIC` would be, or None if it cannot be read."""
-        with suppress(OSError), open(self._folder.open(name, os.O_RDONLY), "rb", 0) as file:
-            return file.read(len(MAGIC))
-        return None
-
-    def _is_prefix_file(self, name: str) -> bool:
-        """Return whether a file has any version of our format, or only the zeros that a power cut leaves of one."""
-        head = self._read_head(name)
-        return head is not None and (head.startswith(MAGIC[:-1]) or not any(head))
 
     def _load_secret(self) -> bool:
         """Adopt the secret that the folder has. Return whether there is a valid one."""
@@ -298,7 +275,7 @@ class PrefixFiles:
                 if not self._evict_and_write(name, arrays, used_ns):
                     return False
                 superseded = [other for other in self._names if name.startswith(other) and other != name]
-                self._remove(list(filter(self._is_prefix_file, superseded)))
+                self._remove([other for other in superseded if _is_prefix_file(self._folder, other)])
         except OSError as error:
             self._warn_once(error)
             return False
@@ -353,7 +330,8 @@ class PrefixFiles:
             outranks_new_file = rank > (used_ns, -start) and entries[name].used_ns <= time.time_ns()
             if fits or (size_bytes and outranks_new_file):
                 break
-            if self._is_prefix_file(name):  # `state-1-20250101` may be the user's, and then takes none of the capacity
+            # `state-1-20250101` may be the user's, and then takes none of the capacity.
+            if _is_prefix_file(self._folder, name):
                 victims.append(name)
             excess_bytes -= entries[name].size_bytes
             excess_files -= 1
@@ -415,6 +393,32 @@ class PrefixFiles:
         if not self._warned:
             logger.warning("--prefix-cache-dir %s: %s: no prefix is stored until that ends", self.path, error.strerror)
         self._warned = True
+
+
+def _choose_secret_file(folder: system.PrivateFolder) -> str:
+    """Return the name under which the secret is stored. A power cut may have left its file empty."""
+    if SPARE_SECRET_FILE in folder.names():
+        return SPARE_SECRET_FILE
+    try:
+        status = os.stat(folder.at(SECRET_FILE), dir_fd=folder.descriptor, follow_symlinks=False)
+    except FileNotFoundError:
+        return SECRET_FILE
+    has_usual_form = stat.S_ISREG(status.st_mode) and status.st_size in (0, SECRET_BYTES)
+    is_readable = has_usual_form and _read_head(folder, SECRET_FILE) is not None
+    return SECRET_FILE if is_readable else SPARE_SECRET_FILE
+
+
+def _read_head(folder: system.PrivateFolder, name: str) -> bytes | None:
+    """Return the bytes of a file where `MAGIC` would be, or None if it cannot be read."""
+    with suppress(OSError), open(folder.open(name, os.O_RDONLY), "rb", 0) as file:
+        return file.read(len(MAGIC))
+    return None
+
+
+def _is_prefix_file(folder: system.PrivateFolder, name: str) -> bool:
+    """Return whether a file has any version of our format, or only the zeros that a power cut leaves of one."""
+    head = _read_head(folder, name)
+    return head is not None and (head.startswith(MAGIC[:-1]) or not any(head))
 
 
 def _count_missing_bytes(folder: Path, size_bytes: int) -> int:
