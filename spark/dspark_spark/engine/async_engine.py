@@ -84,7 +84,7 @@ class EngineBridge:
                 state["worker_error"] = link.last_error
             state["workers"] = [asdict(worker) for worker in link.workers]
             state["alarms"] = self._engine.metrics.alarms.raised
-        return {**self._facts, **state}
+        return {**self._facts, **state, "load": self._engine.metrics.describe_load()}
 
 
 def _distribute(outbox: _Outbox) -> None:

@@ -191,6 +191,14 @@ class Engine:
         now = self.cache.counts()
         return now._replace(restored=earlier.restored + now.restored, evicted=earlier.evicted + now.evicted)
 
+    @property
+    def kv_cache_usage(self) -> float:
+        """The fraction of the KV cache that running requests hold. As in vLLM, cached prefixes count as free."""
+        if not self.has_target:
+            return 0.0
+        capacity_tokens = min(self.cache.pool.capacity_tokens, self.settings.slots * self.settings.max_context)
+        return min(1.0, self.cache.slots.count_cells(self.scheduler.sequences()) / capacity_tokens)
+
     def attach_target(self, model: Target) -> None:
         """Compute with `model` from now on, starting with empty caches. If this raises, there is still no target.
 

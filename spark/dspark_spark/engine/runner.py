@@ -246,6 +246,7 @@ class EngineRunner:
         while self._records:
             self.metrics.record_round(self._records.popleft())
         self.metrics.set_load(*self._load)
+        self.metrics.set_kv_cache_usage(self.core.kv_cache_usage)
         self.metrics.set_prefixes(self.core.prefix_counts)
         if self.link is not None:
             self._reporter.publish(self.link)

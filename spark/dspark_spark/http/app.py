@@ -27,7 +27,7 @@ from dspark_spark.http.hosts import HostGuard, RebindingGuard
 from dspark_spark.http.image_intake import ImageIntake
 from dspark_spark.http.infill.fim_tokens import find_fim_tokens
 from dspark_spark.http.limits import RequestLimits
-from dspark_spark.http.middleware import ApiKeyGuard, RequestEnvelope
+from dspark_spark.http.middleware import ApiKeyGuard, RequestEnvelope, paths_without_key
 from dspark_spark.http.openapi import ApiDocs
 from dspark_spark.http.service import ServiceRoutes
 from dspark_spark.http.settings import EndpointSettings
@@ -121,7 +121,8 @@ def _middleware(settings: EndpointSettings) -> list[Middleware]:
         stack = [Middleware(OriginHeaders, origins=origins), *stack, Middleware(Preflights, origins=origins)]
     if settings.asks_for_key:
         file = KeyFile(settings.api_key_file) if settings.api_key_file else None
-        stack.append(Middleware(ApiKeyGuard, file=file, keys=key_digests(settings.api_key or ())))
+        keys = key_digests(settings.api_key or ())
+        stack.append(Middleware(ApiKeyGuard, file=file, keys=keys, open_paths=paths_without_key(settings)))
     return [
         *stack,
         Middleware(LingeringClose),

@@ -43,6 +43,7 @@ from dspark_spark.http.reply import ChatReply, ReplyHead, TextReply
 from dspark_spark.http.responses.reply import ResponseReply
 from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.http.settings import EndpointSettings
+from dspark_spark.http.shutdown import interrupt_at_shutdown
 from dspark_spark.http.stream import EventStream, Reply, failed_stream, frames
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.requests.errors import ApiError, ContextOverflowError, bad_request, json_response
@@ -321,6 +322,7 @@ class CompletionRoutes:
         generation = Generation(
             self.engine, self.metrics, requests, self.settings.retry_after_s, record, job.output_spec.reasoning
         )
+        interrupt_at_shutdown(request.scope, generation)
         if fields.stream:
             return await self._stream(generation, reply, headers)
         return await until_disconnect(request.receive, _collect(generation, reply, headers))

@@ -138,6 +138,11 @@ class Generation:
         choice.add(item)
         return choice, item
 
+    def interrupt(self) -> None:
+        """Make `next` raise the error of a server that shuts down, after the deltas that have already arrived."""
+        message = "the server shut down before the answer was complete; send the request again"
+        self._arrivals.put_nowait((self.choices[0], unavailable(message, "server_shutdown", self._retry_after_s)))
+
     async def aclose(self) -> None:
         """Cancel what still runs and wait until the engine has been told."""
         prompt, cached, generated = token_counts(self.choices)
@@ -157,6 +162,8 @@ class Generation:
             self._arrivals.put_nowait((choice, error))
 
     def _as_api_error(self, error: Exception) -> ApiError:
+        if isinstance(error, ApiError):
+            return error
         if isinstance(error, EngineBusyError):
             return unavailable("the server is busy; try again later", "engine_busy", self._retry_after_s)
         logger.error("engine failed", exc_info=error)

@@ -21,6 +21,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from dspark.process import logs
 from dspark.process.api_keys import KeyFile, digest
+from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.requests.errors import ANTHROPIC_PATH, ApiError, answer_any, clip
 
 logger = logging.getLogger("dspark_spark.http.access")
@@ -103,16 +104,24 @@ def _request_id(given: str | None) -> str:
     return f"req-{uuid.uuid4().hex}"
 
 
-class ApiKeyGuard:
-    """401 for every path but `OPEN_PATHS` unless the request brings a key as a bearer token or `x-api-key`."""
+def paths_without_key(settings: EndpointSettings) -> frozenset[str]:
+    """Return the paths that need no API key."""
+    return OPEN_PATHS | {"/metrics"} if settings.public_metrics else OPEN_PATHS
 
-    def __init__(self, app: ASGIApp, file: KeyFile | None, keys: tuple[bytes, ...]) -> None:
+
+class ApiKeyGuard:
+    """401 for every path but `open_paths` unless the request brings a key as a bearer token or `x-api-key`."""
+
+    def __init__(
+        self, app: ASGIApp, file: KeyFile | None, keys: tuple[bytes, ...], open_paths: frozenset[str] = OPEN_PATHS
+    ) -> None:
         self._app = app
         self._file = file
         self._keys = keys
+        self._open_paths = open_paths
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] == "http" and scope["path"] not in OPEN_PATHS:
+        if scope["type"] == "http" and scope["path"] not in self._open_paths:
             known = self._known(Headers(scope=scope))
             if known is None:
                 await _unauthorized().response()(scope, receive, send)

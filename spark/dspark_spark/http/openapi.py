@@ -21,7 +21,7 @@ from dspark_spark.http.anthropic.request import CountRequest, MessageRequest
 from dspark_spark.http.docs_page import docs_page
 from dspark_spark.http.infill.reply import Infill
 from dspark_spark.http.infill.request import InfillRequest
-from dspark_spark.http.middleware import OPEN_PATHS
+from dspark_spark.http.middleware import paths_without_key
 from dspark_spark.http.responses.objects import ResponseObject
 from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.http.settings import EndpointSettings
@@ -104,7 +104,7 @@ class ApiDocs:
             operation = _operation(
                 route, one, answer, messages_error if route.path.startswith(ANTHROPIC_PATH) else error
             )
-            if self._settings.asks_for_key and route.path not in OPEN_PATHS:
+            if self._settings.asks_for_key and route.path not in paths_without_key(self._settings):
                 operation["security"] = [{"key": []}, {"x-api-key": []}]
             paths[route.path_format] = {"post" if one.request else "get": operation}
         return {

@@ -49,7 +49,6 @@ COMPLETION: dict[str, Neutral] = _COMMON | {"thinking_token_budget": ()}
 INFILL: dict[str, Neutral] = COMPLETION | {"n": (1,), "n_cmpl": (1,), "n_probs": (0,), "lora": ([],)}
 
 RESPONSE: dict[str, Neutral] = _COMMON | {
-    "store": (False,),
     "background": (False,),
     "previous_response_id": (),
     "conversation": (),

@@ -2,8 +2,8 @@
 
 Purpose: listen, tell when listening, and end as an operator expects.
 Invariants: the first SIGTERM or SIGINT lets running requests finish for `drain_s` seconds at most, the
-second ends at once; either way `serve` returns, and the process can exit with status 0. Requests that are cut off see
-their client leave: they end in the usual way, and no log fills with cancelled tasks. It also drains and returns
+second ends at once; either way `serve` returns, and the process can exit with status 0. Requests that are cut off get
+their API's error: they end in the usual way, and no log fills with cancelled tasks. It also drains and returns
 when what it serves has died: a supervisor sees a process that has ended, and none that answers 503 for ever.
 """
 
@@ -23,12 +23,15 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from dspark import system
 from dspark_spark.http.connection import ConnectionLimits, LimitedConnection
+from dspark_spark.http.shutdown import SCOPE_KEY, OpenGenerations
 
 logger = logging.getLogger(__name__)
 
 OnListening = Callable[[int], None]
 IsAlive = Callable[[], bool]
 
+LAST_EVENT_S = 1.0
+"""How long interrupted requests may take to send their errors, before their connections are closed."""
 HANG_UP_S = 2.0
 """How long requests that have lost their client may take to end; what still runs then is cancelled."""
 
@@ -42,11 +45,17 @@ class EndpointServer(uvicorn.Server):
     """uvicorn's server with our signal rule, and a call once the port is open."""
 
     def __init__(
-        self, config: uvicorn.Config, on_listening: OnListening | None, drain_s: float, is_alive: IsAlive = always
+        self,
+        config: uvicorn.Config,
+        on_listening: OnListening | None,
+        drain_s: float,
+        is_alive: IsAlive,
+        generations: OpenGenerations,
     ) -> None:
         super().__init__(config)
         self._on_listening = on_listening
         self._drain_s = drain_s
+        self._generations = generations
         self._is_alive = is_alive
         self.on_signal: Callable[[], None] = lambda: None
 
@@ -77,9 +86,13 @@ class EndpointServer(uvicorn.Server):
         self.force_exit = True
 
     async def _hang_up_when_told(self) -> None:
-        """Close the connections of the requests that still run, and wait until these have told the engine."""
+        """End the requests that still run with an error, and wait until they have told the engine."""
         while not self.force_exit:
             await asyncio.sleep(0.05)
+        if self.server_state.tasks:
+            logger.warning("ending %d unfinished request(s) with an error", len(self.server_state.tasks))
+            self._generations.interrupt()
+            await asyncio.wait(set(self.server_state.tasks), timeout=LAST_EVENT_S)
         for connection in list(self.server_state.connections):
             connection.transport.abort()
         if self.server_state.tasks:
@@ -97,10 +110,11 @@ class EndpointServer(uvicorn.Server):
         self.on_signal()
 
 
-def _quiet(app: ASGIApp) -> ASGIApp:
-    """The app, whose requests are cancelled without a word: that happens at the end of the process only."""
+def _prepare_for_shutdown(app: ASGIApp, generations: OpenGenerations) -> ASGIApp:
+    """Wrap the app, so that at the end of the process its requests can be interrupted, and cancelled silently."""
 
     async def call(scope: Scope, receive: Receive, send: Send) -> None:
+        scope[SCOPE_KEY] = generations
         with contextlib.suppress(asyncio.CancelledError):
             await app(scope, receive, send)
 
@@ -119,8 +133,9 @@ def make_server(
 ) -> EndpointServer:
     """A server for the caller's event loop: ``await server.serve()``; ``server.should_exit = True`` ends it, and so
     does ``is_alive`` once it says no."""
+    generations = OpenGenerations()
     config = uvicorn.Config(
-        _quiet(app),
+        _prepare_for_shutdown(app, generations),
         host=host,
         port=port,
         http=cast(type[asyncio.Protocol], partial(LimitedConnection, limits or ConnectionLimits())),
@@ -135,7 +150,7 @@ def make_server(
         # writes into one that the server is closing has lost its request.
         timeout_keep_alive=620,
     )
-    return EndpointServer(config, on_listening, drain_s, is_alive)
+    return EndpointServer(config, on_listening, drain_s, is_alive, generations)
 
 
 def serve(

@@ -21,6 +21,7 @@ from dspark_spark.http.admission import checked_model, model_names, require_engi
 from dspark_spark.http.body import ignored_headers, read_model
 from dspark_spark.http.image_intake import ImageIntake
 from dspark_spark.http.settings import EndpointSettings
+from dspark_spark.monitoring import vllm_names
 from dspark_spark.monitoring.metrics import CONTENT_TYPE, Metrics
 from dspark_spark.requests.errors import ApiError, bad_request, json_response
 from dspark_spark.requests.prompts import Ids, check_ids, text_prompt
@@ -192,7 +193,10 @@ class ServiceRoutes:
 
     async def render_metrics(self, request: Request) -> Response:
         """Counters and histograms in Prometheus's text format."""
-        return Response(self.metrics.render(), headers={"content-type": CONTENT_TYPE})
+        text = self.metrics.render()
+        if self.settings.vllm_metrics:
+            text += vllm_names.render(self.metrics, self.engine.model_name)
+        return Response(text, headers={"content-type": CONTENT_TYPE})
 
     async def version(self, request: Request) -> Response:
         """Version, fingerprint, the format of tool calls, and facts of the engine."""

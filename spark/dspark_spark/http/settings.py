@@ -59,6 +59,8 @@ class EndpointSettings:
     reasoning_parser: str | None = None
     reasoning_budget: int = -1
     default_chat_template_kwargs: str = "{}"
+    public_metrics: bool = False
+    vllm_metrics: bool = False
     api_key: Sequence[str] | None = field(default=None, repr=False)
 
     @property

@@ -37,7 +37,7 @@ disable_created_metrics()  # type: ignore[no-untyped-call]
 
 CONTENT_TYPE = CONTENT_TYPE_LATEST
 
-_PREFIX = "dspark:"
+PREFIX = "dspark:"
 _REQUEST_SECONDS = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0)
 _TOKEN_SECONDS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.2, 0.5, 1.0, 2.5)
 _RECOVERY_SECONDS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0)
@@ -124,10 +124,16 @@ class WorkerSeries:
                 if (value := getattr(worker, figure)) is not None:
                     earlier = values.get(worker.address, 0) if figure in self._SUMMED else 0
                     values[worker.address] = earlier + value / divisor
-            family = kind(f"{_PREFIX}pool_{name}", text, labels=["worker"])
+            family = kind(f"{PREFIX}pool_{name}", text, labels=["worker"])
             for address, value in values.items():
                 family.add_metric([address], value)
             yield family
+
+
+def _value(series: Counter | Gauge) -> float:
+    """Return the value of a series without labels."""
+    (family,) = series.collect()
+    return family.samples[0].value
 
 
 class Metrics:
@@ -192,6 +198,10 @@ class Metrics:
         self._running.set(running)
         self._waiting.set(waiting)
 
+    def set_kv_cache_usage(self, fraction: float) -> None:
+        """Set the fraction of the KV cache that running requests hold."""
+        self._kv_cache_usage.set(fraction)
+
     def set_prefixes(self, counts: PrefixCounts) -> None:
         before = self._prefixes
         self._prefixes = counts
@@ -254,6 +264,18 @@ class Metrics:
         self._finished.labels(finished_reason).inc()
         self._e2e_latency.observe(seconds)
 
+    def describe_load(self) -> dict[str, float]:
+        """Return the load and the prefix cache's hit rate, for `dspark status`.
+
+        Anybody may read them without a key, so they are too coarse to tell the exact length of a prompt.
+        """
+        return {
+            "running": int(_value(self._running)),
+            "waiting": int(_value(self._waiting)),
+            "kv_cache_usage": round(_value(self._kv_cache_usage), 2),
+            "prefix_cache_hit_rate": round(_value(self._prefix_hits) / max(1, _value(self._prefix_queries)), 2),
+        }
+
     def collect(self) -> Iterable[Metric]:
         """All series, for another server's registry."""
         return self._registry.collect()
@@ -267,6 +289,7 @@ class Metrics:
     def _make_request_series(self) -> None:
         self._running = self._gauge("num_requests_running", "Requests in the decode batch")
         self._waiting = self._gauge("num_requests_waiting", "Requests waiting for a slot")
+        self._kv_cache_usage = self._gauge("kv_cache_usage_perc", "KV cache held by running requests; 1 is all of it")
         self._prompt_tokens = self._counter("prompt_tokens", "Prompt tokens handed to the engine")
         self._prefix_queries = self._counter("prefix_cache_queries", "Prompt tokens of requests that got a slot")
         self._prefix_hits = self._counter("prefix_cache_hits", "Prompt tokens served from the prefix cache")
@@ -335,10 +358,10 @@ class Metrics:
         self._wire_drops = self._counter("wire_drops", "Messages dropped on arrival, by cause", "cause")
 
     def _counter(self, name: str, text: str, *labels: str) -> Counter:
-        return Counter(_PREFIX + name, text, labels, registry=self._registry)
+        return Counter(PREFIX + name, text, labels, registry=self._registry)
 
     def _gauge(self, name: str, text: str, *labels: str) -> Gauge:
-        return Gauge(_PREFIX + name, text, labels, registry=self._registry)
+        return Gauge(PREFIX + name, text, labels, registry=self._registry)
 
     def _histogram(self, name: str, text: str, buckets: tuple[float, ...], *labels: str) -> Histogram:
-        return Histogram(_PREFIX + name, text, labels, buckets=buckets, registry=self._registry)
+        return Histogram(PREFIX + name, text, labels, buckets=buckets, registry=self._registry)

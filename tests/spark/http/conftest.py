@@ -24,6 +24,7 @@ from dspark.sampling.guidance import GrammarCompiler
 from dspark_spark.engine.api import Delta, GenerateRequest, SpeculationStats, TokenLogprob
 from dspark_spark.engine.text import TextStream
 from dspark_spark.http import EndpointSettings, build_app, make_server
+from dspark_spark.http.server import EndpointServer
 from dspark_spark.monitoring.metrics import Metrics
 
 BOS, EOS = 256, 257
@@ -138,6 +139,7 @@ class Endpoint:
     metrics: Metrics
     tokenizer: ByteChatTokenizer
     http: httpx.Client
+    server: EndpointServer
 
     def post(self, path: str, body: object, **kwargs: object) -> httpx.Response:
         return self.http.post(path, json=body, **kwargs)  # type: ignore[arg-type]
@@ -167,6 +169,11 @@ def wait_until(condition: Callable[[], bool], seconds: float = 15.0) -> bool:
     return condition()
 
 
+def open_client(url: str) -> httpx.Client:
+    """Return the client of a server. `tests/router/in_front.py` replaces it by one that goes through a router."""
+    return httpx.Client(base_url=url, timeout=10)
+
+
 @contextmanager
 def running_endpoint(
     settings: EndpointSettings, limits=None, tokenizer=None, compiler=None, image_encoder=None
@@ -181,8 +188,8 @@ def running_endpoint(
     thread.start()
     try:
         url = f"http://127.0.0.1:{ports.get(timeout=10)}"
-        with httpx.Client(base_url=url, timeout=10) as http:
-            yield Endpoint(url, engine, metrics, tokenizer, http)
+        with open_client(url) as http:
+            yield Endpoint(str(http.base_url), engine, metrics, tokenizer, http, server)
     finally:
         server.should_exit = True
         thread.join(timeout=10)

@@ -178,7 +178,7 @@ WRONG = [
     ("completions", {"prompt": "a", "stream": True, "best_of": 2}, "best_of"),
     ("completions", {"prompt": ["a", "b"], "n": 65}, "n"),
     ("responses", {"previous_response_id": "resp_1"}, "previous_response_id"),
-    ("responses", {"store": True}, "store"),
+    ("responses", {"background": True}, "background"),
     ("responses", {"tools": [{"type": "web_search"}], "tool_choice": {"type": "web_search"}}, "tool_choice.type"),
     ("responses", {"tools": [{"type": "web_search"}], "tool_choice": "required"}, "tool_choice"),
     ("responses", {"tools": [{"type": "namespace", "name": "a"}]}, "tools[0].tools"),

@@ -10,6 +10,9 @@ from typer import Option
 
 from dspark.app.options import common
 
+SHUTDOWN_TIMEOUT_VARIABLE = "DSPARK_SHUTDOWN_TIMEOUT"
+"""The launcher sets this variable instead of the option, which a host with an earlier release would refuse."""
+
 
 @dataclass(frozen=True, slots=True)
 class Http:
@@ -98,6 +101,20 @@ class Http:
             min=1, help="How many seconds a client may take to send its request, or to read the next part of an answer."
         ),
     ] = 60
+    shutdown_timeout: Annotated[
+        int,
+        Option(
+            min=0,
+            envvar=SHUTDOWN_TIMEOUT_VARIABLE,
+            show_envvar=False,
+            help="How many seconds running requests may take to finish when the server stops. After that they get an "
+            "error.",
+        ),
+    ] = 30
+    public_metrics: Annotated[bool, Option(help="Serve /metrics without an API key.")] = False
+    vllm_metrics: Annotated[
+        bool, Option(help="Also report metrics under vLLM's names, for routers, autoscalers and dashboards.")
+    ] = False
     ui: Annotated[bool, Option(help="Serve the web page at /, which shows a chat, rounds, workers and alarms.")] = True
     served_model_name: Annotated[
         list[str] | None,

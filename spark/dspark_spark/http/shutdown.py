@@ -1,0 +1,40 @@
+"""Tells the requests that outlast a drain why they end.
+
+Otherwise their connections would just close, and many clients take a stream that breaks off for a complete answer.
+"""
+
+from __future__ import annotations
+
+from weakref import WeakSet
+
+from starlette.types import Scope
+
+from dspark_spark.http.generation import Generation
+
+SCOPE_KEY = "dspark.open_generations"
+
+
+class OpenGenerations:
+    """The generations of one HTTP server. The server puts this object into each request's scope."""
+
+    def __init__(self) -> None:
+        self._generations: WeakSet[Generation] = WeakSet()
+        self._is_interrupted = False
+
+    def add(self, generation: Generation) -> None:
+        """Include a generation for as long as it exists."""
+        self._generations.add(generation)
+        if self._is_interrupted:
+            generation.interrupt()
+
+    def interrupt(self) -> None:
+        """End all generations with an error, and also those of requests that are still being prepared."""
+        self._is_interrupted = True
+        for generation in list(self._generations):
+            generation.interrupt()
+
+
+def interrupt_at_shutdown(scope: Scope, generation: Generation) -> None:
+    """Have the request's server interrupt this generation when its drain ends. The Python API has no such server."""
+    if SCOPE_KEY in scope:
+        scope[SCOPE_KEY].add(generation)
