@@ -1,0 +1,7 @@
+"""The router, which puts several replicas of a verifier behind one URL.
+
+It is HAProxy, so dspark only configures and controls it. `docs/internals/router.md` explains that choice.
+
+The router forwards requests byte for byte and knows no API key: every replica checks the keys itself. It has a fixed
+number of *seats*, which are HAProxy's servers. A replica joins by taking a seat, so scaling needs no reload.
+"""

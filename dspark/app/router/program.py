@@ -1,0 +1,63 @@
+"""Finds HAProxy, and turns the process of `python -m dspark.app.router.program` into a router."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Mapping
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from dspark.app.router import config
+from dspark.errors import UserError
+
+MODULE = "dspark.app.router.program"
+CONFIG_FILE = "router.cfg"
+MIN_VERSION = (2, 4)
+"""The first release that can read JSON."""
+REMEDY = "install HAProxy 2.4 or newer, with `apt install haproxy`, `dnf install haproxy` or `brew install haproxy`"
+_SYSTEM_FOLDERS = ("/usr/local/sbin", "/usr/sbin")
+"""Packages put HAProxy into these folders, which are not on an ordinary user's PATH."""
+
+
+def find() -> tuple[str, str]:
+    """Return HAProxy's path and its version. Raises UserError."""
+    path = shutil.which("haproxy", path=os.pathsep.join([*os.get_exec_path(), *_SYSTEM_FOLDERS]))
+    if path is None:
+        raise UserError(f"the router is missing: {REMEDY}")
+    banner = subprocess.run([path, "-v"], capture_output=True, text=True, errors="replace").stdout
+    version = re.search(r"version ((\d+)\.(\d+)[.\d]*)", banner)
+    if version is None or (int(version[2]), int(version[3])) < MIN_VERSION:
+        raise UserError(f"{path} is too old to be the router, or does not start: {REMEDY}")
+    return os.path.abspath(path), version[1]
+
+
+def arguments(folder: str, host: str, port: int, replicas: Mapping[int, str]) -> list[str]:
+    """Return what follows `python -m` in the command of a router. `replicas` has the URL in each taken seat."""
+    seats = [f"--replica={seat}={url}" for seat, url in replicas.items()]
+    return [MODULE, "--folder", folder, "--host", host, "--port", str(port), *seats]
+
+
+def main() -> None:
+    """Write the configuration into the router's folder, and run HAProxy there in place of this process."""
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--folder", type=Path, required=True)
+    parser.add_argument("--host", required=True)
+    parser.add_argument("--port", type=int, required=True)
+    parser.add_argument("--replica", action="append", default=[], metavar="SEAT=URL")
+    given = parser.parse_args()
+    replicas = {int(seat): urlsplit(url).netloc for seat, url in (word.split("=", 1) for word in given.replica)}
+    try:
+        path, _ = find()
+        os.chdir(given.folder)
+        Path(CONFIG_FILE).write_text(config.render(given.host, given.port, replicas), "utf-8")
+    except (UserError, OSError) as error:
+        raise SystemExit(f"dspark: {error}") from None
+    os.execv(path, [path, "-db", "-f", CONFIG_FILE])
+
+
+if __name__ == "__main__":
+    main()

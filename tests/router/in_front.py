@@ -1,0 +1,56 @@
+"""A pytest plugin that runs the HTTP tests through a router, to show what that router lets pass.
+
+    python -m pytest -p tests.router.in_front --router haproxy tests/spark/http
+
+`smg` and `vllm-router` must be on the PATH to be chosen. Whatever the router, metrics are read from the replica itself.
+"""
+
+import tempfile
+from contextlib import contextmanager
+
+import httpx
+import pytest
+
+from tests.router.routers import free_port, haproxy_command, private_network, running_router
+
+OTHER_ROUTERS = {
+    "smg": "smg launch --history-backend none --disable-tokenizer-autoload --disable-load-monitoring",
+    "vllm-router": "vllm-router",
+}
+THEIR_OPTIONS = "--host 127.0.0.1 --prometheus-host 127.0.0.1 --log-level error --disable-circuit-breaker"
+
+
+def pytest_addoption(parser):
+    parser.addoption("--router", choices=["haproxy", *OTHER_ROUTERS], default="haproxy")
+
+
+@contextmanager
+def _client_through(router, replica_url):
+    def skip_router_for_metrics(request):
+        if request.url.path == "/metrics":
+            request.url = httpx.URL(f"{replica_url}/metrics")
+
+    port = free_port()
+    with tempfile.TemporaryDirectory() as folder:
+        if router == "haproxy":
+            running = running_router(haproxy_command(folder, port, [replica_url]), port)
+        else:
+            places = f"--port {port} --prometheus-port {free_port()} --worker-urls {replica_url}"
+            running = running_router(f"{OTHER_ROUTERS[router]} {THEIR_OPTIONS} {places}".split(), port, "/readiness")
+        hooks = {"request": [skip_router_for_metrics]}
+        with running as url, httpx.Client(base_url=url, timeout=10, event_hooks=hooks) as client:
+            yield client
+
+
+@pytest.fixture(scope="session", autouse=True)
+def router_in_front(pytestconfig):
+    from tests.spark.http import conftest
+
+    router = pytestconfig.getoption("router")
+    # pytest has loaded that file a second time, as a plugin.
+    plugins = pytestconfig.pluginmanager.get_plugins()
+    copies = {conftest, *(plugin for plugin in plugins if getattr(plugin, "__file__", None) == conftest.__file__)}
+    with private_network(), pytest.MonkeyPatch.context() as monkeypatch:
+        for module in copies:
+            monkeypatch.setattr(module, "open_client", lambda url: _client_through(router, url))
+        yield
