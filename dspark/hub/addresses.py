@@ -10,7 +10,7 @@ from dspark.models.config import ModelConfigError
 
 _ADDRESS = re.compile(
     r"(?:hf://|(?:https?://)?(?:www\.)?(?P<host>\w[\w.:-]*)/)"
-    r"(?P<repository>\w[\w.-]*/\w[\w.-]*)(?::(?P<tag>[\w.-]+))?"
+    r"(?P<repository>\w[\w.-]*/\w[\w.-]*)(?::(?P<tag>[\w.-]+(?:/[\w.-]+)*))?"
     r"(?:/(?:tree|blob|resolve|commit)/(?P<revision>[\w.%-]+))?"
     r"(?P<path>/[^?#]*)?(?:\?(?P<query>[^#]*))?(?:#.*)?"
 )
@@ -32,9 +32,15 @@ def to_name(address: str) -> str | None:
     path = parse_qs(parts["query"] or "").get("show_file_info", [path])[0]
     tag = parts["tag"]
     if path.endswith(".gguf"):
-        tag = gguf_names.short_name(path)
-    elif "/tree/" in address:  # the parts of a large GGUF lie in a folder that is named after its quantisation
-        tag = path.rpartition("/")[2]
+        tag = gguf_names.file_tag(path)
+    elif path.endswith(".safetensors") and "/" in path:
+        folder = path.rpartition("/")[0]
+        raise ModelConfigError(
+            f"{address} lies in a folder, and {repository} stands for the model at the top: run "
+            f'`dspark hf download {repository} --include "{folder}/*" --local-dir DIR` and give DIR/{folder}'
+        )
+    elif "/tree/" in address:
+        tag = path
     name = f"{repository}:{tag}" if tag and tag != "latest" else repository
     if parts["revision"] not in (None, "main"):
         raise ModelConfigError(

@@ -15,7 +15,7 @@ from typing import Any
 
 from dspark.hub import download_process, hub_cache
 from dspark.hub.hub_api import HubError, HubFile, Listing, folder_of
-from dspark.hub.resumable import PARTIAL_SUFFIX, Downloader, Job
+from dspark.hub.resumable import MAX_OUTAGE_S, PARTIAL_SUFFIX, Downloader, Job
 
 IN_THREAD_MAX_BYTES = 32 << 20
 """The size up to which files are fetched one by one in the caller's thread, which is faster than starting a process."""
@@ -44,10 +44,34 @@ def fetch(listed: Listing, names: Sequence[str]) -> Path:
         job = Job(constants.ENDPOINT, str(folder), listed.repository, listed.commit, files)
         is_small = all(file.size for file in files) and sum(file.size for file in files) <= IN_THREAD_MAX_BYTES
         download = _download_in_thread if is_small else _download_in_child
-        with _bar(files) as show:
+        with hub_cache.mark_downloading(listed.repository), _bar(files) as show:
             download(job, show)
         _delete_partial_files(folder)
     return snapshot
+
+
+def delete_outdated_partial_files(newest: Listing) -> None:
+    """Delete dspark's partial downloads of content that the repository's newest commit no longer has."""
+    if not _names_blobs_by_digest(newest):
+        return
+    digests = {file.digest for file in newest.files.values()}
+    for partial in (folder_of(newest.repository) / "blobs").glob(f"*{PARTIAL_SUFFIX}"):
+        blob = partial.with_name(partial.name.removesuffix(PARTIAL_SUFFIX))
+        if blob.name not in digests:
+            with suppress(OSError), hub_cache.lock_blob(blob, timeout_s=0.01):
+                # The download of an older commit holds no lock on its blob while it waits out an outage.
+                if time.time() - partial.stat().st_mtime > 2 * MAX_OUTAGE_S:
+                    partial.unlink()
+
+
+def _names_blobs_by_digest(listed: Listing) -> bool:
+    """Return whether the listing tells the names of its weights' blobs. A mirror may omit them, or send other ETags."""
+    for file in listed.files.values():
+        link = listed.snapshot / file.name
+        is_known = file.digest and (not link.is_symlink() or link.readlink().name == file.digest)
+        if link.suffix in (".gguf", ".safetensors") and not is_known:
+            return False
+    return True
 
 
 def _delete_partial_files(folder: Path) -> None:

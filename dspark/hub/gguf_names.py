@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterable, Sequence
 from pathlib import PurePosixPath
 
+from dspark.models.config import ModelConfigError
 from dspark.models.files.weight_files import GGUF_PART, gguf_files
 
 USUAL = ("Q4_K_M", "Q8_0")
@@ -15,6 +16,12 @@ QUANTISATION = re.compile(r"(?i)(?<=[-.])(UD-)?([IT]?Q\d\w*|B?F\d+|[A-Z]{2}FP4\w
 _NEVER_A_MODEL = "mmproj"
 _BESIDE_A_MODEL = (_NEVER_A_MODEL, "imatrix", "mtp-", "dflash-", "eagle3-", "dspark-")
 """The words in the file names of image encoders, calibration data and drafters."""
+_LAST_RESORT = re.compile(r"(?i)mmproj|(dflash\d*|eagle3)-|[-.]PT?Q\d")
+
+
+def is_last_resort(name: str) -> bool:
+    """Return whether a file passes llama.cpp's rule, but looks like no model or has a type that only a fork reads."""
+    return bool(_LAST_RESORT.search(PurePosixPath(name).name))
 
 
 def in_head_folder(name: str) -> bool:
@@ -34,20 +41,62 @@ def models(names: Sequence[str], *, is_whole_list: bool = True) -> list[str]:
 def pick(names: Sequence[str], tag: str, *, is_whole_list: bool = True) -> str | None:
     """Return the GGUF that a tag stands for, or its first part.
 
-    In addition to llama.cpp's rule, a whole name wins, and `_` may stand before the tag.
+    In addition to llama.cpp's rule, a whole name wins, a tag may begin with a folder, and `_` may stand before the tag.
+    Raise ModelConfigError if the tag is the name of several files.
     """
-    wanted = tag.removesuffix(".gguf").lower()
+    if named := find_by_name(names, tag):
+        if len(named) > 1:
+            raise ModelConfigError(f"several files have the name {tag}: give the tag {' or '.join(named)}")
+        return named[0]
     offered = models(names, is_whole_list=is_whole_list)
-    for name in names:
-        if name.endswith(".gguf") and wanted in (short_name(name).lower(), PurePosixPath(name).stem.lower()):
-            return gguf_files(name)[0]
+    if not is_quantisation(tag) and any(name.startswith(f"{tag}/") for name in offered):
+        tag += "/"
+    folder, slash, tag = tag.rpartition("/")
+    offered = [name for name in offered if name.startswith(folder + slash)]
+    preferred = [name for name in offered if not is_last_resort(name)]
+    return _find_by_word(preferred, tag) or _find_by_word(offered, tag)
+
+
+def _find_by_word(offered: Sequence[str], tag: str) -> str | None:
+    wanted = tag.removesuffix(".gguf").lower()
     patterns = [rf"(^|[-./]){re.escape(one)}[.-]" for one in ([wanted] if tag else USUAL)]
     patterns.append(rf"(^|[-./_]){re.escape(wanted)}(-\d{{5}}-of-\d{{5}})?\.gguf$" if tag else "")
     return next((name for pattern in patterns for name in offered if re.search(pattern, name, re.IGNORECASE)), None)
 
 
+def find_by_name(names: Sequence[str], tag: str) -> list[str]:
+    """Return the first part of each GGUF whose path, or else whose name without the folder, is the tag."""
+    ggufs = [name for name in names if name.endswith(".gguf")]
+    if tag in ggufs:
+        return gguf_files(tag)[:1]
+    wanted = tag.lower().removesuffix(".gguf")
+
+    def is_wanted(*spellings: str) -> bool:
+        return any(spelling.lower().removesuffix(".gguf") == wanted for spelling in spellings)
+
+    by_path = [name for name in ggufs if is_wanted(name, GGUF_PART.sub("", name), file_tag(name))]
+    found = by_path or [name for name in ggufs if is_wanted(PurePosixPath(name).name, short_name(name))]
+    # Some publishers put a file and its split copy side by side, which is no ambiguity.
+    distinct: dict[str, str] = {}
+    for name in found:
+        distinct.setdefault(GGUF_PART.sub("", name), gguf_files(name)[0])
+    return list(distinct.values())
+
+
+def file_tag(name: str) -> str:
+    """Return the tag that names a file. It has the folder, unless that repeats the file's name or quantisation."""
+    folder = name.rpartition("/")[0]
+    short = short_name(name)
+    is_redundant = folder in ("", short) or (is_quantisation(folder) and folder.lower() in short.lower())
+    return short if is_redundant else f"{folder}/{short}"
+
+
+def is_quantisation(word: str) -> bool:
+    return QUANTISATION.match(f"-{word}", 1) is not None
+
+
 def short_name(name: str) -> str:
-    """The tag that names this file and no other quantisation."""
+    """Return a GGUF's name without its folder, its part number and its suffix."""
     return PurePosixPath(GGUF_PART.sub("", name)).stem
 
 

@@ -1,7 +1,8 @@
 """Models by their name on the Hugging Face hub: `ORG/NAME`, or `ORG/NAME:Q8_0` for one GGUF file of a repository.
 
 Files go into the cache that other tools share, and the `HF_*` variables of its client hold. A model that is whole in
-the cache is used without a request, so it neither needs a network nor changes between two starts.
+the cache neither needs a network nor changes between two starts: `choices` records which model a name stands for, and
+`versions` which version of it is in use.
 """
 
 from __future__ import annotations
@@ -13,15 +14,27 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
-from dspark.hub import addresses, download, gguf_names, hub_api, hub_cache, lm_studio, local_paths, ollama, wrong_names
+from dspark.hub import (
+    addresses,
+    choices,
+    download,
+    gguf_names,
+    hub_api,
+    hub_cache,
+    lm_studio,
+    local_paths,
+    ollama,
+    versions,
+    wrong_names,
+)
 from dspark.hub.hollow_model import hollow_model
 from dspark.hub.hub_api import HubError, Listing
-from dspark.hub.hub_cache import absence, cached_snapshot
+from dspark.hub.hub_cache import absence
 from dspark.models.config import ModelConfigError, read_json
 from dspark.models.files.weight_files import (
     ADAPTER_CONFIG,
@@ -38,7 +51,7 @@ from dspark.models.files.weight_files import (
 from dspark.models.text.tokenizer_files import COMPAT_FOLDER, COMPAT_TOKENIZER, tokenizer_file
 from dspark.process import shared_files
 
-NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(?<!\.gguf)(:[\w.-]+)?")
+NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(?<!\.gguf)(:[\w.-]+(/[\w.-]+)*)?")
 DESCRIPTIONS = [
     "config.json",
     "generation_config.json",
@@ -95,12 +108,19 @@ class Located:
     weights: Sequence[str] = ()
     tag: str = ""
     role: _Role = _TARGET
+    is_staged: bool = False
+    """Whether this is an update, for which the model's name stands only after `activate`."""
     _hollows: list[Path] = field(default_factory=list, compare=False)
     _temporary: ExitStack = field(default_factory=ExitStack, compare=False)
 
     @property
     def is_whole(self) -> bool:
         return self.listed is None
+
+    @property
+    def model(self) -> str:
+        """The model within the listing, as `versions` identifies it."""
+        return self.weights[0] if self.path.suffix == ".gguf" else versions.CHECKPOINT
 
     def headers(self, gguf: str | None = None) -> Path | None:
         """Return a `hollow_model` of `path`, or of another `gguf` of the listing, that lasts until the download.
@@ -135,7 +155,7 @@ class Located:
         others = (name for name in gguf_names.models(list(listed.files)) if name != self.weights[0])
         sizes = {name: _size(listed, gguf_files(name)) for name in others}
         fitting = sorted((name for name in sizes if 0 < sizes[name] < max_bytes), key=lambda name: -sizes[name])
-        return ", ".join(f":{gguf_names.short_name(name)} ({sizes[name] / 1e9:,.1f} GB)" for name in fitting[:3])
+        return ", ".join(f":{gguf_names.file_tag(name)} ({sizes[name] / 1e9:,.1f} GB)" for name in fitting[:3])
 
     def download(self) -> Path:
         """Download the weights if they are missing, and return `path`. Raise ModelConfigError if that fails."""
@@ -143,15 +163,29 @@ class Located:
             repository = listed.repository
             is_gguf = self.path.suffix == ".gguf"
             with explained(repository, self.tag, self.role):
-                fetch_weights(listed, f"{self.path.name} of {repository}" if is_gguf else repository, self.weights)
-                # Moving `main` for one GGUF would hide those that were fetched before, from other tools too.
-                if not is_gguf or cached_snapshot(repository) is None:
-                    hub_cache.refer_to(listed)
-            if is_gguf:
-                hub_cache.note_gguf(repository, self.tag, self.path)
+                fetch_weights(listed, f"{self.model} of {repository}" if is_gguf else repository, self.weights)
+            if not self.is_staged:
+                self.activate(listed)
             self.listed = None
             self._temporary.close()
         return self.path
+
+    def activate(self, listed: Listing) -> None:
+        """Let the model's name stand for the files that were downloaded from `listed`. Raises ModelConfigError."""
+        repository = listed.repository
+        is_checkpoint = self.model == versions.CHECKPOINT
+        with explained(repository, self.tag, self.role):
+            # vLLM and transformers find a checkpoint only through `refs/main`.
+            if is_checkpoint or self.is_staged or hub_cache.cached_snapshot(repository) is None:
+                versions.move_main(listed, may_hide_files=is_checkpoint)
+            try:
+                versions.pin(repository, self.model, listed.snapshot)
+                if self.role is _TARGET or self.tag:
+                    choices.record(listed, self.tag, self.model)
+            except OSError:
+                if self.is_staged:  # otherwise the model can be served, as from a cache that another user has filled
+                    raise
+        download.delete_outdated_partial_files(listed)
 
 
 def locate_drafter(where: str | Path, check: Check | None = None) -> Located:
@@ -203,20 +237,31 @@ def locate(where: str, role: _Role = _TARGET, check: Check | None = None) -> Loc
     if found is None:
         with explained(repository, tag, role):
             return _on_hub(repository, tag, role, check)
-    if found.suffix == ".gguf":
-        hub_cache.note_gguf(repository, tag, found)
-    elif role is _TARGET:
+    _pin_cached(repository, found)
+    if found.is_dir() and role is _TARGET:
         _fetch_if_missing(repository, found, "tokenizer_config.json")
     return Located(found)
 
 
-def update(name: str) -> None:
-    """Download the newest commit of ORG/NAME[:TAG], and let the name stand for it. Raises ModelConfigError."""
+def _pin_cached(repository: str, path: Path) -> None:
+    """Pin a model that another program may have fetched, which would hide it with its next download."""
+    with suppress(OSError):  # a cache may be read-only
+        versions.adopt(repository, _model_at(repository, path), hub_cache.snapshot_of(repository, path))
+
+
+def _model_at(repository: str, path: Path) -> str:
+    """Return the model at a path in the cache, as `versions` identifies it."""
+    snapshot = hub_cache.snapshot_of(repository, path)
+    return versions.CHECKPOINT if path == snapshot else path.relative_to(snapshot).as_posix()
+
+
+def stage_update(name: str) -> Located:
+    """Locate the newest version of ORG/NAME[:TAG], without changing what the name means. Raises ModelConfigError."""
     repository, _, tag = name.partition(":")
     with explained(repository, tag):
         listed = hub_api.listing(repository)
-        _in_listing(listed, tag, _TARGET, None).download()
-        hub_cache.refer_to(listed)
+        versions.keep(listed, _choose_model(listed, tag, _TARGET))
+        return replace(_in_listing(listed, tag, _TARGET, None), is_staged=True)
 
 
 def _fetch_if_missing(repository: str, snapshot: Path, name: str) -> None:
@@ -252,52 +297,75 @@ def is_cached(repository: str) -> bool:
 def find_cached(name: str) -> Path | None:
     """Return the cached GGUF or snapshot of ORG/NAME[:TAG] without a request. It may be incomplete or damaged."""
     repository, _, tag = name.partition(":")
-    return hub_cache.cached_gguf(repository, tag) or cached_snapshot(repository)
+    if tag:
+        return choices.guess_gguf(repository, tag)
+    return choices.find_gguf(repository, tag) or versions.find_checkpoint(repository)
 
 
 def _cached(repository: str, tag: str, role: _Role) -> Path | None:
-    folder = None if tag else cached_snapshot(repository)
-    # Weights are fetched last, so a download that was interrupted lacks some of them.
-    if folder is not None:
-        groups = (*role.needed, *((name,) for name in for_text(folder, listed_weights(folder))))
-        if all(any((folder / name).is_file() for name in group) for group in groups):
-            return folder
-    return hub_cache.cached_gguf(repository, tag) if tag or role is _TARGET else None
-
-
-def has_safetensors(listed: Listing) -> bool:
-    """Return whether a repository has a model in safetensors.
-
-    Repositories of GGUFs often keep the config.json and the index of the model that they were made from.
-    """
-    names = listed.files.keys()
-    return "config.json" in names and bool({SINGLE, INDEX} & names) and any(n.endswith(".safetensors") for n in names)
+    gguf = choices.find_gguf(repository, tag) if tag or role is _TARGET else None
+    if tag or gguf:
+        return gguf
+    folder = versions.find(repository, versions.CHECKPOINT)
+    if folder and all(any((folder / name).is_file() for name in group) for group in role.needed):
+        return folder
+    return None
 
 
 def _on_hub(repository: str, tag: str, role: _Role, check: Check | None) -> Located:
-    cached = hub_cache.any_cached_gguf(repository, tag) if role is _TARGET else None
+    name = f"{repository}:{tag}" if tag else repository
+    guess = choices.guess_gguf(repository, tag) if tag or role is _TARGET else None
     try:
-        listed = hub_api.listing(repository, patient=cached is None)
+        listed = _list_unless_silent(repository) if guess else hub_api.listing(repository)
     except Exception as error:  # as in `explained`
-        if cached is None:
+        if guess is None:
             raise
+        file = _model_at(repository, guess)
         reason = hub_api.diagnosis(error)
-        print(f"taking {cached.name} from the cache, since the hub fails ({reason})", file=sys.stderr, flush=True)
-        return Located(cached)
-    located = _in_listing(listed, tag, role, check)
-    main = cached_snapshot(repository)
-    name = located.weights[0]
-    if name.endswith(".gguf") and main and hub_cache.is_whole(main, name):  # it was fetched by another of its names
-        hub_cache.note_gguf(repository, tag, main / name)
-        return Located(main / name)
-    return located
+        say_once(f"taking {file} from the cache, since the hub cannot be asked which file {name} means ({reason})")
+        return Located(guess)
+    model = choices.find_outdated_choice(repository, tag, listed) or _choose_model(listed, tag, role)
+    if guess and (file := _model_at(repository, guess)) != model:
+        say_once(f"{name} does not stand for the cached {file}, which is {repository}:{gguf_names.file_tag(file)}")
+        with suppress(OSError):  # a cache may be read-only
+            choices.record_listing(listed)
+    if model != versions.CHECKPOINT and (snapshot := versions.find(repository, model)):
+        # It was fetched by another of its names, or by another program.
+        _pin_cached(repository, snapshot / model)
+        with suppress(OSError):  # a cache may be read-only
+            choices.record(listed, tag, model)
+        return Located(snapshot / model)
+    return _in_listing(listed, tag, role, check)
+
+
+def _list_unless_silent(repository: str) -> Listing:
+    """List a repository without retries, or raise the client's error.
+
+    A timeout is remembered for a day. Otherwise a firewall that drops packets would delay every start.
+    """
+    note = _refusal_note(f"the listing of {repository}")
+    with suppress(OSError):
+        if 0 <= time.time() - note.stat().st_mtime < REMEMBERED_S:
+            raise HubError("silence", "it has timed out within the last day; `dspark pull --update` asks again")
+    try:
+        return hub_api.listing(repository, patient=False)
+    except Exception as error:  # as in `explained`
+        if hub_api.diagnosis(error).cause == "silence":
+            with suppress(OSError):  # a cache may be read-only
+                shared_files.put_bytes(note, b"")
+        raise
+
+
+def _choose_model(listed: Listing, tag: str, role: _Role) -> str:
+    is_checkpoint = not tag and choices.has_safetensors(listed.files)
+    return versions.CHECKPOINT if is_checkpoint else _chosen_gguf(listed, tag, role)
 
 
 def _in_listing(listed: Listing, tag: str, role: _Role, check: Check | None) -> Located:
     """Choose the weight files of one commit, and download the files that describe them."""
-    if tag or not has_safetensors(listed):
-        name = _chosen_gguf(listed, tag, role)
-        return Located(listed.snapshot / name, listed, gguf_files(name), tag, role)
+    model = _choose_model(listed, tag, role)
+    if model != versions.CHECKPOINT:
+        return Located(listed.snapshot / model, listed, gguf_files(model), tag, role)
     redundant = "tekken.json" if "tokenizer.json" in listed.files else None
     folder = download.fetch(listed, [name for name in DESCRIPTIONS if name in listed.files and name != redundant])
     if check:
@@ -309,11 +377,14 @@ def _chosen_gguf(listed: Listing, tag: str, role: _Role) -> str:
     start = f"{role.option} {listed.repository}: the repository has"
     if not tag and role is not _TARGET:
         raise UnavailableError(f"{start} no config.json with safetensors weights")
-    if name := gguf_names.pick(list(listed.files), tag):
-        return name
+    try:
+        if name := gguf_names.pick(list(listed.files), tag):
+            return name
+    except ModelConfigError as error:
+        raise UnavailableError(f"{role.option} {listed.repository}: {error}") from None
     if usual := gguf_names.pick(list(listed.files), ""):
-        example = f"{listed.repository}:{gguf_names.short_name(usual)}"
-        offered = ", ".join(map(gguf_names.short_name, gguf_names.models(list(listed.files))))
+        example = f"{listed.repository}:{gguf_names.file_tag(usual)}"
+        offered = ", ".join(map(gguf_names.file_tag, gguf_names.models(list(listed.files))))
         raise UnavailableError(f"{start} no GGUF for :{tag}: name one as in {example}; it has {offered}")
     if ADAPTER_CONFIG in listed.files:
         raise UnavailableError(f"{start} {wrong_names.ONLY_AN_ADAPTER}")
@@ -347,10 +418,7 @@ def download_obstacle(repository: str, *, ask_again: bool) -> HubError | None:
 
     A refusal, and the silence of a firewall, are remembered for a day, or until the hub's address or the token changes.
     """
-    from huggingface_hub import constants, get_token
-
-    request_digest = hashlib.sha256(f"{constants.ENDPOINT} {get_token()} {repository}".encode()).hexdigest()[:16]
-    note = hub_api.assets_folder("refusals") / request_digest
+    note = _refusal_note(repository)
     with suppress(OSError, ValueError):
         age_s = time.time() - note.stat().st_mtime
         if not ask_again and 0 <= age_s < REMEMBERED_S:
@@ -370,6 +438,14 @@ def download_obstacle(repository: str, *, ask_again: bool) -> HubError | None:
     with suppress(OSError):
         note.unlink()
     return None
+
+
+def _refusal_note(request: str) -> Path:
+    """Return the path at which the failure of a request is remembered, for this hub and this token."""
+    from huggingface_hub import constants, get_token
+
+    digest = hashlib.sha256(f"{constants.ENDPOINT} {get_token()} {request}".encode()).hexdigest()[:16]
+    return hub_api.assets_folder("refusals") / digest
 
 
 @contextmanager

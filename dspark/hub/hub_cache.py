@@ -1,22 +1,20 @@
-"""What the hub's cache holds, by its documented layout. The client looks up only a file whose name is known.
-
-Any edit of a repository is a new commit with a snapshot of its own, and `refs/main` names only one. So a note keeps the
-commit and the file that each tag of a GGUF has stood for.
-"""
+"""What the hub's cache holds, by its documented layout. The client looks up only a file whose name is known."""
 
 from __future__ import annotations
 
 import os
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from dspark.hub import gguf_names
+from dspark import system
 from dspark.hub.hub_api import Listing, folder_of
 from dspark.models.files.weight_files import gguf_files, visible_files
 from dspark.process import shared_files
 
 _CACHE_TAG = b"Signature: 8a477f597d28d172789f06886806bc55\n"
 """The standard content of CACHEDIR.TAG, which makes backup programs skip a folder."""
+_MAX_DOWNLOAD_LOCKS = 256
 
 
 def list_repositories() -> dict[str, Path]:
@@ -46,6 +44,25 @@ def lock_blob(blob: Path, timeout_s: float | None) -> AbstractContextManager[obj
     locks = locks_folder(blob.parents[1])
     locks.mkdir(parents=True, exist_ok=True)
     return WeakFileLock(locks / f"{blob.name}.lock", timeout=timeout_s)
+
+
+@contextmanager
+def mark_downloading(repository: str) -> Iterator[None]:
+    """Hold a lock that makes `dspark rm` refuse the repository, also between two files and during an outage.
+
+    Each download takes the first lock file that is free, so none waits for another.
+    """
+    locks = locks_folder(folder_of(repository))
+    with ExitStack() as held:
+        for number in range(_MAX_DOWNLOAD_LOCKS):
+            # The file may be another user's, the cache read-only, or the file system without locks.
+            with suppress(OSError), ExitStack() as attempt:
+                locks.mkdir(parents=True, exist_ok=True)
+                file = attempt.enter_context((locks / f"dspark-{number}.lock").open("ab"))
+                if system.try_lock(file.fileno()):
+                    held.push(attempt.pop_all())
+                    break
+        yield
 
 
 def cached_snapshot(repository: str, revision: str | None = None) -> Path | None:
@@ -79,53 +96,20 @@ def absence(snapshot: Path, name: str) -> Path:
     return snapshot.parent.parent / ".no_exist" / snapshot.name / name
 
 
-def cached_gguf(repository: str, tag: str) -> Path | None:
-    """Return the cached GGUF for a tag, or None.
-
-    The file of `refs/main` comes first, so that `hf download` updates it. Without a tag or a note, the hub must decide.
-    """
-    main = cached_snapshot(repository)
-    commit, name = _noted(repository, tag)
-    if gguf_names.in_head_folder(name) and not gguf_names.pick([name], tag):  # an earlier release took it for the model
-        name = ""
-    if not name and tag and main:
-        name = gguf_names.pick(sorted(_whole_ggufs(main)), tag, is_whole_list=False) or ""
-    snapshots = filter(None, (main, cached_snapshot(repository, commit) if commit else None))
-    return next((snapshot / name for snapshot in snapshots if name and is_whole(snapshot, name)), None)
+def list_snapshots(repository: str) -> list[Path]:
+    return visible_files(folder_of(repository), "snapshots/*")
 
 
-def any_cached_gguf(repository: str, tag: str) -> Path | None:
-    """Return the best GGUF for a tag in any snapshot, whoever has fetched it. Of equal names, the newest wins."""
-    snapshots = (folder_of(repository) / "snapshots").glob("*")
-    found = [(name, snapshot / name) for snapshot in snapshots for name in _whole_ggufs(snapshot)]
-    files = dict(sorted(found, key=lambda one: one[1].lstat().st_mtime))
-    return files.get(gguf_names.pick(sorted(files), tag) or "")
+def list_files(snapshot: Path) -> list[str]:
+    """Return the names of a snapshot's files as the hub lists them, without those that macOS adds."""
+    files = (file for file in snapshot.rglob("*") if not file.name.startswith(("._", ".DS_Store")))
+    return sorted(file.relative_to(snapshot).as_posix() for file in files if os.path.isfile(file))
 
 
-def note_gguf(repository: str, tag: str, file: Path) -> None:
-    """Record that a tag stands for this file of the cache."""
-    snapshot = snapshot_of(repository, file)
-    choice = (snapshot.name, file.relative_to(snapshot).as_posix())
-    if _noted(repository, tag) != choice:
-        with suppress(OSError):  # a cache may be read-only
-            shared_files.put_bytes(_note(repository, tag), "/".join(choice).encode())
-
-
-def _note(repository: str, tag: str) -> Path:
-    return folder_of(repository) / "dspark-chosen" / f"tag-{tag.lower()}"
-
-
-def _noted(repository: str, tag: str) -> tuple[str, str]:
-    """Return the commit and the file's name that were recorded for a tag, or two empty strings."""
-    with suppress(OSError, ValueError):
-        commit, _, name = _note(repository, tag).read_text("utf-8").partition("/")
-        return commit, name
-    return "", ""
-
-
-def _whole_ggufs(snapshot: Path) -> list[str]:
-    names = (file.relative_to(snapshot).as_posix() for file in visible_files(snapshot, "**/*.gguf"))
-    return [name for name in names if is_whole(snapshot, name)]
+def list_ggufs(repository: str) -> list[str]:
+    """Return the GGUFs of all snapshots, with a split one represented by its first part."""
+    names = (name for snapshot in list_snapshots(repository) for name in list_files(snapshot))
+    return sorted({gguf_files(name)[0] for name in names if name.endswith(".gguf")})
 
 
 def is_whole(snapshot: Path, name: str) -> bool:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from dspark.hub import download, gguf_names, hub, hub_api, hub_cache, local_paths, partial_model
+from dspark.hub import choices, download, gguf_names, hub, hub_api, local_paths, partial_model, versions
 from dspark.hub.partial_model import PartialModel
 from dspark.models.config import ModelConfigError, read_json
 from dspark.models.files import safetensors_file
@@ -229,7 +229,7 @@ def _is_untagged(where: str) -> bool:
 def described(where: str, revision: str | None = None) -> dict[str, Any]:
     """The config.json of a directory or of ORG/NAME, without a request if the cache has it. Raises ModelConfigError."""
     folder = Path(where).expanduser()
-    cached = None if folder.exists() else hub_cache.cached_snapshot(where, revision)
+    cached = None if folder.exists() else versions.find_checkpoint(where, revision)
     if cached is not None and (cached / "config.json").is_file():
         folder = cached
     # `run/checkpoint` of a training that has not ended is no name on the hub.
@@ -242,30 +242,40 @@ def described(where: str, revision: str | None = None) -> dict[str, Any]:
 
 def _snapshot(repository: str, revision: str | None) -> Path | None:
     """The cached snapshot with all files but the weights, or None for a GGUF. No request is made if they are there."""
-    folder = hub_cache.cached_snapshot(repository, revision)
-    has_gguf = hub_cache.cached_gguf(repository, "") or partial_model.gguf_note(repository, "").is_file()
+    folder = versions.find_checkpoint(repository, revision)
+    gguf = choices.find_gguf(repository, "")
+    if gguf and not revision:
+        return None
+    has_gguf = gguf or partial_model.gguf_note(repository, "").is_file()
     if has_gguf and not (folder and _matching(folder, _WEIGHTS)):
         return None
     if folder and all(_matching(folder, kind) for kind in (CONFIGS, VOCABULARIES, (INDEX, *_WEIGHTS))):
         return folder
     if folder and partial_model.checkpoint_folder(repository, folder).is_dir():
         return folder
+    if folder and versions.is_whole(folder, versions.CHECKPOINT):
+        revision = folder.name  # a drafter has no vocabulary, and looking for one must not update it
+    return _fetch_descriptions(repository, revision, folder)
+
+
+def _fetch_descriptions(repository: str, revision: str | None, folder: Path | None) -> Path | None:
+    """Download all files but the weights, and return their snapshot, or None for a GGUF. `folder` is the cached one."""
     with hub.explained(repository):
         try:
             listed = hub_api.listing(repository, revision)
         except Exception:  # offline: what the cache has must do
-            if hub_cache.any_cached_gguf(repository, "") and not (folder and _matching(folder, _WEIGHTS)):
+            if choices.guess_gguf(repository, "") and not (folder and _matching(folder, _WEIGHTS)):
                 return None
             if folder and _matching(folder, CONFIGS):
                 return folder
             raise
         if gguf_names.models(list(listed.files)) and not (
-            hub.has_safetensors(listed) or _top_level_files(listed, _WEIGHTS)
+            choices.has_safetensors(listed.files) or _top_level_files(listed, _WEIGHTS)
         ):
             return None
         # With the chat template too: `hub.locate` takes a snapshot for complete once its weights are there.
         vocabulary: list[str] = next(filter(None, (_top_level_files(listed, [kind]) for kind in VOCABULARIES)), [])
         wanted = {*hub.DESCRIPTIONS, *_top_level_files(listed, CONFIGS), *vocabulary} & listed.files.keys()
         if download.fetch(listed, sorted(wanted)).is_dir():
-            hub_cache.refer_to(listed, revision)
+            versions.move_reference(listed, revision)
         return listed.snapshot

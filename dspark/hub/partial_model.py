@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from dspark.hub import gguf_names, hub, hub_api, hub_cache
+from dspark.hub import choices, gguf_names, hub, hub_api, hub_cache, versions
 from dspark.hub.hollow_model import hollow_model
 from dspark.hub.hub_api import Listing
 from dspark.models.files import safetensors_file
@@ -63,7 +63,7 @@ def of_checkpoint(
     """
     model = PartialModel(repository, checkpoint_folder(repository, snapshot))
     with suppress(Exception):  # whole files are tried then, and say what is wrong
-        if hub.is_cached(repository) and hub_cache.cached_snapshot(repository) == snapshot:
+        if hub.is_cached(repository) and versions.find_checkpoint(repository) == snapshot:
             return None
         names = [] if model.folder.is_dir() else weights()
         if all(name.endswith(".safetensors") for name in names) and not all((snapshot / n).is_file() for n in names):
@@ -73,7 +73,7 @@ def of_checkpoint(
 
 def gguf_note(repository: str, tag: str) -> Path:
     """Return the path of the note that records the commit and the file that a tag stands for."""
-    return _folder(repository, "", f"tag-{tag.lower()}").with_name("chosen")
+    return _folder(repository, "", f"tag-{tag.lower().replace('/', '+')}").with_name("chosen")
 
 
 def of_gguf(where: str) -> tuple[PartialModel, Path] | None:
@@ -82,7 +82,9 @@ def of_gguf(where: str) -> tuple[PartialModel, Path] | None:
     Return None if the cache has the whole GGUF, or the hub serves no byte ranges.
     """
     repository, _, tag = where.partition(":")
-    if hub.on_disk(where) or not hub.NAME.fullmatch(where) or hub_cache.cached_gguf(repository, tag):
+    if hub.on_disk(where) or not hub.NAME.fullmatch(where):
+        return None
+    if choices.find_gguf(repository, tag) or (tag and choices.guess_gguf(repository, tag)):
         return None
     note = gguf_note(repository, tag)
     part = note.parent.name
@@ -91,8 +93,7 @@ def of_gguf(where: str) -> tuple[PartialModel, Path] | None:
             listed = hub_api.listing(repository, patient=False)
             if (name := gguf_names.pick(list(listed.files), tag)) is None:
                 return None
-            snapshots = filter(None, (listed.snapshot, hub_cache.cached_snapshot(repository)))
-            if any(hub_cache.is_whole(snapshot, name) for snapshot in snapshots):
+            if versions.find(repository, name) or hub_cache.is_whole(listed.snapshot, name):
                 return None
             if not _make(_folder(repository, listed.commit, part), listed, gguf_files(name)):
                 return None

@@ -2,20 +2,23 @@
 
 import os
 import shutil
+from unittest.mock import Mock
 
 import huggingface_hub
 import pytest
 
 from dspark.app.doctor import model_doctor
 from dspark.drafters import draft_model
+from dspark.drafters.mtp import companion
 from dspark.drafters.register import kind_of
-from dspark.hub import hub_cache
+from dspark.hub import hub_api
 from dspark.hub.gguf_names import pick
 from dspark.hub.hub import locate, locate_drafter
 from dspark.models.config import ModelConfigError
 from dspark.models.files.weight_files import INDEX, SINGLE
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
+from tests.hub.other_programs import put
 from tests.models.gguf_files import write_gguf
 
 BESIDE = ["dflash-m-Q8_0.gguf", "dspark-m-Q8_0.gguf", "eagle3-m-Q8_0.gguf", "mmproj-Q8_0.gguf", "mtp-m-Q8_0.gguf"]
@@ -44,15 +47,80 @@ PARTS = ["Q8_0/m-Q8_0-00001-of-00002.gguf", "Q8_0/m-Q8_0-00002-of-00002.gguf"]
         (["MTP/m-Q8_0-MTP.gguf", "m-Q8_0.gguf"], "Q8_0", "m-Q8_0.gguf"),
         (["MTP/m-Q8_0-MTP.gguf", "m-MTP-Q6_K.gguf"], "", "m-MTP-Q6_K.gguf"),
         (["MTP/m-Q8_0-MTP.gguf"], "Q8_0", None),
+        (["base/m-tuned-Q8_0.gguf", "tuned/m-F16.gguf", "tuned/m-Q8_0.gguf"], "tuned", "tuned/m-Q8_0.gguf"),
+        (["base/m-F16.gguf", "tuned/m-F16.gguf", "tuned/m-Q8_0.gguf"], "tuned/f16", "tuned/m-F16.gguf"),
+        (["base/m-F16.gguf"], "tuned/m-F16", None),
+        (["m-DFlash2-Q8_0.gguf", "m-PQ2_0-mtp.gguf", "m-PTQ1_0.gguf", "m-Q2_0.gguf"], "", "m-Q2_0.gguf"),
+        (["m-DFlash2-Q8_0.gguf", "m-Q8_0.gguf"], "Q8_0", "m-Q8_0.gguf"),
+        (["m-DFlash2-Q8_0.gguf", "m-Q2_0.gguf"], "Q8_0", "m-DFlash2-Q8_0.gguf"),
     ],
 )
 def test_the_file_is_the_one_that_llama_cpp_picks(names, tag, picked):
     assert pick(names, tag) == picked
 
 
+def choose_as_earlier_release(hub, tag, name):
+    huggingface_hub.hf_hub_download("org/Tiny", name, revision=hub.commit)
+    put(hub_api.folder_of("org/Tiny") / "dspark-chosen" / f"tag-{tag.lower()}", f"{hub.commit}/{name}")
+
+
+def publish(hub, *names):
+    """Publish files that hold their own names."""
+    hub.files = {name: name.encode() for name in names}
+
+
+@pytest.mark.parametrize("path", ["m-f16.gguf", "base/m-f16.gguf", "tuned/m-f16.gguf", "tuned/F16/m-f16.gguf"])
+def test_an_address_fetches_its_file_although_namesakes_are_cached(hub, path):
+    publish(hub, "base/m-f16.gguf", "m-f16.gguf", "tuned/F16/m-f16.gguf", "tuned/m-f16.gguf")
+    huggingface_hub.hf_hub_download("org/Tiny", "base/m-f16.gguf")
+    assert locate(f"{hub.endpoint}/org/Tiny/blob/main/{path}").download().read_text() == path
+
+
+def test_a_name_that_several_files_have_is_refused(hub):
+    publish(hub, "base/m-f16.gguf", "tuned/m-f16.gguf")
+    choose_as_earlier_release(hub, "m-f16", "base/m-f16.gguf")
+    with pytest.raises(ModelConfigError, match=r"give the tag base/m-f16\.gguf or tuned/m-f16\.gguf"):
+        locate("org/Tiny:m-f16")
+
+
+@pytest.mark.parametrize("cached", ["m-UD-Q4_K_M.gguf", "tuned-Q4_K_M.gguf"])
+def test_a_wrong_choice_of_an_earlier_release_is_corrected(hub, cached):
+    publish(hub, "m-Q4_K_M.gguf", cached)
+    choose_as_earlier_release(hub, "Q4_K_M", cached)
+    assert locate("org/Tiny:Q4_K_M").download().name == "m-Q4_K_M.gguf"
+
+
+@pytest.mark.parametrize("newest_name", ["m-Q8_0.gguf", "renamed-Q8_0.gguf"])
+def test_a_right_choice_of_an_earlier_release_keeps_its_version_after_one_request(hub, newest_name):
+    hub.files = {"m-Q8_0.gguf": b"old"}
+    choose_as_earlier_release(hub, "Q8_0", "m-Q8_0.gguf")
+    hub.commit = "d" * 40
+    hub.files = {newest_name: b"new"}
+    hub.asked.clear()
+    assert [locate("org/Tiny:Q8_0").download().read_bytes() for _ in range(2)] == [b"old", b"old"]
+    assert len(hub.asked) == 1
+
+
+def test_a_silent_hub_delays_only_one_start_of_a_cached_model(hub, monkeypatch):
+    publish(hub, "m-Q8_0.gguf")
+    choose_as_earlier_release(hub, "Q8_0", "m-Q8_0.gguf")
+    monkeypatch.setattr(hub_api, "listing", Mock(side_effect=TimeoutError))
+    assert all(locate("org/Tiny:Q8_0").is_whole for _ in range(2))
+    assert hub_api.listing.call_count == 1
+
+
+@pytest.mark.parametrize("name", ["org/Tiny:Q4_K_M", "org/Tiny"])
+def test_without_the_hub_a_similar_file_is_not_taken_for_one_that_is_known_to_exist(hub, name):
+    publish(hub, "m-Q4_K_M.gguf", "m-UD-Q4_K_M.gguf")
+    locate("org/Tiny:UD-Q4_K_M").download()
+    hub.status = (403, "")
+    with pytest.raises(ModelConfigError, match="the download failed"):
+        locate(name)
+
+
 def test_a_head_that_an_earlier_release_took_for_the_model_is_forgotten(hub):
     hub.files = dict.fromkeys(["MTP/m-Q8_0-MTP.gguf", "m-Q8_0.gguf"], b"GGUF")
-    hub_cache.note_gguf("org/Tiny", "Q8_0", locate("org/Tiny:m-Q8_0-MTP").download())
+    choose_as_earlier_release(hub, "Q8_0", "MTP/m-Q8_0-MTP.gguf")
     assert locate("org/Tiny:Q8_0").path.name == "m-Q8_0.gguf"
 
 
@@ -137,3 +205,8 @@ def test_another_name_of_a_cached_file_does_not_fetch_its_new_upload(hub):
     path = locate("org/Tiny:Q4_K_M").download()
     hub.commit, hub.files["m-Q4_K_M.gguf"] = "d" * 40, b"new"
     assert [locate("org/Tiny").download(), locate("org/Tiny").download()] == [path, path]
+
+
+def test_a_model_gets_the_head_that_is_named_after_it():
+    heads = ["mtp-base-Q8_0.gguf", "mtp-tuned-F16.gguf"]
+    assert companion.ranked(heads, "tuned-Q8_0.gguf")[0] == "mtp-tuned-F16.gguf"

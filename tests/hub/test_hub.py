@@ -168,6 +168,7 @@ def test_an_empty_reference_names_no_snapshot(hub):
 def test_a_rank_that_has_opened_the_reference_reads_it_whole(hub):
     reference = open_target("org/Tiny").path.parents[1] / "refs" / "main"
     reference.write_text("an older commit")
+    (reference.parents[1] / "snapshots" / COMMIT / SINGLE).unlink()
     with reference.open() as opened:
         open_target("org/Tiny")
         assert opened.read() == "an older commit"

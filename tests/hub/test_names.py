@@ -30,6 +30,8 @@ pytestmark = pytest.mark.usefixtures("home")
         (f"{HOME}org/Tiny/resolve/main/Q8_0/t-Q8_0-00002-of-00003.gguf?download=true", "org/Tiny:t-Q8_0"),
         (f"{HOME}org/Tiny?show_file_info=t.Q4_0.gguf", "org/Tiny:t.Q4_0"),
         ("hf.co/org/Tiny:Q8_0", "org/Tiny:Q8_0"),
+        (f"{HOME}org/Tiny/tree/main/tuned/Q8_0", "org/Tiny:tuned/Q8_0"),
+        (f"{HOME}org/Tiny/blob/main/Q8_0/model.gguf", "org/Tiny:Q8_0/model"),
         ("hf.co/org/Tiny:latest", "org/Tiny"),
         ("hf://org/Tiny/t-Q8_0.gguf", "org/Tiny:t-Q8_0"),
         ("https://example.invalid/org/Tiny", None),
@@ -63,6 +65,7 @@ WRONG_NAMES = {
     "https://example.invalid/a/b": "not the address of a model",
     f"{HOME}datasets/org/Tiny": "not a model's page",
     f"{HOME}org/Tiny/tree/v2": "--revision v2",
+    f"{HOME}org/Tiny/blob/main/step-500/model.safetensors": "give DIR/step-500",
 }
 
 

@@ -34,7 +34,7 @@ def examine(model: str, device: str = "cpu", engine: str = AUTO) -> Report:
     model = hub.canonical_name(model)
     path = embedded_gguf() if model == EMBEDDED else hub.on_disk(model) or Path(model).expanduser()
     is_cached = not path.exists()
-    if is_cached and not (hub.NAME.fullmatch(model) and (path := _in_cache(model) or path)):
+    if is_cached and not (hub.NAME.fullmatch(model) and (path := hub.find_cached(model) or path)):
         raise UserError(f"{model}: {wrong_names.explain(model)}")
     if not path.exists():
         raise UserError(f"{model}: it is neither on this disk nor in the hub's cache: `dspark pull {model}` fetches it")
@@ -62,11 +62,6 @@ def _remedy(model: str, file: Path) -> str:
     name = file.relative_to(snapshot).as_posix()
     command = f"dspark hf download {repository} {name} --revision {snapshot.name} --force-download"
     return f"unless you have edited it, run `{command}`"
-
-
-def _in_cache(model: str) -> Path | None:
-    repository, _, tag = model.partition(":")
-    return hub_cache.cached_gguf(repository, tag) or hub_cache.cached_snapshot(repository)
 
 
 def _ask_engines(report: Report, path: Path, options: Options) -> None:

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from dspark.app.options import llama_options
 from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import process_setup
+from dspark.app.storage import updating
 from dspark.errors import UserError
-from dspark.hub import hub
+from dspark.hub import hub, hub_cache
 from dspark.images import mmproj
 from dspark.models.config import ModelConfigError
 from dspark.startup import steps
@@ -25,22 +28,43 @@ def pull(name: str, *, updates: bool, checks: bool, with_drafter: bool, with_mmp
 
     With `checks`, a model that could not be served here is refused by its headers. Only then is a drafter chosen.
     """
-    is_on_hub = bool(hub.NAME.fullmatch(name)) and not hub.on_disk(name)
-    if is_on_hub and updates and hub.locate(name).is_whole:
-        hub.update(name)
-    if is_on_hub and not checks:
-        located = hub.locate(name)
+    if not hub.NAME.fullmatch(name) or hub.on_disk(name):
+        return _download(_describe(source.locate(name)), with_drafter)
+    with hub_cache.mark_downloading(name.partition(":")[0]):
+        if updates and hub.locate(name).is_whole:
+            check = partial(_check_update, name) if checks else None
+            updating.update(name, check, with_drafter=with_drafter, with_mmproj=with_mmproj)
+        if not checks:
+            located = hub.locate(name)
+            if with_mmproj:
+                _pull_mmproj(located)
+            return located.download()
+        with _add_remedy(f"`dspark pull --no-check {name}` downloads it anyway"):
+            target = _describe(source.locate(name))
         if with_mmproj:
-            _pull_mmproj(located)
-        return located.download()
+            _pull_mmproj(target.located.files)
+        return _download(target, with_drafter)
+
+
+def _check_update(name: str, newest: hub.Located) -> None:
+    """Raise UserError if this machine could not serve the newest version of a model."""
+    with _add_remedy(f"The cached version stays in use; `dspark pull --update --no-check {name}` replaces it anyway"):
+        target = _describe(source.LocatedTarget(name, newest, digest_whole_files=False))
+        target.outline.tokenizer()  # from a mirror without byte ranges, it has not been read yet
+
+
+@contextmanager
+def _add_remedy(remedy: str) -> Iterator[None]:
+    """Add a remedy to the refusal of a model. A failed download has its own."""
     try:
-        target = _describe(name)
+        yield
+    except hub.UnavailableError:
+        raise
     except ModelConfigError as error:
-        if not is_on_hub or isinstance(error, hub.UnavailableError):
-            raise
-        raise UserError(f"{error}. `dspark pull --no-check {name}` downloads it anyway") from None
-    if is_on_hub and with_mmproj:
-        _pull_mmproj(target.located.files)
+        raise UserError(f"{error}. {remedy}") from None
+
+
+def _download(target: DescribedTarget, with_drafter: bool) -> Path:
     if with_drafter:
         steps.download(steps.choose(target, SpeculativeConfig(), _say, local_workers=1), _say)
     return target.located.download().path
@@ -58,9 +82,9 @@ def _pull_mmproj(model: hub.Located) -> None:
         file.download()
 
 
-def _describe(name: str) -> DescribedTarget:
-    options = llama_options.apply_defaults(ModelOptions(name), device_is_given=False)
-    target = steps.describe(source.locate(name), replace(process_setup.engine_options(options), role="verifier"))
+def _describe(located: source.LocatedTarget) -> DescribedTarget:
+    options = llama_options.apply_defaults(ModelOptions(located.name), device_is_given=False)
+    target = steps.describe(located, replace(process_setup.engine_options(options), role="verifier"))
     steps.admit(target)
     return target
 

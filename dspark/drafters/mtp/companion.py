@@ -66,7 +66,7 @@ def ranked(names: Iterable[str], model: str, method: str = _MTP) -> list[str]:
     """Return the names that could be the model's companion, best first.
 
     A candidate lies in the model's folder or above it, or in an `MTP/` there. The nearest comes first, and ties go to
-    the quantisation that is most like the model's.
+    a file that is named after the model, and then to the quantisation that is most like the model's.
     """
     folders: list[PurePosixPath | None] = list(PurePosixPath(model).parents)
     tag, bits = _quantization_of(model)
@@ -79,9 +79,11 @@ def ranked(names: Iterable[str], model: str, method: str = _MTP) -> list[str]:
             return path.parent.parent
         return path.parent if f"{method}-" in path.name else None
 
-    def rank(name: str) -> tuple[int, bool, int, str]:
+    def rank(name: str) -> tuple[int, bool, bool, int, str]:
         candidate_tag, candidate_bits = _quantization_of(name)
-        return folders.index(folder_of(name)), candidate_tag != tag, abs(candidate_bits - bits), name
+        is_named_otherwise = stem(PurePosixPath(name).name) != f"{method}-{stem(PurePosixPath(model).name)}"
+        distance = folders.index(folder_of(name))
+        return distance, is_named_otherwise, candidate_tag != tag, abs(candidate_bits - bits), name
 
     first_parts = (name for name in names if name.endswith(".gguf") and gguf_files(name)[0] == name != model)
     return sorted((name for name in first_parts if folder_of(name) in folders), key=rank)

@@ -1,0 +1,95 @@
+"""Records which of a repository's models each tag stands for. The name without a tag has the empty one.
+
+Invariant: a choice is recorded only if it was made among all of the repository's files. A choice among the cached ones
+would depend on earlier downloads: `:Q4_K_M` also matches `m-UD-Q4_K_M.gguf`. Releases up to 0.6.0 recorded such choices
+too, so theirs count as guesses until the hub has confirmed them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from pathlib import Path
+
+from dspark.hub import gguf_names, hub_cache, notes, versions
+from dspark.hub.hub_api import Listing
+from dspark.models.files.weight_files import INDEX, SINGLE
+
+
+def has_safetensors(names: Collection[str]) -> bool:
+    """Return whether a repository with these files has a model in safetensors.
+
+    Repositories of GGUFs often keep the config.json and the index of the model that they were made from.
+    """
+    has_weights = any(name.endswith(".safetensors") for name in names)
+    return "config.json" in names and (SINGLE in names or INDEX in names) and has_weights
+
+
+def record(listed: Listing, tag: str, model: str) -> None:
+    """Record the model that was chosen from a listing, and the files among which it was chosen. Raises OSError."""
+    record_listing(listed)
+    notes.write(listed.repository, "choice", _key(tag), [model])
+
+
+def record_listing(listed: Listing) -> None:
+    """Record the names of a commit's files, so that later choices need no network. Raises OSError."""
+    notes.write(listed.repository, "listing", listed.commit, list(listed.files))
+
+
+def list_known_files(repository: str, commit: str = "") -> list[str]:
+    """Return the names of a commit's files if they are recorded, and otherwise all that were seen in the repository."""
+    if names := notes.read(repository, "listing", commit):
+        return names
+    return sorted({*notes.read_all(repository, "listing"), *hub_cache.list_ggufs(repository)})
+
+
+def find_gguf(repository: str, tag: str) -> Path | None:
+    """Return the cached GGUF that a tag is known to stand for, or None."""
+    name = _read_choice(repository, tag)
+    if tag and not name:
+        named = gguf_names.find_by_name(list_known_files(repository), tag)
+        # Without a listing, another folder may have a file of the same name.
+        if len(named) == 1 and (notes.read_all(repository, "listing") or gguf_names.file_tag(named[0]) == tag):
+            name = named[0]
+    snapshot = versions.find(repository, name) if name.endswith(".gguf") else None
+    return snapshot / name if snapshot else None
+
+
+def guess_gguf(repository: str, tag: str) -> Path | None:
+    """Return the cached GGUF that a tag most probably stands for, whichever program has fetched it, or None."""
+    if found := find_gguf(repository, tag):
+        return found
+    known = list_known_files(repository)
+    if not tag and (has_safetensors(known) or versions.find(repository, versions.CHECKPOINT)):
+        return None
+    if len(gguf_names.find_by_name(known, tag)) > 1:
+        return None
+    name = _read_choice(repository, tag) or find_outdated_choice(repository, tag) or gguf_names.pick(known, tag)
+    if not name or not name.endswith(".gguf"):
+        return None
+    if snapshot := versions.find(repository, name):
+        return snapshot / name
+    files = [snapshot / name for snapshot in hub_cache.list_snapshots(repository) if hub_cache.is_whole(snapshot, name)]
+    return max(files, key=lambda file: file.lstat().st_mtime, default=None)
+
+
+def find_outdated_choice(repository: str, tag: str, listed: Listing | None = None) -> str | None:
+    """Return a cached GGUF that an earlier release chose, if the publisher has since renamed or deleted it."""
+    name = notes.read_earlier_choice(repository, tag)
+    published = listed.files if listed else notes.read_all(repository, "listing")
+    if not published or name in published or _read_choice(repository, tag) or not gguf_names.pick([name], tag):
+        return None
+    return name if versions.find(repository, name) else None
+
+
+def _read_choice(repository: str, tag: str) -> str:
+    if recorded := notes.read(repository, "choice", _key(tag)):
+        return recorded[0]
+    if tag or versions.find(repository, versions.CHECKPOINT):
+        return ""
+    # Without a tag, earlier releases always asked the hub. But they could take a drafter for the model.
+    name = notes.read_earlier_choice(repository, tag)
+    return "" if gguf_names.in_head_folder(name) or gguf_names.is_last_resort(name) else name
+
+
+def _key(tag: str) -> str:
+    return tag if tag.endswith(".gguf") else tag.lower()  # two files' names may differ only in case

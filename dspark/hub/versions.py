@@ -1,0 +1,143 @@
+"""Records which cached version of each model is in use.
+
+A repository can hold many models: a checkpoint in safetensors, and any number of GGUFs. Here a model is identified by
+`CHECKPOINT`, or by the path of its GGUF's first part. Each commit has a snapshot of its own, and `refs/main` names only
+one of them for the whole repository. So dspark pins each model to a snapshot.
+
+Invariants:
+
+- A model changes only when it is pinned again, or when another program downloads a newer version of that very model.
+- A pin is one file that is replaced atomically, after the download. So an update takes effect whole or not at all.
+- When dspark moves `refs/main`, no model changes, and the hub's client still finds every file that has not changed.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from dspark.hub import cache_digests, hub_cache, notes
+from dspark.hub.hub_api import Listing
+from dspark.models.config import ModelConfigError
+from dspark.models.files.weight_files import for_text, listed_weights
+
+CHECKPOINT = "config.json"
+
+
+def is_whole(snapshot: Path, model: str) -> bool:
+    """Return whether a snapshot has all of a model's weights, which are the last files of its download."""
+    if model != CHECKPOINT:
+        return hub_cache.is_whole(snapshot, model)
+    with suppress(ModelConfigError, OSError):  # the index is damaged
+        names = [CHECKPOINT, *for_text(snapshot, listed_weights(snapshot))]
+        return all((snapshot / name).is_file() for name in names)
+    return False
+
+
+def find(repository: str, model: str) -> Path | None:
+    """Return the snapshot with the version in use, or None if the model is not whole in the cache."""
+    main = hub_cache.cached_snapshot(repository)
+    pinned_commits = notes.read(repository, "pin", model)
+    if not pinned_commits:
+        candidates = ["main", *notes.list_earlier_commits(repository, model)]
+    elif main and main.name in pinned_commits:
+        candidates = [pinned_commits[0], "main"]
+    else:  # if `main` has the model, another program has downloaded it since
+        candidates = ["main", pinned_commits[0]]
+    snapshots = (hub_cache.cached_snapshot(repository, revision) for revision in candidates)
+    return next((snapshot for snapshot in snapshots if snapshot and is_whole(snapshot, model)), None)
+
+
+def find_checkpoint(repository: str, revision: str | None = None) -> Path | None:
+    """Return the snapshot of the repository's checkpoint, which may still lack its weights."""
+    whole = None if revision else find(repository, CHECKPOINT)
+    return whole or hub_cache.cached_snapshot(repository, revision)
+
+
+def pin(repository: str, model: str, snapshot: Path, *, ignoring: Iterable[str] = ()) -> None:
+    """Make this snapshot's version of a model the one in use. Raises OSError.
+
+    The pin lists its commit first. After it come the commits that must not count as another program's update when
+    `refs/main` names them: those that already have the model, and `ignoring`.
+    """
+    ignored = {other.name for other in hub_cache.list_snapshots(repository) if is_whole(other, model)}
+    ignored.update(ignoring, notes.read(repository, "pin", model))
+    notes.write(repository, "pin", model, [snapshot.name, *sorted(ignored - {snapshot.name})])
+
+
+def adopt(repository: str, model: str, snapshot: Path) -> None:
+    """Pin a version that `find` has returned, unless a pin knows it already. Raises OSError.
+
+    So a server that starts cannot undo an update that ends at the same time.
+    """
+    if snapshot.name not in notes.read(repository, "pin", model):
+        pin(repository, model, snapshot)
+
+
+def keep(listed: Listing, model: str) -> None:
+    """Keep a model at its version while the listing's snapshot gets new files. Raises OSError."""
+    if snapshot := find(listed.repository, model):
+        pin(listed.repository, model, snapshot, ignoring=[listed.commit])
+
+
+def move_reference(listed: Listing, revision: str | None) -> None:
+    """Let a revision stand for the commit from which a checkpoint's files have been fetched. Raises OSError."""
+    if revision in (None, "main"):
+        move_main(listed, may_hide_files=True)
+    else:
+        hub_cache.refer_to(listed, revision)
+
+
+def move_main(listed: Listing, *, may_hide_files: bool) -> None:
+    """Point `refs/main`, by which other programs find files offline, at the listing's commit. Raises OSError.
+
+    That hides the cached files which this commit has changed. If there are any, it takes `may_hide_files`.
+    """
+    repository = listed.repository
+    main = hub_cache.cached_snapshot(repository)
+    if main == listed.snapshot:
+        return
+    if main is not None:
+        missing = [name for name in hub_cache.list_files(main) if not (listed.snapshot / name).is_file()]
+        unchanged = [name for name in missing if is_unchanged(main, listed, name)]
+        if unchanged != missing and not may_hide_files:
+            return
+        for model in (CHECKPOINT, *hub_cache.list_ggufs(repository)):
+            if model in unchanged or (listed.snapshot / model).is_file():
+                keep(listed, model)
+            elif snapshot := find(repository, model):
+                pin(repository, model, snapshot)
+        is_all_linked = link_files(main, listed.snapshot, unchanged)
+        if not is_all_linked and not may_hide_files:
+            return
+    hub_cache.refer_to(listed)
+
+
+def is_unchanged(snapshot: Path, listed: Listing, name: str) -> bool:
+    """Return whether a snapshot has a file with the same content as the listing's."""
+    file = snapshot / name
+    if name not in listed.files or not file.is_file():
+        return False
+    _, size_bytes, digest = listed.files[name]
+    if not digest or size_bytes != file.stat().st_size:
+        return False
+    return cache_digests.recorded_digest(file) == digest or cache_digests.matches(file, digest)
+
+
+def link_files(source: Path, destination: Path, names: Iterable[str]) -> bool:
+    """Add files of one snapshot to another without copying them. Return False if the file system refuses that."""
+    for name in names:
+        file = source / name
+        link = destination / name
+        try:
+            link.parent.mkdir(parents=True, exist_ok=True)
+            if file.is_symlink():
+                link.symlink_to(file.readlink())
+            else:
+                os.link(file, link)
+        except OSError:
+            if not link.is_file():
+                return False
+    return True
