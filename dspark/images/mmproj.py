@@ -1,18 +1,19 @@
 """Finds the mmproj file, which holds the image encoder of a GGUF, on disk or in the model's hub repository.
 
 An encoder of another model with the same width would load and give nonsense. So in a folder with several models, a file
-must show by its name or its metadata that it belongs to the target.
+must show by its name or its metadata that it belongs to the target. One that is named after another of those models is
+never taken.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
-from dspark.hub import gguf_names, hub, hub_api, hub_cache, ollama
+from dspark.hub import choices, gguf_names, hub, hub_api, hub_cache, ollama
 from dspark.hub.hub_api import Listing
 from dspark.models.config import ModelConfigError
 from dspark.models.files.gguf_container import GgufContainer
@@ -22,6 +23,9 @@ from dspark.targets.source import GgufSource, LocatedTarget
 _WORD = "mmproj"
 _PREFERRED_TYPES = ("q8_0", "f16", "bf16", "f32")
 """The number formats of an mmproj, from the smallest that loses little to the largest."""
+_ANONYMOUS = ("", "model")
+_VARIANT = re.compile(r"(?i)(^|[-._])((UD|i1|imat|imatrix|MTP)[-._])*([IT]?Q\d|B?FP?(16|32)|[A-Z]{2}FP4).*")
+"""The end of a file's name, from its quantisation on, by which the files of one model differ."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,8 +71,12 @@ def find_in_repository(model: hub.Located) -> Mmproj | None:
     snapshot = find_snapshot(model.path)
     if snapshot is None:
         return None
-    cached = (file.relative_to(snapshot).as_posix() for file in visible_files(snapshot, "**/*.gguf"))
-    names = _rank_in_repository(cached, model.path.relative_to(snapshot).as_posix())
+    repository = hub_cache.repository_of(snapshot)
+    assert repository is not None
+    # The cached files alone may lack this model's encoder, and the model that theirs belongs to.
+    published = model.listed.files if model.listed else choices.list_known_files(repository, snapshot.name)
+    known = sorted({*published, *hub_cache.list_files(snapshot)})
+    names = _rank_in_repository(known, model.path.relative_to(snapshot).as_posix())
     found = _first_usable(snapshot / name for name in names)
     return _find_in_listing(model.listed, model.path) if found is None and model.listed else found
 
@@ -79,7 +87,7 @@ def _first_usable(files: Iterable[Path]) -> Mmproj | None:
 
 def _find_in_listing(listed: Listing, model: Path) -> Mmproj | None:
     """Return the mmproj that a repository has for its GGUF `model`, which is a path in the listing's snapshot."""
-    names = _rank_in_repository(listed.files, model.relative_to(listed.snapshot).as_posix())
+    names = _rank_in_repository(list(listed.files), model.relative_to(listed.snapshot).as_posix())
     return Mmproj(listed.snapshot / names[0], listed.files[names[0]].size, listed) if names else None
 
 
@@ -99,16 +107,42 @@ def find_snapshot(file: Path) -> Path | None:
     return next((folder for folder in snapshots if hub_cache.repository_of(folder)), None)
 
 
-def _rank_in_repository(names: Iterable[str], model: str) -> list[str]:
-    """Return the mmproj files in the model's folder or above it, the best first."""
-    folders = list(PurePosixPath(model).parents)
-    encoders = (name for name in names if _is_mmproj_name(name) and PurePosixPath(name).parent in folders)
+def _rank_in_repository(names: Sequence[str], model: str) -> list[str]:
+    """Return the model's mmproj files in the nearest folder that has any, the best first."""
+    other_models = _list_other_models(names, model)
+    encoders = _rank_encoders(names, model, other_models)
+    for folder in PurePosixPath(model).parents:
+        if nearest := [name for name in encoders if PurePosixPath(name).parent == folder]:
+            named_after_model = [name for name in nearest if _is_named_after(name, model)]
+            return named_after_model if other_models and named_after_model else nearest
+    return []
 
-    def rank(name: str) -> tuple[int, bool, int, str]:
-        is_named_otherwise = _base_name(name) != _base_name(model)
-        return folders.index(PurePosixPath(name).parent), is_named_otherwise, _rank_type(name), name
 
+def _rank_encoders(names: Iterable[str], model: str, other_models: Sequence[str]) -> list[str]:
+    """Return the mmproj files that are not named after another model, the best first."""
+
+    def belongs_to_other(name: str) -> bool:
+        return _base_name(name) not in _ANONYMOUS and any(_is_named_after(name, other) for other in other_models)
+
+    def rank(name: str) -> tuple[bool, bool, int, str]:
+        return _base_name(name) != _base_name(model), not _is_named_after(name, model), _rank_type(name), name
+
+    encoders = (name for name in names if _is_mmproj_name(name) and not belongs_to_other(name))
     return sorted(encoders, key=rank)
+
+
+def _list_other_models(names: Sequence[str], model: str) -> list[str]:
+    """Return the models that differ from this one by more than their quantisation."""
+    return [name for name in gguf_names.models(names) if _model_name(name) != _model_name(model)]
+
+
+def _is_named_after(encoder: str, model: str) -> bool:
+    return _base_name(encoder) in (_base_name(model), _model_name(model))
+
+
+def _model_name(name: str) -> str:
+    """Return the letters and digits that all quantisations of a model have in their names."""
+    return re.sub(r"[\W_]", "", _VARIANT.sub("", gguf_names.short_name(name))).lower()
 
 
 def _list_beside(model: Path, header: GgufContainer) -> Iterator[Path]:
@@ -116,19 +150,20 @@ def _list_beside(model: Path, header: GgufContainer) -> Iterator[Path]:
     folders = [model.parent]
     if not _base_name(f"{model.parent.name}.gguf"):  # a split GGUF often has a folder named after its quantisation
         folders.append(model.parent.parent)
-    base_name = _base_name(model.name)
     title = header.optional("general.name", "")
     hidden_size = header.optional(f"{header.optional('general.architecture', '')}.embedding_length", 0)
     for folder in folders:
         names = [file.name for file in visible_files(folder, "*.gguf")]
-        is_only_model = all(_base_name(name) == base_name for name in gguf_names.models(names))
-        for name in sorted(filter(_is_mmproj_name, names), key=lambda name: (_rank_type(name), name)):
+        nested = visible_files(folder, "*/*.gguf")
+        names += [file.name for file in nested if gguf_names.is_quantisation(file.parent.name)]
+        other_models = _list_other_models(names, model.name)
+        for name in _rank_encoders(names, model.name, other_models):
             facts = _read_facts(folder / name)
             if facts is None or facts.width not in (None, hidden_size):
                 continue
             has_same_title = bool(title) and facts.title == title
-            is_anonymous = _base_name(name) in ("", "model")
-            if _base_name(name) == base_name or has_same_title or (is_anonymous and is_only_model):
+            is_anonymous = _base_name(name) in _ANONYMOUS
+            if _is_named_after(name, model.name) or has_same_title or (is_anonymous and not other_models):
                 yield folder / name
 
 

@@ -76,6 +76,36 @@ def test_metadata_decides_where_names_do_not(tmp_path):
     assert find(model) == "mmproj-F32.gguf"
 
 
+def test_an_encoder_that_is_named_after_another_model_is_not_taken_for_its_title(tmp_path):
+    (tmp_path / "base-Q8_0.gguf").touch()
+    tuned = write_model(tmp_path / "tuned-Q8_0.gguf")
+    write_mmproj(tmp_path / "mmproj-base-F16.gguf", title="Tiny")
+    assert find(tuned) is None
+    for name in ("mmproj-F16.gguf", "mmproj-tuned-F32.gguf"):
+        write_mmproj(tmp_path / name, title="Tiny")
+    assert find(tuned) == "mmproj-tuned-F32.gguf"
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "encoders", "expected"),
+    [
+        ("base-Q8_0", "tuned-Q8_0", ["mmproj-base-F16", "mmproj-tuned-F16"], "mmproj-tuned-F16"),
+        ("base-Q8_0", "tuned-Q8_0", ["mmproj-F16", "mmproj-tuned-F16"], "mmproj-tuned-F16"),
+        ("base-Q8_0", "tuned-Q8_0", ["mmproj-base-F16"], None),
+        ("m-Q8_0", "tuned/m-Q8_0", ["mmproj-F16", "tuned/mmproj-F32"], "mmproj-F32"),
+        ("m-Q8_0", "m-Q4_0-imat", ["mmproj-m-F16"], "mmproj-m-F16"),
+        ("m-Q8_0", "m.fp16", ["mmproj-m-F16"], "mmproj-m-F16"),
+    ],
+)
+def test_a_cached_encoder_does_not_change_which_one_a_model_gets(repository, first, second, encoders, expected):
+    model, _, encoder = repository.files.values()
+    repository.files = {f"{name}.gguf": model for name in (first, second)}
+    repository.files |= {f"{name}.gguf": encoder for name in encoders}
+    for tag in (first, second):
+        pulling.pull(f"org/Tiny:{tag}", updates=False, checks=False, with_drafter=False, with_mmproj=True)
+    assert find(f"org/Tiny:{second}") == (expected and f"{expected}.gguf")
+
+
 def test_ollamas_projector_is_taken(home):  # noqa: F811
     blob = pulled(home / ".ollama" / "models", layers=("model", "projector"))
     write_mmproj(blob.with_name("sha256-projector"))
