@@ -61,7 +61,8 @@ def test_a_model_is_pulled_listed_and_removed(hub):
     run("pull", "org/Tiny")
     item = listed()["org/Tiny"]
     assert item["complete"]
-    assert item["size_bytes"] == sum(map(len, hub.files.values())) + len(hub.commit)
+    note_bytes = sum(note.stat().st_size for note in hub.cache.glob("*/dspark-chosen/*"))
+    assert item["size_bytes"] == sum(map(len, hub.files.values())) + len(hub.commit) + note_bytes
     assert run("rm", "org/Tiny", "--yes")["freed_bytes"] == item["size_bytes"]
     assert not hub_api.folder_of("org/Tiny").exists()
     assert hub.asked == []
@@ -119,6 +120,7 @@ def test_every_cache_is_listed_without_its_holes_and_can_be_removed(home):
     put(tensor_cache.default_folder() / "00.tensor", "layer")
     put(home / ".local/state/dspark/cluster/launcher.log", "line")
     put(addons.folder("llama") / "llama_cpp" / "__init__.py", "code")
+    put(addons.folder("llama") / ".dspark-addon")
     record = put(home / ".local/state/dspark/cluster/run.json", "{}")
     items = listed()
     assert items.keys() == {"org/Tiny", "worker-parts", "joined", "metadata", "lent", "logs", "llama"}
@@ -148,11 +150,104 @@ def test_what_is_in_use_is_refused(hub):
                 run("rm", name, "-y")
 
 
-def test_a_server_of_the_model_is_named(hub, home, monkeypatch):
-    pull_ggufs(hub)
-    record = registry.Record(pid=7, port=8000, url="http://127.0.0.1:8000", target="org/G:Q4_0")
+@pytest.mark.parametrize("is_by_path", [False, True])
+def test_a_server_of_the_model_is_named(hub, home, monkeypatch, is_by_path):
+    gguf, _ = pull_ggufs(hub)
+    target = registry.canonical_name(str(gguf) if is_by_path else "org/G:Q4_0")
+    record = registry.Record(pid=7, port=8000, url="http://127.0.0.1:8000", target=target)
     monkeypatch.setattr(registry, "running", lambda: [registry.Instance(home, record)])
-    assert "a server is running org/G:Q4_0" in removal.plan(["org/G"], inventory.list_items()).describe()
+    assert f"a server is running {target}" in removal.plan(["org/G"], inventory.list_items()).describe()
+
+
+def test_a_running_server_is_named_when_an_addon_is_removed(home, monkeypatch):
+    monkeypatch.setattr(addons, "installed", lambda: {"llama": put(home / "llama" / "code").parent})
+    record = registry.Record(pid=7, port=8000, url="http://127.0.0.1:8000", target="embedded")
+    monkeypatch.setattr(registry, "running", lambda: [registry.Instance(home, record)])
+    assert "(process 7), and may still need llama" in removal.plan(["llama"], inventory.list_items()).describe()
+
+
+def test_a_download_that_waits_out_an_outage_is_refused(hub, monkeypatch):
+    def remove_during_pause(seconds):
+        with pytest.raises(UserError, match="stop it first"):
+            run("rm", "org/G", "-y")
+        hub.answer = lambda request: None
+
+    monkeypatch.setattr("dspark.hub.resumable.time", SimpleNamespace(sleep=remove_during_pause))
+    hub.answer = lambda request: (503, {}) if "00002-of" in request.name else None
+    pull_ggufs(hub)
+    run("rm", "org/G", "-y")
+
+
+NAMESAKES = {
+    "folders": ["a/t-Q8_0.gguf", "b/t-Q8_0.gguf"],
+    "top and folder": ["t-Q8_0.gguf", "b/t-Q8_0.gguf"],
+    "top and quantisation": ["t-Q8_0.gguf", "Q8_0/t-Q8_0.gguf"],
+    "split and whole": ["t-Q8_0-00001-of-00001.gguf", "t-Q8_0.gguf"],
+}
+
+
+@pytest.mark.parametrize("removed_index", [0, 1])
+@pytest.mark.parametrize("layout", NAMESAKES)
+def test_each_of_two_namesakes_has_a_name_for_serving_and_removing_it(hub, layout, removed_index):
+    hub.files = {name: name.encode() for name in NAMESAKES[layout]}
+    files = [Path(huggingface_hub.hf_hub_download("org/G", name)) for name in hub.files]
+    removed = files.pop(removed_index)
+    (name,) = (name for name, item in listed().items() if item["path"] == str(removed))
+    assert locate(name).path == removed
+    run("rm", name, "-y")
+    assert not removed.exists()
+    assert files[0].exists()
+
+
+def test_a_name_or_address_that_may_mean_another_file_deletes_nothing(hub):
+    hub.files = {name: name.encode() for name in NAMESAKES["folders"]}
+    for file, name in zip(hub.files, [f"{hub.endpoint}/org/G/blob/main/t-Q8_0.gguf", "org/G:t-Q8_0"], strict=True):
+        huggingface_hub.hf_hub_download("org/G", file)
+        with pytest.raises(UserError, match="nothing was deleted: give org/G:a/t-Q8_0"):
+            run("rm", name, "-y")
+
+
+@pytest.mark.parametrize("linked", ["blobs/*", "blobs", "snapshots/*/*", "snapshots/*"])
+@pytest.mark.parametrize("user", ["models--org--B", "datasets--org--B"])
+def test_what_another_repository_links_to_stays(hub, linked, user):
+    hub.files = {"t-Q8_0.gguf": b"weights"}
+    locate("org/A:Q8_0").download()
+    original = hub_api.folder_of("org/A")
+    copy = shutil.copytree(original, hub.cache / user, symlinks=True)
+    (link,) = copy.glob(linked)
+    link.rename(hub.cache.parent / "duplicate")
+    link.symlink_to(original / link.relative_to(copy))
+    run("rm", "org/A", "-y")
+    assert (copy / "snapshots" / hub.commit / "t-Q8_0.gguf").read_bytes() == b"weights"
+
+
+def test_a_blob_that_was_linked_while_rm_asked_stays(hub):
+    hub.files = dict.fromkeys(["t-Q4_0.gguf", "t-Q8_0.gguf"], b"same")
+    locate("org/G:Q4_0").download()
+    planned = removal.plan(["org/G:Q4_0"], inventory.list_items())
+    added = locate("org/G:Q8_0").download()
+    planned.without_needed(inventory.list_items()).execute()
+    assert added.exists()
+    assert listed().keys() == {"org/G:Q8_0"}
+
+
+def test_a_file_of_the_users_does_not_go_with_the_last_gguf(hub):
+    pull_ggufs(hub)
+    own_file = put(hub_api.folder_of("org/G") / "requantised.gguf", "weights")
+    run("rm", "org/G:Q4_0", "org/G:Q8_0", "-y")
+    assert own_file.exists()
+
+
+def test_only_a_partial_file_that_cannot_be_resumed_is_deleted(hub):
+    hub.files |= {"replaced.gguf": b"old", "t-Q8_0.gguf": b"current"}
+    outdated = leave_partial_file(hub, "replaced.gguf", b"o")
+    resumable = leave_partial_file(hub, "t-Q8_0.gguf", b"cur")
+    hub.files["replaced.gguf"] = b"new"
+    locate("org/Tiny").download()
+    assert not outdated.exists()
+    assert resumable.exists()
+    assert listed()["org/Tiny"]["complete"]
+    assert run("rm", "org/Tiny:other-files", "-y")["freed_bytes"] == len(b"cur")
 
 
 def test_no_other_name_deletes_anything(hub, home, monkeypatch):

@@ -105,6 +105,7 @@ def rm(
             raise UserError("nothing was deleted, because there is no terminal to ask on: give --yes")
         size = items.format_size(items.size_bytes(planned.entries))
         typer.confirm(f"Delete this, and free {size}?", abort=True, err=True)
+        planned = planned.without_needed(inventory.list_items())  # a download may have ended meanwhile
     freed_bytes, failures = planned.execute()
     for failure in failures:
         typer.echo(f"dspark: {failure}", err=True)

@@ -14,12 +14,14 @@ from dataclasses import replace
 from pathlib import Path
 
 from dspark.app.storage.items import Entries, Item, is_folder, real_path, scan
-from dspark.hub import gguf_names, hub_cache
+from dspark.hub import choices, gguf_names, hub_cache, notes, versions
 from dspark.models.config import ModelConfigError
 from dspark.models.files.weight_files import for_text, gguf_files, listed_weights, visible_files
 
 _SHARED_BLOB = re.compile(r"blobs/[0-9a-f]{2}/[0-9a-f]{64}")
 """The path in the cache of a file that the client stores once for all repositories, whose blobs link to it."""
+_BOOKKEEPING = ("refs", "trees", notes.FOLDER)
+"""The visible folders of a repository that only describe its files."""
 
 
 def list_items() -> Iterator[Item]:
@@ -63,8 +65,9 @@ def _split_repository(whole: Item) -> Iterator[Item]:
     files = {path for path, entry in whole.entries.items() if not is_folder(entry) and not path.name.startswith("._")}
     blobs = {path for path in files if path.parent == whole.path / "blobs"}
     snapshot_files = {path for path in files if (whole.path / "snapshots") in path.parent.parents}
-    bookkeeping = whole.entries.keys() - blobs - snapshot_files
-    real_paths = {path: real_path(path) for path in blobs | snapshot_files}
+    unknown_files = {path for path in files - blobs - snapshot_files if not _is_bookkeeping(path, whole.path)}
+    bookkeeping = whole.entries.keys() - blobs - snapshot_files - unknown_files
+    real_paths = {path: real_path(path) for path in files}
 
     def entries_of(paths: set[Path]) -> Entries:
         contents = {real_paths[path] for path in paths}
@@ -76,32 +79,61 @@ def _split_repository(whole: Item) -> Iterator[Item]:
         if path.suffix == ".gguf":
             name = "/".join(path.relative_to(whole.path / "snapshots").parts[1:])
             ggufs[gguf_files(name)[0]].add(path)
-    others = blobs | snapshot_files
+    others = blobs | snapshot_files | unknown_files
+    known_names = sorted({*choices.list_known_files(whole.name), *ggufs})
     for name, paths in ggufs.items():
         entries = entries_of(paths)
         others -= entries.keys()
+        tags = _list_tags(whole.name, name, known_names)
+        in_use = versions.find(whole.name, name)
         yield replace(
             whole,
-            name=f"{whole.name}:{_shortest_tag(name, list(ggufs))}",
-            path=min(paths),
+            name=f"{whole.name}:{tags[0]}",
+            other_tags=frozenset(map(str.lower, tags)),
+            path=whole.path / "snapshots" / in_use.name / name if in_use else min(paths),
             entries=entries,
             is_complete=any(_has_all_parts(path) for path in paths),
         )
-    if others or not ggufs:
-        is_downloading = any(path.suffix == ".incomplete" for path in others)
-        is_complete = not is_downloading and any(map(_has_weights, visible_files(whole.path, "snapshots/*")))
-        # Beside GGUFs it needs a tag too, because the repository's name stands for all of its items.
-        name = f"{whole.name}:other-files" if ggufs and not is_complete else whole.name
-        yield replace(whole, name=name, entries=entries_of(others), is_complete=is_complete)
+    has_checkpoint = any(map(_has_weights, visible_files(whole.path, "snapshots/*")))
+    if has_checkpoint:
+        partial_files = {path for path in others if path.suffix == ".incomplete"}
+        yield replace(whole, entries=entries_of(others - partial_files))
+        others = partial_files
+    if not has_checkpoint and not ggufs:
+        yield replace(whole, entries=entries_of(others), is_complete=False)
+    elif others:  # they need a tag, because the repository's name stands for all of its items
+        yield replace(whole, name=f"{whole.name}:other-files", entries=entries_of(others), is_complete=False)
 
 
-def _shortest_tag(name: str, names: list[str]) -> str:
-    """Return a GGUF's quantisation if that tag selects it among `names`, and otherwise its file's name."""
-    file_tag = gguf_names.short_name(name)
-    quantisation = gguf_names.QUANTISATION.search(file_tag)
-    if quantisation and gguf_names.pick(sorted(names), quantisation[0], is_whole_list=False) == name:
-        return quantisation[0]
-    return file_tag
+def _is_bookkeeping(file: Path, repository_folder: Path) -> bool:
+    parts = file.relative_to(repository_folder).parts
+    return not parts or parts[0] in _BOOKKEEPING or any(part.startswith(".") for part in parts)
+
+
+def _list_tags(repository: str, name: str, known_names: list[str]) -> list[str]:
+    """Return the tags that stand for a GGUF and for no other known file, with the one that `ls` shows first."""
+
+    def is_tag(tag: str) -> bool:
+        if chosen := choices.find_gguf(repository, tag):
+            return chosen == hub_cache.snapshot_of(repository, chosen) / name
+        with suppress(ModelConfigError):  # it is ambiguous
+            return gguf_names.pick(known_names, tag, is_whole_list=False) == name
+        return False
+
+    short_name = gguf_names.short_name(name)
+    file_tag = gguf_names.file_tag(name)
+    quantisations = [match[0] for match in gguf_names.QUANTISATION.finditer(short_name)]
+    namesakes = [other for other in gguf_names.models(known_names) if gguf_names.short_name(other) == short_name]
+    shown = [file_tag] if "/" in file_tag or len(namesakes) > 1 else [*quantisations, file_tag]
+    accepted = [*quantisations, short_name, name.rpartition("/")[2], name.removesuffix(".gguf")]
+    return [*filter(is_tag, shown), name, *filter(is_tag, accepted)]
+
+
+def list_other_paths() -> list[Path]:
+    """Return the paths of the cache's data sets and spaces, which are not listed but may link to a model's files."""
+    caches = {folder.parent for folder in hub_cache.list_repositories().values()}
+    folders = (folder for cache in caches for folder in visible_files(cache, "*--*"))
+    return [folder for folder in folders if not folder.name.startswith("models--")]
 
 
 def _has_weights(snapshot: Path) -> bool:

@@ -32,6 +32,8 @@ class Item:
     note: str = ""
     is_complete: bool = True
     repository: str | None = None
+    other_tags: frozenset[str] = frozenset()
+    """The further tags, in lower case, by which the user may name a GGUF."""
     locks: Sequence[tuple[Path, str]] = ()
     """The folders and patterns of the files that a process locks while it uses the item."""
 

@@ -5,7 +5,7 @@ Invariants:
 - A name is only compared with the names of the listed items. No path is ever built from it.
 - Only listed entries are deleted, one by one, and only if they are unchanged since they were listed. A folder goes
   only when it is empty, and a symbolic link is never followed.
-- An entry stays if an item that is not being removed needs it.
+- An entry stays if an item that is not being removed needs it, directly or through symbolic links.
 """
 
 from __future__ import annotations
@@ -18,11 +18,25 @@ from pathlib import Path
 
 from dspark import system
 from dspark.app.instances import registry
-from dspark.app.storage.items import DSPARK, Entries, Item, format_size, is_folder, merge_entries, real_path, size_bytes
+from dspark.app.storage import hub_items, links
+from dspark.app.storage.items import (
+    DSPARK,
+    Entries,
+    Item,
+    format_size,
+    is_folder,
+    merge_entries,
+    real_path,
+    scan,
+    size_bytes,
+)
 from dspark.errors import UserError
 from dspark.hub import addresses, gguf_names, wrong_names
 from dspark.models.files.weight_files import visible_files
 from dspark.reports import tables
+
+_MENTIONED_BYTES = 1_000_000
+"""The size from which kept files are mentioned. A repository's models always share a few small ones."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,11 +54,36 @@ class Removal:
         for item in self.items:
             if os.path.islink(item.path) and real_path(item.path) not in item.entries:
                 lines.append(f"{item.name} is a link to {real_path(item.path)}, which stays.")
+        kept_bytes = size_bytes(merge_entries(self.items)) - size_bytes(self.entries)
+        if kept_bytes >= _MENTIONED_BYTES:
+            lines.append(f"{format_size(kept_bytes)} of this stay, because something else needs them.")
         repositories = {item.repository for item in self.items}
+        addons = " and ".join(item.name for item in self.items if item.kind == "add-on")
         for server in registry.running():
-            if server.record.target.partition(":")[0] in repositories:
+            target = server.record.target  # a name, or a real path
+            if target.partition(":")[0] in repositories or Path(target) in self.entries:
                 lines.append(f"warning: a server is running {server.describe()}")
+            if addons:  # its image encoder and restarted workers import them later
+                lines.append(f"warning: a server is running {server.describe()}, and may still need {addons}")
         return "\n".join(lines)
+
+    def without_needed(self, stored: Sequence[Item]) -> Removal:
+        """Return the removal without the entries that the other items need. Raises UserError for another program's."""
+        removed = {(item.kind, item.path, item.name) for item in self.items}
+        needed = links.find_targets(path for folder in hub_items.list_other_paths() for path in scan(folder))
+        for other in stored:
+            if (other.kind, other.path, other.name) in removed:
+                continue
+            paths = other.entries.keys() | links.find_targets(other.entries)
+            if other.owner != DSPARK:
+                if shared := paths & self.entries.keys():
+                    owner = other.owner
+                    raise UserError(f"{owner}'s {other.name} uses {min(shared)}: remove it in {owner} first")
+                paths |= links.find_targets(visible_files(other.path.parent, "*"))  # such as its image encoder
+            needed |= paths
+        # The hub's client calls a repository corrupt that has blobs and no folder of snapshots.
+        needed |= {path.parent.with_name("snapshots") for path in needed if path.parent.name == "blobs"}
+        return Removal(self.items, {path: entry for path, entry in self.entries.items() if path not in needed})
 
     def execute(self) -> tuple[int, list[str]]:
         """Delete the entries, and return the freed bytes and the failures. Raises UserError if an item is in use."""
@@ -64,16 +103,8 @@ class Removal:
 def plan(names: Sequence[str], stored: Sequence[Item]) -> Removal:
     """Work out what removing these names would delete. Raises UserError unless all of them can be removed."""
     chosen = list(dict.fromkeys(item for name in names for item in _select(name, stored)))
-    entries = merge_entries(chosen)
-    for other in stored:
-        if other in chosen:
-            continue
-        for path in other.entries.keys() & entries.keys():
-            if other.owner != DSPARK:
-                raise UserError(f"{other.owner}'s {other.name} uses {path}: remove it in {other.owner} first")
-            del entries[path]
     _refuse_items_in_use(chosen)
-    return Removal(chosen, entries)
+    return Removal(chosen, merge_entries(chosen)).without_needed(stored)
 
 
 def _select(name: str, stored: Sequence[Item]) -> list[Item]:
@@ -81,8 +112,18 @@ def _select(name: str, stored: Sequence[Item]) -> list[Item]:
     foreign = [item for item in stored if item.owner != DSPARK and item.name in (name, f"{name}:latest")]
     wanted = name if foreign else addresses.to_name(name) or name
     removable = [item for item in stored if item.owner == DSPARK]
-    if matches := [item for item in removable if _has_name(item, wanted)]:
+    if whole_repository := [item for item in removable if item.repository == wanted]:
+        return whole_repository
+    repository, _, tag = wanted.partition(":")
+    in_repository = [item for item in removable if item.repository == repository]
+    matches = [item for item in removable if item.name == wanted]
+    matches = matches or [item for item in in_repository if _has_tag(item, tag, is_address=wanted != name)]
+    if len(matches) == 1:
         return matches
+    namesakes = matches or [item for item in in_repository if gguf_names.find_by_name([item.path.name], tag)]
+    if namesakes:
+        offered = " or ".join(item.name for item in namesakes)
+        raise UserError(f"{name} may stand for several files, so nothing was deleted: give {offered}")
     if foreign:
         owner = foreign[0].owner
         remedy = f"run `ollama rm {name}`" if owner == "Ollama" else f"delete it in {owner}"
@@ -91,13 +132,12 @@ def _select(name: str, stored: Sequence[Item]) -> list[Item]:
     raise UserError(f"dspark has stored nothing named {name!r}{hint}: give a name that `dspark ls` shows")
 
 
-def _has_name(item: Item, name: str) -> bool:
-    """Return whether `name` is the item's or its repository's. A tag may be in any case, or be the file's name."""
-    repository, _, tag = name.partition(":")
-    if not tag or repository != item.repository:
-        return name in (item.name, item.repository)
-    tags = [item.name.partition(":")[2], gguf_names.short_name(item.path.name), item.path.name]
-    return tag.lower() in map(str.lower, tags)
+def _has_tag(item: Item, tag: str, *, is_address: bool) -> bool:
+    """Return whether a tag, in any case, is one of the item's. An address never leaves out the file's folder."""
+    shown_tag = item.name.partition(":")[2]
+    if is_address and "/" in shown_tag and "/" not in tag and not gguf_names.is_quantisation(tag):
+        return False
+    return bool(tag) and tag.lower() in {shown_tag.lower(), *item.other_tags}
 
 
 def _refuse_items_in_use(items: Sequence[Item]) -> None:
