@@ -125,7 +125,7 @@ def test_preflight_weighs_the_model_against_its_gpus(user, cards, monkeypatch, f
     cards(*free)
     weigh(monkeypatch, 16 * GIB)
     cluster = read(user.write(device="cuda", groups={"main": group}))
-    found = [one for one in resources.findings(cluster, "local", facts_of(cluster)) if one[0] == "gpus"]
+    found = [one for one in resources.findings(Layout(cluster), "local", facts_of(cluster)) if one[0] == "gpus"]
     assert [verdict for *_, verdict in found] == verdicts, found
 
 
@@ -133,7 +133,7 @@ def test_weights_on_a_gpu_without_memory_of_its_own_count_as_the_hosts(user, car
     cards(("[N/A]", "[N/A]"))
     weigh(monkeypatch, 16 * GIB)
     cluster = read(user.write(device="cuda", workers={"pool": {}}))
-    found = resources.findings(cluster, "local", facts_of(cluster) | {"memory": 20 * GIB})
+    found = resources.findings(Layout(cluster), "local", facts_of(cluster) | {"memory": 20 * GIB})
     assert list(found) == [("memory", "20.0 GiB available, weights take at least 32.0", "FAIL")]
 
 

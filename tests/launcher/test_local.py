@@ -121,7 +121,7 @@ def test_a_rolling_upgrade_loses_no_request_and_a_bad_one_is_taken_back(user):
             second = user.process("pool-1")
             with pytest.raises(UserError, match="nothing was restarted"):
                 upgrade(drafter="nowhere")
-            with pytest.raises(UserError, match="stop and launch"):
+            with pytest.raises(UserError, match="dspark apply"):
                 upgrade(port=7777)
             with pytest.raises(UserError, match=r"(?s)nothing was restarted.*hidden_size is 128"):
                 upgrade(drafter=unfit)

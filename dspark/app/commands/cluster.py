@@ -1,4 +1,4 @@
-"""Implements `dspark launch` and `restart` for clusters, and `status`, `logs` and `stop` for clusters and servers."""
+"""Implements `dspark launch`, `apply` and `restart` for clusters, and `status`, `logs` and `stop` also for servers."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ Status = tuple[dict[str, Any], str, bool]
 
 def register(app: typer.Typer) -> None:
     """Add the commands."""
-    for command in (launch, status, logs, stop, restart):
+    for command in (launch, apply, status, logs, stop, restart):
         app.command()(command)
 
 
@@ -90,8 +90,35 @@ def launch(
     elif cluster.backend == "kubernetes":
         raise typer.Exit(kubernetes.launch(cluster, detach))
     else:
-        read_again = partial(cluster_file.read, context, cluster.file, cluster.backend)
-        raise typer.Exit(starting.launch(cluster, read_again, detach, in_allocation))
+        read_file = partial(cluster_file.read, context, backend=cluster.backend)
+        raise typer.Exit(starting.launch(cluster, read_file, detach, in_allocation))
+
+
+def apply(
+    context: typer.Context,
+    file: Annotated[Path, Argument(help="The changed file of a running cluster.")],
+    dry_run: Annotated[bool, Option("--dry-run", help="Only print what would change.")] = False,
+) -> None:
+    """Scale or upgrade a running cluster, until it matches its file.
+
+    Replicas are added first, then replaced one at a time, and then drained and removed. All others keep running. If a
+    replica does not become ready, it gets its old settings back, the rollout stops, and the exit code is not 0.
+    """
+    from dspark.app.launcher import cluster_file
+
+    if file.exists() and not file.is_file():
+        raise UserError(f"{file}: the launcher reads the cluster file itself, and again later: give a regular file")
+    given_name = cluster_file.read_name(file)
+    name = given_name or cluster_file.default_name(file)
+    control = _find_cluster(name)
+    if control is None or not control.is_alive():
+        raise UserError(f"no cluster named {name} runs: start it with `dspark launch {file}`")
+    record = control.folder.record()
+    # Many files are called cluster.yaml, and applying the wrong one would remove every replica.
+    if given_name is None and file.resolve() != Path(record["file"]).resolve():
+        raise UserError(f"{name} was launched from {record['file']}: if {file} means that cluster, add `name: {name}`")
+    cluster, _ = cluster_file.check(context, file, record["backend"])
+    control.apply(cluster, dry_run)
 
 
 def _write_units(cluster: Cluster, folder: Path) -> None:
@@ -308,7 +335,7 @@ def stop(
 def restart(
     role: Annotated[str, Argument(help="A group, a pool, or one of their replicas.")], cluster: Which = None
 ) -> None:
-    """Restart a group, or upgrade a pool one worker at a time.
+    """Restart a group or a pool, one replica at a time.
 
     The cluster file is read again. A replica that does not come up gets its old settings back.
     """

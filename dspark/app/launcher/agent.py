@@ -22,6 +22,7 @@ from typing import IO, Any
 from dspark import __version__
 from dspark.app.launcher import probes, state
 from dspark.app.launcher.held_ports import HeldPorts
+from dspark.app.router.control import set_replicas
 from dspark.errors import UserError
 
 PROTOCOL = 1
@@ -71,8 +72,8 @@ class Child:
             while line := output.readline(LINE_BYTES):
                 on_line(line.decode("utf-8", "replace").rstrip("\r\n"))
 
-    def stop(self, grace_s: float) -> None:
-        self.process.terminate()
+    def stop(self, grace_s: float, signal_name: str = "SIGTERM") -> None:
+        self.process.send_signal(signal.Signals[signal_name])
         if not self.ended.wait(grace_s):
             self.process.kill()
         if not self.ended.wait(KILL_WAIT_S):
@@ -100,6 +101,7 @@ class Agent:
             "reach": probes.try_connect,
             "look": probes.http_get,
             "token": probes.request_token,
+            "route": set_replicas,
         }
 
     def run(self) -> None:
@@ -159,9 +161,9 @@ class Agent:
         _in_thread(child.follow, on_line, on_exit)
         return child.process.pid
 
-    def _stop(self, number: int, grace_s: float) -> None:
+    def _stop(self, number: int, grace_s: float, signal_name: str = "SIGTERM") -> None:
         if child := self._children.get(number):
-            child.stop(grace_s)
+            child.stop(grace_s, signal_name)
 
     def _inspect(self, python: str, env: dict[str, str], questions: Message) -> object:
         """Run `inspection` in a new process, which sees what a role will see, even after an upgrade of the package."""

@@ -93,6 +93,12 @@ class Backend:
     async def allocate(self) -> None:
         """Get the hosts, where a scheduler gives them out."""
 
+    async def add_host(self, cluster: Cluster, host: str) -> None:
+        """Get a further host, which `cluster` describes, for the running cluster. Raises UserError."""
+
+    def release_host(self, host: str) -> None:
+        """Give up a host that runs nothing any more."""
+
     def words(self, host: Host) -> list[str]:
         return [host.python, *AGENT]
 

@@ -1,7 +1,8 @@
 """The data that a cluster file describes.
 
-A service is a group of verifiers, a pool of workers, or a group's lenders (the RPC servers that it offloads layers to).
-A service has replicas. A replica is a set of ranks that start and end together, and a role is one of its processes.
+A service is a group of verifiers, a pool of workers, a group's lenders (the RPC servers that it offloads layers to), or
+the router. A service has replicas. A replica is a set of ranks that start and end together, and a role is one of its
+processes.
 """
 
 from __future__ import annotations
@@ -19,6 +20,9 @@ SPARK = "spark"
 VLLM = "vllm"
 WORKER = "worker"
 LENDER = "join"
+ROUTER = "router"
+EXIT_S = 5
+"""The time after a drain in which a role sends its last errors and exits, before it is killed."""
 PRIVATE_FILES = ("--secret-file", "--api-key-file", "--curve-secret-key", "--tls-key")
 PLUGIN_FIELDS = ("draft_temperature", "draft_support", "draft_reach")
 """The fields of a speculative config that vLLM does not know. They reach the plugin as its options."""
@@ -56,7 +60,7 @@ class Host:
 
 @dataclass(frozen=True, slots=True)
 class Service:
-    """A group of verifiers, a pool of workers, or a group's lenders.
+    """A group of verifiers, a pool of workers, a group's lenders, or the router.
 
     Attributes:
         placements: for each replica, the host of each rank.
@@ -66,6 +70,7 @@ class Service:
         ranks_per_process: the number of consecutive ranks that the first of them starts.
         lenders: the number of a group's lenders.
         lends_to: for lenders, the name of their group.
+        routes_to: for the router, the names of the groups behind it.
     """
 
     name: str
@@ -80,6 +85,7 @@ class Service:
     ranks_per_process: int = 1
     lenders: int = 0
     lends_to: str = ""
+    routes_to: tuple[str, ...] = ()
 
     def option(self, flag: str) -> str | None:
         return next(iter(self.options.get(flag, ())), None)
@@ -140,7 +146,7 @@ class Replica:
 
     @property
     def name(self) -> str:
-        alone = self.service.is_group and len(self.service.placements) == 1
+        alone = self.service.kind in (SPARK, VLLM, ROUTER) and len(self.service.placements) == 1
         return self.service.name if alone else f"{self.service.name}-{self.index}"
 
     @property
@@ -174,6 +180,16 @@ class Deadlines:
     health_s: int = 8
     host_s: int = 60
     stop_s: int = 35
+
+    @property
+    def kill_s(self) -> int:
+        """The time from asking a role to stop until killing it."""
+        return self.stop_s + EXIT_S
+
+    @property
+    def longest_stop_s(self) -> int:
+        """The longest time that stopping a cluster can take: first its groups, and then the rest."""
+        return 2 * (self.kill_s + self.host_s)
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,8 +239,20 @@ class Cluster:
     def replicas(self) -> list[Replica]:
         return [replica for service in self.services.values() for replica in service.replicas]
 
+    @property
+    def router(self) -> Service | None:
+        return next((service for service in self.services.values() if service.kind == ROUTER), None)
+
+    @property
+    def routed_replicas(self) -> list[Replica]:
+        """The replicas behind the router."""
+        groups = self.router.routes_to if self.router else ()
+        return [replica for group in groups for replica in self.services[group].replicas]
+
     def ranks_on(self, host: str) -> list[tuple[Replica, int]]:
-        return [(one, rank) for one in self.replicas for rank, where in enumerate(one.ranks) if where == host]
+        """Return the ranks that compute on a host, which the router does not."""
+        computing = [replica for replica in self.replicas if replica.service.kind != ROUTER]
+        return [(one, rank) for one in computing for rank, where in enumerate(one.ranks) if where == host]
 
     def gpus_on(self, host: str) -> int:
         return sum(replica.service.on_gpu for replica, _ in self.ranks_on(host))

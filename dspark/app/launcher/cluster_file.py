@@ -15,11 +15,12 @@ from typing import Any
 
 import typer
 
-from dspark.app.launcher import packing, role_options, start_checks
+from dspark.app.launcher import packing, role_options, router_section, start_checks
 from dspark.app.launcher.cluster import (
     BACKENDS,
     KEY_FILES,
     LENDER,
+    ROUTER,
     SPARK,
     VLLM,
     WORKER,
@@ -61,11 +62,22 @@ def check(context: typer.Context, path: Path, backend: str | None = None) -> tup
     elsewhere = []
     # Pools first: what is wrong with a drafter stands there, and not in the groups that read it too.
     for service in sorted(cluster.services.values(), key=lambda service: service.kind != WORKER):
-        if service.kind == LENDER:
+        if service.kind in (LENDER, ROUTER):
             continue
         with reader.at_its_line(service):
             elsewhere += start_checks.check_here(cluster, service)
     return cluster, list(dict.fromkeys(elsewhere))
+
+
+def default_name(path: Path) -> str:
+    """Return the name of a cluster whose file gives none."""
+    return re.sub(r"[^a-z0-9]+", "-", path.stem.lower())[:40].strip("-") or "cluster"
+
+
+def read_name(path: Path) -> str | None:
+    """Return the `name` that a cluster file gives, if any. Raises UserError."""
+    named = Section(config_file.read(path, "cluster file")).take("name")
+    return checked_name(written(named), named) if named else None
 
 
 class _Reader:
@@ -83,6 +95,8 @@ class _Reader:
         self._host_sections = top.named("hosts")
         self._groups = top.named("groups")
         self._pools = top.named("workers")
+        self._router = Section(value) if (value := top.take(ROUTER)) else None
+        self._routed_groups = router_section.read_groups(self._router, self._groups) if self._router else ()
         self._secrets = top.section("secrets")
         self._secrets.finish([flag.removeprefix("--").replace("-", "_") for flag in KEY_FILES])
         self._pods: dict[str, dict[str, Any]] = {}
@@ -110,8 +124,7 @@ class _Reader:
     def cluster(self) -> Cluster:
         top = self._top
         named = top.take("name")
-        stem = re.sub(r"[^a-z0-9]+", "-", self._path.stem.lower())[:40].strip("-")
-        name = checked_name(written(named), named) if named else stem or "cluster"
+        name = checked_name(written(named), named) if named else default_name(self._path)
         network = self._network()
         slurm = self._slurm()
         kubernetes = self._kubernetes()
@@ -130,6 +143,8 @@ class _Reader:
         services |= self._lenders
         if self._backend == "slurm":
             services = packing.packed(services, packing.gpus_per_node(slurm))
+        if self._router:
+            services[ROUTER] = self._router_service(self._router, services)
         described = {name: self._host(name, section) for name, section in self._host_sections.items()}
         used = [host for service in services.values() for ranks in service.placements for host in ranks]
         hosts = {host: described.get(host) or Host(host, self._python, self._directory, (host,)) for host in used}
@@ -149,10 +164,18 @@ class _Reader:
         )
         self._check_names_and_ports(cluster)
         self._check_links(cluster)
-        for service in (one for one in services.values() if one.kind != LENDER):
+        for service in (one for one in services.values() if one.kind not in (LENDER, ROUTER)):
             with self.at_its_line(service):
                 start_checks.check_options(service)
         return cluster
+
+    def _router_service(self, section: Section, services: dict[str, Service]) -> Service:
+        if ROUTER in services:
+            raise (self._groups | self._pools)[ROUTER].value.error("the router has this name: choose another")
+        self._pods[ROUTER] = json.loads(written(section.section("pod").value))
+        groups = [services[name] for name in self._routed_groups]
+        listen = written(self._top.rest["host"]) if "host" in self._top.rest else None
+        return router_section.read_service(section, groups, self._host_sections, listen, self._env)
 
     def _network(self) -> str | None:
         text = self._top.text("network")
@@ -216,7 +239,8 @@ class _Reader:
             raise section.error("args", "every user of a host can read arguments: give secrets as files")
         placements = self._placements(name, section, "ranks", () if counted else listed, size)
         lenders = self._lenders_of(name, section) if kind == SPARK else ()
-        group = self._service(name, kind, section, placements, {"port": 8000}, args=args, lenders=len(lenders))
+        ports = {"port": 0 if name in self._routed_groups else 8000}
+        group = self._service(name, kind, section, placements, ports, args=args, lenders=len(lenders))
         if lenders:
             self._add_lenders(group, section, lenders)
         if group.uses_prompt_lookup:
@@ -295,9 +319,10 @@ class _Reader:
 
     def _check_names_and_ports(self, cluster: Cluster) -> None:
         owners: dict[tuple[str, int], str] = {}
+        sections = self._groups | self._pools | ({ROUTER: self._router} if self._router else {})
         for replica in cluster.replicas:
             service = replica.service
-            section = (self._groups | self._pools)[service.lends_to or service.name]
+            section = sections[service.lends_to or service.name]
             if service.name == "launcher" or cluster.services.get(replica.name, service) is not service:
                 raise section.value.error(f"the name {replica.name} is taken: choose another")
             host = "this machine" if cluster.backend == "local" else replica.ranks[0]

@@ -1,4 +1,4 @@
-"""`status`, `logs`, `stop` and `restart` of a cluster that a supervisor runs, through its folder."""
+"""`status`, `logs`, `stop`, `restart` and `apply` of a cluster that a supervisor runs, through its folder."""
 
 from __future__ import annotations
 
@@ -6,10 +6,11 @@ import time
 from pathlib import Path
 from typing import Any
 
-from dspark.app.diagnostics import pool_table
+from dspark.app.diagnostics import load_table, pool_table
 from dspark.app.instances.log_view import LogView
 from dspark.app.instances.registry import state_root
 from dspark.app.launcher import slurm, state, tools
+from dspark.app.launcher.cluster import Cluster
 from dspark.errors import UserError
 from dspark.reports.tables import as_columns
 
@@ -74,7 +75,8 @@ class Control:
             record |= {"state": "unknown", "why": why, "replicas": {}}
         replicas = record.setdefault("replicas", {}).values()
         well = all(one["state"] == "running" and pool_table.is_healthy(one["engine"]) for one in replicas)
-        return record | {"healthy": record["state"] == "running" and well}
+        are_routed = all(seat["is_up"] for replica in replicas for seat in replica.get("seats", ()))
+        return record | {"healthy": record["state"] == "running" and well and are_routed}
 
     def logs(self, role: str | None, follow: bool, last: int | None, previous: bool) -> None:
         roles: dict[str, list[str]] = self.folder.record()["roles"] | {state.LAUNCHER: []}
@@ -106,10 +108,23 @@ class Control:
                 raise SystemExit(1)
 
     def restart(self, role: str) -> None:
+        self._roll_out("restart", role)
+
+    def apply(self, cluster: Cluster, dry_run: bool) -> None:
+        """Make the running cluster match `cluster`, or only print what that would change. Raises UserError."""
+        record = self.folder.record()
+        # The launchers of earlier releases take every request but a restart for a request to stop.
+        if record["state"] == "running" and "apply" not in record.get("verbs", ()):
+            raise UserError(
+                f"the launcher of {self.folder.name} is too old for `apply`: stop and launch it again, once"
+            )
+        self._roll_out("plan" if dry_run else "apply", str(cluster.file))
+
+    def _roll_out(self, verb: str, argument: str) -> None:
         if self.status()["state"] != "running":
             raise UserError(f"{self.folder.name} does not run: see `dspark status`")
         view = self.view()
-        answer = self.folder.ask("restart", role)
+        answer = self.folder.ask(verb, argument)
         view.follow(until=lambda: answer.exists() or not self.is_alive())
         trouble = answer.read_text("utf-8") if answer.exists() else "the cluster ended meanwhile"
         answer.unlink(missing_ok=True)
@@ -126,6 +141,8 @@ def status_text(status: dict[str, Any]) -> str:
     head = f"{status['name']} ({status['backend']}{job}): {status['state']}"
     if why:
         head += f": {why}"
+    if status.get("endpoint") and status["state"] not in ENDED:
+        head += f"\nendpoint: {status['endpoint']}"
     rows: list[tuple[object, ...]] = []
     notes = []
     for name, replica in status["replicas"].items():
@@ -139,4 +156,12 @@ def status_text(status: dict[str, Any]) -> str:
         if replica["engine"].get("workers"):
             notes.append(f"as {name} sees its pool:\n{pool_table.render(replica['engine'])}")
     roles = [as_columns([("ROLE", "HOST", "PID", "STATE", "RESTARTS", "ADDRESS"), *rows], str.ljust)] if rows else []
-    return "\n\n".join([head, *roles, *notes])
+    return "\n\n".join(filter(None, [head, *roles, _load_table(status["replicas"]), *notes]))
+
+
+def _load_table(replicas: dict[str, dict[str, Any]]) -> str:
+    seats = {seat["seat"]: seat for replica in replicas.values() for seat in replica.get("seats", ())}
+    return load_table.render(
+        load_table.ReplicaLoad(name, replica["engine"].get("load"), seats.get(replica.get("seat")))
+        for name, replica in replicas.items()
+    )

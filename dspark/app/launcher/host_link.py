@@ -7,7 +7,7 @@ import itertools
 import json
 import signal
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Any
 
@@ -47,7 +47,7 @@ class HostLink:
         self._ids = itertools.count()
         self._calls: dict[int, asyncio.Future[Any]] = {}
         self._processes: dict[int, Process] = {}
-        self._held: list[dict[str, object]] = []
+        self._held: dict[int, dict[str, object]] = {}
 
     @property
     def is_up(self) -> bool:
@@ -69,7 +69,7 @@ class HostLink:
                     directory=self.host.directory,
                     silence_s=self._silence_s,
                 )
-                for port in self._held:
+                for port in list(self._held.values()):
                     await self.call("hold", **port)
                 await self.call("hand_over")
             except BaseException:
@@ -99,8 +99,12 @@ class HostLink:
 
     async def hold(self, address: str, port: int, shared: bool) -> int:
         port = int(await self.call("hold", address=address, port=port, shared=shared))
-        self._held.append({"address": address, "port": port, "shared": shared})
+        self._held[port] = {"address": address, "port": port, "shared": shared}
         return port
+
+    def keep_only_ports(self, ports: Collection[int]) -> None:
+        """Forget all other ports, so that a new agent does not insist on them."""
+        self._held = {port: arguments for port, arguments in self._held.items() if port in ports}
 
     async def start(self, process: Process, command: Command) -> None:
         self._processes[process.number] = process

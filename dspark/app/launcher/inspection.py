@@ -23,6 +23,7 @@ from dspark import __version__
 from dspark.app.launcher.cluster import LENDER, PRIVATE_FILES, SPARK, VLLM, WORKER
 from dspark.app.launcher.probes import clear_key
 from dspark.app.launcher.start_checks import NO_SUCH_FILE, Demands, check_generation_config, check_key_files
+from dspark.app.router import program
 from dspark.app.serving import cores
 from dspark.drafters import draft_model
 from dspark.drafters.blocks import drafter_config
@@ -64,6 +65,7 @@ def inspect(services: dict[str, Facts], salt: str, gpus: bool) -> Facts:
     lockable = memlock.limit_bytes()
     return {
         "versions": _versions(),
+        "router": _facts_or_error(_router),
         "interfaces": _interfaces(),
         "reached_at": os.environ.get("SSH_CONNECTION", "").split()[2:3],
         "memory": free_bytes(),
@@ -92,6 +94,11 @@ def _service(wanted: Facts, salt: str) -> Facts:
     if "error" not in facts.get("options", {}) and not any("error" in one for one in (target, *keys.values())):
         facts["options"] = _facts_or_error(_files, wanted)
     return facts
+
+
+def _router() -> Facts:
+    _, version = program.find()
+    return {"version": version}
 
 
 def _can_spread() -> Facts:

@@ -8,11 +8,11 @@ import secrets
 import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any
 
 from dspark.app.launcher import resources
-from dspark.app.launcher.cluster import KEY_FILES, LENDER, SPARK, VLLM, WORKER, Cluster, Replica, Service
+from dspark.app.launcher.cluster import KEY_FILES, LENDER, ROUTER, SPARK, VLLM, WORKER, Cluster, Replica, Service
 from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.resources import FAIL, OK, WARN
 from dspark.app.launcher.role_commands import Layout, Site
@@ -48,22 +48,33 @@ class Preflight:
             lines += [(*row, text) for text in (["; ".join(self._rows[row])] if row[2] == OK else self._rows[row])]
         return as_columns(lines, str.ljust)
 
-    async def run(self, hints: Mapping[str, list[str]]) -> None:
-        await self.check_files(self._cluster.hosts)
+    def warnings(self) -> list[str]:
+        return [
+            f"{host}: {text}" for (host, _, verdict), texts in self._rows.items() if verdict == WARN for text in texts
+        ]
+
+    async def run(self, hints: Mapping[str, list[str]], hosts: Collection[str] | None = None) -> None:
+        """Check `hosts`, by default all, and complete the layout.
+
+        For a running cluster, first put the sites and ports that it already has into `layout`.
+        """
+        running = list(self.layout.ports)
+        await self._check_files(self._cluster.hosts if hosts is None else hosts)
         for host in self._facts:
             with self._checking(host, "interface"):
                 self._place(host, hints.get(host, []))
-            for finding in resources.findings(self._cluster, host, self._facts[host]):
+            for finding in resources.findings(self.layout, host, self._facts[host], running):
                 self._note(host, *finding)
         placed = [replica for replica in self._cluster.replicas if replica.ranks[0] in self.layout.sites]
+        missing = [(one, key) for one in placed for key in one.ports if key not in self.layout.ports.get(one.name, ())]
         # Ports that the file names go first: a free one could be one of them.
         for named in (True, False):
-            wanted = [(one, key) for one in placed for key, port in one.ports.items() if bool(port) == named]
-            await asyncio.gather(*(self._hold(*port) for port in wanted))
-        await asyncio.gather(*(self._check_route(*route) for route in self._routes()))
+            await asyncio.gather(*(self._hold(one, key) for one, key in missing if bool(one.ports[key]) == named))
+        listening = {(replica.name, key) for replica, key in missing}
+        await asyncio.gather(*(self._check_route(*route) for route in self._routes(listening)))
 
-    async def check_files(self, hosts: Collection[str]) -> None:
-        """The part that also holds while the cluster runs: hosts answer, and agree in software and files."""
+    async def _check_files(self, hosts: Collection[str]) -> None:
+        """Check that the hosts answer, and agree in software and files."""
         await asyncio.gather(*map(self._inspect, hosts))
         for service in self._cluster.services.values():
             for replica in service.replicas:
@@ -78,7 +89,7 @@ class Preflight:
         releases = [(host, facts["versions"]["dspark"]) for host, facts in sorted(self._facts.items())]
         self._agree("versions", "dspark", releases, "workers and groups will agree on a wire version", WARN)
 
-    def drafters(self, host: str) -> dict[str, str]:
+    def _drafters(self, host: str) -> dict[str, str]:
         """Return the directory of each drafter on a host."""
         found = [item for service in self._facts[host]["services"].values() for item in service["drafters"].items()]
         return {name: facts["directory"] for name, facts in found if "directory" in facts}
@@ -123,6 +134,15 @@ class Preflight:
                     self._note(name, "options", f"{service}: {refusal}", FAIL)
             if VLLM not in facts["versions"] and any(service.kind == VLLM for service in services.values()):
                 self._note(name, "versions", f"{host.python} has no vLLM: install it beside dspark", FAIL)
+            if cluster.router and name in cluster.router.placements[0]:
+                self._check_router(name, facts)
+
+    def _check_router(self, host: str, facts: dict[str, Any]) -> None:
+        found = facts.get("router", {"error": "its dspark is too old to run the router: install the launcher's there"})
+        if "error" in found:
+            self._note(host, "router", found["error"], FAIL)
+        else:
+            self._note(host, "router", f"HAProxy {found['version']}")
 
     def _questions(self, service: Service, host: str) -> dict[str, object]:
         if service.kind == LENDER:
@@ -177,6 +197,10 @@ class Preflight:
 
     def _place(self, host: str, hints: list[str]) -> None:
         facts = self._facts[host]
+        if site := self.layout.sites.get(host):
+            site.drafters.update(self._drafters(host))  # in place, since the running groups must find new drafters
+            self.layout.sites[host] = replace(site, gpus=facts["gpus"], release=facts["versions"]["dspark"])
+            return
         hello = self._links[host].hello
         address = choose_address(self._cluster, host, facts["interfaces"], [*hints, *facts["reached_at"]])
         interface = facts["interfaces"][address]
@@ -188,7 +212,7 @@ class Preflight:
             interface,
             facts["cores"],
             facts["gpus"],
-            self.drafters(host),
+            self._drafters(host),
             facts["versions"]["dspark"],
         )
         self._note(host, "interface", f"{address} on {interface}")
@@ -202,19 +226,23 @@ class Preflight:
             self.layout.ports.setdefault(replica.name, {})[key] = port
             self._note(host, "ports", str(port))
         exposed = key == "port" and service.kind != WORKER and not address.startswith(("127.", "::1", "localhost"))
-        if exposed and "--api-key-file" not in service.options:
+        guarded = self._cluster.services[service.routes_to[0]] if service.kind == ROUTER else service
+        if exposed and "--api-key-file" not in guarded.options:
             self._note(host, "secrets", f"whoever reaches {address} may use {service.name}: add api_key_file", WARN)
 
-    def _routes(self) -> Iterator[tuple[str, str, int]]:
-        """Who will connect to which port of whom."""
+    def _routes(self, listening: Collection[tuple[str, str]]) -> Iterator[tuple[str, str, int]]:
+        """Yield who will connect to which port of whom. `listening` has the replica and key of each held port."""
         for replica in self._cluster.replicas:
             wanted = [(host, replica, "master_port") for host in replica.ranks]
             wanted += [(replica.ranks[0], worker, "port") for worker in self._cluster.workers_of(replica.service)]
             if replica.service.kind == LENDER:
                 wanted.append((replica.ranks[0], self._cluster.borrower(replica.service), "master_port"))
+            if replica.service.kind == ROUTER:
+                wanted += [(replica.ranks[0], group, "port") for group in self._cluster.routed_replicas]
             for host, server, key in wanted:
                 port = self.layout.ports.get(server.name, {}).get(key)
-                if port and host != server.ranks[0] and host in self.layout.sites:
+                can_try = (server.name, key) in listening and host in self._facts and host in self.layout.sites
+                if port and can_try and host != server.ranks[0]:
                     yield host, server.ranks[0], port
 
     async def _check_route(self, host: str, other: str, port: int) -> None:

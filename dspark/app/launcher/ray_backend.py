@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 from dspark.app.launcher.backends import CLOSE_S, Backend, Channel, ProcessChannel
-from dspark.app.launcher.cluster import Host
+from dspark.app.launcher.cluster import Cluster, Host
 from dspark.errors import UserError
 from dspark.process.packages import install_command
 
@@ -63,25 +63,42 @@ class RayBackend(Backend):
             ray.init(address=cluster.ray.address, logging_level="error", log_to_driver=False)
         except (OSError, ValueError, RuntimeError, RayError) as error:
             raise UserError(f"ray.address {cluster.ray.address}: {error}") from None
-        self._bundles = [
-            {"CPU": cluster.ray.cpus * len(cluster.ranks_on(host)), "GPU": cluster.gpus_on(host)}
-            for host in cluster.hosts
+        self._places: dict[str, tuple[Any, int]] = {}
+        """The placement group of each host, and the index of its bundle there."""
+        await self._reserve(cluster, list(cluster.hosts))
+
+    async def add_host(self, cluster: Cluster, host: str) -> None:
+        if host not in self._places:
+            await self._reserve(cluster, [host])
+
+    def release_host(self, host: str) -> None:
+        # Ray frees only whole placement groups. So the hosts of the launch stay reserved, and can come back.
+        if host not in self.cluster.hosts:
+            group, _ = self._places.pop(host)
+            ray.util.remove_placement_group(group)
+
+    async def _reserve(self, cluster: Cluster, hosts: list[str]) -> None:
+        bundles = [
+            {"CPU": max(1, cluster.ray.cpus * len(cluster.ranks_on(host))), "GPU": cluster.gpus_on(host)}
+            for host in hosts
         ]
-        self._group = ray.util.placement_group(self._bundles, strategy="PACK")
+        group = ray.util.placement_group(bundles, strategy="PACK")
         try:
-            await asyncio.wait_for(_result(self._group.ready()), cluster.deadlines.join_s)
+            await asyncio.wait_for(_result(group.ready()), cluster.deadlines.join_s)
         except TimeoutError:
+            ray.util.remove_placement_group(group)
             free = ray.available_resources()
-            sums = (f"{sum(b[kind] for b in self._bundles)} {kind} asked, {free.get(kind, 0):g} free" for kind in KINDS)
+            sums = (f"{sum(b[kind] for b in bundles)} {kind} asked, {free.get(kind, 0):g} free" for kind in KINDS)
             raise UserError(
                 f"Ray found no room in {cluster.deadlines.join_s} s ({'; '.join(sums)}): add nodes, or lower ray.cpus"
             ) from None
+        self._places |= {host: (group, index) for index, host in enumerate(hosts)}
 
     async def connect(self, host: Host) -> Channel:
-        index = list(self.cluster.hosts).index(host.name)
-        bundle = self._bundles[index]
-        where = PlacementGroupSchedulingStrategy(self._group, index)
-        kind = ray.remote(num_cpus=bundle["CPU"], num_gpus=bundle["GPU"])(AgentActor)
+        group, index = self._places[host.name]
+        bundle = group.bundle_specs[index]
+        where = PlacementGroupSchedulingStrategy(group, index)
+        kind = ray.remote(num_cpus=bundle["CPU"], num_gpus=bundle.get("GPU", 0))(AgentActor)
         actor = kind.options(scheduling_strategy=where).remote()
         self.hints[host.name] = [await _result(actor.start.remote(self.words(host)))]
         return ActorChannel(actor)

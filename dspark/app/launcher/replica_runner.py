@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from dspark.app.launcher.cluster import LENDER, VLLM, WORKER, Replica
+from dspark.app.launcher.cluster import EXIT_S, LENDER, VLLM, WORKER, Replica
 from dspark.app.launcher.host_link import HostLink, Process
-from dspark.app.launcher.role_commands import Layout
+from dspark.app.launcher.role_commands import Command, Layout
 from dspark.app.launcher.state import POLL_S, Folder
 from dspark.errors import GroupBrokenError, UserError
 
@@ -31,11 +31,11 @@ GROUP_BROKE = GroupBrokenError.EXIT_STATUS
 class Shared:
     """What all runners of a cluster have in common. `log` takes a role's name and a line of its output."""
 
-    links: Mapping[str, HostLink]
+    links: dict[str, HostLink]
     folder: Folder
     say: Callable[[str], None]
     log: Callable[[str, str], None]
-    runners: dict[str, ReplicaRunner] = field(default_factory=dict)
+    runners: list[ReplicaRunner] = field(default_factory=list)
 
 
 class ReplicaRunner:
@@ -43,40 +43,60 @@ class ReplicaRunner:
 
     Attributes:
         layout: the cluster as it was when the user last started this replica.
-        listed: whether this worker appears in the groups' workers files.
+        replica: this replica in that layout.
+        name: its name in the latest cluster file. It can change when other replicas come or go.
+        pools: the pools that this group uses now.
+        listed: whether it is offered new work: a worker by the groups' workers files, and a group by the router.
+        seat: this group's seat at the router, or None if it is not behind one.
         engine: what a group reported about itself and its workers at the last health check.
     """
 
     def __init__(self, replica: Replica, layout: Layout, shared: Shared) -> None:
         self.layout = layout
+        self.replica = replica
         self.name = replica.name
+        self.pools = replica.service.pools
+        self.seat: int | None = None
         self.state = "starting"
         self.why = ""
         self.restarts = 0
         self.listed = True
         self.engine: dict[str, Any] = {}
-        self._service = replica.service.name
-        self._index = replica.index
         self._shared = shared
         self._leader = shared.links[replica.ranks[0]]
         self._processes: list[Process] = []
         self._keeper: asyncio.Task[None] | None = None
 
     @property
-    def replica(self) -> Replica:
-        return Replica(self.layout.cluster.services[self._service], self._index)
+    def roles(self) -> dict[str, str]:
+        """The host of each of its processes, by the role's current name."""
+        return {self.name + role.removeprefix(self.replica.name): host for role, host in self.replica.roles.items()}
+
+    @property
+    def address(self) -> str:
+        return self.layout.address(self.replica)
+
+    @property
+    def is_serving(self) -> bool:
+        return self.state in ("running", "not ready")
+
+    def rename(self, name: str) -> None:
+        self.name = name
+        for process, role in zip(self._processes, self.roles, strict=False):
+            process.role = role
 
     def record(self) -> dict[str, object]:
         pids = {process.role: process.pid for process in self._processes if not process.ended.done()}
         return {
-            "service": self._service,
+            "service": self.replica.service.name,
             "state": self.state,
             "why": self.why,
             "restarts": self.restarts,
-            "address": self.layout.address(self.replica),
+            "address": self.address,
             "url": self.layout.url(self.replica),
             "engine": self.engine,
-            "roles": {role: {"host": host, "pid": pids.get(role)} for role, host in self.replica.roles.items()},
+            "seat": self.seat,
+            "roles": {role: {"host": host, "pid": pids.get(role)} for role, host in self.roles.items()},
         }
 
     async def start(self) -> None:
@@ -94,22 +114,24 @@ class ReplicaRunner:
             raise
         self._keeper = asyncio.create_task(self._keep_running())
 
-    async def stop(self) -> None:
-        """Returns when its processes are gone. Raises UserError where that is not certain."""
+    async def stop(self, drained_s: float = 0) -> None:
+        """End its processes, and return when they are gone. Raises UserError where that is not certain.
+
+        `drained_s` is the part of `stop_s` that its requests have already had.
+        """
         if self._keeper is not None:
             self._keeper.cancel()
             await asyncio.wait([self._keeper])
         if self.state != "failed":
-            grace_s = self.layout.cluster.deadlines.stop_s if self.state in ("running", "not ready") else 0
+            grace_s = max(EXIT_S, self.layout.cluster.deadlines.kill_s - drained_s) if self.is_serving else 0
             self.state = "stopping"
             await self._end(grace_s)
             self.state = "stopped"
 
     async def write_workers(self) -> None:
         group = self.replica
-        runners = self._shared.runners.values()
-        workers = [one.replica for one in runners if one.listed and one.replica.service.name in group.service.pools]
-        text = self.layout.workers_text(group, workers)
+        workers = [one for one in self._shared.runners if one.listed and one.replica.service.name in self.pools]
+        text = self.layout.workers_text(group, {worker.address: worker.replica.service for worker in workers})
         await self._leader.call("write", path=self.layout.workers_file(group), text=text)
 
     async def _attempt(self) -> None:
@@ -119,13 +141,11 @@ class ReplicaRunner:
         began = time.monotonic()
         if replica.service.is_group:
             await self.write_workers()
-        self._processes = [Process(role, shared.links[host], shared.log) for role, host in replica.roles.items()]
-        for role in replica.roles:
+        self._processes = [Process(role, shared.links[host], shared.log) for role, host in self.roles.items()]
+        for role in self.roles:
             with suppress(OSError):
                 shared.folder.rotate(role)
-        await asyncio.gather(
-            *(one.link.start(one, self.layout.command(replica, rank)) for rank, one in enumerate(self._processes))
-        )
+        await asyncio.gather(*(one.link.start(one, self._command(rank)) for rank, one in enumerate(self._processes)))
         if replica.service.kind != LENDER:  # it has no port; its group is not ready without it
             await self._while_alive(self._become_ready())
         self.state = "running"
@@ -133,6 +153,12 @@ class ReplicaRunner:
         hosts = ", ".join(replica.ranks)
         what = f"is ready after {took:.1f} s at {address}" if (address := self.layout.address(replica)) else "runs"
         shared.say(f"{self.name} {what} (on {hosts})")
+
+    def _command(self, rank: int) -> Command:
+        return self.layout.command(self.replica, rank)
+
+    async def _stop_process(self, process: Process, grace_s: float) -> None:
+        await process.link.call("stop", number=process.number, grace_s=grace_s)
 
     async def _while_alive(self, work: Coroutine[Any, Any, None]) -> None:
         """Await `work`. As soon as any rank exits, raise UserError with the last lines of the rank at fault."""
@@ -180,11 +206,11 @@ class ReplicaRunner:
 
         Nobody else notices a single process that hangs, and its clients would wait for ever.
         """
-        health_s = self.layout.cluster.deadlines.health_s
         if self.replica.service.kind == LENDER:
             await asyncio.Event().wait()
         routes = ["/health"] if self.replica.service.kind == VLLM else ["/ready", "/health"]
         while True:
+            health_s = self.layout.cluster.deadlines.health_s
             until = time.monotonic() + health_s
             await asyncio.sleep(PROBE_INTERVAL_S)
             healthy = await self._probe(routes[0], health_s)
@@ -196,7 +222,6 @@ class ReplicaRunner:
                 healthy = await self._probe(routes[-1], left)
 
     async def _keep_running(self) -> None:
-        policy = self.layout.cluster.restart
         say = self._shared.say
         failures: deque[float] = deque()
         while True:
@@ -209,6 +234,7 @@ class ReplicaRunner:
                 self.why = str(error)
             say(self.why)
             await self._clear_away()
+            policy = self.layout.cluster.restart
             failures.append(time.monotonic())
             while failures[-1] - failures[0] > policy.within_s:
                 failures.popleft()
@@ -247,7 +273,7 @@ class ReplicaRunner:
 
     async def _end(self, grace_s: float) -> None:
         alive = [process for process in self._processes if not process.ended.done()]
-        calls = (process.link.call("stop", number=process.number, grace_s=grace_s) for process in alive)
+        calls = (self._stop_process(process, grace_s) for process in alive)
         results = await asyncio.gather(*calls, return_exceptions=True)
         self.engine = {}
         for process, error in zip(alive, results, strict=True):

@@ -6,10 +6,11 @@ Only a lower bound of the weights is counted, so whatever fails here cannot star
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
 
 from dspark.app.launcher.cluster import LENDER, WORKER, Cluster, Replica
+from dspark.app.launcher.role_commands import Layout
 from dspark.process import nvidia
 from dspark_proto.transports.memlock import REMEDY
 
@@ -22,11 +23,15 @@ Finding = tuple[str, str, str]
 """The check, its text and its verdict."""
 
 
-def findings(cluster: Cluster, host: str, facts: Facts) -> Iterator[Finding]:
+def findings(layout: Layout, host: str, facts: Facts, running: Collection[str] = ()) -> Iterator[Finding]:
+    """Yield the findings of a host. The replicas named in `running` have their memory already."""
+    cluster = layout.cluster
     cards = facts.get("cards", [])  # older releases do not list them
     ram_bytes = 0.0
     on_cards: defaultdict[int, list[tuple[str, float]]] = defaultdict(list)
     for replica, rank in cluster.ranks_on(host):
+        if replica.name in running:
+            continue
         service = replica.service
         weights = _weights(replica, facts["services"][replica.service.name])
         yield from _check_links(cluster, replica, facts)
@@ -41,7 +46,7 @@ def findings(cluster: Cluster, host: str, facts: Facts) -> Iterator[Finding]:
         elif named.isdecimal() and int(named) >= len(names):
             yield "gpus", f"{len(names)} found, and {replica.name} asks for cuda:{named}: give `device: cuda`", FAIL
         else:
-            name = names[int(named) if named.isdecimal() else cluster.gpu_index(replica, rank) % len(names)]
+            name = names[int(named) if named.isdecimal() else layout.gpu_index(replica, rank) % len(names)]
             # A part of a card (MIG) has no line of its own, and is not checked.
             for number in (number for number, card in enumerate(cards) if _is_named(card, name)):
                 if cards[number]["free"] is None:

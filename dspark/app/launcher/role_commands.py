@@ -9,7 +9,20 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 from dspark.app.launcher import gpus
-from dspark.app.launcher.cluster import KEY_FILES, LENDER, PLUGIN_FIELDS, VLLM, WORKER, Cluster, Replica, Service
+from dspark.app.launcher.cluster import (
+    KEY_FILES,
+    LENDER,
+    PLUGIN_FIELDS,
+    ROUTER,
+    SPARK,
+    VLLM,
+    WORKER,
+    Cluster,
+    Replica,
+    Service,
+)
+from dspark.app.options.settings.endpoint import SHUTDOWN_TIMEOUT_VARIABLE
+from dspark.app.router import program
 from dspark.errors import UserError
 from dspark.process import nvidia
 from dspark.startup.capacity import WORKER_SLOTS
@@ -52,11 +65,19 @@ class Command:
 
 @dataclass(slots=True)
 class Layout:
-    """A cluster with addresses (by host) and ports (by replica and key)."""
+    """A cluster with addresses (by host) and ports (by replica and key).
+
+    `gpu_indices` overrides `Cluster.gpu_index`, by replica and rank. It lets replicas keep their GPUs while the cluster
+    is scaled.
+    """
 
     cluster: Cluster
     sites: dict[str, Site] = field(default_factory=dict)
     ports: dict[str, dict[str, int]] = field(default_factory=dict)
+    gpu_indices: dict[tuple[str, int], int] = field(default_factory=dict)
+
+    def gpu_index(self, replica: Replica, rank: int) -> int:
+        return self.gpu_indices.get((replica.name, rank), self.cluster.gpu_index(replica, rank))
 
     def address(self, replica: Replica) -> str:
         """Where its clients connect. A lender has none."""
@@ -78,19 +99,31 @@ class Layout:
     def workers_file(self, group: Replica) -> str:
         return f"{self.sites[group.ranks[0]].state}/{group.name}.workers"
 
-    def workers_text(self, group: Replica, workers: Collection[Replica]) -> str:
+    def workers_text(self, group: Replica, workers: Mapping[str, Service]) -> str:
+        """Return the text of a group's workers file. `workers` has the pool of each worker, by its address."""
         site = self.sites[group.ranks[0]]
         configured = self.cluster.drafters(group.service)[:1]
-        return "".join(worker_line(self.address(worker), worker.service, site, configured) for worker in workers)
+        return "".join(worker_line(address, pool, site, configured) for address, pool in workers.items())
+
+    def router_command(self, router: Replica, seats: Mapping[int, str], folder: str | None = None) -> Command:
+        """Return the command of a router that starts with these replicas' URLs. It writes into `folder`."""
+        host = self.cluster.hosts[router.ranks[0]]
+        site = self.sites[host.name]
+        listen = router.service.option("--host") or site.address
+        words = program.arguments(folder or site.state, listen, self.ports[router.name]["port"], seats)
+        return Command([site.expanded(host.python), "-P", "-m", *words], {**router.service.env, **host.env})
 
     def command(self, replica: Replica, rank: int, instead: Mapping[str, str] | None = None) -> Command:
         """Return the command of one role. `instead` overrides the values of flags that the launcher sets."""
         service = replica.service
+        if service.kind == ROUTER:
+            seats = dict(enumerate(map(self.url, self.cluster.routed_replicas)))
+            return self.router_command(replica, seats, (instead or {}).get("--folder"))
         host = self.cluster.hosts[list(replica.roles.values())[rank]]
         site = self.sites[host.name]
         # -P: a folder named dspark in the working directory must not hide the installed package.
         python = [site.expanded(host.python), "-P", "-m"]
-        env = {"PYTHONUNBUFFERED": "1"}
+        env = {"PYTHONUNBUFFERED": "1", **self._endpoint_variables(service)}
         if service.kind == LENDER:
             given = {flag: tuple(map(site.expanded, values)) for flag, values in service.options.items()}
             words = [self._join_place(self.cluster.borrower(service)), "--lend", "--lender-number", str(replica.index)]
@@ -107,7 +140,7 @@ class Layout:
         if service.kind == VLLM:
             env["VLLM_HOST_IP"] = site.address
             if site.gpus and service.on_gpu:
-                first_gpu = self.cluster.gpu_index(replica, replica.ranks.index(host.name))
+                first_gpu = self.gpu_index(replica, replica.ranks.index(host.name))
                 if first_gpu:
                     env[gpus.FIRST] = str(first_gpu)
             words = [*python, "dspark.app.launcher.vllm_role", *self._vllm(replica, site, options), *service.args]
@@ -116,6 +149,17 @@ class Layout:
                 options["--speculative-config"] = (json.dumps(self._speculative(service, site)),)
             words = [*python, "dspark.cli", service.kind, *_words(options)]
         return Command(words, {**env, **service.env, **host.env})
+
+    def _endpoint_variables(self, service: Service) -> dict[str, str]:
+        """Return the variables that tell a group's HTTP server how long to drain, and which proxy to believe."""
+        variables = {}
+        if service.kind == SPARK:
+            variables[SHUTDOWN_TIMEOUT_VARIABLE] = str(self.cluster.deadlines.stop_s)
+        router = self.cluster.router
+        if router and service.name in router.routes_to and self.cluster.backend != "kubernetes":
+            # uvicorn takes a client's address from X-Forwarded-For only if one of these has sent it.
+            variables["FORWARDED_ALLOW_IPS"] = self.sites[router.placements[0][0]].address
+        return variables
 
     def _listening(self, replica: Replica) -> dict[str, object]:
         address = self.sites[replica.ranks[0]].address
@@ -161,7 +205,7 @@ class Layout:
         visible = self.cluster.visible_gpus(service, host)
         count = site.gpus if visible is None else len(nvidia.names_in(visible))
         if site.gpus and count > 1 and service.option("--device") == "cuda":
-            flags["--device"] = f"cuda:{self.cluster.gpu_index(replica, rank) % count}"
+            flags["--device"] = f"cuda:{self.gpu_index(replica, rank) % count}"
         return flags
 
     def _speculative(self, group: Service, site: Site) -> dict[str, object]:

@@ -21,6 +21,7 @@ SET_BY_LAUNCHER = {
     **dict.fromkeys(("worker", "workers_file"), "`workers`"),
     "lenders": "the same key of a group, with their hosts",
     "join_listen": "a group's `master_port`",
+    "shutdown_timeout": "`deadlines: {stop_s: SECONDS}`",
     "listen": "`transport` and `port`",
 }
 _OF_VLLM = (

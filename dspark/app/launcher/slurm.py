@@ -16,7 +16,7 @@ from dspark.errors import UserError
 def script(cluster: Cluster) -> str:
     gpus = max(map(cluster.gpus_on, cluster.hosts))
     options: dict[str, object] = {"job-name": f"dspark-{cluster.name}", "nodes": len(cluster.hosts)}
-    options |= {"ntasks-per-node": 1, "signal": f"B:TERM@{cluster.deadlines.stop_s}"}
+    options |= {"ntasks-per-node": 1, "signal": f"B:TERM@{cluster.deadlines.kill_s}"}
     if gpus and not any(name.startswith(("gres", "gpus")) for name in cluster.slurm):
         options["gpus-per-node"] = gpus
     if "cpus-per-task" not in cluster.slurm:
@@ -66,11 +66,23 @@ class Allocation(Backend):
         hosts = self.cluster.hosts
         if len(nodes) < len(hosts):
             raise UserError(f"--in-allocation: the job has {len(nodes)} nodes: ask Slurm for {len(hosts)}")
-        others = (node for node in nodes if node not in hosts)
-        self._nodes = {host: host if host in nodes else next(others) for host in hosts}
-        for host, node in self._nodes.items():
-            with suppress(OSError):
-                self.hints[host] = [str(found[4][0]) for found in socket.getaddrinfo(node, None)]
+        self._spare_nodes = nodes
+        self._nodes: dict[str, str] = {}
+        for host in sorted(hosts, key=lambda host: host not in nodes):  # a host with a node's name gets that node
+            await self.add_host(self.cluster, host)
+
+    async def add_host(self, cluster: Cluster, host: str) -> None:
+        if not self._spare_nodes:
+            remedy = "name a host that the cluster has, or launch it in a larger allocation"
+            raise UserError(f"the job has no spare node for {host}, and Slurm cannot enlarge it: {remedy}")
+        node = host if host in self._spare_nodes else self._spare_nodes[0]
+        self._spare_nodes.remove(node)
+        self._nodes[host] = node
+        with suppress(OSError):
+            self.hints[host] = [str(found[4][0]) for found in socket.getaddrinfo(node, None)]
+
+    def release_host(self, host: str) -> None:
+        self._spare_nodes.append(self._nodes.pop(host))
 
     def words(self, host: Host) -> list[str]:
         python, *agent = super().words(host)

@@ -10,6 +10,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 
 from dspark.app.instances.log_view import LogView
 from dspark.app.launcher import slurm, state, tools
@@ -45,18 +46,17 @@ def begin_record(cluster: Cluster, folder: state.Folder, **fields: object) -> No
     for role in (*roles, state.LAUNCHER):
         with suppress(OSError):  # writing the record says what is wrong with the folder
             folder.rotate(role)
-    longest_stop_s = 2 * (cluster.deadlines.stop_s + cluster.deadlines.host_s)
     folder.write(
         name=cluster.name,
         file=str(cluster.file),
         backend=cluster.backend,
         roles=roles,
-        longest_stop_s=longest_stop_s,
+        longest_stop_s=cluster.deadlines.longest_stop_s,
         **{"state": "starting", "pid": os.getpid(), **fields},
     )
 
 
-def launch(cluster: Cluster, read_again: Callable[[], Cluster], detach: bool, in_allocation: bool) -> int:
+def launch(cluster: Cluster, read_file: Callable[[Path], Cluster], detach: bool, in_allocation: bool) -> int:
     """Launch the cluster, and return the command's exit code."""
     folder = state.Folder(cluster.name)
     backend = backend_of(cluster)
@@ -70,10 +70,10 @@ def launch(cluster: Cluster, read_again: Callable[[], Cluster], detach: bool, in
         else:
             begin_record(cluster, folder, job=job)
             if not detach:
-                return _supervise_here(Supervisor(backend, folder, read_again), folder)
+                return _supervise_here(Supervisor(backend, folder, read_file), folder)
             if os.fork() == 0:
                 _leave_terminal(folder)
-                return asyncio.run(Supervisor(backend, folder, read_again).run())
+                return asyncio.run(Supervisor(backend, folder, read_file).run())
     if (record := folder.record())["state"] == "queued":
         tools.run("scontrol", "release", record["job"])
         print(f"submitted as job {record['job']}; Slurm's own output goes to slurm.out there", flush=True)

@@ -85,7 +85,8 @@ class Folder:
         return held
 
     def runs_already(self) -> UserError:
-        return UserError(f"{self.name} runs already: `dspark stop {self.name}` ends it, or give another `name`")
+        remedy = f"`dspark stop {self.name}` ends it, `dspark apply` changes it, or give another `name`"
+        return UserError(f"{self.name} runs already: {remedy}")
 
     def record(self) -> dict[str, Any]:
         try:
@@ -140,12 +141,12 @@ class Folder:
         except OSError:
             pass  # a full disk must not end the cluster
 
-    def ask(self, verb: str, role: str = "") -> Path:
+    def ask(self, verb: str, argument: str = "") -> Path:
         """Leave a request. The answer will be in the file returned: empty, or what went wrong."""
         request = self.path / f"{time.time_ns()}-{os.getpid()}.request"
         try:
             try:
-                write_whole(request, f"{verb} {role}")
+                write_whole(request, f"{verb} {argument}")
             except OSError:
                 if verb != "stop":
                     raise
@@ -157,7 +158,7 @@ class Folder:
     def take_requests(self) -> list[tuple[str, str, Path]]:
         requests = []
         for file in sorted(self.path.glob("*.request")):
-            verb, _, role = file.read_text("utf-8").partition(" ")
+            verb, _, argument = file.read_text("utf-8").partition(" ")
             file.unlink()
-            requests.append((verb, role, file.with_suffix(".answer")))
+            requests.append((verb, argument, file.with_suffix(".answer")))
         return requests

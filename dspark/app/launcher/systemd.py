@@ -10,7 +10,7 @@ import re
 from dataclasses import replace
 
 from dspark.app.launcher import gpus
-from dspark.app.launcher.cluster import FOLLOWED_FILES, KEY_FILES, VLLM, Cluster, Host, Replica
+from dspark.app.launcher.cluster import FOLLOWED_FILES, KEY_FILES, ROUTER, VLLM, Cluster, Host, Replica
 from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
 from dspark.errors import UserError
 
@@ -35,7 +35,7 @@ WorkingDirectory={directory}
 Restart=always
 RestartSec=2
 KillMode=mixed
-TimeoutStopSec={cluster.deadlines.stop_s}
+TimeoutStopSec={cluster.deadlines.kill_s}
 LimitMEMLOCK=infinity
 LimitNOFILE=65536
 NoNewPrivileges=yes
@@ -59,7 +59,8 @@ def files(cluster: Cluster) -> dict[str, str]:
                 cluster=cluster, role=role, directory=sites[host].directory.replace("%", "%%"), lines=lines
             )
         if replica.service.is_group:
-            workers = layout.workers_text(replica, cluster.workers_of(replica.service))
+            pools = {layout.address(worker): worker.service for worker in cluster.workers_of(replica.service)}
+            workers = layout.workers_text(replica, pools)
             found[replica.ranks[0] + layout.workers_file(replica)] = workers
     for host, names in units.items():
         found[f"{host}/{UNITS}/dspark-{cluster.name}.target"] = _TARGET.format(name=cluster.name, units=" ".join(names))
@@ -86,7 +87,10 @@ def _lines(layout: Layout, replica: Replica, rank: int, site: Site, unit: str) -
             copy = f"install -m 600 /run/credentials/{unit}.service/{name} /run/{unit}/{name}"
             lines += [f"LoadCredential={name}:{path}", f"ExecStartPre={copy}"]
             options[flag] = (f"/run/{unit}/{name}",)
-    command = layout.command(Replica(replace(replica.service, options=options), replica.index), rank)
+    if replica.service.kind == ROUTER:
+        lines.append("KillSignal=SIGUSR1")  # SIGTERM would cut its streams
+    with_copied_keys = Replica(replace(replica.service, options=options), replica.index)
+    command = layout.command(with_copied_keys, rank, {"--folder": f"/run/{unit}"})
     lines += [f"Environment={_quoted(f'{name}={value}')}" for name, value in command.env.items()]
     words = list(command.words)
     is_dealt = replica.service.kind != VLLM and replica.service.option("--device") == "cuda"

@@ -30,7 +30,7 @@ TOPICS = {
     "Everyday commands": ("run", "serve", "chat", "install", "doctor", "status", "logs", "stop", "join", "pairings"),
     "Models and disk space": ("pull", "ls", "rm", "hf"),
     "Remote workers": ("worker", "spark", "check", "keys", "outline", "plan"),
-    "Clusters": ("launch", "restart"),
+    "Clusters": ("launch", "apply", "restart"),
     "Training a drafter": ("train", "export"),
     "Tools that measure and test dspark": ("bench", "prove", "soak", "conformance", "fuzz", "sim", "chaos"),
 }

@@ -1,0 +1,40 @@
+"""The load and the cache hit rate of each replica as a table, for `dspark status`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
+
+from dspark.reports.tables import as_columns
+
+
+class ReplicaLoad(NamedTuple):
+    """What is known of one replica."""
+
+    name: str
+    load: Mapping[str, float] | None
+    """The field `engine.load` of its /ready route. vLLM and earlier releases have none."""
+    seat: Mapping[str, Any] | None
+    """Its `SeatStatus`, if a router uses it."""
+
+
+def render(replicas: Iterable[ReplicaLoad]) -> str:
+    """Return the table, with only the rows and columns that have figures. It may be empty."""
+    rows = [_cells(replica) for replica in replicas if replica.load or replica.seat]
+    if not rows:
+        return ""
+    titles = list(dict.fromkeys(title for row in rows for title in row))
+    return as_columns([titles, *([row.get(title, "-") for title in titles] for row in rows)], str.ljust)
+
+
+def _cells(replica: ReplicaLoad) -> dict[str, object]:
+    cells: dict[str, object] = {"REPLICA": replica.name}
+    if seat := replica.seat:
+        cells["ROUTED"] = "yes" if seat["is_up"] else "no"
+        cells["OPEN"] = seat["open_requests"]
+    if load := replica.load:
+        cells["RUNNING"] = load["running"]
+        cells["WAITING"] = load["waiting"]
+        cells["KV CACHE"] = f"{load['kv_cache_usage']:.0%}"
+        cells["CACHE HITS"] = f"{load['prefix_cache_hit_rate']:.0%}"
+    return cells

@@ -1,0 +1,185 @@
+"""Compares a running cluster with its file, and plans the changes. Nothing here contacts a host.
+
+A running replica is matched by its service and its hosts, and not by its number. So removing a host from the middle of
+a list removes only that host's replica, and merely renames the later ones.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import itertools
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from dspark.app.launcher.cluster import ROUTER, SPARK, Cluster, Replica
+from dspark.app.launcher.replica_runner import ReplicaRunner
+from dspark.app.launcher.role_commands import Layout
+from dspark.errors import UserError
+
+
+@dataclass(frozen=True, slots=True)
+class Match:
+    """A replica of the file, and the runner that it has. That must be replaced if there are `differences`."""
+
+    replica: Replica
+    runner: ReplicaRunner
+    differences: list[str]
+
+
+@dataclass(slots=True)
+class Changes:
+    """What turns the running cluster into `cluster`."""
+
+    cluster: Cluster
+    added: list[Replica] = field(default_factory=list)
+    matches: list[Match] = field(default_factory=list)
+    removed: list[ReplicaRunner] = field(default_factory=list)
+
+    @property
+    def replaced(self) -> list[Match]:
+        return [match for match in self.matches if match.differences]
+
+    def describe(self) -> list[str]:
+        """Return a line for each change."""
+        lines = [f"add {replica.name} (on {', '.join(replica.ranks)})" for replica in self.added]
+        lines += [f"replace {match.runner.name} ({', '.join(match.differences)})" for match in self.replaced]
+        lines += [f"drain and remove {one.name} (on {', '.join(one.replica.ranks)})" for one in self.removed]
+        for match in self.matches:
+            if not match.differences and (updates := self._updates_in_place(match)):
+                lines.append(f"update {match.runner.name} while it runs ({', '.join(updates)})")
+        return lines
+
+    def _updates_in_place(self, match: Match) -> list[str]:
+        runner = match.runner
+        before = runner.layout.cluster
+        is_routed = self.cluster.router is not None and match.replica.service.name in self.cluster.router.routes_to
+        differs = {
+            f"now named {match.replica.name}": runner.name != match.replica.name,
+            "workers": runner.pools != match.replica.service.pools,
+            "joins the router": is_routed and runner.seat is None,
+            "leaves the router": not is_routed and runner.seat is not None,
+            "deadlines": before.deadlines != self.cluster.deadlines,
+            "restart": before.restart != self.cluster.restart,
+        }
+        return [text for text, is_different in differs.items() if is_different]
+
+    def inherit_layout(self) -> Layout:
+        """Return the layout of `cluster`, with the addresses, ports and GPUs that its replicas have already."""
+        layout = Layout(self.cluster)
+        for runner in (*self.removed, *(match.runner for match in self.matches)):
+            layout.sites |= {host: runner.layout.sites[host] for host in runner.replica.ranks}
+        layout.ports = {match.replica.name: usable_ports(match.replica, match.runner) for match in self.matches}
+        layout.gpu_indices = self._assign_gpus()
+        return layout
+
+    def _assign_gpus(self) -> dict[tuple[str, int], int]:
+        """Leave running ranks on their GPUs, and give each new rank the first GPU that none of them has."""
+        indices = {}
+        taken: defaultdict[tuple[str, str | None], set[int]] = defaultdict(set)
+        for match in self.matches:
+            runner = match.runner
+            for rank, host in enumerate(match.replica.ranks):
+                if runner.replica.service.on_gpu:
+                    index = runner.layout.gpu_index(runner.replica, rank)
+                    indices[match.replica.name, rank] = index
+                    taken[host, self.cluster.visible_gpus(match.replica.service, host)].add(index)
+        for replica in self.cluster.replicas:
+            for rank, host in enumerate(replica.ranks):
+                if replica.service.on_gpu and (replica.name, rank) not in indices:
+                    in_use = taken[host, self.cluster.visible_gpus(replica.service, host)]
+                    index = next(index for index in itertools.count() if index not in in_use)
+                    indices[replica.name, rank] = index
+                    in_use.add(index)
+        return indices
+
+
+def plan(runners: Sequence[ReplicaRunner], cluster: Cluster) -> Changes:
+    """Return the changes from `runners` to `cluster`. Raises UserError for one that needs a new launch."""
+    for runner in runners:
+        if fixed := _changed_fixed_setting(runner, cluster):
+            raise UserError(f"{cluster.file}: {fixed} cannot change while the cluster runs: stop and launch again")
+    changes = Changes(cluster)
+    unmatched = defaultdict(list)
+    for runner in runners:
+        unmatched[_identity(runner.replica)].append(runner)
+    for replica in cluster.replicas:
+        if candidates := unmatched[_identity(replica)]:
+            runner = candidates.pop(0)
+            changes.matches.append(Match(replica, runner, _differences(cluster, replica, runner)))
+        else:
+            changes.added.append(replica)
+    changes.removed = [runner for candidates in unmatched.values() for runner in candidates]
+    return changes
+
+
+def usable_ports(replica: Replica, runner: ReplicaRunner) -> dict[str, int]:
+    """Return those ports of a running replica that the file still allows it."""
+    ports = runner.layout.ports.get(runner.replica.name, {})
+    return {key: port for key, port in ports.items() if replica.ports.get(key) in (0, port)}
+
+
+def _identity(replica: Replica) -> tuple[object, ...]:
+    service = replica.service
+    return service.name, service.is_group, replica.ranks
+
+
+def _changed_fixed_setting(runner: ReplicaRunner, cluster: Cluster) -> str | None:
+    """Return the name of a setting that `cluster` changes, although the running replica depends on it."""
+    before = runner.layout.cluster
+    for key in ("name", "network", "slurm", "ray"):
+        if getattr(before, key) != getattr(cluster, key):
+            return f"`{key}`"
+    for host in cluster.hosts.keys() & runner.replica.ranks:
+        for key in ("ssh", "address", "directory"):
+            if getattr(before.hosts[host], key) != getattr(cluster.hosts[host], key):
+                return f"`{key}` of the host {host}"
+        is_loopback = ipaddress.ip_address(runner.layout.sites[host].address).is_loopback
+        if is_loopback and len(cluster.hosts) > 1 and cluster.backend != "local":
+            return f"the address of {host}, which is loopback because it was launched alone and without a `network`,"
+    if (
+        runner.replica.service.kind == ROUTER
+        and cluster.router
+        and runner.replica.ranks not in cluster.router.placements
+    ):
+        return f"the router's host (`router: {{node: {runner.replica.ranks[0]}}}` keeps it)"
+    return None
+
+
+def _differences(cluster: Cluster, replica: Replica, runner: ReplicaRunner) -> list[str]:
+    """Return the reasons to replace a running replica, which are mostly keys of the file."""
+    before = _settings(runner.layout.cluster, runner.replica)
+    after = _settings(cluster, replica)
+    differences = [key for key in before | after if before.get(key) != after.get(key)]
+    differences += [key for key in replica.ports if key not in usable_ports(replica, runner)]
+    if runner.state in ("failed", "stopped"):
+        differences.append(f"it has {runner.state}")
+    return differences
+
+
+def _settings(cluster: Cluster, replica: Replica) -> dict[str, object]:
+    """Return the settings that a replica reads only when it starts, by their keys in the file."""
+    service = replica.service
+    settings: dict[str, object] = {flag[2:].replace("-", "_"): values for flag, values in service.options.items()}
+    if service.kind == ROUTER:
+        return settings  # HAProxy depends on nothing else, and replacing it interrupts the service
+    hosts = [cluster.hosts[host] for host in replica.ranks]
+    settings |= {
+        "engine": (service.kind, service.option("--engine")),
+        "target": [host.target or service.option("--target") for host in hosts],
+        "python": [host.python for host in hosts],
+        "env": [{**service.env, **host.env} for host in hosts],
+        "args": service.args,
+        "transport": service.transport,
+        "lenders": service.lenders,
+    }
+    if service.is_group:  # otherwise it follows its pools and their drafters through its workers file
+        settings["workers"] = (bool(service.pools), cluster.chooses_drafter(service))
+    if service.kind == SPARK:
+        settings["stop_s"] = cluster.deadlines.stop_s
+    if len(replica.ranks) > 1:
+        settings |= {key: getattr(cluster.deadlines, key) for key in ("join_s", "load_s", "step_s")}
+    if service.lends_to:
+        borrower = cluster.borrower(service)
+        settings["master_port"] = (borrower.ranks, borrower.ports["master_port"], replica.index)
+    return settings

@@ -1,0 +1,81 @@
+"""Brings a running replica into service, and takes it out again without losing a request.
+
+A worker gets its work through the groups' workers files, which they reread. A group gets its work from the router.
+Either is first withdrawn there, and only then stopped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Collection
+
+from dspark.app.launcher.cluster import SPARK
+from dspark.app.launcher.replica_runner import ReplicaRunner, Shared
+from dspark.app.launcher.router_runner import find_router
+from dspark.app.launcher.state import POLL_S
+from dspark.errors import UserError
+
+VLLM_RELOAD_S = 3.0
+"""The time in which vLLM reads its workers file twice. It has no route that lists its workers."""
+IN_FLIGHT_S = 0.5
+"""The time in which the router's last requests reach a group, before that closes its port."""
+_RELEASES_WITH_FIXED_DRAIN = tuple(f"0.{minor}." for minor in range(7))
+
+
+async def enter_service(shared: Shared, runner: ReplicaRunner, outdated: Collection[ReplicaRunner] = ()) -> None:
+    """Offer work to a replica that is ready, and return when it is in use. Raises UserError.
+
+    The groups in `outdated` are about to be replaced, perhaps with another target. So they need not accept a worker.
+    """
+    runner.listed = True
+    if runner.seat is not None and (router := find_router(shared)):
+        await router.wait_until_used(runner)
+    await _tell_groups(shared, runner, outdated)
+
+
+async def leave_service(shared: Shared, runner: ReplicaRunner, outdated: Collection[ReplicaRunner] = ()) -> None:
+    """Withdraw a replica, let it finish its requests within `stop_s`, and stop it. Raises UserError."""
+    runner.listed = False
+    await _tell_groups(shared, runner, outdated)
+    stop_s = runner.layout.cluster.deadlines.stop_s
+    began = time.monotonic()
+    if runner.seat is not None and (router := find_router(shared)):
+        await router.wait_until_idle(runner, IN_FLIGHT_S if _drains_by_itself(runner) else stop_s)
+    await runner.stop(drained_s=time.monotonic() - began)
+    if runner.replica.service.is_group and time.monotonic() - began > stop_s:
+        shared.say(f"warning: {runner.name} has cut the requests that took more than {stop_s} s (deadlines.stop_s)")
+
+
+def groups_of(shared: Shared, pool: str) -> list[ReplicaRunner]:
+    """Return the live groups that use a pool. A group that is down writes its workers file when it starts."""
+    return [one for one in shared.runners if pool in one.pools and (one.is_serving or one.state == "starting")]
+
+
+def _drains_by_itself(group: ReplicaRunner) -> bool:
+    """Return whether a group keeps to `stop_s` after SIGTERM. vLLM and earlier releases cut their streams sooner."""
+    release = group.layout.sites[group.replica.ranks[0]].release
+    return group.replica.service.kind == SPARK and not release.startswith(_RELEASES_WITH_FIXED_DRAIN)
+
+
+async def _tell_groups(shared: Shared, worker: ReplicaRunner, outdated: Collection[ReplicaRunner]) -> None:
+    """Rewrite the workers files that concern a replica, and wait until the groups have followed."""
+    groups = groups_of(shared, worker.replica.service.name)
+    await asyncio.gather(*(group.write_workers() for group in groups))
+    if any(group.replica.service.kind != SPARK for group in groups):
+        await asyncio.sleep(VLLM_RELOAD_S)
+    deadline = time.monotonic() + worker.layout.cluster.deadlines.join_s
+    for group in groups:
+        # Another task keeps `group.engine` up to date with the verifier's status.
+        while "workers" in group.engine and group not in outdated:
+            seen = {one["address"]: one for one in group.engine["workers"]}.get(worker.address, {})
+            is_late = time.monotonic() > deadline
+            if worker.listed and seen.get("state") == "up":
+                break
+            # A worker that has not drained in time is stopped all the same, since that costs only drafts.
+            if not worker.listed and (not seen or is_late):
+                break
+            if is_late:
+                why = seen.get("last_error") or group.engine.get("worker_error") or "no answer"
+                raise UserError(f"{group.name} does not take it: {why}")
+            await asyncio.sleep(POLL_S)

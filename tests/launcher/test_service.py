@@ -1,0 +1,134 @@
+"""A cluster as one service, with real processes and the real router. `tests/router/scenario.py` is the long version."""
+
+import re
+import signal
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import anthropic
+import httpx
+import openai
+import pytest
+
+from dspark.errors import UserError
+from tests.launcher.conftest import PATIENT, SECRET, complete, gone, until
+from tests.router.routers import private_network
+
+URL = "http://127.0.0.1:8000"
+MESSAGES = [{"role": "user", "content": "A question that fills several blocks of the prefix cache. " * 2}]
+OTHER_KEY = "the-key-of-another-tenant"
+
+
+@pytest.fixture(autouse=True)
+def _in_private_network():
+    with private_network():
+        yield
+
+
+def fields(user, workers=1, **group):
+    keys = user.home / "keys"
+    if not keys.exists():
+        keys.touch(0o600)
+        keys.write_text(f"{SECRET}\n{OTHER_KEY}\n")
+    return {
+        "router": {"port": 8000},
+        "secrets": {"api_key_file": str(keys)},
+        "groups": {"main": group},
+        "workers": {"pool": {"replicas": workers}},
+    }
+
+
+@contextmanager
+def steady_requests():
+    """Send requests during the block. All must succeed with the same text."""
+    is_over = threading.Event()
+
+    def ask():
+        texts = []
+        while not is_over.wait(0.1):
+            texts.append(complete(URL))
+        return texts
+
+    with ThreadPoolExecutor() as clients:
+        asking = clients.submit(ask)
+        try:
+            yield
+        finally:
+            is_over.set()
+    assert len(set(asking.result())) == 1
+
+
+def check_official_clients():
+    def cached_tokens(key, **extra):
+        with openai.OpenAI(base_url=f"{URL}/v1", api_key=key, max_retries=0) as client:
+            answer = client.chat.completions.create(model="target", messages=MESSAGES, max_tokens=2, extra_body=extra)
+        return answer.usage.prompt_tokens_details.cached_tokens
+
+    assert [cached_tokens(SECRET) > 0 for _ in range(4)] == [False, False, True, True]
+    assert cached_tokens(OTHER_KEY) == 0
+    assert cached_tokens(SECRET, cache_salt="private") == 0
+    with pytest.raises(openai.AuthenticationError):
+        cached_tokens("wrong")
+    with openai.OpenAI(base_url=f"{URL}/v1", api_key=SECRET, max_retries=0) as client:
+        assert client.responses.create(model="target", input="Hi", max_output_tokens=16, store=True).usage.output_tokens
+    with (
+        anthropic.Anthropic(base_url=URL, api_key=SECRET, max_retries=0) as client,
+        client.messages.stream(model="target", messages=MESSAGES, max_tokens=4) as stream,
+    ):
+        assert stream.get_final_message().usage.output_tokens
+    for path in ("/v1/models", "/metrics?replica=0"):
+        assert httpx.get(URL + path, trust_env=False).status_code == 401
+
+
+def test_one_url_serves_through_scaling_upgrades_and_failures(user):
+    def apply(*options, **settings):
+        return user.run("apply", user.write(**fields(user, **settings)), *options).stdout
+
+    launcher = user.launch(**fields(user))
+    until(lambda: f"\nready: {URL}\n" in user.output())
+    first = user.process("main")
+    worker = user.process("pool-0")
+
+    assert "plan: add main-1" in apply("--dry-run", replicas=2)
+    with pytest.raises(UserError, match="slots"):
+        apply(replicas=2, slots="many")
+    assert set(user.record()["replicas"]) == {"main", "pool-0", "router"}
+    with steady_requests():
+        apply(replicas=2, workers=2)
+    assert user.process("main-0") == first
+    check_official_clients()
+    until(lambda: re.search(rf"(?s)endpoint: {URL}.*\nmain-1 +yes +0 +0 +0 +0% +[1-9]\d*%", user.run("status").stdout))
+
+    with steady_requests():
+        second = user.process("main-1")
+        with pytest.raises(UserError, match="main-0 runs with its old settings again"):
+            apply(replicas=2, workers=2, env={"DSPARK_SHUTDOWN_TIMEOUT": "a value that ends the start"})
+        assert user.process("main-1") == second
+        removed = [second, user.process("pool-1")]
+        apply(replicas=1, slots=3)
+    assert gone(removed)
+    assert "--slots 3" in " ".join(user.process("main").cmdline())
+    assert user.process("pool-0") == worker
+    assert "nothing to change" in apply(replicas=1, slots=3)
+
+    user.process("router").kill()
+    user.await_restart(1, "router")
+    complete(URL)
+    processes = launcher.children(recursive=True)
+    launcher.send_signal(signal.SIGINT)
+    assert launcher.wait(120) == 0
+    assert gone(processes)
+
+
+def test_a_stream_that_outlasts_stop_s_gets_an_error_and_the_operator_a_warning(user):
+    user.launch(router={}, max_context=8192, deadlines=PATIENT | {"stop_s": 1})
+    endless = {"prompt": ["abc"] * 500, "max_tokens": 8000, "ignore_eos": True, "stream": True}
+    with (
+        httpx.stream("POST", f"{URL}/v1/completions", json=endless, timeout=120, trust_env=False) as stream,
+        ThreadPoolExecutor() as clients,
+    ):
+        reading = clients.submit(stream.read)
+        until(lambda: user.replica()["engine"]["load"]["kv_cache_usage"] > 0)
+        assert "main has cut the requests that took more than 1 s" in user.run("stop").stdout
+    assert b"server_shutdown" in reading.result()[-400:]
