@@ -66,7 +66,7 @@ VALUES = {
     "ssm.state_size": (16, 32),
     "ssm.time_step_rank": (4, 2),
 }
-"""For each key, a usual value and one that describes another model. Any other key is first left out, and then 2."""
+"""A usual value of each key, and one that describes another model. Any other key is first left out, and then 2."""
 WINDOW_KEYS = {"attention.key_length_swa", "attention.value_length_swa", "rope.dimension_count_swa"}
 GEMMA4_PATTERNS = ([True, False, True, False], [True, False, True, True])
 

@@ -71,7 +71,7 @@ CHECKED: dict[str, Callable[[Any, DecoderConfig], bool]] = {
     "rope.scaling.attn_factor": _fits_rope_amplitude,
     "rope.section_order": lambda order, _: order == "tyxz",
 }
-"""For each checked key, a test of whether the decoder computes what the key's value asks for."""
+"""The checked keys, each with a test of whether the decoder computes what its value asks for."""
 
 
 def check(prefix: str, metadata: Fields, config: DecoderConfig) -> None:

@@ -14,7 +14,7 @@ from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.stored_tensor import as_floats
 from dspark.random_models.gguf_writer import new_gguf
 from dspark.targets.source import open_target
-from tests.drafters.on_llama_cpp.served import letters, served, started
+from tests.drafters.on_llama_cpp.served import agreement, letters, served, started
 from tests.llama_cpp_models import write_qwen
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp", "unprobed")]
@@ -84,7 +84,9 @@ def test_a_drafter_that_llama_cpp_would_give_rotated_matrices_is_not_chosen(rota
 
 @pytest.mark.parametrize("is_tied", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_an_mtp_head_keeps_its_drafts_in_a_worker(is_tied, tmp_path):
-    write_qwen(tmp_path)
+    # This head nearly passes its embedding through, and would undo a lost rotation. An uneven norm prevents that.
+    (norm,) = (one for one in gguf.GGUFReader(write_qwen(tmp_path), "r+").tensors if ".enorm." in one.name)
+    norm.data[::2] *= -1
     answers = []
     for is_rotated in (False, True):
         path = write_copy(
@@ -94,4 +96,5 @@ def test_an_mtp_head_keeps_its_drafts_in_a_worker(is_tied, tmp_path):
             answers += server.answers(letters(1, 9))
     original, rotated = answers
     assert rotated.tokens == original.tokens
-    assert rotated.last.stats.accepted >= 0.9 * original.last.stats.accepted > 0
+    same_rounds, compared_rounds = agreement([rotated.rounds], [original.rounds])
+    assert same_rounds >= 0.9 * compared_rounds > 0
