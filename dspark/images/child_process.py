@@ -95,7 +95,7 @@ class Connection:
     def is_alive(self) -> bool:
         return not self._has_ended and self._process.poll() is None
 
-    def call(self, function: str, *arguments: object, payload: bytes | memoryview = b"", timeout_s: float) -> Reply:
+    def call(self, function: str, *arguments: object, payload: bytes = b"", timeout_s: float) -> Reply:
         """Call a function of the child, and kill the child after `timeout_s`. Raises ImageError or EncoderError."""
         future: Future[Reply] = Future()
         with self._lock:
@@ -111,6 +111,7 @@ class Connection:
             assert self._process.stdin is not None
             with self._write_lock, suppress(OSError, ValueError):  # `_read_replies` reports the child's end
                 _write(self._process.stdin, {"number": number, "function": function, "arguments": arguments}, payload)
+            del payload  # the traceback of an error would keep it until the next garbage collection
             return future.result()
         finally:
             timer.cancel()
@@ -213,7 +214,7 @@ def serve(make_handlers: Callable[[], Mapping[str, Handler]], slow_functions: Co
     os._exit(0)  # without waiting for the slow thread
 
 
-def _write(stream: IO[bytes], header: Mapping[str, object], payload: bytes | memoryview) -> None:
+def _write(stream: IO[bytes], header: Mapping[str, object], payload: bytes) -> None:
     stream.write(json.dumps({**header, "payload_bytes": len(payload)}).encode() + b"\n")
     stream.write(payload)
     stream.flush()

@@ -6,6 +6,7 @@ The first image starts them, so a server that gets only text pays nothing for th
 Invariants:
 
 - `prepare` never waits for an encoding, and for a file that it has seen recently in the same scope it asks no child.
+- A file is copied before it is sent to a child, because its request may end and release it in the middle of the write.
 - Each tile is encoded alone, so its embeddings do not depend on other requests.
 - A child's crash or hang fails only the request that caused it. A call that merely shared the child is repeated.
 """
@@ -137,7 +138,7 @@ class MtmdEncoder:
         check_file(file)
         self.tower.connect()  # it starts while the file is decoded
         with self._decoder_lock:
-            measured = self.decoder.connect().call("measure", payload=file, timeout_s=CALL_TIMEOUT_S)
+            measured = self.decoder.connect().call("measure", payload=bytes(file), timeout_s=CALL_TIMEOUT_S)
         width, height, tone_mapping = measured.value
         if max(width, height) > MAX_ASPECT_RATIO * min(width, height):
             raise ImageError(
@@ -185,7 +186,7 @@ class MtmdEncoder:
         if is_cancelled():
             return []
         with self._decoder_lock:
-            size, pixels = self.decoder.connect().call("decode", payload=image.file, timeout_s=CALL_TIMEOUT_S)
+            size, pixels = self.decoder.connect().call("decode", payload=bytes(image.file), timeout_s=CALL_TIMEOUT_S)
         tower = self._connect_tower()
         opened = tower.call("open", *size, payload=pixels, timeout_s=CALL_TIMEOUT_S)
         del pixels

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 Embeddings: TypeAlias = NDArray[np.float32]
 """An array of shape [image tokens, hidden size]."""
 ImageFile: TypeAlias = bytes | memoryview
-"""The bytes of an image file. A large one is a view of its request's body."""
+"""The bytes of an image file. A large one is a view of its request's body, and is released when that request ends."""
 
 
 class ImageError(ValueError):
@@ -45,7 +45,7 @@ class Tile:
 
 
 class PreparedImage(Protocol):
-    """An image whose file has been checked, and that can be encoded for as long as this object lives."""
+    """An image whose file has been checked, and that can be encoded for as long as its request runs."""
 
     @property
     def digest(self) -> bytes:

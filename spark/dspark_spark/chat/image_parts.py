@@ -51,18 +51,19 @@ class ImagePart:
         """Return the bytes of the image file. Raises ImageError.
 
         `files` has the JSON strings that were taken out of a large body, by the references that stand for them. Such a
-        string is removed from `files` and overwritten with its file, so that the request does not hold both.
+        string is overwritten with its file, so that the request does not hold both. It can be read only once.
         """
         text, is_base64 = self._find_data()
         if not files or text not in files:
             return _decode_base64(text, is_base64)
-        buffer = files.pop(text)
+        buffer = files[text]
         try:
             file = _decode_base64(msgspec.json.decode(buffer, type=str), is_base64)
         except (msgspec.DecodeError, UnicodeDecodeError):
             raise ImageError(_NOT_BASE64) from None
         buffer[: len(file)] = file
-        return buffer[: len(file)]
+        files[text] = buffer[: len(file)]
+        return files[text]
 
     def _find_data(self) -> tuple[str, bool]:
         """Return the text that holds the image, and whether its key says that it is base64."""

@@ -92,7 +92,7 @@ async def read_model(
     else:
         fields, files = await asyncio.to_thread(parse_with_files, body, max_bytes)
         if media is Media.DROPPED:
-            files.strings.clear()
+            files.release()
             body_share(request.scope).resize(max_bytes)
         body_share(request.scope).files = files
     return _validate(model, without_refusals(fields, refusals or {}))

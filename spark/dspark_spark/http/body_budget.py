@@ -81,7 +81,7 @@ class BodyBudget:
         try:
             await self._app(scope, receive, send)
         finally:
-            share.files.strings.clear()  # an idle connection keeps the scope of its last request
+            share.files.release()
             share.resize(0)
 
 

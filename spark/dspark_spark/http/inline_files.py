@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -37,6 +38,16 @@ class InlineFiles:
     """The JSON string of each file, with its quotes, by its reference."""
     paths: list[str] = field(default_factory=list)
     """Where the references stand in the request."""
+
+    def release(self) -> None:
+        """Free the body, after which reading one of its files raises ValueError.
+
+        After an error or a disconnect, reference cycles would keep the files until some later garbage collection.
+        """
+        for view in list(self.strings.values()):
+            with suppress(BufferError):  # a thread is reading it, and will drop it then
+                view.release()
+        self.strings.clear()
 
     def paths_outside(self, part_paths: Iterable[str]) -> list[str]:
         """Return the paths of the files that belong to none of these parts."""

@@ -137,14 +137,13 @@ def test_stalled_uploads_do_not_starve_smaller_requests(server):
     ids=["answer", "stream", "bad image", "crash", "model", "field", "template", "JSON", "text"],
 )
 def test_a_body_is_held_once_and_freed_with_its_answer(server, monkeypatch, make_body, status):
-    """A reference cycle would keep a body until the next garbage collection, long after its share was returned."""
+    """Neither a reference cycle nor the requests that the scripted engine records may keep a body."""
     body = make_body(8 * MIB)
     monkeypatch.setattr("dspark.system.anonymous_memory", bytearray)  # tracemalloc sees no mappings
     gc.disable()
     tracemalloc.start()
     try:
         assert post(server, body).status == status
-        server.engine.reset()
         assert tracemalloc.get_traced_memory()[1] < 1.5 * len(body)
         assert wait_until(lambda: tracemalloc.get_traced_memory()[0] < len(body) / 2)
     finally:

@@ -54,7 +54,7 @@ class ScriptedEncoder:
         self.may_work.set()
 
     def prepare(self, file, scope=""):
-        self.files.append(file)
+        self.files.append(bytes(file))
         self.last_scope = scope
         self.may_work.wait()
         if file == b"crash":
