@@ -9,7 +9,16 @@ from typing import TYPE_CHECKING
 from dspark.process import addons
 
 __version__ = "0.7.0.dev0"
-__all__ = ["LLM", "CompletionOutput", "RequestOutput", "SamplingParams", "StructuredOutputsParams", "__version__"]
+__all__ = [
+    "LLM",
+    "CompletionOutput",
+    "RequestOutput",
+    "SamplingParams",
+    "StructuredOutputsParams",
+    "TextPrompt",
+    "TokensPrompt",
+    "__version__",
+]
 
 _API_MODULES = {
     "LLM": "llm",
@@ -17,12 +26,14 @@ _API_MODULES = {
     "RequestOutput": "outputs",
     "SamplingParams": "params",
     "StructuredOutputsParams": "params",
+    "TextPrompt": "params",
+    "TokensPrompt": "params",
 }
 
 if TYPE_CHECKING:
     from dspark.offline.llm import LLM
     from dspark.offline.outputs import CompletionOutput, RequestOutput
-    from dspark.offline.params import SamplingParams, StructuredOutputsParams
+    from dspark.offline.params import SamplingParams, StructuredOutputsParams, TextPrompt, TokensPrompt
 else:
 
     def __getattr__(name: str) -> object:

@@ -20,21 +20,46 @@ import subprocess
 import sys
 import threading
 from collections import deque
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
+from http import HTTPStatus
 from typing import Any
 
 import psutil
 
 from dspark import system
+from dspark.app.options import file_options
+from dspark.process import handover
 from dspark.system.processes import SIGNAL_POLL_INTERVAL_S
 
 MAX_CHOICES_IN_FLIGHT = 128
 """The number of choices that are submitted at once. The engine refuses requests when its queue is full."""
+MAX_BYTES_IN_FLIGHT = 64 << 20
+"""The size of the bodies that are submitted at once. The engine keeps a request's images until it has answered."""
 STOP_TIMEOUT_S = 30.0
 _USER_ERROR_STATUS = 2
 _LOG_TAIL_LINES = 40
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """An HTTP request for the engine. It is a GET if its body is empty."""
+
+    path: str
+    body: str = ""
+    choices: int = 1
+    validate_only: bool = False
+    chat_template: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class _InFlight:
+    """What is kept of a submitted request, whose body may be large."""
+
+    key: int
+    choices: int
+    body_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +69,15 @@ class Reply:
     status: int
     body: dict[str, Any]
     ignored_fields: str
+
+    @property
+    def error_message(self) -> str:
+        return str(self.body["error"]["message"])
+
+    def to_exception(self, subject: str) -> Exception:
+        """Return a ValueError for an invalid request, and a RuntimeError for a failure of the engine."""
+        error_type = ValueError if self.status < HTTPStatus.INTERNAL_SERVER_ERROR else RuntimeError
+        return error_type(f"{subject}: {self.error_message}")
 
 
 class EngineClient:
@@ -58,10 +92,13 @@ class EngineClient:
         self._outgoing: queue.SimpleQueue[str | None] = queue.SimpleQueue()
         self._incoming: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
         self._log_tail: deque[str] = deque(maxlen=_LOG_TAIL_LINES)
-        encoded_options = _encode({**options, "parent_pid": self._owner_pid})
+        encoded_options = encode({**options, "parent_pid": self._owner_pid})
         command = [sys.executable, "-P", "-m", "dspark.offline.engine_process", encoded_options]
+        files = file_options.collect_for_keywords(options)
         pipe = subprocess.PIPE
-        self._process = system.Child(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True, errors="replace")
+        self._process = handover.start_child(
+            command, files, stdin=pipe, stdout=pipe, stderr=pipe, text=True, errors="replace"
+        )
         self._threads = [
             threading.Thread(target=task, name="dspark-llm", daemon=True)
             for task in (self._write_messages, self._read_messages, self._relay_log)
@@ -73,29 +110,54 @@ class EngineClient:
         """Wait until the model is loaded. Raises ValueError for wrong options, and RuntimeError for other failures."""
         self._receive()
 
-    def post_all(self, path: str, bodies: Sequence[Mapping[str, Any]]) -> Generator[tuple[int, Reply], None, None]:
-        """Send the requests, and yield each one's index and reply as it finishes. Closing this cancels the rest."""
+    def exchange(self, requests: Iterable[tuple[int, Request]], on_reply: Callable[[int, Reply], None]) -> None:
+        """Send the requests as the engine has room, and call `on_reply` with each one's key and reply.
+
+        An exception cancels the running requests. The replies that have arrived by then are still delivered, and one
+        whose delivery was interrupted is delivered again.
+        """
         if os.getpid() != self._owner_pid:
             raise RuntimeError("an LLM works only in the process that created it")
-        waiting = deque(enumerate(map(_encode, bodies)))
-        max_choices = max((body["n"] for body in bodies if isinstance(body.get("n"), int)), default=1)
-        max_in_flight = max(1, MAX_CHOICES_IN_FLIGHT // max(1, max_choices))
-        index_by_id: dict[int, int] = {}
+        in_flight: dict[int, _InFlight] = {}
+        undelivered: deque[dict[str, Any]] = deque()
+
+        def deliver(message: Mapping[str, Any]) -> None:
+            if message.get("id") in in_flight:
+                reply = Reply(message["status"], json.loads(message["body"]), message["ignored"])
+                on_reply(in_flight[message["id"]].key, reply)
+                del in_flight[message["id"]]
+
+        def deliver_next() -> None:
+            undelivered.append(self._receive())
+            deliver(undelivered[0])
+            undelivered.popleft()
+
         with self._batch_lock:
             try:
-                while waiting or index_by_id:
-                    while waiting and len(index_by_id) < max_in_flight:
-                        index, body = waiting.popleft()
-                        request_id = next(self._request_ids)
-                        index_by_id[request_id] = index
-                        self._outgoing.put(_encode({"id": request_id, "path": path, "body": body}))
-                    message = self._receive()
-                    if message.get("id") in index_by_id:
-                        reply = Reply(message["status"], json.loads(message["body"]), message["ignored"])
-                        yield index_by_id.pop(message["id"]), reply
-            finally:
-                if index_by_id:
-                    self._outgoing.put(_encode({"cancel": list(index_by_id)}))
+                for key, request in requests:
+                    while in_flight and not _has_room(in_flight, request):
+                        deliver_next()
+                    request_id = next(self._request_ids)
+                    in_flight[request_id] = _InFlight(key, request.choices, len(request.body))
+                    self._outgoing.put(encode({"id": request_id, **asdict(request)}))
+                while in_flight:
+                    deliver_next()
+            except BaseException:
+                undelivered.extend(self._incoming.get() for _ in range(self._incoming.qsize()))
+                self._outgoing.put(encode({"cancel": list(in_flight)}))
+                for message in undelivered:
+                    with suppress(Exception):  # the first error is the one to report
+                        deliver(message)
+                raise
+
+    def get(self, path: str) -> dict[str, Any]:
+        """Return the answer to a GET request."""
+        replies: list[Reply] = []
+        self.exchange([(0, Request(path))], lambda _, reply: replies.append(reply))
+        (reply,) = replies
+        if reply.status != HTTPStatus.OK:
+            raise reply.to_exception(path)
+        return reply.body
 
     def close(self) -> None:
         """End the engine's process, with its workers and ranks, and wait for that."""
@@ -163,7 +225,14 @@ class EngineClient:
                         print(line, end="", file=sys.stderr, flush=True)
 
 
-def _encode(value: object) -> str:
+def _has_room(in_flight: Mapping[int, _InFlight], request: Request) -> bool:
+    choices = request.choices + sum(one.choices for one in in_flight.values())
+    body_bytes = len(request.body) + sum(one.body_bytes for one in in_flight.values())
+    return choices <= MAX_CHOICES_IN_FLIGHT and body_bytes <= MAX_BYTES_IN_FLIGHT
+
+
+def encode(value: object) -> str:
+    """Return `value` as JSON in ASCII. Raises TypeError for an object that has no such form."""
     return json.dumps(value, default=_to_plain_value)
 
 

@@ -5,7 +5,7 @@
 Requests go through the HTTP endpoint's own ASGI application, so validation, defaults and results cannot differ from
 those over HTTP. Each message is a line of JSON, in which `body` is the text of an HTTP body:
 
-- Standard input brings `{"id", "path", "body"}` and `{"cancel": [ids]}`.
+- Standard input brings the fields of `engine_client.Request` with an `id`, and `{"cancel": [ids]}`.
 - Standard output takes `{"ready": true}` after each load of the model, and `{"id", "status", "body", "ignored"}`.
 
 The process ends on SIGTERM, and with the process that the option `parent_pid` names. The end of its input would not
@@ -15,6 +15,7 @@ show that, because the parent's forks keep the pipe open.
 from __future__ import annotations
 
 import asyncio
+import functools
 import json
 import logging
 import os
@@ -30,6 +31,8 @@ import typer
 
 from dspark.app import cli
 from dspark.app.options import aliases, command_line
+from dspark.errors import UserError
+from dspark.process import handover
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message
@@ -39,6 +42,8 @@ logger = logging.getLogger(__name__)
 POLL_INTERVAL_S = 0.2
 LAST_REPLIES_S = 2.0
 """The time that running requests get to report the engine's failure themselves."""
+_BUSY_CODES = ("engine_busy", "server_busy", "rate_limit_exceeded")
+"""The errors of a request that only has to wait: for a limit, or for cancelled requests to leave the engine's queue."""
 
 
 class PipeTransport:
@@ -54,6 +59,7 @@ class PipeTransport:
         """The messages that are not dispatched yet. They wait here while a group of ranks restarts."""
         self._wake: Callable[[], object] = lambda: None
         self._running: dict[int, asyncio.Task[None]] = {}
+        self._request_ended = asyncio.Condition()
         threading.Thread(target=self._read_messages, name="dspark-pipe", daemon=True).start()
 
     def serve(self, app: ASGIApp, is_alive: Callable[[], bool], on_signal: Callable[[], None]) -> None:
@@ -67,6 +73,7 @@ class PipeTransport:
 
         async def run() -> None:
             loop = asyncio.get_running_loop()
+            self._request_ended = asyncio.Condition()  # each belongs to one event loop
             self._wake = lambda: loop.call_soon_threadsafe(self._dispatch, app)
             self._send({"ready": True})
             self._dispatch(app)
@@ -78,6 +85,7 @@ class PipeTransport:
 
         earlier_handler = signal.signal(signal.SIGTERM, stop)
         asyncio.run(run())
+        _with_chat_template.cache_clear()  # its applications would keep the model loaded during a restart
         if not is_stopping:
             signal.signal(signal.SIGTERM, earlier_handler)
 
@@ -98,33 +106,70 @@ class PipeTransport:
 
     async def _answer(self, app: ASGIApp, request: Mapping[str, Any]) -> None:
         """Send a reply whatever happens, because the caller waits for one."""
-        failure = json.dumps({"error": {"message": "the engine gave no answer: see its log"}})
-        reply: dict[str, object] = {"status": 500, "body": failure, "ignored": ""}
+        reply = _error_reply(500, "the engine gave no answer: see its log")
         try:
-            while True:
-                reply = await _post(app, request["path"], request["body"].encode())
-                if not _is_busy(reply):  # the requests of a cancelled batch stay queued until the engine's next step
-                    break
-                await asyncio.sleep(POLL_INTERVAL_S)
+            if request["chat_template"]:
+                app = _with_chat_template(app, request["chat_template"])
+            reply = await self._call_when_admitted(app, request)
+        except UserError as error:
+            reply = _error_reply(400, str(error))
         except Exception:
             logger.exception("a request has failed")
         finally:
             self._running.pop(request["id"], None)
             self._send({"id": request["id"], **reply})
 
+    async def _call_when_admitted(self, app: ASGIApp, request: Mapping[str, Any]) -> dict[str, object]:
+        """Call the application until it is not busy. Each request that ends lets one that waits try again at once."""
+        while _is_busy(reply := await _call(app, request)):
+            with suppress(TimeoutError):
+                async with self._request_ended, asyncio.timeout(POLL_INTERVAL_S):
+                    await self._request_ended.wait()
+        async with self._request_ended:
+            self._request_ended.notify()
+        return reply
+
     def _send(self, message: Mapping[str, object]) -> None:
         with suppress(OSError):  # the parent has died, so this process is about to end
             print(json.dumps(message), file=self._replies, flush=True)
 
 
+@functools.lru_cache(maxsize=2)
+def _with_chat_template(app: Any, template: str) -> ASGIApp:
+    """Return an application for the same engine, with another chat template. Raises UserError for an invalid one.
+
+    Over HTTP a request cannot bring a template, since that is a program. Here the caller owns the process.
+    """
+    from dspark.models.text.chat_template import ChatTemplate
+
+    if fault := ChatTemplate(template, {}).fault:
+        raise UserError(f"chat_template is {fault}")
+    other_app: ASGIApp = app.state.with_chat_template(template)
+    return other_app
+
+
+def _error_reply(status: int, message: str) -> dict[str, object]:
+    return {"status": status, "body": json.dumps({"error": {"message": message}}), "ignored": ""}
+
+
 def _is_busy(reply: Mapping[str, Any]) -> bool:
-    return bool(reply["status"] == 503 and json.loads(reply["body"])["error"]["code"] == "engine_busy")
+    return reply["status"] in (429, 503) and json.loads(reply["body"])["error"]["code"] in _BUSY_CODES
 
 
-async def _post(app: ASGIApp, path: str, body: bytes) -> dict[str, object]:
+async def _call(app: ASGIApp, request: Mapping[str, Any]) -> dict[str, object]:
     """Call the application as an HTTP server would, and return the fields of the reply."""
-    headers = [(b"host", b"localhost"), (b"content-type", b"application/json")]
-    scope = {"type": "http", "method": "POST", "path": path, "query_string": b"", "headers": headers}
+    from dspark_spark.http.completions import VALIDATE_ONLY  # numpy must not be imported before its threads are set
+
+    body = request["body"].encode()
+    headers = [(b"host", b"localhost"), (b"content-type", b"application/json"), (b"content-length", b"%d" % len(body))]
+    scope = {
+        "type": "http",
+        "method": "POST" if body else "GET",
+        "path": request["path"],
+        "query_string": b"",
+        "headers": headers,
+        VALIDATE_ONLY: request["validate_only"],
+    }
     received: asyncio.Queue[Message] = asyncio.Queue()
     received.put_nowait({"type": "http.request", "body": body})
     sent: list[Message] = []
@@ -161,6 +206,7 @@ def to_arguments(options: Mapping[str, Any]) -> list[str]:
 
 def main() -> None:
     """Run `dspark serve` on the pipes."""
+    handover.receive()
     transport = PipeTransport()
     sys.argv[1:] = ["serve", *to_arguments(json.loads(sys.argv[1]))]
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the caller may ignore it, and a child inherits that

@@ -4,55 +4,49 @@ from __future__ import annotations
 
 import operator
 import os
-import threading
-import warnings
+import random
 import weakref
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import closing
-from http import HTTPStatus
+from numbers import Integral
 from typing import Any, Self
 
-from tqdm import tqdm
-
+from dspark.offline.batch import Batch, Row
 from dspark.offline.engine_client import EngineClient
 from dspark.offline.images import inline_images
-from dspark.offline.outputs import ANSWER_FORMAT, RequestOutput, read_answer
+from dspark.offline.keywords import to_engine_options
+from dspark.offline.outputs import RequestOutput
 from dspark.offline.params import SamplingParams
 
-Prompt = str | Mapping[str, Any]
-"""A text, `{"prompt": text}` or `{"prompt_token_ids": ids}`."""
+Prompt = str | Sequence[int] | Mapping[str, Any]
+"""A text, a list of token ids, `{"prompt": text}` or `{"prompt_token_ids": ids}`."""
 Conversation = Sequence[Mapping[str, Any]]
 Params = SamplingParams | Sequence[SamplingParams] | None
 
-_SERVER_OPTIONS = ("host", "port", "api_key", "api_key_file", "allowed_host", "allowed_origins", "detach")
-_PAIRING_OPTIONS = ("invite", "join_listen", "lenders", "compute")
-
-
-class _ProgressBar(tqdm):  # type: ignore[misc]
-    """A tqdm without its monitor thread and its multiprocessing lock, whose helper process would stay behind."""
-
-    monitor_interval = 0
-
-
-_ProgressBar.set_lock(threading.RLock())
+_SEED_BITS = 63
 
 
 class LLM:
     """A model with its drafter, loaded in a child process.
 
     `model` and the keyword `options` are those of `dspark serve`, with `_` for `-`. `quiet` hides the engine's log.
+    `seed` makes a script repeatable, by giving each request that has no seed the next one of a fixed sequence.
+
     The constructor raises ValueError for a wrong model or option. The child ends with `close`, with a `with` block,
     when this object is garbage collected, or with the caller's process.
     """
 
-    def __init__(self, model: str | os.PathLike[str] | None = None, *, quiet: bool = False, **options: Any) -> None:
-        given = {name: value for name, value in {"model": model, **options}.items() if value is not None}
-        for name in _SERVER_OPTIONS:
-            if name in given:
-                raise ValueError(f"{name}: an LLM serves no HTTP: leave it out, or run `dspark serve`")
-        if not any(given.get(name) for name in _PAIRING_OPTIONS):
-            given["join_listen"] = "off"  # a script must not take the port, and the paired machines, of a server
-        self._engine = EngineClient({"log_level": "warning", **given}, quiet=quiet)
+    def __init__(
+        self,
+        model: str | os.PathLike[str] | None = None,
+        *,
+        quiet: bool = False,
+        seed: int | None = None,
+        **options: Any,
+    ) -> None:
+        self._seeds = None if seed is None else random.Random(operator.index(seed))
+        has_template_text = _is_jinja(options.get("chat_template"))  # the option of `serve` takes only a file
+        self._chat_template: str | None = options.pop("chat_template") if has_template_text else None
+        self._engine = EngineClient(to_engine_options({"model": model, **options}), quiet=quiet)
         self._finalizer = weakref.finalize(self, self._engine.close)
         try:
             self._engine.wait_ready()
@@ -67,35 +61,46 @@ class LLM:
         *,
         use_tqdm: bool = True,
         raise_errors: bool = True,
+        lora_request: None = None,
     ) -> list[RequestOutput]:
         """Continue one prompt or a batch, without a chat template, and return the results in the same order.
 
         `sampling_params` is one object for all prompts, or a list with one for each. An invalid request raises
-        ValueError and cancels the batch, unless `raise_errors` is False: then only its result has an `error`.
+        ValueError before anything is generated, unless `raise_errors` is False: then only its result has an `error`.
+        An exception that ends the batch, KeyboardInterrupt included, has the results so far in its attribute `results`.
         """
-        batch = [prompts] if isinstance(prompts, str | Mapping) else prompts
-        inputs = [{"prompt": _read_prompt(prompt)} for prompt in batch]
-        bodies = _add_sampling_fields(inputs, sampling_params, is_chat=False)
-        return self._run("/v1/completions", bodies, use_tqdm, raise_errors)
+        _refuse_adapter(lora_request)
+        items = [prompts] if isinstance(prompts, str | bytes | Mapping) else list(prompts)
+        rows = self._make_rows([items] if items and _is_token_ids(items) else items, sampling_params, is_chat=False)
+        return Batch(self._engine, "/v1/completions", rows, _read_prompt, raise_errors).run(use_tqdm=use_tqdm)
 
     def chat(
         self,
         messages: Conversation | Iterable[Conversation],
         sampling_params: Params = None,
-        *,
         use_tqdm: bool = True,
+        *,
         raise_errors: bool = True,
         tools: Sequence[Mapping[str, Any]] | None = None,
         tool_choice: str | Mapping[str, Any] | None = None,
         chat_template_kwargs: Mapping[str, Any] | None = None,
         add_generation_prompt: bool | None = None,
         continue_final_message: bool | None = None,
+        chat_template: str | None = None,
+        chat_template_content_format: str = "auto",
+        lora_request: None = None,
     ) -> list[RequestOutput]:
         """Answer one conversation or a batch, as `generate` does. The further arguments are those of the HTTP API.
 
         Besides that API's image parts, a message may have `{"type": "image_pil", "image_pil": image}` with a PIL image,
         or `{"type": "image", "image": image}` with a PIL image, a `pathlib.Path` or the bytes of a file.
+
+        `chat_template` is the text of a Jinja template for this call. vLLM's `chat_template_content_format` has no
+        effect, because dspark finds out which format a template takes.
         """
+        _refuse_adapter(lora_request)
+        if chat_template is not None and not _is_jinja(chat_template):
+            raise ValueError("chat_template: give the text of a Jinja template, and not a name or a path")
         if isinstance(messages, str | Mapping):
             raise TypeError('a conversation is a list of messages, such as [{"role": "user", "content": "Hello"}]')
         items = list(messages)
@@ -107,9 +112,22 @@ class LLM:
             "add_generation_prompt": add_generation_prompt,
             "continue_final_message": continue_final_message,
         }
-        inputs = [{"messages": inline_images(conversation), **shared_fields} for conversation in conversations]
-        bodies = _add_sampling_fields(inputs, sampling_params, is_chat=True)
-        return self._run("/v1/chat/completions", bodies, use_tqdm, raise_errors)
+
+        def read_conversation(conversation: object) -> dict[str, Any]:
+            return {"messages": inline_images(conversation), **shared_fields}
+
+        rows = self._make_rows(conversations, sampling_params, is_chat=True)
+        template = chat_template or self._chat_template
+        batch = Batch(self._engine, "/v1/chat/completions", rows, read_conversation, raise_errors, template)
+        return batch.run(use_tqdm=use_tqdm)
+
+    def get_default_sampling_params(self) -> SamplingParams:
+        """Return the values that a request gets for the parameters that it leaves out."""
+        defaults = self._engine.get("/props")["default_generation_settings"]["params"]
+        max_tokens = defaults.pop("n_predict")  # that route has llama.cpp's names
+        defaults["max_tokens"] = max_tokens if max_tokens > 0 else "auto"
+        defaults["repetition_penalty"] = defaults.pop("repeat_penalty")
+        return SamplingParams(**defaults)
 
     def close(self) -> None:
         """Unload the model, and wait until its processes have ended."""
@@ -121,70 +139,55 @@ class LLM:
     def __exit__(self, *exception: object) -> None:
         self.close()
 
-    def _run(self, path: str, bodies: list[dict[str, Any]], use_tqdm: bool, raise_errors: bool) -> list[RequestOutput]:
-        results: dict[int, RequestOutput] = {}
-        ignored_fields = set()
-        generated_tokens = 0
-        with (
-            _ProgressBar(total=len(bodies), desc="Generating", unit="prompt", miniters=1, disable=not use_tqdm) as bar,
-            closing(self._engine.post_all(path, bodies)) as replies,
-        ):
-            for index, reply in replies:
-                prompt = bodies[index].get("prompt")
-                prompt_text = prompt if isinstance(prompt, str) else None
-                if reply.status == HTTPStatus.OK:
-                    top_count = bodies[index].get("top_logprobs", bodies[index].get("logprobs", 0))
-                    results[index] = read_answer(reply.body, prompt_text, top_count)
-                    generated_tokens += reply.body["usage"]["completion_tokens"]
-                elif raise_errors:
-                    error_type = ValueError if reply.status < HTTPStatus.INTERNAL_SERVER_ERROR else RuntimeError
-                    raise error_type(f"prompt {index}: {reply.body['error']['message']}")
-                else:
-                    results[index] = RequestOutput(prompt_text, error=reply.body["error"]["message"])
-                ignored_fields.update(reply.ignored_fields.replace(",", " ").split())
-                bar.set_postfix_str(f"{generated_tokens} tokens", refresh=False)
-                bar.update()
-        if ignored_fields:
-            warnings.warn(f"these parameters had no effect: {', '.join(sorted(ignored_fields))}", stacklevel=3)
-        self._decode_logprobs(results.values())
-        return [results[index] for index in range(len(bodies))]
-
-    def _decode_logprobs(self, results: Iterable[RequestOutput]) -> None:
-        """Fill in `decoded_token`. The HTTP API names a token either by its id or by its text, and vLLM has both."""
-        entries = [entry for result in results for entry in result.all_logprobs()]
-        if not entries:
-            return
-        token_ids = list({token_id for token_id, _ in entries})
-        with closing(self._engine.post_all("/detokenize", [{"tokens": [one]} for one in token_ids])) as replies:
-            texts = {token_ids[index]: reply.body.get("prompt") for index, reply in replies}
-        for token_id, logprob in entries:
-            logprob.decoded_token = texts[token_id]
+    def _make_rows(self, prompts: Sequence[object], params: Params, *, is_chat: bool) -> list[Row]:
+        rows = []
+        fields_by_id: dict[int, dict[str, Any]] = {}  # making a pydantic model's schema is too slow for every prompt
+        for prompt, row_params in zip(prompts, _params_for_each(params, len(prompts)), strict=True):
+            if id(row_params) not in fields_by_id:
+                fields_by_id[id(row_params)] = row_params.to_request_fields(is_chat=is_chat)
+            fields = fields_by_id[id(row_params)]
+            if self._seeds is not None and fields.get("seed") in (None, -1):
+                fields = {**fields, "seed": self._seeds.getrandbits(_SEED_BITS)}
+            rows.append(Row(prompt, row_params, fields))
+        return rows
 
 
-def _read_prompt(prompt: Prompt) -> str | list[int]:
-    """Return the text or the token ids. Nothing else may pass, since the route takes a nested list for a batch."""
-    if isinstance(prompt, str):
-        return prompt
+def _params_for_each(params: Params, prompt_count: int) -> Sequence[SamplingParams]:
+    if params is None or isinstance(params, SamplingParams):
+        return [params or SamplingParams()] * prompt_count
+    listed = list(params)
+    if not all(isinstance(one, SamplingParams) for one in listed):
+        raise TypeError("sampling_params must be dspark's SamplingParams, or a list of them")
+    if len(listed) != prompt_count:
+        raise ValueError(
+            f"there are {prompt_count} prompts and {len(listed)} SamplingParams: give one, or one for each"
+        )
+    return listed
+
+
+def _read_prompt(prompt: Any) -> dict[str, Any]:
+    """Return a request's text or token ids. Nothing else may pass, since the route takes a nested list for a batch."""
+    if isinstance(prompt, str) or _is_token_ids(prompt):
+        return {"prompt": prompt}
     if isinstance(prompt, Mapping) and "multi_modal_data" in prompt:
         raise TypeError('`generate` takes no images: give `chat` a part {"type": "image_pil", "image_pil": image}')
-    if isinstance(prompt, Mapping) and len(prompt) == 1:
+    if isinstance(prompt, Mapping) and prompt.keys() <= {"prompt", "prompt_token_ids"}:
+        if "prompt_token_ids" in prompt:  # as in vLLM, a text beside them only labels the result
+            return {"prompt": [operator.index(token_id) for token_id in prompt["prompt_token_ids"]]}
         if isinstance(text := prompt.get("prompt"), str):
-            return text
-        if "prompt_token_ids" in prompt:
-            return [operator.index(token_id) for token_id in prompt["prompt_token_ids"]]
-    raise TypeError(
-        f'a prompt is a text or {{"prompt_token_ids": [...]}}, and `chat` takes messages: got {prompt!r:.80}'
-    )
+            return {"prompt": text}
+    raise TypeError(f"a prompt is a text or a list of token ids, and `chat` takes messages: got {prompt!r:.80}")
 
 
-def _add_sampling_fields(inputs: Sequence[Mapping[str, Any]], params: Params, *, is_chat: bool) -> list[dict[str, Any]]:
-    """Return the body of a request for each of `inputs`."""
-    if params is None or isinstance(params, SamplingParams):
-        fields = [(params or SamplingParams()).to_request_fields(is_chat=is_chat)] * len(inputs)
-    elif all(isinstance(one, SamplingParams) for one in params):
-        fields = [one.to_request_fields(is_chat=is_chat) for one in params]
-    else:
-        raise TypeError("sampling_params must be dspark's SamplingParams, or a list of them")
-    if len(fields) != len(inputs):
-        raise ValueError(f"there are {len(inputs)} prompts and {len(fields)} SamplingParams: give one, or one for each")
-    return [{**prompt, **sampling, **ANSWER_FORMAT} for prompt, sampling in zip(inputs, fields, strict=True)]
+def _is_token_ids(prompt: Any) -> bool:
+    items = prompt.tolist() if hasattr(prompt, "tolist") else prompt
+    return isinstance(items, list | tuple) and all(isinstance(item, Integral) for item in items)
+
+
+def _is_jinja(template: object) -> bool:
+    return isinstance(template, str) and ("{{" in template or "{%" in template)
+
+
+def _refuse_adapter(lora_request: object) -> None:
+    if lora_request is not None:
+        raise ValueError("lora_request: dspark has no adapters: merge yours into the weights, and load those")

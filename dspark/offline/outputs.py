@@ -29,7 +29,7 @@ class CompletionOutput:
     finish_reason: str
     stop_reason: int | str | None = None
     logprobs: list[dict[int, Logprob]] | None = None
-    """The logprobs by token id, for each of `token_ids`."""
+    """The logprobs by token id, for each of `token_ids`. As in vLLM, the sampled token is the first entry."""
     cumulative_logprob: float | None = None
     reasoning: str | None = None
     """A chat's reasoning, which is not part of `text`."""
@@ -51,7 +51,12 @@ class RequestOutput:
     speculation: dict[str, Any] = field(default_factory=dict)
     """The counts of drafted and accepted tokens, as in the HTTP API."""
     error: str | None = None
-    """The reason why there are no outputs. It is set only with `raise_errors=False`."""
+    """The reason why there are no outputs. It is set only with `raise_errors=False`, or in an exception's results."""
+
+    @property
+    def finished(self) -> bool:
+        """Whether the prompt has its outputs."""
+        return self.error is None
 
     def all_logprobs(self) -> list[tuple[int, Logprob]]:
         """Return every logprob of the prompt and the outputs, each with its token id."""
@@ -104,8 +109,8 @@ def _read_choice(choice: Mapping[str, Any], top_count: int) -> CompletionOutput:
             if logprob is None:  # the first token of an echo
                 continue
             ranked = enumerate(list(top.items())[:top_count], start=1)  # the chosen token may follow them
-            position = {_token_id(name): Logprob(value, rank) for rank, (name, value) in ranked}
-            position.setdefault(_token_id(token), Logprob(logprob))
+            position = {_token_id(token): Logprob(logprob)}
+            position.update({_token_id(name): Logprob(value, rank) for rank, (name, value) in ranked})
             output.logprobs.append(position)
             output.cumulative_logprob += logprob
     return output

@@ -3,8 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any, Literal, NotRequired, Self, TypedDict
+
+
+class TextPrompt(TypedDict):
+    """A prompt that is given as a text."""
+
+    prompt: str
+
+
+class TokensPrompt(TypedDict):
+    """A prompt that is given as token ids. A text beside them only labels the result."""
+
+    prompt_token_ids: list[int]
+    prompt: NotRequired[str]
 
 
 @dataclass(kw_only=True)
@@ -49,6 +63,10 @@ class SamplingParams:
     include_stop_str_in_output: bool | None = None
     ignore_eos: bool | None = None
     skip_special_tokens: bool | None = None
+    spaces_between_special_tokens: bool | None = None
+    """vLLM's switch, which has no effect: dspark never inserts a space that the model has not generated."""
+    detokenize: bool = True
+    """If this is False, results have an empty `text` and no `decoded_token`."""
     logit_bias: Mapping[int, float] | None = None
     allowed_token_ids: Sequence[int] | None = None
     bad_words: Sequence[str] | None = None
@@ -61,9 +79,15 @@ class SamplingParams:
     extra_args: Mapping[str, Any] | None = None
     """Any further fields of the HTTP API, such as `{"dspark_speculate": False}`."""
 
+    def clone(self) -> Self:
+        """Return a copy that can be changed independently."""
+        return deepcopy(self)
+
     def to_request_fields(self, *, is_chat: bool) -> dict[str, Any]:
         """Return the fields of a request to the chat route or the completions route."""
         given = _given_fields(self)
+        given.pop("detokenize", None)
+        given.pop("spaces_between_special_tokens", None)
         if self.max_tokens is None:
             given["max_tokens"] = -1
         elif self.max_tokens == "auto":

@@ -1,5 +1,6 @@
 """The images that a script gives to `LLM.chat` reach the server's reader of image parts unchanged."""
 
+import base64
 import io
 
 import numpy as np
@@ -9,7 +10,7 @@ from PIL import ExifTags, Image
 from dspark.images import decoding
 from dspark.images.decoding import decode_image
 from dspark.images.interface import ImageError
-from dspark.offline.llm import LLM
+from dspark.offline.images import inline_images
 from dspark_spark.chat.conversation import chat_conversation
 from dspark_spark.requests.schema import ChatRequest
 from tests.image_files import data_url, saved
@@ -18,21 +19,11 @@ PIXELS = np.random.default_rng(0).integers(0, 256, (32, 64, 3), dtype=np.uint8)
 IMAGE = Image.fromarray(PIXELS)
 
 
-class EchoingLLM(LLM):
-    """Returns the bodies of its requests."""
-
-    def __init__(self):
-        pass
-
-    def _run(self, path, bodies, use_tqdm, raise_errors):
-        return bodies
-
-
 def received_file(part):
     messages = [{"role": "user", "content": [part, {"type": "text", "text": "What?"}]}]
-    (body,) = EchoingLLM().chat(messages)
+    inlined = inline_images(messages)
     assert messages[0]["content"][0] is part, "the caller's messages were changed"
-    request = ChatRequest.model_validate({"messages": body["messages"]})
+    request = ChatRequest.model_validate({"messages": inlined})
     (received,) = chat_conversation(request, request.messages, image_refusal=None).image_parts
     return received.read_file()
 
@@ -76,5 +67,35 @@ def test_an_image_that_is_too_large_as_png_goes_as_jpeg(monkeypatch):
 def test_other_uses_are_explained():
     with pytest.raises(TypeError, match="got a ndarray"):
         received_file({"image_pil": PIXELS})
-    with pytest.raises(TypeError, match="give `chat` a part"):
-        EchoingLLM().generate({"prompt": "<image>", "multi_modal_data": {"image": IMAGE}})
+
+
+@pytest.mark.parametrize("file_format", ["PNG", "JPEG", "WEBP", "TIFF"])
+def test_an_image_that_is_only_opened_does_not_keep_its_pixels(file_format):
+    file = saved(IMAGE, file_format)
+    opened = Image.open(io.BytesIO(file))
+    received = decode_image(received_file({"image_pil": opened}))
+    assert opened._im is None
+    np.testing.assert_array_equal(received, opened)
+
+
+@pytest.mark.parametrize(
+    ("file_format", "change"),
+    [
+        ("PNG", lambda image: image.paste("red", (0, 0, 9, 9))),
+        ("TIFF", lambda image: image.paste("red", (0, 0, 9, 9))),
+        ("TIFF", lambda image: image.seek(1)),
+        ("MPO", lambda image: image.draft("RGB", (16, 8))),
+        ("MPO", lambda image: image.getexif().update({ExifTags.Base.Orientation: 6})),
+    ],
+)
+def test_changes_to_an_opened_image_arrive(file_format, change):
+    opened = Image.open(io.BytesIO(saved(IMAGE, file_format, save_all=True, append_images=[IMAGE.rotate(180)])))
+    change(opened)
+    received = decode_image(received_file({"image_pil": opened}))
+    np.testing.assert_array_equal(received, decoding.to_upright_rgb(opened))
+
+
+def test_ollama_s_field_takes_image_objects():
+    (message,) = inline_images([{"role": "user", "content": "What?", "images": [IMAGE, "dGV4dA=="]}])
+    np.testing.assert_array_equal(decode_image(base64.b64decode(message["images"][0])), PIXELS)
+    assert message["images"][1] == "dGV4dA=="

@@ -1,6 +1,8 @@
 """The Python API gives HTTP's answers, runs its guide, and leaves its caller's process as it was."""
 
 import asyncio
+import io
+import os
 import re
 import runpy
 import signal
@@ -12,17 +14,20 @@ from contextlib import suppress
 import numpy as np
 import psutil
 import pytest
+from PIL import Image
 
-from dspark import LLM, SamplingParams
-from dspark.offline import llm as llm_module
+from dspark import LLM, SamplingParams, TokensPrompt
+from dspark.offline import batch, engine_client
 from dspark.offline.engine_process import to_arguments
 from tests.hub.local_hub import hub  # noqa: F401
+from tests.image_files import saved
 from tests.processes import ROOT, wait_until
 
 pytestmark = pytest.mark.system
 
 GREEDY = SamplingParams(temperature=0, max_tokens=4, ignore_eos=True)
 HELLO = [{"role": "user", "content": "hello"}]
+QUESTION_TEMPLATE = "{% for message in messages %}Q: {{ message.content }}{% endfor %}"
 
 
 @pytest.fixture(scope="module")
@@ -33,6 +38,10 @@ def llm(packed_pair):
 
 def token_ids(results):
     return [result.outputs[0].token_ids for result in results]
+
+
+def with_image(image):
+    return [{"role": "user", "content": [{"type": "image", "image": image}]}]
 
 
 def is_running(process):
@@ -76,6 +85,7 @@ def test_both_routes_give_the_same_logprobs(llm):
     assert (completed.outputs, completed.prompt_logprobs) == (chatted.outputs, chatted.prompt_logprobs)
     output = chatted.outputs[1]
     chosen = [position[token].logprob for token, position in zip(output.token_ids, output.logprobs, strict=True)]
+    assert [next(iter(position)) for position in output.logprobs] == output.token_ids
     assert output.cumulative_logprob == pytest.approx(sum(chosen))
     assert "hello" in "".join(logprob.decoded_token for _, logprob in chatted.all_logprobs())
 
@@ -99,6 +109,8 @@ def test_a_tool_call_is_returned_apart_from_the_text(llm):
         ("a", {"temperature": 0}, TypeError, "must be dspark's SamplingParams"),
         ([["a", "b"]], None, TypeError, "a prompt is a text"),
         (HELLO, None, TypeError, "`chat` takes messages"),
+        ({"prompt": "<image>", "multi_modal_data": {}}, None, TypeError, "give `chat` a part"),
+        (b"bytes", None, TypeError, "a prompt is a text"),
     ],
 )
 def test_bad_input_costs_only_its_own_call(llm, prompts, params, error, message):
@@ -114,6 +126,7 @@ def test_a_parameter_without_effect_is_warned_of(llm):
 
 def test_an_interrupt_cancels_the_batch_and_keeps_the_model(llm, monkeypatch):
     def interrupt(*arguments):
+        patch.undo()
         raise KeyboardInterrupt
 
     def receive(original=llm._engine._receive):
@@ -122,13 +135,102 @@ def test_an_interrupt_cancels_the_batch_and_keeps_the_model(llm, monkeypatch):
 
     before = token_ids(llm.generate(["b"] * 128, GREEDY))
     with monkeypatch.context() as patch:
-        patch.setattr(llm_module, "read_answer", interrupt)
+        patch.setattr(batch, "read_answer", interrupt)
         with pytest.raises(KeyboardInterrupt):
             llm.generate(["a"] * 128, [GREEDY] * 8 + [SamplingParams(max_tokens=None, ignore_eos=True)] * 120)
     statuses = []
     monkeypatch.setattr(llm._engine, "_receive", receive)
     assert token_ids(llm.generate(["b"] * 128, GREEDY)) == before
     assert 500 in statuses  # the reply to a request that was cancelled instead of finished
+
+
+def test_a_late_invalid_prompt_raises_before_anything_is_generated(llm):
+    with pytest.raises(ValueError, match=r"prompt 200: .*context") as raised:
+        llm.generate(["a"] * 200 + ["word " * 5000], GREEDY)
+    assert [result.finished for result in raised.value.results] == [False] * 201
+
+
+def test_a_row_that_cannot_be_read_costs_only_its_own_result(llm, tmp_path):
+    truncated = Image.open(io.BytesIO(saved(Image.linear_gradient("L"))[:100]))
+    bad_rows = [with_image(truncated), with_image(tmp_path / "gone"), [{"role": "user", "content": object()}], None]
+    results = llm.chat([HELLO, *bad_rows, HELLO], GREEDY, raise_errors=False)
+    assert [result.finished for result in results] == [True, False, False, False, False, True]
+    assert "truncated" in results[1].error
+    results = llm.generate([7, "a", None, float("nan")], GREEDY, raise_errors=False)
+    assert [result.finished for result in results] == [False, True, False, False]
+    with pytest.raises(FileNotFoundError, match="prompt 1"):
+        llm.chat([HELLO, with_image(tmp_path / "gone")])
+
+
+@pytest.mark.parametrize("error_type", [KeyboardInterrupt, RuntimeError])
+def test_an_exception_carries_every_result_that_has_arrived(llm, monkeypatch, error_type):
+    def fail_once_all_have_arrived(*arguments):
+        monkeypatch.undo()
+        wait_until(lambda: llm._engine._incoming.qsize() == 3)
+        raise error_type
+
+    params = SamplingParams(temperature=0, max_tokens=2, logprobs=0)
+    expected = [result.outputs for result in llm.generate(list("abcd"), params)]
+    monkeypatch.setattr(engine_client, "MAX_CHOICES_IN_FLIGHT", 4)
+    monkeypatch.setattr(batch, "read_answer", fail_once_all_have_arrived)
+    with pytest.raises(error_type, match="4 of 6 prompts were finished") as raised:
+        llm.generate(list("abcdef"), params)
+    assert [result.outputs for result in raised.value.results] == [*expected, [], []]
+    assert [result.prompt for result in raised.value.results if not result.finished] == ["e", "f"]
+
+
+def test_images_are_read_only_when_the_engine_has_room(llm, monkeypatch, tmp_path):
+    class CountedPath:
+        def __fspath__(self):
+            reads.append(self)
+            return str(tmp_path / "photo")
+
+    reads = []
+    (tmp_path / "photo").write_bytes(bytes(30_000))
+    monkeypatch.setattr(engine_client, "MAX_BYTES_IN_FLIGHT", 100_000)
+    with pytest.raises(ValueError, match="image"):  # the model takes none, so the first reply ends the batch
+        llm.chat([with_image(CountedPath())] * 100)
+    assert len(reads) == 3  # two in flight, and the next
+
+
+def test_vllm_s_forms_of_prompts_and_parameters(llm):
+    (expected,) = llm.generate("hello", GREEDY, lora_request=None)
+    ids = expected.prompt_token_ids
+    params = SamplingParams(**vars(GREEDY) | {"detokenize": False, "spaces_between_special_tokens": False})
+    results = llm.generate(ids, params.clone())
+    results += llm.generate([ids, np.array(ids), TokensPrompt(prompt_token_ids=ids, prompt="label")], params)
+    assert token_ids(results) == token_ids([expected]) * 4
+    assert [result.outputs[0].text for result in results] == [""] * 4
+
+
+def test_a_chat_template_holds_for_its_call_alone(llm):
+    (templated,) = llm.chat(HELLO, GREEDY, chat_template=QUESTION_TEMPLATE)
+    assert templated.prompt_token_ids == llm.generate("Q: hello", GREEDY)[0].prompt_token_ids
+    assert templated.prompt_token_ids != llm.chat(HELLO, GREEDY)[0].prompt_token_ids
+    for invalid in ("{% for %}", "template.jinja"):
+        with pytest.raises(ValueError, match="chat_template"):
+            llm.chat(HELLO, chat_template=invalid)
+
+
+def test_a_script_for_vllm_runs_and_its_seed_repeats_it_under_any_limit(packed_pair):
+    def run_script(**limit):
+        harmless = {"trust_remote_code": False, "dtype": "half", "gpu_memory_utilization": 0.9}
+        options = {"seed": 0, "spec_tokens": 0, "threads": 1, "chat_template": QUESTION_TEMPLATE, **harmless, **limit}
+        read_end, write_end = os.pipe()
+        with open(write_end, "w") as config:
+            config.write("override-generation-config: {temperature: 1.5, max_tokens: 6}")
+        with open(read_end), pytest.warns(UserWarning, match="(?s)" + ".*".join(harmless)) as warned:
+            llm = LLM(packed_pair.target, tokenizer=packed_pair.target, config=f"/dev/fd/{read_end}", **options)
+        assert [warning.filename for warning in warned] == [__file__]
+        with llm:
+            params = llm.get_default_sampling_params()
+            assert (params.temperature, params.max_tokens) == (1.5, 6)
+            return [token_ids(llm.chat([HELLO] * 12, params)) for _ in range(2)]
+
+    first_call, second_call = run_script(max_requests=2)
+    assert first_call != second_call
+    assert first_call[0] != first_call[1]
+    assert run_script(max_requests_per_key=2) == [first_call, second_call]
 
 
 def test_it_works_inside_a_running_event_loop_as_in_a_notebook_and_opens_no_port(llm):
@@ -147,7 +249,7 @@ def test_keywords_become_options():
 
 @pytest.mark.parametrize(
     ("options", "message"),
-    [({"trust_remote_code": True}, "^No such option.*never runs code"), ({}, "no/such.gguf"), ({"port": 1}, "no HTTP")],
+    [({"enable_lora": True}, "^No such option.*no adapters"), ({}, "no/such.gguf"), ({"port": 1}, "no HTTP")],
 )
 def test_a_wrong_model_or_option_is_a_value_error(options, message):
     with pytest.raises(ValueError, match=message):

@@ -1,0 +1,45 @@
+"""Checks the keywords of `LLM`, before the engine's process reads them as options of `dspark serve`."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping
+from typing import Any
+
+from dspark.app.options import aliases
+
+_SERVER_OPTIONS = ("host", "port", "api_key", "api_key_file", "allowed_host", "allowed_origins", "detach")
+_PAIRING_OPTIONS = ("invite", "join_listen", "lenders", "compute")
+
+
+def to_engine_options(keywords: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the engine's options. Raises ValueError for one that only a server has.
+
+    Harmless keywords cause one Python warning here, since the engine's log may be hidden.
+    """
+    given = {name: value for name, value in keywords.items() if value is not None}
+    if "dtype" in given:
+        given["dtype"] = str(given["dtype"]).removeprefix("torch.")  # vLLM also takes `torch.bfloat16`
+    options: dict[str, Any] = {"log_level": "warning"}
+    ignored = []
+    for name, value in given.items():
+        if name in _SERVER_OPTIONS:
+            raise ValueError(f"{name}: an LLM serves no HTTP: leave it out, or run `dspark serve`")
+        if reason := _reason_to_ignore(name, given):
+            ignored.append(f"{name} is ignored: {reason}")
+        else:
+            options[name] = value
+    if ignored:
+        warnings.warn("\n".join(ignored), stacklevel=3)
+    if not any(options.get(name) for name in _PAIRING_OPTIONS):
+        options["join_listen"] = "off"  # a script must not take the port, and the paired machines, of a server
+    return options
+
+
+def _reason_to_ignore(name: str, given: Mapping[str, Any]) -> str | None:
+    value = str(given[name])
+    if name == "tokenizer" and value == str(given.get("model")):
+        return "the model's own is always used"
+    if name == "requests_per_minute":
+        return "an LLM has no other callers to protect"
+    return aliases.reason_to_ignore(aliases.as_flag(name), value)
