@@ -161,5 +161,8 @@ prove: setup
 release-check: optional
 	set -f; exec $(BIN)/python -m tests.release $(CHECKS)
 
+# VENV may come from the shell's environment, and name a folder that has nothing to do with dspark.
 clean:
-	rm -rf $(VENV)
+	@[ "$(VENV)" = .venv ] || [ ! -e "$(VENV)" ] || [ -f "$(VENV)/.made-by-dspark" ] || { \
+		echo "VENV=$(VENV) may hold files of yours, so it stays: delete it yourself, or give VENV=.venv" >&2; exit 1; }
+	rm -rf "$(VENV)"

@@ -54,6 +54,10 @@ is_supported "$python" || {
     echo "If you have one that is not on the PATH, set PYTHON=/path/to/python3." >&2
     exit 1
 }
+if [ ! -e "$venv" ]; then
+    mkdir -p "$venv"
+    : >"$venv/.made-by-dspark"  # `make clean` deletes no folder that was there before
+fi
 # pip comes last, so an environment without it is one whose creation was interrupted, or lacked python3-venv.
 if ! "$venv/bin/python" -m pip --version >/dev/null 2>&1; then
     echo "setup: making $venv with $python (PYTHON names another)"

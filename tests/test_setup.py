@@ -139,7 +139,7 @@ def test_a_mac_s_old_python_yields_to_a_newer_one_unless_it_is_named(tmp_path, n
     for name, text in scripts.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
         (tmp_path / name).chmod(0o755)
-    for tool in ("dirname", "rm"):
+    for tool in ("dirname", "mkdir", "rm"):
         (tmp_path / tool).symlink_to(shutil.which(tool))
     environment = {"PATH": str(tmp_path), "SYSTEM_PYTHON": "python3", "PYTHON": named}
     command = [ROOT / "deploy" / "setup.sh", tmp_path / "venv"]
@@ -158,6 +158,15 @@ def test_on_a_mac_dspark_is_found_without_the_pth_file_that_icloud_hides(make, t
 def test_an_environment_without_pip_is_made_again(make):
     assert "setup: making" in make("serve", NO_PIP="1").stdout
     assert "setup: making" not in make("torch").stdout
+
+
+def test_make_clean_deletes_only_a_folder_that_the_set_up_has_made(tmp_path):
+    (tmp_path / "mine").mkdir()
+    for name, stays in (("mine", True), ("new", False)):
+        environment = {"PATH": os.environ["PATH"], "VENV": str(tmp_path / name), "PYTHON": "true"}
+        for target, exists in (("setup", True), ("clean", stays)):  # the set-up ends early, since `true` is no Python
+            subprocess.run(["make", target], cwd=ROOT, env=environment, capture_output=True)
+            assert (tmp_path / name).exists() == exists
 
 
 def test_a_failed_build_fails_the_set_up(make, tmp_path):
