@@ -9,7 +9,7 @@ venv=${1:-.venv}
 extras=${2:-dev}
 system_python=${SYSTEM_PYTHON:-/usr/bin/python3}
 torch_index=${TORCH_INDEX:-https://download.pytorch.org/whl/cpu}
-torch='torch>=2.13,<2.15'
+torch='torch>=2.13,<2.17'
 tested_cpu_torch='torch==2.13.0+cpu'
 
 # pyenv, asdf and a plain `make` build Python without a profile, and it then needs up to half as long again as a

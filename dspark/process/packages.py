@@ -17,7 +17,7 @@ from dspark import system
 from dspark.errors import UserError
 from dspark.process import nvidia
 
-TORCH = "torch>=2.13,<2.15"
+TORCH = "torch>=2.13,<2.17"
 NEEDS_TORCH = "needs torch, which is not installed"
 
 
