@@ -43,6 +43,7 @@ def test_only_a_model_that_nobody_named_is_quantised(words, target, quantization
     monkeypatch.setattr("dspark.app.options.settings.Logs.start", lambda *_: None)
     monkeypatch.setattr(endpoints, "open_endpoint", lambda http, **_: endpoints.Endpoint(http, []))
     monkeypatch.setattr("dspark.hub.hub._cached", lambda *_: tmp_path)
+    monkeypatch.setattr("dspark.hub.hub._pin_cached", lambda *_: None)
     monkeypatch.setattr(process_setup, "prepare", prepare)
     CliRunner().invoke(cli.app, ["serve", *words])
     assert seen == [(target, quantization)]
