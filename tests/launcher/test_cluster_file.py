@@ -318,3 +318,12 @@ def test_lenders_dial_their_group_with_its_secret(cluster):
 def test_a_group_takes_batch_sizes_as_numbers(cluster):
     options = Demands.of(cluster("groups: {g: {ub: 1024, moe_cache_mib: 64}}").services["g"]).engine_options()
     assert (options.ubatch_size, options.moe_cache_mib) == (1024, 64)
+
+
+def test_a_pipe_is_refused_since_no_role_could_read_it(user):
+    with pytest.raises(UserError, match="cannot be a pipe"):
+        read(user.write(chat_template_file="/dev/stdin"))
+
+
+def test_spec_method_becomes_part_of_the_speculative_config(user):
+    assert read(user.write(spec_method="ngram")).services["main"].speculative == {"method": "ngram"}

@@ -6,6 +6,7 @@ import tempfile
 
 import pytest
 
+from dspark.errors import UserError
 from tests.launcher.conftest import PATIENT, complete, gone, until
 from tests.launcher.hosts import need
 
@@ -14,26 +15,35 @@ pytestmark = pytest.mark.slow
 
 def serves_and_recovers(user, host, **fields):
     user.prefix = host.prefix
-    launcher = user.launch(
-        "--detach",
-        groups={"main": {"ranks": ["x", "y"]}},
-        workers={"pool": {"hosts": ["y"]}},
-        secrets={"secret_file": str(user.secret)},
-        **fields,
-    )
+    fields |= {"router": {}, "workers": {"pool": {"hosts": ["y"]}}, "secrets": {"secret_file": str(user.secret)}}
+    groups = {"main": {"ranks": ["x", "y"]}}
+    launcher = user.launch("--detach", groups=groups, **fields)
     assert launcher.wait() == 0
-    text = host.submit(complete, user.replica()["address"]).result()
+    url = user.record()["endpoint"]
+    text = host.submit(complete, url).result()
+
+    scale_up = ("apply", user.write(groups=groups | {"more": {"ranks": ["z"]}}, **fields))
+    if fields["backend"] == "slurm":
+        with pytest.raises(UserError, match="no spare node for z"):
+            user.run(*scale_up)
+        user.write(groups=groups | {"more": {"ranks": ["y"]}}, **fields)
+    user.run(*scale_up)
+    added = user.process("more")
+    assert [host.submit(complete, url).result() for _ in range(2)] == [text] * 2
+    user.run("apply", user.write(groups=groups, **fields))
+    assert gone([added])
+
     user.process("main.rank1").kill()
     user.await_restart(1)
     user.await_pool(1)
     assert host.submit(complete, user.replica()["address"]).result() == text
-    ours = [user.process(role) for role in ("main.rank0", "main.rank1", "pool-0")]
+    ours = [user.process(role) for role in ("main.rank0", "main.rank1", "pool-0", "router")]
     print(user.output(), host.sh(f"{sys.executable} -m dspark.cli status; {sys.executable} -m dspark.cli stop"))
     assert gone(ours)
 
 
 def test_slurm(user, network, monkeypatch):
-    need("slurmctld", "slurmd", "sbatch", "munged")
+    need("haproxy", "slurmctld", "slurmd", "sbatch", "munged")
     home, a, b = user.home, network.add("a"), network.add("b")
     settings = [
         "ClusterName=test",
@@ -62,6 +72,7 @@ def test_slurm(user, network, monkeypatch):
 
 @pytest.mark.skipif(not importlib.util.find_spec("ray"), reason="needs ray")
 def test_ray(user, network, monkeypatch):
+    need("haproxy")
     host = network.add("a")
     # Without this file Ray asks the clouds' metadata services where it runs, even with usage statistics off.
     (user.home / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
@@ -71,7 +82,7 @@ def test_ray(user, network, monkeypatch):
     host.sh(f"{sys.executable} -m ray.scripts.scripts get-auth-token --generate")
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as short:  # Ray's sockets need a short path
         host.serve(
-            f"{sys.executable} -m ray.scripts.scripts start --head --block --node-ip-address=127.0.0.1 --num-cpus=3 "
+            f"{sys.executable} -m ray.scripts.scripts start --head --block --node-ip-address=127.0.0.1 --num-cpus=4 "
             f"--num-gpus=0 --include-dashboard=false --disable-usage-stats --object-store-memory=100000000 "
             f"--temp-dir={short}",
             6379,

@@ -150,3 +150,25 @@ def test_an_interface_that_leads_nowhere_is_found_first(user, cluster):
     cluster["hosts"]["c"]["address"] = "10.66.3.1"
     assert user.start(user.write(**cluster), "--preflight").wait() == 3
     assert "FAIL    to c (10.66.3.1 port" in user.output()
+
+
+def test_apply_moves_replicas_between_hosts_behind_one_url(user, network, cluster):
+    def on_hosts(*hosts):
+        groups = {f"on-{host}": {"ranks": [host]} for host in hosts}
+        return cluster | {"router": {"node": "a"}, "groups": groups, "workers": {"pool": {"hosts": list(hosts)}}}
+
+    def ask():
+        return network.hosts[2].submit(complete, "http://10.77.0.1:8000").result()
+
+    need("haproxy")
+    user.launch(**on_hosts("b"), access_log=True)
+    text = ask()
+    user.run("apply", user.write(**on_hosts("b", "c"), access_log=True))
+    leaving = [user.process("on-b"), user.process("pool-0")]
+    staying = user.process("pool-1")
+    user.run("apply", user.write(**on_hosts("c"), access_log=True))
+    assert gone(leaving)
+    assert user.process("pool-0") == staying
+    assert ask() == text
+    assert 'client="10.77.0.3"' in user.run("logs", "on-b").stdout, "a replica must see the client, and not the router"
+    assert user.run("stop").exit_code == 0

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import torch
 
+from dspark.app.launcher import state
 from dspark.app.serving.local_worker import free_port
 from dspark.drafters.blocks.drafter import BlockDrafter
 from dspark.drafters.mtp.drafter import MtpDrafter
@@ -23,6 +24,7 @@ from dspark.training import portable
 from dspark_workers.server import WorkerSettings, build
 from tests.conftest import TinyPair
 from tests.drafters.deepseek_v4.checkpoints import CODED, write_model
+from tests.launcher.hosts import need
 from tests.plugin.real_vllm import (
     ACCEPTED,
     NEEDS_RIG,
@@ -215,6 +217,23 @@ def test_q_rows_keep_the_targets_law_in_a_group_that_the_launcher_starts(pair, t
         check_law(pair, server, 4)
         assert server.count(f"dspark:{ACCEPTED}") > 100
         assert server.count("dspark:draft_audits_total", "passed") > 0
+
+
+def test_vllm_serves_behind_the_router_and_finishes_its_stream_at_a_stop(pair, tmp_path, monkeypatch):
+    need("haproxy")
+    port = free_port()
+    file = tmp_path / "cluster.yaml"
+    group = {"engine": "vllm", "args": SMALL, "served_model_name": "tiny"}
+    cluster = {"target": str(pair.target), "router": {"port": port}, "groups": {"main": group}}
+    file.write_text(json.dumps(cluster | {"deadlines": {"health_s": 120, "stop_s": 600}}))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    folder = state.Folder("cluster")
+    body = {"model": "tiny", "prompt": PROMPTS[0], "max_tokens": 40, "temperature": 0, "ignore_eos": True}
+    with in_rig(["python", "-m", "dspark.cli", "launch", file], port) as server:
+        until(lambda: folder.record()["state"] == "running")
+        with server.http.stream("POST", "/v1/completions", json=body | {"stream": True}) as stream:
+            folder.ask("stop")
+            assert b'"finish_reason":"length"' in stream.read()
 
 
 def test_stages_without_asynchronous_scheduling_are_refused_at_start(pair, capfd):

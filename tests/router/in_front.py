@@ -17,7 +17,18 @@ OTHER_ROUTERS = {
     "smg": "smg launch --history-backend none --disable-tokenizer-autoload --disable-load-monitoring",
     "vllm-router": "vllm-router",
 }
-THEIR_OPTIONS = "--host 127.0.0.1 --prometheus-host 127.0.0.1 --log-level error --disable-circuit-breaker"
+THEIR_OPTIONS = (
+    "--host 127.0.0.1 --prometheus-host 127.0.0.1 --log-level error --disable-retries --disable-circuit-breaker"
+)
+
+
+class ClientThatNamesTheModel(httpx.Client):
+    """Most tests leave `model` out. A router that requires it should not fail them all for that one reason."""
+
+    def build_request(self, method, url, *, json=None, **options):
+        if isinstance(json, dict):
+            json = {"model": "toy"} | json
+        return super().build_request(method, url, json=json, **options)
 
 
 def pytest_addoption(parser):
@@ -38,7 +49,7 @@ def _client_through(router, replica_url):
             places = f"--port {port} --prometheus-port {free_port()} --worker-urls {replica_url}"
             running = running_router(f"{OTHER_ROUTERS[router]} {THEIR_OPTIONS} {places}".split(), port, "/readiness")
         hooks = {"request": [skip_router_for_metrics]}
-        with running as url, httpx.Client(base_url=url, timeout=10, event_hooks=hooks) as client:
+        with running as url, ClientThatNamesTheModel(base_url=url, timeout=10, event_hooks=hooks) as client:
             yield client
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 import typer
@@ -12,6 +13,8 @@ from dspark.app.launcher.cluster import KEY_FILES, LENDER, PLUGIN_FIELDS, SPARK,
 from dspark.app.launcher.file_section import written
 from dspark.app.options import aliases, command_line
 from dspark.app.options.config_file import Value
+from dspark.app.options.file_options import FIXED_FILE_OPTIONS, JSON_OPTIONS
+from dspark_proto.transports import settings_files
 
 SET_BY_LAUNCHER = {
     **dict.fromkeys(("tp", "tensor_parallel_size", "nnodes", "node_rank"), "`ranks` or `ranks_per_worker`"),
@@ -35,7 +38,7 @@ _OF_VLLM = (
 )
 _OF_LENDERS = ("--secret-file", "--threads", "--lend-cache-gib", "--log-level", "--log-format")
 Options = dict[str, tuple[str, ...]]
-_SHORTHANDS = {"--drafter": "model", "--num-speculative-tokens": "num_speculative_tokens"}
+_SHORTHANDS = {"--drafter": "model", "--spec-method": "method", "--num-speculative-tokens": "num_speculative_tokens"}
 
 
 def hint(key: str) -> str | None:
@@ -87,8 +90,9 @@ class RoleOptions:
                 by_name[self.by_key[key][1].name] = self._parsed(key, value), value
         options = {flag: values for found, _ in by_name.values() for flag, values in found.items()}
         places = {flag: value for found, value in by_name.values() for flag in found}
-        for flag in _SHORTHANDS.keys() & options.keys() if self._kind != WORKER else ():
-            self._fold(flag, options, places)
+        for flag in _SHORTHANDS:  # in this order, since a method may need its model
+            if flag in options and self._kind != WORKER:
+                self._fold(flag, options, places)
         return options, places
 
     def _fold(self, flag: str, options: Options, places: dict[str, Value]) -> None:
@@ -96,7 +100,7 @@ class RoleOptions:
         (text,) = options.pop(flag)
         name = _SHORTHANDS[flag]
         fields = json.loads(options.get("--speculative-config", ("{}",))[0])
-        wanted = text if name == "model" else int(text)
+        wanted = int(text) if name == "num_speculative_tokens" else text
         if fields.setdefault(name, wanted) != wanted:
             raise places[flag].error(f"speculative_config has {name} {fields[name]}: keep one of them")
         _check_speculative(json.dumps(fields), places[flag], self._kind)
@@ -106,6 +110,8 @@ class RoleOptions:
     def _parsed(self, key: str, value: Value) -> Options:
         flag, option = self.by_key[key]
         texts = [written(item) for item in (value.items() if option.multiple else [value])]
+        if flag in (*JSON_OPTIONS, *FIXED_FILE_OPTIONS) and settings_files.is_transient(Path(texts[0])):
+            raise value.error("roles read it at every start, so it cannot be a pipe: give a regular file")
         try:
             parsed = option.process_value(self._context, texts if option.multiple else texts[0])
         except typer.BadParameter as error:

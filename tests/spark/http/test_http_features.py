@@ -216,6 +216,7 @@ def test_keys_share_no_cache_and_stay_out_of_the_access_log(serve_with, tmp_path
             body = {"prompt": "private", "cache_salt": salt}
             endpoint.post("/v1/completions", body, headers={"authorization": f"Bearer {key}"})
     assert len({one.cache_salt for one in endpoint.engine.requests}) == 3
-    line = next(record.fields for record in caplog.records if record.name.endswith("http.access"))
+    lines = [record.fields for record in caplog.records if record.name.endswith("http.access")]
+    line = next(line for line in lines if line["method"] == "POST")  # a router's health checks are logged too
     assert (line["status"], line["key"], line["completion_tokens"]) == (200, "8ed3f6ad685b", 3)
     assert not re.search("alpha|private", caplog.text)
