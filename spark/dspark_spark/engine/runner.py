@@ -245,8 +245,7 @@ class EngineRunner:
     def _write_metrics(self) -> None:
         while self._records:
             self.metrics.record_round(self._records.popleft())
-        self.metrics.set_load(*self._load)
-        self.metrics.set_kv_cache_usage(self.core.kv_cache_usage)
+        self.metrics.set_load(*self._load, self.core.kv_cache_usage)
         self.metrics.set_prefixes(self.core.prefix_counts)
         if self.link is not None:
             self._reporter.publish(self.link)

@@ -193,14 +193,11 @@ class Metrics:
                 self._stages[stage] = self._round_stage.labels(stage)
             self._stages[stage].observe(seconds)
 
-    def set_load(self, running: int, waiting: int) -> None:
-        """Requests in the decode batch, and requests that wait for a slot."""
+    def set_load(self, running: int, waiting: int, kv_cache_usage: float = 0.0) -> None:
+        """Set the requests in the decode batch and in the queue, and the fraction of the KV cache that they hold."""
         self._running.set(running)
         self._waiting.set(waiting)
-
-    def set_kv_cache_usage(self, fraction: float) -> None:
-        """Set the fraction of the KV cache that running requests hold."""
-        self._kv_cache_usage.set(fraction)
+        self._kv_cache_usage.set(kv_cache_usage)
 
     def set_prefixes(self, counts: PrefixCounts) -> None:
         before = self._prefixes

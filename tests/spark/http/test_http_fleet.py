@@ -52,7 +52,7 @@ def test_public_metrics_open_no_other_route(serve_with, is_public, status):
 def test_vllms_names_are_added_only_on_request(serve_with, endpoint):
     assert "vllm:" not in endpoint.get("/metrics").text
     with serve_with(EndpointSettings(vllm_metrics=True)) as renaming:
-        renaming.metrics.set_kv_cache_usage(0.25)
+        renaming.metrics.set_load(1, 0, kv_cache_usage=0.25)
         names = {family.name for family in text_string_to_metric_families(renaming.get("/metrics").text)}
         assert renaming.sample('vllm:kv_cache_usage_perc{engine="0",model_name="toy"}') == 0.25
         assert renaming.sample("dspark:kv_cache_usage_perc") == 0.25
