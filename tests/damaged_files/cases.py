@@ -119,11 +119,15 @@ class Case:
         config = _config(family, sizes)
         metadata = {"general.architecture": family, "general.alignment": 32, **_vocabulary(random)}
         metadata |= {f"{family}.{key}": config[field] for field, key in _GGUF_KEYS.items() if field in config}
+        if family == "gpt-oss":
+            metadata["gpt-oss.expert_feed_forward_length"] = config["intermediate_size"]
         if family == "qwen35":
             metadata |= {f"qwen35.{key}": value for key, value in _qwen35_keys(config).items()}
         if family == "gemma4":
             metadata |= {f"gemma4.{key}": value for key, value in _gemma4_keys(config).items()}
         metadata |= {f"{family}.rope.scaling.{key}": 2.0 for key in ("factor", "attn_factor") if random.random() < 0.3}
+        if family.startswith("gemma"):  # only llama.cpp applies it to the layers with a sliding window
+            metadata.pop(f"{family}.rope.scaling.attn_factor", None)
         if "tensors" in damage:
             further = [
                 "rope_freqs.weight",
