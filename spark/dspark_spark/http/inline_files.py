@@ -67,7 +67,7 @@ def parse_with_files(body: memoryview, max_text_bytes: int) -> tuple[dict[str, o
             text_bytes += len(strings[reference])
             if text_bytes > max_text_bytes:
                 raise too_large(max_text_bytes)
-            container.update(json_object(b'{"data":%b}' % strings[reference]))
+            container.update(json_object(b'{"data":%b}' % bytes(strings[reference])))
         elif reference not in path_by_reference:
             path_by_reference[reference] = path_of(location)[:_MAX_PATH_CHARACTERS]
     return fields, InlineFiles(strings, list(path_by_reference.values()))
@@ -87,7 +87,7 @@ def _extract_files(body: memoryview, max_bytes: int) -> tuple[bytes, dict[str, m
         if quote is None:
             break
         end = quote.end()
-        has_inner_quote = body[end - 2 : end] == b'\\"'
+        has_inner_quote = bytes(body[end - 2 : end]) == b'\\"'
         if has_inner_quote or _TEXT_ESCAPE.search(found[0]):
             rest += body[position:end][: max_bytes + 1]
         else:
