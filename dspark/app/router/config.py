@@ -11,7 +11,7 @@ of the user messages before the first answer. Confusing two conversations can co
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 BACKEND = "replicas"
 SEATS = 256
@@ -78,16 +78,34 @@ backend {backend}
 {rules}
 """
 
+_RESOLVERS = """
+resolvers dns
+    parse-resolv-conf
+    # Enough for the addresses of all seats. HAProxy does not fall back to TCP.
+    accepted_payload_size 8192
+    timeout resolve 1s
+    hold nx 1s
+    # While DNS is down, the known replicas stay. Health checks still remove those that end.
+    hold timeout 24d
+    hold refused 24d
+    hold other 24d
+"""
+
 
 def seat_name(seat: int) -> str:
     """Return the name of a seat's server. Seats count from 0, and HAProxy's server ids from 1."""
     return f"seat{seat + 1}"
 
 
-def render(host: str, port: int, replicas: Mapping[int, str]) -> str:
-    """Return the configuration of a router on `host` and `port`. `replicas` has the HOST:PORT in each taken seat."""
-    rules = [*_conversation_rules(), *_overload_rules(), *_metrics_rules(), *_affinity_rules(), *_servers(replicas)]
-    return _TEMPLATE.format(
+def render(host: str, port: int, replicas: Mapping[int, str], dns_names: Sequence[str] = ()) -> str:
+    """Return the configuration of a router on `host` and `port`. `replicas` has the HOST:PORT in each taken seat.
+
+    With `dns_names`, each a NAME:PORT, the router instead finds its replicas itself: one at each address of a name.
+    """
+    servers = _discovered_servers(dns_names, "ipv6" if ":" in host else "ipv4") if dns_names else _servers(replicas)
+    rules = [*_conversation_rules(), *_overload_rules(), *_metrics_rules(), *_affinity_rules(), *servers]
+    template = _TEMPLATE + _RESOLVERS if dns_names else _TEMPLATE
+    return template.format(
         control_socket=CONTROL_SOCKET,
         buffer_bytes=BUFFER_BYTES,
         bind=f"{host}:{port}",
@@ -188,6 +206,13 @@ def _metrics_rules() -> Iterator[str]:
 def _affinity_rules() -> Iterator[str]:
     yield "stick match var(txn.conversation) if has_conversation is_later_turn !is_overloaded"
     yield "stick store-request var(txn.conversation) if has_conversation"
+
+
+def _discovered_servers(dns_names: Sequence[str], family: str) -> Iterator[str]:
+    """Yield seats that are divided evenly among the names. HAProxy gives each address to only one of them."""
+    for seat in range(SEATS):
+        name = dns_names[seat % len(dns_names)]
+        yield f"server {seat_name(seat)} {name} id {seat + 1} resolvers dns resolve-prefer {family} init-addr none"
 
 
 def _servers(replicas: Mapping[int, str]) -> Iterator[str]:

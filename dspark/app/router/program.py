@@ -7,7 +7,7 @@ import os
 import re
 import shutil
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -16,6 +16,7 @@ from dspark.errors import UserError
 
 MODULE = "dspark.app.router.program"
 CONFIG_FILE = "router.cfg"
+PID_FILE = "router.pid"
 MIN_VERSION = (2, 4)
 """The first release that can read JSON."""
 REMEDY = "install HAProxy 2.4 or newer, with `apt install haproxy`, `dnf install haproxy` or `brew install haproxy`"
@@ -35,10 +36,23 @@ def find() -> tuple[str, str]:
     return os.path.abspath(path), version[1]
 
 
-def arguments(folder: str, host: str, port: int, replicas: Mapping[int, str]) -> list[str]:
-    """Return what follows `python -m` in the command of a router. `replicas` has the URL in each taken seat."""
+def arguments(
+    folder: str, host: str, port: int, replicas: Mapping[int, str], services: Sequence[str] = ()
+) -> list[str]:
+    """Return what follows `python -m` in the command of a router. `replicas` has the URL in each taken seat.
+
+    In Kubernetes, `services` takes its place, with the SERVICE.NAMESPACE:PORT of headless Services.
+    """
     seats = [f"--replica={seat}={url}" for seat, url in replicas.items()]
+    seats += [f"--service={service}" for service in services]
     return [MODULE, "--folder", folder, "--host", host, "--port", str(port), *seats]
+
+
+def _qualify(service: str) -> str:
+    """Return SERVICE.NAMESPACE:PORT with the cluster's domain, because HAProxy ignores the DNS search list."""
+    listed = re.search(r"^search\b.*?[ \t](svc\.\S+)", Path("/etc/resolv.conf").read_text("utf-8"), re.MULTILINE)
+    domain = listed[1].rstrip(".") if listed else "svc.cluster.local"
+    return service.replace(":", f".{domain}:")
 
 
 def main() -> None:
@@ -48,12 +62,16 @@ def main() -> None:
     parser.add_argument("--host", required=True)
     parser.add_argument("--port", type=int, required=True)
     parser.add_argument("--replica", action="append", default=[], metavar="SEAT=URL")
+    parser.add_argument("--service", action="append", default=[], metavar="SERVICE.NAMESPACE:PORT")
     given = parser.parse_args()
     replicas = {int(seat): urlsplit(url).netloc for seat, url in (word.split("=", 1) for word in given.replica)}
     try:
         path, _ = find()
         os.chdir(given.folder)
-        Path(CONFIG_FILE).write_text(config.render(given.host, given.port, replicas), "utf-8")
+        dns_names = [_qualify(service) for service in given.service]
+        Path(CONFIG_FILE).write_text(config.render(given.host, given.port, replicas, dns_names), "utf-8")
+        if dns_names:  # for the pod's preStop hook
+            Path(PID_FILE).write_text(f"{os.getpid()}\n", "utf-8")
     except (UserError, OSError) as error:
         raise SystemExit(f"dspark: {error}") from None
     os.execv(path, [path, "-db", "-f", CONFIG_FILE])
