@@ -11,6 +11,7 @@ import pytest
 import yaml
 
 from dspark.app.launcher import manifests, slurm
+from dspark.errors import UserError
 from tests.launcher.conftest import EXAMPLES, read
 
 FLEET = EXAMPLES / "sixteen-groups.yaml"
@@ -28,7 +29,7 @@ def test_manifests_fit_the_schemas(kind):
     from kubernetes_validate import utils
 
     for (kind_, name), one in objects(kind).items():
-        if kind_ == "LeaderWorkerSet":  # its own schema is in no package: see test_schedulers.py
+        if kind_ == "LeaderWorkerSet":  # its own schema is in no package: see test_kubernetes.py
             template = one["spec"]["leaderWorkerTemplate"]["leaderTemplate"]
             one = {"apiVersion": "v1", "kind": "PodTemplate", "template": template}
         if name[-1] not in "123456789":
@@ -105,6 +106,28 @@ def pods(user, settings=None, **fields):
     cluster = read(user.write(backend="kubernetes", kubernetes=settings, secrets={"secret_file": "/s"}, **fields))
     sets = [one for one in manifests.objects(cluster) if one["kind"] == "StatefulSet"]
     return cluster, {one["metadata"]["name"]: one["spec"]["template"]["spec"] | one["spec"] for one in sets}
+
+
+def test_the_grace_period_covers_the_delay_and_the_drain(user):
+    groups = {"routed": {}, "direct": {}, "vllm": {"engine": "vllm"}}
+    _, found = pods(user, groups=groups, workers={"pool": {}}, router={"groups": ["routed"]}, deadlines={"stop_s": 600})
+    for name, delay_s, grace_s in (("routed", 35, 640), ("direct", 10, 615), ("vllm", 610, 615)):
+        pod = found[f"test-{name}"]
+        assert pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"] == ["sleep", str(delay_s)]
+        assert pod["terminationGracePeriodSeconds"] == grace_s
+    assert found["test-pool"]["terminationGracePeriodSeconds"] == 605
+
+
+@pytest.mark.parametrize(
+    ("groups", "message"),
+    [
+        ({"main": {}, "main-ready": {}}, "both make Service/test-main-ready"),
+        ({"main": {"replicas": 129}, "other": {}}, "at most 128 replicas"),
+    ],
+)
+def test_replicas_that_the_router_would_not_find_are_refused(user, groups, message):
+    with pytest.raises(UserError, match=message):
+        pods(user, groups=groups, router={"port": 8000})
 
 
 def test_keys_are_copied_by_the_user_that_reads_them(user):

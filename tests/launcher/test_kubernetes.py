@@ -1,64 +1,303 @@
-"""A real Kubernetes API server inside a network namespace; skipped where not installed.
+"""The launcher against a real API server and controller manager, in a network namespace with no way out.
 
-LWS_CRD names the file of the LeaderWorkerSet's CustomResourceDefinition.
+They need root, and conda-forge's `kubernetes-server`, `kubernetes-client` and `etcd` on the PATH. LWS_CRD names the
+file of the LeaderWorkerSet's CustomResourceDefinition.
 """
 
 import json
 import os
+import subprocess
+import sys
+from contextlib import closing
 
 import pytest
 import yaml
 
+from dspark.app.launcher import kubernetes_rollout
 from dspark.errors import UserError
-from tests.launcher.conftest import EXAMPLES
-from tests.launcher.hosts import need
+from tests.launcher import control_plane
+from tests.launcher.conftest import EXAMPLES, until
+from tests.launcher.control_plane import Kubelet, image_of, serves
+from tests.launcher.hosts import Network
+from tests.processes import ROOT
 
 pytestmark = pytest.mark.slow
 
+KINDS = "statefulsets,deployments,services,configmaps,poddisruptionbudgets,pods"
+RELEASE_0_6_0 = "06ac9416"
+
+
+class Operator:
+    """A user of the cluster `chat`, who edits `fields` and runs commands."""
+
+    def __init__(self, user, host, kubelet):
+        self.user = user
+        self.host = host
+        self.kubelet = kubelet
+        self.groups = {"main": {"replicas": 2}}
+        self.settings = {"image": "v1", "namespace": "serving", "kind": "StatefulSet"}
+        self.fields = {"backend": "kubernetes", "kubernetes": self.settings, "groups": self.groups}
+
+    def write(self):
+        return self.user.write("chat", secrets={"secret_file": "/link.secret"}, **self.fields)
+
+    def run(self, *words, status=0):
+        result = self.host.submit(self.user.run, *words).result()
+        print(result.output)
+        assert result.exit_code == status
+        return result.stdout
+
+    def launch(self, *options):
+        output = self.run("launch", self.write(), *options)
+        self.forget_history()
+        return output
+
+    def apply(self, *options):
+        return self.run("apply", self.write(), *options)
+
+    def get(self, what):
+        return json.loads(self.host.sh(f"kubectl get {what} --output=json"))["items"]
+
+    def images(self):
+        return {pod["metadata"]["name"]: image_of(pod) for pod in self.get("pods") if serves(pod)}
+
+    def pod_ids(self):
+        return {pod["metadata"]["uid"] for pod in self.get("pods")}
+
+    def specs(self):
+        return {one["metadata"]["uid"]: one.get("spec") or one["data"] for one in self.get(KINDS)}
+
+    def forget_history(self):
+        looks = len(self.kubelet.history)
+        until(lambda: len(self.kubelet.history) > looks)  # the look in progress may be older than this call
+        self.kubelet.history.clear()
+
+    def max_replicas_down(self, *replicas):
+        """Return how many replicas were down together. Each is given as the names of its pods."""
+        pods = [{f"chat-{name}" for name in replica.split()} for replica in replicas]
+        return max(sum(not names <= serving for names in pods) for serving in list(self.kubelet.history))
+
+
+@pytest.fixture(scope="module")
+def host(tmp_path_factory):
+    home = tmp_path_factory.mktemp("kubernetes")
+    with pytest.MonkeyPatch.context() as patch, closing(Network(home)) as network:
+        patch.setenv("KUBECONFIG", str(home / "kubeconfig"))
+        patch.setenv("KUBECACHEDIR", str(home / "cache"))
+        patch.setattr(kubernetes_rollout, "POLL_S", 0.5)
+        host = network.add("a")
+        control_plane.start(host)
+        host.sh("kubectl create secret generic chat")
+        yield host
+
+
+@pytest.fixture
+def operator(user, host):
+    with closing(Kubelet(host)) as kubelet:
+        operator = Operator(user, host, kubelet)
+        yield operator
+        operator.run("stop")
+        until(lambda: not operator.get(KINDS), 60)
+
+
+def test_an_upgrade_and_a_restart_stop_one_replica_at_a_time(operator):
+    operator.groups["wide"] = {"replicas": 2, "ranks": 2}
+    operator.fields |= {"router": {"port": 9000}, "workers": {"pool": {}}}
+    assert "ready: http://chat-router.serving.svc:9000\n" in operator.launch()
+    assert "8 of 8 pods ready\nendpoint: http://chat-router.serving.svc:9000" in operator.run("status")
+
+    def discovered():
+        slices = operator.get("endpointslices -l 'kubernetes.io/service-name in (chat-main-ready,chat-wide-ready)'")
+        return {endpoint["targetRef"]["name"] for one in slices for endpoint in one["endpoints"] or ()}
+
+    until(lambda: discovered() == {"chat-main-0", "chat-main-1", "chat-wide-0-0", "chat-wide-1-0"})
+    operator.settings["image"] = "v2"
+    operator.apply()
+    assert list(operator.images().values()) == ["v2"] * 8
+
+    before = operator.pod_ids()
+    operator.run("restart", "wide")
+    assert len(operator.pod_ids() - before) == 4
+    operator.run("status")
+    assert operator.max_replicas_down("main-0", "main-1", "wide-0-0 wide-0-1", "wide-1-0 wide-1-1", "pool-0") == 1
+    assert all(any("router" in name for name in serving) for serving in operator.kubelet.history)
+    assert "nothing to change" in operator.apply()
+
+
+def test_scaling_leaves_the_other_pods_running(operator):
+    operator.groups["wide"] = {"ranks": 2}
+    operator.fields["workers"] = {"pool": {}}
+    operator.launch()
+    before = operator.pod_ids()
+    operator.groups["main"]["replicas"] = 3
+    operator.groups["wide"]["replicas"] = 2
+    operator.fields["workers"]["pool"]["replicas"] = 2
+    assert "scale StatefulSet/chat-main from 2 to 3" in operator.apply()
+    assert before < operator.pod_ids()
+    assert len(operator.images()) == 9
+    assert all("chat-pool-1" in one["data"]["workers"] for one in operator.get("configmaps"))
+
+    operator.groups["main"] = {"replicas": 1, "pod": {"image": "v2"}}
+    del operator.groups["wide"]
+    operator.apply()
+    assert operator.images() == {"chat-main-0": "v2", "chat-pool-0": "v1", "chat-pool-1": "v1"}
+    assert len(operator.pod_ids()) == 3
+    assert operator.max_replicas_down("main-0", "main-1") == 1
+
+
+def test_a_dry_run_or_an_invalid_file_changes_nothing(operator):
+    operator.fields["router"] = {"port": 8000}
+    operator.launch()
+    before = operator.specs()
+    operator.groups["main"]["slots"] = 3
+    assert operator.apply("--dry-run") == "replace the pods of StatefulSet/chat-main (slots)\n"
+    operator.fields["workers"] = {"pool": {}}  # a valid change, which would come first
+    for section, key, value, message in [
+        (operator.groups["main"], "pod", {"dnsPolicy": 5}, "dnsPolicy"),
+        (operator.groups["main"], "pod", {"nodeSelecter": {"a": "b"}}, "nodeSelecter"),
+        (operator.groups["main"], "ranks", 2, "between one pod and several"),
+        (operator.groups["main"], "port", 8001, "behind the router"),
+        (operator.settings, "secret", "absent", 'secrets "absent" not found'),
+        (operator.settings, "namespace", "default", "runs in the namespace serving"),
+    ]:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setitem(section, key, value)
+            with pytest.raises(UserError, match=message):
+                operator.apply()
+    operator.host.sh("kubectl create poddisruptionbudget chat-pool --selector=a=b --min-available=1")
+    with pytest.raises(UserError, match="dspark has not made it"):
+        operator.apply()
+    operator.host.sh("kubectl delete poddisruptionbudget chat-pool")
+    assert operator.specs() == before
+
+
+def test_a_failed_rollout_is_rolled_back_and_leaves_the_service_up(operator):
+    operator.groups["wide"] = {"ranks": 2}
+    operator.launch()
+    before = operator.images()
+    # The last replica fails, so that the only one that serves has the new settings.
+    operator.kubelet.crashes = lambda pod: image_of(pod) == "v2" and pod["metadata"]["name"].endswith("-0")
+    operator.settings["image"] = "v2"
+    operator.groups["main"]["port"] = 8001
+    with pytest.raises(UserError, match=r"chat-main runs with its old settings again.*chat-main-0.*out of memory"):
+        operator.apply()
+    assert operator.max_replicas_down("main-0", "main-1") == 1
+    assert operator.max_replicas_down("wide-0-0 wide-0-1") == 0
+    operator.settings["image"] = "v1"
+    del operator.groups["main"]["port"]
+    assert "nothing to change" in operator.apply()
+
+    operator.groups["wide"]["pod"] = {"image": "v2"}
+    with pytest.raises(UserError, match="chat-wide-0 runs with its old settings again"):
+        operator.apply()
+    operator.groups["new"] = operator.groups.pop("wide")
+    with pytest.raises(UserError, match="chat-new-0 was removed again"):
+        operator.apply()
+    assert operator.images() == before
+    assert not [one for one in operator.get(KINDS) if "new" in one["metadata"]["name"]]
+    operator.run("status")
+
+
+def test_a_rollout_begins_with_the_broken_replica_and_resumes_after_ctrl_c(operator, monkeypatch):
+    operator.launch()
+    operator.kubelet.crashes = lambda pod: image_of(pod) == "v1" and pod["metadata"]["name"] == "chat-main-0"
+    until(lambda: "chat-main-0" not in operator.images())
+    assert "out of memory" in operator.run("status", status=1)
+
+    def interrupt(_seconds):
+        raise KeyboardInterrupt
+
+    operator.settings["image"] = "v2"
+    with monkeypatch.context() as patch:
+        patch.setattr(kubernetes_rollout, "sleep", interrupt)
+        assert "`dspark apply` finishes" in operator.run("apply", operator.write(), status=130)
+    assert "finish the rollout" in operator.apply()
+    assert list(operator.images().values()) == ["v2"] * 2
+    assert operator.max_replicas_down("main-0", "main-1") == 1
+
+
+def test_the_autoscaler_keeps_its_count(operator):
+    operator.groups["main"]["replicas"] = 1
+    operator.launch()
+    operator.host.sh(f"kubectl apply --filename={EXAMPLES}/kubernetes/autoscaler.yaml")
+    try:
+        until(lambda: len(operator.images()) == 2)  # its minimum, for which it needs no metric
+        operator.forget_history()
+        assert "nothing to change" in operator.apply()
+        operator.settings["image"] = "v2"
+        operator.apply()
+        assert "2 of 2 pods ready" in operator.run("status")
+        assert operator.max_replicas_down("main-0", "main-1") == 1
+    finally:
+        operator.host.sh("kubectl delete horizontalpodautoscaler chat-main")
+
+
+def test_a_drain_cannot_evict_two_replicas(operator):
+    def evict(name):
+        eviction = json.dumps({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}})
+        path = f"{control_plane.PODS}/{name}/eviction"
+        return operator.host.sh(f"echo '{eviction}' | kubectl create --raw {path} --filename=- 2>&1 || true")
+
+    operator.groups["main"]["ranks"] = 2
+    operator.launch()
+    first_pods = operator.pod_ids()
+    operator.kubelet.crashes = lambda pod: pod["metadata"]["uid"] not in first_pods
+    until(lambda: "Success" in evict("chat-main-0-1"))
+    assert "disruption budget" in evict("chat-main-1-0")
+
+
+def test_a_cluster_of_the_previous_release_is_upgraded(operator, tmp_path):
+    archive = subprocess.check_output(
+        ["git", "archive", RELEASE_0_6_0, "dspark/*.py", "spark", "proto", "workers"], cwd=ROOT
+    )
+    subprocess.run(["tar", "-x"], input=archive, cwd=tmp_path, check=True)
+    operator.groups["wide"] = {"ranks": 2}
+    old_dspark = f"cd {tmp_path}; PYTHONPATH=.:spark:proto:workers {sys.executable} -m dspark.cli"
+    operator.host.sh(f"{old_dspark} launch {operator.write()}")
+    assert not operator.get("poddisruptionbudgets")
+    operator.forget_history()
+    operator.fields["router"] = {"port": 8000}
+    operator.apply()
+    assert all("lifecycle" in pod["spec"]["containers"][0] for pod in operator.get("pods"))
+    assert operator.max_replicas_down("main-0", "main-1", "wide-0-0 wide-0-1") == 1
+    assert "endpoint: http://chat-router" in operator.run("status")
+
+
+def test_the_permissions_of_the_previous_release_suffice(operator):
+    operator.host.sh(
+        "kubectl create role limited --verb='*' --resource=statefulsets,services,configmaps,pods,secrets;"
+        "kubectl create rolebinding limited --role=limited --user=limited"
+    )
+    operator.settings["context"] = "limited"
+    assert "may not create PodDisruptionBudgets" in operator.launch()
+    operator.settings["image"] = "v2"
+    assert "may not list HorizontalPodAutoscalers" in operator.launch()
+    assert list(operator.images().values()) == ["v2"] * 2
+
 
 @pytest.mark.skipif("LWS_CRD" not in os.environ, reason="needs LWS_CRD")
-def test_kubernetes(user, network, monkeypatch):
-    need("etcd", "kube-apiserver", "kubectl", "openssl")
-    home, host = user.home, network.add("a")
-    monkeypatch.setenv("KUBECONFIG", str(home / "kubeconfig"))
-    monkeypatch.setenv("KUBECACHEDIR", str(home / "cache"))
-    host.sh(f"cd {home}; openssl genrsa -out accounts.key; echo token,test,1,system:masters > tokens")
-    host.serve("etcd --data-dir /run/etcd", 2379)
-    host.serve(
-        f"kube-apiserver --etcd-servers=http://127.0.0.1:2379 --cert-dir={home} --advertise-address=10.77.0.1 "
-        f"--service-account-key-file={home}/accounts.key --service-account-signing-key-file={home}/accounts.key "
-        f"--service-account-issuer=test --token-auth-file={home}/tokens --disable-admission-plugins=ServiceAccount",
-        6443,
-    )
-    host.sh(
-        f"kubectl config set-cluster c --server=https://10.77.0.1:6443 --certificate-authority={home}/apiserver.crt;"
-        "kubectl config set-credentials u --token=token; kubectl config set-context c --cluster=c --user=u "
-        "--namespace=serving; kubectl config use-context c;"
-        "timeout 300 sh -c 'until kubectl get --raw /readyz; do sleep 2; done'; kubectl create namespace serving"
-    )
-
-    def run(*words):
-        return host.submit(user.run, *words).result()
-
-    fields = yaml.safe_load((EXAMPLES / "sixteen-groups.yaml").read_text())
-    del fields["kubernetes"]["models_claim"]
+def test_leader_worker_sets(operator):
+    operator.settings["kind"] = "LeaderWorkerSet"
+    operator.groups["main"]["ranks"] = 2
     with pytest.raises(UserError, match="kind: StatefulSet"):
-        run("launch", user.write(**fields))
-    host.sh("kubectl create -f $LWS_CRD; timeout 120 sh -c 'until kubectl get leaderworkersets; do sleep 2; done'")
-    with pytest.raises(UserError, match='secrets "fleet" not found'):
-        run("launch", user.write(**fields))
-    host.sh("kubectl create secret generic fleet")
-    for kind, sets in (("LeaderWorkerSet", 2), ("StatefulSet", 17)):
-        fields["kubernetes"]["kind"] = kind
-        assert run("launch", user.write(**fields), "--detach").exit_code == 0
-        assert run("restart", "main" if sets == 2 else "pool").exit_code == 0
-        made = json.loads(host.sh("kubectl get statefulsets,leaderworkersets -o json"))["items"]
-        assert (len(made), sum("restartedAt" in str(one["spec"]) for one in made)) == (sets, 1)
-    # No controller runs, so the test makes a pod of a template.
-    pod = made[0]["spec"]["template"] | {"apiVersion": "v1", "kind": "Pod"}
-    pod["metadata"]["name"] = "fleet-main-0-0"
-    (home / "pod.json").write_text(json.dumps(pod))
-    host.sh(f"kubectl create -f {home}/pod.json")
-    assert all(said in run("status").stdout for said in ("0 of 48 pods ready", "fleet-main-0-0"))
-    assert run("logs", "main").exit_code == run("stop").exit_code == 0
-    assert host.sh("kubectl get statefulsets,services,configmaps,pods -o name") == ""
+        operator.launch()
+    operator.host.sh("kubectl create -f $LWS_CRD; timeout 120 sh -c 'until kubectl get lws; do sleep 2; done'")
+    for example in ("sixteen-groups.yaml", "autoscaled.yaml"):
+        fields = yaml.safe_load((EXAMPLES / example).read_text())
+        fields["kubernetes"]["secret"] = "chat"
+        del fields["kubernetes"]["models_claim"]
+        operator.run("launch", operator.user.write(**fields), "--preflight")
+
+    operator.launch()
+    before = operator.pod_ids()
+    operator.run("restart", "main")
+    assert not before & operator.pod_ids()
+    assert "nothing to change" in operator.apply()
+    operator.settings["image"] = "broken"
+    with pytest.raises(UserError, match="LeaderWorkerSet/chat-main runs with its old settings again"):
+        operator.apply()
+    assert list(operator.images().values()) == ["v1"] * 4
+
+    operator.settings |= {"image": "v1", "kind": "StatefulSet"}
+    assert "changing all objects at once" in operator.launch("--detach")
+    assert not operator.get("leaderworkersets")

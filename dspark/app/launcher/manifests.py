@@ -5,14 +5,28 @@ from __future__ import annotations
 import json
 import math
 import posixpath
+from collections import Counter
+from collections.abc import Mapping
 from dataclasses import replace
 from itertools import groupby
 from typing import Any
 
 import yaml
 
-from dspark.app.launcher.cluster import FOLLOWED_FILES, KEY_FILES, VLLM, WORKER, Cluster, Replica, Service
+from dspark.app.launcher.cluster import (
+    EXIT_S,
+    FOLLOWED_FILES,
+    KEY_FILES,
+    ROUTER,
+    VLLM,
+    WORKER,
+    Cluster,
+    Replica,
+    Service,
+)
 from dspark.app.launcher.role_commands import Layout, Site, fixed_ports, worker_line
+from dspark.app.router import program
+from dspark.app.router.config import SEATS
 from dspark.errors import UserError
 
 Object = dict[str, Any]
@@ -26,6 +40,15 @@ SECRET = "/run/dspark/secret"
 KEYS = "/run/dspark/keys"
 WORKERS = "/run/dspark/workers"
 MODELS = "/models"
+ROUTER_FOLDER = "/run/dspark/router"
+ENDPOINT_DELAY_S = 10
+"""How long a deleted pod goes on accepting requests, until every node has removed it from its Service."""
+DNS_DELAY_S = 35
+"""The same behind the router, whose view of the pods may be 30 s old, because CoreDNS caches its answers.
+
+In a rollout, this also lets the router find the previous replica's new pod before the next one closes its port.
+"""
+ROLLING_UPDATE = {"type": "RollingUpdate", "rollingUpdate": {"partition": 0}}
 LONGEST_NAME = 52
 """The maximum length of a StatefulSet's name.
 
@@ -61,8 +84,26 @@ def _runs(service: Service) -> list[int]:
 
 
 def objects(cluster: Cluster) -> list[Object]:
+    """Return all objects of a cluster. Raises UserError."""
     cluster = in_pods(cluster)
-    return [one for service in cluster.services.values() for one in _Service(cluster, service).objects()]
+    found = []
+    for service in cluster.services.values():
+        builder = _Router if service.kind == ROUTER else _Service
+        found += builder(cluster, service).objects()
+    for name, count in Counter(map(name_of, found)).items():
+        if count > 1:
+            raise UserError(f"{cluster.file}: two groups or pools would both make {name}: rename one of them")
+    return found
+
+
+def name_of(manifest: Object) -> str:
+    """Return an object's KIND/NAME, by which kubectl and the cluster's record know it."""
+    return f"{manifest['kind']}/{manifest['metadata']['name']}"
+
+
+def service_of(manifest: Object) -> str:
+    """Return the name of the group, pool or router that an object belongs to."""
+    return str(manifest["metadata"].get("labels", {}).get(COMPONENT, ""))
 
 
 def text(cluster: Cluster) -> str:
@@ -70,18 +111,89 @@ def text(cluster: Cluster) -> str:
     return yaml.safe_dump_all(json.loads(json.dumps(objects(cluster))), sort_keys=False, width=120)
 
 
-class _Service:
+class _Component:
+    """The name and labels that all objects of one service share."""
+
     def __init__(self, cluster: Cluster, service: Service) -> None:
         self._cluster = cluster
+        self._service = service
         self._settings = cluster.kubernetes
+        self._name = f"{cluster.name}-{service.name}"
+        self._labels = {MANAGED_BY: "dspark", INSTANCE: cluster.name, COMPONENT: service.name}
+        self._is_ipv6 = ":" in (cluster.network or "")
+        first = service.replicas[0]
+        self._ports = fixed_ports([first])[first.name]
+
+    def _object(self, version: str, kind: str, name: str, **body: object) -> Object:
+        metadata = {"name": name, "namespace": self._settings.namespace, "labels": self._labels}
+        return {"apiVersion": version, "kind": kind, "metadata": metadata, **body}
+
+    def _http_service(self, name: str, selector: dict[str, str], **spec: object) -> Object:
+        port = {"name": "http", "port": self._ports["port"], "targetPort": "http"}
+        return self._object("v1", "Service", name, spec={"selector": selector, "ports": [port], **spec})
+
+
+class _Router(_Component):
+    """Builds the router's objects. It has one pod, since a second would not know where the first has sent a chat."""
+
+    def objects(self) -> list[Object]:
+        pod = {
+            "terminationGracePeriodSeconds": ENDPOINT_DELAY_S + self._cluster.deadlines.kill_s,
+            "automountServiceAccountToken": False,
+            "enableServiceLinks": False,
+            "containers": [self._container()],
+            "volumes": [{"name": "router", "emptyDir": {"medium": "Memory"}}],
+        }
+        _override(pod, self._cluster.pods[ROUTER])
+        spec = {
+            "replicas": 1,
+            "strategy": {"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}},
+            "selector": {"matchLabels": self._labels},
+            "template": {"metadata": {"labels": self._labels}, "spec": pod},
+        }
+        deployment = self._object("apps/v1", "Deployment", self._name, spec=spec)
+        return [deployment, self._http_service(self._name, self._labels)]
+
+    def _container(self) -> Object:
+        groups = [self._cluster.services[name] for name in self._service.routes_to]
+        max_replicas = SEATS // len(groups)
+        if any(len(group.placements) > max_replicas for group in groups):
+            raise UserError(f"router: each of its {len(groups)} groups can have at most {max_replicas} replicas")
+        services = [_Service(self._cluster, group).discovery_address() for group in groups]
+        host = "::" if self._is_ipv6 else "0.0.0.0"
+        arguments = program.arguments(ROUTER_FOLDER, host, self._ports["port"], {}, services)
+        # SIGUSR1 lets HAProxy finish its streams. The hook waits for that, since the SIGTERM after it would cut them.
+        soft_stop = (
+            f"sleep {ENDPOINT_DELAY_S}; read pid < {ROUTER_FOLDER}/{program.PID_FILE}; "
+            'kill -USR1 "$pid"; while kill -0 "$pid"; do sleep 1; done'
+        )
+        deadlines = self._cluster.deadlines
+        return {
+            "name": "dspark",
+            "image": self._settings.image,
+            "command": ["python3", "-P", "-m", *arguments],
+            "ports": [{"name": "http", "containerPort": self._ports["port"]}],
+            "volumeMounts": [{"name": "router", "mountPath": ROUTER_FOLDER}],
+            "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
+            "terminationMessagePolicy": "FallbackToLogsOnError",
+            "lifecycle": {"preStop": {"exec": {"command": ["sh", "-c", soft_stop]}}},
+            # A replica answers /health, so a new router takes over only when it has found one.
+            "startupProbe": {"httpGet": {"path": "/health", "port": "http"}} | _probe_timing(deadlines.load_s),
+            "livenessProbe": {"tcpSocket": {"port": "http"}} | _probe_timing(deadlines.health_s),
+        }
+
+
+class _Service(_Component):
+    """Builds the objects of a group or a pool. Names and selectors must stay, or running clusters could not upgrade."""
+
+    def __init__(self, cluster: Cluster, service: Service) -> None:
+        super().__init__(cluster, service)
         self._keys = {flag: posixpath.basename(path) for flag in KEY_FILES if (path := service.option(flag))}
         mounted = {flag: (f"{SECRET if flag in FOLLOWED_FILES else KEYS}/{name}",) for flag, name in self._keys.items()}
         self._service = replace(service, options={**service.options, **mounted})
         self._first = self._service.replicas[0]
         self._size = len(self._first.roles)
-        self._ports = fixed_ports([self._first])[self._first.name]
-        self._name = f"{cluster.name}-{service.name}"
-        self._labels = {MANAGED_BY: "dspark", INSTANCE: cluster.name, COMPONENT: service.name}
+        self._is_routed = cluster.router is not None and service.name in cluster.router.routes_to
         self._in_sets = self._size > 1 and self._settings.kind == "StatefulSet"
         if len(f"{self._name}-{len(service.placements)}") > LONGEST_NAME or not self._name[0].isalpha():
             raise UserError(f"name: Kubernetes cannot use {self._name}: begin with a letter, and keep it short")
@@ -100,18 +212,23 @@ class _Service:
         else:
             found = [self._leader_worker_set(count)]  # it makes that Service itself
             leaders = {WORKER_INDEX: "0"}
+        found.append(self._disruption_budget())
         if self._service.kind == WORKER:
             return found
-        port = {"name": "http", "port": self._ports["port"], "targetPort": "http"}
-        endpoint = {"selector": self._labels | leaders, "ports": [port]}
+        if self._is_routed:
+            found.append(self._http_service(f"{self._name}-ready", self._labels | leaders, clusterIP="None"))
         workers = self._cluster.workers_of(self._service)
         configured = self._cluster.drafters(self._service)[:1]
         lines = [_Service(self._cluster, one.service).line(one, configured) for one in workers]
         return [
             self._object("v1", "ConfigMap", self._name, data={"workers": "".join(lines)}),
             *found,
-            self._object("v1", "Service", f"{self._name}-api", spec=endpoint),
+            self._http_service(f"{self._name}-api", self._labels | leaders),
         ]
+
+    def discovery_address(self) -> str:
+        """Return the SERVICE.NAMESPACE:PORT under which DNS lists the ready replicas of a routed group."""
+        return f"{self._name}-ready.{self._settings.namespace}:{self._ports['port']}"
 
     def line(self, worker: Replica, configured: list[str]) -> str:
         pod = f"{self._name}-{worker.index}"
@@ -120,9 +237,14 @@ class _Service:
         address = f"{self._service.transport}://{pod}.{self._name}:{self._ports['port']}"
         return worker_line(address, self._service, _SITE, configured)
 
-    def _object(self, version: str, kind: str, name: str, **body: object) -> Object:
-        metadata = {"name": name, "namespace": self._settings.namespace, "labels": self._labels}
-        return {"apiVersion": version, "kind": kind, "metadata": metadata, **body}
+    def _disruption_budget(self) -> Object:
+        spec = {
+            # It covers every rank, because the loss of any one stops a whole replica.
+            "selector": {"matchLabels": self._labels},
+            "maxUnavailable": 1,
+            "unhealthyPodEvictionPolicy": "AlwaysAllow",  # a pod that serves nobody must not block a node's drain
+        }
+        return self._object("policy/v1", "PodDisruptionBudget", self._name, spec=spec)
 
     def _stateful_set(self, name: str, pods: int) -> Object:
         labels = self._labels | {"app.kubernetes.io/name": name}
@@ -130,6 +252,7 @@ class _Service:
             "serviceName": self._name,
             "replicas": pods,
             "podManagementPolicy": "Parallel",  # rank 0 becomes ready only with the others
+            "updateStrategy": ROLLING_UPDATE,
             "selector": {"matchLabels": labels},
             "template": self._pod(labels, POD_INDEX, f"{name}-0.{self._name}", probed=True),
         }
@@ -150,8 +273,11 @@ class _Service:
         overrides = self._cluster.pods[self._service.name]
         container = self._container(rank_label, master) | (self._probes() if probed else {})
         container["volumeMounts"] = [{"name": one["name"], "mountPath": path} for path, one in volumes.items()]
+        delay_s, drain_s = self._stop_times_s()
+        if delay_s:
+            container["lifecycle"] = {"preStop": {"exec": {"command": ["sleep", str(delay_s)]}}}
         spec: Object = {
-            "terminationGracePeriodSeconds": self._cluster.deadlines.stop_s,
+            "terminationGracePeriodSeconds": delay_s + drain_s,
             "automountServiceAccountToken": False,
             "enableServiceLinks": False,
             "containers": [container],
@@ -173,10 +299,18 @@ class _Service:
             spec["initContainers"] = [{"name": "keys", "image": image, "command": copy, "volumeMounts": mounts}]
         if rights := self._security_context(overrides.get("securityContext") or {}):
             spec["securityContext"] = rights
-        for key, value in overrides.items():
-            where = container if key in ("image", "resources", "volumeMounts", "envFrom") else spec
-            where[key] = _merged(where.get(key), value)
+        _override(spec, overrides)
         return {"metadata": {"labels": labels}, "spec": spec}
+
+    def _stop_times_s(self) -> tuple[int, int]:
+        """Return the time from a pod's deletion to its SIGTERM, and from there to its SIGKILL."""
+        deadlines = self._cluster.deadlines
+        if self._service.kind == WORKER:  # it tells its verifiers itself that it leaves
+            return 0, deadlines.kill_s
+        delay_s = DNS_DELAY_S if self._is_routed else ENDPOINT_DELAY_S
+        if self._service.kind == VLLM:  # dspark does not control how it drains, so streams must end before the signal
+            return delay_s + deadlines.stop_s, EXIT_S
+        return delay_s, deadlines.kill_s
 
     def _security_context(self, given: Object) -> Object:
         """Return what dspark adds to the pod's securityContext. `given` is the one in the cluster file."""
@@ -200,7 +334,7 @@ class _Service:
     def _container(self, rank_label: str, master: str) -> Object:
         service = self._service
         settings = self._settings
-        anywhere, bracketed = ("::", "[::]") if ":" in (self._cluster.network or "") else ("0.0.0.0",) * 2
+        anywhere, bracketed = ("::", "[::]") if self._is_ipv6 else ("0.0.0.0",) * 2
         instead = {
             "--node-rank": "$(DSPARK_RANK)",
             "--master-addr": master,
@@ -242,7 +376,18 @@ class _Service:
         if self._in_sets:  # all ranks have one template, and only rank 0 has a port
             url = f"http://localhost:{self._ports.get('http_port', self._ports['port'])}{route}"
             how = {"exec": {"command": ["sh", "-c", f'[ "$DSPARK_RANK" != 0 ] || curl -fs --noproxy "*" {url}']}}
-        return how | {"periodSeconds": 2, "timeoutSeconds": 2, "failureThreshold": max(1, within_s // 2)}
+        return how | _probe_timing(within_s)
+
+
+def _probe_timing(within_s: int) -> Object:
+    return {"periodSeconds": 2, "timeoutSeconds": 2, "failureThreshold": max(1, within_s // 2)}
+
+
+def _override(pod_spec: Object, overrides: Mapping[str, Any]) -> None:
+    """Merge the `pod` key of the cluster file into a pod and its container."""
+    for key, value in overrides.items():
+        where = pod_spec["containers"][0] if key in ("image", "resources", "volumeMounts", "envFrom") else pod_spec
+        where[key] = _merged(where.get(key), value)
 
 
 def _merged(ours: Any, theirs: Any) -> Any:

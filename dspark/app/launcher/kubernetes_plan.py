@@ -1,0 +1,210 @@
+"""Compares a cluster file with the objects in Kubernetes, and plans the changes. Nothing here changes an object.
+
+The comparison uses a server-side dry run. So defaults do not count as differences, while edits by hand do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass, field
+
+from dspark.app.launcher import manifests, workloads
+from dspark.app.launcher.cluster import ROUTER, WORKER, Cluster
+from dspark.app.launcher.kubectl import Kubectl
+from dspark.app.launcher.manifests import Object, name_of, service_of
+from dspark.app.launcher.workloads import Workload
+from dspark.errors import UserError
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """The change of one object from `before`, which is None for a new one, to `manifest`."""
+
+    manifest: Object
+    before: Object | None
+    descriptions: list[str]
+    replaces_pods: bool = False
+    adds_replicas: bool = False
+    is_autoscaled: bool = False
+
+    @property
+    def name(self) -> str:
+        return name_of(self.manifest)
+
+    @property
+    def is_workload(self) -> bool:
+        return self.manifest["kind"] in workloads.KINDS
+
+
+@dataclass(slots=True)
+class Plan:
+    """What turns the running objects into `manifests`.
+
+    Attributes:
+        steps_by_service: the steps of each service that changes, all in the order of the rollout.
+        removed: the names of the objects to delete after that.
+        obstacles: the changes that cannot be made one replica at a time.
+    """
+
+    manifests: list[Object]
+    removed: list[str]
+    obstacles: list[str]
+    steps_by_service: list[list[Step]] = field(default_factory=list)
+
+    def describe(self) -> list[str]:
+        """Return a line for each change."""
+        lines = [line for steps in self.steps_by_service for step in steps for line in step.descriptions]
+        return [*lines, *(f"remove {name}" for name in self.removed)]
+
+
+def make(kubectl: Kubectl, cluster: Cluster, launched: Collection[str]) -> Plan:
+    """Return the plan from the `launched` objects to `cluster`, and print any warnings.
+
+    Raises UserError unless the API server accepts every object, and what they mount exists.
+    """
+    wanted = _permitted_manifests(kubectl, cluster)
+    _refuse_foreign_objects(kubectl, cluster, wanted)
+    _check(kubectl, cluster, wanted)
+    live = kubectl.get(*dict.fromkeys([*wanted, *launched]))
+    autoscaled = _find_autoscaled(kubectl) if live else set()
+    for running in workloads.among(live[name] for name in wanted if name in live):
+        workload = Workload(wanted[running.name]).with_stamp(running.stamp)
+        if running.name in autoscaled:
+            print(f"{running.name} has an autoscaler, so the file's `replicas` does not apply", flush=True)
+            workload = workload.with_spec(replicas=running.spec["replicas"])
+        wanted[running.name] = workload.body
+    removed = [name for name in launched if name not in wanted]
+    plan = Plan(list(wanted.values()), removed, list(dict.fromkeys(_obstacles(wanted, live))))
+    if not launched or plan.obstacles:
+        return plan
+
+    results = kubectl.apply(plan.manifests, "--dry-run=server")
+    pods = kubectl.pods(cluster.name)
+    steps = [_step(one, live.get(name), results[name], pods, name in autoscaled) for name, one in wanted.items()]
+    for service in cluster.services:
+        if ordered := _order_steps([step for step in steps if service_of(step.manifest) == service], pods):
+            plan.steps_by_service.append(ordered)
+
+    def rollout_order(service_steps: list[Step]) -> tuple[bool, ...]:
+        # Groups need their pools, and the router needs its groups. Capacity is added before any is taken away.
+        kind = cluster.services[service_of(service_steps[0].manifest)].kind
+        return kind != WORKER, kind == ROUTER, not any(step.adds_replicas for step in service_steps)
+
+    plan.steps_by_service.sort(key=rollout_order)
+    return plan
+
+
+def _permitted_manifests(kubectl: Kubectl, cluster: Cluster) -> dict[str, Object]:
+    """Return the manifests by name. A Role that was written for an earlier release may not allow all of them."""
+    objects = manifests.objects(cluster)
+    if not kubectl.is_allowed("create", "policy", "poddisruptionbudgets"):
+        print("you may not create PodDisruptionBudgets, so a node's drain can stop several replicas", flush=True)
+        objects = [one for one in objects if one["kind"] != "PodDisruptionBudget"]
+    return {name_of(one): one for one in objects}
+
+
+def _check(kubectl: Kubectl, cluster: Cluster, wanted: dict[str, Object]) -> None:
+    settings = cluster.kubernetes
+    for line in manifests.advice(cluster):
+        print(line, flush=True)
+    try:
+        kubectl.apply(wanted.values(), "--dry-run=server")
+    except UserError as error:
+        hint = "\nor use `kubernetes: {kind: StatefulSet}`" if "no matches for kind" in str(error) else ""
+        raise UserError(f"{error}{hint}") from None
+    volumes = [one for each in workloads.among(wanted.values()) for one in each.leader_template["spec"]["volumes"]]
+    if any(volume["name"] == "secret" for volume in volumes):
+        kubectl.run("get", "secret", settings.secret or cluster.name, "--output=name")
+    if settings.models_claim:
+        kubectl.run("get", "persistentvolumeclaim", settings.models_claim, "--output=name")
+
+
+def _refuse_foreign_objects(kubectl: Kubectl, cluster: Cluster, wanted: dict[str, Object]) -> None:
+    """Refuse to overwrite, and later delete, a router or a disruption budget that the user has made."""
+    names = [name for name, one in wanted.items() if one["kind"] == "PodDisruptionBudget"]
+    if cluster.router:
+        names += [name for name, one in wanted.items() if service_of(one) == ROUTER]
+    if not names:
+        return
+    for name, existing in kubectl.get(*names).items():
+        if existing["metadata"].get("labels", {}).get(manifests.MANAGED_BY) != "dspark":
+            raise UserError(f"{name} exists, and dspark has not made it: delete it, or give the cluster another `name`")
+
+
+def _find_autoscaled(kubectl: Kubectl) -> set[str]:
+    """Return the names of the workloads that a HorizontalPodAutoscaler scales. KEDA works through those too."""
+    if not kubectl.is_allowed("list", "autoscaling", "horizontalpodautoscalers"):
+        print("you may not list HorizontalPodAutoscalers, so the file's `replicas` overrides them", flush=True)
+        return set()
+    targets = [one["spec"]["scaleTargetRef"] for one in kubectl.get("horizontalpodautoscalers").values()]
+    return {f"{target['kind']}/{target['name']}" for target in targets}
+
+
+def _obstacles(wanted: dict[str, Object], live: dict[str, Object]) -> Iterator[str]:
+    layouts = {service_of(one.body): (one.kind, one.is_one_replica) for one in workloads.among(wanted.values())}
+    for running in workloads.among(live.values()):
+        service = service_of(running.body)
+        # The old and the new pods would have the same names, or need different selectors in one Service.
+        if service in layouts and layouts[service] != (running.kind, running.is_one_replica):
+            yield f"{service} changes its `kind`, or between one pod and several for each replica"
+    for name in wanted.keys() & live.keys():
+        if name.startswith("Service/") and name.endswith("-ready"):
+            ports = {port["port"] for one in (wanted[name], live[name]) for port in one["spec"].get("ports", ())}
+            if len(ports) > 1:  # DNS tells the router only addresses
+                yield f"{service_of(wanted[name])} changes its `port` behind the router"
+
+
+def _step(manifest: Object, before: Object | None, after: Object, pods: list[Object], is_autoscaled: bool) -> Step:
+    """Return the step for one object, of which `after` is the dry run. It has no descriptions if nothing changes."""
+    name = name_of(manifest)
+    is_workload = manifest["kind"] in workloads.KINDS
+    if before is None:
+        return Step(manifest, None, [f"add {name}"], adds_replicas=is_workload)
+    differs = any(before.get(key) != after.get(key) for key in ("spec", "data"))
+    update = [f"update {name}"] if differs else []
+    if not is_workload:
+        return Step(manifest, before, update)
+
+    old = Workload(before)
+    new = Workload(after)
+    descriptions = []
+    if old.replica_count != new.replica_count:
+        descriptions.append(f"scale {name} from {old.replica_count} to {new.replica_count}")
+    replaces_pods = old.spec[old.template_key] != new.spec[new.template_key]
+    if replaces_pods:
+        descriptions.append(f"replace the pods of {name} ({_differences(old, new)})")
+    elif any(replica.outdated_pods for replica in old.replicas(pods)):
+        descriptions.append(f"finish the rollout of {name}")
+    adds_replicas = new.replica_count > old.replica_count
+    return Step(manifest, before, descriptions or update, replaces_pods, adds_replicas, is_autoscaled)
+
+
+def _order_steps(steps: list[Step], pods: list[Object]) -> list[Step]:
+    """Return those steps of a service that must run, so that no replica stops while another is not ready."""
+    supporting = [step for step in steps if step.descriptions and not step.is_workload]
+    of_workloads = [step for step in steps if step.is_workload]
+    added = [step for step in of_workloads if step.before is None]
+    changed = [step for step in of_workloads if step.before and step.descriptions]
+    if not changed:
+        return [*supporting, *added]
+    unready = [step for step in of_workloads if step.before and not Workload(step.before).is_ready(pods)]
+    return [*supporting, *added, *unready, *(step for step in changed if step not in unready)]
+
+
+def _differences(old: Workload, new: Workload) -> str:
+    before = _settings(old)
+    after = _settings(new)
+    return ", ".join(key for key in before | after if before.get(key) != after.get(key)) or "pod"
+
+
+def _settings(workload: Workload) -> Object:
+    """Return the fields of a workload's pod and container, and its options by their keys in the cluster file."""
+    settings: Object = workload.leader_template["spec"] | workload.container
+    del settings["containers"]
+    options: dict[str, list[str]] = {}
+    key = "command"
+    for word in settings.pop("command"):
+        if word.startswith("--"):
+            key = word[2:].partition("=")[0].replace("-", "_")
+        options.setdefault(key, []).append(word)
+    return settings | options

@@ -1,0 +1,227 @@
+"""Changes a cluster in Kubernetes one replica at a time, and rolls back a workload whose new pods fail.
+
+A StatefulSet's own rolling update would stop a healthy pod while another is down, and would replace the ranks of one
+replica one after the other. So during a rollout its strategy is OnDelete, and this module deletes the pods. The
+controllers of LeaderWorkerSets and Deployments keep the right order themselves, and are only watched.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from datetime import UTC, datetime
+from time import monotonic, sleep
+
+from dspark.app.launcher import state, workloads
+from dspark.app.launcher.kubectl import Kubectl
+from dspark.app.launcher.kubernetes_plan import Plan, Step
+from dspark.app.launcher.manifests import ROLLING_UPDATE, Object, name_of
+from dspark.app.launcher.workloads import PodReplica, Workload
+from dspark.errors import UserError
+
+POLL_S = 2.0
+MAX_RESTARTS = 3
+"""A new pod has failed when it has restarted this often. Ranks may need a second attempt to meet."""
+_FAILED_STATES = ("ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull", "CreateContainerConfigError")
+_ON_DELETE = {"type": "OnDelete", "rollingUpdate": None}
+
+
+class NotReadyError(UserError):
+    """A replica has not become ready."""
+
+
+class Rollout:
+    """Changes the objects of a cluster. Its record lists each object before that exists, so `stop` misses none."""
+
+    def __init__(self, kubectl: Kubectl, folder: state.Folder) -> None:
+        self._kubectl = kubectl
+        self._folder = folder
+
+    def apply(self, plan: Plan) -> None:
+        """Carry out a plan. Raises UserError."""
+        for steps in plan.steps_by_service:
+            self._apply_service(steps)
+        self._remove(plan.removed)
+
+    def restart(self, name: str) -> None:
+        """Replace every replica of a workload. Raises UserError."""
+        before = self._fetch(name)
+        try:
+            self._set_template(before.with_stamp(_new_stamp()))
+            self._converge(name)
+        except NotReadyError as error:
+            raise self._roll_back(before, error, restores_count=False) from None
+        self._restore_strategy(before)
+
+    def _apply_service(self, steps: list[Step]) -> None:
+        # The steps of Services and the like, for as long as no new pod depends on them.
+        revocable: list[Step] = []
+        for step in steps:
+            self._folder.update(objects=list(dict.fromkeys([*self._folder.record()["objects"], step.name])))
+            if not step.is_workload:
+                self._kubectl.apply([step.manifest])
+                revocable.append(step)
+                continue
+            try:
+                self._apply_workload(step)
+            except NotReadyError as error:
+                for earlier in revocable:
+                    self._undo(earlier)
+                if step.before:
+                    raise self._roll_back(Workload(step.before), error, not step.is_autoscaled) from None
+                self._undo(step)
+                raise UserError(f"{step.name} was removed again, because {error}") from None
+            revocable.clear()
+
+    def _apply_workload(self, step: Step) -> None:
+        wanted = Workload(step.manifest)
+        if step.before is None:
+            self._kubectl.apply([wanted.body])
+            self._converge(step.name)
+            return
+        current_count = self._fetch(step.name).replica_count
+        shrinks = wanted.replica_count < current_count and not step.is_autoscaled
+        interim = wanted.with_stamp(_new_stamp()) if step.replaces_pods else wanted
+        if shrinks or (step.is_autoscaled and not wanted.is_one_replica):
+            interim = interim.with_spec(replicas=current_count)
+        if wanted.kind == "StatefulSet":
+            interim = interim.with_spec(updateStrategy=_ON_DELETE)
+        self._kubectl.apply([interim.body])
+        if shrinks:  # the surplus replicas serve while the others are replaced
+            self._converge(step.name, kept_count=wanted.replica_count)
+            self._kubectl.patch(step.name, {"/spec/replicas": wanted.replica_count})
+        self._converge(step.name)
+        self._restore_strategy(wanted)
+
+    def _roll_back(self, before: Workload, cause: NotReadyError, restores_count: bool) -> UserError:
+        """Give a workload its old settings back, and return the error that reports the outcome."""
+        print(f"rolling back {before.name}", flush=True)
+        self._set_template(before, restores_count)
+        if before.kind == "LeaderWorkerSet":  # its controller would wait for the failed replica
+            for replica in before.replicas(self._kubectl.pods(self._folder.name)):
+                if not replica.is_ready:
+                    self._delete_outdated_pods(replica)
+        try:
+            self._converge(before.name)
+        except NotReadyError as error:
+            # The strategy stays OnDelete, or Kubernetes would go on to stop the replicas that still serve.
+            return UserError(f"{cause}\n{before.name} has its old settings again, but {error}")
+        self._restore_strategy(before)
+        return UserError(f"{before.name} runs with its old settings again, because {cause}")
+
+    def _set_template(self, workload: Workload, with_count: bool = False) -> None:
+        fields = _restorable_annotations(workload.body)
+        fields[f"/spec/{workload.template_key}"] = workload.spec[workload.template_key]
+        if with_count:
+            fields["/spec/replicas"] = workload.spec["replicas"]
+        if workload.kind == "StatefulSet":
+            fields["/spec/updateStrategy"] = _ON_DELETE
+        self._kubectl.patch(workload.name, fields)
+
+    def _restore_strategy(self, workload: Workload) -> None:
+        if workload.kind == "StatefulSet":
+            self._kubectl.patch(workload.name, {"/spec/updateStrategy": ROLLING_UPDATE})
+
+    def _undo(self, step: Step) -> None:
+        if step.before is None:
+            self._remove([step.name])
+        else:
+            fields = {f"/{key}": step.before[key] for key in ("spec", "data") if key in step.before}
+            self._kubectl.patch(step.name, fields | _restorable_annotations(step.before))
+
+    def _remove(self, names: Collection[str]) -> None:
+        """Delete objects, and wait until their pods have drained."""
+        if names:
+            self._kubectl.run("delete", "--ignore-not-found", "--cascade=foreground", *names, show=True)
+            self._folder.update(objects=[name for name in self._folder.record()["objects"] if name not in names])
+
+    def _fetch(self, name: str) -> Workload:
+        found = self._kubectl.get(name)
+        if name not in found:
+            raise UserError(f"{name} has been deleted: `dspark apply` creates it again")
+        return Workload(found[name])
+
+    def _converge(self, name: str, kept_count: int | None = None) -> None:
+        """Replace a workload's outdated replicas, and wait until all are ready. Raises NotReadyError.
+
+        With `kept_count`, only that many replicas matter, because the others are about to be removed.
+        """
+        progress = Progress()
+        while True:
+            workload = self._fetch(name)  # each time, because an autoscaler may change its count
+            all_replicas = workload.replicas(self._kubectl.pods(self._folder.name))
+            count = workload.replica_count if kept_count is None else kept_count
+            kept = [replica for replica in all_replicas if replica.index < count]
+            awaited = all_replicas if kept_count is None else kept
+            if len(awaited) == count and all(one.is_ready and not one.outdated_pods for one in awaited):
+                return
+            if workload.kind != "StatefulSet":
+                progress.check(workload, all_replicas)
+            else:
+                progress.check(workload, awaited)
+                # Until its controller has seen the new template, it would recreate a pod from the old one.
+                if workload.body["status"].get("observedGeneration") == workload.body["metadata"]["generation"]:
+                    for replica in next_to_replace(kept, count):
+                        self._delete_outdated_pods(replica)
+            sleep(POLL_S)
+
+    def _delete_outdated_pods(self, replica: PodReplica) -> None:
+        if names := [name_of(pod) for pod in replica.outdated_pods if not workloads.is_terminating(pod)]:
+            print(f"draining and replacing {replica.name}", flush=True)
+            self._kubectl.run("delete", "--ignore-not-found", "--wait=false", *names)
+
+
+def next_to_replace(replicas: list[PodReplica], count: int) -> list[PodReplica]:
+    """Return the outdated replicas that may stop now: one if all `count` are ready, or else those that are not."""
+    outdated = [replica for replica in replicas if replica.outdated_pods]
+    if sum(replica.is_ready for replica in replicas) == count:
+        return outdated[-1:]
+    return [replica for replica in outdated if not replica.is_ready]
+
+
+class Progress:
+    """Decides when the rollout of a workload has failed."""
+
+    def __init__(self) -> None:
+        self._finished: set[str] = set()
+        self._advanced_at = monotonic()
+        self._grace_s = 0
+        self._excused_restarts: dict[str, int] = {}
+
+    def check(self, workload: Workload, replicas: list[PodReplica]) -> None:
+        """Raise NotReadyError if a new pod has failed, or if no further replica has become ready in time."""
+        for replica in replicas:
+            if replica.outdated_pods:  # its new ranks cannot start before the old ones have drained
+                continue
+            if not replica.is_ready:
+                self._check_new_pods(replica)
+            elif replica.name not in self._finished:
+                self._finished.add(replica.name)
+                self._advanced_at = monotonic()
+        pods = [pod for replica in replicas for pod in replica.pods]
+        self._grace_s = max([self._grace_s, *(pod["spec"]["terminationGracePeriodSeconds"] for pod in pods)])
+        timeout_s = self._grace_s + workload.load_s
+        if monotonic() - self._advanced_at > timeout_s:
+            unready = (_describe(pod) for pod in pods if not workloads.is_ready(pod))
+            reason = next(unready, f"see `kubectl describe {workload.name}`")
+            raise NotReadyError(f"no further replica became ready within {timeout_s} s: {reason}")
+
+    def _check_new_pods(self, replica: PodReplica) -> None:
+        for pod in replica.pods:
+            restarts = workloads.restart_count(pod)
+            excused = self._excused_restarts.setdefault(pod["metadata"]["uid"], restarts)
+            pod_state, _ = workloads.pod_state(pod)
+            if pod_state in _FAILED_STATES or restarts - excused >= MAX_RESTARTS:
+                raise NotReadyError(f"a pod does not start: {_describe(pod)}")
+
+
+def _describe(pod: Object) -> str:
+    return ": ".join(filter(None, [pod["metadata"]["name"], *workloads.pod_state(pod)]))
+
+
+def _restorable_annotations(before: Object) -> Object:
+    """Return the patch that restores an object's annotations. `kubectl apply` notes there which fields it has set."""
+    return {"/metadata/annotations": before["metadata"].get("annotations", {})}
+
+
+def _new_stamp() -> str:
+    return datetime.now(UTC).isoformat()

@@ -1,0 +1,177 @@
+"""One view of the Kubernetes objects that own pods: StatefulSets, LeaderWorkerSets and the router's Deployment.
+
+Each rollout writes a timestamp, the *stamp*, into the pod template, as `kubectl rollout restart` does. A pod with
+another stamp than its template is outdated. That holds for every kind of workload, and needs no state outside them.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections import defaultdict
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from dspark.app.launcher.manifests import WORKER_INDEX, Object, name_of, service_of
+
+KINDS = ("StatefulSet", "LeaderWorkerSet", "Deployment")
+STAMP = "kubectl.kubernetes.io/restartedAt"
+GROUP_INDEX = "leaderworkerset.sigs.k8s.io/group-index"
+
+
+@dataclass(frozen=True, slots=True)
+class PodReplica:
+    """The pods of one replica. `index` counts within its workload."""
+
+    name: str
+    index: int
+    pods: list[Object]
+    outdated_pods: list[Object]
+    is_ready: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Workload:
+    """A manifest, or an object from the API server, of one of the `KINDS`."""
+
+    body: Object
+
+    @property
+    def name(self) -> str:
+        return name_of(self.body)
+
+    @property
+    def kind(self) -> str:
+        return str(self.body["kind"])
+
+    @property
+    def spec(self) -> Object:
+        spec: Object = self.body["spec"]
+        return spec
+
+    @property
+    def template_key(self) -> str:
+        """The field of `spec` whose change replaces the pods."""
+        return "leaderWorkerTemplate" if self.kind == "LeaderWorkerSet" else "template"
+
+    @property
+    def leader_template(self) -> Object:
+        template: Object = self.spec[self.template_key]
+        return template["leaderTemplate"] if self.kind == "LeaderWorkerSet" else template
+
+    @property
+    def container(self) -> Object:
+        return next(one for one in self.leader_template["spec"]["containers"] if one["name"] == "dspark")
+
+    @property
+    def stamp(self) -> str | None:
+        return _stamp_of(self.leader_template)
+
+    @property
+    def is_one_replica(self) -> bool:
+        """Whether it is a StatefulSet whose pods are the ranks of one replica."""
+        return self.kind == "StatefulSet" and self.spec["serviceName"] != self.body["metadata"]["name"]
+
+    @property
+    def replica_count(self) -> int:
+        return 1 if self.is_one_replica else int(self.spec["replicas"])
+
+    @property
+    def pods_per_replica(self) -> int:
+        return int(self.spec["replicas"] if self.is_one_replica else self.spec[self.template_key].get("size", 1))
+
+    @property
+    def load_s(self) -> int:
+        """The time that its pods get to become ready."""
+        probe = self.container["startupProbe"]
+        return int(probe["periodSeconds"] * probe["failureThreshold"])
+
+    def with_spec(self, **fields: object) -> Workload:
+        return Workload(self.body | {"spec": self.spec | fields})
+
+    def with_stamp(self, stamp: str | None) -> Workload:
+        stamped = Workload(copy.deepcopy(self.body))
+        if stamp:
+            stamped.leader_template["metadata"].setdefault("annotations", {})[STAMP] = stamp
+        return stamped
+
+    def replicas(self, cluster_pods: Iterable[Object]) -> list[PodReplica]:
+        """Return its replicas that have any pod, ordered by their index."""
+        grouped = defaultdict(list)
+        for pod in filter(self._owns, cluster_pods):
+            grouped[self._locate(pod)].append(pod)
+        replicas = []
+        for (index, name), pods in sorted(grouped.items()):
+            # A LeaderWorkerSet replaces the other ranks together with their leader, so only that has a stamp.
+            stamped = [pod for pod in pods if pod["metadata"]["labels"].get(WORKER_INDEX, "0") == "0"]
+            outdated = [pod for pod in stamped if _stamp_of(pod) != self.stamp]
+            are_ready = len(pods) == self.pods_per_replica and all(map(is_ready, pods))
+            replicas.append(PodReplica(name, index, pods, outdated, are_ready))
+        return replicas
+
+    def is_ready(self, cluster_pods: Iterable[Object]) -> bool:
+        return sum(replica.is_ready for replica in self.replicas(cluster_pods)) >= self.replica_count
+
+    def _owns(self, pod: Object) -> bool:
+        labels = pod["metadata"]["labels"]
+        if pod["status"].get("phase") in ("Failed", "Succeeded"):  # a Deployment keeps its evicted pods
+            return False
+        if self.kind == "LeaderWorkerSet":
+            return GROUP_INDEX in labels and service_of(pod) == service_of(self.body)
+        return bool(self.spec["selector"]["matchLabels"].items() <= labels.items())
+
+    def _locate(self, pod: Object) -> tuple[int, str]:
+        """Return the index and the name of a pod's replica."""
+        name = self.body["metadata"]["name"]
+        pod_name = pod["metadata"]["name"]
+        if self.kind == "Deployment":
+            return 0, pod_name
+        if self.is_one_replica:
+            return 0, name
+        index = pod["metadata"]["labels"].get(GROUP_INDEX) or pod_name.rpartition("-")[2]
+        return int(index), f"{name}-{index}"
+
+
+def among(objects: Iterable[Object]) -> list[Workload]:
+    """Return those of the objects that are workloads."""
+    return [Workload(one) for one in objects if one["kind"] in KINDS]
+
+
+def is_terminating(pod: Object) -> bool:
+    return "deletionTimestamp" in pod["metadata"]
+
+
+def is_ready(pod: Object) -> bool:
+    """Return whether Services send requests to a pod. On a lost node, its containers would still claim to be ready."""
+    return _condition(pod, "Ready").get("status") == "True" and not is_terminating(pod)
+
+
+def restart_count(pod: Object) -> int:
+    return sum(container["restartCount"] for container in _container_statuses(pod))
+
+
+def pod_state(pod: Object) -> tuple[str, str]:
+    """Return a pod's state, and Kubernetes' explanation if there is one."""
+    if is_terminating(pod):
+        return "draining", ""
+    if is_ready(pod):
+        return "running", ""
+    for container in _container_statuses(pod):
+        waiting = container.get("state", {}).get("waiting", {})
+        last_output = container.get("lastState", {}).get("terminated", {}).get("message", "")
+        if waiting or last_output:
+            return waiting.get("reason", "not ready"), f"{waiting.get('message', '')}\n{last_output}".strip()
+    scheduling = _condition(pod, "PodScheduled")
+    return scheduling.get("reason", "not ready"), scheduling.get("message", "")
+
+
+def _container_statuses(pod: Object) -> list[Object]:
+    return [*pod["status"].get("initContainerStatuses", ()), *pod["status"].get("containerStatuses", ())]
+
+
+def _condition(pod: Object, kind: str) -> Object:
+    return next((one for one in pod["status"].get("conditions", ()) if one["type"] == kind), {})
+
+
+def _stamp_of(pod_or_template: Object) -> str | None:
+    annotations: dict[str, str] = pod_or_template["metadata"].get("annotations", {})
+    return annotations.get(STAMP)

@@ -1,0 +1,141 @@
+"""A real Kubernetes control plane on a `Host`, and a stand-in for the kubelet. No container ever runs."""
+
+import json
+import ssl
+import threading
+import time
+from collections import defaultdict
+
+import httpx
+
+from dspark.app.launcher import manifests
+from tests.launcher.hosts import need
+
+SERVER = "https://10.77.0.1:6443"
+PODS = "/api/v1/namespaces/serving/pods"
+LEADER_WORKER_SETS = "/apis/leaderworkerset.x-k8s.io/v1/namespaces/serving/leaderworkersets"
+CONTROLLERS = "statefulset,deployment,replicaset,garbagecollector,disruption,endpointslice,horizontalpodautoscaling"
+TRANSITION_S = 0.7
+"""How long a pod takes to start, and to drain."""
+
+
+def start(host):
+    """Start the control plane, and write $KUBECONFIG with the contexts `admin` and `limited`."""
+    need("etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "openssl")
+    home = host.home
+    (home / "tokens").write_text("admin,admin,1,system:masters\nlimited,limited,2\n")
+    host.sh(f"openssl genrsa -out {home}/accounts.key")
+    host.serve("etcd --data-dir /run/etcd", 2379)
+    host.serve(
+        f"kube-apiserver --etcd-servers=http://127.0.0.1:2379 --cert-dir={home} --advertise-address=10.77.0.1 "
+        f"--service-account-key-file={home}/accounts.key --service-account-signing-key-file={home}/accounts.key "
+        f"--service-account-issuer=test --token-auth-file={home}/tokens --disable-admission-plugins=ServiceAccount "
+        "--authorization-mode=RBAC",
+        6443,
+    )
+    host.sh(f"kubectl config set-cluster test --server={SERVER} --certificate-authority={home}/apiserver.crt")
+    for name in ("admin", "limited"):
+        host.sh(f"kubectl config set-credentials {name} --token={name}")
+        host.sh(f"kubectl config set-context {name} --cluster=test --user={name} --namespace=serving")
+    host.sh("kubectl config use-context admin; timeout 300 sh -c 'until kubectl get --raw /readyz; do sleep 2; done'")
+    host.sh("kubectl create namespace serving")
+    node = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": "node"}}
+    host.sh(f"echo '{json.dumps(node)}' | kubectl create --filename=-")
+    host.serve(
+        f"kube-controller-manager --kubeconfig={home}/kubeconfig --leader-elect=false --secure-port=0 "
+        f"--controllers={CONTROLLERS}"
+    )
+
+
+def serves(pod):
+    is_ready = any(one["type"] == "Ready" and one["status"] == "True" for one in pod["status"].get("conditions", ()))
+    return is_ready and "deletionTimestamp" not in pod["metadata"]
+
+
+def image_of(pod):
+    return pod["spec"]["containers"][0]["image"]
+
+
+class Kubelet:
+    """Binds pods to a node, reports them ready, and removes the deleted ones. It also plays LeaderWorkerSet controller.
+
+    A pod crashes for as long as `crashes(pod)` holds. `history` has the names of the serving pods at each look.
+    """
+
+    def __init__(self, host):
+        self.crashes = lambda pod: image_of(pod) == "broken"
+        self.history = []
+        self._first_seen = defaultdict(time.monotonic)
+        self._stopped = threading.Event()
+        trusted = ssl.create_default_context(cafile=host.home / "apiserver.crt")
+        trusted.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        headers = {"Authorization": "Bearer admin"}
+        self._api = httpx.Client(base_url=SERVER, verify=trusted, headers=headers, trust_env=False, timeout=120)
+        self._running = host.submit(self._run)
+
+    def close(self):
+        self._stopped.set()
+        self._running.result()
+        self._api.close()
+
+    def _run(self):
+        while not self._stopped.wait(0.2):
+            pods = {pod["metadata"]["name"]: pod for pod in self._api.get(PODS).json()["items"]}
+            self.history.append({name for name, pod in pods.items() if serves(pod)})
+            for name, pod in pods.items():
+                self._advance(name, pod)
+            if (answer := self._api.get(LEADER_WORKER_SETS)).is_success:
+                for leader_worker_set in answer.json()["items"]:
+                    self._reconcile(leader_worker_set, pods)
+
+    def _advance(self, name, pod):
+        uid = pod["metadata"]["uid"]
+        is_deleted = "deletionTimestamp" in pod["metadata"]
+        is_due = time.monotonic() - self._first_seen[uid, is_deleted] > TRANSITION_S
+        if "nodeName" not in pod["spec"]:
+            self._api.post(f"{PODS}/{name}/binding", json={"metadata": {"name": name}, "target": {"name": "node"}})
+        elif is_due and is_deleted:
+            self._api.request("DELETE", f"{PODS}/{name}", json={"gracePeriodSeconds": 0, "preconditions": {"uid": uid}})
+        elif is_due and (self.crashes(pod) or not serves(pod)):
+            self._api.put(f"{PODS}/{name}/status", json=pod | {"status": pod["status"] | self._status(pod)})
+
+    def _status(self, pod):
+        container = {"name": "dspark", "ready": True, "restartCount": 0, "state": {"running": {}}}
+        if self.crashes(pod):
+            container |= {
+                "ready": False,
+                "restartCount": pod["status"].get("containerStatuses", [container])[0]["restartCount"] + 1,
+                "state": {"waiting": {"reason": "CrashLoopBackOff"}},
+                "lastState": {"terminated": {"exitCode": 2, "message": "dspark: out of memory"}},
+            }
+        high, low = divmod(list(self._first_seen).index((pod["metadata"]["uid"], False)), 250)
+        return {
+            "phase": "Running",
+            "podIP": f"10.88.{high}.{low + 1}",
+            "conditions": [{"type": "Ready", "status": str(container["ready"])}],
+            "containerStatuses": [container],
+        }
+
+    def _reconcile(self, leader_worker_set, pods):
+        """Create missing pods, and replace one outdated replica if all are ready."""
+        templates = leader_worker_set["spec"]["leaderWorkerTemplate"]
+        replicas = [
+            [f"{leader_worker_set['metadata']['name']}-{index}-{rank}" for rank in range(templates["size"])]
+            for index in range(leader_worker_set["spec"]["replicas"])
+        ]
+        are_ready = all(name in pods and serves(pods[name]) for names in replicas for name in names)
+        for index, names in reversed(list(enumerate(replicas))):
+            leader = pods.get(names[0])
+            annotations = templates["leaderTemplate"]["metadata"].get("annotations")
+            if not pods.keys() & names:
+                for rank, name in enumerate(names):
+                    self._create(templates["workerTemplate" if rank else "leaderTemplate"], name, index, rank)
+            elif leader is None or (are_ready and leader["metadata"].get("annotations") != annotations):
+                for name in names:
+                    self._api.delete(f"{PODS}/{name}")
+                return
+
+    def _create(self, template, name, index, rank):
+        indices = {"leaderworkerset.sigs.k8s.io/group-index": str(index), manifests.WORKER_INDEX: str(rank)}
+        metadata = template["metadata"] | {"name": name, "labels": template["metadata"]["labels"] | indices}
+        self._api.post(PODS, json={"metadata": metadata, "spec": template["spec"]}).raise_for_status()
