@@ -75,6 +75,14 @@ def test_a_known_file_asks_no_child_until_it_is_forgotten(encoder, monkeypatch):
         encoder.prepare(plain_file("green"))
 
 
+def test_a_released_file_fails_only_its_own_encoding(encoder):
+    with memoryview(plain_file()) as file:
+        released = encoder.prepare(file)
+    failing, following = (image.encode() for image in (released, encoder.prepare(plain_file())))
+    assert isinstance(failing.exception(), EncoderError)
+    assert len(following.result()) == 3
+
+
 def test_a_file_is_known_only_within_its_scope(encoder, monkeypatch):
     encoder.prepare(plain_file(), "one")
     monkeypatch.setattr(ChildProcess, "connect", lambda _: pytest.fail("a child is asked"))

@@ -147,6 +147,19 @@ def test_a_failure_ends_its_own_request_alone(error, is_refused, message):
     assert server.cached([*history, *words(5)]) == 96, "the text before the image stays cached"
 
 
+def test_a_request_encodes_its_own_file_if_the_one_that_it_waited_for_has_left():
+    server = slow_server()
+    images = {name: server.encoder.image("same", (5, 3)) for name in "ab"}
+    _, staying = (server.ask([*words(9), image], name=name) for name, image in images.items())
+    server.turns(3)
+    server.engine.cancel("a")
+    server.turns(1)
+    server.encoder.finish_next(EncoderError("the file was released with its request"))
+    finish_with_slow_encoder(server, staying)
+    assert staying.finish == "length"
+    assert server.encoder.started == list(images.values())
+
+
 def raise_at_once(_image):
     raise EncoderError("it cannot start")
 
