@@ -13,6 +13,9 @@ from dspark_spark.requests.errors import unsupported_parameter
 
 Neutral = tuple[object, ...]
 
+_MEDIA_FIELDS = ("images", "image_data", "audio_data", "video_data", "multi_modal_data")
+"""Where Ollama, SGLang and vLLM take media beside a prompt."""
+
 _COMMON: dict[str, Neutral] = {
     # vLLM: sampling
     "length_penalty": (1,),
@@ -31,6 +34,7 @@ _COMMON: dict[str, Neutral] = {
     "kv_transfer_params": (),
     "vllm_xargs": (),
     "lora_path": (),
+    **dict.fromkeys(_MEDIA_FIELDS, ([], {}, "")),
 }
 
 CHAT: dict[str, Neutral] = _COMMON | {
@@ -61,6 +65,7 @@ RESPONSE: dict[str, Neutral] = _COMMON | {
 MESSAGES: dict[str, Neutral] = _COMMON | {"container": (), "n": (1,)}
 
 _REMEDIES = {
+    **dict.fromkeys(_MEDIA_FIELDS, "send images as content parts of a chat message, and no other media"),
     **dict.fromkeys(("grammar", "regex", "ebnf", "json_schema"), "use structured_outputs"),
     **dict.fromkeys(("functions", "function_call"), "use tools and tool_choice"),
     **dict.fromkeys(("previous_response_id", "conversation"), "nothing is stored: send the earlier items in input"),

@@ -47,6 +47,7 @@ REFUSED_IN_BOTH = {
     "kv_transfer_params": {"a": 1},
     "vllm_xargs": {"a": 1},
     "lora_path": "x",
+    **{name: ["x"] for name in ("images", "image_data", "audio_data", "video_data", "multi_modal_data")},
 }
 REFUSED_IN_CHAT = {
     "functions": [{"name": "f"}],
