@@ -56,7 +56,9 @@ class Workload:
     @property
     def leader_template(self) -> Object:
         template: Object = self.spec[self.template_key]
-        return template["leaderTemplate"] if self.kind == "LeaderWorkerSet" else template
+        if self.kind == "LeaderWorkerSet":
+            template = template["leaderTemplate"]
+        return template
 
     @property
     def container(self) -> Object:
