@@ -164,11 +164,27 @@ def test_a_dry_run_or_an_invalid_file_changes_nothing(operator):
             patch.setitem(section, key, value)
             with pytest.raises(UserError, match=message):
                 operator.apply()
-    operator.host.sh("kubectl create poddisruptionbudget chat-pool --selector=a=b --min-available=1")
-    with pytest.raises(UserError, match="dspark has not made it"):
-        operator.apply()
-    operator.host.sh("kubectl delete poddisruptionbudget chat-pool")
     assert operator.specs() == before
+
+
+def test_the_users_own_budgets_and_router_are_left_alone(operator):
+    operator.host.sh(
+        "kubectl create pdb chat-main --selector=a=b --min-available=1;"
+        "kubectl create pdb theirs --selector=app.kubernetes.io/component=pool --min-available=1;"
+        "kubectl create service clusterip chat-router --tcp=80"
+    )
+    before = operator.specs()
+    try:
+        operator.fields["workers"] = {"pool": {}}
+        assert operator.launch().count("keeping your PodDisruptionBudget") == 2
+        assert len(operator.get("poddisruptionbudgets")) == 2
+        operator.fields["router"] = {"port": 8000}
+        with pytest.raises(UserError, match="dspark has not made it"):
+            operator.apply()
+        operator.run("stop")
+        assert operator.specs() == before
+    finally:
+        operator.host.sh("kubectl delete pdb/chat-main pdb/theirs service/chat-router")
 
 
 def test_a_failed_rollout_is_rolled_back_and_leaves_the_service_up(operator):
@@ -269,7 +285,7 @@ def test_the_permissions_of_the_previous_release_suffice(operator):
         "kubectl create rolebinding limited --role=limited --user=limited"
     )
     operator.settings["context"] = "limited"
-    assert "may not create PodDisruptionBudgets" in operator.launch()
+    assert "may not list and create PodDisruptionBudgets" in operator.launch()
     operator.settings["image"] = "v2"
     assert "may not list HorizontalPodAutoscalers" in operator.launch()
     assert list(operator.images().values()) == ["v2"] * 2

@@ -62,8 +62,9 @@ def make(kubectl: Kubectl, cluster: Cluster, launched: Collection[str]) -> Plan:
 
     Raises UserError unless the API server accepts every object, and what they mount exists.
     """
-    wanted = _permitted_manifests(kubectl, cluster)
-    _refuse_foreign_objects(kubectl, cluster, wanted)
+    wanted = _wanted_manifests(kubectl, cluster)
+    if cluster.router:
+        _refuse_foreign_router(kubectl, wanted)
     _check(kubectl, cluster, wanted)
     live = kubectl.get(*dict.fromkeys([*wanted, *launched]))
     autoscaled = _find_autoscaled(kubectl) if live else set()
@@ -73,7 +74,7 @@ def make(kubectl: Kubectl, cluster: Cluster, launched: Collection[str]) -> Plan:
             print(f"{running.name} has an autoscaler, so the file's `replicas` does not apply", flush=True)
             workload = workload.with_spec(replicas=running.spec["replicas"])
         wanted[running.name] = workload.body
-    removed = [name for name in launched if name not in wanted]
+    removed = [name for name, existing in live.items() if name not in wanted and not _is_foreign(existing)]
     plan = Plan(list(wanted.values()), removed, list(dict.fromkeys(_obstacles(wanted, live))))
     if not launched or plan.obstacles:
         return plan
@@ -94,13 +95,34 @@ def make(kubectl: Kubectl, cluster: Cluster, launched: Collection[str]) -> Plan:
     return plan
 
 
-def _permitted_manifests(kubectl: Kubectl, cluster: Cluster) -> dict[str, Object]:
-    """Return the manifests by name. A Role that was written for an earlier release may not allow all of them."""
-    objects = manifests.objects(cluster)
-    if not kubectl.is_allowed("create", "policy", "poddisruptionbudgets"):
-        print("you may not create PodDisruptionBudgets, so a node's drain can stop several replicas", flush=True)
-        objects = [one for one in objects if one["kind"] != "PodDisruptionBudget"]
-    return {name_of(one): one for one in objects}
+def _wanted_manifests(kubectl: Kubectl, cluster: Cluster) -> dict[str, Object]:
+    """Return the manifests by name, without the disruption budgets that the user has already or may not create."""
+    wanted = {name_of(one): one for one in manifests.objects(cluster)}
+    if not all(kubectl.is_allowed(verb, "policy", "poddisruptionbudgets") for verb in ("create", "list")):
+        print("you may not list and create PodDisruptionBudgets, so dspark makes none", flush=True)
+        return {name: one for name, one in wanted.items() if one["kind"] != "PodDisruptionBudget"}
+    for budget in filter(_is_foreign, kubectl.get("poddisruptionbudgets").values()):
+        for workload in workloads.among(wanted.values()):
+            service = service_of(workload.body)
+            name = f"PodDisruptionBudget/{cluster.name}-{service}"
+            # Kubernetes refuses to evict a pod that has two budgets.
+            if name in wanted and (name == name_of(budget) or _covers(budget, workload)):
+                print(f"keeping your {name_of(budget)}, so dspark makes none for {service}", flush=True)
+                del wanted[name]
+    return wanted
+
+
+def _covers(budget: Object, workload: Workload) -> bool:
+    """Return whether a disruption budget selects a workload by its labels. Expressions are not evaluated."""
+    selector = budget["spec"].get("selector")
+    if selector is None or selector.get("matchExpressions"):
+        return False
+    return bool(selector.get("matchLabels", {}).items() <= workload.leader_template["metadata"]["labels"].items())
+
+
+def _is_foreign(existing: Object) -> bool:
+    """Return whether somebody else has made an object. Their copy of dspark's labels cannot be told apart."""
+    return bool(existing["metadata"].get("labels", {}).get(manifests.MANAGED_BY) != "dspark")
 
 
 def _check(kubectl: Kubectl, cluster: Cluster, wanted: dict[str, Object]) -> None:
@@ -119,16 +141,12 @@ def _check(kubectl: Kubectl, cluster: Cluster, wanted: dict[str, Object]) -> Non
         kubectl.run("get", "persistentvolumeclaim", settings.models_claim, "--output=name")
 
 
-def _refuse_foreign_objects(kubectl: Kubectl, cluster: Cluster, wanted: dict[str, Object]) -> None:
-    """Refuse to overwrite, and later delete, a router or a disruption budget that the user has made."""
-    names = [name for name, one in wanted.items() if one["kind"] == "PodDisruptionBudget"]
-    if cluster.router:
-        names += [name for name, one in wanted.items() if service_of(one) == ROUTER]
-    if not names:
-        return
+def _refuse_foreign_router(kubectl: Kubectl, wanted: dict[str, Object]) -> None:
+    """Refuse to overwrite, and later delete, a router that the user has made."""
+    names = [name for name, one in wanted.items() if service_of(one) == ROUTER]
     for name, existing in kubectl.get(*names).items():
-        if existing["metadata"].get("labels", {}).get(manifests.MANAGED_BY) != "dspark":
-            raise UserError(f"{name} exists, and dspark has not made it: delete it, or give the cluster another `name`")
+        if _is_foreign(existing):
+            raise UserError(f"{name} exists, and dspark has not made it: delete it, or remove `router` from the file")
 
 
 def _find_autoscaled(kubectl: Kubectl) -> set[str]:

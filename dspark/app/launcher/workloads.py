@@ -55,9 +55,8 @@ class Workload:
 
     @property
     def leader_template(self) -> Object:
-        template: Object = self.spec[self.template_key]
-        if self.kind == "LeaderWorkerSet":
-            template = template["leaderTemplate"]
+        given = self.spec[self.template_key]
+        template: Object = given["leaderTemplate"] if self.kind == "LeaderWorkerSet" else given
         return template
 
     @property
