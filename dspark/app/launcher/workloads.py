@@ -61,7 +61,8 @@ class Workload:
 
     @property
     def container(self) -> Object:
-        return next(one for one in self.leader_template["spec"]["containers"] if one["name"] == "dspark")
+        containers: list[Object] = self.leader_template["spec"]["containers"]
+        return next(one for one in containers if one["name"] == "dspark")
 
     @property
     def stamp(self) -> str | None:
