@@ -13,9 +13,19 @@ from dspark.process.control_groups import own_groups
 MACOS_COMPRESSION_SAVING = 0.5
 """The share of other programs' memory that macOS is assumed to gain by compressing it."""
 
+_share_bytes: int | None = None
+
+
+def assign_share(size_bytes: int) -> None:
+    """Make `free_bytes` report this share of the RAM, so that a replica's plan does not depend on who loaded first."""
+    global _share_bytes
+    _share_bytes = size_bytes
+
 
 def free_bytes(*, steady: bool = False) -> int:
     """Return the available RAM, capped by any cgroup limit. With `steady`, use the total RAM, which does not vary."""
+    if _share_bytes is not None and not steady:
+        return _share_bytes
     memory = psutil.virtual_memory()
     ram_bytes = memory.total if steady else (_reclaimable_bytes_on_macos() or memory.available)
     return min([ram_bytes, *memory_limits()])

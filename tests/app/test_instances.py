@@ -59,6 +59,16 @@ def test_stop_never_guesses_among_servers_and_prefers_a_running_cluster(monkeypa
     assert stopped == [first] * 4 + ["cluster"]
 
 
+def test_stop_waits_for_as_long_as_the_server_drains(monkeypatch):
+    instance = replace(server(81), record=replace(record(81), shutdown_timeout_s=600))
+    sleeps_s = []
+    monkeypatch.setattr(control, "POLL_S", 10)
+    monkeypatch.setattr(control, "time", SimpleNamespace(monotonic=lambda: sum(sleeps_s), sleep=sleeps_s.append))
+    with pytest.raises(SystemExit, match="does not react"):
+        control.stop(instance)
+    assert sum(sleeps_s) > 600
+
+
 def test_a_port_names_its_log_however_many_clusters_run(monkeypatch):
     def several(which):
         raise UserError("several clusters run")

@@ -5,8 +5,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 NOT_ON_WINDOWS = re.compile(
-    r"dspark/(lab/(?!commands/)|app/(launcher/|router/|serving/rank_process)|parallel/)|spark/dspark_vllm/"
-    r"|proto/(examples/|dspark_proto/(codec_pipe/|transports/ucx))"
+    r"dspark/(lab/(?!commands/)|app/(data_parallel/|launcher/|router/|serving/rank_process)|parallel/)"
+    r"|spark/dspark_vllm/|proto/(examples/|dspark_proto/(codec_pipe/|transports/ucx))"
 )
 """The laboratory, the launcher, the router and rank groups are refused there, and vLLM and UCX exist only for Linux."""
 _ALL = (

@@ -257,24 +257,27 @@ def _default_url() -> str:
 
 
 def _server_status(url: str, *, show_url: bool) -> Status:
-    from dspark.app.diagnostics import pool_table
+    from dspark.app.diagnostics import pool_table, replica_status
 
     recorded = servers.matching(url)
+    serving = next((one for one in recorded if one.is_running() and one.is_ready()), None)
+    with_replicas = replica_status.fetch(serving.folder, serving.record.url) if serving else None
+    view = replica_status if with_replicas else pool_table
     try:
-        facts = pool_table.fetch(url)
+        facts = with_replicas or pool_table.fetch(url)
     except UserError:
-        if recorded and not recorded[-1].is_running() and recorded[-1].log.exists():
+        if recorded and not recorded[-1].is_locked() and recorded[-1].log.exists():
             remedy = f"`dspark logs {recorded[-1].record.port}` shows why, and `dspark serve -d` starts a server"
             raise UserError(f"{recorded[-1].describe()} has ended: {remedy}") from None
         if recorded and recorded[-1].is_running() and not recorded[-1].is_ready():
             return {"ready": False}, f"{recorded[-1].describe()} is starting", False
         raise
-    lines = [pool_table.render(facts)]
+    lines = [view.render(facts)]
     if show_url:
         running = registry.running()
         heading = next((one.describe() for one in running if one in recorded), f"the server at {url}")
         lines = [heading, *lines, *(f"also running: {one.describe()}" for one in running if one not in recorded)]
-    return facts, "\n".join(lines), pool_table.is_healthy(facts)
+    return facts, "\n".join(lines), view.is_healthy(facts)
 
 
 def _cluster_status(control: Control) -> Status:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from dspark import system
-from dspark.app import console
+from dspark.app import console, systems
 from dspark.app.installing import offer
 from dspark.app.instances import children, lifetime, loaded_model, registry
 from dspark.app.options import binding, common, file_options, help_pages, llama_options
@@ -48,6 +48,7 @@ from dspark.app.serving.model_setup import ResolvedModel
 from dspark.app.serving.placement import RankPlacement
 from dspark.app.serving.verifier_setup import Verifier, VerifierOptions
 from dspark.errors import UserError
+from dspark.process import host_memory
 from dspark_proto.transports.endpoint import completed
 
 if TYPE_CHECKING:
@@ -92,6 +93,14 @@ WorkersFile = Annotated[
         "drained."
     ),
 ]
+ReplicaCount = Annotated[
+    int,
+    typer.Option(
+        min=1,
+        help="How many replicas of the model and its drafter to run behind one URL. They divide this machine's GPUs "
+        "or cores, and its RAM. Other options hold for each replica. More than 1 needs HAProxy.",
+    ),
+]
 Detach = Annotated[
     bool,
     typer.Option(
@@ -128,7 +137,9 @@ def serve(
     restart_worker: Annotated[bool, typer.Option(help="Start a worker again when it dies.")] = True,
     worker: WorkerAddresses = None,
     workers_file: WorkersFile = None,
+    data_parallel_size: ReplicaCount = 1,
     detach: Detach = False,
+    replica_ram_bytes: Annotated[int | None, typer.Option(hidden=True)] = None,
     background_folder: Annotated[Path | None, typer.Option(hidden=True)] = None,
     parent_pid: Annotated[int | None, typer.Option(hidden=True)] = None,
 ) -> None:
@@ -146,6 +157,7 @@ def serve(
     place = _place(ranks, parent_pid)
     requested = _read_model_options(context, parsed, model)
     logs.start(place.name("spark"))
+    joining = _check_replicas(context, data_parallel_size, requested, joining, place)
     if detach and background_folder is None:
         _detach(context, requested, place)
         return
@@ -175,15 +187,30 @@ def serve(
         chat_template=endpoint.chat_template,
     )
     has_remote_workers = options.names_workers or paired is not None
-    if workers == 0 and not has_remote_workers:
-        raise typer.BadParameter("0 leaves the drafts to others: add --invite or a --worker", param_hint="--workers")
+    _require_drafter(workers, has_remote_workers)
     if place.size == 1:
         requested = offer.offer_installation(requested)
-    endpoint = _tie_to_parent(context, endpoint, parent_pid)
+    endpoint = _tie_to_parent(context, endpoint, parent_pid, replica_ram_bytes)
     requested, http = default_pair.choose(requested, http, speculative, is_given)
     if parent_pid is None and endpoint.sockets:  # the servers of `dspark run` and of the Python API are private
         endpoint = _register(context, endpoint, requested.target, background_folder)
     endpoint = replace(endpoint, http=http, last_lines=paired.invitation_lines if paired else list)
+    if data_parallel_size > 1:
+        from dspark.app.data_parallel import preparation, supervisor
+
+        deployment = preparation.Deployment(
+            replica_count=data_parallel_size,
+            model=requested,
+            place=place,
+            speculative=speculative,
+            local_workers=workers,
+            names_workers=options.names_workers,
+            draft_shortlist=drafting.draft_shortlist,
+            logs=logs,
+        )
+        files = file_options.collect_for_command(context.params)
+        supervisor.serve(deployment, endpoint, _repeat_arguments(context, requested), files, remembering.answers_folder)
+        return
 
     # 3. Configure the process. Ranks divide the cores, but a worker gets all, since the ranks wait while it drafts.
     worker_threads = process_setup.resolve_runtime(requested).threads
@@ -374,11 +401,44 @@ def _detach(context: typer.Context, requested: ModelOptions, place: RankPlacemen
     children.start_in_background(arguments, file_options.collect_for_command(context.params))
 
 
-def _tie_to_parent(context: typer.Context, endpoint: endpoints.Endpoint, parent_pid: int | None) -> endpoints.Endpoint:
-    """Make this server end with the `dspark run` that has started it, if one has."""
+def _check_replicas(
+    context: typer.Context, replica_count: int, requested: ModelOptions, joining: Joining, place: RankPlacement
+) -> Joining:
+    """Refuse what cannot work with several replicas. Return `joining`, which is turned off if there are several."""
+    if replica_count == 1:
+        return joining
+    if context.obj is not None:  # the Python API's transport
+        remedy = "leave it out, or run `dspark serve --data-parallel-size`"
+        raise UserError(f"data_parallel_size={replica_count}: an LLM has one engine: {remedy}")
+    systems.need_posix(f"--data-parallel-size {replica_count}")
+    from dspark.app.data_parallel import options
+
+    options.check(replica_count, requested, joining, place)
+    if joining.join_listen != Joining.OFF and not context.params["background_folder"] and _has_pairings():
+        console.say("warning: paired machines are not used with --data-parallel-size")
+    return Joining(join_listen=Joining.OFF)
+
+
+def _repeat_arguments(context: typer.Context, requested: ModelOptions) -> list[str]:
+    """Return this command's arguments for replicas. If the default model was replaced, none may try it again."""
+    arguments: list[str] = context.meta[help_pages.ARGUMENTS]
+    is_named = binding.is_given(context, "model") or binding.is_given(context, "target")
+    if is_named or requested.target == default_pair.TARGET:
+        return arguments
+    return ["--target", requested.target, *arguments]
+
+
+def _tie_to_parent(
+    context: typer.Context, endpoint: endpoints.Endpoint, parent_pid: int | None, replica_ram_bytes: int | None
+) -> endpoints.Endpoint:
+    """Make a private server or a replica end with its parent. A replica also keeps to its share of the RAM."""
     if parent_pid is None:
         return endpoint
-    return replace(endpoint, on_ready=context.with_resource(lifetime.tied_to_parent(parent_pid)))
+    silence_warnings = context.with_resource(lifetime.tied_to_parent(parent_pid))
+    if replica_ram_bytes is None:
+        return replace(endpoint, on_ready=silence_warnings)
+    host_memory.assign_share(replica_ram_bytes)
+    return endpoint
 
 
 def _register(
@@ -395,6 +455,7 @@ def _register(
         target=registry.canonical_name(target),
         api_key_file=str(key_file.absolute()) if key_file else None,
         process_identity=system.identify_process(os.getpid()),
+        shutdown_timeout_s=http.shutdown_timeout,
     )
     return replace(endpoint, on_ready=context.with_resource(lifetime.registered(record, background_folder)))
 
@@ -405,6 +466,11 @@ def _refuse_other_drafters(addresses: list[str] | None, local_workers: int, join
     for flag, value in conflicts.items():
         if value:
             raise typer.BadParameter(f"only the file's workers draft: leave out {flag}", param_hint="--workers-file")
+
+
+def _require_drafter(local_workers: int, has_remote_workers: bool) -> None:
+    if local_workers == 0 and not has_remote_workers:
+        raise typer.BadParameter("0 leaves the drafts to others: add --invite or a --worker", param_hint="--workers")
 
 
 def _listen_for_paired_machines(context: typer.Context, joining: Joining) -> PairedMachines | None:

@@ -26,7 +26,7 @@ from dspark.process.signals import exit_on_signals
 from dspark_proto.transports.settings_files import SettingsFile
 
 STOP_TIMEOUT_S = 10.0
-_SERVE = (sys.executable, "-P", "-m", "dspark.cli", "serve")
+SERVE_COMMAND = (sys.executable, "-P", "-m", "dspark.cli", "serve")
 _ALWAYS_SHOWN = ("warning:", "this machine's GPU")
 """The beginnings of those start-up lines of a private server that even a script's user must see."""
 
@@ -53,7 +53,7 @@ def start_in_background(arguments: Sequence[str], files: Mapping[str, SettingsFi
         raise UserError(f"--detach: {error}: set XDG_STATE_HOME to a folder that you can write to") from None
     with open(descriptor, "ab") as output:
         server = handover.start_child(
-            [*_SERVE, "--background-folder", str(folder), *arguments],
+            [*SERVE_COMMAND, "--background-folder", str(folder), *arguments],
             files,
             outlives_parent=True,
             env=os.environ | {"PYTHONIOENCODING": "utf-8"},
@@ -66,9 +66,9 @@ def start_in_background(arguments: Sequence[str], files: Mapping[str, SettingsFi
                 until=lambda: server.poll() is not None or (folder / registry.READY_FILE).exists()
             )
         if server.poll() is not None:
-            _exit_like(server)
+            exit_like(server)
     except BaseException:
-        _stop(server)
+        stop(server)
         if not (folder / registry.RECORD_FILE).exists():  # no later command would find or remove the folder
             shutil.rmtree(folder, ignore_errors=True)
         raise
@@ -82,7 +82,7 @@ def private_server(arguments: Sequence[str], *, shows_progress: bool, verbose: b
     It shares this process's standard error, where it draws the progress of a download and explains a failure.
     """
     api_key = secrets.token_urlsafe()
-    command = [*_SERVE, "--parent-pid", str(os.getpid()), "--port", "0", "--slots", "1", "--no-ui"]
+    command = [*SERVE_COMMAND, "--parent-pid", str(os.getpid()), "--port", "0", "--slots", "1", "--no-ui"]
     command += ["--join-listen", "off"]  # a `dspark serve` that starts meanwhile needs that port
     command += ["--api-key", f"sha256:{hashlib.sha256(api_key.encode()).hexdigest()}"]  # others can read the command
     command += ["--log-level", "info" if verbose else "warning", *arguments]
@@ -95,10 +95,10 @@ def private_server(arguments: Sequence[str], *, shows_progress: bool, verbose: b
             while reader.is_alive() and not url.done():
                 time.sleep(POLL_S)  # on Windows, Ctrl-C would not interrupt a wait for the result
             if not url.done():
-                _exit_like(server)
+                exit_like(server)
             yield Access(url.result(), api_key)
         finally:
-            _stop(server)
+            stop(server)
 
 
 def _read_output(output: IO[str], url: Future[str], shows_progress: bool) -> None:
@@ -114,7 +114,7 @@ def _read_output(output: IO[str], url: Future[str], shows_progress: bool) -> Non
                     console.note(line.rstrip())
 
 
-def _exit_like(server: system.Child) -> NoReturn:
+def exit_like(server: system.Child) -> NoReturn:
     """Exit with the status of a server that has failed to start. Unless it has crashed, it has already said why."""
     status = server.wait()
     crash = system.describe_crash(status)
@@ -122,7 +122,8 @@ def _exit_like(server: system.Child) -> NoReturn:
     raise SystemExit(1 if crash or status == 0 else status)
 
 
-def _stop(server: system.Child) -> None:
+def stop(server: system.Child) -> None:
+    """Terminate a child, and kill it if it has not ended after `STOP_TIMEOUT_S`."""
     with interrupts.ignored():
         server.terminate()
         try:

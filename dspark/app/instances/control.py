@@ -13,8 +13,8 @@ from dspark.app.instances.log_view import POLL_S, LogView
 from dspark.app.instances.registry import Instance
 from dspark.errors import UserError
 
-STOP_TIMEOUT_S = 90.0
-"""The longest wait for a server to end. It gives its running requests 30 seconds."""
+CLEAN_UP_TIMEOUT_S = 60.0
+"""The longest wait for a server to end, beyond the --shutdown-timeout that it gives its running requests."""
 
 
 def matching(given: str | None) -> list[Instance]:
@@ -65,7 +65,7 @@ def stop(instance: Instance) -> None:
         print(f"{instance.describe()} has already ended")
         return
     print(f"stopping {instance.describe()}", flush=True)
-    deadline = time.monotonic() + STOP_TIMEOUT_S
+    deadline = time.monotonic() + instance.record.shutdown_timeout_s + CLEAN_UP_TIMEOUT_S
     try:
         # The file is opened first, because a server may remove its folder before its process ends.
         with open(system.open_private(instance.folder / registry.LOCK_FILE, os.O_RDWR), "rb") as lock:

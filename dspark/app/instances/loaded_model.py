@@ -7,7 +7,6 @@ keeps the model's files is no change. Nothing here asks the hub.
 from __future__ import annotations
 
 import json
-import os
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -25,10 +24,9 @@ class _Stamp(NamedTuple):
 
 def record_for_this_server() -> None:
     """Note the files of the model that this process is about to load, unless it is a private server."""
-    for instance in registry.running():
-        if instance.record.pid == os.getpid():
-            with suppress(OSError, UserError):
-                (instance.folder / STAMPS_FILE).write_text(json.dumps(_stamp_files(instance.record.target)), "utf-8")
+    if instance := registry.find_this_server():
+        with suppress(OSError, UserError):
+            (instance.folder / STAMPS_FILE).write_text(json.dumps(_stamp_files(instance.record.target)), "utf-8")
 
 
 def is_outdated(instance: registry.Instance) -> bool:

@@ -45,6 +45,8 @@ class Record:
     api_key_file: str | None = None
     process_identity: str | None = None
     """The server's `system.identify_process`, which release 0.6.0 did not record."""
+    shutdown_timeout_s: int = 30
+    """The server's --shutdown-timeout. The default is the fixed value of release 0.6.0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,6 +128,11 @@ def known() -> list[Instance]:
 def running() -> list[Instance]:
     """Return the servers that are starting or serving, the oldest first."""
     return [instance for instance in known() if instance.is_running()]
+
+
+def find_this_server() -> Instance | None:
+    """Return the server that this process is, or None if it has no record."""
+    return next((instance for instance in running() if instance.record.pid == os.getpid()), None)
 
 
 def create_folder() -> Path:

@@ -18,6 +18,7 @@ OTHER_NAMES = {
     "--max-num-batched-tokens": ("--batch-size", "-b", "--chunked-prefill-size"),
     "--ubatch-size": ("-ub",),
     "--tensor-parallel-size": ("-tp", "--tp-size"),
+    "--data-parallel-size": ("-dp", "--dp-size"),
     "--drafter": (
         "--model-draft",
         "-md",
@@ -67,7 +68,6 @@ _INSTEAD = {
         "--tensor-parallel-size splits every layer, across machines with --nnodes; --tensor-split distributes whole "
         "layers of a GGUF"
     ),
-    "-dp --data-parallel-size --dp-size": "start several servers, or give a group `replicas` in a cluster file",
     "--distributed-executor-backend": "dspark starts its ranks itself, and `dspark launch` runs them on Ray or Slurm",
     "--tokenizer --tokenizer-mode --load-format --config-format": (
         "tokenizer, configuration and weights are those of --target: safetensors in a directory, or a GGUF"

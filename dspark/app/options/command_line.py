@@ -107,7 +107,7 @@ def _ignore_if_harmless(context: Any, flag: str, value: str) -> bool:
 
 def list_warnings(context: Any) -> list[str]:
     """Return a warning for each ignored option of the parsed command line and its `--config` file."""
-    if context.params.get("background_folder"):  # the parent of this background server has shown them
+    if context.params.get("background_folder") or context.params.get("replica_ram_bytes"):  # its parent has shown them
         return []
     return [f"warning: {flag} is ignored: {reason}" for flag, reason in context.meta.get(_IGNORED, {}).items()]
 

@@ -1,0 +1,158 @@
+"""Does what must happen once, before any replica starts: it divides the machine, and downloads the files.
+
+This runs in a short-lived process. Choosing an engine may load torch or llama.cpp and open every GPU, and the
+supervisor would hold that RAM and VRAM for as long as it runs.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import subprocess
+import sys
+from contextlib import redirect_stdout, suppress
+from dataclasses import asdict, dataclass
+
+from pydantic import TypeAdapter
+
+from dspark import system
+from dspark.app.console import say
+from dspark.app.data_parallel.shares import Share, divide_cores, divide_gpus
+from dspark.app.instances import children, lifetime
+from dspark.app.options.settings import Logs, ModelOptions
+from dspark.app.serving import model_setup, process_setup
+from dspark.app.serving.placement import RankPlacement
+from dspark.errors import UserError
+from dspark.models.engines.engine import LLAMA, ModelEngine
+from dspark.process import host_memory, packages, streams, topology
+from dspark.process.signals import exit_on_signals
+from dspark.startup.request import AUTO
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Deployment:
+    """The number of replicas, and those of their settings that decide which files and hardware they need."""
+
+    replica_count: int
+    model: ModelOptions
+    place: RankPlacement
+    speculative: str
+    local_workers: int
+    names_workers: bool
+    draft_shortlist: int | None
+    logs: Logs
+
+    def to_json(self) -> str:
+        return json.dumps(asdict(self), default=lambda value: AUTO.value if value is AUTO else os.fspath(value))
+
+    @staticmethod
+    def from_json(text: str) -> Deployment:
+        return TypeAdapter(Deployment).validate_python(json.loads(text))
+
+
+def prepare(deployment: Deployment) -> list[Share]:
+    """Download what the replicas will load, and return their shares. Raises UserError."""
+    read_end, write_end = os.pipe()  # the child keeps the terminal, for its progress bar
+    command = [sys.executable, "-P", "-m", __name__, str(os.getpid()), str(write_end)]
+    with exit_on_signals(), open(read_end, "rb") as results:
+        child = system.Child(command, stdin=subprocess.PIPE, pass_fds=[write_end])
+        try:
+            os.close(write_end)
+            assert child.stdin is not None
+            with suppress(BrokenPipeError), child.stdin:
+                child.stdin.write(deployment.to_json().encode())
+            answer = results.read()
+            if child.wait() != 0:
+                children.exit_like(child)
+        finally:
+            children.stop(child)
+    result = json.loads(answer)
+    if "error" in result:
+        raise UserError(result["error"])
+    return [Share(**fields) for fields in result["shares"]]
+
+
+def _divide_and_download(deployment: Deployment) -> list[Share]:
+    place = deployment.place
+    threads = choose_threads(deployment)  # before `process_setup.prepare` sets OMP_NUM_THREADS
+    options = place.share_of(deployment.model)
+    process_setup.prepare(options)
+    target = model_setup.describe(options, place)
+    shares = divide_machine(target.engine, deployment.replica_count, threads)
+    for number, share in enumerate(shares):
+        say(f"replica {number} gets {share.describe()}")
+    host_memory.assign_share(shares[0].ram_bytes)
+    with redirect_stdout(io.StringIO()):  # each replica reports its drafter and its plan itself
+        model_setup.resolve(
+            options,
+            target,
+            deployment.speculative,
+            place,
+            workers=deployment.local_workers,
+            has_workers=deployment.names_workers or None,
+            has_remote_workers=deployment.names_workers,
+            draft_shortlist=deployment.draft_shortlist,
+        )
+    return shares
+
+
+def choose_threads(deployment: Deployment) -> int:
+    """Return the compute threads of each rank of a replica. A number that the user has given is not divided."""
+    threads = process_setup.resolve_runtime(deployment.model).threads
+    if deployment.model.threads is not AUTO or "OMP_NUM_THREADS" in os.environ:
+        return threads
+    return max(1, threads // (deployment.replica_count * deployment.place.size))
+
+
+def divide_machine(engine: ModelEngine, replica_count: int, threads: int) -> list[Share]:
+    """Return the share of each replica that runs `engine` with `threads` for each rank. Raises UserError."""
+    gpus = divide_gpus(engine, replica_count)
+    is_on_cpu = not gpus[0]
+    if is_on_cpu and engine.name != LLAMA:  # llama.cpp can map the file, and then replicas share its pages
+        _check_weights_fit(engine, replica_count)
+
+    cores = topology.fastest(topology.cores())
+    total_threads = threads * engine.options.ranks * replica_count
+    has_enough_cores = total_threads <= len(cores)
+    if is_on_cpu and not has_enough_cores:
+        say(
+            f"warning: the replicas' {total_threads} threads compete for {len(cores)} cores: "
+            "lower --data-parallel-size or --threads"
+        )
+    # A replica on a GPU is not pinned, since that could tie it to the NUMA node that is far from its GPU.
+    is_pinned = system.IS_LINUX and is_on_cpu and has_enough_cores
+    cpus = divide_cores(cores if is_pinned else [], replica_count)
+    ram_bytes = host_memory.free_bytes() // replica_count
+    return [
+        Share(threads=threads, ram_bytes=ram_bytes, cpus=cpus[number], gpus=gpus[number])
+        for number in range(replica_count)
+    ]
+
+
+def _check_weights_fit(engine: ModelEngine, replica_count: int) -> None:
+    weight_bytes = engine.footprint().weight_bytes
+    installed_bytes = host_memory.free_bytes(steady=True)
+    if replica_count * weight_bytes > installed_bytes:
+        raise UserError(
+            f"--data-parallel-size {replica_count}: each replica holds {weight_bytes / 2**30:.1f} GiB of weights, and "
+            f"this machine has {installed_bytes / 2**30:.1f} GiB of RAM: lower it, or take a smaller model"
+        )
+
+
+def main() -> None:
+    """Run the child's side of `prepare`."""
+    parent_pid, result_descriptor = map(int, sys.argv[1:])
+    deployment = Deployment.from_json(sys.stdin.read())
+    streams.prepare()
+    deployment.logs.start("spark")
+    with lifetime.tied_to_parent(parent_pid), open(result_descriptor, "w", encoding="ascii") as results:
+        try:
+            with packages.explain_missing_torch("this command, as it is given,"):
+                json.dump({"shares": [asdict(share) for share in _divide_and_download(deployment)]}, results)
+        except UserError as error:
+            json.dump({"error": str(error)}, results)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,91 @@
+"""Divides this machine's cores and GPUs among replicas."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from dspark.errors import UserError
+from dspark.models.engines.engine import ModelEngine
+from dspark.process import nvidia, topology
+
+_HIP_VISIBLE = "HIP_VISIBLE_DEVICES"
+_DIVISIBLE_BACKENDS = ("CUDA", "ROCm")
+"""The back ends of llama.cpp that number their GPUs as `gpu_variable` lists them."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Share:
+    """What one replica may use."""
+
+    threads: int
+    """The compute threads of each of its ranks."""
+    ram_bytes: int
+    cpus: Sequence[int] = ()
+    """The logical CPUs to which it is pinned, if any."""
+    gpus: Sequence[str] = ()
+    """Its GPUs, as `gpu_variable` names them."""
+
+    def describe(self) -> str:
+        parts = [f"{self.ram_bytes / 2**30:.1f} GiB of RAM", f"--threads {self.threads}"]
+        if self.cpus:
+            parts.append(f"CPU {','.join(map(str, self.cpus))}")
+        if self.gpus:
+            parts.append(f"GPU {','.join(self.gpus)}")
+        return ", ".join(parts)
+
+
+def divide_cores(
+    cores: Sequence[topology.Core], replica_count: int, devices: Path = Path("/sys/devices")
+) -> list[list[int]]:
+    """Return the logical CPUs of each replica. No two replicas share a physical core.
+
+    Each gets a run of the cores in the order of their NUMA nodes. So with equal nodes, if one of the two counts divides
+    the other, it gets whole nodes or stays within one. Linux then allocates its memory there too.
+    """
+
+    def numa_node(core: topology.Core) -> int:
+        links = devices.glob(f"system/cpu/cpu{core.cpus[0]}/node[0-9]*")
+        return next((int(link.name.removeprefix("node")) for link in links), 0)
+
+    cpus: list[list[int]] = [[] for _ in range(replica_count)]
+    for position, core in enumerate(sorted(cores, key=numa_node)):
+        cpus[position * replica_count // len(cores)] += core.cpus
+    return [sorted(share) for share in cpus]
+
+
+def gpu_variable() -> str:
+    """Return the environment variable that limits a process's GPUs. ROCm obeys CUDA's, unless its own is set."""
+    return _HIP_VISIBLE if os.environ.get(_HIP_VISIBLE) else nvidia.VISIBLE
+
+
+def divide_gpus(engine: ModelEngine, replica_count: int) -> list[list[str]]:
+    """Return the GPUs of each replica, which are none if the target runs on the CPU. Raises UserError.
+
+    Replicas share no GPU, because the one that loads first would plan for all of its VRAM.
+    """
+    option = f"--data-parallel-size {replica_count}"
+    if engine.gpus:
+        backend = engine.gpus[0].backend
+        if backend not in _DIVISIBLE_BACKENDS:
+            remedy = "leave it out and raise --slots, or give --device cpu"
+            raise UserError(f"{option} divides only the GPUs of CUDA and ROCm, not those of {backend}: {remedy}")
+        indices = [int(gpu.name.removeprefix(backend)) for gpu in engine.gpus if gpu.backend == backend]
+        gpus_per_replica = max(1, len(indices) // replica_count)  # llama.cpp spreads the layers over all that it sees
+    elif engine.footprint().on_gpu:
+        import torch
+
+        indices = list(range(torch.cuda.device_count()))
+        gpus_per_replica = engine.options.ranks
+    else:
+        return [[] for _ in range(replica_count)]
+
+    needed = replica_count * gpus_per_replica
+    if needed > len(indices):
+        remedy = "lower it, and raise --slots for more requests on each GPU"
+        raise UserError(f"{option} needs {needed} GPUs, and dspark finds {len(indices)}: {remedy}")
+    visible = nvidia.names_in(os.environ.get(gpu_variable(), ""))
+    names = [visible[index] if visible else str(index) for index in indices]
+    return [names[first : first + gpus_per_replica] for first in range(0, needed, gpus_per_replica)]

@@ -1,0 +1,158 @@
+"""Starts the replicas and then the router, keeps them running, and drains them at a signal.
+
+Invariants:
+
+- As with a single server, the port refuses clients until everything is loaded.
+- The first signal closes the port and lets running requests finish. The second ends them with their API's error.
+"""
+
+from __future__ import annotations
+
+import logging
+import signal
+import tempfile
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from dspark import system
+from dspark.app.data_parallel import options
+from dspark.app.data_parallel.preparation import Deployment, prepare
+from dspark.app.data_parallel.processes import Replica, Router
+from dspark.app.diagnostics import replica_status
+from dspark.app.instances import loaded_model, registry
+from dspark.app.serving import endpoints, ports
+from dspark.process import garbage
+from dspark_proto.transports.settings_files import SettingsFile
+
+logger = logging.getLogger(__name__)
+
+POLL_S = 0.1
+IN_FLIGHT_S = 0.5
+"""The time in which the router's last requests reach the replicas, before those close their ports."""
+CLEAN_UP_S = 30.0
+"""The time that a replica gets after its drain, to save its caches and to stop its workers."""
+LAST_BYTES_S = 5.0
+"""The time that the router gets to deliver what the replicas have sent."""
+
+
+def serve(
+    deployment: Deployment,
+    endpoint: endpoints.Endpoint,
+    arguments: Sequence[str],
+    files: Mapping[str, SettingsFile],
+    answers_folder: Path | None,
+) -> None:
+    """Serve replicas of `dspark serve ARGUMENTS` at `endpoint` until a signal. They inherit the settings `files`."""
+    endpoints.check_sampling_options(endpoint.http.generation_config, endpoint.http.override_generation_config)
+    options.warn_of_limits(endpoint.http, deployment.replica_count)
+    if answers_folder:  # as the parent of another replica's folder, it would be created readable by all
+        with suppress(OSError):  # replica 0 explains the failure
+            answers_folder.mkdir(0o700, parents=True)
+    replicas = []
+    for number, share in enumerate(prepare(deployment)):
+        replica_arguments = options.replica_arguments(arguments, number, share, deployment.model, answers_folder)
+        replicas.append(Replica(number, share, replica_arguments, files))
+    loaded_model.record_for_this_server()
+    with ExitStack() as stack, garbage.freeze_existing_objects():
+        instance = registry.find_this_server()
+        folder = instance.folder if instance else Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        Supervisor(replicas, endpoint, folder).run()
+
+
+class Supervisor:
+    """The main loop. `folder` is private to this user, and takes the router's files and the list of replicas."""
+
+    def __init__(self, replicas: Sequence[Replica], endpoint: endpoints.Endpoint, folder: Path) -> None:
+        self._replicas = replicas
+        self._endpoint = endpoint
+        self._http = replace(endpoint.http, port=ports.number(endpoint.sockets))
+        self._folder = folder
+        bound_ips = [listener.getsockname()[0] for listener in endpoint.sockets]
+        self._ip = next((ip for ip in bound_ips if ":" not in ip), bound_ips[0])  # the router binds one address
+        self._router = Router(folder, self._ip, self._http.port, replicas)
+        self._published_urls: list[str | None] = []
+        self._signals: list[int] = []
+
+    def run(self) -> None:
+        """Serve until a signal. Raises SystemExit if the start fails or is interrupted."""
+        for number in (signal.SIGINT, *system.termination_signals()):
+            signal.signal(number, lambda number, frame: self._signals.append(number))
+        try:
+            self._start()
+            while not self._signals:
+                self._supervise_all()
+                time.sleep(POLL_S)
+        finally:
+            self._stop()
+
+    def _start(self) -> None:
+        self._repeat_until_true(self._supervise_replicas)
+        ports.allow_restart(self._endpoint.sockets)
+        if not system.IS_LINUX:  # only Linux lets the router listen on a port that stays reserved for its restarts
+            self._endpoint.release_port()
+        self._repeat_until_true(self._supervise_all)
+        endpoints.announce(self._http, self._replicas[0].model_name, *endpoints.network_lines(self._http, [self._ip]))
+        self._endpoint.on_ready()
+
+    def _repeat_until_true(self, supervise: Callable[[], bool]) -> None:
+        while not supervise():
+            time.sleep(POLL_S)
+            if self._signals:
+                raise SystemExit(128 + self._signals[0])
+
+    def _supervise_all(self) -> bool:
+        """Start whatever is down, and return whether the router uses every replica."""
+        are_ready = self._supervise_replicas()
+        self._router.keep_running()
+        return self._router.update_seats() and are_ready
+
+    def _supervise_replicas(self) -> bool:
+        """Start the replicas that are down, and return whether all are ready."""
+        for replica in self._replicas:
+            replica.keep_running()
+        urls = [replica.url for replica in self._replicas]
+        if urls != self._published_urls:
+            replica_status.publish(self._folder, urls)
+            self._published_urls = urls
+            _warn_of_changed_model()
+        return all(replica.url and replica.model_name for replica in self._replicas)
+
+    def _stop(self) -> None:
+        self._endpoint.release_port()
+        drain_s = self._http.shutdown_timeout
+        if self._router.is_running:
+            self._router.send_signal(signal.SIGUSR1)  # HAProxy closes its port, and finishes its streams
+            time.sleep(IN_FLIGHT_S)
+        self._terminate_replicas()
+        _wait_until(lambda: self._have_replicas_ended() or len(self._signals) > 1, drain_s)
+        if len(self._signals) > 1:
+            self._terminate_replicas()
+        _wait_until(self._have_replicas_ended, CLEAN_UP_S)
+        for replica in self._replicas:
+            replica.close()
+        _wait_until(lambda: not self._router.is_running, LAST_BYTES_S)
+        self._router.close()
+
+    def _terminate_replicas(self) -> None:
+        for replica in self._replicas:
+            replica.send_signal(signal.SIGTERM)
+        # A second signal would count as the same one, if it came before a replica has handled this.
+        _wait_until(self._have_replicas_ended, IN_FLIGHT_S)
+
+    def _have_replicas_ended(self) -> bool:
+        return not any(replica.is_running for replica in self._replicas)
+
+
+def _warn_of_changed_model() -> None:
+    instance = registry.find_this_server()
+    if instance and loaded_model.is_outdated(instance):
+        logger.warning("the model's files have changed, and only restarted replicas load them: restart the server")
+
+
+def _wait_until(condition: Callable[[], bool], timeout_s: float) -> None:
+    deadline = time.monotonic() + timeout_s
+    while not condition() and time.monotonic() < deadline:
+        time.sleep(POLL_S)
