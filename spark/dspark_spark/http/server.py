@@ -90,7 +90,7 @@ class EndpointServer(uvicorn.Server):
         while not self.force_exit:
             await asyncio.sleep(0.05)
         if self.server_state.tasks:
-            logger.warning("ending %d unfinished request(s) with an error", len(self.server_state.tasks))
+            logger.info("ending %d unfinished request(s) with an error", len(self.server_state.tasks))
             self._generations.interrupt()
             await asyncio.wait(set(self.server_state.tasks), timeout=LAST_EVENT_S)
         for connection in list(self.server_state.connections):
