@@ -38,9 +38,9 @@ def haproxy_command(folder, port, urls):
 
 
 @contextmanager
-def running_router(command, port, ready_route="/health"):
+def running_router(command, port, ready_route="/health", host="127.0.0.1"):
     """Run a router's command, and yield its URL once `ready_route` answers."""
-    url = f"http://127.0.0.1:{port}"
+    url = f"http://{host}:{port}"
     deadline = time.monotonic() + 30
     with subprocess.Popen(command) as router, httpx.Client(trust_env=False) as client:
         try:

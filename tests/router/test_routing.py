@@ -2,6 +2,7 @@
 
 import json
 import stat
+import sys
 import threading
 from collections import Counter
 from contextlib import ExitStack, suppress
@@ -214,3 +215,10 @@ def test_a_missing_or_old_router_is_named_with_its_remedy(tmp_path, monkeypatch,
         (tmp_path / "haproxy").chmod(0o755)
     with pytest.raises(UserError, match="apt install haproxy"):
         program.find()
+
+
+def test_a_router_on_every_ipv6_address_takes_no_ipv4_client(fleet, tmp_path):
+    port = free_port()
+    command = [sys.executable, "-m", *program.arguments(str(tmp_path), "::", port, {0: fleet.urls[0]})]
+    with running_router(command, port, host="[::1]"), pytest.raises(httpx.ConnectError):
+        fleet.client.get(f"http://127.0.0.1:{port}/health")

@@ -35,6 +35,8 @@ global
     maxconn 4096
     no strict-limits
     nbthread 1
+    # Even a free seat has a timer for its health check. In step, they wake the router far less often.
+    max-spread-checks 1ms
     tune.bufsize {buffer_bytes}
 
 defaults
@@ -108,7 +110,7 @@ def render(host: str, port: int, replicas: Mapping[int, str], dns_names: Sequenc
     return template.format(
         control_socket=CONTROL_SOCKET,
         buffer_bytes=BUFFER_BYTES,
-        bind=f"{host}:{port}",
+        bind=f"{host}:{port} v6only" if ":" in host else f"{host}:{port}",  # as a single server binds it
         port=port,
         backend=BACKEND,
         lost_reply=_error_reply("replica_lost", "the replica was lost before it answered; send the request again"),

@@ -22,6 +22,11 @@ MIN_VERSION = (2, 4)
 REMEDY = "install HAProxy 2.4 or newer, with `apt install haproxy`, `dnf install haproxy` or `brew install haproxy`"
 _SYSTEM_FOLDERS = ("/usr/local/sbin", "/usr/sbin")
 """Packages put HAProxy into these folders, which are not on an ordinary user's PATH."""
+_ALLOCATOR_SETTINGS = {
+    "MALLOC_MMAP_THRESHOLD_": str(4 * config.BUFFER_BYTES),
+    "MALLOC_TRIM_THRESHOLD_": str(128 * config.BUFFER_BYTES),
+}
+"""These make glibc reuse HAProxy's large buffers. Otherwise, page faults are most of the cost of a request."""
 
 
 def find() -> tuple[str, str]:
@@ -74,7 +79,7 @@ def main() -> None:
             Path(PID_FILE).write_text(f"{os.getpid()}\n", "utf-8")
     except (UserError, OSError) as error:
         raise SystemExit(f"dspark: {error}") from None
-    os.execv(path, [path, "-db", "-f", CONFIG_FILE])
+    os.execve(path, [path, "-db", "-f", CONFIG_FILE], _ALLOCATOR_SETTINGS | dict(os.environ))
 
 
 if __name__ == "__main__":
