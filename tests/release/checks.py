@@ -143,6 +143,7 @@ TESTS = [
     Tests("slow-embedded", "tests/e2e/test_embedded.py", 3),
     Tests("slow-launcher", "tests/launcher", 4),
     Tests("slow-schedulers", "tests/launcher/test_schedulers.py", 3),
+    Tests("slow-kubernetes", "tests/launcher/test_kubernetes.py", 5),
     Tests("slow-plugin", "tests/plugin", 3),
     Tests("slow-bench", "tests/lab/bench", 4),
     Tests("slow-lab", "tests/lab", 8, is_isolated=True),

@@ -18,6 +18,7 @@ import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from itertools import cycle
 from pathlib import Path
 
 import httpx
@@ -69,7 +70,8 @@ class Operator(User):
         try:
             yield self.await_ready(launcher)
         finally:
-            launcher.terminate()
+            if launcher.poll() is None:
+                launcher.terminate()
             launcher.wait()
 
     def read_counter(self, name, seats=(0, 1)):
@@ -80,6 +82,11 @@ class Operator(User):
 
 def report(figure, value):
     print(f"| {figure} | {value} |", flush=True)
+
+
+def summarise(values):
+    low, median, high = statistics.quantiles(values)
+    return f"{median:.2f} (quartiles {low:.2f} and {high:.2f})"
 
 
 def user_message(text):
@@ -120,12 +127,12 @@ def affinity(operator, options, rng):
             report(f"/v1/{api}: the busier replica's share of the requests", f"{max(requests) / sum(requests):.0%}")
 
 
-def time_streams(client, url, rng):
+def time_streams(client, urls, rng):
     """Return the seconds in which `STREAMS` clients get one answer each, to prompts that are not cached."""
     chats = [[user_message(f"{rng.randrange(100, 1000)} facts on {rng.choice(TOPICS)}?")] for _ in range(STREAMS)]
     began = time.monotonic()
     with ThreadPoolExecutor(STREAMS) as clients:
-        outcomes = list(clients.map(lambda messages: stream_chat(client, url, APIS[0], messages, 48), chats))
+        outcomes = list(clients.map(lambda url, chat: stream_chat(client, url, APIS[0], chat, 48), cycle(urls), chats))
     assert all(outcome.is_complete for outcome in outcomes)
     return time.monotonic() - began
 
@@ -142,21 +149,22 @@ def speed(operator, options, rng):
             for thread in operator.process(f"main-{index}").threads():
                 os.sched_setaffinity(thread.id, {core})
         direct = operator.replica("main-0")["url"]
-        time_streams(operator.client, URL, rng)  # both replicas touch their memory
-        ratios = []
-        for _ in range(7):
-            seconds = {url: time_streams(operator.client, url, rng) for url in rng.sample([direct, URL], 2)}
-            ratios.append(seconds[direct] / seconds[URL])
-        spread = f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
-        report(f"throughput at {STREAMS} streams, two replicas over one", spread)
+        arms = {"one": [direct], "with": [URL], "without": [direct, operator.replica("main-1")["url"]]}
+        time_streams(operator.client, [URL], rng)  # both replicas touch their memory
+        runs = [
+            {arm: time_streams(operator.client, arms[arm], rng) for arm in rng.sample(list(arms), len(arms))}
+            for _ in range(15)
+        ]
+        for arm in ("with", "without"):
+            ratios = [seconds["one"] / seconds[arm] for seconds in runs]
+            report(f"throughput at {STREAMS} streams, two replicas {arm} the router over one", summarise(ratios))
 
         assert operator.apply(replicas=1) == 0  # both arms must reach the same replica
         added_ms = []
         for _ in range(200):
             seconds = {url: time_first_token(operator.client, url) for url in rng.sample([direct, URL], 2)}
             added_ms.append(1000 * (seconds[URL] - seconds[direct]))
-        low, median, high = statistics.quantiles(added_ms)
-        report("TTFT that the router adds", f"{median:.2f} ms (quartiles {low:.2f} and {high:.2f})")
+        report("TTFT that the router adds, ms", summarise(added_ms))
 
 
 def make_sender(client, topics, max_tokens, rng):
@@ -203,23 +211,24 @@ def chaos(operator, options, rng):
 
         with repeating([short] * 6) as around_rollback:
             assert operator.apply(replicas=2, workers=1, env={"DSPARK_SHUTDOWN_TIMEOUT": "ends the start"}) != 0
-        with repeating([long] * 2 + [short] * 6) as outcomes:
+        with repeating([long] * 4 + [short] * 6) as outcomes:
             for replicas, workers in ((2, 1), (3, 2), (1, 1)):
                 assert operator.apply(replicas=replicas, workers=workers, slots=12) == 0
+            during_changes = list(outcomes)
             until(lambda: len(outcomes) >= MIN_REQUESTS, 1800)
         (accepted_drafts,) = operator.read_counter("spec_decode_num_accepted_tokens", seats=[0])
 
     lost_in_rollback = [outcome for outcome in around_rollback if not outcome.is_complete]
     report("failed requests in a rollout that is taken back", f"{len(lost_in_rollback)} of {len(around_rollback)}")
     lost = [outcome for outcome in outcomes if not outcome.is_complete]
-    long_streams = [outcome for outcome in outcomes if outcome.ended_at - outcome.sent_at > LONG_STREAM_S]
+    long_streams = [outcome for outcome in during_changes if outcome.ended_at - outcome.sent_at > LONG_STREAM_S]
     counts = f"{len(lost)} of {len(outcomes)}, with {len(long_streams)} streams over {LONG_STREAM_S} s"
     report("failed or cut requests in an upgrade, and scaling from 2 to 3 to 1 replicas", counts)
     wrong = [one for one in (*around_replica, *around_router, *around_rollback, *outcomes) if one.is_wrong]
     report("answers with a wrong token", f"{len(wrong)} (the last replica has accepted {accepted_drafts:.0f} drafts)")
     assert unopened + lost_in_rollback + lost + wrong == []
     assert accepted_drafts > 0
-    assert long_streams, "this machine is too fast: raise --long-tokens"
+    assert long_streams, "this machine is too fast: give a larger --target"
 
 
 def main():
@@ -228,7 +237,7 @@ def main():
     parser.add_argument("parts", nargs="*", default=list(parts), metavar="PART")
     parser.add_argument("--target", default="embedded", help="a model that is on this machine already")
     parser.add_argument("--quantization", default="none")
-    parser.add_argument("--long-tokens", type=int, default=1500, help="the length of the long streams")
+    parser.add_argument("--long-tokens", type=int, default=7000, help="the length of the long streams")
     options = parser.parse_args()
     if unknown := set(options.parts) - set(parts):
         parser.error(f"no part is named {unknown.pop()}")
