@@ -29,6 +29,7 @@ too. In a `--config` file, a key is an option's name without the leading dashes.
 [environment variables](#environment-variables)."""
 VARIABLES = {
     "DSPARK_API_KEY": "`dspark run` and `dspark chat` send this API key if no option names one.",
+    "DSPARK_SHUTDOWN_TIMEOUT": "This is the default of `--shutdown-timeout`. The launcher sets it to `stop_s`.",
     "DSPARK_NATIVE": "`0` turns off all compiled code, so that Python and torch do its work.",
     "DSPARK_LLAMA_CPP": "`0` makes dspark behave as if llama.cpp were not installed.",
     "DSPARK_LLAMA_INDEX": "It names a mirror of the index of llama-cpp-python's wheels.",

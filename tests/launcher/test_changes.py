@@ -1,5 +1,6 @@
 """What a cluster file says about its router, and what `dspark apply` plans for a changed file. Nothing is started."""
 
+import re
 from collections import defaultdict
 
 import pytest
@@ -10,6 +11,7 @@ from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
 from dspark.app.launcher.router_runner import add_runner
 from dspark.errors import UserError
 from tests.launcher.conftest import PATIENT, read
+from tests.processes import ROOT
 
 RUNNING = {
     "backend": "ssh",
@@ -136,3 +138,9 @@ def test_apply_asks_neither_a_namesake_nor_a_launcher_that_would_stop(user):
         with pytest.raises(UserError, match="too old"):
             user.run("apply", file)
     assert folder.take_requests() == []
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/guides/router.md"])
+def test_the_cluster_file_of_the_manual_has_replicas_behind_a_router(page, tmp_path):
+    (tmp_path / "cluster.yaml").write_text(re.search(r"```yaml\n(.*?)```", (ROOT / page).read_text("utf-8"), re.S)[1])
+    assert len(read(tmp_path / "cluster.yaml").routed_replicas) > 1

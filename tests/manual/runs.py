@@ -34,6 +34,7 @@ NOT_RUN = {
     r"dspark serve .*\"bigram\"": "the reader writes this kind; tests/drafters/test_new_kind.py serves with it",
     r"dspark (serve --invite|join [0-9]|pairings|status$)": "tests/e2e/test_two_machines.py runs it in namespaces",
     r"dspark serve MODEL --invite": "tests/e2e/test_paired_rank.py runs it in namespaces",
+    r"dspark serve --data-parallel-size": "tests/data_parallel/test_replicas.py runs it in a namespace",
     r"dspark (serve -d|logs --tail|stop$)": "they depend on each other; tests/e2e/test_everyday.py runs them in order",
     r"dspark (pull|rm) ": "it changes the cache of models; tests/hub/test_storage.py runs it with a mock hub",
     r"dspark prove": "it takes minutes; tests/lab/proof/test_prove.py runs its tiers",
@@ -251,6 +252,13 @@ def launches(terminal, command):
     terminal.start(command).wait_for("(ready): ")
 
 
+def a_changed_cluster(terminal):
+    launches(terminal, "dspark launch cluster.yaml")
+    fields = json.loads((terminal.folder / "cluster.yaml").read_text())
+    fields["workers"]["spare"] = {}
+    terminal.write("cluster.yaml", json.dumps(fields))
+
+
 def trains(terminal, command):
     initial = " --initial tiny/drafter" if "--initial-target" in command else ""
     terminal.run(command, f"--tokens 1000 --blocks 400 --draft-vocab 192 --rows 8 --threads 1{initial}")
@@ -358,6 +366,8 @@ SERVING = {
     r"dspark launch cluster.yaml --check": after(a_cluster_file, says("is valid")),
     r"dspark launch cluster.yaml --preflight": after(a_cluster_file, says("weights +ok")),
     r"dspark launch": launches,
+    r"dspark apply .* --dry-run": after(a_changed_cluster, says("plan: add spare-0")),
+    r"dspark apply": after(a_changed_cluster, says("spare-0 is ready")),
     r"dspark restart": after(lambda terminal: launches(terminal, "dspark launch cluster.yaml"), says("pool")),
 }
 MEASURING = {

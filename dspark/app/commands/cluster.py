@@ -340,6 +340,6 @@ def restart(
 ) -> None:
     """Restart a group or a pool, one replica at a time.
 
-    The cluster file is read again. A replica that does not come up gets its old settings back.
+    The cluster file is read again, except on Kubernetes. A replica that does not come up gets its old settings back.
     """
     _control(cluster).restart(role)
