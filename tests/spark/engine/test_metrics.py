@@ -169,8 +169,10 @@ def test_version_names_every_worker() -> None:
     unknown |= {"round_trip_ms": None, "drafted": 0, "verified": 0, "accepted": 0, "gain": None, "freed_bytes": None}
     engine.link.trouble = "--workers-file x: line 2"
     facts = EngineBridge(engine, "target", {"dtype": "fp32"}).describe()  # type: ignore[arg-type]
+    idle = {"running": 0, "waiting": 0, "kv_cache_usage": 0.0, "prefix_cache_hit_rate": 0.0}
     assert facts == {
         "dtype": "fp32",
+        "load": idle,
         "worker": "down",
         "worker_reconnects": 0,
         "worker_error": "--workers-file x: line 2",
@@ -181,7 +183,7 @@ def test_version_names_every_worker() -> None:
         "alarms": {"pool_degraded": "why"},
     }
     engine.link = None
-    assert EngineBridge(engine, "target", {}).describe() == {"worker": "none"}  # type: ignore[arg-type]
+    assert EngineBridge(engine, "target", {}).describe() == {"worker": "none", "load": idle}  # type: ignore[arg-type]
 
 
 def test_request_series() -> None:

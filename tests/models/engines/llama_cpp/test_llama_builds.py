@@ -15,6 +15,7 @@ import pytest
 
 from dspark.app.installing import staging
 from dspark.models.engines.llama_cpp.library import cuda_runtime, user_build
+from dspark.process import addons
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(sys.platform != "linux", reason="it links as Linux does")]
 
@@ -64,6 +65,7 @@ def changed_build(with_llama_cpp, tmp_path):
         for entry in real.iterdir():
             if entry.name != "lib":
                 (copy / entry.name).symlink_to(entry)
+        addons.mark(copy.parent)  # as `staging.staged` does, since only add-ons are imported
         return copy / "lib"
 
     return build
