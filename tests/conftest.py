@@ -21,7 +21,12 @@ import pytest
 if TYPE_CHECKING:
     from dspark.app.serving.local_worker import LocalWorker
 
-pytest_plugins = ["tests.required", "tests.shared_costs", "tests.ucx", "tests.llama_cpp_models"]
+pytest_plugins = [
+    "tests.support.required",
+    "tests.support.shared_costs",
+    "tests.support.ucx",
+    "tests.support.llama_cpp_models",
+]
 # Where llama.cpp is installed it would serve what tests expect to be refused. `with_llama_cpp` switches it on.
 os.environ["DSPARK_LLAMA_CPP"] = "0"
 # A server under test must not let the machines in that its user has paired, nor announce itself to them.

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from dspark.process import packages
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 
 PROJECT = """
 [project]

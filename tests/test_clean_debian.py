@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.installations import ROOT, call, make_repository
 from tests.manual.blocks import commands_in
+from tests.support.installations import ROOT, call, make_repository
 
 pytestmark = [
     pytest.mark.install,

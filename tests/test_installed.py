@@ -24,7 +24,7 @@ from pathlib import Path
 import pytest
 
 from dspark.random_models.tiny_gguf import write_gguf
-from tests.installations import ROOT, call, clean, make_repository
+from tests.support.installations import ROOT, call, clean, make_repository
 
 pytestmark = pytest.mark.install
 
@@ -164,7 +164,7 @@ def test_dspark_cpu_needs_neither_a_compiler_nor_torch(
     assert megabytes < 300
 
     call(dspark, "install", "embedded", cwd=tmp_path)
-    call(python, "-P", ROOT / "tests" / "first_answer.py", dspark, "embedded", cwd=tmp_path)
+    call(python, "-P", ROOT / "tests" / "support" / "first_answer.py", dspark, "embedded", cwd=tmp_path)
     refused = call(dspark, "serve", "embedded", "--dtype", "fp32", "--port", "0", cwd=tmp_path, status=2)
     assert re.search("needs torch, which is not installed: run `.* install .*torch", refused.splitlines()[-1])
 

@@ -8,12 +8,12 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.installations import ROOT, call, commit_all
-from tests.processes import wait_until
 from tests.release import __main__ as command_line
 from tests.release import checks, needs, pytest_output, runner, table
 from tests.release.checks import Check
 from tests.release.results import STATUS_PAGE, Status
+from tests.support.installations import ROOT, call, commit_all
+from tests.support.processes import wait_until
 
 PAGE = f"# Status\n\n{table.BEGIN_MARKER}\n{table.END_MARKER}\n\nLimits\n"
 

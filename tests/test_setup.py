@@ -14,7 +14,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from dspark.process import packages
-from tests.ucx import need_ucxx
+from tests.support.ucx import need_ucxx
 
 ROOT = Path(__file__).resolve().parent.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -216,7 +216,7 @@ def test_a_skip_for_a_required_package_is_a_failure(tmp_path):
     tests = (f"def test_{name}(): pytest.skip('{name} is not installed')" for name in ("ucxx", "other"))
     (tmp_path / "test_b.py").write_text("\n".join(["import pytest", *tests]))
     environment = os.environ | {"TESTS_REQUIRE": "ucxx whole_file", "PYTHONPATH": str(ROOT)}
-    command = [sys.executable, "-m", "pytest", "-p", "tests.required", "--continue-on-collection-errors"]
+    command = [sys.executable, "-m", "pytest", "-p", "tests.support.required", "--continue-on-collection-errors"]
     said = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True).stdout
     assert "1 failed, 1 skipped, 1 error" in said
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests import style
+from tests.support import style
 
 ROOT = Path(__file__).resolve().parent.parent
 FOLDERS = ("dspark", "proto", "workers", "spark")

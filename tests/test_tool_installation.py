@@ -20,8 +20,8 @@ import pytest
 from dspark.models.files.gguf_source import embedded_gguf
 from dspark.random_models.tiny_gguf import write_gguf
 from tests.hub.local_hub import hub  # noqa: F401
-from tests.installations import ROOT, call, commit_all, make_repository
-from tests.processes import wait_until
+from tests.support.installations import ROOT, call, commit_all, make_repository
+from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.install
 

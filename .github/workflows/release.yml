@@ -60,7 +60,7 @@ jobs:
           uv tool install ./cpu
           uv tool dir --bin >> "$GITHUB_PATH"
       - run: dspark install embedded
-      - run: python -P tests/first_answer.py dspark embedded
+      - run: python -P tests/support/first_answer.py dspark embedded
       - name: Install llama.cpp, which ends with a checked computation
         run: dspark install llama --backend cpu
       - if: matrix.source == 'repository'

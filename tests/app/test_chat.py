@@ -25,7 +25,7 @@ from dspark.app.options.settings import Http
 from dspark.app.serving.endpoints import ready_lines
 from dspark.errors import UserError
 from tests.conftest import RunningEndpoint
-from tests.image_files import data_url, plain_file
+from tests.support.image_files import data_url, plain_file
 
 
 def options(url: str, prompt: str | None = "hi", **changes: object) -> ChatOptions:

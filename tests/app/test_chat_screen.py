@@ -12,7 +12,7 @@ from dspark.app.chat import screen
 from dspark.app.chat.client import Client
 from dspark.app.chat.markdown import Layout
 from dspark.app.chat.session import ChatOptions, Conversation
-from tests.markdown_texts import BARE_CODE, DEEP, HOSTILE, TOUR, letters, random_text
+from tests.support.markdown_texts import BARE_CODE, DEEP, HOSTILE, TOUR, letters, random_text
 
 
 class Terminal(io.StringIO):

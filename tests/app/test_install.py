@@ -26,7 +26,7 @@ from dspark.models.engines.llama_cpp import library, llama_install
 from dspark.process import addons, nvidia, packages
 from dspark.random_models.tiny_gguf import write_gguf
 from dspark.targets.source import open_target
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 
 AMD, INTEL, VIRTUAL = "0x1002", "0x8086", "0x1af4"
 OURS = "-DGGML_RPC=ON -DLLAVA_BUILD=ON"

@@ -18,7 +18,7 @@ from dspark.random_models import tiny_gguf
 from dspark.targets.source import open_target
 from dspark_spark.drafting import workers_file
 from tests.models.gguf_files import write_gguf
-from tests.processes import child
+from tests.support.processes import child
 
 TEMPLATE = "{% for m in messages %}\n[{{ m.content }}]\n{% endfor %}\n"
 QUESTION = [{"role": "user", "content": "hi"}]

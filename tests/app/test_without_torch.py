@@ -14,7 +14,7 @@ from dspark.app.serving import cores, process_setup
 from dspark.errors import UserError
 from dspark.native import step_library
 from dspark.process import nvidia, packages
-from tests.processes import child
+from tests.support.processes import child
 
 COMMAND = "needs torch, which is not installed: run `"
 HIDING = """

@@ -35,7 +35,7 @@ from tests.app.offered import offered
 from tests.compatibility import everyday_state, meanings, real_prefixes, stored_prefixes, stored_state, surface
 from tests.compatibility.record_wire import ROOT, started
 from tests.conftest import TinyPair
-from tests.drafts import compatibility
+from tests.support.drafts import compatibility
 
 HERE = ROOT / "tests" / "compatibility"
 TARGETS = {"target": "4975fc1/target", "small-target": "0.1.0/target"}

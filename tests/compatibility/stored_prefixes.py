@@ -1,7 +1,7 @@
 """A toy server that stores one prompt in a folder of `--prefix-cache-dir`, and reports its hit there."""
 
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
-from tests.cache_server import Server
+from tests.support.cache_server import Server
 
 PROMPT = [5 + number * number % 191 for number in range(330)]
 

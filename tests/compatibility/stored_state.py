@@ -22,7 +22,7 @@ from dspark.pairing.store import Store
 from dspark.targets.source import open_target
 from tests.compatibility.record_wire import ROOT, environment_for, started
 from tests.pairing.conftest import free_place
-from tests.processes import child
+from tests.support.processes import child
 
 SERVER_OPTIONS = ("--port", "0", "--threads", "1", "--fixed-depth", "--draft-deadline-ms", "60000")
 REQUEST = {"prompt": "hello", "max_tokens": 48, "ignore_eos": True, "temperature": 0, "cache_salt": "a scope"}

@@ -13,9 +13,9 @@ from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from tests.compatibility.record_wire import started, unpack_release
 from tests.differential.models import MODELS
 from tests.differential.traffic import LETTER_IDS
-from tests.processes import wait_until
-from tests.rig import Reader
-from tests.scripted_images import ScriptedEncoder, assemble
+from tests.support.processes import wait_until
+from tests.support.rig import Reader
+from tests.support.scripted_images import ScriptedEncoder, assemble
 
 RELEASE = "09af47bd"
 

@@ -35,7 +35,7 @@ from tests.compatibility import meanings, stored_prefixes, stored_state, surface
 from tests.compatibility.record_wire import RELEASES, ROOT, started
 from tests.compatibility.resuming import check_resumes
 from tests.conftest import TinyPair
-from tests.drafts import compatibility
+from tests.support.drafts import compatibility
 
 
 class Release:

@@ -37,9 +37,9 @@ from tests.compatibility.record_wire import (
     started,
     unpack_release,
 )
-from tests.drafts import compatibility
-from tests.processes import wait_until
-from tests.scribe import Scribe
+from tests.support.drafts import compatibility
+from tests.support.processes import wait_until
+from tests.support.scribe import Scribe
 
 
 class Capture:

@@ -16,8 +16,8 @@ from dspark.app.cli import app
 from dspark.app.instances import registry
 from dspark.process import topology
 from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
-from tests.processes import child, wait_until
 from tests.router.routers import private_network
+from tests.support.processes import child, wait_until
 
 pytestmark = pytest.mark.system
 

@@ -11,7 +11,7 @@ import pytest
 from dspark.lab.fake_cuda import REPORT
 from dspark.random_models.tiny_pair import write_target
 from tests.conftest import run_endpoint
-from tests.processes import until_ready
+from tests.support.processes import until_ready
 
 pytestmark = pytest.mark.system
 ON_STAND_IN = [sys.executable, "-m", "dspark.lab.fake_cuda"]

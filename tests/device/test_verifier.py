@@ -21,7 +21,7 @@ from dspark_spark.engine.device_rows import DeviceRows
 from dspark_spark.ranks import group_target
 from tests.parallel.hard_requests import DRY, ODD_THEN_EVEN, PENALTIES, XTC
 from tests.parallel.threads import leading
-from tests.rig import build_rig, load_parts, plain_settings
+from tests.support.rig import build_rig, load_parts, plain_settings
 
 GREEDY = [{}, {"logprobs": 5, "prompt_logprobs": 2}, {**PENALTIES, "logprobs": 20}, {"grammar": ODD_THEN_EVEN}]
 OTHERS = [

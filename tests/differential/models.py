@@ -10,8 +10,8 @@ from safetensors.torch import load_file, save_file
 from dspark.random_models import tiny_gguf, tiny_pair
 from tests.drafters.mtp import qwen4_head
 from tests.drafters.on_llama_cpp import tiny
-from tests.indexer_models import write_indexer_model
-from tests.llama_cpp_models import write_qwen
+from tests.support.indexer_models import write_indexer_model
+from tests.support.llama_cpp_models import write_qwen
 
 MAX_POSITIONS = 2048
 

@@ -7,7 +7,7 @@ import numpy as np
 from dspark.models.segments import Segment
 from dspark_spark.engine.acceptance import sample
 from dspark_spark.engine.sequence import new_sequence
-from tests.scripted_images import embed_spans, replace_image_tokens
+from tests.support.scripted_images import embed_spans, replace_image_tokens
 
 
 def check_answers(server, history, tolerance):

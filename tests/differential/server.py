@@ -29,8 +29,8 @@ from dspark_spark.ranks import group_target
 from dspark_workers import server as worker_server
 from dspark_workers.in_process import InProcessWorker
 from tests.parallel.threads import leading, own_library
-from tests.rig import Reader
-from tests.scripted_images import ScriptedEncoder
+from tests.support.rig import Reader
+from tests.support.scripted_images import ScriptedEncoder
 
 MAX_STEPS_UNTIL_IDLE = 5000
 STEPS_PER_IMAGE = 3

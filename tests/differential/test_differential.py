@@ -22,7 +22,7 @@ from tests.differential.models import MODELS
 from tests.differential.reference import check_answers
 from tests.differential.server import serve
 from tests.differential.traffic import Clients, draw_configuration
-from tests.scripted_images import embed_spans
+from tests.support.scripted_images import embed_spans
 
 pytestmark = pytest.mark.system
 

@@ -16,7 +16,7 @@ from tests.differential.models import MODELS
 from tests.differential.reference import check_answers
 from tests.differential.server import Configuration, serve
 from tests.differential.traffic import ASSISTANT_HEADER_IDS, LETTER_IDS, UNROUNDED_LLAMA_CPP
-from tests.scripted_images import assemble
+from tests.support.scripted_images import assemble
 
 pytestmark = pytest.mark.system
 

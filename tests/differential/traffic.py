@@ -8,7 +8,7 @@ from dspark.sampling.guidance import GrammarCompiler
 from dspark.startup.request import AUTO
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from tests.differential.server import Configuration
-from tests.scripted_images import ScriptedImage, assemble, disassemble, truncate
+from tests.support.scripted_images import ScriptedImage, assemble, disassemble, truncate
 
 LETTER_IDS = range(64, 90)
 ASSISTANT_HEADER_IDS = (1, 2, 3)

@@ -11,7 +11,7 @@ from dspark.targets.identity import tokenizer_hash
 from dspark.targets.outline import open_outline
 from dspark_workers import server
 from tests.drafters import bigram_kind
-from tests.rig import build_rig, load_parts
+from tests.support.rig import build_rig, load_parts
 
 PROMPT = [5, 6, 7]
 

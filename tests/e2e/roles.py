@@ -6,7 +6,7 @@ from contextlib import contextmanager
 import httpx
 
 from tests.compatibility.record_wire import ROOT, started
-from tests.processes import wait_until
+from tests.support.processes import wait_until
 
 TOKENS, PATIENCE_S = 120, 300
 BODY = {"prompt": "abc abc abc abc", "temperature": 0, "max_tokens": TOKENS, "ignore_eos": True}

@@ -25,11 +25,11 @@ from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import Metrics
 from tests.conftest import TinyPair
-from tests.cutting_relay import Cut, CuttingRelay
-from tests.link_keys import Keys, make_keys
-from tests.rig import LENGTH, Parts, Rig, Wire, load_parts, plain_settings
-from tests.ucx import need_ucxx
-from tests.worker_thread import serving
+from tests.support.cutting_relay import Cut, CuttingRelay
+from tests.support.link_keys import Keys, make_keys
+from tests.support.rig import LENGTH, Parts, Rig, Wire, load_parts, plain_settings
+from tests.support.ucx import need_ucxx
+from tests.support.worker_thread import serving
 
 PATIENT_MS = 60_000
 LIMIT_S = 120.0

@@ -5,7 +5,7 @@ from contextlib import ExitStack
 import psutil
 
 from tests.e2e.roles import await_workers, count, drafted, verifier, worker
-from tests.processes import wait_until
+from tests.support.processes import wait_until
 
 NEVER_SLOWER = """
 from dspark_spark.drafting.choice import rules

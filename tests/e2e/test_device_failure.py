@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from tests.conftest import TESTS, run_endpoint
-from tests.failing_cuda import ILLEGAL
+from tests.support.failing_cuda import ILLEGAL
 
 NEVER = 1e9
 
@@ -27,11 +27,11 @@ def started(pair, idle_s, *words):
         "300",
         sys.executable,
         "-m",
-        "tests.failing_cuda",
+        "tests.support.failing_cuda",
         *map(str, [*words, *machine]),
     ]
     options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True, "cwd": TESTS.parent}
-    # Its ranks run `tests.failing_cuda` too, and import nothing from the working directory.
+    # Its ranks run `tests.support.failing_cuda` too, and import nothing from the working directory.
     path = os.pathsep.join(filter(None, [str(TESTS.parent), os.environ.get("PYTHONPATH")]))
     with psutil.Popen(command, env=os.environ | {"IDLE_S": str(idle_s), "PYTHONPATH": path}, **options) as process:
         try:

@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 from dspark.app.cli import app
 from dspark.app.instances import children, loaded_model, registry
 from dspark.errors import UserError
-from tests.processes import child, wait_until
+from tests.support.processes import child, wait_until
 
 SHORT = ("--max-tokens", "12", "--temperature", "0")
 

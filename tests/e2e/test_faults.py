@@ -33,7 +33,7 @@ from dspark.random_models.tiny_pair import write_drafter
 from dspark_spark.build import Spark
 from dspark_spark.engine.runner import EngineRunner
 from tests.conftest import RunningEndpoint, TinyPair, run_endpoint, worker_arguments
-from tests.processes import wait_until
+from tests.support.processes import wait_until
 
 PROMPT = [3, 14, 15, 92, 65, 35]
 TOKENS = 240

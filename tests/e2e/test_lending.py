@@ -15,8 +15,8 @@ import pytest
 from dspark.random_models.tiny_gguf import write_gguf
 from dspark.startup.memory_use import MARGIN_BYTES
 from tests.launcher.hosts import Network
-from tests.processes import ROOT, Child, wait_until
-from tests.rpc_servers import rpc_children
+from tests.support.processes import ROOT, Child, wait_until
+from tests.support.rpc_servers import rpc_children
 
 pytestmark = pytest.mark.usefixtures("with_llama_cpp")
 URL = "http://127.0.0.1:8000"

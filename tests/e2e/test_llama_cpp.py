@@ -19,8 +19,8 @@ from dspark.random_models.tiny_gguf import UNROUNDED, write_gguf
 from dspark.sampling.processors import SamplingPolicy
 from dspark.targets.source import open_target
 from tests.compatibility.record_wire import ROOT, started
-from tests.llama_cpp_models import write_qwen
 from tests.models.gguf_files import write_granite
+from tests.support.llama_cpp_models import write_qwen
 
 pytestmark = pytest.mark.usefixtures("with_llama_cpp")
 SMALL = ("--threads", "1", "--max-context", "600", "--slots", "4")

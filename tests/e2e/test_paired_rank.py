@@ -15,7 +15,7 @@ from dspark.lab.chaos.compute_cluster import GreedyReference
 from dspark.lab.chaos.processes import Child, process_tree
 from dspark.lab.two_hosts import Cable, NoNamespacesError, TwoHosts
 from dspark.pairing.store import Store
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 
 PROMPT = list(range(5, 25))
 QUESTION = {"prompt": PROMPT, "temperature": 0, "ignore_eos": True, "dspark_token_origins": True}

@@ -19,8 +19,8 @@ from dspark.random_models.tiny_pair import write_drafter, write_sibling, write_s
 from dspark.startup.speculative import PromptLookupSettings
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
-from tests.processes import child
-from tests.rig import LENGTH, build_rig, load_parts, plain_settings, with_draft_model
+from tests.support.processes import child
+from tests.support.rig import LENGTH, build_rig, load_parts, plain_settings, with_draft_model
 
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="needs the compiled pass")
 

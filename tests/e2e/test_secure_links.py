@@ -13,8 +13,8 @@ from openai import OpenAI
 
 from dspark.app.serving.local_worker import READY_PREFIX
 from tests.conftest import TinyPair, worker_arguments
-from tests.link_keys import make_keys
-from tests.processes import Child, child
+from tests.support.link_keys import make_keys
+from tests.support.processes import Child, child
 
 SECRET = "--secret-file"
 

@@ -21,7 +21,7 @@ from dspark.sampling.processors import SamplingPolicy, target_row
 from dspark.sampling.tickets import TOTAL, pick
 from dspark.targets.source import open_target
 from tests.conftest import RunningEndpoint, TinyPair, run_endpoint, worker_arguments
-from tests.processes import child
+from tests.support.processes import child
 
 PROMPT = [3, 14, 15, 92, 65, 35]
 

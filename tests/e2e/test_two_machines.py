@@ -20,7 +20,7 @@ from dspark.pairing.store import Store, fingerprint
 from tests.launcher.hosts import Network
 from tests.manual.blocks import commands_in
 from tests.pairing.relays import spoil_pairing
-from tests.processes import ROOT, Child, wait_until
+from tests.support.processes import ROOT, Child, wait_until
 
 PAGE = (ROOT / "docs/guides/two-machines.md").read_text("utf-8")
 SERVE, JOIN, CHAT, STATUS, PAIRINGS, REVOKE = commands_in(PAGE)

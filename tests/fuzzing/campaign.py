@@ -15,7 +15,7 @@ import warnings
 from collections import Counter
 from pathlib import Path
 
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 
 ACCEPTED = "accepted"
 REFUSED = "refused"

@@ -23,9 +23,9 @@ from dspark_spark.http import EndpointSettings
 from tests.fuzzing.campaign import ACCEPTED, REFUSED, print_outcomes
 from tests.fuzzing.image_files import damage_file, whole_files
 from tests.fuzzing.mutations import damage_bytes, damage_tree
-from tests.image_files import as_base64, data_url, saved
 from tests.spark.chat import families
 from tests.spark.http.conftest import running_endpoint
+from tests.support.image_files import as_base64, data_url, saved
 
 MAX_MESSAGE_CHARACTERS = 1000
 """An error that is longer quotes too much of the request."""

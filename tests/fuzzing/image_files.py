@@ -9,7 +9,7 @@ import numpy as np
 from PIL import ExifTags, Image
 
 from tests.fuzzing.mutations import damage_bytes
-from tests.image_files import saved
+from tests.support.image_files import saved
 
 _SIDES = (0, 1, 2, 3, 17, 201, 4097, 8193, 32768, 32769, 65535)
 _SCALED_DOWN_SIDES = (4097, 4099, 5000)

@@ -25,7 +25,7 @@ from dspark.targets.source import open_target
 from tests.hub.other_programs import OWN_HOST, pulled, put
 from tests.models import hybrid_files
 from tests.models.gguf_files import write_gguf
-from tests.processes import child
+from tests.support.processes import child
 
 
 @pytest.mark.parametrize(

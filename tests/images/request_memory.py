@@ -20,7 +20,7 @@ from PIL import Image
 
 from dspark.lab.bench.peer_servers import Capacity, DsparkServer
 from dspark.random_models.tiny_vision import write_idefics_target, write_mmproj
-from tests.image_files import data_url, saved
+from tests.support.image_files import data_url, saved
 
 TEMPLATE = "{% for message in messages %}{{ message.content }}{% endfor %}"
 

@@ -9,7 +9,7 @@ from PIL import ExifTags, Image, ImageDraw, ImageFile, ImageOps
 
 from dspark.images.decoding import MAX_FILE_BYTES, decode_image, to_upright_rgb
 from dspark.images.interface import ImageError
-from tests.image_files import plain_file, saved
+from tests.support.image_files import plain_file, saved
 
 RED = (255, 0, 0)
 WHITE = (255, 255, 255)

@@ -22,9 +22,9 @@ from dspark.images.interface import EncoderError, ImageError, Tile
 from dspark.images.settings import TowerSettings
 from dspark.random_models.tiny_gguf import HIDDEN, write_gguf
 from dspark.random_models.tiny_vision import QWEN_TOKEN_PIXELS, write_idefics_target, write_mmproj
-from tests.image_files import plain_file, saved
-from tests.indexer_models import write_indexer_model
-from tests.processes import wait_until
+from tests.support.image_files import plain_file, saved
+from tests.support.indexer_models import write_indexer_model
+from tests.support.processes import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 

@@ -19,7 +19,7 @@ from PIL import Image, ImageDraw, ImageFont
 from dspark.lab.bench.llama_servers import LLAMA, LlamaServer, Peer
 from dspark.lab.bench.peer_servers import Capacity, DsparkServer
 from dspark.lab.bench.streamed_completions import ask
-from tests.image_files import data_url, saved
+from tests.support.image_files import data_url, saved
 
 SOURCES, SERVER = (os.environ.get(f"DSPARK_TEST_LLAMA_{name}") for name in ("CPP", "SERVER"))
 pytestmark = [

@@ -11,7 +11,7 @@ from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
 from dspark.app.launcher.router_runner import add_runner
 from dspark.errors import UserError
 from tests.launcher.conftest import PATIENT, read
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 
 RUNNING = {
     "backend": "ssh",

@@ -19,7 +19,7 @@ from tests.launcher import control_plane
 from tests.launcher.conftest import EXAMPLES, until
 from tests.launcher.control_plane import Kubelet, image_of, serves
 from tests.launcher.hosts import Network
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 
 pytestmark = pytest.mark.slow
 

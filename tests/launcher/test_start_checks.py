@@ -10,7 +10,7 @@ from dspark.app.cli import app
 from dspark.app.launcher import inspection
 from dspark.app.launcher.start_checks import Demands
 from dspark.errors import UserError
-from tests.link_keys import make_keys
+from tests.support.link_keys import make_keys
 
 
 @pytest.fixture

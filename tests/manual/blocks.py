@@ -5,7 +5,7 @@ import shlex
 import textwrap
 from functools import cache
 
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 
 DOCUMENTS = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md", *sorted((ROOT / "docs").rglob("*.md"))]
 FURTHER_DOCUMENTS = [ROOT / "CHANGELOG.md", ROOT / "proto" / "SPEC.md"]

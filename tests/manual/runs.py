@@ -11,10 +11,10 @@ import httpx
 
 from dspark.random_models.tiny_gguf import write_gguf
 from dspark.random_models.tiny_vision import write_mmproj
-from tests.image_files import plain_file
 from tests.manual.blocks import printed
 from tests.manual.terminal import end, value_of
-from tests.processes import ROOT
+from tests.support.image_files import plain_file
+from tests.support.processes import ROOT
 
 NOT_RUN = {
     r".*--device cuda": "it needs a GPU",
@@ -391,7 +391,7 @@ MEASURING = {
 CHECKING = {
     r"dspark ls --suggest": says("free RAM"),
     r"dspark ls": says("Nothing is stored|can free"),
-    r"python -m tests.style": counts_style_findings,
+    r"python -m tests.support.style": counts_style_findings,
     r"dspark fuzz": says("escapes", "--frames 400"),
     r"dspark sim": says("wrong", "--rounds 300 --seed 1"),
     r"dspark conformance list": says("DSP2-"),

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from dspark.app.serving.local_worker import free_port
-from tests.processes import ROOT, Child
-from tests.stand_in_peer import stand_in
+from tests.support.processes import ROOT, Child
+from tests.support.stand_in_peer import stand_in
 
 REPLACED = {
     r"HuggingFaceTB/[\w.-]+-GGUF": ("tiny.gguf", "it is a download of a GB"),
@@ -25,7 +25,10 @@ REPLACED = {
     r"2,14,26": ("0,2", "the tiny target has four layers"),
     r"ORG/(NAME|TARGET)|/path/to/model": ("tiny/target", "it is a placeholder"),
     r"ORG/DRAFTER": ("tiny/drafter", "it is a placeholder"),
-    r"/path/to/llama-server": ("./llama-server", "it is a placeholder, and tests/stand_in_peer.py takes its place"),
+    r"/path/to/llama-server": (
+        "./llama-server",
+        "it is a placeholder, and tests/support/stand_in_peer.py takes its place",
+    ),
     r"\./my_codec --pipe": ("python -m dspark_proto.codec_pipe.testee", "it is the reader's own program"),
     r"/var/tmp/": ("./", "a test writes only into its own folder"),
     r"\b\d+\.\d+\.\d+\.\d+\b": ("127.0.0.1", "every host is this one"),

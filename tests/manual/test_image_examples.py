@@ -5,7 +5,7 @@ import re
 import pytest
 
 from tests.manual.runs import a_gguf_with_an_encoder
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ from dspark.startup import speculative
 from tests.manual.blocks import DOCUMENTS, FURTHER_DOCUMENTS, commands_in, printed
 from tests.manual.runs import NOT_RUN, RUN, commands_for, pattern_of
 from tests.manual.terminal import value_of
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 
 
 def test_commands_are_found_in_every_kind_of_block() -> None:

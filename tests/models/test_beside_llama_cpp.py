@@ -30,7 +30,7 @@ from dspark.targets.source import open_target
 from tests.drafters.blocks.outside_drafters import rewrite
 from tests.models import llama_cpp_keys, tiny_qwen4
 from tests.models.family_cases import CASES, WRAPPERS, YARN, in_mxfp4, random_model, wrapped_model
-from tests.processes import wait_until
+from tests.support.processes import wait_until
 
 SOURCES, SERVER = (os.environ.get(f"DSPARK_TEST_LLAMA_{name}") for name in ("CPP", "SERVER"))
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not (SOURCES and SERVER), reason="llama.cpp is not named")]

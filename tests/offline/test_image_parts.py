@@ -13,7 +13,7 @@ from dspark.images.interface import ImageError
 from dspark.offline.images import inline_images
 from dspark_spark.chat.conversation import chat_conversation
 from dspark_spark.requests.schema import ChatRequest
-from tests.image_files import data_url, saved
+from tests.support.image_files import data_url, saved
 
 PIXELS = np.random.default_rng(0).integers(0, 256, (32, 64, 3), dtype=np.uint8)
 IMAGE = Image.fromarray(PIXELS)

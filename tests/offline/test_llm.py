@@ -20,8 +20,8 @@ from dspark import LLM, SamplingParams, TokensPrompt
 from dspark.offline import batch, engine_client
 from dspark.offline.engine_process import to_arguments
 from tests.hub.local_hub import hub  # noqa: F401
-from tests.image_files import saved
-from tests.processes import ROOT, wait_until
+from tests.support.image_files import saved
+from tests.support.processes import ROOT, wait_until
 
 pytestmark = pytest.mark.system
 

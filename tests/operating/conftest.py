@@ -8,9 +8,9 @@ import httpx
 import pytest
 
 from tests.conftest import worker_arguments
-from tests.link_keys import make_keys
-from tests.processes import child
 from tests.spark.conftest import parts, retry_at_once  # noqa: F401
+from tests.support.link_keys import make_keys
+from tests.support.processes import child
 
 API_KEY = "key-of-the-tests"
 

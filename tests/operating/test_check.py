@@ -21,9 +21,9 @@ from dspark_proto.transports import Security, endpoint, open_client, open_server
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_workers.server import run_step
-from tests.link_keys import Keys
-from tests.processes import wait_until
-from tests.scribe import with_scribe
+from tests.support.link_keys import Keys
+from tests.support.processes import wait_until
+from tests.support.scribe import with_scribe
 from tests.workers.verifier_side import spark_of
 
 OPEN = Security()

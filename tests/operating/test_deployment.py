@@ -17,9 +17,9 @@ from dspark.lab.chaos.endpoint_view import Metrics
 from dspark_spark import ui
 from dspark_workers import health
 from tests.operating.conftest import spark_arguments
-from tests.pool_helpers import start
-from tests.processes import child
-from tests.rig import build_pool_rig
+from tests.support.pool_helpers import start
+from tests.support.processes import child
+from tests.support.rig import build_pool_rig
 
 MONITORING = Path(__file__).parents[2] / "deploy" / "monitoring"
 

@@ -11,8 +11,8 @@ from types import SimpleNamespace
 import pytest
 
 from dspark.process import logs
-from tests.pool_helpers import kill, silence, start
-from tests.rig import build_pool_rig
+from tests.support.pool_helpers import kill, silence, start
+from tests.support.rig import build_pool_rig
 
 
 def logged(code):

@@ -5,9 +5,9 @@ import shutil
 
 import pytest
 
-from tests.image_files import data_url, plain_file
-from tests.markdown_texts import DEEP, HOSTILE, TOUR
 from tests.operating.conftest import API_KEY
+from tests.support.image_files import data_url, plain_file
+from tests.support.markdown_texts import DEEP, HOSTILE, TOUR
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("chromium"), reason="no chromium here")]
 

@@ -11,7 +11,7 @@ import pytest
 
 from dspark_spark import ui
 from dspark_spark.http.middleware import OPEN_PATHS
-from tests.markdown_texts import BARE_CODE, DEEP, HOSTILE, TOUR, letters, random_text
+from tests.support.markdown_texts import BARE_CODE, DEEP, HOSTILE, TOUR, letters, random_text
 
 FOLDER = Path(ui.__file__).parent
 SCRIPT = """

@@ -15,7 +15,7 @@ from dspark.app.joining.compute.probes import LinkSpeed, PassTimes
 from dspark.errors import UserError
 from dspark.pairing.addresses import HostAddress
 from dspark.pairing.host import GuestState
-from tests.processes import wait_until
+from tests.support.processes import wait_until
 
 GIB = 2**30
 ANY_SHARE = range(1, 16)

@@ -5,7 +5,7 @@ import psutil
 import pytest
 
 from tests.pairing.conftest import free_place
-from tests.processes import child
+from tests.support.processes import child
 
 pytestmark = pytest.mark.system
 

@@ -6,7 +6,7 @@ import pytest
 from dspark.drafters.kind import DraftPolicy
 from dspark.sampling.philox import Keys
 from dspark_proto import Lane
-from tests.drafts import GivenBlocks
+from tests.support.drafts import GivenBlocks
 
 POLICIES = [DraftPolicy(0, 1, Lane.GREEDY), DraftPolicy(1, 1, Lane.MATCH)]
 

@@ -16,7 +16,7 @@ from dspark_spark.ranks import group_target, rank
 from dspark_spark.ranks.rank import Rank
 from tests.parallel.hard_requests import DRY, ODD_THEN_EVEN, PENALTIES, XTC
 from tests.parallel.threads import last_to_finish, leading
-from tests.rig import build_rig, load_parts, plain_settings
+from tests.support.rig import build_rig, load_parts, plain_settings
 
 REQUESTS = [
     {},

@@ -22,11 +22,11 @@ from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.ranks import group_target, stored_shares
-from tests.cache_server import Tokens
 from tests.models.random_sources import table_of
 from tests.parallel.families import FAMILIES, PROMPT, relative_error, tensors_of
 from tests.parallel.threads import leading, needs_native, own_library
-from tests.rig import Rig, plain_settings
+from tests.support.cache_server import Tokens
+from tests.support.rig import Rig, plain_settings
 
 pytestmark = needs_native
 

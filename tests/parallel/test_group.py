@@ -16,7 +16,7 @@ from dspark.parallel import rendezvous, shared_memory
 from dspark.parallel.group import RankGroup
 from dspark.parallel.heartbeats import STOPPED
 from tests.parallel.threads import groups_of, needs_native, on_all
-from tests.processes import wait_until
+from tests.support.processes import wait_until
 
 OWN = [pytest.param("shm", marks=needs_native), "tcp"]
 LEADER = rendezvous.RankInfo(0, 2, {"--dtype": "fp32"}, 120, b"secret")

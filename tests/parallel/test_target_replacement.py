@@ -16,7 +16,7 @@ from dspark.targets.source import open_target
 from dspark_spark.ranks import group_target
 from tests.parallel.hard_requests import ODD_THEN_EVEN, PENALTIES
 from tests.parallel.threads import groups_of
-from tests.rig import build_rig, load_parts, plain_settings
+from tests.support.rig import build_rig, load_parts, plain_settings
 
 SEEDED = {"temperature": 0.3, "lane": "match"}
 REQUESTS = [{}, {**SEEDED, **PENALTIES}, {**SEEDED, "grammar": ODD_THEN_EVEN}]

@@ -1,7 +1,7 @@
 import pytest
 
 from dspark.lab.fake_cuda import FakeCuda
-from tests.rig import load_parts
+from tests.support.rig import load_parts
 
 
 @pytest.fixture(scope="module")

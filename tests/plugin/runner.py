@@ -17,7 +17,7 @@ from dspark_vllm import metrics_relay
 from dspark_vllm.batch_drafter import BatchDrafter
 from dspark_vllm.pair import Pair
 from dspark_vllm.proposer import Proposer
-from tests.rig import Wire, check_link_idle
+from tests.support.rig import Wire, check_link_idle
 
 SLOTS, DEPTH, VOCAB, SUPPORT = 4, 4, 288, 256
 PROMPT = list(range(50, 90))

@@ -21,9 +21,9 @@ from dspark_spark.monitoring.metrics import Metrics
 from dspark_vllm import metrics_relay
 from dspark_vllm.options import Options
 from dspark_vllm.requests import new_request
-from tests.drafts import tamper
 from tests.plugin.runner import DEPTH, FILLERS, PROMPT, SLOTS, VOCAB, Runner
-from tests.rig import type_of
+from tests.support.drafts import tamper
+from tests.support.rig import type_of
 
 
 def another_token(proposal):

@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from dspark.lab.fake_vllm import input_batch
-from tests.failing_cuda import ILLEGAL, FailingCuda, out_of_memory
 from tests.plugin.runner import FILLERS, PROMPT, Runner
+from tests.support.failing_cuda import ILLEGAL, FailingCuda, out_of_memory
 
 
 @pytest.mark.parametrize("depth", [0, 4])

@@ -6,9 +6,9 @@ import pytest
 
 from dspark.drafters.small_model import drafter as small_drafter
 from dspark.native import step_library
-from tests.drafts import passes
 from tests.plugin.runner import DEPTH, FILLERS, PROMPT, SLOTS, Runner
-from tests.rig import load_parts, with_draft_model
+from tests.support.drafts import passes
+from tests.support.rig import load_parts, with_draft_model
 
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="needs the compiled pass")
 

@@ -11,7 +11,7 @@ from dspark_spark.drafting.link.kept_texts import KeptTexts
 from dspark_vllm.pair import Pair
 from dspark_vllm.requests import PrefixOwners, shortest_shared_hit
 from tests.plugin.runner import PROMPT, Runner, taps_of
-from tests.scribe import DRAFTS, with_scribe
+from tests.support.scribe import DRAFTS, with_scribe
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.native import step_library
 from dspark_spark.drafting.link.kept_texts import KeptTexts
 from tests.plugin.runner import DEPTH, FILLERS, VOCAB, Runner
-from tests.rig import load_parts, with_draft_model
-from tests.scribe import with_scribe
+from tests.support.rig import load_parts, with_draft_model
+from tests.support.scribe import with_scribe
 
 PLACEHOLDER = VOCAB + 5
 """Some models' placeholder lies outside their vocabulary."""

@@ -41,7 +41,7 @@ from tests.plugin.real_vllm import (
     vllm,
     with_plugin,
 )
-from tests.worker_thread import serving
+from tests.support.worker_thread import serving
 
 pytestmark = NEEDS_RIG
 

@@ -17,7 +17,7 @@ from dspark.lab.fake_vllm import request_data
 from dspark_vllm import recorder, recording
 from dspark_vllm.recorder import Recorder, file_of
 from tests.plugin.runner import PROMPT, Runner
-from tests.worker_thread import serving
+from tests.support.worker_thread import serving
 
 
 def record(parts, path, device="cpu", rounds=12):

@@ -34,7 +34,7 @@ from tests.plugin.real_vllm import (
     until,
     vllm,
 )
-from tests.worker_thread import serving
+from tests.support.worker_thread import serving
 
 pytestmark = NEEDS_RIG
 DEPTH, TAIL = 3, 32

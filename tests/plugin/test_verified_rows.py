@@ -7,8 +7,8 @@ import pytest
 from dspark_proto import CONFIDENCE_MAX
 from dspark_vllm import METHOD, metrics_relay, outage
 from dspark_vllm.confidences import SEEDED_CONFIDENCE
-from tests.drafts import tamper
 from tests.plugin.runner import DEPTH, FILLERS, PROMPT, Runner
+from tests.support.drafts import tamper
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import pytest
 from dspark.app import cli
 from dspark.errors import DeviceFailedError, UserError
 from dspark.process import device_health
-from tests.failing_cuda import ILLEGAL, FailingCuda, out_of_memory
+from tests.support.failing_cuda import ILLEGAL, FailingCuda, out_of_memory
 
 
 def test_only_an_error_that_stays_is_the_end_of_a_device():

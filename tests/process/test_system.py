@@ -24,7 +24,7 @@ from dspark_proto.capture.writer import CaptureWriter
 from dspark_proto.system import win32_security
 from dspark_proto.transports import TransportError
 from dspark_proto.transports.curve import read_secret_key, write_curve_keys
-from tests.processes import wait_until
+from tests.support.processes import wait_until
 
 on_windows = pytest.mark.skipif(system.IS_POSIX, reason="only Windows needs it")
 MIB = 1 << 20

@@ -10,7 +10,7 @@ from transport_ends import KINDS, ping, send_up, wait_until
 
 from dspark_proto.transports import dialer, open_client
 from dspark_proto.transports.endpoint import parse_address
-from tests.link_keys import make_keys
+from tests.support.link_keys import make_keys
 
 NAME = "elsewhere"  # one of the test certificates has it
 

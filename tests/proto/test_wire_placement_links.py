@@ -27,7 +27,7 @@ from dspark_proto import (
 from dspark_proto.capture import CaptureWriter, RecordingClient, TransportKind, read_frames
 from dspark_proto.placement import PlacedFrame
 from dspark_proto.transports.tcp import TcpServer
-from tests.link_keys import Keys, make_keys
+from tests.support.link_keys import Keys, make_keys
 
 PLACING = tuple(kind for kind in KINDS if kind.name in ("tcp", "tls"))
 ROW = MessageType.ROW

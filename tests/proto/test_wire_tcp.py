@@ -20,7 +20,7 @@ from dspark_proto.transports.bounds import LinkLimits
 from dspark_proto.transports.endpoint import parse_address
 from dspark_proto.transports.frame_buffer import START_BYTES
 from dspark_proto.transports.tcp import TcpClient, TcpServer
-from tests.link_keys import Keys, make_keys
+from tests.support.link_keys import Keys, make_keys
 
 LIMITS = LinkLimits(
     frame_bytes_max=2**20,

@@ -48,7 +48,7 @@ from dspark_proto import (
 from dspark_proto.transports import ClientTransport, ServerTransport, open_client, open_server
 from dspark_proto.transports.inproc import QUEUE_FRAMES, InprocServer
 from dspark_proto.transports.zmq import LARGE_BYTES, PARTS_MAX, ZmqClient, ZmqServer, _runs
-from tests.link_keys import Keys, make_keys
+from tests.support.link_keys import Keys, make_keys
 
 BIG_BYTES = 8 * 2**20
 

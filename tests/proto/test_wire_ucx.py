@@ -35,7 +35,7 @@ from dspark_proto.transports.ucx_message import (
     write_message,
 )
 from dspark_proto.transports.ucx_path import describe
-from tests.ucx import need_ucxx
+from tests.support.ucx import need_ucxx
 
 
 def test_an_introduction_is_read_as_it_was_written() -> None:

@@ -19,7 +19,7 @@ from transport_ends import context_frame, ping, receive_down, send_up, wait_unti
 from dspark.app.doctor import transport_check
 from dspark_proto.transports import TransportError, memlock, open_client, open_server
 from dspark_proto.transports.block_pool import BlockPool
-from tests.ucx import need_ucxx
+from tests.support.ucx import need_ucxx
 
 MIB = 2**20
 

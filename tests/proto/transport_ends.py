@@ -24,8 +24,8 @@ from dspark_proto.transports import (
     open_server,
 )
 from dspark_proto.transports.inproc import InprocServer
-from tests.link_keys import Keys
-from tests.ucx import need_ucxx
+from tests.support.link_keys import Keys
+from tests.support.ucx import need_ucxx
 
 WAIT_S = 10.0
 EPOCH = parameters(1).epoch

@@ -9,8 +9,8 @@ import tempfile
 from pathlib import Path
 
 from tests.conftest import write_pair
-from tests.processes import ROOT
 from tests.rdma import guest
+from tests.support.processes import ROOT
 
 _TRANSPORT = [f"tests/proto/test_wire_{name}.py" for name in ("transports", "ucx", "ucx_staging")]
 _OWN = ("rounds", "serving", "faults", "conformance")

@@ -12,7 +12,7 @@ import sys
 import sysconfig
 from pathlib import Path
 
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 
 MODULES = ("crc32_generic", "veth", "sch_netem", "sch_prio", "cls_u32", "rdma_rxe", "ib_uverbs")
 """Soft-RoCE needs crc32 without saying so."""

@@ -11,8 +11,8 @@ from contextlib import ExitStack, closing
 import pytest
 
 from dspark_proto.transports import TransportError, memlock, open_client
-from tests.processes import wait_until
 from tests.rdma import cable
+from tests.support.processes import wait_until
 
 MIB = 2**20
 

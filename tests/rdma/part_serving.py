@@ -15,8 +15,8 @@ from typer.testing import CliRunner
 from dspark.app.cli import app
 from dspark.app.doctor import transport_check
 from tests.conftest import TinyPair, worker_arguments
-from tests.processes import child, wait_until
 from tests.rdma import cable
+from tests.support.processes import child, wait_until
 
 PAIR = TinyPair(*(Path(os.environ.get("PAIR", ""), name) for name in ("target", "drafter")))
 ADDRESS = "ucx://10.77.0.1:7777"

@@ -1,4 +1,4 @@
-"""The speculative path in one thread (`tests.rig`), as fixtures."""
+"""The speculative path in one thread (`tests.support.rig`), as fixtures."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from dspark_spark.drafting.link import handshake
 from tests.conftest import TinyPair
-from tests.rig import Parts, Rig, build_rig, load_parts
+from tests.support.rig import Parts, Rig, build_rig, load_parts
 
 
 @pytest.fixture(scope="module")

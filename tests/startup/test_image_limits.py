@@ -16,7 +16,7 @@ from dspark.random_models.tiny_vision import write_mmproj
 from dspark.startup import encoder_choice, image_limits
 from dspark.startup.image_limits import TokenLimits
 from tests.drafters.on_llama_cpp import tiny
-from tests.indexer_models import write_indexer_model
+from tests.support.indexer_models import write_indexer_model
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 

@@ -20,7 +20,7 @@ from dspark.startup.speculative import EMBEDDED_DRAFTER, SpeculativeConfig, pars
 from dspark.targets.identity import token_map_hash, tokenizer_hash
 from dspark.targets.source import GgufSource, open_target
 from tests.conftest import TinyPair
-from tests.drafts import compatibility
+from tests.support.drafts import compatibility
 
 TARGET = from_hf(hf_config())
 

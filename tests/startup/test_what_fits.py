@@ -31,9 +31,9 @@ from dspark.startup import steps
 from dspark.startup.memory_use import GIB
 from dspark.startup.speculative import SpeculativeConfig
 from dspark.targets.source import locate
-from tests.described_target import DescribedTarget, serve
-from tests.processes import wait_until
-from tests.state_models import END
+from tests.support.described_target import DescribedTarget, serve
+from tests.support.processes import wait_until
+from tests.support.state_models import END
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("with_llama_cpp")]
 

@@ -3,7 +3,7 @@
 import zipfile
 
 from dspark import LLM, SamplingParams
-from tests.processes import wait_until
+from tests.support.processes import wait_until
 
 DSPARK = ("-P", "-m", "dspark.cli")
 SCRIPT = """

@@ -4,7 +4,7 @@ import json
 import re
 
 from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
-from tests.processes import wait_until
+from tests.support.processes import wait_until
 from tests.windows.wine import PATIENCE_S
 
 DSPARK = ("-m", "dspark.cli")

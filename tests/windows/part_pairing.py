@@ -8,7 +8,7 @@ import pytest
 from dspark.pairing.store import FOLDER_VARIABLE
 from tests.e2e import roles
 from tests.pairing.conftest import free_place
-from tests.processes import child
+from tests.support.processes import child
 
 
 @pytest.mark.parametrize(("first", "second"), [("Linux", "Windows"), ("Windows", "Linux")])

@@ -6,7 +6,7 @@ import zipfile
 import pytest
 
 from dspark.random_models.tiny_pair import write_target
-from tests.link_keys import make_keys
+from tests.support.link_keys import make_keys
 from tests.windows.sources import EVERYWHERE, ROOT
 
 FILES = {

@@ -10,7 +10,7 @@ import pytest
 from dspark.app.serving.cores import cpu_name
 from tests.e2e import roles
 from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
-from tests.processes import wait_until
+from tests.support.processes import wait_until
 
 DSPARK = ("-m", "dspark.cli")
 MACHINE = ("--threads", "2", "--max-context", "2000", "--slots", "2")

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.processes import ROOT, Child, wait_until
+from tests.support.processes import ROOT, Child, wait_until
 
 PATIENCE_S = 900
 

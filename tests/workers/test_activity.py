@@ -8,9 +8,9 @@ import pytest
 
 from dspark.process import live_line
 from dspark_workers.activity import Activity, Meter
-from tests.pool_helpers import PROMPT
-from tests.rig import build_rig
 from tests.spark.conftest import parts  # noqa: F401
+from tests.support.pool_helpers import PROMPT
+from tests.support.rig import build_rig
 from tests.workers.verifier_side import spark_of
 
 SECOND = 10**9

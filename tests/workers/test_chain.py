@@ -21,7 +21,7 @@ from dspark.sampling.dyadic import MASS, draw, sparse_row
 from dspark.sampling.philox import Domain, Keys
 from dspark_proto import CONFIDENCE_MAX, Lane
 from dspark_workers.chain import Proposal
-from tests.drafts import GivenBlocks
+from tests.support.drafts import GivenBlocks
 
 ANCHOR, POSITION, DEPTH = 7, 20, 4
 VOCAB = 288

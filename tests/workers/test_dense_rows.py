@@ -10,7 +10,7 @@ from dspark.sampling.philox import Keys
 from dspark_proto import CONFIDENCE_MAX, Lane, LocalProtocolError, ProposalReady, SupportPolicy, VerifierEvent
 from dspark_spark.drafting.proposals import audit_proposal, read_proposal
 from tests.conftest import TinyPair
-from tests.rig import Parts, load_parts
+from tests.support.rig import Parts, load_parts
 from tests.workers.verifier_side import Spark, drafts, open_lane, spark_of
 
 VOCAB = 288

@@ -27,8 +27,8 @@ from dspark.targets.source import open_target
 from dspark_workers.chain import Proposal
 from dspark_workers.device_chain import DeviceSampler
 from dspark_workers.samplers import sampler_for
-from tests.failing_cuda import out_of_memory
 from tests.parallel.threads import groups_of, on_all
+from tests.support.failing_cuda import out_of_memory
 
 CLOSE = 1e-3
 """Padding changes the order of fp32 sums."""

@@ -17,7 +17,7 @@ from dspark_workers.idle_work import STEP_FOLLOWS_NS
 from dspark_workers.server import run_step
 from dspark_workers.worker import Worker
 from tests.conftest import TinyPair
-from tests.rig import Parts, load_parts, type_of
+from tests.support.rig import Parts, load_parts, type_of
 from tests.workers.verifier_side import Spark, drafts, open_lane, spark_of
 
 ROW, COMPLETION = MessageType.ROW, MessageType.COMPLETION

@@ -32,7 +32,7 @@ from dspark_spark.drafting.proposals import audit_proposal, read_proposal
 from dspark_workers.leases import STALE_NS
 from dspark_workers.worker import UNACCEPTED_PEER_TIMEOUT_NS
 from tests.conftest import TinyPair
-from tests.rig import Parts, load_parts
+from tests.support.rig import Parts, load_parts
 from tests.workers.verifier_side import TAPS, Spark, drafts, hear, open_lane, spark_of
 
 SECOND = 1_000_000_000

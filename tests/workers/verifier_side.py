@@ -20,7 +20,7 @@ from dspark_proto import (
 from dspark_proto.transports.base import PeerFrame
 from dspark_spark.drafting.proposals import Proposal, read_proposal
 from dspark_workers.worker import Worker
-from tests.rig import Parts
+from tests.support.rig import Parts
 
 TAPS = torch.randn(300, 128, generator=torch.Generator().manual_seed(9)).to(torch.bfloat16)
 

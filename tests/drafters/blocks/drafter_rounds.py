@@ -5,7 +5,7 @@ import torch
 
 from dspark.drafters.kind import DraftPolicy
 from dspark_proto import Lane
-from tests.drafts import GivenBlocks
+from tests.support.drafts import GivenBlocks
 
 TAPS = torch.randn(23, 128, generator=torch.Generator().manual_seed(3)).bfloat16()
 

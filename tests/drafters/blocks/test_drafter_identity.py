@@ -17,7 +17,7 @@ from dspark.random_models.tiny_pair import write_drafter
 from dspark.startup.speculative import DEFAULT_DRAFTER
 from dspark.targets.source import open_target
 from dspark_workers.server import WorkerSettings
-from tests.drafts import compatibility
+from tests.support.drafts import compatibility
 
 NAMED = {"draft_identity": "support-bot", "token_map_hash": "ab" * 32}
 

@@ -19,7 +19,7 @@ from dspark.targets.source import open_target
 from dspark.training import portable
 from tests.drafters.blocks.drafter_rounds import TAPS, difference, rounds
 from tests.drafters.blocks.plain_drafter import plain_draft
-from tests.drafts import compatibility
+from tests.support.drafts import compatibility
 
 LAYERS = {
     "model_type": "qwen3",

@@ -14,7 +14,7 @@ from dspark.models.shapes import EMBED
 from dspark.random_models.tiny_pair import draft_ids, drafter_config, drafter_weights, hf_config, target_weights
 from dspark.sampling.philox import Keys
 from dspark_proto import Lane
-from tests.drafts import GivenBlocks
+from tests.support.drafts import GivenBlocks
 
 
 def history(*tokens: int) -> TokenHistory:

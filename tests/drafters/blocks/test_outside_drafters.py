@@ -33,9 +33,9 @@ from dspark.training import portable
 from dspark_proto import Lane
 from tests.drafters.blocks.drafter_rounds import TAPS, difference, rounds
 from tests.drafters.blocks.outside_drafters import MASK, SECOND, SIZES, VOCAB, DFlash, Gemma4, rewrite
-from tests.drafts import GivenBlocks
 from tests.models.hybrid_files import write_gguf
 from tests.parallel.threads import groups_of, on_all
+from tests.support.drafts import GivenBlocks
 
 WINDOW = {"layer_types": ["sliding_attention"] * 2, "sliding_window": 6, "use_sliding_window": True}
 SCALES = {"input_embedding_scale": 3.0, "output_multiplier": 0.5, "final_logit_softcapping": 4.0}

@@ -17,7 +17,7 @@ from dspark.targets.identity import tokenizer_hash
 from dspark.targets.loading import load_for_serving
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
-from tests.rig import Parts
+from tests.support.rig import Parts
 
 MISTAKES = ("shift", "order of the concatenation", "norms without 1 + w")
 

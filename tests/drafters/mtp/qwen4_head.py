@@ -8,8 +8,8 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers.modeling_layers import MtpModel
 
-from tests import indexer_models
 from tests.models import tiny_qwen4
+from tests.support import indexer_models
 
 _PUBLISHED_NAMES = {
     "mtp_block": "layers.0",

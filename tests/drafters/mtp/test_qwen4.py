@@ -21,9 +21,9 @@ from tests.drafters.blocks.outside_drafters import SECOND, DFlash
 from tests.drafters.mtp import qwen4_head
 from tests.drafters.mtp.heads import Named, load, parts_of
 from tests.e2e.roles import await_workers, drafted, role, verifier
-from tests.indexer_models import write_indexer_model
 from tests.models.tiny_qwen4 import TOKENS
-from tests.rig import build_rig, plain_settings
+from tests.support.indexer_models import write_indexer_model
+from tests.support.rig import build_rig, plain_settings
 
 # The streams have different sizes, so that one norm over all of them would give other logits.
 STREAM_SIZES = torch.tensor([0.3, 1.0, 3.0, 9.0]).repeat_interleave(64)

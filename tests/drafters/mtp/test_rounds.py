@@ -14,7 +14,7 @@ from dspark_workers.chain import ChainSampler
 from dspark_workers.slots import DraftSlots
 from tests.drafters.mtp.heads import Named, parts_of
 from tests.e2e.roles import await_workers, drafted, role, verifier
-from tests.rig import CLOCK, build_rig, plain_settings
+from tests.support.rig import CLOCK, build_rig, plain_settings
 
 PROMPT = [(37 * n * n + 11) % 256 for n in range(40)]
 ACCEPTED, VERIFIED = (f"spec_decode_num_{what}_tokens_total" for what in ("accepted", "verified"))

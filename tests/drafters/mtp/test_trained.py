@@ -29,7 +29,7 @@ from tests.drafters.mtp import training
 from tests.drafters.mtp.heads import MISTAKES, Named, load, with_mistake
 from tests.drafters.on_llama_cpp.served import agreement, by_place, served
 from tests.e2e.roles import await_workers, verifier
-from tests.processes import wait_until
+from tests.support.processes import wait_until
 
 SOURCES, SERVER = (os.environ.get(f"DSPARK_TEST_LLAMA_{name}") for name in ("CPP", "SERVER"))
 pytestmark = pytest.mark.slow

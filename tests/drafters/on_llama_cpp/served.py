@@ -17,8 +17,8 @@ from dspark_spark.engine.sequence import Sequence
 from dspark_spark.requests.defaults import SamplingDefaults
 from dspark_workers import server
 from tests.drafters.on_llama_cpp.tiny import LETTERS
-from tests.processes import wait_until
-from tests.worker_thread import serving
+from tests.support.processes import wait_until
+from tests.support.worker_thread import serving
 
 TOKENS = 48
 UNROUNDED = {"cache_type_k": "f32", "cache_type_v": "f32", "flash_attn": "off"}

@@ -20,9 +20,9 @@ from dspark.models.engines.llama_cpp.passes import Passes
 from dspark.random_models.tiny_gguf import VOCAB
 from tests.drafters.on_llama_cpp import tiny
 from tests.drafters.on_llama_cpp.served import TOKENS, Traffic, agreement, by_place, conversation, letters, served
-from tests.indexer_models import VOCABULARY, write_indexer_model
-from tests.processes import wait_until
-from tests.state_models import count_rows
+from tests.support.indexer_models import VOCABULARY, write_indexer_model
+from tests.support.processes import wait_until
+from tests.support.state_models import count_rows
 
 SERVER, LAYERS = os.environ.get("DSPARK_TEST_LLAMA_SERVER"), int(os.environ.get("DSPARK_TEST_GPU_LAYERS", "0"))
 pytestmark = [

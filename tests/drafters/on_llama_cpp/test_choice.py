@@ -23,7 +23,7 @@ from tests.drafters.on_llama_cpp import tiny
 from tests.drafters.on_llama_cpp.served import letters, served, started, worker_of
 from tests.drafters.on_llama_cpp.tiny import rewritten
 from tests.hub.local_hub import hub  # noqa: F401
-from tests.llama_cpp_models import write_qwen
+from tests.support.llama_cpp_models import write_qwen
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 

@@ -11,8 +11,8 @@ from dspark.models.engines.engine import Options
 from dspark.random_models import tiny_hybrid
 from tests.drafters.mtp import qwen4_head
 from tests.drafters.on_llama_cpp.served import letters, served, started, worker_of
-from tests.indexer_models import METADATA, write_indexer_model
 from tests.models.hybrid_files import write_gguf
+from tests.support.indexer_models import METADATA, write_indexer_model
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 

@@ -15,7 +15,7 @@ from dspark.models.files.stored_tensor import as_floats
 from dspark.random_models.gguf_writer import new_gguf
 from dspark.targets.source import open_target
 from tests.drafters.on_llama_cpp.served import agreement, letters, served, started
-from tests.llama_cpp_models import write_qwen
+from tests.support.llama_cpp_models import write_qwen
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp", "unprobed")]
 BLOCK = 16

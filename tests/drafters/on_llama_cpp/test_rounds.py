@@ -11,7 +11,7 @@ from tests.drafters.mtp.heads import Named
 from tests.drafters.on_llama_cpp.served import agreement, conversation, letters, served
 from tests.drafters.on_llama_cpp.tiny import LETTERS, PAIRS
 from tests.e2e import roles as processes
-from tests.llama_cpp_models import write_qwen
+from tests.support.llama_cpp_models import write_qwen
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp", "unprobed")]
 BY_CHANCE = ("dflash", "dflash2")

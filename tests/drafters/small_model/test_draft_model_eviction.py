@@ -3,8 +3,8 @@
 import pytest
 
 from dspark.drafters.small_model.contexts import ModelContexts
-from tests.cache_server import words
-from tests.state_models import Hashing
+from tests.support.cache_server import words
+from tests.support.state_models import Hashing
 
 
 @pytest.mark.parametrize(("slots", "pool"), [(2, None), (8, 1120)], ids=["few lines", "small pool"])

@@ -18,8 +18,8 @@ from dspark_proto import Lane, MessageType
 from dspark_workers.ahead import Guesses
 from dspark_workers.chain import ChainSampler, Draft
 from tests.drafters.translation.vocabularies import PAIRS, TEXT, translator
-from tests.rig import build_rig, load_parts, type_of, with_draft_model
-from tests.state_models import Hashing
+from tests.support.rig import build_rig, load_parts, type_of, with_draft_model
+from tests.support.state_models import Hashing
 
 GREEDY, SAMPLED = DraftPolicy(0, 1, Lane.GREEDY), DraftPolicy(1.0, 32, Lane.RATIO)
 

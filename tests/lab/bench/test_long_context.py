@@ -14,7 +14,7 @@ from dspark.lab.bench.llama_servers import LLAMA, Peer
 from dspark.lab.bench.record import Repetition
 from dspark.lab.bench.streamed_completions import Answer
 from dspark.random_models import random_gguf
-from tests.stand_in_peer import stand_in
+from tests.support.stand_in_peer import stand_in
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from dspark.lab.bench.llama_servers import IK, LLAMA, LlamaServer, Peer
 from dspark.lab.bench.peer_servers import Capacity
 from dspark.lab.bench.peers_plot import Panel, merge_panels
 from dspark.lab.bench.streamed_completions import Answer
-from tests.stand_in_peer import stand_in
+from tests.support.stand_in_peer import stand_in
 
 CAPACITY = Capacity(1, 128)
 

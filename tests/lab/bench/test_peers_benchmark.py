@@ -27,7 +27,7 @@ from dspark.lab.bench.runner import BenchRunner
 from dspark.lab.bench.streamed_completions import _read
 from dspark.lab.chaos.processes import peak_rss_kib, process_state, rss_kib
 from tests.conftest import TinyPair
-from tests.stand_in_peer import stand_in
+from tests.support.stand_in_peer import stand_in
 
 CAPACITY = Capacity(2, 128)
 

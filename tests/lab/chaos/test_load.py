@@ -17,7 +17,7 @@ from dspark.lab.chaos.judge import Findings, Reference, Verdict, judge
 from dspark.lab.chaos.load import Load, Mix
 from dspark.lab.chaos.nemesis import Injected
 from dspark.lab.chaos.schedule import Planned
-from tests.processes import wait_until
+from tests.support.processes import wait_until
 
 CASE = Case("greedy-0", Lane.GREEDY, "abc", 4)
 REFERENCES = {"greedy-0": Reference((5, 6, 7, 8), "wxyz", 3)}

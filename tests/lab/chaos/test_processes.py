@@ -13,7 +13,7 @@ import pytest
 
 from dspark.lab.chaos.processes import Child, StartError, cpu_seconds, process_state, process_tree, rss_kib
 from dspark.process.signals import exit_on_signals
-from tests.processes import wait_until
+from tests.support.processes import wait_until
 
 SLEEPER = "print('hello'); print('ready now', flush=True); import time; time.sleep(600)"
 

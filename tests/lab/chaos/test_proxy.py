@@ -18,7 +18,7 @@ from dspark_proto import VerifierConnection
 from dspark_proto.frame import encode_frame
 from dspark_proto.messages import Ping, Stats
 from dspark_proto.transports import ClientTransport, open_client, open_server
-from tests.processes import wait_until
+from tests.support.processes import wait_until
 
 EPOCH = 77
 

@@ -24,7 +24,7 @@ from dspark.lab.chaos.report import as_text
 from dspark.lab.chaos.schedule import Planned
 from dspark.lab.chaos.timeline import read_timeline
 from dspark.lab.proof.target_distribution import checked_dtype
-from tests.processes import ROOT
+from tests.support.processes import ROOT
 
 KINDS = ("kill", "corrupt", "reset", "stop_proxy")
 

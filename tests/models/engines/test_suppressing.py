@@ -22,7 +22,7 @@ from dspark_spark.ranks import group_target
 from tests.models.gguf_files import write_gguf
 from tests.parallel.hard_requests import ODD_THEN_EVEN, PENALTIES
 from tests.parallel.threads import leading
-from tests.rig import build_rig, load_parts
+from tests.support.rig import build_rig, load_parts
 
 REQUESTS = [
     {},

@@ -10,7 +10,7 @@ from dspark.random_models.tiny_pair import write_target_with_head
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from tests.drafters.mtp.heads import parts_of
-from tests.rig import load_parts, with_draft_model
+from tests.support.rig import load_parts, with_draft_model
 
 
 @pytest.fixture(scope="module")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.rig import Reader, Rig
+from tests.support.rig import Reader, Rig
 
 PROMPT = [3, 14, 15, 92, 65, 35]
 TOKENS = 40

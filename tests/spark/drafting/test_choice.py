@@ -14,8 +14,8 @@ from dspark_spark.drafting.leases import WorkerStatus, WorkerTotals
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import Metrics
-from tests.pool_helpers import PROMPT
-from tests.rig import CLOCK, LENGTH, PoolRig, Wire, build_rig, plain_settings
+from tests.support.pool_helpers import PROMPT
+from tests.support.rig import CLOCK, LENGTH, PoolRig, Wire, build_rig, plain_settings
 
 pytestmark = [pytest.mark.on_packed, pytest.mark.usefixtures("retry_at_once")]
 KINDS = ({}, {"temperature": 1.0, "seed": 7, "lane": "match"})

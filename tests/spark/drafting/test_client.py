@@ -13,7 +13,7 @@ from dspark_proto import Lane, prefix_digest
 from dspark_spark.drafting.client import Ask, DraftClient
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.tap_store import BLOCK, TapStore
-from tests.rig import CLOCK, Wire, build_rig, check_link_idle, load_parts
+from tests.support.rig import CLOCK, Wire, build_rig, check_link_idle, load_parts
 
 pytestmark = pytest.mark.usefixtures("retry_at_once")
 

@@ -14,7 +14,7 @@ from dspark_spark.build import SparkSettings, _connect_drafters
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import DraftLease
 from tests.conftest import TinyPair
-from tests.rig import Parts, Reader, Rig, build_rig
+from tests.support.rig import Parts, Reader, Rig, build_rig
 
 PROMPT = [3, 14, 15, 92, 65, 35]
 HOT: dict[str, Any] = {"temperature": 1.0, "seed": 5, "max_tokens": 60}

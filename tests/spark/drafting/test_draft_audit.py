@@ -14,8 +14,8 @@ from dspark_proto import MessageType
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import DraftRound
 from dspark_workers.chain import Proposal
-from tests.drafts import tamper
-from tests.rig import Parts, Reader, Rig, build_rig
+from tests.support.drafts import tamper
+from tests.support.rig import Parts, Reader, Rig, build_rig
 
 pytestmark = [pytest.mark.on_packed, pytest.mark.usefixtures("retry_at_once")]
 

@@ -13,9 +13,9 @@ from dspark_proto import ErrorCode, LocalProtocolError, MessageType, SlotState
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import DraftRound
 from dspark_spark.drafting.link import handshake
-from tests.drafts import lie
-from tests.rig import CLOCK, Parts, Rig, build_rig, plain_settings, type_of
 from tests.spark.drafting.long_request import PROMPT, TOKENS, start
+from tests.support.drafts import lie
+from tests.support.rig import CLOCK, Parts, Rig, build_rig, plain_settings, type_of
 
 pytestmark = [pytest.mark.on_packed, pytest.mark.usefixtures("retry_at_once")]
 

@@ -20,8 +20,8 @@ from dspark.targets.source import open_target
 from dspark_proto import Lane, MessageType
 from dspark_workers.ahead import Guesses, is_remote_host
 from dspark_workers.chain import ChainSampler, Draft
-from tests.drafts import passes, tamper
-from tests.rig import LENGTH, build_pool_rig, build_rig, plain_settings, type_of, with_draft_model
+from tests.support.drafts import passes, tamper
+from tests.support.rig import LENGTH, build_pool_rig, build_rig, plain_settings, type_of, with_draft_model
 
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="needs the compiled pass")
 

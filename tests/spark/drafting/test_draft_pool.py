@@ -12,9 +12,9 @@ from dspark_proto import MessageType
 from dspark_spark.drafting import pool_members
 from dspark_spark.drafting.draft_pool import SEED_ROWS
 from dspark_spark.drafting.leases import DraftRequest
-from tests.drafts import lie
-from tests.pool_helpers import TOKENS, check_text, drafted_after, kill, marks, prompts, silence, start
-from tests.rig import CLOCK, LENGTH, Parts, Wire, build_pool_rig, build_rig, plain_settings, type_of
+from tests.support.drafts import lie
+from tests.support.pool_helpers import TOKENS, check_text, drafted_after, kill, marks, prompts, silence, start
+from tests.support.rig import CLOCK, LENGTH, Parts, Wire, build_pool_rig, build_rig, plain_settings, type_of
 
 pytestmark = [pytest.mark.on_packed, pytest.mark.usefixtures("retry_at_once")]
 

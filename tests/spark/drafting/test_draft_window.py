@@ -14,8 +14,8 @@ from dspark.startup import speculative
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
 from dspark_workers.server import WorkerSettings, find_drafter
-from tests.drafts import known_text, tamper
-from tests.rig import build_rig, plain_settings
+from tests.support.drafts import known_text, tamper
+from tests.support.rig import build_rig, plain_settings
 
 pytestmark = pytest.mark.usefixtures("retry_at_once")
 

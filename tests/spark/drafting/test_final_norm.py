@@ -4,8 +4,8 @@ import pytest
 
 from dspark.models.segments import FINAL_NORM, Segment
 from dspark_proto import MessageType
-from tests.rig import LENGTH, build_rig, plain_settings
-from tests.scribe import DRAFTS, with_scribe
+from tests.support.rig import LENGTH, build_rig, plain_settings
+from tests.support.scribe import DRAFTS, with_scribe
 
 pytestmark = [pytest.mark.on_packed, pytest.mark.usefixtures("retry_at_once")]
 

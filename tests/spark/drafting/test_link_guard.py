@@ -8,8 +8,8 @@ import threading
 import pytest
 
 from dspark_spark.drafting.link.guard import Reopening
-from tests.pool_helpers import TOKENS, check_text, prompts, start
-from tests.rig import Parts, Wire, build_pool_rig, build_rig
+from tests.support.pool_helpers import TOKENS, check_text, prompts, start
+from tests.support.rig import Parts, Wire, build_pool_rig, build_rig
 
 pytestmark = [pytest.mark.on_packed, pytest.mark.usefixtures("retry_at_once")]
 

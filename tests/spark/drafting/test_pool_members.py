@@ -13,8 +13,8 @@ from dspark_proto import ErrorCode, MessageType
 from dspark_proto.transports import TransportError
 from dspark_spark.drafting.leases import DraftRequest
 from dspark_workers import worker as worker_module
-from tests.pool_helpers import TOKENS, check_text, drafted_after, kill, marks, prompts, silence, start
-from tests.rig import Parts, Wire, build_pool_rig, build_rig, type_of
+from tests.support.pool_helpers import TOKENS, check_text, drafted_after, kill, marks, prompts, silence, start
+from tests.support.rig import Parts, Wire, build_pool_rig, build_rig, type_of
 
 pytestmark = [pytest.mark.on_packed, pytest.mark.usefixtures("retry_at_once")]
 

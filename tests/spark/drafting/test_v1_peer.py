@@ -26,7 +26,7 @@ from dspark_spark.build import Spark, SparkSettings, build
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_workers import server
 from tests.conftest import TinyPair
-from tests.rig import Parts, Rig, build_rig, plain_settings
+from tests.support.rig import Parts, Rig, build_rig, plain_settings
 
 at_once = pytest.mark.usefixtures("retry_at_once")
 

@@ -12,8 +12,8 @@ from dspark_proto.transports import open_client, open_server
 from dspark_spark.drafting.client import DraftClient
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.tap_store import TapStore
-from tests.rig import CLOCK
-from tests.ucx import need_ucxx
+from tests.support.rig import CLOCK
+from tests.support.ucx import need_ucxx
 
 ROWS, LAYERS, WIDTH = 800, 5, 5120
 

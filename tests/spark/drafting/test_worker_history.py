@@ -7,8 +7,8 @@ from itertools import cycle
 import pytest
 
 from dspark_spark.engine.draft_rounds import DraftRounds
-from tests.drafts import known_text, tamper
-from tests.rig import Rig
+from tests.support.drafts import known_text, tamper
+from tests.support.rig import Rig
 
 PROMPT = [3, 14, 15, 92, 65, 35, 14, 15]
 

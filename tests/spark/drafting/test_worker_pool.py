@@ -14,7 +14,7 @@ from dspark.models.engines.packed.cache import PackedCache
 from dspark.models.engines.packed.weights import address_of
 from dspark_spark.engine.step import Step
 from dspark_workers import server
-from tests.rig import build_rig, plain_settings
+from tests.support.rig import build_rig, plain_settings
 
 pytestmark = pytest.mark.usefixtures("retry_at_once")
 

@@ -19,7 +19,7 @@ from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.workers_file import WorkerLine, WorkersWatch, parse, read
 from tests.conftest import TinyPair
-from tests.rig import plain_settings
+from tests.support.rig import plain_settings
 
 PATH = Path("/etc/dspark/workers")
 

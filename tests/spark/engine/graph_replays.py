@@ -21,7 +21,7 @@ from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from dspark.training.held_out import PROMPT_SETS
 from tests.drafters.mtp.heads import parts_of
-from tests.rig import Parts, build_rig, plain_settings, with_draft_model
+from tests.support.rig import Parts, build_rig, plain_settings, with_draft_model
 
 STEP_S = 0.02
 TOKEN_STEPS = 0.1

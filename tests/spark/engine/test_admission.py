@@ -13,9 +13,9 @@ from dspark.random_models import tiny_gguf
 from dspark.targets.source import open_target
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
 from dspark_spark.engine.scheduler import MAX_OVERTAKES
-from tests.cache_server import message
-from tests.described_target import DescribedTarget, serve
-from tests.state_models import END, continuation, spoiled
+from tests.support.cache_server import message
+from tests.support.described_target import DescribedTarget, serve
+from tests.support.state_models import END, continuation, spoiled
 
 HEADER = [1, 2, 3]
 STATES = {"saves_states": True, "saved_state_bytes": 1000}

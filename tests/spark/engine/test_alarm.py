@@ -10,7 +10,7 @@ from torch import Tensor
 from dspark_spark.drafting.leases import WorkerStatus
 from dspark_spark.monitoring.alarm import PROPOSALS
 from dspark_spark.monitoring.metrics import Metrics, RoundRecord
-from tests.rig import Parts, build_rig
+from tests.support.rig import Parts, build_rig
 
 FRUITLESS = RoundRecord(drafts=4, drafted_tokens=16, verified_tokens=16, verified_drafts=4)
 

@@ -16,8 +16,8 @@ from dspark_spark.engine.pacing.depth import (
     DepthPlanner,
 )
 from dspark_spark.engine.pacing.pass_times import _profile_sizes
-from tests.rig import CLOCK, Parts, Rig, build_rig, plain_settings, type_of
 from tests.spark.engine.pass_times import DEPTH, flat, steep
+from tests.support.rig import CLOCK, Parts, Rig, build_rig, plain_settings, type_of
 
 pytestmark = pytest.mark.on_packed
 

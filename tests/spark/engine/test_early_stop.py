@@ -21,8 +21,8 @@ from dspark_spark.engine.pacing.early_stop import cut_proposals, worth_verifying
 from dspark_spark.engine.sequence import Sequence as Request
 from dspark_workers.chain import Proposal as Drafted
 from tests.conftest import TinyPair
-from tests.drafts import known_text, tamper
-from tests.rig import Parts, Reader, Rig, build_rig, load_parts
+from tests.support.drafts import known_text, tamper
+from tests.support.rig import Parts, Reader, Rig, build_rig, load_parts
 
 pytestmark = pytest.mark.on_packed
 

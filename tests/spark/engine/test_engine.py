@@ -22,7 +22,7 @@ from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import Metrics
 from tests.conftest import TinyPair
-from tests.rig import Parts, Reader, Rig, build_rig, load_parts, plain_settings, type_of
+from tests.support.rig import Parts, Reader, Rig, build_rig, load_parts, plain_settings, type_of
 
 PROMPT = [3, 14, 15, 92, 65, 35]
 

@@ -6,7 +6,7 @@ from dspark.sampling.grammar import TokenAutomaton
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_spark.chat.reasoning import MarkerReasoningParser, MarkerState, Phase, RequestReasoning
 from dspark_spark.chat.reasoning_budget import make_reasoning_budget, make_reopening_ban
-from tests.rig import build_rig
+from tests.support.rig import build_rig
 
 pytestmark = pytest.mark.on_packed
 PROMPT, CLOSE = [5, 6, 7], "\n</think>"

@@ -16,7 +16,7 @@ from dspark_spark.engine.batch import Batch
 from dspark_spark.engine.grammar_drafts import make_grammar_draft
 from dspark_spark.engine.pacing.early_stop import drop_useless_drafts
 from dspark_spark.engine.sequence import new_sequence
-from tests.rig import LENGTH, build_rig, plain_settings
+from tests.support.rig import LENGTH, build_rig, plain_settings
 
 pytestmark = pytest.mark.on_packed
 

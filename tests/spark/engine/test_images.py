@@ -17,10 +17,10 @@ from dspark.startup.speculative import PromptLookupSettings
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.image_layout import lay_out_images
 from dspark_spark.engine.sequence import new_sequence
-from tests.cache_server import ImageServer, Server, words
-from tests.processes import wait_until
-from tests.scripted_images import ScriptedEncoder, ScriptedImage, assemble
-from tests.state_models import VOCAB, Tokens, continuation
+from tests.support.cache_server import ImageServer, Server, words
+from tests.support.processes import wait_until
+from tests.support.scripted_images import ScriptedEncoder, ScriptedImage, assemble
+from tests.support.state_models import VOCAB, Tokens, continuation
 
 ROW_BYTES = 4
 

@@ -20,8 +20,8 @@ from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_workers.chain import Proposal
 from tests.conftest import TinyPair
-from tests.drafts import tamper
-from tests.rig import Parts, Reader, Rig, build_rig, load_parts, plain_settings, type_of
+from tests.support.drafts import tamper
+from tests.support.rig import Parts, Reader, Rig, build_rig, load_parts, plain_settings, type_of
 
 pytestmark = [pytest.mark.on_packed, pytest.mark.usefixtures("retry_at_once")]
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.failing_cuda import out_of_memory
+from tests.support.failing_cuda import out_of_memory
 
 SHORT, LONG = [3, 14, 15], list(range(20, 120))
 

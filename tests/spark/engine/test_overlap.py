@@ -18,7 +18,7 @@ from dspark_spark.engine.pacing.group_choice import WINDOW_CYCLES
 from dspark_spark.engine.pacing.request_groups import GroupRound, next_groups
 from dspark_spark.engine.sequence import Sequence as Request
 from tests.conftest import TinyPair
-from tests.rig import Parts, Reader, Rig, build_rig, load_parts, type_of
+from tests.support.rig import Parts, Reader, Rig, build_rig, load_parts, type_of
 
 pytestmark = pytest.mark.on_packed
 

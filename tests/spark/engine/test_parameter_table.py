@@ -21,7 +21,7 @@ from dspark.sampling.grammar import GrammarSpec
 from dspark.sampling.grammar_trial import translated
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.tickets import pick
-from tests.rig import LENGTH, build_rig, plain_settings
+from tests.support.rig import LENGTH, build_rig, plain_settings
 
 VOCAB, EOS, TOKENS, ALPHA = 288, 257, 32, 1e-6
 CLOSE = ord("}") - 33  # its id; the tiny target would answer "{}"

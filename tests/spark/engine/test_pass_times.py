@@ -7,7 +7,7 @@ import pytest
 from dspark.models.segments import Segment
 from dspark_spark.engine.pacing.pass_times import PassTimes, _profile_sizes, make_forward_timer
 from tests.conftest import TinyPair
-from tests.rig import load_parts
+from tests.support.rig import load_parts
 
 
 @pytest.mark.parametrize(

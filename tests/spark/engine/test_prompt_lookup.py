@@ -23,7 +23,7 @@ from dspark_spark.engine.prompt_lookup.matches import TRUSTED_MATCH_TOKENS, Suff
 from dspark_spark.engine.prompt_lookup.proposer import RETRY_ROUNDS, LookupProposer, Offer, Prediction
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import LookupCounts, Metrics, RoundRecord
-from tests.rig import LENGTH, Rig, build_rig, plain_settings
+from tests.support.rig import LENGTH, Rig, build_rig, plain_settings
 
 PROMPT = [3, 14, 15, 92, 65, 35]
 FILE = random.Random(1).sample(range(100, 1000), 200)

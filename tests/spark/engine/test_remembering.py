@@ -15,7 +15,7 @@ from dspark.startup.speculative import PromptLookupSettings
 from dspark_proto import Cause, Lane, MessageType, StepItem, SupportPolicy, prefix_digest
 from dspark_spark.engine.prompt_lookup.earlier_answers import EarlierAnswers
 from dspark_workers.worker import Worker
-from tests.rig import build_rig, type_of, with_draft_model
+from tests.support.rig import build_rig, type_of, with_draft_model
 from tests.workers.verifier_side import drafts, spark_of
 
 pytestmark = pytest.mark.system

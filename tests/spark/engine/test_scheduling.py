@@ -9,7 +9,7 @@ import pytest
 from dspark.errors import UserError
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.engine.settings import EngineSettings
-from tests.rig import LENGTH, build_rig, plain_settings
+from tests.support.rig import LENGTH, build_rig, plain_settings
 
 
 def text(seed, length):

@@ -7,7 +7,7 @@ import pytest
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.async_engine import EngineBridge
 from dspark_spark.engine.events import Cancel, Stage
-from tests.rig import build_rig
+from tests.support.rig import build_rig
 
 PROMPT = (5, 6, 7, 8)
 SECOND = 10**9

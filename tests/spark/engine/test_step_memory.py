@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import pytest
 
 from dspark_proto import Buffer, MessageType
-from tests.rig import Rig, type_of
 from tests.spark.drafting.long_request import start
+from tests.support.rig import Rig, type_of
 
 
 def test_a_round_writes_its_step_where_the_round_before_did(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:

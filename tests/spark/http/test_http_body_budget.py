@@ -13,9 +13,9 @@ import pytest
 
 from dspark.images.interface import EncoderError, ImageError, Tile
 from dspark_spark.http import EndpointSettings
-from tests.image_files import as_base64
 from tests.spark.chat import families
 from tests.spark.http.conftest import running_endpoint, wait_until
+from tests.support.image_files import as_base64
 
 MIB = 2**20
 ROUTE = "/v1/chat/completions"

@@ -23,10 +23,10 @@ from dspark_spark.chat.tools.template_adapter import probe_template
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.anthropic.request import CountRequest
 from dspark_spark.requests.tokenizer import spelled
-from tests.image_files import as_base64, data_url, plain_file, saved
 from tests.spark.chat import families
 from tests.spark.http.answers import IGNORED
 from tests.spark.http.conftest import running_endpoint, wait_until
+from tests.support.image_files import as_base64, data_url, plain_file, saved
 
 TEMPLATE = "{% for m in messages %}({{ m.role }}){{ m.content | trim }}</s>{% endfor %}(assistant)"
 TOKENIZER = families.tokenizer_of(TEMPLATE)

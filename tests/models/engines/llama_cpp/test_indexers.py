@@ -11,9 +11,9 @@ from dspark.models.segments import Segment
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.scheduler import Scheduler
 from tests.drafters.on_llama_cpp.served import Traffic, letters, served
-from tests.indexer_models import METADATA, write_indexer_model
 from tests.models.engines.llama_cpp.checked import Checked, load, make_random_calls, tokens
-from tests.state_models import count_rows
+from tests.support.indexer_models import METADATA, write_indexer_model
+from tests.support.state_models import count_rows
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 WITH_HEADS = [name for name, metadata in METADATA.items() if "nextn_predict_layers" in metadata]

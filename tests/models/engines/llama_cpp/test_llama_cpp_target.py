@@ -16,9 +16,9 @@ from dspark.models.segments import FINAL_NORM, Segment
 from dspark.random_models.tiny_gguf import ARCHITECTURES, HIDDEN, KV_HEADS, LAYERS, VOCAB, WINDOW, write_gguf
 from dspark.targets.source import open_target
 from dspark_spark.engine.pacing.pass_times import make_forward_timer
-from tests.llama_cpp_models import write_qwen
 from tests.models.engines.llama_cpp.checked import EXACT, Checked, floats, load, make_random_calls, tokens
-from tests.state_models import count_rows
+from tests.support.llama_cpp_models import write_qwen
+from tests.support.state_models import count_rows
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 

@@ -26,9 +26,9 @@ from dspark.models.engines.llama_cpp.rpc.wire import Channel, Command
 from dspark.models.segments import FINAL_NORM, Segment
 from dspark.targets.source import open_target
 from dspark_spark.engine.pacing import pass_times
-from tests.llama_cpp_models import write_qwen
-from tests.processes import wait_until
-from tests.rpc_servers import BarePort, rpc_children
+from tests.support.llama_cpp_models import write_qwen
+from tests.support.processes import wait_until
+from tests.support.rpc_servers import BarePort, rpc_children
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 HERE = Options(engine="llama.cpp", threads=1, n_gpu_layers=0, cache_type_k="f32", cache_type_v="f32", flash_attn="off")

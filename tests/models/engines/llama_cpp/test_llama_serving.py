@@ -12,7 +12,7 @@ from dspark.app.options.settings import Http
 from dspark.app.serving import rpc_recovery
 from dspark.app.serving.endpoints import Endpoint
 from dspark.models.engines.llama_cpp.rpc import servers, wire
-from tests.processes import wait_until
+from tests.support.processes import wait_until
 
 
 class Lenders:

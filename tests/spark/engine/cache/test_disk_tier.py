@@ -24,9 +24,9 @@ from dspark.lab.sim.toy_states import StrictStates
 from dspark_spark.build import SparkSettings, _open_prefix_files
 from dspark_spark.engine.cache import prefix_files
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
-from tests.cache_server import Server, message, words
-from tests.processes import wait_until
-from tests.rig import build_rig, plain_settings
+from tests.support.cache_server import Server, message, words
+from tests.support.processes import wait_until
+from tests.support.rig import build_rig, plain_settings
 
 pytestmark = pytest.mark.on_packed
 both = pytest.mark.parametrize("rollback", [None, 24], ids=["dense", "recurrent"])
@@ -84,7 +84,7 @@ def test_the_disk_adds_to_a_hit_in_memory_and_choices_read_it_once(tmp_path, rol
 def test_files_are_bound_to_what_made_them(tmp_path, monkeypatch, rollback, other):
     hit(tmp_path, rollback=rollback)
     if other == "layout":
-        monkeypatch.setattr("tests.cache_server.LAYOUT", "other arithmetic")
+        monkeypatch.setattr("tests.support.cache_server.LAYOUT", "other arithmetic")
     elif other == "format":
         monkeypatch.setattr("dspark_spark.engine.cache.prefix_names.MAGIC", b"dspfx\0\0\2")
     elif other == "folder":

@@ -7,9 +7,9 @@ import pytest
 
 from dspark.errors import UserError
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
-from tests.cache_server import message
-from tests.described_target import DescribedTarget, serve
-from tests.state_models import END
+from tests.support.cache_server import message
+from tests.support.described_target import DescribedTarget, serve
+from tests.support.state_models import END
 
 STATE_BYTES = 200_000
 CONTEXT = 12_000

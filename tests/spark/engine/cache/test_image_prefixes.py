@@ -12,9 +12,9 @@ from dspark.models.segments import ImageSpan
 from dspark_spark.engine.cache.index import CachedText
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
 from dspark_spark.engine.image_layout import ImageLayout, PlacedImage
-from tests.cache_server import ASSISTANT, ImageServer, message, words
-from tests.scripted_images import ScriptedEncoder
-from tests.state_models import END
+from tests.support.cache_server import ASSISTANT, ImageServer, message, words
+from tests.support.scripted_images import ScriptedEncoder
+from tests.support.state_models import END
 
 TARGETS = {
     "dense": {"rollback": None},

@@ -19,8 +19,8 @@ from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.monitoring.metrics import Metrics
 from tests.drafters.mtp.heads import parts_of
-from tests.rig import LENGTH, Rig, build_rig, plain_settings, with_draft_model
-from tests.state_models import count_rows
+from tests.support.rig import LENGTH, Rig, build_rig, plain_settings, with_draft_model
+from tests.support.state_models import count_rows
 
 pytestmark = pytest.mark.system
 TURNS, ANSWER = 6, 8

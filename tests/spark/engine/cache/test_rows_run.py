@@ -17,9 +17,9 @@ from dspark_spark.engine.cache.prefix_files import PrefixFiles
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import Metrics
-from tests.llama_cpp_models import write_qwen
-from tests.rig import Rig, plain_settings
-from tests.state_models import Tokens, count_rows, spoiled
+from tests.support.llama_cpp_models import write_qwen
+from tests.support.rig import Rig, plain_settings
+from tests.support.state_models import Tokens, count_rows, spoiled
 
 pytestmark = pytest.mark.system
 CHUNK, DEPTH = 32, 4

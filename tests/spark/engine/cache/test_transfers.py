@@ -5,8 +5,8 @@ import random
 import pytest
 
 from dspark.models.saved import TRANSFER_BLOCK
-from tests.cache_server import Server, words
-from tests.state_models import continuation, spoiled
+from tests.support.cache_server import Server, words
+from tests.support.state_models import continuation, spoiled
 
 pytestmark = pytest.mark.on_packed
 both = pytest.mark.parametrize("rollback", [None, 24], ids=["dense", "recurrent"])

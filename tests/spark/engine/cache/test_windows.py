@@ -21,8 +21,8 @@ from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.ranks import group_target
 from tests.models.random_sources import source_of
 from tests.parallel.threads import leading, needs_native, own_library
-from tests.rig import Rig, plain_settings
-from tests.state_models import Tokens, spoiled
+from tests.support.rig import Rig, plain_settings
+from tests.support.state_models import Tokens, spoiled
 
 pytestmark = needs_native
 CONTEXT, DEPTH, WINDOW = 1600, 8, 96

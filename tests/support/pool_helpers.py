@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from tests.rig import PoolRig, Reader, Wire
+from tests.support.rig import PoolRig, Reader, Wire
 
 PROMPT = [3, 14, 15, 92, 65, 35]
 TOKENS = 60

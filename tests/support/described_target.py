@@ -12,8 +12,8 @@ from dspark.startup.speculative import PromptLookupSettings
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import Metrics
-from tests.rig import Rig, plain_settings
-from tests.state_models import Hashing, Tokens, continuation
+from tests.support.rig import Rig, plain_settings
+from tests.support.state_models import Hashing, Tokens, continuation
 
 
 class DescribedTarget(Hashing):

@@ -1,4 +1,4 @@
-"""Finds compressed code and docstrings. `python -m tests.style [--list] PATH...` counts or lists the places.
+"""Finds compressed code and docstrings. `python -m tests.support.style [--list] PATH...` counts or lists the places.
 
 `test_tidy.py` refuses fragments and arithmetic on booleans. The other counts only say where to read.
 """

@@ -1,6 +1,6 @@
 """Whether an installed `dspark` answers with drafts, on vector kernels and without torch. It needs only Python.
 
-python tests/first_answer.py PATH_OF_DSPARK [TARGET]
+python tests/support/first_answer.py PATH_OF_DSPARK [TARGET]
 """
 
 import json

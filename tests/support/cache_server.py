@@ -10,9 +10,9 @@ from dspark.startup.speculative import PromptLookupSettings
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import Metrics
-from tests.rig import Rig, plain_settings
-from tests.scripted_images import ScriptedEncoder, Seeing, assemble, embed_spans, replace_image_tokens
-from tests.state_models import END, VOCAB, Hashing, Tokens, continuation
+from tests.support.rig import Rig, plain_settings
+from tests.support.scripted_images import ScriptedEncoder, Seeing, assemble, embed_spans, replace_image_tokens
+from tests.support.state_models import END, VOCAB, Hashing, Tokens, continuation
 
 STATE, LAYOUT = 1000, "hashes"
 ASSISTANT, THINK, LINE = [1, 2], 3, 4

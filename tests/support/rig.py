@@ -39,7 +39,7 @@ from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.engine.settings import EngineSettings
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_workers.worker import Worker
-from tests.drafts import compatibility
+from tests.support.drafts import compatibility
 
 LENGTH = 256
 TYPE_BYTE = 6  # of a frame's prefix
