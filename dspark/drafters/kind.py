@@ -2,7 +2,7 @@
 
 A `Kind` recognizes and loads one type of drafter, such as draft models or MTP heads. It gives the verifier a
 `DrafterSpec`, which describes the drafter without loading it, and gives the worker a `Drafter`, which computes. In a
-round, the worker grows a `Chain` of drafts for each request, and asks for an `Outlook` on each next token.
+round, the worker grows a `Chain` of drafts for each request, and asks for a `DraftOutput` on each next token.
 
 A drafter returns logits and an estimate of acceptance, and nothing more. It never sees a random number. Draft
 distributions, sampling, the wire and the audit are the same for all kinds, so no kind can make the output inexact.
@@ -186,27 +186,31 @@ class Chain:
     tokens: list[int]
     """The tokens after the slot's context: the anchor, then the drafts so far."""
     remember: bool = False
-    """Whether to cache outlooks, because the worker works ahead for this request and may ask for them again."""
+    """Whether to cache outputs, because the worker works ahead for this request and may ask for them again."""
     work_is_fixed: bool = False
     """Whether sampling has begun in `ratio` mode.
 
-    From then on, every outlook must take the same work, whatever the tokens are and whatever is cached. Otherwise some
+    From then on, every output must take the same work, whatever the tokens are and whatever is cached. Otherwise some
     drafts would miss the deadline more often than others.
     """
     ends_below: float = 0.0
     """The confidence below which the next draft ends the chain."""
 
 
-class Outlook(NamedTuple):
+class DraftOutput(NamedTuple):
     """A drafter's prediction of the token after a chain."""
 
     logits: Logits | None
-    """The logits by draft id, before the temperature is applied. If this is None, `token` is drafted outright."""
+    """The logits by draft id, before the temperature is applied. If this is None, `token` is forced."""
     confidence_logit: float | None
     """The log-odds that the draft is accepted if those before it are, or None if the drafter has no estimate."""
     token: int = -1
     ids: NDArray[np.int32] | None = None
     """The target's token id of each logit, in ascending order, if the logits cover only some of the `draft_ids`."""
+
+
+Outlook = DraftOutput
+"""An alias for the kinds of drafter that were written for dspark 0.6."""
 
 
 class DrafterSlots(Protocol):
@@ -217,7 +221,7 @@ class DrafterSlots(Protocol):
     stop_below: float
     """A chain ends once the probability that all of it is accepted falls below this. It is 0 if drafts cost nothing."""
     works_ahead: bool
-    """Whether it can draft between rounds. It then needs no taps, and caches outlooks if `Chain.remember` is set."""
+    """Whether it can draft between rounds. It then needs no taps, and caches outputs if `Chain.remember` is set."""
     even_passes: bool
     """Whether a pass takes the same time for every token, which is not so with MoE routing or another tokenizer."""
 
@@ -256,16 +260,16 @@ class HostDrafter(DrafterSlots, Protocol):
     def begin(self, chains: Sequence[Chain]) -> None:
         """Start a round for these requests. Each chain holds only its anchor."""
 
-    def next_logits(self, chains: Sequence[Chain]) -> Iterator[Outlook | None]:
-        """Yield each chain's outlook, or None to end that chain. Each is valid until the next is taken."""
+    def next_logits(self, chains: Sequence[Chain]) -> Iterator[DraftOutput | None]:
+        """Yield each chain's output, or None to end that chain. Each is valid until the next is taken."""
 
 
 @runtime_checkable
 class CompiledDrafter(HostDrafter, Protocol):
-    """A `HostDrafter` that never ends a chain early, and gives the same outlooks in C too."""
+    """A `HostDrafter` that never ends a chain early, and gives the same outputs in C too."""
 
-    def compiled_outlook(self, chain: Chain) -> int:
-        """Return the address of an `Outlook` of native/rows.h for a started chain. It is valid until the next call."""
+    def native_draft_source(self, chain: Chain) -> int:
+        """Return the address of a `DraftSource` of native/rows.h for a started chain, valid until the next call."""
 
 
 class Shape(NamedTuple):
@@ -309,10 +313,10 @@ class DeviceDrafter(DrafterSlots, Protocol):
     def upload(self, batch: int) -> None: ...
 
     def first(self, shape: Shape) -> None:
-        """Compute the outlooks after the anchors."""
+        """Compute the outputs after the anchors."""
 
     def next(self, shape: Shape) -> None:
-        """Compute the outlooks after the tokens that were just drawn."""
+        """Compute the outputs after the tokens that were just drawn."""
 
     def record_drafts(self, chain: Chain, drafts: Sequence[int]) -> int:
         """Record the tokens that the GPU drew, and return how many of them are valid.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dspark.drafters import draft_model, foreign
+from dspark.drafters import draft_model, third_party
 from dspark.drafters.blocks import dflash, dspark_checkpoint
 from dspark.drafters.deepseek_v4 import kind as deepseek_v4
 from dspark.drafters.kind import Kind
@@ -11,7 +11,7 @@ from dspark.drafters.on_llama_cpp import eagle3
 from dspark.drafters.on_llama_cpp import kind as on_llama_cpp
 
 KINDS: tuple[Kind, ...] = (
-    foreign,
+    third_party,
     on_llama_cpp,
     eagle3,
     mtp,

@@ -29,7 +29,8 @@ class RoundBuffers:
     and the first rows, which follow them, so that one copy carries all that is in use.
 
     `position` is the index within the chains, from 0, and `previous` is each request's last token. `logits` and
-    `beliefs` are as in an `Outlook`, with +inf for no estimate. `outright` is the token that is drafted whatever the
+    `confidence_logits` are as in a `DraftOutput`, with +inf for no estimate.
+    `forced_tokens` is the token that is drafted whatever the
     logits say, or -1.
     """
 
@@ -58,8 +59,8 @@ class RoundBuffers:
         self.rows = self._on_device[self._rows_offset :].view(rows, row_words)
         self.position = torch.zeros(1, dtype=torch.int64, device=device)
         self.previous = torch.zeros(max_batch, dtype=torch.int64, device=device)
-        self.outright = torch.full((max_batch,), -1, device=device)
-        self.beliefs = torch.full((max_batch,), torch.inf, device=device)
+        self.forced_tokens = torch.full((max_batch,), -1, device=device)
+        self.confidence_logits = torch.full((max_batch,), torch.inf, device=device)
         self.logits = torch.zeros(max_batch, vocab_size, device=device)
 
     def host_records(self, batch: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:

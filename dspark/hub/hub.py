@@ -32,7 +32,7 @@ from dspark.hub import (
     versions,
     wrong_names,
 )
-from dspark.hub.hollow_model import hollow_model
+from dspark.hub.header_only_model import header_only_model
 from dspark.hub.hub_api import HubError, Listing
 from dspark.hub.hub_cache import absence
 from dspark.models.config import ModelConfigError, read_json
@@ -110,7 +110,7 @@ class Located:
     role: _Role = _TARGET
     is_staged: bool = False
     """Whether this is an update, for which the model's name stands only after `activate`."""
-    _hollows: list[Path] = field(default_factory=list, compare=False)
+    _header_only_folders: list[Path] = field(default_factory=list, compare=False)
     _temporary: ExitStack = field(default_factory=ExitStack, compare=False)
 
     @property
@@ -123,7 +123,7 @@ class Located:
         return self.weights[0] if self.path.suffix == ".gguf" else versions.CHECKPOINT
 
     def headers(self, gguf: str | None = None) -> Path | None:
-        """Return a `hollow_model` of `path`, or of another `gguf` of the listing, that lasts until the download.
+        """Return a `header_only_model` of `path`, or of another `gguf` of the listing, that lasts until the download.
 
         Return None if the hub serves no byte ranges. Raise ModelConfigError if a request fails.
         """
@@ -132,10 +132,10 @@ class Located:
         is_gguf = gguf or self.path.suffix == ".gguf"
         described = [] if is_gguf else [self.path / name for name in DESCRIPTIONS if (self.path / name).is_file()]
         with explained(self.listed.repository, self.tag, self.role):
-            folder = self._temporary.enter_context(hollow_model(self.listed, weights, described))
+            folder = self._temporary.enter_context(header_only_model(self.listed, weights, described))
         if folder is None:
             return None
-        self._hollows.append(folder)
+        self._header_only_folders.append(folder)
         return folder / weights[0] if is_gguf else folder
 
     @contextmanager
@@ -144,7 +144,7 @@ class Located:
         try:
             yield
         except ModelConfigError as error:
-            for folder in self._hollows if self.listed else ():
+            for folder in self._header_only_folders if self.listed else ():
                 error.args = (str(error).replace(str(folder), cast(Listing, self.listed).repository),)
             raise
 

@@ -1,6 +1,6 @@
 """A model of the hub of which only some tensors are downloaded: a worker needs little of its target.
 
-It is a `hollow_model` that stays, beside the hub's cache. It has the ends of its files, so its identity is the whole
+It is a `header_only_model` kept beside the hub's cache. It has the ends of its files, so its identity is the whole
 model's, and a tensor is filled in when it is first read. The hub has no digests of parts; a damaged one can only lower
 acceptance.
 """
@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dspark.hub import choices, gguf_names, hub, hub_api, hub_cache, versions
-from dspark.hub.hollow_model import hollow_model
+from dspark.hub.header_only_model import header_only_model
 from dspark.hub.hub_api import Listing
 from dspark.models.files import safetensors_file
 from dspark.models.files.gguf_container import places_in_header
@@ -114,12 +114,12 @@ def _make(folder: Path, listed: Listing, weights: Sequence[str], whole: Sequence
     The folder gets its name only when it has all headers and ends, because workers that start together each make one.
     """
     folder.parent.mkdir(parents=True, exist_ok=True)
-    with hollow_model(listed, weights, whole, kept_in=folder.parent) as hollow:
-        if hollow is None:
+    with header_only_model(listed, weights, whole, kept_in=folder.parent) as header_only:
+        if header_only is None:
             return False
-        hollow.chmod(folder.parent.stat().st_mode)
+        header_only.chmod(folder.parent.stat().st_mode)
         with suppress(OSError):
-            hollow.rename(folder)
+            header_only.rename(folder)
     return folder.is_dir()
 
 

@@ -27,11 +27,11 @@ class ChainDraws:
         self._sampler = pack("5Pq", *addresses, size)
 
     def draw(
-        self, outlook: int, anchor: int, shape: tuple[int, int], temperature: float, inputs: Sequence[int]
+        self, draft_source: int, anchor: int, shape: tuple[int, int], temperature: float, inputs: Sequence[int]
     ) -> tuple[list[int], PaddedRows, list[int]] | None:
-        """Return a chain's tokens, rows and confidences, or None for dense or very wide rows, or a NaN outlook.
+        """Return a chain's tokens, rows and confidences, or None for dense or very wide rows, or a NaN draft_source.
 
-        `outlook` is the address of an `Outlook`, `shape` is (depth, support), and `inputs` are the `Keys.inputs` of the
+        `draft_source` points to a `DraftSource`, `shape` is (depth, support), and `inputs` are the `Keys.inputs` of the
         first draft.
         """
         library = native.choice().library
@@ -45,7 +45,7 @@ class ChainDraws:
         chain[0] = anchor
         refused = library.dspark_chain(
             self._sampler,
-            outlook,
+            draft_source,
             depth,
             temperature,
             support,

@@ -235,8 +235,8 @@ def _accepted(rows: _Rows, logits: Tensor, mode: int) -> Tensor:
     if mode == 0:
         return rows.label_mask[each, logits.argmax(1)].float()
     undrafted = F.pad(rows.features[..., _IS_UNDRAFTED] > 0, (0, logits.shape[1] - CANDIDATES))
-    outright = undrafted[each, winners] & (leads > served.MARGINS[mode])
-    return rows.probabilities[each, winners].where(outright, _overlap(rows, logits.masked_fill(undrafted, -torch.inf)))
+    is_forced = undrafted[each, winners] & (leads > served.MARGINS[mode])
+    return rows.probabilities[each, winners].where(is_forced, _overlap(rows, logits.masked_fill(undrafted, -torch.inf)))
 
 
 def _mean_accepted(rows: _Rows, changes: Tensor, mode: int) -> float:
@@ -252,9 +252,9 @@ def _loss(rows: _Rows, mode: int, first: Tensor, second: Tensor, leads: Tensor) 
     else:
         missed = -_overlap(rows, logits)
     winners, lead = _leads(logits.detach())
-    beliefs = outputs[torch.arange(len(logits)), winners, 2 + mode] + leads[mode] * lead.log1p()
+    confidence_logits = outputs[torch.arange(len(logits)), winners, 2 + mode] + leads[mode] * lead.log1p()
     accepted = _accepted(rows, logits.detach(), mode).clamp(max=1)
-    return missed.mean() + 0.2 * F.binary_cross_entropy_with_logits(beliefs, accepted)
+    return missed.mean() + 0.2 * F.binary_cross_entropy_with_logits(confidence_logits, accepted)
 
 
 def _trained(rows: _Rows, modes: Sequence[Tensor], weights: list[Tensor], generator: torch.Generator) -> list[Tensor]:

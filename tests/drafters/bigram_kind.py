@@ -12,7 +12,7 @@ from typing import NamedTuple, NoReturn
 
 import numpy as np
 
-from dspark.drafters.kind import Chain, Drafter, LoadSettings, Outlook
+from dspark.drafters.kind import Chain, Drafter, DraftOutput, LoadSettings
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.engines.engine import Options
 from dspark.models.engines.footprint import Footprint
@@ -87,8 +87,8 @@ class BigramDrafter:
 
     def begin(self, chains: Sequence[Chain]) -> None: ...
 
-    def next_logits(self, chains: Sequence[Chain]) -> Iterator[Outlook | None]:
-        return (Outlook(self._table[chain.tokens[-1]], confidence_logit=None) for chain in chains)
+    def next_logits(self, chains: Sequence[Chain]) -> Iterator[DraftOutput | None]:
+        return (DraftOutput(self._table[chain.tokens[-1]], confidence_logit=None) for chain in chains)
 
 
 class Sizes(NamedTuple):

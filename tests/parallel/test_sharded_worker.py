@@ -86,7 +86,7 @@ def test_a_draft_model_on_ranks_gives_the_logits_of_one(tmp_path, size, dtype, w
             drafter.catch_up()
             chains = [Chain(n, 2, POLICIES[0], [9, slot]) for n in range(slot + 1)]
             drafter.begin(chains)
-            found += [outlook.logits.copy() for outlook in drafter.next_logits(chains)]
+            found += [output.logits.copy() for output in drafter.next_logits(chains)]
         return np.array(found)
 
     def share(group):

@@ -12,7 +12,7 @@ from dspark.app.launcher import inspection
 from dspark.app.options.settings import ModelOptions, Ranks
 from dspark.app.serving import endpoints, model_setup
 from dspark.app.serving.placement import place
-from dspark.hub import download, hollow_model
+from dspark.hub import download, header_only_model
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
 from dspark.models.engines.engine import ModelEngine, Options
@@ -70,7 +70,7 @@ def memory(monkeypatch):
     ids=["family", "tokenizer", "a tensor of the last part", "no GGUF"],
 )
 def test_a_gguf_is_refused_from_its_header(hub, tmp_path, no_weights, monkeypatch, old, new, reason):
-    monkeypatch.setattr(hollow_model, "FIRST_BYTES", 500)
+    monkeypatch.setattr(header_only_model, "FIRST_BYTES", 500)
     publish(hub, tmp_path, split_max_tensors=15)
     with pytest.raises(DownloadBegins):
         open_target("org/Tiny:Q8_0")
@@ -87,7 +87,7 @@ def test_a_directory_is_refused_for_its_tokenizer(hub, no_weights):
 
 
 def test_tensors_that_belong_to_the_configuration_are_read(hub, tmp_path, monkeypatch):
-    monkeypatch.setattr(hollow_model, "FIRST_BYTES", 500)
+    monkeypatch.setattr(header_only_model, "FIRST_BYTES", 500)
     publish(hub, tmp_path, lambda writer: writer.add_tensor("rope_freqs.weight", np.arange(1, 9, dtype=np.float32)))
     located = locate("org/Tiny")
     assert not located.files.is_whole
@@ -161,7 +161,7 @@ def test_weights_must_fit_as_they_will_be_held(
 
 
 def test_safetensors_are_counted_with_their_quantisation(hub, tmp_path, no_weights, memory, monkeypatch):
-    monkeypatch.setattr(hollow_model, "FIRST_BYTES", 500)
+    monkeypatch.setattr(header_only_model, "FIRST_BYTES", 500)
     hub.files = {file.name: file.read_bytes() for file in write_packable_target(tmp_path / "packable").iterdir()}
     memory(0.4 * len(hub.files["model.safetensors"]))
     with pytest.raises(ModelConfigError, match=r"was not downloaded: .* give --quantization int") as refusal:

@@ -8,7 +8,7 @@ import socket
 
 import pytest
 
-from dspark.drafters import draft_model, foreign
+from dspark.drafters import draft_model, third_party
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.kind import Chain, DraftPolicy, LoadSettings
 from dspark.drafters.register import kind_of
@@ -31,7 +31,7 @@ def identity(target, model):
 
 def test_a_model_without_a_method_is_recognised(tiny_pair):
     named = (tiny_pair.drafter, tiny_pair.target, "embedded", "small.gguf", "org/name:Q8_0", "facts.json", "nowhere")
-    kinds = [dspark_checkpoint, *[draft_model] * 4, foreign, dspark_checkpoint]
+    kinds = [dspark_checkpoint, *[draft_model] * 4, third_party, dspark_checkpoint]
     assert [kind_of(str(where)) for where in named] == kinds
 
 

@@ -73,7 +73,7 @@ def test_a_checkpoint_of_the_hub_waits_for_the_plan_too(hub, tiny_pair):
 
 @pytest.mark.parametrize("as_gguf", [False, True])
 def test_the_headers_tell_which_drafter_ships_for_a_target(hub, tmp_path, monkeypatch, as_gguf):
-    monkeypatch.setattr("dspark.hub.hollow_model.FIRST_BYTES", 500)
+    monkeypatch.setattr("dspark.hub.header_only_model.FIRST_BYTES", 500)
     original = tmp_path / "original"
     if as_gguf:
         write_gguf(original := tmp_path / "m-Q8_0.gguf")

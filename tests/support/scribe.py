@@ -5,8 +5,8 @@ from pathlib import Path
 
 import numpy as np
 
-from dspark.drafters.foreign import ForeignSpec
-from dspark.drafters.kind import Outlook
+from dspark.drafters.kind import DraftOutput
+from dspark.drafters.third_party import ThirdPartySpec
 from dspark_proto import FINAL_NORM
 
 DRAFTS = 3
@@ -47,7 +47,7 @@ class Scribe:
     def next_logits(self, chains):
         for chain in chains:
             following = (chain.tokens[-1] + 1) % len(self.draft_ids)
-            yield Outlook(None, None, following) if len(chain.tokens) <= DRAFTS else None
+            yield DraftOutput(None, None, following) if len(chain.tokens) <= DRAFTS else None
 
 
 def with_scribe(parts, width=None):
@@ -55,7 +55,7 @@ def with_scribe(parts, width=None):
     rounds = []
     width = width or parts.compatibility.tap_width
     declared = replace(parts.compatibility, tap_layers=(FINAL_NORM,), tap_width=width)
-    drafter = replace(parts.drafter, config=ForeignSpec(Path("scribe"), declared))
+    drafter = replace(parts.drafter, config=ThirdPartySpec(Path("scribe"), declared))
 
     def load(slots, length):
         return Scribe(declared.vocab_size, rounds)

@@ -11,7 +11,7 @@ import torch
 
 from dspark import native
 from dspark.drafters.blocks.phrases import BREAK, PhraseIndex
-from dspark.drafters.kind import Outlook
+from dspark.drafters.kind import DraftOutput
 from dspark.training import phrase_fitting
 from dspark.training.losses import Teaching
 from dspark.training.phrase_fitting import corpus_text, fit
@@ -61,18 +61,20 @@ def test_a_worker_drafts_a_language_that_the_network_does_not_know(monkeypatch):
     assert fitted.gains
     assert max(fitted.before) < 0.35
     index, random = PhraseIndex(fitted.phrases, DRAFT_IDS.numpy(), VOCAB), np.random.default_rng(3)
-    hits, chances, beliefs = [], [], []
+    hits, chances, confidence_logits = [], [], []
     for tokens in (answer.tokens.tolist() for answer in language(4, 30)):
         for end in range(1, len(tokens) - 1):
             logits, label = random.standard_normal(len(DRAFT_IDS), np.float32), tokens[end + 1]
             nearly_greedy, sampled = (
-                Outlook(*index.outlook(logits.copy(), array("q", tokens), end, [tokens[end]], 0.0, nearly_greedy=lane))
+                DraftOutput(
+                    *index.rescore(logits.copy(), array("q", tokens), end, [tokens[end]], 0.0, nearly_greedy=lane)
+                )
                 for lane in (1, 0)
             )
             hits.append(
                 label == (nearly_greedy.token if nearly_greedy.logits is None else nearly_greedy.logits.argmax())
             )
-            beliefs.append(1 / (1 + np.exp(-nearly_greedy.confidence_logit)))
+            confidence_logits.append(1 / (1 + np.exp(-nearly_greedy.confidence_logit)))
             row = np.zeros(VOCAB)
             if sampled.logits is None:
                 row[sampled.token] = 1
@@ -81,7 +83,7 @@ def test_a_worker_drafts_a_language_that_the_network_does_not_know(monkeypatch):
             chances.append(min(row[label], 0.95))
     assert min(np.mean(hits), np.mean(chances)) > 0.8
     assert [np.mean(hits), np.mean(chances)] == pytest.approx(fitted.after, abs=0.05)
-    assert np.mean(beliefs) == pytest.approx(np.mean(hits), abs=0.05)
+    assert np.mean(confidence_logits) == pytest.approx(np.mean(hits), abs=0.05)
 
 
 @needs_library

@@ -78,13 +78,13 @@ def on_wire(draft):
 
 
 def test_tokens_rows_and_confidences_are_pythons(network):
-    outright = set()
+    forced_tokens = set()
     for seed in range(40):
         found, wanted = (drafted(network, sampler, seed) for sampler in (CompiledSampler, ChainSampler))
         assert not any(draft.error for draft in found)
         assert list(map(on_wire, found)) == list(map(on_wire, wanted))
-        outright |= {(draft.chain.slot, token % 3 == 0) for draft in found for token in draft.proposal.tokens}
-    assert len(outright) == 2 * len(POLICIES)
+        forced_tokens |= {(draft.chain.slot, token % 3 == 0) for draft in found for token in draft.proposal.tokens}
+    assert len(forced_tokens) == 2 * len(POLICIES)
 
 
 def remembering(kind):

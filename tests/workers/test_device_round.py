@@ -103,7 +103,7 @@ def test_every_form_of_the_network(changes, target, gpu, eager, monkeypatch):
     assert_same(*(random_network(target, device, **changes).mixed(4, 4) for device in ("cuda", "cpu")))
 
 
-def test_repetitions_are_favoured_and_drafted_outright_as_on_the_host(target, gpu, eager):
+def test_repetitions_are_favoured_and_forced_as_on_the_host(target, gpu, eager):
     made = [], []
     for device, proposals in zip(("cuda", "cpu"), made, strict=True):
         rounds = random_network(target, device, tokens=(3, 5))

@@ -161,7 +161,7 @@ def test_one_failing_request_does_not_cost_the_others(parts: Parts, monkeypatch:
         spark.open(slot, seed=slot)
         spark.rounds[slot] = 0
     draw = worker._chains._draw
-    monkeypatch.setattr(worker._chains, "_draw", lambda d, outlook: 1 / 0 if d.keys.seed == 1 else draw(d, outlook))
+    monkeypatch.setattr(worker._chains, "_draw", lambda d, output: 1 / 0 if d.keys.seed == 1 else draw(d, output))
     events = spark.step(0, 1, 2)
     assert drafts(events) == {0: expected[0], 2: expected[2]}
     (failed,) = [e for e in events if isinstance(e, StepFailed)]

@@ -21,7 +21,7 @@ from math import prod
 
 import numpy as np
 
-from dspark.drafters.kind import HostDrafter, Outlook
+from dspark.drafters.kind import DraftOutput, HostDrafter
 from dspark_proto import CONFIDENCE_MAX
 from dspark_workers.chain import ChainSampler, Draft
 
@@ -60,13 +60,13 @@ class Guesses:
             if probability < MIN_GUESS_PROBABILITY:
                 return
             if guess is tokens:
-                if (outlook := self._outlook(tokens)) is None or outlook.logits is None:
+                if (output := self._predict(tokens)) is None or output.logits is None:
                     continue
                 self._ready.add(tuple(tokens))
-                guess = [*tokens, int(self._drafter.draft_ids[outlook.logits.argmax()])]
+                guess = [*tokens, int(self._drafter.draft_ids[output.logits.argmax()])]
                 yield True
             draft = self._round_after(guess)
-            while draft.grows and not draft.chain.work_is_fixed:
+            while draft.needs_tokens and not draft.chain.work_is_fixed:
                 self._ready.add(tuple(draft.chain.tokens))
                 self._sampler.extend([draft])
                 yield True
@@ -81,18 +81,18 @@ class Guesses:
             rejected = prod(confidences[: kept - 1]) * (1 - confidence)
             if (
                 rejected >= MIN_GUESS_PROBABILITY
-                and (outlook := self._outlook(tokens[:kept]))
-                and outlook.logits is not None
+                and (output := self._predict(tokens[:kept]))
+                and output.logits is not None
             ):
-                rivals = np.argpartition(outlook.logits, -_RIVALS - 1)[-_RIVALS - 1 :]
-                rivals = rivals[(self._drafter.draft_ids[rivals] != tokens[kept]) & (outlook.logits[rivals] > -np.inf)]
-                weights = np.exp(outlook.logits[rivals] - outlook.logits[rivals].max(initial=-np.inf))
+                rivals = np.argpartition(output.logits, -_RIVALS - 1)[-_RIVALS - 1 :]
+                rivals = rivals[(self._drafter.draft_ids[rivals] != tokens[kept]) & (output.logits[rivals] > -np.inf)]
+                weights = np.exp(output.logits[rivals] - output.logits[rivals].max(initial=-np.inf))
                 for rival, share in zip(self._drafter.draft_ids[rivals].tolist(), weights / weights.sum(), strict=True):
                     yield rejected * float(share), [*tokens[:kept], rival]
 
-    def _outlook(self, tokens: list[int]) -> Outlook | None:
+    def _predict(self, tokens: list[int]) -> DraftOutput | None:
         chain = replace(self._sent.chain, tokens=tokens, work_is_fixed=False, ends_below=0.0)
-        return self._sampler.recalled(self._sent.answer, chain, next(self._drafter.next_logits([chain])))
+        return self._sampler.mix_remembered_answers(self._sent.answer, chain, next(self._drafter.next_logits([chain])))
 
     def _round_after(self, guess: list[int]) -> Draft:
         """Build the round that would follow `guess`.

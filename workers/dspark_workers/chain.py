@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from math import inf, tanh
 
 from dspark.drafters.answers.recall import Answer, Recall
-from dspark.drafters.kind import MATCH_SUPPORT, Chain, DraftPolicy, HostDrafter, Outlook
+from dspark.drafters.kind import MATCH_SUPPORT, Chain, DraftOutput, DraftPolicy, HostDrafter
 from dspark.models.segments import Logits
 from dspark.native import step_library
 from dspark.sampling.dense import dense_row
@@ -28,7 +28,7 @@ from dspark.sampling.dyadic import MASS, CertainRows, Int32s, Row, draw, greedy_
 from dspark.sampling.philox import Domain, Keys
 from dspark_proto import CONFIDENCE_MAX, SupportPolicy
 
-SURE = 0.85 * MASS
+NEARLY_CERTAIN_COUNT = 0.85 * MASS
 """The count from which a token is accepted as often without a draw as with one."""
 USUAL_CONFIDENCE = 0.75
 """The confidence assumed for the positions after a draw, when a chain's length is fixed in advance."""
@@ -67,7 +67,7 @@ class Draft:
         self.proposal = Proposal(tokens, CertainRows(tokens) if self.chain.policy.certain else [])
 
     @property
-    def grows(self) -> bool:
+    def needs_tokens(self) -> bool:
         return self.error is None and len(self.proposal.tokens) < self.chain.depth
 
     def add(self, token: int, row: Row | None, confidence: int) -> None:
@@ -78,31 +78,31 @@ class Draft:
             self.proposal.rows.append(row or greedy_row(token))
         self.proposal.confidences.append(confidence)
 
-    def word(self, index: int) -> int:
+    def random_word(self, index: int) -> int:
         """The 24 random bits that draw this draft of the chain."""
         return self.keys.draw24(Domain.PROPOSAL, self.anchor_position + 1 + index)
 
-    def take(self, token: int, row: Row | None, belief: float | None, stop_below: float) -> None:
-        """Add a drawn token, and end the chain if it should stop here. `belief` is the logit of the confidence."""
-        confidence = _confidence(belief)
+    def add_drawn(self, token: int, row: Row | None, confidence_logit: float | None, stop_below: float) -> None:
+        """Add a drawn token, and end the chain if it should stop here."""
+        confidence = _confidence(confidence_logit)
         self.add(token, row, confidence)
         self.drawn += 1
         self.survival *= confidence / CONFIDENCE_MAX
         if self.drawn >= self.max_drafts or (self.survival < stop_below and not self.chain.work_is_fixed):
-            self.fill()
+            self.pad()
 
-    def expected_length(self, belief: float | None, stop_below: float) -> int:
-        """Where the chain would end, if the next draft has this belief and all later ones the usual confidence."""
+    def expected_length(self, confidence_logit: float | None, stop_below: float) -> int:
+        """Where the chain would end, if the next draft has this confidence and all later ones the usual confidence."""
         length = self.drawn + 1
-        survival = self.survival * _confidence(belief) / CONFIDENCE_MAX
+        survival = self.survival * _confidence(confidence_logit) / CONFIDENCE_MAX
         while length < self.chain.depth and survival >= stop_below:
             length = length + 1
             survival = survival * USUAL_CONFIDENCE
         return length
 
-    def fill(self) -> None:
+    def pad(self) -> None:
         """Pad an ended chain to the `depth` rows that a reply must have. Any token will do, at a confidence of 0."""
-        while self.grows:
+        while self.needs_tokens:
             self.add(self.chain.tokens[-1], None, 0)
 
 
@@ -123,7 +123,7 @@ class ChainSampler:
 
     def finish(self, drafts: Sequence[Draft]) -> None:
         """Draw all tokens of chains that the drafter has begun."""
-        while drafts := [draft for draft in drafts if draft.grows]:
+        while drafts := [draft for draft in drafts if draft.needs_tokens]:
             self.extend(drafts)
 
     def extend(self, drafts: Sequence[Draft]) -> None:
@@ -131,52 +131,56 @@ class ChainSampler:
         for draft in drafts:
             is_last = len(draft.proposal.tokens) + 1 == draft.chain.depth
             draft.chain.ends_below = inf if is_last else self.drafter.stop_below / max(draft.survival, 1e-9)
-        outlooks = self.drafter.next_logits([draft.chain for draft in drafts])
-        for draft, outlook in zip(drafts, outlooks, strict=True):
+        outputs = self.drafter.next_logits([draft.chain for draft in drafts])
+        for draft, output in zip(drafts, outputs, strict=True):
             try:
-                self._draw(draft, self.recalled(draft.answer, draft.chain, outlook))
+                self._draw(draft, self.mix_remembered_answers(draft.answer, draft.chain, output))
             except Exception as error:  # the others still get their drafts
                 draft.error = error
 
-    def recalled(self, answer: Answer | None, chain: Chain, outlook: Outlook | None) -> Outlook | None:
+    def mix_remembered_answers(
+        self, answer: Answer | None, chain: Chain, output: DraftOutput | None
+    ) -> DraftOutput | None:
         """Mix remembered answers into the drafter's prediction. The result is valid until the next call."""
-        if self._recall is None or answer is None or outlook is None:
-            return outlook
-        return self._recall.mixed(answer, chain, outlook, self._ids if outlook.ids is None else outlook.ids)
+        if self._recall is None or answer is None or output is None:
+            return output
+        return self._recall.mixed(answer, chain, output, self._ids if output.ids is None else output.ids)
 
-    def _draw(self, draft: Draft, outlook: Outlook | None) -> None:
-        if outlook is None:
-            draft.fill()
+    def _draw(self, draft: Draft, output: DraftOutput | None) -> None:
+        if output is None:
+            draft.pad()
             return
         policy = draft.chain.policy
         row = None
-        ids = self._ids if outlook.ids is None else outlook.ids
-        if outlook.logits is None:
-            token = outlook.token
+        ids = self._ids if output.ids is None else output.ids
+        if output.logits is None:
+            token = output.token
         elif policy.temperature == 0:
-            token = ids.item(outlook.logits.argmax())
+            token = ids.item(output.logits.argmax())
         else:
-            row = self._row(outlook.logits, ids, policy)
+            row = self._row(output.logits, ids, policy)
             if (
                 policy.ids_only
                 or draft.chain.work_is_fixed
-                or self._try_fix_length(draft, row, outlook.confidence_logit)
+                or self._try_fix_length(draft, row, output.confidence_logit)
             ):
-                token = draw(row, draft.word(len(draft.proposal.tokens)))
+                token = draw(row, draft.random_word(len(draft.proposal.tokens)))
             else:
                 token = row.ids.item(row.counts.argmax())
                 row = None
-        draft.take(token, row, outlook.confidence_logit, self.drafter.stop_below)
+        draft.add_drawn(token, row, output.confidence_logit, self.drafter.stop_below)
 
-    def _try_fix_length(self, draft: Draft, row: Row, belief: float | None) -> bool:
+    def _try_fix_length(self, draft: Draft, row: Row, confidence_logit: float | None) -> bool:
         """Fix the chain's length in `ratio` mode, so that it may draw from `row`. Return False to postpone that.
 
         A chain that may end early postpones it as long as that costs nothing. If the duration of the drafter's passes
         depends on their tokens, it is postponed until the last draft.
         """
         drafter = self.drafter
-        length = draft.expected_length(belief, drafter.stop_below)
-        if length > draft.drawn + 1 and (not drafter.even_passes or (drafter.stop_below and row.counts.max() >= SURE)):
+        length = draft.expected_length(confidence_logit, drafter.stop_below)
+        if length > draft.drawn + 1 and (
+            not drafter.even_passes or (drafter.stop_below and row.counts.max() >= NEARLY_CERTAIN_COUNT)
+        ):
             return False
         draft.max_drafts = length
         draft.chain.work_is_fixed = True
@@ -191,5 +195,5 @@ class ChainSampler:
         return sparse_row(logits, ids, policy.temperature, policy.support)
 
 
-def _confidence(belief: float | None) -> int:
-    return CONFIDENCE_MAX if belief is None else round(CONFIDENCE_MAX * (1 + tanh(belief / 2)) / 2)
+def _confidence(confidence_logit: float | None) -> int:
+    return CONFIDENCE_MAX if confidence_logit is None else round(CONFIDENCE_MAX * (1 + tanh(confidence_logit / 2)) / 2)

@@ -20,7 +20,7 @@ class CompiledSampler(ChainSampler):
 
     def __init__(self, drafter: CompiledDrafter, vocab_size: int, recall: Recall | None = None) -> None:
         super().__init__(drafter, vocab_size, recall)
-        self._outlook = drafter.compiled_outlook
+        self._draft_source = drafter.native_draft_source
         self._draws = ChainDraws(drafter.draft_ids, DEPTH_MAX)
 
     def finish(self, drafts: Sequence[Draft]) -> None:
@@ -34,10 +34,10 @@ class CompiledSampler(ChainSampler):
         inputs = draft.keys.inputs(Domain.PROPOSAL, draft.anchor_position + 1)
         shape = (chain.depth, policy.entries)
         temperature = policy.temperature or 1.0  # a greedy row has one entry, so any temperature will do
-        outlook = self._outlook(chain)
+        draft_source = self._draft_source(chain)
         if self._recall is not None and draft.answer is not None:
-            outlook = self._recall.compiled(draft.answer, chain, outlook, self._ids)
-        if (drawn := self._draws.draw(outlook, chain.tokens[0], shape, temperature, inputs)) is None:
+            draft_source = self._recall.compiled(draft.answer, chain, draft_source, self._ids)
+        if (drawn := self._draws.draw(draft_source, chain.tokens[0], shape, temperature, inputs)) is None:
             return False
         tokens, rows, confidences = drawn
         draft.proposal = Proposal(tokens, CertainRows(tokens) if policy.certain else rows, confidences)

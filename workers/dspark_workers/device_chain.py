@@ -32,9 +32,9 @@ from dspark_workers.report import logger
 
 TEMPERATURE, ENTRIES, WORDS = range(3)
 """The offsets of the sampler's fields in a request's record."""
-TOKEN, STATE, BELIEF, ROW = range(4)
+TOKEN, STATE, CONFIDENCE_LOGIT, ROW = range(4)
 """The offsets of a result's fields. `ROW` holds ids and counts, only counts if dense, and nothing at width 1."""
-NO_ROW, DRAWN, OUTRIGHT = range(3)
+NO_ROW, DRAWN, FORCED = range(3)
 MAX_DENSE_BATCH = 8
 """The largest batch with rows over the whole vocabulary. Each request takes megabytes of pinned memory."""
 
@@ -91,8 +91,8 @@ class DeviceSampler:
         dense: list[Draft] = []
         for draft, ready in zip(drafts, self._drafter.ready([draft.chain for draft in drafts]), strict=True):
             if not ready:
-                draft.fill()
-            elif draft.grows:
+                draft.pad()
+            elif draft.needs_tokens:
                 (dense if self._width([draft]) == self._vocab_size else sparse).append(draft)
         for group in filter(None, (sparse, dense)):
             width = self._width(group)
@@ -153,7 +153,9 @@ class DeviceSampler:
             if draft.chain.policy.temperature:
                 temperatures[number] = draft.chain.policy.temperature
                 records[number, ENTRIES] = self._entries(draft)
-                records[number, WORDS : WORDS + draft.chain.depth] = [draft.word(n) for n in range(draft.chain.depth)]
+                records[number, WORDS : WORDS + draft.chain.depth] = [
+                    draft.random_word(n) for n in range(draft.chain.depth)
+                ]
         if self._recall:
             self._recall.stage(drafts, batch)
         results = self._run(Shape(batch, span, width), max(draft.chain.depth for draft in drafts))
@@ -196,7 +198,7 @@ class DeviceSampler:
         batch = shape.batch
         records, _ = buffers.records(batch)
         logits = buffers.logits[:batch]
-        outright = buffers.outright[:batch]
+        forced_tokens = buffers.forced_tokens[:batch]
         if self._recall:
             self._recall.mix(batch)
         if shape.width == 1:
@@ -208,26 +210,30 @@ class DeviceSampler:
             drawn = device_rows.draw(places, counts, records[:, WORDS:].index_select(1, buffers.position)[:, 0])
             is_dense = shape.width == self._vocab_size
             row = [torch.empty_like(counts).scatter_(1, places, counts)] if is_dense else [self._ids[places], counts]
-        tokens = buffers.previous[:batch].copy_(self._ids[drawn].where(outright < 0, outright))
+        tokens = buffers.previous[:batch].copy_(self._ids[drawn].where(forced_tokens < 0, forced_tokens))
         if self._recall:
             self._recall.follow(tokens)
-        states = device_rows.define_rows(logits).long().where(outright < 0, OUTRIGHT)
-        head = torch.stack([tokens, states, buffers.beliefs[:batch].view(torch.int32).long()], dim=1)
+        states = device_rows.define_rows(logits).long().where(forced_tokens < 0, FORCED)
+        head = torch.stack([tokens, states, buffers.confidence_logits[:batch].view(torch.int32).long()], dim=1)
         results.index_copy_(0, buffers.position, torch.cat([head, *row], dim=1).int()[None])
         buffers.position.add_(1)
 
     def _finish(self, draft: Draft, results: NDArray[np.int32], width: int) -> None:
         ids_only = draft.chain.policy.ids_only or self._entries(draft) == 1
         draft.chain.work_is_fixed = not ids_only  # even the time to pack fewer rows would leak the draws
-        beliefs = results.view(np.float32)[:, BELIEF].tolist()
-        for (token, state), belief, row in zip(results[:, :BELIEF].tolist(), beliefs, results[:, ROW:], strict=True):
-            if not draft.grows:
+        confidence_logits = results.view(np.float32)[:, CONFIDENCE_LOGIT].tolist()
+        for (token, state), confidence_logit, row in zip(
+            results[:, :CONFIDENCE_LOGIT].tolist(), confidence_logits, results[:, ROW:], strict=True
+        ):
+            if not draft.needs_tokens:
                 return
             if state == NO_ROW:
                 raise RowError(RowFault.NOT_FINITE, "draft logits hold NaN or +inf, or nothing but -inf")
-            if ids_only or state == OUTRIGHT:
-                draft.take(token, None, belief, self._drafter.stop_below)
+            if ids_only or state == FORCED:
+                draft.add_drawn(token, None, confidence_logit, self._drafter.stop_below)
                 continue
             ids, counts = (self._drafter.draft_ids, row) if width == self._vocab_size else (row[:width], row[width:])
             kept = counts.nonzero()
-            draft.take(token, Row(ids[kept], counts[kept].astype(np.int64)), belief, self._drafter.stop_below)
+            draft.add_drawn(
+                token, Row(ids[kept], counts[kept].astype(np.int64)), confidence_logit, self._drafter.stop_below
+            )

@@ -65,23 +65,23 @@ class DeviceRecall:
         self._on_path.fill_(True)
 
     def mix(self, batch: int) -> None:
-        """Change the logits and beliefs of the buffers' position."""
+        """Change the logits and confidence_logits of the buffers' position."""
         logits = self._buffers.logits[:batch]
-        beliefs = self._buffers.beliefs[:batch]
+        confidence_logits = self._buffers.confidence_logits[:batch]
         table = self._table(batch)
-        applies = self._on_path[:batch] & (self._buffers.outright[:batch] < 0)
+        applies = self._on_path[:batch] & (self._buffers.forced_tokens[:batch] < 0)
         candidate_mask = (table[:, MASSES] > 0) & applies[:, None]
         places = table[:, PLACES].long()
-        has_opinion = beliefs != torch.inf
+        has_opinion = confidence_logits != torch.inf
         peak = logits.amax(1, keepdim=True)
-        confidence = beliefs.where(has_opinion, 0.0).clamp(-SUREST, SUREST).sigmoid()[:, None]
+        confidence = confidence_logits.where(has_opinion, 0.0).clamp(-SUREST, SUREST).sigmoid()[:, None]
         probabilities = confidence * (logits.gather(1, places) - peak).exp()
         gains = (probabilities * table[:, BOOSTS] + table[:, MASSES]) * candidate_mask
         mixed = (peak + ((probabilities + gains) / confidence).log()).where(candidate_mask, -torch.inf)
         logits.scatter_reduce_(1, places, mixed, "amax")
         best = torch.maximum(probabilities + gains, confidence).amax(1)
         odds = (best / (1 + gains.sum(1) - best)).log().clamp(-SUREST, SUREST)
-        beliefs.copy_(odds.where(has_opinion & candidate_mask.any(1), beliefs))
+        confidence_logits.copy_(odds.where(has_opinion & candidate_mask.any(1), confidence_logits))
 
     def follow(self, tokens: Tensor) -> None:
         """Record which requests are still on their remembered path after drawing `tokens`."""

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from dspark import native
 from dspark.drafters.answers.memory import GAP, START, AnswerMemory
-from dspark.drafters.kind import Chain, Outlook
+from dspark.drafters.kind import Chain, DraftOutput
 from dspark.errors import UserError
 from dspark.native.kernels import address_of
 
@@ -41,7 +41,7 @@ MIN_SURVIVAL = 0.1
 class _Native(ctypes.Structure):
     _fields_ = (
         *((name, ctypes.c_void_p) for name in ("look", "logits")),
-        ("belief", ctypes.c_double),
+        ("confidence_logit", ctypes.c_double),
         *((name, ctypes.c_void_p) for name in ("inner", "answers", "text", "ids", "mixed", "found")),
         *((name, ctypes.c_int64) for name in ("length", "known", "size", "vocab", "sampled")),
     )
@@ -110,27 +110,27 @@ class Recall:
             return self._found[:0]
         return self._found[: self._library.dspark_recall_path(self._address, answer.tokens[-1], depth, MIN_SURVIVAL)]
 
-    def mixed(self, answer: Answer, chain: Chain, outlook: Outlook, ids: NDArray[np.int32]) -> Outlook:
-        """Return the drafter's `outlook` with the remembered continuations of `chain` mixed in.
+    def mixed(self, answer: Answer, chain: Chain, output: DraftOutput, ids: NDArray[np.int32]) -> DraftOutput:
+        """Return the drafter's `output` with the remembered continuations of `chain` mixed in.
 
         `ids` holds the target's token id of each logit, in ascending order.
         """
-        if outlook.logits is None or not self._point_at(answer, chain.policy.nearly_greedy, ids):
-            return outlook
-        logits = np.ascontiguousarray(outlook.logits, np.float32)
+        if output.logits is None or not self._point_at(answer, chain.policy.nearly_greedy, ids):
+            return output
+        logits = np.ascontiguousarray(output.logits, np.float32)
         tokens = array("q", chain.tokens)
         if logits.shape != ids.shape:
             raise ValueError(f"{len(ids)} tokens have logits of the shape {logits.shape}")
         mix = self._library.dspark_recall_mix
-        token = mix(self._address, address_of(logits), outlook.confidence_logit or 0.0, *tokens.buffer_info())
-        confidence_logit = None if outlook.confidence_logit is None else self._native.belief
-        return Outlook(self._mixed[: len(ids)] if token < 0 else None, confidence_logit, token, outlook.ids)
+        token = mix(self._address, address_of(logits), output.confidence_logit or 0.0, *tokens.buffer_info())
+        confidence_logit = None if output.confidence_logit is None else self._native.confidence_logit
+        return DraftOutput(self._mixed[: len(ids)] if token < 0 else None, confidence_logit, token, output.ids)
 
-    def compiled(self, answer: Answer, chain: Chain, outlook: int, ids: NDArray[np.int32]) -> int:
-        """Wrap an `Outlook` of native/rows.h so that it mixes as `mixed` does. Both are passed by address."""
+    def compiled(self, answer: Answer, chain: Chain, output: int, ids: NDArray[np.int32]) -> int:
+        """Wrap a `DraftSource` of native/rows.h so that it mixes as `mixed` does. Both are passed by address."""
         if not self._point_at(answer, chain.policy.nearly_greedy, ids):
-            return outlook
-        self._native.inner = outlook
+            return output
+        self._native.inner = output
         return self._address
 
     def _point_at(self, answer: Answer, nearly_greedy: bool, ids: NDArray[np.int32] | None = None) -> bool:

@@ -1,10 +1,10 @@
-"""A packed block drafter with phrases, whose outlooks a sampler can also take in C."""
+"""A packed block drafter with phrases, whose outputs a sampler can also take in C."""
 
 from __future__ import annotations
 
 from numpy.typing import ArrayLike
 
-from dspark.drafters.blocks.block_outlook import BlockOutlook
+from dspark.drafters.blocks.draft_source import BlockDraftSource
 from dspark.drafters.blocks.drafter import BlockDrafter
 from dspark.drafters.blocks.packed_drafter import PackedDrafter
 from dspark.drafters.blocks.phrases import PhraseIndex
@@ -18,9 +18,9 @@ class CompiledBlockDrafter(BlockDrafter):
         self, network: PackedDrafter, draft_ids: ArrayLike, slots: int, length: int, phrases: PhraseIndex
     ) -> None:
         super().__init__(network, draft_ids, slots, length, phrases=phrases)
-        self._compiled = BlockOutlook(network, phrases)
+        self._compiled = BlockDraftSource(network, phrases)
 
-    def compiled_outlook(self, chain: Chain) -> int:
+    def native_draft_source(self, chain: Chain) -> int:
         slot = chain.slot
         nearly_greedy = chain.policy.nearly_greedy
         return self._compiled.of(

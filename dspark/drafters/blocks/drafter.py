@@ -4,7 +4,7 @@ The Markov head makes position j depend on the token drawn at j - 1, so the logi
 
 Where the request's text repeats itself, the token that followed before gets a bonus in the logits (`history`). The
 bonus is large for a nearly greedy request, and small for a sampled one, which repeats itself less. Where the
-draft vocabulary lacks that token, as it does most names, a long match drafts it outright. If the checkpoint has
+draft vocabulary lacks that token, as it does most names, a long match forces it. If the checkpoint has
 `phrases`, those replace these rules.
 
 There is no explicit rollback. The KV entries that a block leaves after the end of the context are overwritten by the
@@ -24,7 +24,7 @@ from dspark.drafters.blocks.history import LONGEST, TokenHistory
 from dspark.drafters.blocks.network import Block, BlockNetwork
 from dspark.drafters.blocks.packed_drafter import PackedContexts
 from dspark.drafters.blocks.phrases import GREEDY_REPETITION_BIAS, SAMPLED_REPETITION_BIAS, PhraseIndex
-from dspark.drafters.kind import Chain, Outlook
+from dspark.drafters.kind import Chain, DraftOutput
 from dspark.models.segments import Logits, Taps
 
 GREEDY_OFFSET = -1.4
@@ -35,8 +35,8 @@ GREEDY_LEAD = 1.5
 The confidence head is trained for temperature 1 and knows nothing of repetitions. The lead of the best logit over the
 second says more here, so the fit uses both.
 """
-OUTRIGHT_LOGIT = 1.0
-"""The log-odds of acceptance for a repetition that is drafted outright. Three of four are accepted."""
+FORCED_CONFIDENCE_LOGIT = 1.0
+"""The log-odds of acceptance for a repetition that is forced. Three of four are accepted."""
 
 
 class BlockTexts:
@@ -124,10 +124,10 @@ class BlockDrafter(BlockTexts):
         for slot, _, anchor in places:
             self.add_tokens(slot, self._ends[slot], [anchor])
 
-    def next_logits(self, chains: Sequence[Chain]) -> Iterator[Outlook]:
-        return map(self._outlook, chains)
+    def next_logits(self, chains: Sequence[Chain]) -> Iterator[DraftOutput]:
+        return map(self._predict, chains)
 
-    def _outlook(self, chain: Chain) -> Outlook:
+    def _predict(self, chain: Chain) -> DraftOutput:
         block = self._blocks[chain.slot]
         tokens = chain.tokens
         policy = chain.policy
@@ -135,21 +135,23 @@ class BlockDrafter(BlockTexts):
         if self._phrases is not None and (history := self._histories.get(chain.slot)) is not None:
             logits = self._network.draft_logits(block, tokens)
             end = self._ends[chain.slot]
-            return Outlook(
-                *self._phrases.outlook(
+            return DraftOutput(
+                *self._phrases.rescore(
                     logits, history.tokens, end, tokens, head or 0.0, nearly_greedy=policy.nearly_greedy
                 )
             )
         repeated, matched = self._repetition(chain)
         place = self._draft_id_of.get(repeated, -1)
         if matched == LONGEST and place < 0 and 0 <= repeated < self._network.config.vocab_size:
-            return Outlook(None, None if head is None else OUTRIGHT_LOGIT, repeated)
+            return DraftOutput(None, None if head is None else FORCED_CONFIDENCE_LOGIT, repeated)
         entries = policy.entries
-        top_k = 2 if entries == 1 else entries  # `_greedy_belief` reads the second best too
+        top_k = 2 if entries == 1 else entries  # `_greedy_confidence_logit` reads the second best too
         logits = self._network.draft_logits(block, tokens, top_k, place)
         if place >= 0:
             logits[place] += (GREEDY_REPETITION_BIAS if policy.nearly_greedy else SAMPLED_REPETITION_BIAS)[matched]
-        return Outlook(logits, _greedy_belief(head, logits) if policy.nearly_greedy and head is not None else head)
+        return DraftOutput(
+            logits, _greedy_confidence_logit(head, logits) if policy.nearly_greedy and head is not None else head
+        )
 
     def _repetition(self, chain: Chain) -> tuple[int, int]:
         """The token that followed the chain's end before, and how many tokens matched; (-1, 0) if none did."""
@@ -158,7 +160,7 @@ class BlockDrafter(BlockTexts):
         return found or (-1, 0)
 
 
-def _greedy_belief(head: float, logits: Logits) -> float:
+def _greedy_confidence_logit(head: float, logits: Logits) -> float:
     """Logit of the confidence in the likeliest token."""
     best = logits.argmax()
     peak = float(logits[best])

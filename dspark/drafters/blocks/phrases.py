@@ -55,7 +55,7 @@ SAMPLED_REPETITION_BIAS = {2: 1.0, 3: 3.0}
 """What a drafter without phrases adds to the logit of a repetition's next token, by the length of the match, before the
 draft temperature (chosen on held-out texts)."""
 MARGINS = (0.0, 1.0)
-"""The lead that a token outside the draft vocabulary needs to be drafted outright: (nearly greedy, sampled)."""
+"""The lead that a token outside the draft vocabulary needs to be forced: (nearly greedy, sampled)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +144,7 @@ class _Native(ctypes.Structure):
     _fields_ = (
         *((name, ctypes.c_void_p) for name in _ARRAYS),
         *((name, ctypes.c_int64) for name in ("places", "vocab", "draft_vocab")),
-        *((name, ctypes.c_float) for name in ("peak", "belief")),
+        *((name, ctypes.c_float) for name in ("peak", "confidence_logit")),
     )
 
 
@@ -177,22 +177,22 @@ class PhraseIndex:
         self._shape = (len(draft_ids),)
 
     def addresses(self) -> tuple[int, int]:
-        """Return the addresses of the C structure `Phrases` and of its field `belief`."""
-        return self._address, self._address + _Native.belief.offset
+        """Return the addresses of the C structure `Phrases` and of its field `confidence_logit`."""
+        return self._address, self._address + _Native.confidence_logit.offset
 
     def candidates(self, logits: Logits, text: array[int], end: int, chain: Sequence[int], head: float) -> Candidates:
         """What the perceptron is shown."""
         count = self._library.dspark_phrase_candidates(*self._arguments(logits, text, end, chain), head)
         return Candidates(self._tokens[:count].copy(), self._features[:count].copy(), self._native.peak)
 
-    def outlook(
+    def rescore(
         self, logits: Logits, text: array[int], end: int, chain: Sequence[int], head: float, *, nearly_greedy: bool
     ) -> tuple[Logits | None, float, int]:
-        """The fields of a drafter's `Outlook`. It changes `logits`."""
+        """The fields of a drafter's `DraftOutput`. It changes `logits`."""
         arguments = self._arguments(logits, text, end, chain)
         sampled = not nearly_greedy
         token = self._library.dspark_phrase_correct(*arguments, head, sampled, MARGINS[sampled])
-        return logits if token < 0 else None, self._native.belief, token
+        return logits if token < 0 else None, self._native.confidence_logit, token
 
     def _arguments(self, logits: Logits, text: array[int], end: int, chain: Sequence[int]) -> tuple[object, ...]:
         if logits.dtype != np.float32 or logits.shape != self._shape or text.typecode != "q" or not logits.flags.carray:

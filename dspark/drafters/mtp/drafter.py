@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
-from dspark.drafters.kind import Chain, ContextError, Outlook
+from dspark.drafters.kind import Chain, ContextError, DraftOutput
 from dspark.drafters.mtp.network import HeadRows, HeadSizes, Hidden, MtpNetwork, widened
 from dspark.drafters.mtp.shortlist import RECENT, Shortlist, Shortlists
 from dspark.drafters.small_model.contexts import ModelContexts
-from dspark.drafters.small_model.drafter import ModelSlots, belief
+from dspark.drafters.small_model.drafter import ModelSlots, estimate_confidence_logit
 from dspark.models.segments import ForwardResult, Logits, Segment, Taps
 from dspark_proto import EMPTY_DIGEST, prefix_digest
 
@@ -221,11 +221,11 @@ class MtpDrafter(ModelSlots[None]):
         self._batch_shortlist = self._shortlists.union([self._requests[chain.slot].shortlist for chain in chains])
         self._adapter.ids = self._batch_shortlist.runs
 
-    def next_logits(self, chains: Sequence[Chain]) -> Iterator[Outlook | None]:
+    def next_logits(self, chains: Sequence[Chain]) -> Iterator[DraftOutput | None]:
         tails = {one.slot: [one.tokens[0], *(~draft for draft in one.tokens[1:])] for one in chains if self._fits(one)}
         rows = dict(zip(tails, self._contexts.logits(list(tails.items())).logits, strict=True)) if tails else {}
         for chain in chains:
-            yield self._outlook(chain, rows[chain.slot]) if chain.slot in rows else None
+            yield self._predict(chain, rows[chain.slot]) if chain.slot in rows else None
 
     def _backlog(self, slot: int) -> int:
         return super()._backlog(slot) // ROWS_PER_TOKEN
@@ -235,7 +235,9 @@ class MtpDrafter(ModelSlots[None]):
         is_ready = request.token_count > 0 and not request.expects_cached_prefix and chain.slot not in self._unready
         return is_ready and request.token_count - 1 + len(chain.tokens) <= self._contexts.capacity
 
-    def _outlook(self, chain: Chain, batch_logits: Logits) -> Outlook:
+    def _predict(self, chain: Chain, batch_logits: Logits) -> DraftOutput:
         shortlist = self._requests[chain.slot].shortlist
         logits = batch_logits[self._shortlists.columns(shortlist, self._batch_shortlist)]
-        return Outlook(logits, belief(logits, chain.policy, self._scratch[: len(logits)]), ids=shortlist.ids)
+        return DraftOutput(
+            logits, estimate_confidence_logit(logits, chain.policy, self._scratch[: len(logits)]), ids=shortlist.ids
+        )

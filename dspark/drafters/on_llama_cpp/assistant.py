@@ -10,7 +10,7 @@ from collections.abc import Hashable, Iterator, Sequence
 
 import numpy as np
 
-from dspark.drafters.kind import Chain, ColocatedTarget, Outlook
+from dspark.drafters.kind import Chain, ColocatedTarget, DraftOutput
 from dspark.drafters.mtp.network import Hidden, widened
 from dspark.drafters.on_llama_cpp import top_k
 from dspark.models.engines.llama_cpp.library import DraftContext, TokenSpan
@@ -65,7 +65,7 @@ class Assistant:
                 self._anchors[slot] = anchor
                 self._states[slot] = self._last_taps[slot]
 
-    def next_logits(self, chains: Sequence[Chain]) -> Iterator[Outlook | None]:
+    def next_logits(self, chains: Sequence[Chain]) -> Iterator[DraftOutput | None]:
         context = self._context
         logits_by_slot = {}
         if ready := [chain for chain in chains if chain.slot in self._anchors]:
@@ -76,4 +76,4 @@ class Assistant:
             logits_by_slot = dict(zip(slots, context.draft_logits(len(ready)), strict=True))
         for chain in chains:
             logits = logits_by_slot.get(chain.slot)
-            yield None if logits is None else top_k.make_outlook(logits, chain.policy, self._scratch)
+            yield None if logits is None else top_k.make_draft_output(logits, chain.policy, self._scratch)

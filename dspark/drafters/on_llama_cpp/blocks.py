@@ -12,7 +12,7 @@ from typing import cast
 
 import numpy as np
 
-from dspark.drafters.kind import Chain, Outlook
+from dspark.drafters.kind import Chain, DraftOutput
 from dspark.drafters.mtp.network import Hidden, widened
 from dspark.drafters.on_llama_cpp.graph import Form, Graph
 from dspark.models.engines.llama_cpp.library import NO_TOKEN, DraftContext, TokenSpan
@@ -108,16 +108,16 @@ class BlockDrafter:
                 rows = slice(index * size + self._first_draft_index, (index + 1) * size)
                 self._blocks[span.sequence] = logits[rows], states[rows]
 
-    def next_logits(self, chains: Sequence[Chain]) -> Iterator[Outlook]:
+    def next_logits(self, chains: Sequence[Chain]) -> Iterator[DraftOutput]:
         for chain in chains:
             logits, states = self._blocks[chain.slot]
             row = len(chain.tokens) - 1
             if self._candidate_count:
                 yield self._read_lattice(states, row, chain.tokens[-1])
             else:
-                yield Outlook(logits[row], _logit(states.item(row, 0)) if self._has_confidence_head else None)
+                yield DraftOutput(logits[row], _logit(states.item(row, 0)) if self._has_confidence_head else None)
 
-    def _read_lattice(self, states: Hidden, row: int, previous: int) -> Outlook:
+    def _read_lattice(self, states: Hidden, row: int, previous: int) -> DraftOutput:
         """Return DFlash 2's candidates for one position, with their scores after the token `previous`.
 
         A row of `states` holds the candidates' ids, and then their scores after each candidate of the previous row.
@@ -126,7 +126,7 @@ class BlockDrafter:
         previous_rank = int((states[row - 1, :count] == previous).argmax()) if row else 0
         ids = states[row, :count].astype(np.int32)
         order = ids.argsort()
-        return Outlook(states[row, count * (1 + previous_rank) :][order], None, ids=ids[order])
+        return DraftOutput(states[row, count * (1 + previous_rank) :][order], None, ids=ids[order])
 
 
 def _logit(probability: float) -> float:

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from dspark.drafters.kind import Chain, Outlook
+from dspark.drafters.kind import Chain, DraftOutput
 from dspark.drafters.mtp.drafter import MtpDrafter
 from dspark.drafters.mtp.network import HeadRows, Hidden
 from dspark.drafters.on_llama_cpp import top_k
@@ -161,8 +161,8 @@ class HeadDrafter(MtpDrafter):
         top_k.prepare_round(self._context, chains)
         super().begin(chains)
 
-    def _outlook(self, chain: Chain, batch_logits: Logits) -> Outlook:
-        return top_k.make_outlook(batch_logits, chain.policy, self._scratch)
+    def _predict(self, chain: Chain, batch_logits: Logits) -> DraftOutput:
+        return top_k.make_draft_output(batch_logits, chain.policy, self._scratch)
 
 
 class EagleDrafter(MtpDrafter):

@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dspark.drafters.kind import Chain, DraftPolicy, Outlook
-from dspark.drafters.small_model.drafter import belief
+from dspark.drafters.kind import Chain, DraftOutput, DraftPolicy
+from dspark.drafters.small_model.drafter import estimate_confidence_logit
 from dspark.models.engines.device import RPC
 from dspark.models.engines.llama_cpp.library import CANDIDATE, DraftContext, Model
 from dspark.models.segments import Logits
@@ -49,11 +49,13 @@ def prepare_round(context: DraftContext, chains: Sequence[Chain]) -> None:
         context.stop_selecting()
 
 
-def make_outlook(row: NDArray[Any], policy: DraftPolicy, scratch: Logits) -> Outlook:
+def make_draft_output(row: NDArray[Any], policy: DraftPolicy, scratch: Logits) -> DraftOutput:
     """Turn a row of `DraftContext.draft_logits` into a prediction. `scratch` is as long as the vocabulary."""
     if row.dtype != CANDIDATE:
-        return Outlook(row, belief(row, policy, scratch))
+        return DraftOutput(row, estimate_confidence_logit(row, policy, scratch))
     by_id = np.argsort(row["id"])
     logits = row["logit"][by_id]
     tail_tokens = min(TAIL_TOKENS, len(scratch) - len(row))
-    return Outlook(logits, belief(logits, policy, scratch[: len(row)], tail_tokens), ids=row["id"][by_id])
+    return DraftOutput(
+        logits, estimate_confidence_logit(logits, policy, scratch[: len(row)], tail_tokens), ids=row["id"][by_id]
+    )

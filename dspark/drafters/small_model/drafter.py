@@ -18,7 +18,7 @@ from typing import Generic, TypeVar
 
 import numpy as np
 
-from dspark.drafters.kind import Chain, DraftPolicy, Outlook
+from dspark.drafters.kind import Chain, DraftOutput, DraftPolicy
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.models.segments import Logits, Taps
 
@@ -26,8 +26,8 @@ ROUND_BACKLOG = 384
 """The maximum number of tokens that a round prefills before it drafts, for all its requests together."""
 GPU_SLICE = 512
 """`slice_tokens` on a GPU."""
-GREEDY_BELIEF = (0.35, 1.35)
-SAMPLED_BELIEF = (0.25, 0.76)
+GREEDY_CALIBRATION = (0.35, 1.35)
+SAMPLED_CALIBRATION = (0.25, 0.76)
 """Offset and slope from the log-odds of the likeliest token to those of acceptance: a logistic fit for SmolLM2-135M
 drafting for the 1.7B, on prompts of no benchmark."""
 MAX_LOG_ODDS = 8.0
@@ -39,15 +39,15 @@ Known = TypeVar("Known")
 
 @dataclass(slots=True)
 class _Remembered(Generic[Known]):
-    """Outlooks by the tokens after the first `base` of a slot's text."""
+    """Draft outputs by the tokens after the first `base` of a slot's text."""
 
     base: int = 0
-    outlooks: dict[tuple[int, ...], Known] = field(default_factory=dict)
+    outputs: dict[tuple[int, ...], Known] = field(default_factory=dict)
 
     def move_to(self, text: list[int]) -> None:
         """Keep what may still follow this text."""
-        new = tuple(text[self.base :]) if self.outlooks else ()
-        self.outlooks = {key[len(new) :]: value for key, value in self.outlooks.items() if key[: len(new)] == new}
+        new = tuple(text[self.base :]) if self.outputs else ()
+        self.outputs = {key[len(new) :]: value for key, value in self.outputs.items() if key[: len(new)] == new}
         self.base = len(text)
 
 
@@ -105,10 +105,10 @@ class ModelSlots(Generic[Known]):
 
     def _rewritten(self, slot: int) -> None:
         self._contexts.rewritten(slot)
-        self._remembered[slot].outlooks.clear()
+        self._remembered[slot].outputs.clear()
 
 
-class ModelDrafter(ModelSlots[Outlook]):
+class ModelDrafter(ModelSlots[DraftOutput]):
     """A draft model with the target's tokenizer.
 
     `vocab_size` is the draft model's, and it drafts only the first `drafted` ids. `DrafterSlots` explains the rest.
@@ -139,22 +139,22 @@ class ModelDrafter(ModelSlots[Outlook]):
         self._dropped[slot] = start
         self._rewritten(slot)
 
-    def next_logits(self, chains: Sequence[Chain]) -> Iterator[Outlook | None]:
+    def next_logits(self, chains: Sequence[Chain]) -> Iterator[DraftOutput | None]:
         known = [self._recalled(chain) for chain in chains]
-        new = [chain for chain, outlook in zip(chains, known, strict=True) if outlook is None and self._fits(chain)]
+        new = [chain for chain, output in zip(chains, known, strict=True) if output is None and self._fits(chain)]
         rows = (
             self._contexts.logits([(chain.slot, self._embeddable(chain.tokens)) for chain in new]).logits if new else ()
         )
         computed = {chain.slot: row[: len(self.draft_ids)] for chain, row in zip(new, rows, strict=True)}
-        for chain, outlook in zip(chains, known, strict=True):
+        for chain, output in zip(chains, known, strict=True):
             if (logits := computed.get(chain.slot)) is not None:
-                outlook = Outlook(logits, belief(logits, chain.policy, self._scratch))
+                output = DraftOutput(logits, estimate_confidence_logit(logits, chain.policy, self._scratch))
                 if chain.remember:  # a copy, since the next pass writes over the model's logits
-                    self._remembered[chain.slot].outlooks[tuple(chain.tokens)] = outlook._replace(logits=logits.copy())
-            yield outlook
+                    self._remembered[chain.slot].outputs[tuple(chain.tokens)] = output._replace(logits=logits.copy())
+            yield output
 
-    def _recalled(self, chain: Chain) -> Outlook | None:
-        return None if chain.work_is_fixed else self._remembered[chain.slot].outlooks.get(tuple(chain.tokens))
+    def _recalled(self, chain: Chain) -> DraftOutput | None:
+        return None if chain.work_is_fixed else self._remembered[chain.slot].outputs.get(tuple(chain.tokens))
 
     def _fits(self, chain: Chain) -> bool:
         length = len(self._contexts.text(chain.slot)) + len(chain.tokens)
@@ -166,7 +166,7 @@ class ModelDrafter(ModelSlots[Outlook]):
         return [token if token < self._vocab_size else 0 for token in tokens]
 
 
-def belief(logits: Logits, policy: DraftPolicy, scratch: Logits, tail_tokens: int = 0) -> float:
+def estimate_confidence_logit(logits: Logits, policy: DraftPolicy, scratch: Logits, tail_tokens: int = 0) -> float:
     """Estimate the log-odds of acceptance from the top token's probability. `scratch` must be as long as `logits`.
 
     If `logits` are only the highest ones, the others count as `tail_tokens` more tokens with the lowest of them.
@@ -175,5 +175,5 @@ def belief(logits: Logits, policy: DraftPolicy, scratch: Logits, tail_tokens: in
     others = float(scratch.sum()) - 1
     if tail_tokens:
         others += tail_tokens * float(scratch.min())
-    offset, slope = GREEDY_BELIEF if policy.nearly_greedy else SAMPLED_BELIEF
+    offset, slope = GREEDY_CALIBRATION if policy.nearly_greedy else SAMPLED_CALIBRATION
     return offset + slope * max(min(-log(max(others, 1e-9)), MAX_LOG_ODDS), -MAX_LOG_ODDS)

@@ -44,7 +44,9 @@ class DeviceModelDrafter(rules.ModelDrafter):
         self._cache: KVCache = self._contexts.cache
         self.buffers = RoundBuffers(model.network.device, slots, depth, drafted, WORDS)
         self.spans = doublings(SHORTEST_SPAN, capacity)
-        self._calibrations = torch.tensor([rules.SAMPLED_BELIEF, rules.GREEDY_BELIEF], device=self.buffers.device)
+        self._calibrations = torch.tensor(
+            [rules.SAMPLED_CALIBRATION, rules.GREEDY_CALIBRATION], device=self.buffers.device
+        )
 
     def ready(self, chains: Sequence[Chain]) -> list[bool]:
         self.begin(chains)
@@ -94,7 +96,7 @@ class DeviceModelDrafter(rules.ModelDrafter):
         return count
 
     def _pass(self, shape: Shape, lines: Tensor, tokens: Tensor, positions: Tensor) -> None:
-        """Run the model at `positions` [requests, tokens], and write the outlook after each request's last token."""
+        """Run the model at `positions` [requests, tokens], and write the output after each request's last token."""
         network = self._network
         buffers = self.buffers
         width = positions.shape[1]
@@ -104,4 +106,4 @@ class DeviceModelDrafter(rules.ModelDrafter):
         others = (logits - logits.amax(1, keepdim=True)).exp_().sum(1) - 1
         odds = -others.clamp(min=1e-9).log().clamp(-rules.MAX_LOG_ODDS, rules.MAX_LOG_ODDS)
         offset, slope = self._calibrations[buffers.records(shape.batch)[1][:, NEARLY_GREEDY]].unbind(1)
-        buffers.beliefs[: shape.batch].copy_(offset + slope * odds)
+        buffers.confidence_logits[: shape.batch].copy_(offset + slope * odds)

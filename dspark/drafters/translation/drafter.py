@@ -12,21 +12,21 @@ from math import exp, log, nan
 
 import numpy as np
 
-from dspark.drafters.kind import Chain, Outlook
+from dspark.drafters.kind import Chain, DraftOutput
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.small_model.drafter import MAX_LOG_ODDS, ROUND_BACKLOG, ModelSlots
 from dspark.drafters.translation.next_token import LOOK_AHEAD, Distribution, NextToken, Question, top_probabilities
 from dspark.drafters.translation.view import Translator, View
 
-GREEDY_BELIEF = (0.2, 0.92)
-SAMPLED_BELIEF = (0.0, 0.97)
+GREEDY_CALIBRATION = (0.2, 0.92)
+SAMPLED_CALIBRATION = (0.0, 0.97)
 """The offset and slope that calibrate acceptance, as in `small_model.drafter`, for SmolLM2-135M and SmolLM3-3B."""
 TRANSLATED_AT_ONCE = 1024
 """The number of target tokens that are translated in one chunk, which takes a few milliseconds."""
 _TAIL_RESERVE = 96
 """The positions reserved for the unfinished word and the drafts. A chain that needs more than are left ends early."""
-_BROKEN = Outlook(None, nan)
-"""An outlook with a confidence of NaN, which fails the step of that request alone."""
+_BROKEN = DraftOutput(None, nan)
+"""A draft output with a confidence of NaN, which fails the step of that request alone."""
 
 
 class TranslatingDrafter(ModelSlots[Distribution]):
@@ -75,7 +75,7 @@ class TranslatingDrafter(ModelSlots[Distribution]):
             self._translate(chain.slot)
         super().begin(chains)
 
-    def next_logits(self, chains: Sequence[Chain]) -> Iterator[Outlook | None]:
+    def next_logits(self, chains: Sequence[Chain]) -> Iterator[DraftOutput | None]:
         """Advance one generator for each chain, and batch the forward passes that they ask for."""
         found: dict[int, Distribution] = {}
         asking = {chain.slot: self._predict(chain) for chain in chains}
@@ -91,7 +91,7 @@ class TranslatingDrafter(ModelSlots[Distribution]):
                     found[slot] = {}
                     del questions[slot]
             asking = {slot: asking[slot] for slot in self._answer(questions)}
-        return (self._outlook(chain, found[chain.slot]) if chain.slot in found else _BROKEN for chain in chains)
+        return (self._predict(chain, found[chain.slot]) if chain.slot in found else _BROKEN for chain in chains)
 
     def _backlog(self, slot: int) -> int:
         return ROUND_BACKLOG + 1 if self._views[slot].untranslated else super()._backlog(slot)
@@ -108,7 +108,7 @@ class TranslatingDrafter(ModelSlots[Distribution]):
         if chain.slot in self._unready or not 0 < length < self._contexts.capacity - LOOK_AHEAD:
             return {}
         position = NextToken(
-            translator.target, translator.draft, self._remembered[chain.slot].outlooks, chain.tokens[-1]
+            translator.target, translator.draft, self._remembered[chain.slot].outputs, chain.tokens[-1]
         )
         return (yield from position.estimate(tail, min(unfinished, length - 1), _stop_probability(chain)))
 
@@ -123,12 +123,12 @@ class TranslatingDrafter(ModelSlots[Distribution]):
         for slot, (tail, count) in questions.items():
             for end in range(len(tail) - count + 1, len(tail) + 1):
                 if distribution := top_probabilities(next(rows), self._scratch):
-                    self._remembered[slot].outlooks[tail[:end]] = distribution
+                    self._remembered[slot].outputs[tail[:end]] = distribution
                 else:
                     broken.add(slot)
         return [slot for slot in questions if slot not in broken]
 
-    def _outlook(self, chain: Chain, probabilities: Distribution) -> Outlook | None:
+    def _predict(self, chain: Chain, probabilities: Distribution) -> DraftOutput | None:
         self._logits[self._likely] = -np.inf
         self._likely = [token for token, probability in probabilities.items() if probability > 0]
         if not self._likely:
@@ -136,13 +136,13 @@ class TranslatingDrafter(ModelSlots[Distribution]):
         self._logits[self._likely] = [log(probabilities[token]) for token in self._likely]
         best = max(probabilities.values())
         offset, slope = _calibration(chain)
-        return Outlook(
+        return DraftOutput(
             self._logits, offset + slope * max(min(log(best / max(1 - best, 1e-9)), MAX_LOG_ODDS), -MAX_LOG_ODDS)
         )
 
 
 def _calibration(chain: Chain) -> tuple[float, float]:
-    return GREEDY_BELIEF if chain.policy.nearly_greedy else SAMPLED_BELIEF
+    return GREEDY_CALIBRATION if chain.policy.nearly_greedy else SAMPLED_CALIBRATION
 
 
 def _stop_probability(chain: Chain) -> float:

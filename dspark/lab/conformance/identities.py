@@ -7,8 +7,8 @@ from pathlib import Path
 import numpy as np
 
 from dspark.drafters.deepseek_v4 import kind as deepseek_v4
-from dspark.drafters.foreign import ForeignSpec
 from dspark.drafters.register import kind_of
+from dspark.drafters.third_party import ThirdPartySpec
 from dspark.errors import UserError
 from dspark.startup import speculative
 from dspark.targets import identity
@@ -53,7 +53,7 @@ def for_foreign(source: TargetOutline, name: str, taps: str) -> str:
         option = "--draft-identity" if error.where.endswith("draft_identity") else "--taps"
         raise UserError(f"{option}: {error.remedy}") from None
     if layers:
-        ForeignSpec(Path("--taps"), declared).check_target(config)
+        ThirdPartySpec(Path("--taps"), declared).check_target(config)
     return _file(declared)
 
 

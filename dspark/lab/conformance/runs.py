@@ -44,7 +44,7 @@ from dspark_proto.conformance import (
     select,
     summary,
 )
-from dspark_proto.conformance.doors import SCHEMES, unavailable, why_silent
+from dspark_proto.conformance.open_transport import SCHEMES, unavailable, why_silent
 from dspark_proto.conformance.report import where
 from dspark_proto.transports import TransportError
 from dspark_proto.transports.endpoint import parse_address

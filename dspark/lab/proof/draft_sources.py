@@ -239,10 +239,10 @@ def late_if_the_chain_is_long(sampler: ChainSampler, draft: Draft) -> Proposal:
     sampler.drafter.begin([draft.chain])
     draft.chain.work_is_fixed = True
     draft.max_drafts = inf
-    while draft.grows:
+    while draft.needs_tokens:
         sampler.extend([draft])
         if draft.survival < sampler.drafter.stop_below:
-            draft.fill()
+            draft.pad()
     return draft.proposal
 
 

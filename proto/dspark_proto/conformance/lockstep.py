@@ -12,7 +12,7 @@ from typing import Final
 from ..buffers import Buffer
 from ..placement import Place
 from ..transports import PeerFrame
-from .doors import LOOPBACK, open_client, open_server
+from .open_transport import LOOPBACK, open_client, open_server
 from .verdicts import Unreachable
 
 _POLL_MS: Final = 2

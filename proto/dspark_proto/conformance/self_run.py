@@ -12,7 +12,7 @@ from ..facts_file import Facts
 from .as_codec import ReferenceCodec
 from .as_joiner import Joiner
 from .catalogue import all_cases
-from .doors import SCHEMES, unavailable
+from .open_transport import SCHEMES, unavailable
 from .record import Case, Role
 from .runner import Report, merged, run, run_codec, run_joiner
 from .selftest import PEERS, is_for, reference_factory

@@ -12,9 +12,9 @@ from typing import Protocol
 from ..facts_file import Facts
 from ..transports.inproc import InprocServer
 from .clock import RealClock, VirtualClock
-from .doors import STREAMS, open_client, open_server, transport_of
 from .links import ClientLink, Link, ServerLink
 from .lockstep import LockstepServer
+from .open_transport import STREAMS, open_client, open_server, transport_of
 from .peers import DrafterHost, Host, PeerMachine, VerifierHost
 from .record import Role
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from ..limits import FRAME_BYTES_MAX
-from .patience import SPIN_US
+from .busy_poll import SPIN_US
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,7 +18,7 @@ class LinkLimits:
 
     ``receive_bytes_max`` covers all connections together, ``queue_bytes_max`` what waits for one slow peer
     (beyond a single frame). A connection must bring its first whole frame within ``first_frame_ms``, and
-    another at least every ``idle_ms``. ``spin_us`` is the longest spin before a sleep, 0 for none (see ``patience``).
+    another at least every ``idle_ms``. ``spin_us`` is the longest spin before a sleep, 0 for none (see ``busy_poll``).
     ``staging_bytes`` is what UCX registers for each direction of each link, before its first frame.
     """
 

@@ -27,10 +27,10 @@ from ..placement import Place, Received
 from ..system import POLLIN, POLLOUT, poll
 from .base import OnRefusal, PeerFrame, ignore_refusal
 from .bounds import ROOMY, LinkCounters, LinkLimits
+from .busy_poll import SLEEP_AT_ONCE, BusyPoll
 from .dialer import UNREACHABLE_WORKER_S, Dialer, host_of, listen, tune
 from .endpoint import PLAIN_IPC, Address, parse_address
 from .frame_buffer import START_BYTES, FrameBuffer
-from .patience import SLEEP_AT_ONCE, Patience
 from .renewal import Renewed
 from .security import NO_SECURITY, Security, check_fits, check_listen
 from .stream import Stream, TlsStream
@@ -63,8 +63,8 @@ class TcpClient:
         self._stream: Stream | None = None
         self._waiting = poll()
         self._events = 0
-        self._for_frames = Patience(self._limits.spin_us)
-        self._for_the_rest = Patience(self._limits.spin_us)
+        self._for_frames = BusyPoll(self._limits.spin_us)
+        self._for_the_rest = BusyPoll(self._limits.spin_us)
         self._is_shut = False
 
     @property
@@ -107,18 +107,18 @@ class TcpClient:
     def poll(self, timeout_ms: int) -> list[Received]:
         """Frames that have arrived, see ``ClientTransport``."""
         until = time.monotonic() + timeout_ms / 1000
-        patience = self._for_frames
+        busy_poll = self._for_frames
         while not self._is_shut:
             stream = self._advance()
             remaining_ms = max(0.0, (until - time.monotonic()) * 1000)
             is_due = stream is not None and stream.has_pending
-            if (is_due or self._wait(remaining_ms, patience)) and stream is not None:
+            if (is_due or self._wait(remaining_ms, busy_poll)) and stream is not None:
                 stream.advance()
                 frames = stream.receive()
                 if frames:
                     self._dialer.settle()
                     return frames
-                patience = self._for_the_rest
+                busy_poll = self._for_the_rest
             if remaining_ms <= 0:
                 break
         return []
@@ -160,7 +160,7 @@ class TcpClient:
     def _placed(self, prefix: memoryview) -> memoryview | None:
         return None if self.place is None else self.place(prefix)
 
-    def _wait(self, timeout_ms: float, patience: Patience) -> bool:
+    def _wait(self, timeout_ms: float, busy_poll: BusyPoll) -> bool:
         """Wait until something can have changed; whether the connection's socket is ready."""
         if self._stream is None:
             self._dialer.wait(timeout_ms)
@@ -169,7 +169,7 @@ class TcpClient:
         if events != self._events:
             self._waiting.register(self._stream.socket, events)
             self._events = events
-        return bool(patience.wait(self._waiting.poll, timeout_ms))
+        return bool(busy_poll.wait(self._waiting.poll, timeout_ms))
 
 
 class TcpServer:
@@ -203,8 +203,8 @@ class TcpServer:
         self._serial = 0
         self._receive_bytes = 0
         self._next_sweep_s = 0.0
-        self._for_frames = Patience(self._limits.spin_us)
-        self._for_the_rest = Patience(self._limits.spin_us)
+        self._for_frames = BusyPoll(self._limits.spin_us)
+        self._for_the_rest = BusyPoll(self._limits.spin_us)
 
     @property
     def endpoint(self) -> str:
@@ -230,14 +230,14 @@ class TcpServer:
     def poll(self, timeout_ms: int) -> list[PeerFrame]:
         """Frames that have arrived, see ``ServerTransport``."""
         until = time.monotonic() + timeout_ms / 1000
-        patience = self._for_frames
+        busy_poll = self._for_frames
         while True:
             now = time.monotonic()
-            arrived = self._turn(max(0.0, min((until - now) * 1000, _SWEEP_MS)), patience)
+            arrived = self._turn(max(0.0, min((until - now) * 1000, _SWEEP_MS)), busy_poll)
             self._sweep(now)  # after reading: a frame that came while our owner was busy is in time
             if arrived or time.monotonic() >= until:
                 return arrived
-            patience = self._for_the_rest
+            busy_poll = self._for_the_rest
 
     def close(self) -> None:
         """Stop listening and drop every connection."""
@@ -247,11 +247,11 @@ class TcpServer:
         self._of_descriptor.clear()
         self._listener.close()
 
-    def _turn(self, timeout_ms: float, patience: Patience) -> list[PeerFrame]:
+    def _turn(self, timeout_ms: float, busy_poll: BusyPoll) -> list[PeerFrame]:
         """Wait once, then serve every socket that is ready."""
         pending = [peer for peer in self._peers.values() if peer.stream.has_pending]
         arrived: list[PeerFrame] = []
-        for descriptor, _ in patience.wait(self._waiting.poll, 0 if pending else timeout_ms):
+        for descriptor, _ in busy_poll.wait(self._waiting.poll, 0 if pending else timeout_ms):
             peer = self._of_descriptor.get(descriptor)
             if peer is None:
                 self._accept()

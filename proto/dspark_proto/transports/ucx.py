@@ -20,9 +20,9 @@ from ..buffers import Buffer
 from ..placement import Place
 from .base import NO_PATH, OnRefusal, PeerFrame, TransportError, ignore_refusal
 from .bounds import ROOMY, LinkCounters, LinkLimits
+from .busy_poll import SLEEP_AT_ONCE, BusyPoll
 from .dialer import UNREACHABLE_WORKER_S, Dialer, host_of, listen, tune
 from .endpoint import Address, parse_address
-from .patience import SLEEP_AT_ONCE, Patience
 from .security import NO_SECURITY, Security, check_fits, check_listen
 from .ucx_link import UcxLink, UcxPeer
 from .ucx_meeting import Meeting
@@ -57,8 +57,8 @@ class UcxClient:
         self._dialer = Dialer(parse_address(endpoint))
         self._limits = limits = limits or ROOMY
         self._link: UcxLink | None = UcxLink(limits)
-        self._for_frames = Patience(limits.spin_us)
-        self._for_the_rest = Patience(limits.spin_us)
+        self._for_frames = BusyPoll(limits.spin_us)
+        self._for_the_rest = BusyPoll(limits.spin_us)
         self._meeting: Meeting | None = None
         self._peer: UcxPeer | None = None
         self._descriptor = 0
@@ -105,7 +105,7 @@ class UcxClient:
     def poll(self, timeout_ms: int) -> list[memoryview]:
         """Frames that have arrived, see ``ClientTransport``."""
         until = time.monotonic() + timeout_ms / 1000
-        patience = self._for_frames
+        busy_poll = self._for_frames
         while not self._is_shut:
             frames = [frame for _, frame in self._link.arrived()] if self._link else []
             self._is_answered |= bool(frames)
@@ -117,8 +117,8 @@ class UcxClient:
             if remaining_ms <= 0:
                 self._listen()
                 break
-            self._wait(remaining_ms, patience)
-            patience = self._for_the_rest
+            self._wait(remaining_ms, busy_poll)
+            busy_poll = self._for_the_rest
         return []
 
     def close(self) -> None:
@@ -197,9 +197,9 @@ class UcxClient:
         if self._link:
             self._link.listen()
 
-    def _wait(self, timeout_ms: float, patience: Patience) -> None:
+    def _wait(self, timeout_ms: float, busy_poll: BusyPoll) -> None:
         if self._link and self._meeting:
-            patience.wait(self._link.look, min(timeout_ms, _TURN_MS))
+            busy_poll.wait(self._link.look, min(timeout_ms, _TURN_MS))
         else:
             self._dialer.wait(min(timeout_ms, _TURN_MS))
 
@@ -232,8 +232,8 @@ class UcxServer:
         self._of_tag: dict[int, _Guest] = {}
         self._serial = 0
         self._next_look_s = 0.0
-        self._for_frames = Patience(self._limits.spin_us)
-        self._for_the_rest = Patience(self._limits.spin_us)
+        self._for_frames = BusyPoll(self._limits.spin_us)
+        self._for_the_rest = BusyPoll(self._limits.spin_us)
 
     @property
     def endpoint(self) -> str:
@@ -260,7 +260,7 @@ class UcxServer:
     def poll(self, timeout_ms: int) -> list[PeerFrame]:
         """Frames that have arrived, see ``ServerTransport``."""
         until = time.monotonic() + timeout_ms / 1000
-        patience = self._for_frames
+        busy_poll = self._for_frames
         while self._listener.fileno() >= 0:
             frames = [self._heard(self._of_tag[peer.tag], frame) for peer, frame in self._link.arrived()]
             now = time.monotonic()
@@ -272,8 +272,8 @@ class UcxServer:
             if remaining_ms <= 0:
                 self._link.listen()
                 return frames
-            patience.wait(self._link.look, min(remaining_ms, _TURN_MS))
-            patience = self._for_the_rest
+            busy_poll.wait(self._link.look, min(remaining_ms, _TURN_MS))
+            busy_poll = self._for_the_rest
         return []
 
     def close(self) -> None:

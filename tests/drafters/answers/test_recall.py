@@ -9,7 +9,7 @@ import pytest
 from dspark import native
 from dspark.drafters.answers.memory import GAP, START, AnswerMemory
 from dspark.drafters.answers.recall import RECENT, Answer, Recall
-from dspark.drafters.kind import Chain, DraftPolicy, Outlook
+from dspark.drafters.kind import Chain, DraftOutput, DraftPolicy
 from dspark.errors import UserError
 from dspark_proto import Lane
 
@@ -71,7 +71,7 @@ def test_logits_are_mixed_by_the_rule_and_the_drafters_own_stay(policy):
     logits[4], answer, own = -np.inf, answer_of(recall, [1]), 1 / (1 + math.exp(-0.5))
     before = logits.copy()
     found = recall.path(answer, 2, nearly_greedy=policy.nearly_greedy)[1].copy()
-    mixed = recall.mixed(answer, Chain(0, 4, policy, [1, 2]), Outlook(logits, 0.5), IDS)
+    mixed = recall.mixed(answer, Chain(0, 4, policy, [1, 2]), DraftOutput(logits, 0.5), IDS)
     chances = own * np.exp(logits - logits.max())
     gains = chances[[3, 4]] * found["boosts"][:2] + found["masses"][:2]
     chances[[3, 4]] += gains
@@ -81,14 +81,14 @@ def test_logits_are_mixed_by_the_rule_and_the_drafters_own_stay(policy):
     assert np.array_equal(logits, before)
 
 
-def test_a_sure_token_without_a_logit_is_drafted_outright_and_faults_of_the_drafter_stay():
+def test_a_sure_token_without_a_logit_is_forced_and_faults_of_the_drafter_stay():
     recall, ids = taught(*[[1, 2, 3, 4, 5]] * 9), IDS[::2].copy()
     answer, chain, logits = answer_of(recall, [1, 2, 3, 4]), Chain(0, 4, NEARLY_GREEDY, [4]), np.zeros(len(ids), "f4")
-    outright = recall.mixed(answer, chain, Outlook(logits, None), ids)
-    assert (outright.logits, outright.confidence_logit, outright.token) == (None, None, 5)
-    assert math.isnan(recall.mixed(answer, chain, Outlook(logits, math.nan), ids).confidence_logit)
+    forced = recall.mixed(answer, chain, DraftOutput(logits, None), ids)
+    assert (forced.logits, forced.confidence_logit, forced.token) == (None, None, 5)
+    assert math.isnan(recall.mixed(answer, chain, DraftOutput(logits, math.nan), ids).confidence_logit)
     logits[7] = np.nan
-    assert np.isnan(recall.mixed(answer, chain, Outlook(logits, 0.0), ids).logits[7])
+    assert np.isnan(recall.mixed(answer, chain, DraftOutput(logits, 0.0), ids).logits[7])
 
 
 def test_an_answer_begins_behind_the_prompt_and_stays_small_whatever_it_is_told():

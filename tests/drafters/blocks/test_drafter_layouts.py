@@ -126,9 +126,11 @@ def test_a_layout_drafts_like_the_plain_implementation(case, dtype, source, tmp_
     drafter, worst = load_drafter(stored, source, device="cpu", dtype=dtype, max_positions=32), 0
     bound = 0.08 if isinstance(drafter, PackedDrafter) else 1e-5  # weights and activations of 8 bits
     for end, previous, logits, confidences in rounds(drafter, stored.draft_ids):
-        plain, beliefs = plain_draft(weights, TAPS[:end].double().numpy(), previous, mask=11, **{"rows": 7} | meaning)
+        plain, confidence_logits = plain_draft(
+            weights, TAPS[:end].double().numpy(), previous, mask=11, **{"rows": 7} | meaning
+        )
         worst = max(worst, difference(logits, plain))
-        assert confidences == pytest.approx(beliefs, abs=min(5 * bound, 0.25))
+        assert confidences == pytest.approx(confidence_logits, abs=min(5 * bound, 0.25))
     print(f"{case}, {type(drafter).__name__}: {worst:.1e}")
     assert worst < bound
 
@@ -160,9 +162,9 @@ def test_an_export_has_the_targets_sizes_and_the_same_drafts(case, source, tmp_p
     assert stored.tensors()[EMBED].shape == stored.tensors()[HEAD].shape == (288, 64)
     drafter = load_drafter(stored, source, device="cpu", dtype="fp32", max_positions=32)
     for end, previous, logits, confidences in rounds(drafter, stored.draft_ids):
-        plain, beliefs = plain_draft(weights, TAPS[:end].double().numpy(), previous, mask=11, rows=7)
+        plain, confidence_logits = plain_draft(weights, TAPS[:end].double().numpy(), previous, mask=11, rows=7)
         assert difference(logits[:, ids], plain) < 0.02
-        assert confidences == pytest.approx(beliefs, abs=0.1)
+        assert confidences == pytest.approx(confidence_logits, abs=0.1)
         assert (np.delete(logits, ids, axis=1) < -1000).all()
     with pytest.raises(UserError, match="not empty"):
         portable.export(tmp_path, source, tmp_path)

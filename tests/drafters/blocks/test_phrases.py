@@ -14,7 +14,7 @@ import safetensors.numpy
 from dspark import native
 from dspark.drafters.blocks import dspark_checkpoint, phrases
 from dspark.drafters.blocks.phrases import BREAK, PhraseIndex
-from dspark.drafters.kind import Chain, DraftPolicy, LoadSettings, Outlook
+from dspark.drafters.kind import Chain, DraftOutput, DraftPolicy, LoadSettings
 from dspark.models.config import ModelConfigError
 from dspark.models.files.weight_files import PHRASES
 from dspark.random_models.tiny_pair import write_drafter, write_target
@@ -98,45 +98,45 @@ def test_a_token_outside_the_vocabulary_matches_nothing_and_is_never_drafted(str
 
 def test_ids_beyond_16_bits_are_found_and_drafted_whole():
     index = index_of(trusting([70_000, 140_000, 210_000] * 9), vocab=262_208)
-    assert index.outlook(falling(), array("q", [70_000]), 1, [140_000], 0.0, nearly_greedy=True)[2] == 210_000
+    assert index.rescore(falling(), array("q", [70_000]), 1, [140_000], 0.0, nearly_greedy=True)[2] == 210_000
 
 
 @pytest.mark.parametrize(("nearly_greedy", "factor", "believed"), [(True, 20, 1), (False, 2, 2)])
 def test_only_the_followers_logit_changes_and_by_its_lanes_weight(nearly_greedy, factor, believed):
     wanted = falling()
     wanted[20] += factor * 2 * (3 / 4) ** 0.5
-    outlook = Outlook(
-        *index_of(trusting([5, 6, 20] * 3)).outlook(
+    output = DraftOutput(
+        *index_of(trusting([5, 6, 20] * 3)).rescore(
             falling(), array("q", [5]), 1, [6], 0.0, nearly_greedy=nearly_greedy
         )
     )
-    np.testing.assert_allclose(outlook.logits, wanted, rtol=1e-6)
-    assert outlook.confidence_logit == pytest.approx(believed + np.log1p(min(wanted[20], 16)))
+    np.testing.assert_allclose(output.logits, wanted, rtol=1e-6)
+    assert output.confidence_logit == pytest.approx(believed + np.log1p(min(wanted[20], 16)))
 
 
 @pytest.mark.parametrize(
-    ("lead", "nearly_greedy", "outright"), [(-0.5, True, 0), (0.5, True, 1), (0.5, False, 0), (2, False, 1)]
+    ("lead", "nearly_greedy", "is_forced"), [(-0.5, True, 0), (0.5, True, 1), (0.5, False, 0), (2, False, 1)]
 )
-def test_a_token_outside_the_draft_vocabulary_is_drafted_outright_if_it_leads_enough(lead, nearly_greedy, outright):
+def test_a_token_outside_the_draft_vocabulary_is_forced_if_it_leads_enough(lead, nearly_greedy, is_forced):
     weight = (lead - phrases.UNDRAFTED) / 3**0.5
     index = index_of(trusting([5, 6, 250] * 3, nearly_greedy=weight, sampled=weight))
-    outlook = Outlook(*index.outlook(falling(), array("q", [5]), 1, [6], 0.0, nearly_greedy=nearly_greedy))
-    assert (outlook.logits is None, outlook.token) == ((True, 250) if outright else (False, -1))
+    output = DraftOutput(*index.rescore(falling(), array("q", [5]), 1, [6], 0.0, nearly_greedy=nearly_greedy))
+    assert (output.logits is None, output.token) == ((True, 250) if is_forced else (False, -1))
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
 def test_logits_that_are_no_numbers_pass_through_to_the_check_of_rows(value):
     logits = np.full(len(DRAFT_IDS), value, np.float32)
-    outlook = Outlook(
-        *index_of(trusting([5, 6, 250] * 3)).outlook(logits.copy(), array("q", [5]), 1, [6], 0.25, nearly_greedy=True)
+    output = DraftOutput(
+        *index_of(trusting([5, 6, 250] * 3)).rescore(logits.copy(), array("q", [5]), 1, [6], 0.25, nearly_greedy=True)
     )
-    np.testing.assert_array_equal(outlook.logits, logits)
-    assert outlook.confidence_logit == 0.25
+    np.testing.assert_array_equal(output.logits, logits)
+    assert output.confidence_logit == 0.25
 
 
 def test_logits_of_another_size_never_reach_the_library():
     with pytest.raises(ValueError, match="200 logits in float32"):
-        index_of(trusting([])).outlook(falling()[:100], array("q"), 0, [6], 0.0, nearly_greedy=True)
+        index_of(trusting([])).rescore(falling()[:100], array("q"), 0, [6], 0.0, nearly_greedy=True)
 
 
 GOOD = trusting([5, 6, 20])
@@ -186,8 +186,8 @@ def test_a_worker_drafts_a_checkpoints_phrase_under_the_same_identity(tmp_path):
         chain = Chain(0, 3, DraftPolicy(0.0, 1, Lane.GREEDY), [6])
         drafter.begin([chain])
         for _ in range(chain.depth):
-            (outlook,) = drafter.next_logits([chain])
-            chain.tokens.append(outlook.token if outlook.logits is None else drafter.draft_ids[outlook.logits.argmax()])
+            (output,) = drafter.next_logits([chain])
+            chain.tokens.append(output.token if output.logits is None else drafter.draft_ids[output.logits.argmax()])
         return chain.tokens[1:]
 
     plain, identity = drafts(True), spec.compatibility(target, bytes(32))

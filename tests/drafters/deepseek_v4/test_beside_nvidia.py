@@ -83,10 +83,10 @@ def test_logits_and_confidences_are_nvidias(fields, tensors, length, rounds_keys
         )
         logits = out.normalized_hidden_states @ w["head.weight"].T + out.transition_logits
         # Its own training feeds that head the normed state, unlike DeepSeek's code and vLLM.
-        beliefs = last.confidence_head(before_norm[0], last.markov_head.embed(torch.tensor([TOKENS])))
+        confidence_logits = last.confidence_head(before_norm[0], last.markov_head.embed(torch.tensor([TOKENS])))
     block = block_after(net := V4Network(c, stored), length)
     found = np.array([net.draft_logits(block, TOKENS[: row + 1]) for row in range(5)])
     print(f"logits differ by {np.abs(found - logits[0].numpy()).max():.1e}")
     np.testing.assert_allclose(found, logits[0], rtol=0, atol=1e-5)
     found = [net.confidence_logit(row, token) for row, token in zip(block[1], TOKENS, strict=True)]
-    np.testing.assert_allclose(found, beliefs[0], rtol=0, atol=5e-5)
+    np.testing.assert_allclose(found, confidence_logits[0], rtol=0, atol=5e-5)

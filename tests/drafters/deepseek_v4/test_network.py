@@ -64,8 +64,12 @@ def distance_from_the_answer(net, length, piece=None):
     drafts, *wanted = (np.array(text.split(), float) for text in answers[length, net.config.rounds_keys])
     block, tokens = block_after(net, length, piece), [7, *map(int, drafts)]
     logits = np.array([net.draft_logits(block, tokens[: row + 1]) for row in range(5)])
-    beliefs = [net.confidence_logit(block[1][row], tokens[row]) for row in range(5)]
-    return np.abs(np.array([logits[:, 0], beliefs]) - wanted).max() if (logits.argmax(1) == drafts).all() else np.inf
+    confidence_logits = [net.confidence_logit(block[1][row], tokens[row]) for row in range(5)]
+    return (
+        np.abs(np.array([logits[:, 0], confidence_logits]) - wanted).max()
+        if (logits.argmax(1) == drafts).all()
+        else np.inf
+    )
 
 
 @pytest.mark.parametrize("piece", [None, 3], ids=["seeded", "round the ring"])

@@ -18,7 +18,7 @@ from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.mtp.stored import head_of, with_shared_matrices
 from dspark.drafters.register import kind_of
 from dspark.errors import UserError
-from dspark.hub import hollow_model, hub_api, partial_model
+from dspark.hub import header_only_model, hub_api, partial_model
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
 from dspark.random_models import tiny_hybrid
@@ -202,9 +202,9 @@ def ranges(monkeypatch):
     """The bytes of each request for a part. The tiny files are as large, beside these bounds, as real ones."""
     asked, part_of = [], hub_api.part_of
     monkeypatch.setattr(hub_api, "part_of", lambda *words, **how: asked.append(words[4]) or part_of(*words, **how))
-    monkeypatch.setattr(hollow_model, "FIRST_BYTES", 4096)
+    monkeypatch.setattr(header_only_model, "FIRST_BYTES", 4096)
     monkeypatch.setattr("dspark.models.files.weight_digests.END_BYTES", 4096)
-    monkeypatch.setattr(hollow_model, "END_BYTES", 4096)
+    monkeypatch.setattr(header_only_model, "END_BYTES", 4096)
     for name, value in {"GAP_BYTES": 64, "PIECE_BYTES": 50_000}.items():
         monkeypatch.setattr(partial_model, name, value)
     return asked

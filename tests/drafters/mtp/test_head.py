@@ -32,13 +32,13 @@ def opened(drafter, slot, end, scope=None, text=TEXT):
     return drafter
 
 
-def outlooks(drafter, chains):
-    """Return the outlooks of one round. `chains` holds each slot's anchor and drafts."""
+def outputs(drafter, chains):
+    """Return the outputs of one round. `chains` holds each slot's anchor and drafts."""
     live, found = [Chain(slot, 9, GREEDY, tokens[:1]) for slot, tokens in chains.items()], {slot: [] for slot in chains}
     drafter.begin(live)
     while live:
-        for chain, outlook in zip(live, drafter.next_logits(live), strict=True):
-            found[chain.slot].append(outlook and outlook._replace(logits=outlook.logits.copy()))
+        for chain, output in zip(live, drafter.next_logits(live), strict=True):
+            found[chain.slot].append(output and output._replace(logits=output.logits.copy()))
             chain.tokens = chains[chain.slot][: len(chain.tokens) + 1]
         live = [chain for chain in live if len(found[chain.slot]) < len(chains[chain.slot])]
     return found
@@ -48,7 +48,7 @@ def error(drafter, target, ends, text=TEXT):
     """The largest of one round, over slots whose contexts end there. Its drafts are the text, which goes on so."""
     chains = {slot: text[end : end + 3 - slot % 2] for slot, end in ends.items()}
     errors = []
-    for slot, found in outlooks(drafter, chains).items():
+    for slot, found in outputs(drafter, chains).items():
         end = ends[slot]
         wanted = plain_head.chain_logits(*published(target), TAPS[:end].float(), text[:end], chains[slot])
         errors += [np.abs(one.logits - row[one.ids]).max() for one, row in zip(found, wanted, strict=True)]
@@ -118,9 +118,9 @@ def test_a_round_computes_no_row_twice_and_no_logits_in_vain(dense, passes):
     seen = passes(drafter := opened(load(dense), 0, 30))
     while drafter.catch_up():
         pass
-    outlooks(drafter, {0: TEXT[30:33]})
+    outputs(drafter, {0: TEXT[30:33]})
     tell(drafter, 0, 30, 32)
-    outlooks(drafter, {0: [5, 6, 7]})
+    outputs(drafter, {0: [5, 6, 7]})
     assert seen == [(29, 0), (1, 1), (1, 1), (1, 1), (2, 1), (1, 1), (1, 1)]
 
 
@@ -140,17 +140,17 @@ def test_the_next_turn_computes_what_is_new_within_its_scope(dense, passes, engi
 def test_a_context_without_rows_or_with_a_long_backlog_gets_no_drafts_yet(dense):
     drafter = opened(opened(load(dense, length=2000), 0, 1900), 2, 9)
     drafter.open(1, 1)
-    found = outlooks(drafter, {0: [5], 1: [5], 2: [5]})
+    found = outputs(drafter, {0: [5], 1: [5], 2: [5]})
     assert [found[slot][0] is None for slot in range(3)] == [True, True, False]
     while drafter.catch_up():
         pass
     assert len(drafter._requests[0].taps) == BITS[0].nbytes
-    assert outlooks(drafter, {0: [5]})[0] != [None]
+    assert outputs(drafter, {0: [5]})[0] != [None]
 
 
 def test_a_chain_ends_with_the_models_context(tmp_path):
     drafter = opened(load(tiny_hybrid.write(tmp_path, max_position_embeddings=32), length=32), 0, 31)
-    assert [one is not None for one in outlooks(drafter, {0: [5, 6, 7]})[0]] == [True, True, False]
+    assert [one is not None for one in outputs(drafter, {0: [5, 6, 7]})[0]] == [True, True, False]
 
 
 def test_taps_that_do_not_fit_and_missing_tokens_are_refused(dense):
@@ -171,7 +171,7 @@ def test_no_pass_with_experts_follows_a_draw(experts, tmp_path):
 
 def test_a_shortlist_has_the_requests_own_pages_and_no_others(dense):
     drafter = opened(opened(load(dense, shortlist=32), 0, 3, text=[1, 2, 100]), 1, 3, text=[1, 2, 3])
-    found = outlooks(drafter, {0: [5, 170], 1: [200, 170]})
+    found = outputs(drafter, {0: [5, 170], 1: [200, 170]})
     pages = {slot: [sorted(set(one.ids // 32)) for one in chain] for slot, chain in found.items()}
     assert pages == {0: [[0, 3, 8]] * 2, 1: [[0, 6, 8]] * 2}
     draft = Draft(Chain(0, 3, SPARSE, [5]), 3, Keys(1, 0, 1))

@@ -65,8 +65,8 @@ def drafted_logits(drafter, slot=0, starts=ROUND_STARTS, taps=TAP_BITS, text=TOK
         drafter.begin([chain])
         rounds.append([])
         for draft in (*REJECTED_DRAFTS, 0):
-            (outlook,) = drafter.next_logits([chain])
-            rounds[-1].append(outlook.logits.copy())
+            (output,) = drafter.next_logits([chain])
+            rounds[-1].append(output.logits.copy())
             chain.tokens = [*chain.tokens, draft]
     return np.array(rounds)
 

@@ -55,45 +55,45 @@ def files(tmp_path_factory):
 
 def draft(target, config=None, *, selects=True, **sampling):
     """Answer two requests at once. Return their drafts, and every prediction of the head."""
-    outlooks = []
-    make_outlook = top_k.make_outlook
+    outputs = []
+    make_draft_output = top_k.make_draft_output
 
     def record(row, *arguments):
-        outlooks.append(make_outlook(row.copy(), *arguments))
-        return outlooks[-1]
+        outputs.append(make_draft_output(row.copy(), *arguments))
+        return outputs[-1]
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(top_k, "make_outlook", record)
+        patch.setattr(top_k, "make_draft_output", record)
         if not (selects and GPU_LAYERS):
             patch.setattr(top_k, "should_select", lambda _: selects)
         with served(target, config, n_gpu_layers=GPU_LAYERS, n_gpu_layers_draft=GPU_LAYERS) as server:
             answers = server.answers(letters(1, 9), letters(2, 20), tokens=12, **sampling)
     # The verifier repeats each draw from the distribution that was sent, and verifies no draft that differs.
     assert all(answer.last.stats.verified and answer.last.stats.target_only_steps <= 2 for answer in answers)
-    return [answer.rounds for answer in answers], outlooks
+    return [answer.rounds for answer in answers], outputs
 
 
 @pytest.mark.parametrize(("name", "sampling"), [("glm", {}), ("step", SAMPLED), ("gemma", SAMPLED)])
 def test_the_device_selects_the_highest_logits_and_the_drafts_stay(files, name, sampling):
-    drafts, outlooks = draft(files(name)[0], **sampling)
-    expected_drafts, whole_outlooks = draft(files(name)[0], selects=False, **sampling)
+    drafts, outputs = draft(files(name)[0], **sampling)
+    expected_drafts, whole_outputs = draft(files(name)[0], selects=False, **sampling)
     assert drafts == expected_drafts
-    for selected, whole in zip(outlooks, whole_outlooks, strict=True):
+    for selected, whole in zip(outputs, whole_outputs, strict=True):
         np.testing.assert_allclose(np.sort(selected.logits), np.sort(whole.logits)[-top_k.TOP_K :], atol=1e-4)
         np.testing.assert_allclose(selected.logits, whole.logits[selected.ids], atol=1e-4)
         assert selected.confidence_logit == pytest.approx(whole.confidence_logit, abs=0.05)
 
 
 def test_dense_distributions_get_all_logits(files):
-    _, outlooks = draft(files("glm")[0], {"draft_support": "dense"}, **SAMPLED)
-    assert all(outlook.ids is None for outlook in outlooks)
+    _, outputs = draft(files("glm")[0], {"draft_support": "dense"}, **SAMPLED)
+    assert all(output.ids is None for output in outputs)
 
 
 def test_a_backend_that_cannot_select_gives_all_logits(files, monkeypatch):
     api = load_api()
     monkeypatch.setattr(api, "llama_sampler_init_top_k", lambda _: api.llama_sampler_init_mirostat_v2(0, 5.0, 0.1))
-    drafts, outlooks = draft(files("glm")[0])  # no backend has that sampler
-    assert all(outlook.ids is None for outlook in outlooks)
+    drafts, outputs = draft(files("glm")[0])  # no backend has that sampler
+    assert all(output.ids is None for output in outputs)
     assert drafts == draft(files("glm")[0], selects=False)[0]
 
 
@@ -109,7 +109,7 @@ def test_only_local_gpus_select_and_only_from_aligned_rows(backends, vocab_size,
 def selected_and_whole(logits):
     """Return the predictions from the highest of these logits, and from all of them."""
     candidates = np.array([(token, logits[token]) for token in logits.argsort()[-top_k.TOP_K :]], CANDIDATE)
-    return [top_k.make_outlook(row, GREEDY, np.empty_like(logits)) for row in (candidates, logits)]
+    return [top_k.make_draft_output(row, GREEDY, np.empty_like(logits)) for row in (candidates, logits)]
 
 
 def test_a_long_tail_changes_neither_the_distribution_nor_the_confidence():
@@ -133,8 +133,8 @@ def test_the_confidences_of_a_real_model_stay_calibrated():
     tokens = AutoTokenizer.from_pretrained(name)(Path(os.__file__).read_text()[:4000]).input_ids[:400]
     with torch.no_grad():
         logits = model(torch.tensor([tokens])).logits[0].numpy()
-    beliefs = np.array([[outlook.confidence_logit for outlook in selected_and_whole(row)] for row in logits])
-    selected, whole = 1 / (1 + np.exp(-beliefs.T))
+    confidence_logits = np.array([[output.confidence_logit for output in selected_and_whole(row)] for row in logits])
+    selected, whole = 1 / (1 + np.exp(-confidence_logits.T))
     errors = np.abs(selected - whole)
     print(f"\nconfidences differ by {errors.mean():.4f} on average, and by at most {errors.max():.4f}")
     assert errors.mean() < 0.005

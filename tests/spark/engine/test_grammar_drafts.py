@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from dspark.drafters.blocks.drafter import BlockDrafter
-from dspark.drafters.kind import Outlook
+from dspark.drafters.kind import DraftOutput
 from dspark.sampling.grammar import GrammarSpec, TokenAutomaton
 from dspark.sampling.guidance import GrammarCompiler
 from dspark.sampling.logit_edits import LogitEdits, first_state
@@ -116,9 +116,9 @@ def test_a_drafter_that_only_foresees_forced_tokens_is_paused_but_not_for_free_t
     following = {FIRST: SECOND, SECOND: FORCED}
 
     def draft(_drafter, chain):
-        return Outlook(None, 5.0, following.get(chain.tokens[-1], FORBIDDEN))
+        return DraftOutput(None, 5.0, following.get(chain.tokens[-1], FORBIDDEN))
 
-    monkeypatch.setattr(BlockDrafter, "_outlook", draft)
+    monkeypatch.setattr(BlockDrafter, "_predict", draft)
     rig = rig_with_lookup(parts, pass_seconds=lambda tokens: 0.01)
     rig.laps_take(link=3, verify=10)
     fields = {

@@ -10,7 +10,7 @@ import pytest
 
 from dspark.drafters.answers import on_wire
 from dspark.drafters.answers.memory import START, AnswerMemory
-from dspark.drafters.kind import Outlook
+from dspark.drafters.kind import DraftOutput
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_proto import Cause, Lane, MessageType, StepItem, SupportPolicy, prefix_digest
 from dspark_spark.engine.prompt_lookup.earlier_answers import EarlierAnswers
@@ -77,7 +77,7 @@ class Indifferent:
     open = close = add_tokens = add_taps = begin = staticmethod(lambda *_: None)
 
     def next_logits(self, chains):
-        return (Outlook(np.zeros(288, np.float32), 0.0) for _ in chains)
+        return (DraftOutput(np.zeros(288, np.float32), 0.0) for _ in chains)
 
 
 def one_request(spark, number, scope, text):

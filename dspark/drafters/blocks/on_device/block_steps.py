@@ -99,14 +99,14 @@ class BlockSteps:
         base = self._keep("base", network.base_logits(hidden))
         hidden = self._keep("hidden", hidden)
         recent = records[:, -LONGEST:]
-        self._outlook(shape, base[:, 0], hidden[:, 0], records[:, ANCHOR], None, recent.where(recent >= 0, -2))
+        self._predict(shape, base[:, 0], hidden[:, 0], records[:, ANCHOR], None, recent.where(recent >= 0, -2))
 
     def next(self, shape: Shape) -> None:
         kept = {name: rows[: shape.batch] for name, rows in self._kept.items()}
         base, hidden = (kept[name].index_select(1, self.buffers.position)[:, 0] for name in ("base", "hidden"))
         previous = self.buffers.previous[: shape.batch]
         recent = torch.cat([kept["recent"][:, 1:], previous[:, None]], dim=1)
-        self._outlook(shape, base, hidden, previous, kept.get("state"), recent)
+        self._predict(shape, base, hidden, previous, kept.get("state"), recent)
 
     def _write(self, rows: Tensor, slots: Tensor) -> None:
         taps = rows[:, ROW_TAPS:].view(torch.bfloat16)[:, : self.whole.tap_width]
@@ -120,7 +120,7 @@ class BlockSteps:
             self._kept[name] = values.new_zeros(self.buffers.batches[-1], *values.shape[1:])
         return self._kept[name][: len(values)].copy_(values)
 
-    def _outlook(
+    def _predict(
         self, shape: Shape, base: Tensor, hidden: Tensor, previous: Tensor, state: Tensor | None, recent: Tensor
     ) -> None:
         """Write one position's logits and confidences into the buffers.
@@ -134,21 +134,23 @@ class BlockSteps:
             self._keep("state", state)
         self._keep("recent", recent)
         logits = logits.float()
-        outright = buffers.outright[: shape.batch]
+        forced_tokens = buffers.forced_tokens[: shape.batch]
         if self.searched_tokens:
             repeated, matched = _repetitions(records[:, TEXT:], recent)
             places = self._tables.places[repeated.clamp(max=self.whole.vocab_size)]
             logits = self._favoured(logits, places, self._tables.bonuses[records[:, NEARLY_GREEDY], matched])
             is_lacking = (places < 0) & (repeated < self.whole.vocab_size)
-            outright.copy_(repeated.where((matched == LONGEST) & is_lacking, -1))
+            forced_tokens.copy_(repeated.where((matched == LONGEST) & is_lacking, -1))
         logits = buffers.logits[: shape.batch].copy_(self._of_all_ranks(logits, shape))
         if (head := self._network.confidence_logits(hidden, previous)) is not None:
             best, second = logits.topk(2).values.unbind(1)
-            greedy_beliefs = (
+            greedy_confidence_logits = (
                 rules.GREEDY_OFFSET + rules.GREEDY_HEAD * head.float() + rules.GREEDY_LEAD * (best - second).log1p()
             )
-            beliefs = greedy_beliefs.where(records[:, NEARLY_GREEDY] > 0, head)
-            buffers.beliefs[: shape.batch].copy_(beliefs.where(outright < 0, rules.OUTRIGHT_LOGIT))
+            confidence_logits = greedy_confidence_logits.where(records[:, NEARLY_GREEDY] > 0, head)
+            buffers.confidence_logits[: shape.batch].copy_(
+                confidence_logits.where(forced_tokens < 0, rules.FORCED_CONFIDENCE_LOGIT)
+            )
 
     def _favoured(self, logits: Tensor, places: Tensor, bonuses: Tensor) -> Tensor:
         """Add each request's bonus to its logit at `places`, if that lies in this shard."""

@@ -6,7 +6,7 @@ waits are measured, as by Linux's haltpoll governor: a wait spins only after ``E
 spin would have caught, and a single one that took longer, or found nothing, ends that at once. The row is
 what keeps short waits inside a long round from counting: parts of one reply often come microseconds apart,
 and the next round takes 40 ms; then there is no row, and no spin. Waits for the rest of a frame that has
-begun are another kind, with a :class:`Patience` of its own, for they say nothing about the next frame. A look
+begun are another kind, with a :class:`BusyPoll` of its own, for they say nothing about the next frame. A look
 that found what was already there says nothing either way.
 
 Cost: a wait spins for ``spin_us`` at most, in vain at most once for every ``EARNED_WAITS`` short ones: in the
@@ -39,7 +39,7 @@ _AT_ONCE_S: Final = 5e-6
 Found = TypeVar("Found")
 
 
-class Patience:
+class BusyPoll:
     """The waits of one kind at one end of a link. ``clock`` gives seconds; ``spin_us`` of 0 never spins."""
 
     def __init__(self, spin_us: int = SPIN_US, clock: Callable[[], float] = time.monotonic) -> None:
@@ -77,5 +77,5 @@ class Patience:
         return found
 
 
-SLEEP_AT_ONCE: Final = Patience(0)
+SLEEP_AT_ONCE: Final = BusyPoll(0)
 """The policy of never spinning, for waits that are not part of a round, such as the wait for a connection."""

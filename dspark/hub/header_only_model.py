@@ -34,7 +34,7 @@ class _DiskError(Exception):
 
 
 @contextmanager
-def hollow_model(
+def header_only_model(
     listed: Listing, weights: Sequence[str], whole: Sequence[Path] = (), kept_in: Path | None = None
 ) -> Iterator[Path | None]:
     """Yield a temporary directory with sparse copies of `weights`, or None if the hub or the disk does not allow it.
@@ -50,10 +50,10 @@ def hollow_model(
                 for file in whole:
                     shutil.copyfile(file, _place(folder, file.relative_to(listed.snapshot).as_posix()))
             for one in files:
-                hollow = _Hollow(listed, one.name, folder, END_BYTES if kept_in else FIRST_BYTES)
-                (_gguf if one.name.endswith(".gguf") else _safetensors)(hollow)
-                if kept_in and hollow.size > END_BYTES:
-                    hollow.fill(max(END_BYTES, hollow.size - END_BYTES), END_BYTES)
+                sparse_file = _SparseFile(listed, one.name, folder, END_BYTES if kept_in else FIRST_BYTES)
+                (_gguf if one.name.endswith(".gguf") else _safetensors)(sparse_file)
+                if kept_in and sparse_file.size > END_BYTES:
+                    sparse_file.fill(max(END_BYTES, sparse_file.size - END_BYTES), END_BYTES)
         except (NoRangesError, _DiskError):
             yield None
         else:
@@ -90,7 +90,7 @@ def _place(folder: Path, name: str) -> Path:
     return folder / name
 
 
-class _Hollow:
+class _SparseFile:
     """One file. `start` has its first bytes."""
 
     def __init__(self, listed: Listing, name: str, folder: Path, first: int) -> None:
@@ -110,7 +110,7 @@ class _Hollow:
         return part
 
 
-def _gguf(file: _Hollow) -> None:
+def _gguf(file: _SparseFile) -> None:
     known = len(file.start)
     while (places := places_in_header(file.path, known)) is None:
         known += len(file.fill(known, min(3 * known, max(END_BYTES, known // 2))))
@@ -118,7 +118,7 @@ def _gguf(file: _Hollow) -> None:
         file.fill(*places[name])
 
 
-def _safetensors(file: _Hollow) -> None:
+def _safetensors(file: _SparseFile) -> None:
     known = len(file.start)
     end = min(safetensors_file.header_bytes(file.start), file.size)
     if end > known:

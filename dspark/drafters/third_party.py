@@ -25,7 +25,7 @@ METHOD = None
 
 
 @dataclass(frozen=True, slots=True)
-class ForeignSpec:
+class ThirdPartySpec:
     """The `DrafterSpec` of a third-party drafter.
 
     The drafter states its limits only in ACCEPT, and a request for wider draft distributions than it offers gets no
@@ -92,10 +92,10 @@ def claims(where: str) -> bool:
     return not path.is_dir() and not is_gguf(path) and (path.is_file() or path.suffix == ".json")
 
 
-def read(where: str, target: DecoderConfig | TargetSizes) -> ForeignSpec:
+def read(where: str, target: DecoderConfig | TargetSizes) -> ThirdPartySpec:
     path = Path(where).expanduser()
     try:
-        spec = ForeignSpec(path, facts_from_file(path).compatibility)
+        spec = ThirdPartySpec(path, facts_from_file(path).compatibility)
     except ValueError as error:
         raise ModelConfigError(str(error)) from None
     spec.check_target(target)

@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 from transport_ends import KINDS, Kind, ping, receive_down, send_up
 
-from dspark_proto.transports import patience as policy
+from dspark_proto.transports import busy_poll as policy
 from dspark_proto.transports.bounds import LinkLimits
-from dspark_proto.transports.patience import EARNED_WAITS, SLEEP_AT_ONCE, SPIN_US, Patience
+from dspark_proto.transports.busy_poll import EARNED_WAITS, SLEEP_AT_ONCE, SPIN_US, BusyPoll
 
 NO_KEYS: Any = None
 """Neither transport here has keys."""
@@ -33,7 +33,7 @@ class World:
         self.now = 100.0
         self.arrives = 0.0
         self.looks: list[float] = []
-        self.patience = Patience(clock=lambda: self.now)
+        self.busy_poll = BusyPoll(clock=lambda: self.now)
 
     def look(self, timeout_ms: float) -> bool:
         self.looks.append(timeout_ms)
@@ -48,7 +48,7 @@ class World:
     def wait(self, takes_s: float, timeout_ms: float = 1000) -> bool:
         """Wait for what arrives in ``takes_s``; ``looks`` are those of this wait."""
         self.looks, self.arrives = [], self.now + takes_s
-        return self.patience.wait(self.look, timeout_ms)
+        return self.busy_poll.wait(self.look, timeout_ms)
 
 
 @pytest.fixture
@@ -57,27 +57,27 @@ def world(monkeypatch: pytest.MonkeyPatch) -> World:
     return World()
 
 
-def earn(patience: Patience) -> None:
+def earn(busy_poll: BusyPoll) -> None:
     for _ in range(EARNED_WAITS):
-        patience.ended(SHORT_S, True)
+        busy_poll.ended(SHORT_S, True)
 
 
 def test_a_spin_is_earned_by_short_waits_in_a_row(world: World) -> None:
     for _ in range(EARNED_WAITS):
-        assert world.patience.spin_s == 0
+        assert world.busy_poll.spin_s == 0
         assert world.wait(SHORT_S)
         assert world.looks == [1000]
-    assert world.patience.spin_s == SPIN_S
+    assert world.busy_poll.spin_s == SPIN_S
     began = world.now
     assert world.wait(SHORT_S)
     assert set(world.looks) == {0}
     assert SHORT_S <= world.now - began < SHORT_S + WAKE_S
-    assert world.patience.spin_s == SPIN_S
+    assert world.busy_poll.spin_s == SPIN_S
 
 
 @pytest.mark.parametrize(("takes_s", "found"), [(LONG_S, True), (2 * SPIN_S, True), (5.0, False)])
 def test_one_wait_that_is_no_short_one_ends_the_spinning(world: World, takes_s: float, found: bool) -> None:
-    earn(world.patience)
+    earn(world.busy_poll)
     assert world.wait(takes_s) is found
     assert len(world.looks) > 2
     assert world.looks[-1] == pytest.approx(1000 - SPIN_US / 1000, abs=0.01)
@@ -87,20 +87,20 @@ def test_one_wait_that_is_no_short_one_ends_the_spinning(world: World, takes_s: 
 
 
 def test_a_wait_that_ends_with_nothing_is_no_short_one_however_short(world: World) -> None:
-    earn(world.patience)
-    world.patience.ended(SHORT_S, False)
-    assert world.patience.spin_s == 0
+    earn(world.busy_poll)
+    world.busy_poll.ended(SHORT_S, False)
+    assert world.busy_poll.spin_s == 0
 
 
 def test_what_was_there_already_says_nothing(world: World) -> None:
     for _ in range(3 * EARNED_WAITS):
         assert world.wait(0)
-    assert world.patience.spin_s == 0
-    earn(world.patience)
+    assert world.busy_poll.spin_s == 0
+    earn(world.busy_poll)
     for _ in range(3 * EARNED_WAITS):
         assert world.wait(0)
         assert world.looks == [0]
-    assert world.patience.spin_s == SPIN_S
+    assert world.busy_poll.spin_s == SPIN_S
 
 
 def test_parts_of_one_reply_earn_nothing_where_rounds_are_long(world: World) -> None:
@@ -112,7 +112,7 @@ def test_parts_of_one_reply_earn_nothing_where_rounds_are_long(world: World) -> 
 
 
 def test_drafts_of_eight_milliseconds_cost_one_look_each(world: World) -> None:
-    earn(world.patience)
+    earn(world.busy_poll)
     world.wait(0.008)
     for _ in range(100):
         world.wait(0.008)
@@ -140,14 +140,14 @@ def test_time_spun_in_vain_is_bounded_whatever_comes(world: World) -> None:
 
 @pytest.mark.parametrize("timeout_ms", [0, -1.0])
 def test_without_a_timeout_there_is_one_look_and_nothing_is_learned(world: World, timeout_ms: float) -> None:
-    earn(world.patience)
+    earn(world.busy_poll)
     assert world.wait(5.0, timeout_ms) is False
     assert world.looks == [timeout_ms]
-    assert world.patience.spin_s == SPIN_S
+    assert world.busy_poll.spin_s == SPIN_S
 
 
 def test_a_spin_is_part_of_the_timeout(world: World) -> None:
-    earn(world.patience)
+    earn(world.busy_poll)
     began = world.now
     assert world.wait(5.0, 0.1) is False
     assert world.now - began <= 0.1e-3 + WAKE_S + 3 * LOOK_S
@@ -158,15 +158,15 @@ def test_a_spin_is_part_of_the_timeout(world: World) -> None:
 def test_a_machine_with_one_core_never_spins(monkeypatch: pytest.MonkeyPatch, cores: int | None) -> None:
     monkeypatch.setattr(policy.os, "cpu_count", lambda: cores)
     one = World()
-    earn(one.patience)
+    earn(one.busy_poll)
     assert one.wait(SHORT_S)
     assert one.looks == [1000]
 
 
 def test_no_spin_where_none_is_wanted() -> None:
-    for patience in (Patience(0), SLEEP_AT_ONCE):
-        earn(patience)
-        assert patience.spin_s == 0
+    for busy_poll in (BusyPoll(0), SLEEP_AT_ONCE):
+        earn(busy_poll)
+        assert busy_poll.spin_s == 0
 
 
 # The ends of the transports
@@ -259,9 +259,9 @@ def test_the_limits_of_a_link_say_how_long_it_spins() -> None:
     server = tcp.TcpServer(limits=LinkLimits(spin_us=0))
     client = tcp.TcpClient(server.endpoint, limits=LinkLimits(spin_us=0))
     for end in (server, client):
-        for patience in (end._for_frames, end._for_the_rest):
-            earn(patience)
-            assert patience.spin_s == 0
+        for busy_poll in (end._for_frames, end._for_the_rest):
+            earn(busy_poll)
+            assert busy_poll.spin_s == 0
     client.close()
     server.close()
 
@@ -273,8 +273,8 @@ def test_waits_for_the_rest_of_a_frame_are_counted_apart(monkeypatch: pytest.Mon
     server = tcp.TcpServer()
     told: dict[str, list[bool]] = {"_for_frames": [], "_for_the_rest": []}
     for name, seen in told.items():
-        patience = getattr(server, name)
-        monkeypatch.setattr(patience, "ended", lambda waited_s, found, seen=seen: seen.append(found))
+        busy_poll = getattr(server, name)
+        monkeypatch.setattr(busy_poll, "ended", lambda waited_s, found, seen=seen: seen.append(found))
     ready = [True] * 12
 
     class Waiting:
