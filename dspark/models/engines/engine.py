@@ -65,6 +65,8 @@ class Options:
 
     A verifier can work with `DeviceLogits`. A draft model may be less exact, because it cannot change the output.
     """
+    draft_quantization: str = "int8"
+    """The format that the packed engine gives a draft model which is stored in floats: `int8` or `int4`."""
     max_num_batched_tokens: int | None = None
     """The most prompt tokens of an engine step, or None to let the engine choose."""
     ubatch_size: int | None = None
