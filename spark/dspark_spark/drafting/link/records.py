@@ -17,6 +17,7 @@ class LinkCounts:
 
     discards: Counter[str] = field(default_factory=Counter)
     failovers: Counter[str] = field(default_factory=Counter)
+    proxy_restarts: Counter[str] = field(default_factory=Counter)
     respeculations: list[float] = field(default_factory=list)
     reconnects: int = 0
     generation_bumps: int = 0
@@ -31,7 +32,7 @@ class LinkHealth:
     totals: WorkerTotals
     far_end: FarEnd = (None, None, None)
     others_load: float = 0.0  # share of the worker that other verifiers held at its last PONG, 0 to 1
-    failures: int = 0  # exceptions that nobody foresaw, since the worker answered a round
+    failures: int = 0  # lost proxies and unexpected exceptions, since the worker answered a round
     late_rounds: int = 0  # in a row, over all leases, since this worker process answered one
     pong_nonce: int = 0  # of the last one
     round_trip_ms: float | None = None
