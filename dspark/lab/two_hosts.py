@@ -8,7 +8,6 @@ between which a thread delays each packet. Rate and latency can both change unde
 from __future__ import annotations
 
 import ctypes
-import fcntl
 import json
 import os
 import select
@@ -149,6 +148,8 @@ class _DelayLine:
 
 
 def _open_tun(machine: Machine, stack: ExitStack) -> int:
+    import fcntl  # Windows has none, and still imports this module
+
     try:
         with machine.enter():
             device = os.open("/dev/net/tun", os.O_RDWR)

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from dspark.errors import UserError
 from dspark.lab.bench.streamed_completions import Answer, Body, RequestFailed, ask, ask_together, call
@@ -22,6 +22,9 @@ from dspark.lab.chaos.endpoint_view import EndpointView
 from dspark.lab.chaos.processes import Child, cpu_seconds, peak_rss_kib, process_tree, rss_kib
 from dspark.pairing.store import FOLDER_VARIABLE as PAIRINGS
 from dspark.training.held_out import chat
+
+if TYPE_CHECKING:
+    from dspark.startup.pair import Pair
 
 START_TIMEOUT_S = 900.0
 IDLE_WINDOW_S = 0.1
@@ -189,6 +192,18 @@ def dspark_child(name: str, words: Sequence[str], ready_prefix: str, program: Pa
     environment = {"PYTHONSAFEPATH": "1", **({"PYTHONPATH": ""} if program else {})}
     environment[PAIRINGS] = str(Path(os.devnull) / "pairings")
     return Child(name, [*command, *words], ready_prefix, Path(os.devnull), environment=environment)
+
+
+def download_models(target: str, speculative: str) -> Pair:
+    """Download target and drafter, which servers in network namespaces could not reach. Raises UserError."""
+    from dspark.app.options.settings import ModelOptions
+    from dspark.app.serving import model_setup
+    from dspark.startup import steps
+    from dspark.startup.speculative import parse
+
+    described = model_setup.describe(ModelOptions(target=target))
+    pair = steps.choose(described, parse(speculative), lambda line: None, local_workers=1)
+    return steps.download(pair, lambda line: None)
 
 
 def counters_at(url: str) -> dict[str, float]:

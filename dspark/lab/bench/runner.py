@@ -1,6 +1,6 @@
 """Runs the serving benchmarks: every arm of a comparison gets the same requests, interleaved.
 
-In each repetition the arms answer one after the other, in an order that rotates. Ratios are taken within a repetition,
+In each repetition the arms answer one after the other, in a shuffled order. Ratios are taken within a repetition,
 so that drift of the machine cancels. Arms may share a server, and then differ only in their requests. An idle server
 must not take CPU time from the one that works, so its CPU use is recorded, and so is that of other programs.
 """
@@ -8,6 +8,7 @@ must not take CPU time from the one that works, so its CPU use is recorded, and 
 from __future__ import annotations
 
 import os
+import random
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -126,8 +127,7 @@ class BenchRunner(ExitStack):
         found = {arm.name: self.record.repetitions[case.name].setdefault(arm.name, []) for arm in arms}
         for repetition in repetitions:
             requests = prompts.requests(case, repetition)
-            first = repetition % len(arms)
-            for arm in (*arms[first:], *arms[:first]):
+            for arm in order_arms(arms, repetition):
                 found[arm.name].append(self._measure_once(case, arm, requests))
             rates = ", ".join(f"{name} {logged_rate(of_arm[-1]):.1f}" for name, of_arm in found.items())
             self._log(f"{case.name}, repetition {repetition + 1}/{repetitions.stop}, tokens/s: {rates}")
@@ -180,6 +180,19 @@ class BenchRunner(ExitStack):
         for server, cpu_s in zip(self._servers, used, strict=True):
             if server is not working:
                 self.record.idle.setdefault(server.name, Cores()).add(cpu_s, seconds)
+
+
+def order_arms(arms: Sequence[Arm], repetition: int) -> list[Arm]:
+    """Return the arms in the order of one repetition, which is the same in every run.
+
+    The orders are the rows of shuffled Latin squares. So each arm takes each place equally often, but does not always
+    follow the same arm, whose after-effects it would inherit.
+    """
+    square, row = divmod(repetition, len(arms))
+    generator = random.Random(square)
+    shuffled = generator.sample(arms, len(arms))
+    columns = generator.sample(range(len(arms)), len(arms))
+    return [shuffled[(row + column) % len(arms)] for column in columns]
 
 
 def _taking_part(case: Case, arms: Sequence[Arm], prompts: Prompts) -> list[Arm]:

@@ -36,10 +36,14 @@ class PassLogs:
 
         The server must have had no other request meanwhile.
         """
+        passes = self.read()
+        return [_serial_ms_per_step(passes, answer) for answer in answers]
+
+    def read(self) -> np.ndarray:
+        """Return the start and the end of every pass so far, as [count, 2] in the order of the starts."""
         logs = [np.fromfile(path).reshape(-1, 2) for path in self._folder.glob(f"*{pass_log.SUFFIX}")]
         passes = np.concatenate([np.empty((0, 2)), *(log[log[:, 1] > 0] for log in logs)])
-        passes = passes[passes[:, 0].argsort()]
-        return [_serial_ms_per_step(passes, answer) for answer in answers]
+        return passes[passes[:, 0].argsort()]
 
 
 @contextmanager

@@ -84,7 +84,10 @@ Prompts = Annotated[
 ]
 _LinkMs = Annotated[
     str,
-    typer.Option(help="Also measure remote workers, with and without work ahead, at these round trips in ms: 0,1,5."),
+    typer.Option(
+        help="Also measure remote workers, with and without work ahead, at these round trips in ms: 0,1,5. "
+        "With --joined, 10@30 also limits the link to 30 Mbit/s."
+    ),
 ]
 _Joined = Annotated[
     bool,
@@ -99,6 +102,7 @@ _Against = Annotated[
         "environment or a checkout that has one."
     ),
 ]
+MAX_MBIT_PER_S = 1_000_000
 LONGEST_DELAY_MS = 500
 
 
@@ -108,14 +112,21 @@ def repetitions_option(help_text: str, minimum: int = 1) -> OptionInfo:
     return option
 
 
-def _delays_ms(text: str) -> list[float]:
-    try:
-        delays = [float(word) for word in text.split(",")] if text else []
-    except ValueError:
-        delays = [-1.0]
-    if not all(0 <= delay <= LONGEST_DELAY_MS for delay in delays):
-        raise typer.BadParameter(f"give numbers from 0 to {LONGEST_DELAY_MS}, such as 0,1,5", param_hint="--link-ms")
-    return list(dict.fromkeys(delays))
+def _parse_links(text: str) -> list[tuple[int, float]]:
+    """Return each link's rate in Mbit/s, which is 0 without a limit, and its round trip in milliseconds."""
+    links = []
+    for word in text.split(",") if text else ():
+        delay, _, rate = word.partition("@")
+        try:
+            links.append((int(rate or 0), float(delay)))
+        except ValueError:
+            links.append((0, -1.0))
+    if not all(
+        0 <= mbit_per_s <= MAX_MBIT_PER_S and 0 <= delay_ms <= LONGEST_DELAY_MS for mbit_per_s, delay_ms in links
+    ):
+        remedy = f"give numbers from 0 to {LONGEST_DELAY_MS}, such as 0,1,5, or 10@30 for 10 ms at 30 Mbit/s"
+        raise typer.BadParameter(remedy, param_hint="--link-ms")
+    return list(dict.fromkeys(links))
 
 
 def _check_arms(speculative: str, *, has_delays: bool, joined: bool, against: bool, whole_text: bool) -> None:
@@ -146,6 +157,9 @@ def bench_spec(
     ] = 3,
     link_ms: _LinkMs = "",
     joined: _Joined = False,
+    plot: Annotated[
+        Path | None, typer.Option(help="With --joined: draw two rounds on both machines, as .svg or .png.")
+    ] = None,
     against: _Against = None,
     whole_text: Annotated[
         bool, typer.Option("--whole-text", help="Also measure a server whose drafter reads the whole text.")
@@ -162,9 +176,16 @@ def bench_spec(
     from dspark.lab.bench import joined as two_machines
     from dspark.lab.bench import speculation, speculation_report
     from dspark.lab.bench.cases import named_case
+    from dspark.lab.two_hosts import Cable
+    from dspark.reports import plots
 
     cases = [named_case(name) for name in dict.fromkeys(case or ())]
-    delays_ms = _delays_ms(link_ms)
+    links = _parse_links(link_ms)
+    delays_ms = [delay_ms for _, delay_ms in links]
+    if not joined and (plot or any(mbit_per_s for mbit_per_s, _ in links)):
+        raise typer.BadParameter("--plot, and a rate in --link-ms, need --joined")
+    if plot:
+        plots.check_output(plot, "--plot")
     _check_arms(speculative, has_delays=bool(delays_ms), joined=joined, against=bool(against), whole_text=whole_text)
     every_role = ["--device", device, "--dtype", dtype, "--copy" if copy else "--no-copy"]
     depth = "--adaptive-depth" if adaptive_depth else "--fixed-depth"
@@ -187,12 +208,14 @@ def bench_spec(
         result = two_builds.run(options, two_builds.other_build(against), progress)
         as_table = two_builds.as_table
     elif joined:
-        result = two_machines.run(options, progress)
+        result = two_machines.run(options, [Cable(*link) for link in links], progress)
         as_table = two_machines.as_table
     else:
         result = speculation.run(options, progress)
         as_table = speculation_report.as_table
     typer.echo(json.dumps(result, indent=1) if as_json else as_table(result))
+    if plot:
+        two_machines.draw(result, plot)
 
 
 def bench_report(

@@ -16,6 +16,7 @@ from dspark.lab.bench.record import Record, Repetition
 from dspark.lab.bench.remote_pair import RemotePair, Split, split_cores
 from dspark.lab.bench.speculation import BenchOptions
 from dspark.lab.bench.streamed_completions import Answer
+from dspark.lab.two_hosts import Cable
 from dspark.training.held_out import PREDICTIONS, PROMPT_SETS
 from dspark_spark.engine.stopwatch import Stopwatch
 from tests.conftest import TinyPair
@@ -97,8 +98,8 @@ def test_copies_need_no_worker_and_an_edit_is_sent_with_its_prediction(packed_pa
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs a core for each role")
 def test_a_joined_machine_behind_a_long_link_is_set_aside(sibling_pair) -> None:
     config = json.dumps({"model": str(sibling_pair.drafter)})
-    options = options_for(sibling_pair, "t0", speculative=config, prompts=4, max_tokens=100, delays_ms=[200])
-    result = joined.run(options, lambda line: None)
+    options = options_for(sibling_pair, "t0", speculative=config, prompts=4, max_tokens=100)
+    result = joined.run(options, [Cable(round_trip_ms=200)], lambda line: None)
     (row,), memory = result["machines"].values(), result["memory_mib"]
     assert (row["state"], row["is_used"], result["text_differences"]) == ("up", False, [])
     assert memory[joined.TARGET] < min(memory[joined.ALONE], memory["joined, 200 ms"])
