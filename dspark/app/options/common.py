@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, get_args
 
 import typer
 
 from dspark.errors import UserError
-from dspark.models.engines.engine import ALL_LAYERS, AUTO, AUTO_LAYERS, Options
+from dspark.models.engines.engine import ALL_LAYERS, AUTO, AUTO_LAYERS, KvCacheDtypeName, Options, QuantizationName
 from dspark.models.engines.llama_cpp.setup import CACHE_TYPES, Setup
 from dspark.models.engines.register import ENGINES
 
@@ -52,13 +52,13 @@ def _dtype(value: str) -> str:
 
 
 def _kv_cache_dtype(value: str) -> str:
-    if value not in ("auto", "f16", "int8"):
+    if value not in get_args(KvCacheDtypeName):
         raise typer.BadParameter("use 'f16' or 'int8', or leave it out")
     return value
 
 
 def _quantization(value: str) -> str:
-    if value not in ("none", "int8", "int4"):
+    if value not in get_args(QuantizationName):
         raise typer.BadParameter(
             "use 'none', 'int8' or 'int4', which dspark applies to weights in floats; a quantised GGUF needs no option"
         )

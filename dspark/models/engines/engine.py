@@ -35,6 +35,10 @@ AUTO_LAYERS = -1
 ALL_LAYERS = -2
 PACKED = "packed"
 PACKED16 = "packed16"
+QuantizationName = Literal["none", "int8", "int4"]
+"""The values of `--quantization`."""
+KvCacheDtypeName = Literal["auto", "f16", "int8"]
+"""The values of `--kv-cache-dtype`."""
 DEFAULT_PREFILL_CHUNK_TOKENS = 256
 """The prompt tokens of one engine step. On a CPU, larger chunks are no faster, and delay other requests for longer."""
 _ACTIVATION_BYTES_PER_HIDDEN_UNIT = 90
