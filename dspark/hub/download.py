@@ -16,6 +16,7 @@ from typing import Any
 from dspark.hub import download_process, hub_cache
 from dspark.hub.hub_api import HubError, HubFile, Listing, folder_of
 from dspark.hub.resumable import MAX_OUTAGE_S, PARTIAL_SUFFIX, Downloader, Job
+from dspark.process import child_processes
 
 IN_THREAD_MAX_BYTES = 32 << 20
 """The size up to which files are fetched one by one in the caller's thread, which is faster than starting a process."""
@@ -164,7 +165,7 @@ def _download_in_thread(job: Job, show: Progress) -> None:
 
 def _download_in_child(job: Job, show: Progress) -> None:
     """Download in a child process. Its other output, such as the wait for a rate limit, is shown above the bar."""
-    command = [sys.executable, "-P", "-m", download_process.__name__]
+    command = child_processes.module_command(download_process.__name__)
     failure = None
     child = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
     assert child.stdin is not None

@@ -11,7 +11,6 @@ import json
 import logging
 import os
 import subprocess
-import sys
 import threading
 import weakref
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -21,6 +20,7 @@ from typing import IO, Any, NamedTuple, NoReturn
 
 from dspark import system
 from dspark.images.interface import EncoderError, ImageError
+from dspark.process import child_processes
 
 logger = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ class ChildProcess:
 
     def __init__(self, title: str, module: str, arguments: Sequence[str] = ()) -> None:
         self._title = title
-        self._command = [sys.executable, "-P", "-m", module, *arguments]
+        self._command = child_processes.module_command(module, *arguments)
         self._lock = threading.Lock()
         self._connection: Connection | None = None
         self._close_connection: Callable[[], object] = lambda: None
@@ -146,9 +146,7 @@ class Connection:
         with process.stdout, suppress(OSError, ValueError):
             while message := _read(process.stdout):
                 self._deliver(*message)
-        with suppress(subprocess.TimeoutExpired):  # its own exit status says more than that of a kill
-            process.wait(1)
-        self.close()
+        child_processes.wait_or_kill(process, timeout_s=1)  # its own exit status says more than that of a kill
         with self._write_lock, suppress(OSError):
             process.stdin.close()
         self._log_reader.join()
@@ -185,11 +183,9 @@ class Connection:
 def serve(make_handlers: Callable[[], Mapping[str, Handler]], slow_functions: Collection[str] = ()) -> NoReturn:
     """Answer the parent's calls until it closes the pipe. `slow_functions` take turns in a thread of their own."""
     system.disable_crash_reports()
-    # The pipes get other descriptors, so that nothing a library prints can end up in a message.
-    calls = os.fdopen(os.dup(sys.stdin.fileno()), "rb")
-    replies = os.fdopen(os.dup(sys.stdout.fileno()), "wb")
-    os.dup2(os.open(os.devnull, os.O_RDONLY), sys.stdin.fileno())
-    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
+    input_descriptor, output_descriptor = child_processes.take_over_pipes()
+    calls = os.fdopen(input_descriptor, "rb")
+    replies = os.fdopen(output_descriptor, "wb")
     write_lock = threading.Lock()
     handlers = make_handlers()
 

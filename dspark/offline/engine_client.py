@@ -30,7 +30,7 @@ import psutil
 
 from dspark import system
 from dspark.app.options import file_options
-from dspark.process import handover
+from dspark.process import child_processes, handover
 from dspark.system.processes import SIGNAL_POLL_INTERVAL_S
 
 MAX_CHOICES_IN_FLIGHT = 128
@@ -93,7 +93,7 @@ class EngineClient:
         self._incoming: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
         self._log_tail: deque[str] = deque(maxlen=_LOG_TAIL_LINES)
         encoded_options = encode({**options, "parent_pid": self._owner_pid})
-        command = [sys.executable, "-P", "-m", "dspark.offline.engine_process", encoded_options]
+        command = child_processes.module_command("dspark.offline.engine_process", encoded_options)
         files = file_options.collect_for_keywords(options)
         pipe = subprocess.PIPE
         self._process = handover.start_child(
@@ -170,11 +170,8 @@ class EngineClient:
                 descendants = psutil.Process(self._process.pid).children(recursive=True)
         try:
             self._process.terminate()
-            with suppress(subprocess.TimeoutExpired):
-                self._process.wait(STOP_TIMEOUT_S)
+            child_processes.wait_or_kill(self._process, STOP_TIMEOUT_S)
         finally:
-            self._process.kill()
-            self._process.wait()
             for process in descendants:
                 with suppress(psutil.Error):
                     process.kill()

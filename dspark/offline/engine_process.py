@@ -32,7 +32,7 @@ import typer
 from dspark.app import cli
 from dspark.app.options import aliases, command_line
 from dspark.errors import UserError
-from dspark.process import handover
+from dspark.process import child_processes, handover
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message
@@ -50,11 +50,9 @@ class PipeTransport:
     """The engine's end of the pipes. It takes over standard input and output, and sends all printing to the log."""
 
     def __init__(self) -> None:
-        self._requests = os.fdopen(os.dup(sys.stdin.fileno()), encoding="utf-8")
-        self._replies = os.fdopen(os.dup(sys.stdout.fileno()), "w", encoding="utf-8")
-        with open(os.devnull, "rb") as nothing:
-            os.dup2(nothing.fileno(), sys.stdin.fileno())
-        os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
+        input_descriptor, output_descriptor = child_processes.take_over_pipes()
+        self._requests = os.fdopen(input_descriptor, encoding="utf-8")
+        self._replies = os.fdopen(output_descriptor, "w", encoding="utf-8")
         self._inbox: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
         """The messages that are not dispatched yet. They wait here while a group of ranks restarts."""
         self._wake: Callable[[], object] = lambda: None

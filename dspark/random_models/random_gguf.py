@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from dspark.errors import UserError
 from dspark.models.files.gguf_source import GgufFile, embedded_gguf
 from dspark.models.text.gguf_vocabulary import GgufTokenizer
+from dspark.process import shared_files
 from dspark.process.signals import exit_on_signals
 from dspark.random_models import tiny_hybrid
 from dspark.random_models.gguf_writer import announce, new_gguf, stored_bytes
@@ -130,26 +131,20 @@ def write(
         tokenizer = _tokenizer(model, vocabulary or GgufFile(embedded_gguf()).tokenizer())
         blocks = RandomBlocks()
         done = 0
-        with exit_on_signals():
-            try:
-                _write_header(part, model, mix, tokenizer)
-                with part.open("r+b") as out:
-                    out.seek(0, os.SEEK_END)
-                    for name, shape in shapes.items():
-                        out.write(bytes(-out.tell() % gguf.GGUF_DEFAULT_ALIGNMENT))
-                        if hollow and len(shape) > 1:
-                            out.truncate(out.seek(sizes[name], os.SEEK_CUR))
-                            continue
-                        for piece in _tensor(blocks, name, kinds[name], shape, model, tokenizer):
-                            out.write(piece.data)
-                        done += sizes[name]
-                        if done // _REPORT_EVERY > (done - sizes[name]) // _REPORT_EVERY:
-                            log(f"{done / 1e9:.1f} of {total / 1e9:.1f} GB")
-                    out.flush()
-                    os.fsync(out.fileno())
-                part.replace(file)
-            finally:
-                part.unlink(missing_ok=True)
+        with exit_on_signals(), shared_files.replacing(file, part, fsync=True):
+            _write_header(part, model, mix, tokenizer)
+            with part.open("r+b") as out:
+                out.seek(0, os.SEEK_END)
+                for name, shape in shapes.items():
+                    out.write(bytes(-out.tell() % gguf.GGUF_DEFAULT_ALIGNMENT))
+                    if hollow and len(shape) > 1:
+                        out.truncate(out.seek(sizes[name], os.SEEK_CUR))
+                        continue
+                    for piece in _tensor(blocks, name, kinds[name], shape, model, tokenizer):
+                        out.write(piece.data)
+                    done += sizes[name]
+                    if done // _REPORT_EVERY > (done - sizes[name]) // _REPORT_EVERY:
+                        log(f"{done / 1e9:.1f} of {total / 1e9:.1f} GB")
     except OSError as error:
         raise UserError(f"--output {file}: {error.strerror}: name a file in a directory that can be written") from None
 

@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from pathlib import Path
 
+from dspark.process import shared_files
 
-@contextmanager
-def replacing(path: Path) -> Iterator[Path]:
-    """A name beside `path` to write to; it becomes `path` when the block ends well."""
-    partial = path.with_name(path.name + ".partial")
-    yield partial
-    with partial.open("r+b") as file:
-        os.fsync(file.fileno())
-    partial.replace(path)
+
+def replacing(path: Path) -> AbstractContextManager[Path]:
+    """Give the block a temporary path to write to, which becomes `path` if the block succeeds."""
+    return shared_files.replacing(path, path.with_name(path.name + ".partial"), fsync=True)
 
 
 def replace_text(path: Path, text: str) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 from urllib.parse import SplitResult, urlsplit
 
 from dspark import system
-from dspark.process import host_names
+from dspark.process import host_names, http_client
 
 _API_PATH = re.compile(r"(/v1(/chat/completions|/completions|/models)?)?/*$")
 """People paste what their client takes as its base URL, or a whole route."""
@@ -102,13 +102,12 @@ class Client:
 
 
 def _events(response: http.client.HTTPResponse) -> Iterator[dict[str, Any]]:
-    for raw in response:
-        line = raw.decode().strip()
-        if line == "data: [DONE]":
+    for data in http_client.read_event_data(response):
+        if data == http_client.END_OF_STREAM:
             return
-        if not line.startswith("data: "):
+        if not data:  # a proxy may keep the connection alive with empty events
             continue
-        event = json.loads(line.removeprefix("data: "))
+        event = json.loads(data)
         if "error" in event:
             raise ChatError(event["error"]["message"])
         yield event

@@ -6,27 +6,22 @@ import json
 from collections.abc import Mapping
 from http.client import HTTPException
 from typing import Any
-from urllib.error import HTTPError
-from urllib.request import ProxyHandler, build_opener
 
 from dspark.errors import UserError
+from dspark.process import http_client
 from dspark.reports.tables import as_columns
 from dspark_spark.monitoring import pool_view
 
 
 def fetch(url: str, timeout_s: float = 2.0) -> dict[str, Any]:
     """The engine's facts from /ready, which needs no API key, and whether it is `ready`. Raises UserError."""
-    base = (url if "://" in url else f"http://{url}").rstrip("/").removesuffix("/v1")
     try:
-        try:
-            answer = build_opener(ProxyHandler({})).open(f"{base}/ready", timeout=timeout_s)
-        except HTTPError as refusal:
-            answer = refusal  # a 503 describes the engine too
-        with answer:
+        # A 503 describes the engine too.
+        with http_client.request(f"{http_client.to_base_url(url)}/ready", timeout_s=timeout_s) as answer:
             return {**json.load(answer)["engine"], "ready": answer.status == 200}
     except OSError as error:
         remedy = "start `dspark serve`, or give the URL of a running endpoint"
-        raise UserError(f"{url}: {getattr(error, 'reason', error)}: {remedy}") from None
+        raise UserError(f"{url}: {error}: {remedy}") from None
     except (HTTPException, ValueError, KeyError, TypeError):
         raise UserError(f"{url} is not a dspark endpoint: give the URL of its ready line") from None
 

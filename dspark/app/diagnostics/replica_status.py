@@ -13,6 +13,7 @@ from typing import Any
 
 from dspark.app.diagnostics import load_table, pool_table
 from dspark.errors import UserError
+from dspark.process import shared_files
 
 REPLICAS_FILE = "replicas.json"
 
@@ -20,9 +21,7 @@ REPLICAS_FILE = "replicas.json"
 def publish(folder: Path, urls: Sequence[str | None]) -> None:
     """Record the URL of each replica, with None for one that is down or loading."""
     with suppress(OSError):  # a full disk must not end the server
-        unfinished = folder / f"{REPLICAS_FILE}.new"
-        unfinished.write_text(json.dumps(urls), "utf-8")
-        unfinished.replace(folder / REPLICAS_FILE)
+        shared_files.replace_text(folder / REPLICAS_FILE, json.dumps(urls))
 
 
 def fetch(folder: Path, url: str) -> dict[str, Any] | None:

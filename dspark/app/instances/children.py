@@ -21,7 +21,7 @@ from dspark.app import console, interrupts
 from dspark.app.instances import registry
 from dspark.app.instances.log_view import POLL_S, LogView
 from dspark.errors import UserError
-from dspark.process import handover, logs
+from dspark.process import child_processes, handover, logs
 from dspark.process.signals import exit_on_signals
 from dspark_proto.transports.settings_files import SettingsFile
 
@@ -126,8 +126,4 @@ def stop(server: system.Child) -> None:
     """Terminate a child, and kill it if it has not ended after `STOP_TIMEOUT_S`."""
     with interrupts.ignored():
         server.terminate()
-        try:
-            server.wait(STOP_TIMEOUT_S)
-        except subprocess.TimeoutExpired:
-            server.kill()
-            server.wait()
+        child_processes.wait_or_kill(server, STOP_TIMEOUT_S)

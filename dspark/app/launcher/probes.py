@@ -5,12 +5,12 @@ from __future__ import annotations
 import http.client
 import json
 import socket
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
 from dspark.errors import UserError
+from dspark.process import http_client
 
 CONNECT_TIMEOUT_S = 5.0
 
@@ -42,7 +42,7 @@ def request_token(url: str, key_file: str | None, allowed_host: str | None, time
 
     Return False if it is too busy with clients, and raise UserError if it fails.
     """
-    headers = {"Content-Type": "application/json"}
+    headers = {}
     if allowed_host:
         headers["Host"] = allowed_host  # a pattern with * or ? fits itself
     if key_file:
@@ -52,7 +52,7 @@ def request_token(url: str, key_file: str | None, allowed_host: str | None, time
     status, answer = _request(url, "/v1/models", timeout_s, headers)
     if status == 200:
         body = {"model": answer["data"][0]["id"], "prompt": "Hi", "max_tokens": 1, "temperature": 0}
-        status, answer = _request(url, "/v1/completions", timeout_s, headers, json.dumps(body))
+        status, answer = _request(url, "/v1/completions", timeout_s, headers, body)
     if status in (429, 503):
         return False
     if status != 200 or not answer["choices"][0]["finish_reason"]:
@@ -60,12 +60,9 @@ def request_token(url: str, key_file: str | None, allowed_host: str | None, time
     return True
 
 
-def _request(
-    url: str, route: str, timeout_s: float, headers: dict[str, str], body: str | None = None
-) -> tuple[int, Any]:
-    with closing(http.client.HTTPConnection(urlsplit(url).netloc, timeout=timeout_s)) as connection:
-        connection.request("POST" if body else "GET", route, body, headers)
-        response = connection.getresponse()
+def _request(url: str, route: str, timeout_s: float, headers: dict[str, str], body: object = None) -> tuple[int, Any]:
+    route_url = f"http://{urlsplit(url).netloc}{route}"
+    with http_client.request(route_url, body, headers=headers, timeout_s=timeout_s) as response:
         try:
             return response.status, json.loads(response.read())
         except ValueError:

@@ -15,6 +15,7 @@ from typing import IO, Any
 
 from dspark.app.instances.registry import state_root
 from dspark.errors import UserError
+from dspark.process import shared_files
 
 LOG_BYTES = 64 << 20
 RECORD_PADDING_BYTES = 16 << 10
@@ -30,12 +31,7 @@ def write_whole(path: Path, text: str) -> None:
     with suppress(OSError, ValueError):
         if path.read_text("utf-8") == text:  # so that a verifier can restart even if the disk is full
             return
-    new = path.with_name(f".{path.name}.new")
-    try:
-        new.write_text(text, "utf-8")
-        new.replace(path)
-    finally:
-        new.unlink(missing_ok=True)
+    shared_files.replace_text(path, text)
 
 
 def lock(path: Path) -> IO[bytes] | None:

@@ -18,6 +18,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from dspark.errors import UserError
+from dspark.process import http_client
 
 SILENCE_S = 300.0
 """Longest silence of a connection before the request counts as failed."""
@@ -104,21 +105,13 @@ def _stream(url: str, body: Body) -> AbstractContextManager[http.client.HTTPResp
 
 @contextmanager
 def _response(url: str, path: str, body: Body | None, timeout_s: float) -> Iterator[http.client.HTTPResponse]:
-    parts = urlsplit(url)
-    connection = http.client.HTTPConnection(parts.hostname or "", parts.port, timeout=timeout_s)
     try:
-        if body is None:
-            connection.request("GET", path)
-        else:
-            connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json"})
-        with connection.getresponse() as response:
+        with http_client.request(f"http://{urlsplit(url).netloc}{path}", body, timeout_s=timeout_s) as response:
             if response.status != 200:
                 raise RequestFailed(f"{path}: {response.status}: {response.read(2000).decode('utf-8', 'replace')}")
             yield response
     except (OSError, http.client.HTTPException, json.JSONDecodeError) as error:
         raise RequestFailed(f"{path}: {type(error).__name__}: {error}") from None
-    finally:
-        connection.close()
 
 
 def _read(began: float, pieces: Sequence[tuple[float, bytes]]) -> Answer:
@@ -154,9 +147,9 @@ def _read(began: float, pieces: Sequence[tuple[float, bytes]]) -> Answer:
 
 def _events(text: bytes) -> list[dict[str, Any]]:
     """The JSON of every event that is complete: server-sent events end with an empty line."""
-    whole = text.replace(b"\r\n", b"\n").split(b"\n\n")[:-1]
-    lines = [line for event in whole for line in event.split(b"\n") if line.startswith(b"data:")]
-    return [json.loads(line[5:]) for line in lines if line[5:].strip() != b"[DONE]"]
+    complete_part = text.replace(b"\r\n", b"\n").rpartition(b"\n\n")[0]
+    event_data = http_client.read_event_data(complete_part.split(b"\n"))
+    return [json.loads(data) for data in event_data if data != http_client.END_OF_STREAM]
 
 
 def _has_token(event: Mapping[str, Any]) -> bool:

@@ -28,6 +28,7 @@ from dspark.lab.chaos.process_names import ENDPOINT, IMAGE_DECODER, IMAGE_ENCODE
 from dspark.lab.chaos.processes import Child, command_line, process_tree
 from dspark.lab.chaos.proxy_handle import ProxyHandle
 from dspark.lab.proof.target_distribution import checked_dtype
+from dspark.process import shared_files
 
 UP_S = 90.0
 ENDPOINT_MODULE = "dspark.lab.chaos.endpoint"
@@ -116,9 +117,7 @@ def _name_descendant(pid: int, *, is_local: bool) -> str | None:
 
 def _write_workers(path: Path, pair: Pair, links: list[Link]) -> None:
     lines = [f"{link.address} {pair.drafters[link.version]}\n" for link in links]
-    new = path.with_suffix(".new")
-    new.write_text("".join(lines), "utf-8")
-    os.replace(new, path)
+    shared_files.replace_text(path, "".join(lines))
 
 
 @contextmanager

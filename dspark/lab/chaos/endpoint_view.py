@@ -5,10 +5,11 @@ Reads only.
 
 from __future__ import annotations
 
-import http.client
 import json
 from dataclasses import dataclass
 from typing import Any
+
+from dspark.process import http_client
 
 READ_S = 10.0
 _PREFIX = "dspark:"
@@ -58,7 +59,7 @@ class EndpointView:
 
     def __init__(self, url: str) -> None:
         self.url = url
-        self._address = url.removeprefix("http://")
+        self._base_url = http_client.to_base_url(url)
 
     def metrics(self) -> Metrics:
         """Read `/metrics`. Raises OSError if the endpoint does not answer."""
@@ -85,9 +86,5 @@ class EndpointView:
         return str(self.workers().get(address, {"state": "gone"})["state"])
 
     def _get(self, path: str) -> str:
-        connection = http.client.HTTPConnection(self._address, timeout=READ_S)
-        try:
-            connection.request("GET", path)
-            return connection.getresponse().read().decode()
-        finally:
-            connection.close()
+        with http_client.request(self._base_url + path, timeout_s=READ_S) as response:
+            return response.read().decode()

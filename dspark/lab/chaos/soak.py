@@ -17,14 +17,13 @@ from dataclasses import asdict, dataclass
 from http.client import HTTPException
 from pathlib import Path
 from typing import Any
-from urllib.error import HTTPError
-from urllib.request import ProxyHandler, Request, build_opener
 
 from dspark.errors import UserError
 from dspark.lab.chaos.acceptance import Drafts
 from dspark.lab.chaos.catalogue import PROMPTS
 from dspark.lab.chaos.endpoint_view import Metrics
 from dspark.lab.chaos.soak_report import Sample, evaluate
+from dspark.process import http_client
 from dspark.process.output_folders import refuse_to_overwrite
 
 SAMPLES = 60
@@ -32,7 +31,6 @@ SAMPLE_MAX_S = 60.0
 SILENCE_S = 120.0
 RETRY_S = 1.0
 _FAILURES = (OSError, HTTPException, ValueError, LookupError)
-_OPENER = build_opener(ProxyHandler({}))
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,15 +47,15 @@ class Plan:
 
 
 def _fetch(url: str, path: str, key: str | None, body: object = None) -> str:
-    headers = {"content-type": "application/json", **({"authorization": f"Bearer {key}"} if key else {})}
-    base = (url if "://" in url else f"http://{url}").rstrip("/").removesuffix("/v1")
-    request = Request(base + path, None if body is None else json.dumps(body).encode(), headers)
+    headers = {"Authorization": f"Bearer {key}"} if key else {}
+    route_url = http_client.to_base_url(url) + path
     try:
-        with _OPENER.open(request, timeout=SILENCE_S) as answer:
-            return str(answer.read().decode())
+        with http_client.request(route_url, body, headers=headers, timeout_s=SILENCE_S) as response:
+            if response.status >= 300:
+                raise OSError(f"{response.status} {response.read(200).decode(errors='replace')}")
+            return response.read().decode()
     except OSError as error:
-        said = f"{error.code} {error.read(200).decode(errors='replace')}" if isinstance(error, HTTPError) else error
-        raise OSError(f"{base}{path}: {said}") from None
+        raise OSError(f"{route_url}: {error}") from None
 
 
 class Soak:
@@ -88,8 +86,8 @@ class Soak:
             "stream": True,
         }
         stream = _fetch(self._plan.url, "/v1/chat/completions", self._plan.api_key, body)
-        *chunks, last = (line.removeprefix("data: ") for line in stream.split("\n") if line.startswith("data: "))
-        if last != "[DONE]" or "error" in json.loads(chunks[-1]):
+        *chunks, last = http_client.read_event_data(stream.encode().splitlines())
+        if last != http_client.END_OF_STREAM or "error" in json.loads(chunks[-1]):
             raise ValueError("a stream was cut off, or ended with an error")
         with self._lock:
             self._requests += 1

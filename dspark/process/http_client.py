@@ -1,0 +1,50 @@
+"""A small HTTP client for the commands that talk to a running server. It ignores the environment's proxy settings."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from http.client import HTTPResponse
+from typing import cast
+from urllib.error import HTTPError, URLError
+from urllib.request import ProxyHandler, Request, build_opener
+
+END_OF_STREAM = b"[DONE]"
+"""The data of the last server-sent event in OpenAI's API."""
+
+_OPENER = build_opener(ProxyHandler({}))
+
+
+def to_base_url(typed_url: str) -> str:
+    """Return the URL to which routes are appended. People may omit the scheme, or paste a URL that ends in /v1."""
+    url = typed_url if "://" in typed_url else f"http://{typed_url}"
+    return url.rstrip("/").removesuffix("/v1")
+
+
+def request(
+    url: str, body: object = None, *, headers: Mapping[str, str] | None = None, timeout_s: float
+) -> HTTPResponse:
+    """Send a GET, or a POST of `body` as JSON, and return the response whatever its status. The caller closes it.
+
+    Raises OSError or HTTPException if no response comes.
+    """
+    if body is None:
+        prepared = Request(url)
+    else:
+        prepared = Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})
+    for name, value in (headers or {}).items():
+        prepared.add_unredirected_header(name, value)  # an API key must not follow a redirect to another host
+    try:
+        return cast(HTTPResponse, _OPENER.open(prepared, timeout=timeout_s))
+    except HTTPError as refusal:
+        return cast(HTTPResponse, refusal)  # it wraps the response, and has its methods
+    except URLError as error:
+        cause = error.reason if isinstance(error.reason, OSError) else OSError(error.reason)
+        raise cause from None
+
+
+def read_event_data(lines: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the value of each `data` line in a stream of server-sent events."""
+    for line in lines:
+        if line.startswith(b"data:"):
+            yield line.removeprefix(b"data:").strip()
