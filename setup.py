@@ -12,7 +12,10 @@ import subprocess
 import sys
 import sysconfig
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
@@ -29,6 +32,9 @@ PLATFORMS = {
 WITH_VECTORS = {"x86_64": "x86_64", "amd64": "x86_64", "aarch64": "aarch64", "arm64": "aarch64"}
 CODEC = "dspark_proto._codec"
 """The only extension of the interpreter. ctypes loads the others, so they suit every Python."""
+BYTES_PER_COMPILER = 768 << 20
+"""GCC takes about 400 MiB for one instruction set, and the rest of an installation runs beside it."""
+MEMORY_LIMIT_FILES = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 PROBE = """
 #include <math.h>
 #include <pthread.h>
@@ -63,6 +69,39 @@ def zig_target() -> str | None:
     return f"{PROCESSOR}-{system}" if PROCESSOR and system and not has_fit_compiler() else None
 
 
+def usable_memory_bytes() -> int:
+    """Return the least of the machine's memory, what Linux has available, and a container's limit."""
+    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    with suppress(OSError, IndexError):
+        available_kib = Path("/proc/meminfo").read_text().split("MemAvailable:")[1].split()[0]
+        limits.append(int(available_kib) << 10)
+    for file in MEMORY_LIMIT_FILES:
+        with suppress(OSError, ValueError):  # Without a limit, the file says "max".
+            limits.append(int(Path(file).read_text()))
+    return min(limits)
+
+
+def compiler_jobs() -> int:
+    """Return how many compilers may run at once: one for each core, as far as the memory allows."""
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return max(1, min(cores, usable_memory_bytes() // BYTES_PER_COMPILER))
+
+
+def compile_in_parallel(compiler: Any) -> None:
+    """Make a compiler of setuptools compile an extension's files side by side.
+
+    Each instruction set is one file, which takes about half a minute. The objects are still linked in the order of
+    their sources, so the library does not depend on which finishes first.
+    """
+    compile_serially = compiler.compile
+
+    def compile_sources(sources: list[str], **options: Any) -> list[str]:
+        with ThreadPoolExecutor(compiler_jobs()) as pool:
+            return list(pool.map(lambda source: compile_serially([source], **options)[0], sources))
+
+    compiler.compile = compile_sources
+
+
 class Kernels(build_ext):
     """build_ext, with zig in the compiler's place where there is a TARGET."""
 
@@ -80,6 +119,11 @@ class Kernels(build_ext):
         if not TAG:
             return super().get_ext_filename(fullname)
         return os.path.join(*fullname.split(".")) + (".pyd" if TAG.startswith("win") else ".so")
+
+    def build_extensions(self) -> None:
+        if TARGET is None and sys.platform != "win32":  # zig compiles its files in parallel by itself.
+            compile_in_parallel(self.compiler)
+        super().build_extensions()
 
     def build_extension(self, ext: Extension) -> None:
         if TARGET is None:

@@ -5,6 +5,7 @@ import runpy
 import shutil
 import subprocess
 import sys
+import threading
 import tomllib
 import zipfile
 from types import SimpleNamespace
@@ -72,6 +73,40 @@ def test_a_wheel_for_another_system_suits_every_python(tmp_path):
     assert "zig cc -target x86_64-windows-gnu " in done.stdout
     with zipfile.ZipFile(tmp_path / "dspark_cpu-1-py3-none-win_amd64.whl") as wheel:
         assert [name for name in wheel.namelist() if "dist-info" not in name] == ["dspark/native/_step.pyd"]
+
+
+@pytest.fixture
+def setup_script(monkeypatch):
+    """The globals of setup.py, without setuptools and without a build."""
+    stand_in = SimpleNamespace(Extension=None, setup=dict, build_ext=object, CompileError=None, bdist_wheel=object)
+    for module in ("", ".errors", ".command.build_ext", ".command.bdist_wheel"):
+        monkeypatch.setitem(sys.modules, f"setuptools{module}", stand_in)
+    monkeypatch.setenv("DSPARK_WHEEL_FOR", "win_amd64")  # No compiler is probed then.
+    return runpy.run_path(str(ROOT / "setup.py"))["compiler_jobs"].__globals__
+
+
+def test_files_compile_side_by_side_and_link_in_their_order(setup_script):
+    second_is_done = threading.Event()
+
+    def compile_files(sources, output_dir):
+        if sources == ["first"]:
+            assert second_is_done.wait(60)
+        second_is_done.set()
+        return [f"{output_dir}/{source}.o" for source in sources]
+
+    compiler = SimpleNamespace(compile=compile_files)
+    setup_script["compiler_jobs"] = lambda: 2
+    setup_script["compile_in_parallel"](compiler)
+    assert compiler.compile(["first", "second"], output_dir="out") == ["out/first.o", "out/second.o"]
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="zig builds there")
+@pytest.mark.parametrize(("memory_limit", "jobs"), [("max", 8), ("3500", 3), ("10", 1)])
+def test_cores_and_memory_bound_the_compilers(setup_script, monkeypatch, tmp_path, memory_limit, jobs):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(8), raising=False)
+    (tmp_path / "memory.max").write_text(f"{memory_limit}\n")
+    setup_script.update(BYTES_PER_COMPILER=1000, MEMORY_LIMIT_FILES=[tmp_path / "missing", tmp_path / "memory.max"])
+    assert setup_script["compiler_jobs"]() == jobs
 
 
 def test_a_clone_fits_into_the_paths_of_windows():
