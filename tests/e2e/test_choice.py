@@ -10,7 +10,7 @@ from tests.support.processes import wait_until
 NEVER_SLOWER = """
 from dspark_spark.drafting.choice import rules
 rules.MIN_TRIAL_GAIN = rules.MIN_KEPT_GAIN = rules.AWAY_S = 0
-rules.ROUNDS = 3
+rules.ROUNDS = rules.BASELINE_STEPS = 3
 """
 """The verdict must not depend on this machine's load."""
 
@@ -33,7 +33,7 @@ def test_ranks_end_their_local_drafter_for_another_and_get_it_back(sibling_pair,
         options = ("--tp", "2", "--worker", address.removeprefix("tcp://"))
         with verifier("serve", sibling_pair, *options, model=str(sibling_pair.drafter)) as client:
             await_workers(client, 2)
-            wait_until(lambda: drafted(client) and rows()[1]["gain"])
+            wait_until(lambda: drafted(client) and rows()[0]["state"] == "ended")
             wait_until(lambda: rows()[1]["freed_bytes"] and rows()[1]["round_trip_ms"])
             own, remote = rows()
             assert (own["place"], own["state"], own["is_used"], remote["is_used"]) == ("own", "ended", False, True)

@@ -11,6 +11,7 @@ from dspark.app.cli import main
 from dspark.images import encoder
 from dspark.lab.steady_depth import steady_depth
 from dspark_spark.drafting.choice import drafter_choice, rules
+from dspark_spark.drafting.choice.throughput import StepSample
 from dspark_spark.engine import engine
 from dspark_spark.engine.image_embeddings import ImageEmbeddings
 
@@ -28,6 +29,9 @@ class SteadyRules(rules.Rules):
 
     def record_wait(self, drafters: set[str], wait_s: float, target_s: float, depth: int, *, is_lost: bool) -> None:
         super().record_wait(drafters, 0.0, 1.0, depth, is_lost=is_lost)
+
+    def record_step(self, drafters: set[str], sample: StepSample) -> None:
+        super().record_step(drafters, sample._replace(step_s=1.0, target_s=1.0, committed_tokens=1))
 
     def update(self, now_s: float, up: Mapping[str, float | None], leaving: Sequence[str] = ()) -> bool:
         return super().update(now_s, dict.fromkeys(up), leaving)

@@ -59,6 +59,8 @@ SHORT_PAUSES: dict[str, Any] = {"MIN_PAUSE_STEPS": 2, "MAX_PAUSE_STEPS": 8}
 """The lengths of pauses in speculation. A server's pause would outlast a world, and hide its faults."""
 FICKLE: dict[str, Any] = {
     "ROUNDS": 2,
+    "BASELINE_STEPS": 4,
+    "STEPS_BEFORE_BASELINE": 4,
     "MIN_TRIAL_GAIN": 1.0,
     "MIN_KEPT_GAIN": 1.0,
     "RETRY_S": 0.5,

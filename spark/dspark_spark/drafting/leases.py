@@ -192,7 +192,8 @@ class WorkerStatus:
     with loading its drafter.
 
     `drafted`, `verified` and `accepted` count tokens since the start. `gain` is its speedup over the local drafter,
-    once both are measured. `freed_bytes` is the memory of the local drafter that was stopped in its favour.
+    once that is known precisely. `freed_bytes` is the memory of the local drafter that was stopped in its favour.
+    `draft_model` names the model of a paired machine that runs another one than the local drafter.
     """
 
     address: str
@@ -211,3 +212,4 @@ class WorkerStatus:
     accepted: int = 0
     gain: float | None = None
     freed_bytes: int | None = None
+    draft_model: str | None = None

@@ -21,6 +21,7 @@ from dspark.sampling.tickets import ResidualIdentityError
 from dspark.sampling.verify import Verdict, verify_greedy
 from dspark.startup.speculative import RejectionMethod
 from dspark_spark.drafting.choice.drafter_choice import DrafterChoice
+from dspark_spark.drafting.choice.throughput import StepSample
 from dspark_spark.drafting.leases import DraftRound
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.acceptance import sample, verify_proposal
@@ -107,13 +108,45 @@ class Step:
         self, choice: DrafterChoice, laps: Mapping[str, float], target_only: Counter[str], *, is_paused: bool
     ) -> None:
         """Report the step to the choice among drafters. `target_only` counts the requests without drafts, by reason."""
+        target_s = laps["verify"] + laps.get("sample", 0.0)
         if self.asked:
             leases = [request.lease for round_ in self.due for request in round_.asked.values()]
             wait_s = sum([laps.get(name, 0.0) for name in DRAFTING_LAPS])
-            target_s = laps["verify"] + laps.get("sample", 0.0)
             choice.record_wait(leases, wait_s, target_s, self.max_drafted_depth, is_lost=target_only["discarded"] > 0)
         elif is_paused or target_only["no_lease"]:
             choice.rules.record_draftless_step()
+
+        leases = [sequence.lease for sequence, _ in self.batch.decoding if sequence.lease is not None]
+        if leases and not target_only["worker_down"]:
+            # A drafter also answers for the steps in which it was not ready, or not worth asking.
+            depends_on_drafter = self.asked or target_only["no_lease"] or target_only["adaptive_depth"]
+            choice.record_step(
+                leases, self._make_sample(sum(laps.values()), target_s, is_neutral=not depends_on_drafter)
+            )
+
+    def _make_sample(self, step_s: float, target_s: float, *, is_neutral: bool) -> StepSample:
+        judged_drafts = 0
+        rejections = 0
+        expected_rejections = 0.0
+        for outcome in self.outcomes:
+            proposal = outcome.proposal
+            if proposal is None or proposal.from_lookup:
+                continue
+            judged = min(outcome.accepted + 1, len(proposal.tokens))
+            judged_drafts += judged
+            rejections += judged - outcome.accepted
+            expected_rejections += sum(1 - confidence for confidence in proposal.confidences[:judged])
+        return StepSample(
+            step_s=step_s,
+            target_s=target_s,
+            requests=len(self.batch.decoding),
+            batch_tokens=self.batch.decode_rows(),
+            committed_tokens=sum(1 + outcome.saved_steps for outcome in self.outcomes),
+            judged_drafts=judged_drafts,
+            rejections=rejections,
+            expected_rejections=expected_rejections,
+            is_neutral=is_neutral,
+        )
 
     def decide(self, method: RejectionMethod) -> None:
         """Find the outcome of every request that samples. Commits nothing."""

@@ -52,7 +52,7 @@ class Served:
         row = WorkerStatus("laptop", "away" if self.is_away else "connecting", 0, None, note="Not yet.")
         return [PairedMachine(row, None if self.is_away else "laptop")]
 
-    def member_at(self, endpoint):
+    def member_at(self, endpoint, drafter):
         self.wires[endpoint] = Wire(self.parts.worker(step_deadline_ms=600_000))
         return replace(self.rig.member(self.wires[endpoint]), address=endpoint)
 
@@ -73,6 +73,11 @@ class Served:
         return [self.rig.ask(PROMPT, max_tokens=200, **kind) for kind in KINDS]
 
 
+@pytest.fixture(autouse=True)
+def no_baseline(monkeypatch):
+    monkeypatch.setattr(rules, "BASELINE_STEPS", 0)
+
+
 @pytest.fixture(scope="module")
 def alone(parts):
     rig = build_rig(parts)
@@ -88,7 +93,7 @@ def test_there_and_back(parts, alone, groups, monkeypatch):
     served.until(lambda: not served.is_ready)
     own, laptop = served.rows().values()
     assert (own.place, own.state, own.is_used, own.last_error) == ("own", "ended", False, None)
-    assert (laptop.is_used, laptop.note, laptop.gain, laptop.freed_bytes) == (True, None, 1.0, 1234)
+    assert (laptop.is_used, laptop.note, laptop.gain, laptop.freed_bytes) == (True, None, None, 1234)
     assert min(own.drafted, laptop.drafted) > 0
     served.is_away = True
     served.until(lambda: served.rows()["own"].drafted > own.drafted)
@@ -103,15 +108,28 @@ def test_there_and_back(parts, alone, groups, monkeypatch):
         assert sum(getattr(row, count) for row in served.rows().values()) == of_requests > 0
 
 
+def test_the_status_has_the_gain_that_the_engine_s_steps_show(parts, alone, monkeypatch):
+    monkeypatch.setattr(rules, "BASELINE_STEPS", 64)
+    monkeypatch.setattr(rules, "MIN_TRIAL_GAIN", 0)
+    monkeypatch.setattr(rules, "MIN_KEPT_GAIN", 0)
+    served = Served(parts, link_ms=5)
+    served.until(lambda: [row.state for row in served.rows().values()] == ["up", "up"])
+    for _ in range(4):
+        reader = served.rig.ask(PROMPT, max_tokens=200)
+        served.until(lambda reader=reader: reader.finish)
+        assert reader.ids == alone[0]
+    assert served.rows()["laptop"].gain == pytest.approx(10 / 15, abs=0.04)
+
+
 def test_a_link_so_bad_that_drafting_rests_does_not_rest_the_local_drafter(parts, alone):
     served = Served(parts, link_ms=200, adaptive_depth=True)
     readers = served.ask()
     assert served.rows()["own"].note == "It is not used, because another machine drafts."
-    served.until(lambda: served.rows()["laptop"].gain is not None)
+    served.until(lambda: "its drafts cost" in (served.rows()["laptop"].note or ""))
     own, laptop = served.rows().values()
     assert (served.is_ready, own.is_used, laptop.is_used) == (True, True, False)
-    assert laptop.gain < 0.1
-    assert laptop.note.startswith("It is not used, because with it answers were only 0.0")
+    assert laptop.gain is None
+    assert laptop.note.startswith("It is not used, because its drafts cost a round 200.0 ms")
     served.rig.finish(*readers)
     assert [reader.ids for reader in readers] == alone
 

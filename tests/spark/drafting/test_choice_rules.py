@@ -7,6 +7,7 @@ import pytest
 
 from dspark_spark.drafting.choice import rules
 from dspark_spark.drafting.choice.rules import LOCAL, Rules
+from dspark_spark.drafting.choice.throughput import ModelQuality, StepSample
 
 PASS_S, DRAFT_S, LOADING_S = 0.35, 0.015, 4.0
 
@@ -18,6 +19,8 @@ class Server:
         self.rules, self.rng, self.pings = Rules(has_local=has_local, in_passes=True), Random(seed), pings
         self.links, self.slowness, self.asked = {}, {}, []
         self.now_s, self.own_from_s, self.starts, self.changes = 1e4, 0.0 if has_local else None, 0, 0
+        self.max_depths = {}
+        self.text = Random(f"text {seed}")
 
     def look(self):
         up = {name: ms if self.pings else None for name, ms in self.links.items()}
@@ -35,9 +38,14 @@ class Server:
             used, wait_s, depth = self.look(), 0.0, self.rng.randint(1, 6)
             if used:
                 self.asked.append(name := self.rng.choice(used))
+                depth = min(depth, self.max_depths.get(name, depth))
                 wait_s = depth * DRAFT_S * self.slowness.get(name, 1) * self.rng.uniform(0.8, 1.2)
                 wait_s += self.links.get(name, 0) / 1e3 + (0.3 if self.rng.random() < 0.01 else 0.0)
                 self.rules.record_wait({name}, wait_s, PASS_S * self.rng.uniform(0.85, 1.15), depth, is_lost=False)
+                accepted = next((index for index in range(depth) if self.text.random() < 0.25), depth)
+                judged = min(depth, accepted + 1)
+                step = StepSample(PASS_S + wait_s, PASS_S, 1, depth + 1, accepted + 1, judged, judged - accepted)
+                self.rules.record_step({name}, step)
             self.now_s += PASS_S + wait_s
         return self
 
@@ -50,6 +58,8 @@ class Server:
     def kept(self, name="far"):
         self.links[name] = 1
         self.rounds(3 * rules.ROUNDS)
+        if self.asked.count(LOCAL) < rules.BASELINE_STEPS:
+            self.rounds(rules.STEPS_BEFORE_BASELINE + rules.BASELINE_STEPS)
         assert (name in self.rules.used, self.rules.wants_local) == (True, False)
         return self
 
@@ -57,8 +67,8 @@ class Server:
 @pytest.mark.parametrize("seed", range(5))
 def test_an_equal_machine_drafts_first_and_for_good(seed):
     server = Server(seed).kept().rounds(1500)
-    assert (server.asked[0], server.asked.count(LOCAL), server.starts) == ("far", rules.ROUNDS, 0)
-    assert server.rules.standings["far"].gain == pytest.approx(1, abs=0.06)
+    assert (server.asked[0], server.asked.count(LOCAL), server.starts) == ("far", rules.BASELINE_STEPS, 0)
+    assert server.rules.standings["far"].meter.reading.gain == pytest.approx(1, abs=0.06)
 
 
 @pytest.mark.parametrize(("round_trip_ms", "slowness"), [(100, 1), (1, 3)])
@@ -70,7 +80,7 @@ def test_a_slower_one_is_tried_rarely_and_explained_once(round_trip_ms, slowness
     assert server.asked.count("far") == 3 * rules.ROUNDS  # at once, after ten minutes, and twenty more
     assert (server.rules.used, server.rules.wants_local, server.starts) == ({LOCAL}, True, 0)
     (line,) = caplog.messages
-    assert line.startswith("far is not used, because with it answers were only 0.")
+    assert line.startswith("far is not used, because its drafts cost a round")
 
 
 def test_a_long_round_trip_costs_no_round_and_a_short_one_brings_the_machine_in():
@@ -152,7 +162,7 @@ def test_a_machine_that_joined_for_speed_does_not_draft_at_a_small_loss(joined_f
     server = Server()
     server.rules.joined_for_speed = frozenset(joined_for_speed)
     server.links["far"] = 18
-    assert server.rounds(200).rules.used == {used}
+    assert server.rounds(300).rules.used == {used}
 
 
 @pytest.mark.parametrize(("round_trip_ms", "is_tried"), [(2, True), (25, False)])
@@ -164,3 +174,38 @@ def test_a_machine_that_joined_for_speed_gets_no_trial_that_its_round_trip_rules
     asked = server.rounds(300).asked
     assert asked[: rules.ROUNDS] == [LOCAL] * rules.ROUNDS
     assert ("far" in asked) == is_tried
+
+
+def test_a_gain_is_announced_only_once_it_is_precise_and_then_follows_the_machine(caplog):
+    server = Server()
+    server.links["far"] = 1
+    server.slowness["far"] = 0
+    with caplog.at_level(logging.INFO):
+        meter = server.rounds(100).rules.standings["far"].meter
+        assert (meter.reading.gain, len(caplog.messages)) == (None, 1)
+        server.rounds(600)
+        assert meter.reading.gain == pytest.approx(1 + 3.5 * DRAFT_S / PASS_S, abs=0.07)
+        server.slowness["far"] = 1
+        server.rounds(1500)
+    assert meter.reading.gain == pytest.approx(1, abs=0.07)
+    announcements = [line for line in caplog.messages if line.startswith("with far drafting, answers are")]
+    assert 2 <= len(announcements) <= 3
+
+
+def test_a_machine_with_short_waits_but_few_drafts_is_set_aside():
+    server = Server()
+    server.max_depths["far"] = 1
+    assert server.kept().rounds(200).rules.used == {LOCAL}
+    assert "answers were at most 0." in server.rules.standings["far"].rejection_reason
+
+
+@pytest.mark.parametrize(
+    "change", [Rules.change_target, lambda choice: choice.set_model("far", ModelQuality("larger", 0.8))]
+)
+def test_another_target_or_draft_model_earns_a_new_trial(change):
+    server = Server()
+    server.links["far"] = 1
+    server.slowness["far"] = 3
+    assert server.rounds(50).rules.standings["far"].verdict == "aside"
+    change(server.rules)
+    assert server.look() == ["far"]

@@ -4,10 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
+from dspark_spark.drafting.choice.gain_meter import Reading
 from dspark_spark.drafting.choice.rules import LOCAL, Rules
+from dspark_spark.drafting.choice.throughput import StepSample
+from dspark_spark.drafting.choice.waits import ERRORS
 from dspark_spark.drafting.leases import NS, DraftLease, WorkerStatus, WorkerTotals
 from dspark_spark.drafting.pool_members import PoolWorker
+
+
+class MachineReport(NamedTuple):
+    """What the choice has found out about a machine. Reports with different `target_changes` cannot be compared."""
+
+    reading: Reading
+    is_set_aside: bool = False
+    rejection_reason: str | None = None
+    target_changes: int = 0
 
 
 class DrafterChoice:
@@ -30,13 +43,15 @@ class DrafterChoice:
         for worker in workers:
             if worker.state(now_ns) in ("up", "late"):
                 up[_name(worker.link.health.totals)] = self._round_trip_ms(worker)
+                if worker.member.place != "own":
+                    self.rules.set_model(worker.member.address, worker.member.model)
             elif worker.link.state == "draining":
                 leaving.append(worker.member.address)
         has_changed = self.rules.update(now_ns / NS, up, leaving)
         for worker in workers:
             name = _name(worker.link.health.totals)
             worker.is_used = name in self.rules.used
-            worker.expected_wait = self.rules.ranking.expected_wait(name)
+            worker.expected_wait = self.rules.rank(name)
         return has_changed
 
     def _round_trip_ms(self, worker: PoolWorker) -> float | None:
@@ -57,6 +72,22 @@ class DrafterChoice:
         if is_lost or all(lease.steps > 1 for lease in asked):
             drafters = {_name(lease.worker) for lease in asked if lease.worker is not None}
             self.rules.record_wait(drafters, wait_s, target_s, depth, is_lost=is_lost)
+
+    def record_step(self, leases: Sequence[DraftLease], sample: StepSample) -> None:
+        """Pass a finished step of the requests with these leases to `Rules.record_step`."""
+        self.rules.record_step({_name(lease.worker) for lease in leases if lease.worker is not None}, sample)
+
+    def change_target(self) -> None:
+        """Measure all drafters anew, because the target has gained or lost a rank."""
+        self.rules.change_target()
+
+    def report_on(self, name: str) -> MachineReport | None:
+        """Return what is known about a machine, or None if it has never been up. Any thread may call this."""
+        target_changes = self.rules.target_changes
+        record = self.rules.standings.get(name)
+        if record is None:
+            return None
+        return MachineReport(record.meter.reading, record.verdict == "aside", record.rejection_reason, target_changes)
 
     def statuses(self, members: Sequence[WorkerStatus]) -> tuple[WorkerStatus, ...]:
         """Return the status of every known worker, with why it is or is not used. Any thread may call this."""
@@ -81,9 +112,23 @@ class DrafterChoice:
             why = record and record.rejection_reason
             note = f"It is not used, because {why or 'another drafter is being measured'}."
         is_kept = is_used and record is not None and record.verdict == "kept"
-        gain = record.gain if record else None
+        reading = record.meter.reading if record else Reading()
+        if note is None and is_kept:
+            note = _describe_reading(reading)
         freed = self.freed_bytes if is_kept else None
-        return replace(status, is_used=is_used, note=note, gain=gain, freed_bytes=freed)
+        return replace(
+            status, is_used=is_used, note=note, gain=reading.gain, freed_bytes=freed, draft_model=reading.model.name
+        )
+
+
+def _describe_reading(reading: Reading) -> str | None:
+    """Return what the figures of a machine in use do not show: another model, and a gain that is still uncertain."""
+    facts = []
+    if reading.model.name is not None:
+        facts.append(f"drafts with {reading.model.name}")
+    if reading.gain is None and (gain := reading.over_local) is not None:
+        facts.append(f"has a gain between {gain.bound(-ERRORS):.2f} and {gain.bound(ERRORS):.2f}")
+    return f"It {', and '.join(facts)}." if facts else None
 
 
 def _name(worker: WorkerTotals) -> str:

@@ -12,6 +12,9 @@ from dataclasses import dataclass, replace
 from typing import Protocol
 
 from dspark.process import logs
+from dspark.startup.speculative import ResolvedDrafter
+from dspark_spark.drafting.choice.drafter_choice import MachineReport
+from dspark_spark.drafting.choice.throughput import SAME_MODEL, ModelQuality
 from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.leases import WorkerStatus
 from dspark_spark.drafting.pool_members import Member
@@ -46,13 +49,18 @@ class PairedMachine:
     endpoint: str | None = None
     joined_for_speed: bool = False
     """Whether it has offered to compute, and so should not draft at any loss of speed."""
+    drafter: ResolvedDrafter | None = None
+    """The drafter that its worker runs, if that is not the server's."""
+    model: ModelQuality = SAME_MODEL
+    on_report: Callable[[MachineReport], None] | None = None
+    """A function that receives the machine's measurements at every sync."""
 
 
 class MemberSync:
     """The background thread that updates a pool's members.
 
     `named` are the members that are always present. `joined` returns the paired machines. `member_at` creates a member
-    for an endpoint on this machine.
+    for an endpoint on this machine and a `PairedMachine.drafter`.
     """
 
     def __init__(
@@ -61,7 +69,7 @@ class MemberSync:
         local_drafter: LocalDrafter | None,
         named: Sequence[Member],
         joined: Callable[[], Sequence[PairedMachine]],
-        member_at: Callable[[str], Member],
+        member_at: Callable[[str, ResolvedDrafter | None], Member],
     ) -> None:
         """Add the `named` members to the pool. Raises TransportError if one of them cannot be used."""
         assert pool.choice is not None
@@ -98,17 +106,23 @@ class MemberSync:
     def sync(self) -> None:
         """Start or stop the local drafter as the rules ask, and update the pool's members."""
         machines = [*self._sync_local_drafter(), *self._joined()]
-        listed = {
-            one.row.address: self._listed.get(one.row.address)
-            or replace(self._member_at(one.endpoint), address=one.row.address, place=one.row.place, is_attended=True)
-            for one in machines
-            if one.endpoint is not None
-        }
+        listed = {one.row.address: self._member_for(one, one.endpoint) for one in machines if one.endpoint is not None}
         self._choice.outside = {one.row.address: one.row for one in machines}
         self._choice.rules.joined_for_speed = frozenset(one.row.address for one in machines if one.joined_for_speed)
-        if listed.keys() != self._listed.keys():
+        if listed != self._listed:
             self._pool.set_members([*self._named, *listed.values()])
             self._listed = listed
+        for machine in machines:
+            if machine.on_report and (report := self._choice.report_on(machine.row.address)):
+                machine.on_report(report)
+
+    def _member_for(self, machine: PairedMachine, endpoint: str) -> Member:
+        row = machine.row
+        member = self._listed.get(row.address)
+        if member is not None and member.model == machine.model:
+            return member
+        member = self._member_at(endpoint, machine.drafter)
+        return replace(member, address=row.address, place=row.place, is_attended=True, model=machine.model)
 
     def _sync_local_drafter(self) -> list[PairedMachine]:
         """Start or stop the local drafter, and return its workers. To lose no round, it stops after leaving the

@@ -4,15 +4,18 @@ A new machine gets a trial: it drafts alone until it is measured, and then the l
 measured already. The machine is *kept* unless it is clearly slower, in which case it is *set aside*. A kept machine
 that becomes slow gets a new trial. Among several kept machines with equal load, a request goes to the fastest.
 
-The local drafter is stopped while a machine is kept. It restarts when the last machine announces that it is leaving,
-when none has been up for a while, or when a trial is about to fail against a stale measurement.
+A trial is short, and judges only the waits. A kept machine's gain is then measured against a *baseline*, for which the
+local drafter takes over once for `BASELINE_STEPS`. A machine whose gain turns out too low is set aside too.
+
+After that, the local drafter is stopped while a machine is kept. It restarts when the last machine announces that it is
+leaving, when none has been up for a while, or when a trial is about to fail against a stale measurement.
 
 Three rules prevent flapping. The first is hysteresis: the speedup that keeps a machine is lower than the one that
 passes a trial. Each further rejection lasts twice as long. So does the local drafter's minimum uptime after each
 further restart.
 
-The choice is lossless, because it sees only the timings of finished steps, and applies only to future rounds, which
-draw with fresh keys. A round in flight stays with its worker and is verified as usual (`draft_pool`).
+The choice is lossless, because it sees only finished steps, and applies only to future rounds, which draw with fresh
+keys. A round in flight stays with its worker and is verified as usual (`draft_pool`).
 
 This module reads no clock, starts nothing and never waits. The engine thread owns it; others may read its fields.
 """
@@ -25,7 +28,9 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from dspark.process import logs
-from dspark_spark.drafting.choice.waits import Ranking, Wait, Waits, estimate_gain, mean_share
+from dspark_spark.drafting.choice.gain_meter import UPDATE_STEPS, GainMeter
+from dspark_spark.drafting.choice.throughput import ModelQuality, StepLog, StepSample
+from dspark_spark.drafting.choice.waits import ERRORS, Ranking, Wait, Waits, estimate_gain, mean_share
 
 logger = logging.getLogger(__name__)
 logger.addHandler(logging.NullHandler())  # the simulator sets up no log
@@ -43,6 +48,10 @@ MAX_HIDDEN_WAIT_SHARE = 1 / 3
 joined to add speed gets no trial if its round trip is longer than that, since the trial itself would cost speed."""
 ROUNDS = 12
 """The number of rounds in a measurement, and between two reviews of a kept machine."""
+BASELINE_STEPS = 192
+"""The number of the local drafter's steps that measure its speed to about 2 %."""
+STEPS_BEFORE_BASELINE = UPDATE_STEPS
+"""The number of remote steps before the baseline. They show whether a larger model would pay, which loads meanwhile."""
 MAX_DRAFTLESS_STEPS = 16
 """The number of steps without drafts that end a measurement early. Over a very bad link, speculation soon pauses."""
 LAST_ROUNDS = 3
@@ -69,13 +78,12 @@ EARLY_RETRY_FACTOR = 20
 class MachineRecord:
     """The measurements of one remote machine, and the verdict on it.
 
-    `gain` is its speedup over the local drafter. `set_aside_at_s` is when it was last set aside, `pause_s` for how
-    long, and `round_trip_ms` what its link took then.
+    `set_aside_at_s` is when it was last set aside, `pause_s` for how long, and `round_trip_ms` what its link took then.
     """
 
     verdict: Literal["untried", "kept", "aside"] = "untried"
     waits: Waits = field(default_factory=Waits)
-    gain: float | None = None
+    meter: GainMeter = field(default_factory=GainMeter)
     rejection_reason: str | None = None
     set_aside_at_s: float = 0.0
     pause_s: float = 0.0
@@ -100,7 +108,12 @@ class Rules:
         """The machines that must reach `MIN_SPEED_GAIN`. Any thread may replace this set."""
         self.ranking = Ranking(ROUNDS)
         self.on_change: Callable[[], None] = lambda: None
+        self.target_changes = 0
+        """The number of calls of `change_target`."""
         self._in_passes = in_passes
+        self._local_steps = StepLog()
+        self._baseline_steps = 0  # those of `_local_steps` that are not neutral
+        self._remote_steps = 0
         self._local_waits = Waits()
         self._target_s = 0.0  # moving average of the target's time per step
         self._remote_seen_s = 0.0
@@ -134,6 +147,51 @@ class Rules:
             if name != LOCAL and self._rounds % ROUNDS == 0:
                 self._review_kept(name, 0)
 
+    def record_step(self, drafters: set[str], sample: StepSample) -> None:
+        """Record a finished step for the gain. `drafters` were last asked for its requests, and may be none."""
+        drafters = drafters or set(self.used)
+        is_switching = self._rounds == 0 or not drafters <= self.used
+        if is_switching or sample.target_s <= 0:
+            return
+        if LOCAL in drafters:
+            self._local_steps.append(sample)
+            if not sample.is_neutral:
+                self._baseline_steps += 1
+            return
+        self._remote_steps += 1
+        if len(drafters) == 1:
+            (name,) = drafters
+            self.standings[name].meter.record(name, sample, self._local_steps)
+
+    def set_model(self, name: str, model: ModelQuality) -> None:
+        """Record the draft model that a machine runs. With another one than before, it gets a new trial."""
+        record = self._record_of(name)
+        if record.meter.reading.model != model:
+            record.verdict = "untried"
+            record.waits.clear()
+            record.meter.restart(model)
+
+    def change_target(self) -> None:
+        """Forget all measurements and give every machine a new trial, because the target's speed has changed."""
+        self.standings = {name: MachineRecord() for name in self.standings}
+        self.ranking = Ranking(ROUNDS)
+        self.trial = None
+        self._local_waits.clear()
+        self._local_steps = StepLog()
+        self._baseline_steps = 0
+        self._remote_steps = 0
+        self._target_s = 0.0
+        self.target_changes += 1
+
+    def rank(self, name: str) -> float:
+        """Return a number that is lower for a faster drafter, and 0 for one that the next request should measure."""
+        expected_wait = self.ranking.expected_wait(name)
+        if not expected_wait or name not in self.used or len(self.used) == 1:
+            return expected_wait
+        # Waits alone would favour the machine with the smaller model.
+        gains = {one: gain for one in self.used if (gain := self.standings[one].meter.reading.over_local)}
+        return 1 / gains[name].value if len(gains) == len(self.used) else expected_wait
+
     def record_draftless_step(self) -> None:
         """Record a step that asked for no drafts, because speculation is paused or the worker is not ready."""
         self._draftless_steps += 1
@@ -152,7 +210,7 @@ class Rules:
         machines that have announced that they are shutting down.
         """
         before = self.used, self.trial
-        remotes = {name: self.standings.setdefault(name, MachineRecord()) for name in up if name != LOCAL}
+        remotes = {name: self._record_of(name) for name in up if name != LOCAL}
         for name, record in self.standings.items():
             if name not in up:
                 record.was_away = True
@@ -160,6 +218,9 @@ class Rules:
                 record.verdict = "kept"
             elif record.verdict == "aside" and _is_retry_due(record, now_s, up[name]):
                 record.verdict = "untried"
+                record.meter.restart(record.meter.reading.model)
+            elif record.verdict == "kept":
+                self._review_gain(name, now_s, up[name])
         if self.trial not in remotes or not remotes[self.trial].waits.seen:
             self.trial = next((name for name, one in remotes.items() if self._try_begin_trial(name, one, up)), None)
         if self.trial is not None:
@@ -167,10 +228,15 @@ class Rules:
         # A trial that goes on although its machine is measured lacks only a measurement of the local drafter.
         needs_local = self.trial is not None and self.standings[self.trial].waits.is_measured
         kept = frozenset(name for name, record in remotes.items() if record.verdict == "kept")
+        lacks_baseline = self.wants_local and LOCAL in up and self._baseline_steps < BASELINE_STEPS
+        is_spare = bool(kept) and not lacks_baseline
         self._update_local_drafter(
-            now_s, leaving, is_needed=needs_local, has_remotes=bool(kept or self.trial), is_spare=bool(kept)
+            now_s, leaving, is_needed=needs_local, has_remotes=bool(kept or self.trial), is_spare=is_spare
         )
-        self.used = self._choose_used(kept, frozenset(up), needs_local=needs_local)
+        if lacks_baseline and self.trial is None and self._remote_steps >= STEPS_BEFORE_BASELINE:
+            self.used = frozenset([LOCAL])
+        else:
+            self.used = self._choose_used(kept, frozenset(up), needs_local=needs_local)
         if before != (self.used, self.trial):
             self._draftless_steps = self._rounds = 0
             self.on_change()
@@ -188,7 +254,12 @@ class Rules:
         return frozenset([LOCAL])
 
     def _waits(self, name: str) -> Waits:
-        return self._local_waits if name == LOCAL else self.standings.setdefault(name, MachineRecord()).waits
+        return self._local_waits if name == LOCAL else self._record_of(name).waits
+
+    def _record_of(self, name: str) -> MachineRecord:
+        if name not in self.standings:
+            self.standings[name] = MachineRecord()
+        return self.standings[name]
 
     @property
     def _is_local_fresh(self) -> bool:
@@ -227,31 +298,37 @@ class Rules:
         if has_passed:
             record.verdict = "kept"
             record.rejection_reason = None
-            text = "%s drafts from now on: answers are %.2f times as fast as with the local drafter"
-            logger.info(text, name, gain.measured, extra=logs.event("chosen", worker=name))
+            logger.info(
+                "%s drafts from now on: its gain is being measured", name, extra=logs.event("chosen", worker=name)
+            )
         elif self._is_local_fresh or any(self.standings[one].verdict == "kept" for one in up if one != LOCAL):
-            record.verdict = "aside"
-            record.set_aside_at_s = now_s
-            record.round_trip_ms = up[name]
-            record.pause_s = min(LONGEST_RETRY_S, max(RETRY_S, 2 * record.pause_s))
-            record.was_away = False
-            link = "" if up[name] is None else f" (a round trip takes {up[name]:.3g} ms)"
-            _record_rejection(name, record, f"with it answers were only {gain.measured:.2f} times as fast{link}")
+            remote_ms = 1e3 * self._target_s * mean_share(record.waits.seen)
+            local_ms = 1e3 * self._target_s * mean_share(self._local_waits.seen)
+            why = f"its drafts cost a round {remote_ms:.1f} ms, and the local drafter's {local_ms:.1f} ms"
+            _set_aside(name, record, why, now_s, up[name])
+            record.meter.restart(record.meter.reading.model)  # its gain is from before it became slow
         else:
             return
-        record.gain = round(gain.measured, 3)
         self.trial = None
+
+    def _min_kept_gain(self, name: str) -> float:
+        return MIN_SPEED_GAIN if name in self.joined_for_speed else MIN_KEPT_GAIN
+
+    def _review_gain(self, name: str, now_s: float, round_trip_ms: float | None) -> None:
+        """Set a kept machine aside if answers are clearly slower with it, although its waits are short."""
+        record = self.standings[name]
+        gain = record.meter.reading.over_local
+        if gain is not None and gain.bound(ERRORS) < self._min_kept_gain(name):
+            why = f"with it answers were at most {gain.bound(ERRORS):.2f} times as fast"
+            _set_aside(name, record, why, now_s, round_trip_ms)
 
     def _review_kept(self, name: str, first: int) -> None:
         """Schedule a new trial for a kept machine if its waits from index `first` on are too long."""
         record = self.standings[name]
-        min_gain = MIN_SPEED_GAIN if name in self.joined_for_speed else MIN_KEPT_GAIN
         if record.verdict == "kept" and self._local_waits.is_measured and len(record.waits.seen) > 1:
             gain = estimate_gain(self._local_waits.seen, list(record.waits.seen)[first:])
-            if gain.upper_bound < min_gain:
+            if gain.upper_bound < self._min_kept_gain(name):
                 record.verdict = "untried"
-            elif not first:
-                record.gain = round(gain.measured, 3)
 
     def _update_local_drafter(
         self, now_s: float, leaving: Sequence[str], *, is_needed: bool, has_remotes: bool, is_spare: bool
@@ -279,6 +356,16 @@ def _is_retry_due(record: MachineRecord, now_s: float, round_trip_ms: float | No
     return now_s - record.set_aside_at_s >= record.pause_s / (
         EARLY_RETRY_FACTOR if has_halved or record.was_away else 1
     )
+
+
+def _set_aside(name: str, record: MachineRecord, why: str, now_s: float, round_trip_ms: float | None) -> None:
+    record.verdict = "aside"
+    record.set_aside_at_s = now_s
+    record.round_trip_ms = round_trip_ms
+    record.pause_s = min(LONGEST_RETRY_S, max(RETRY_S, 2 * record.pause_s))
+    record.was_away = False
+    link = "" if round_trip_ms is None else f" (a round trip takes {round_trip_ms:.3g} ms)"
+    _record_rejection(name, record, why + link)
 
 
 def _record_rejection(name: str, record: MachineRecord, why: str) -> None:

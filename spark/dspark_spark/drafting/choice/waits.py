@@ -1,8 +1,9 @@
-"""Estimates a remote drafter's speedup over the local one from how long rounds wait for each.
+"""Finds a slow remote drafter within a dozen rounds, from how long rounds wait for it and for the local one.
 
-Both run the same model, so their drafts are equally good and only the wait differs. Tokens per second would need
-hundreds of rounds to show what waits show in a dozen, and would compare the texts more than the machines. A wait is
-measured relative to the target's time in the same step, which cancels drift in this machine's speed.
+The speedup that waits suggest is optimistic, because it charges the local drafter for chains as deep as the remote
+one's. So it can rule a machine out, but is never shown: `throughput` measures the gain, over hundreds of steps.
+
+A wait is measured relative to the target's time in the same step, which cancels drift in this machine's speed.
 """
 
 from __future__ import annotations

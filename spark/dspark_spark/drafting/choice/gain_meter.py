@@ -1,0 +1,78 @@
+"""Keeps the measured gain of one remote machine up to date, and announces it once it is precise."""
+
+from __future__ import annotations
+
+import logging
+from typing import NamedTuple
+
+from dspark.process import logs
+from dspark_spark.drafting.choice import throughput
+from dspark_spark.drafting.choice.throughput import SAME_MODEL, Estimate, ModelQuality, StepLog, StepSample, Workload
+
+logger = logging.getLogger(__name__)
+
+UPDATE_STEPS = 64
+"""The number of a machine's steps between two estimates, each of which takes about a millisecond."""
+MAX_ANNOUNCED_ERROR = 0.03
+"""The relative standard error below which a gain is announced."""
+MAX_SHOWN_ERROR = 0.045
+"""The error up to which an announced gain stays in the status, so that it does not come and go."""
+CORRECTED_CHANGE = 0.07
+"""The change of the gain after which it is announced again. The pause between two announcements doubles."""
+
+
+class Reading(NamedTuple):
+    """What is known about a machine with the draft model that it runs now."""
+
+    model: ModelQuality = SAME_MODEL
+    workload: Workload | None = None
+    over_local: Estimate | None = None
+    """Its speedup over the local drafter."""
+    over_default_model: Estimate | None = None
+    """Its speedup over the same machine with the local drafter's model, if it runs another."""
+    gain: float | None = None
+    """The value of `over_local`, if that is precise enough to show."""
+
+
+class GainMeter:
+    """The steps of one machine. The engine thread owns it, and any thread may take its `reading`."""
+
+    def __init__(self) -> None:
+        self.reading = Reading()
+        self._steps = StepLog()
+        self._default_model_steps = StepLog()
+        self._announced_gain = 0.0
+        self._announced_at_step = 0
+
+    def restart(self, model: ModelQuality) -> None:
+        """Begin a new measurement, in which the machine runs `model`."""
+        if self.reading.model == SAME_MODEL:
+            self._default_model_steps = self._steps
+        self.reading = Reading(model)
+        self._steps = StepLog()
+        self._announced_gain = 0.0
+        self._announced_at_step = 0
+
+    def record(self, name: str, sample: StepSample, local_steps: StepLog) -> None:
+        """Record a step of the machine `name`, and renew the `reading` if that is due."""
+        self._steps.append(sample)
+        if self._steps.count % UPDATE_STEPS:
+            return
+        model = self.reading.model
+        over_local = throughput.estimate_speedup(self._steps, local_steps, model)
+        over_default_model = None
+        if model != SAME_MODEL:
+            over_default_model = throughput.estimate_speedup(self._steps, self._default_model_steps, model)
+        max_error = MAX_ANNOUNCED_ERROR if self.reading.gain is None else MAX_SHOWN_ERROR
+        gain = None
+        if over_local is not None and over_local.relative_error <= max_error:
+            gain = round(over_local.value, 3)
+            self._announce(name, gain)
+        self.reading = Reading(model, throughput.summarize(self._steps), over_local, over_default_model, gain)
+
+    def _announce(self, name: str, gain: float) -> None:
+        if abs(gain - self._announced_gain) > CORRECTED_CHANGE and self._steps.count >= 2 * self._announced_at_step:
+            text = "with %s drafting, answers are %.2f times as fast as with the local drafter"
+            logger.info(text, name, gain, extra=logs.event("gain", worker=name))
+            self._announced_gain = gain
+            self._announced_at_step = self._steps.count

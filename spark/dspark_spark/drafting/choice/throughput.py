@@ -1,0 +1,222 @@
+"""Estimates how many times as many tokens per second one drafter yields as another.
+
+Two drafters never see the same text, or the machine in the same state. Over a few hundred steps, the plain ratio of
+their speeds is therefore off by about 0.15. Both sources of that noise are removed:
+
+- **The text.** How often a draft model is wrong depends on the text, and not on where or how deep it drafts. So the
+  rejections, and those that the confidences predict, serve as control variates. A regression over the reference
+  drafter's steps gives its time per token on a text as hard as the other drafter's.
+- **The machine.** A step's time is divided by the slowness of the target's passes around it. That cancels drift and
+  the length of the context, but keeps the cost of verifying more drafts.
+
+Two things are not measured. One is how much less often another model is wrong on the same text, which would take
+thousands of steps with each. `ModelQuality` supplies it, and its uncertainty enters the error. The other is a slowdown
+of the target's passes by the drafter itself, which looks like drift.
+"""
+
+from __future__ import annotations
+
+from math import exp, hypot
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+WINDOW_STEPS = 1024
+"""The number of a drafter's latest steps that an estimate covers."""
+MIN_STEPS = 32
+"""The number of steps below which not even the error of an estimate can be trusted."""
+DRIFT_BLOCK_STEPS = 8
+"""The number of consecutive steps during which the machine's speed counts as constant."""
+DRIFT_FIT_ITERATIONS = 8
+EXTRAPOLATION_ERROR = 0.15
+"""The relative error per unit of difference between the two texts' rejection rates, since the regression is linear."""
+REJECTION_ELASTICITY = 0.5
+"""The relative change of the time per token with the rejection rate. It only scales the error of a `ModelQuality`."""
+
+Floats = NDArray[np.float64]
+Steps = NDArray[np.void]
+"""A structured array with the fields of `StepSample`, the oldest step first."""
+
+
+class StepSample(NamedTuple):
+    """The measurements of one finished decode step."""
+
+    step_s: float
+    target_s: float
+    """The part of `step_s` for the forward pass and sampling."""
+    requests: int
+    batch_tokens: int
+    committed_tokens: int
+    judged_drafts: int = 0
+    """The workers' drafts up to and including each request's first rejected one."""
+    rejections: int = 0
+    expected_rejections: float = 0.0
+    """The sum of one minus the confidence, over the judged drafts."""
+    is_neutral: bool = False
+    """Whether the step would have been the same with any drafter, as one with only prompt lookup is."""
+
+
+class ModelQuality(NamedTuple):
+    """A draft model's rejection rate over that of the local drafter on the same text, with its relative error."""
+
+    name: str | None = None
+    """The model and its precision, or None for the local drafter's."""
+    rejection_ratio: float = 1.0
+    relative_error: float = 0.0
+
+
+SAME_MODEL = ModelQuality()
+
+
+class Estimate(NamedTuple):
+    """A positive quantity, and its standard error as a share of it."""
+
+    value: float
+    relative_error: float
+
+    def bound(self, standard_errors: float) -> float:
+        return self.value * exp(standard_errors * self.relative_error)
+
+
+class Workload(NamedTuple):
+    """A typical step with one drafter, from which the speed with another draft model can be predicted."""
+
+    requests: float
+    batch_tokens: float
+    target_s: float
+    batch_token_s: float
+    """The time that one more batch token adds to `target_s`."""
+    rejection_rate: float
+
+
+class StepLog:
+    """A ring buffer of one drafter's latest steps. `count` includes those that it has dropped."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._ring: Steps = np.zeros(WINDOW_STEPS, [(name, np.float64) for name in StepSample._fields])
+
+    def append(self, sample: StepSample) -> None:
+        self._ring[self.count % WINDOW_STEPS] = sample
+        self.count += 1
+
+    def split_by_load(self) -> dict[int, Steps]:
+        """Return the steps of each load that has enough. A load is a number of requests within a power of two."""
+        steps = np.roll(self._ring[: self.count], -self.count)
+        loads = np.log2(steps["requests"]).astype(np.int64)
+        counts = np.bincount(loads[steps["is_neutral"] == 0])
+        return {load: steps[loads == load] for load, count in enumerate(counts) if count >= MIN_STEPS}
+
+
+def estimate_speedup(subject: StepLog, reference: StepLog, quality: ModelQuality = SAME_MODEL) -> Estimate | None:
+    """Estimate the speed with `subject` over the speed that `reference` would have had on the same texts.
+
+    `quality` is that of the subject's model. The result holds for the subject's most frequent load among those that
+    both have seen, and is None if there is none.
+    """
+    subject_steps = subject.split_by_load()
+    reference_steps = reference.split_by_load()
+    common_loads = subject_steps.keys() & reference_steps.keys()
+    if not common_loads:
+        return None
+    load = max(common_loads, key=lambda load: len(subject_steps[load]))
+    return _compare(*_remove_drift(subject_steps[load], reference_steps[load]), quality)
+
+
+def summarize(log: StepLog) -> Workload | None:
+    """Return a typical step of the most frequent load, or None if too few drafts have been judged."""
+    steps = max(log.split_by_load().values(), key=len, default=None)
+    if steps is None or steps["judged_drafts"].sum() < MIN_STEPS:
+        return None
+    steps = steps[steps["is_neutral"] == 0]
+    # Differences between neighbouring steps are free of drift, and their median is free of stalls.
+    added_tokens = np.diff(steps["batch_tokens"])
+    has_changed = added_tokens != 0
+    slopes = np.diff(steps["target_s"])[has_changed] / added_tokens[has_changed]
+    batch_tokens = float(np.median(steps["batch_tokens"]))
+    target_s = float(np.median(steps["target_s"]))
+    batch_token_s = float(np.clip(np.median(slopes), 0, target_s / batch_tokens)) if slopes.size else 0.0
+    rejection_rate = float(_rejection_rates(steps)[0])
+    return Workload(float(steps["requests"].mean()), batch_tokens, target_s, batch_token_s, rejection_rate)
+
+
+def _remove_drift(first: Steps, second: Steps) -> tuple[Steps, Steps]:
+    """Return both series with the `step_s` that a machine of constant speed would have had.
+
+    The logarithm of the target's time is fitted as a term for the batch size plus a term for the block of steps.
+    """
+    steps = np.concatenate([first, second])
+    # The indices run away from the seam in both directions, so that no block has steps of both series.
+    blocks = np.arange(-len(first), len(second)) // DRIFT_BLOCK_STEPS
+    blocks -= blocks[0]
+    sizes = steps["batch_tokens"].astype(np.int64)
+    log_times = np.log(steps["target_s"])
+    slowness = np.zeros(len(steps))
+    for _ in range(DRIFT_FIT_ITERATIONS):
+        size_terms = _group_means(log_times - slowness, sizes)
+        slowness = _group_means(log_times - size_terms, blocks)
+    # The fitted time replaces the measured one, because a stall within a pass is no drafter's doing.
+    steps["step_s"] = np.exp(size_terms) + (steps["step_s"] - steps["target_s"]) / np.exp(slowness)
+    return steps[: len(first)], steps[len(first) :]
+
+
+def _group_means(values: Floats, groups: NDArray[np.int64]) -> Floats:
+    """Return, for each value, the mean of its group."""
+    means: Floats = np.bincount(groups, values)[groups] / np.bincount(groups)[groups]
+    return means
+
+
+def _compare(subject: Steps, reference: Steps, quality: ModelQuality) -> Estimate | None:
+    total_s = subject["step_s"].sum()
+    subject = subject[subject["is_neutral"] == 0]
+    reference = reference[reference["is_neutral"] == 0]
+    subject_rates = _rejection_rates(subject)
+    seen_rates = _rejection_rates(reference)
+    has_drafts = subject["judged_drafts"].any() and reference["judged_drafts"].any()
+    wanted_rates = np.minimum(1.0, subject_rates / quality.rejection_ratio) if has_drafts else seen_rates
+
+    subject_time = _estimate_time_per_token(subject, subject_rates)
+    reference_time = _estimate_time_per_token(reference, wanted_rates)
+    if subject_time is None or reference_time is None:
+        return None
+    speedup = reference_time.value / subject_time.value
+    relative_error = hypot(
+        subject_time.relative_error,
+        reference_time.relative_error,
+        EXTRAPOLATION_ERROR * (wanted_rates[0] - seen_rates[0]),
+        REJECTION_ELASTICITY * quality.relative_error,
+    )
+    if relative_error > 1:
+        return None
+    # Users also wait for the neutral steps, which dilute the speedup.
+    affected_share = float(subject["step_s"].sum() / total_s)
+    overall = 1 + affected_share * (speedup - 1)
+    return Estimate(overall, relative_error * affected_share * speedup / overall)
+
+
+def _rejection_counts(steps: Steps) -> Floats:
+    return np.column_stack([steps["rejections"], steps["expected_rejections"]])
+
+
+def _rejection_rates(steps: Steps) -> Floats:
+    """Return the observed and the expected rejections per judged draft."""
+    rates: Floats = _rejection_counts(steps).sum(axis=0) / max(1.0, steps["judged_drafts"].sum())
+    return rates
+
+
+def _estimate_time_per_token(steps: Steps, rates: Floats) -> Estimate | None:
+    """Estimate the seconds per committed token on a text with these rejection rates, or None if the fit fails."""
+    # On such a text the control variates have the mean 0, so a regression's intercept is the wanted mean.
+    controls = _rejection_counts(steps) - np.outer(steps["judged_drafts"], rates)
+    design = np.column_stack([np.ones(len(steps)), controls])
+    solver = np.linalg.pinv(design.T @ design, 1e-9) @ design.T
+    weights = solver[0]
+    mean_s = float(weights @ steps["step_s"])
+    mean_tokens = float(weights @ steps["committed_tokens"])
+    if mean_s <= 0 or mean_tokens <= 0:
+        return None
+    token_s = mean_s / mean_tokens
+    excess_s = steps["step_s"] - token_s * steps["committed_tokens"]
+    residuals_s = excess_s - design @ (solver @ excess_s)
+    return Estimate(token_s, float(np.linalg.norm(weights * residuals_s)) / mean_s)
