@@ -91,7 +91,7 @@ class TranslatingDrafter(ModelSlots[Distribution]):
                     found[slot] = {}
                     del questions[slot]
             asking = {slot: asking[slot] for slot in self._answer(questions)}
-        return (self._predict(chain, found[chain.slot]) if chain.slot in found else _BROKEN for chain in chains)
+        return (self._make_output(chain, found[chain.slot]) if chain.slot in found else _BROKEN for chain in chains)
 
     def _backlog(self, slot: int) -> int:
         return ROUND_BACKLOG + 1 if self._views[slot].untranslated else super()._backlog(slot)
@@ -128,7 +128,7 @@ class TranslatingDrafter(ModelSlots[Distribution]):
                     broken.add(slot)
         return [slot for slot in questions if slot not in broken]
 
-    def _predict(self, chain: Chain, probabilities: Distribution) -> DraftOutput | None:
+    def _make_output(self, chain: Chain, probabilities: Distribution) -> DraftOutput | None:
         self._logits[self._likely] = -np.inf
         self._likely = [token for token, probability in probabilities.items() if probability > 0]
         if not self._likely:
