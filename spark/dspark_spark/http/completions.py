@@ -194,7 +194,7 @@ class CompletionRoutes:
             id=f"{prefix}{uuid.uuid4().hex}",
             created=int(time.time()),
             model=model,
-            fingerprint=self.settings.current_fingerprint(),
+            get_fingerprint=self.settings.current_fingerprint,
             depth=self.depth,
             shapes=LogprobShapes(self.tokenizer, bool(fields.return_tokens_as_token_ids)),
         )

@@ -1,14 +1,15 @@
 """Builds the responses of OpenAI's chat and text completions APIs.
 
-All objects of one answer share id, created, model and fingerprint. A whole choice is built like a chunk that has all
-deltas at once, so a stream adds up to the whole answer.
+All objects of one answer share id, created and model. Each has the fingerprint of the moment at which it is made, since
+a server can gain or lose a rank during an answer. A whole choice is built like a chunk that has all deltas at once, so
+a stream adds up to the whole answer.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from msgspec import UNSET, UnsetType
@@ -37,7 +38,7 @@ class ReplyHead:
     id: str
     created: int
     model: str
-    fingerprint: str
+    get_fingerprint: Callable[[], str]
     depth: int
     shapes: LogprobShapes
 
@@ -128,7 +129,7 @@ class ChoicesReply(ABC):
     def _answer(self, kind: str) -> Answer[Choice]:
         head = self.head
         return Answer(
-            id=head.id, object=kind, created=head.created, model=head.model, system_fingerprint=head.fingerprint
+            id=head.id, object=kind, created=head.created, model=head.model, system_fingerprint=head.get_fingerprint()
         )
 
 
