@@ -97,21 +97,26 @@ def machines(tmp_path):
 def test_a_stream_survives_a_pulled_cable(machines, packed_pair):
     machines.start(packed_pair.target, "--drafter", packed_pair.drafter, "--fixed-depth", "--compute", "always")
     machines.wait_for_state("computing")
-    assert re.search(r"computing .* \d+% +\d+\.\d\dx +\d+\.\d\dx", pool_table.render(machines.facts()))
     before = machines.tokens(max_tokens=150)
     assert before[:40] == machines.tokens(dspark_speculate=False)
+    machines.wait_for(lambda: machines.facts()["compute"][0]["chat_gain"] is not None)
+    assert re.search(r"computing .* \d+% +\d+\.\d\dx +\d+\.\d\dx", pool_table.render(machines.facts()))
+    assert min(machines.facts()["compute"][0]["exchange_seconds"]) > 0
     for pid in process_tree(machines.server.pid) + process_tree(machines.guest.pid):
         assert not re.search("libtorch|libllama", Path(f"/proc/{pid}/maps").read_text())
 
     machines.hosts.set_cable(Cable(mbit_per_s=1))  # so that the answer cannot end before the cable is pulled
     tokens = []
+    fingerprints = []
     with machines.http.stream("POST", "/v1/completions", json=QUESTION | {"max_tokens": 900, "stream": True}) as stream:
         for number, line in enumerate(line for line in stream.iter_lines() if line.startswith("data: {")):
             tokens += json.loads(line[5:])["choices"][0].get("dspark", {}).get("token_ids", [])
+            fingerprints.append(json.loads(line[5:])["system_fingerprint"])
             if number == 5:
                 machines.hosts.set_plugged(False)
     assert "tensor_parallel_size" not in machines.facts()
     fingerprint_alone = machines.http.get("/version").json()["system_fingerprint"]
+    assert fingerprints[0] != fingerprints[-1] == fingerprint_alone
     assert len(tokens) == 900
     reference = GreedyReference(str(packed_pair.target), 1000)
     # The answer is the group's text up to some token, and from there on what one machine writes after that text.
@@ -145,7 +150,7 @@ def test_on_a_slow_link_the_machine_only_drafts_and_gets_no_weights(machines, pa
         assert float(found[2]) >= 20
     machines.wait_for_line(machines.guest, r"(?s)not computing.*ready to draft")
     assert "preparing to compute" not in machines.log(machines.guest)
-    assert "only drafts, because" in pool_table.render(machines.facts())
+    assert "does not compute, because" in pool_table.render(machines.facts())
 
 
 @pytest.mark.slow

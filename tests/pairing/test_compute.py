@@ -2,19 +2,28 @@
 
 import socket
 import ssl
-import threading
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import replace
 from unittest import mock
 
 import pytest
 
-from dspark.app.joining.compute import control, probes, sizing, supervisor, tls
+from dspark.app.joining import joined
+from dspark.app.joining.compute import control, probes, service, sizing, supervisor, tls
+from dspark.app.joining.compute.live_gain import LiveGain
 from dspark.app.joining.compute.probes import LinkSpeed, PassTimes
-from dspark.errors import UserError
+from dspark.app.joining.compute.refusing import refuse_offers
+from dspark.app.joining.compute.roster import Roster
+from dspark.errors import GroupBrokenError, UserError
+from dspark.models.segments import Segment
 from dspark.pairing.addresses import HostAddress
 from dspark.pairing.host import GuestState
+from dspark_proto.join.messages import COMPUTE
+from dspark_proto.join.task import Task
+from dspark_spark.monitoring import pool_view
+from dspark_spark.ranks.group_target import TimedPass
+from dspark_spark.ranks.plans import Forward
 from tests.support.processes import wait_until
 
 GIB = 2**30
@@ -81,54 +90,159 @@ def test_a_split_that_would_lose_has_a_remedy(changes, remedy):
 
 
 class Supervised:
-    """A supervisor whose guest is a mock, and whose measurements the test sets."""
+    """A supervisor whose engine and guests are mocks, and whose measurements the test sets."""
 
-    def __init__(self, monkeypatch):
-        self.costs = LARGE_MODEL
+    def __init__(self, monkeypatch, is_forced=False):
+        self.costs = {}
+        self.partners = {}
+        self.connect_error = None
         self.split_times = PassTimes(0.22, 1.2)
         self.guests = mock.Mock()
         self.guests.host.guests = []
-        self.guests.list_willing = lambda: self.guests.host.guests
-        self.partner = mock.MagicMock()
-        self.partner.name = "laptop"
-        self.partner.__enter__.return_value = self.partner
-        group = self.partner.form_group.return_value
-        group.heartbeats.ended = threading.Event()
-        self.partner.stop = lambda reason: setattr(group.check, "side_effect", UserError(reason))
-        done = Future()
-        done.set_result(None)
-        self.spark = mock.Mock(group_facts={}, engine=mock.Mock(is_busy=False, replace_target=lambda load: done))
+        self.facts = {}
+        self.engine = mock.Mock(is_busy=False, split_target=lambda group: LiveGain(), gather_exchange_times=list)
+        self.engine.time_passes.side_effect = lambda *arguments: self.split_times
         monkeypatch.setattr(supervisor, "POLL_INTERVAL_S", 0.01)
         monkeypatch.setattr(supervisor, "RECHECK_INTERVAL_S", 0.01)
         monkeypatch.setattr(supervisor, "RETIMING_PAUSES_S", (0, 0))
-        monkeypatch.setattr(supervisor, "Partner", lambda *arguments, **options: self.partner)
+        monkeypatch.setattr(supervisor, "Partner", self._open_partner)
+        monkeypatch.setattr(supervisor, "EngineAccess", lambda *arguments: self.engine)
         monkeypatch.setattr(supervisor, "find_obstacle", lambda engine: None)
-        monkeypatch.setattr(supervisor.ComputeSupervisor, "_measure", lambda *arguments: self.costs)
-        monkeypatch.setattr(supervisor.ComputeSupervisor, "_time_passes", lambda *arguments: self.split_times)
+        running = supervisor.ComputeSupervisor(
+            self.guests, mock.Mock(), mock.Mock(group_facts=self.facts), is_forced=is_forced
+        )
+        running._build_cost_model = lambda partner, alone: self.costs[partner.name]
+        self.close = running.close
 
-    def join_from(self, address):
-        self.guests.host.guests = [GuestState("laptop", b"key", address)]
+    def _open_partner(self, guests, guest, engine, stops_drafting):
+        partner = mock.Mock(guest=guest, link=GIGABIT)
+        partner.name = guest.name
+        partner.connect.side_effect = self.connect_error
+        self.partners[guest.name] = partner
+        return partner
 
-    def wait_for(self, state):
-        wait_until(lambda: [one["state"] for one in self.spark.group_facts.get("compute", ())] == [state])
-        return self.spark.group_facts["compute"][0]
+    def join(self, address="cable", **costs_by_name):
+        self.costs |= costs_by_name
+        self.guests.host.guests = [willing_guest(name, address) for name in self.costs]
+
+    def wait_for(self, **states):
+        wait_until(lambda: {one["name"]: one["state"] for one in self.facts.get("compute", ())} == states)
+        return self.facts["compute"][0]
+
+
+def willing_guest(name, address="cable"):
+    return GuestState(name, name.encode(), address, (COMPUTE,))
+
+
+def costs_with_speed(speed):
+    return replace(LARGE_MODEL, guest_speed=speed, guest_parts=sizing.choose_parts(speed, ANY_SHARE, None))
 
 
 def test_the_server_splits_only_while_that_is_faster(monkeypatch):
-    server = Supervised(monkeypatch)
-    with closing(supervisor.ComputeSupervisor(server.guests, mock.Mock(), server.spark, is_forced=False)):
-        server.costs = replace(LARGE_MODEL, link=WIFI)
-        server.join_from("wifi")
-        assert server.wait_for("declined")["note"].startswith("laptop only drafts, because")
-        server.partner.form_group.assert_not_called()
+    with closing(Supervised(monkeypatch)) as server:
+        server.join("wifi", laptop=replace(LARGE_MODEL, link=WIFI))
+        assert server.wait_for(laptop="declined")["note"].startswith("laptop does not compute, because")
+        server.partners["laptop"].form_group.assert_not_called()
 
-        server.costs = LARGE_MODEL
-        server.join_from("cable")
-        assert server.wait_for("computing")["decode_gain"] == 1.5
+        server.join("cable", laptop=LARGE_MODEL)
+        status = server.wait_for(laptop="computing")
+        assert status["decode_gain"] == 1.5
+        assert "1.5" not in repr(pool_view.views(server.facts)), "the gain of a pass is not that of an answer"
 
         server.split_times = PassTimes(0.66, 1.2)
-        assert "measured only 0.50x" in server.wait_for("declined")["note"]
-        assert server.partner.__exit__.call_count == 2
+        assert "had only 0.50x" in server.wait_for(laptop="declined")["note"]
+        server.partners["laptop"].close.assert_called_once()
+
+
+def test_a_host_that_has_slowed_down_does_not_blame_the_split(monkeypatch):
+    with closing(Supervised(monkeypatch)) as server:
+        server.split_times = PassTimes(0.44, 2.4, reference_s=2.0)
+        server.join(laptop=LARGE_MODEL)
+        assert server.wait_for(laptop="computing")["decode_gain"] == 1.5
+
+
+def test_the_fastest_guest_computes_and_the_others_hear_why_they_do_not(monkeypatch):
+    with closing(Supervised(monkeypatch)) as server:
+        server.join(slow=costs_with_speed(0.6), laptop=LARGE_MODEL)
+        assert server.wait_for(slow="standby", laptop="computing")["name"] == "laptop"
+        server.partners["slow"].form_group.assert_not_called()
+        assert "laptop is about as fast or faster" in server.partners["slow"].close.call_args.args[0]
+
+        server.join(similar=costs_with_speed(1.25))
+        server.wait_for(slow="standby", laptop="computing", similar="standby")
+
+        server.join(fast=costs_with_speed(3))
+        server.wait_for(slow="standby", laptop="standby", similar="standby", fast="computing")
+
+        del server.costs["fast"]
+        server.join()
+        server.partners["fast"].form_group.return_value.check.side_effect = GroupBrokenError("it has died")
+        server.wait_for(slow="standby", laptop="standby", similar="computing")
+
+
+def test_a_blocked_port_does_not_pause_the_engine(monkeypatch):
+    with closing(Supervised(monkeypatch, is_forced=True)) as server:
+        server.connect_error = UserError("port 7782 cannot be reached")
+        server.join(laptop=LARGE_MODEL)
+        assert "port 7782" in server.wait_for(laptop="lost")["note"]
+        assert not server.engine.method_calls
+
+
+def test_a_lasting_fault_is_tried_ever_more_rarely_until_the_guest_joins_again():
+    guest = willing_guest("laptop")
+    roster = Roster({}, clock=lambda: now_s)
+    attempts_s = []
+    for now_s in range(600):
+        if roster.list_due([guest], has_rank=False):
+            attempts_s.append(now_s)
+            roster.dismiss(guest, UserError("the port is blocked"))
+    assert attempts_s == [0, 2, 10, 42, 170]
+
+    assert not roster.list_due([replace(guest, address=None, services=())], has_rank=False)
+    assert roster.list_due([guest], has_rank=False)
+
+
+def test_a_server_that_takes_no_further_rank_says_so_on_both_machines():
+    near, far = socket.socketpair()
+    host = mock.Mock(guests=[willing_guest("rank"), willing_guest("third")], open=lambda key, service: near)
+    facts = {}
+    with far, refuse_offers(host, Roster(facts), "it has one", rank_key=b"rank"):
+        wait_until(lambda: facts)
+        with pytest.raises(control.StoppedError, match="it has one"):
+            control.Channel(far).compare_releases()
+    assert [one["note"] for one in facts["compute"]] == ["third does not compute, because it has one"]
+
+
+def test_the_announced_gain_counts_drafting_and_waiting_but_not_idle_time():
+    gain = LiveGain()
+    gain.whole_over_share = 2.0
+    prefill = Forward(1, [Segment(0, 0, [5] * 100)], [99])
+    decode = Forward(1, [Segment(0, 100, [5, 6, 7])], [0, 1, 2])
+    gain.record_pass(TimedPass(prefill, start_s=0.0, end_s=2.0, exchange_s=0.2))
+    for request_start_s in (100, 200):
+        assert gain.estimate_chat_gain() is None
+        gain.record_pause()
+        for step in range(50):  # 30 ms of drafting, 60 ms of computing, and 10 ms of waiting
+            start_s = request_start_s + 0.1 * step
+            gain.record_pass(TimedPass(decode, start_s, start_s + 0.07, exchange_s=0.01))
+    assert gain.estimate_chat_gain() == 1.5
+    assert gain.estimate_prefill_gain() == 1.8
+
+
+def test_a_guest_works_ahead_unless_its_rank_is_running(monkeypatch):
+    task = mock.Mock(spec=Task, target_files=["model"])
+    runner = mock.MagicMock()
+    runner.return_value.task = task
+    monkeypatch.setattr(joined, "DraftTaskRunner", runner)
+    monkeypatch.setattr(joined, "Guest", mock.Mock())
+    monkeypatch.setattr(service, "ComputeService", mock.Mock())
+    client = joined.JoinClient(mock.Mock(), mock.Mock(), mock.Mock(), compute=True)
+    client._host = mock.Mock()
+    client._switch_task(task)
+    for is_rank_running in (False, True, True, False):
+        client._compute.is_rank_running = is_rank_running
+        client.step()
+    assert [call.kwargs["shares_cores"] for call in runner.call_args_list] == [False, True, False]
 
 
 @pytest.mark.parametrize(

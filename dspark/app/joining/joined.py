@@ -85,6 +85,7 @@ class JoinClient:
         self._runner_steps: Generator[Status] | None = None
         services = {DRAFTS: self._connect_to_worker, **(extra_services or {})}
         self._compute: ComputeService | None = None
+        self._shares_cores = False
         if compute:
             from dspark.app.joining.compute import service
 
@@ -101,6 +102,7 @@ class JoinClient:
             while True:
                 is_idle = self._runner_steps is None
                 self._handle_event(self._events.get(block=is_idle, timeout=POLL_INTERVAL_S))
+        self._follow_rank()
         if self._runner_steps is not None:
             self._report_status(next(self._runner_steps))
 
@@ -158,13 +160,23 @@ class JoinClient:
                 self._runner_steps = None
                 self._report_status(event.status)
 
+    def _follow_rank(self) -> None:
+        """Restart the worker when a rank starts or ends here, because it may work ahead only on idle cores."""
+        if self._compute is None or self._compute.is_rank_running == self._shares_cores:
+            return
+        self._shares_cores = not self._shares_cores
+        if self._runner is not None and self._runner.task.target_files:
+            task = self._runner.task
+            self._runner = None
+            self._switch_task(task)
+
     def _switch_task(self, task: Task) -> None:
         is_running = self._runner is not None and self._runner.task == task
         if self._host is None or is_running:
             return
         self._stop_task()
         self._runner = DraftTaskRunner(
-            task, self._options, self._cache, self.guest.open, self._host, shares_cores=self._compute is not None
+            task, self._options, self._cache, self.guest.open, self._host, shares_cores=self._shares_cores
         )
         self._runner_steps = self._runner.run()
 

@@ -56,9 +56,10 @@ def views(facts: Mapping[str, Any]) -> list[WorkerView]:
 def _add_rank(drafter: WorkerView | None, rank: Mapping[str, Any]) -> WorkerView:
     """Return the view of a paired machine that offers to be a rank. `drafter` is its view as a worker, if any."""
     note = printable(f"{rank['note']}.")
-    if drafter and rank["state"] in ("declined", "lost"):
+    if drafter and rank["state"] in ("standby", "declined", "lost"):
         return replace(drafter, why=f"{note} {drafter.why}".strip())
-    figures = _figures(rank)
+    # Users are shown what their answers gain. A server of an earlier release knows only the gain of a pass.
+    figures = _figures({**rank, "decode_gain": rank.get("chat_gain", rank.get("decode_gain"))})
     is_drafting = drafter is not None and drafter.is_drafting
     if drafter and is_drafting:
         figures |= {title: value for title, value in drafter.figures.items() if value}

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import hashlib
 import math
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from itertools import count as count_from
-from typing import cast
+from typing import NamedTuple, cast
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -72,6 +73,8 @@ def _run_plan(rank: Rank, plan: plans.Plan) -> None:
             stored_shares.collect(rank.group, rank.saved[name])
         case plans.Distribute():
             rank.restore_stored(plan)
+        case plans.GatherExchangeTimes():
+            rank.gather_exchange_times()
         case _:
             rank.change_cache(plan)
 
@@ -127,11 +130,21 @@ class _Saved(RemoteSaved):
             return stored_shares.collect(self.rank.group, self.rank.saved[self.name], self.max_bytes + _HEADER_BYTES)
 
 
+class TimedPass(NamedTuple):
+    """A finished pass as rank 0 saw it. `exchange_s` is the time in which it waited for the link or another rank."""
+
+    plan: plans.Forward
+    start_s: float
+    end_s: float
+    exchange_s: float
+
+
 class GroupTarget:
     """A `SavingTarget` and a `WindowTarget`. Every method raises GroupBrokenError once a rank has failed."""
 
     def __init__(self, rank: Rank, description: Description) -> None:
         self.description = description
+        self.on_pass: Callable[[TimedPass], None] = lambda timed: None
         self._rank = rank
         self._handles: WeakValueDictionary[int, _Cache | _Saved] = WeakValueDictionary()
         self._names = count_from(1)
@@ -139,6 +152,11 @@ class GroupTarget:
     def check(self) -> None:
         """Raise GroupBrokenError if a rank has failed."""
         self._rank.group.check()
+
+    def gather_exchange_times(self) -> list[float]:
+        """Return the seconds that each of two ranks over TCP has spent in exchanges."""
+        with self._rank.leading(plans.GatherExchangeTimes()):
+            return self._rank.gather_exchange_times()
 
     def new_cache(self, slots: int, length: int, pool: int | None = None) -> _Cache:
         cache = _Cache(next(self._names))
@@ -187,8 +205,12 @@ class GroupTarget:
         """Run a pass on all ranks. Its logits are `SplitLogits`, unless rank 0 computes all of them."""
         rows = range(sum(len(segment.tokens) for segment in segments)) if logit_rows is None else logit_rows
         plan = plans.Forward(cache.name, list(segments), list(rows))
+        traffic = self._rank.group.traffic
+        waited_s = traffic.waited_s
+        start_s = time.perf_counter()
         with self._rank.leading(plan):
             result = self._rank.forward(plan, tap_layers)
+        self.on_pass(TimedPass(plan, start_s, time.perf_counter(), traffic.waited_s - waited_s))
         if self._rank.sampler == REPLICATED:
             return result
         return ForwardResult(cast(Logits, GroupLogits(self._rank, range(len(rows)))), result.taps)

@@ -66,6 +66,8 @@ class PlanChecker:
                 transient_bytes = max(map(sum, sizes), default=0)
             case plans.Collect(name):
                 _require(name in self._saved_bytes, "an unknown prefix")
+            case plans.GatherExchangeTimes():
+                pass
             case _:
                 self._admit_cache_change(plan)
         needed_bytes = self._count_bytes() + transient_bytes

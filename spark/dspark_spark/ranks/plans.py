@@ -122,5 +122,9 @@ class Fetch(_Plan):
     rows: list[Count]
 
 
+class GatherExchangeTimes(_Plan):
+    """Each rank tells how long it has spent in exchanges."""
+
+
 CachePlan: TypeAlias = NewCache | CopyRows | FreeSlot | SaveRows | RestoreRows | SaveState | RestoreState
-Plan: TypeAlias = CachePlan | Collect | Distribute | Forward | Answer | Fetch
+Plan: TypeAlias = CachePlan | Collect | Distribute | Forward | Answer | Fetch | GatherExchangeTimes

@@ -166,6 +166,11 @@ class Rank:
                 out[span.start : span.stop] = part[: len(span)]
         return whole
 
+    def gather_exchange_times(self) -> list[float]:
+        """Return the seconds that each rank has spent in exchanges. They travel as integers, which cannot be NaN."""
+        local_ms = np.array([1000 * self.group.traffic.waited_s], np.int64)
+        return [milliseconds / 1000 for (milliseconds,) in self.group.all_gather(local_ms).tolist()]
+
     def _restore(self, plan: plans.RestoreRows | plans.RestoreState, saved: object) -> None:
         cache = self.caches[plan.cache]
         if isinstance(plan, plans.RestoreRows):

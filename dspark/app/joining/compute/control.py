@@ -28,6 +28,7 @@ from dspark import __version__
 from dspark.app.options.settings import Sampler
 from dspark.errors import UserError
 from dspark.models.engines import arithmetic
+from dspark.models.engines.engine import KvCacheDtypeName, QuantizationName
 from dspark.parallel.connection import DECODE_ERRORS
 from dspark.parallel.group import RankGroup
 from dspark_proto.join.fields import shown
@@ -69,6 +70,8 @@ class Offer(Message, frozen=True):
     free_bytes: Count
     weights_per_s: Annotated[float, Meta(ge=1, le=1e18)]
     """The result of `probes.measure_speed`."""
+    reports_exchange_time: bool = False
+    """Whether its rank knows the plan `GatherExchangeTimes`. Not all builds that call themselves 0.6.0 do."""
 
 
 class RankSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -78,8 +81,8 @@ class RankSettings(msgspec.Struct, frozen=True, kw_only=True):
     hosts: tuple[Name, Name]
     guest_parts: Annotated[int, Meta(gt=0, lt=SHARE_PARTS)]
     dtype: Literal["packed", "packed16", "fp32"]
-    quantization: Literal["none", "int8", "int4"]
-    kv_cache_dtype: Literal["auto", "f16", "int8"]
+    quantization: QuantizationName
+    kv_cache_dtype: KvCacheDtypeName
     sampler: Sampler
     load_deadline_s: Seconds
     step_deadline_s: Seconds

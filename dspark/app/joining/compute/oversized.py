@@ -9,14 +9,15 @@ from __future__ import annotations
 
 import logging
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 
 from dspark import system
 from dspark.app.console import say
 from dspark.app.joining.compute import probes, sizing
 from dspark.app.joining.compute.control import SHARE_PARTS
 from dspark.app.joining.compute.partner import Guests, Partner, find_obstacle
-from dspark.app.joining.compute.status import FACTS_KEY, ComputeStatus
+from dspark.app.joining.compute.refusing import refuse_offers
+from dspark.app.joining.compute.roster import Roster
 from dspark.app.serving import groups
 from dspark.app.serving.endpoints import Endpoint
 from dspark.app.serving.verifier_setup import Verifier, free_unloaded_model
@@ -44,6 +45,7 @@ class FixedSplit:
     """The guest that holds a share of an oversized target."""
 
     guest: GuestState
+    guest_speed: float
     guest_parts: int
     memory: Memory
     """The memory of a single machine that could hold as much as these two can with their shares."""
@@ -71,11 +73,17 @@ def wait_for_guest(guests: Guests, engine: ModelEngine, request: MemoryRequest) 
     arrival_deadline_s = 0.0
     while True:
         willing = guests.list_willing()
+        splits = []
         for guest in willing:
             try:
-                return _measure_split(guests, guest, engine, needed_bytes)
+                splits.append(_measure_split(guests, guest, engine, needed_bytes))
             except (UserError, OSError) as error:
                 logger.warning("%s does not compute, because %s", guest.name, str(error))
+        if splits:
+            best = max(splits, key=lambda split: split.guest_speed)
+            share = best.guest_parts / SHARE_PARTS
+            say(f"{best.guest.name} takes {share:.0%} of the model; as a rank, it can read and change the texts")
+            return best
         if host.code:  # a machine that has just used the code appears among the guests a little later
             arrival_deadline_s = time.monotonic() + FIRST_CONNECT_TIMEOUT_S
         may_come = time.monotonic() < arrival_deadline_s or any(COMPUTE in one.allowed for one in host.guests)
@@ -93,12 +101,10 @@ def _measure_split(guests: Guests, guest: GuestState, engine: ModelEngine, neede
         guest_parts = partner.choose_parts(guest_speed, needed_bytes, host_bytes)
         partner.stop("the server is still preparing the model")
     share = guest_parts / SHARE_PARTS
-    say(
-        f"{guest.name} takes {share:.0%} of the model, with {partner.link}; as a rank, it can read and change the texts"
-    )
+    say(f"{guest.name} has {guest_speed:.0%} of this machine's speed, with {partner.link}")
     pooled_bytes = min(host_bytes / (1 - share), sizing.usable_bytes(partner.offer.free_bytes) / share)
     margin_bytes = min(MARGIN_BYTES, pooled_bytes / 3)  # the plan takes it off again
-    return FixedSplit(guest, guest_parts, Memory(int(pooled_bytes + margin_bytes)))
+    return FixedSplit(guest, guest_speed, guest_parts, Memory(int(pooled_bytes + margin_bytes)))
 
 
 def serve(guests: Guests, split: FixedSplit, verifier: Verifier, endpoint: Endpoint) -> None:
@@ -111,7 +117,7 @@ def serve(guests: Guests, split: FixedSplit, verifier: Verifier, endpoint: Endpo
         guest = _wait_until_back(guests, split.guest)
         try:
             with Partner(guests, guest, verifier.model.pair.engine, stops_drafting=verifier.drafts_locally) as partner:
-                _serve_until_loss(partner, split.guest_parts, verifier, endpoint, placeholder)
+                _serve_until_loss(guests, partner, split.guest_parts, verifier, endpoint, placeholder)
             return
         except (GroupBrokenError, UserError, OSError) as error:
             if not placeholder.is_serving or isinstance(error, ModelConfigError):
@@ -134,7 +140,12 @@ def _wait_until_back(guests: Guests, wanted: GuestState) -> GuestState:
 
 
 def _serve_until_loss(
-    partner: Partner, guest_parts: int, verifier: Verifier, endpoint: Endpoint, placeholder: PlaceholderServer
+    guests: Guests,
+    partner: Partner,
+    guest_parts: int,
+    verifier: Verifier,
+    endpoint: Endpoint,
+    placeholder: PlaceholderServer,
 ) -> None:
     """Form the group, load the target and serve it. Raises GroupBrokenError when the guest is lost."""
 
@@ -146,13 +157,15 @@ def _serve_until_loss(
     group = partner.form_group(guest_parts, on_progress)
     spark = verifier.load(group)
     share = guest_parts / SHARE_PARTS
-    status = ComputeStatus(
-        partner.name,
-        "computing",
-        f"{partner.name} computes {share:.0%} of the model, which does not fit this machine alone",
+    roster = Roster(spark.group_facts)
+    roster.report(
+        partner.guest,
+        state="computing",
+        note=f"{partner.name} computes {share:.0%} of the model, which does not fit this machine alone",
         share=share,
         round_trip_ms=round(1000 * partner.link.round_trip_s, 3),
         mbit_per_s=round(partner.link.mbit_per_s),
     )
-    spark.group_facts[FACTS_KEY] = [asdict(status)]
-    groups.serve_group(group, spark, verifier, endpoint, placeholder)
+    reason = f"the model is split with only one machine, and its memory was planned for {partner.name}"
+    with refuse_offers(guests.host, roster, reason, partner.guest.key):
+        groups.serve_group(group, spark, verifier, endpoint, placeholder)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import secrets
 import socket
 import threading
-from collections.abc import Callable
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Self
@@ -58,10 +58,10 @@ def find_obstacle(engine: ModelEngine) -> str | None:
 
 
 class Partner:
-    """A guest that is to be rank 1 of `engine`'s target. In its block, call `connect` first and `form_group` last.
+    """A guest that is to be rank 1 of `engine`'s target. Call `connect` first and `form_group` last.
 
-    The methods raise UserError or OSError. The end of the block ends the group, and tells the guest why. With
-    `stops_drafting`, the guest does not draft during the block: its drafter would disturb the measurements, and the
+    The methods raise UserError or OSError. `close`, or the end of a `with` block, ends the group. With
+    `stops_drafting`, the guest does not draft from `connect` on: its drafter would disturb the measurements, and the
     host's cores are free between two passes anyway.
     """
 
@@ -71,22 +71,24 @@ class Partner:
     def __init__(self, guests: Guests, guest: GuestState, engine: ModelEngine, *, stops_drafting: bool) -> None:
         self.name = guest.name
         self._guests = guests
-        self._guest = guest
+        self.guest = guest
+        self.is_connected = False
+        self._stops_drafting = stops_drafting
         self._engine = engine
         self._remembered = sizing.RememberedShare(guest.key, engine.source.name)
         self._stack = ExitStack()
-        host = guests.host
-        if stops_drafting:
-            host.exclude_from_drafting(guest.key, "the local drafter is used while this machine is a rank")
-            self._stack.callback(host.exclude_from_drafting, guest.key, None)
-        self._channel = self._stack.enter_context(closing(control.Channel(host.open(guest.key, COMPUTE))))
+        self._channel = self._stack.enter_context(closing(control.Channel(guests.host.open(guest.key, COMPUTE))))
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: TracebackType | None) -> None:
+        self.close(str(error) if isinstance(error, Exception) else "the server has stopped")
+
+    def close(self, reason: str) -> None:
+        """Tell the guest why it does not compute, release everything, and let it draft again."""
         with self._stack:
-            self.stop(str(error) if isinstance(error, Exception) else "the server has stopped")
+            self.stop(reason)
 
     def stop(self, reason: str) -> None:
         """End the negotiation or the group. Any thread may call this, and the first reason stands."""
@@ -94,15 +96,19 @@ class Partner:
 
     def connect(self) -> None:
         """Get the guest's `offer`, and a connection like those that the ranks will use."""
-        assert self._guest.address is not None
         self._channel.compare_releases()
+        if self._stops_drafting:
+            host = self._guests.host
+            host.exclude_from_drafting(self.guest.key, "the plan is to compute with this one")
+            self._stack.callback(host.exclude_from_drafting, self.guest.key, None)
         identity = tls.Identity.generate()
-        self._listener = tls.Listener(self._guests.host.address, self._guest.address)
-        self._stack.callback(self._listener.close)
-        self._channel.send(control.Invite(identity.certificate, self._listener.port))
-        self.offer = self._channel.receive(control.Offer)
-        self._tls_context = identity.create_context(self.offer.certificate, is_host=True)
-        self._probe_connection = self._accept()
+        with self._listen() as listener:
+            self._port = listener.port
+            self._channel.send(control.Invite(identity.certificate, listener.port))
+            self.offer = self._channel.receive(control.Offer)
+            self._tls_context = identity.create_context(self.offer.certificate, is_host=True)
+            self._probe_connection = self._accept(listener)
+        self.is_connected = True
 
     def measure_link(self) -> None:
         """Set `link`."""
@@ -116,15 +122,13 @@ class Partner:
 
     def form_group(self, guest_parts: int, on_progress: Callable[[str], None]) -> RankGroup:
         """Have the guest fetch the weights and start its rank. `on_progress` gets the amount that it has so far."""
-        task = self._publish_weights()
         settings = self._build_settings(guest_parts)
-        self._channel.send(control.Assign(encode(task), settings))
-        while isinstance(message := self._channel.receive(control.Progress, control.Fetched), control.Progress):
-            on_progress(f"{min(message.done_bytes, task.size) / 1e6:,.0f} of {task.size / 1e6:,.0f} MB")
-
-        work = self._accept()
-        heartbeats = self._accept()
-        self._listener.close()
+        with self._publish_weights() as task, self._listen(self._port) as listener:
+            self._channel.send(control.Assign(encode(task), settings))
+            while isinstance(message := self._channel.receive(control.Progress, control.Fetched), control.Progress):
+                on_progress(f"{min(message.done_bytes, task.size) / 1e6:,.0f} of {task.size / 1e6:,.0f} MB")
+            work = self._accept(listener)
+            heartbeats = self._accept(listener)
         group = settings.create_group(0, work, heartbeats)
         self._stack.callback(group.close)
         watcher = threading.Thread(target=self._end_with_channel, args=(group,), name="partner", daemon=True)
@@ -133,10 +137,16 @@ class Partner:
         self._remembered.write(guest_parts)
         return group
 
-    def _accept(self) -> socket.socket:
-        return self._stack.enter_context(self._listener.accept(self._tls_context, self._channel.check))
+    def _listen(self, port: int | None = None) -> closing[tls.Listener]:
+        """Open the ranks' port. It is closed between its uses, since other guests need it too."""
+        assert self.guest.address is not None
+        return closing(tls.Listener(self._guests.host.address, self.guest.address, port))
 
-    def _publish_weights(self) -> Task:
+    def _accept(self, listener: tls.Listener) -> socket.socket:
+        return self._stack.enter_context(listener.accept(self._tls_context, self._channel.check))
+
+    @contextmanager
+    def _publish_weights(self) -> Iterator[Task]:
         """Let guests download all of the target, since a rank reads a part of nearly every matrix."""
         source = self._engine.source
         try:
@@ -144,8 +154,8 @@ class Partner:
             task = Task(number=0, target=shown(source.name), target_files=tuple(files))
         except ValueError:
             raise UserError("the model's files exceed what a link can transfer: use --nnodes 2 instead") from None
-        self._stack.enter_context(self._guests.publisher.serve_weights(files))
-        return task
+        with self._guests.publisher.serve_weights(files):
+            yield task
 
     def _build_settings(self, guest_parts: int) -> control.RankSettings:
         options = self._engine.options

@@ -16,6 +16,7 @@ import numpy as np
 from dspark.models.engines.packed.weights import Panels
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.segments import Segment, Target
+from dspark.parallel.group import Traffic
 
 VERIFIED_TOKENS = 4
 """The tokens of a typical pass with speculation: an anchor and three drafts."""
@@ -52,6 +53,17 @@ class PassTimes:
 
     decode_s: float
     prefill_s: float
+    decode_exchange_s: float = 0.0
+    """The part of `decode_s` that rank 0 spends in exchanges."""
+    reference_s: float = 1.0
+    """The duration of a fixed product between those passes, which shows how fast this machine was just then."""
+
+    def at_speed_of(self, later: PassTimes) -> PassTimes:
+        """Return what these passes would have taken at the moment of `later`. Heat and other programs change that."""
+        slowdown = later.reference_s / self.reference_s
+        return PassTimes(
+            slowdown * self.decode_s, slowdown * self.prefill_s, slowdown * self.decode_exchange_s, later.reference_s
+        )
 
 
 def measure_link(connection: socket.socket) -> LinkSpeed:
@@ -111,18 +123,28 @@ def measure_speed(threads: int) -> float:
     Only the ratio of two machines' results has a meaning. The fastest twentieth of many short products counts, since
     other work only slows them.
     """
+    durations_s = _time_calls(_prepare_reference_product(threads), max_calls=400, budget_s=1.5)
+    return _MATRIX_WIDTH**2 / statistics.quantiles(durations_s, n=20, method="inclusive")[0]
+
+
+def _prepare_reference_product(threads: int) -> Callable[[], object]:
+    """Return a function that multiplies a few rows with the next of some equal matrices."""
     kind = gguf.GGMLQuantizationType.Q4_0
     values = np.sin(np.arange(VERIFIED_TOKENS * _MATRIX_WIDTH, dtype=np.float32)).reshape(VERIFIED_TOKENS, -1)
     rows = np.tile(gguf.quantize(values[:1], kind).view(np.uint8), (_MATRIX_WIDTH, 1))
     names = [str(number) for number in range(_MATRIX_COUNT)]
     panels = Panels(dict.fromkeys(names, StoredTensor(int(kind), rows, (_MATRIX_WIDTH, _MATRIX_WIDTH))))
     matrices = itertools.cycle([panels.matrix(name, narrow=True) for name in names])
-    durations_s = _time_calls(lambda: panels.product(next(matrices), values, threads), max_calls=400, budget_s=1.5)
-    return _MATRIX_WIDTH**2 / statistics.quantiles(durations_s, n=20, method="inclusive")[0]
+    return lambda: panels.product(next(matrices), values, threads)
 
 
-def time_passes(target: Target, decode_tokens: int) -> PassTimes:
-    """Time a few passes in a KV cache of their own. Only the thread that owns `target` may call this."""
+def time_passes(target: Target, decode_tokens: int, threads: int, traffic: Traffic | None = None) -> PassTimes:
+    """Time some passes in a KV cache of their own. Only the thread that owns `target` may call this.
+
+    `traffic` is that of the target's group, if it is split.
+    """
+    traffic = traffic or Traffic()
+    multiply = _prepare_reference_product(threads)
     prefill_tokens = min(PREFILL_TOKENS, target.description.max_context)
     cache = target.new_cache(1, prefill_tokens)
     # Different tokens choose different experts, as those of a real text do.
@@ -132,8 +154,24 @@ def time_passes(target: Target, decode_tokens: int) -> PassTimes:
         target.forward(cache, [Segment(0, 0, tokens[:count])], logit_rows=logit_rows)
 
     prefill_s = _time_calls(lambda: run_pass(prefill_tokens, [prefill_tokens - 1]), max_calls=3, budget_s=0.5)
-    decode_s = _time_calls(lambda: run_pass(decode_tokens, None), max_calls=9, budget_s=1.0)
-    return PassTimes(min(decode_s), min(prefill_s))  # a pass has enough exchanges to average the link's jitter
+    samples: list[PassTimes] = []
+
+    def sample_decode_pass() -> None:
+        waited_s = traffic.waited_s
+        started_s = time.perf_counter()
+        run_pass(decode_tokens, None)
+        decode_s = time.perf_counter() - started_s
+        reference_s = statistics.mean(_time_calls(multiply, max_calls=100, budget_s=decode_s / 4))
+        samples.append(PassTimes(decode_s, 0.0, traffic.waited_s - waited_s, reference_s))
+
+    _time_calls(sample_decode_pass, max_calls=32, budget_s=4.0)
+    # The fastest pass would flatter a split, because it is the rare one in which neither machine is held up.
+    reference_s = statistics.median(sample.reference_s for sample in samples)
+    compute_s = reference_s * statistics.median_low(
+        (sample.decode_s - sample.decode_exchange_s) / sample.reference_s for sample in samples
+    )
+    exchange_s = statistics.median_low(sample.decode_exchange_s for sample in samples)
+    return PassTimes(compute_s + exchange_s, min(prefill_s), exchange_s, reference_s)
 
 
 def _time_calls(call: Callable[[], object], *, max_calls: int, budget_s: float) -> list[float]:

@@ -63,6 +63,7 @@ class ComputeService:
         self._negotiations: dict[threading.Thread, control.Channel] = {}
         self._lock = threading.Lock()
         self._is_closed = False
+        self.is_rank_running = False
 
     def connect(self, request: Open) -> socket.socket:
         """Start a negotiation, and return the link's end of its stream. Raises OSError to refuse it."""
@@ -90,15 +91,18 @@ class ComputeService:
                 channel.stop(str(error))
                 if not self._is_closed:
                     say(f"not computing, because {shown(str(error))}")
+            finally:
+                self.is_rank_running = False
 
     def _negotiate(self, channel: control.Channel) -> None:
         """Follow the host from its first message to the end of the group. This ends only by raising."""
-        channel.wait(None)  # the host first measures itself, once it is idle
+        channel.wait(None)  # a host of an earlier release first waits until it is idle
         channel.compare_releases()
         invite = channel.receive(control.Invite)
         identity = tls.Identity.generate()
         free_bytes = memory.free_memory("cpu")
-        channel.send(control.Offer(identity.certificate, free_bytes, probes.measure_speed(self._threads)))
+        weights_per_s = probes.measure_speed(self._threads)
+        channel.send(control.Offer(identity.certificate, free_bytes, weights_per_s, reports_exchange_time=True))
         system.trim_heap()
         while (host := self._get_host()) is None:  # the main thread may not have heard of the link yet
             channel.check(POLL_INTERVAL_S)
@@ -119,6 +123,7 @@ class ComputeService:
             share = assignment.settings.guest_parts / control.SHARE_PARTS
             say(f"computing {share:.0%} of {task.target} for {host.name}")
             target = model_path(folder / "target", task.target_files)
+            self.is_rank_running = True
             _run_rank(rank_main.Job(str(target), self._threads, free_bytes, dialer, assignment.settings), channel)
 
     def _download(self, task: Task, folder: Path, channel: control.Channel) -> None:

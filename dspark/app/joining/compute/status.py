@@ -10,10 +10,10 @@ FACTS_KEY = "compute"
 
 @dataclass(frozen=True, slots=True)
 class ComputeStatus:
-    """The state of one guest. A figure is None until it has been measured."""
+    """The state of one guest. A figure is None until it is known."""
 
     name: str
-    state: Literal["measuring", "fetching", "loading", "computing", "declined", "lost"]
+    state: Literal["measuring", "fetching", "loading", "computing", "standby", "declined", "lost"]
     note: str
     """A sentence on that state, which begins with the guest's name."""
     share: float | None = None
@@ -23,5 +23,10 @@ class ComputeStatus:
     round_trip_ms: float | None = None
     mbit_per_s: float | None = None
     decode_gain: float | None = None
-    """The measured speed of a decode pass on both machines, over that on the host alone."""
+    """The speed of a decode pass on both machines, over that on the host alone. Answers gain less."""
     prefill_gain: float | None = None
+    """The estimated gain of the latest prefill passes."""
+    chat_gain: float | None = None
+    """The estimated gain of the latest answers after their first token, with drafting and all other unsplit work."""
+    exchange_seconds: list[float] | None = None
+    """The time that the host and the guest have each spent in exchanges, waiting for the link or for each other."""

@@ -1,33 +1,33 @@
-"""Splits a running server's target with a guest whenever that is faster, and goes on alone when the guest is lost.
+"""Splits a running server's target with its fastest guest whenever that pays, and goes on alone when the guest is lost.
 
 Invariants:
 
+- A guest that cannot connect as a rank never pauses the server.
 - No weights move before the link and both machines have been measured, and the cost model predicts a gain.
 - The real passes are timed before and after splitting, and again every few minutes. A split that is slower is undone.
-- The server answers while the guest downloads. Requests wait only while passes are timed and while a target loads.
+- The server answers while the guest downloads. Requests wait only while something is timed and while a target loads.
 - Whatever ends the group, the engine's fallback loads the whole target, and running requests continue.
 """
 
 from __future__ import annotations
 
 import logging
-import math
 import threading
 import time
-from collections.abc import Callable
-from concurrent.futures import Future, wait
-from dataclasses import asdict, dataclass, replace
-from typing import Any, TypeVar
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 
 from dspark import system
 from dspark.app.joining.compute import probes, sizing
 from dspark.app.joining.compute.control import SHARE_PARTS
+from dspark.app.joining.compute.engine_access import STOPPED, EngineAccess
+from dspark.app.joining.compute.live_gain import LiveGain
 from dspark.app.joining.compute.partner import Guests, Partner, find_obstacle
-from dspark.app.joining.compute.status import FACTS_KEY, ComputeStatus
+from dspark.app.joining.compute.roster import DeclinedError, HopelessError, Roster, StandbyError
 from dspark.app.serving.verifier_setup import Verifier
 from dspark.errors import GroupBrokenError, UserError
 from dspark.models.engines.shares import compact_bytes_per_token
-from dspark.models.segments import Target
 from dspark.pairing.host import GuestState
 from dspark.parallel.group import RankGroup
 from dspark.process import logs
@@ -39,34 +39,28 @@ POLL_INTERVAL_S = 0.2
 IDLE_WAIT_S = 30.0
 """The time for which splitting waits for running requests to end, since it makes them prefill their text again."""
 RECHECK_INTERVAL_S = 300.0
+BUSY_REPORT_INTERVAL_S = 10.0
+"""The time between two updates of the rank's status while requests run."""
 RETIMING_PAUSES_S = (0.0, 3.0, 10.0)
 """The pause before each attempt to see a gain. A machine may be busy for a moment, such as after its download."""
-MIN_RETRY_S = 2.0
-MAX_RETRY_S = 3600.0
-DECLINED_RETRY_S = 600.0
 HOPELESS_GAIN = 0.6
 """The predicted gain in decoding below which a refusal is not put down to noise."""
-_STOPPED = "the server has stopped"
-
-Result = TypeVar("Result")
-
-
-class DeclinedError(UserError):
-    """Splitting the target with this guest does not pay."""
-
-
-class HopelessError(DeclinedError):
-    """Splitting is so far from paying that measuring the same link again would only interrupt the guest's drafts."""
+MIN_TAKEOVER_GAIN = 1.15
+"""The predicted speedup over the current rank for which another guest replaces it, at the cost of a reload."""
 
 
 @dataclass(slots=True)
-class _Backoff:
-    """The time before which a guest is not tried again. Each attempt pauses the server, so the waits grow."""
+class _Split:
+    """The guest that is the rank now, and what is known about its group."""
 
-    wait_s: float = 0.0
-    until_s: float = 0.0
-    declined_address: str | None = None
-    """The address at which the guest was declined. A new link may be faster, and so ends the wait."""
+    partner: Partner
+    group: RankGroup
+    costs: sizing.CostModel
+    live_gain: LiveGain
+    recheck_at_s: float = 0.0
+    report_at_s: float = 0.0
+    reported_step: int = -1
+    has_logged_gain: bool = False
 
 
 class ComputeSupervisor:
@@ -77,119 +71,83 @@ class ComputeSupervisor:
         self._guests = guests
         self._model = model
         self._engine = model.pair.engine
-        self._spark = spark
+        self._threads = self._engine.options.threads or 1
         self._is_forced = is_forced
+        self._idle_wait_s = 0.0 if is_forced else IDLE_WAIT_S
         self._drafts_locally = verifier.drafts_locally
         self._decode_tokens = probes.VERIFIED_TOKENS if model.pair.drafter else 1
-        self._backoffs: dict[bytes, _Backoff] = {}
-        self._statuses: dict[str, ComputeStatus] = {}
-        self._partner: Partner | None = None
+        self._roster = Roster(spark.group_facts)
+        self._partners: dict[bytes, Partner] = {}
+        """The open negotiations by the guest's key, including that of the rank."""
+        self._split: _Split | None = None
         self._stop = threading.Event()
+        self._access = EngineAccess(spark, self._stop)
         self._thread = threading.Thread(target=self._run, name="compute", daemon=True)
         self._thread.start()
 
     def close(self) -> None:
         self._stop.set()
-        if partner := self._partner:
-            partner.stop(_STOPPED)
+        for partner in list(self._partners.values()):
+            partner.stop(STOPPED)
         self._thread.join(timeout=2.0)  # it may be hashing a large file
 
     def _run(self) -> None:
         while not self._stop.wait(POLL_INTERVAL_S):
-            willing = self._guests.list_willing()
-            self._forget_departed(willing)
-            now_s = time.monotonic()
-            due = [guest for guest in willing if self._backoffs.setdefault(guest.key, _Backoff()).until_s <= now_s]
-            if due:
-                self._try_guest(due[0])
+            self._watch_split()
+            due = self._roster.list_due(self._guests.host.guests, has_rank=self._split is not None)
+            self._choose_among([guest for guest in due if guest.key not in self._partners])
+        for partner in self._partners.values():
+            partner.close(STOPPED)
 
-    def _forget_departed(self, willing: list[GuestState]) -> None:
-        addresses = {guest.key: guest.address for guest in willing}
-        for key, backoff in list(self._backoffs.items()):
-            if backoff.declined_address not in (None, addresses.get(key)):
-                del self._backoffs[key]
-        for name in self._statuses.keys() - {guest.name for guest in self._guests.host.guests}:
-            del self._statuses[name]
-            self._publish_statuses()
+    # Choosing the rank.
 
-    def _try_guest(self, guest: GuestState) -> None:
-        """Compute with the guest for as long as possible. Then report why that has ended, and schedule a retry."""
-        started_s = time.monotonic()
-        backoff = self._backoffs[guest.key]
-        try:
-            with Partner(self._guests, guest, self._engine, stops_drafting=self._drafts_locally) as self._partner:
-                self._compute_with(self._partner)
-        except Exception as error:
-            if self._stop.is_set():
-                return
-            if not isinstance(error, UserError | GroupBrokenError | OSError):
-                logger.exception("computing with %s has failed", guest.name)
-            reason = str(error)  # a kept traceback would keep the weights
-            is_declined = isinstance(error, DeclinedError)
-            is_hopeless = isinstance(error, HopelessError)
-        self._partner = None
+    def _choose_among(self, guests: list[GuestState]) -> None:
+        """Measure the guests, and split the target with the best, unless the current rank is about as good."""
+        candidates = self._measure_guests(guests)
+        if not candidates:
+            return
+        gains = {partner: costs.predict().decode for partner, costs in candidates.items()}
+        if self._split:
+            gains[self._split.partner] = MIN_TAKEOVER_GAIN * self._split.costs.predict().decode
+        best = max(gains, key=lambda partner: gains[partner])
+        for partner in candidates.keys() - {best}:
+            self._put_on_standby(partner, best)
+        if best in candidates:
+            with self._dismissing_on_error(best.guest):
+                self._split_with(best, candidates[best])
 
-        role = "only drafts" if is_declined and self._model.pair.drafter else "does not compute"
-        note = f"{guest.name} {role}, because {reason}"
-        state = "declined" if is_declined else "lost"
-        self._report(guest.name, state=state, note=note, share=None, decode_gain=None, prefill_gain=None)
-        if not (is_declined and backoff.declined_address):
-            logger.warning("%s", note, extra=logs.event(f"compute_{state}", guest=guest.name))
+    def _measure_guests(self, guests: list[GuestState]) -> dict[Partner, sizing.CostModel]:
+        """Return the guests with which the target may be split, and dismiss the others."""
+        candidates = {}
+        alone = self._split.costs.alone if self._split else None
+        for guest in guests:
+            with self._dismissing_on_error(guest):
+                partner = Partner(self._guests, guest, self._engine, stops_drafting=self._drafts_locally)
+                self._partners[guest.key] = partner
+                if obstacle := find_obstacle(self._engine):
+                    raise HopelessError(obstacle)
+                note = f"{guest.name} offers to compute, and is being measured"
+                self._roster.report(guest, state="measuring", note=note)
+                partner.connect()
+                self._access.wait_until_idle(self._idle_wait_s)
+                self._measure_link(partner)
+                alone = alone or self._access.time_passes(self._decode_tokens, self._threads)
+                costs = self._build_cost_model(partner, alone)
+                self._check_prediction(costs)
+                candidates[partner] = costs
+            system.trim_heap()  # the probes leave freed buffers behind
+        return candidates
 
-        was_stable = time.monotonic() - started_s > RECHECK_INTERVAL_S
-        grown_s = 0.0 if was_stable or self._is_forced else min(4 * backoff.wait_s, MAX_RETRY_S)
-        backoff.wait_s = max(grown_s, DECLINED_RETRY_S if is_declined else MIN_RETRY_S)
-        backoff.until_s = math.inf if is_hopeless else time.monotonic() + backoff.wait_s
-        backoff.declined_address = guest.address if is_declined else None
+    def _measure_link(self, partner: Partner) -> None:
+        self._access.call(lambda target: partner.measure_link())
+        round_trip_ms = round(1000 * partner.link.round_trip_s, 3)
+        self._roster.report(partner.guest, round_trip_ms=round_trip_ms, mbit_per_s=round(partner.link.mbit_per_s))
 
-    def _compute_with(self, partner: Partner) -> None:
-        """Measure, split the target, and watch the group. This ends only by raising."""
-        name = partner.name
-        if obstacle := find_obstacle(self._engine):
-            raise HopelessError(obstacle)
-        self._report(name, state="measuring", note=f"{name} offers to compute, and is being measured")
-        costs = self._measure(partner)
-        predicted = costs.predict()
-        if not (predicted.pays or self._is_forced):
-            reason = f"with {partner.link}, splitting the model would give {predicted}: {costs.suggest_remedy()}"
-            raise HopelessError(reason) if predicted.decode < HOPELESS_GAIN else DeclinedError(reason)
-
-        def on_progress(amount: str) -> None:
-            self._report(name, state="fetching", note=f"{name} is fetching the model: {amount}")
-
-        share = costs.guest_parts / SHARE_PARTS
-        logger.info("%s is getting the model, which with %s should give %s", name, partner.link, predicted)
-        group = partner.form_group(costs.guest_parts, on_progress)
-        self._report(name, state="loading", note=f"{name} is loading its share of the model", share=share)
-        self._wait_until_idle()
-        group.check()
-        runner = self._spark.engine
-        runner.fallback = lambda: self._spark.load_target(None)
-        self._await(runner.replace_target(lambda: self._spark.load_target(group)))
-
-        self._check_gain(name, group, costs)
-        system.trim_heap()  # the probes and the transfer leave freed buffers behind
-        extra = logs.event("compute_started", guest=name)
-        logger.info("%s; as a rank, it can read and change the texts", self._statuses[name].note, extra=extra)
-        while not group.heartbeats.ended.wait(RECHECK_INTERVAL_S):
-            if not self._is_forced:
-                self._wait_until_idle()
-                self._check_gain(name, group, costs)
-        group.check()
-
-    def _measure(self, partner: Partner) -> sizing.CostModel:
-        self._wait_until_idle()
-        alone = self._time_passes()
-        host_speed = self._call_in_engine(lambda target: probes.measure_speed(self._engine.options.threads or 1))
-        partner.connect()
-        self._call_in_engine(lambda target: partner.measure_link())
-        guest_speed = partner.offer.weights_per_s / host_speed
-        self._report(
-            partner.name,
-            speed=round(guest_speed, 2),
-            round_trip_ms=round(1000 * partner.link.round_trip_s, 3),
-            mbit_per_s=round(partner.link.mbit_per_s),
+    def _build_cost_model(self, partner: Partner, alone: probes.PassTimes) -> sizing.CostModel:
+        guest_speed = partner.offer.weights_per_s / self._access.call(
+            lambda target: probes.measure_speed(self._threads)
         )
+        self._roster.report(partner.guest, speed=round(guest_speed, 2))
         footprint = self._engine.footprint()
         kv_bytes = self._model.max_context * footprint.position_bytes + self._model.slots * footprint.slot_bytes
         model_bytes = footprint.weight_bytes + kv_bytes
@@ -205,42 +163,124 @@ class ComputeSupervisor:
             decode_tokens=self._decode_tokens,
         )
 
-    def _check_gain(self, name: str, group: RankGroup, costs: sizing.CostModel) -> None:
-        """Time the group's passes, and report their gain. Raises DeclinedError if no attempt shows one."""
+    def _check_prediction(self, costs: sizing.CostModel) -> None:
+        """Raise DeclinedError unless the split is predicted to pay, or is forced."""
+        predicted = costs.predict()
+        if not (predicted.pays or self._is_forced):
+            reason = f"with {costs.link}, splitting the model would give {predicted}: {costs.suggest_remedy()}"
+            raise HopelessError(reason) if predicted.decode < HOPELESS_GAIN else DeclinedError(reason)
+
+    def _split_with(self, partner: Partner, costs: sizing.CostModel) -> None:
+        """Make the partner the rank. An earlier rank keeps computing until this one has the weights."""
+        name = partner.name
+        guest = partner.guest
+
+        def on_progress(amount: str) -> None:
+            self._roster.report(guest, state="fetching", note=f"{name} is fetching the model: {amount}")
+            self._watch_split()
+
+        share = costs.guest_parts / SHARE_PARTS
+        logger.info("%s is getting the model, over a link with %s", name, costs.link)
+        group = partner.form_group(costs.guest_parts, on_progress)
+        self._roster.report(guest, state="loading", note=f"{name} is loading its share of the model", share=share)
+        self._access.wait_until_idle(self._idle_wait_s)
+        group.check()
+        try:
+            live_gain = self._access.split_target(group)
+        finally:  # even a load that fails has dropped the earlier rank's target
+            if self._split:
+                self._put_on_standby(self._split.partner, partner)
+        self._split = _Split(partner, group, costs, live_gain)
+
+        self._check_gain(self._split)
+        self._report_split(self._split)
+        message = "%s computes %.0f%% of the model; as a rank, it can read and change the texts"
+        logger.info(message, name, 100 * share, extra=logs.event("compute_started", guest=name))
+        if self._is_forced:
+            self._roster.reset_backoff(guest)
+
+    # Watching the rank.
+
+    def _watch_split(self) -> None:
+        """Keep the rank's status up to date, and dismiss the rank if it is lost or no longer pays."""
+        split = self._split
+        if split is None:
+            return
+        with self._dismissing_on_error(split.partner.guest):
+            split.group.check()
+            if time.monotonic() >= split.recheck_at_s and not self._is_forced:
+                self._roster.reset_backoff(split.partner.guest)
+                self._access.wait_until_idle(self._idle_wait_s)
+                self._check_gain(split)
+            can_wait = self._access.is_busy and time.monotonic() < split.report_at_s
+            if split.group.step != split.reported_step and not can_wait:
+                self._report_split(split)
+
+    def _check_gain(self, split: _Split) -> None:
+        """Time the group's passes. Raises DeclinedError if no attempt shows a gain."""
         for pause_s in RETIMING_PAUSES_S:
-            group.heartbeats.ended.wait(pause_s)
-            gain = sizing.Gain.of(costs.alone, self._time_passes())
-            group.check()  # otherwise the fallback may have been timed
+            split.group.heartbeats.ended.wait(pause_s)
+            times = self._access.time_passes(self._decode_tokens, self._threads, split.group)
+            split.group.check()  # otherwise the fallback may have been timed
+            alone = split.costs.alone.at_speed_of(times)
+            gain = sizing.Gain.of(alone, times)
             if gain.pays or self._is_forced:
                 break
         else:
-            raise DeclinedError(f"the split model measured only {gain}: a faster link, or idle machines, would help")
-        note = f"{name} computes {costs.guest_parts / SHARE_PARTS:.0%} of the model, for a measured {gain}"
+            raise DeclinedError(f"the split model's passes had only {gain}: a faster link or idle machines would help")
+        system.trim_heap()  # the probes and the transfer leave freed buffers behind
+        split.live_gain.whole_over_share = alone.decode_s / (times.decode_s - times.decode_exchange_s)
+        split.recheck_at_s = time.monotonic() + RECHECK_INTERVAL_S
         figures = {"decode_gain": round(gain.decode, 2), "prefill_gain": round(gain.prefill, 2)}
-        self._report(name, state="computing", note=note, **figures)
+        self._roster.report(split.partner.guest, **figures)
 
-    def _time_passes(self) -> probes.PassTimes:
-        return self._call_in_engine(lambda target: probes.time_passes(target, self._decode_tokens))
+    def _report_split(self, split: _Split) -> None:
+        partner = split.partner
+        figures: dict[str, object] = {}
+        if partner.offer.reports_exchange_time:
+            figures["exchange_seconds"] = self._access.gather_exchange_times()
+        split.reported_step = split.group.step
+        split.report_at_s = time.monotonic() + BUSY_REPORT_INTERVAL_S
+        if prefill_gain := split.live_gain.estimate_prefill_gain():
+            figures["prefill_gain"] = prefill_gain
 
-    def _call_in_engine(self, function: Callable[[Target], Result]) -> Result:
-        """Run `function` between two steps, so that it has the cores to itself."""
-        return self._await(self._spark.engine.call_with_target(function))
+        chat_gain = split.live_gain.estimate_chat_gain()
+        note = f"{partner.name} computes {split.costs.guest_parts / SHARE_PARTS:.0%} of the model"
+        if chat_gain is None:
+            note += ", and the first answers will show the gain"
+        else:
+            note += f", which makes answers an estimated {chat_gain:.2f} times as fast"
+            if not split.has_logged_gain:
+                logger.info("%s", note)
+                split.has_logged_gain = True
+        self._roster.report(partner.guest, state="computing", note=note, chat_gain=chat_gain, **figures)
 
-    def _await(self, future: Future[Result]) -> Result:
-        while not wait([future], POLL_INTERVAL_S).done:
+    # Dismissing a guest.
+
+    def _put_on_standby(self, partner: Partner, chosen: Partner) -> None:
+        reason = f"the model is split with only one machine, and {chosen.name} is about as fast or faster"
+        self._dismiss(partner.guest, StandbyError(reason))
+
+    @contextmanager
+    def _dismissing_on_error(self, guest: GuestState) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
             if self._stop.is_set():
-                raise UserError(_STOPPED)
-        return future.result()
+                return
+            if not isinstance(error, UserError | GroupBrokenError | OSError):
+                logger.exception("computing with %s has failed", guest.name)
+            self._dismiss(guest, error)
 
-    def _wait_until_idle(self) -> None:
-        deadline_s = time.monotonic() + (0 if self._is_forced else IDLE_WAIT_S)
-        while self._spark.engine.is_busy and time.monotonic() < deadline_s and not self._stop.is_set():
-            time.sleep(POLL_INTERVAL_S)
-
-    def _report(self, name: str, **changes: Any) -> None:
-        previous = self._statuses.get(name) or ComputeStatus(name, "measuring", "")
-        self._statuses[name] = replace(previous, **changes)
-        self._publish_statuses()
-
-    def _publish_statuses(self) -> None:
-        self._spark.group_facts[FACTS_KEY] = [asdict(status) for status in self._statuses.values()]
+    def _dismiss(self, guest: GuestState, error: Exception) -> None:
+        """End the negotiation or the group, and say why on both machines."""
+        partner = self._partners.pop(guest.key, None)
+        if partner:
+            partner.close(str(error))
+        # A machine that keeps coming and going must not pause the server each time, unless the user has asked for that.
+        has_paused_server = partner is not None and partner.is_connected
+        self._roster.dismiss(guest, error, retries_new_link=self._is_forced or not has_paused_server)
+        if self._split and self._split.partner is partner:
+            self._split = None
+            with suppress(UserError):  # the server is stopping
+                self._access.drop_lost_target()

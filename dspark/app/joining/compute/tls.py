@@ -2,7 +2,7 @@
 
 For each negotiation both machines make a new self-signed certificate, and exchange it over their paired link. Each
 trusts that one certificate and nothing else, so the pairing authenticates these connections too. The guest dials, as
-it does for the link, and the host's port is open only until the group has formed.
+it does for the link, and the host's port is open only while it expects a connection.
 """
 
 from __future__ import annotations
@@ -102,17 +102,20 @@ class Dialer:
 
 
 class Listener:
-    """The host's port for the guest at `guest_ip`, next to the link's port at `link_address`. Raises OSError."""
+    """The host's port for the guest at `guest_ip`, next to the link's port at `link_address`. Raises OSError.
 
-    def __init__(self, link_address: HostAddress, guest_ip: str) -> None:
+    With `port`, it opens the port of an earlier listener again.
+    """
+
+    def __init__(self, link_address: HostAddress, guest_ip: str, port: int | None = None) -> None:
         self._guest_ip = _parse_ip(guest_ip)
         is_ipv6 = self._guest_ip.version == 6
         family = socket.AF_INET6 if is_ipv6 else socket.AF_INET
         interface = "" if link_address.host in (ALL_INTERFACES, "::") else link_address.host
         try:
-            self._socket = socket.create_server((interface, link_address.port + PORT_OFFSET), family=family)
+            self._socket = socket.create_server((interface, port or link_address.port + PORT_OFFSET), family=family)
         except (OSError, OverflowError):  # any port will do where no firewall is in the way
-            self._socket = socket.create_server((interface, 0), family=family)
+            self._socket = socket.create_server((interface, port or 0), family=family)
         self._socket.settimeout(_POLL_INTERVAL_S)
         self.port: int = self._socket.getsockname()[1]
 
