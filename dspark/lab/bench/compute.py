@@ -1,12 +1,13 @@
 """`dspark bench compute`: one machine against two that split the target, over links of several rates and latencies.
 
 The machines are network namespaces with half of the cores each. All servers run throughout, and the cable is set
-before each request, so that the rows are interleaved and no model is loaded twice.
+before each request, so that the rows answer in a shuffled order and no model is loaded twice.
 """
 
 from __future__ import annotations
 
 import tempfile
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial
@@ -18,9 +19,9 @@ from dspark.app.serving.cores import cpu_name
 from dspark.errors import UserError
 from dspark.lab.bench import compute_servers
 from dspark.lab.bench.cases import Case, Prompts
-from dspark.lab.bench.compute_servers import CABLE_BYTES, ComputePair, FirstSide, SecondSide, Testbed
+from dspark.lab.bench.compute_servers import CABLE_BYTES, EXCHANGE_SECONDS, ComputePair, FirstSide, SecondSide, Testbed
 from dspark.lab.bench.llama_servers import Peer
-from dspark.lab.bench.peer_servers import Capacity, ChildServer, DsparkServer
+from dspark.lab.bench.peer_servers import Capacity, ChildServer, DsparkServer, download_models
 from dspark.lab.bench.record import Repetition, pooled, pooled_ratio, shown
 from dspark.lab.bench.remote_pair import split_cores
 from dspark.lab.bench.runner import Arm, BenchRunner
@@ -31,6 +32,7 @@ from dspark.reports import plots, tables
 from dspark.training.held_out import PROMPTS
 
 ALONE = "one machine"
+EQUAL = "an equal server"
 SPLIT = "split"
 FAST = Cable()
 PEER_CABLE = Cable(300)
@@ -77,7 +79,7 @@ class _Row:
 
 def run(options: Options, log: Callable[[str], None]) -> dict[str, Any]:
     """Run the benchmark, and return its result. Raises UserError."""
-    layers = _download_models(options)
+    layers = download_models(options.target, options.speculative).engine.source.config.layers
     cores = split_cores(share=2)
     capacity = Capacity(slots=1, context=max(options.prefill_tokens, options.max_tokens) + 512)
     with BenchRunner(log) as runner:
@@ -89,6 +91,7 @@ def run(options: Options, log: Callable[[str], None]) -> dict[str, Any]:
         alone = FirstSide(ALONE, testbed)
         rows = [_Row(alone), *_list_rows(options, testbed, layers)]
         if options.control:
+            rows.append(_Row(FirstSide(EQUAL, testbed)))
             rows.append(_Row(compute_servers.Control(testbed, alone)))
         for row in rows:
             replace(row, cable=row.start_cable).prepare(testbed)
@@ -100,6 +103,7 @@ def run(options: Options, log: Callable[[str], None]) -> dict[str, Any]:
         prompts = Prompts(alone.tokenize, PROMPTS, options.max_tokens, ignore_eos=True)
         chats = runner.measure(Case("chat", 1), arms, prompts, options.prompts)
         prefills = runner.measure(Case("prefill", 1, prefill=options.prefill_tokens), arms, prompts, options.prefills)
+        servers = [row.server for row in rows]
         return {
             "model": Path(alone.facts()["model"]).name,
             "version": __version__,
@@ -108,21 +112,12 @@ def run(options: Options, log: Callable[[str], None]) -> dict[str, Any]:
             "speculative_config": options.speculative,
             "chat": f"{options.prompts} answers of {options.max_tokens} tokens",
             "prefill": f"{options.prefills} prompts of {options.prefill_tokens} tokens",
-            "rows": {row.name: _summarize(row, chats, prefills, layers) for row in rows},
+            "rows": {
+                row.name: _summarize(row, chats, prefills, layers, has_own_server=servers.count(row.server) == 1)
+                for row in rows
+            },
             "other_programs_cores": runner.record.others.used,
         }
-
-
-def _download_models(options: Options) -> int:
-    """Download target and drafter, which the namespaces could not reach. Return the target's number of layers."""
-    from dspark.app.options.settings import ModelOptions
-    from dspark.app.serving import model_setup
-    from dspark.startup import steps
-    from dspark.startup.speculative import parse
-
-    target = model_setup.describe(ModelOptions(target=options.target))
-    pair = steps.choose(target, parse(options.speculative), lambda line: None, local_workers=1)
-    return steps.download(pair, lambda line: None).engine.source.config.layers
 
 
 def _list_rows(options: Options, testbed: Testbed, layers: int) -> Iterator[_Row]:
@@ -142,11 +137,18 @@ def _list_rows(options: Options, testbed: Testbed, layers: int) -> Iterator[_Row
 
 
 def _summarize(
-    row: _Row, chats: Mapping[str, list[Repetition]], prefills: Mapping[str, list[Repetition]], layers: int
+    row: _Row,
+    chats: Mapping[str, list[Repetition]],
+    prefills: Mapping[str, list[Repetition]],
+    layers: int,
+    *,
+    has_own_server: bool,
 ) -> dict[str, Any]:
     """Return one row's figures. Its server must still be running."""
 
     def compare(repetitions: Mapping[str, list[Repetition]], work: Callable[[Repetition], Any]) -> dict[str, Any]:
+        if not repetitions[row.name]:
+            return dict.fromkeys(("tok_s", "ratio", "error"))
         measured = [work(one) for one in repetitions[row.name]]
         ratio, error = pooled_ratio(measured, [work(one) for one in repetitions[ALONE]])
         return {"tok_s": pooled(measured), "ratio": ratio, "error": error}
@@ -163,18 +165,40 @@ def _summarize(
         figures["drafts_per_step"] = pooled([(one.speculation_total("verified"), one.steps) for one in chats[row.name]])
         figures["step_ms"] = pooled([(1000 * (one.seconds - one.first_s), one.steps) for one in chats[row.name]])
         figures["draft_wait_ms"] = pooled([(_sum_draft_wait_ms(one), one.steps) for one in chats[row.name]])
+        figures["step_rate"] = compare(chats, lambda one: (one.steps, one.seconds - one.first_s))
+        del figures["step_rate"]["tok_s"]
+        figures["request_ms"] = {"chat": _break_down(chats[row.name]), "prefill": _break_down(prefills[row.name])}
         figures["drafters"] = [worker["place"] for worker in server.facts().get("workers", ()) if worker["is_used"]]
         figures["memory_mib"] = [round(sum(server.resident_mib()))]
         if isinstance(server.far, SecondSide):
             figures["memory_mib"].append(round(server.far.resident_mib()))
-    if server.far and not row.cable.round_trip_ms:
+    if server.far and prefills[row.name] and not row.cable.round_trip_ms:
         traffic = [(one.counts[CABLE_BYTES] / 2, one.answers[0].prompt_tokens * layers) for one in prefills[row.name]]
         figures["bytes_per_token_and_layer"] = pooled(traffic)
     if isinstance(server, ComputePair):
         figures["status"] = server.status()
+        if has_own_server:  # an estimate over several links would belong to none of them
+            for case in ("chat", "prefill"):
+                figures[case]["announced"] = figures["status"][f"{case}_gain"]
         if server.name == SPLIT and figures["status"]["state"] != "computing":
             raise UserError(f"the model did not stay split: {figures['status']['note']}")
     return figures
+
+
+def _break_down(repetitions: Sequence[Repetition]) -> dict[str, float]:
+    """Return the mean milliseconds of a whole request by what the first machine does, and the second one's waits."""
+    totals_ms: dict[str, float] = defaultdict(float)
+    for one in repetitions:
+        passes_ms = 1000 * Metrics(dict(one.counts)).total("round_stage_seconds_sum", stage="verify")
+        first_waits_ms, second_waits_ms = (1000 * one.counts.get(name, 0.0) for name in EXCHANGE_SECONDS)
+        drafting_ms = _sum_draft_wait_ms(one)
+        totals_ms["total"] += 1000 * one.seconds
+        totals_ms["computing"] += passes_ms - first_waits_ms
+        totals_ms["drafting"] += drafting_ms
+        totals_ms["other"] += 1000 * one.seconds - passes_ms - drafting_ms
+        totals_ms["rank_0_waits"] += first_waits_ms
+        totals_ms["rank_1_waits"] += second_waits_ms
+    return {name: round(total_ms / len(repetitions), 1) for name, total_ms in totals_ms.items()}
 
 
 def _sum_draft_wait_ms(repetition: Repetition) -> float:
@@ -185,20 +209,35 @@ def _sum_draft_wait_ms(repetition: Repetition) -> float:
 
 def as_table(result: Mapping[str, Any]) -> str:
     """Format the result as text."""
-    table = [["", "chat tok/s", "ratio", "prefill tok/s", "ratio", "tokens/step", "bytes/token/layer", "MiB"]]
+    table = [["", "chat tok/s", "ratio", "announced", "prefill tok/s", "ratio", "announced"]]
+    table[0] += ["steps/s ratio", "tokens/step", "bytes/token/layer", "MiB"]
     notes = {}
     for name, row in result["rows"].items():
         cells = [name]
         for case in (row["chat"], row["prefill"]):
-            cells += [shown(case["tok_s"]), f"{shown(case['ratio'])} +- {shown(case['error'])}"]
+            cells += [shown(case["tok_s"]), _format_ratio(case), shown(case.get("announced"))]
+        cells.append(_format_ratio(row["step_rate"]) if "step_rate" in row else "-")
         cells += [shown(row.get("tokens_per_step")), shown(row.get("bytes_per_token_and_layer"), 0)]
         table.append([*cells, " + ".join(map(str, row.get("memory_mib", "-")))])
         if "status" in row:
             notes[row["server"]] = f"{row['server']}: {row['status']['note']}"
     others = f"other programs, and the emulation, used {result['other_programs_cores']:.2f} cores"
-    return "\n".join(
-        [f"{result['model']}: {_describe_method(result)}", tables.as_columns(table), *notes.values(), others]
-    )
+    title = f"{result['model']}: {_describe_method(result)}"
+    return "\n".join([title, tables.as_columns(table), "", _format_request_times(result), "", *notes.values(), others])
+
+
+def _format_ratio(figure: Mapping[str, Any]) -> str:
+    return "-" if figure["ratio"] is None else f"{shown(figure['ratio'])} +- {shown(figure['error'])}"
+
+
+def _format_request_times(result: Mapping[str, Any]) -> str:
+    parts = result["rows"][ALONE]["request_ms"]["chat"]
+    table = [["ms per request", *(part.replace("_", " ") for part in parts)]]
+    for case in ("chat", "prefill"):
+        for name, row in result["rows"].items():
+            if times_ms := row.get("request_ms", {}).get(case):
+                table.append([f"{case}: {name}", *(shown(times_ms[part], 0) for part in parts)])
+    return tables.as_columns(table)
 
 
 def draw(result: Mapping[str, Any], file: Path) -> None:

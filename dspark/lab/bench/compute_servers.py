@@ -29,6 +29,9 @@ from dspark.pairing.store import FOLDER_VARIABLE
 from dspark_proto.join.messages import COMPUTE
 
 CABLE_BYTES = "cable_bytes"
+EXCHANGE_SECONDS = ("rank_0_exchange_seconds", "rank_1_exchange_seconds")
+_STATUS_DELAY_S = 0.35
+"""The time after a request within which an idle server updates the status of its rank."""
 _TAKE_HALF_A_CORE = """
 import os, time
 parent = os.getppid()
@@ -151,6 +154,11 @@ class ComputePair(FirstSide):
     def status(self) -> dict[str, Any]:
         """Return what the server reports about the second machine."""
         return next(iter(self.facts().get(FACTS_KEY, ())), {})
+
+    def counters(self) -> dict[str, float]:
+        time.sleep(_STATUS_DELAY_S)
+        exchange_seconds = self.status().get("exchange_seconds") or ()
+        return super().counters() | dict(zip(EXCHANGE_SECONDS, exchange_seconds, strict=False))
 
     def _has_decided(self) -> bool:
         time.sleep(0.5)

@@ -28,7 +28,10 @@ def compute(
         ),
     ] = "fast,300",
     control: Annotated[
-        bool, typer.Option("--control", help="Add two whole servers at once, to see how much they slow each other.")
+        bool,
+        typer.Option(
+            "--control", help="Add an equal server, which shows the noise, and two at once, which slow each other."
+        ),
     ] = False,
     slow_partner: Annotated[bool, typer.Option("--slow-partner", help="Add a partner of half the speed.")] = False,
     wifi: Annotated[
@@ -41,10 +44,10 @@ def compute(
         str | None, typer.Option(help="Add this llama-server, split by layers and by tensors, at 300 Mbit/s.")
     ] = None,
     rpc_server: Annotated[str, typer.Option(help="The RPC server for --llama-server.")] = "ggml-rpc-server",
-    prompts: Annotated[int, typer.Option(min=1, max=50, help="How many chat prompts each row answers.")] = 6,
+    prompts: Annotated[int, typer.Option(min=1, max=50, help="How many chat prompts each row answers.")] = 20,
     max_tokens: Annotated[int, typer.Option(min=2, help="The tokens of each answer.")] = 48,
-    prefills: Annotated[int, typer.Option(min=1, help="How many long prompts each row reads.")] = 2,
-    prefill_tokens: Annotated[int, typer.Option(min=1, help="The tokens of each long prompt.")] = 256,
+    prefills: Annotated[int, typer.Option(min=0, help="How many long prompts each row reads.")] = 10,
+    prefill_tokens: Annotated[int, typer.Option(min=1, help="The tokens of each long prompt.")] = 512,
     plot: Annotated[Path | None, typer.Option(help="Draw the gain against the link's rate, as .svg or .png.")] = None,
     as_json: Json = False,
 ) -> None:
@@ -60,6 +63,8 @@ def compute(
         cables.append(Cable(int(match[1] or 0), float(match[2] or 0)))
     if plot:
         plots.check_output(plot, "--plot")
+        if not prefills:
+            raise typer.BadParameter("it draws prefill too: give at least one of --prefills", param_hint="--plot")
         if all(cable.round_trip_ms for cable in cables):
             raise typer.BadParameter("it draws the --links without added latency: name some", param_hint="--plot")
     if llama_server and not (shutil.which(rpc_server) and Path(target).is_file()):

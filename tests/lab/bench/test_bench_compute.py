@@ -19,6 +19,7 @@ def test_every_row_is_measured_over_its_own_link(packed_pair, tmp_path):
         "--links",
         "fast,300,fast+100",
         "--gathers",
+        "--control",
         "--prompts",
         "2",
         "--max-tokens",
@@ -36,6 +37,9 @@ def test_every_row_is_measured_over_its_own_link(packed_pair, tmp_path):
     result = json.loads(done.stdout)
     rows = result["rows"]
     assert rows["split, fast link + 100 ms"]["chat"]["tok_s"] < 10
+    delayed_ms = rows["split, fast link + 100 ms"]["request_ms"]["chat"]
+    assert min(delayed_ms["rank_0_waits"], delayed_ms["rank_1_waits"]) > 100
+    assert rows[compute.EQUAL]["chat"]["error"] is not None
     compact, gathered = (rows[f"{name}, 300 Mbit/s"]["bytes_per_token_and_layer"] for name in ("split", "--nnodes 2"))
     assert 0 < compact < gathered / 2
     assert "second computes" in compute.as_table(result)
