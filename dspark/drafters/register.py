@@ -1,4 +1,4 @@
-"""The register of the kinds of drafters. A new kind is a module that is a `Kind`, and a line here."""
+"""The registry of drafter kinds. To add one, write a module that implements `Kind`, and list it here."""
 
 from __future__ import annotations
 

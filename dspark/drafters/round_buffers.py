@@ -1,4 +1,4 @@
-"""The memory of a round on a device, allocated once, so that graphs can read and write it."""
+"""The static GPU buffers of a drafting round. They are allocated once, so that CUDA graphs can read and write them."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 MAX_REQUESTS = 32
-"""The maximum batch size of one pass. A larger batch is split, since the products are compute-bound by then."""
+"""The maximum batch size of one pass. A larger batch is split, since the matmuls are compute-bound by then."""
 SHORTEST_SPAN = 1024
+"""The smallest context-length bucket, in tokens."""
 
 
 def doublings(first: int, last: int) -> list[int]:
@@ -22,16 +23,15 @@ def rounded_up(size: int, sizes: list[int]) -> int:
 
 
 class RoundBuffers:
-    """What the host sends, and what a drafter and its sampler hand to each other for each position of the chains.
+    """The inputs that the host uploads, and the tensors that a drafter and its sampler exchange at each draft position.
 
-    The host writes int64 words straight into pinned memory: a record for each request, whose first part is the
-    sampler's and whose `request_words` are the drafter's, and up to `rows` context rows. A batch takes the last records
-    and the first rows, which follow them, so that one copy carries all that is in use.
+    The host writes int64 words straight into pinned memory. Each request has a *record*, with the sampler's inputs and
+    then `request_words` for the drafter. After the records come up to `rows` *context rows*, one for each newly
+    committed token. A batch uses the last records and the first rows, so that one contiguous copy uploads them all.
 
-    `position` is the index within the chains, from 0, and `previous` is each request's last token. `logits` and
-    `confidence_logits` are as in a `DraftOutput`, with +inf for no estimate.
-    `forced_tokens` is the token that is drafted whatever the
-    logits say, or -1.
+    `position` is the index of the current draft, and `previous` is each request's last token. The drafter writes
+    `logits`, and `confidence_logits`, which are the log-odds of acceptance or +inf for no estimate. `forced_tokens` has
+    the token that a request drafts regardless of its logits, or -1.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class RoundBuffers:
         self.depth = depth
         self.batches = doublings(1, min(slots, MAX_REQUESTS))
         max_batch = self.batches[-1]
-        self._sampler_words = 2 + depth  # the sampler's temperature, entries and words
+        self._sampler_words = 2 + depth  # the temperature, the top-k, and a random number for each draft
         self._record_words = self._sampler_words + request_words
         self._row_words = row_words
         self._rows_offset = max_batch * self._record_words
@@ -64,26 +64,26 @@ class RoundBuffers:
         self.logits = torch.zeros(max_batch, vocab_size, device=device)
 
     def host_records(self, batch: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-        """The sampler's and the drafter's part of each request's record."""
-        records = self._host[self._span(batch, 0)].reshape(batch, -1)
+        """Return the sampler's and the drafter's part of the batch's records, in pinned memory."""
+        records = self._host[self._upload_range(batch, 0)].reshape(batch, -1)
         return records[:, : self._sampler_words], records[:, self._sampler_words :]
 
     def records(self, batch: int) -> tuple[Tensor, Tensor]:
-        """`host_records` on the device."""
-        records = self._on_device[self._span(batch, 0)].view(batch, -1)
+        """Return the device's copy of `host_records`."""
+        records = self._on_device[self._upload_range(batch, 0)].view(batch, -1)
         return records[:, : self._sampler_words], records[:, self._sampler_words :]
 
     def sent(self, batch: int, rows: int) -> NDArray[np.int64]:
-        """The words that `upload` carries."""
-        return self._host[self._span(batch, rows)]
+        """Return the part of the host buffer that `upload` copies."""
+        return self._host[self._upload_range(batch, rows)]
 
     def upload(self, batch: int, rows: int = 0) -> None:
         """Start the transfer to the device. The host must not write again before a `wait` or a download."""
-        span = self._span(batch, rows)
-        self._on_device[span].copy_(self._pinned[span], non_blocking=True)
+        used = self._upload_range(batch, rows)
+        self._on_device[used].copy_(self._pinned[used], non_blocking=True)
 
     def wait(self) -> None:
         torch.cuda.current_stream(self.device).synchronize()
 
-    def _span(self, batch: int, rows: int) -> slice:
+    def _upload_range(self, batch: int, rows: int) -> slice:
         return slice(self._rows_offset - batch * self._record_words, self._rows_offset + rows * self._row_words)

@@ -1,7 +1,8 @@
-"""A third-party drafter, which the verifier knows from a facts file instead of a checkpoint.
+"""The drafter kind for a third-party program that speaks the wire protocol. dspark never loads its weights.
 
-The file says who the drafter is and which taps it wants. What it says about the target is compared with the real
-target, so that the verifier never claims in HELLO to be a model that it is not.
+The verifier knows it from a JSON "facts file", which gives its identity and the target layers whose hidden states
+(taps) it wants. What the file says about the target is compared with the real target, so that the verifier never claims
+in the handshake (HELLO) to be another model.
 """
 
 from __future__ import annotations

@@ -16,8 +16,8 @@ from pathlib import Path
 
 from dspark.native.loader import FOLDER, Library, LibraryError
 
-# INTERFACE of rows.c.
-INTERFACE = 11
+# The ABI version, which must equal INTERFACE in rows.c.
+INTERFACE = 12
 
 _POINTER = ctypes.c_void_p
 _SIZE = ctypes.c_int64
@@ -41,7 +41,7 @@ _ARGUMENTS = {
     "dspark_block_token": (_POINTER, _SIZE, _POINTER, *(_SIZE,) * 2, *(_POINTER,) * 2),
     "dspark_chain": (*(_POINTER,) * 2, _SIZE, _REAL, _SIZE, *(_POINTER,) * 3),
     "dspark_phrase_candidates": (*(_POINTER,) * 3, _SIZE, _POINTER, _SIZE, _REAL),
-    "dspark_phrase_correct": (*(_POINTER,) * 3, _SIZE, _POINTER, _SIZE, _REAL, _SIZE, _REAL),
+    "dspark_phrase_rescore": (*(_POINTER,) * 3, _SIZE, _POINTER, _SIZE, _REAL, _SIZE, _REAL),
     "dspark_recall_path": (_POINTER, _SIZE, _SIZE, _REAL),
     "dspark_recall_mix": (_POINTER, _POINTER, _REAL, _POINTER, _SIZE),
 }
@@ -62,7 +62,7 @@ class Choice:
 
 
 def choose(folder: Path = FOLDER, environment: Mapping[str, str] = os.environ) -> Choice:
-    """Native when a usable library lies in ``folder`` and the environment does not forbid it."""
+    """Choose the C library if `folder` has a usable one and the environment allows it, and otherwise numpy."""
     try:
         path = ROWS.find(folder, environment)
         return Choice(ROWS.open(path), str(path))
@@ -74,13 +74,13 @@ _choice = choose()
 
 
 def choice() -> Choice:
-    """What is in use now."""
+    """Return the current choice between C and numpy."""
     return _choice
 
 
 @contextmanager
 def using(chosen: Choice) -> Iterator[None]:
-    """Another choice inside a ``with`` block, for the whole process: for tests and benchmarks, not for serving."""
+    """Override the choice for the whole process during a `with` block. This is for tests and benchmarks."""
     global _choice
     before = _choice
     _choice = chosen

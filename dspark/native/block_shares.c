@@ -1,46 +1,49 @@
-/* What a prefix of drafts keeps by going on, for every supported token, and the token behind it: block verification.
+/* The 128-bit arithmetic of block verification (Sun et al., arXiv 2403.10444).
  *
- * Purpose: speed, and nothing else. dspark/sampling/block_verification.py computes the same in Python's integers, and
- * is the fallback and the judge; the names are those of its head. All that rows.c says about refusals and memory holds
- * here too.
+ * Block verification is a form of rejection sampling that accepts a prefix of the drafts as a whole, instead of token
+ * by token. dspark/sampling/block_verification.py has the algorithm and its proof, and is the reference and the
+ * fallback for this file. Both use this notation for one token at one position:
  *
- * Invariants:
+ * - a is its target probability in tickets, of which a distribution has N = 2**60.
+ * - c is its draft probability in counts, of which a distribution has 2**24. One count equals K = 2**36 tickets.
+ * - w is the weight of the drafts before it: they are accepted with the probability w / N.
+ * - w' = min(N, floor(w a / (K c))) is the weight of that prefix with the token appended.
  *
- * - Integers only. Inputs are checked so that nothing exceeds 2**120: w, a <= 2**60, and the tickets of a row's
- *   support, one id after the other, sum to 2**60 at most.
- * - A compiler without 128-bit integers gives a function that always refuses.
+ * The token must be emitted with the mass w a in total. Its "share" K c w' is the part that comes from being drafted
+ * and accepted. The rest, w a - K c w', is its mass in the residual distribution, which is sampled after a rejection.
  *
- * Called through ctypes by dspark/native/kernels.py only.
- */
+ * The inputs are checked so that no value exceeds 2**120. Without 128-bit integers in the compiler, both functions of
+ * block verification return REFUSED. The conventions of rows.h apply, and dspark/native/kernels.py is the only
+ * caller. */
 
 #include "rows.h"
 
-#define TOTAL ((int64_t)1 << 60)
+#define TOTAL_TICKETS ((int64_t)1 << 60)
 
 #ifdef __SIZEOF_INT128__
 
-typedef unsigned __int128 wide;
+typedef unsigned __int128 uint128;
 
-/* K c w' with w' = min(N, floor(w a / (K c))), N = 2**60 and K = 2**36. */
-static inline wide share_of(uint64_t weight, uint64_t ticket, uint64_t count)
+/* Return a token's share K c w', where w is `weight`, a is `ticket` and c is `count`. */
+static inline uint128 compute_share(uint64_t weight, uint64_t ticket, uint64_t count)
 {
-    const wide held = (wide)weight * ticket;
-    const uint64_t scaled = count << 36;
-    const wide most = (wide)scaled << 60;
-    return held >= most ? most : held / scaled * scaled;
+    const uint128 target_mass = (uint128)weight * ticket;
+    const uint64_t draft_tickets = count << 36;
+    const uint128 max_share = (uint128)draft_tickets << 60;
+    return target_mass >= max_share ? max_share : target_mass / draft_tickets * draft_tickets;
 }
 
-static void write_wide(wide value, uint64_t *words)
+static void store_uint128(uint128 value, uint64_t *words)
 {
     words[0] = (uint64_t)value;
     words[1] = (uint64_t)(value >> 64);
 }
 
-static wide read_wide(uint64_t low, uint64_t high) { return (wide)high << 64 | low; }
+static uint128 load_uint128(uint64_t low, uint64_t high) { return (uint128)high << 64 | low; }
 
 #endif
 
-VECTOR static uint64_t sum_of(const int64_t *tickets, int64_t length)
+MULTIVERSIONED static uint64_t sum_tickets(const int64_t *tickets, int64_t length)
 {
     uint64_t sum = 0;
     for (int64_t i = 0; i < length; i++)
@@ -48,67 +51,73 @@ VECTOR static uint64_t sum_of(const int64_t *tickets, int64_t length)
     return sum;
 }
 
-/* The sum of values [length]; it wraps around as numpy's does. */
-EXPORT int64_t dspark_total(const int64_t *values, int64_t length) { return (int64_t)sum_of(values, length); }
+/* Return the sum of the values. It wraps around on overflow, as numpy's does. */
+EXPORT int64_t dspark_total(const int64_t *values, int64_t length) { return (int64_t)sum_tickets(values, length); }
 
-/* shares[i] = K c w' of ids[i], and their sum behind the last one; two words each, the lower one first.
+/* Compute the share of each token of a draft distribution, and the sum of those shares.
  *
- * tickets [vocab]; ids, counts [entries]; 0 <= weight <= 2**60. Out: shares [entries + 1, 2]. Returns 0, or -1 for
- * ids that do not ascend in the vocabulary, counts outside [1, 2**24], and tickets that are no part of a row. */
-EXPORT int64_t dspark_block_shares(const int64_t *tickets, int64_t vocab, const int32_t *ids, const int64_t *counts,
-                                   int64_t entries, int64_t weight, uint64_t *shares)
+ * tickets[vocab_size] is the target distribution. ids[entries] and counts[entries] are the draft distribution. The
+ * output shares[entries + 1][2] ends with the sum, and holds each value as two 64-bit words, the low one first.
+ *
+ * Returns 0, or REFUSED if the ids do not ascend, or if an id, a count, the weight or the tickets are out of range. */
+EXPORT int64_t dspark_block_shares(const int64_t *tickets, int64_t vocab_size, const int32_t *ids,
+                                   const int64_t *counts, int64_t entries, int64_t weight, uint64_t *shares)
 {
 #ifdef __SIZEOF_INT128__
-    wide sum = 0;
-    int64_t before = -1, left = TOTAL;
-    if (weight < 0 || weight > TOTAL)
+    uint128 sum = 0;
+    int64_t previous_id = -1;
+    int64_t remaining = TOTAL_TICKETS;
+    if (weight < 0 || weight > TOTAL_TICKETS)
         return REFUSED;
     for (int64_t i = 0; i < entries; i++) {
-        const int64_t id = ids[i], count = counts[i];
-        if (id <= before || id >= vocab || count < 1 || count > MASS)
+        const int64_t id = ids[i];
+        const int64_t count = counts[i];
+        if (id <= previous_id || id >= vocab_size || count < 1 || count > TOTAL_COUNTS)
             return REFUSED;
-        if (tickets[id] < 0 || tickets[id] > left)
+        if (tickets[id] < 0 || tickets[id] > remaining)
             return REFUSED;
-        const wide share = share_of((uint64_t)weight, (uint64_t)tickets[id], (uint64_t)count);
-        write_wide(share, shares + 2 * i);
+        const uint128 share = compute_share((uint64_t)weight, (uint64_t)tickets[id], (uint64_t)count);
+        store_uint128(share, shares + 2 * i);
         sum += share;
-        left -= tickets[id];
-        before = id;
+        remaining -= tickets[id];
+        previous_id = id;
     }
-    write_wide(sum, shares + 2 * entries);
+    store_uint128(sum, shares + 2 * entries);
     return 0;
 #else
-    (void)tickets, (void)vocab, (void)ids, (void)counts, (void)entries, (void)weight, (void)shares;
+    (void)tickets, (void)vocab_size, (void)ids, (void)counts, (void)entries, (void)weight, (void)shares;
     return REFUSED;
 #endif
 }
 
-/* The first token at which the cumulative mass w a - K c w' is above `chosen`, which comes in two words.
+/* Sample the residual distribution: return the first token whose cumulative mass w a - K c w' exceeds `uniform`.
  *
- * The other arguments are those of dspark_block_shares, with the shares that it has made of them. Returns -1 for ids
- * that do not ascend in the vocabulary, and when the masses do not reach so far. */
-EXPORT int64_t dspark_block_token(const int64_t *tickets, int64_t vocab, const int32_t *ids, int64_t entries,
-                                  int64_t weight, const uint64_t *shares, const uint64_t *chosen)
+ * `uniform` is a 128-bit random number in two words. `shares` is the output of dspark_block_shares() for the same
+ * arguments. Returns REFUSED if the ids do not ascend within the vocabulary, or if the total mass is too small. */
+EXPORT int64_t dspark_block_token(const int64_t *tickets, int64_t vocab_size, const int32_t *ids, int64_t entries,
+                                  int64_t weight, const uint64_t *shares, const uint64_t *uniform)
 {
 #ifdef __SIZEOF_INT128__
-    wide left = read_wide(chosen[0], chosen[1]);
-    /* A stretch ends with a supported token, or with the vocabulary. */
+    uint128 remaining = load_uint128(uniform[0], uniform[1]);
+    /* Skip whole ranges of token ids with a vectorised sum. Each range ends with a token of the draft distribution, or
+     * at the end of the vocabulary, so only its last token can have a share. */
     for (int64_t i = 0, first = 0; i <= entries; i++) {
-        const int64_t stop = i < entries ? (int64_t)ids[i] + 1 : vocab;
-        if (stop < first + (i < entries) || stop > vocab)
+        const int64_t stop = i < entries ? (int64_t)ids[i] + 1 : vocab_size;
+        if (stop < first + (i < entries) || stop > vocab_size)
             return REFUSED;
-        const wide share = i < entries ? read_wide(shares[2 * i], shares[2 * i + 1]) : 0;
-        const wide mass = (wide)weight * sum_of(tickets + first, stop - first) - share;
-        if (mass > left) {
-            for (wide own; first < stop - 1 && (own = (wide)weight * (uint64_t)tickets[first]) <= left; first++)
-                left -= own;
+        const uint128 share = i < entries ? load_uint128(shares[2 * i], shares[2 * i + 1]) : 0;
+        const uint128 mass = (uint128)weight * sum_tickets(tickets + first, stop - first) - share;
+        if (mass > remaining) {
+            for (uint128 token_mass;
+                 first < stop - 1 && (token_mass = (uint128)weight * (uint64_t)tickets[first]) <= remaining; first++)
+                remaining -= token_mass;
             return first;
         }
-        left -= mass;
+        remaining -= mass;
         first = stop;
     }
 #else
-    (void)tickets, (void)vocab, (void)ids, (void)entries, (void)weight, (void)shares, (void)chosen;
+    (void)tickets, (void)vocab_size, (void)ids, (void)entries, (void)weight, (void)shares, (void)uniform;
 #endif
     return REFUSED;
 }

@@ -1,11 +1,11 @@
-/* A request's whole chain of drafts in one call.
+/* The drafting loop of one request in C, which avoids a return to Python for every draft token.
  *
- * Purpose: speed, and nothing else. dspark_chain does what `ChainSampler` does, and dspark_block_outlook what
- * `BlockDrafter` does with phrases; that code is the fallback and the judge. All that rows.c says about refusals and
- * memory holds here too.
+ * dspark_chain() is the sampling loop, and mirrors Python's `ChainSampler`. dspark_block_predict() supplies it with the
+ * logits of a DSpark drafter, and mirrors `BlockDrafter`. Those classes are the reference and the fallback. rows.h
+ * defines the terms and conventions.
  *
- * Invariant: as in Python, a drafter sees no random number, and a confidence is settled before its draw.
- */
+ * As in Python, the drafter never sees a random number, and a position's confidence is fixed before its token is
+ * sampled. The verifier may cut a chain short by its confidences, which would otherwise bias the output. */
 
 #include <math.h>
 
@@ -14,82 +14,103 @@
 /* --- the sampler: dspark/sampling/chain_draws.py ---------------------------------------------------------- */
 
 typedef struct {
-    const int32_t *draft_ids;       /* [draft_vocab] */
-    uint64_t *scratch;              /* [3, draft_vocab] */
-    int64_t *chain;                 /* [1 + depth]: the anchor, then out: the drafts */
-    int64_t *entries, *confidences; /* out [depth] */
-    int64_t draft_vocab;
+    const int32_t *draft_ids; /* [draft_vocab_size]: the target's token id of each logit */
+    uint64_t *scratch;        /* [3][draft_vocab_size] */
+    int64_t *chain;           /* [1 + depth]: the caller sets the anchor, and the drafts are written after it */
+    int64_t *entries;         /* output [depth]: the number of tokens in each draft distribution */
+    int64_t *confidences;     /* output [depth]: the estimated acceptance probabilities, in units of 2**-24 */
+    int64_t draft_vocab_size;
 } Sampler;
 
-/* Draw `depth` drafts, each from the row of the `support` best logits at a temperature > 0.
+/* Sample `depth` draft tokens one after the other, each by top-k sampling at a temperature > 0.
  *
- * inputs: as for dspark_repeat_draws. ids, counts [depth, support]: out, padded with zeros. Returns 0 or -1. */
-EXPORT int64_t dspark_chain(const Sampler *s, Outlook *outlook, int64_t depth, double temperature, int64_t support,
-                            const uint32_t *inputs, int32_t *ids, int64_t *counts)
+ * The outputs ids[depth][top_k] and counts[depth][top_k] are the draft distributions, padded with zeros. See
+ * sample_draft_index() for `philox_inputs`. Returns 0 or REFUSED. */
+EXPORT int64_t dspark_chain(const Sampler *sampler, DraftSource *source, int64_t depth, double temperature,
+                            int64_t top_k, const uint32_t *philox_inputs, int32_t *ids, int64_t *counts)
 {
-    if (inputs[1] + depth - 1 > UINT32_MAX)
+    /* The position of the last draft must fit its 32-bit word of the random generator's counter. */
+    if (philox_inputs[1] + depth - 1 > UINT32_MAX)
         return REFUSED;
-    for (uint32_t i = 0; i < depth; i++, ids += support, counts += support) {
-        const int64_t outright = outlook->look(outlook, s->chain, i + 1);
-        if (isnan(outlook->belief))
+    for (uint32_t i = 0; i < depth; i++, ids += top_k, counts += top_k) {
+        const int64_t forced_token = source->predict(source, sampler->chain, i + 1);
+        if (isnan(source->confidence_logit))
             return REFUSED;
         int64_t entries = 1;
-        if (outright >= 0)
-            ids[0] = (int32_t)outright, counts[0] = MASS;
-        else
-            entries = dspark_sparse_row(outlook->logits, s->draft_vocab, temperature, support, s->scratch,
-                                        s->draft_vocab, ids, counts, s->draft_ids);
+        if (forced_token >= 0) {
+            ids[0] = (int32_t)forced_token;
+            counts[0] = TOTAL_COUNTS;
+        } else {
+            entries = dspark_sparse_row(source->logits, sampler->draft_vocab_size, temperature, top_k, sampler->scratch,
+                                        sampler->draft_vocab_size, ids, counts, sampler->draft_ids);
+        }
         if (entries < 1)
             return REFUSED;
-        for (int64_t j = entries; j < support; j++)
-            ids[j] = 0, counts[j] = 0;
-        s->entries[i] = entries;
-        s->confidences[i] = llrint(MASS * (1 + tanh(outlook->belief / 2)) / 2);
-        s->chain[i + 1] = ids[drawn_place(counts, entries, inputs, i)];
+        for (int64_t j = entries; j < top_k; j++) {
+            ids[j] = 0;
+            counts[j] = 0;
+        }
+        sampler->entries[i] = entries;
+        /* (1 + tanh(x / 2)) / 2 is sigmoid(x). */
+        sampler->confidences[i] = llrint(TOTAL_COUNTS * (1 + tanh(source->confidence_logit / 2)) / 2);
+        sampler->chain[i + 1] = ids[sample_draft_index(counts, entries, philox_inputs, i)];
     }
     return 0;
 }
 
-/* --- a block drafter: dspark/drafters/blocks/block_outlook.py ----------------------------------------------- */
+/* --- a block drafter: dspark/drafters/blocks/draft_source.py ---------------------------------------------- */
 
-/* What a packed drafter lends. markov: dspark_step_markov, whose product has its scratch and writes `logits`. */
+/* The two small heads of a DSpark drafter that depend on the previous token.
+ *
+ * The Markov head adds a low-rank bigram bias to the logits: logits = base_logits + W2 * W1[previous]. The confidence
+ * head is a linear layer that predicts whether the draft will be accepted. */
 typedef struct {
-    size_t (*markov)(int instructions, const void *table, int64_t previous, const float *base, void *product,
+    /* This points to dspark_step_markov(), which is in the other shared library. */
+    size_t (*markov)(int instructions, const void *table, int64_t previous, const float *base_logits, void *matmul,
                      int threads);
-    const void *table;
-    void *product;
-    float *logits;
-    const double *of_hidden; /* the confidence head: [hidden] */
-    const float *by_token;   /* [vocab] */
-    int64_t instructions, threads, hidden, padded_vocab;
+    const void *table; /* W1 */
+    void *matmul;      /* the prepared matmul with W2, which has its scratch memory and writes `logits` */
+    float *logits;     /* [padded_vocab_size] */
+    const double *confidence_weights; /* [hidden_size] */
+    const float *confidence_biases;   /* one for each previous token, by the target's id */
+    int64_t instructions;             /* the instruction set whose kernels are used */
+    int64_t threads, hidden_size, padded_vocab_size;
 } Heads;
 
+/* A DraftSource over a block: the outputs of one forward pass of the drafter for all draft positions of a request. */
 typedef struct {
-    Outlook outlook;
+    DraftSource source;
     Heads heads;
-    struct Phrases *phrases;
-    const float *their_belief;  /* that of `phrases` */
-    const float *base, *hidden; /* the block: [depth, padded_vocab] and [depth, hidden] */
+    struct Phrases *phrases;              /* the n-gram rescorer of phrases.c */
+    const float *phrase_confidence_logit; /* where `phrases` stores its confidence */
+    const float *base_logits;             /* [depth][padded_vocab_size] */
+    const float *hidden;                  /* [depth][hidden_size] */
+    /* The remaining fields are passed on to dspark_phrase_rescore(). */
     const int64_t *text;
-    int64_t length, sampled;
+    int64_t text_length, is_sampled;
     double margin;
-} BlockOutlook;
+} BlockDraftSource;
 
-EXPORT int64_t dspark_block_outlook(Outlook *outlook, const int64_t *chain, int64_t length)
+/* Implement DraftSource.predict: apply both heads at the chain's next position, and then rescore with n-grams. */
+EXPORT int64_t dspark_block_predict(DraftSource *source, const int64_t *chain, int64_t length)
 {
-    const BlockOutlook *b = (const BlockOutlook *)outlook;
-    const Heads *h = &b->heads;
-    const int64_t row = length - 1, previous = chain[row];
-    if (previous < 0 || previous >= phrase_vocabulary(b->phrases)) {
-        outlook->belief = NAN;
+    const BlockDraftSource *drafter = (const BlockDraftSource *)source;
+    const Heads *heads = &drafter->heads;
+    const int64_t row = length - 1;
+    const int64_t previous = chain[row];
+    if (previous < 0 || previous >= phrases_vocab_size(drafter->phrases)) {
+        source->confidence_logit = NAN;
         return -1;
     }
-    double head = 0;
-    for (int64_t i = 0; i < h->hidden; i++)
-        head += b->hidden[row * h->hidden + i] * h->of_hidden[i];
-    h->markov((int)h->instructions, h->table, previous, b->base + row * h->padded_vocab, h->product, (int)h->threads);
-    const int64_t token = dspark_phrase_correct(b->phrases, h->logits, b->text, b->length, chain, length,
-                                                head + h->by_token[previous], b->sampled, b->margin);
-    outlook->logits = h->logits, outlook->belief = *b->their_belief;
-    return token;
+    double head_logit = 0;
+    for (int64_t i = 0; i < heads->hidden_size; i++)
+        head_logit += drafter->hidden[row * heads->hidden_size + i] * heads->confidence_weights[i];
+    heads->markov((int)heads->instructions, heads->table, previous,
+                  drafter->base_logits + row * heads->padded_vocab_size, heads->matmul, (int)heads->threads);
+    const int64_t forced_token =
+        dspark_phrase_rescore(drafter->phrases, heads->logits, drafter->text, drafter->text_length, chain, length,
+                              head_logit + heads->confidence_biases[previous], drafter->is_sampled, drafter->margin);
+    source->logits = heads->logits;
+    source->confidence_logit = *drafter->phrase_confidence_logit;
+    return forced_token;
 }

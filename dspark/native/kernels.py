@@ -1,21 +1,18 @@
-"""The C kernels as functions on arrays; each one may decline, and then numpy does the work.
+"""Wraps the C sampling kernels as functions on numpy arrays.
 
-Purpose: check types, shapes and bounds, allocate outputs and scratch, call, and hand back arrays.
+A *row* is the distribution of one token, in integers. A draft distribution is in *counts* that sum to 2**24, and a
+target distribution in *tickets* that sum to 2**60.
 
-Invariants:
-
-- ``None`` means "not here": no library, arrays that the kernels do not take, or input that they refuse. The caller
-  then runs the numpy code, which computes the same or says what is wrong. So there is one set of error messages.
-- Every size that the C sources ask their caller for is established here, before the call.
-- Outputs are fresh memory that nothing else holds.
-
-No kernel raises anything of its own.
+Each wrapper checks the types and sizes that its kernel requires, and allocates scratch memory and fresh outputs. It may
+*decline* by returning None or False: when there is no library, or the kernel does not take these arrays or refuses
+their values. The caller then runs the numpy reference, which gives the same result or raises the error. So the wrappers
+have no error messages of their own.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from ctypes import c_size_t
+from ctypes import Structure, c_double, c_size_t, c_void_p
 from struct import pack
 from typing import Any
 
@@ -29,30 +26,37 @@ Int32s = NDArray[np.int32]
 Int64s = NDArray[np.int64]
 Uint64s = NDArray[np.uint64]
 
-# GROUP and SHORT of rows.c, which refuses what does not fit its own.
-_GROUP = 32
-_SHORT = 1024
+# These mirror GROUP_SIZE and MAX_SHORT_ROW in rows.c, which checks its arguments against them again.
+_GROUP_SIZE = 32
+_MAX_SHORT_ROW = 1024
 _MAX_LENGTH = 2**31 - 1
 _MAX_MASS = 2**29
 _MAX_WEIGHT = 2**60
 
-_HEAD_BYTES = object.__basicsize__
+_OBJECT_HEADER_BYTES = object.__basicsize__
 _word_at = c_size_t.from_address
 
-_team = (0, 1)
+_thread_pool = (0, 1)
+"""The address of the function that runs work on the thread pool, and the number of threads."""
+
+
+class NativeDraftSource(Structure):
+    """Mirrors `DraftSource` in rows.h, through which the drafting loop in C calls a drafter."""
+
+    _fields_ = (("predict", c_void_p), ("logits", c_void_p), ("confidence_logit", c_double))
 
 
 def share_rows(run: int, threads: int) -> None:
     """Compute each target distribution with `threads` threads from now on, which gives the same bits.
 
-    `run` is the address of `dspark_team_run`.
+    `run` is the address of the C function that runs work on the forward pass's thread pool.
     """
-    global _team
-    _team = (run, threads)
+    global _thread_pool
+    _thread_pool = (run, threads)
 
 
 def exponentiate(values: Array) -> bool:
-    """Replace values <= 0, float64 of any shape, by their exponentials; False when numpy has to do it."""
+    """Replace float64 values <= 0 by their exponentials, in place. Return False to decline."""
     library = native.choice().library
     if library is None or values.dtype != np.float64 or not values.flags.carray:
         return False
@@ -60,31 +64,31 @@ def exponentiate(values: Array) -> bool:
 
 
 def target_row(logits: Array, temperature: float) -> Int64s | None:
-    """Tickets int64[n], in all 2**60, of logits float32[n] at a temperature > 0; ``-inf`` is a removed token."""
+    """Return the softmax of float32 logits [n] at a temperature > 0, as tickets. A logit of -inf gets none."""
     library = native.choice().library
     if library is None or logits.dtype != np.float32 or logits.ndim != 1 or not 1 <= logits.size <= _MAX_LENGTH:
         return None
-    logits = _plain(logits)
+    logits = _contiguous(logits)
     tickets = np.empty(logits.size, np.int64)
     scratch = np.empty(logits.size, np.float32)
     refused = library.dspark_target_row(
-        address_of(logits), logits.size, temperature, address_of(tickets), address_of(scratch), *_team
+        address_of(logits), logits.size, temperature, address_of(tickets), address_of(scratch), *_thread_pool
     )
     return None if refused else tickets
 
 
 def block_shares(tickets: Int64s, ids: Int32s, counts: Int64s, weight: int) -> Uint64s | None:
-    """What a prefix of this weight keeps by going on to each supported token, and after the last one the sum.
+    """Return each token's share in block verification, as `block_shares.c` defines it, followed by their sum.
 
-    uint64[entries + 1, 2], the lower word first.
+    The shares have 128 bits, so the result is uint64[entries + 1, 2], with the low word first.
     """
     library = native.choice().library
-    fits = tickets.dtype == counts.dtype == np.int64 and ids.dtype == np.int32
-    if library is None or not (fits and 0 <= weight <= _MAX_WEIGHT):
+    has_right_types = tickets.dtype == counts.dtype == np.int64 and ids.dtype == np.int32
+    if library is None or not (has_right_types and 0 <= weight <= _MAX_WEIGHT):
         return None
-    tickets = _plain(tickets)
-    ids = _plain(ids)
-    counts = _plain(counts)
+    tickets = _contiguous(tickets)
+    ids = _contiguous(ids)
+    counts = _contiguous(counts)
     shares = np.empty((ids.size + 1, 2), np.uint64)
     refused = library.dspark_block_shares(
         address_of(tickets), tickets.size, address_of(ids), address_of(counts), ids.size, weight, address_of(shares)
@@ -92,124 +96,130 @@ def block_shares(tickets: Int64s, ids: Int32s, counts: Int64s, weight: int) -> U
     return None if refused else shares
 
 
-def block_token(tickets: Int64s, ids: Int32s, weight: int, shares: Uint64s, chosen: int) -> int | None:
-    """Return the first token whose cumulative mass is above `chosen`.
+def block_token(tickets: Int64s, ids: Int32s, weight: int, shares: Uint64s, uniform: int) -> int | None:
+    """Return the first token whose cumulative mass is above `uniform`.
 
     `shares` is what `block_shares` returned for the same arguments.
     """
     library = native.choice().library
-    if library is None or not 0 <= chosen <= _MAX_WEIGHT**2:
+    if library is None or not 0 <= uniform <= _MAX_WEIGHT**2:
         return None
-    tickets = _plain(tickets)
-    ids = _plain(ids)
-    words = pack("2Q", chosen % 2**64, chosen >> 64)
+    tickets = _contiguous(tickets)
+    ids = _contiguous(ids)
+    words = pack("2Q", uniform % 2**64, uniform >> 64)
     token: int = library.dspark_block_token(
         address_of(tickets), tickets.size, address_of(ids), ids.size, weight, address_of(shares), words
     )
     return None if token < 0 else token
 
 
-def top(values: Array, wanted: int) -> tuple[Int64s, Int64s] | None:
-    """Find the `wanted` largest entries in each row of `values`, float32[rows, n].
+def top(values: Array, k: int) -> tuple[Int64s, Int64s] | None:
+    """Find the `k` largest entries in each row of `values`, float32[rows, n].
 
     Returns their ascending indices, int64[rows, wanted], and how many of those are set, int64[rows]. Declines when
-    `wanted` is more than about a thirtieth of n, because numpy is then as fast.
+    `k` is more than about a thirtieth of n, because numpy is then as fast.
     """
     library = native.choice().library
     rows, length = values.shape
-    if library is None or values.dtype != np.float32 or not 1 <= wanted <= length // (_GROUP + 1):
+    if library is None or values.dtype != np.float32 or not 1 <= k <= length // (_GROUP_SIZE + 1):
         return None
     if length > _MAX_LENGTH:
         return None
-    capacity = max(length // _GROUP, wanted * (_GROUP + 1))
-    values = _plain(values)
+    capacity = max(length // _GROUP_SIZE, k * (_GROUP_SIZE + 1))
+    values = _contiguous(values)
     scratch = np.empty(3 * capacity, np.uint64)
-    chosen = np.zeros((rows, wanted), np.int64)
+    indices = np.zeros((rows, k), np.int64)
     found = np.empty(rows, np.int64)
     refused = library.dspark_top_rows(
-        address_of(values), rows, length, wanted, address_of(scratch), capacity, address_of(chosen), address_of(found)
+        address_of(values), rows, length, k, address_of(scratch), capacity, address_of(indices), address_of(found)
     )
-    return None if refused else (chosen, found)
+    return None if refused else (indices, found)
 
 
 def widest_sparse_row(length: int) -> int:
     """Return the maximum number of entries that `sparse_row` can select from `length` logits."""
-    return min(_SHORT, length // (_GROUP + 1))
+    return min(_MAX_SHORT_ROW, length // (_GROUP_SIZE + 1))
 
 
-def sparse_row(
-    logits: Array, temperature: float, wanted: int, ids: Int32s | None = None
-) -> tuple[Int32s, Int64s] | None:
-    """Places, or their ``ids``, and counts of the ``wanted`` largest logits float32[n]. Declines as ``top`` does."""
+def sparse_row(logits: Array, temperature: float, k: int, ids: Int32s | None = None) -> tuple[Int32s, Int64s] | None:
+    """Turn float32 logits [n] into a top-k draft distribution, and return its indices and counts.
+
+    If `ids` is given, the indices are mapped through it. This declines in the same cases as `top`.
+    """
     library = native.choice().library
     length = logits.size
     if library is None or logits.dtype != np.float32 or logits.ndim != 1 or length > _MAX_LENGTH:
         return None
-    if not (1 <= wanted <= widest_sparse_row(length) and 0 < temperature < np.inf):
+    if not (1 <= k <= widest_sparse_row(length) and 0 < temperature < np.inf):
         return None
     if ids is not None and (ids.dtype != np.int32 or ids.size != length):
         return None
-    ids = None if ids is None else _plain(ids)
-    capacity = max(length // _GROUP, wanted * (_GROUP + 1))
-    logits = _plain(logits)
+    ids = None if ids is None else _contiguous(ids)
+    capacity = max(length // _GROUP_SIZE, k * (_GROUP_SIZE + 1))
+    logits = _contiguous(logits)
     scratch = np.empty(3 * capacity, np.uint64)
-    places = np.empty(wanted, np.int32)
-    counts = np.empty(wanted, np.int64)
+    indices = np.empty(k, np.int32)
+    counts = np.empty(k, np.int64)
     kept = library.dspark_sparse_row(
         address_of(logits),
         length,
         temperature,
-        wanted,
+        k,
         address_of(scratch),
         capacity,
-        address_of(places),
+        address_of(indices),
         address_of(counts),
         None if ids is None else address_of(ids),
     )
-    if kept == wanted:
-        return places, counts
-    return None if kept < 0 else (places[:kept], counts[:kept])
+    if kept == k:
+        return indices, counts
+    return None if kept < 0 else (indices[:kept], counts[:kept])
 
 
 def allocate(weights: Array, mass: int) -> Int64s | None:
-    """Counts int64[rows, n] of normalised weights float64[rows, n]."""
+    """Round the probabilities `weights`, float64[rows, n], to counts that sum to `mass` in each row."""
     library = native.choice().library
     rows, length = weights.shape
     if library is None or weights.dtype != np.float64:
         return None
     if not (1 <= length <= _MAX_LENGTH and 1 <= mass <= _MAX_MASS):
         return None
-    weights = _plain(weights)
+    weights = _contiguous(weights)
     counts = np.empty((rows, length), np.int64)
     keys = np.empty(length, np.uint64)
-    places = np.empty(length, np.int32)
+    indices = np.empty(length, np.int32)
     refused = library.dspark_allocate_rows(
-        address_of(weights), rows, length, mass, address_of(counts), address_of(keys), address_of(places)
+        address_of(weights), rows, length, mass, address_of(counts), address_of(keys), address_of(indices)
     )
     return None if refused else counts
 
 
 def drop_zeros(counts: Int64s) -> tuple[Int32s, Int64s] | None:
-    """Places int32[n] and values int64[n] of the nonzero counts int64[length]; ``counts`` is consumed."""
+    """Return the indices and the values of the nonzero counts. This overwrites `counts`."""
     library = native.choice().library
     if library is None or not 1 <= counts.size <= _MAX_LENGTH:
         return None
-    counts = _plain(counts)
-    places = np.empty(counts.size, np.int32)
-    kept = library.dspark_drop_zeros(address_of(counts), counts.size, address_of(places))
-    return places[:kept], counts[:kept]
+    counts = _contiguous(counts)
+    indices = np.empty(counts.size, np.int32)
+    kept = library.dspark_drop_zeros(address_of(counts), counts.size, address_of(indices))
+    return indices[:kept], counts[:kept]
 
 
-def sparse_reply(tokens: Int32s, entries: Int32s, ids: Int32s, q: Array, vocab: int) -> tuple[Int32s, Int64s] | None:
-    """Copies of ids and counts [depth, support] of a reply without fault; shapes and types are already checked."""
+def sparse_reply(
+    tokens: Int32s, entries: Int32s, ids: Int32s, q: Array, vocab_size: int
+) -> tuple[Int32s, Int64s] | None:
+    """Validate a reply's sparse draft distributions, and return copies of their ids and counts [depth, support].
+
+    The caller must have checked the shapes and types.
+    """
     library = native.choice().library
     if library is None:
         return None
     depth, support = ids.shape
-    tokens = _plain(tokens)
-    entries = _plain(entries)
-    ids = _plain(ids)
-    q = _plain(q)
+    tokens = _contiguous(tokens)
+    entries = _contiguous(entries)
+    ids = _contiguous(ids)
+    q = _contiguous(q)
     ids_out = np.empty((depth, support), np.int32)
     counts_out = np.empty((depth, support), np.int64)
     refused = library.dspark_sparse_reply(
@@ -219,59 +229,59 @@ def sparse_reply(tokens: Int32s, entries: Int32s, ids: Int32s, q: Array, vocab: 
         address_of(q),
         depth,
         support,
-        vocab,
+        vocab_size,
         address_of(ids_out),
         address_of(counts_out),
     )
     return None if refused else (ids_out, counts_out)
 
 
-def dense_row(q: Array, vocab: int, token: int) -> tuple[Int32s, Int64s] | None:
-    """Ids int32[n] and counts int64[n] of one faultless dense row q float32[width], vocab <= width."""
+def dense_row(q: Array, vocab_size: int, token: int) -> tuple[Int32s, Int64s] | None:
+    """Validate the dense draft distribution `q`, float32[width], and return its nonzero entries' ids and counts."""
     library = native.choice().library
-    if library is None or not 1 <= vocab <= q.size <= _MAX_LENGTH:
+    if library is None or not 1 <= vocab_size <= q.size <= _MAX_LENGTH:
         return None
-    q = _plain(q)
-    ids = np.empty(vocab, np.int32)
-    counts = np.empty(vocab, np.int64)
-    kept = library.dspark_dense_row(address_of(q), q.size, vocab, token, address_of(ids), address_of(counts))
+    q = _contiguous(q)
+    ids = np.empty(vocab_size, np.int32)
+    counts = np.empty(vocab_size, np.int64)
+    kept = library.dspark_dense_row(address_of(q), q.size, vocab_size, token, address_of(ids), address_of(counts))
     return None if kept < 0 else (ids[:kept], counts[:kept])
 
 
-def write_dense_row(ids: Int32s, counts: Int64s, vocab: int, q_out: Array) -> bool:
-    """Write one dense row into q_out float32[width], vocab <= width; False when numpy has to do it."""
+def write_dense_row(ids: Int32s, counts: Int64s, vocab_size: int, q_out: Array) -> bool:
+    """Expand a sparse draft distribution into the probabilities `q_out`, float32[width]. Return False to decline."""
     library = native.choice().library
-    if library is None or not (q_out.flags.carray and vocab <= q_out.size):
+    if library is None or not (q_out.flags.carray and vocab_size <= q_out.size):
         return False
-    ids = _plain(ids)
-    counts = _plain(counts)
+    ids = _contiguous(ids)
+    counts = _contiguous(counts)
     refused = library.dspark_write_dense_row(
-        address_of(ids), address_of(counts), ids.size, vocab, address_of(q_out), q_out.size
+        address_of(ids), address_of(counts), ids.size, vocab_size, address_of(q_out), q_out.size
     )
     return not refused
 
 
 def draw(counts: Int64s, uniform: int) -> int | None:
-    """The first place whose cumulative count is above ``uniform``."""
+    """Return the first index whose cumulative count exceeds `uniform`."""
     library = native.choice().library
     if library is None or counts.dtype != np.int64:
         return None
-    counts = _plain(counts)
-    place = int(library.dspark_draw(address_of(counts), counts.size, uniform))
-    return None if place < 0 else place
+    counts = _contiguous(counts)
+    index = int(library.dspark_draw(address_of(counts), counts.size, uniform))
+    return None if index < 0 else index
 
 
 def total(values: Int64s) -> int:
-    """The sum of a row. It never declines."""
+    """Return the sum of a row. This never declines."""
     library = native.choice().library
     if library is None or values.dtype != np.int64:
         return int(values.sum())
-    values = _plain(values)
+    values = _contiguous(values)
     return int(library.dspark_total(address_of(values), values.size))
 
 
 def philox(inputs: Sequence[int]) -> int | None:
-    """Output words 0 and 1 of Philox's six input words, word 0 in the high half."""
+    """Run the random generator Philox on six input words, and return its output words 0 (high) and 1 (low)."""
     library = native.choice().library
     return None if library is None else library.dspark_philox(*inputs) % 2**64
 
@@ -279,40 +289,47 @@ def philox(inputs: Sequence[int]) -> int | None:
 def chains_repeat(
     tokens: Int32s, ids: Int32s, counts: Int64s, chains: Sequence[tuple[int, int, Sequence[int]]]
 ) -> bool:
-    """Whether tokens [rows] are the draws of the padded rows that `sparse_reply` has returned; False when it declines.
+    """Repeat a drafter's sampling, and return whether it gives `tokens`. False can also mean that this declines.
 
-    Each of `chains` is a first row, a number of rows at consecutive positions, and Philox's six words for the first.
+    `ids` and `counts` come from `sparse_reply`. Each of `chains` describes one request's drafts: its first row, its
+    number of rows, and Philox's six input words for the first.
     """
     library = native.choice().library
     rows, support = ids.shape
     if library is None:
         return False
-    ids = _plain(ids)
-    counts = _plain(counts)
+    ids = _contiguous(ids)
+    counts = _contiguous(counts)
     drawn = tokens.copy()
-    ids_at = address_of(ids)
-    counts_at = address_of(counts)
-    drawn_at = address_of(drawn)
+    ids_address = address_of(ids)
+    counts_address = address_of(counts)
+    drawn_address = address_of(drawn)
     for first, count, inputs in chains:
-        at = first * support
+        offset = first * support
         if not 0 <= first <= first + count <= rows or library.dspark_repeat_draws(
-            ids_at + 4 * at, counts_at + 8 * at, support, count, pack("6I", *inputs), drawn_at + 4 * first
+            ids_address + 4 * offset,
+            counts_address + 8 * offset,
+            support,
+            count,
+            pack("6I", *inputs),
+            drawn_address + 4 * first,
         ):
             return False
     return drawn.tobytes() == tokens.tobytes()
 
 
-def _plain(array: Array) -> Array:
-    """The array itself, or a copy, so that C may walk it: contiguous and aligned."""
+def _contiguous(array: Array) -> Array:
+    """Return the array if it is contiguous and aligned, as C needs it, and otherwise a copy."""
     flags = array.flags
     return array if flags.c_contiguous and flags.aligned else array.copy()
 
 
 def address_of(array: Array) -> int:
-    """Where an array begins, read as numpy's macro `PyArray_DATA` reads it: from the word after the object's header.
+    """Return the address of an array's data.
 
-    The ways that numpy offers in Python take ten times as long, and a round asks dozens of times.
+    Like numpy's macro `PyArray_DATA`, this reads the word after the object's header. The ways that numpy offers in
+    Python take ten times as long, and a round needs dozens of addresses.
     """
     if not isinstance(array, np.ndarray):
         raise TypeError(f"{type(array).__name__} is no array")
-    return _word_at(id(array) + _HEAD_BYTES).value
+    return _word_at(id(array) + _OBJECT_HEADER_BYTES).value

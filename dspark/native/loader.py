@@ -1,8 +1,8 @@
-"""Finds and opens the compiled libraries: the one place that decides whether C is used.
+"""Finds and loads the compiled libraries. This is the one place that decides whether C is used.
 
-A library lies beside this file, in an editable install as in a wheel, under a suffix of this interpreter. One with
-another interface number is not called: after an update without a rebuild its arguments would mean something else.
-``DSPARK_NATIVE=0`` in the environment forbids all of them. Nothing is ever built here.
+A library is in this folder, both in an editable install and in a wheel, with one of the interpreter's extension
+suffixes. One with another ABI version (`interface`) is refused, because after an update without a rebuild its arguments
+would mean something else. `DSPARK_NATIVE=0` in the environment disables all libraries. Nothing is ever built here.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Library:
         raise LibraryError("not built: no C compiler worked when dspark was installed")
 
     def open(self, path: Path) -> ctypes.CDLL:
-        """Load it and declare its functions. Raises LibraryError when it does not load or is of other sources."""
+        """Load the library and declare its signatures. Raises LibraryError if it does not load or is a stale build."""
         try:
             library = self.opener(str(path))
             for name, (arguments, result) in self.signatures.items():
@@ -61,7 +61,7 @@ class Library:
         return library
 
     def load(self, folder: Path = FOLDER) -> ctypes.CDLL | None:
-        """The opened library, or None where it cannot be used."""
+        """Find and open the library, or return None if it cannot be used."""
         try:
             return self.open(self.find(folder))
         except LibraryError:

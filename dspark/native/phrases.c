@@ -1,148 +1,181 @@
-/* Corrects a draft's logits by what followed the same tokens before: in the request's text, and in the target's answers
- * of the drafter's corpus. dspark/drafters/blocks/phrases.py says why, and owns all memory.
+/* Rescores a draft network's logits with n-gram statistics.
  *
- * The candidates of a position are the network's best tokens and those that followed. Each gets a row of features, and
- * a perceptron turns that into a change of its logit. The trainer fits the perceptron on the rows that this file makes.
+ * The last tokens are looked up in two sources: the request's own text, as in prompt lookup, and a corpus of the
+ * target's answers that ships with the drafter (its "phrases"). For one draft position, this file
  *
- * Invariants:
+ * 1. collects the tokens that followed the matches, together with the network's top tokens;
+ * 2. selects up to MAX_CANDIDATES of them, and computes a feature vector for each;
+ * 3. runs a small MLP on each vector, and adds its output to that token's logit.
  *
- * - Tokens of a request are checked here; one outside the vocabulary matches nothing. The corpus is checked by the
- * caller.
- * - `slots` is all zero between calls.
- * - The work is bounded: by SEARCHED tokens of the text, and SAMPLES places of the corpus for each length of a match.
- */
+ * Training calls steps 1 and 2 through dspark_phrase_candidates(), so the MLP is fitted on the very same features. The
+ * work is bounded by MAX_TEXT_TOKENS and MATCHES_PER_ORDER. A request's token outside the vocabulary matches nothing.
+ *
+ * dspark/drafters/blocks/phrases.py validates the corpus, builds its index and owns all memory. rows.h defines
+ * "anchor", "chain" and "forced token". */
 
 #include <math.h>
 
 #include "rows.h"
 
 enum {
-    ORDERS = 4,       /* tokens in a key of the corpus, 16 bits each, the latest in the highest */
-    SAMPLES = 64,     /* of the places that match at one length */
-    LEAST_SHARE = 16, /* a token that followed in fewer than one of so many is no candidate */
-    NEARBY = 16,      /* tokens before a place, which tell whether it is about the same things as the text */
-    SEARCHED = 4096,
-    LONGEST_CHAIN = 64,
-    LONGEST_MATCH = 8,
-    BEST = 3,
-    FROM_TEXT = 12,
-    CANDIDATES = 32,
-    FEATURES = 28,
-    HIDDEN = 32,
-    OUTPUTS = 4, /* the change of the logit in a cold and in a sampled text, then the belief in each */
-    TALLIES = BEST + 2 * SAMPLES + ORDERS * SAMPLES
+    ORDERS = 4,             /* the corpus is searched for 1-grams (order 0) to 4-grams (order 3) */
+    MATCHES_PER_ORDER = 64, /* the most corpus matches that are examined for each order */
+    MIN_SHARE_DIVISOR = 16, /* a candidate from the corpus must follow at least 1/16 of an order's examined matches */
+    TOPIC_TOKENS = 16,      /* how far back the context of a corpus match is compared with the request's text */
+    MAX_TEXT_TOKENS = 4096, /* only the end of a longer text is searched */
+    MAX_CHAIN_TOKENS = 64,
+    MAX_MATCH_TOKENS = 8,   /* a match in the text is not extended beyond this length */
+    NETWORK_CANDIDATES = 3, /* the network's top tokens, which are always candidates */
+    TEXT_CANDIDATES = 12,   /* the most further candidates from the text */
+    MAX_CANDIDATES = 32,
+    FEATURES = 28, /* the MLP's input size */
+    HIDDEN = 32,   /* the MLP's hidden size */
+    OUTPUTS = 4,   /* the logit change for greedy and for sampled requests, then the confidence logit for each */
+    MAX_CONTINUATIONS = NETWORK_CANDIDATES + 2 * MATCHES_PER_ORDER + ORDERS * MATCHES_PER_ORDER
 };
-#define LOWEST (-16.0f)   /* of a logit, relative to the best, as a feature */
-#define UNDRAFTED (-8.0f) /* the relative logit of a token outside the draft vocabulary */
+/* Features take a logit relative to the largest one, and clamp it to this minimum. */
+#define MIN_RELATIVE_LOGIT (-16.0f)
+/* The relative logit that is assumed for a token outside the draft vocabulary. */
+#define UNLISTED_LOGIT (-8.0f)
 
+/* The corpus index, the MLP and the buffers of a lookup. phrases.py mirrors this structure. */
 typedef struct Phrases {
-    const uint64_t *keys;                    /* [places], ascending */
-    const int32_t *followers;                /* [places]: the token that followed each key */
-    const int32_t *positions;                /* [places]: where that stands in `corpus`, at least NEARBY */
-    const int32_t *corpus;                   /* `vocab` between answers */
-    const float *rarity;                     /* [vocab + 1]: -log of a token's share of the corpus */
-    const int32_t *draft_places, *draft_ids; /* [vocab], -1 outside the draft vocabulary; [draft_vocab] */
-    const float *first, *second;             /* [FEATURES, HIDDEN], [OUTPUTS, HIDDEN] */
-    const float *leads;                      /* [2]: what the winner's lead adds to each belief */
-    uint16_t *slots;                         /* [vocab + 1]: 1 + the place of a token's tally, or 0 */
-    float *topics;                           /* [vocab + 1], all zero between calls */
-    int32_t *tokens;                         /* out [CANDIDATES] */
-    float *features;                         /* out [CANDIDATES, FEATURES] */
-    int64_t places, vocab, draft_vocab;
-    float peak, belief; /* out */
+    /* A key packs the ORDERS tokens before a corpus position into 16 bits each, with the latest in the highest bits.
+     * The keys are sorted, so the matches of an n-gram are a contiguous range. */
+    const uint64_t *keys;         /* [key_count] */
+    const int32_t *next_tokens;   /* [key_count]: the token that followed each key */
+    const int32_t *positions;     /* [key_count]: that token's index in `corpus`, at least TOPIC_TOKENS */
+    const int32_t *corpus;        /* the answers, separated by the id `vocab_size` */
+    const float *surprisal;       /* [vocab_size + 1]: -log of a token's frequency in the corpus */
+    const int32_t *logit_indices; /* [vocab_size]: the index of a token's logit, or -1 if it has none */
+    const int32_t *draft_ids;     /* [draft_vocab_size]: the target's token id of each logit */
+    const float *hidden_weights;  /* [FEATURES][HIDDEN] */
+    const float *output_weights;  /* [OUTPUTS][HIDDEN] */
+    const float *lead_weights;    /* [2]: the weight of the top logit's lead in the confidence, by is_sampled */
+    /* Two scratch tables of the size vocab_size + 1, indexed by token. They are all zero between calls. */
+    uint16_t *continuation_numbers; /* 1 + the token's index in Search.continuations, or 0 */
+    float *topic_weights;           /* positive for the rare tokens of the request's text */
+    int32_t *tokens;                /* output [MAX_CANDIDATES] */
+    float *features;                /* output [MAX_CANDIDATES][FEATURES] */
+    int64_t key_count, vocab_size, draft_vocab_size;
+    float max_logit, confidence_logit; /* outputs */
 } Phrases;
 
+/* The statistics of one possible next token. */
 typedef struct {
-    int32_t token, chosen;
-    int32_t match, followed; /* in the text: the longest match that it followed, and after how many matches */
-    int32_t said, distance;  /* in the text: how often it stands there, and how far back the last time */
-    int32_t votes[ORDERS];
-    float kinship, kindred; /* of the places where it followed: the nearest to the text's topic, and their weight */
-} Tally;
+    int32_t token, is_candidate;
+    int32_t match_length;           /* the longest match in the text that it followed */
+    int32_t text_matches;           /* how many matches in the text it followed */
+    int32_t occurrences;            /* how often it occurs anywhere in the text */
+    int32_t distance;               /* how many tokens ago it last occurred */
+    int32_t corpus_matches[ORDERS]; /* how many of the examined corpus matches it followed */
+    float similarity;               /* the highest topic similarity among those matches: see score_topic() */
+    float topic_score;              /* the number of those matches, weighted by their similarity */
+} Continuation;
 
+/* The state of one lookup. */
 typedef struct {
-    int32_t text[SEARCHED + LONGEST_CHAIN], length;
-    int32_t matches, longest, repeated; /* in the text; `repeated` followed the latest of the longest */
-    int64_t found[ORDERS];
-    int32_t sampled[ORDERS];
-    float kindred;
-    Tally tallies[TALLIES];
-    int32_t count;
-} Evidence;
+    int32_t text[MAX_TEXT_TOKENS + MAX_CHAIN_TOKENS]; /* the request's text, followed by the chain */
+    int32_t length;
+    int32_t text_matches, longest_match;
+    int32_t lookup_token;          /* prompt lookup's choice: the token after the most recent longest match */
+    int64_t total_matches[ORDERS]; /* in the corpus */
+    int32_t examined[ORDERS];      /* how many of those were examined */
+    float topic_score;             /* the sum over all continuations */
+    Continuation continuations[MAX_CONTINUATIONS];
+    int32_t continuation_count;
+} Search;
 
-int64_t phrase_vocabulary(const Phrases *p) { return p->vocab; }
+int64_t phrases_vocab_size(const Phrases *phrases) { return phrases->vocab_size; }
 
-static Tally *tally_of(Phrases *p, Evidence *e, int32_t token)
+/* Return a token's statistics, and create them on first use. */
+static Continuation *get_continuation(Phrases *phrases, Search *search, int32_t token)
 {
-    if (!p->slots[token]) {
-        e->tallies[e->count] = (Tally){.token = token};
-        p->slots[token] = (uint16_t)++e->count;
+    if (!phrases->continuation_numbers[token]) {
+        search->continuations[search->continuation_count] = (Continuation){.token = token};
+        phrases->continuation_numbers[token] = (uint16_t)++search->continuation_count;
     }
-    return e->tallies + p->slots[token] - 1;
+    return search->continuations + phrases->continuation_numbers[token] - 1;
 }
 
-VECTOR static void best_of(const float *logits, int64_t length, int32_t *places, float *values)
+/* Find the NETWORK_CANDIDATES largest logits, in descending order. A vectorised test skips most runs of 64 logits. */
+MULTIVERSIONED static void find_top_logits(const float *logits, int64_t length, int32_t *indices, float *values)
 {
-    for (int i = 0; i < BEST; i++)
-        places[i] = -1, values[i] = -INFINITY;
+    for (int i = 0; i < NETWORK_CANDIDATES; i++) {
+        indices[i] = -1;
+        values[i] = -INFINITY;
+    }
     for (int64_t from = 0; from < length; from += 64) {
         const int64_t to = from + 64 < length ? from + 64 : length;
-        const float least = values[BEST - 1];
+        const float threshold = values[NETWORK_CANDIDATES - 1];
         int any = 0;
         for (int64_t at = from; at < to; at++)
-            any |= logits[at] > least;
+            any |= logits[at] > threshold;
         for (int64_t at = from; any && at < to; at++) {
-            int i = BEST - 1;
+            int i = NETWORK_CANDIDATES - 1;
             if (!(logits[at] > values[i]))
                 continue;
-            for (; i && logits[at] > values[i - 1]; i--)
-                values[i] = values[i - 1], places[i] = places[i - 1];
-            values[i] = logits[at], places[i] = (int32_t)at;
+            for (; i && logits[at] > values[i - 1]; i--) {
+                values[i] = values[i - 1];
+                indices[i] = indices[i - 1];
+            }
+            values[i] = logits[at];
+            indices[i] = (int32_t)at;
         }
     }
 }
 
-static void read_text(const Phrases *p, Evidence *e, const int64_t *text, int64_t length, const int64_t *chain,
-                      int64_t depth)
+/* Concatenate the end of the text and the chain. An id outside the vocabulary becomes `vocab_size`. */
+static void copy_text(const Phrases *phrases, Search *search, const int64_t *text, int64_t length, const int64_t *chain,
+                      int64_t chain_length)
 {
-    const int64_t kept = length < SEARCHED ? length : SEARCHED;
-    e->length = (int32_t)(kept + depth);
-    for (int64_t i = 0; i < e->length; i++) {
+    const int64_t kept = length < MAX_TEXT_TOKENS ? length : MAX_TEXT_TOKENS;
+    search->length = (int32_t)(kept + chain_length);
+    for (int64_t i = 0; i < search->length; i++) {
         const int64_t token = i < kept ? text[length - kept + i] : chain[i - kept];
-        e->text[i] = (int32_t)(token >= 0 && token < p->vocab ? token : p->vocab);
+        search->text[i] = (int32_t)(token >= 0 && token < phrases->vocab_size ? token : phrases->vocab_size);
     }
 }
 
-/* From the end backwards, so that of equal matches the latest comes first. */
-static void search_text(Phrases *p, Evidence *e)
+/* Record the earlier occurrences of the text's suffix. The scan runs backwards, so the most recent match wins a tie. */
+static void search_text(Phrases *phrases, Search *search)
 {
-    const int32_t *text = e->text, last = e->length - 1, unknown = (int32_t)p->vocab;
-    e->matches = e->longest = 0, e->repeated = -1;
+    const int32_t *text = search->text;
+    const int32_t last = search->length - 1;
+    const int32_t unknown = (int32_t)phrases->vocab_size;
+    search->text_matches = search->longest_match = 0;
+    search->lookup_token = -1;
     for (int32_t at = last; at > 0 && text[last] != unknown; at--) {
         if (text[at - 1] != text[last] || text[at] == unknown)
             continue;
-        int32_t match = 1;
-        while (match < LONGEST_MATCH && match < at && text[at - 1 - match] == text[last - match] &&
-               text[last - match] != unknown)
-            match++;
-        e->matches++;
-        /* A longer match always finds room: there are only LONGEST_MATCH of them. */
-        if (!p->slots[text[at]] && e->count >= SAMPLES && match <= e->longest)
+        int32_t match_length = 1;
+        while (match_length < MAX_MATCH_TOKENS && match_length < at &&
+               text[at - 1 - match_length] == text[last - match_length] && text[last - match_length] != unknown)
+            match_length++;
+        search->text_matches++;
+        /* Limit the number of distinct tokens. A new longest match is exempt, which happens at most MAX_MATCH_TOKENS
+         * times. */
+        if (!phrases->continuation_numbers[text[at]] && search->continuation_count >= MATCHES_PER_ORDER &&
+            match_length <= search->longest_match)
             continue;
-        Tally *tally = tally_of(p, e, text[at]);
-        tally->followed++;
-        if (match > tally->match)
-            tally->match = match;
-        if (match > e->longest)
-            e->longest = match, e->repeated = text[at];
+        Continuation *next = get_continuation(phrases, search, text[at]);
+        next->text_matches++;
+        if (match_length > next->match_length)
+            next->match_length = match_length;
+        if (match_length > search->longest_match) {
+            search->longest_match = match_length;
+            search->lookup_token = text[at];
+        }
     }
 }
 
-static int64_t first_above(const uint64_t *keys, int64_t from, int64_t to, uint64_t key, int or_equal)
+/* Return the first index in [from, to) whose key is greater than `key`, or also equal with `or_equal`; else `to`. */
+static int64_t binary_search(const uint64_t *keys, int64_t from, int64_t to, uint64_t key, int or_equal)
 {
     while (from < to) {
         const int64_t middle = from + (to - from) / 2;
-        __builtin_prefetch(keys + from + (to - from) / 4), __builtin_prefetch(keys + middle + (to - from) / 4);
+        __builtin_prefetch(keys + from + (to - from) / 4);
+        __builtin_prefetch(keys + middle + (to - from) / 4);
         if (keys[middle] > key || (or_equal && keys[middle] == key))
             to = middle;
         else
@@ -151,179 +184,223 @@ static int64_t first_above(const uint64_t *keys, int64_t from, int64_t to, uint6
     return from;
 }
 
-static void weigh_place(const Phrases *p, Evidence *e, Tally *tally, int32_t position)
+/* Weight a corpus match by its topic similarity: the rare tokens that its context shares with the request's text. The
+ * two tokens just before `position` are left out, because they are the match itself. */
+static void score_topic(const Phrases *phrases, Search *search, Continuation *next, int32_t position)
 {
-    float kinship = 0;
-    for (int back = 3; back <= NEARBY; back++)
-        kinship += p->topics[p->corpus[position - back]];
-    const float weight = 1 + kinship * kinship / 16;
-    tally->kinship = fmaxf(tally->kinship, kinship);
-    tally->kindred += weight, e->kindred += weight;
+    float similarity = 0;
+    for (int back = 3; back <= TOPIC_TOKENS; back++)
+        similarity += phrases->topic_weights[phrases->corpus[position - back]];
+    const float weight = 1 + similarity * similarity / 16;
+    next->similarity = fmaxf(next->similarity, similarity);
+    next->topic_score += weight;
+    search->topic_score += weight;
 }
 
-static void search_corpus(Phrases *p, Evidence *e)
+/* Record the suffix's matches in the corpus. Each order narrows the range of keys of the order before it, and examines
+ * evenly spaced matches from that range. */
+static void search_corpus(Phrases *phrases, Search *search)
 {
-    int64_t from = 0, to = p->places;
+    int64_t from = 0;
+    int64_t to = phrases->key_count;
     uint64_t key = 0;
     for (int order = 0; order < ORDERS; order++)
-        e->found[order] = e->sampled[order] = 0;
-    e->kindred = 0;
-    for (int order = 0; order < ORDERS && order < e->length && from < to; order++) {
-        const int32_t token = e->text[e->length - 1 - order], shift = 16 * (ORDERS - 1 - order);
-        if (token == p->vocab)
+        search->total_matches[order] = search->examined[order] = 0;
+    search->topic_score = 0;
+    for (int order = 0; order < ORDERS && order < search->length && from < to; order++) {
+        const int32_t token = search->text[search->length - 1 - order];
+        const int32_t shift = 16 * (ORDERS - 1 - order);
+        if (token == phrases->vocab_size)
             break;
         key |= (uint64_t)(token & 0xFFFF) << shift;
-        from = first_above(p->keys, from, to, key, 1);
-        to = first_above(p->keys, from, to, key | (((uint64_t)1 << shift) - 1), 0);
-        const int64_t found = e->found[order] = to - from;
-        const int32_t sampled = e->sampled[order] = (int32_t)(found < SAMPLES ? found : SAMPLES);
-        int32_t followers[SAMPLES], positions[SAMPLES];
-        /* A pass has emptied the caches: a loop of its own has all these reads under way at once. */
-        for (int32_t i = 0; i < sampled; i++) {
-            const int64_t place = from + (2 * i + 1) * found / (2 * sampled);
-            followers[i] = p->followers[place], positions[i] = order ? p->positions[place] : NEARBY;
-            __builtin_prefetch(p->slots + followers[i]);
-            __builtin_prefetch(p->corpus + positions[i] - NEARBY), __builtin_prefetch(p->corpus + positions[i] - 3);
+        from = binary_search(phrases->keys, from, to, key, 1);
+        to = binary_search(phrases->keys, from, to, key | (((uint64_t)1 << shift) - 1), 0);
+        const int64_t total_matches = search->total_matches[order] = to - from;
+        const int32_t examined = search->examined[order] =
+            (int32_t)(total_matches < MATCHES_PER_ORDER ? total_matches : MATCHES_PER_ORDER);
+        int32_t next_tokens[MATCHES_PER_ORDER], positions[MATCHES_PER_ORDER];
+        /* The forward pass has evicted the index from the CPU's caches. A separate loop lets the cache misses
+         * overlap. */
+        for (int32_t i = 0; i < examined; i++) {
+            const int64_t index = from + (2 * i + 1) * total_matches / (2 * examined);
+            next_tokens[i] = phrases->next_tokens[index];
+            positions[i] = order ? phrases->positions[index] : TOPIC_TOKENS;
+            __builtin_prefetch(phrases->continuation_numbers + next_tokens[i]);
+            __builtin_prefetch(phrases->corpus + positions[i] - TOPIC_TOKENS);
+            __builtin_prefetch(phrases->corpus + positions[i] - 3);
         }
-        for (int32_t i = 0; i < sampled; i++) {
-            Tally *tally = tally_of(p, e, followers[i]);
-            tally->votes[order]++;
+        for (int32_t i = 0; i < examined; i++) {
+            Continuation *next = get_continuation(phrases, search, next_tokens[i]);
+            next->corpus_matches[order]++;
             if (order)
-                weigh_place(p, e, tally, positions[i]);
+                score_topic(phrases, search, next, positions[i]);
         }
     }
 }
 
-static void gather(Phrases *p, Evidence *e)
+/* Search the text and the corpus, count each continuation's occurrences in the text, and zero the scratch tables. */
+static void collect_statistics(Phrases *phrases, Search *search)
 {
-    search_text(p, e);
-    for (int32_t at = 0; at < e->length; at++)
-        p->topics[e->text[at]] = fmaxf(p->rarity[e->text[at]] - 5, 0);
-    search_corpus(p, e);
-    for (int32_t at = 0; at < e->length; at++) {
-        const int32_t slot = p->slots[e->text[at]];
-        p->topics[e->text[at]] = 0;
-        if (slot)
-            e->tallies[slot - 1].said++, e->tallies[slot - 1].distance = e->length - at;
+    search_text(phrases, search);
+    for (int32_t at = 0; at < search->length; at++)
+        phrases->topic_weights[search->text[at]] = fmaxf(phrases->surprisal[search->text[at]] - 5, 0);
+    search_corpus(phrases, search);
+    for (int32_t at = 0; at < search->length; at++) {
+        const int32_t number = phrases->continuation_numbers[search->text[at]];
+        phrases->topic_weights[search->text[at]] = 0;
+        if (number) {
+            search->continuations[number - 1].occurrences++;
+            search->continuations[number - 1].distance = search->length - at;
+        }
     }
-    for (int32_t i = 0; i < e->count; i++)
-        p->slots[e->tallies[i].token] = 0;
+    for (int32_t i = 0; i < search->continuation_count; i++)
+        phrases->continuation_numbers[search->continuations[i].token] = 0;
 }
 
-/* The surer a source, the earlier its tokens take their places. Returns how many there are. */
-static int32_t choose(Evidence *e, int32_t best, Tally **chosen)
+/* Select the candidates, and return their number. The more reliable sources are taken first:
+ *
+ * - source 0: the network's top tokens, which are the first `top_count` continuations, and prompt lookup's token;
+ * - sources 1 and 2: tokens after a match in the text of at least two tokens, and then of one;
+ * - the other sources: frequent tokens after a match in the corpus, from the highest order down. */
+static int32_t select_candidates(Search *search, int32_t top_count, Continuation **candidates)
 {
     int32_t count = 0;
     for (int source = 0; source < 3 + ORDERS; source++) {
-        const int order = 2 + ORDERS - source, room = source < 3 ? BEST + FROM_TEXT : CANDIDATES;
-        for (int32_t i = 0; i < e->count && count < room; i++) {
-            Tally *t = e->tallies + i;
-            const int wanted = source == 0  ? i < best || t->token == e->repeated
-                               : source < 3 ? t->match >= 3 - source
-                                            : t->votes[order] && t->votes[order] * LEAST_SHARE >= e->sampled[order];
-            if (wanted && !t->chosen)
-                t->chosen = 1, chosen[count++] = t;
+        const int order = 2 + ORDERS - source;
+        const int capacity = source < 3 ? NETWORK_CANDIDATES + TEXT_CANDIDATES : MAX_CANDIDATES;
+        for (int32_t i = 0; i < search->continuation_count && count < capacity; i++) {
+            Continuation *next = search->continuations + i;
+            const int qualifies = source == 0 ? i < top_count || next->token == search->lookup_token
+                                  : source < 3
+                                      ? next->match_length >= 3 - source
+                                      : next->corpus_matches[order] &&
+                                            next->corpus_matches[order] * MIN_SHARE_DIVISOR >= search->examined[order];
+            if (qualifies && !next->is_candidate) {
+                next->is_candidate = 1;
+                candidates[count++] = next;
+            }
         }
     }
     return count;
 }
 
-static void describe(const Phrases *p, const Evidence *e, const Tally *t, const float *logits, float *row)
+/* Write the TOKEN_FEATURES features that differ between candidates. Trained weights depend on their order and scale. */
+static void write_token_features(const Phrases *phrases, const Search *search, const Continuation *next,
+                                 const float *logits, float *features)
 {
-    const int32_t place = p->draft_places[t->token];
-    const float relative = place < 0 ? UNDRAFTED : fmaxf(logits[place] - p->peak, LOWEST);
-    *row++ = relative / 4;
-    *row++ = expf(relative);
-    *row++ = place < 0;
-    *row++ = log1pf((float)t->match);
-    *row++ = t->token == e->repeated;
-    *row++ = (float)t->followed / (float)(e->matches + 1);
-    *row++ = log1pf((float)t->said);
-    *row++ = t->said ? 1 / sqrtf((float)t->distance) : 0;
-    *row++ = (p->rarity[t->token] - 8) / 3;
-    *row++ = log1pf(t->kinship) / 2;
-    *row++ = 2 * sqrtf(t->kindred / (e->kindred + 2));
+    const int32_t index = phrases->logit_indices[next->token];
+    const float relative = index < 0 ? UNLISTED_LOGIT : fmaxf(logits[index] - phrases->max_logit, MIN_RELATIVE_LOGIT);
+    *features++ = relative / 4;
+    *features++ = expf(relative);
+    *features++ = index < 0;
+    *features++ = log1pf((float)next->match_length);
+    *features++ = next->token == search->lookup_token;
+    *features++ = (float)next->text_matches / (float)(search->text_matches + 1);
+    *features++ = log1pf((float)next->occurrences);
+    *features++ = next->occurrences ? 1 / sqrtf((float)next->distance) : 0;
+    *features++ = (phrases->surprisal[next->token] - 8) / 3;
+    *features++ = log1pf(next->similarity) / 2;
+    *features++ = 2 * sqrtf(next->topic_score / (search->topic_score + 2));
     for (int order = 0; order < ORDERS; order++)
-        *row++ = 2 * sqrtf((float)t->votes[order] / (float)(e->sampled[order] + 1));
+        *features++ = 2 * sqrtf((float)next->corpus_matches[order] / (float)(search->examined[order] + 1));
 }
-#define OWN_FEATURES (11 + ORDERS)
+#define TOKEN_FEATURES (11 + ORDERS)
 
-/* Writes `tokens`, `features` and `peak`, and returns the number of candidates: none if no logit is finite.
+/* Find the candidates for the token after the chain, and store `tokens`, `features` and `max_logit` in `phrases`.
  *
- * logits [draft_vocab]; text [length]: what stands before the anchor; chain [depth]: the anchor and the drafts so far;
- * head: the confidence head's logit. */
-EXPORT int64_t dspark_phrase_candidates(Phrases *p, const float *logits, const int64_t *text, int64_t length,
-                                        const int64_t *chain, int64_t depth, double head)
+ * logits[draft_vocab_size] and `head_logit` come from the network and its confidence head. text[length] holds the
+ * tokens before the anchor. Returns the number of candidates, which is 0 if the largest logit or `head_logit` is not
+ * finite, or if a length is out of range. */
+EXPORT int64_t dspark_phrase_candidates(Phrases *phrases, const float *logits, const int64_t *text, int64_t length,
+                                        const int64_t *chain, int64_t chain_length, double head_logit)
 {
-    Evidence e;
-    Tally *chosen[CANDIDATES];
-    int32_t places[BEST], best = 0;
-    float values[BEST];
-    best_of(logits, p->draft_vocab, places, values);
-    if (!isfinite(values[0]) || !isfinite(head) || length < 0 || depth < 1 || depth > LONGEST_CHAIN)
+    Search search;
+    Continuation *candidates[MAX_CANDIDATES];
+    int32_t indices[NETWORK_CANDIDATES];
+    int32_t top_count = 0;
+    float values[NETWORK_CANDIDATES];
+    find_top_logits(logits, phrases->draft_vocab_size, indices, values);
+    if (!isfinite(values[0]) || !isfinite(head_logit) || length < 0 || chain_length < 1 ||
+        chain_length > MAX_CHAIN_TOKENS)
         return 0;
-    p->peak = values[0], e.count = 0;
-    read_text(p, &e, text, length, chain, depth);
-    for (; best < BEST && places[best] >= 0; best++)
-        tally_of(p, &e, p->draft_ids[places[best]]);
-    gather(p, &e);
-    float shared[FEATURES - OWN_FEATURES] = {
+    phrases->max_logit = values[0];
+    search.continuation_count = 0;
+    copy_text(phrases, &search, text, length, chain, chain_length);
+    for (; top_count < NETWORK_CANDIDATES && indices[top_count] >= 0; top_count++)
+        get_continuation(phrases, &search, phrases->draft_ids[indices[top_count]]);
+    collect_statistics(phrases, &search);
+    /* These features are the same for all candidates. */
+    float position_features[FEATURES - TOKEN_FEATURES] = {
         1,
-        depth > 1,
-        depth > 2,
-        (float)head / 2,
-        log1pf(fminf(values[0] - values[1], -LOWEST)),
-        log1pf((float)e.matches) / 2,
-        log1pf((float)e.longest),
-        log1pf(e.kindred / (float)(1 + e.sampled[1] + e.sampled[2] + e.sampled[3])),
-        (p->rarity[e.text[e.length - 1]] - 8) / 3,
+        chain_length > 1,
+        chain_length > 2,
+        (float)head_logit / 2,
+        log1pf(fminf(values[0] - values[1], -MIN_RELATIVE_LOGIT)),
+        log1pf((float)search.text_matches) / 2,
+        log1pf((float)search.longest_match),
+        log1pf(search.topic_score / (float)(1 + search.examined[1] + search.examined[2] + search.examined[3])),
+        (phrases->surprisal[search.text[search.length - 1]] - 8) / 3,
     };
     for (int order = 0; order < ORDERS; order++)
-        shared[FEATURES - OWN_FEATURES - ORDERS + order] = log1pf((float)e.found[order]) / 3;
-    const int32_t count = choose(&e, best, chosen);
+        position_features[FEATURES - TOKEN_FEATURES - ORDERS + order] = log1pf((float)search.total_matches[order]) / 3;
+    const int32_t count = select_candidates(&search, top_count, candidates);
     for (int32_t i = 0; i < count; i++) {
-        p->tokens[i] = chosen[i]->token;
-        describe(p, &e, chosen[i], logits, p->features + i * FEATURES);
-        memcpy(p->features + i * FEATURES + OWN_FEATURES, shared, sizeof shared);
+        phrases->tokens[i] = candidates[i]->token;
+        write_token_features(phrases, &search, candidates[i], logits, phrases->features + i * FEATURES);
+        memcpy(phrases->features + i * FEATURES + TOKEN_FEATURES, position_features, sizeof position_features);
     }
     return count;
 }
 
-VECTOR static float perceive(const float *first, const float *second, const float *row)
+/* Compute one output of the MLP, which has one hidden layer with ReLU. */
+MULTIVERSIONED static float run_mlp(const float *hidden_weights, const float *output_weights, const float *features)
 {
-    float hidden[HIDDEN] = {0}, sum = 0;
+    float hidden[HIDDEN] = {0};
+    float sum = 0;
     for (int feature = 0; feature < FEATURES; feature++)
         for (int unit = 0; unit < HIDDEN; unit++)
-            hidden[unit] += row[feature] * first[feature * HIDDEN + unit];
+            hidden[unit] += features[feature] * hidden_weights[feature * HIDDEN + unit];
     for (int unit = 0; unit < HIDDEN; unit++)
-        sum += (hidden[unit] > 0 ? hidden[unit] : 0) * second[unit];
+        sum += (hidden[unit] > 0 ? hidden[unit] : 0) * output_weights[unit];
     return sum;
 }
 
-/* Corrects `logits` and writes `belief`. Returns the token to draft outright, which is one outside the draft vocabulary
- * that leads by more than `margin`, or -1. sampled: 0 or 1. The other arguments are those above. */
-EXPORT int64_t dspark_phrase_correct(Phrases *p, float *logits, const int64_t *text, int64_t length,
-                                     const int64_t *chain, int64_t depth, double head, int64_t sampled, double margin)
+/* Rescore the candidates' logits in place, and store the confidence of the best one in phrases->confidence_logit.
+ *
+ * Usually this returns -1. If the best candidate is outside the draft vocabulary, it has no logit to raise. It is then
+ * returned as a forced token, provided that it leads the runner-up by more than `margin`.
+ *
+ * `is_sampled` is 0 for a nearly greedy request, and otherwise 1. See dspark_phrase_candidates() for the other
+ * arguments. */
+EXPORT int64_t dspark_phrase_rescore(Phrases *phrases, float *logits, const int64_t *text, int64_t length,
+                                     const int64_t *chain, int64_t chain_length, double head_logit, int64_t is_sampled,
+                                     double margin)
 {
-    const int64_t count = dspark_phrase_candidates(p, logits, text, length, chain, depth, head);
-    float best = -INFINITY, second = -INFINITY;
+    const int64_t count = dspark_phrase_candidates(phrases, logits, text, length, chain, chain_length, head_logit);
+    float best = -INFINITY;
+    float runner_up = -INFINITY;
     int64_t winner = -1;
     for (int64_t i = 0; i < count; i++) {
-        const int32_t place = p->draft_places[p->tokens[i]];
-        float logit = perceive(p->first, p->second + sampled * HIDDEN, p->features + i * FEATURES);
-        logit += place < 0 ? p->peak + UNDRAFTED : logits[place];
-        if (place >= 0)
-            logits[place] = logit;
-        if (logit > best)
-            second = best, best = logit, winner = i;
-        else if (logit > second)
-            second = logit;
+        const int32_t index = phrases->logit_indices[phrases->tokens[i]];
+        float logit = run_mlp(phrases->hidden_weights, phrases->output_weights + is_sampled * HIDDEN,
+                              phrases->features + i * FEATURES);
+        logit += index < 0 ? phrases->max_logit + UNLISTED_LOGIT : logits[index];
+        if (index >= 0)
+            logits[index] = logit;
+        if (logit > best) {
+            runner_up = best;
+            best = logit;
+            winner = i;
+        } else if (logit > runner_up) {
+            runner_up = logit;
+        }
     }
-    p->belief = (float)head;
+    phrases->confidence_logit = (float)head_logit;
     if (winner < 0)
         return -1;
-    const float lead = fminf(best - second, -LOWEST);
-    p->belief = perceive(p->first, p->second + (2 + sampled) * HIDDEN, p->features + winner * FEATURES) +
-                p->leads[sampled] * log1pf(lead);
-    return p->draft_places[p->tokens[winner]] < 0 && lead > margin ? p->tokens[winner] : -1;
+    const float lead = fminf(best - runner_up, -MIN_RELATIVE_LOGIT);
+    phrases->confidence_logit = run_mlp(phrases->hidden_weights, phrases->output_weights + (2 + is_sampled) * HIDDEN,
+                                        phrases->features + winner * FEATURES) +
+                                phrases->lead_weights[is_sampled] * log1pf(lead);
+    return phrases->logit_indices[phrases->tokens[winner]] < 0 && lead > margin ? phrases->tokens[winner] : -1;
 }

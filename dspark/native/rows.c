@@ -1,43 +1,34 @@
-/* Kernels of proposal rows: what numpy does in many passes over a whole vocabulary, done here in one or two.
+/* Kernels for draft distributions: top-k, rounding to integer counts, validation and sampling.
  *
- * Purpose: speed, and nothing else. Every function computes what the numpy code of dspark/sampling/apportionment.py,
- * dspark/sampling/dyadic.py or dspark/sampling/dense.py computes, bit for bit; that code is the fallback and the judge.
+ * A drafter turns its logits into a row of counts, samples a token from it, and sends both to the verifier. The
+ * verifier validates the row, and may repeat the sampling to check the token. rows.h defines the terms and conventions.
  *
- * Invariants:
+ * Every function gives the same bits as the numpy code in apportionment.py, dyadic.py or dense.py of dspark/sampling/,
+ * in one or two passes over the vocabulary instead of many. Its time is linear in the input for any values.
  *
- * - A function answers, or refuses with -1. It never explains: the caller asks numpy why, so that there is one
- *   set of error messages. Outputs are meaningless after a refusal.
- * - Nothing is allocated and nothing is kept: the caller passes outputs and scratch, and the sizes that are
- *   written below with every function are the caller's promise. Stack use is below 64 KiB.
- * - Time is linear in the input whatever the values are.
- * - Every float operation is rounded once: no multiplication is fused with an addition and no sum of floats is
- *   reordered (the build sets -ffp-contract=off, and there is no -ffast-math). So all clones
- *   agree, and so do machines.
- * - Foreign floats are judged by their bits before they are converted: no conversion can overflow, and a
- *   thread that flushes subnormals to zero still refuses them. Each one is read once.
+ * A float from the network is untrusted. It is read once, and its bits are checked before it is converted. So no
+ * conversion can overflow, and a thread that flushes subnormals to zero still refuses them.
  *
- * Called through ctypes by dspark/native/kernels.py, and by chain.c. There is no Python.h here: plain C functions in a
- * shared object.
- */
+ * The callers are dspark/native/kernels.py and chain.c. */
 
 #include "rows.h"
 
-/* Raised with every change of a signature: a library that was built before such a change is not used. */
-#define INTERFACE 11
+/* The ABI version. Raise it with every change of an exported function, so that Python refuses a stale build. */
+#define INTERFACE 12
 
 enum {
-    GROUP = 32,     /* values whose largest stands for them in the first pass of top-k */
-    SHORT = 1024,   /* longest row whose remainders are all candidates; longer ones go through buckets */
-    BUCKETS = 1024, /* equal steps of a remainder in [0, 1) */
-    LANES = 4       /* histograms side by side, so that equal neighbours do not wait for each other */
+    GROUP_SIZE = 32,      /* the first pass of top-k takes the maximum of each group of this many values */
+    MAX_SHORT_ROW = 1024, /* a longer row is narrowed down with a histogram before its remainders are ranked */
+    BUCKETS = 1024,       /* that histogram's equal divisions of [0, 1) */
+    HISTOGRAMS = 4        /* interleaved copies of it, so that successive increments of one bucket do not stall */
 };
 
 EXPORT int64_t dspark_rows_interface(void) { return INTERFACE; }
 
 /* --- selection ------------------------------------------------------------------------------------------ */
 
-/* All bits in which two of the keys differ. */
-VECTOR static uint64_t differing(const uint64_t *keys, int64_t length)
+/* Return a mask of the bits that are not the same in all keys. */
+MULTIVERSIONED static uint64_t differing_bits(const uint64_t *keys, int64_t length)
 {
     uint64_t bits = 0;
     for (int64_t i = 1; i < length; i++)
@@ -45,12 +36,13 @@ VECTOR static uint64_t differing(const uint64_t *keys, int64_t length)
     return bits;
 }
 
-/* The wanted-th largest of keys[0..length), 1 <= wanted <= length, by the bytes in which keys differ, highest
- * first. Destroys keys. *wanted becomes how many of the keys that equal the answer belong to the largest. */
-static uint64_t nth_largest(uint64_t *keys, int64_t length, int64_t *wanted)
+/* Return the k-th largest key, for 1 <= *k <= length, by radix selection from the highest byte that differs.
+ *
+ * This overwrites `keys`. Afterwards, *k says how many keys that equal the result belong to the k largest. */
+static uint64_t radix_select(uint64_t *keys, int64_t length, int64_t *k)
 {
     for (;;) {
-        const uint64_t bits = differing(keys, length);
+        const uint64_t bits = differing_bits(keys, length);
         if (bits == 0)
             return keys[0];
         const int shift = (63 - __builtin_clzll(bits)) & ~7;
@@ -59,8 +51,8 @@ static uint64_t nth_largest(uint64_t *keys, int64_t length, int64_t *wanted)
         int64_t kept = 0;
         for (int64_t i = 0; i < length; i++)
             bins[(keys[i] >> shift) & 255]++;
-        while (bins[digit] < *wanted)
-            *wanted -= bins[digit--];
+        while (bins[digit] < *k)
+            *k -= bins[digit--];
         for (int64_t i = 0; i < length; i++) { /* no branch: it could not be predicted */
             const uint64_t key = keys[kept] = keys[i];
             kept += (int)((key >> shift) & 255) == digit;
@@ -71,134 +63,140 @@ static uint64_t nth_largest(uint64_t *keys, int64_t length, int64_t *wanted)
 
 /* --- top-k ---------------------------------------------------------------------------------------------- */
 
-/* A key that orders as (rank, lower index first); both fit, so the index can be read back. */
-static inline uint64_t key_of(int32_t rank, int64_t index)
+/* Pack a value's ordered_bits() and its index into one sort key. Among equal values, the lower index has the larger
+ * key. */
+static inline uint64_t make_key(int32_t ordered, int64_t index)
 {
-    return (uint64_t)((uint32_t)rank ^ 0x80000000u) << 32 | (uint32_t)~(uint32_t)index;
+    return (uint64_t)((uint32_t)ordered ^ 0x80000000u) << 32 | (uint32_t)~(uint32_t)index;
 }
 
-static inline int32_t key_rank(uint64_t key) { return (int32_t)((uint32_t)(key >> 32) ^ 0x80000000u); }
+static inline int32_t key_value(uint64_t key) { return (int32_t)((uint32_t)(key >> 32) ^ 0x80000000u); }
 
 static inline int64_t key_index(uint64_t key) { return (int64_t)(uint32_t)~(uint32_t)key; }
 
-/* The key of the largest rank of each whole group of GROUP values. Returns 0, or -1 for NaN anywhere. */
-VECTOR static int64_t find_peaks(const float *values, int64_t length, uint64_t *peaks)
+/* Store the key of each complete group's maximum. Returns 0, or REFUSED if any value is NaN. */
+MULTIVERSIONED static int64_t find_group_maxima(const float *values, int64_t length, uint64_t *group_maxima)
 {
-    int nan = 0;
-    for (int64_t group = 0; group < length / GROUP; group++) {
-        int32_t peak = INT32_MIN;
-        for (int j = 0; j < GROUP; j++) {
-            const int32_t rank = rank_of(values[group * GROUP + j]);
-            nan |= (rank > RANK_OF_INF) | (rank < RANK_OF_MINUS_INF);
-            peak = rank > peak ? rank : peak;
+    int has_nan = 0;
+    for (int64_t group = 0; group < length / GROUP_SIZE; group++) {
+        int32_t maximum = INT32_MIN;
+        for (int j = 0; j < GROUP_SIZE; j++) {
+            const int32_t ordered = ordered_bits(values[group * GROUP_SIZE + j]);
+            has_nan |= (ordered > ORDERED_INF) | (ordered < ORDERED_MINUS_INF);
+            maximum = ordered > maximum ? ordered : maximum;
         }
-        peaks[group] = key_of(peak, group);
+        group_maxima[group] = make_key(maximum, group);
     }
-    for (int64_t i = length - length % GROUP; i < length; i++)
-        nan |= values[i] != values[i];
-    return nan ? REFUSED : 0;
+    for (int64_t i = length - length % GROUP_SIZE; i < length; i++)
+        has_nan |= values[i] != values[i];
+    return has_nan ? REFUSED : 0;
 }
 
+/* The values that may belong to the top k. */
 typedef struct {
     uint64_t *keys;
-    int64_t held;
-    int64_t equal; /* how many of them sit at the bar */
+    int64_t count;
+    int64_t ties; /* how many of them equal the threshold */
 } Candidates;
 
-/* A bit for each of GROUP values that reaches the bar. */
-VECTOR static uint32_t reaching(const float *values, int32_t bar)
+/* Return a bit mask of the values in one group that are at least the threshold. */
+MULTIVERSIONED static uint32_t threshold_mask(const float *values, int32_t threshold)
 {
     uint32_t bits = 0;
-    for (uint32_t j = 0; j < GROUP; j++)
-        bits |= (uint32_t)(rank_of(values[j]) >= bar) << j;
+    for (uint32_t j = 0; j < GROUP_SIZE; j++)
+        bits |= (uint32_t)(ordered_bits(values[j]) >= threshold) << j;
     return bits;
 }
 
-/* Of the values from `first` on that have a bit in `among`, add those that can belong to the `wanted` largest: those
- * above the bar, and the first at it. */
-static void add_candidates(const float *values, int64_t first, uint32_t among, int32_t bar, int64_t wanted,
+/* Add candidates from the values that `mask` selects, where bit 0 is values[first]. All values above the threshold are
+ * added, but only the row's first k that equal it, and never -inf. */
+static void add_candidates(const float *values, int64_t first, uint32_t mask, int32_t threshold, int64_t k,
                            Candidates *candidates)
 {
-    for (; among; among &= among - 1) {
-        const int64_t i = first + __builtin_ctz(among);
-        const int32_t rank = rank_of(values[i]);
-        const int at_bar = rank == bar && bar > RANK_OF_MINUS_INF && candidates->equal < wanted;
-        if (rank > bar || at_bar) {
-            candidates->keys[candidates->held++] = key_of(rank, i);
-            candidates->equal += at_bar;
+    for (; mask; mask &= mask - 1) {
+        const int64_t i = first + __builtin_ctz(mask);
+        const int32_t ordered = ordered_bits(values[i]);
+        const int is_tie = ordered == threshold && threshold > ORDERED_MINUS_INF && candidates->ties < k;
+        if (ordered > threshold || is_tie) {
+            candidates->keys[candidates->count++] = make_key(ordered, i);
+            candidates->ties += is_tie;
         }
     }
 }
 
-/* Keep the wanted largest of keys[0..length), in their order; length > wanted. scratch: length entries. */
-static int64_t keep_largest(uint64_t *keys, int64_t length, int64_t wanted, uint64_t *scratch)
+/* Move the k < length largest keys to the front, in their order, and return their number. It needs scratch[length]. */
+static int64_t keep_largest(uint64_t *keys, int64_t length, int64_t k, uint64_t *scratch)
 {
-    int64_t kept = 0, left = wanted;
+    int64_t kept = 0;
+    int64_t ties_needed = k;
     memcpy(scratch, keys, (size_t)length * sizeof *keys);
-    const uint64_t last = nth_largest(scratch, length, &left);
+    const uint64_t kth_key = radix_select(scratch, length, &ties_needed);
     for (int64_t i = 0; i < length; i++) {
         const uint64_t key = keys[kept] = keys[i];
-        kept += key >= last;
+        kept += key >= kth_key;
     }
     return kept;
 }
 
-/* One row of dspark_top_rows.
+/* Find the top k of one row, and return how many there are, or REFUSED.
  *
- * The bar is the wanted-th largest peak: `wanted` groups reach it, so nothing below it is among the largest.
- * Fewer than `wanted` groups hold a value above it, and of those at it only the first `wanted` are taken: with
- * the last, incomplete group there are at most wanted * (GROUP + 1) candidates. */
-static int64_t top_row(const float *values, int64_t length, int64_t wanted, uint64_t *scratch, int64_t room,
-                       int64_t *chosen)
+ * The threshold is the k-th largest group maximum. At least k values reach it, so no smaller value is in the top k.
+ * Fewer than k groups hold a value above it, and only k ties are taken. With the last, incomplete group, that leaves at
+ * most k * (GROUP_SIZE + 1) candidates for the exact selection. */
+static int64_t top_k_row(const float *values, int64_t length, int64_t k, uint64_t *scratch, int64_t capacity,
+                         int64_t *top_indices)
 {
-    const int64_t groups = length / GROUP;
-    uint64_t *peaks = scratch, *keys = scratch + room, *spare = scratch + 2 * room;
+    const int64_t groups = length / GROUP_SIZE;
+    uint64_t *group_maxima = scratch;
+    uint64_t *keys = scratch + capacity;
+    uint64_t *spare = scratch + 2 * capacity;
     Candidates candidates = {keys, 0, 0};
-    int64_t left = wanted;
-    if (find_peaks(values, length, peaks) < 0)
+    int64_t ties_needed = k;
+    if (find_group_maxima(values, length, group_maxima) < 0)
         return REFUSED;
-    memcpy(spare, peaks, (size_t)groups * sizeof *peaks);
-    const int32_t bar = key_rank(nth_largest(spare, groups, &left));
+    memcpy(spare, group_maxima, (size_t)groups * sizeof *group_maxima);
+    const int32_t threshold = key_value(radix_select(spare, groups, &ties_needed));
     for (int64_t group = 0; group < groups; group++)
-        if (key_rank(peaks[group]) >= bar)
-            add_candidates(values, group * GROUP, reaching(values + group * GROUP, bar), bar, wanted, &candidates);
-    add_candidates(values, groups * GROUP, (1u << length % GROUP) - 1, bar, wanted, &candidates);
-    if (candidates.held > wanted)
-        candidates.held = keep_largest(keys, candidates.held, wanted, spare);
-    for (int64_t i = 0; i < candidates.held; i++)
-        chosen[i] = key_index(keys[i]);
-    return candidates.held;
+        if (key_value(group_maxima[group]) >= threshold)
+            add_candidates(values, group * GROUP_SIZE, threshold_mask(values + group * GROUP_SIZE, threshold),
+                           threshold, k, &candidates);
+    add_candidates(values, groups * GROUP_SIZE, (1u << length % GROUP_SIZE) - 1, threshold, k, &candidates);
+    if (candidates.count > k)
+        candidates.count = keep_largest(keys, candidates.count, k, spare);
+    for (int64_t i = 0; i < candidates.count; i++)
+        top_indices[i] = key_index(keys[i]);
+    return candidates.count;
 }
 
-/* Ascending indices of the `wanted` largest values of each row, ties to the lowest index, -inf left out.
+/* Find the top k of each row of values[rows][length]. The lowest index wins a tie, and -inf is never selected.
  *
- * values [rows, length]; wanted >= 1, wanted * (GROUP + 1) <= length < 2**31. scratch: 3 * room entries, room at
- * least length / GROUP and wanted * (GROUP + 1). Out: found [rows] says how many of chosen [rows, wanted] are
- * set. Returns 0, or -1 for NaN and for a room that is too small. */
-EXPORT int64_t dspark_top_rows(const float *values, int64_t rows, int64_t length, int64_t wanted, uint64_t *scratch,
-                               int64_t room, int64_t *chosen, int64_t *found)
+ * Each row of top_indices[rows][k] gets found[row] indices, in ascending order. `length` must be below 2**31, and
+ * `scratch` must have 3 * capacity entries. Returns 0, or REFUSED for a NaN or for sizes that fail the check below. */
+EXPORT int64_t dspark_top_rows(const float *values, int64_t rows, int64_t length, int64_t k, uint64_t *scratch,
+                               int64_t capacity, int64_t *top_indices, int64_t *found)
 {
-    if (wanted < 1 || wanted > length / (GROUP + 1) || room < length / GROUP || room < wanted * (GROUP + 1))
+    if (k < 1 || k > length / (GROUP_SIZE + 1) || capacity < length / GROUP_SIZE || capacity < k * (GROUP_SIZE + 1))
         return REFUSED;
     for (int64_t row = 0; row < rows; row++) {
-        found[row] = top_row(values + row * length, length, wanted, scratch, room, chosen + row * wanted);
+        found[row] = top_k_row(values + row * length, length, k, scratch, capacity, top_indices + row * k);
         if (found[row] < 0)
             return REFUSED;
     }
     return 0;
 }
 
-/* --- allocation ----------------------------------------------------------------------------------------- */
+/* --- rounding probabilities to counts, by the largest remainder method ----------------------------------- */
 
-/* weight * mass; adding 0.0 turns -0.0 into 0.0, so that the bits of a remainder order as its value does. */
-static inline double scale(double weight, double mass) { return weight * mass + 0.0; }
+/* Scale a probability to counts. Adding 0.0 turns -0.0 into 0.0, so that a remainder's bits sort as its value does. */
+static inline double scale(double probability, double total_counts) { return probability * total_counts + 0.0; }
 
-/* What the floor leaves of a scaled weight in [0, 2**29 + 1]: exact, in [0, 1). */
+/* Return the exact fractional part of a value in [0, 2**29 + 1]. */
 static inline double remainder_of(double scaled) { return scaled - (double)(int32_t)scaled; }
 
-static uint64_t remainder_key(double weight, double mass)
+/* Return the bits of a scaled probability's fractional part, as a sort key. */
+static uint64_t remainder_key(double probability, double total_counts)
 {
-    const double remainder = remainder_of(scale(weight, mass));
+    const double remainder = remainder_of(scale(probability, total_counts));
     uint64_t key;
     memcpy(&key, &remainder, sizeof key);
     return key;
@@ -206,137 +204,141 @@ static uint64_t remainder_key(double weight, double mass)
 
 typedef struct {
     int64_t floors;    /* sum of the floors */
-    int64_t fractions; /* how many weights leave a remainder */
-    int positive;      /* whether a weight is above zero */
-} Split;
+    int64_t fractions; /* how many scaled probabilities have a remainder */
+    int any_positive;  /* whether any probability is above zero */
+} FloorTotals;
 
-/* counts[i] = floor(weights[i] * mass). Returns 0, or -1 for a weight that is NaN, negative or too large. */
-VECTOR static int64_t take_floors(const double *weights, int64_t length, double mass, int64_t *counts, Split *split)
+/* Set counts[i] = floor(probabilities[i] * total_counts). Returns 0, or REFUSED for a NaN or a value out of range. */
+MULTIVERSIONED static int64_t round_down(const double *probabilities, int64_t length, double total_counts,
+                                         int64_t *counts, FloorTotals *totals)
 {
-    int64_t floors = 0, fractions = 0;
-    int positive = 0;
-    for (int64_t first = 0; first < length; first += BLOCK) {
-        const int block = (int)(length - first < BLOCK ? length - first : BLOCK);
-        double scaled[BLOCK];
-        int outside = 0;
-        for (int j = 0; j < block; j++) {
-            scaled[j] = scale(weights[first + j], mass);
-            outside |= !((scaled[j] >= 0.0) & (scaled[j] <= mass + 1.0));
-            positive |= scaled[j] > 0.0;
+    int64_t floors = 0;
+    int64_t fractions = 0;
+    int any_positive = 0;
+    for (int64_t first = 0; first < length; first += TILE_SIZE) {
+        const int tile_size = (int)(length - first < TILE_SIZE ? length - first : TILE_SIZE);
+        double scaled[TILE_SIZE];
+        int out_of_range = 0;
+        for (int j = 0; j < tile_size; j++) {
+            scaled[j] = scale(probabilities[first + j], total_counts);
+            out_of_range |= !((scaled[j] >= 0.0) & (scaled[j] <= total_counts + 1.0));
+            any_positive |= scaled[j] > 0.0;
         }
-        if (outside)
+        if (out_of_range)
             return REFUSED;
-        for (int j = 0; j < block; j++) {
+        for (int j = 0; j < tile_size; j++) {
             const int32_t floor = (int32_t)scaled[j];
             counts[first + j] = floor;
             floors += floor;
             fractions += (double)floor != scaled[j];
         }
     }
-    *split = (Split){floors, fractions, positive};
+    *totals = (FloorTotals){floors, fractions, any_positive};
     return 0;
 }
 
-/* Bucket of each remainder of up to BLOCK weights: a monotone function of it. */
-static inline void find_buckets(const double *weights, int block, double mass, int32_t *buckets)
+/* Compute the histogram bucket of each remainder in one tile. A larger remainder never gets a lower bucket. */
+static inline void find_buckets(const double *probabilities, int tile_size, double total_counts, int32_t *buckets)
 {
-    for (int j = 0; j < block; j++)
-        buckets[j] = (int32_t)(remainder_of(scale(weights[j], mass)) * BUCKETS);
+    for (int j = 0; j < tile_size; j++)
+        buckets[j] = (int32_t)(remainder_of(scale(probabilities[j], total_counts)) * BUCKETS);
 }
 
-/* The bucket that holds the wanted-th largest remainder; *wanted becomes its rank inside that bucket. */
-VECTOR static int cut_bucket(const double *weights, int64_t length, double mass, int64_t *wanted)
+/* Return the bucket of the k-th largest remainder, and set *k to that remainder's rank within the bucket. */
+MULTIVERSIONED static int find_cutoff_bucket(const double *probabilities, int64_t length, double total_counts,
+                                             int64_t *k)
 {
-    int32_t lanes[LANES][BUCKETS] = {{0}};
-    for (int64_t first = 0; first < length; first += BLOCK) {
-        const int block = (int)(length - first < BLOCK ? length - first : BLOCK);
-        int32_t buckets[BLOCK];
-        find_buckets(weights + first, block, mass, buckets);
-        for (int j = 0; j < block; j++)
-            lanes[j % LANES][buckets[j]]++;
+    int32_t histograms[HISTOGRAMS][BUCKETS] = {{0}};
+    for (int64_t first = 0; first < length; first += TILE_SIZE) {
+        const int tile_size = (int)(length - first < TILE_SIZE ? length - first : TILE_SIZE);
+        int32_t buckets[TILE_SIZE];
+        find_buckets(probabilities + first, tile_size, total_counts, buckets);
+        for (int j = 0; j < tile_size; j++)
+            histograms[j % HISTOGRAMS][buckets[j]]++;
     }
     for (int bucket = BUCKETS - 1;; bucket--) {
         int64_t inside = 0;
-        for (int lane = 0; lane < LANES; lane++)
-            inside += lanes[lane][bucket];
-        if (inside >= *wanted)
+        for (int histogram = 0; histogram < HISTOGRAMS; histogram++)
+            inside += histograms[histogram][bucket];
+        if (inside >= *k)
             return bucket;
-        *wanted -= inside;
+        *k -= inside;
     }
 }
 
-/* One more ticket to every remainder above the cut bucket; places[0..result) are those inside it. */
-VECTOR static int64_t raise_above(const double *weights, int64_t length, double mass, int cut, int64_t *counts,
-                                  int32_t *places)
+/* Add 1 to each count whose remainder is above the cutoff bucket. Those within that bucket are still undecided: list
+ * them in `indices`, and return their number. */
+MULTIVERSIONED static int64_t round_up_above_cutoff(const double *probabilities, int64_t length, double total_counts,
+                                                    int cutoff, int64_t *counts, int32_t *indices)
 {
     int64_t candidates = 0;
-    for (int64_t first = 0; first < length; first += BLOCK) {
-        const int block = (int)(length - first < BLOCK ? length - first : BLOCK);
-        int32_t buckets[BLOCK];
+    for (int64_t first = 0; first < length; first += TILE_SIZE) {
+        const int tile_size = (int)(length - first < TILE_SIZE ? length - first : TILE_SIZE);
+        int32_t buckets[TILE_SIZE];
         int inside = 0;
-        find_buckets(weights + first, block, mass, buckets);
-        for (int j = 0; j < block; j++) {
-            counts[first + j] += buckets[j] > cut;
-            inside |= buckets[j] == cut;
+        find_buckets(probabilities + first, tile_size, total_counts, buckets);
+        for (int j = 0; j < tile_size; j++) {
+            counts[first + j] += buckets[j] > cutoff;
+            inside |= buckets[j] == cutoff;
         }
-        for (int j = 0; inside && j < block; j++)
-            if (buckets[j] == cut)
-                places[candidates++] = (int32_t)(first + j);
+        for (int j = 0; inside && j < tile_size; j++)
+            if (buckets[j] == cutoff)
+                indices[candidates++] = (int32_t)(first + j);
     }
     return candidates;
 }
 
-/* One more ticket to the `wanted` largest remainders, ties to the lowest index; 1 <= wanted <= length.
- * keys, places: scratch of length entries each. */
-static void raise_largest(const double *weights, int64_t length, double mass, int64_t wanted, int64_t *counts,
-                          uint64_t *keys, int32_t *places)
+/* Add 1 to the counts with the k largest remainders, for 1 <= k <= length. The lowest index wins a tie. keys[length]
+ * and indices[length] are scratch memory. */
+static void round_up_largest(const double *probabilities, int64_t length, double total_counts, int64_t k,
+                             int64_t *counts, uint64_t *keys, int32_t *indices)
 {
     int64_t candidates = length;
-    if (length > SHORT) {
-        const int cut = cut_bucket(weights, length, mass, &wanted);
-        candidates = raise_above(weights, length, mass, cut, counts, places);
+    if (length > MAX_SHORT_ROW) {
+        const int cutoff = find_cutoff_bucket(probabilities, length, total_counts, &k);
+        candidates = round_up_above_cutoff(probabilities, length, total_counts, cutoff, counts, indices);
     } else {
         for (int64_t i = 0; i < length; i++)
-            places[i] = (int32_t)i;
+            indices[i] = (int32_t)i;
     }
     for (int64_t i = 0; i < candidates; i++)
-        keys[i] = remainder_key(weights[places[i]], mass);
-    const uint64_t last = nth_largest(keys, candidates, &wanted);
+        keys[i] = remainder_key(probabilities[indices[i]], total_counts);
+    const uint64_t kth_key = radix_select(keys, candidates, &k);
     for (int64_t i = 0; i < candidates; i++) {
-        const uint64_t key = remainder_key(weights[places[i]], mass);
-        if (key > last || (key == last && wanted-- > 0))
-            counts[places[i]]++;
+        const uint64_t key = remainder_key(probabilities[indices[i]], total_counts);
+        if (key > kth_key || (key == kth_key && k-- > 0))
+            counts[indices[i]]++;
     }
 }
 
-/* Counts with sum `mass` for each row of normalised weights: floors, then largest remainders.
+/* Round each row of probabilities[rows][length] to counts[rows][length] that sum to exactly `total_counts`.
  *
- * weights, counts [rows, length]; 1 <= length < 2**31; 1 <= mass <= 2**29. keys, places: scratch of length
- * entries. Returns 0, or -1 for a row that numpy would refuse. */
-EXPORT int64_t dspark_allocate_rows(const double *weights, int64_t rows, int64_t length, int64_t mass, int64_t *counts,
-                                    uint64_t *keys, int32_t *places)
+ * It requires 1 <= length < 2**31 and 1 <= total_counts <= 2**29. keys[length] and indices[length] are scratch memory.
+ * Returns 0, or REFUSED if a row is not a normalised distribution. */
+EXPORT int64_t dspark_allocate_rows(const double *probabilities, int64_t rows, int64_t length, int64_t total_counts,
+                                    int64_t *counts, uint64_t *keys, int32_t *indices)
 {
-    for (int64_t row = 0; row < rows; row++, weights += length, counts += length) {
-        Split split;
-        if (take_floors(weights, length, (double)mass, counts, &split) < 0 || !split.positive)
+    for (int64_t row = 0; row < rows; row++, probabilities += length, counts += length) {
+        FloorTotals totals;
+        if (round_down(probabilities, length, (double)total_counts, counts, &totals) < 0 || !totals.any_positive)
             return REFUSED;
-        const int64_t leftover = mass - split.floors;
-        if (leftover < 0 || leftover > split.fractions)
+        const int64_t leftover = total_counts - totals.floors;
+        if (leftover < 0 || leftover > totals.fractions)
             return REFUSED;
         if (leftover > 0)
-            raise_largest(weights, length, (double)mass, leftover, counts, keys, places);
+            round_up_largest(probabilities, length, (double)total_counts, leftover, counts, keys, indices);
     }
     return 0;
 }
 
-/* Move the nonzero counts to the front, in order; places[0..result) are their indices, result <= length. */
-EXPORT int64_t dspark_drop_zeros(int64_t *counts, int64_t length, int32_t *places)
+/* Move the nonzero counts to the front, in order, and return their number. indices[length] gets their old indices. */
+EXPORT int64_t dspark_drop_zeros(int64_t *counts, int64_t length, int32_t *indices)
 {
     int64_t kept = 0;
     for (int64_t i = 0; i < length; i++) {
         const int64_t count = counts[i];
         counts[kept] = count;
-        places[kept] = (int32_t)i;
+        indices[kept] = (int32_t)i;
         kept += count != 0;
     }
     return kept;
@@ -344,158 +346,168 @@ EXPORT int64_t dspark_drop_zeros(int64_t *counts, int64_t length, int32_t *place
 
 /* --- rows on the wire ----------------------------------------------------------------------------------- */
 
-#define ONE_BITS 0x3F800000u    /* 1.0f */
-#define TICKET_BITS 0x33800000u /* 2**-24, the smallest value of a count */
+#define ONE_BITS 0x3F800000u       /* 1.0f */
+#define ONE_COUNT_BITS 0x33800000u /* 2**-24, the probability of one count */
 
-/* The count of a wire value, -1 for a value that is no count / 2**24. Zero, or a pattern from 2**-24 to 1:
- * that shuts out -0.0, negative values, NaN, infinities and subnormals before any float operation. Masks instead
- * of branches, so that a vector loop can do it: `known` and `fine` are all ones or all zeros. */
-static inline int32_t wire_count(const float *q)
+/* Convert a received probability to counts. Returns -1 unless it is an exact multiple of 2**-24 in [0, 1].
+ *
+ * The range is checked on the bits, which rejects -0.0, negative values, NaN, infinities and subnormals before any
+ * float operation. The masks are all ones or all zeros, and replace branches so that the caller's loop vectorises. */
+static inline int32_t probability_to_count(const float *q)
 {
     uint32_t bits;
     float value;
     memcpy(&bits, q, sizeof bits);
-    const uint32_t known = -(uint32_t)((bits == 0) | (bits - TICKET_BITS <= ONE_BITS - TICKET_BITS));
-    bits &= known;
+    const uint32_t in_range_mask = -(uint32_t)((bits == 0) | (bits - ONE_COUNT_BITS <= ONE_BITS - ONE_COUNT_BITS));
+    bits &= in_range_mask;
     memcpy(&value, &bits, sizeof value);
-    const float scaled = value * (float)MASS;
+    const float scaled = value * (float)TOTAL_COUNTS;
     const int32_t count = (int32_t)scaled;
-    const uint32_t fine = known & -(uint32_t)((float)count == scaled);
-    return (int32_t)((uint32_t)count | ~fine);
+    const uint32_t valid_mask = in_range_mask & -(uint32_t)((float)count == scaled);
+    return (int32_t)((uint32_t)count | ~valid_mask);
 }
 
-/* One row of dspark_sparse_reply. */
-static int sparse_row_holds(int32_t token, int32_t entries, const int32_t *ids, const float *q, int64_t support,
-                            int64_t vocab, int32_t *ids_out, int64_t *counts_out)
+/* Copy one sparse row, and return whether it is valid. Its ids must ascend and include the drafted `token`, its counts
+ * must be positive and sum to TOTAL_COUNTS, and its padding must be zero. */
+static int read_sparse_row(int32_t token, int32_t entries, const int32_t *ids, const float *q, int64_t support,
+                           int64_t vocab_size, int32_t *ids_out, int64_t *counts_out)
 {
-    int64_t sum = 0, before = -1;
-    int drafted = 0;
+    int64_t sum = 0;
+    int64_t previous_id = -1;
+    int has_token = 0;
     if (entries < 1 || entries > support)
         return 0;
     for (int64_t j = 0; j < support; j++) {
-        const int32_t id = ids[j], count = wire_count(q + j);
+        const int32_t id = ids[j];
+        const int32_t count = probability_to_count(q + j);
         ids_out[j] = id;
         counts_out[j] = count;
         if (j >= entries) {
             if (id != 0 || count != 0)
                 return 0;
         } else {
-            if (count < 1 || id <= before || id >= vocab)
+            if (count < 1 || id <= previous_id || id >= vocab_size)
                 return 0;
-            before = id;
+            previous_id = id;
             sum += count;
-            drafted |= id == token;
+            has_token |= id == token;
         }
     }
-    return drafted && sum == MASS;
+    return has_token && sum == TOTAL_COUNTS;
 }
 
-/* Check a sparse reply and copy it out.
+/* Validate the sparse draft distributions of a drafter's reply, and convert them to counts.
  *
- * tokens, entries [depth]; ids, q [depth, support]. Out: ids_out, counts_out [depth, support].
- * Returns 0, or -1 for a reply that numpy would refuse. */
+ * tokens[depth] are the drafts, and entries[depth] the sizes of their distributions. The other arrays have the shape
+ * [depth][support], where `support` is the padded size. Returns 0 or REFUSED. */
 EXPORT int64_t dspark_sparse_reply(const int32_t *tokens, const int32_t *entries, const int32_t *ids, const float *q,
-                                   int64_t depth, int64_t support, int64_t vocab, int32_t *ids_out, int64_t *counts_out)
+                                   int64_t depth, int64_t support, int64_t vocab_size, int32_t *ids_out,
+                                   int64_t *counts_out)
 {
     for (int64_t row = 0; row < depth; row++) {
         const int64_t at = row * support;
-        if (!sparse_row_holds(tokens[row], entries[row], ids + at, q + at, support, vocab, ids_out + at,
-                              counts_out + at))
+        if (!read_sparse_row(tokens[row], entries[row], ids + at, q + at, support, vocab_size, ids_out + at,
+                             counts_out + at))
             return REFUSED;
     }
     return 0;
 }
 
-/* Check one dense row and copy its nonzero entries out.
+/* Validate the dense draft distribution q[width] of the drafted `token`, and convert it to a sparse one.
  *
- * q [width], 1 <= vocab <= width, vocab < 2**31: what lies beyond the vocabulary must be zero. Out: ids, counts
- * of vocab entries. Returns how many of them are set, or -1 for a row that numpy would refuse. */
-VECTOR static int64_t cloned_dense_row(const float *q, int64_t width, int64_t vocab, int64_t token, int32_t *ids,
-                                       int64_t *counts)
+ * It requires 1 <= vocab_size <= width and vocab_size < 2**31. The padding after the vocabulary must be zero. Returns
+ * the number of nonzero entries that it has stored in ids[vocab_size] and counts[vocab_size], or REFUSED. */
+MULTIVERSIONED static int64_t read_dense_row(const float *q, int64_t width, int64_t vocab_size, int64_t token,
+                                             int32_t *ids, int64_t *counts)
 {
-    int64_t kept = 0, sum = 0, drafted = 0;
+    int64_t kept = 0;
+    int64_t sum = 0;
+    int64_t token_count = 0;
     uint32_t padding = 0;
-    for (int64_t first = 0; first < vocab; first += BLOCK) {
-        const int block = (int)(vocab - first < BLOCK ? vocab - first : BLOCK);
-        int32_t read[BLOCK], faults = 0;
-        for (int j = 0; j < block; j++) {
-            read[j] = wire_count(q + first + j);
-            faults |= read[j];
+    for (int64_t first = 0; first < vocab_size; first += TILE_SIZE) {
+        const int tile_size = (int)(vocab_size - first < TILE_SIZE ? vocab_size - first : TILE_SIZE);
+        int32_t tile_counts[TILE_SIZE];
+        int32_t sign_bits = 0;
+        for (int j = 0; j < tile_size; j++) {
+            tile_counts[j] = probability_to_count(q + first + j);
+            sign_bits |= tile_counts[j];
         }
-        if (faults < 0)
+        if (sign_bits < 0)
             return REFUSED;
-        for (int j = 0; j < block; j++)
-            sum += read[j];
-        if (token >= first && token < first + block)
-            drafted = read[token - first];
-        for (int j = 0; j < block; j++) {
+        for (int j = 0; j < tile_size; j++)
+            sum += tile_counts[j];
+        if (token >= first && token < first + tile_size)
+            token_count = tile_counts[token - first];
+        for (int j = 0; j < tile_size; j++) {
             ids[kept] = (int32_t)(first + j);
-            counts[kept] = read[j];
-            kept += read[j] != 0;
+            counts[kept] = tile_counts[j];
+            kept += tile_counts[j] != 0;
         }
     }
-    for (int64_t i = vocab; i < width; i++) {
+    for (int64_t i = vocab_size; i < width; i++) {
         uint32_t bits;
         memcpy(&bits, q + i, sizeof bits);
         padding |= bits;
     }
-    return padding == 0 && drafted > 0 && sum == MASS ? kept : REFUSED;
+    return padding == 0 && token_count > 0 && sum == TOTAL_COUNTS ? kept : REFUSED;
 }
 
-EXPORT int64_t dspark_dense_row(const float *q, int64_t width, int64_t vocab, int64_t token, int32_t *ids,
+EXPORT int64_t dspark_dense_row(const float *q, int64_t width, int64_t vocab_size, int64_t token, int32_t *ids,
                                 int64_t *counts)
 {
-    return cloned_dense_row(q, width, vocab, token, ids, counts);
+    return read_dense_row(q, width, vocab_size, token, ids, counts);
 }
 
-/* Write one dense row: count / 2**24 at every id, exact, and zero everywhere else.
+/* Expand ids[entries] and counts[entries] to the dense probabilities q[width], which are exact in float32.
  *
- * ids, counts [entries]; q [width], vocab <= width. Returns 0, or -1 for an id beyond the vocabulary. */
-EXPORT int64_t dspark_write_dense_row(const int32_t *ids, const int64_t *counts, int64_t entries, int64_t vocab,
+ * It requires vocab_size <= width. Returns 0, or REFUSED for an id outside the vocabulary. */
+EXPORT int64_t dspark_write_dense_row(const int32_t *ids, const int64_t *counts, int64_t entries, int64_t vocab_size,
                                       float *q, int64_t width)
 {
     memset(q, 0, (size_t)width * sizeof *q);
     for (int64_t i = 0; i < entries; i++) {
-        if (ids[i] < 0 || ids[i] >= vocab)
+        if (ids[i] < 0 || ids[i] >= vocab_size)
             return REFUSED;
-        q[ids[i]] = (float)counts[i] * (1.0f / MASS);
+        q[ids[i]] = (float)counts[i] * (1.0f / TOTAL_COUNTS);
     }
     return 0;
 }
 
 /* --- drawing -------------------------------------------------------------------------------------------- */
 
-/* The first index whose cumulative count is above `uniform`, or -1 when the counts do not reach it. */
-VECTOR static int64_t cloned_draw(const int64_t *counts, int64_t length, int64_t uniform)
+/* Return the first index whose cumulative count exceeds `uniform`, or REFUSED if none does. */
+MULTIVERSIONED static int64_t inverse_cdf(const int64_t *counts, int64_t length, int64_t uniform)
 {
-    int64_t reached = 0;
-    for (int64_t first = 0; first < length; first += BLOCK) {
-        const int64_t stop = length - first < BLOCK ? length : first + BLOCK;
-        int64_t inside = 0;
+    int64_t cumulative = 0;
+    for (int64_t first = 0; first < length; first += TILE_SIZE) {
+        const int64_t stop = length - first < TILE_SIZE ? length : first + TILE_SIZE;
+        int64_t tile_sum = 0;
         for (int64_t i = first; i < stop; i++)
-            inside += counts[i];
-        if (reached + inside > uniform) {
+            tile_sum += counts[i];
+        if (cumulative + tile_sum > uniform) {
             for (int64_t i = first; i < stop; i++) {
-                reached += counts[i];
-                if (reached > uniform)
+                cumulative += counts[i];
+                if (cumulative > uniform)
                     return i;
             }
         }
-        reached += inside;
+        cumulative += tile_sum;
     }
     return REFUSED;
 }
 
 EXPORT int64_t dspark_draw(const int64_t *counts, int64_t length, int64_t uniform)
 {
-    return cloned_draw(counts, length, uniform);
+    return inverse_cdf(counts, length, uniform);
 }
 
-/* Words 0 and 1 of Philox4x32-10, word 0 in the high half; `block` of dspark/sampling/philox.py. */
+/* Run the random generator Philox4x32-10 on the counter c0..c3 and the key k0, k1, as `block` in
+ * dspark/sampling/philox.py does. Returns output word 0 in the high half, and word 1 in the low half. */
 EXPORT uint64_t dspark_philox(uint32_t c0, uint32_t c1, uint32_t c2, uint32_t c3, uint32_t k0, uint32_t k1)
 {
     for (int round = 0; round < 10; round++) {
-        const uint64_t low = (uint64_t)0xD2511F53u * c0, high = (uint64_t)0xCD9E8D57u * c2;
+        const uint64_t low = (uint64_t)0xD2511F53u * c0;
+        const uint64_t high = (uint64_t)0xCD9E8D57u * c2;
         c0 = (uint32_t)(high >> 32) ^ c1 ^ k0;
         c1 = (uint32_t)high;
         c2 = (uint32_t)(low >> 32) ^ c3 ^ k1;
@@ -506,26 +518,28 @@ EXPORT uint64_t dspark_philox(uint32_t c0, uint32_t c1, uint32_t c2, uint32_t c3
     return (uint64_t)c0 << 32 | c1;
 }
 
-int64_t drawn_place(const int64_t *counts, int64_t length, const uint32_t *inputs, uint32_t row)
+int64_t sample_draft_index(const int64_t *counts, int64_t length, const uint32_t *philox_inputs, uint32_t row)
 {
-    const uint64_t words = dspark_philox(inputs[0], inputs[1] + row, inputs[2], inputs[3], inputs[4], inputs[5]);
+    const uint64_t words = dspark_philox(philox_inputs[0], philox_inputs[1] + row, philox_inputs[2], philox_inputs[3],
+                                         philox_inputs[4], philox_inputs[5]);
     return dspark_draw(counts, length, (int64_t)(words >> 40));
 }
 
-/* Repeat the draws of `depth` rows at consecutive positions.
+/* Repeat a drafter's sampling at `depth` consecutive positions, so that the verifier can compare tokens[depth] with the
+ * drafts that it was sent.
  *
- * ids, counts [depth, support], padded with zeros. inputs [6]: Philox's for the first row, of which word 1 is
- * the position. Out: tokens [depth]. Returns 0, or -1 when counts fall short or a position outgrows its word. */
+ * `ids` and `counts` have the shape [depth][support], and are padded with zeros. Returns 0, or REFUSED if a row has too
+ * few counts or a position does not fit 32 bits. */
 EXPORT int64_t dspark_repeat_draws(const int32_t *ids, const int64_t *counts, int64_t support, int64_t depth,
-                                   const uint32_t *inputs, int32_t *tokens)
+                                   const uint32_t *philox_inputs, int32_t *tokens)
 {
-    if (inputs[1] + depth - 1 > UINT32_MAX)
+    if (philox_inputs[1] + depth - 1 > UINT32_MAX)
         return REFUSED;
     for (uint32_t row = 0; row < depth; row++) {
-        const int64_t place = drawn_place(counts, support, inputs, row);
-        if (place < 0)
+        const int64_t index = sample_draft_index(counts, support, philox_inputs, row);
+        if (index < 0)
             return REFUSED;
-        tokens[row] = ids[place];
+        tokens[row] = ids[index];
         ids += support;
         counts += support;
     }
@@ -534,27 +548,28 @@ EXPORT int64_t dspark_repeat_draws(const int32_t *ids, const int64_t *counts, in
 
 /* --- a whole sparse row --------------------------------------------------------------------------------- */
 
-/* The row of the `wanted` likeliest of logits [length] at a temperature > 0: selection, softmax and allocation in one
- * call.
+/* Turn logits[length] into a sparse draft distribution: top-k, softmax at a temperature > 0, and rounding to counts.
  *
- * wanted <= SHORT; else sizes and scratch as for dspark_top_rows. Out: places and counts [wanted]. With ids [length],
- * which may be NULL, each place is given as its id. Returns how many of them are set, or -1. */
-EXPORT int64_t dspark_sparse_row(const float *logits, int64_t length, double temperature, int64_t wanted,
-                                 uint64_t *scratch, int64_t room, int32_t *places, int64_t *counts, const int32_t *ids)
+ * It requires k <= MAX_SHORT_ROW, and the sizes and scratch memory of dspark_top_rows(). The outputs are indices[k] and
+ * counts[k]. Unless ids[length] is NULL, each index is mapped through it to a token id. Returns the number of entries,
+ * or REFUSED. */
+EXPORT int64_t dspark_sparse_row(const float *logits, int64_t length, double temperature, int64_t k, uint64_t *scratch,
+                                 int64_t capacity, int32_t *indices, int64_t *counts, const int32_t *ids)
 {
-    int64_t found, chosen[SHORT];
-    float likeliest[SHORT];
-    double weights[SHORT];
-    if (wanted > SHORT || dspark_top_rows(logits, 1, length, wanted, scratch, room, chosen, &found) < 0 || found < 1)
+    int64_t found, top_indices[MAX_SHORT_ROW];
+    float top_logits[MAX_SHORT_ROW];
+    double probabilities[MAX_SHORT_ROW];
+    if (k > MAX_SHORT_ROW || dspark_top_rows(logits, 1, length, k, scratch, capacity, top_indices, &found) < 0 ||
+        found < 1)
         return REFUSED;
     for (int64_t i = 0; i < found; i++)
-        if (rank_of(likeliest[i] = logits[chosen[i]]) >= RANK_OF_INF)
+        if (ordered_bits(top_logits[i] = logits[top_indices[i]]) >= ORDERED_INF)
             return REFUSED;
-    softmax64(likeliest, found, temperature, weights);
-    if (dspark_allocate_rows(weights, 1, found, MASS, counts, scratch, places) < 0)
+    softmax64(top_logits, found, temperature, probabilities);
+    if (dspark_allocate_rows(probabilities, 1, found, TOTAL_COUNTS, counts, scratch, indices) < 0)
         return REFUSED;
-    found = dspark_drop_zeros(counts, found, places);
+    found = dspark_drop_zeros(counts, found, indices);
     for (int64_t i = 0; i < found; i++)
-        places[i] = ids ? ids[chosen[places[i]]] : (int32_t)chosen[places[i]];
+        indices[i] = ids ? ids[top_indices[indices[i]]] : (int32_t)top_indices[indices[i]];
     return found;
 }

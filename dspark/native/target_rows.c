@@ -1,30 +1,30 @@
-/* Kernels of target rows: from float32 logits to tickets in three passes, and the exponential function under them.
+/* A reproducible softmax that turns the target's logits into "tickets": integer probabilities that sum to 2**60.
  *
- * Purpose: speed, and nothing else. dspark_exponentials computes what dspark/sampling/exponential.py computes, and
- * dspark_target_row what the numpy code of dspark/sampling/processors.py and dspark/sampling/tickets.py does, bit for
- * bit; that code is the fallback and the judge. All that rows.c says about refusals, memory and rounding holds here
- * too.
+ * It makes three passes over the vocabulary, each of which may run on several threads:
  *
- * Invariants:
+ * 1. Find the largest logit.
+ * 2. Compute the "weights" exp((logit - max_logit) / temperature) and their sum, in float64.
+ * 3. Normalise the weights and round them down to tickets. The argmax absorbs the rounding error.
  *
- * - No libm: its exp has other bits on other machines. Every operation here is one that IEEE 754 rounds once.
- * - Weights are added in the order of numpy's pairwise sum, which depends on nothing but how many there are;
- *   dspark/sampling/collectives.py repeats the same tree over ranks.
- * - From the weights on there are only integers.
+ * The result has the same bits as the numpy reference (exponential.py, processors.py and tickets.py in
+ * dspark/sampling/), on any machine and with any number of threads. Two things ensure that:
  *
- * Called through ctypes by dspark/native/kernels.py only.
- */
+ * - exp() is implemented here from basic IEEE 754 operations, because libm's differs between machines.
+ * - Weights are added in the order of numpy's pairwise sum, which depends only on their number.
+ *   dspark/sampling/collectives.py follows the same tree across tensor-parallel ranks.
+ *
+ * The conventions of rows.h apply. dspark/native/kernels.py calls the exported functions. */
 
 #include "rows.h"
 
 /* --- exponentials --------------------------------------------------------------------------------------- */
 
 /* The constants of dspark/sampling/exponential.py. */
-#define LOWEST -708.0
+#define MIN_EXP_INPUT -708.0
 #define LOG2_E 0x1.71547652b82fep+0
 #define LN2_HIGH 0x1.62e42feep-1
 #define LN2_LOW 0x1.a39ef35793c76p-33
-#define TO_INTEGER 0x1.8p+52
+#define ROUNDING_SHIFT 0x1.8p+52
 
 static inline uint64_t bits_of(double value)
 {
@@ -33,57 +33,59 @@ static inline uint64_t bits_of(double value)
     return bits;
 }
 
-/* exp(x) for x <= 0, within 1.01 ulp; 0 below LOWEST. A NaN stays one.
+/* Return exp(x) for x <= 0, within 1.01 ulp. The result is 0 below MIN_EXP_INPUT, and NaN for NaN.
  *
- * x = whole * ln 2 + rest; the sum x * LOG2_E + TO_INTEGER is rounded to an integer and shows it in its lowest bits,
- * from where it goes into the exponent of the series. Below LOWEST all that is garbage, and is masked. */
+ * With x = n * ln 2 + r, exp(x) is 2**n * exp(r). Adding ROUNDING_SHIFT rounds x / ln 2 to the integer n and leaves it
+ * in the lowest mantissa bits. From there it is shifted into the exponent field of exp(r). */
 static inline double exponential(double x)
 {
-    const double shifted = x * LOG2_E + TO_INTEGER;
-    const double whole = shifted - TO_INTEGER;
-    const double rest = (x - whole * LN2_HIGH) - whole * LN2_LOW;
-    const double square = rest * rest, fourth = square * square;
-    /* The Taylor series behind 1 + rest, in pairs of terms: short chains, for which an operation seldom waits. */
-    const double from_2 = 1.0 / 2.0 + rest * (1.0 / 6.0);
-    const double from_4 = 1.0 / 24.0 + rest * (1.0 / 120.0);
-    const double from_6 = 1.0 / 720.0 + rest * (1.0 / 5040.0);
-    const double from_8 = 1.0 / 40320.0 + rest * (1.0 / 362880.0);
-    const double from_10 = 1.0 / 3628800.0 + rest * (1.0 / 39916800.0);
-    const double from_12 = 1.0 / 479001600.0 + rest * (1.0 / 6227020800.0);
-    const double upper = (from_6 + square * from_8) + fourth * (from_10 + square * from_12);
-    const double series = 1.0 + (rest + square * ((from_2 + square * from_4) + fourth * upper));
-    const uint64_t kept = (uint64_t)(x < LOWEST) - 1;
-    const uint64_t bits = (bits_of(series) + (bits_of(shifted) << 52)) & kept;
+    const double shifted = x * LOG2_E + ROUNDING_SHIFT;
+    const double n = shifted - ROUNDING_SHIFT;
+    const double r = (x - n * LN2_HIGH) - n * LN2_LOW;
+    const double r2 = r * r;
+    const double r4 = r2 * r2;
+    /* The Taylor series of exp(r) is evaluated in pairs of terms (Estrin's scheme), for short dependency chains. */
+    const double from_2 = 1.0 / 2.0 + r * (1.0 / 6.0);
+    const double from_4 = 1.0 / 24.0 + r * (1.0 / 120.0);
+    const double from_6 = 1.0 / 720.0 + r * (1.0 / 5040.0);
+    const double from_8 = 1.0 / 40320.0 + r * (1.0 / 362880.0);
+    const double from_10 = 1.0 / 3628800.0 + r * (1.0 / 39916800.0);
+    const double from_12 = 1.0 / 479001600.0 + r * (1.0 / 6227020800.0);
+    const double upper = (from_6 + r2 * from_8) + r4 * (from_10 + r2 * from_12);
+    const double series = 1.0 + (r + r2 * ((from_2 + r2 * from_4) + r4 * upper));
+    const uint64_t in_range_mask = (uint64_t)(x < MIN_EXP_INPUT) - 1;
+    const uint64_t bits = (bits_of(series) + (bits_of(shifted) << 52)) & in_range_mask;
     double result;
     memcpy(&result, &bits, sizeof result);
     return result;
 }
 
-/* values[i] = exp(values[i]) for values <= 0. Returns 0. */
-VECTOR static int64_t cloned_exponentials(double *values, int64_t length)
+/* Replace each value, which must be <= 0, by its exponential. Returns 0. */
+MULTIVERSIONED static int64_t exp_in_place(double *values, int64_t length)
 {
     for (int64_t i = 0; i < length; i++)
         values[i] = exponential(values[i]);
     return 0;
 }
 
-EXPORT int64_t dspark_exponentials(double *values, int64_t length) { return cloned_exponentials(values, length); }
+EXPORT int64_t dspark_exponentials(double *values, int64_t length) { return exp_in_place(values, length); }
 
 /* --- weights -------------------------------------------------------------------------------------------- */
 
 enum {
-    CHUNK = 2048, /* most weights that are made at once: they stay in the first-level cache until they are added */
-    LEAF = 128,   /* most values that numpy's pairwise sum adds without halving them */
-    LANES = 8     /* sums that it keeps side by side inside a leaf */
+    CHUNK_SIZE = 2048, /* the most weights that are computed at once, so that they are summed from the L1 cache */
+    LEAF_SIZE = 128,   /* the most values that numpy's pairwise sum adds without splitting them */
+    LANES = 8          /* the number of accumulators that it uses within such a leaf */
 };
 
-/* Where numpy's pairwise sum halves a vector. */
+/* Return the index at which numpy's pairwise sum splits a vector. */
 static inline int64_t left_half(int64_t length) { return length / 2 - length / 2 % LANES; }
 
-/* The sum of up to LEAF values, in numpy's order. */
-VECTOR static double leaf_sum(const double *values, int64_t length)
+/* Sum up to LEAF_SIZE values in numpy's order. */
+MULTIVERSIONED static double leaf_sum(const double *values, int64_t length)
 {
-    double lanes[LANES], sum = 0.0;
+    double lanes[LANES];
+    double sum = 0.0;
     int64_t i = 0;
     if (length >= LANES) {
         for (int lane = 0; lane < LANES; lane++)
@@ -100,7 +102,7 @@ VECTOR static double leaf_sum(const double *values, int64_t length)
 
 static double pairwise_sum(const double *values, int64_t length)
 {
-    if (length <= LEAF)
+    if (length <= LEAF_SIZE)
         return leaf_sum(values, length);
     const int64_t left = left_half(length);
     const double sum = pairwise_sum(values, left);
@@ -108,42 +110,43 @@ static double pairwise_sum(const double *values, int64_t length)
 }
 
 typedef struct {
-    double peak;
+    double max_logit;
     double temperature;
-} Scale;
+} SoftmaxParams;
 
-/* Weights of up to CHUNK logits. */
-VECTOR static void weigh_chunk(const float *logits, int64_t length, Scale scale, double *weights)
+/* Compute the weights of up to CHUNK_SIZE logits. */
+MULTIVERSIONED static void exp_chunk(const float *logits, int64_t length, SoftmaxParams params, double *weights)
 {
-    if (scale.temperature == 1.0)
+    if (params.temperature == 1.0)
         for (int64_t i = 0; i < length; i++)
-            weights[i] = exponential((double)logits[i] - scale.peak);
+            weights[i] = exponential((double)logits[i] - params.max_logit);
     else
         for (int64_t i = 0; i < length; i++)
-            weights[i] = exponential(((double)logits[i] - scale.peak) / scale.temperature);
+            weights[i] = exponential(((double)logits[i] - params.max_logit) / params.temperature);
 }
 
-/* Weights of any number of logits, left in `slots` as doubles; returns their pairwise sum. The depth of the calls is
- * the logarithm of length / CHUNK. */
-static double weigh(const float *logits, int64_t length, Scale scale, int64_t *slots)
+/* Compute the weights of any number of logits, and return their pairwise sum. They are stored as doubles in `buffer`,
+ * where the tickets later replace them. The recursion is log2(length / CHUNK_SIZE) deep. */
+static double exp_and_sum(const float *logits, int64_t length, SoftmaxParams params, int64_t *buffer)
 {
-    if (length <= CHUNK) {
-        /* They are read back with memcpy. Written in place, the cache misses hide behind the arithmetic. */
-        double *weights = (double *)slots;
-        weigh_chunk(logits, length, scale, weights);
+    if (length <= CHUNK_SIZE) {
+        /* Writing straight to the buffer hides its cache misses behind the arithmetic. The next pass reads it with
+         * memcpy, which avoids an aliasing violation. */
+        double *weights = (double *)buffer;
+        exp_chunk(logits, length, params, weights);
         return pairwise_sum(weights, length);
     }
     const int64_t left = left_half(length);
-    const double sum = weigh(logits, left, scale, slots);
-    return sum + weigh(logits + left, length - left, scale, slots + left);
+    const double sum = exp_and_sum(logits, left, params, buffer);
+    return sum + exp_and_sum(logits + left, length - left, params, buffer + left);
 }
 
 void softmax64(const float *logits, int64_t length, double temperature, double *weights)
 {
-    float peak = logits[0];
+    float max_logit = logits[0];
     for (int64_t i = 1; i < length; i++)
-        peak = logits[i] > peak ? logits[i] : peak;
-    weigh_chunk(logits, length, (Scale){peak, temperature}, weights);
+        max_logit = logits[i] > max_logit ? logits[i] : max_logit;
+    exp_chunk(logits, length, (SoftmaxParams){max_logit, temperature}, weights);
     const double total = pairwise_sum(weights, length);
     for (int64_t i = 0; i < length; i++)
         weights[i] /= total;
@@ -151,208 +154,224 @@ void softmax64(const float *logits, int64_t length, double temperature, double *
 
 /* --- tickets -------------------------------------------------------------------------------------------- */
 
-#define TOTAL ((int64_t)1 << 60)
-#define SLACK (TOTAL >> 36)
+#define TOTAL_TICKETS ((int64_t)1 << 60)
+/* How far float rounding may move the sum of the tickets, beyond the one ticket that each floor can lose. */
+#define ROUNDING_SLACK (TOTAL_TICKETS >> 36)
 
-/* floor(weight * 2**60) of a weight in [0, 1], by its bits: 53 digits, shifted by what the exponent is below 1.
- * Beyond 2**-63 a shift would not be defined, and nothing is left. */
-static inline int64_t floor_ticket(double weight)
+/* Return floor(probability * 2**60) for a probability in [0, 1], by shifting its 53-bit mantissa. Below 2**-63 the
+ * shift would be undefined, and the result is 0. */
+static inline int64_t floor_tickets(double probability)
 {
-    const uint64_t bits = bits_of(weight), one = (uint64_t)1 << 52;
-    const uint64_t digits = (bits & (one - 1)) | one, below = 1023 - (bits >> 52);
-    return below > 63 ? 0 : (int64_t)(digits << 8 >> (below & 63));
+    const uint64_t bits = bits_of(probability);
+    const uint64_t implicit_bit = (uint64_t)1 << 52;
+    const uint64_t mantissa = (bits & (implicit_bit - 1)) | implicit_bit;
+    const uint64_t shift = 1023 - (bits >> 52);
+    return shift > 63 ? 0 : (int64_t)(mantissa << 8 >> (shift & 63));
 }
 
 typedef struct {
-    int64_t sum;   /* of all floors */
-    int64_t place; /* the first index of the largest weight */
+    int64_t sum;    /* the sum of one part's tickets */
+    int64_t argmax; /* the first index in the part that has the whole row's largest probability, or -1 */
 } Floors;
 
-/* Replace the weights in `slots` by the floors of weight / total * 2**60. */
-VECTOR static Floors take_target_floors(int64_t *slots, int64_t length, double total)
+/* Replace each weight in `buffer` by floor(weight / total * 2**60). */
+MULTIVERSIONED static Floors round_down_to_tickets(int64_t *buffer, int64_t length, double total)
 {
     Floors floors = {0, -1};
-    const double largest = 1.0 / total; /* the weight of the peak is 1 */
-    for (int64_t first = 0; first < length; first += BLOCK) {
-        const int block = (int)(length - first < BLOCK ? length - first : BLOCK);
-        double weights[BLOCK];
+    const double max_probability = 1.0 / total; /* the largest logit has the weight 1 */
+    for (int64_t first = 0; first < length; first += TILE_SIZE) {
+        const int tile_size = (int)(length - first < TILE_SIZE ? length - first : TILE_SIZE);
+        double weights[TILE_SIZE];
         int64_t found = 0;
-        memcpy(weights, slots + first, (size_t)block * sizeof *weights);
-        for (int j = 0; j < block; j++) {
-            const double share = weights[j] / total;
-            const int64_t ticket = floor_ticket(share);
-            found |= share == largest;
-            slots[first + j] = ticket;
+        memcpy(weights, buffer + first, (size_t)tile_size * sizeof *weights);
+        for (int j = 0; j < tile_size; j++) {
+            const double probability = weights[j] / total;
+            const int64_t ticket = floor_tickets(probability);
+            found |= probability == max_probability;
+            buffer[first + j] = ticket;
             floors.sum += ticket;
         }
-        for (int j = 0; found && floors.place < 0; j++)
-            if (weights[j] / total == largest)
-                floors.place = first + j;
+        for (int j = 0; found && floors.argmax < 0; j++)
+            if (weights[j] / total == max_probability)
+                floors.argmax = first + j;
     }
     return floors;
 }
 
 enum {
-    PARTS = 16,         /* of a row that threads share: subtrees of the pairwise sum, so that no bit depends on them */
-    SHARED = PARTS << 9 /* a shorter row is done before another thread has begun */
+    /* Threads divide a row into this many parts. Each is a subtree of the pairwise sum, so the split changes no bit. */
+    PARTS = 16,
+    /* A shorter row is finished before another thread could start. */
+    MIN_PARALLEL_LENGTH = PARTS << 9
 };
 
-/* dspark_team_run, which the library of the passes lends. */
-typedef void team_run(void (*work)(void *, int, int), void *context, int members);
+/* The entry point of the forward pass's thread pool, which is in the other shared library. It calls work(context,
+ * thread, threads) on each thread, and waits for all of them. */
+typedef void threadpool_run(void (*work)(void *, int, int), void *context, int threads);
 
 typedef struct {
-    team_run *run;
-    int64_t members;
-} Team;
+    threadpool_run *run;
+    int64_t threads;
+} ThreadPool;
 
+/* The state that the threads share in passes 2 and 3. Part i covers the indices from bounds[i] up to bounds[i + 1]. */
 typedef struct {
     const float *logits;
-    Scale scale;
+    SoftmaxParams params;
     int64_t *tickets, bounds[PARTS + 1];
     int parts;
     double sums[PARTS];
     Floors floors[PARTS];
-} Row;
+} SoftmaxJob;
 
-static void weigh_share(void *context, int number, int members)
+/* Run pass 2 on this thread's parts. */
+static void exp_task(void *context, int thread, int threads)
 {
-    Row *row = context;
-    for (int i = row->parts * number / members; i < row->parts * (number + 1) / members; i++) {
-        const int64_t first = row->bounds[i];
-        row->sums[i] = weigh(row->logits + first, row->bounds[i + 1] - first, row->scale, row->tickets + first);
+    SoftmaxJob *job = context;
+    for (int i = job->parts * thread / threads; i < job->parts * (thread + 1) / threads; i++) {
+        const int64_t first = job->bounds[i];
+        job->sums[i] = exp_and_sum(job->logits + first, job->bounds[i + 1] - first, job->params, job->tickets + first);
     }
 }
 
-/* sums[0] is the total by now. */
-static void floor_share(void *context, int number, int members)
+/* Run pass 3 on this thread's parts. By now, sums[0] is the sum of all weights. */
+static void round_down_task(void *context, int thread, int threads)
 {
-    Row *row = context;
-    for (int i = row->parts * number / members; i < row->parts * (number + 1) / members; i++) {
-        const int64_t first = row->bounds[i];
-        row->floors[i] = take_target_floors(row->tickets + first, row->bounds[i + 1] - first, row->sums[0]);
+    SoftmaxJob *job = context;
+    for (int i = job->parts * thread / threads; i < job->parts * (thread + 1) / threads; i++) {
+        const int64_t first = job->bounds[i];
+        job->floors[i] = round_down_to_tickets(job->tickets + first, job->bounds[i + 1] - first, job->sums[0]);
     }
 }
 
-static int is_shared(int64_t length, Team team) { return team.members > 1 && length >= SHARED; }
+static int is_parallel(int64_t length, ThreadPool pool) { return pool.threads > 1 && length >= MIN_PARALLEL_LENGTH; }
 
-static void run_shared(void (*work)(void *, int, int), void *context, int64_t length, Team team)
+static void run_task(void (*work)(void *, int, int), void *context, int64_t length, ThreadPool pool)
 {
-    if (is_shared(length, team))
-        team.run(work, context, team.members < PARTS ? (int)team.members : PARTS);
+    if (is_parallel(length, pool))
+        pool.run(work, context, pool.threads < PARTS ? (int)pool.threads : PARTS);
     else
         work(context, 0, 1);
 }
 
-/* Tickets of finite logits with this peak. Returns 0, or -1 where numpy would refuse. */
-static int64_t finite_row(const float *logits, int64_t length, Scale scale, int64_t *tickets, Team team)
+/* Run passes 2 and 3 on logits that are all finite. Returns 0, or REFUSED if a sum is implausible. */
+static int64_t softmax_to_tickets(const float *logits, int64_t length, SoftmaxParams params, int64_t *tickets,
+                                  ThreadPool pool)
 {
-    const int parts = is_shared(length, team) ? PARTS : 1;
-    Row row = {.logits = logits, .scale = scale, .tickets = tickets, .parts = parts};
-    row.bounds[parts] = length;
+    const int parts = is_parallel(length, pool) ? PARTS : 1;
+    SoftmaxJob job = {.logits = logits, .params = params, .tickets = tickets, .parts = parts};
+    job.bounds[parts] = length;
     for (int step = parts; step > 1; step /= 2)
         for (int i = 0; i < parts; i += step)
-            row.bounds[i + step / 2] = row.bounds[i] + left_half(row.bounds[i + step] - row.bounds[i]);
-    run_shared(weigh_share, &row, length, team);
+            job.bounds[i + step / 2] = job.bounds[i] + left_half(job.bounds[i + step] - job.bounds[i]);
+    run_task(exp_task, &job, length, pool);
     for (int step = 1; step < parts; step *= 2)
         for (int i = 0; i < parts; i += 2 * step)
-            row.sums[i] += row.sums[i + step];
-    if (!(row.sums[0] >= 1.0 && row.sums[0] <= (double)length))
+            job.sums[i] += job.sums[i + step];
+    if (!(job.sums[0] >= 1.0 && job.sums[0] <= (double)length))
         return REFUSED;
-    run_shared(floor_share, &row, length, team);
-    int64_t leftover = TOTAL, place = -1;
+    run_task(round_down_task, &job, length, pool);
+    int64_t leftover = TOTAL_TICKETS;
+    int64_t argmax = -1;
     for (int i = 0; i < parts; i++) {
-        leftover -= row.floors[i].sum;
-        if (place < 0 && row.floors[i].place >= 0)
-            place = row.bounds[i] + row.floors[i].place;
+        leftover -= job.floors[i].sum;
+        if (argmax < 0 && job.floors[i].argmax >= 0)
+            argmax = job.bounds[i] + job.floors[i].argmax;
     }
-    if (leftover > length + SLACK || leftover < -(length + SLACK))
+    if (leftover > length + ROUNDING_SLACK || leftover < -(length + ROUNDING_SLACK))
         return REFUSED;
-    tickets[place] += leftover;
+    tickets[argmax] += leftover;
     return 0;
 }
 
-/* The largest rank and the smallest one. */
-VECTOR static void find_ends(const float *logits, int64_t length, int32_t *highest, int32_t *lowest)
+/* Find the ordered_bits() of the largest and the smallest logit. */
+MULTIVERSIONED static void find_min_max(const float *logits, int64_t length, int32_t *highest, int32_t *lowest)
 {
-    int32_t high = INT32_MIN, low = INT32_MAX;
+    int32_t high = INT32_MIN;
+    int32_t low = INT32_MAX;
     for (int64_t i = 0; i < length; i++) {
-        const int32_t rank = rank_of(logits[i]);
-        high = rank > high ? rank : high;
-        low = rank < low ? rank : low;
+        const int32_t ordered = ordered_bits(logits[i]);
+        high = ordered > high ? ordered : high;
+        low = ordered < low ? ordered : low;
     }
-    *highest = high, *lowest = low;
+    *highest = high;
+    *lowest = low;
 }
 
 typedef struct {
     const float *logits;
     int64_t length;
     int32_t highest[PARTS], lowest[PARTS];
-    int members;
-} Ends;
+    int threads;
+} MinMaxJob;
 
-static void ends_share(void *context, int number, int members)
+static void min_max_task(void *context, int thread, int threads)
 {
-    Ends *e = context;
-    const int64_t first = e->length * number / members, stop = e->length * (number + 1) / members;
-    find_ends(e->logits + first, stop - first, e->highest + number, e->lowest + number);
-    if (!number)
-        e->members = members;
+    MinMaxJob *job = context;
+    const int64_t first = job->length * thread / threads;
+    const int64_t stop = job->length * (thread + 1) / threads;
+    find_min_max(job->logits + first, stop - first, job->highest + thread, job->lowest + thread);
+    if (!thread)
+        job->threads = threads;
 }
 
-/* `find_ends` by the team: a pass has left each member's logits in its own cache, where it also weighs them. */
-static void find_ends_together(const float *logits, int64_t length, Team team, int32_t *highest, int32_t *lowest)
+/* Run pass 1 on the thread pool. The LM head has left each thread's logits in that core's cache, and pass 2 will read
+ * them there too. */
+static void find_min_max_parallel(const float *logits, int64_t length, ThreadPool pool, int32_t *highest,
+                                  int32_t *lowest)
 {
-    Ends e = {.logits = logits, .length = length};
-    run_shared(ends_share, &e, length, team);
-    *highest = INT32_MIN, *lowest = INT32_MAX;
-    for (int i = 0; i < e.members; i++) {
-        *highest = e.highest[i] > *highest ? e.highest[i] : *highest;
-        *lowest = e.lowest[i] < *lowest ? e.lowest[i] : *lowest;
+    MinMaxJob job = {.logits = logits, .length = length};
+    run_task(min_max_task, &job, length, pool);
+    *highest = INT32_MIN;
+    *lowest = INT32_MAX;
+    for (int i = 0; i < job.threads; i++) {
+        *highest = job.highest[i] > *highest ? job.highest[i] : *highest;
+        *lowest = job.lowest[i] < *lowest ? job.lowest[i] : *lowest;
     }
 }
 
-/* The finite logits, in order; returns how many there are. `kept` has room for all. */
-static int64_t keep_finite(const float *logits, int64_t length, float *kept)
+/* Copy the logits other than -inf to kept[length], in order, and return their number. */
+static int64_t gather_finite(const float *logits, int64_t length, float *kept)
 {
-    int64_t found = 0;
+    int64_t finite_count = 0;
     for (int64_t i = 0; i < length; i++) {
-        kept[found] = logits[i];
-        found += rank_of(logits[i]) != RANK_OF_MINUS_INF;
+        kept[finite_count] = logits[i];
+        finite_count += ordered_bits(logits[i]) != ORDERED_MINUS_INF;
     }
-    return found;
+    return finite_count;
 }
 
-/* Move the tickets of the finite logits from the front to their places; the others get 0. */
-static void spread(const float *logits, int64_t length, int64_t found, int64_t *tickets)
+/* Undo gather_finite(): move the tickets from the front to their tokens' indices, and give masked tokens 0. */
+static void scatter_tickets(const float *logits, int64_t length, int64_t finite_count, int64_t *tickets)
 {
     for (int64_t i = length - 1; i >= 0; i--) {
-        const int64_t finite = rank_of(logits[i]) != RANK_OF_MINUS_INF;
-        found -= finite;
-        tickets[i] = finite ? tickets[found] : 0;
+        const int64_t finite = ordered_bits(logits[i]) != ORDERED_MINUS_INF;
+        finite_count -= finite;
+        tickets[i] = finite ? tickets[finite_count] : 0;
     }
 }
 
-/* Tickets with sum 2**60 of one row of logits at a temperature > 0; -inf is a removed token, which takes no part.
+/* Convert logits[length] to tickets[length] at a temperature > 0. A token that is masked with -inf gets no tickets.
  *
- * logits, tickets [length], length >= 1; scratch: length entries. run, members: a `Team`; one member needs no `run`.
- * Returns 0, or -1 for a row that numpy would refuse: NaN, +inf, or no finite logit. */
+ * It requires length >= 1 and scratch[length]. `run` may be NULL if `threads` is 1. Returns 0, or REFUSED if a logit is
+ * NaN or +inf, or if none is finite. */
 EXPORT int64_t dspark_target_row(const float *logits, int64_t length, double temperature, int64_t *tickets,
-                                 float *scratch, team_run *run, int64_t members)
+                                 float *scratch, threadpool_run *run, int64_t threads)
 {
-    const Team team = {run, members};
+    const ThreadPool pool = {run, threads};
     int32_t highest, lowest;
-    float peak;
-    find_ends_together(logits, length, team, &highest, &lowest);
-    if (highest >= RANK_OF_INF || highest <= RANK_OF_MINUS_INF || lowest < RANK_OF_MINUS_INF)
+    float max_logit;
+    find_min_max_parallel(logits, length, pool, &highest, &lowest);
+    if (highest >= ORDERED_INF || highest <= ORDERED_MINUS_INF || lowest < ORDERED_MINUS_INF)
         return REFUSED;
-    const int32_t bits = highest ^ (highest >> 31 & 0x7FFFFFFF); /* rank_of, backwards */
-    memcpy(&peak, &bits, sizeof peak);
-    const Scale scale = {peak, temperature};
-    if (lowest > RANK_OF_MINUS_INF)
-        return finite_row(logits, length, scale, tickets, team);
-    const int64_t found = keep_finite(logits, length, scratch);
-    if (finite_row(scratch, found, scale, tickets, team) < 0)
+    const int32_t bits = highest ^ (highest >> 31 & 0x7FFFFFFF); /* the inverse of ordered_bits() */
+    memcpy(&max_logit, &bits, sizeof max_logit);
+    const SoftmaxParams params = {max_logit, temperature};
+    if (lowest > ORDERED_MINUS_INF)
+        return softmax_to_tickets(logits, length, params, tickets, pool);
+    const int64_t finite_count = gather_finite(logits, length, scratch);
+    if (softmax_to_tickets(scratch, finite_count, params, tickets, pool) < 0)
         return REFUSED;
-    spread(logits, length, found, tickets);
+    scatter_tickets(logits, length, finite_count, tickets);
     return 0;
 }

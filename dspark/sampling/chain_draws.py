@@ -29,7 +29,7 @@ class ChainDraws:
     def draw(
         self, draft_source: int, anchor: int, shape: tuple[int, int], temperature: float, inputs: Sequence[int]
     ) -> tuple[list[int], PaddedRows, list[int]] | None:
-        """Return a chain's tokens, rows and confidences, or None for dense or very wide rows, or a NaN draft_source.
+        """Return a chain's tokens, rows and confidences, or None for dense or very wide rows, or a NaN prediction.
 
         `draft_source` points to a `DraftSource`, `shape` is (depth, support), and `inputs` are the `Keys.inputs` of the
         first draft.

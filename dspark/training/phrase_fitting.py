@@ -20,7 +20,7 @@ from torch.nn import functional as F
 
 from dspark.drafters.blocks import phrases as served
 from dspark.drafters.blocks.block_sizes import BlockSizes
-from dspark.drafters.blocks.phrases import BREAK, CANDIDATES, FEATURES, HIDDEN, OUTPUTS, PhraseIndex, Phrases
+from dspark.drafters.blocks.phrases import BREAK, FEATURES, HIDDEN, MAX_CANDIDATES, OUTPUTS, PhraseIndex, Phrases
 from dspark.training.dataset import Batch, make_batch
 from dspark.training.losses import Teaching
 from dspark.training.shards import Conversation
@@ -50,7 +50,7 @@ The loss approximates that by a sharper softmax, and by a power of the label's p
 probability would be dominated by hopeless positions.
 """
 # These are indices into a candidate's features.
-_IS_UNDRAFTED = 2
+_IS_UNLISTED = 2
 _MATCH = 3
 _IS_REPEATED = 4
 
@@ -78,9 +78,9 @@ class Fitted:
 class _Rows(NamedTuple):
     """Positions of blocks. Columns are the candidates, then OTHERS; logits are relative to the network's best.
 
-    `features` is [N, CANDIDATES, FEATURES]. `logits`, the target's `probabilities` and `label_mask` are [N, columns],
-    and an empty column has the logit -inf. `rest` [N, 2] is the log-sum-exp of all other logits, sharpened and not.
-    `greedy` [N] and `answer` [N] are the mode and the number of each position's answer.
+    `features` is [N, MAX_CANDIDATES, FEATURES]. `logits`, the target's `probabilities` and `label_mask` are [N,
+    columns], and an empty column has the logit -inf. `rest` [N, 2] is the log-sum-exp of all other logits, sharpened
+    and not. `greedy` [N] and `answer` [N] are the mode and the number of each position's answer.
     """
 
     features: Tensor
@@ -181,8 +181,8 @@ def _columns(
     found: Sequence[served.Candidates], logits: Tensor, best: Tensor, probabilities: Tensor, draft_ids: Tensor
 ) -> tuple[Tensor, Tensor, Tensor, Tensor, Tensor]:
     """Return the first five fields of `_Rows`. `best` holds the target's likeliest tokens, in descending order."""
-    tokens = np.full((len(found), CANDIDATES), -1)
-    features = np.zeros((len(found), CANDIDATES, FEATURES), np.float16)
+    tokens = np.full((len(found), MAX_CANDIDATES), -1)
+    features = np.zeros((len(found), MAX_CANDIDATES, FEATURES), np.float16)
     for row, candidates in enumerate(found):
         tokens[row, : len(candidates.tokens)], features[row, : len(candidates.tokens)] = candidates[:2]
     candidate_ids = torch.from_numpy(tokens)
@@ -192,7 +192,7 @@ def _columns(
     places = torch.searchsorted(draft_ids, columns).clamp(max=len(draft_ids) - 1)
     is_drafted = draft_ids[places] == columns
     relative = logits - logits.amax(1, keepdim=True)
-    shown = relative.gather(1, places).where(is_drafted, served.UNDRAFTED).where(columns >= 0, -torch.inf)
+    shown = relative.gather(1, places).where(is_drafted, served.UNLISTED_LOGIT).where(columns >= 0, -torch.inf)
     relative.scatter_add_(1, places, torch.zeros(places.shape).masked_fill(is_drafted, -torch.inf))
     rest = torch.stack([(GREEDY_SHARPNESS * relative).logsumexp(1), relative.logsumexp(1)], dim=1)
     match_mask = columns[:, :, None] == best[:, None]
@@ -204,7 +204,7 @@ def _perceptron(rows: _Rows, first: Tensor, second: Tensor) -> Tensor:
 
 
 def _corrected(rows: _Rows, changes: Tensor) -> Tensor:
-    return rows.logits + F.pad(changes, (0, rows.logits.shape[1] - CANDIDATES))
+    return rows.logits + F.pad(changes, (0, rows.logits.shape[1] - MAX_CANDIDATES))
 
 
 def _repetition_biases(rows: _Rows, mode: int) -> Tensor:
@@ -214,13 +214,13 @@ def _repetition_biases(rows: _Rows, mode: int) -> Tensor:
     longest = max(bias)
     matched = (features[..., _MATCH].expm1().round() * features[..., _IS_REPEATED]).long().clamp(max=longest)
     biases = torch.tensor([bias.get(length, 0.0) for length in range(longest + 1)])[matched]
-    return biases.where(features[..., _IS_UNDRAFTED] == 0, torch.where(matched == longest, 100.0, -100.0))
+    return biases.where(features[..., _IS_UNLISTED] == 0, torch.where(matched == longest, 100.0, -100.0))
 
 
 def _leads(logits: Tensor) -> tuple[Tensor, Tensor]:
     """The winner among the candidates of each row, and its lead."""
-    values, places = logits[:, :CANDIDATES].topk(2)
-    return places[:, 0], (values[:, 0] - values[:, 1]).clamp(max=-served.LOWEST)
+    values, places = logits[:, :MAX_CANDIDATES].topk(2)
+    return places[:, 0], (values[:, 0] - values[:, 1]).clamp(max=-served.MIN_RELATIVE_LOGIT)
 
 
 def _overlap(rows: _Rows, logits: Tensor) -> Tensor:
@@ -234,9 +234,11 @@ def _accepted(rows: _Rows, logits: Tensor, mode: int) -> Tensor:
     each = torch.arange(len(logits))
     if mode == 0:
         return rows.label_mask[each, logits.argmax(1)].float()
-    undrafted = F.pad(rows.features[..., _IS_UNDRAFTED] > 0, (0, logits.shape[1] - CANDIDATES))
-    is_forced = undrafted[each, winners] & (leads > served.MARGINS[mode])
-    return rows.probabilities[each, winners].where(is_forced, _overlap(rows, logits.masked_fill(undrafted, -torch.inf)))
+    is_unlisted = F.pad(rows.features[..., _IS_UNLISTED] > 0, (0, logits.shape[1] - MAX_CANDIDATES))
+    is_forced = is_unlisted[each, winners] & (leads > served.MARGINS[mode])
+    return rows.probabilities[each, winners].where(
+        is_forced, _overlap(rows, logits.masked_fill(is_unlisted, -torch.inf))
+    )
 
 
 def _mean_accepted(rows: _Rows, changes: Tensor, mode: int) -> float:

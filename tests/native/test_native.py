@@ -207,10 +207,10 @@ def test_a_target_row_has_the_same_bits_in_any_number_of_threads(monkeypatch, vo
     rows.append(np.append(logits[2:], np.float32([-np.inf, 25])))  # both ends in the last member's share
     with native.using(NUMPY):
         expected = [target_row(row, SamplingPolicy(0.7)).tobytes() for row in rows]
-    monkeypatch.setattr(kernels, "_team", kernels._team)
+    monkeypatch.setattr(kernels, "_thread_pool", kernels._thread_pool)
     for threads in (1, 2, 3, 40):
         step_library.share_threads_with_sampling(threads)
-        assert kernels._team[1] == threads
+        assert kernels._thread_pool[1] == threads
         assert [kernels.target_row(row, 0.7).tobytes() for row in rows] == expected
         step_library.park_threads()
 

@@ -1,4 +1,4 @@
-"""What a worker is doing now, for the live line of its own terminal or of the process that has started it.
+"""Reports a worker's current load, for the status line of its terminal or of its parent process.
 
 A thread reads the worker's counters once a second, so a round pays nothing for it.
 """
@@ -61,7 +61,7 @@ class Activity(NamedTuple):
 
 
 class Meter:
-    """Reads a worker from another thread than its own."""
+    """Computes a worker's `Activity` from its counters. It runs in another thread than the drafting loop."""
 
     def __init__(self, worker: Worker, now_ns: Callable[[], int] = time.monotonic_ns) -> None:
         self._worker = worker
@@ -71,7 +71,8 @@ class Meter:
     def read(self) -> Activity:
         counters = self._worker.counters
         now = self._now_ns()
-        # The wire has no farewell, and a worker gives a verifier a minute before it frees its slots.
+        # The protocol has no goodbye message, and a worker keeps a silent verifier for a minute. So only verifiers with
+        # a recent heartbeat are shown.
         peers = [
             peer
             for peer in self._worker.peers.copy().values()

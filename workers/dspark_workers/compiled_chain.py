@@ -1,4 +1,4 @@
-"""The sampler of a `CompiledDrafter`: one call draws a request's whole chain, as `ChainSampler` would."""
+"""Samples all draft tokens of a request in one call of `native/chain.c`, with the same results as `ChainSampler`."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ from dspark_workers.chain import ChainSampler, Draft, Proposal
 
 
 class CompiledSampler(ChainSampler):
-    """Samples chains in C. A chain that the C code declines falls back to Python, which samples it or reports why
-    not.
+    """The sampler for a `CompiledDrafter`.
+
+    A chain that the C code declines falls back to Python, which samples it or reports the error.
     """
 
     def __init__(self, drafter: CompiledDrafter, vocab_size: int, recall: Recall | None = None) -> None:
@@ -24,20 +25,20 @@ class CompiledSampler(ChainSampler):
         self._draws = ChainDraws(drafter.draft_ids, DEPTH_MAX)
 
     def finish(self, drafts: Sequence[Draft]) -> None:
-        if declined := [draft for draft in drafts if not self._draw_all(draft)]:
+        if declined := [draft for draft in drafts if not self._sample_natively(draft)]:
             super().finish(declined)
 
-    def _draw_all(self, draft: Draft) -> bool:
+    def _sample_natively(self, draft: Draft) -> bool:
         """Sample the whole chain in one call. Return False, with `draft` unchanged, if the C code declines it."""
         chain = draft.chain
         policy = draft.chain.policy
-        inputs = draft.keys.inputs(Domain.PROPOSAL, draft.anchor_position + 1)
+        philox_inputs = draft.keys.inputs(Domain.PROPOSAL, draft.anchor_position + 1)
         shape = (chain.depth, policy.entries)
         temperature = policy.temperature or 1.0  # a greedy row has one entry, so any temperature will do
         draft_source = self._draft_source(chain)
         if self._recall is not None and draft.answer is not None:
-            draft_source = self._recall.compiled(draft.answer, chain, draft_source, self._ids)
-        if (drawn := self._draws.draw(draft_source, chain.tokens[0], shape, temperature, inputs)) is None:
+            draft_source = self._recall.wrap_draft_source(draft.answer, chain, draft_source, self._ids)
+        if (drawn := self._draws.draw(draft_source, chain.tokens[0], shape, temperature, philox_inputs)) is None:
             return False
         tokens, rows, confidences = drawn
         draft.proposal = Proposal(tokens, CertainRows(tokens) if policy.certain else rows, confidences)

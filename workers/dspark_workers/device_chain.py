@@ -1,12 +1,18 @@
-"""Samples draft chains on a GPU, as `chain` does on the CPU, without synchronizing between positions.
+"""Samples the draft tokens of a batch on a GPU, as `chain` does on the CPU, without synchronizing between positions.
 
-The host derives all random numbers from the requests' keys beforehand. It uploads once, launches a few CUDA graphs per
-position, and downloads once. A round runs the same passes whatever is drawn. If a pass's duration would depend on its
-tokens, `ratio` mode draws nothing and gets the likeliest tokens.
+A round has three phases:
 
-Batch sizes, attention spans and row widths are padded to a few static sizes. At start-up each shape is warmed up with
-dummy requests, captured, and replayed with other ones. Graphs are used only if every replay equals the eager result bit
-for bit.
+1. The host uploads one *record* per request: its temperature, its top-k, and a random number for each draft.
+2. For each draft position, one CUDA graph runs the drafter, and another samples from its logits.
+3. The host downloads one *result* per request and position: the token, its confidence and its draft distribution.
+
+A round runs the same passes whatever is sampled. Rejection sampling (the `ratio` mode) needs that, because late replies
+are dropped, and a latency that depended on the drafts would bias the output. If the duration of a pass depends on its
+tokens, as with MoE, that mode gets the argmax instead of a sample.
+
+The batch size, the context length ("span") and the top-k ("width") are padded to a few static sizes. At start-up each
+shape is warmed up with dummy requests, captured, and replayed with other ones. Graphs are used only if every replay
+equals the eager result bit for bit.
 """
 
 from __future__ import annotations
@@ -30,20 +36,36 @@ from dspark_workers.chain import Draft
 from dspark_workers.device_recall import DeviceRecall
 from dspark_workers.report import logger
 
-TEMPERATURE, ENTRIES, WORDS = range(3)
-"""The offsets of the sampler's fields in a request's record."""
-TOKEN, STATE, CONFIDENCE_LOGIT, ROW = range(4)
-"""The offsets of a result's fields. `ROW` holds ids and counts, only counts if dense, and nothing at width 1."""
-NO_ROW, DRAWN, FORCED = range(3)
+# The int64 columns of the sampler's part of a record.
+TEMPERATURE_COLUMN = 0  # the bits of a float64
+TOP_K_COLUMN = 1
+RANDOM_COLUMN = 2  # the first of the 24-bit random numbers
+
+# The int32 columns of a result.
+TOKEN_COLUMN = 0
+STATUS_COLUMN = 1
+CONFIDENCE_COLUMN = 2  # the log-odds that the draft is accepted, as the bits of a float32
+DISTRIBUTION_COLUMN = 3
+"""The first column of the draft distribution: token ids, and then their probabilities as counts of 2**-24.
+
+A dense distribution has only the counts, and at a width of 1 there is none.
+"""
+
+# The values of a result's status. The first two are the False and True of a test for valid logits.
+INVALID_LOGITS = 0
+SAMPLED = 1
+FORCED = 2  # the drafter named the token itself, so its draft probability is 1
+
 MAX_DENSE_BATCH = 8
-"""The largest batch with rows over the whole vocabulary. Each request takes megabytes of pinned memory."""
+"""The largest batch with distributions over the whole vocabulary. Each request takes megabytes of pinned memory."""
 
 
 class DeviceSampler:
     """Samples the drafts of a batch on a GPU.
 
-    `max_support` is the largest number of entries in a sparse row. `recall` mixes in remembered answers, at the cost of
-    a second upload. `eager_because` says why the drafter runs without CUDA graphs, if it does.
+    `max_support` is the largest top-k of a sparse draft distribution. `recall` mixes n-gram matches from earlier
+    answers into the logits, at the cost of a second upload. `eager_because` says why the drafter runs without CUDA
+    graphs, if it does.
     """
 
     def __init__(self, drafter: DeviceDrafter, max_support: int, recall: Recall | None = None) -> None:
@@ -54,8 +76,8 @@ class DeviceSampler:
         self._vocab_size = len(drafter.draft_ids)
         self._widths = sorted({min(w, self._vocab_size) for w in (1, MATCH_SUPPORT, max_support, self._vocab_size)})
         self._ids = torch.tensor(drafter.draft_ids, dtype=torch.int64, device=device)
-        words = self._buffers.depth * max(shape.batch * self._result_words(shape) for shape in self._shapes())
-        self._results = torch.zeros(words, dtype=torch.int32, device=device)
+        result_size = self._buffers.depth * max(shape.batch * self._result_columns(shape) for shape in self._shapes())
+        self._results = torch.zeros(result_size, dtype=torch.int32, device=device)
         self._staging = Staging(device, down=aligned_bytes(self._results.nbytes))
         self.graphs = Graphs(device)
         started = time.perf_counter()
@@ -70,8 +92,12 @@ class DeviceSampler:
         self.eager_because = failure or drafter.eager_because
 
     def _capture(self) -> str | None:
-        """Capture and check all graphs, before any slot is open. Returns what is wrong with them."""
-        # Before any graph holds memory: what fails here would fail in a round too.
+        """Capture and check all graphs, before any slot is open.
+
+        Return why they cannot be used, or None if they can.
+        """
+        # The eager rounds run before any graph holds memory. Their errors are not caught, since real rounds would fail
+        # too.
         eager = {shape: self._run_dummy_round(shape, "eager", seed=1) for shape in self._shapes()}
         for shape, expected in eager.items():
             try:
@@ -79,7 +105,7 @@ class DeviceSampler:
                 if self._run_dummy_round(shape, "replay", seed=1) != expected:
                     return f"a replay for {shape.batch} requests gave other drafts than the eager round"
             except RuntimeError as error:
-                # The end of a spoiled capture raises too, and says only that there was an error before.
+                # Ending a failed capture raises a second error, which says only that there was a previous one.
                 cause = error.__context__ if "previous error" in str(error) else None
                 return f"a capture failed: {str(cause or error).splitlines()[0]}"
         return None
@@ -96,104 +122,110 @@ class DeviceSampler:
                 (dense if self._width([draft]) == self._vocab_size else sparse).append(draft)
         for group in filter(None, (sparse, dense)):
             width = self._width(group)
-            max_batch = self._batches(width)[-1]
+            max_batch = self._batch_sizes(width)[-1]
             for first in range(0, len(group), max_batch):
-                self._draft(group[first : first + max_batch], width)
+                self._sample_batch(group[first : first + max_batch], width)
 
-    def _entries(self, draft: Draft) -> int:
+    def _top_k(self, draft: Draft) -> int:
+        """Return the number of tokens in this request's draft distributions, where 1 means the argmax."""
         policy = draft.chain.policy
         if not (policy.ids_only or self._drafter.even_passes):
             return 1
         return min(policy.entries or self._vocab_size, self._vocab_size)
 
     def _width(self, drafts: Sequence[Draft]) -> int:
-        return rounded_up(max(map(self._entries, drafts)), self._widths)
+        """Return the smallest static width that holds the top-k of all these requests."""
+        return rounded_up(max(map(self._top_k, drafts)), self._widths)
 
-    def _batches(self, width: int) -> list[int]:
+    def _batch_sizes(self, width: int) -> list[int]:
         return [n for n in self._buffers.batches if n <= MAX_DENSE_BATCH or width < self._vocab_size]
 
     def _shapes(self) -> Iterator[Shape]:
-        """Yield shapes, largest first, that cover every span and width for each batch size. No graph depends on
-        both.
+        """Yield shapes, largest first, that cover every span and every width for each batch size.
+
+        No graph depends on both the span and the width, so their combinations are not needed.
         """
         spans = self._drafter.spans[::-1]
         for batch in reversed(self._buffers.batches):
-            widths = [width for width in reversed(self._widths) if batch in self._batches(width)]
+            widths = [width for width in reversed(self._widths) if batch in self._batch_sizes(width)]
             for n in range(max(len(spans), len(widths))):
                 yield Shape(batch, spans[min(n, len(spans) - 1)], widths[min(n, len(widths) - 1)])
 
-    def _result_words(self, shape: Shape) -> int:
+    def _result_columns(self, shape: Shape) -> int:
         if shape.width == 1:
-            return ROW
+            return DISTRIBUTION_COLUMN
         if shape.width == self._vocab_size:
-            return ROW + shape.width
-        return ROW + 2 * shape.width
+            return DISTRIBUTION_COLUMN + shape.width
+        return DISTRIBUTION_COLUMN + 2 * shape.width
 
     @torch.inference_mode()
     def _run_dummy_round(self, shape: Shape, mode: Mode, seed: int) -> bytes:
+        """Run a short round on random inputs, and return its raw results for comparison."""
         random = np.random.default_rng(seed)
         records, _ = self._buffers.host_records(shape.batch)
         records[:] = random.integers(0, MASS, records.shape)
-        records[:, TEMPERATURE] = random.uniform(0.5, 1.5, shape.batch).view(np.int64)
-        records[:, ENTRIES] = random.integers(1, shape.width + 1, shape.batch)
+        records[:, TEMPERATURE_COLUMN] = random.uniform(0.5, 1.5, shape.batch).view(np.int64)
+        records[:, TOP_K_COLUMN] = random.integers(1, shape.width + 1, shape.batch)
         self._drafter.stage_dummy_inputs(shape, random)
         if self._recall:
             self._recall.stage_dummy_inputs(shape.batch, random)
         with self.graphs.mode(mode):
             return self._run(shape, min(self._buffers.depth, 3)).tobytes()
 
-    def _draft(self, drafts: Sequence[Draft], width: int) -> None:
+    def _sample_batch(self, drafts: Sequence[Draft], width: int) -> None:
+        """Stage the requests' records, run the round, and add the results to their drafts."""
         batch = rounded_up(len(drafts), self._buffers.batches)
         span = self._drafter.stage([draft.chain for draft in drafts], batch)
         records, _ = self._buffers.host_records(batch)
-        temperatures = records.view(np.float64)[:, TEMPERATURE]
+        temperatures = records.view(np.float64)[:, TEMPERATURE_COLUMN]
         temperatures[:] = 1.0
-        records[:, ENTRIES] = 1
-        for number, draft in enumerate(drafts):
+        records[:, TOP_K_COLUMN] = 1
+        for index, draft in enumerate(drafts):
             if draft.chain.policy.temperature:
-                temperatures[number] = draft.chain.policy.temperature
-                records[number, ENTRIES] = self._entries(draft)
-                records[number, WORDS : WORDS + draft.chain.depth] = [
+                temperatures[index] = draft.chain.policy.temperature
+                records[index, TOP_K_COLUMN] = self._top_k(draft)
+                records[index, RANDOM_COLUMN : RANDOM_COLUMN + draft.chain.depth] = [
                     draft.random_word(n) for n in range(draft.chain.depth)
                 ]
         if self._recall:
             self._recall.stage(drafts, batch)
         results = self._run(Shape(batch, span, width), max(draft.chain.depth for draft in drafts))
-        for number, draft in enumerate(drafts):
-            draft.max_drafts = self._drafter.record_drafts(draft.chain, results[:, number, TOKEN].tolist())
+        for index, draft in enumerate(drafts):
+            draft.max_drafts = self._drafter.record_drafts(draft.chain, results[:, index, TOKEN_COLUMN].tolist())
             try:
-                self._finish(draft, results[:, number], width)
+                self._unpack_results(draft, results[:, index], width)
             except Exception as error:  # the others still get their drafts
                 draft.error = error
 
     def _run(self, shape: Shape, depth: int) -> NDArray[np.int32]:
-        """Results [depth, batch, words], valid until the next round."""
+        """Run a staged round, and return its results [depth, batch, columns], which are valid until the next round."""
         drafter = self._drafter
-        size = (self._buffers.depth, shape.batch, self._result_words(shape))
+        size = (self._buffers.depth, shape.batch, self._result_columns(shape))
         results = self._results[: size[0] * size[1] * size[2]].view(size)
         drafter.upload(shape.batch)
         try:
             if self._recall:
                 self._recall.upload(shape.batch)
             for position in range(depth):
-                step = partial(drafter.next if position else self._first, shape)
+                step = partial(drafter.next if position else self._predict_first, shape)
                 if drafter.eager_because:
                     step()
                 else:
                     self.graphs.run((position > 0, shape.batch, shape.span), step)
-                self.graphs.run(("draw", shape.batch, shape.width), partial(self._draw, shape, results))
+                self.graphs.run(("draw", shape.batch, shape.width), partial(self._sample_position, shape, results))
         except Exception:
             self._buffers.wait()  # for the upload, before the host writes the next one
             raise
         return self._staging.download(results[:depth])[0]
 
-    def _first(self, shape: Shape) -> None:
+    def _predict_first(self, shape: Shape) -> None:
         self._buffers.position.zero_()
         if self._recall:
             self._recall.begin()
         self._drafter.first(shape)
 
-    def _draw(self, shape: Shape, results: torch.Tensor) -> None:
+    def _sample_position(self, shape: Shape, results: torch.Tensor) -> None:
+        """Sample every request's token at the current position, write the results, and advance the position."""
         buffers = self._buffers
         batch = shape.batch
         records, _ = buffers.records(batch)
@@ -203,37 +235,47 @@ class DeviceSampler:
             self._recall.mix(batch)
         if shape.width == 1:
             drawn = logits.argmax(1)
-            row = []
+            distribution = []
         else:
-            temperatures = records.view(torch.float64)[:, TEMPERATURE]
-            places, counts = device_rows.rows(logits, temperatures, records[:, ENTRIES], shape.width)
-            drawn = device_rows.draw(places, counts, records[:, WORDS:].index_select(1, buffers.position)[:, 0])
+            temperatures = records.view(torch.float64)[:, TEMPERATURE_COLUMN]
+            indices, counts = device_rows.rows(logits, temperatures, records[:, TOP_K_COLUMN], shape.width)
+            drawn = device_rows.draw(
+                indices, counts, records[:, RANDOM_COLUMN:].index_select(1, buffers.position)[:, 0]
+            )
             is_dense = shape.width == self._vocab_size
-            row = [torch.empty_like(counts).scatter_(1, places, counts)] if is_dense else [self._ids[places], counts]
+            distribution = (
+                [torch.empty_like(counts).scatter_(1, indices, counts)] if is_dense else [self._ids[indices], counts]
+            )
         tokens = buffers.previous[:batch].copy_(self._ids[drawn].where(forced_tokens < 0, forced_tokens))
         if self._recall:
             self._recall.follow(tokens)
-        states = device_rows.define_rows(logits).long().where(forced_tokens < 0, FORCED)
-        head = torch.stack([tokens, states, buffers.confidence_logits[:batch].view(torch.int32).long()], dim=1)
-        results.index_copy_(0, buffers.position, torch.cat([head, *row], dim=1).int()[None])
+        statuses = device_rows.define_rows(logits).long().where(forced_tokens < 0, FORCED)
+        scalars = torch.stack([tokens, statuses, buffers.confidence_logits[:batch].view(torch.int32).long()], dim=1)
+        results.index_copy_(0, buffers.position, torch.cat([scalars, *distribution], dim=1).int()[None])
         buffers.position.add_(1)
 
-    def _finish(self, draft: Draft, results: NDArray[np.int32], width: int) -> None:
-        ids_only = draft.chain.policy.ids_only or self._entries(draft) == 1
-        draft.chain.work_is_fixed = not ids_only  # even the time to pack fewer rows would leak the draws
-        confidence_logits = results.view(np.float32)[:, CONFIDENCE_LOGIT].tolist()
-        for (token, state), confidence_logit, row in zip(
-            results[:, :CONFIDENCE_LOGIT].tolist(), confidence_logits, results[:, ROW:], strict=True
+    def _unpack_results(self, draft: Draft, results: NDArray[np.int32], width: int) -> None:
+        """Add one request's downloaded results [depth, columns] to its draft, until that is complete."""
+        ids_only = draft.chain.policy.ids_only or self._top_k(draft) == 1
+        # A chain that sends its distributions must not end early, or the time to encode it would depend on the samples.
+        draft.chain.work_is_fixed = not ids_only
+        confidence_logits = results.view(np.float32)[:, CONFIDENCE_COLUMN].tolist()
+        for (token, status), confidence_logit, distribution in zip(
+            results[:, :CONFIDENCE_COLUMN].tolist(), confidence_logits, results[:, DISTRIBUTION_COLUMN:], strict=True
         ):
             if not draft.needs_tokens:
                 return
-            if state == NO_ROW:
+            if status == INVALID_LOGITS:
                 raise RowError(RowFault.NOT_FINITE, "draft logits hold NaN or +inf, or nothing but -inf")
-            if ids_only or state == FORCED:
+            if ids_only or status == FORCED:
                 draft.add_drawn(token, None, confidence_logit, self._drafter.stop_below)
                 continue
-            ids, counts = (self._drafter.draft_ids, row) if width == self._vocab_size else (row[:width], row[width:])
-            kept = counts.nonzero()
+            ids, counts = (
+                (self._drafter.draft_ids, distribution)
+                if width == self._vocab_size
+                else (distribution[:width], distribution[width:])
+            )
+            nonzero = counts.nonzero()
             draft.add_drawn(
-                token, Row(ids[kept], counts[kept].astype(np.int64)), confidence_logit, self._drafter.stop_below
+                token, Row(ids[nonzero], counts[nonzero].astype(np.int64)), confidence_logit, self._drafter.stop_below
             )

@@ -1,8 +1,11 @@
-"""Remembered answers for a round on a GPU, where the host sees no token until the round is over.
+"""Mixes n-gram matches from earlier answers (`--remember-answers`) into draft logits on a GPU.
 
-Before the round the host follows each request's likeliest remembered tokens, and uploads the candidates along that
-path. The device mixes them in by the rule of `native/answers.c` for as long as the chain stays on the path. A candidate
-without a logit is left out.
+The lookup runs on the host, which sees no sampled token until the round is over. So before the round it follows each
+request's likeliest continuation (its "path"), and uploads a table of candidate tokens for each position on it. The GPU
+applies the tables for as long as the sampled tokens stay on the path.
+
+The rule is that of `native/answers.c`: a candidate's probability p becomes p * (1 + boost) + mass. A candidate outside
+the draft vocabulary is left out.
 """
 
 from __future__ import annotations
@@ -14,12 +17,15 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dspark.drafters.answers.recall import CANDIDATES, SUREST, Recall
+from dspark.drafters.answers.recall import MAX_CANDIDATES, MAX_CONFIDENCE_LOGIT, Recall
 from dspark.drafters.round_buffers import RoundBuffers
 from dspark_workers.chain import Draft
 
-NEXT, PLACES, BOOSTS, MASSES = range(4)
-"""Lines of a position's table. NEXT begins with the path's token; fp32 holds any id exactly."""
+PATH_TOKEN, LOGIT_INDICES, BOOSTS, MASSES = range(4)
+"""The rows of a position's table, which has one column for each candidate.
+
+`PATH_TOKEN` uses only its first column. The table is in float32, which holds any token id exactly.
+"""
 
 
 class DeviceRecall:
@@ -33,12 +39,13 @@ class DeviceRecall:
         self._buffers = buffers
         self._ids = draft_ids
         max_batch = buffers.batches[-1]
-        self._pinned = torch.zeros(max_batch, buffers.depth, 4, CANDIDATES, pin_memory=True)
+        self._pinned = torch.zeros(max_batch, buffers.depth, 4, MAX_CANDIDATES, pin_memory=True)
         self._host = self._pinned.numpy()
         self._tables = torch.zeros_like(self._pinned, device=buffers.device)
         self._on_path = torch.ones(max_batch, dtype=torch.bool, device=buffers.device)
 
     def stage(self, drafts: Sequence[Draft], batch: int) -> None:
+        """Look up each request's path, and write its tables into pinned memory."""
         self._host[:batch] = 0
         for tables, draft in zip(self._host, drafts, strict=False):
             if draft.answer is None:
@@ -47,16 +54,18 @@ class DeviceRecall:
                 draft.answer, min(draft.chain.depth, len(tables)), nearly_greedy=draft.chain.policy.nearly_greedy
             )
             path_tables = tables[: len(path)]
-            places = self._ids.searchsorted(path["tokens"]).clip(max=len(self._ids) - 1)
-            logit_mask = self._ids[places] == path["tokens"]
-            path_tables[:, NEXT, 0] = path["likeliest"]
-            path_tables[:, PLACES] = places
+            indices = self._ids.searchsorted(path["tokens"]).clip(max=len(self._ids) - 1)
+            logit_mask = self._ids[indices] == path["tokens"]
+            path_tables[:, PATH_TOKEN, 0] = path["likeliest"]
+            path_tables[:, LOGIT_INDICES] = indices
             path_tables[:, BOOSTS] = path["boosts"] * logit_mask
             path_tables[:, MASSES] = path["masses"] * logit_mask
 
     def stage_dummy_inputs(self, batch: int, random: np.random.Generator) -> None:
         self._host[:batch] = random.random(self._host[:batch].shape)
-        self._host[:batch, :, PLACES] = random.integers(0, len(self._ids), self._host[:batch, :, PLACES].shape)
+        self._host[:batch, :, LOGIT_INDICES] = random.integers(
+            0, len(self._ids), self._host[:batch, :, LOGIT_INDICES].shape
+        )
 
     def upload(self, batch: int) -> None:
         self._tables[:batch].copy_(self._pinned[:batch], non_blocking=True)
@@ -65,27 +74,32 @@ class DeviceRecall:
         self._on_path.fill_(True)
 
     def mix(self, batch: int) -> None:
-        """Change the logits and confidence_logits of the buffers' position."""
+        """Apply the current position's tables to the logits and the confidences, in place."""
         logits = self._buffers.logits[:batch]
         confidence_logits = self._buffers.confidence_logits[:batch]
         table = self._table(batch)
         applies = self._on_path[:batch] & (self._buffers.forced_tokens[:batch] < 0)
         candidate_mask = (table[:, MASSES] > 0) & applies[:, None]
-        places = table[:, PLACES].long()
-        has_opinion = confidence_logits != torch.inf
-        peak = logits.amax(1, keepdim=True)
-        confidence = confidence_logits.where(has_opinion, 0.0).clamp(-SUREST, SUREST).sigmoid()[:, None]
-        probabilities = confidence * (logits.gather(1, places) - peak).exp()
+        indices = table[:, LOGIT_INDICES].long()
+        has_confidence = confidence_logits != torch.inf
+        max_logits = logits.amax(1, keepdim=True)
+        # The drafter's confidence serves as the probability of its top token, which saves a softmax.
+        confidence = (
+            confidence_logits.where(has_confidence, 0.0)
+            .clamp(-MAX_CONFIDENCE_LOGIT, MAX_CONFIDENCE_LOGIT)
+            .sigmoid()[:, None]
+        )
+        probabilities = confidence * (logits.gather(1, indices) - max_logits).exp()
         gains = (probabilities * table[:, BOOSTS] + table[:, MASSES]) * candidate_mask
-        mixed = (peak + ((probabilities + gains) / confidence).log()).where(candidate_mask, -torch.inf)
-        logits.scatter_reduce_(1, places, mixed, "amax")
+        mixed = (max_logits + ((probabilities + gains) / confidence).log()).where(candidate_mask, -torch.inf)
+        logits.scatter_reduce_(1, indices, mixed, "amax")
         best = torch.maximum(probabilities + gains, confidence).amax(1)
-        odds = (best / (1 + gains.sum(1) - best)).log().clamp(-SUREST, SUREST)
-        confidence_logits.copy_(odds.where(has_opinion & candidate_mask.any(1), confidence_logits))
+        log_odds = (best / (1 + gains.sum(1) - best)).log().clamp(-MAX_CONFIDENCE_LOGIT, MAX_CONFIDENCE_LOGIT)
+        confidence_logits.copy_(log_odds.where(has_confidence & candidate_mask.any(1), confidence_logits))
 
     def follow(self, tokens: Tensor) -> None:
         """Record which requests are still on their remembered path after drawing `tokens`."""
-        self._on_path[: len(tokens)].logical_and_(tokens == self._table(len(tokens))[:, NEXT, 0].long())
+        self._on_path[: len(tokens)].logical_and_(tokens == self._table(len(tokens))[:, PATH_TOKEN, 0].long())
 
     def _table(self, batch: int) -> Tensor:
         return self._tables[:batch].index_select(1, self._buffers.position)[:, 0]

@@ -49,7 +49,10 @@ _USUAL_REFUSALS = ("auth_failed", "auth_required", "auth_unsupported", "bad_vers
 
 
 class Health:
-    """The worker as seen from outside. The loop sets `worker` once it listens, `last_step_s` and `is_draining`."""
+    """A worker's health state and metrics.
+
+    The drafting loop sets `worker` once it listens, and keeps `last_step_s` and `is_draining` up to date.
+    """
 
     def __init__(self, slots: int) -> None:
         self.worker: Worker | None = None
@@ -71,18 +74,18 @@ class Health:
         return "draining" if self.is_draining else "ready"
 
     def answer(self, path: str) -> tuple[int, str, bytes]:
-        """Status code, content type and body for a GET."""
+        """Return the status code, the content type and the body for a GET of `path`."""
         if path == "/metrics":
             return 200, CONTENT_TYPE_LATEST, generate_latest(self._registry)
         status = self.status
         passes = {"/health": status != "stuck", "/ready": status == "ready", "/version": True}
         if path not in passes:
             return 404, "text/plain", b"a worker serves /health, /ready, /metrics and /version\n"
-        body = {"status": status, **(self._facts() if path == "/version" else {})}
+        body = {"status": status, **(self._version_details() if path == "/version" else {})}
         return 200 if passes[path] else 503, "application/json", json.dumps(body).encode()
 
     def collect(self) -> Iterator[Metric]:
-        """The series, for the registry."""
+        """Yield the current metrics, as a Prometheus collector does."""
         yield GaugeMetricFamily(_PREFIX + "ready", "1 while the worker accepts verifiers", self.status == "ready")
         yield GaugeMetricFamily(_PREFIX + "slots", "Requests that it can draft for at once", self._slots)
         if self.worker is None:
@@ -104,13 +107,13 @@ class Health:
         for name, text in _COUNTERS.items():
             yield CounterMetricFamily(_PREFIX + name, text, getattr(counters, name))
 
-    def _facts(self) -> dict[str, object]:
-        facts: dict[str, object] = {"version": __version__, "slots": self._slots, "alarms": self.alarms.raised}
+    def _version_details(self) -> dict[str, object]:
+        details: dict[str, object] = {"version": __version__, "slots": self._slots, "alarms": self.alarms.raised}
         if self.worker is None:
-            return facts
+            return details
         names = self.worker.log.names
         parameters = self.worker.parameters
-        return facts | {
+        return details | {
             "target": names.target,
             "drafter": names.drafter,
             "epoch": f"{parameters.epoch:016x}",
@@ -120,7 +123,7 @@ class Health:
 
 
 def _verifiers(worker: Worker) -> list[dict[str, Any]]:
-    # The loop changes these dictionaries meanwhile; copying one is a single step for the interpreter.
+    # The drafting loop changes these dictionaries concurrently. Copying one is atomic under the GIL.
     return [
         {
             "host": peer.host,
@@ -175,7 +178,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 @contextmanager
 def served(health: Health, host: str, port: int | None) -> Iterator[None]:
-    """Answer for the block's duration, if there is a port. Raises UserError when it cannot be opened."""
+    """Serve the endpoints during a `with` block, unless `port` is None. Raises UserError if it cannot be bound."""
     if port is None:
         yield
         return

@@ -1,7 +1,10 @@
-"""Which request of which verifier owns which of the drafter's state slots.
+"""Assigns the drafter's KV cache slots to the requests of all connected verifiers.
 
-Invariants: a state slot is free or belongs to one lease; a lease that finds none, or whose context cannot be extended,
-has none until its next RESET, and no other lease suffers from that.
+Each verifier (a `Peer`) numbers its requests with its own `slot` numbers. A `Lease` is the worker's record of one such
+request, and maps it to a *state slot*, which is a slot of the drafter's KV cache.
+
+A state slot is either free or belongs to one lease. If none is free, or a request's context cannot be extended, its
+lease has no state slot, and gets no drafts until the verifier sends RESET. Other leases are not affected.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from dspark_workers.peers import Lease, Peer
 from dspark_workers.report import WorkerCounters, logger
 from dspark_workers.slots import DraftSlots
 
-_TAPS = np.dtype("<u2")
+_TAP_DTYPE = np.dtype("<u2")
 STALE_NS = 5_000_000_000
 """A verifier silent for this long (it pings every second) loses its state slots when another one needs them."""
 
@@ -32,11 +35,14 @@ class Leases:
 
     @property
     def taken(self) -> int:
-        """State slots that requests hold."""
+        """The number of state slots in use."""
         return self._state.slots - len(self.free)
 
     def load_permille(self, now_ns: int) -> int:
-        """Share of the slots that a new request cannot get. A verifier that reconnected has left stale ones behind."""
+        """Return the share of slots that a new request cannot get, in thousandths.
+
+        The slots of a silent verifier count as free. One that has reconnected leaves such slots behind.
+        """
         taken = self.taken
         for peer in self._peers.values():
             if peer.leases and now_ns - peer.heard_ns >= STALE_NS:
@@ -49,7 +55,7 @@ class Leases:
         return None if lease is None else lease.state_slot
 
     def place(self, peer: Peer, slot: int, context_start: int, start_digest: bytes, now_ns: int) -> None:
-        """Give the lease an empty state slot, if there is one; else its steps are refused until the next RESET."""
+        """Give the lease an empty state slot. If there is none, its steps are refused until the next RESET."""
         lease = peer.leases.get(slot)
         if lease is None:
             return
@@ -57,19 +63,23 @@ class Leases:
         lease.guesses = None  # drafts that were computed ahead belong to the old context
         if lease.state_slot is None:
             if not self.free:
-                self._steal(now_ns)
+                self._evict_silent_verifier(now_ns)
             lease.state_slot = self.free.pop() if self.free else None
             if lease.state_slot is None:
                 logger.warning("verifier %s: all slots are taken: raise --slots, or add a worker", peer.host)
         if lease.state_slot is not None:
             try:
                 self._state.open(lease.state_slot, context_start, start_digest)
-            except Exception:  # see the invariants; on a GPU this is work for the device
+            except Exception:  # this can fail on a GPU, and must not affect other requests
                 logger.exception("verifier %s: a context could not be opened", peer.host)
                 self.vacate(lease)
 
     def extend(self, peer: Peer, slot: int, first: int, rows: int, taps: Buffer, token_ids: Buffer | None) -> bool:
-        """Append context rows; a slot that cannot take them is given up (its steps are refused until RESET)."""
+        """Append `rows` committed positions to a request's context, from position `first` on.
+
+        `taps` are the target's hidden states in bf16. Return False if the lease has no state slot, or has lost it
+        because the context could not be extended.
+        """
         lease = peer.leases.get(slot)
         if lease is None or lease.state_slot is None:
             return False
@@ -77,13 +87,13 @@ class Leases:
         if rows == 0:
             return True
         try:
-            values = np.frombuffer(taps, _TAPS).reshape(rows, -1) if taps else np.empty((rows, 0), np.uint16)
+            values = np.frombuffer(taps, _TAP_DTYPE).reshape(rows, -1) if taps else np.empty((rows, 0), np.uint16)
             if token_ids:
                 self._state.add_tokens(lease.state_slot, first, np.frombuffer(token_ids, dtype="<i4").tolist())
             self._state.extend(lease.state_slot, first, values)
         except ContextError as error:
             logger.warning("verifier %s: %s", peer.host, error)
-        except Exception:  # see the invariants: a failing request costs itself only
+        except Exception:  # a failing request must not affect the others
             logger.exception("verifier %s: a context could not be extended", peer.host)
         else:
             self._counters.context_rows += rows
@@ -118,7 +128,7 @@ class Leases:
             lease.state_slot = lease.guesses = None
 
     def release(self, peer: Peer, slot: int) -> None:
-        """End the lease of a slot of the wire."""
+        """End the lease of the verifier's `slot`, and free its state slot."""
         lease = peer.leases.pop(slot, None)
         if lease is not None:
             self.vacate(lease)
@@ -129,12 +139,15 @@ class Leases:
             self.release(peer, slot)
 
     def forget(self, peer: Peer) -> None:
-        """Keep nothing of a verifier that is gone."""
+        """End the leases of a verifier that is gone, and remove it from `peers`."""
         self.release_all(peer)
         self._peers.pop(peer.name, None)
 
-    def _steal(self, now_ns: int) -> None:
-        """Take the state slots of the verifier that has been silent longest; it can RESET if it ever comes back."""
+    def _evict_silent_verifier(self, now_ns: int) -> None:
+        """Free the state slots of the verifier that has been silent longest, if that is at least `STALE_NS`.
+
+        If it comes back, it can RESET its requests.
+        """
         holders = [p for p in self._peers.values() if any(x.state_slot is not None for x in p.leases.values())]
         victim = min(holders, key=lambda p: p.heard_ns, default=None)
         if victim is None or now_ns - victim.heard_ns < STALE_NS:

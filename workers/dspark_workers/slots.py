@@ -5,6 +5,9 @@ generation matches before anything here is called.
 
 A window is stored from KV entry 0 on, wherever it begins, since rotary attention sees only relative positions. When the
 window moves, its KV entries are therefore recomputed from taps that are kept here.
+
+Taps are the target's hidden states. The "opening" is a text's first few positions, which stay in every window like
+attention sinks.
 """
 
 from __future__ import annotations
@@ -27,13 +30,13 @@ class _Context:
     """The extent of one slot's context.
 
     `origin` is its first position on the wire, and the other positions are relative to it. `start` is where the window
-    begins, and `end` where the context ends. An MTP head has had no taps before `tapped`. `peak_tokens` is the largest
-    number of positions that the context has had in memory.
+    begins, and `end` where the context ends. Positions before `taps_start` came without taps, because an MTP head had
+    them cached. `peak_tokens` is the largest number of positions that the context has had in memory.
     """
 
     origin: int = 0
     start: int = 0
-    tapped: int = 0
+    taps_start: int = 0
     end: int = 0
     peak_tokens: int = 0
 
@@ -80,8 +83,9 @@ class DraftSlots:
         return self._contexts[slot].origin + self._contexts[slot].end
 
     def add_tokens(self, slot: int, first: int, tokens: Sequence[int]) -> None:
-        """Record committed tokens from position `first` on. They must arrive before an `extend` that moves the
-        window.
+        """Record committed tokens from position `first` on.
+
+        They must arrive before an `extend` that moves the window.
         """
         self._drafter.add_tokens(slot, first - self._contexts[slot].origin, tokens)
 
@@ -104,16 +108,18 @@ class DraftSlots:
                 )
             context.peak_tokens += growth
         if taps.shape[1]:
-            self._keep_opening(slot, first - context.start, taps)
+            self._save_opening_taps(slot, first - context.start, taps)
             if start > context.start:
-                first, taps = self._move_with_taps(slot, max(start, context.tapped), taps)
+                first, taps = self._move_with_taps(slot, max(start, context.taps_start), taps)
             self._drafter.add_taps(slot, first, taps)
-            self._keep_end(slot, first - context.start, taps)
+            self._save_overlap_taps(slot, first - context.start, taps)
         elif self._reads_tokens:
+            # There are no taps, but the drafter can use the tokens of these positions.
             self._move(slot, start)
-            context.tapped, first = end, max(first, start)
+            context.taps_start, first = end, max(first, start)
             self._drafter.add_taps(slot, first, taps[: end - first])
         else:
+            # The drafter cannot use positions without taps, so the window skips them and keeps only the opening.
             opening = min(window.opening, first - context.start)
             self._move(slot, end - opening)
             if opening:
@@ -129,25 +135,26 @@ class DraftSlots:
         """Move the window, and return its start and all its taps, which end with the new `taps`."""
         context = self._contexts[slot]
         opening = self._window.opening
-        kept = self._kept_for(slot, taps)
+        kept = self._saved_taps(slot, taps)
         next_start = context.start + self._window.step
         old = kept[start + opening - next_start : max(0, context.end - next_start)]
         parts = kept[:opening], old, taps[max(0, start + opening - context.end) :]
         self._move(slot, start)
         return start, np.concatenate(parts)
 
-    def _keep_opening(self, slot: int, row: int, taps: Taps) -> None:
+    def _save_opening_taps(self, slot: int, row: int, taps: Taps) -> None:
         """Save the taps of the text's opening, which every window keeps. `taps` begin at index `row` of the window."""
         if (count := min(self._window.opening - row, len(taps))) > 0:
-            self._kept_for(slot, taps)[row : row + count] = taps[:count]
+            self._saved_taps(slot, taps)[row : row + count] = taps[:count]
 
-    def _keep_end(self, slot: int, row: int, taps: Taps) -> None:
+    def _save_overlap_taps(self, slot: int, row: int, taps: Taps) -> None:
         """Save the taps that the next window will need, so that the verifier need not send them again."""
-        place = row - self._window.step
-        if (first := max(place, self._window.opening)) < (end := place + len(taps)):
-            self._kept_for(slot, taps)[first:end] = taps[first - place :]
+        next_window_row = row - self._window.step
+        if (first := max(next_window_row, self._window.opening)) < (end := next_window_row + len(taps)):
+            self._saved_taps(slot, taps)[first:end] = taps[first - next_window_row :]
 
-    def _kept_for(self, slot: int, taps: Taps) -> Taps:
+    def _saved_taps(self, slot: int, taps: Taps) -> Taps:
+        """Return the slot's buffer of saved taps. The first call allocates it with the width and type of `taps`."""
         if slot not in self._kept:
             self._kept[slot] = np.empty_like(taps, shape=(self._window.kept, taps.shape[1]))
         return self._kept[slot]

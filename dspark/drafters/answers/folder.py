@@ -3,6 +3,8 @@
 The file holds `_MAGIC`, a secret, the number, length and tokens of each scope, and a checksum that also covers the
 target's identity. A verifier derives its scope numbers from that secret. With its file, a restarted verifier therefore
 finds its scopes again, also in its workers' files, and no other verifier can find them.
+
+A scope is the set of requests that may learn from each other's answers: those with one API key and `cache_salt`.
 """
 
 from __future__ import annotations

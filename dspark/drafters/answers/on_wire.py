@@ -1,4 +1,8 @@
-"""Encodes a request's answer scope in the OPEN message, in three informational fields that every wire version has."""
+"""Encodes a request's answer scope in the OPEN message, in three informational fields that every wire version has.
+
+The scope is a 64-bit number that tells the worker whose earlier answers it may draft from. OPEN is the message with
+which a verifier starts a request on a worker.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +13,7 @@ MARK = 0x73636F70
 
 
 def fields_of(scope: int | None) -> dict[str, int]:
+    """Return the fields of OPEN that carry `scope`."""
     if scope is None:
         return {}
     return {"processor_version": MARK, "grammar_version": scope >> 32, "stop_version": scope & 0xFFFFFFFF}

@@ -1,4 +1,4 @@
-"""Predicts a request's next tokens from the earlier answers of its scope.
+"""Predicts a request's next tokens by n-gram lookup in the earlier answers of its scope (its API key and `cache_salt`).
 
 People ask the same kind of thing all day, and the target answers in the same words. `native/answers.c` counts which
 tokens followed the current suffix before. A worker mixes those counts into its drafter's logits before it forms the
@@ -21,41 +21,46 @@ from dspark import native
 from dspark.drafters.answers.memory import GAP, START, AnswerMemory
 from dspark.drafters.kind import Chain, DraftOutput
 from dspark.errors import UserError
-from dspark.native.kernels import address_of
+from dspark.native.kernels import NativeDraftSource, address_of
 
 # As in answers.c.
-RECENT = 16
-CANDIDATES = 8
-LONGEST_PATH = 32
-SUREST = 8.0
-FOUND = np.dtype(
+SUFFIX_TOKENS = 16
+MAX_CANDIDATES = 8
+MAX_PATH_TOKENS = 32
+MAX_CONFIDENCE_LOGIT = 8.0
+CANDIDATES_DTYPE = np.dtype(
     [
-        *(("count", "i4"), ("likeliest", "i4"), ("chance", "f4")),
-        *((name, kind, CANDIDATES) for name, kind in (("tokens", "i4"), ("boosts", "f4"), ("masses", "f4"))),
+        *(("count", "i4"), ("likeliest", "i4"), ("probability", "f4")),
+        *((name, kind, MAX_CANDIDATES) for name, kind in (("tokens", "i4"), ("boosts", "f4"), ("masses", "f4"))),
     ]
 )
+"""Mirrors `Candidates` in answers.c, which holds the possible next tokens at one position."""
 MIN_SURVIVAL = 0.1
 """The joint probability of a path's tokens below which the path ends."""
 
 
 class _Native(ctypes.Structure):
+    """Mirrors `Recall` in answers.c, which documents the fields."""
+
     _fields_ = (
-        *((name, ctypes.c_void_p) for name in ("look", "logits")),
-        ("confidence_logit", ctypes.c_double),
-        *((name, ctypes.c_void_p) for name in ("inner", "answers", "text", "ids", "mixed", "found")),
-        *((name, ctypes.c_int64) for name in ("length", "known", "size", "vocab", "sampled")),
+        ("source", NativeDraftSource),
+        *((name, ctypes.c_void_p) for name in ("inner", "answers", "text", "ids", "mixed_logits", "candidates")),
+        *(
+            (name, ctypes.c_int64)
+            for name in ("answers_length", "text_length", "logit_count", "vocab_size", "is_sampled")
+        ),
     )
 
 
 class Answer:
     """One request's answer as far as it is known, after `START`. Its last token is the anchor of a round.
 
-    Only the first `longest` tokens are remembered, so that one answer cannot evict all others.
+    Only the first `max_tokens` tokens are remembered, so that one answer cannot evict all others.
     """
 
-    def __init__(self, scope: int, longest: int) -> None:
+    def __init__(self, scope: int, max_tokens: int) -> None:
         self.scope = scope
-        self.longest = longest
+        self.max_tokens = max_tokens
         self.tokens = array("i", [START])
         self._end: int | None = None
 
@@ -72,7 +77,7 @@ class Answer:
             self.tokens.append(GAP)
         self.tokens.extend(tokens[max(0, self._end - position) :])
         self._end = position + len(tokens)
-        del self.tokens[self.longest : -RECENT]
+        del self.tokens[self.max_tokens : -SUFFIX_TOKENS]
 
 
 class Recall:
@@ -88,10 +93,15 @@ class Recall:
             raise UserError(f"remembering answers needs the compiled library ({choice.reason}): see `dspark doctor`")
         self.memory = memory
         self._library = choice.library
-        self._mixed = np.empty(vocab, np.float32)
-        self._found = np.zeros(LONGEST_PATH, FOUND)
-        look = ctypes.cast(self._library.dspark_recall_outlook, ctypes.c_void_p)
-        self._native = _Native(look, mixed=address_of(self._mixed), found=address_of(self._found), vocab=vocab)
+        self._mixed_logits = np.empty(vocab, np.float32)
+        self._candidates = np.zeros(MAX_PATH_TOKENS, CANDIDATES_DTYPE)
+        predict = ctypes.cast(self._library.dspark_recall_predict, ctypes.c_void_p)
+        self._native = _Native(
+            NativeDraftSource(predict),
+            mixed_logits=address_of(self._mixed_logits),
+            candidates=address_of(self._candidates),
+            vocab_size=vocab,
+        )
         self._address = ctypes.addressof(self._native)
 
     def new_answer(self, scope: int) -> Answer:
@@ -101,21 +111,23 @@ class Recall:
         """Remember the answer of a finished request. Return False if it is too short to predict anything."""
         if len(answer.tokens) <= 2:
             return False
-        self.memory.add(answer.scope, np.array(answer.tokens[: answer.longest], np.int32))
+        self.memory.add(answer.scope, np.array(answer.tokens[: answer.max_tokens], np.int32))
         return True
 
     def path(self, answer: Answer, depth: int, *, nearly_greedy: bool = True) -> NDArray[np.void]:
-        """Follow the likeliest continuation for up to `depth` tokens, and return a `FOUND` record for each."""
-        if not self._point_at(answer, nearly_greedy):
-            return self._found[:0]
-        return self._found[: self._library.dspark_recall_path(self._address, answer.tokens[-1], depth, MIN_SURVIVAL)]
+        """Follow the likeliest continuation for up to `depth` tokens, and return the candidates at each position."""
+        if not self._set_inputs(answer, nearly_greedy):
+            return self._candidates[:0]
+        return self._candidates[
+            : self._library.dspark_recall_path(self._address, answer.tokens[-1], depth, MIN_SURVIVAL)
+        ]
 
     def mixed(self, answer: Answer, chain: Chain, output: DraftOutput, ids: NDArray[np.int32]) -> DraftOutput:
         """Return the drafter's `output` with the remembered continuations of `chain` mixed in.
 
         `ids` holds the target's token id of each logit, in ascending order.
         """
-        if output.logits is None or not self._point_at(answer, chain.policy.nearly_greedy, ids):
+        if output.logits is None or not self._set_inputs(answer, chain.policy.nearly_greedy, ids):
             return output
         logits = np.ascontiguousarray(output.logits, np.float32)
         tokens = array("q", chain.tokens)
@@ -123,17 +135,17 @@ class Recall:
             raise ValueError(f"{len(ids)} tokens have logits of the shape {logits.shape}")
         mix = self._library.dspark_recall_mix
         token = mix(self._address, address_of(logits), output.confidence_logit or 0.0, *tokens.buffer_info())
-        confidence_logit = None if output.confidence_logit is None else self._native.confidence_logit
-        return DraftOutput(self._mixed[: len(ids)] if token < 0 else None, confidence_logit, token, output.ids)
+        confidence_logit = None if output.confidence_logit is None else self._native.source.confidence_logit
+        return DraftOutput(self._mixed_logits[: len(ids)] if token < 0 else None, confidence_logit, token, output.ids)
 
-    def compiled(self, answer: Answer, chain: Chain, output: int, ids: NDArray[np.int32]) -> int:
+    def wrap_draft_source(self, answer: Answer, chain: Chain, draft_source: int, ids: NDArray[np.int32]) -> int:
         """Wrap a `DraftSource` of native/rows.h so that it mixes as `mixed` does. Both are passed by address."""
-        if not self._point_at(answer, chain.policy.nearly_greedy, ids):
-            return output
-        self._native.inner = output
+        if not self._set_inputs(answer, chain.policy.nearly_greedy, ids):
+            return draft_source
+        self._native.inner = draft_source
         return self._address
 
-    def _point_at(self, answer: Answer, nearly_greedy: bool, ids: NDArray[np.int32] | None = None) -> bool:
+    def _set_inputs(self, answer: Answer, nearly_greedy: bool, ids: NDArray[np.int32] | None = None) -> bool:
         """Point the C structure at the answer and its scope. Return False if the scope has no answers.
 
         The scope's row is looked up on every call, because an eviction can hand it to another scope.
@@ -142,13 +154,13 @@ class Recall:
             return False
         state = self._native
         state.answers = address_of(row.tokens)
-        state.length = row.length
-        state.sampled = not nearly_greedy
-        state.text, known = answer.tokens.buffer_info()
-        state.known = known - 1
+        state.answers_length = row.length
+        state.is_sampled = not nearly_greedy
+        state.text, token_count = answer.tokens.buffer_info()
+        state.text_length = token_count - 1
         if ids is not None:
-            if ids.dtype != np.int32 or len(ids) > len(self._mixed) or not ids.flags.c_contiguous:
-                raise ValueError(f"the ids of logits must be at most {len(self._mixed)} in int32")
+            if ids.dtype != np.int32 or len(ids) > len(self._mixed_logits) or not ids.flags.c_contiguous:
+                raise ValueError(f"the ids of logits must be at most {len(self._mixed_logits)} in int32")
             state.ids = address_of(ids)
-            state.size = len(ids)
+            state.logit_count = len(ids)
         return True

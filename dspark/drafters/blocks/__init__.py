@@ -1,1 +1,4 @@
-"""Drafters that read taps and compute a whole block in one pass: DSpark and DFlash, and what DeepSeek-V4 shares."""
+"""Drafters that compute all draft positions (a block) in one pass: DSpark and DFlash.
+
+They read the target's hidden states (taps). DeepSeek-V4's drafter reuses much of this package.
+"""

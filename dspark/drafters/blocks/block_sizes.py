@@ -1,4 +1,4 @@
-"""All that a worker's round must know of a drafter that drafts a block at once, whatever its network."""
+"""The sizes that a worker needs of any drafter that computes all its draft positions (a block) in one pass."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Loads the network of a DSpark or DFlash checkpoint: packed where that can be had, else on torch."""
+"""Loads the network of a DSpark or DFlash checkpoint: on the packed CPU engine if possible, and otherwise on torch."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A packed block drafter with phrases, whose outputs a sampler can also take in C."""
+"""A block drafter whose whole drafting loop can run in C, in `native/chain.c`.
+
+That needs a network on the packed CPU engine, and the n-gram index of `phrases`.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +21,11 @@ class CompiledBlockDrafter(BlockDrafter):
         self, network: PackedDrafter, draft_ids: ArrayLike, slots: int, length: int, phrases: PhraseIndex
     ) -> None:
         super().__init__(network, draft_ids, slots, length, phrases=phrases)
-        self._compiled = BlockDraftSource(network, phrases)
+        self._draft_source = BlockDraftSource(network, phrases)
 
     def native_draft_source(self, chain: Chain) -> int:
         slot = chain.slot
         nearly_greedy = chain.policy.nearly_greedy
-        return self._compiled.of(
+        return self._draft_source.bind(
             self._blocks[slot], self._histories[slot].tokens, self._ends[slot], nearly_greedy=nearly_greedy
         )

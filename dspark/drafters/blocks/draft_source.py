@@ -1,4 +1,7 @@
-"""The heads of a packed drafter and its phrases, joined for `native/chain.c`."""
+"""Presents a packed block drafter to the drafting loop in `native/chain.c`.
+
+The C structure points at the drafter's Markov head, confidence head and n-gram index, and at one request's inputs.
+"""
 
 from __future__ import annotations
 
@@ -10,37 +13,39 @@ import numpy as np
 from dspark import native
 from dspark.drafters.blocks.packed_drafter import NativeHeads, PackedDrafter
 from dspark.drafters.blocks.phrases import MARGINS, PhraseIndex
-from dspark.native.kernels import address_of
+from dspark.native.kernels import NativeDraftSource, address_of
 
 
 class _Native(ctypes.Structure):
+    """Mirrors `BlockDraftSource` in chain.c, which documents the fields."""
+
     _fields_ = (
-        *((name, ctypes.c_void_p) for name in ("look", "logits")),
-        ("confidence_logit", ctypes.c_double),
+        ("source", NativeDraftSource),
         ("heads", NativeHeads),
-        *((name, ctypes.c_void_p) for name in ("phrases", "phrase_confidence_logit", "base", "hidden", "text")),
-        *((name, ctypes.c_int64) for name in ("length", "sampled")),
+        *((name, ctypes.c_void_p) for name in ("phrases", "phrase_confidence_logit", "base_logits", "hidden", "text")),
+        *((name, ctypes.c_int64) for name in ("text_length", "is_sampled")),
         ("margin", ctypes.c_double),
     )
 
 
 class BlockDraftSource:
-    """The structure of this name in C. The network must have `native_heads`."""
+    """Owns the C structure of the same name. The network must have `native_heads`."""
 
     def __init__(self, network: PackedDrafter, phrases: PhraseIndex) -> None:
         library = native.choice().library
         assert library is not None  # phrases need it too
-        self._kept = network, phrases
-        self._native = _Native(ctypes.cast(library.dspark_block_outlook, ctypes.c_void_p), heads=network.native_heads)
+        self._keep_alive = network, phrases
+        predict = ctypes.cast(library.dspark_block_predict, ctypes.c_void_p)
+        self._native = _Native(NativeDraftSource(predict), heads=network.native_heads)
         self._native.phrases, self._native.phrase_confidence_logit = phrases.addresses()
 
-    def of(self, block: tuple[np.ndarray, np.ndarray], text: array[int], end: int, *, nearly_greedy: bool) -> int:
-        """Point it at one of the network's `blocks`, and at the text before `end`. Returns its address."""
+    def bind(self, block: tuple[np.ndarray, np.ndarray], text: array[int], end: int, *, nearly_greedy: bool) -> int:
+        """Point the structure at a request's block and at its text before `end`, and return the structure's address."""
         draft_source = self._native
-        draft_source.base = address_of(block[0])
+        draft_source.base_logits = address_of(block[0])
         draft_source.hidden = address_of(block[1])
-        draft_source.text, known = text.buffer_info()
-        draft_source.length = min(known, end)
-        draft_source.sampled = not nearly_greedy
+        draft_source.text, token_count = text.buffer_info()
+        draft_source.text_length = min(token_count, end)
+        draft_source.is_sampled = not nearly_greedy
         draft_source.margin = MARGINS[not nearly_greedy]
         return ctypes.addressof(draft_source)

@@ -1,11 +1,12 @@
-"""A `HostDrafter` whose network gives base logits for all positions of a round at once.
+"""The CPU drafter for networks that compute all draft positions of a request (a block) in one forward pass.
 
-The Markov head makes position j depend on the token drawn at j - 1, so the logits are finished left to right.
+That pass gives *base logits*, which do not depend on the sampled drafts. The Markov head then adds a bigram bias for
+the token that was sampled at the previous position, so the logits are finished left to right.
 
-Where the request's text repeats itself, the token that followed before gets a bonus in the logits (`history`). The
-bonus is large for a nearly greedy request, and small for a sampled one, which repeats itself less. Where the
-draft vocabulary lacks that token, as it does most names, a long match forces it. If the checkpoint has
-`phrases`, those replace these rules.
+As in prompt lookup, the token that followed the last n-gram earlier in the text gets a logit bonus (`history`). The
+bonus is large for a nearly greedy request, and small for a sampled one, which repeats itself less. If the draft
+vocabulary lacks that token, as it does most names, a 3-gram match *forces* it: it is drafted with probability 1. If the
+checkpoint has `phrases`, their learned rescoring replaces these rules.
 
 There is no explicit rollback. The KV entries that a block leaves after the end of the context are overwritten by the
 next committed tokens before they can be read.
@@ -20,7 +21,7 @@ from typing import cast
 import numpy as np
 from numpy.typing import ArrayLike
 
-from dspark.drafters.blocks.history import LONGEST, TokenHistory
+from dspark.drafters.blocks.history import MAX_NGRAM, TokenHistory
 from dspark.drafters.blocks.network import Block, BlockNetwork
 from dspark.drafters.blocks.packed_drafter import PackedContexts
 from dspark.drafters.blocks.phrases import GREEDY_REPETITION_BIAS, SAMPLED_REPETITION_BIAS, PhraseIndex
@@ -28,19 +29,19 @@ from dspark.drafters.kind import Chain, DraftOutput
 from dspark.models.segments import Logits, Taps
 
 GREEDY_OFFSET = -1.4
-GREEDY_HEAD = 0.55
-GREEDY_LEAD = 1.5
+GREEDY_HEAD_WEIGHT = 0.55
+GREEDY_LEAD_WEIGHT = 1.5
 """The coefficients of a logistic fit of acceptance for nearly greedy requests, on held-out texts.
 
 The confidence head is trained for temperature 1 and knows nothing of repetitions. The lead of the best logit over the
 second says more here, so the fit uses both.
 """
 FORCED_CONFIDENCE_LOGIT = 1.0
-"""The log-odds of acceptance for a repetition that is forced. Three of four are accepted."""
+"""The log-odds of acceptance for a forced token. About three of four are accepted."""
 
 
-class BlockTexts:
-    """What the host knows of each slot: where its window begins and ends, and its whole text.
+class BlockSlots:
+    """Tracks each slot's context window and text, for the block drafters on both CPUs and GPUs.
 
     The text is kept only if the drafter `favours_repetition`, by a bonus on the logits of repeating tokens.
     """
@@ -72,10 +73,10 @@ class BlockTexts:
             history.record(first, tokens)
 
 
-class BlockDrafter(BlockTexts):
+class BlockDrafter(BlockSlots):
     """A `HostDrafter` with `slots` contexts of at most `length` tokens."""
 
-    pools = False
+    has_kv_pool = False
     """Whether a closed slot of the packed network frees its memory, although allocating it again costs time."""
 
     def __init__(
@@ -92,7 +93,7 @@ class BlockDrafter(BlockTexts):
         self._phrases = phrases
         self._network = network
         self._contexts = network.new_contexts(slots, length)
-        self._draft_id_of = {token: place for place, token in enumerate(self.draft_ids.tolist())}
+        self._draft_id_of = {token: draft_id for draft_id, token in enumerate(self.draft_ids.tolist())}
         self._blocks: dict[int, Block] = {}
 
     def open(self, slot: int, scope: Hashable) -> None:
@@ -104,7 +105,7 @@ class BlockDrafter(BlockTexts):
         self._free_memory(slot)
 
     def _free_memory(self, slot: int) -> None:
-        if self.pools:
+        if self.has_kv_pool:
             cast(PackedContexts, self._contexts).free(slot)
 
     def add_taps(self, slot: int, first: int, taps: Taps) -> None:
@@ -118,53 +119,59 @@ class BlockDrafter(BlockTexts):
         return False
 
     def begin(self, chains: Sequence[Chain]) -> None:
-        places = [(one.slot, self._ends[one.slot] - self._starts[one.slot], one.tokens[0]) for one in chains]
-        blocks = self._contexts.blocks(places, [chain.depth for chain in chains])
+        requests = [(one.slot, self._ends[one.slot] - self._starts[one.slot], one.tokens[0]) for one in chains]
+        blocks = self._contexts.blocks(requests, [chain.depth for chain in chains])
         self._blocks = {chain.slot: block for chain, block in zip(chains, blocks, strict=True)}
-        for slot, _, anchor in places:
+        for slot, _, anchor in requests:
             self.add_tokens(slot, self._ends[slot], [anchor])
 
     def next_logits(self, chains: Sequence[Chain]) -> Iterator[DraftOutput]:
         return map(self._predict, chains)
 
     def _predict(self, chain: Chain) -> DraftOutput:
+        """Finish the logits of the chain's next position, and estimate the probability that its draft is accepted."""
         block = self._blocks[chain.slot]
         tokens = chain.tokens
         policy = chain.policy
-        head = self._network.confidence_logit(block[1][len(tokens) - 1], tokens[-1])
+        head_logit = self._network.confidence_logit(block[1][len(tokens) - 1], tokens[-1])
         if self._phrases is not None and (history := self._histories.get(chain.slot)) is not None:
             logits = self._network.draft_logits(block, tokens)
             end = self._ends[chain.slot]
             return DraftOutput(
                 *self._phrases.rescore(
-                    logits, history.tokens, end, tokens, head or 0.0, nearly_greedy=policy.nearly_greedy
+                    logits, history.tokens, end, tokens, head_logit or 0.0, nearly_greedy=policy.nearly_greedy
                 )
             )
-        repeated, matched = self._repetition(chain)
-        place = self._draft_id_of.get(repeated, -1)
-        if matched == LONGEST and place < 0 and 0 <= repeated < self._network.config.vocab_size:
-            return DraftOutput(None, None if head is None else FORCED_CONFIDENCE_LOGIT, repeated)
+        lookup_token, match_length = self._look_up_ngram(chain)
+        draft_id = self._draft_id_of.get(lookup_token, -1)
+        if match_length == MAX_NGRAM and draft_id < 0 and 0 <= lookup_token < self._network.config.vocab_size:
+            return DraftOutput(None, None if head_logit is None else FORCED_CONFIDENCE_LOGIT, lookup_token)
         entries = policy.entries
         top_k = 2 if entries == 1 else entries  # `_greedy_confidence_logit` reads the second best too
-        logits = self._network.draft_logits(block, tokens, top_k, place)
-        if place >= 0:
-            logits[place] += (GREEDY_REPETITION_BIAS if policy.nearly_greedy else SAMPLED_REPETITION_BIAS)[matched]
+        logits = self._network.draft_logits(block, tokens, top_k, draft_id)
+        if draft_id >= 0:
+            logits[draft_id] += (GREEDY_REPETITION_BIAS if policy.nearly_greedy else SAMPLED_REPETITION_BIAS)[
+                match_length
+            ]
         return DraftOutput(
-            logits, _greedy_confidence_logit(head, logits) if policy.nearly_greedy and head is not None else head
+            logits,
+            _greedy_confidence_logit(head_logit, logits)
+            if policy.nearly_greedy and head_logit is not None
+            else head_logit,
         )
 
-    def _repetition(self, chain: Chain) -> tuple[int, int]:
-        """The token that followed the chain's end before, and how many tokens matched; (-1, 0) if none did."""
+    def _look_up_ngram(self, chain: Chain) -> tuple[int, int]:
+        """Return the token that last followed the chain's final n-gram and that n-gram's length, or else (-1, 0)."""
         history = self._histories.get(chain.slot)
         found = history and history.continuation([*history.tail(self._ends[chain.slot]), *chain.tokens])
         return found or (-1, 0)
 
 
-def _greedy_confidence_logit(head: float, logits: Logits) -> float:
-    """Logit of the confidence in the likeliest token."""
+def _greedy_confidence_logit(head_logit: float, logits: Logits) -> float:
+    """Estimate the log-odds that the argmax is accepted, from the confidence head and the lead over the runner-up."""
     best = logits.argmax()
-    peak = float(logits[best])
+    max_logit = float(logits[best])
     logits[best] = -np.inf
-    lead = peak - float(logits[logits.argmax()])
-    logits[best] = peak
-    return GREEDY_OFFSET + GREEDY_HEAD * head + GREEDY_LEAD * log1p(lead)
+    lead = max_logit - float(logits[logits.argmax()])
+    logits[best] = max_logit
+    return GREEDY_OFFSET + GREEDY_HEAD_WEIGHT * head_logit + GREEDY_LEAD_WEIGHT * log1p(lead)

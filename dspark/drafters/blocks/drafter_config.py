@@ -1,9 +1,12 @@
-"""What a DSpark or DFlash checkpoint says about itself, in the fields of the native Qwen3 layout (`drafter_layouts`).
+"""Parses and validates the config.json of a DSpark or DFlash drafter.
 
-Source of the field names and rules: the published ``Qwen3DSparkModel`` checkpoints and their loaders. The writers of
-such files copy the target's whole config and override some fields, so fields not named here are noise and are not
-obeyed. A wrong guess about a convention does not crash a drafter, it halves its acceptance; so anything ambiguous is
-refused with the field's name.
+Both read hidden states of the target (taps), and draft a block of tokens in one pass from the last committed token (the
+anchor) and mask tokens. `drafter_layouts` first converts each trainer's format to the fields of the published
+`Qwen3DSparkModel` checkpoints, which are the native layout.
+
+Trainers copy the target's whole config and override some fields, so fields that are not named here are ignored. A wrong
+guess about a convention does not crash a drafter, but halves its acceptance rate. So anything ambiguous is refused with
+the field's name.
 """
 
 from __future__ import annotations
@@ -92,16 +95,16 @@ class DrafterConfig:
     """Whether the window is measured from each position of a block, instead of from the anchor."""
     embedding_scale: float = 1.0
     scales_like_target: bool = False
-    """No `embedding_scale` is stated, and the trainer calls the target's embedding module, which may have one."""
+    """Whether the target's embedding scale applies, since the config has none and training used the target's module."""
     logit_multiplier: float = 1.0
     logit_cap: float | None = None
     convolution: Convolution | None = None
     selector: Selector | None = None
     gemma: bool = False
-    """Gemma 4's layer: norms after attention and MLP too, normed values, unscaled scores, GELU, and a last factor."""
+    """Whether layers are Gemma 4's, with post-norms, normed values, unscaled scores, GELU and an output scale."""
     values_from_keys: bool = False
     reach: int | None = None
-    """The longest context that its training has made it good at. Only `dspark train` states one."""
+    """The longest context that the drafter was trained for, and its default window. Only `dspark train` states one."""
 
     def __post_init__(self) -> None:
         check_sizes(num_hidden_layers=self.layers)  # the other sizes are checked by the `DecoderConfig` for RoPE
@@ -165,7 +168,7 @@ class DrafterConfig:
 
     @property
     def tap_size(self) -> int:
-        """Features of one tap."""
+        """The number of features in one tap, which is the target's hidden size."""
         return self.target_hidden_size or self.hidden_size
 
     @property
@@ -185,8 +188,8 @@ class DrafterConfig:
         return not (scaled or self.gemma or self.convolution or self.selector)
 
     def check_plain(self, purpose: str) -> None:
-        """Refuse what workers serve, but training does not make. Raises ModelConfigError naming the field."""
-        for name, departs in (
+        """Raise ModelConfigError, naming the field, for a feature that can be served but that `dspark train` lacks."""
+        for name, is_unsupported in (
             ("architectures", not self.qwen_arithmetic),
             ("markov_rank", not self.markov_rank),
             ("markov_head_type", self.markov_head != "vanilla"),
@@ -195,11 +198,11 @@ class DrafterConfig:
             ("is_causal", self.causal),
             ("rope_type", self.rope_scaling),
         ):
-            if departs:
+            if is_unsupported:
                 raise ModelConfigError(f"{purpose} does not support this drafter's {name}: use one of `dspark train`")
 
     def to_json(self) -> dict[str, Any]:
-        """The native config.json."""
+        """Return the contents of a config.json in the native layout."""
         self.check_plain("writing a checkpoint")
         return {
             "architectures": [ARCHITECTURE],
@@ -236,21 +239,22 @@ class DrafterConfig:
 
     @property
     def decoder(self) -> DecoderConfig:
-        """A plain decoder of its sizes."""
+        """The config of an ordinary decoder with the drafter's sizes."""
         sizes = self.vocab_size, self.hidden_size, self.layers, self.heads, self.kv_heads, self.head_dim
         rest = self.intermediate_size, self.rms_eps, self.max_context
         return DecoderConfig(*sizes, *rest, False, rope_theta=self.rope_theta, rope_scaling=self.rope_scaling)
 
     def check_target(self, target: DecoderConfig | TargetSizes) -> None:
         """Refuse a target that this drafter was not made for. Raises ModelConfigError naming the field."""
-        for name, mine, theirs in (
+        for name, drafter_value, target_value in (
             ("target_hidden_size" if self.target_hidden_size else "hidden_size", self.tap_size, target.hidden_size),
             ("vocab_size", self.vocab_size, target.vocab_size),
             ("num_target_layers", self.num_target_layers or target.layers, target.layers),
         ):
-            if mine != theirs:
+            if drafter_value != target_value:
                 raise ModelConfigError(
-                    f"the drafter's {name} is {mine}, the target's is {theirs}: use a drafter trained for this target"
+                    f"the drafter's {name} is {drafter_value}, the target's is {target_value}: "
+                    "use a drafter trained for this target"
                 )
         replace(self, num_target_layers=target.layers)  # checks the taps
 
@@ -274,7 +278,7 @@ _SUPPORTED = {
     "attention_value_scale": 1,
     "use_aux_hidden_state": True,
 }
-"""Fields that change the arithmetic, and the one value of each that is computed."""
+"""The only supported value of each field that would change the arithmetic."""
 _SUPPORTED_IN_GEMMA = {
     "hidden_activation": "gelu_pytorch_tanh",
     "enable_moe_block": False,
@@ -288,24 +292,24 @@ def from_json(raw: Mapping[str, Any]) -> DrafterConfig:
     """Read a config.json of any layout. Raises ModelConfigError naming the missing or refused field."""
     with fields_of("the drafter's config.json"):
         if isinstance(layers := raw.get("num_hidden_layers"), int):
-            check_sizes(num_hidden_layers=layers)  # a layout makes lists of so many
+            check_sizes(num_hidden_layers=layers)  # before a converter allocates lists of this length
         fields = native_fields(raw)
         architecture = (fields.get("architectures") or [""])[0]
-        obeyed = _SCALES if architecture in (DFLASH, DFLASH2, GEMMA4) else ()
+        supported_scales = _SCALES if architecture in (DFLASH, DFLASH2, GEMMA4) else ()
         for name, value in (_SUPPORTED | _SUPPORTED_IN_GEMMA if architecture == GEMMA4 else _SUPPORTED).items():
-            if name not in obeyed and fields.get(name) not in (None, value):
+            if name not in supported_scales and fields.get(name) not in (None, value):
                 remedy = "use one without it" if value is None else f"only {value!r} is"
                 raise ModelConfigError(f"{name} {fields[name]!r} is not supported in a drafter: {remedy}")
-        config = _with_additions(_sizes(fields), fields, architecture)
+        config = _with_additions(_read_sizes(fields), fields, architecture)
         return _with_rope(_with_attention(config, fields), fields)
 
 
-def _sizes(raw: Mapping[str, Any]) -> DrafterConfig:
+def _read_sizes(raw: Mapping[str, Any]) -> DrafterConfig:
     from_anchor = raw.get("sample_from_anchor", True)
     if not isinstance(from_anchor, bool):
         raise ModelConfigError(f"sample_from_anchor must be true or false, it is {from_anchor!r}")
     first_row = 0 if from_anchor else 1
-    as_wide = raw.get("target_hidden_size") in (None, raw["hidden_size"])
+    has_target_width = raw.get("target_hidden_size") in (None, raw["hidden_size"])
     return DrafterConfig(
         hidden_size=integer(raw, "hidden_size"),
         layers=integer(raw, "num_hidden_layers"),
@@ -325,7 +329,7 @@ def _sizes(raw: Mapping[str, Any]) -> DrafterConfig:
         markov_rank=integer(raw, "markov_rank"),
         confidence_head=bool(raw.get("enable_confidence_head", True)),
         confidence_with_markov=bool(raw.get("confidence_head_with_markov", True)),
-        target_hidden_size=None if as_wide else integer(raw, "target_hidden_size"),
+        target_hidden_size=None if has_target_width else integer(raw, "target_hidden_size"),
         markov_head=raw.get("markov_head_type", "vanilla"),
         first_row=first_row,
         reach=None if raw.get("reach") is None else integer(raw, "reach"),
@@ -333,7 +337,7 @@ def _sizes(raw: Mapping[str, Any]) -> DrafterConfig:
 
 
 def _with_additions(config: DrafterConfig, raw: Mapping[str, Any], architecture: str) -> DrafterConfig:
-    """What DFlash, DFlash 2 and Gemma 4 add to Qwen3's arithmetic."""
+    """Add the features in which DFlash, DFlash 2 and Gemma 4 differ from Qwen3's layers."""
     config = replace(
         config,
         embedding_scale=positive(raw, "input_embedding_scale", 1.0),
@@ -384,7 +388,7 @@ def _with_rope(c: DrafterConfig, raw: Mapping[str, Any]) -> DrafterConfig:
 
 
 def read(directory: Path) -> DrafterConfig:
-    """The config of a drafter directory."""
+    """Read the config.json in a drafter's directory. Raises ModelConfigError."""
     file = directory / "config.json"
     if not file.is_file():
         raise ModelConfigError(f"{directory} has no config.json: give a drafter directory written by `dspark train`")

@@ -1,4 +1,4 @@
-"""The ways in which trainers write a drafter's config.json, each turned into the fields of the native one.
+"""Converts each trainer's format of a drafter's config.json to the native one, which is that of `Qwen3DSparkModel`.
 
 A new layout is a function and a line in `LAYOUTS` or `_ARCHITECTURES`. Tensors have the same names in all of them.
 """
@@ -17,7 +17,7 @@ GEMMA4 = "Gemma4DSparkModel"
 _ANY_DSPARK = "DSparkDraftModel"
 _SPECFORGE_ARCHITECTURES = (ARCHITECTURE, _ANY_DSPARK, DFLASH)
 _NO_HEADS = {"markov_rank": 0, "enable_confidence_head": False, "sample_from_anchor": False}
-_UNSTATED = {"num_target_layers": 0, "max_position_embeddings": 131072}
+_DEFAULTS = {"num_target_layers": 0, "max_position_embeddings": 131072}
 
 Fields = Mapping[str, Any]
 
@@ -34,7 +34,7 @@ def native_fields(raw: Fields) -> Fields:
 
 
 def is_dflash(raw: Fields) -> bool:
-    """Whether it is a block drafter without a Markov head. DeepSpec writes those as DSpark drafters of rank 0."""
+    """Return whether the drafter has no Markov head. DeepSpec writes such drafters as DSpark drafters of rank 0."""
     nested = raw.get("dflash_config")
     fields = {**raw, **nested} if isinstance(nested, dict) else raw
     if "speculators_model_type" in raw:
@@ -42,12 +42,12 @@ def is_dflash(raw: Fields) -> bool:
     return fields.get("markov_rank") == 0 or (_architecture(raw) in (DFLASH, DFLASH2) and "markov_rank" not in fields)
 
 
-def _speculators(raw: Fields) -> Fields:
+def _convert_speculators(raw: Fields) -> Fields:
     if (kind := raw["speculators_model_type"]) not in ("dspark", "dflash", "dflash2"):
         raise ModelConfigError(f"speculators_model_type {kind!r} is not supported: use dspark, dflash or dflash2")
     if kind != "dspark":
         raw = {**_NO_HEADS, **raw, "architectures": [DFLASH2 if kind == "dflash2" else DFLASH]}
-    fields = {**_UNSTATED, **raw["transformer_layer_config"], **raw}
+    fields = {**_DEFAULTS, **raw["transformer_layer_config"], **raw}
     fields["head_dim"] = fields.get("head_dim") or fields["hidden_size"] // fields["num_attention_heads"]
     # Here layer i means "after i layers".
     fields["target_layer_ids"] = [layer - 1 for layer in raw["aux_hidden_state_layer_ids"]]
@@ -59,7 +59,10 @@ def _speculators(raw: Fields) -> Fields:
 
 
 def _drafts_from_anchor(raw: Fields) -> bool:
-    """Speculators and vLLM have opposite defaults; the number of drafts that the trainer wrote down tells."""
+    """Infer whether a block's first position, which holds the last committed token, produces a draft.
+
+    Speculators and vLLM have opposite defaults, so this compares the stated number of drafts with the block size.
+    """
     methods = (raw.get("speculators_config") or {}).get("proposal_methods") or [{}]
     drafts = methods[0].get("speculative_tokens")
     rows = integer(raw, "block_size")
@@ -71,9 +74,9 @@ def _drafts_from_anchor(raw: Fields) -> bool:
     return bool(drafts == rows)
 
 
-def _specforge(raw: Fields) -> Fields:
+def _convert_specforge(raw: Fields) -> Fields:
     if is_dflash(raw) and _architecture(raw) in (DFLASH, DFLASH2):
-        return _dflash(raw)
+        return _convert_dflash(raw)
     _check_architecture(raw, _SPECFORGE_ARCHITECTURES)
     nested = raw["dflash_config"]
     if (kind := nested.get("projector_type", "dspark")) != "dspark":
@@ -81,23 +84,23 @@ def _specforge(raw: Fields) -> Fields:
     for name, value in nested.items():
         if raw.get(name) not in (None, value):
             raise ModelConfigError(f"{name} is {raw[name]!r}, and {value!r} in dflash_config: remove the wrong one")
-    fields = {**_UNSTATED, "is_causal": nested.get("causal"), **raw, **nested}
+    fields = {**_DEFAULTS, "is_causal": nested.get("causal"), **raw, **nested}
     if _architecture(raw) == DFLASH and not {"projector_type", "sample_from_anchor"} & fields.keys():
         raise ModelConfigError("sample_from_anchor is missing, and DFlash and DSpark differ: add it to config.json")
     return fields
 
 
-def _flat(raw: Fields) -> Fields:
-    """The native fields under a name that does not say whose layers they are, so `model_type` must."""
+def _convert_generic(raw: Fields) -> Fields:
+    """Accept native fields under the generic architecture name, if `model_type` says that the layers are Qwen3's."""
     if (kind := raw.get("model_type")) != "qwen3":
         raise ModelConfigError(f"model_type {kind!r} is not supported in a {_ANY_DSPARK}: only 'qwen3' is")
     return raw
 
 
-def _dflash(raw: Fields) -> Fields:
+def _convert_dflash(raw: Fields) -> Fields:
     """Convert Z Lab's layout. `dflash_config` overrides the top-level fields, which are mostly the target's."""
     nested = raw.get("dflash_config") or {}
-    fields = {**_UNSTATED, **_NO_HEADS, "block_size": 16, **raw, **nested, "window_slides": True}
+    fields = {**_DEFAULTS, **_NO_HEADS, "block_size": 16, **raw, **nested, "window_slides": True}
     for name, wanted in (("markov_rank", 0), ("projector_type", None)):
         if fields.get(name) != wanted:
             raise ModelConfigError(f"{name} {fields[name]!r} is not supported in a {_architecture(raw)}")
@@ -105,7 +108,9 @@ def _dflash(raw: Fields) -> Fields:
         fields["is_causal"] = nested.get("causal")
     fields["scales_like_target"] = fields.get("input_embedding_scale") is None
     if fields.get("target_layer_ids") is None:
-        fields["target_layer_ids"] = _spread_taps(integer(raw, "num_target_layers"), integer(raw, "num_hidden_layers"))
+        fields["target_layer_ids"] = _default_tap_layers(
+            integer(raw, "num_target_layers"), integer(raw, "num_hidden_layers")
+        )
     if nested.get("use_swa") and "sliding_attention" not in (raw.get("layer_types") or ()):
         fields["layer_types"] = ["sliding_attention"] * integer(raw, "num_hidden_layers")
         fields["is_causal"] = bool(fields["is_causal"])
@@ -113,14 +118,14 @@ def _dflash(raw: Fields) -> Fields:
     return fields
 
 
-def _spread_taps(target_layers: int, taps: int) -> list[int]:
-    """DFlash's choice where a config names none: evenly from layer 1 to the last but two, or the middle one."""
+def _default_tap_layers(target_layers: int, taps: int) -> list[int]:
+    """Return DFlash's default target layers: spread evenly from layer 1 to the third from last, or the middle one."""
     if taps == 1:
         return [target_layers // 2]
     return [round(1 + tap * (target_layers - 4) / (taps - 1)) for tap in range(taps)]
 
 
-def _gemma4(raw: Fields) -> Fields:
+def _convert_gemma4(raw: Fields) -> Fields:
     """Convert DeepSpec's Gemma 4 layout. All layers have full attention, whose sizes are in separate fields."""
     if set(raw.get("layer_types") or ()) - {"full_attention"}:
         raise ModelConfigError(f"layer_types must all be full_attention in a {GEMMA4}")
@@ -136,7 +141,7 @@ def _gemma4(raw: Fields) -> Fields:
     return {**raw, **sizes, "rope_parameters": rope, "input_embedding_scale": integer(raw, "hidden_size") ** 0.5}
 
 
-def _deepseek_v4(_: Fields) -> NoReturn:
+def _refuse_deepseek_v4(_: Fields) -> NoReturn:
     raise ModelConfigError(
         "config.json has dspark_target_layer_ids: the DeepSeek-V4 layout (mtp.*) only runs in a worker; "
         "this command takes dense drafters in the native, Speculators and SpecForge layouts"
@@ -156,14 +161,14 @@ def _check_architecture(raw: Fields, known: tuple[str, ...]) -> str:
 
 _ARCHITECTURES: dict[str, Callable[[Fields], Fields]] = {
     ARCHITECTURE: dict,
-    _ANY_DSPARK: _flat,
-    GEMMA4: _gemma4,
-    DFLASH: _dflash,
-    DFLASH2: _dflash,
+    _ANY_DSPARK: _convert_generic,
+    GEMMA4: _convert_gemma4,
+    DFLASH: _convert_dflash,
+    DFLASH2: _convert_dflash,
 }
 LAYOUTS: dict[str, Callable[[Fields], Fields]] = {
-    "transformer_layer_config": _speculators,
-    "dflash_config": _specforge,
-    "dspark_target_layer_ids": _deepseek_v4,
+    "transformer_layer_config": _convert_speculators,
+    "dflash_config": _convert_specforge,
+    "dspark_target_layer_ids": _refuse_deepseek_v4,
 }
 """The converter of each layout, by the field of config.json that identifies it."""

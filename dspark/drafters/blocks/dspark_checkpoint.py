@@ -1,4 +1,8 @@
-"""The kind `dspark`: a checkpoint of the dense DSpark network, in any trainer's layout."""
+"""The kind `dspark`: a checkpoint of the dense DSpark network, in any trainer's layout.
+
+This module implements `kind.Kind`: it recognises such a checkpoint, describes it to a verifier, and loads it in a
+worker.
+"""
 
 from __future__ import annotations
 
@@ -139,7 +143,7 @@ def read(where: str, target: DecoderConfig | TargetSizes, method: str = METHOD) 
 
 def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafter:
     stored = StoredDrafter(location)
-    return blocks.lead(_network(stored, target, loading), stored.config, stored.draft_ids, loading, location)
+    return blocks.lead(_load_network(stored, target, loading), stored.config, stored.draft_ids, loading, location)
 
 
 def sizes(location: Path) -> DrafterConfig:
@@ -148,10 +152,10 @@ def sizes(location: Path) -> DrafterConfig:
 
 def follow(location: Path, target: TargetOutline, loading: LoadSettings) -> None:
     stored = StoredDrafter(location)
-    blocks.follow(_network(stored, target, loading), stored.config, stored.draft_ids, loading)
+    blocks.follow(_load_network(stored, target, loading), stored.config, stored.draft_ids, loading)
 
 
-def _network(stored: StoredDrafter, target: TargetOutline, loading: LoadSettings) -> BlockNetwork:
+def _load_network(stored: StoredDrafter, target: TargetOutline, loading: LoadSettings) -> BlockNetwork:
     """Load this rank's shard of the network."""
     share = Share.of(stored.config, loading.group) if loading.group else None
     return load_drafter(

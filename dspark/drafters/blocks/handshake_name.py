@@ -1,8 +1,11 @@
-"""What a checkpoint is called in HELLO: by its digests, unless `handshake` in its config.json gives a name.
+"""Determines a drafter checkpoint's identity in HELLO, the handshake between verifier and worker.
 
-A verifier needs nothing of a drafter's weights or token map, since every proposal brings its distribution over the
-target's ids. HELLO compares them only to tell an operator of a worker that serves something else. So a checkpoint may
-answer to the name of the one that it replaces. Taps, target and tokenizer are compared whatever it is called.
+By default the identity consists of digests of the weights and of the draft vocabulary. The field `handshake` in
+config.json overrides it, so that a retrained checkpoint can serve verifiers that expect the one which it replaces.
+
+That is safe because a verifier needs neither the weights nor the draft vocabulary: every proposal carries its
+distribution over the target's ids. HELLO compares them only to reveal a misconfigured worker. The tapped layers, the
+target and the tokenizer are always compared.
 """
 
 from __future__ import annotations
@@ -40,16 +43,16 @@ def handshake_name(stored: StoredDrafter, whole_files: bool) -> HandshakeName:
     digest is listed with it.
     """
     digest = file_digest(stored.files, whole_files)
-    declared = _declared(stored.directory)
+    declared = _read_declared_name(stored.directory)
     if declared is None and file_digest(stored.files) == _SHIPPED_WITHOUT_FIELD:
-        declared = _declared(_SHIPPED)
+        declared = _read_declared_name(_SHIPPED)
     name = declared and (declared["whole_files"].get(digest) if whole_files else declared["draft_identity"])
     if not declared or not name:
         return HandshakeName(digest, token_map_hash(stored.draft_ids))
     return HandshakeName(name, bytes.fromhex(declared["token_map_hash"]))
 
 
-def _declared(directory: Path) -> dict[str, Any] | None:
+def _read_declared_name(directory: Path) -> dict[str, Any] | None:
     file = directory / "config.json"
     if (field := read_json(file).get(FIELD)) is None:
         return None
@@ -59,11 +62,11 @@ def _declared(directory: Path) -> dict[str, Any] | None:
             f"{file}: {FIELD} must be an object with draft_identity and token_map_hash, as `dspark check` prints them, "
             "and may have an object whole_files"
         )
-    for key, value, (form, words) in (
+    for key, value, (pattern, description) in (
         ("draft_identity", declared["draft_identity"], _NAME),
         ("token_map_hash", declared["token_map_hash"], _HASH),
         *(("whole_files", name, _NAME) for name in declared["whole_files"].values()),
     ):
-        if not (isinstance(value, str) and form.fullmatch(value)):
-            raise ModelConfigError(f"{file}: {FIELD}.{key} has {value!r:.100}: give {words}")
+        if not (isinstance(value, str) and pattern.fullmatch(value)):
+            raise ModelConfigError(f"{file}: {FIELD}.{key} has {value!r:.100}: give {description}")
     return declared

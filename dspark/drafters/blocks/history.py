@@ -1,12 +1,11 @@
-"""The tokens of one request as the worker knows them, indexed so that a repetition can be continued.
+"""A request's tokens with an n-gram index, for prompt lookup inside a block drafter.
 
-Texts repeat themselves: names, list items, phrases of the question, loops of a small model at temperature 0. A
-drafter of two layers learns that badly, a table does it for nothing: where the last tokens stood before, what followed
-them is a likely next token. `drafter` adds it to the draft logits, as the Markov head adds its bigram bias; the row
-that is drawn from and sent is formed after that, so exactness is not touched.
+Texts repeat names, list items and phrases of the question, and small models loop at temperature 0. A drafter of two
+layers learns to copy badly, while a hash table does it almost for free. `drafter` raises the logit of the token that
+followed the last n-gram before. The draft distribution is formed after that, so the output stays exact.
 
-Invariants: the index is a function of the committed text alone (what later decisions may see); positions that the
-worker was never told (rounds without it) are gaps, and no match crosses one; memory is bounded by the text's length.
+The index depends only on committed tokens, and its memory is bounded by the text's length. Positions that the worker
+never received, because rounds ran without it, hold `UNKNOWN`, and no match crosses them.
 """
 
 from __future__ import annotations
@@ -15,8 +14,8 @@ from array import array
 from collections.abc import Sequence
 
 UNKNOWN = -1
-LONGEST = 3
-"""Tokens of the longest match; the shortest has two: after a single token almost anything may follow."""
+MAX_NGRAM = 3
+"""The longest n-gram that is matched. The shortest has two tokens, since almost anything may follow a single one."""
 INDEXED = 32768
 """The number of last tokens whose n-grams are indexed. A whole text may come at once, and must not delay a round."""
 
@@ -29,11 +28,11 @@ class TokenHistory:
 
     def __init__(self) -> None:
         self.tokens = array("q")
-        self._following: dict[tuple[int, ...], int] = {}
+        self._continuation_positions: dict[tuple[int, ...], int] = {}
         self._indexed = 0
 
     def record(self, position: int, tokens: Sequence[int]) -> None:
-        """Tokens at `position`, `position` + 1, ...; what is known already stays, what lies between is a gap."""
+        """Append tokens that start at `position`. Known positions are kept, and skipped ones become `UNKNOWN`."""
         if len(tokens):
             self.tokens.extend([UNKNOWN] * (position - len(self.tokens)))
             self.tokens.extend(tokens[len(self.tokens) - position :])
@@ -42,29 +41,26 @@ class TokenHistory:
         """Index the n-grams that have been recorded since the last call."""
         tokens = self.tokens
         for position in range(max(self._indexed, len(tokens) - INDEXED), len(tokens)):
-            for length in range(2, min(LONGEST, position) + 1):
-                run = tuple(tokens[position - length : position])
-                if UNKNOWN not in (*run, tokens[position]):
-                    self._following[run] = position
+            for length in range(2, min(MAX_NGRAM, position) + 1):
+                ngram = tuple(tokens[position - length : position])
+                if UNKNOWN not in (*ngram, tokens[position]):
+                    self._continuation_positions[ngram] = position
         self._indexed = len(tokens)
 
     def tail(self, position: int) -> list[int]:
-        """The tokens just before `position`, at most as many as a match needs."""
-        return self.tokens[max(0, position - LONGEST + 1) : position].tolist()
+        """Return the up to `MAX_NGRAM - 1` tokens before `position`."""
+        return self.tokens[max(0, position - MAX_NGRAM + 1) : position].tolist()
 
     def last(self, count: int) -> array[int]:
-        """The end of the text, in a form that numpy copies at once."""
+        """Return the last `count` tokens, as an array that numpy can copy without a loop."""
         return self.tokens[-count:]
 
     def continuation(self, text: Sequence[int]) -> tuple[int, int] | None:
-        """What followed the last tokens of `text` where they stood before, and how many of them matched.
-
-        The longest match, its latest place.
-        """
+        """Return the token that followed the most recent longest match of the end of `text`, and the match's length."""
         self.index()
-        for length in range(LONGEST, 1, -1):
+        for length in range(MAX_NGRAM, 1, -1):
             if len(text) >= length:
-                position = self._following.get(tuple(text[-length:]))
+                position = self._continuation_positions.get(tuple(text[-length:]))
                 if position is not None and position >= len(self.tokens) - INDEXED:
                     return self.tokens[position], length
         return None

@@ -13,7 +13,7 @@ from dspark.drafters.blocks import phrases
 from dspark.drafters.blocks.block_sizes import BlockSizes
 from dspark.drafters.blocks.compiled import CompiledBlockDrafter
 from dspark.drafters.blocks.drafter import BlockDrafter
-from dspark.drafters.blocks.history import LONGEST
+from dspark.drafters.blocks.history import MAX_NGRAM
 from dspark.drafters.blocks.network import BlockNetwork
 from dspark.drafters.blocks.packed_drafter import PackedDrafter
 from dspark.drafters.blocks.sharded import ShardedNetwork
@@ -39,12 +39,14 @@ def lead(
     `network` is this rank's shard, and `whole` has the sizes before sharding. `directory` is searched for phrases.
     """
     index = (
-        _phrases(directory, draft_ids, whole.vocab_size, loading) if directory and loading.favour_repetition else None
+        _load_phrases(directory, draft_ids, whole.vocab_size, loading)
+        if directory and loading.favour_repetition
+        else None
     )
     if loading.device != "cpu":
         from dspark.drafters.blocks.on_device.block_drafter import DeviceBlockDrafter
 
-        return DeviceBlockDrafter(_on_device(network, whole, draft_ids, loading), draft_ids, loading.length)
+        return DeviceBlockDrafter(_build_device_steps(network, whole, draft_ids, loading), draft_ids, loading.length)
     if loading.group is not None:
         network = ShardedNetwork(loading.group, network, whole)
     if index is not None and isinstance(network, PackedDrafter) and network.native_heads is not None:
@@ -53,7 +55,7 @@ def lead(
         drafter = BlockDrafter(
             network, draft_ids, loading.slots, loading.length, copy=loading.favour_repetition, phrases=index
         )
-    drafter.pools = loading.pool is not None
+    drafter.has_kv_pool = loading.pool is not None
     return drafter
 
 
@@ -61,12 +63,12 @@ def follow(network: BlockNetwork, whole: BlockSizes, draft_ids: NDArray[np.int32
     """Compute for the leader until it stops. Raises GroupBrokenError."""
     assert loading.group is not None
     if loading.device != "cpu":
-        cast("ShardedSteps", _on_device(network, whole, draft_ids, loading)).follow()
+        cast("ShardedSteps", _build_device_steps(network, whole, draft_ids, loading)).follow()
     else:
         ShardedNetwork(loading.group, network, whole).follow()
 
 
-def _phrases(
+def _load_phrases(
     directory: Path, draft_ids: NDArray[np.int32], vocab: int, loading: LoadSettings
 ) -> phrases.PhraseIndex | None:
     obstacle = phrases.obstacle() if loading.device == "cpu" else "only a worker on a CPU looks them up"
@@ -78,15 +80,15 @@ def _phrases(
     return None
 
 
-def _on_device(
+def _build_device_steps(
     network: BlockNetwork, whole: BlockSizes, draft_ids: NDArray[np.int32], loading: LoadSettings
 ) -> BlockSteps:
     """Build the steps for a GPU. The imports are local so that a worker on a CPU does not load torch."""
-    from dspark.drafters.blocks.on_device.block_steps import SEARCHED, BlockSteps
+    from dspark.drafters.blocks.on_device.block_steps import MAX_SEARCHED_TOKENS, BlockSteps
     from dspark.drafters.blocks.on_device.sharded_steps import ShardedSteps
     from dspark.drafters.blocks.on_torch.block_network import TorchBlockNetwork
 
     assert isinstance(network, TorchBlockNetwork)
-    searched = min(SEARCHED, loading.length + LONGEST) if loading.favour_repetition else 0
+    searched = min(MAX_SEARCHED_TOKENS, loading.length + MAX_NGRAM) if loading.favour_repetition else 0
     arguments = network, whole, draft_ids, loading.slots, loading.length, searched
     return ShardedSteps(loading.group, *arguments) if loading.group else BlockSteps(*arguments)

@@ -1,7 +1,10 @@
-"""The drafter in native passes: context rows, the block and its base logits, and the Markov head's part of each draft.
+"""The DSpark drafter's network on the packed engine, which is dspark's C code for CPUs.
 
-It takes the place of torch's `DrafterNetwork` on CPUs. The matrices of the checkpoint become 8-bit codes while they are
-loaded; what is drafted is drawn from the rows that travel, so this moves acceptance a little and no text at all.
+It replaces torch's `DrafterNetwork`, whose module explains the architecture. It turns the target's hidden states (taps)
+into KV entries, computes all draft positions (a block) in one pass, and applies the Markov head for each draft.
+
+The checkpoint's matrices are quantised to 8 bits while they load. That changes the acceptance rate a little, but not
+the output, because the verifier receives the very distribution that each draft was sampled from.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ WAITING_PROMPT_ROWS = 256
 
 
 def is_supported(config: DrafterConfig, max_positions: int | None = None) -> bool:
-    """Whether the native passes have code for this drafter, and this machine has the library."""
+    """Return whether the C kernels support this drafter, and this machine has the library."""
     positions = max_positions or config.max_context
     if config.window_slides:
         positions += config.block_rows
@@ -53,11 +56,12 @@ def is_supported(config: DrafterConfig, max_positions: int | None = None) -> boo
 
 
 class NativeHeads(ctypes.Structure):
-    """`Heads` of native/chain.c."""
+    """Mirrors `Heads` in native/chain.c, which documents the fields."""
 
     _fields_ = (
-        *((name, ctypes.c_void_p) for name in ("markov", "table", "product", "logits", "of_hidden", "by_token")),
-        *((name, ctypes.c_int64) for name in ("instructions", "threads", "hidden", "padded_vocab")),
+        *((name, ctypes.c_void_p) for name in ("markov", "table", "matmul", "logits")),
+        *((name, ctypes.c_void_p) for name in ("confidence_weights", "confidence_biases")),
+        *((name, ctypes.c_int64) for name in ("instructions", "threads", "hidden_size", "padded_vocab_size")),
     )
 
 
@@ -82,7 +86,7 @@ class PackedDrafter:
             config = share.sizes(config)
             stored = share.packed(stored)
         self.config = config
-        packed = {name: _in_bytes(name, tensor) for name, tensor in stored.items() if name not in _CONFIDENCE}
+        packed = {name: _mark_for_q8(name, tensor) for name, tensor in stored.items() if name not in _CONFIDENCE}
         self._network = PackedNetwork(
             config.decoder,
             packed,
@@ -96,7 +100,7 @@ class PackedDrafter:
         self._taps_to_hidden = self._network.panels.matrix("fc.weight")
         self._hidden_norm = self._network.vector("hidden_norm.weight")
         self._markov = _MarkovHead(self._network) if config.markov_rank else None
-        self._confidence = _confidence_parts(config, stored)
+        self._confidence = _fold_confidence_head(config, stored)
         self.native_heads = (
             self._markov.with_confidence(*self._confidence) if self._markov and self._confidence else None
         )
@@ -109,44 +113,44 @@ class PackedDrafter:
         return PackedContexts(self, cache, min(length, self._network.positions))
 
     def extend(self, cache: PackedCache, places: Sequence[tuple[int, int, int]], taps: np.ndarray) -> None:
-        """Context rows at places (slot, first position, count): taps [rows, taps * d] in bf16, as uint16."""
+        """Write KV entries for each (slot, first position, count) in `places`. `taps` holds bf16 values as uint16."""
         self._network.extend(cache, places, taps, self._taps_to_hidden, self._hidden_norm)
 
     def blocks(
         self, cache: PackedCache, places: Sequence[tuple[int, int, int]], depths: Sequence[int]
     ) -> list[tuple[np.ndarray, np.ndarray]]:
-        """Base logits [depth, draft vocabulary] and hidden rows [depth, d] of one block per place.
+        """Run the forward pass for each (slot, context length, last committed token) in `places`.
 
-        A place is a slot, where its context ends, and the anchor, which stands there.
+        Return each request's base logits [depth, draft vocabulary] and hidden states [depth, d].
         """
         size = self.config.block_rows
         first = self.config.first_row
         mask = self.config.mask_token_id
         segments = [Segment(slot, end, [anchor] + [mask] * (size - 1)) for slot, end, anchor in places]
-        wanted = [index * size + first + row for index, depth in enumerate(depths) for row in range(depth)]
-        found = self._network.run(cache, segments, logit_rows=wanted)
+        logit_rows = [index * size + first + row for index, depth in enumerate(depths) for row in range(depth)]
+        result = self._network.run(cache, segments, logit_rows=logit_rows)
         parts = [slice(end - depth, end) for end, depth in zip(accumulate(depths), depths, strict=True)]
-        return [(found.logits[part], found.hidden[part]) for part in parts]
+        return [(result.logits[part], result.hidden[part]) for part in parts]
 
     def draft_logits(
         self, block: tuple[np.ndarray, np.ndarray], previous: Sequence[int], best: int = 0, also: int = -1
     ) -> np.ndarray:
-        """Logits of the draft after the anchor and drafts `previous`: its base logits with the Markov head's bias."""
+        """Return the logits after the tokens `previous`: that position's base logits plus the Markov head's bias."""
         base: np.ndarray = block[0][len(previous) - 1]
         if self._markov is None:
             return base.copy()  # the caller writes to it
         return self._markov.logits(base, previous[-1])
 
     def confidence_logit(self, hidden: np.ndarray, previous: int) -> float | None:
-        """Logit of the confidence that the draft at this hidden row is accepted; None without a confidence head."""
+        """Return the log-odds that this position's draft is accepted, or None without a confidence head."""
         if self._confidence is None:
             return None
-        weight, by_token = self._confidence
-        return float(hidden.dot(weight)) + float(by_token.item(previous))
+        weight, token_biases = self._confidence
+        return float(hidden.dot(weight)) + float(token_biases.item(previous))
 
 
 class _MarkovHead:
-    """base + W2 . W1[previous] in one native call, in memory that stays."""
+    """Adds the low-rank bigram bias W2 @ W1[previous] to base logits, in one C call with preallocated buffers."""
 
     def __init__(self, network: PackedNetwork) -> None:
         self._panels = network.panels
@@ -158,47 +162,53 @@ class _MarkovHead:
         out = Buffer(np.float32)
         self._row.take(weight.inputs)
         self._logits = out.take(padded(weight.outputs))[: weight.outputs]
-        self._whole_panels = (padded(weight.outputs),)
+        self._padded_shape = (padded(weight.outputs),)
         self._work = step_library.Product(weight, self._row.address, out.address, out.address, rows=1)
 
     def logits(self, base: np.ndarray, previous: int) -> np.ndarray:
         if not 0 <= previous < self._table.outputs:
             raise ValueError("a token id is outside the vocabulary")
-        if base.shape == self._whole_panels and base.dtype == np.float32 and base.flags.carray:
-            base_at = address_of(base)  # a copy would draw every thread's share to this core
+        if base.shape == self._padded_shape and base.dtype == np.float32 and base.flags.carray:
+            # A copy would pull every thread's part of the logits into this core's cache.
+            base_address = address_of(base)
         else:
             self._logits[:] = base
-            base_at = self._work.y
+            base_address = self._work.y
         # The threads are still awake from the previous call, and each finds its share of W2 in its core's cache.
         markov = self._panels.native.dspark_step_markov
         code = self._panels.code
-        while needed := markov(code, self._table, previous, base_at, self._work, self._threads):
+        while needed := markov(code, self._table, previous, base_address, self._work, self._threads):
             self._scratch.lend(self._work, needed)
         return self._logits
 
-    def with_confidence(self, of_hidden: np.ndarray, by_token: np.ndarray) -> NativeHeads:
+    def with_confidence(self, hidden_weights: np.ndarray, token_biases: np.ndarray) -> NativeHeads:
         """Return both heads for C. The result is valid as long as this object and the two arrays live."""
         self.logits(np.zeros_like(self._logits), 0)  # the first call gives the product its scratch
         markov = ctypes.cast(self._panels.native.dspark_step_markov, ctypes.c_void_p)
         addresses = ctypes.addressof(self._table), ctypes.addressof(self._work), self._work.y
-        sizes = self._panels.code, self._threads, len(of_hidden), *self._whole_panels
-        return NativeHeads(markov, *addresses, address_of(of_hidden), address_of(by_token), *sizes)
+        sizes = self._panels.code, self._threads, len(hidden_weights), *self._padded_shape
+        return NativeHeads(markov, *addresses, address_of(hidden_weights), address_of(token_biases), *sizes)
 
 
-def _confidence_parts(
+def _fold_confidence_head(
     config: DrafterConfig, stored: Mapping[str, StoredTensor]
 ) -> tuple[np.ndarray, np.ndarray] | None:
-    """The confidence head's weights for a hidden row, and what it adds to that for each previous token."""
+    """Return the confidence head's weights for the hidden state, and its precomputed bias for each previous token."""
     if not all(name in stored for name in _CONFIDENCE):
         return None
     weight, bias = (as_floats(stored[name]).reshape(-1) for name in _CONFIDENCE)
-    of_hidden, of_markov = np.split(weight, [config.hidden_size])
-    by_token = as_floats(stored[_MARKOV_IN]) @ of_markov if len(of_markov) else np.zeros(config.vocab_size, np.float32)
-    return of_hidden.astype(np.float64), by_token + bias[0]  # in doubles, C and numpy may add in any order
+    hidden_weights, markov_weights = np.split(weight, [config.hidden_size])
+    token_biases = (
+        as_floats(stored[_MARKOV_IN]) @ markov_weights
+        if len(markov_weights)
+        else np.zeros(config.vocab_size, np.float32)
+    )
+    # In float64 it does not matter that C and numpy add in different orders.
+    return hidden_weights.astype(np.float64), token_biases + bias[0]
 
 
 class PackedContexts:
-    """The drafter with the memory of its contexts, of `length` positions each.
+    """The drafter's KV cache, with `length` positions for each slot.
 
     New taps wait in a buffer for `blocks` or `catch_up`, as far as they fit. The weights that turn taps into keys
     and values are then read once for all requests.
@@ -210,21 +220,21 @@ class PackedContexts:
         self._length = length
         rows = cache.slots * (drafter.config.block_rows + 1) + WAITING_PROMPT_ROWS
         self._taps = np.empty((rows, drafter.config.tap_width), np.uint16)
-        self._waiting: dict[int, tuple[int, int, int]] = {}
-        self._rows = 0
+        self._pending: dict[int, tuple[int, int, int]] = {}
+        self._pending_rows = 0
 
     def extend(self, slot: int, first: int, taps: np.ndarray) -> None:
-        """Context rows at positions first, first + 1, ... Raises ValueError for those that do not fit."""
+        """Add the taps of the positions from `first` on. Raises ValueError if they do not fit the slot."""
         count = len(taps)
-        if slot in self._waiting or self._rows + count > len(self._taps):
+        if slot in self._pending or self._pending_rows + count > len(self._taps):
             self.catch_up()
-        buffer = self._taps[self._rows : self._rows + count]
-        inside = 0 <= slot < self._cache.slots and 0 <= first < first + count <= self._length
-        if inside and (taps.shape, taps.dtype) == (buffer.shape, buffer.dtype):
+        buffer = self._taps[self._pending_rows : self._pending_rows + count]
+        is_in_bounds = 0 <= slot < self._cache.slots and 0 <= first < first + count <= self._length
+        if is_in_bounds and (taps.shape, taps.dtype) == (buffer.shape, buffer.dtype):
             buffer[:] = taps
-            self._waiting[slot] = (slot, first, count)
-            self._rows += count
-        else:  # a long prompt; or rows that are refused, which must not fail those of other requests
+            self._pending[slot] = (slot, first, count)
+            self._pending_rows += count
+        else:  # a long prompt, or invalid taps, whose error must not fail the other requests
             self._drafter.extend(self._cache, [(slot, first, count)], taps)
 
     def blocks(
@@ -235,19 +245,19 @@ class PackedContexts:
         return self._drafter.blocks(self._cache, places, depths)
 
     def free(self, slot: int) -> None:
-        """Give its memory back to the system."""
+        """Return the slot's memory to the system."""
         self.catch_up()
         self._cache.free_slot(slot)
 
     def catch_up(self) -> None:
         """Compute the KV entries of the buffered taps."""
-        if self._waiting:
-            self._drafter.extend(self._cache, list(self._waiting.values()), self._taps[: self._rows])
-            self._waiting = {}
-            self._rows = 0
+        if self._pending:
+            self._drafter.extend(self._cache, list(self._pending.values()), self._taps[: self._pending_rows])
+            self._pending = {}
+            self._pending_rows = 0
 
 
-def _in_bytes(name: str, tensor: StoredTensor) -> StoredTensor:
-    """A matrix to be packed in 8 bits; the target's embedding as its file has it."""
+def _mark_for_q8(name: str, tensor: StoredTensor) -> StoredTensor:
+    """Mark a matrix for quantisation to Q8_0. The target's embedding keeps its stored format."""
     is_matrix = len(tensor.shape) == 2 and name != EMBED
     return replace(tensor, packed_kind=int(gguf.GGMLQuantizationType.Q8_0)) if is_matrix else tensor

@@ -1,4 +1,4 @@
-"""A drafter's phrases: an n-gram index of the target's training answers, and a perceptron that weighs its matches.
+"""A drafter's phrases: an n-gram index of the target's training answers, and a small MLP that scores its matches.
 
 A block is computed before its drafts are drawn, so a draft sees only the one just before it, through the Markov head. A
 small network also retains little of what it has seen once. Counting fixes both: `native/phrases.c` looks up what
@@ -31,39 +31,44 @@ from dspark.native.kernels import address_of
 
 Floats = NDArray[np.float32]
 
-# As in phrases.c.
+# These mirror phrases.c, which documents them.
 ORDERS = 4
-NEARBY = 16
-CANDIDATES = 32
+TOPIC_TOKENS = 16
+MAX_CANDIDATES = 32
 FEATURES = 28
 HIDDEN = 32
 OUTPUTS = 4
-UNDRAFTED = -8.0
-LOWEST = -16.0
+UNLISTED_LOGIT = -8.0
+MIN_RELATIVE_LOGIT = -16.0
 
 BREAK = -1
-"""Stands between two stretches of text."""
+"""The separator between two texts of the corpus."""
 MAX_TOKENS = 1 << 23
 _DECODER_BYTES = 1 << 27
-"""Twice what `xz -9` needs. A header can ask for 4 GiB."""
+"""The memory limit of the decompressor, which is twice what `xz -9` needs. A file's header could ask for 4 GiB."""
 _ARRAYS_IN_FILE = {
     "corpus": ("I32", np.int32),
     **dict.fromkeys(("first", "second", "leads"), ("F32", np.float32)),
 }
 GREEDY_REPETITION_BIAS = {2: 4.0, 3: 10.0}
 SAMPLED_REPETITION_BIAS = {2: 1.0, 3: 3.0}
-"""What a drafter without phrases adds to the logit of a repetition's next token, by the length of the match, before the
-draft temperature (chosen on held-out texts)."""
+"""The logit bonus of prompt lookup's token in a drafter without phrases, by the length of the match.
+
+It is added before the temperature is applied. The values were chosen on held-out texts.
+"""
 MARGINS = (0.0, 1.0)
-"""The lead that a token outside the draft vocabulary needs to be forced: (nearly greedy, sampled)."""
+"""The lead in logits at which a token outside the draft vocabulary is forced, or drafted with probability 1.
+
+The first value is for nearly greedy requests, and the second for sampled ones.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Phrases:
     """The contents of a phrases file, whose tensors are named after these fields.
 
-    `corpus` holds token ids and `BREAK`. The perceptron's weights are `first` [FEATURES, HIDDEN], `second` [OUTPUTS,
-    HIDDEN] and `leads` [2].
+    `corpus` holds token ids and `BREAK`. The MLP's layers are `first` [FEATURES, HIDDEN] and `second` [OUTPUTS,
+    HIDDEN]. `leads` [2] weighs the top logit's lead in the confidence, for nearly greedy and for sampled requests.
     """
 
     corpus: NDArray[np.int32]
@@ -72,12 +77,12 @@ class Phrases:
     leads: Floats
 
     def packed(self) -> bytes:
-        """The content of the file."""
+        """Return the bytes of the file, which is xz-compressed safetensors."""
         return lzma.compress(safetensors.numpy.save(asdict(self)))
 
 
 def obstacle() -> str | None:
-    """Why this machine cannot look up phrases, if so."""
+    """Return why this machine cannot look up phrases, or None if it can."""
     choice = native.choice()
     return f"they need the compiled library ({choice.reason})" if choice.library is None else None
 
@@ -87,14 +92,14 @@ def read(directory: Path, vocab_size: int) -> Phrases | None:
     if not (file := directory / PHRASES).is_file():
         return None
     try:
-        found = Phrases(**_arrays(_unpacked(file)))
+        found = Phrases(**_parse_arrays(_decompress(file)))
         _check(found, vocab_size)
     except (OSError, ValueError, lzma.LZMAError) as error:
         raise ModelConfigError(f"{file} cannot be read ({error}): copy it again, or delete it to do without") from None
     return found
 
 
-def _unpacked(file: Path) -> bytes:
+def _decompress(file: Path) -> bytes:
     decoder = lzma.LZMADecompressor(memlimit=_DECODER_BYTES)
     max_bytes = 4 * MAX_TOKENS + (1 << 16)
     with file.open("rb") as opened:
@@ -104,7 +109,7 @@ def _unpacked(file: Path) -> bytes:
     return content
 
 
-def _arrays(content: bytes) -> dict[str, NDArray[Any]]:
+def _parse_arrays(content: bytes) -> dict[str, NDArray[Any]]:
     tensors = safetensors_file.parsed(np.frombuffer(content, np.uint8))
     arrays = {}
     for name, (dtype, kind) in _ARRAYS_IN_FILE.items():
@@ -127,29 +132,32 @@ def _check(found: Phrases, vocab_size: int) -> None:
 
 
 class Candidates(NamedTuple):
-    """The candidate `tokens` [n] with their `features` [n, FEATURES]. `peak` is the network's largest logit."""
+    """The candidate `tokens` [n] with their `features` [n, FEATURES]. `max_logit` is the network's largest logit."""
 
     tokens: NDArray[np.int32]
     features: Floats
-    peak: float
+    max_logit: float
 
 
 _ARRAYS = (
-    *("keys", "followers", "positions", "corpus", "rarity", "draft_places", "draft_ids"),
-    *("first", "second", "leads", "slots", "topics", "tokens", "features"),
+    *("keys", "next_tokens", "positions", "corpus", "surprisal", "logit_indices", "draft_ids"),
+    *("hidden_weights", "output_weights", "lead_weights"),
+    *("continuation_numbers", "topic_weights", "tokens", "features"),
 )
 
 
 class _Native(ctypes.Structure):
+    """Mirrors `Phrases` in phrases.c, which documents the fields."""
+
     _fields_ = (
         *((name, ctypes.c_void_p) for name in _ARRAYS),
-        *((name, ctypes.c_int64) for name in ("places", "vocab", "draft_vocab")),
-        *((name, ctypes.c_float) for name in ("peak", "confidence_logit")),
+        *((name, ctypes.c_int64) for name in ("key_count", "vocab_size", "draft_vocab_size")),
+        *((name, ctypes.c_float) for name in ("max_logit", "confidence_logit")),
     )
 
 
 class PhraseIndex:
-    """A sorted index of phrases that have no `obstacle`. It is not thread-safe.
+    """A sorted n-gram index of the corpus. It needs the compiled library (see `obstacle`), and is not thread-safe.
 
     Its methods take the network's logits; the text, of which the tokens before `end` count; the chain, which is the
     anchor and the drafts so far; and the logit of the confidence head.
@@ -159,16 +167,16 @@ class PhraseIndex:
         library = native.choice().library
         assert library is not None
         self._library = library
-        corpus = np.concatenate([np.full(NEARBY, BREAK, np.int32), phrases.corpus])
+        corpus = np.concatenate([np.full(TOPIC_TOKENS, BREAK, np.int32), phrases.corpus])
         corpus[corpus == BREAK] = vocab
-        keys, positions = _sorted_places(corpus, vocab)
-        rarity = -np.log((np.bincount(corpus, minlength=vocab + 1) + 1) / (len(corpus) + vocab)).astype(np.float32)
-        rarity[vocab] = 0
-        draft_places = np.full(vocab, -1, np.int32)
-        draft_places[draft_ids] = np.arange(len(draft_ids))
-        self._tokens = np.zeros(CANDIDATES, np.int32)
-        self._features = np.zeros((CANDIDATES, FEATURES), np.float32)
-        tables = keys, corpus[positions], positions, corpus, rarity, draft_places, draft_ids.astype(np.int32)
+        keys, positions = _build_index(corpus, vocab)
+        surprisal = -np.log((np.bincount(corpus, minlength=vocab + 1) + 1) / (len(corpus) + vocab)).astype(np.float32)
+        surprisal[vocab] = 0
+        logit_indices = np.full(vocab, -1, np.int32)
+        logit_indices[draft_ids] = np.arange(len(draft_ids))
+        self._tokens = np.zeros(MAX_CANDIDATES, np.int32)
+        self._features = np.zeros((MAX_CANDIDATES, FEATURES), np.float32)
+        tables = keys, corpus[positions], positions, corpus, surprisal, logit_indices, draft_ids.astype(np.int32)
         scratch = np.zeros(vocab + 1, np.uint16), np.zeros(vocab + 1, np.float32), self._tokens, self._features
         weights = phrases.first, phrases.second, phrases.leads
         self._arrays = [np.require(part, requirements=["C", "A"]) for part in (*tables, *weights, *scratch)]
@@ -180,37 +188,54 @@ class PhraseIndex:
         """Return the addresses of the C structure `Phrases` and of its field `confidence_logit`."""
         return self._address, self._address + _Native.confidence_logit.offset
 
-    def candidates(self, logits: Logits, text: array[int], end: int, chain: Sequence[int], head: float) -> Candidates:
-        """What the perceptron is shown."""
-        count = self._library.dspark_phrase_candidates(*self._arguments(logits, text, end, chain), head)
-        return Candidates(self._tokens[:count].copy(), self._features[:count].copy(), self._native.peak)
+    def candidates(
+        self, logits: Logits, text: array[int], end: int, chain: Sequence[int], head_logit: float
+    ) -> Candidates:
+        """Return the candidates for the next token with the MLP's input features, for training."""
+        count = self._library.dspark_phrase_candidates(*self._arguments(logits, text, end, chain), head_logit)
+        return Candidates(self._tokens[:count].copy(), self._features[:count].copy(), self._native.max_logit)
 
     def rescore(
-        self, logits: Logits, text: array[int], end: int, chain: Sequence[int], head: float, *, nearly_greedy: bool
+        self,
+        logits: Logits,
+        text: array[int],
+        end: int,
+        chain: Sequence[int],
+        head_logit: float,
+        *,
+        nearly_greedy: bool,
     ) -> tuple[Logits | None, float, int]:
-        """The fields of a drafter's `DraftOutput`. It changes `logits`."""
+        """Rescore `logits` in place, and return a `DraftOutput`'s logits, confidence logit and forced token."""
         arguments = self._arguments(logits, text, end, chain)
-        sampled = not nearly_greedy
-        token = self._library.dspark_phrase_correct(*arguments, head, sampled, MARGINS[sampled])
+        is_sampled = not nearly_greedy
+        token = self._library.dspark_phrase_rescore(*arguments, head_logit, is_sampled, MARGINS[is_sampled])
         return logits if token < 0 else None, self._native.confidence_logit, token
 
     def _arguments(self, logits: Logits, text: array[int], end: int, chain: Sequence[int]) -> tuple[object, ...]:
         if logits.dtype != np.float32 or logits.shape != self._shape or text.typecode != "q" or not logits.flags.carray:
             raise ValueError(f"phrases take {self._shape[0]} logits in float32, and a text in int64")
-        text_at, length = text.buffer_info()
-        return self._address, address_of(logits), text_at, min(end, length), array("q", chain).tobytes(), len(chain)
+        text_address, length = text.buffer_info()
+        return (
+            self._address,
+            address_of(logits),
+            text_address,
+            min(end, length),
+            array("q", chain).tobytes(),
+            len(chain),
+        )
 
 
-def _sorted_places(corpus: NDArray[np.int32], gap: int) -> tuple[NDArray[np.uint64], NDArray[np.int32]]:
-    """The key of the tokens before each token, ascending, and that token's position.
+def _build_index(corpus: NDArray[np.int32], separator: int) -> tuple[NDArray[np.uint64], NDArray[np.int32]]:
+    """Return the sorted keys of the corpus, and the position of the token that follows each.
 
-    A key has the low 16 bits of each: in a larger vocabulary a few foreign places match, which costs only acceptance.
+    A key packs the low 16 bits of `ORDERS` tokens. A larger vocabulary therefore has a few false matches, which only
+    lower the acceptance rate.
     """
     keys = np.zeros(len(corpus), np.uint64)
-    low = np.where(corpus == gap, 0xFFFF, corpus).astype(np.uint16)
+    low = np.where(corpus == separator, 0xFFFF, corpus).astype(np.uint16)
     for back in range(1, ORDERS + 1):
         keys <<= 16
         keys[back:] |= low[:-back]
-    positions = 1 + np.flatnonzero((corpus[1:] != gap) & (corpus[:-1] != gap)).astype(np.int32)
+    positions = 1 + np.flatnonzero((corpus[1:] != separator) & (corpus[:-1] != separator)).astype(np.int32)
     positions = positions[np.argsort(keys[positions], kind="stable")]
     return keys[positions], positions

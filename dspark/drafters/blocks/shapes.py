@@ -11,7 +11,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.shapes import EMBED, REMEDY, Shaped
 
 MARKOV_MIXERS = {"gated": "markov_head.gate_proj", "rnn": "markov_head.joint_proj"}
-_COMPUTED = ("layers.", "markov_head.", "fc.", "candidate_selector.")
+_STRICT_PREFIXES = ("layers.", "markov_head.", "fc.", "candidate_selector.")
 """The prefixes under which an unexpected tensor is an error, because the network would silently ignore it."""
 
 
@@ -45,7 +45,7 @@ def _draft_layer_shapes(c: DrafterConfig) -> dict[str, tuple[int, ...]]:
 
 
 def drafter_shapes(config: DrafterConfig) -> dict[str, tuple[int, ...]]:
-    """Every tensor of a native checkpoint (without the shared embedding) and its shape."""
+    """Return the shape of every tensor of a checkpoint, except the embedding that it shares with the target."""
     c = config
     shapes: dict[str, tuple[int, ...]] = {
         "fc.weight": (c.hidden_size, c.tap_width),
@@ -87,12 +87,12 @@ def check_drafter(config: DrafterConfig, weights: Mapping[str, Shaped], *, embed
                 f"{name} has shape {tuple(weights[name].shape)}, config.json implies {shape}: {REMEDY}"
             )
     for name in weights:
-        if name.startswith(_COMPUTED) and name not in shapes and "rotary_emb" not in name:
+        if name.startswith(_STRICT_PREFIXES) and name not in shapes and "rotary_emb" not in name:
             raise ModelConfigError(f"the drafter checkpoint has the tensor {name}, which config.json does not imply")
 
 
 def draft_ids(config: DrafterConfig, offsets: np.ndarray | None) -> np.ndarray:
-    """Target id of every draft id, int64, strictly increasing. offsets: `d2t`, what to add to a draft id."""
+    """Return the target's id of every draft id, in increasing order. `offsets` is `d2t`, which is their difference."""
     identity = np.arange(config.draft_vocab_size, dtype=np.int64)
     if offsets is None:
         if config.draft_vocab_size != config.vocab_size:

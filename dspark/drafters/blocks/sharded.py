@@ -1,7 +1,8 @@
-"""One drafter on several ranks. The leader speaks the wire, makes the rows and draws; peers only compute.
+"""Runs a block drafter on several CPU ranks with tensor parallelism.
 
-Each rank holds some heads, some of the MLP and a range of the draft vocabulary. For every Markov step the leader sends
-the tokens that it has chosen so far, and gets the best logits of each rank.
+Each rank holds some attention heads, a part of the MLP and a range of the draft vocabulary. Only rank 0, the leader,
+talks to the verifier and samples. It broadcasts each call of the network as a `_Plan`, which all ranks execute. For
+each draft position it sends the tokens so far, and gets every rank's top logits.
 """
 
 from __future__ import annotations
@@ -41,6 +42,8 @@ class _Blocks(_Plan):
 
 
 class _Step(_Plan):
+    """Asks for the `count` top logits after the tokens `previous`, and for that of the draft id `also`."""
+
     block: int
     previous: list[int]
     count: int
@@ -60,7 +63,7 @@ class ShardedNetwork:
     def __init__(self, group: RankGroup, share: BlockNetwork, config: BlockSizes) -> None:
         self.config = config
         self._group = group
-        self._share = share
+        self._shard = share
         self._shards = Shards.even(config.draft_vocab_size, group.size)
         self._logits = np.empty(config.draft_vocab_size, np.float32)
         self._contexts: Contexts
@@ -74,45 +77,48 @@ class ShardedNetwork:
                 self._run(plan)
 
     def new_contexts(self, slots: int, length: int) -> Contexts:
-        self._lead(_NewContexts(slots, length))
+        self._run_on_all_ranks(_NewContexts(slots, length))
         return self
 
     def extend(self, slot: int, first: int, taps: np.ndarray) -> None:
         if not len(taps) or taps.nbytes != 2 * self.config.tap_width * len(taps):
             raise ValueError(f"taps {taps.shape} are not rows of {self.config.tap_width} values in bf16")
-        self._lead(_Extend(slot, first, np.ascontiguousarray(taps).data.cast("B")))
+        self._run_on_all_ranks(_Extend(slot, first, np.ascontiguousarray(taps).data.cast("B")))
 
     def catch_up(self) -> None:
         """Do nothing, which saves a broadcast. A prompt's chunk is computed when the next arrives, at the latest."""
 
     def blocks(self, places: Sequence[tuple[int, int, int]], depths: Sequence[int]) -> list[Block]:
-        """The base logits stay on the ranks: the number of a block stands for them."""
+        """Run the forward pass on all ranks.
+
+        The base logits stay sharded, so a block holds its index in their place.
+        """
         if not all(0 <= anchor < self.config.vocab_size for _, _, anchor in places):
             raise ValueError("a token id is outside the vocabulary")
-        self._lead(_Blocks(list(places), list(depths)))
+        self._run_on_all_ranks(_Blocks(list(places), list(depths)))
         return [(number, hidden) for number, (_, hidden) in enumerate(self._blocks)]
 
     def draft_logits(self, block: Block, previous: Sequence[int], best: int = 0, also: int = -1) -> np.ndarray:
         """Return the best logits of all ranks, merged by `draft_shards.merge_best`."""
-        self._lead(_Step(block[0], list(previous), best, also))
+        self._run_on_all_ranks(_Step(block[0], list(previous), best, also))
         return self._logits
 
     def confidence_logit(self, hidden: Any, previous: int) -> float | None:
-        return self._share.confidence_logit(hidden, previous)
+        return self._shard.confidence_logit(hidden, previous)
 
-    def _lead(self, plan: _AnyPlan) -> None:
+    def _run_on_all_ranks(self, plan: _AnyPlan) -> None:
         with self._group.together(plan):
             self._run(plan)
 
     def _run(self, plan: _AnyPlan) -> None:
         match plan:
             case _NewContexts(slots, length):
-                self._contexts = self._share.new_contexts(slots, length)
+                self._contexts = self._shard.new_contexts(slots, length)
             case _Extend(slot, first, taps):
                 rows = np.require(np.frombuffer(taps, np.uint16), requirements="A")  # a message aligns nothing
                 self._contexts.extend(slot, first, rows.reshape(-1, self.config.tap_width))
             case _Blocks(places, depths):
                 self._blocks = self._contexts.blocks(places, depths)
             case _Step(block, previous, count, also):
-                shard = self._share.draft_logits(self._blocks[block], previous)
+                shard = self._shard.draft_logits(self._blocks[block], previous)
                 merge_best(self._group, self._shards, shard, count, also, self._logits)

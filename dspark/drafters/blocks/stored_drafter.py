@@ -1,4 +1,4 @@
-"""A drafter's directory as its files have it: config, tensors and the vocabulary map."""
+"""Reads a drafter's checkpoint directory: its config, its tensors and its vocabulary map."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class StoredDrafter:
             self.draft_ids = draft_ids(self.config, next((offsets for offsets in maps if offsets is not None), None))
 
     def tensors(self) -> dict[str, StoredTensor]:
-        """The checkpoint's own weights."""
+        """Return the tensors that the checkpoint itself contains."""
         return {
             name.replace("_codebook.weight", "_codebook"): tensor  # published without the ending, saved with it
             for file in self.files
@@ -45,7 +45,10 @@ class StoredDrafter:
         }
 
     def config_beside(self, source: TargetOutline) -> DrafterConfig:
-        """An embedding that is borrowed from a Gemma comes with Gemma's factor, the root of its width."""
+        """Return the config for this target.
+
+        An embedding that is borrowed from Gemma is scaled by sqrt(hidden_size).
+        """
         target = source.config
         root = source.config.hidden_size**0.5
         gemma = target.gemma if isinstance(target, TargetSizes) else target.embedding_scale == root
@@ -54,13 +57,13 @@ class StoredDrafter:
         return self.config
 
     def with_embedding(self, source: TargetOutline) -> dict[str, StoredTensor]:
-        """All weights: embedding and head are the target's, unless the checkpoint brings its own."""
+        """Return all weights, with the target's embedding and LM head unless the checkpoint has its own."""
         return self.tensors() | {
-            draft_name: _of_target(source, name) for draft_name, name in self.borrowed(source).items()
+            draft_name: _read_target_tensor(source, name) for draft_name, name in self.borrowed(source).items()
         }
 
     def borrowed(self, source: TargetOutline) -> dict[str, str]:
-        """The target's tensor for each that the checkpoint lacks."""
+        """Map the name of each tensor that is borrowed from the target to its name there."""
         lacking = {EMBED, *([HEAD] if self.config.draft_vocab_size == self.config.vocab_size else [])}
         return {
             draft_name: name_in_target(draft_name, source) for draft_name in sorted(lacking - self.tensors().keys())
@@ -72,14 +75,14 @@ def name_in_target(draft_name: str, source: TargetOutline) -> str:
 
 
 def target_embedding(source: TargetOutline) -> StoredTensor:
-    return _of_target(source, _TARGET_EMBEDDING)
+    return _read_target_tensor(source, _TARGET_EMBEDDING)
 
 
 def target_head(source: TargetOutline) -> StoredTensor:
-    return _of_target(source, name_in_target(HEAD, source))
+    return _read_target_tensor(source, name_in_target(HEAD, source))
 
 
-def _of_target(source: TargetOutline, name: str) -> StoredTensor:
+def _read_target_tensor(source: TargetOutline, name: str) -> StoredTensor:
     tensor = dict(source.stored(frozenset({name}))).get(name)
     if tensor is None:
         raise ModelConfigError(f"the target {source.name} has no tensor {name}, and the drafter brings none")

@@ -1,4 +1,7 @@
-"""The drafter among the files of its model, which may lie on the hub: only `tensors` downloads weights."""
+"""Finds and validates the drafter's tensors in a DeepSeek-V4 checkpoint.
+
+The checkpoint may still be on the hub. Opening it downloads no weights, and `paths` fetches only the drafter's shards.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +21,12 @@ from dspark.models.files.weight_files import DRAFTER_PREFIX
 from dspark.targets.outline import TargetOutline, tensor_filter
 
 _REMEDY = "fetch the checkpoint as DeepSeek publishes it"
-_FOR_A_COPY = (
+_REQUANTISED_REMEDY = (
     "this is a copy in {}, whose drafter dspark cannot read. Give the worker the release that it was made "
     'from, and the plugin the same as "target" in speculator_options'
 )
-_FOR_IMAGES = ".ffn.gate.bias_vl"
-"""The routing bias of image tokens. A block holds none: its anchor and its drafts are text."""
+_IMAGE_ROUTING_BIAS = ".ffn.gate.bias_vl"
+"""The suffix of the MoE routing bias for image tokens. It is ignored, because the drafter sees only text tokens."""
 
 
 class V4Checkpoint:
@@ -32,56 +35,56 @@ class V4Checkpoint:
     def __init__(self, files: ModelFiles) -> None:
         self.files = files
         self._name = files.repository or files.directory
-        places = files.tensors()
+        tensor_files = files.tensors()
         file = files.directory / "config.json"
         with add_path_to_errors(file):
-            stated = read_json(file)
-            self.config = config.from_json(stated, tensors.stage_count(places))
+            raw_config = read_json(file)
+            self.config = config.from_json(raw_config, tensors.stage_count(tensor_files))
         self._remedy = _REMEDY
-        coding = stated.get("quantization_config")
-        if isinstance(coding, dict) and coding.get("quant_method") not in (None, "fp8"):
-            self._remedy = _FOR_A_COPY.format(coding["quant_method"])
-        self._table = tensors.table(self.config)
-        self._of_target: dict[str, Entry] = {}
-        if not {EMBEDDING, HEAD} & places.keys():  # then the target has them under other names
-            self._of_target = {name: self._table.pop(name) for name in (EMBEDDING, HEAD)}
-        known = {stored for name, entry in self._table.items() for stored in tensors.in_file(name, entry)}
-        if missing := next((name for name in self._table if name not in places), None):
+        quantization = raw_config.get("quantization_config")
+        if isinstance(quantization, dict) and quantization.get("quant_method") not in (None, "fp8"):
+            self._remedy = _REQUANTISED_REMEDY.format(quantization["quant_method"])
+        self._expected = tensors.table(self.config)
+        self._borrowed: dict[str, Entry] = {}
+        if not {EMBEDDING, HEAD} & tensor_files.keys():  # then the target has them under other names
+            self._borrowed = {name: self._expected.pop(name) for name in (EMBEDDING, HEAD)}
+        known = {stored for name, entry in self._expected.items() for stored in tensors.in_file(name, entry)}
+        if missing := next((name for name in self._expected if name not in tensor_files), None):
             raise ModelConfigError(f"{self._name} lacks the tensor {missing}: {self._remedy}")
-        for name in places:
-            if name.startswith(DRAFTER_PREFIX) and name not in known and not name.endswith(_FOR_IMAGES):
+        for name in tensor_files:
+            if name.startswith(DRAFTER_PREFIX) and name not in known and not name.endswith(_IMAGE_ROUTING_BIAS):
                 raise ModelConfigError(
                     f"{self._name} has the tensor {name}, which no stage computes with: use another drafter"
                 )
-        self._places = {name: file for name, file in places.items() if name in known}
+        self._tensor_files = {name: file for name, file in tensor_files.items() if name in known}
 
     def paths(self) -> list[Path]:
-        """The files that a worker reads, downloaded if need be."""
-        return self.files.fetch(sorted(set(self._places.values())))
+        """Return the files that hold the drafter, and download them if necessary."""
+        return self.files.fetch(sorted(set(self._tensor_files.values())))
 
     def needs(self, target: TargetOutline) -> RequiredTensors:
         self.paths()
-        borrowed = [name_in_target(shapes.HEAD if name == HEAD else shapes.EMBED, target) for name in self._of_target]
-        return RequiredTensors(self.files.directory, self._places.__contains__, tensor_filter(target, borrowed))
+        borrowed = [name_in_target(shapes.HEAD if name == HEAD else shapes.EMBED, target) for name in self._borrowed]
+        return RequiredTensors(self.files.directory, self._tensor_files.__contains__, tensor_filter(target, borrowed))
 
     def tensors(self) -> dict[str, RawTensor]:
-        """Where they lie in the files. Raises ModelConfigError for one that is missing or misshapen."""
+        """Return the drafter's tensors as views of its files. Raises ModelConfigError for a missing or wrong one."""
         found = {name: raw for path in self.paths() for name, raw in safetensors_file.raw(path).items()}
-        found = {name: raw for name, raw in found.items() if name in self._places}
-        for name, entry in self._table.items():
+        found = {name: raw for name, raw in found.items() if name in self._tensor_files}
+        for name, entry in self._expected.items():
             self._check(name, entry, found)
         return found
 
     def with_embedding(self, target: TargetOutline) -> dict[str, RawTensor]:
-        """`tensors`, with the target's embedding and head where the checkpoint brings none."""
+        """Return `tensors`, plus the target's embedding and LM head if the checkpoint has none."""
         found = self.tensors()
-        for name, entry in self._of_target.items():
+        for name, entry in self._borrowed.items():
             found[name] = RawTensor.of((target_head if name == HEAD else target_embedding)(target))
             self._check(name, entry, found)
         return found
 
     def _check(self, name: str, entry: Entry, found: Mapping[str, RawTensor]) -> None:
-        """One entry of the table, in its published format or in floats."""
+        """Raise ModelConfigError unless the tensor has the expected shape, in its published format or in floats."""
         wanted = tensors.in_file(name, entry)
         if name in found and found[name].dtype in FLOATS:
             if tensors.scale_of(name) in found:

@@ -1,7 +1,10 @@
-"""What the config.json of a DeepSeek-V4 or V4.1 model says about the drafter in its checkpoint.
+"""Reads the config of the built-in drafter from the config.json of a DeepSeek-V4 or V4.1 model.
 
-The file describes the target, whose layers the stages resemble. `rope_scaling` and `compress_rope_theta` belong to its
-compressed layers, and `num_nextn_predict_layers` is 1 in a model of three stages: none of them is obeyed.
+The file describes the target, whose layers resemble the drafter's layers ("stages"). Three fields are ignored:
+`rope_scaling` and `compress_rope_theta` belong to the target's compressed layers, and `num_nextn_predict_layers` is 1
+even in a model with three stages.
+
+"Streams" are the parallel residual streams of hyper-connections. "Taps" are the target's hidden states.
 """
 
 from __future__ import annotations
@@ -13,9 +16,9 @@ from typing import Any, NamedTuple
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, check_sizes, fields_of, integer, positive
 from dspark.models.files.weight_files import V4_DRAFTER_MARK
 
-MIN_PEAK = 1e-4
-"""When keys are rounded, a run of smaller values gets the scale of this one."""
-_LONGEST_BLOCK = 32
+MIN_ABSMAX = 1e-4
+"""The lower bound on a group's largest magnitude, from which its scale is derived when keys are rounded to FP8."""
+_MAX_BLOCK_SIZE = 32
 _SUPPORTED = {
     "scoring_func": "sqrtsoftplus",
     "topk_method": "noaux_tc",
@@ -25,7 +28,7 @@ _SUPPORTED = {
     "hidden_act": "silu",
     "attention_bias": False,
 }
-"""Fields that change the arithmetic, and the one value of each that is computed."""
+"""The only supported value of each field that would change the arithmetic."""
 _COUNTS = {
     "hidden_size": "hidden_size",
     "vocab_size": "vocab_size",
@@ -154,7 +157,7 @@ class V4Config:
                 0 <= self.noise_token_id < self.vocab_size,
                 f"dspark_noise_token_id {self.noise_token_id} is outside the vocabulary {self.vocab_size}",
             ),
-            (self.block_size <= _LONGEST_BLOCK, f"dspark_block_size must be at most {_LONGEST_BLOCK}"),
+            (self.block_size <= _MAX_BLOCK_SIZE, f"dspark_block_size must be at most {_MAX_BLOCK_SIZE}"),
             (self.heads % self.groups == 0, f"num_attention_heads {self.heads} is no multiple of o_groups"),
             (self.chosen_experts <= self.experts, "num_experts_per_tok is more than the drafter has experts"),
             (
@@ -171,7 +174,7 @@ class V4Config:
 
     @property
     def rounded(self) -> int:
-        """The first values of a key, which `rounds_keys` concerns."""
+        """The number of a key's leading values that are rounded to FP8 if `rounds_keys` is set."""
         return self.head_dim - (0 if self.design.rounds_rotated else self.rotated)
 
     @property
@@ -181,14 +184,14 @@ class V4Config:
 
     def check_target(self, target: DecoderConfig | TargetSizes) -> None:
         """Refuse a target that this drafter was not made for. Raises ModelConfigError naming the field."""
-        for name, mine, theirs in (
+        for name, drafter_value, target_value in (
             ("hidden_size", self.hidden_size, target.hidden_size),
             ("vocab_size", self.vocab_size, target.vocab_size),
             ("num_hidden_layers", self.target_layers, target.layers),
         ):
-            if mine != theirs:
+            if drafter_value != target_value:
                 raise ModelConfigError(
-                    f"the drafter comes from a model whose {name} is {mine}, the target's is {theirs}: "
+                    f"the drafter comes from a model whose {name} is {drafter_value}, the target's is {target_value}: "
                     "leave the drafter out to get the target's own"
                 )
 
@@ -204,7 +207,7 @@ def from_json(raw: Mapping[str, Any], stages: int) -> V4Config:
         design = V41 if str(kind).startswith("deepseek_v41") or _COUNTS_OF_V41["experts"] in raw else V4
         _check_arithmetic(raw, stages, design)
         counts = _COUNTS_OF_V41 if design is V41 else _COUNTS
-        sizes: dict[str, Any] = {ours: _count(raw, field) for ours, field in counts.items()}
+        sizes: dict[str, Any] = {ours: _read_size(raw, field) for ours, field in counts.items()}
         sizes |= {ours: positive(raw, field) for ours, field in _NUMBERS.items()}
         rounds_keys = raw.get("dspark_round_keys", True)
         if not isinstance(rounds_keys, bool):
@@ -217,7 +220,7 @@ def from_json(raw: Mapping[str, Any], stages: int) -> V4Config:
         return V4Config(design, stages, taps, integer(raw, "dspark_noise_token_id"), rounds_keys, **sizes)
 
 
-def _count(raw: Mapping[str, Any], field: str) -> int:
+def _read_size(raw: Mapping[str, Any], field: str) -> int:
     positive(raw, field)
     check_sizes(**{field: integer(raw, field)})
     return integer(raw, field)

@@ -37,12 +37,15 @@ logger = logging.getLogger(__name__)
 
 METHOD = "dspark"
 LONGER_BLOCK = 7
-"""Servers also run the published weights on blocks of this length. Its rows see each other, so all drafts change."""
+"""The longer block size that servers also use with the published weights.
+
+The positions of a block attend to each other, so its size changes all drafts.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class V4Spec:
-    """A `DrafterSpec`."""
+    """The `DrafterSpec` of DeepSeek-V4's built-in drafter."""
 
     location: Path
     checkpoint: V4Checkpoint
@@ -104,7 +107,7 @@ def claims(where: str) -> bool:
 
 
 def read(where: str, target: DecoderConfig | TargetSizes) -> V4Spec:
-    checkpoint = _checkpoint(where)
+    checkpoint = _open_checkpoint(where)
     c = checkpoint.config
     c.check_target(target)
     depths = max(c.block_size, LONGER_BLOCK), c.block_size
@@ -114,19 +117,22 @@ def read(where: str, target: DecoderConfig | TargetSizes) -> V4Spec:
 
 
 def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafter:
-    network, whole = _network(location, target, loading)
+    network, whole = _load_network(location, target, loading)
     return blocks.lead(network, whole, np.arange(whole.vocab_size, dtype=np.int32), loading)
 
 
 def sizes(location: Path) -> V4Config:
-    """Downloads and checks the weights too: whoever asks is about to start processes that have a deadline to load."""
-    checkpoint = _checkpoint(location.as_posix())
+    """Return the config, after downloading and checking the weights.
+
+    The caller is about to start ranks, whose deadline for loading leaves no time for a download.
+    """
+    checkpoint = _open_checkpoint(location.as_posix())
     checkpoint.tensors()
     return checkpoint.config
 
 
 def follow(location: Path, target: TargetOutline, loading: LoadSettings) -> None:
-    network, whole = _network(location, target, loading)
+    network, whole = _load_network(location, target, loading)
     blocks.follow(network, whole, np.arange(whole.vocab_size, dtype=np.int32), loading)
 
 
@@ -135,16 +141,16 @@ def _name_and_revision(where: str) -> tuple[str, str | None]:
     return (where, None) if hub.on_disk(where) else (name, revision or None)
 
 
-def _checkpoint(where: str) -> V4Checkpoint:
+def _open_checkpoint(where: str) -> V4Checkpoint:
     files = find_files(*_name_and_revision(where))
     if files is None:
         raise ModelConfigError(f"{where} has no config.json: name the model that holds the drafter")
     return V4Checkpoint(files)
 
 
-def _network(location: Path, target: TargetOutline, loading: LoadSettings) -> tuple[V4Network, V4Config]:
-    """This rank's part, and the sizes of the whole."""
-    checkpoint = _checkpoint(location.as_posix())
+def _load_network(location: Path, target: TargetOutline, loading: LoadSettings) -> tuple[V4Network, V4Config]:
+    """Load this rank's shard of the network, and return it with the unsharded config."""
+    checkpoint = _open_checkpoint(location.as_posix())
     stored = checkpoint.with_embedding(target)
     if checkpoint.config.design is V41:
         logger.info("%s", releases.described(checkpoint.paths()))

@@ -1,14 +1,17 @@
-"""The DSpark drafter of DeepSeek-V4 and V4.1, for all requests of a round at once.
+"""The DSpark drafter of DeepSeek-V4 and V4.1, for a whole batch at once.
+
+Its context is the target's hidden states (taps). One pass of its layers (stages) over the last committed token (the
+anchor) and noise tokens computes a block of draft positions. W2 W1[prev] is the Markov head's low-rank bigram bias.
 
     context  c = main_norm(main_proj(taps))             every stage keeps a key of c for the last `tail` positions
     block    [anchor, noise, ...] at n, n + 1, ...      every row sees the same context and the whole block
-    heads    h = the streams, weighed                   row j drafts position n + 1 + j
+    heads    h = weighted sum of residual streams       row j drafts position n + 1 + j
              logits = head(norm(h)) + W2 W1[prev]       prev starts as the anchor
              confidence = sigmoid(w . [h ; W1[prev]])   of h before the norm
 
 Source: `inference/model.py` of DeepSeek-V4-Flash-0731 and of V4.1-Flash; `config.Design` lists how they differ.
-Ranks split the routed experts and the vocabulary, which are 19 of 20 bytes; each computes the rest whole, so a round
-has one sum for each stage and one for the anchors.
+Tensor parallelism shards the routed experts and the vocabulary, which are 95 % of the weights, and replicates the rest.
+So a round has one all-reduce for each stage, and one for the anchors' embeddings.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from torch.nn import functional as F
 from dspark.drafters.blocks.on_torch.block_network import TorchBlockNetwork
 from dspark.drafters.deepseek_v4.config import V4Config
 from dspark.drafters.deepseek_v4.small_steps import small_steps
-from dspark.drafters.deepseek_v4.stage import Rotation, Stage, StreamMixer, normed, weighed
+from dspark.drafters.deepseek_v4.stage import Rotation, Stage, StreamMixer, combine_streams, rms_norm
 from dspark.drafters.deepseek_v4.tensors import EMBEDDING, HEAD, markov
 from dspark.drafters.deepseek_v4.weights import Weights
 from dspark.models.config import ModelConfigError
@@ -54,33 +57,35 @@ class V4Network(TorchBlockNetwork[Tensor]):
         rank, size = (ranks.rank, ranks.size) if ranks else (0, 1)
         if size > c.experts:
             raise ModelConfigError(f"--tensor-parallel-size {size}: each rank needs one of the {c.experts} experts")
-        self._tokens = part_of(c.vocab_size, rank, size)
-        held = part_of(c.experts, rank, size)
-        self.config = replace(c, draft_vocab_size=len(self._tokens))
+        self._vocab_shard = part_of(c.vocab_size, rank, size)
+        local_experts = part_of(c.experts, rank, size)
+        self.config = replace(c, draft_vocab_size=len(self._vocab_shard))
         self.device = torch.device(device)
         self.dtype = dtype
-        self._summed = ranks.sum_tensor if ranks else lambda whole: whole
+        self._all_reduce = ranks.sum_tensor if ranks else lambda whole: whole
         weights = Weights(stored, self.device, dtype, c.design.tile, narrow)
         last = f"mtp.{c.stages - 1}."
-        self._embedding = weights.table(EMBEDDING, self._tokens)
+        self._embedding = weights.table(EMBEDDING, self._vocab_shard)
         self._noise = weights.floats(EMBEDDING, range(c.noise_token_id, c.noise_token_id + 1))
         self._main = weights.matrix("mtp.0.main_proj.weight")
         self._main_norm = weights.floats("mtp.0.main_norm.weight")
         steps = small_steps(c, self.device)
-        self._stages = [Stage(c, weights, f"mtp.{number}.", held, self._summed, steps) for number in range(c.stages)]
+        self._stages = [
+            Stage(c, weights, f"mtp.{number}.", local_experts, self._all_reduce, steps) for number in range(c.stages)
+        ]
         self._last_mixer = None if c.design.reads_late else StreamMixer(c, weights, f"{last}hc_head", steps)
         self._norm = weights.floats(f"{last}norm.weight")
-        self._head = weights.matrix(HEAD, self._tokens)
-        looked_up, multiplied = markov(c)
+        self._head = weights.matrix(HEAD, self._vocab_shard)
+        w1_name, w2_name = markov(c)
         # Rows of this table are read after random draws, so their time must not depend on what is still on disk.
-        self._markov_w1 = weights.table(looked_up).clone()
-        self._markov_w2 = weights.matrix(multiplied, self._tokens)
+        self._markov_w1 = weights.table(w1_name).clone()
+        self._markov_w2 = weights.matrix(w2_name, self._vocab_shard)
         self._confidence = weights.floats(f"{last}confidence_head.proj.weight")
-        turning = c.rope_theta ** (-torch.arange(0, c.rotated, 2) / c.rotated)
-        signed = torch.stack((-turning, turning), -1).flatten()
+        inverse_frequencies = c.rope_theta ** (-torch.arange(0, c.rotated, 2) / c.rotated)
+        signed = torch.stack((-inverse_frequencies, inverse_frequencies), -1).flatten()
         self._frequencies = F.pad(signed, (c.head_dim - c.rotated, 0)).to(self.device)
         self._rows = torch.arange(c.block_size, device=self.device)
-        self._places = torch.arange(c.tail, device=self.device)
+        self._ring_indices = torch.arange(c.tail, device=self.device)
 
     def new_memory(self, slots: int, length: int) -> Tensor:
         c = self.config
@@ -90,27 +95,27 @@ class V4Network(TorchBlockNetwork[Tensor]):
         memory[:, slot].zero_()
 
     def write_context(self, memory: Tensor, taps: Tensor, slots: Tensor, positions: Tensor) -> None:
-        context = normed(self._main(taps), self.config, self._main_norm).to(self.dtype)
+        context = rms_norm(self._main(taps), self.config, self._main_norm).to(self.dtype)
         rotation = self._rotation(positions)
-        places = positions % self.config.tail
+        indices = positions % self.config.tail
         for stage, ring in zip(self._stages, memory.unbind(), strict=True):
-            ring[slots, places] = stage.attention.keys(context, rotation).to(self.dtype)
+            ring[slots, indices] = stage.attention.keys(context, rotation).to(self.dtype)
 
     def blocks(self, memory: Tensor, slots: Tensor, ends: Tensor, anchors: Tensor, span: int) -> Tensor:
         c = self.config
-        rows = torch.cat((self._embedded(anchors)[:, None], self._noise.expand(len(slots), c.block_size - 1, -1)), 1)
+        rows = torch.cat((self._embed(anchors)[:, None], self._noise.expand(len(slots), c.block_size - 1, -1)), 1)
         streams = rows[:, :, None].expand(-1, -1, c.streams, -1)
         rotation = self._rotation(ends[:, None] + self._rows)
-        unseen = F.pad(self._places >= ends[:, None], (0, c.block_size))[:, None, None]
-        handed = None
+        is_masked = F.pad(self._ring_indices >= ends[:, None], (0, c.block_size))[:, None, None]
+        read_weights = None
         for stage, ring in zip(self._stages, memory.unbind(), strict=True):
-            streams, handed = stage(streams, handed, rotation, ring[slots], unseen)
+            streams, read_weights = stage(streams, read_weights, rotation, ring[slots], is_masked)
         if self._last_mixer is not None:
-            handed = self._last_mixer.logits(streams).sigmoid() + c.stream_eps
-        return weighed(streams, handed)
+            read_weights = self._last_mixer.logits(streams).sigmoid() + c.stream_eps
+        return combine_streams(streams, read_weights)
 
     def base_logits(self, hidden: Tensor) -> Tensor:
-        return self._head(normed(hidden, self.config, self._norm))
+        return self._head(rms_norm(hidden, self.config, self._norm))
 
     def steer(self, base: Tensor, hidden: Tensor, previous: Tensor, state: Tensor | None) -> tuple[Tensor, None]:
         return base + self._markov_w2(self._markov_w1[previous].float()), None
@@ -118,13 +123,13 @@ class V4Network(TorchBlockNetwork[Tensor]):
     def confidence_logits(self, hidden: Tensor, previous: Tensor) -> Tensor:
         return F.linear(torch.cat((hidden, self._markov_w1[previous].float()), -1), self._confidence).squeeze(-1)
 
-    def _embedded(self, tokens: Tensor) -> Tensor:
-        """Each row comes from the rank that has it."""
-        if len(self._tokens) == self.config.vocab_size:
+    def _embed(self, tokens: Tensor) -> Tensor:
+        """Look up embeddings. With a sharded vocabulary, an all-reduce brings each from the rank that has it."""
+        if len(self._vocab_shard) == self.config.vocab_size:
             return self._embedding[tokens].float()
-        places = tokens - self._tokens.start
-        local = places.clamp(0, len(self._tokens) - 1)
-        return self._summed(self._embedding[local].float() * (local == places)[:, None])
+        indices = tokens - self._vocab_shard.start
+        local = indices.clamp(0, len(self._vocab_shard) - 1)
+        return self._all_reduce(self._embedding[local].float() * (local == indices)[:, None])
 
     def _rotation(self, positions: Tensor) -> Rotation:
         angles = positions[..., None, None] * self._frequencies

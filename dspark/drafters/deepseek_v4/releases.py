@@ -1,4 +1,4 @@
-"""Which release of DeepSeek-V4.1 a worker has. The two differ in their weights alone.
+"""Identifies which release of DeepSeek-V4.1 a worker has loaded. The two releases differ only in their weights.
 
 Verifier and worker compare digests, so they agree on the one that both name. But where vLLM serves a requantised copy,
 only the operator knows what it was made from, and the other release's drafter just gets fewer drafts accepted.

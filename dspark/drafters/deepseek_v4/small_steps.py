@@ -1,4 +1,7 @@
-"""The two steps of a stage that take torch many operators on few values. A GPU gets one Triton kernel for each."""
+"""Two small operations of DeepSeek-V4's drafter: hyper-connection coefficients, and FP8 rounding of keys.
+
+On torch, each launches many kernels on few values. So a GPU gets one fused Triton kernel for each.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from dspark.drafters.deepseek_v4.config import MIN_PEAK, V4Config
+from dspark.drafters.deepseek_v4.config import MIN_ABSMAX, V4Config
 from dspark.models.engines.on_torch.triton_trial import objection
 
 _FP8_LARGEST = 448.0
@@ -18,44 +21,55 @@ _FP8_LOWEST_POWER = -9
 
 
 def coefficients(c: V4Config, logits: Tensor) -> Tensor:
-    """[..., (2 + streams) * streams] of a hyper-connection, from logits in the same order: how much of each stream a
-    sublayer reads, how much of its result each gets, and the mixing [from stream, to stream].
+    """Turn logits [..., (2 + streams) * streams] into a hyper-connection's coefficients, in the same order.
+
+    These are the weights with which a sublayer reads each residual stream, the weights with which it writes to each,
+    and the mixing matrix [from stream, to stream].
     """
-    before, after, mixing = torch.split(logits, [c.streams, c.streams, c.streams**2], -1)
+    read, write, mixing = torch.split(logits, [c.streams, c.streams, c.streams**2], -1)
     mixing = torch.unflatten(mixing, -1, (c.streams, c.streams)).softmax(-1) + c.stream_eps
     for axis in (-2, *(-1, -2) * (c.sinkhorn_steps - 1)):  # Sinkhorn's steps towards rows and columns that sum to one
         mixing = mixing / (mixing.sum(axis, keepdim=True) + c.stream_eps)
-    return torch.cat((before.sigmoid() + c.stream_eps, 2 * after.sigmoid(), mixing.flatten(-2)), -1)
+    return torch.cat((read.sigmoid() + c.stream_eps, 2 * write.sigmoid(), mixing.flatten(-2)), -1)
 
 
 def rounded(c: V4Config, keys: Tensor) -> Tensor:
-    """What is left of keys in E4M3, with a power of two as the scale of each run. Not every device has that type."""
-    runs = torch.unflatten(keys[..., : c.rounded], -1, (-1, c.design.rounded_run))
-    sizes = runs.abs()
-    scale = (sizes.amax(-1, keepdim=True).clamp(min=MIN_PEAK) / _FP8_LARGEST).log2().ceil()
-    step = torch.maximum(sizes.log2().floor() - _FP8_MANTISSA_BITS, scale + _FP8_LOWEST_POWER).exp2()
-    return torch.cat((((runs / step).round() * step).flatten(-2), keys[..., c.rounded :]), -1)
+    """Round keys to FP8 (E4M3) and back, with a power of two as each group's scale.
+
+    This is emulated in fp32, because not every device has that type.
+    """
+    groups = torch.unflatten(keys[..., : c.rounded], -1, (-1, c.design.rounded_run))
+    magnitudes = groups.abs()
+    scale = (magnitudes.amax(-1, keepdim=True).clamp(min=MIN_ABSMAX) / _FP8_LARGEST).log2().ceil()
+    step = torch.maximum(magnitudes.log2().floor() - _FP8_MANTISSA_BITS, scale + _FP8_LOWEST_POWER).exp2()
+    return torch.cat((((groups / step).round() * step).flatten(-2), keys[..., c.rounded :]), -1)
 
 
 class SmallSteps(NamedTuple):
-    """The functions above for one config. Where it rounds no keys, they are given back as they are."""
+    """The two operations for one config. `rounded` is the identity if the config does not round keys."""
 
     coefficients: Callable[[Tensor], Tensor]
     rounded: Callable[[Tensor], Tensor]
 
 
 def small_steps(c: V4Config, device: torch.device) -> SmallSteps:
-    def best(plain: Callable[[V4Config, Tensor], Tensor], width: int) -> Callable[[Tensor], Tensor]:
+    """Choose each operation's Triton kernel if a trial on this GPU agrees with torch, and otherwise the reference."""
+
+    def choose(reference: Callable[[V4Config, Tensor], Tensor], width: int) -> Callable[[Tensor], Tensor]:
         def kernel() -> Callable[[Tensor], Tensor]:
             from dspark.drafters.deepseek_v4 import on_triton
 
-            return partial(getattr(on_triton, plain.__name__), c)
+            return partial(getattr(on_triton, reference.__name__), c)
 
         if device.type == "cpu":
-            return partial(plain, c)
+            return partial(reference, c)
         trial = 3 * torch.arange(2 * width, device=device).reshape(2, width).sin()
-        otherwise = "the drafter's small steps run on plain torch, in about 800 more kernels a round"
-        return partial(plain, c) if objection(lambda: kernel()(trial), lambda: plain(c, trial), otherwise) else kernel()
+        warning = "the drafter's small steps run on plain torch, in about 800 more kernels a round"
+        return (
+            partial(reference, c)
+            if objection(lambda: kernel()(trial), lambda: reference(c, trial), warning)
+            else kernel()
+        )
 
-    rounding = best(rounded, c.head_dim) if c.rounds_keys else lambda keys: keys
-    return SmallSteps(best(coefficients, (2 + c.streams) * c.streams), rounding)
+    rounding = choose(rounded, c.head_dim) if c.rounds_keys else lambda keys: keys
+    return SmallSteps(choose(coefficients, (2 + c.streams) * c.streams), rounding)

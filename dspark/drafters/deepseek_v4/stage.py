@@ -1,6 +1,7 @@
-"""One stage of the drafter: latent attention, then MoE, each inside a hyper-connection.
+"""One layer (stage) of DeepSeek-V4's drafter: latent attention and then MoE, each inside a hyper-connection.
 
-A row is several residual streams [..., streams, d]. Everything between two large matrices is computed in fp32.
+With hyper-connections, a token's hidden state is several residual streams [..., streams, d]. Everything between two
+large matmuls is computed in fp32.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from dspark.drafters.deepseek_v4.weights import Weights
 from dspark.models.engines.on_torch.coded.experts_on_torch import Gating
 
 
-def normed(x: Tensor, c: V4Config, weight: Tensor | None = None) -> Tensor:
+def rms_norm(x: Tensor, c: V4Config, weight: Tensor | None = None) -> Tensor:
     return F.rms_norm(x, x.shape[-1:], weight, c.rms_eps)
 
 
@@ -40,13 +41,16 @@ class Rotation(NamedTuple):
         return self(heads, -1)
 
 
-def weighed(streams: Tensor, weights: Tensor | None) -> Tensor:
-    """One vector for each row. Without weights it is the first stream."""
+def combine_streams(streams: Tensor, weights: Tensor | None) -> Tensor:
+    """Return the weighted sum of the residual streams, or the first stream if there are no weights."""
     return streams[..., 0, :] if weights is None else (weights[..., None] * streams).sum(-2)
 
 
 class StreamMixer:
-    """Weighs the streams of a row by what they hold (`hc_*`). V4's heads use `logits` alone, a sublayer `around`."""
+    """A hyper-connection (`hc_*`), whose coefficients depend on the contents of the residual streams.
+
+    A sublayer runs inside `around`. The last one, before V4's output heads, needs only `logits`.
+    """
 
     def __init__(self, c: V4Config, weights: Weights, name: str, steps: SmallSteps) -> None:
         self._c = c
@@ -58,21 +62,25 @@ class StreamMixer:
         self._scale = torch.cat([scale.expand(size) for scale, size in zip(scales, self._sizes, strict=True)])
 
     def logits(self, streams: Tensor) -> Tensor:
-        return torch.addcmul(self._base, F.linear(normed(streams.flatten(-2), self._c), self._fn), self._scale)
+        return torch.addcmul(self._base, F.linear(rms_norm(streams.flatten(-2), self._c), self._fn), self._scale)
 
     def around(
-        self, streams: Tensor, handed: Tensor | None, sublayer: Callable[[Tensor], Tensor]
+        self, streams: Tensor, read_weights: Tensor | None, sublayer: Callable[[Tensor], Tensor]
     ) -> tuple[Tensor, Tensor]:
-        """The new streams, and the weights that are `handed` to the next sublayer."""
+        """Run the sublayer on a weighted sum of the streams, and add its output to the mixed streams.
+
+        Return the new streams and this connection's read weights. V4.1 applies those one sublayer later, so it reads
+        with `read_weights`, which are the previous sublayer's.
+        """
         c = self._c
-        before, after, mixing = torch.split(self._coefficients(self.logits(streams)), self._sizes, -1)
-        x = weighed(streams, handed if c.design.reads_late else before)
+        read, write, mixing = torch.split(self._coefficients(self.logits(streams)), self._sizes, -1)
+        x = combine_streams(streams, read_weights if c.design.reads_late else read)
         carried = torch.unflatten(mixing, -1, (c.streams, c.streams)).mT @ streams
-        return torch.addcmul(carried, after[..., None], sublayer(x)[..., None, :]), before
+        return torch.addcmul(carried, write[..., None], sublayer(x)[..., None, :]), read
 
 
 class LatentAttention:
-    """One vector for each position is key and value of all heads."""
+    """Attention in which one latent vector for each position is both the key and the value of all heads."""
 
     def __init__(self, c: V4Config, weights: Weights, prefix: str, steps: SmallSteps) -> None:
         self._c = c
@@ -85,38 +93,38 @@ class LatentAttention:
         self._groups = weights.in_groups(f"{prefix}wo_a.weight", c.groups)
 
     def keys(self, x: Tensor, rotation: Rotation) -> Tensor:
-        """[..., head_dim] of rows [..., d]."""
-        return self._rounded(rotation(normed(self._kv(x), self._c, self._kv_norm)[..., None, :])[..., 0, :])
+        """Return the latent vectors [..., head_dim] of the hidden states `x` [..., d]."""
+        return self._rounded(rotation(rms_norm(self._kv(x), self._c, self._kv_norm)[..., None, :])[..., 0, :])
 
-    def __call__(self, x: Tensor, rotation: Rotation, context: Tensor, unseen: Tensor) -> Tensor:
+    def __call__(self, x: Tensor, rotation: Rotation, context: Tensor, is_masked: Tensor) -> Tensor:
         """Attend from `x` [requests, block, d] to itself and to the keys `context` [requests, window, head_dim].
 
-        `unseen` masks keys of both.
+        `is_masked` masks keys of both.
         """
         c = self._c
-        q = torch.unflatten(self._q_up(normed(self._q_down(x), c, self._q_norm)), -1, (c.heads, c.head_dim))
-        q = rotation(normed(q, c) if c.design.norms_heads else q)
+        q = torch.unflatten(self._q_up(rms_norm(self._q_down(x), c, self._q_norm)), -1, (c.heads, c.head_dim))
+        q = rotation(rms_norm(q, c) if c.design.norms_heads else q)
         keys = torch.cat((context.float(), self.keys(x, rotation)), 1)
         scores = torch.unflatten(q.flatten(1, 2) @ keys.mT, 1, (-1, c.heads)) * c.head_dim**-0.5
-        scores = scores.masked_fill(unseen, -torch.inf)
+        scores = scores.masked_fill(is_masked, -torch.inf)
         # The sink takes a share of the attention, and has no value.
-        shares = torch.cat((scores, self._sink.expand(*scores.shape[:-1], 1)), -1).softmax(-1)[..., :-1]
-        heads = rotation.undo((shares.flatten(1, 2) @ keys).view(q.shape))
+        probabilities = torch.cat((scores, self._sink.expand(*scores.shape[:-1], 1)), -1).softmax(-1)[..., :-1]
+        heads = rotation.undo((probabilities.flatten(1, 2) @ keys).view(q.shape))
         return self._out(self._groups(heads.flatten(-2)))
 
 
 class ExpertMixture:
-    """The MoE sublayer. This rank has the routed experts `held` and the shared one, and `summed` is the all-reduce."""
+    """The MoE sublayer. This rank has the shared expert, and the routed ones in `local_experts`."""
 
     def __init__(
-        self, c: V4Config, weights: Weights, prefix: str, held: range, summed: Callable[[Tensor], Tensor]
+        self, c: V4Config, weights: Weights, prefix: str, local_experts: range, all_reduce: Callable[[Tensor], Tensor]
     ) -> None:
         self._c = c
-        self._summed = summed
+        self._all_reduce = all_reduce
         self._dtype = weights.dtype
         self._router = weights.floats(f"{prefix}gate.weight")
         self._bias = weights.floats(f"{prefix}gate.bias")
-        self._routed = weights.experts(f"{prefix}experts.", held, c.swiglu_limit)
+        self._routed = weights.experts(f"{prefix}experts.", local_experts, c.swiglu_limit)
         self._gate, self._up, self._down = (
             weights.matrix(f"{prefix}shared_experts.{name}.weight") for name in EXPERT_MATRICES
         )
@@ -125,11 +133,12 @@ class ExpertMixture:
         c = self._c
         rows = x.flatten(0, -2)
         affinity = F.softplus(F.linear(rows, self._router)).sqrt()
-        chosen = (affinity + self._bias).topk(c.chosen_experts).indices  # the bias chooses, and does not weigh
-        shares = affinity.gather(-1, chosen)
-        shares = shares * (c.routed_scale / shares.sum(-1, keepdim=True))
-        rows = rows.to(self._dtype)  # once for three readers
-        routed = self._summed(self._routed(rows, chosen, shares).float())
+        # The bias affects which experts are chosen, but not their weights.
+        chosen = (affinity + self._bias).topk(c.chosen_experts).indices
+        routing_weights = affinity.gather(-1, chosen)
+        routing_weights = routing_weights * (c.routed_scale / routing_weights.sum(-1, keepdim=True))
+        rows = rows.to(self._dtype)  # converted once for its three uses
+        routed = self._all_reduce(self._routed(rows, chosen, routing_weights).float())
         return (routed + self._down(Gating(c.swiglu_limit)(self._gate(rows), self._up(rows)))).view(x.shape)
 
 
@@ -139,24 +148,28 @@ class Stage:
         c: V4Config,
         weights: Weights,
         prefix: str,
-        held: range,
-        summed: Callable[[Tensor], Tensor],
+        local_experts: range,
+        all_reduce: Callable[[Tensor], Tensor],
         steps: SmallSteps,
     ) -> None:
         self._c = c
         self.attention = LatentAttention(c, weights, f"{prefix}attn.", steps)
-        self._experts = ExpertMixture(c, weights, f"{prefix}ffn.", held, summed)
+        self._experts = ExpertMixture(c, weights, f"{prefix}ffn.", local_experts, all_reduce)
         self._attention_mixer = StreamMixer(c, weights, f"{prefix}hc_attn", steps)
         self._experts_mixer = StreamMixer(c, weights, f"{prefix}hc_ffn", steps)
         self._attention_norm = weights.floats(f"{prefix}attn_norm.weight")
         self._experts_norm = weights.floats(f"{prefix}ffn_norm.weight")
 
     def __call__(
-        self, streams: Tensor, handed: Tensor | None, rotation: Rotation, context: Tensor, unseen: Tensor
+        self, streams: Tensor, read_weights: Tensor | None, rotation: Rotation, context: Tensor, is_masked: Tensor
     ) -> tuple[Tensor, Tensor]:
-        """Takes and gives what `StreamMixer.around` does."""
+        """Run both sublayers, and return the new streams and the read weights, as `StreamMixer.around` does."""
         c = self._c
-        streams, handed = self._attention_mixer.around(
-            streams, handed, lambda x: self.attention(normed(x, c, self._attention_norm), rotation, context, unseen)
+        streams, read_weights = self._attention_mixer.around(
+            streams,
+            read_weights,
+            lambda x: self.attention(rms_norm(x, c, self._attention_norm), rotation, context, is_masked),
         )
-        return self._experts_mixer.around(streams, handed, lambda x: self._experts(normed(x, c, self._experts_norm)))
+        return self._experts_mixer.around(
+            streams, read_weights, lambda x: self._experts(rms_norm(x, c, self._experts_norm))
+        )

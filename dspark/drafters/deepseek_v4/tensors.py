@@ -20,7 +20,7 @@ EMBEDDING = "embed.weight"
 HEAD = "head.weight"
 FP4_RUN = 32
 EXPERT_MATRICES = ("w1", "w3", "w2")
-"""Gate, up and down."""
+"""The names of an expert's gate, up and down projections."""
 
 Shape = tuple[int, ...]
 
@@ -40,7 +40,7 @@ def stage_count(names: Iterable[str]) -> int:
 
 
 def table(c: V4Config) -> dict[str, Entry]:
-    """Every tensor that the network reads, scales apart."""
+    """Return every tensor that the network reads, except the quantisation scales."""
     d = c.hidden_size
     last = f"mtp.{c.stages - 1}."
     entries = {
@@ -61,12 +61,12 @@ def table(c: V4Config) -> dict[str, Entry]:
 
 
 def markov(c: V4Config) -> list[str]:
-    """The table in which the previous token is looked up, and the matrix that makes logits of its row."""
+    """Return the names of the Markov head's embedding of the previous token, and of its projection to logits."""
     return [f"mtp.{c.stages - 1}.markov_head.{name}.weight" for name in c.design.markov]
 
 
 def in_file(name: str, entry: Entry) -> dict[str, tuple[str, Shape]]:
-    """What a safetensors file has for an entry: dtype and shape of the tensor, and of its scales."""
+    """Return the dtype and shape that a safetensors file must have for this tensor, and for its scales if any."""
     if entry.format in ("F32", "BF16"):
         return {name: (entry.format, entry.shape)}
     rows, columns = entry.shape

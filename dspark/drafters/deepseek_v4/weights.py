@@ -37,44 +37,46 @@ class Weights:
         self._narrow = narrow
 
     def floats(self, name: str, rows: range | None = None) -> Tensor:
-        """A small tensor, in fp32."""
+        """Load a small tensor in fp32."""
         return self._mapped(name, rows).to(self.device, torch.float32, copy=True)
 
     def table(self, name: str, rows: range | None = None) -> Tensor:
-        """Rows to look up, in their stored type. On a CPU only those that are used ever leave the disk."""
+        """Load an embedding table in its stored type. On a CPU it stays memory-mapped, so only used rows are read."""
         return self._mapped(name, rows).to(self.device)
 
     def matrix(self, name: str, rows: range | None = None) -> Product:
-        """The product with a matrix, or with some of its rows. It takes fp32 or `dtype`, and gives fp32."""
-        product = self._product(name, rows or range(self._stored[name].shape[0]))
+        """Return a linear layer of this matrix, or of some of its rows. It takes fp32 or `dtype`, and returns fp32."""
+        linear = self._linear(name, rows or range(self._stored[name].shape[0]))
         dtype = self.dtype
-        return product if dtype is torch.float32 else lambda x: product(x.to(dtype)).float()
+        return linear if dtype is torch.float32 else lambda x: linear(x.to(dtype)).float()
 
     def in_groups(self, name: str, groups: int) -> Product:
-        """Return a grouped `matrix` product, where each of `groups` equal parts of the input has its own rows."""
+        """Return a grouped linear layer, where each of `groups` equal parts of the input has its own rows."""
         size = self._stored[name].shape[0] // groups
-        parts = [self._product(name, range(at, at + size)) for at in range(0, groups * size, size)]
+        parts = [self._linear(name, range(at, at + size)) for at in range(0, groups * size, size)]
 
-        def product(x: Tensor) -> Tensor:
-            apart = torch.unflatten(x, -1, (groups, -1)).movedim(-2, 0).to(self.dtype).contiguous().unbind()
-            return torch.cat([part(inputs) for part, inputs in zip(parts, apart, strict=True)], -1).float()
+        def linear(x: Tensor) -> Tensor:
+            group_inputs = torch.unflatten(x, -1, (groups, -1)).movedim(-2, 0).to(self.dtype).contiguous().unbind()
+            return torch.cat([part(inputs) for part, inputs in zip(parts, group_inputs, strict=True)], -1).float()
 
-        return product
+        return linear
 
-    def experts(self, prefix: str, held: range, limit: float) -> RoutedSum:
-        """The experts `prefix`N of this rank."""
-        names = [[f"{prefix}{number}.{matrix}.weight" for matrix in EXPERT_MATRICES] for number in held]
+    def experts(self, prefix: str, local_experts: range, limit: float) -> RoutedSum:
+        """Load this rank's routed experts. `limit` clamps their SwiGLU."""
+        names = [[f"{prefix}{number}.{matrix}.weight" for matrix in EXPERT_MATRICES] for number in local_experts]
         in_floats = [name for expert in names for name in expert if self._stored[name].dtype in FLOATS]
-        if len(in_floats) == len(EXPERT_MATRICES) * len(held):
+        if len(in_floats) == len(EXPERT_MATRICES) * len(local_experts):
             columns = zip(*names, strict=True)
             stacks = [torch.stack([self.table(name).to(self.dtype) for name in column]) for column in columns]
-            return Together([Stack(stack) for stack in stacks], held.start, Gating(limit))
+            return Together([Stack(stack) for stack in stacks], local_experts.start, Gating(limit))
         if in_floats:
             raise ModelConfigError(f"{in_floats[0]} is stored in floats, and other experts in FP4: they must be alike")
-        coded = [[(self._stored[name].data, self._stored[scale_of(name)].data) for name in expert] for expert in names]
-        return Experts(coded, held.start, limit, self.device, self.dtype, self._narrow)
+        quantised = [
+            [(self._stored[name].data, self._stored[scale_of(name)].data) for name in expert] for expert in names
+        ]
+        return Experts(quantised, local_experts.start, limit, self.device, self.dtype, self._narrow)
 
-    def _product(self, name: str, rows: range) -> Product:
+    def _linear(self, name: str, rows: range) -> Product:
         part = self._stored[name].rows(rows)
         tile = self._tile
         if part.dtype == "BF16":

@@ -1,4 +1,4 @@
-"""Drafts with an MTP head, whose input at position p is the target's tap at p and the token at p + 1.
+"""Drafts with an MTP head, whose input at position p is the target's hidden state (tap) at p and the token at p + 1.
 
 That input predicts the token at p + 2, so the last tap of a context has to wait for the next token. A round's first
 pass computes all waiting positions, the last of them with the anchor, and gives the first draft. Each further pass
@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, cast
 import numpy as np
 
 from dspark.drafters.kind import Chain, ContextError, DraftOutput
-from dspark.drafters.mtp.network import HeadRows, HeadSizes, Hidden, MtpNetwork, widened
+from dspark.drafters.mtp.network import HeadRows, HeadSizes, Hidden, MtpNetwork, bf16_to_float32
 from dspark.drafters.mtp.shortlist import RECENT, Shortlist, Shortlists
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.small_model.drafter import ModelSlots, estimate_confidence_logit
@@ -67,7 +67,7 @@ class _NetworkAdapter:
 
     def __init__(self, network: MtpNetwork, width: int) -> None:
         self._network = network
-        self._width = width
+        self._tap_width = width
         self.requests: list[_Request] = []
         self.ids: Sequence[range] = ()
 
@@ -85,24 +85,27 @@ class _NetworkAdapter:
         self, cache: Any, segments: Sequence[Segment], *, logit_rows: Sequence[int] | None = None
     ) -> ForwardResult:
         pairs = list(zip(self.requests, segments, strict=True))
-        before = np.concatenate([self._input_hidden(*pair) for pair in pairs])
-        hidden = self._network.forward(cache, [_head_input(*pair) for pair in pairs], before, logit_rows or ())
+        input_hidden = np.concatenate([self._input_hidden(*pair) for pair in pairs])
+        hidden = self._network.forward(cache, [_head_input(*pair) for pair in pairs], input_hidden, logit_rows or ())
         for index, (request, segment) in enumerate(pairs):
             request.hidden = hidden[index : index + 1].copy()
             # The last row is computed again if its round is asked for twice.
             first = min(segment.start + len(segment.tokens), request.token_count - 1)
-            del request.taps[: 2 * self._width * (first - request.first)]
+            del request.taps[: 2 * self._tap_width * (first - request.first)]
             request.first = first
         return ForwardResult(self._network.logits(self.ids) if logit_rows else _NO_LOGITS, _NO_TAPS)
 
     def _input_hidden(self, request: _Request, segment: Segment) -> Hidden:
+        """Return a segment's input hidden states: the head's last output for a draft, or else the target's taps."""
         if segment.tokens[0] < 0:
             assert request.hidden is not None
             return request.hidden
-        size = 2 * self._width
+        row_bytes = 2 * self._tap_width
         rows = len(segment.tokens)
-        start = (segment.start - request.first) * size
-        return widened(np.frombuffer(request.taps[start : start + rows * size], np.uint16).reshape(rows, self._width))
+        start = (segment.start - request.first) * row_bytes
+        return bf16_to_float32(
+            np.frombuffer(request.taps[start : start + rows * row_bytes], np.uint16).reshape(rows, self._tap_width)
+        )
 
 
 def _head_input(request: _Request, segment: Segment) -> HeadRows:
@@ -153,8 +156,8 @@ class MtpDrafter(ModelSlots[None]):
         pool: int | None = None,
     ) -> None:
         self._requests: dict[int, _Request] = {}
-        self._width = config.residual_width
-        self._adapter = _NetworkAdapter(network, self._width)
+        self._tap_width = config.residual_width
+        self._adapter = _NetworkAdapter(network, self._tap_width)
         super().__init__(_Contexts(self._adapter, self._requests, slots, capacity, pool))
         self.draft_ids = np.arange(config.vocab_size, dtype=np.int32)
         self.stop_below = stop_below
@@ -179,8 +182,8 @@ class MtpDrafter(ModelSlots[None]):
             request.taps.clear()
             self._prefill_queue.pop(slot, None)
             return
-        if taps.shape[1] != self._width:
-            raise ValueError(f"a row of taps has {taps.shape[1]} values, not {self._width}")
+        if taps.shape[1] != self._tap_width:
+            raise ValueError(f"a row of taps has {taps.shape[1]} values, not {self._tap_width}")
         if request.expects_cached_prefix and self._contexts.take_line(slot) < request.first:
             raise ContextError("the rows of a request's earlier turns are gone, so its verifier sends them again")
         request.expects_cached_prefix = False
@@ -231,6 +234,7 @@ class MtpDrafter(ModelSlots[None]):
         return super()._backlog(slot) // ROWS_PER_TOKEN
 
     def _fits(self, chain: Chain) -> bool:
+        """Return whether the request's context is complete and has space for another draft."""
         request = self._requests[chain.slot]
         is_ready = request.token_count > 0 and not request.expects_cached_prefix and chain.slot not in self._unready
         return is_ready and request.token_count - 1 + len(chain.tokens) <= self._contexts.capacity

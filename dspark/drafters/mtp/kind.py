@@ -67,7 +67,7 @@ class MtpSpec:
         """Do nothing, because a verifier needs only the head's digest."""
 
     def needs(self, target: TargetOutline) -> RequiredTensors:
-        return needs_of(_head(self.location.as_posix(), in_parts=not target.digest_whole_files), target)
+        return needs_of(_find_head(self.location.as_posix(), in_parts=not target.digest_whole_files), target)
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         """Return the identity for HELLO. Shortlists are private to the worker, so the token map covers all tokens."""
@@ -75,7 +75,9 @@ class MtpSpec:
         return Compatibility(
             vocab_size=self.vocab_size,
             token_map_hash=token_map_hash(np.arange(self.vocab_size)),
-            draft_identity=_head(self.location.as_posix(), in_parts=False).identity(True) if whole else self.digest,
+            draft_identity=_find_head(self.location.as_posix(), in_parts=False).identity(True)
+            if whole
+            else self.digest,
             target_identity=target.identity(),
             tokenizer_hash=tokenizer_hash,
             tap_layers=self.target_layer_ids,
@@ -92,7 +94,7 @@ def name_of(target_name: str, revision: str | None = None) -> str:
 
 def inside(target_name: str, target: TargetOutline, revision: str | None = None) -> MtpSpec:
     """Describe the target's built-in head. Raises NoHeadError, or ModelConfigError if the head cannot be used."""
-    return _spec(name_of(target_name, revision), head_of(target), target.config)
+    return _build_spec(name_of(target_name, revision), head_of(target), target.config)
 
 
 def claims(where: str) -> bool:
@@ -104,13 +106,13 @@ def claims(where: str) -> bool:
 
 
 def read(where: str, target: DecoderConfig | TargetSizes) -> MtpSpec:
-    return _spec(PREFIX + where.removeprefix(PREFIX), _head(where), target)
+    return _build_spec(PREFIX + where.removeprefix(PREFIX), _find_head(where), target)
 
 
 def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafter:
     if loading.group is not None:
         raise ModelConfigError(ONE_RANK)
-    head = _head(location.as_posix())
+    head = _find_head(location.as_posix())
     capacity = min(loading.length + MAX_DEPTH, head.config.max_context)
     loaded = network.load(head.config, with_shared_matrices(head, target), loading.options, capacity)
     stop_below = STOP_BELOW if loading.stop_below is None else loading.stop_below
@@ -118,14 +120,14 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
 
 
 def sizes(location: Path) -> DecoderConfig:
-    return _head(location.as_posix()).config
+    return _find_head(location.as_posix()).config
 
 
 def follow(location: Path, target: TargetOutline, loading: LoadSettings) -> None:
     raise ModelConfigError(ONE_RANK)
 
 
-def _head(where: str, *, in_parts: bool = True) -> StoredHead:
+def _find_head(where: str, *, in_parts: bool = True) -> StoredHead:
     name = where.removeprefix(PREFIX)
     model, _, revision = (name, "", "") if hub.on_disk(name) else name.partition("@")
     try:
@@ -135,7 +137,7 @@ def _head(where: str, *, in_parts: bool = True) -> StoredHead:
     return head_of(outline)
 
 
-def _spec(where: str, head: StoredHead, target: DecoderConfig | TargetSizes) -> MtpSpec:
+def _build_spec(where: str, head: StoredHead, target: DecoderConfig | TargetSizes) -> MtpSpec:
     config = head.config
     tap_width = config.residual_width
     for size, of_head, of_target in (

@@ -24,6 +24,7 @@ from dspark.models.shapes import HEAD, check_mtp
 
 _NORM = "model.norm.weight"
 _JOIN = "model.join.weight"
+"""The projection of the concatenated token embedding and hidden state, which other engines call `fc` or `eh_proj`."""
 _JOIN_HALVES = ("model.fc_embedding.weight", "model.fc_hidden.weight")
 """The two matrices that Qwen4's checkpoints have in place of `_JOIN`, in the order of its columns."""
 _IN_CHECKPOINT = {

@@ -60,7 +60,7 @@ class HeadSizes(Protocol):
     def experts(self) -> object: ...
 
 
-def widened(taps: Taps) -> Hidden:
+def bf16_to_float32(taps: Taps) -> Hidden:
     """Convert bf16 taps to float32."""
     return (taps.astype(np.uint32) << 16).view(np.float32)
 
@@ -72,14 +72,16 @@ class MtpNetwork(Protocol):
 
     def copy_kv(self, cache: Any, source: int, slot: int, count: int) -> None: ...
 
-    def forward(self, cache: Any, segments: Sequence[HeadRows], before: Hidden, wanted: Sequence[int]) -> Hidden:
-        """Run one pass, and return the hidden states at the indices `wanted`.
+    def forward(
+        self, cache: Any, segments: Sequence[HeadRows], input_hidden: Hidden, output_rows: Sequence[int]
+    ) -> Hidden:
+        """Run one pass, and return the hidden states at the indices `output_rows`.
 
-        `before` holds the input hidden state of each token, in the shape [tokens, residual width].
+        `input_hidden` holds the input hidden state of each token, in the shape [tokens, residual width].
         """
 
     def logits(self, ids: Sequence[range]) -> Logits:
-        """Return the last pass's logits [wanted, ids] for these ranges of ids, which begin at multiples of 32."""
+        """Return the logits of the last pass's output rows for these ranges of ids, which begin at multiples of 32."""
 
 
 def load(config: DecoderConfig, stored: Mapping[str, StoredTensor], options: Options, positions: int) -> MtpNetwork:

@@ -1,4 +1,7 @@
-"""An `MtpNetwork` on torch, on any device. Its logits come to the host."""
+"""An MTP head's network on torch, for any device. Its logits are copied to the host.
+
+The head projects a token's embedding together with the previous hidden state ("join"), and applies one decoder layer.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ _JOIN = "model.join"
 
 
 class _Outputs(NamedTuple):
-    """The results of a pass: the wanted rows' hidden states and inputs of the LM head, and a check of all rows."""
+    """The hidden states and LM head inputs of a pass's output rows, and whether all its rows are finite."""
 
     hidden: Tensor
     head_input: Tensor
@@ -52,15 +55,17 @@ class _OneStream:
         self._rope = rope
         self._staging = staging
 
-    def __call__(self, cache: KVCache, segments: Sequence[Segment], before: Tensor, wanted: Sequence[int]) -> _Outputs:
+    def __call__(
+        self, cache: KVCache, segments: Sequence[Segment], input_hidden: Tensor, output_rows: Sequence[int]
+    ) -> _Outputs:
         attention: Attention
-        if before.device.type == "cpu":
-            ids, positions, rows = map(torch.from_numpy, _in_segment_order(segments, wanted))
+        if input_hidden.device.type == "cpu":
+            ids, positions, rows = map(torch.from_numpy, _in_segment_order(segments, output_rows))
             attention = RaggedAttention(cache, segments)
         else:
-            ids, positions, attention, places, rows, _ = lay_out(cache, segments, wanted, self._staging)
-            before = torch.empty_like(before).index_copy_(0, places, before)
-        parts = self._embedding_norm(self._embedding[ids]), self._hidden_norm(before)
+            ids, positions, attention, batch_indices, rows, _ = lay_out(cache, segments, output_rows, self._staging)
+            input_hidden = torch.empty_like(input_hidden).index_copy_(0, batch_indices, input_hidden)
+        parts = self._embedding_norm(self._embedding[ids]), self._hidden_norm(input_hidden)
         x = self._layer(self._join(torch.cat(parts, dim=1)), self._rope.at(positions), attention, None)
         hidden = self._norm(x[rows])
         return _Outputs(hidden, hidden, x.isfinite().all())
@@ -81,25 +86,27 @@ class _SeveralStreams:
         self._rope = rope
         self._staging = staging
 
-    def __call__(self, cache: KVCache, segments: Sequence[Segment], before: Tensor, wanted: Sequence[int]) -> _Outputs:
-        ids, positions, rows = self._staging.upload(*_in_segment_order(segments, wanted))
-        normed = self._hidden_norm(before)
+    def __call__(
+        self, cache: KVCache, segments: Sequence[Segment], input_hidden: Tensor, output_rows: Sequence[int]
+    ) -> _Outputs:
+        ids, positions, rows = self._staging.upload(*_in_segment_order(segments, output_rows))
+        normed = self._hidden_norm(input_hidden)
         embedded = self._embedding_norm(self._embedding[ids])[:, None].expand_as(normed)
-        joined = self._join(torch.cat([embedded, normed], dim=-1).flatten(0, 1)).reshape(before.shape)
+        joined = self._join(torch.cat([embedded, normed], dim=-1).flatten(0, 1)).reshape(input_hidden.shape)
         streams, _ = self._layer(joined, PassInputs(cache, segments, self._rope.at(positions)))
         hidden = streams[rows]
         return _Outputs(hidden, self._mixer(hidden), streams.isfinite().all())
 
 
-def _in_segment_order(segments: Sequence[Segment], wanted: Sequence[int]) -> list[NDArray[np.int64]]:
-    """Return the token ids and the positions of a pass, and its wanted rows."""
+def _in_segment_order(segments: Sequence[Segment], output_rows: Sequence[int]) -> list[NDArray[np.int64]]:
+    """Return the token ids, the positions and the output rows of a pass, as arrays."""
     ids = [token for segment in segments for token in segment.tokens]
     positions = [segment.start + offset for segment in segments for offset in range(len(segment.tokens))]
-    return [np.array(values, np.int64) for values in (ids, positions, wanted)]
+    return [np.array(values, np.int64) for values in (ids, positions, output_rows)]
 
 
 class TorchMtp:
-    """An MTP head with either kind of residual."""
+    """An `MtpNetwork` with one residual stream, or with several if the model has hyper-connections."""
 
     def __init__(
         self, config: DecoderConfig, stored: Mapping[str, StoredTensor], options: Options, positions: int
@@ -107,17 +114,17 @@ class TorchMtp:
         self._config = config
         self._device = torch.device(options.device)
         self._dtype = DTYPES[options.dtype]
-        of_decoder = ((name, as_tensor(one)) for name, one in stored.items() if not name.startswith(_JOIN))
-        weights = joined_weights(config, of_decoder, self._device, self._dtype)
+        decoder_tensors = ((name, as_tensor(one)) for name, one in stored.items() if not name.startswith(_JOIN))
+        weights = joined_weights(config, decoder_tensors, self._device, self._dtype)
         for name in (name for name in stored if name.startswith(_JOIN)):
             weights[name] = as_tensor(stored[name]).to(device=self._device, dtype=self._dtype)
         self._head = weights.get(HEAD, weights[EMBEDDING])
         rope = RopeTable(
             config.rotated_numbers, config.rope_theta, positions, self._device, self._dtype, config.rope_scaling
         )
-        self._for_hidden, self._for_logits = (Staging(self._device, grows=True) for _ in range(2))
+        self._hidden_staging, self._logit_staging = (Staging(self._device, grows=True) for _ in range(2))
         layers = _OneStream if config.hyper_connections is None else _SeveralStreams
-        self._layers = layers(config, weights, rope, self._for_logits)
+        self._layers = layers(config, weights, rope, self._logit_staging)
         self._head_input = self._head[:0]
 
     def new_cache(self, slots: int, length: int) -> KVCache:
@@ -129,12 +136,12 @@ class TorchMtp:
 
     @torch.inference_mode()
     def forward(
-        self, cache: KVCache, segments: Sequence[Segment], before: np.ndarray, wanted: Sequence[int]
+        self, cache: KVCache, segments: Sequence[Segment], input_hidden: np.ndarray, output_rows: Sequence[int]
     ) -> np.ndarray:
-        (given,) = self._for_hidden.upload(before)
-        outputs = self._layers(cache, segments, given.to(self._dtype), wanted)
+        (uploaded,) = self._hidden_staging.upload(input_hidden)
+        outputs = self._layers(cache, segments, uploaded.to(self._dtype), output_rows)
         self._head_input = outputs.head_input
-        hidden, is_finite = self._for_hidden.download(outputs.hidden.float(), outputs.is_finite)
+        hidden, is_finite = self._hidden_staging.download(outputs.hidden.float(), outputs.is_finite)
         if not is_finite:
             cache.spoiled.update(segment.slot for segment in segments)
         return hidden
@@ -142,4 +149,4 @@ class TorchMtp:
     @torch.inference_mode()
     def logits(self, ids: Sequence[range]) -> Logits:
         parts = [F.linear(self._head_input, self._head[run.start : run.stop]) for run in ids]
-        return self._for_logits.download(torch.cat(parts, dim=1).float())[0]
+        return self._logit_staging.download(torch.cat(parts, dim=1).float())[0]

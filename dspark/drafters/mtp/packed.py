@@ -1,4 +1,7 @@
-"""An `MtpNetwork` in the compiled pass, which computes only keys and values for the tokens of a context."""
+"""An MTP head's network on the packed engine, which is dspark's C code for CPUs.
+
+For tokens whose output is not needed, a pass computes only the keys and values.
+"""
 
 from __future__ import annotations
 
@@ -64,15 +67,16 @@ class PackedMtp(PackedNetwork):
         cache.free_slot(slot, keep)
 
     def forward(
-        self, cache: PackedCache, segments: Sequence[Segment], before: np.ndarray, wanted: Sequence[int]
+        self, cache: PackedCache, segments: Sequence[Segment], input_hidden: np.ndarray, output_rows: Sequence[int]
     ) -> np.ndarray:
-        result = self.run(cache, segments, logit_rows=wanted, before=before)
-        if wanted:
+        result = self.run(cache, segments, logit_rows=output_rows, before=input_hidden)
+        if output_rows:
             self._product.x = address_of(result.hidden)
-            self._product.rows = len(wanted)
+            self._product.rows = len(output_rows)
         return result.residual
 
     def logits(self, ids: Sequence[range]) -> Logits:
+        """Run the LM head for these ranges of token ids only, with one matmul for each range."""
         work = self._product
         head = self._head
         multiply = self.panels.native.dspark_step_product

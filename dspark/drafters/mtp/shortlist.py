@@ -1,4 +1,6 @@
-"""Which tokens an MTP head computes logits for. All 248,320 of Qwen3.5 would cost five times what its layer does.
+"""Chooses the subset of the vocabulary for which an MTP head computes logits.
+
+The LM head for all 248,320 tokens of Qwen3.5 would cost five times as much as the MTP head's layer.
 
 A BPE vocabulary lists its tokens by frequency, language by language, and its control tokens last. So a request gets the
 first ids, the last ones, and each page of neighbouring ids that its own recent text has used. A Chinese text thus gets

@@ -1,4 +1,4 @@
-"""The MTP head of a model, in its checkpoint, in its GGUF or in a file beside that. Finding it reads no weights."""
+"""Finds a model's MTP head in its checkpoint, its GGUF or a companion GGUF, without reading any weights."""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 It attends to the target's KV cache, so it stores only the last tap of each request. All drafts of a round are computed
 at the anchor's position, and attend only to committed tokens.
+
+A tap is a hidden state of the target, and the anchor is a request's last committed token.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ from collections.abc import Hashable, Iterator, Sequence
 import numpy as np
 
 from dspark.drafters.kind import Chain, ColocatedTarget, DraftOutput
-from dspark.drafters.mtp.network import Hidden, widened
+from dspark.drafters.mtp.network import Hidden, bf16_to_float32
 from dspark.drafters.on_llama_cpp import top_k
 from dspark.models.engines.llama_cpp.library import DraftContext, TokenSpan
 from dspark.models.segments import Taps
@@ -46,7 +48,7 @@ class Assistant:
 
     def add_taps(self, slot: int, first: int, taps: Taps) -> None:
         if taps.size:
-            self._last_taps[slot] = widened(taps[-1])
+            self._last_taps[slot] = bf16_to_float32(taps[-1])
 
     def move(self, slot: int, start: int) -> None:
         """Do nothing, because the assistant has no KV cache whose window could move."""

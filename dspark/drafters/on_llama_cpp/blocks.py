@@ -1,7 +1,7 @@
 """DSpark and DFlash on llama.cpp, as a `HostDrafter`.
 
-The target's taps become the drafter's keys and values. One pass over the anchor and some mask tokens then gives the
-logits of a whole block of drafts.
+The target's hidden states (taps) become the drafter's keys and values. One pass over the last committed token (the
+anchor) and some mask tokens then gives the logits of a whole block of drafts.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import cast
 import numpy as np
 
 from dspark.drafters.kind import Chain, DraftOutput
-from dspark.drafters.mtp.network import Hidden, widened
+from dspark.drafters.mtp.network import Hidden, bf16_to_float32
 from dspark.drafters.on_llama_cpp.graph import Form, Graph
 from dspark.models.engines.llama_cpp.library import NO_TOKEN, DraftContext, TokenSpan
 from dspark.models.segments import Logits, Taps
@@ -69,7 +69,9 @@ class BlockDrafter:
         """Ignore the tokens, because this drafter's context consists of taps."""
 
     def add_taps(self, slot: int, first: int, taps: Taps) -> None:
-        self._pending.append((TokenSpan(slot, first - self._starts[slot], [NO_TOKEN] * len(taps)), widened(taps)))
+        self._pending.append(
+            (TokenSpan(slot, first - self._starts[slot], [NO_TOKEN] * len(taps)), bf16_to_float32(taps))
+        )
         self._ends[slot] = first + len(taps)
         if sum(len(states) for _, states in self._pending) >= self._context.max_tokens:
             self.catch_up()

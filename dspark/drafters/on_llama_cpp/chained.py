@@ -1,6 +1,7 @@
 """MTP heads and EAGLE-3 on llama.cpp: the drafters that have a KV cache and take one pass for each draft.
 
-Both pair the target's taps at position p with the token at p + 1, so both are an `MtpNetwork` under an `MtpDrafter`.
+Both pair the target's hidden states (taps) at position p with the token at p + 1, so both are an `MtpNetwork` under an
+`MtpDrafter`. A round's first pass ends with the last committed token (the anchor).
 """
 
 from __future__ import annotations
@@ -96,27 +97,31 @@ class HeadNetwork(_Network):
         self._drafts: dict[int, list[tuple[int, Hidden]]] = {}
         """The token and the input state of each position after the anchor, by slot."""
 
-    def forward(self, cache: None, segments: Sequence[HeadRows], before: Hidden, wanted: Sequence[int]) -> Hidden:
+    def forward(
+        self, cache: None, segments: Sequence[HeadRows], input_hidden: Hidden, output_rows: Sequence[int]
+    ) -> Hidden:
         spans = [TokenSpan(segment.slot, segment.start + 1, segment.tokens) for segment in segments]
         if draft := segments[0].draft:
-            return self._run(*self._prepare_draft_pass(spans, before, draft), split_last=True)
+            return self._run(*self._prepare_draft_pass(spans, input_hidden, draft), split_last=True)
         if starting := [index for index, segment in enumerate(segments) if not segment.start]:
             first_indices = np.cumsum([0, *(len(segment.tokens) for segment in segments)])
-            before = np.insert(before, first_indices[starting], 0, axis=0)
+            input_hidden = np.insert(input_hidden, first_indices[starting], 0, axis=0)
             for index in starting:
                 spans[index] = TokenSpan(segments[index].slot, 0, [segments[index].opening, *segments[index].tokens])
         # All heads get the same batches, so that a position has the same cell in all of them.
         for head in reversed(range(self._heads)):
             self._context.use_head(head)
-            hidden = self._run(spans, before, split_last=bool(wanted), skip_outputs=head > 0)
+            hidden = self._run(spans, input_hidden, split_last=bool(output_rows), skip_outputs=head > 0)
         return hidden
 
-    def _prepare_draft_pass(self, spans: list[TokenSpan], before: Hidden, draft: int) -> tuple[list[TokenSpan], Hidden]:
+    def _prepare_draft_pass(
+        self, spans: list[TokenSpan], input_hidden: Hidden, draft: int
+    ) -> tuple[list[TokenSpan], Hidden]:
         """Select the head for this draft, and return its inputs, including the earlier drafts that it has not seen."""
         if self._heads == 1:
-            return spans, before
+            return spans, input_hidden
         self._context.use_head(draft)
-        for span, state in zip(spans, before, strict=True):
+        for span, state in zip(spans, input_hidden, strict=True):
             self._drafts.setdefault(span.sequence, [])[draft - 1 :] = [(span.tokens[0], state)]
         chains = [self._drafts[span.sequence] for span in spans]
         spans = [
@@ -136,13 +141,15 @@ class EagleNetwork(_Network):
         super().__init__(context)
         self._scratch = scratch
 
-    def forward(self, cache: None, segments: Sequence[HeadRows], before: Hidden, wanted: Sequence[int]) -> Hidden:
+    def forward(
+        self, cache: None, segments: Sequence[HeadRows], input_hidden: Hidden, output_rows: Sequence[int]
+    ) -> Hidden:
         step = self._context.max_tokens
         if not segments[0].draft:
-            encoded = [self._encode(before[first : first + step]) for first in range(0, len(before), step)]
-            before = np.concatenate(encoded)
+            encoded = [self._encode(input_hidden[first : first + step]) for first in range(0, len(input_hidden), step)]
+            input_hidden = np.concatenate(encoded)
         spans = [TokenSpan(segment.slot, segment.start, segment.tokens) for segment in segments]
-        return self._run(spans, before, split_last=bool(wanted))
+        return self._run(spans, input_hidden, split_last=bool(output_rows))
 
     def _encode(self, taps: Hidden) -> Hidden:
         span = TokenSpan(self._scratch, 0, [NO_TOKEN] * len(taps), range(len(taps)))

@@ -219,11 +219,11 @@ def read(where: str, target: DecoderConfig | TargetSizes) -> GraphSpec:
     return _build_spec(where, finding.find(where), target)
 
 
-def load(location: Path, target: TargetOutline, wanted: LoadSettings) -> Drafter:
-    if wanted.group is not None:
+def load(location: Path, target: TargetOutline, settings: LoadSettings) -> Drafter:
+    if settings.group is not None:
         sizes(location)
     spec = read(location.as_posix(), target.config)
-    if wanted.beside is None:
+    if settings.beside is None:
         spec.check_runs_in_worker()
     _require_library(spec)
     if spec.found.located is not None:
@@ -231,7 +231,7 @@ def load(location: Path, target: TargetOutline, wanted: LoadSettings) -> Drafter
         spec = read(location.as_posix(), target.config)
     if spec.found.model is not None:
         spec.found.model.fetch(tuple(spec.graph.tensor_bytes()))
-    return loading.load(spec.graph, target, wanted)
+    return loading.load(spec.graph, target, settings)
 
 
 def sizes(location: Path) -> NoReturn:
@@ -239,7 +239,7 @@ def sizes(location: Path) -> NoReturn:
     raise ModelConfigError(f"{LLAMA} computes {location}, on one rank: give its worker --tensor-parallel-size 1")
 
 
-def follow(location: Path, target: TargetOutline, wanted: LoadSettings) -> None:
+def follow(location: Path, target: TargetOutline, settings: LoadSettings) -> None:
     sizes(location)
 
 

@@ -54,7 +54,7 @@ _EXPERTS = re.compile(rf"blk\.(\d+)\.{EXPERTS_PATTERN}")
 
 
 class _Sizes(NamedTuple):
-    """A `HeadSizes`."""
+    """The `HeadSizes` that an `MtpDrafter` needs."""
 
     residual_width: int
     vocab_size: int

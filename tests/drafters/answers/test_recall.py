@@ -8,7 +8,7 @@ import pytest
 
 from dspark import native
 from dspark.drafters.answers.memory import GAP, START, AnswerMemory
-from dspark.drafters.answers.recall import RECENT, Answer, Recall
+from dspark.drafters.answers.recall import SUFFIX_TOKENS, Answer, Recall
 from dspark.drafters.kind import Chain, DraftOutput, DraftPolicy
 from dspark.errors import UserError
 from dspark_proto import Lane
@@ -51,7 +51,7 @@ def test_a_path_follows_the_answers_and_is_the_surer_the_more_they_agree():
     chances = []
     for others in ([text[:3] + text[:2:-1]] * 2, [], [text] * 5):
         recall = taught(*others, text)
-        chances.append(recall.path(answer_of(recall, text[:3]), 1)["chance"][0])
+        chances.append(recall.path(answer_of(recall, text[:3]), 1)["probability"][0])
     assert chances == sorted(set(chances))
     assert recall.path(answer_of(recall, text[:3]), 32)["likeliest"].tolist() == text[3:]
     assert not len(recall.path(answer_of(recall, text[:3], scope=2), 32))
@@ -92,7 +92,7 @@ def test_a_sure_token_without_a_logit_is_forced_and_faults_of_the_drafter_stay()
 
 
 def test_an_answer_begins_behind_the_prompt_and_stays_small_whatever_it_is_told():
-    answer = Answer(1, longest=40)
+    answer = Answer(1, max_tokens=40)
     answer.record(0, [1, 2, 3])
     answer.begins_at(3)
     answer.record(1, [2, 3, 4, 5])
@@ -101,7 +101,7 @@ def test_an_answer_begins_behind_the_prompt_and_stays_small_whatever_it_is_told(
     answer.record(2**31 - 9, [7])
     assert answer.tokens.tolist() == [START, 4, 5, 6, GAP, 7]
     answer.record(2**31 - 8, range(1000))
-    assert answer.tokens[40:].tolist() == list(range(1000 - RECENT, 1000))
+    assert answer.tokens[40:].tolist() == list(range(1000 - SUFFIX_TOKENS, 1000))
 
 
 def test_the_oldest_answers_and_the_longest_resting_scope_make_room():

@@ -80,7 +80,7 @@ def test_the_longest_match_is_found_behind_hundreds_of_short_ones():
     text = [3, 4, 5, 299, *(token for follower in range(10, 290) for token in (5, follower)), 3, 4]
     rows = seen(index_of(trusting([])), text, [5])
     assert round(np.expm1(rows[299][MATCH])) == 3
-    assert len(rows) <= phrases.CANDIDATES
+    assert len(rows) <= phrases.MAX_CANDIDATES
 
 
 def test_only_what_stands_before_the_end_counts():
@@ -118,7 +118,7 @@ def test_only_the_followers_logit_changes_and_by_its_lanes_weight(nearly_greedy,
     ("lead", "nearly_greedy", "is_forced"), [(-0.5, True, 0), (0.5, True, 1), (0.5, False, 0), (2, False, 1)]
 )
 def test_a_token_outside_the_draft_vocabulary_is_forced_if_it_leads_enough(lead, nearly_greedy, is_forced):
-    weight = (lead - phrases.UNDRAFTED) / 3**0.5
+    weight = (lead - phrases.UNLISTED_LOGIT) / 3**0.5
     index = index_of(trusting([5, 6, 250] * 3, nearly_greedy=weight, sampled=weight))
     output = DraftOutput(*index.rescore(falling(), array("q", [5]), 1, [6], 0.0, nearly_greedy=nearly_greedy))
     assert (output.logits is None, output.token) == ((True, 250) if is_forced else (False, -1))

@@ -93,12 +93,12 @@ def test_a_drawn_token_is_not_looked_up_in_the_file():
 MISTAKES = {
     "a causal block": (
         stage,
-        "masked_fill(unseen,",
-        "masked_fill(unseen | torch.ones(5, 13).triu(9).bool()[:, None],",
+        "masked_fill(is_masked,",
+        "masked_fill(is_masked | torch.ones(5, 13).triu(9).bool()[:, None],",
     ),
     "no limit": (weights, "Gating(limit)", "Gating()"),
     "rotating halves": (stage, "(-1, 2)).flip(-1)", "(-1, 2, 8)).flip(-2).flatten(-2)"),
-    "a window of 7": (network, "self._places >= ends[:, None]", "self._places == ends[:, None] % c.tail"),
+    "a window of 7": (network, "self._ring_indices >= ends[:, None]", "self._ring_indices == ends[:, None] % c.tail"),
     "no inverse rotation": (stage, "self(heads, -1)", "heads"),
     "the block one position late": (network, "ends[:, None] + self._rows", "ends[:, None] + self._rows + 1"),
     "no second norm on q": (stage, "if c.design.norms_heads", "if False"),
@@ -108,9 +108,9 @@ MISTAKES = {
 }
 """The module, then pairs of its text and what replaces it."""
 MISTAKES_V41 = {
-    "a sublayer's own weights of the streams": (stage, "handed if c.design.reads_late else before", "before"),
-    "no weights from the stage before": (network, "stage(streams, handed,", "stage(streams, None,"),
-    "the mean of the last streams": (network, "weighed(streams, handed)", "streams.mean(-2)"),
+    "a sublayer's own weights of the streams": (stage, "read_weights if c.design.reads_late else read", "read"),
+    "no weights from the stage before": (network, "stage(streams, read_weights,", "stage(streams, None,"),
+    "the mean of the last streams": (network, "combine_streams(streams, read_weights)", "streams.mean(-2)"),
     "a second norm on q": (stage, "if c.design.norms_heads", "if True"),
     "rotated values that are not rounded": (
         small_steps,

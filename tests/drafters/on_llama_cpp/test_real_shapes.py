@@ -13,7 +13,7 @@ from dspark.app.options.settings import Decoding
 from dspark.app.serving import process_setup
 from dspark.app.serving.verifier_setup import Verifier, VerifierOptions
 from dspark.drafters.mtp import companion
-from dspark.drafters.mtp.network import widened
+from dspark.drafters.mtp.network import bf16_to_float32
 from dspark.errors import UserError
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.llama_cpp import library
@@ -44,7 +44,7 @@ def test_a_drafter_may_read_the_last_layer_where_llama_cpp_gives_it(files, tmp_p
         assert server.answers(letters(1, 9))[0].last.stats.accepted
         model = server.spark.engine.core.model
     got = model.forward(model.new_cache(1, 32), [Segment(0, 0, letters(1, 9))], tap_layers=[3], logit_rows=[8])
-    state = widened(got.taps)[8]
+    state = bf16_to_float32(got.taps)[8]
     np.testing.assert_allclose(tiny.LAST @ state / np.mean(state**2) ** 0.5, got.logits[0], atol=0.05)
 
 
@@ -56,7 +56,7 @@ def test_beside_an_assistant_a_prompt_skips_the_layers_without_a_cache(files, tm
         assert server.answers(letters(1, 300))[0].last.stats.accepted
         core = server.spark.engine.core
     few, every = (
-        widened(core.model.forward(cache, parts, tap_layers=[FINAL_NORM], logit_rows=[39, 47, 48]).taps)
+        bf16_to_float32(core.model.forward(cache, parts, tap_layers=[FINAL_NORM], logit_rows=[39, 47, 48]).taps)
         for cache in (core.cache.kv_cache, core.model.new_cache(2, 64))
     )
     assert np.flatnonzero(few.any(1)).tolist() == [39, 47, 48]

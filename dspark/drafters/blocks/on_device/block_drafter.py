@@ -18,18 +18,18 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from dspark.drafters.blocks.drafter import BlockTexts
+from dspark.drafters.blocks.drafter import BlockSlots
 from dspark.drafters.blocks.history import UNKNOWN
 from dspark.drafters.blocks.on_device.block_steps import (
     ANCHOR,
-    END,
+    CONTEXT_LENGTH,
     NEARLY_GREEDY,
     ROW_POSITION,
     ROW_SLOT,
     ROW_TAPS,
-    ROWS,
     SLOT,
     TEXT,
+    UPLOADED_ROWS,
     BlockSteps,
 )
 from dspark.drafters.kind import Chain, Shape
@@ -40,7 +40,7 @@ _BF16_ONE = 0x3F80
 """The bits of 1.0 in bfloat16."""
 
 
-class DeviceBlockDrafter(BlockTexts):
+class DeviceBlockDrafter(BlockSlots):
     """A `DeviceDrafter` for contexts of up to `length` tokens.
 
     `spans` lists the context-length buckets, each of which gets its own CUDA graphs.
@@ -117,14 +117,14 @@ class DeviceBlockDrafter(BlockTexts):
             start = self._starts[chain.slot]
             end = self._ends[chain.slot]
             record[SLOT] = chain.slot
-            record[END] = end - start
+            record[CONTEXT_LENGTH] = end - start
             record[ANCHOR] = chain.tokens[0]
             record[NEARLY_GREEDY] = chain.policy.nearly_greedy
             if (history := self._histories.get(chain.slot)) is not None:
                 history.record(end, chain.tokens)
                 text = history.last(self._steps.searched_tokens)
                 record[len(record) - len(text) :] = text
-        return rounded_up(int(records[:, END].max()), self.spans)
+        return rounded_up(int(records[:, CONTEXT_LENGTH].max()), self.spans)
 
     def stage_dummy_inputs(self, shape: Shape, random: np.random.Generator) -> None:
         """Stage random requests with one context row each, for warm-up and graph capture."""
@@ -137,8 +137,8 @@ class DeviceBlockDrafter(BlockTexts):
         self._taps[: shape.batch] = _BF16_ONE - random.integers(0, 512, self._taps[: shape.batch].shape)
         records[:, ANCHOR:] = random.choice(self.draft_ids[:8], records[:, ANCHOR:].shape)
         records[:, SLOT] = range(shape.batch)
-        records[:, ROWS] = self._pending_rows
-        records[:, END] = random.integers(1, shape.span + 1, shape.batch)
+        records[:, UPLOADED_ROWS] = self._pending_rows
+        records[:, CONTEXT_LENGTH] = random.integers(1, shape.span + 1, shape.batch)
         records[:, NEARLY_GREEDY] = random.integers(0, 2, shape.batch)
 
     def upload(self, batch: int) -> None:

@@ -1,6 +1,7 @@
-"""A block drafter's round on the devices of several ranks. The leader draws; peers only compute.
+"""Runs a block drafter on several GPUs with tensor parallelism. Only rank 0, the leader, samples.
 
-Each step is a plan that all ranks run. Drawn tokens and the best logits of each rank travel from device to device.
+The leader broadcasts each call of `BlockSteps` as a `_Plan`, and all ranks execute it. The sampled tokens and each
+rank's top logits travel from GPU to GPU.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ from dspark.sampling.target_shards import Shards
 
 
 class _Plan(Struct, array_like=True):
+    """A method's name and its integer arguments. For an upload, `words` holds the contents of the host buffer."""
+
     step: Literal["upload", "clear", "write", "first", "next"]
     numbers: tuple[int, ...]
     words: memoryview = memoryview(b"")
@@ -47,21 +50,21 @@ class ShardedSteps(BlockSteps):
                 self._run(plan)
 
     def upload(self, batch: int, rows: int) -> None:
-        self._lead(_Plan("upload", (batch, rows), self.buffers.sent(batch, rows).data.cast("B")))
+        self._run_on_all_ranks(_Plan("upload", (batch, rows), self.buffers.sent(batch, rows).data.cast("B")))
 
     def clear(self, slot: int) -> None:
-        self._lead(_Plan("clear", (slot,)))
+        self._run_on_all_ranks(_Plan("clear", (slot,)))
 
     def write(self, count: int) -> None:
-        self._lead(_Plan("write", (count,)))
+        self._run_on_all_ranks(_Plan("write", (count,)))
 
     def first(self, shape: Shape) -> None:
-        self._lead(_Plan("first", tuple(shape)))
+        self._run_on_all_ranks(_Plan("first", tuple(shape)))
 
     def next(self, shape: Shape) -> None:
-        self._lead(_Plan("next", tuple(shape)))
+        self._run_on_all_ranks(_Plan("next", tuple(shape)))
 
-    def _lead(self, plan: _Plan) -> None:
+    def _run_on_all_ranks(self, plan: _Plan) -> None:
         with self._group.together(plan):
             self._run(plan)
 
@@ -73,16 +76,17 @@ class ShardedSteps(BlockSteps):
         else:
             shape = Shape(*plan.numbers)
             buffers = self.buffers
-            drawn = self._gathered(torch.cat([buffers.position, buffers.previous]).float())[0]
+            # Only the leader has sampled, so every rank takes its position and tokens.
+            drawn = self._all_gather(torch.cat([buffers.position, buffers.previous]).float())[0]
             buffers.position.copy_(drawn[:1])
             buffers.previous.copy_(drawn[1:])
             super().next(shape)
 
-    def _favoured(self, logits: Tensor, places: Tensor, bonuses: Tensor) -> Tensor:
-        return super()._favoured(logits, places - self._local_ids.start, bonuses)
+    def _add_bonuses(self, logits: Tensor, logit_indices: Tensor, bonuses: Tensor) -> Tensor:
+        return super()._add_bonuses(logits, logit_indices - self._local_ids.start, bonuses)
 
-    def _of_all_ranks(self, logits: Tensor, shape: Shape) -> Tensor:
-        """`draft_shards.merge_best` of all requests: the best of every rank hold the best of all."""
+    def _gather_logits(self, logits: Tensor, shape: Shape) -> Tensor:
+        """Merge every rank's top-k logits, which include the global top-k. All other logits become -inf."""
         size = self._group.size
         vocab_size = self.whole.draft_vocab_size
         count = max(shape.width, 2)  # a nearly greedy text's confidence reads the second best
@@ -92,13 +96,13 @@ class ShardedSteps(BlockSteps):
             return self._group.sum_tensor(whole)
         # A NaN would not survive a selection, and the leader must refuse its row.
         logits = logits.nan_to_num(torch.inf, torch.inf, -torch.inf)
-        places = best_places(logits, count)
-        mine = torch.stack([(places + self._local_ids.start).float(), logits.gather(1, places)])
-        ids, values = self._gathered(mine).permute(1, 2, 0, 3).flatten(2)
+        logit_indices = best_places(logits, count)
+        local = torch.stack([(logit_indices + self._local_ids.start).float(), logits.gather(1, logit_indices)])
+        ids, values = self._all_gather(local).permute(1, 2, 0, 3).flatten(2)
         return logits.new_full((shape.batch, vocab_size), -torch.inf).scatter_(1, ids.long(), values)
 
-    def _gathered(self, mine: Tensor) -> Tensor:
-        """The float32 tensors of all ranks, by the collective that a network uses too. Ids are exact in them."""
-        parts = mine.new_zeros(self._group.size, *mine.shape)
-        parts[self._group.rank] = mine
+    def _all_gather(self, local: Tensor) -> Tensor:
+        """Stack a float32 tensor of every rank, with the all-reduce that the network uses too. Token ids stay exact."""
+        parts = local.new_zeros(self._group.size, *local.shape)
+        parts[self._group.rank] = local
         return self._group.sum_tensor(parts)

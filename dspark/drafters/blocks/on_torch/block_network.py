@@ -1,7 +1,9 @@
-"""What every network that drafts a block at once offers on torch: a few steps, each for all requests of a round.
+"""The base class of torch networks that compute all draft positions of a request (a block) in one forward pass.
 
-No step reads a tensor on the host or makes a shape that depends on data, so a round can stay on a GPU, inside a CUDA
-graph. On a CPU the same steps are taken for the host's sampler, by the methods of a `BlockNetwork` at the end.
+Their context is the target's hidden states (taps). A block starts at the last committed token (the anchor).
+
+The abstract methods work on a whole batch. None reads a tensor on the host or has a data-dependent shape, so they can
+be captured in a CUDA graph. The remaining methods adapt them to `BlockNetwork`, for the sampler on a CPU.
 """
 
 from __future__ import annotations
@@ -43,25 +45,31 @@ class TorchBlockNetwork(ABC, Generic[Memory]):
 
     @abstractmethod
     def blocks(self, memory: Memory, slots: Tensor, ends: Tensor, anchors: Tensor, span: int) -> Tensor:
-        """Hidden rows [requests, block size, d]. Each anchor stands at the end of its context; no end exceeds span."""
+        """Run the forward pass, and return the hidden states [requests, block size, d].
+
+        `ends` are the context lengths, and so the anchors' positions. None exceeds `span`.
+        """
 
     @abstractmethod
     def base_logits(self, hidden: Tensor) -> Tensor:
-        """hidden [..., d] -> [..., draft vocabulary], before any token is drawn."""
+        """Apply the LM head to `hidden` [..., d]. The result does not depend on any sampled draft."""
 
     @abstractmethod
     def steer(
         self, base: Tensor, hidden: Tensor, previous: Tensor, state: Tensor | None
     ) -> tuple[Tensor, Tensor | None]:
-        """One position's logits [requests, draft vocabulary] after the tokens `previous`, and `state_after` them."""
+        """Condition one position's `base` logits on the `previous` tokens, as a Markov head's bigram bias does.
+
+        Return the logits [requests, draft vocabulary] and the result of `state_after`.
+        """
 
     def state_after(self, hidden: Tensor, previous: Tensor, state: Tensor | None) -> Tensor | None:
-        """What a recurrent head hands to the next position. Before the first it is None, which stands for zeros."""
+        """Return a recurrent head's state for the next position. The initial state is None, which stands for zeros."""
         return None
 
     @abstractmethod
     def confidence_logits(self, hidden: Tensor, previous: Tensor) -> Tensor | None:
-        """Logit of the confidence that the draft at each row is accepted; None without a confidence head."""
+        """Return the log-odds that each row's draft is accepted, or None without a confidence head."""
 
     def new_contexts(self, slots: int, length: int) -> HostContexts:
         return HostContexts(self, slots, length)
@@ -70,19 +78,20 @@ class TorchBlockNetwork(ABC, Generic[Memory]):
     def draft_logits(
         self, block: tuple[Tensor, Tensor], previous: Sequence[int], best: int = 0, also: int = -1
     ) -> np.ndarray:
-        """Logits [draft vocabulary] of the draft after `previous`, the anchor and the drafts so far."""
+        """Return the logits [draft vocabulary] after `previous`, which is the anchor and the drafts so far."""
         base, hidden = block
         last = len(previous) - 1
         tokens = torch.tensor(previous, device=self.device)
         state = None
-        for row in range(last):  # from the anchor each time, so that nothing is kept: these products are tiny
+        # The state is recomputed from the anchor on, so that none has to be stored. These matmuls are tiny.
+        for row in range(last):
             state = self.state_after(hidden[None, row], tokens[None, row], state)
         logits, _ = self.steer(base[None, last], hidden[None, last], tokens[None, last], state)
         return logits[0].to("cpu", torch.float32, copy=True).numpy()  # a copy: the caller writes to it
 
     @torch.inference_mode()
     def confidence_logit(self, hidden: Tensor, previous: int) -> float | None:
-        """`confidence_logits` of one row."""
+        """Return `confidence_logits` for a single position."""
         logit = self.confidence_logits(hidden[None], torch.tensor([previous], device=self.device))
         return None if logit is None else float(logit)
 
@@ -96,7 +105,7 @@ class HostContexts:
 
     @torch.inference_mode()
     def extend(self, slot: int, first: int, taps: np.ndarray | Tensor) -> None:
-        """Context rows at first, first + 1, ...: taps [rows, tap width], as floats or in bf16 as uint16."""
+        """Write KV entries from position `first` on. `taps` [tokens, tap width] are floats, or bf16 as uint16."""
         network = self._network
         end = first + len(taps)
         if first == 0:
@@ -113,7 +122,7 @@ class HostContexts:
 
     @torch.inference_mode()
     def blocks(self, places: Sequence[tuple[int, int, int]], depths: Sequence[int]) -> list[tuple[Tensor, Tensor]]:
-        """Base logits [depth, draft vocabulary] and hidden rows [depth, d] for each (slot, context end, anchor)."""
+        """Return base logits and hidden states for each (slot, context length, anchor) in `places`."""
         network = self._network
         slots, ends, anchors = torch.tensor(places, device=network.device).unbind(1)
         hidden = network.blocks(self._memory, slots, ends, anchors, max(end for _, end, _ in places))

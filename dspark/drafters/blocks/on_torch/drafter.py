@@ -1,4 +1,8 @@
-"""The DSpark drafter network: taps to context rows, a parallel block, a Markov head sampled left to right.
+"""The DSpark drafter's network on torch.
+
+Its context is the target's hidden states (taps). One forward pass over the last committed token (the anchor) and mask
+tokens computes a whole block of draft positions. A Markov head then adds a low-rank bigram bias to each position's
+logits, left to right, as the drafts are sampled. A confidence head predicts whether each draft will be accepted.
 
     context  H = hidden_norm(fc(taps))                                one row per committed position below the anchor
     block    [anchor, mask, mask, ...] at positions n, n+1, ...       the anchor sits at its own true position
@@ -30,7 +34,7 @@ from torch.nn import functional as F
 from dspark.drafters.blocks.drafter_config import DrafterConfig
 from dspark.drafters.blocks.on_torch.block_network import TorchBlockNetwork
 from dspark.drafters.blocks.on_torch.drafter_contexts import BlockAttention, ContextMemory, SlotAttention
-from dspark.drafters.blocks.on_torch.drafter_layers import DraftLayer, Product
+from dspark.drafters.blocks.on_torch.drafter_layers import DraftLayer, Operator
 from dspark.drafters.blocks.shapes import MARKOV_MIXERS, check_drafter
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.models.engines.on_torch.linear import Linear
@@ -43,10 +47,10 @@ _SELECTOR = ("hidden_projection.weight", "predecessor_codebook", "successor_code
 
 
 class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
-    """The network without any state: contexts and caches belong to the caller.
+    """The stateless network, whose KV cache belongs to the caller.
 
-    weights: native names (``layers.0.self_attn.q_proj.weight``, ``fc.weight``, ``markov_head.markov_w1.weight`` ...)
-    plus ``embed_tokens.weight``, the target's. Raises ModelConfigError for a missing tensor or a wrong shape.
+    `weights` has the checkpoint's names, such as `layers.0.self_attn.q_proj.weight`, plus the target's
+    `embed_tokens.weight`. Raises ModelConfigError for a missing tensor or a wrong shape.
     """
 
     config: DrafterConfig
@@ -56,12 +60,12 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
         config: DrafterConfig,
         weights: Mapping[str, Tensor],
         *,
-        linear: Callable[[Tensor], Product] = Linear,
+        linear: Callable[[Tensor], Operator] = Linear,
         max_positions: int | None = None,
         share: Share | None = None,
     ) -> None:
         self.config = config
-        summed: Product = share.ranks.sum_tensor if share else lambda whole: whole
+        all_reduce: Operator = share.ranks.sum_tensor if share else lambda whole: whole
         check_drafter(config, weights, embedding=True)
         self.embed = weights[EMBED]
         self.device = self.embed.device
@@ -70,7 +74,7 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
         self.hidden_norm = weights["hidden_norm.weight"]
         self._fc = linear(weights["fc.weight"])
         self._layers = [
-            DraftLayer(config, _within(f"layers.{i}.", weights), linear, summed) for i in range(config.layers)
+            DraftLayer(config, _strip_prefix(f"layers.{i}.", weights), linear, all_reduce) for i in range(config.layers)
         ]
         self._lm_head = linear(weights["lm_head.weight"])
         if config.markov_rank:
@@ -87,16 +91,16 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
         )
 
     def context_rows(self, taps: Tensor) -> Tensor:
-        """taps [..., taps * d] -> H_ctx [..., d]."""
+        """Project the concatenated taps [..., taps * d] to the context's hidden states H [..., d]."""
         c = self.config
         return F.rms_norm(self._fc(taps), (c.hidden_size,), self.hidden_norm, c.rms_eps)
 
     def context_kv(self, layer: int, context: Tensor, positions: Tensor) -> tuple[Tensor, Tensor]:
-        """Keys (normed, rotated) and values [..., kv_heads, hd] of context rows [..., d] at int64 positions [...]."""
+        """Return one layer's keys and values [..., kv_heads, head_dim] for `context` [..., d] at these positions."""
         return self._layers[layer].kv(context, self._rope.at(positions))
 
     def backbone(self, ids: Tensor, positions: Tensor, attention: BlockAttention) -> Tensor:
-        """Block ids and positions, both int64 [...], to normed hidden rows [..., d]."""
+        """Run all layers on a block's token ids and positions [...], and return the normed hidden states [..., d]."""
         c = self.config
         x = self.embed[ids]
         angles = self._rope.at(positions)
@@ -115,10 +119,10 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
     def write_context(self, memory: ContextMemory, taps: Tensor, slots: Tensor, positions: Tensor) -> None:
         context = self.context_rows(taps)
         angles = self._rope.at(positions)
-        for index, places in enumerate(memory.places(slots, positions)):
+        for index, cache_indices in enumerate(memory.places(slots, positions)):
             k, v = self._layers[index].kv(context, angles)
-            memory.keys[index][slots, :, places] = k
-            memory.values[index][slots, :, places] = v
+            memory.keys[index][slots, :, cache_indices] = k
+            memory.values[index][slots, :, cache_indices] = v
 
     def blocks(self, memory: ContextMemory, slots: Tensor, ends: Tensor, anchors: Tensor, span: int) -> Tensor:
         c = self.config
@@ -130,13 +134,14 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
         self, base: Tensor, hidden: Tensor, previous: Tensor, state: Tensor | None
     ) -> tuple[Tensor, Tensor | None]:
         if self.config.selector:
-            return self._selected(base, hidden, previous, self.config.selector.candidates), None
+            return self._rescore_top_k(base, hidden, previous, self.config.selector.candidates), None
         if not self.config.markov_rank:
             return base, None
-        rows, state = self._mixed(hidden, previous, state)
+        rows, state = self._markov_features(hidden, previous, state)
         return base + self._markov_w2(rows), state
 
-    def _selected(self, base: Tensor, hidden: Tensor, previous: Tensor, count: int) -> Tensor:
+    def _rescore_top_k(self, base: Tensor, hidden: Tensor, previous: Tensor, count: int) -> Tensor:
+        """Apply DFlash 2's selector to the `count` largest logits. All others become -inf."""
         projection, predecessors, successors = self._selector
         best, candidates = base.topk(count, sorted=False)
         query = predecessors[previous] * F.linear(hidden, projection)
@@ -144,10 +149,10 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
         return torch.full_like(base, -torch.inf).scatter_(-1, candidates, scores)
 
     def state_after(self, hidden: Tensor, previous: Tensor, state: Tensor | None) -> Tensor | None:
-        return self._mixed(hidden, previous, state)[1] if self.config.markov_head == "rnn" else None
+        return self._markov_features(hidden, previous, state)[1] if self.config.markov_head == "rnn" else None
 
-    def _mixed(self, hidden: Tensor, previous: Tensor, state: Tensor | None) -> tuple[Tensor, Tensor | None]:
-        """What the Markov head makes of the previous tokens, for its product with W2; and its state."""
+    def _markov_features(self, hidden: Tensor, previous: Tensor, state: Tensor | None) -> tuple[Tensor, Tensor | None]:
+        """Return the Markov head's input to W2 for the previous tokens, and its next state if it is recurrent."""
         rows = self.markov_w1[previous]
         if self.config.markov_head == "vanilla":
             return rows, None
@@ -158,7 +163,7 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
         return output.tanh(), torch.lerp(candidate.tanh(), state, gate.sigmoid())
 
     def base_logits(self, hidden: Tensor) -> Tensor:
-        """hidden [..., d] -> U [..., draft vocab], before the Markov bias and before temperature."""
+        """Return the logits U [..., draft vocabulary], before the Markov bias and the temperature."""
         c = self.config
         logits = self._lm_head(hidden)
         if c.logit_cap:
@@ -166,11 +171,11 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
         return logits if c.logit_multiplier == 1 else logits * c.logit_multiplier
 
     def markov_bias(self, previous: Tensor) -> Tensor:
-        """Bias [..., draft vocab] for previous tokens (target ids, int64 [...])."""
+        """Return the bigram bias [..., draft vocabulary] after the tokens `previous` [...], which are target ids."""
         return self._markov_w2(self.markov_w1[previous])
 
     def confidence_logits(self, hidden: Tensor, previous: Tensor) -> Tensor | None:
-        """Logit of the confidence that the draft at this row is accepted [...]; None without a confidence head."""
+        """Return the log-odds [...] that each draft is accepted, or None without a confidence head."""
         if self._confidence_weight is None:
             return None
         features = hidden
@@ -179,7 +184,7 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
         return F.linear(features, self._confidence_weight, self._confidence_bias).squeeze(-1)
 
 
-def _within(prefix: str, weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def _strip_prefix(prefix: str, weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return {name.removeprefix(prefix): weights[name] for name in weights if name.startswith(prefix)}
 
 

@@ -1,8 +1,11 @@
-"""Keys and values of a dense drafter's contexts, and the attention of all blocks of a round in one call a layer.
+"""The KV cache of a block drafter on torch, and attention for a whole batch in one call per layer.
 
-Block rows store their keys and values just past the context end, where the next round's context rows overwrite them
-before any query can read them: a block attends to [0, context end + block) of its own slot only. A layer with a window
-keeps a ring of that many rows, and the block after it: keys carry their position, so their order does not matter.
+A block is the draft positions of one request, and starts at its last committed token (the anchor). It attends to its
+own slot's context and to itself. Its keys and values are stored just after the context, where the next committed tokens
+overwrite them before any query can read them, so no rollback is needed.
+
+A layer with a sliding window stores its context in a ring buffer, and the block after that. RoPE has already been
+applied to the keys, so their order does not matter.
 """
 
 from __future__ import annotations
@@ -19,21 +22,24 @@ from dspark.models.engines.on_torch.split_keys import Runs, SplitKeys
 
 
 class BlockAttention(Protocol):
-    """Attention of block rows over context and block. q [..., heads, hd], k and v [..., kv_heads, hd]."""
+    """Attends from a block to its context and itself. q is [..., heads, head_dim], and k and v have kv_heads."""
 
     def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor: ...
 
 
 class ContextMemory:
-    """Allocated once: for each layer keys and values [slots, kv_heads, kept rows + block, head_dim], as `like`."""
+    """The preallocated KV cache, with the device and dtype of `like`.
+
+    Each layer has keys and values [slots, kv_heads, capacity + block positions, head_dim].
+    """
 
     def __init__(self, config: DrafterConfig, slots: int, length: int, like: Tensor) -> None:
         c = config
         self.config = config
         self.slots = slots
         self.length = length
-        self.kept = [min(window or length, length) for window in c.windows or (0,) * c.layers]
-        self.keys = [like.new_zeros(slots, c.kv_heads, n + c.block_rows, c.head_dim) for n in self.kept]
+        self.capacities = [min(window or length, length) for window in c.windows or (0,) * c.layers]
+        self.keys = [like.new_zeros(slots, c.kv_heads, n + c.block_rows, c.head_dim) for n in self.capacities]
         self.values = [torch.zeros_like(keys) for keys in self.keys]
         self.split_keys = SplitKeys(c.heads, self.keys)
 
@@ -43,24 +49,28 @@ class ContextMemory:
 
     def places(self, slots: Tensor, positions: Tensor) -> list[Tensor]:
         """Return, for each layer, the indices in the KV cache where these positions are stored."""
-        places = {self.length: positions}
-        if windows := set(self.kept) - {self.length}:
+        cache_indices = {self.length: positions}
+        if windows := set(self.capacities) - {self.length}:
             last = positions.new_zeros(self.slots).scatter_reduce_(0, slots, positions, "amax")[slots]
-            # Two writes to one place have no order, so a row that a later one replaces goes where the block will be.
-            places |= {kept: torch.where(positions > last - kept, positions % kept, kept) for kept in windows}
-        return [places[kept] for kept in self.kept]
+            # Two writes to one index have no defined order. So a position that a later one of this batch replaces in
+            # the ring is diverted to the block's area, which is overwritten anyway.
+            cache_indices |= {
+                capacity: torch.where(positions > last - capacity, positions % capacity, capacity)
+                for capacity in windows
+            }
+        return [cache_indices[capacity] for capacity in self.capacities]
 
 
 class SlotAttention:
-    """The `BlockAttention` of blocks [requests, block rows, ...] over their own slots. No end exceeds `span`."""
+    """The `BlockAttention` of one batch. `ends` are the context lengths of its `slots`, and none exceeds `span`."""
 
     def __init__(self, memory: ContextMemory, slots: Tensor, ends: Tensor, span: int) -> None:
         self._memory = memory
         self._slots = slots
         self._ends = ends
         self._span = span
-        # Gathering the slots of a batch reads, writes and reads their rows again: from a third of all slots on it is
-        # cheaper to attend to every slot where it lies.
+        # Gathering the batch's slots triples their memory traffic. Once the batch has a third of all slots, it is
+        # cheaper to attend to every slot in place.
         self._in_place = 3 * len(slots) >= memory.slots
         self._plans: dict[tuple[int, bool, int], tuple[Tensor, Tensor | Runs]] = {}
 
@@ -69,49 +79,50 @@ class SlotAttention:
         slots = self._slots
         requests, block, kv_heads, head_dim = k.shape
         c = memory.config
-        kind = memory.kept[layer], layer in c.causal, c.windows[layer] if c.window_slides else 0
+        kind = memory.capacities[layer], layer in c.causal, c.windows[layer] if c.window_slides else 0
         if kind not in self._plans:
             self._plans[kind] = self._plan(*kind, q)
-        places, mask = self._plans[kind]
-        memory.keys[layer][slots[:, None], :, places] = k
-        memory.values[layer][slots[:, None], :, places] = v
+        cache_indices, mask = self._plans[kind]
+        memory.keys[layer][slots[:, None], :, cache_indices] = k
+        memory.values[layer][slots[:, None], :, cache_indices] = v
         scale = 1.0 if c.gemma else None
         if isinstance(mask, Runs):
-            mixed = memory.split_keys(q.flatten(0, 1), memory.keys[layer], memory.values[layer], mask, scale=scale)
-            return mixed.view(requests, block, -1)
+            attended = memory.split_keys(q.flatten(0, 1), memory.keys[layer], memory.values[layer], mask, scale=scale)
+            return attended.view(requests, block, -1)
         keys, values = (rows[layer][:, :, : mask.shape[-1]] for rows in (memory.keys, memory.values))
-        # Query heads of one kv head become extra rows: one product per kv head instead of repeated keys.
+        # For GQA, the query heads of one KV head become extra query rows, so that the keys need not be repeated.
         rows = q.view(requests, block, kv_heads, -1, head_dim).permute(0, 2, 3, 1, 4).flatten(2, 3)
         attend = partial(F.scaled_dot_product_attention, attn_mask=mask, scale=scale)
         if self._in_place:
-            mixed = attend(self._by_slot(rows), keys, values)[slots]
+            attended = attend(self._scatter_to_slots(rows), keys, values)[slots]
         else:
-            mixed = attend(rows, keys[slots], values[slots])
-        return torch.unflatten(mixed, 2, (-1, block)).permute(0, 3, 1, 2, 4).flatten(2)
+            attended = attend(rows, keys[slots], values[slots])
+        return torch.unflatten(attended, 2, (-1, block)).permute(0, 3, 1, 2, 4).flatten(2)
 
-    def _plan(self, kept: int, causal: bool, sliding: int, q: Tensor) -> tuple[Tensor, Tensor | Runs]:
-        """Where the block's rows are kept, and the runs of `SplitKeys` or what is added to the scores.
+    def _plan(self, capacity: int, causal: bool, window: int, q: Tensor) -> tuple[Tensor, Tensor | Runs]:
+        """Return the cache indices of the block, and either the key ranges for `SplitKeys` or an additive mask.
 
-        sliding: the window of each row, or 0. It hides keys amid the ring, which only a mask can do.
+        `window` is a sliding window that is measured from each query, or 0. It hides keys in the middle of the ring
+        buffer, which only a mask can do.
         """
         c = self._memory.config
         block = q.shape[1]
-        rows, keys = (torch.arange(size, device=q.device) for size in (block, min(self._span, kept) + block))
-        first = self._ends.clamp(max=kept)[:, None]
-        if not (sliding or self._memory.split_keys.unused_because):
+        rows, keys = (torch.arange(size, device=q.device) for size in (block, min(self._span, capacity) + block))
+        first = self._ends.clamp(max=capacity)[:, None]
+        if not (window or self._memory.split_keys.unused_because):
             latest = first + (rows if causal else torch.full_like(rows, block - 1))
             return first + rows, Runs.even(self._slots, latest, len(keys))
-        ahead = (keys - first)[:, None]  # of the anchor: [requests, 1, keys]
-        unseen = ahead > (rows[:, None] if causal else block - 1)
-        if sliding:
-            in_ring = -1 - (self._ends[:, None, None] - 1 - keys) % kept
-            unseen = unseen | ((torch.where(ahead < 0, in_ring, ahead) - rows[:, None]).abs() >= sliding)
-        mask = q.new_zeros(unseen.shape).masked_fill_(unseen, -torch.inf)[:, None]
-        if causal or sliding:
+        offsets = (keys - first)[:, None]  # each key's offset from the anchor: [requests, 1, keys]
+        is_masked = offsets > (rows[:, None] if causal else block - 1)
+        if window:
+            ring_offsets = -1 - (self._ends[:, None, None] - 1 - keys) % capacity
+            is_masked = is_masked | ((torch.where(offsets < 0, ring_offsets, offsets) - rows[:, None]).abs() >= window)
+        mask = q.new_zeros(is_masked.shape).masked_fill_(is_masked, -torch.inf)[:, None]
+        if causal or window:
             mask = mask.repeat(1, 1, c.heads // c.kv_heads, 1)
-        return first + rows, self._by_slot(mask) if self._in_place else mask
+        return first + rows, self._scatter_to_slots(mask) if self._in_place else mask
 
-    def _by_slot(self, rows: Tensor) -> Tensor:
-        spread = rows.new_zeros(self._memory.slots, *rows.shape[1:])
-        spread[self._slots] = rows
-        return spread
+    def _scatter_to_slots(self, rows: Tensor) -> Tensor:
+        scattered = rows.new_zeros(self._memory.slots, *rows.shape[1:])
+        scattered[self._slots] = rows
+        return scattered

@@ -138,7 +138,7 @@ class _RecallSource:
         """Return the likeliest next tokens, and the probability of each given those before it."""
         if self._followed_tokens < len(self._text):
             found = self._recall.path(self._update_answer(), self._depth)
-            self._path = found["likeliest"].tolist(), found["chance"].tolist()
+            self._path = found["likeliest"].tolist(), found["probability"].tolist()
         return self._path
 
     def is_likely(self, count: int) -> bool:

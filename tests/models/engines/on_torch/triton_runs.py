@@ -162,7 +162,7 @@ def compile_experts(width, inner, number, cards, **stack):
 
 def compile_for_cards():
     """Compile at the sizes of DeepSeek's two drafters and of Qwen3-8B's attention, in bf16."""
-    types = {"rows": "i32", "eps": "fp32", "least_peak": "fp32"}
+    types = {"rows": "i32", "eps": "fp32", "min_absmax": "fp32"}
     for c in FLASHES:
         compile_experts(c.hidden_size, c.expert_size, "*bf16", CARDS, codes="*u8", scales="*u8", bias=None)
         compile_kernel(v4_kernels.sinkhorn, types, "*fp32", v4_kernels.sinkhorn_sizes(c), on_triton.OPTIONS, CARDS)
