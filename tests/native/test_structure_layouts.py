@@ -8,9 +8,12 @@ import ctypes
 import re
 import subprocess
 
+import numpy as np
 import pytest
 
-from dspark.native import step_library
+from dspark.drafters.answers import recall
+from dspark.drafters.blocks import draft_source, packed_drafter, phrases
+from dspark.native import kernels, step_library
 from tests.native.compiler import COMPILER, NATIVE
 
 pytestmark = pytest.mark.skipif(COMPILER is None, reason="needs a C compiler")
@@ -28,7 +31,20 @@ def snake_case(name):
     return re.sub(r"(?<=.)([A-Z])", r"_\1", name).lower()
 
 
+class ChainSampler(ctypes.Structure):
+    """`ChainDraws` packs these fields in this order, without a ctypes structure."""
+
+    _fields_ = (
+        *((name, ctypes.c_void_p) for name in ("draft_ids", "scratch", "chain", "entries", "confidences")),
+        ("draft_vocab_size", ctypes.c_int64),
+    )
+
+
 MIRRORS = {
+    "rows.h": {"DraftSource": kernels.NativeDraftSource},
+    "answers.c": {"Recall": recall._Native, "Candidates": np.ctypeslib.as_ctypes_type(recall.CANDIDATES_DTYPE)},
+    "chain.c": {"Sampler": ChainSampler, "Heads": packed_drafter.NativeHeads, "BlockDraftSource": draft_source._Native},
+    "phrases.c": {"Phrases": phrases._Native},
     # This file defines `exchange`, and includes step.h with all the others.
     "step/exchange.c": {snake_case(mirror.__name__): mirror for mirror in structures_in(step_library)},
 }
@@ -38,7 +54,7 @@ MIRRORS = {
 def kind_of(field_type):
     if issubclass(field_type, ctypes.Structure):
         return STRUCTURE
-    if issubclass(field_type, ctypes.c_void_p | ctypes._Pointer):
+    if issubclass(field_type, ctypes.c_void_p | ctypes._Pointer | ctypes.Array):  # an array decays to a pointer
         return POINTER
     return FLOAT if field_type in (ctypes.c_float, ctypes.c_double) else INTEGER
 
