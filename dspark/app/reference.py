@@ -38,6 +38,7 @@ VARIABLES = {
     "LLAMA_CPP_LIB_PATH": "It names a folder with your own build of llama.cpp's shared libraries.",
     "DSPARK_PAIRINGS": "It names the folder of this machine's key and pairings, instead of "
     "`$XDG_CONFIG_HOME/dspark/pairings`.",
+    "DSPARK_UCX_PROXY": "`0` runs a verifier's `ucx://` links in its own process, instead of in proxy processes.",
     "OMP_NUM_THREADS": "It sets the number of threads if `--threads` is not given.",
     "CUDA_VISIBLE_DEVICES": "It limits the GPUs that dspark sees and that the launcher shares out.",
     "HF_HOME, HF_HUB_CACHE": "They say where models from the Hugging Face hub are kept.",

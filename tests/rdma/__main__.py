@@ -13,7 +13,7 @@ from tests.rdma import guest
 from tests.support.processes import ROOT
 
 _TRANSPORT = [f"tests/proto/test_wire_{name}.py" for name in ("transports", "ucx", "ucx_staging")]
-_OWN = ("rounds", "serving", "faults", "conformance")
+_OWN = ("rounds", "serving", "faults", "proxy", "conformance")
 PARTS = {name: ["-s", "-vv", f"tests/rdma/part_{name}.py"] for name in _OWN}
 PARTS["transport"] = ["-k", "ucx and not without_devices", *_TRANSPORT]  # CI runs the case of a machine without RDMA
 PYTEST = [sys.executable, "-m", "pytest", "-p", "asyncio", "-p", "tests.rdma.cable"]
@@ -56,7 +56,7 @@ def main(folder, *parts):
     folder, parts = Path(folder).resolve(), parts or PARTS
     precompile(parts)
     with tempfile.TemporaryDirectory() as pair:
-        if "serving" in parts:
+        if "serving" in parts or "proxy" in parts:
             write_pair(Path(pair), head_dim=32, max_position_embeddings=2048)
         return guest.boot(folder, job(folder, pair, parts), [Path(pair)])
 

@@ -140,6 +140,7 @@ TESTS = [
     Tests("slow-parallel", "tests/parallel", 2),
     Tests("slow-native", "tests/native", 3),
     Tests("slow-e2e", "tests/e2e", 6),
+    Tests("ucx-proxy", "tests/e2e/test_ucx_proxy_faults.py", 1, (UCXX,)),
     Tests("slow-embedded", "tests/e2e/test_embedded.py", 3),
     Tests("slow-launcher", "tests/launcher", 4),
     Tests("slow-schedulers", "tests/launcher/test_schedulers.py", 3),
@@ -159,6 +160,7 @@ TESTS = [
     Tests("peer-images", "tests/images/test_smolvlm.py", 3, LLAMA_PEER),
     Tests("peer-deepseek", "tests/drafters/deepseek_v4/test_beside_nvidia.py", 1, (NEMO,)),
     on_vllm("vllm-serving", "tests/plugin/test_in_vllm.py", 15),
+    on_vllm("vllm-proxy", "tests/plugin/test_proxy_in_vllm.py", 3),
     on_vllm("vllm-sparing", "tests/plugin/test_sparing_vllm.py", 5),
     # One test runs the newest wheel for ARM in dist/, which must be of this commit.
     Tests(
@@ -205,4 +207,5 @@ CHECKS = [
     rdma("rounds", 3),
     rdma("faults", 2),
     rdma("serving", 3),
+    rdma("proxy", 4),
 ]

@@ -45,6 +45,16 @@ class TransportError(Exception):
     """A transport cannot be opened as configured; the text names what to change."""
 
 
+class ProxyLostError(Exception):
+    """A client's proxy process is gone, and the client is closed. ``cause`` is one of ``CAUSES``."""
+
+    CAUSES: Final = ("exited", "hung", "corrupt")
+
+    def __init__(self, cause: str, text: str) -> None:
+        super().__init__(text)
+        self.cause = cause
+
+
 def with_remedy(number: int | None, text: str) -> str:
     """What the system says about an address, and what to do where one thing helps. ``number`` is its ``errno``."""
     if number == errno.EADDRINUSE:

@@ -25,11 +25,14 @@ class BlockPool:
     """Blocks of up to ``limit_bytes`` in all.
 
     ``register`` gets all of the memory that is to be usable, each time that becomes more, and may raise TransportError.
+    The blocks are cut from ``memory`` if that is given, and else from private memory.
     """
 
-    def __init__(self, limit_bytes: int, register: Callable[[memoryview], None]) -> None:
+    def __init__(
+        self, limit_bytes: int, register: Callable[[memoryview], None], memory: memoryview | None = None
+    ) -> None:
         self.ready_bytes = 0
-        self._memory = memoryview(system.anonymous_memory(_whole(limit_bytes)))
+        self._memory = memory or memoryview(system.anonymous_memory(_whole(limit_bytes)))
         self._register = register
         self._gaps: list[tuple[int, int]] = []
         self._taken: dict[int, tuple[int, memoryview]] = {}
@@ -52,6 +55,10 @@ class BlockPool:
                 self._taken[id(block)] = start, block
                 return block
         return self.take(size, False) if may_grow and self._grow(wanted) else None
+
+    def offset_of(self, block: memoryview) -> int:
+        """Return where a block that has been taken begins in the pool's memory."""
+        return self._taken[id(block)][0]
 
     def give(self, block: memoryview) -> None:
         """The block's transfer has ended."""

@@ -8,12 +8,14 @@ SPEC.md, section "Transports".
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from .. import system
 from .base import ClientTransport, ServerTransport, TransportError, with_remedy
 from .endpoint import PLAIN_IPC, PLAIN_TCP, TLS_TCP, UCX, scheme_of
-from .security import NO_SECURITY, Security, check_listen
+from .security import NO_SECURITY, Security, check_fits, check_listen
 
 
 def open_client(endpoint: str, security: Security = NO_SECURITY) -> ClientTransport:
@@ -32,6 +34,20 @@ def open_client(endpoint: str, security: Security = NO_SECURITY) -> ClientTransp
 
         with zeromq.explained(endpoint):
             return zeromq.ZmqClient(endpoint, security)
+
+
+def open_isolated_client(endpoint: str, security: Security = NO_SECURITY) -> ClientTransport:
+    """Open a client as ``open_client`` does, but run UCX in a proxy process unless ``DSPARK_UCX_PROXY`` is 0.
+
+    This is for a process that holds a model. It must open another client when ``poll`` raises ``ProxyLostError``.
+    """
+    if system.IS_LINUX and scheme_of(endpoint) == UCX and os.environ.get("DSPARK_UCX_PROXY") != "0":
+        from .ucx_proxy import UcxProxyClient
+
+        check_fits(endpoint, security)
+        with _explained(endpoint):
+            return UcxProxyClient(endpoint)
+    return open_client(endpoint, security)
 
 
 def open_server(endpoint: str, security: Security = NO_SECURITY) -> ServerTransport:

@@ -62,6 +62,7 @@ class UcxClient:
         self._meeting: Meeting | None = None
         self._peer: UcxPeer | None = None
         self._descriptor = 0
+        self._meetings = 0
         self._next_look_s = 0.0
         self._is_shut = self._is_answered = False
         self._asked_s: float | None = None
@@ -75,6 +76,11 @@ class UcxClient:
     def suspicion(self) -> str | None:
         """What ``trouble`` will be if a new link's first frame stays unanswered, for a caller that waits less long."""
         return self._no_path() if self._asked_s and not self._is_answered else None
+
+    @property
+    def connection_id(self) -> int | None:
+        """A positive number that is new for every connection, or None while frames cannot be sent."""
+        return self._meetings if self._peer and self._peer.endpoint is not None else None
 
     @property
     def path(self) -> str:
@@ -97,6 +103,22 @@ class UcxClient:
                 return False
             self._wait(remaining_ms, SLEEP_AT_ONCE)
         return False
+
+    def try_send(self, frames: Sequence[Buffer], backlog_bytes: int) -> bool:
+        """Send ``frames`` if at most ``backlog_bytes`` are queued. Unlike ``send``, this never reconnects."""
+        if not (self._link and self._peer and self._link.drains_to(self._peer, backlog_bytes, 0)):
+            return False
+        self._asked_s = self._asked_s or time.monotonic()
+        is_sent = self._link.send(self._peer, frames, 0)
+        if not is_sent and not self._peer.sending:
+            self._peer.is_broken = True  # no memory can be registered for them, so trying again would never end
+        return is_sent
+
+    def wait(self, descriptor: int, timeout_ms: int) -> None:
+        """Sleep until ``poll`` may have work to do or, while there is a connection, ``descriptor`` is readable."""
+        if self._link:
+            self._link.wake_on(descriptor)
+        self._wait(timeout_ms, SLEEP_AT_ONCE)
 
     def drains_to(self, backlog_bytes: int, timeout_ms: int) -> bool:
         """Return whether the send queue shrinks to ``backlog_bytes`` within ``timeout_ms``."""
@@ -143,6 +165,7 @@ class UcxClient:
             connected.close()
             self._dialer.retry_later(str(error))
             return
+        self._meetings += 1
         self._descriptor = connected.fileno()
         link.watch(self._descriptor)
         self._meeting = Meeting(connected, link.address)

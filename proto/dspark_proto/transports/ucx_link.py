@@ -139,6 +139,7 @@ class UcxLink:
         self._waiting = select.poll()
         self._callers = select.poll()
         self._waiting.register(self._descriptor, select.POLLIN)
+        self._wakers = {self._descriptor}
         self.is_called = False
         """Whether a watched socket was readable when last looked at, or a link broke; the caller clears it."""
 
@@ -193,6 +194,12 @@ class UcxLink:
         """Set ``is_called`` when this socket is found readable, until :meth:`unwatch`."""
         self._waiting.register(descriptor, select.POLLIN)
         self._callers.register(descriptor, select.POLLIN)
+
+    def wake_on(self, descriptor: int) -> None:
+        """End the sleep of ``look`` whenever this descriptor is readable, without setting ``is_called``."""
+        if descriptor not in self._wakers:
+            self._wakers.add(descriptor)
+            self._waiting.register(descriptor, select.POLLIN)
 
     def unwatch(self, descriptor: int) -> None:
         """Forget a socket, at once when it has been closed."""
@@ -369,7 +376,7 @@ class UcxLink:
         if not self._worker.arm():
             return True
         found = self._waiting.poll(timeout_ms)
-        self.is_called |= any(descriptor != self._descriptor for descriptor, _ in found)
+        self.is_called |= any(descriptor not in self._wakers for descriptor, _ in found)
         return bool(found)
 
     def listen(self) -> None:

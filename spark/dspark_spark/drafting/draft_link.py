@@ -30,7 +30,7 @@ from dspark_proto import (
     VerifierConnection,
 )
 from dspark_proto.limits import NANOSECONDS_PER_MS
-from dspark_proto.transports.base import ClientTransport
+from dspark_proto.transports.base import ClientTransport, ProxyLostError
 from dspark_proto.transports.zmq import ZmqClient
 from dspark_spark.drafting.leases import NS, DraftLease, DraftRequest, DraftRound, WorkerState, WorkerStatus
 from dspark_spark.drafting.link.channel import Channel
@@ -76,6 +76,7 @@ class DraftLink:
         counts = counts or LinkCounts()
         self.discards = counts.discards
         self.failovers = counts.failovers
+        self.proxy_restarts = counts.proxy_restarts
         self.respeculations = counts.respeculations
         self._connection = VerifierConnection(parameters)
         connect = connect or (lambda: client or ZmqClient(endpoint))
@@ -201,12 +202,20 @@ class DraftLink:
             self._handshake.leaves_ns = self._channel.now_ns()
 
     def fail(self, error: Exception) -> None:
-        """Handle an unexpected exception: restart the link with a new transport after a pause."""
-        if not self.health.failures:
-            logger.error("the link to %s failed and starts over", self.address, exc_info=error)
-        self._events.down("link_failed")
-        self._channel.last_error = f"the link to {self.address} failed and starts over: {error!r}"
-        self._channel.give_up_client(pause_ns(self.health.failures, QUARANTINE_MAX_S) / NS)
+        """Handle a lost proxy or an unexpected exception: restart the link with a new transport after a pause."""
+        pause_s = pause_ns(self.health.failures, QUARANTINE_MAX_S) / NS
+        if isinstance(error, ProxyLostError):
+            reason = str(error)
+            self.proxy_restarts[error.cause] += 1
+            self.journal.proxy_lost(error.cause, reason, pause_s)
+            self._events.down("proxy_lost")
+        else:
+            reason = repr(error)
+            if not self.health.failures:
+                logger.error("the link to %s failed and starts over", self.address, exc_info=error)
+            self._events.down("link_failed")
+        self._channel.last_error = f"the link to {self.address} failed and starts over: {reason}"
+        self._channel.give_up_client(pause_s)
         self.health.failures += 1
 
     def close(self) -> None:

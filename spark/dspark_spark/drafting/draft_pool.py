@@ -66,6 +66,7 @@ class DraftPool:
         self._counts = counts = LinkCounts()
         self.discards = counts.discards
         self.failovers = counts.failovers
+        self.proxy_restarts = counts.proxy_restarts
         self.respeculations = counts.respeculations
         self.trouble: str | None = None
         self.choice = choice

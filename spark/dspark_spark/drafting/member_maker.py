@@ -24,9 +24,10 @@ from dspark.targets.outline import TargetOutline
 from dspark_proto import HelloParameters, spoken_versions
 from dspark_proto.auth import Authentication
 from dspark_proto.limits import IN_FLIGHT_MIN
-from dspark_proto.transports import Security, TransportError, open_client
+from dspark_proto.transports import Security, TransportError
 from dspark_proto.transports.base import ClientTransport
 from dspark_proto.transports.inproc import IN_PROCESS
+from dspark_proto.transports.opening import open_isolated_client
 from dspark_proto.transports.security import check_fits
 from dspark_spark.drafting.pool_members import Member
 from dspark_spark.drafting.workers_file import WorkerLine
@@ -79,7 +80,7 @@ class MemberMaker:
             versions=spoken_versions(compatibility, drafter=False, allow_v1=self.allow_v1),
             authentication=None if own else self._authentication(line.address),
         )
-        connect = own.connect if own else partial(open_client, line.address, self.security)
+        connect = own.connect if own else partial(open_isolated_client, line.address, self.security)
         return Member(line.address, parameters, self.deadline_ms, connect, config.location.as_posix(), self.source.name)
 
     def _checked_config(self, line: WorkerLine) -> DrafterSpec:

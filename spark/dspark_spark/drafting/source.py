@@ -18,11 +18,13 @@ class DraftSource(Protocol):
 
     The engine thread owns it. Three totals are cleared by their reader. `discards` counts requested proposals that
     never became ready, by cause. `failovers` counts failovers of a lease to another worker, by cause. `respeculations`
-    holds, for each request whose worker was lost, the seconds until its next proposal.
+    holds, for each request whose worker was lost, the seconds until its next proposal. `proxy_restarts` counts lost
+    UCX proxy processes, by cause.
     """
 
     discards: Counter[str]
     failovers: Counter[str]
+    proxy_restarts: Counter[str]
     respeculations: list[float]
 
     @property

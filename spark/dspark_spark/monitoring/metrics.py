@@ -28,6 +28,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
 from dspark.process.alarms import Alarms
+from dspark_proto.transports.base import ProxyLostError
 from dspark_spark.drafting.leases import WorkerState, WorkerStatus
 from dspark_spark.monitoring.alarm import AlarmRules
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR, FINISH_LENGTH, FINISH_STOP
@@ -233,6 +234,10 @@ class Metrics:
         """The link to the worker was lost and is back."""
         self._worker_reconnects.inc()
 
+    def record_proxy_restart(self, cause: str, count: int = 1) -> None:
+        """Count UCX proxy processes that were lost and are being replaced."""
+        self._proxy_restarts.labels(cause).inc(count)
+
     def record_generation_bump(self, count: int = 1) -> None:
         """Slots whose generation went up, which makes every reply still under way stale."""
         self._generation_bumps.inc(count)
@@ -339,6 +344,9 @@ class Metrics:
     def _make_link_series(self) -> None:
         self._worker_up = self._gauge("worker_up", "1 while the drafter worker answers")
         self._worker_reconnects = self._counter("worker_reconnects", "Reconnections to workers")
+        self._proxy_restarts = self._counter("worker_proxy_restarts", "Restarts of UCX proxies, by cause", "cause")
+        for cause in ProxyLostError.CAUSES:
+            self._proxy_restarts.labels(cause)
         self._pool_workers = self._gauge("pool_workers", "Workers of the pool, by state", "state")
         for state in get_args(WorkerState):
             self._pool_workers.labels(state)

@@ -111,7 +111,10 @@ class LinkReporter:
             self._metrics.set_pool(workers)
         for cause, count in link.failovers.items():
             self._metrics.record_failover(cause, count)
+        for cause, count in link.proxy_restarts.items():
+            self._metrics.record_proxy_restart(cause, count)
         for seconds in link.respeculations:
             self._metrics.record_respeculation(seconds)
         link.failovers.clear()
+        link.proxy_restarts.clear()
         link.respeculations.clear()

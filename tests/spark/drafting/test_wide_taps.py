@@ -9,6 +9,7 @@ import pytest
 
 from dspark_proto import ContextArrived, DrafterConnection, HelloReceived, Lane
 from dspark_proto.transports import open_client, open_server
+from dspark_proto.transports.opening import open_isolated_client
 from dspark_spark.drafting.client import DraftClient
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.tap_store import TapStore
@@ -18,8 +19,10 @@ from tests.support.ucx import need_ucxx
 ROWS, LAYERS, WIDTH = 800, 5, 5120
 
 
-@pytest.mark.parametrize("scheme", ["plain+tcp", "ucx"])
-def test_a_long_prompt_waits_for_a_busy_worker_and_the_link_stays(parts, scheme):
+@pytest.mark.parametrize(
+    ("scheme", "connect"), [("plain+tcp", open_client), ("ucx", open_client), ("ucx", open_isolated_client)]
+)
+def test_a_long_prompt_waits_for_a_busy_worker_and_the_link_stays(parts, scheme, connect):
     if scheme == "ucx":
         need_ucxx()
     wide = replace(parts, compatibility=replace(parts.compatibility, tap_layers=tuple(range(LAYERS)), tap_width=WIDTH))
@@ -36,7 +39,7 @@ def test_a_long_prompt_waits_for_a_busy_worker_and_the_link_stays(parts, scheme)
         link.pump()
 
     with closing(open_server(f"{scheme}://127.0.0.1:0")) as server:
-        link = DraftLink(server.endpoint, wide.parameters(), 1000, open_client(server.endpoint), CLOCK.now_ns)
+        link = DraftLink(server.endpoint, wide.parameters(), 1000, connect(server.endpoint), CLOCK.now_ns)
         while not link.up:
             serve()
             CLOCK.advance(0.01)

@@ -1,7 +1,8 @@
 """Confines an unexpected exception to the link in which it occurs, so that the engine and the other links go on.
 
 `contained` guards the methods of a `DraftLink`. An exception takes that link down. It closes its transport and opens
-another one (`Reopening`) with backoff. Known failures are handled where they occur; this is for the others.
+another one (`Reopening`) with backoff. A lost UCX proxy is replaced in this way too. Other known failures are handled
+where they occur.
 """
 
 from __future__ import annotations

@@ -67,6 +67,10 @@ class Journal:
         elif cause in LOSSES:
             self._log(logging.WARNING, "lost", cause, f"is lost: {LOSSES[cause]}")
 
+    def proxy_lost(self, cause: str, explanation: str, pause_s: float) -> None:
+        """Log that the link's proxy process is gone, and when the next one starts."""
+        self._log(logging.WARNING, "proxy_restart", cause, f"gets a new proxy in {pause_s:g} s: {explanation}")
+
     def removed(self) -> None:
         """The pool has let the worker go."""
         self._log(logging.INFO, "drained", "removed", "has left the pool: it is no longer listed")

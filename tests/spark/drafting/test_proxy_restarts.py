@@ -1,0 +1,30 @@
+"""What a link does when its transport reports that the proxy process is lost."""
+
+from unittest.mock import Mock
+
+from dspark.lab.bench.wire import SPARSE
+from dspark_proto.transports.base import ProxyLostError
+from dspark_spark.drafting.draft_pool import DraftPool
+from dspark_spark.drafting.link.channel import Channel
+from dspark_spark.drafting.pool_members import Member
+from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.monitoring.tally import LinkReporter
+
+
+def test_restarts_back_off_and_each_is_logged_and_counted_once(monkeypatch, caplog):
+    client = Mock(["send", "poll", "close"])
+    client.poll.side_effect = ProxyLostError("hung", "the UCX proxy was silent")
+    pauses_s = []
+    monkeypatch.setattr(Channel, "give_up_client", lambda channel, pause_s: pauses_s.append(pause_s))
+    pool = DraftPool([Member("ucx://127.0.0.1:1", SPARSE.parameters(epoch=1, slots=1), 1000, lambda: client)])
+    metrics = Metrics(1)
+    reporter = LinkReporter(metrics)
+    for _ in range(9):
+        pool.pump()
+        reporter.publish(pool)
+
+    assert pauses_s == [0.5, 1, 2, 4, 8, 16, 32, 60, 60]
+    assert b'worker_proxy_restarts_total{cause="hung"} 9.0' in metrics.render()
+    assert caplog.text.count("gets a new proxy in") == 9
+    assert "Traceback" not in caplog.text
+    assert pool.workers[0].last_error.endswith("the UCX proxy was silent")
