@@ -29,7 +29,7 @@ from dspark.pairing.link import Link, Service
 from dspark.pairing.sockets import LoopThread
 from dspark.pairing.store import Pairing, Store, machine_name
 from dspark_proto.join.fields import JoinError, Part
-from dspark_proto.join.messages import MEMORY, Bye, Hello, Status
+from dspark_proto.join.messages import MEMORY, Bye, Hello, Status, Unused
 from dspark_proto.join.pairing import Code, Party
 from dspark_proto.join.session import ByeError, RefusedTask
 from dspark_proto.join.task import Task
@@ -74,7 +74,7 @@ class Disconnected:
 
 HostChoice = Code | Pairing | list[Pairing]
 """The host to join: the one that has a code, a paired one, or whichever of several answers first."""
-Event = Connected | Disconnected | Task | RefusedTask | UserError
+Event = Connected | Disconnected | Task | RefusedTask | Unused | UserError
 """What a guest reports to its owner. A UserError means that the guest has given up."""
 
 
@@ -224,7 +224,7 @@ class _LinkClient:
         """Run a link over `connection`. Return the reason why it ended, or a better connection that replaces it."""
 
         def on_message(message: Part) -> None:
-            if isinstance(message, Task | RefusedTask):
+            if isinstance(message, Task | RefusedTask | Unused):
                 self._on_event(message)
             elif isinstance(message, Hello):
                 self.link = link

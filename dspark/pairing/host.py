@@ -32,8 +32,8 @@ from dspark.pairing.ports import InvitationPort, LinkPort, PortError
 from dspark.pairing.sockets import LoopThread
 from dspark.pairing.store import Pairing, Store, fingerprint, machine_name
 from dspark.process import logs
-from dspark_proto.join.fields import JoinError, Part
-from dspark_proto.join.messages import Bye, Hello, Status, decode
+from dspark_proto.join.fields import JoinError, Part, shown
+from dspark_proto.join.messages import Bye, Hello, Status, Unused, decode
 from dspark_proto.join.pairing import Code, Party
 from dspark_proto.join.session import NUMBER_BYTES, ByeError, farewell
 from dspark_proto.join.task import Task
@@ -112,6 +112,14 @@ class Host:
         """Send `task` to all connected guests, and to each one that connects later."""
         self._loop.call_soon(self._server.set_task, task)
 
+    def set_guest_task(self, key: bytes, task: Task | None) -> None:
+        """Give one guest a task of its own in place of the common one. None returns it to the common one."""
+        self._loop.call_soon(self._server.set_guest_task, key, task)
+
+    def tell_unused(self, key: bytes, reason: str) -> None:
+        """Tell a connected guest why its worker is not used, or with an empty `reason` that it is used again."""
+        self._loop.call_soon(self._server.tell, key, Unused(reason=shown(reason)))
+
     def exclude_from_drafting(self, key: bytes, reason: str | None) -> None:
         """Exclude a guest from drafting, by sending it an empty task that gives `reason`. None ends the exclusion."""
         self._loop.call_soon(self._server.exclude_from_drafting, key, reason)
@@ -162,6 +170,7 @@ class _LinkServer:
         """An immutable copy of the guests' states, which other threads read without a lock."""
         self.task: Task | None = None
         self.task_limits: dict[bytes, tuple[float, str]] = {}
+        self._guest_tasks: dict[bytes, Task | None] = {}
         self._exclusion_reasons: dict[bytes, str | None] = {}
         self._store = store
         self._address = address
@@ -406,8 +415,17 @@ class _LinkServer:
         if key in self._links:
             self._send_task(key)
 
+    def set_guest_task(self, key: bytes, task: Task | None) -> None:
+        self._guest_tasks[key] = task
+        if key in self._links:
+            self._send_task(key)
+
+    def tell(self, key: bytes, message: Part) -> None:
+        if key in self._links:
+            self._links[key].session.tell(message)
+
     def _send_task(self, key: bytes) -> None:
-        task = self.task
+        task = self._guest_tasks.get(key) or self.task
         if task is None:
             return
         reason = self._exclusion_reasons.get(key)

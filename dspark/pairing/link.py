@@ -36,8 +36,8 @@ class Link:
     """One end of a link, for the lifetime of one connection.
 
     The owner passes each incoming frame to `receive`. `send` transmits an outgoing frame, and returns False if it
-    cannot. `on_message` is called with the peer's HELLO, TASK and STATUS messages. A host gives the permissions
-    that the guest has as `allowed`.
+    cannot. `on_message` is called with the peer's HELLO, TASK, STATUS and UNUSED messages. A host gives the
+    permissions that the guest has as `allowed`.
     """
 
     def __init__(

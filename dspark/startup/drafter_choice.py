@@ -157,6 +157,13 @@ def cached_name(model: Sibling) -> str | None:
     return next(filter(hub.is_cached, model.names), None)
 
 
+def locate_draft_model(model: Sibling, *, retry_hub: bool = False) -> tuple[str, str]:
+    """Return the name to read a draft model by, and a phrase on its download. Raises DraftModelUnavailableError."""
+    if cached := cached_name(model):
+        return cached, "already downloaded"
+    return _find_downloadable_name(model, retry_hub), f"a download of {model.download_mb:,} MB"
+
+
 def _find_default_drafter(
     target_name: str,
     reporter: _Reporter,
@@ -281,9 +288,7 @@ def _read_draft_model(
     model: Sibling, target: TargetOutline, reporter: _Reporter, retry_hub: bool
 ) -> tuple[str, DrafterSpec]:
     """Read a draft model and check its tokenizer. Return its name and spec, or raise DraftModelUnavailableError."""
-    cached = cached_name(model)
-    name = cached or _find_downloadable_name(model, retry_hub)
-    download = "already downloaded" if cached else f"a download of {model.download_mb:,} MB"
+    name, download = locate_draft_model(model, retry_hub=retry_hub)
     reporter.announce(f"the draft model {name} ({download})")
     try:
         spec = draft_model.read(name, target.config)

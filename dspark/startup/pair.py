@@ -20,6 +20,7 @@ from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.startup import drafter_choice
 from dspark.startup.described_target import DescribedTarget
 from dspark.startup.encoder_choice import EncoderChoice
+from dspark.startup.larger_drafters import LargerModel, list_larger_models
 from dspark.startup.speculative import (
     SUFFIX,
     NoDrafterError,
@@ -64,6 +65,11 @@ class Pair:
         """The drafter, if llama.cpp runs it in the target's process."""
         spec = self.drafter.config if self.drafter else None
         return spec if isinstance(spec, GraphSpec) and spec.beside and self.drafts_locally else None
+
+    @property
+    def larger_models(self) -> list[LargerModel]:
+        """The draft models that a paired machine may run instead. There are none for a drafter that the user named."""
+        return [] if self.is_named else list_larger_models(self.speculative.model, self.outline)
 
     def with_prompt_lookup(self, reason: str, say: Callable[[str], None]) -> Pair:
         """Return the pair with prompt lookup in place of its drafter, and tell the user why."""

@@ -27,7 +27,7 @@ class Sibling(NamedTuple):
 
     name: str
     download_mb: int
-    targets: tuple[Shape, ...]
+    targets: tuple[Shape, ...] = ()
     mirror: str | None = None
     """An ungated copy of a gated model. Most GGUFs of its targets need no account, so the user may have none."""
     architecture_prefix: str = ""
@@ -127,7 +127,7 @@ At a third, as with SmolLM2-135M for SmolLM2-360M, chat gets no faster.
 """
 
 UNIVERSAL_DRAFT_MODEL = SIBLINGS[0]
-"""The draft model for targets with any tokenizer. Larger ones are accepted more often, but cost more than they gain."""
+"""The draft model for targets with any tokenizer. On the target's machine, larger ones cost more than they gain."""
 
 MIN_LAYER_PARAMETERS = 1.2e9
 """The parameters that a target's layers need for the universal draft model to speed it up: a model of about 1.7B."""
@@ -137,11 +137,14 @@ def small_models(target: TargetOutline) -> list[Sibling]:
     """Return the draft models that would speed up a target, the best first."""
     sibling = sibling_of(target)
     models = [] if sibling is None else [sibling]
-    # The usual estimate for a transformer layer: 4 d^2 parameters in attention and 8 d^2 in the MLP.
-    layer_parameters = 12 * target.config.hidden_size**2 * target.config.layers
-    if layer_parameters >= MIN_LAYER_PARAMETERS and UNIVERSAL_DRAFT_MODEL not in models:
+    if estimate_layer_parameters(target) >= MIN_LAYER_PARAMETERS and UNIVERSAL_DRAFT_MODEL not in models:
         models.append(UNIVERSAL_DRAFT_MODEL)
     return models
+
+
+def estimate_layer_parameters(target: TargetOutline) -> int:
+    """Return the usual estimate for a transformer: 4 d^2 parameters in each attention, and 8 d^2 in each MLP."""
+    return 12 * target.config.hidden_size**2 * target.config.layers
 
 
 def sibling_of(target: TargetOutline) -> Sibling | None:

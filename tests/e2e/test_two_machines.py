@@ -5,6 +5,7 @@ A third host stands by as impostor and relay. Tiny models stand in for the guide
 
 import re
 import shlex
+import shutil
 import signal
 import socket
 import subprocess
@@ -195,3 +196,39 @@ def test_from_the_code_to_revoking(machines, sibling_pair, stranger_pair):
 def another_model(pair):
     """The stranger becomes the target, and drafts for itself."""
     return type(pair)(pair.drafter, pair.drafter)
+
+
+LARGER_MODEL = """
+from dspark.app.joining import model_choice, model_prediction
+from dspark.startup import larger_drafters, siblings
+default = siblings.Sibling({default!r}, download_mb=0)
+siblings.sibling_of = lambda target: default
+larger_drafters.LARGER_MODELS[default.name] = (larger_drafters.LargerModel(siblings.Sibling({larger!r}, 0), 3),)
+precision = model_prediction.FOUR_BITS
+model_choice.choose_candidate = lambda models, *_, **__: model_prediction.Candidate(models[0], precision)
+model_choice.ModelChoice._find_loss = lambda *_: None
+"""
+
+
+@pytest.mark.parametrize("default", ["sibling_pair", pytest.param("stranger_pair", marks=pytest.mark.slow)])
+def test_texts_stay_the_same_while_the_laptop_changes_to_a_larger_model(machines, default, tmp_path, request):
+    pair = request.getfixturevalue(default)
+    larger = str(shutil.copytree(pair.target if default == "sibling_pair" else pair.drafter, tmp_path / "larger"))
+    with (tmp_path / "sitecustomize.py").open("a") as patches:
+        patches.write(LARGER_MODEL.format(default=str(pair.drafter), larger=larger))
+    options = "--threads 1 --max-context 256 --fixed-depth --draft-deadline-ms 600000"
+    server = machines.start(machines.desktop, f"{SERVE} {pair.target} {options}")
+    code = server.wait_for(r"dspark join (\d+-\S+)")
+    guest = machines.start(machines.laptop, f"dspark join 10.77.0.1 {code} --threads 1")
+    server.wait_for("(ready:)")
+    guest.wait_for("(ready to draft)")
+    alone = machines.texts(dspark_speculate=False)
+
+    def is_larger_model_chosen():
+        assert machines.texts() == alone
+        return any("gets the larger draft model" in line for line in server.lines)
+
+    wait_until(is_larger_model_chosen, 120)
+    wait_until(lambda: machines.laptop_row()["draft_model"] == f"{larger} in int4", 120)
+    machines.the_laptop_drafts()
+    assert not [line for line in server.lines if "refused" in line]

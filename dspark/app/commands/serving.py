@@ -342,6 +342,8 @@ def worker(
     ] = "tcp://127.0.0.1:7777",
     parent_pid: Annotated[int | None, typer.Option(hidden=True)] = None,
     draft_turns: Annotated[str | None, typer.Option(hidden=True)] = None,
+    draft_quantization: Annotated[str | None, typer.Option(hidden=True)] = None,
+    report_speed: Annotated[bool, typer.Option("--report-speed", hidden=True)] = False,
 ) -> None:
     """Run a drafter for one or more verifiers (`dspark serve --worker`, or `dspark spark`).
 
@@ -362,6 +364,13 @@ def worker(
     )
     if draft_turns is not None:
         settings = replace(settings, draft_turns=tuple(json.loads(draft_turns)))
+    if draft_quantization is not None:
+        engine_options = replace(settings.engine_options, draft_quantization=draft_quantization)
+        settings = replace(settings, engine_options=engine_options)
+    if report_speed:
+        from dspark.app.serving import draft_speed
+
+        draft_speed.report_speed(settings)
     groups.run_worker(place, options, link.secret_file, settings)
 
 

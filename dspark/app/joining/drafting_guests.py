@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
-from functools import cache
+from collections import defaultdict
+from dataclasses import replace
+from functools import cache, partial
 
+from dspark.app.joining.model_choice import ModelChoice
+from dspark.app.joining.offering import TaskPublisher
 from dspark.pairing.host import GuestState, Host
+from dspark.startup.pair import Pair
 from dspark_proto.join.messages import COMPUTE, DRAFTS, Phase, Status
+from dspark_spark.drafting.choice.drafter_choice import MachineReport
 from dspark_spark.drafting.choice.machines import PairedMachine
 from dspark_spark.drafting.leases import WorkerStatus
 
@@ -16,8 +22,10 @@ class DraftingGuests:
     Only one thread may call it at a time.
     """
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: Host, publisher: TaskPublisher, pair: Pair) -> None:
         self._host = host
+        self._model_choices: dict[bytes, ModelChoice] = defaultdict(lambda: ModelChoice(host, publisher, pair))
+        self._told_unused: set[bytes] = set()
         # Each call of `endpoint_for` opens a new listening socket, and a guest needs only one.
         self._endpoint_for = cache(host.endpoint_for)
 
@@ -26,18 +34,37 @@ class DraftingGuests:
 
     def _describe_guest(self, guest: GuestState) -> PairedMachine:
         if guest.address is None:
+            self._told_unused.discard(guest.key)
             because = f", because {guest.disconnect_reason}" if guest.disconnect_reason else ""
             return PairedMachine(WorkerStatus(guest.name, "away", 0, None, note=f"It is away{because}."))
 
-        task = self._host.task
-        has_current_task = task is not None and guest.status.task == task.number
-        phase: Phase = guest.status.phase if has_current_task else "idle"
+        larger = self._model_choices[guest.key].larger
+        default_task = self._host.task
+        phase: Phase = guest.status.phase
+        if default_task is not None and guest.status.previous_task == default_task.number:
+            phase = "ready"
+            larger = None
+        elif default_task is not None and guest.status.task == default_task.number:
+            larger = None
+        elif larger is None or guest.status.task != larger.task.number:
+            phase = "idle"
         note = _describe_phase(phase, guest.status)
         round_trip_ms = None if guest.round_trip_ms is None else round(guest.round_trip_ms, 2)
         error = guest.status.reason if phase == "failed" else None
         status = WorkerStatus(guest.name, "connecting", 0, error, note=note, round_trip_ms=round_trip_ms)
         endpoint = self._endpoint_for(guest.key, DRAFTS) if phase == "ready" else None
-        return PairedMachine(status, endpoint, joined_for_speed=COMPUTE in guest.services)
+        on_report = partial(self._on_report, guest)
+        machine = PairedMachine(status, endpoint, joined_for_speed=COMPUTE in guest.services, on_report=on_report)
+        return replace(machine, drafter=larger.drafter, model=larger.quality) if larger else machine
+
+    def _on_report(self, guest: GuestState, report: MachineReport) -> None:
+        self._model_choices[guest.key].update(guest, report)
+        if report.rejection_reason and guest.key not in self._told_unused:
+            self._told_unused.add(guest.key)
+            self._host.tell_unused(guest.key, report.rejection_reason)
+        elif not report.rejection_reason and guest.key in self._told_unused:
+            self._told_unused.remove(guest.key)
+            self._host.tell_unused(guest.key, "")
 
 
 def _describe_phase(phase: Phase, status: Status) -> str:

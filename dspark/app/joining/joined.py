@@ -2,7 +2,8 @@
 
 The link runs in its own thread and passes events to the main thread through a queue. The main thread alternates between
 handling those events and advancing the task. Only a different task replaces the running one, so the worker stays loaded
-while the link is down or the host restarts.
+while the link is down or the host restarts. If the new task only brings a larger draft model, the old worker drafts on
+until that is fetched.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import queue
 import socket
 import time
 from collections.abc import Generator, Mapping
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from typing import TYPE_CHECKING
 
 from dspark import __version__
@@ -28,7 +29,7 @@ from dspark.pairing.link import Service
 from dspark.pairing.store import Store
 from dspark.process import live_line
 from dspark.process.signals import exit_on_signals
-from dspark_proto.join.messages import COMPUTE, DRAFTS, Open, Status
+from dspark_proto.join.messages import COMPUTE, DRAFTS, Open, Status, Unused
 from dspark_proto.join.session import RefusedTask
 from dspark_proto.join.task import Task
 
@@ -83,6 +84,8 @@ class JoinClient:
         self._events: queue.SimpleQueue[Event] = queue.SimpleQueue()
         self._runner: DraftTaskRunner | None = None
         self._runner_steps: Generator[Status] | None = None
+        self._previous_runner: DraftTaskRunner | None = None
+        self._previous_steps = ExitStack()
         services = {DRAFTS: self._connect_to_worker, **(extra_services or {})}
         self._compute: ComputeService | None = None
         self._shares_cores = False
@@ -104,7 +107,7 @@ class JoinClient:
                 self._handle_event(self._events.get(block=is_idle, timeout=POLL_INTERVAL_S))
         self._follow_rank()
         if self._runner_steps is not None:
-            self._report_status(next(self._runner_steps))
+            self._report_status(self._hand_over(next(self._runner_steps)))
 
     def format_activity(self) -> str:
         """Return the terminal's status line. Any thread may call this.
@@ -127,7 +130,7 @@ class JoinClient:
 
     def _connect_to_worker(self, request: Open) -> socket.socket:
         """Serve the host's request for a stream of drafts. This runs in the link's thread."""
-        runner = self._runner
+        runner = self._previous_runner or self._runner
         if runner is None:
             raise OSError("there is no task")
         return runner.connect_to_worker()
@@ -153,6 +156,8 @@ class JoinClient:
                 say(f"waiting for {event.name}: {event.reason}")
             case Task():
                 self._switch_task(event)
+            case Unused():
+                say(f"this drafter is not used, because {event.reason}" if event.reason else "this drafter is in use")
             case RefusedTask():
                 say(f"this machine cannot draft, because {event.status.reason}")
                 self._stop_task()
@@ -174,13 +179,34 @@ class JoinClient:
         is_running = self._runner is not None and self._runner.task == task
         if self._host is None or is_running:
             return
-        self._stop_task()
+        if self._is_worker_ready() and task.draft_model:
+            assert self._runner_steps is not None
+            self._previous_runner = self._runner
+            self._previous_steps.callback(self._runner_steps.close)
+        else:
+            self._stop_task()
         self._runner = DraftTaskRunner(
             task, self._options, self._cache, self.guest.open, self._host, shares_cores=self._shares_cores
         )
         self._runner_steps = self._runner.run()
 
+    def _is_worker_ready(self) -> bool:
+        runner = self._runner
+        return runner is not None and self.status.phase == "ready" and self.status.task == runner.task.number
+
+    def _hand_over(self, status: Status) -> Status:
+        """Add the previous task to the status of a download, and stop that task's worker once the download is over."""
+        if self._previous_runner is not None and status.phase == "fetching":
+            return status.model_copy(update={"previous_task": self._previous_runner.task.number})
+        self._stop_previous_task()
+        return status
+
+    def _stop_previous_task(self) -> None:
+        self._previous_runner = None
+        self._previous_steps.close()
+
     def _stop_task(self) -> None:
+        self._stop_previous_task()
         if self._runner_steps is not None:
             self._runner_steps.close()
 

@@ -2,7 +2,7 @@
 
 Invariants:
 
-- A guest asks for a piece by its digest, and can read no bytes other than the pieces of the task, and those of
+- A guest asks for a piece by its digest, and can read no bytes other than the pieces of the tasks, and those of
   the target while a guest is its rank. Only that guest is told their digests.
 - No file is hashed before a guest has connected.
 - Files are hashed and read in background threads, never in the link's thread, which also carries the drafts.
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from dspark.pairing.link import Service
     from dspark.startup.pair import Pair
     from dspark_proto.join.messages import Open
-    from dspark_proto.join.task import Options, Task
+    from dspark_proto.join.task import Options, Quantization, Task
 
 logger = logging.getLogger(__name__)
 
@@ -83,6 +83,12 @@ class TaskPublisher:
             yield
         finally:
             stop.set()
+
+    def build_variant(self, pair: Pair, name: str, quantization: Quantization | None) -> Task:
+        """Return the published task with the draft model of `pair`, which is called `name`, and serve its pieces."""
+        assert self.task is not None
+        options = self.task.options.model_copy(update={"draft_quantization": quantization, "report_speed": None})
+        return self._build_task(pair, options).model_copy(update={"draft_model": shown(name)}).numbered()
 
     def _publish_when_needed(
         self, host: Host, pair: Pair, build_options: Callable[[], Options], stop: threading.Event
@@ -144,7 +150,7 @@ class TaskPublisher:
                 "turns": tuple(text[-TURN_CHARACTERS:] for text in needs.turns) or None,
             }
         )
-        self._pieces_by_digest = _locate_pieces(target_files | drafter_files)
+        self._pieces_by_digest |= _locate_pieces(target_files | drafter_files)
         return task
 
     def _serve_piece(self, request: Open) -> socket.socket:
@@ -196,4 +202,5 @@ def _build_task_options(model: ResolvedModel, drafting: Drafting, remembering: R
         draft_block_size=drafting.draft_block_size,
         draft_shortlist=drafting.draft_shortlist,
         draft_reach=drafting.draft_reach,
+        report_speed=True if model.pair.larger_models else None,
     )

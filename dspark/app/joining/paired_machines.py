@@ -85,7 +85,7 @@ class PairedMachines:
         from dspark.app.joining.drafting_guests import DraftingGuests
 
         with self.publisher.publish(self.host, model, options.drafting, options.remembering):
-            yield DraftingGuests(self.host)
+            yield DraftingGuests(self.host, self.publisher, model.pair)
 
 
 @contextmanager

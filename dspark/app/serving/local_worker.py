@@ -30,6 +30,7 @@ from dspark.process import logs
 from dspark_workers.activity import Activity
 
 READY_PREFIX = "worker ready "
+SPEED_PREFIX = "worker speed "
 START_TIMEOUT_S = 120.0
 STOP_TIMEOUT_S = 5.0
 RESTART_FIRST_S = 0.5
@@ -166,6 +167,8 @@ class LocalWorker:
         self.restarts = 0
         self.activity: Activity | None = None
         """The worker's report on its last second. It sends one only if `environment` sets `TO_PARENT`."""
+        self.speed_json: str | None = None
+        """The `DraftSpeed` that a worker with `--report-speed` prints before it is ready."""
 
     @property
     def pid(self) -> int:
@@ -269,12 +272,15 @@ class LocalWorker:
         self._reader.start()
 
     def _relay_output(self, process: subprocess.Popen[str]) -> None:
-        """Log the child's output until it ends, and pick out its ready line and its activity reports."""
+        """Log the child's output until it ends, and pick out its ready line and its reports."""
         assert process.stdout is not None
         for raw in process.stdout:
             line = raw.rstrip()
             if activity := Activity.read(line):
                 self.activity = activity
+                continue
+            if line.startswith(SPEED_PREFIX):
+                self.speed_json = line.removeprefix(SPEED_PREFIX)
                 continue
             message = logs.message_of(line)
             if message.startswith(READY_PREFIX):

@@ -28,6 +28,8 @@ MEMORY = "memory"
 """The service of a guest that lends: the RPC server of llama.cpp."""
 COMPUTE = "compute"
 """The service of a guest that can be a tensor-parallel rank of the target."""
+SPEED_BATCH_TOKENS: Final = 6
+"""The tokens of the pass that `DraftSpeed.batch_pass_us` times, as many as a worker typically prepares at once."""
 
 StreamId = Annotated[int, Field(ge=1, lt=2**32)]
 Share = Annotated[bytes, Field(min_length=33, max_length=33)]
@@ -76,6 +78,18 @@ class Hello(Part):
     """The permissions that a host has given this guest. They are sent only to inform its user."""
 
 
+class DraftSpeed(Part):
+    """A guest's measurements of its task's draft model. `free_bytes` is its device's memory before it loaded that."""
+
+    pass_us: Annotated[int, Field(ge=1, lt=2**40)]
+    batch_pass_us: Annotated[int, Field(ge=1, lt=2**40)]
+    weight_bytes: Count
+    free_bytes: Count
+    works_ahead: bool
+    can_quantize: bool
+    """Whether its engine follows the task's `draft_quantization`."""
+
+
 class Status(Part):
     """A guest's progress with the task whose number is `task`. `done` and `total` count the bytes of its files."""
 
@@ -84,6 +98,15 @@ class Status(Part):
     done: Count = 0
     total: Count = 0
     reason: Text = ""
+    speed: DraftSpeed | None = None
+    previous_task: Count | None = None
+    """The task whose worker still drafts while the files of this one are fetched."""
+
+
+class Unused(Part):
+    """The host's reason for not using a guest's worker, for display. It is empty once the worker is used again."""
+
+    reason: Text
 
 
 class Ping(Part):
@@ -125,7 +148,7 @@ class Data:
 DATA: Final = 0
 TYPES: Final[dict[int, type[Part]]] = {
     **{1: Knock, 2: Offer, 3: Proof, 4: Confirm, 5: Refuse},
-    **{16: Hello, 17: Task, 18: Status, 19: Ping, 20: Pong, 21: Bye, 22: Open, 23: Credit, 24: Close},
+    **{16: Hello, 17: Task, 18: Status, 19: Ping, 20: Pong, 21: Bye, 22: Open, 23: Credit, 24: Close, 25: Unused},
 }
 DATA_HEAD: Final = struct.Struct("<BI")
 _NUMBERS: Final = {kind: bytes([number]) for number, kind in TYPES.items()}

@@ -27,6 +27,7 @@ from .messages import (
     Ping,
     Pong,
     Status,
+    Unused,
     decode,
     encode,
     name_of,
@@ -143,7 +144,7 @@ class Session:
                 self.tell(message.status)
                 return message
             case Part():
-                if not isinstance(message, Status if self._is_host else Task):
+                if not isinstance(message, Status if self._is_host else Task | Unused):
                     raise JoinError(f"an unexpected {name_of(type(message))}")
                 return message
         return None

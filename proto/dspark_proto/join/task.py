@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Iterator
-from typing import Annotated, Final, Self
+from typing import Annotated, Final, Literal, Self
 
 import msgpack  # type: ignore[import-untyped]
 from pydantic import AfterValidator, Field, model_validator
@@ -100,6 +100,7 @@ Files = Annotated[tuple[File, ...], Field(max_length=FILES_MAX), AfterValidator(
 
 
 Turn = Annotated[str, Field(max_length=TURN_CHARACTERS)]
+Quantization = Literal["int8", "int4"]
 
 
 class Options(Part):
@@ -114,6 +115,8 @@ class Options(Part):
     draft_block_size: Annotated[int, Field(ge=1, le=DEPTH_MAX)] | None = None
     draft_shortlist: Annotated[int, Field(ge=0, lt=2**31)] | None = None
     draft_reach: Annotated[int, Field(ge=0, le=POSITION_MAX)] | None = None
+    draft_quantization: Quantization | None = None
+    report_speed: bool | None = None
 
 
 class Task(Part):
@@ -133,6 +136,8 @@ class Task(Part):
     options: Options = Options()
     turns: tuple[Turn, Turn, Turn, Turn] | None = None
     """The text that a draft model's chat template writes around chat turns, since a guest runs no template."""
+    draft_model: Text | None = None
+    """The draft model's name for display, if the host has chosen it for this guest in place of the usual one."""
 
     @model_validator(mode="after")
     def _has_few_pieces(self) -> Self:

@@ -86,9 +86,9 @@ class PackedEngine(DecoderEngine):
         return dict(quantize.expanded(stored))
 
     def _quantization(self) -> str:
-        """A draft model's floats become 8-bit codes: that halves a pass, and moves acceptance but no text."""
+        """A draft model's floats are quantised. Eight bits halve a pass, and move acceptance but no text."""
         if self.options.role == "draft model" and all(quantize.in_floats(one) for _, one in self.source.stored()):
-            return "int8"
+            return self.options.draft_quantization
         return self.options.quantization
 
     def _load(self, positions: int | None, share: Share | None) -> PackedTarget:

@@ -279,7 +279,7 @@ class Rules:
             target_ms = 1e3 * self._target_s
             is_clearly_slower = (target_ms + wait_ms) / (target_ms + round_trip_ms) < MIN_TRIAL_GAIN
             if is_clearly_slower or (must_add_speed and round_trip_ms > MAX_HIDDEN_WAIT_SHARE * wait_ms):
-                why = f"a round trip to it takes {round_trip_ms:.3g} ms, and drafting here only {wait_ms:.3g} ms"
+                why = f"a round trip to it takes {round_trip_ms:.3g} ms, and the local drafter only {wait_ms:.3g} ms"
                 _record_rejection(name, record, why)
                 return False
         record.waits.clear()

@@ -1,0 +1,37 @@
+"""Which draft model is predicted to be best for a guest."""
+
+import pytest
+
+from dspark.app.joining.model_prediction import choose_candidate
+from dspark.startup.larger_drafters import LARGER_MODELS
+from dspark.startup.siblings import SIBLINGS, UNIVERSAL_DRAFT_MODEL
+from dspark_proto.join.messages import DraftSpeed
+from dspark_spark.drafting.choice.throughput import Workload
+
+GUEST = {"pass_us": 7000, "batch_pass_us": 9000, "weight_bytes": 143 << 20, "free_bytes": 8 << 30}
+TARGET = Workload(requests=1, batch_tokens=4, target_s=0.22, batch_token_s=0.01, rejection_rate=0.25)
+
+
+@pytest.mark.parametrize(
+    ("guest", "target", "expected"),
+    [
+        ({}, {}, "360M-Instruct"),
+        ({}, {"target_s": 2.0}, "1.7B-Instruct"),
+        ({}, {"target_s": 0.05}, None),
+        ({}, {"rejection_rate": 0.0}, None),
+        ({}, {"requests": 8, "batch_tokens": 20}, None),
+        ({"pass_us": 30_000, "batch_pass_us": 36_000}, {}, None),
+        ({"works_ahead": False}, {}, None),
+        ({"free_bytes": 600 << 20}, {"target_s": 1.0}, "360M-Instruct in int4"),
+        ({"free_bytes": 600 << 20, "can_quantize": False}, {"target_s": 1.0}, None),
+    ],
+)
+def test_speed_memory_and_verification_time_decide(guest, target, expected):
+    speed = DraftSpeed(**GUEST | {"works_ahead": True, "can_quantize": True} | guest)
+    models = LARGER_MODELS[UNIVERSAL_DRAFT_MODEL.name]
+    chosen = choose_candidate(models, speed, TARGET._replace(**target), 0.001, is_translated=False)
+    assert (chosen and chosen.name.removeprefix("HuggingFaceTB/SmolLM2-")) == expected
+
+
+def test_each_larger_model_replaces_a_known_sibling():
+    assert LARGER_MODELS.keys() <= {sibling.name for sibling in SIBLINGS}
