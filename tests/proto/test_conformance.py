@@ -34,7 +34,7 @@ from dspark_proto.conformance import (
 )
 from dspark_proto.conformance.examples import examples
 from dspark_proto.conformance.facts import reference_facts, verifier_parameters
-from dspark_proto.conformance.filters import Filter, Shell, counted_as, fields, on
+from dspark_proto.conformance.filters import Filter, FilteredPeer, edit_fields, on_message, replace_error_code
 from dspark_proto.conformance.record import Case, Level, Script
 from dspark_proto.conformance.reference_drafter import ReferenceDrafter
 from dspark_proto.conformance.reference_verifier import ReferenceVerifier
@@ -344,16 +344,16 @@ def answering(change: Filter) -> InProcess:
     """A reference drafter whose answers pass a filter."""
     facts = reference_facts()
     make = reference_factory(Role.DRAFTER, facts)
-    return InProcess(Role.DRAFTER, facts, lambda: Shell(make(), outgoing=change))
+    return InProcess(Role.DRAFTER, facts, lambda: FilteredPeer(make(), outgoing=change))
 
 
 def test_a_refusal_with_the_right_code_is_told_from_one_with_another() -> None:
     case = CASES["DSP2-CTX-003"]
     assert run_case(answering(lambda shell, raw: [raw]), case).closure is Closure.RIGHT_CODE
-    other = run_case(answering(counted_as(ErrorCode.CONTEXT_GAP, ErrorCode.ANCHOR_MISMATCH)), case)
+    other = run_case(answering(replace_error_code(ErrorCode.CONTEXT_GAP, ErrorCode.ANCHOR_MISMATCH)), case)
     assert (other.behaviour, other.closure, other.must_failed) == (Behaviour.FAIL, Closure.WRONG_CODE, True)
     assert (other.expected, other.actual) == ("ERROR CONTEXT_GAP", "ERROR ANCHOR_MISMATCH")
-    silent = run_case(answering(on(ErrorMessage, lambda shell, frame: [])), case)
+    silent = run_case(answering(on_message(ErrorMessage, lambda shell, frame: [])), case)
     assert silent.behaviour is not Behaviour.PASS
 
 
@@ -381,7 +381,7 @@ def test_a_decoder_that_refuses_with_another_code_is_told_from_one_that_accepts(
 
 
 def test_an_error_of_a_wider_scope_than_needed_is_tolerated_and_told() -> None:
-    wider = fields(ErrorMessage, lambda shell, error: {"scope": Scope.SESSION})
+    wider = edit_fields(ErrorMessage, lambda shell, error: {"scope": Scope.SESSION})
     result = run_case(answering(wider), CASES["DSP2-CTX-003"])
     assert result.behaviour is Behaviour.PASS_NONSTRICT
     assert result.good
@@ -429,7 +429,7 @@ def test_a_verifier_that_goes_silent_between_cases_fails_the_cases_and_not_the_r
     def machine() -> Any:
         lives.append(1)
         honest = reference_factory(Role.VERIFIER, reference_facts())()
-        return honest if len(lives) == 1 else Shell(honest, outgoing=lambda shell, raw: [])
+        return honest if len(lives) == 1 else FilteredPeer(honest, outgoing=lambda shell, raw: [])
 
     testee = InProcess(Role.VERIFIER, reference_facts(), machine)
     first, second = run(testee, [CASES["DSP2-LIV-100"], CASES["DSP2-LIV-101"]])

@@ -26,7 +26,7 @@ from dspark_proto.conformance import (
     testees,
 )
 from dspark_proto.conformance.clock import NS_PER_MS, RealClock, VirtualClock
-from dspark_proto.conformance.filters import Shell
+from dspark_proto.conformance.filters import FilteredPeer
 from dspark_proto.conformance.peers import DrafterHost, VerifierHost
 from dspark_proto.conformance.selftest import reference_factory
 from dspark_proto.messages import Ping
@@ -69,7 +69,7 @@ def test_real_time_does_not_count_for_a_peer_of_this_process(transport):
         time.sleep(0.4 if frame[6] == 18 else 0)
         return [frame]
 
-    result = judged("TMO-003", lambda: Shell(HONEST(), slow_round), transport)
+    result = judged("TMO-003", lambda: FilteredPeer(HONEST(), slow_round), transport)
     assert (result.behaviour, result.attempts) == (Behaviour.PASS, 1)
     report = merged("slow", [[result]], {})
     assert as_object(report)["results"][0]["duration_ms"] == result.duration_ms > 0
@@ -115,7 +115,7 @@ def test_the_bound_on_waits_does_not_excuse_a_failure(machine):
 
 
 def test_a_drafter_that_only_pings_cannot_hold_a_case_for_ever(machine):
-    class Pinging(Shell):
+    class Pinging(FilteredPeer):
         def expire(self, now_ns):
             second = now_ns // 10**9
             due, self.memory[second] = second not in self.memory, True
@@ -126,7 +126,7 @@ def test_a_drafter_that_only_pings_cannot_hold_a_case_for_ever(machine):
 
 
 def test_a_verifier_gets_time_to_start_and_one_that_never_comes_ends_the_run(machine):
-    class Loading(Shell):
+    class Loading(FilteredPeer):
         def start(self, now_ns):
             return []
 
@@ -147,7 +147,9 @@ def test_a_verifier_gets_time_to_start_and_one_that_never_comes_ends_the_run(mac
 
 def test_cases_are_not_waited_for_once_the_drafter_is_gone(machine):
     lives = [HONEST()]
-    testee = InProcess(Role.DRAFTER, FACTS, lambda: lives.pop() if lives else Shell(HONEST(), lambda shell, frame: []))
+    testee = InProcess(
+        Role.DRAFTER, FACTS, lambda: lives.pop() if lives else FilteredPeer(HONEST(), lambda shell, frame: [])
+    )
     results = run(testee, select(patterns=["DSP2-LIV-00[1-5]"]))
     assert [(r.good, r.attempts) for r in results] == [(True, 1), (False, 2), (False, 2), (False, 0), (False, 0)]
     assert "TIMEOUT for 2 cases: not run" in summary(merged("gone", [results], {}))

@@ -1,7 +1,7 @@
-"""Filters on the frames of a peer: the building blocks of the mutants.
+"""Filters on the frames of a correct peer, from which the mutants are built.
 
-A filter sees each frame on its way in or out, and returns what goes on instead. Frames that do not decode pass as they
-are. It holds no bug of its own.
+A filter sees each frame on its way in or out, and returns the frames that go on in its place. The filters here let a
+frame that does not decode pass unchanged, and plant no bug by themselves.
 """
 
 from __future__ import annotations
@@ -25,11 +25,14 @@ VOCAB_SIZE = 1000
 """The vocabulary size of the reference peers."""
 
 
-Filter = Callable[["Shell", bytes], list[bytes]]
+Filter = Callable[["FilteredPeer", bytes], list[bytes]]
 
 
-class Shell:
-    """A peer whose frames pass a filter. ``memory`` is the filter's own; ``inject`` sends at once."""
+class FilteredPeer:
+    """Wraps the correct peer `inner`, and passes its incoming and outgoing frames through filters.
+
+    Filters keep their state in `memory`. Frames that they append to `inject` are sent unfiltered, before the others.
+    """
 
     def __init__(self, inner: Any, incoming: Filter | None = None, outgoing: Filter | None = None) -> None:
         self.inner = inner
@@ -40,24 +43,24 @@ class Shell:
 
     def start(self, now_ns: int) -> list[bytes]:
         """Return the inner peer's first frames, filtered."""
-        return self._out(self.inner.start(now_ns))
+        return self._filter_outgoing(self.inner.start(now_ns))
 
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
         """Filter ``frame``, pass it to the inner peer, and filter the answers."""
         frames = [frame] if self._incoming is None else self._incoming(self, frame)
         answers = [answer for one in frames for answer in self.inner.receive(one, now_ns)]
-        return self._out(answers)
+        return self._filter_outgoing(answers)
 
     def expire(self, now_ns: int) -> list[bytes]:
         """Run the inner peer's timers, and filter what it sends."""
-        return self._out(self.inner.expire(now_ns))
+        return self._filter_outgoing(self.inner.expire(now_ns))
 
     def held(self) -> dict[str, int]:
         """Return the resources that the inner peer holds."""
         held: dict[str, int] = self.inner.held()
         return held
 
-    def _out(self, frames: list[bytes]) -> list[bytes]:
+    def _filter_outgoing(self, frames: list[bytes]) -> list[bytes]:
         if self._outgoing is not None:
             frames = [out for frame in frames for out in self._outgoing(self, frame)]
         injected = self.inject
@@ -66,78 +69,83 @@ class Shell:
 
 
 def repairing(repair: Callable[[bytes], bytes]) -> Filter:
-    """An incoming filter that overlooks one kind of fault."""
-    return lambda shell, frame: [repair(frame)]
+    """Return an incoming filter that repairs one kind of fault, so that the peer seems not to check for it."""
+    return lambda peer, frame: [repair(frame)]
 
 
-def read(frame: bytes) -> Frame | None:
-    """A frame that decodes."""
+def has_type(frame: bytes, message_type: int) -> bool:
+    """Return whether a frame's prefix names this message type. The frame may be truncated or invalid."""
+    return frame[6:7] == bytes([message_type])
+
+
+def try_decode(frame: bytes) -> Frame | None:
+    """Decode a frame, or return None if it is invalid."""
     try:
         return decode_frame(frame)
     except ProtocolError:
         return None
 
 
-def again(frame: Frame, message: Message | None = None, key: Key | None = None) -> bytes:
-    """The frame with another message or key."""
+def reencode(frame: Frame, message: Message | None = None, key: Key | None = None) -> bytes:
+    """Encode a frame again, optionally with another message or key."""
     return bytes(encode_frame(message or frame.message, key or frame.prefix.key, frame.bodies))
 
 
-Edit = Callable[[Shell, Frame], "bytes | list[bytes] | None"]
+Edit = Callable[[FilteredPeer, Frame], "bytes | list[bytes] | None"]
 
 
-def on(kind: type[Message], edit: Edit) -> Filter:
-    """A filter for one message type; None leaves the frame alone."""
+def on_message(kind: type[Message], edit: Edit) -> Filter:
+    """Return a filter that calls `edit` for one message type. If that returns None, the frame passes unchanged."""
 
-    def passed(shell: Shell, raw: bytes) -> list[bytes]:
-        frame = read(raw)
+    def apply(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+        frame = try_decode(raw)
         if frame is None or not isinstance(frame.message, kind):
             return [raw]
-        changed = edit(shell, frame)
+        changed = edit(peer, frame)
         return [raw] if changed is None else changed if isinstance(changed, list) else [changed]
 
-    return passed
+    return apply
 
 
-def deaf_to(kind: type[Message], when: Callable[[Any], bool]) -> Filter:
-    """A filter that loses the messages of one type for which ``when`` holds."""
-    return on(kind, lambda shell, frame: [] if when(frame.message) else None)
+def drop_if(kind: type[Message], when: Callable[[Any], bool]) -> Filter:
+    """Return a filter that drops the messages of one type for which `when` holds."""
+    return on_message(kind, lambda peer, frame: [] if when(frame.message) else None)
 
 
-def fields(kind: type[Message], change: Callable[[Shell, Any], dict[str, Any]]) -> Filter:
-    """A filter that changes fields of one message type."""
+def edit_fields(kind: type[Message], change: Callable[[FilteredPeer, Any], dict[str, Any]]) -> Filter:
+    """Return a filter that overwrites, in messages of one type, the fields that `change` returns."""
 
-    def edit(shell: Shell, frame: Frame) -> bytes | None:
-        changes = change(shell, frame.message)
-        return again(frame, replace(frame.message, **changes)) if changes else None  # type: ignore[type-var]
+    def edit(peer: FilteredPeer, frame: Frame) -> bytes | None:
+        changes = change(peer, frame.message)
+        return reencode(frame, replace(frame.message, **changes)) if changes else None  # type: ignore[type-var]
 
-    return on(kind, edit)
+    return on_message(kind, edit)
 
 
-def items(change: Callable[[Shell, StepItem], dict[str, Any]]) -> Filter:
-    """A filter that changes the items of a STEP, and the prefix of a single one."""
+def edit_step_items(change: Callable[[FilteredPeer, StepItem], dict[str, Any]]) -> Filter:
+    """Return a filter that overwrites fields of each STEP item, and updates the frame's key if there is only one."""
 
-    def edit(shell: Shell, frame: Frame) -> bytes:
+    def edit(peer: FilteredPeer, frame: Frame) -> bytes:
         step = frame.message
         assert isinstance(step, Step)
-        fixed = tuple(replace(item, **change(shell, item)) for item in step.items)
+        fixed = tuple(replace(item, **change(peer, item)) for item in step.items)
         key = Key(fixed[0].slot, fixed[0].generation, fixed[0].round) if len(fixed) == 1 else frame.prefix.key
-        return again(frame, replace(step, items=fixed), key)
+        return reencode(frame, replace(step, items=fixed), key)
 
-    return on(Step, edit)
+    return on_message(Step, edit)
 
 
-def slot_of(shell: Shell, index: int) -> Any:
-    """The ledger entry of a slot in the honest drafter."""
-    slots = shell.inner.connection._slots
+def slot_of(peer: FilteredPeer, index: int) -> Any:
+    """Return the wrapped peer's state of a slot, or None if the index is out of range."""
+    slots = peer.inner.connection._slots
     return slots[index] if index < len(slots) else None
 
 
-def block_filter(edit: Callable[[bytearray, ReplyLayout], None]) -> Filter:
-    """An outgoing filter that changes the reply's block, all checksums right but the row crc."""
+def edit_reply_bytes(edit: Callable[[bytearray, ReplyLayout], None]) -> Filter:
+    """Return an outgoing filter that edits a reply's bytes, and recomputes all checksums except the rows' CRCs."""
 
-    def passed(shell: Shell, raw: bytes) -> list[bytes]:
-        frame = read(raw)
+    def apply(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+        frame = try_decode(raw)
         if frame is None:
             return [raw]
         message = frame.message
@@ -145,46 +153,46 @@ def block_filter(edit: Callable[[bytearray, ReplyLayout], None]) -> Filter:
             layout = ReplyLayout(message.depth, message.support, VOCAB_SIZE)
             block = bytearray(b"".join(bytes(body) for body in frame.bodies))
             edit(block, layout)
-            shell.memory["block"] = block
+            peer.memory["block"] = block
             parts = [bytes(block[start : start + length]) for start, length in layout.spans(0, layout.depth)]
             described = tuple(
                 describe(old.kind, old.dtype, old.rows, old.entries, part, old.checksum_kind)
                 for old, part in zip(message.bodies, parts, strict=True)
             )
             return [bytes(encode_frame(replace(message, bodies=described), frame.prefix.key, parts))]
-        if isinstance(message, Completion) and "block" in shell.memory:
-            kind = shell.inner.connection.negotiated.checksum
-            checksum = body_checksum(kind, bytes(shell.memory.pop("block")))
-            return [again(frame, replace(message, reply_checksum=checksum))]
+        if isinstance(message, Completion) and "block" in peer.memory:
+            kind = peer.inner.connection.negotiated.checksum
+            checksum = body_checksum(kind, bytes(peer.memory.pop("block")))
+            return [reencode(frame, replace(message, reply_checksum=checksum))]
         return [raw]
 
-    return passed
+    return apply
 
 
-def sealing(edit: Callable[[Any], None]) -> Filter:
-    """Return a :func:`block_filter` that applies ``edit``, and then recomputes the rows' CRCs."""
+def edit_rows(edit: Callable[[Any], None]) -> Filter:
+    """Return a :func:`edit_reply_bytes` that applies ``edit``, and then recomputes the rows' CRCs."""
 
     def change(data: bytearray, layout: ReplyLayout) -> None:
         block = Block(data, layout, VOCAB_SIZE)
         edit(block)
         block.seal()
 
-    return block_filter(change)
+    return edit_reply_bytes(change)
 
 
-def counted_as(old: ErrorCode, new: ErrorCode) -> Filter:
-    """Faults of one kind are counted and answered under another code."""
+def replace_error_code(old: ErrorCode, new: ErrorCode) -> Filter:
+    """Return an outgoing filter that reports the error code `old` as `new`, in ERROR, REJECT and STATS."""
 
-    def passed(shell: Shell, raw: bytes) -> list[bytes]:
-        frame = read(raw)
+    def apply(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+        frame = try_decode(raw)
         if frame is None:
             return [raw]
         message = frame.message
         if isinstance(message, Stats):
             counters = tuple(replace(c, code=new if c.code is old else c.code) for c in message.counters)
-            return [again(frame, replace(message, counters=counters))]
+            return [reencode(frame, replace(message, counters=counters))]
         if isinstance(message, ErrorMessage | Reject) and message.code is old:
-            return [again(frame, replace(message, code=new))]
+            return [reencode(frame, replace(message, code=new))]
         return [raw]
 
-    return passed
+    return apply

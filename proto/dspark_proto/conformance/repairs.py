@@ -25,8 +25,8 @@ Repair = Callable[[bytes], bytes]
 _TYPES = {int(kind) for kind in MessageType}
 
 
-def sound(frame: bytes) -> bool:
-    """Long enough, right magic, right prefix crc: other repairs may look at its fields."""
+def has_valid_prefix(frame: bytes) -> bool:
+    """Return whether the prefix is complete and has the right magic and CRC, so that its fields can be read."""
     return len(frame) >= PREFIX_BYTES and frame[:4] == b"DSPK" and sealed_prefix(frame) == frame[:PREFIX_BYTES]
 
 
@@ -44,27 +44,27 @@ def prefix_crc(frame: bytes) -> bytes:
 
 def any_major(frame: bytes) -> bytes:
     """The major version is not compared."""
-    return patched(frame, "major", 2) if sound(frame) else frame
+    return patched(frame, "major", 2) if has_valid_prefix(frame) else frame
 
 
 def known_type(frame: bytes) -> bytes:
     """An unknown type is taken for PING."""
-    return patched(frame, "type", MessageType.PING) if sound(frame) and frame[6] not in _TYPES else frame
+    return patched(frame, "type", MessageType.PING) if has_valid_prefix(frame) and frame[6] not in _TYPES else frame
 
 
 def no_flags(frame: bytes) -> bytes:
     """Flags are ignored."""
-    return patched(frame, "flags", 0) if sound(frame) else frame
+    return patched(frame, "flags", 0) if has_valid_prefix(frame) else frame
 
 
 def no_reserved(frame: bytes) -> bytes:
     """The reserved field is ignored."""
-    return patched(frame, "reserved", 0) if sound(frame) else frame
+    return patched(frame, "reserved", 0) if has_valid_prefix(frame) else frame
 
 
 def true_lengths(frame: bytes) -> bytes:
     """Lengths of the prefix are not believed: they are taken from the frame."""
-    if not sound(frame):
+    if not has_valid_prefix(frame):
         return frame
     control = field_of(frame, "control_length")
     rest = len(frame) - aligned(PREFIX_BYTES + min(control or 1, 4096))
@@ -75,7 +75,7 @@ def true_lengths(frame: bytes) -> bytes:
 
 def exact_size(frame: bytes) -> bytes:
     """Missing bytes are taken for zero, and bytes after the frame are ignored."""
-    if not sound(frame):
+    if not has_valid_prefix(frame):
         return frame
     body = field_of(frame, "body_length")
     control = field_of(frame, "control_length")
@@ -87,12 +87,12 @@ def exact_size(frame: bytes) -> bytes:
 
 def control_crc(frame: bytes) -> bytes:
     """The control crc is not compared."""
-    return patched(frame, "control_crc", crc32c(control_of(frame))) if sound(frame) else frame
+    return patched(frame, "control_crc", crc32c(control_of(frame))) if has_valid_prefix(frame) else frame
 
 
 def padding(frame: bytes) -> bytes:
     """Padding is not looked at."""
-    if not sound(frame) or field_of(frame, "control_length") > 4096:
+    if not has_valid_prefix(frame) or field_of(frame, "control_length") > 4096:
         return frame
     out = bytearray(frame)
     end = PREFIX_BYTES + field_of(frame, "control_length")
@@ -124,7 +124,7 @@ def described_bodies(frame: bytes) -> list[list[Any]]:
 
 def redescribed(frame: bytes, kind: int | None = None) -> bytes:
     """Body checksums are not compared; with ``kind`` the kind neither."""
-    if not sound(frame) or not (bodies := described_bodies(frame)):
+    if not has_valid_prefix(frame) or not (bodies := described_bodies(frame)):
         return frame
     values = values_of(frame)
     assert values is not None
@@ -142,7 +142,7 @@ def redescribed(frame: bytes, kind: int | None = None) -> bytes:
 
 def reencoded(frame: bytes) -> bytes:
     """Any msgpack of the right values will do."""
-    if not sound(frame) or crc32c(control_of(frame)) != field_of(frame, "control_crc"):
+    if not has_valid_prefix(frame) or crc32c(control_of(frame)) != field_of(frame, "control_crc"):
         return frame
     values = values_of(frame)
     if values is None:
@@ -174,7 +174,11 @@ def _plain(value: Any) -> Any:
 
 def clamped(frame: bytes) -> bytes:
     """Fields out of range, of another type, missing or too many are taken for the nearest value."""
-    if not sound(frame) or frame[6] not in _TYPES or crc32c(control_of(frame)) != field_of(frame, "control_crc"):
+    if (
+        not has_valid_prefix(frame)
+        or frame[6] not in _TYPES
+        or crc32c(control_of(frame)) != field_of(frame, "control_crc")
+    ):
         return frame
     values = values_of(frame)
     if values is None or encode_canonical(values) != control_of(frame):
@@ -225,7 +229,7 @@ def with_key(frame: bytes, key: Key) -> bytes:
 
 def counted_bodies(frame: bytes) -> bytes:
     """The number and sizes of bodies are taken from the prefix, whatever the descriptors say."""
-    if not sound(frame) or frame[6] not in (17, 18, 19):
+    if not has_valid_prefix(frame) or frame[6] not in (17, 18, 19):
         return frame
     values = values_of(frame)
     bodies = described_bodies(frame)

@@ -30,7 +30,7 @@ from dspark_proto.conformance import (
     reference_peers,
     select,
 )
-from dspark_proto.conformance.filters import Shell
+from dspark_proto.conformance.filters import FilteredPeer
 from dspark_proto.conformance.report import SCHEMA_FILE
 from dspark_proto.transports import opening
 
@@ -261,7 +261,7 @@ def test_progress_is_told_while_a_case_waits(monkeypatch) -> None:
 def test_a_drafter_that_does_not_answer_hello_exits_with_4() -> None:
     said: list[str] = []
     deaf = MUTANTS["drafter-leaks"].machine
-    testee = InProcess(Role.DRAFTER, reference_facts(), lambda: Shell(deaf(), lambda shell, frame: []))
+    testee = InProcess(Role.DRAFTER, reference_facts(), lambda: FilteredPeer(deaf(), lambda shell, frame: []))
     code = runs.run_testee(testee, "deaf", runs.RunOptions(("LIV",)), said.append)
     assert (code, said) == (ExitCode.UNREACHABLE, ["deaf: no answer to HELLO in 5000 ms"])
 

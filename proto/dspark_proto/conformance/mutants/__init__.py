@@ -1,7 +1,15 @@
-"""The gallery: peers with one planted bug each, which the cases must find.
+"""Mutation testing for the conformance suite: protocol implementations with one planted bug each.
 
-A mutant is a reference peer behind a shell that changes frames on their way in or out (as if the peer did not check, or
-answered wrongly), or a reference peer with one method replaced.
+The suite's self-test runs its cases against every mutant, to show that the cases can fail. A mutant is a correct
+reference implementation, changed in one of three ways:
+
+- An *incoming filter* edits frames before the reference sees them. Repairing an invalid frame simulates a missing
+  check, and dropping a valid one simulates a missing feature.
+- An *outgoing filter* corrupts the frames that the reference sends.
+- A subclass or a patch replaces one method.
+
+Each module lists its mutants in tables of (name, description of the bug, filter or factory). Users type the names, so
+they must not change. Words in capitals are the messages of proto/SPEC.md.
 """
 
 from __future__ import annotations
@@ -19,7 +27,7 @@ __all__ = ("Mutant", "gallery")
 
 
 def gallery() -> tuple[Mutant, ...]:
-    """Every mutant."""
+    """Return all mutants."""
     found = (
         *codec_mutants(),
         *drafter_mutants(),

@@ -1,4 +1,8 @@
-"""Drafters with one bug each in the capability BARE_TOKENS."""
+"""Drafters with one planted bug each in the capability BARE_TOKENS, which the conformance suite must detect.
+
+That capability lets a verifier send a CONTEXT message with token ids but without hidden states. Such "bare" tokens use
+no flow-control credit. Each mutant tampers with a correct drafter's state just before it handles one.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from ...frame import Frame
 from ...messages import Context
 from ...registry import BodyKind
 from ..facts import drafter_parameters, reference_facts
-from ..filters import Filter, Shell, on, slot_of
+from ..filters import Filter, FilteredPeer, on_message, slot_of
 from ..record import Role
 from ..reference_drafter import ReferenceDrafter
 from .mutant import Mutant
@@ -20,39 +24,41 @@ def _is_bare(frame: Frame) -> bool:
     return isinstance(frame.message, Context) and [body.kind for body in frame.message.bodies] == [BodyKind.TOKENS]
 
 
-def _with_terms(shell: Shell, frame: Frame, **changes: Any) -> None:
-    connection = shell.inner.connection
+def _override_negotiated(peer: FilteredPeer, frame: Frame, **changes: Any) -> None:
+    connection = peer.inner.connection
     if _is_bare(frame) and connection.negotiated is not None:
         connection.negotiated = replace(connection.negotiated, **changes)
 
 
-def _charges(shell: Shell, frame: Frame, *, returns: bool) -> None:
+def _charge_credit(peer: FilteredPeer, frame: Frame, *, refunds: bool) -> None:
     if _is_bare(frame):
         assert isinstance(frame.message, Context)
-        credit = shell.inner.connection._credit
+        credit = peer.inner.connection._credit
         credit.rows_received += frame.message.rows
-        credit.rows_consumed += frame.message.rows * returns
+        if refunds:
+            credit.rows_consumed += frame.message.rows
 
 
-def _forgets_digest(shell: Shell, frame: Frame) -> None:
-    if _is_bare(frame) and (slot := slot_of(shell, frame.prefix.slot)) is not None:
+def _forget_digest(peer: FilteredPeer, frame: Frame) -> None:
+    """Forget the context's digest, so that the drafter adopts the verifier's next one without comparing it."""
+    if _is_bare(frame) and (slot := slot_of(peer, frame.prefix.slot)) is not None:
         slot.digest = None
 
 
-def _drafter(incoming: Filter) -> Shell:
-    return Shell(ReferenceDrafter(drafter_parameters(reference_facts())), incoming)
+def _make_drafter(incoming: Filter) -> FilteredPeer:
+    return FilteredPeer(ReferenceDrafter(drafter_parameters(reference_facts())), incoming)
 
 
 def bare_mutants() -> list[Mutant]:
-    """All of them."""
+    """Return the mutants of this module."""
     return [
-        Mutant(f"{Role.DRAFTER}-bare-{name}", Role.DRAFTER, bug, partial(_drafter, on(Context, edit)))
+        Mutant(f"{Role.DRAFTER}-bare-{name}", Role.DRAFTER, bug, partial(_make_drafter, on_message(Context, edit)))
         for name, bug, edit in (
-            ("claimed", "refuses bare tokens that it has agreed on", partial(_with_terms, bare_tokens=False)),
-            ("always", "takes bare tokens from anybody", partial(_with_terms, bare_tokens=True)),
-            ("any-id", "takes any bare token", partial(_with_terms, vocab_size=2**32)),
-            ("charged", "takes credit for bare tokens", partial(_charges, returns=False)),
-            ("refunded", "gives credit for bare tokens", partial(_charges, returns=True)),
-            ("adopts", "adopts the digest behind bare tokens", _forgets_digest),
+            ("claimed", "refuses bare tokens that it has agreed on", partial(_override_negotiated, bare_tokens=False)),
+            ("always", "accepts bare tokens without the capability", partial(_override_negotiated, bare_tokens=True)),
+            ("any-id", "accepts bare tokens outside the vocabulary", partial(_override_negotiated, vocab_size=2**32)),
+            ("charged", "charges credit for bare tokens", partial(_charge_credit, refunds=False)),
+            ("refunded", "grants new credit for bare tokens", partial(_charge_credit, refunds=True)),
+            ("adopts", "does not check the digest after bare tokens", _forget_digest),
         )
     ]

@@ -1,4 +1,11 @@
-"""Decoders with one bug each."""
+"""Frame decoders with one planted bug each, which the conformance suite must detect.
+
+A frame has a fixed-size header (the prefix), a msgpack array of fields (the control section), and binary bodies. Bytes
+4 to 7 of the prefix are the major version, the minor version, the message type and the flags.
+
+Each mutant wraps the correct decoder. Most simulate a missing check: they recognise one kind of invalid frame, and
+replace it with a valid one before decoding. The others report a wrong error code, or refuse a valid frame.
+"""
 
 from __future__ import annotations
 
@@ -11,16 +18,19 @@ from ...checksums import crc32c
 from ...registry import ErrorCode, MessageType
 from .. import repairs
 from ..as_codec import CodecAnswer, ReferenceCodec
-from ..forge import PREFIX_BYTES, control_of, field_of, flipped, patched
+from ..examples import frame_of
+from ..forge import PREFIX_BYTES, control_of, field_of, flipped, patched, with_control
 from ..record import Role
 from .mutant import Mutant
 
-E = ErrorCode
+_VALID_CONTROL = b"\x92\0\0"
+"""The msgpack array [0, 0], which is a valid control section of a PING."""
+
 Decode = Callable[[bytes], CodecAnswer]
 
 
-class _Changed:
-    """A codec that does something else for some frames."""
+class _MutantCodec:
+    """The reference codec, with `change` wrapped around its decoder."""
 
     def __init__(self, change: Callable[[Decode, bytes], CodecAnswer]) -> None:
         self._change = change
@@ -30,23 +40,23 @@ class _Changed:
         return self._change(ReferenceCodec().decode, frame)
 
 
-def _careless(repair: repairs.Repair) -> Callable[[Decode, bytes], CodecAnswer]:
+def _repair_first(repair: repairs.Repair) -> Callable[[Decode, bytes], CodecAnswer]:
     return lambda decode, frame: decode(repair(frame))
 
 
-def _eager(code: ErrorCode, faulty: Callable[[bytes], bool]) -> Callable[[Decode, bytes], CodecAnswer]:
-    """Looks for one fault before all others."""
+def _check_first(code: ErrorCode, has_fault: Callable[[bytes], bool]) -> Callable[[Decode, bytes], CodecAnswer]:
+    """Return a decoder that checks for one fault before all others, against the order in the standard."""
 
     def change(decode: Decode, frame: bytes) -> CodecAnswer:
-        return CodecAnswer(code) if len(frame) >= PREFIX_BYTES and faulty(frame) else decode(frame)
+        return CodecAnswer(code) if len(frame) >= PREFIX_BYTES and has_fault(frame) else decode(frame)
 
     return change
 
 
-def _confused(
+def _swap_error_code(
     old: ErrorCode, new: ErrorCode, when: Callable[[bytes], bool] = lambda frame: True
 ) -> Callable[[Decode, bytes], CodecAnswer]:
-    """Answers with another code."""
+    """Return a decoder that reports the error `old` as `new`."""
 
     def change(decode: Decode, frame: bytes) -> CodecAnswer:
         answer = decode(frame)
@@ -55,8 +65,8 @@ def _confused(
     return change
 
 
-def _refusing(code: ErrorCode, when: Callable[[bytes], bool]) -> Callable[[Decode, bytes], CodecAnswer]:
-    """Refuses something right."""
+def _refuse_valid(code: ErrorCode, when: Callable[[bytes], bool]) -> Callable[[Decode, bytes], CodecAnswer]:
+    """Return a decoder that refuses the valid frames for which `when` holds."""
 
     def change(decode: Decode, frame: bytes) -> CodecAnswer:
         answer = decode(frame)
@@ -65,161 +75,196 @@ def _refusing(code: ErrorCode, when: Callable[[bytes], bool]) -> Callable[[Decod
     return change
 
 
-def _padded(frame: bytes) -> bytes:
-    """A short prefix is read as if zeros followed."""
+def _pad_short_prefix(frame: bytes) -> bytes:
+    """Pad a truncated prefix with zeros."""
     return frame if len(frame) >= PREFIX_BYTES else frame + bytes(PREFIX_BYTES - len(frame))
 
 
-def _zlib(frame: bytes) -> bytes:
-    """The checksum of zlib is right as well."""
+def _accept_zlib_crc(frame: bytes) -> bytes:
+    """Replace a prefix checksum that is zlib's CRC-32 with the CRC32C that the standard requires."""
     if len(frame) < PREFIX_BYTES or field_of(frame, "prefix_crc") != crc32(frame[:44]):
         return frame
-    return patched(frame, "minor", frame[5])
+    return patched(frame, "minor", frame[5])  # this changes no field, but recomputes the checksum
 
 
-def _control(frame: bytes) -> bytes:
-    return control_of(frame)
+def _claims_huge_length(frame: bytes) -> bool:
+    return b"\xff\xff\xff\xff" in control_of(frame) and len(control_of(frame)) < 10
 
 
-def _bomb(frame: bytes) -> bool:
-    return b"\xff\xff\xff\xff" in _control(frame) and len(_control(frame)) < 10
-
-
-def _unfinished(frame: bytes) -> bytes:
-    """Missing control values are read as zeros."""
-    if not repairs.sound(frame) or not 0 < len(_control(frame)) < 8:
+def _accept_truncated_control(frame: bytes) -> bytes:
+    """Replace a control section that ends too early with a valid one."""
+    if not repairs.has_valid_prefix(frame) or not 0 < len(control_of(frame)) < 8:
         return frame
-    from ..forge import with_control
-
     for extra in (b"\0", b"\0\0"):
-        longer = with_control(frame, _control(frame) + extra)
+        longer = with_control(frame, control_of(frame) + extra)
         if repairs.values_of(longer) is not None and repairs.values_of(frame) is None:
-            return with_control(frame, b"\x92\0\0")
+            return with_control(frame, _VALID_CONTROL)
     return frame
 
 
-def _wrapped(frame: bytes) -> bytes:
-    """A single value is read as an array."""
-    control = _control(frame)
-    if repairs.sound(frame) and control in (b"\x01", b"\xa2ab", b"\xc4\x02ab"):
-        from ..forge import with_control
-
-        return with_control(frame, b"\x92\0\0")
+def _accept_scalar_control(frame: bytes) -> bytes:
+    """Replace a control section that is a number, a string or bytes with a valid array."""
+    control = control_of(frame)
+    if repairs.has_valid_prefix(frame) and control in (b"\x01", b"\xa2ab", b"\xc4\x02ab"):
+        return with_control(frame, _VALID_CONTROL)
     return frame
 
 
-def _shallow(frame: bytes) -> bytes:
-    if repairs.sound(frame) and _control(frame)[1:3] == b"\x91\x91":
-        from ..forge import with_control
-
-        return with_control(frame, b"\x92\0\0")
+def _accept_deep_nesting(frame: bytes) -> bytes:
+    """Replace a control section of nested arrays (0x91) with a valid one."""
+    if repairs.has_valid_prefix(frame) and control_of(frame)[1:3] == b"\x91\x91":
+        return with_control(frame, _VALID_CONTROL)
     return frame
 
 
-def _extensions(frame: bytes) -> bytes:
-    """Extensions and unused bytes are skipped."""
+def _accept_extensions(frame: bytes) -> bytes:
+    """Replace a control section that has a msgpack extension type, or the unused byte 0xC1, with a valid one."""
     if (
-        repairs.sound(frame)
+        repairs.has_valid_prefix(frame)
         and frame[6] == MessageType.PING
-        and _control(frame)[1:2] in (b"\xd4", b"\xc7", b"\xd6", b"\xc1")
+        and control_of(frame)[1:2] in (b"\xd4", b"\xc7", b"\xd6", b"\xc1")
     ):
-        from ..forge import with_control
-
-        return with_control(frame, b"\x92\0\0")
+        return with_control(frame, _VALID_CONTROL)
     return frame
 
 
-def _loose_text(frame: bytes) -> bytes:
-    """Text may hold anything."""
-    if not repairs.sound(frame) or frame[6] != MessageType.ERROR or len(_control(frame)) > 12:
+def _accept_invalid_text(frame: bytes) -> bytes:
+    """Replace an ERROR that ends with a two-byte string (0xA2), whatever its bytes are, with a valid one."""
+    if not repairs.has_valid_prefix(frame) or frame[6] != MessageType.ERROR or len(control_of(frame)) > 12:
         return frame
-    from ..examples import frame_of
-
-    return frame_of("ERROR") if _control(frame)[-3:-2] == b"\xa2" else frame
+    return frame_of("ERROR") if control_of(frame)[-3:-2] == b"\xa2" else frame
 
 
-def _negative(frame: bytes) -> bytes:
-    """A negative number is taken for a large one."""
-    if repairs.sound(frame) and frame[6] == MessageType.COMMIT and b"\xff" in _control(frame):
-        from ..examples import frame_of
-
+def _accept_negative(frame: bytes) -> bytes:
+    """Replace a COMMIT that contains msgpack's -1 (0xFF) with a valid one."""
+    if repairs.has_valid_prefix(frame) and frame[6] == MessageType.COMMIT and b"\xff" in control_of(frame):
         return frame_of("COMMIT")
     return frame
 
 
-def _long_list(frame: bytes) -> bytes:
-    """Lists may have any length."""
-    from ..examples import frame_of
-
-    long = repairs.sound(frame) and frame[6] == MessageType.STEP and len(_control(frame)) > 500
-    return frame_of("STEP") if long else frame
+def _accept_long_list(frame: bytes) -> bytes:
+    """Replace a STEP with very many items with a valid one."""
+    is_too_long = repairs.has_valid_prefix(frame) and frame[6] == MessageType.STEP and len(control_of(frame)) > 500
+    return frame_of("STEP") if is_too_long else frame
 
 
-_EAGER: tuple[tuple[str, ErrorCode, Callable[[bytes], bool]], ...] = (
-    ("version", E.BAD_VERSION, lambda f: f[:4] == b"DSPK" and f[4] != 2),
-    ("type", E.UNKNOWN_TYPE, lambda f: repairs.sound(f) and f[6] not in {int(k) for k in MessageType}),
-    ("flags", E.RESERVED_NOT_ZERO, lambda f: repairs.sound(f) and f[7] != 0),
-    ("limits", E.LIMIT_EXCEEDED, lambda f: repairs.sound(f) and not 0 < field_of(f, "control_length") <= 4096),
-    ("size", E.WRONG_SIZE, lambda f: len(f) < aligned(PREFIX_BYTES + field_of(f, "control_length"))),
+_EARLY_CHECKS: tuple[tuple[str, ErrorCode, Callable[[bytes], bool]], ...] = (
+    ("version", ErrorCode.BAD_VERSION, lambda frame: frame[:4] == b"DSPK" and frame[4] != 2),
+    (
+        "type",
+        ErrorCode.UNKNOWN_TYPE,
+        lambda frame: repairs.has_valid_prefix(frame) and frame[6] not in {int(k) for k in MessageType},
+    ),
+    ("flags", ErrorCode.RESERVED_NOT_ZERO, lambda frame: repairs.has_valid_prefix(frame) and frame[7] != 0),
+    (
+        "limits",
+        ErrorCode.LIMIT_EXCEEDED,
+        lambda frame: repairs.has_valid_prefix(frame) and not 0 < field_of(frame, "control_length") <= 4096,
+    ),
+    (
+        "size",
+        ErrorCode.WRONG_SIZE,
+        lambda frame: len(frame) < aligned(PREFIX_BYTES + field_of(frame, "control_length")),
+    ),
     (
         "control crc",
-        E.BAD_CONTROL_CRC,
-        lambda f: repairs.sound(f) and crc32c(_control(f)) != field_of(f, "control_crc"),
+        ErrorCode.BAD_CONTROL_CRC,
+        lambda frame: repairs.has_valid_prefix(frame) and crc32c(control_of(frame)) != field_of(frame, "control_crc"),
     ),
-    ("decoding", E.NONCANONICAL, lambda f: repairs.sound(f) and _control(f)[:1] in (b"\xc1", b"\xc0")),
-    ("fields", E.BAD_FIELD, lambda f: repairs.sound(f) and _control(f)[:1] == b"\x91"),
-    ("padding", E.BAD_PADDING, lambda f: repairs.sound(f) and repairs.padding(f) != f),
-    ("body count", E.BAD_DESCRIPTOR, lambda f: repairs.sound(f) and f[6] == 17 and field_of(f, "body_count") == 1),
-    ("prefix crc", E.BAD_PREFIX_CRC, lambda f: crc32c(f[:44]) != field_of(f, "prefix_crc")),
+    (
+        "decoding",
+        ErrorCode.NONCANONICAL,
+        lambda frame: repairs.has_valid_prefix(frame) and control_of(frame)[:1] in (b"\xc1", b"\xc0"),
+    ),
+    ("fields", ErrorCode.BAD_FIELD, lambda frame: repairs.has_valid_prefix(frame) and control_of(frame)[:1] == b"\x91"),
+    (
+        "padding",
+        ErrorCode.BAD_PADDING,
+        lambda frame: repairs.has_valid_prefix(frame) and repairs.padding(frame) != frame,
+    ),
+    (
+        "body count",
+        ErrorCode.BAD_DESCRIPTOR,
+        lambda frame: (
+            repairs.has_valid_prefix(frame) and frame[6] == MessageType.CONTEXT and field_of(frame, "body_count") == 1
+        ),
+    ),
+    ("prefix crc", ErrorCode.BAD_PREFIX_CRC, lambda frame: crc32c(frame[:44]) != field_of(frame, "prefix_crc")),
 )
 
 
-def _early_magic(decode: Decode, frame: bytes) -> CodecAnswer:
-    """The magic is compared before the length."""
-    return CodecAnswer(E.BAD_MAGIC) if frame[:1] and frame[:1] != b"D" else decode(frame)
+def _check_magic_first(decode: Decode, frame: bytes) -> CodecAnswer:
+    """Check the magic bytes before the frame's length."""
+    return CodecAnswer(ErrorCode.BAD_MAGIC) if frame[:1] and frame[:1] != b"D" else decode(frame)
 
 
 def codec_mutants() -> list[Mutant]:
-    """All of them."""
+    """Return the mutants of this module."""
     changes: list[tuple[str, str, Callable[[Decode, bytes], CodecAnswer]]] = [
-        ("codec-any-magic", "does not compare the magic", _careless(repairs.any_magic)),
-        ("codec-no-prefix-crc", "does not compare the prefix crc", _careless(repairs.prefix_crc)),
-        ("codec-zlib-crc", "takes zlib's crc as well", _careless(_zlib)),
-        ("codec-any-major", "does not compare the major version", _careless(repairs.any_major)),
-        ("codec-unknown-type", "takes unknown types for PING", _careless(repairs.known_type)),
-        ("codec-flags", "ignores flags", _careless(repairs.no_flags)),
-        ("codec-reserved", "ignores the reserved field", _careless(repairs.no_reserved)),
-        ("codec-true-lengths", "does not bound lengths", _careless(repairs.true_lengths)),
-        ("codec-size", "ignores missing and trailing bytes", _careless(repairs.exact_size)),
-        ("codec-short", "reads past the end of a short prefix", _careless(_padded)),
-        ("codec-no-control-crc", "does not compare the control crc", _careless(repairs.control_crc)),
-        ("codec-padding", "does not look at padding", _careless(repairs.padding)),
-        ("codec-no-body-checksum", "does not compare body checksums", _careless(repairs.redescribed)),
-        ("codec-body-count", "believes the prefix about bodies", _careless(repairs.counted_bodies)),
-        ("codec-loose-msgpack", "takes any msgpack", _careless(repairs.reencoded)),
-        ("codec-extensions", "skips extensions", _careless(_extensions)),
-        ("codec-clamps", "clamps fields into their ranges", _careless(repairs.clamped)),
-        ("codec-unfinished", "reads missing values as zeros", _careless(_unfinished)),
-        ("codec-wraps", "wraps single values into an array", _careless(_wrapped)),
-        ("codec-deep", "has no limit of depth", _careless(_shallow)),
-        ("codec-long-lists", "has no limit of lists", _careless(_long_list)),
-        ("codec-loose-text", "takes any text", _careless(_loose_text)),
-        ("codec-negative", "takes negative numbers", _careless(_negative)),
-        ("codec-bomb", "allocates what a header promises", _confused(E.NONCANONICAL, E.LIMIT_EXCEEDED, _bomb)),
-        ("codec-no-minor", "refuses other minor versions", _refusing(E.BAD_VERSION, lambda f: f[5] != 0)),
-        ("codec-no-stats", "does not know STATS", _refusing(E.UNKNOWN_TYPE, lambda f: f[6] == MessageType.STATS)),
-        ("codec-63-bit", "refuses numbers above 2^63", _refusing(E.BAD_FIELD, lambda f: b"\xcf\xff" in _control(f))),
-        ("codec-no-str8", "refuses longer text", _refusing(E.NONCANONICAL, lambda f: b"\xd9\x60" in _control(f))),
+        ("codec-any-magic", "does not compare the magic", _repair_first(repairs.any_magic)),
+        ("codec-no-prefix-crc", "does not compare the prefix crc", _repair_first(repairs.prefix_crc)),
+        ("codec-zlib-crc", "accepts zlib's crc as well", _repair_first(_accept_zlib_crc)),
+        ("codec-any-major", "does not compare the major version", _repair_first(repairs.any_major)),
+        ("codec-unknown-type", "treats unknown types as PING", _repair_first(repairs.known_type)),
+        ("codec-flags", "ignores flags", _repair_first(repairs.no_flags)),
+        ("codec-reserved", "ignores the reserved field", _repair_first(repairs.no_reserved)),
+        ("codec-true-lengths", "does not bound lengths", _repair_first(repairs.true_lengths)),
+        ("codec-size", "ignores missing and trailing bytes", _repair_first(repairs.exact_size)),
+        ("codec-short", "reads past the end of a short prefix", _repair_first(_pad_short_prefix)),
+        ("codec-no-control-crc", "does not compare the control crc", _repair_first(repairs.control_crc)),
+        ("codec-padding", "does not look at padding", _repair_first(repairs.padding)),
+        ("codec-no-body-checksum", "does not compare body checksums", _repair_first(repairs.redescribed)),
+        ("codec-body-count", "does not check the prefix's body count", _repair_first(repairs.counted_bodies)),
+        ("codec-loose-msgpack", "accepts any msgpack", _repair_first(repairs.reencoded)),
+        ("codec-extensions", "skips extensions", _repair_first(_accept_extensions)),
+        ("codec-clamps", "clamps fields into their ranges", _repair_first(repairs.clamped)),
+        ("codec-unfinished", "reads missing values as zeros", _repair_first(_accept_truncated_control)),
+        ("codec-wraps", "wraps single values into an array", _repair_first(_accept_scalar_control)),
+        ("codec-deep", "has no limit of depth", _repair_first(_accept_deep_nesting)),
+        ("codec-long-lists", "has no limit of lists", _repair_first(_accept_long_list)),
+        ("codec-loose-text", "accepts any text", _repair_first(_accept_invalid_text)),
+        ("codec-negative", "accepts negative numbers", _repair_first(_accept_negative)),
+        (
+            "codec-bomb",
+            "allocates what a header promises",
+            _swap_error_code(ErrorCode.NONCANONICAL, ErrorCode.LIMIT_EXCEEDED, _claims_huge_length),
+        ),
+        (
+            "codec-no-minor",
+            "refuses other minor versions",
+            _refuse_valid(ErrorCode.BAD_VERSION, lambda frame: frame[5] != 0),
+        ),
+        (
+            "codec-no-stats",
+            "does not know STATS",
+            _refuse_valid(ErrorCode.UNKNOWN_TYPE, lambda frame: frame[6] == MessageType.STATS),
+        ),
+        (
+            "codec-63-bit",
+            "refuses numbers above 2^63",
+            _refuse_valid(ErrorCode.BAD_FIELD, lambda frame: b"\xcf\xff" in control_of(frame)),
+        ),
+        (
+            "codec-no-str8",
+            "refuses longer text",
+            _refuse_valid(ErrorCode.NONCANONICAL, lambda frame: b"\xd9\x60" in control_of(frame)),
+        ),
         (
             "codec-xxh3-only",
             "does not know CRC32C bodies",
-            _refusing(E.BAD_BODY_CHECKSUM, lambda f: any(b[5] == 1 for b in repairs.described_bodies(f))),
+            _refuse_valid(
+                ErrorCode.BAD_BODY_CHECKSUM, lambda frame: any(b[5] == 1 for b in repairs.described_bodies(frame))
+            ),
         ),
         (
             "codec-unaligned",
             "rounds body lengths",
-            _careless(
-                lambda f: patched(f, "body_length", field_of(f, "body_length") // 64 * 64) if repairs.sound(f) else f
+            _repair_first(
+                lambda frame: (
+                    patched(frame, "body_length", field_of(frame, "body_length") // 64 * 64)
+                    if repairs.has_valid_prefix(frame)
+                    else frame
+                )
             ),
         ),
         (
@@ -230,10 +275,10 @@ def codec_mutants() -> list[Mutant]:
                 flipped(decode(frame).encoded, 5) if decode(frame).encoded and frame[5] else decode(frame).encoded,
             ),
         ),
-        ("codec-early-magic", "compares the magic before the length", _early_magic),
+        ("codec-early-magic", "compares the magic before the length", _check_magic_first),
     ]
     changes += [
-        (f"codec-eager-{name.replace(' ', '-')}", f"checks {name} out of order", _eager(code, faulty))
-        for name, code, faulty in _EAGER
+        (f"codec-eager-{name.replace(' ', '-')}", f"checks {name} out of order", _check_first(code, has_fault))
+        for name, code, has_fault in _EARLY_CHECKS
     ]
-    return [Mutant(name, Role.CODEC, bug, partial(_Changed, change)) for name, bug, change in changes]
+    return [Mutant(name, Role.CODEC, bug, partial(_MutantCodec, change)) for name, bug, change in changes]

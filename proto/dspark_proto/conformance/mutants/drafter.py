@@ -1,7 +1,12 @@
-"""Drafters with one bug each.
+"""Drafters with one planted bug each, which the conformance suite must detect.
 
-Besides those that overlook faults (`drafter_in`): outgoing filters that answer wrongly, and reference
-drafters with one method replaced. Invariant: each leaves everything else honest.
+This module collects the mutants of the `drafter_*` modules, and defines two more groups:
+
+- `_OUTGOING` corrupts the frames that a correct reference drafter sends.
+- `_REPLACED` changes how the reference drafter samples, checks digests or keeps time.
+
+A verifier asks for drafts with STEP. The drafter replies with ROW frames, which hold the draft tokens and their
+distributions q, and then with COMPLETION. A frame's key is its slot, the slot's generation and the round.
 """
 
 from __future__ import annotations
@@ -22,27 +27,37 @@ from ...registry import ErrorCode, MessageType, Scope
 from ...rows import ReplyLayout
 from ..drafted_rows import one_hot, pack
 from ..facts import drafter_parameters, reference_facts
-from ..filters import VOCAB_SIZE, Filter, Shell, again, block_filter, counted_as, fields, on, read, sealing
+from ..filters import (
+    VOCAB_SIZE,
+    Filter,
+    FilteredPeer,
+    edit_fields,
+    edit_reply_bytes,
+    edit_rows,
+    on_message,
+    reencode,
+    replace_error_code,
+    try_decode,
+)
 from ..record import Role
 from ..reference_drafter import ReferenceDrafter
 from . import drafter_auth, drafter_draws, drafter_edges, drafter_rare, drafter_silence, drafter_version
 from .drafter_in import INCOMING
 from .mutant import Mutant
 
-E = ErrorCode
 
-
-def reference() -> ReferenceDrafter:
-    """An honest drafter."""
+def _make_reference() -> ReferenceDrafter:
+    """Return a drafter without any bug."""
     return ReferenceDrafter(drafter_parameters(reference_facts()))
 
 
-def _second_reply(shell: Shell, raw: bytes) -> list[bytes]:
-    """A retry is drafted again: other rows under the same key."""
-    frame = read(raw)
+def _redraft_on_retry(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+    """Answer a repeated STEP with other drafts, although a retry must get the same reply."""
+    frame = try_decode(raw)
     if frame is None or not isinstance(frame.message, Row):
-        return block_filter(lambda block, layout: None)(shell, raw) if "block" in shell.memory else [raw]
-    seen = shell.memory.setdefault("seen", set())
+        # The empty edit only makes COMPLETION's checksum match the changed ROW.
+        return edit_reply_bytes(lambda block, layout: None)(peer, raw) if "block" in peer.memory else [raw]
+    seen = peer.memory.setdefault("seen", set())
     if frame.prefix.key not in seen:
         seen.add(frame.prefix.key)
         return [raw]
@@ -56,28 +71,28 @@ def _second_reply(shell: Shell, raw: bytes) -> list[bytes]:
             block.entries(row, 1)
         block.data[block.layout.ids_offset :] = packed.ids + packed.q
 
-    return sealing(redraw)(shell, raw)
+    return edit_rows(redraw)(peer, raw)
 
 
-def _epoch_once(shell: Shell, accept: Accept) -> dict[str, Any]:
-    shell.memory["hellos"] = shell.memory.get("hellos", 0) + 1
-    return {"epoch": accept.epoch + shell.memory["hellos"]} if shell.memory["hellos"] > 1 else {}
+def _change_epoch_per_hello(peer: FilteredPeer, accept: Accept) -> dict[str, Any]:
+    peer.memory["hellos"] = peer.memory.get("hellos", 0) + 1
+    return {"epoch": accept.epoch + peer.memory["hellos"]} if peer.memory["hellos"] > 1 else {}
 
 
-def _reversed_pongs(shell: Shell, frame: Frame) -> list[bytes]:
-    """The 5th PONG overtakes."""
-    held = shell.memory.setdefault("held", [])
-    count = shell.memory["count"] = shell.memory.get("count", 0) + 1
+def _reorder_pongs(peer: FilteredPeer, frame: Frame) -> list[bytes]:
+    """Delay the fifth of every eight PONGs until after the next one."""
+    held = peer.memory.setdefault("held", [])
+    count = peer.memory["count"] = peer.memory.get("count", 0) + 1
     if count % 8 == 5:
-        held.append(again(frame))
+        held.append(reencode(frame))
         return []
-    out = [again(frame), *held]
+    out = [reencode(frame), *held]
     held.clear()
     return out
 
 
-def _cut_rows(shell: Shell, frame: Frame) -> list[bytes] | None:
-    """One or several ROWs, depending on the first token: lengths tell what was drafted."""
+def _split_reply_by_token(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
+    """Split a reply into several ROWs if its first token is even, so that frame lengths leak what was drafted."""
     row = frame.message
     assert isinstance(row, Row)
     if int.from_bytes(bytes(frame.bodies[0][:4]), "little") % 2 or row.depth < 2:
@@ -96,84 +111,91 @@ def _cut_rows(shell: Shell, frame: Frame) -> list[bytes] | None:
     return frames
 
 
-def _late_completion(shell: Shell, raw: bytes) -> list[bytes]:
-    """COMPLETION goes out before its ROW."""
+def _send_completion_first(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+    """Hold a ROW back until its COMPLETION has been sent."""
     if raw[6] == MessageType.ROW:
-        shell.memory["row"] = raw
+        peer.memory["row"] = raw
         return []
-    if raw[6] == MessageType.COMPLETION and "row" in shell.memory:
-        return [raw, shell.memory.pop("row")]
+    if raw[6] == MessageType.COMPLETION and "row" in peer.memory:
+        return [raw, peer.memory.pop("row")]
     return [raw]
 
 
-def _stats(**values: Any) -> Filter:
-    return fields(Stats, lambda shell, stats: values)
+def _override_stats(**values: Any) -> Filter:
+    return edit_fields(Stats, lambda peer, stats: values)
 
 
-def _shown_value(shell: Shell, error: ErrorMessage) -> dict[str, Any]:
-    return {"where": f"session {shell.memory.get('session')}"}
+def _leak_session(peer: FilteredPeer, error: ErrorMessage) -> dict[str, Any]:
+    return {"where": f"session {peer.memory.get('session')}"}
 
 
-def _keep_accept(shell: Shell, frame: Frame) -> None:
+def _remember_accept(peer: FilteredPeer, frame: Frame) -> None:
     """Remember the ACCEPT, for the mutant that answers every HELLO like the first."""
-    shell.memory["accept"] = frame.message
+    peer.memory["accept"] = frame.message
 
 
-def _keep_session(shell: Shell, raw: bytes) -> list[bytes]:
+def _remember_session(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Remember the session, for the mutant that repeats received values in ERROR."""
-    frame = read(raw)
-    shell.memory["session"] = getattr(frame.message, "session", 0) if frame is not None else 0
+    frame = try_decode(raw)
+    peer.memory["session"] = getattr(frame.message, "session", 0) if frame is not None else 0
     return [raw]
 
 
-class _Undue(ReferenceDrafter):
-    """Draws, rows and distributions that depend on what they must not depend on."""
+class _WrongSamplingDrafter(ReferenceDrafter):
+    """A drafter whose sampling uses the wrong inputs, in the way that `bug` selects.
 
-    kind = ""
+    Its random numbers must depend on the round and on `choice`, the index among a request's n completions. They must
+    not depend on the slot or its absolute generation. Its distribution must not depend on the seed.
+    """
+
+    def __init__(self, bug: str) -> None:
+        super().__init__(drafter_parameters(reference_facts()))
+        self._bug = bug
 
     def _row(self, item: StepItem, policy: Any, index: int) -> Any:
-        if self.kind == "generation":
+        if self._bug == "generation":
             return super()._row(item, replace(policy, choice=policy.choice + item.generation % 2**20), index)
-        if self.kind == "choice":
+        if self._bug == "choice":
             return super()._row(item, replace(policy, choice=0), index)
-        if self.kind == "slot":
+        if self._bug == "slot":
             return super()._row(item, replace(policy, choice=policy.choice + item.slot), index)
-        if self.kind == "round":
+        if self._bug == "round":
             return super()._row(replace(item, round=1), policy, index)
-        if self.kind == "law":
+        if self._bug == "distribution":
             return super()._row(replace(item, anchor_token=(item.anchor_token + policy.seed) % 899), policy, index)
-        if self.kind == "hot":
+        if self._bug == "one-hot":
             return super()._row(item, replace(policy, one_hot=False), index)
         return super()._row(item, policy, index)
 
 
-def _undue(kind: str) -> ReferenceDrafter:
-    made = type("Undue", (_Undue,), {"kind": kind})(drafter_parameters(reference_facts()))
-    assert isinstance(made, ReferenceDrafter)
-    return made
+class _PatchedDrafter(ReferenceDrafter):
+    """A drafter that skips the check of context digests, or that times out a silent verifier too early or too late.
 
+    `clock_speed` scales the time since the verifier's last frame, so 0 never times out.
+    """
 
-class _Patched(ReferenceDrafter):
-    """`expire` never or too early, digests that nobody checks."""
-
-    def __init__(self, no_digest: bool = False, silence: float = 1.0) -> None:
+    def __init__(self, no_digest: bool = False, clock_speed: float = 1.0) -> None:
         super().__init__(drafter_parameters(reference_facts()))
-        self._silence = silence
+        self._clock_speed = clock_speed
         if no_digest:
             self.connection._rounds._check_digest = lambda *_: None  # type: ignore[method-assign]
 
     def expire(self, now_ns: int) -> list[bytes]:
-        heard = self.connection._liveness.heard_ns
-        return super().expire(heard + int((now_ns - heard) * self._silence))
+        heard_ns = self.connection._liveness.heard_ns
+        return super().expire(heard_ns + int((now_ns - heard_ns) * self._clock_speed))
 
 
 _SHARED: list[ReferenceDrafter] = []
 
 
-def _one_for_all() -> ReferenceDrafter:
-    """One state for all connections that begin while the last one is young; a new case begins with a new clock."""
+def _make_shared_drafter() -> ReferenceDrafter:
+    """Return the same drafter for two connections, although each must have its own state.
+
+    A drafter is handed out a second time only if it has received nothing after time 0, where each case's clock starts.
+    That keeps it from being carried into later cases.
+    """
     if not _SHARED or _SHARED[-1].connection._liveness.heard_ns != 0 or len(_SHARED) > 1:
-        _SHARED[:] = [reference()]
+        _SHARED[:] = [_make_reference()]
         return _SHARED[-1]
     _SHARED.append(_SHARED[-1])
     return _SHARED[-1]
@@ -183,124 +205,225 @@ _OUTGOING: tuple[tuple[str, str, Filter], ...] = (
     (
         "small-nonce",
         "answers small nonces with the next",
-        fields(Pong, lambda s, m: {"nonce": m.nonce + 1} if 0 < m.nonce < 100 else {}),
+        edit_fields(Pong, lambda peer, message: {"nonce": message.nonce + 1} if 0 < message.nonce < 100 else {}),
     ),
     (
         "wrong-nonce",
         "answers PING with the next nonce",
-        fields(Pong, lambda s, m: {"nonce": (m.nonce + 1) % 2**64} if m.nonce else {}),
+        edit_fields(Pong, lambda peer, message: {"nonce": (message.nonce + 1) % 2**64} if message.nonce else {}),
     ),
     (
         "nonce-32",
         "cuts nonces to 32 bits",
-        fields(Pong, lambda s, m: {"nonce": m.nonce % 2**32 or 1} if m.nonce else {}),
+        edit_fields(Pong, lambda peer, message: {"nonce": message.nonce % 2**32 or 1} if message.nonce else {}),
     ),
-    ("pong-epoch", "names the verifier's epoch in PONG", fields(Pong, lambda s, m: {"epoch": m.epoch ^ 1})),
-    ("pongs-overtake", "answers PINGs out of order", on(Pong, _reversed_pongs)),
-    ("no-credit", "never grants credit", fields(Pong, lambda s, m: {"credit_limit": min(m.credit_limit, 8)})),
-    ("wrong-serial", "echoes another serial", fields(Accept, lambda s, m: {"serial": m.serial + 1})),
-    ("new-epochs", "has a new epoch with each HELLO", fields(Accept, _epoch_once)),
-    ("eager-capabilities", "claims unknown capabilities", fields(Accept, lambda s, m: {"capabilities": 2**40})),
-    ("no-tap-bytes", "names other tap row bytes", fields(Accept, lambda s, m: {"tap_row_bytes": m.tap_row_bytes + 1})),
+    (
+        "pong-epoch",
+        "names the verifier's epoch in PONG",
+        edit_fields(Pong, lambda peer, message: {"epoch": message.epoch ^ 1}),
+    ),
+    ("pongs-overtake", "answers PINGs out of order", on_message(Pong, _reorder_pongs)),
+    (
+        "no-credit",
+        "never grants credit",
+        edit_fields(Pong, lambda peer, message: {"credit_limit": min(message.credit_limit, 8)}),
+    ),
+    (
+        "wrong-serial",
+        "echoes another serial",
+        edit_fields(Accept, lambda peer, message: {"serial": message.serial + 1}),
+    ),
+    ("new-epochs", "has a new epoch with each HELLO", edit_fields(Accept, _change_epoch_per_hello)),
+    (
+        "eager-capabilities",
+        "claims unknown capabilities",
+        edit_fields(Accept, lambda peer, message: {"capabilities": 2**40}),
+    ),
+    (
+        "no-tap-bytes",
+        "names other tap row bytes",
+        edit_fields(Accept, lambda peer, message: {"tap_row_bytes": message.tap_row_bytes + 1}),
+    ),
     (
         "padded-tap-bytes",
         "names padded tap row bytes for CRC32C",
-        fields(Accept, lambda s, m: {"tap_row_bytes": aligned(m.tap_row_bytes)} if m.checksum_kind == 1 else {}),
+        edit_fields(
+            Accept,
+            lambda peer, message: (
+                {"tap_row_bytes": aligned(message.tap_row_bytes)} if message.checksum_kind == 1 else {}
+            ),
+        ),
     ),
-    ("nameless-reject", "names no field when it rejects", fields(Reject, lambda s, m: {"field": ""})),
-    ("one-sided-reject", "shows its own value twice", fields(Reject, lambda s, m: {"verifier_value": m.drafter_value})),
-    ("always-incompatible", "has one code for every REJECT", fields(Reject, lambda s, m: {"code": E.INCOMPATIBLE})),
+    ("nameless-reject", "names no field when it rejects", edit_fields(Reject, lambda peer, message: {"field": ""})),
+    (
+        "one-sided-reject",
+        "shows its own value twice",
+        edit_fields(Reject, lambda peer, message: {"verifier_value": message.drafter_value}),
+    ),
+    (
+        "always-incompatible",
+        "has one code for every REJECT",
+        edit_fields(Reject, lambda peer, message: {"code": ErrorCode.INCOMPATIBLE}),
+    ),
     (
         "accept-late",
         "says ERROR instead of REJECT",
-        on(Reject, lambda s, f: bytes(encode_frame(ErrorMessage(E.INCOMPATIBLE, Scope.CONNECTION, 0, "HELLO")))),
+        on_message(
+            Reject,
+            lambda peer, frame: bytes(encode_frame(ErrorMessage(ErrorCode.INCOMPATIBLE, Scope.CONNECTION, 0, "HELLO"))),
+        ),
     ),
-    ("redraws", "drafts again on a retry", _second_reply),
-    ("completion-first", "sends COMPLETION before ROW", _late_completion),
+    ("redraws", "drafts again on a retry", _redraft_on_retry),
+    ("completion-first", "sends COMPLETION before ROW", _send_completion_first),
     (
         "completion-position",
         "names another position",
-        fields(Completion, lambda s, m: {"anchor_position": m.anchor_position + 1}),
+        edit_fields(Completion, lambda peer, message: {"anchor_position": message.anchor_position + 1}),
     ),
     (
         "completion-bytes",
         "names other reply bytes",
-        fields(Completion, lambda s, m: {"reply_bytes": m.reply_bytes + 4}),
+        edit_fields(Completion, lambda peer, message: {"reply_bytes": message.reply_bytes + 4}),
     ),
-    ("completion-epoch", "names the verifier's epoch", fields(Completion, lambda s, m: {"epoch": m.epoch ^ 1})),
-    ("row-session", "cuts sessions to 32 bits", fields(Row, lambda s, m: {"session": m.session % 2**32})),
-    ("row-not-dyadic", "sends rows that total 2^24 - 1", sealing(lambda b: b.set_count(0, 0, b.count(0, 0) - 1))),
-    ("row-crc", "sends wrong row crcs", block_filter(lambda block, layout: block.__setitem__(8, block[8] ^ 1))),
+    (
+        "completion-epoch",
+        "names the verifier's epoch",
+        edit_fields(Completion, lambda peer, message: {"epoch": message.epoch ^ 1}),
+    ),
+    (
+        "row-session",
+        "cuts sessions to 32 bits",
+        edit_fields(Row, lambda peer, message: {"session": message.session % 2**32}),
+    ),
+    (
+        "row-not-dyadic",
+        "sends rows that total 2^24 - 1",
+        edit_rows(lambda reply: reply.set_count(0, 0, reply.count(0, 0) - 1)),
+    ),
+    ("row-crc", "sends wrong row crcs", edit_reply_bytes(lambda block, layout: block.__setitem__(8, block[8] ^ 1))),
     (
         "row-minus-zero",
         "pads with -0.0",
-        sealing(lambda b: b.set_word(0, 15, 1 << 31) if b.layout.support > 15 else None),
+        edit_rows(lambda reply: reply.set_word(0, 15, 1 << 31) if reply.layout.support > 15 else None),
     ),
-    ("telling-lengths", "cuts replies by their contents", on(Row, _cut_rows)),
-    ("telling-errors", "puts received bytes into ERROR", fields(ErrorMessage, _shown_value)),
-    ("narrow-errors", "ends the frame only", fields(ErrorMessage, lambda s, m: {"scope": Scope.FRAME})),
+    ("telling-lengths", "splits replies depending on their tokens", on_message(Row, _split_reply_by_token)),
+    ("telling-errors", "puts received bytes into ERROR", edit_fields(ErrorMessage, _leak_session)),
+    (
+        "narrow-errors",
+        "gives every ERROR the scope FRAME",
+        edit_fields(ErrorMessage, lambda peer, message: {"scope": Scope.FRAME}),
+    ),
     (
         "no-errors",
         "never sends ERROR for a slot",
-        on(ErrorMessage, lambda s, f: [] if f.prefix.slot < 2**32 - 1 else None),
+        on_message(ErrorMessage, lambda peer, frame: [] if frame.prefix.slot < 2**32 - 1 else None),
     ),
-    ("errors-without-key", "sends ERROR without a key", on(ErrorMessage, lambda s, f: again(f, key=Key()))),
-    ("stats-zero", "reports nothing", _stats(slots_open=0, replies_cached=0)),
-    ("stats-stale", "reports a slot too many", fields(Stats, lambda s, m: {"slots_open": m.slots_open + 1})),
-    ("noncanonical-as-field", "calls NONCANONICAL BAD_FIELD", counted_as(E.NONCANONICAL, E.BAD_FIELD)),
-    ("descriptor-as-size", "calls BAD_DESCRIPTOR WRONG_SIZE", counted_as(E.BAD_DESCRIPTOR, E.WRONG_SIZE)),
+    (
+        "errors-without-key",
+        "sends ERROR without a key",
+        on_message(ErrorMessage, lambda peer, frame: reencode(frame, key=Key())),
+    ),
+    ("stats-zero", "reports nothing", _override_stats(slots_open=0, replies_cached=0)),
+    (
+        "stats-stale",
+        "reports a slot too many",
+        edit_fields(Stats, lambda peer, message: {"slots_open": message.slots_open + 1}),
+    ),
+    (
+        "noncanonical-as-field",
+        "reports NONCANONICAL as BAD_FIELD",
+        replace_error_code(ErrorCode.NONCANONICAL, ErrorCode.BAD_FIELD),
+    ),
+    (
+        "descriptor-as-size",
+        "reports BAD_DESCRIPTOR as WRONG_SIZE",
+        replace_error_code(ErrorCode.BAD_DESCRIPTOR, ErrorCode.WRONG_SIZE),
+    ),
     (
         "early-as-unexpected",
-        "calls HELLO_REQUIRED UNEXPECTED_MESSAGE",
-        counted_as(E.HELLO_REQUIRED, E.UNEXPECTED_MESSAGE),
+        "reports HELLO_REQUIRED as UNEXPECTED_MESSAGE",
+        replace_error_code(ErrorCode.HELLO_REQUIRED, ErrorCode.UNEXPECTED_MESSAGE),
     ),
     (
         "unexpected-as-required",
-        "calls UNEXPECTED_MESSAGE HELLO_REQUIRED",
-        counted_as(E.UNEXPECTED_MESSAGE, E.HELLO_REQUIRED),
+        "reports UNEXPECTED_MESSAGE as HELLO_REQUIRED",
+        replace_error_code(ErrorCode.UNEXPECTED_MESSAGE, ErrorCode.HELLO_REQUIRED),
     ),
-    ("free-as-stale", "calls SLOT_NOT_OPEN STALE_GENERATION", counted_as(E.SLOT_NOT_OPEN, E.STALE_GENERATION)),
-    ("credit-as-gap", "calls CREDIT_EXCEEDED CONTEXT_GAP", counted_as(E.CREDIT_EXCEEDED, E.CONTEXT_GAP)),
-    ("epoch-as-session", "calls WRONG_EPOCH WRONG_SESSION", counted_as(E.WRONG_EPOCH, E.WRONG_SESSION)),
-    ("duplicate-as-mismatch", "calls DUPLICATE COMMIT_MISMATCH", counted_as(E.DUPLICATE, E.COMMIT_MISMATCH)),
+    (
+        "free-as-stale",
+        "reports SLOT_NOT_OPEN as STALE_GENERATION",
+        replace_error_code(ErrorCode.SLOT_NOT_OPEN, ErrorCode.STALE_GENERATION),
+    ),
+    (
+        "credit-as-gap",
+        "reports CREDIT_EXCEEDED as CONTEXT_GAP",
+        replace_error_code(ErrorCode.CREDIT_EXCEEDED, ErrorCode.CONTEXT_GAP),
+    ),
+    (
+        "epoch-as-session",
+        "reports WRONG_EPOCH as WRONG_SESSION",
+        replace_error_code(ErrorCode.WRONG_EPOCH, ErrorCode.WRONG_SESSION),
+    ),
+    (
+        "duplicate-as-mismatch",
+        "reports DUPLICATE as COMMIT_MISMATCH",
+        replace_error_code(ErrorCode.DUPLICATE, ErrorCode.COMMIT_MISMATCH),
+    ),
 )
 
 
-def _shelled(incoming: Filter | None = None, outgoing: Filter | None = None) -> Shell:
-    return Shell(reference(), incoming, outgoing)
+def _make_filtered(incoming: Filter | None = None, outgoing: Filter | None = None) -> FilteredPeer:
+    return FilteredPeer(_make_reference(), incoming, outgoing)
 
 
 _REPLACED: tuple[tuple[str, str, Callable[[], Any]], ...] = (
-    ("draws-by-generation", "draws by the absolute generation", partial(_undue, "generation")),
-    ("draws-by-slot", "draws by the slot", partial(_undue, "slot")),
-    ("draws-without-choice", "draws the same for every choice", partial(_undue, "choice")),
-    ("draws-without-round", "draws the same in every round", partial(_undue, "round")),
-    ("law-by-seed", "makes q by the seed", partial(_undue, "law")),
-    ("never-one-hot", "sends full rows always", partial(_undue, "hot")),
-    ("no-digest", "does not check digests", partial(_Patched, no_digest=True)),
-    ("never-expires", "keeps the slots of the dead", partial(_Patched, silence=0.0)),
-    ("expires-early", "gives a busy verifier up", partial(_Patched, silence=5.0)),
-    ("expires-after-48", "gives a verifier up after 48 intervals", partial(_Patched, silence=1.25)),
-    ("expires-after-75", "gives a verifier up after 75 intervals", partial(_Patched, silence=0.8)),
-    ("small-buffer", "loses frames that arrive at once", partial(drafter_rare.SmallBuffer, reference)),
-    ("one-state", "has one state for all connections", _one_for_all),
-    ("refused-credit", "forgets the credit of refused rows", drafter_rare.forgetful),
+    (
+        "draws-by-generation",
+        "seeds its sampling with the absolute generation",
+        partial(_WrongSamplingDrafter, "generation"),
+    ),
+    ("draws-by-slot", "seeds its sampling with the slot", partial(_WrongSamplingDrafter, "slot")),
+    ("draws-without-choice", "draws the same for every choice", partial(_WrongSamplingDrafter, "choice")),
+    ("draws-without-round", "draws the same in every round", partial(_WrongSamplingDrafter, "round")),
+    ("law-by-seed", "makes its draft distribution depend on the seed", partial(_WrongSamplingDrafter, "distribution")),
+    (
+        "never-one-hot",
+        "sends full distributions where one-hot ones are required",
+        partial(_WrongSamplingDrafter, "one-hot"),
+    ),
+    ("no-digest", "does not check digests", partial(_PatchedDrafter, no_digest=True)),
+    ("never-expires", "never frees the slots of a silent verifier", partial(_PatchedDrafter, clock_speed=0.0)),
+    ("expires-early", "times out a verifier that is only busy", partial(_PatchedDrafter, clock_speed=5.0)),
+    ("expires-after-48", "times out after 48 heartbeats instead of 60", partial(_PatchedDrafter, clock_speed=1.25)),
+    ("expires-after-75", "times out after 75 heartbeats instead of 60", partial(_PatchedDrafter, clock_speed=0.8)),
+    ("small-buffer", "loses frames that arrive at once", partial(drafter_rare.SmallBuffer, _make_reference)),
+    ("one-state", "has one state for all connections", _make_shared_drafter),
+    ("refused-credit", "forgets the credit of refused rows", drafter_rare.make_credit_losing_drafter),
 )
 
 
 def drafter_mutants() -> list[Mutant]:
-    """All of them."""
-    both = {"remembers": on(Accept, _keep_accept)}
-    found = [
-        Mutant(f"drafter-{name}", Role.DRAFTER, bug, partial(_shelled, incoming=change, outgoing=both.get(name)))
+    """Return the mutants of this module and of all `drafter_*` modules."""
+    outgoing_by_name = {"remembers": on_message(Accept, _remember_accept)}
+    mutants = [
+        Mutant(
+            f"drafter-{name}",
+            Role.DRAFTER,
+            bug,
+            partial(_make_filtered, incoming=change, outgoing=outgoing_by_name.get(name)),
+        )
         for name, bug, change in (*INCOMING, *drafter_rare.INCOMING, *drafter_edges.INCOMING)
     ]
-    found += [
-        Mutant(f"drafter-{name}", Role.DRAFTER, bug, partial(_shelled, incoming=_keep_session, outgoing=change))
+    mutants += [
+        Mutant(
+            f"drafter-{name}", Role.DRAFTER, bug, partial(_make_filtered, incoming=_remember_session, outgoing=change)
+        )
         for name, bug, change in (*_OUTGOING, *drafter_rare.OUTGOING, *drafter_edges.OUTGOING)
     ]
-    kinds = (drafter_silence.KINDS, drafter_version.KINDS, drafter_draws.KINDS)
-    replaced = (*_REPLACED, *chain.from_iterable(kinds))
-    found += [Mutant(f"drafter-{name}", Role.DRAFTER, bug, make) for name, bug, make in replaced]
-    secrets = drafter_auth.KINDS
-    return found + [Mutant(f"drafter-{name}", Role.DRAFTER, bug, make, secret=True) for name, bug, make in secrets]
+    tables = (drafter_silence.MUTANTS, drafter_version.MUTANTS, drafter_draws.MUTANTS)
+    replaced = (*_REPLACED, *chain.from_iterable(tables))
+    mutants += [Mutant(f"drafter-{name}", Role.DRAFTER, bug, make) for name, bug, make in replaced]
+    with_secret = drafter_auth.MUTANTS
+    return mutants + [
+        Mutant(f"drafter-{name}", Role.DRAFTER, bug, make, secret=True) for name, bug, make in with_secret
+    ]

@@ -1,4 +1,11 @@
-"""Drafters that apply the wrong one of two rules, or treat the smallest number of a key as a special one."""
+"""Drafters with one planted bug each in an edge case, which the conformance suite must detect.
+
+They apply the wrong one of two overlapping rules, or mishandle a generation, round or nonce of 0. `INCOMING` filters
+edit what a correct drafter receives, or its state. `OUTGOING` filters act on what it sends.
+
+A slot holds one request, and its generation rises whenever its state is discarded. Credit is the flow control for
+context positions ("rows"). A dormant slot has lost its context, and waits for a RESET.
+"""
 
 from __future__ import annotations
 
@@ -13,130 +20,139 @@ from ...prefix import NO_KEY, Key
 from ...registry import ErrorCode, MessageType, Scope
 from ...states import SlotState
 from .. import repairs
-from ..filters import Filter, Shell, again, counted_as, deaf_to, on, read, slot_of
+from ..filters import (
+    Filter,
+    FilteredPeer,
+    drop_if,
+    has_type,
+    on_message,
+    reencode,
+    replace_error_code,
+    slot_of,
+    try_decode,
+)
 from ..forge import NEWER_TYPE, bodies_of, with_control
 
 
-def _is(kind: int, raw: bytes) -> bool:
-    return raw[6:7] == bytes([kind])
-
-
-def _hello_by_prefix(shell: Shell, raw: bytes) -> list[bytes]:
-    if _is(MessageType.HELLO, raw) and read(raw) is None:
-        shell.inner.connection._slots.retire()
+def _free_slots_on_bad_hello(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+    if has_type(raw, MessageType.HELLO) and try_decode(raw) is None:
+        peer.inner.connection._slots.retire()
     return [raw]
 
 
-def _error_for_reject(shell: Shell, frame: Frame) -> bytes | None:
+def _replace_reject_with_error(peer: FilteredPeer, frame: Frame) -> bytes | None:
     assert isinstance(frame.message, Reject)
     error = ErrorMessage(ErrorCode.BAD_FIELD, Scope.CONNECTION, 0, "HELLO")
     return bytes(encode_frame(error)) if frame.message.code is error.code else None
 
 
-def _clear_counters(shell: Shell, frame: Frame) -> None:
-    counters = shell.inner.connection.counters
+def _clear_counters(peer: FilteredPeer, frame: Frame) -> None:
+    counters = peer.inner.connection.counters
     counters.update(dict.fromkeys(counters, 0))
 
 
-def _obey_error(shell: Shell, frame: Frame) -> None:
+def _obey_error(peer: FilteredPeer, frame: Frame) -> None:
     assert isinstance(frame.message, ErrorMessage)
     if frame.message.scope is Scope.CONNECTION:
-        shell.inner.connection._slots.retire()
+        peer.inner.connection._slots.retire()
 
 
-def _generation_zero(shell: Shell, frame: Frame) -> bytes | None:
-    return None if frame.prefix.generation else again(frame, key=Key(frame.prefix.slot, 1))
+def _accept_generation_zero(peer: FilteredPeer, frame: Frame) -> bytes | None:
+    return None if frame.prefix.generation else reencode(frame, key=Key(frame.prefix.slot, 1))
 
 
-def _highest_generation(of: Callable[[Shell, Frame], Any]) -> Filter:
-    """Drops an OPEN below the highest generation among those for which ``of`` gives the same."""
+def _share_generations(group_of: Callable[[FilteredPeer, Frame], Any]) -> Filter:
+    """Return a filter that drops an OPEN whose generation is below the highest in its group, instead of its slot."""
 
-    def edit(shell: Shell, frame: Frame) -> list[bytes] | None:
-        group = of(shell, frame)
-        shell.memory[group] = max(shell.memory.get(group, 0), frame.prefix.generation)
-        return [] if frame.prefix.generation < shell.memory[group] else None
+    def edit(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
+        group = group_of(peer, frame)
+        peer.memory[group] = max(peer.memory.get(group, 0), frame.prefix.generation)
+        return [] if frame.prefix.generation < peer.memory[group] else None
 
-    return on(Open, edit)
+    return on_message(Open, edit)
 
 
-def _fail_owner(shell: Shell, frame: Frame) -> None:
+def _fail_slot_owner(peer: FilteredPeer, frame: Frame) -> None:
+    """Make a slot's current request fail when another request's OPEN of that slot is refused."""
     assert isinstance(frame.message, ErrorMessage)
-    slot = slot_of(shell, frame.prefix.slot)
+    slot = slot_of(peer, frame.prefix.slot)
     if frame.message.where in ("OPEN.lane", "OPEN.support") and slot.state is SlotState.READY:
         slot.state = SlotState.DORMANT
 
 
-def _first_of_a_slot(shell: Shell, raw: bytes) -> list[bytes]:
-    values: Any = repairs.values_of(raw) if _is(MessageType.STEP, raw) and repairs.sound(raw) else None
+def _drop_duplicate_item(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+    """Repair a STEP whose last two items name the same slot, by dropping the second."""
+    is_step = has_type(raw, MessageType.STEP) and repairs.has_valid_prefix(raw)
+    values: Any = repairs.values_of(raw) if is_step else None
     match values:
         case [[*others, [_, slot, *_] as kept, [_, last_slot, *_]], []] if slot == last_slot:
             return [with_control(raw, encode_canonical([[*others, kept], []]))]
     return [raw]
 
 
-def _unkeyed_batch(shell: Shell, frame: Frame) -> bytes | None:
+def _clear_batch_key(peer: FilteredPeer, frame: Frame) -> bytes | None:
     assert isinstance(frame.message, Step)
-    return again(frame, key=NO_KEY) if len(frame.message.items) > 1 else None
+    return reencode(frame, key=NO_KEY) if len(frame.message.items) > 1 else None
 
 
-def _uncounted_rows(when: Callable[[Any, Any, int], bool]) -> Filter:
-    """Takes back the credit of a CONTEXT for which ``when(slot, credit, rows)`` holds."""
+def _skip_credit_charge(when: Callable[[Any, Any, int], bool]) -> Filter:
+    """Return a filter that cancels the credit charge of a CONTEXT for which `when(slot, credit, rows)` holds."""
 
-    def edit(shell: Shell, frame: Frame) -> None:
+    def edit(peer: FilteredPeer, frame: Frame) -> None:
         assert isinstance(frame.message, Context)
-        slot = slot_of(shell, frame.prefix.slot)
-        credit = shell.inner.connection._credit
+        slot = slot_of(peer, frame.prefix.slot)
+        credit = peer.inner.connection._credit
         rows = frame.message.rows
         if slot is not None and when(slot, credit, rows):
             credit.rows_received -= rows
             credit.rows_consumed -= rows
 
-    return on(Context, edit)
+    return on_message(Context, edit)
 
 
-def _body_as_frame(shell: Shell, raw: bytes) -> list[bytes]:
-    return [raw, bodies_of(raw)] if _is(NEWER_TYPE, raw) and bodies_of(raw) else [raw]
+def _parse_body_as_frame(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+    return [raw, bodies_of(raw)] if has_type(raw, NEWER_TYPE) and bodies_of(raw) else [raw]
 
 
 INCOMING: tuple[tuple[str, str, Filter], ...] = (
-    ("hello-by-prefix", "frees its slots for a HELLO that it cannot decode", _hello_by_prefix),
-    ("counts-anew", "clears its counters at HELLO", on(Hello, _clear_counters)),
-    ("errors-uncounted", "does not count a verifier's ERROR", deaf_to(ErrorMessage, lambda error: True)),
-    ("obeys-error", "ends its slots when a verifier's ERROR says so", on(ErrorMessage, _obey_error)),
-    ("no-nonce-0", "does not answer PING 0", deaf_to(Ping, lambda ping: ping.nonce == 0)),
-    ("generation-0", "opens a slot in generation 0", on(Open, _generation_zero)),
+    ("hello-by-prefix", "frees its slots for a HELLO that it cannot decode", _free_slots_on_bad_hello),
+    ("counts-anew", "clears its counters at HELLO", on_message(Hello, _clear_counters)),
+    ("errors-uncounted", "does not count a verifier's ERROR", drop_if(ErrorMessage, lambda error: True)),
+    ("obeys-error", "ends its slots when a verifier's ERROR says so", on_message(ErrorMessage, _obey_error)),
+    ("no-nonce-0", "does not answer PING 0", drop_if(Ping, lambda ping: ping.nonce == 0)),
+    ("generation-0", "opens a slot in generation 0", on_message(Open, _accept_generation_zero)),
     (
         "generations-shared",
         "compares generations across slots",
-        _highest_generation(lambda shell, frame: shell.inner.connection._slots.slots),
+        _share_generations(lambda peer, frame: peer.inner.connection._slots.slots),
     ),
     (
         "generations-kept",
         "remembers generations over a HELLO",
-        _highest_generation(lambda shell, frame: frame.prefix.slot),
+        _share_generations(lambda peer, frame: frame.prefix.slot),
     ),
-    ("first-of-a-slot", "drafts the first of a slot's two items", _first_of_a_slot),
-    ("no-round-0", "takes round 0 for a used one", deaf_to(Step, lambda step: step.items[0].round == 0)),
-    ("keyed-batch", "overlooks the key of a batch", on(Step, _unkeyed_batch)),
+    ("first-of-a-slot", "drafts the first of a slot's two items", _drop_duplicate_item),
+    ("no-round-0", "treats round 0 as a used one", drop_if(Step, lambda step: step.items[0].round == 0)),
+    ("keyed-batch", "overlooks the key of a batch", on_message(Step, _clear_batch_key)),
     (
         "excess-uncounted",
         "does not count rows beyond the credit",
-        _uncounted_rows(lambda slot, credit, rows: rows > credit.limit() - credit.rows_received),
+        _skip_credit_charge(lambda slot, credit, rows: rows > credit.limit() - credit.rows_received),
     ),
     (
         "dormant-uncounted",
         "does not count the rows of a dormant slot",
-        _uncounted_rows(lambda slot, credit, rows: slot.state is SlotState.DORMANT),
+        _skip_credit_charge(lambda slot, credit, rows: slot.state is SlotState.DORMANT),
     ),
-    ("body-as-frame", "skips an unknown message without its body", _body_as_frame),
+    ("body-as-frame", "skips an unknown message without its body", _parse_body_as_frame),
 )
 
 OUTGOING: tuple[tuple[str, str, Filter], ...] = (
-    ("error-for-reject", "answers a wrong compat hash with ERROR", on(Reject, _error_for_reject)),
-    ("open-fails-owner", "fails a slot's owner for another session's OPEN", on(ErrorMessage, _fail_owner)),
+    ("error-for-reject", "answers a wrong compat hash with ERROR", on_message(Reject, _replace_reject_with_error)),
+    ("open-fails-owner", "fails a slot's owner for another session's OPEN", on_message(ErrorMessage, _fail_slot_owner)),
     (
         "exhausted-as-stale",
-        "calls GENERATION_EXHAUSTED STALE_GENERATION",
-        counted_as(ErrorCode.GENERATION_EXHAUSTED, ErrorCode.STALE_GENERATION),
+        "reports GENERATION_EXHAUSTED as STALE_GENERATION",
+        replace_error_code(ErrorCode.GENERATION_EXHAUSTED, ErrorCode.STALE_GENERATION),
     ),
 )

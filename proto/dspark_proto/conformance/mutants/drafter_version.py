@@ -1,4 +1,11 @@
-"""Drafters with one bug each in how they speak version 1 beside version 2."""
+"""Drafters with one planted bug each in supporting both wire versions, which the conformance suite must detect.
+
+Version 1 is for greedy requests, and its ROW replies hold only token ids. Version 2 adds the draft distributions and
+further acceptance modes ("lanes"). HELLO lists the verifier's versions and its compatibility fields (`compat`), and
+ACCEPT names the version that the drafter chose.
+
+Each mutant filters the frames of a correct drafter. A filter that repairs an invalid frame simulates a missing check.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +28,7 @@ from .. import repairs
 from ..blocks import Block
 from ..drafted_rows import one_hot, pack
 from ..facts import drafter_parameters, reference_facts
-from ..filters import VOCAB_SIZE, Filter, Shell, again, fields, on, read
+from ..filters import VOCAB_SIZE, Filter, FilteredPeer, edit_fields, on_message, reencode, try_decode
 from ..forge import patched
 from ..reference_drafter import ReferenceDrafter
 
@@ -32,71 +39,71 @@ _LAST = {"version": V2}
 """The version of the last HELLO on any connection, for the mutant that has one version for all."""
 
 
-def _tokens_only(shell: Shell) -> bool:
-    terms = shell.inner.connection.negotiated
+def _is_v1(peer: FilteredPeer) -> bool:
+    terms = peer.inner.connection.negotiated
     return terms is not None and terms.tokens_only
 
 
-def _if_old(changes: Callable[[Accept], dict[str, Any]]) -> Filter:
-    """Changes an ACCEPT of version 1."""
-    return fields(Accept, lambda shell, accept: changes(accept) if accept.wire_version == V1 else {})
+def _edit_v1_accept(changes: Callable[[Accept], dict[str, Any]]) -> Filter:
+    """Return a filter that changes fields of an ACCEPT of version 1."""
+    return edit_fields(Accept, lambda peer, accept: changes(accept) if accept.wire_version == V1 else {})
 
 
-def _keep_capabilities(shell: Shell, frame: Frame) -> None:
+def _remember_capabilities(peer: FilteredPeer, frame: Frame) -> None:
     assert isinstance(frame.message, Hello)
-    shell.memory["capabilities"] = frame.message.capabilities & 1
+    peer.memory["capabilities"] = frame.message.capabilities & 1
 
 
-def _echo(shell: Shell, accept: Accept) -> dict[str, Any]:
-    return {"capabilities": shell.memory["capabilities"]} if accept.wire_version == V1 else {}
+def _echo_capabilities(peer: FilteredPeer, accept: Accept) -> dict[str, Any]:
+    return {"capabilities": peer.memory["capabilities"]} if accept.wire_version == V1 else {}
 
 
-def _forced(version: WireVersion) -> dict[str, Any]:
-    """Fields of a HELLO that are right for ``version``."""
+def _hello_fields_for(version: WireVersion) -> dict[str, Any]:
+    """Return the fields of a valid HELLO that offers only `version`."""
     compat = compatibility_for(reference_facts().compatibility, version).encoded()
     return {"wire_versions": (int(version),), "compat": compat, "compat_hash": sha256(compat).digest()}
 
 
-def _overlooked(name: str, right: int) -> Filter:
-    """One compatibility field of version 1 is not compared."""
+def _repair_compat_field(name: str, valid_value: int) -> Filter:
+    """Return a filter that makes one compatibility field of a version 1 HELLO valid."""
 
-    def change(shell: Shell, hello: Hello) -> dict[str, Any]:
+    def change(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
         if hello.wire_versions != (V1,):
             return {}
         found = Compatibility.from_values(decode_canonical(hello.compat, "compat"))
-        changes: dict[str, Any] = {name: right}
+        changes: dict[str, Any] = {name: valid_value}
         compat = replace(found, **changes).encoded()
         return {"compat": compat, "compat_hash": sha256(compat).digest()}
 
-    return fields(Hello, change)
+    return edit_fields(Hello, change)
 
 
-def _by_compat(shell: Shell, hello: Hello) -> dict[str, Any]:
-    """The version is that of compat, not the highest of both."""
-    old = hello.compat == _forced(WireVersion.V1_0)["compat"] and V1 in hello.wire_versions
-    return {"wire_versions": (V1,)} if old else {}
+def _choose_version_by_compat(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
+    """Choose the version that `compat` was written for, instead of the highest that both peers support."""
+    is_v1 = hello.compat == _hello_fields_for(WireVersion.V1_0)["compat"] and V1 in hello.wire_versions
+    return {"wire_versions": (V1,)} if is_v1 else {}
 
 
-def _sticky(first: WireVersion) -> Filter:
-    """Once ``first`` was spoken, it is spoken for ever."""
+def _stick_to_version(first: WireVersion) -> Filter:
+    """Return a filter that forces every later HELLO to the version `first`, once one has asked for only that."""
 
-    def change(shell: Shell, hello: Hello) -> dict[str, Any]:
-        shell.memory["stuck"] = shell.memory.get("stuck") or hello.wire_versions == (int(first),)
-        if not shell.memory["stuck"] or hello.wire_versions == (int(first),):
+    def change(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
+        peer.memory["stuck"] = peer.memory.get("stuck") or hello.wire_versions == (int(first),)
+        if not peer.memory["stuck"] or hello.wire_versions == (int(first),):
             return {}
         size = 16 if first is WireVersion.V1_0 else 16 + 8 * hello.max_support
-        return {**_forced(first), "reply_bytes": hello.max_depth * size, "capabilities": 0}
+        return {**_hello_fields_for(first), "reply_bytes": hello.max_depth * size, "capabilities": 0}
 
-    return fields(Hello, change)
+    return edit_fields(Hello, change)
 
 
-def _note_version(shell: Shell, frame: Frame) -> None:
+def _note_version(peer: FilteredPeer, frame: Frame) -> None:
     assert isinstance(frame.message, Hello)
     _LAST["version"] = max(frame.message.wire_versions)
 
 
-def _retold(shell: Shell, frame: Frame, block: Block) -> list[bytes]:
-    """ROW of version 1 around another block."""
+def _encode_row(peer: FilteredPeer, frame: Frame, block: Block) -> list[bytes]:
+    """Encode the ROW with `block` as its contents, and remember those for COMPLETION's checksum."""
     row = frame.message
     layout = block.layout
     assert isinstance(row, Row)
@@ -105,33 +112,33 @@ def _retold(shell: Shell, frame: Frame, block: Block) -> list[bytes]:
     parts = [bytes(block.data[start : start + length]) for start, length in layout.spans(0, layout.depth)]
     shapes = [shape[:4] for shape in layout.shapes(layout.depth)]
     bodies = tuple(describe(*shape, part, kind) for shape, part in zip(shapes, parts, strict=True))
-    shell.memory["block"] = bytes(block.data)
-    told = replace(row, representation=layout.representation, bodies=bodies)
-    return [bytes(encode_frame(told, frame.prefix.key, parts))]
+    peer.memory["block"] = bytes(block.data)
+    new_row = replace(row, representation=layout.representation, bodies=bodies)
+    return [bytes(encode_frame(new_row, frame.prefix.key, parts))]
 
 
-def _changed_rows(change: Callable[[Shell, Frame], Block | None]) -> Filter:
-    """Changes the ROWs of version 1, and the COMPLETION after each."""
+def _edit_v1_replies(change: Callable[[FilteredPeer, Frame], Block | None]) -> Filter:
+    """Return a filter that replaces the contents of version 1 ROWs, and makes each COMPLETION match."""
 
-    def passed(shell: Shell, raw: bytes) -> list[bytes]:
-        frame = read(raw)
+    def apply(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+        frame = try_decode(raw)
         if frame is None:
             return [raw]
         message = frame.message
         if isinstance(message, Row) and message.representation is Representation.TOKENS:
-            block = change(shell, frame)
-            return [raw] if block is None else _retold(shell, frame, block)
-        if isinstance(message, Completion) and "block" in shell.memory:
-            block_bytes = shell.memory.pop("block")
-            checksum = body_checksum(shell.inner.connection.negotiated.checksum, block_bytes)
-            return [again(frame, replace(message, reply_bytes=len(block_bytes), reply_checksum=checksum))]
+            block = change(peer, frame)
+            return [raw] if block is None else _encode_row(peer, frame, block)
+        if isinstance(message, Completion) and "block" in peer.memory:
+            block_bytes = peer.memory.pop("block")
+            checksum = body_checksum(peer.inner.connection.negotiated.checksum, block_bytes)
+            return [reencode(frame, replace(message, reply_bytes=len(block_bytes), reply_checksum=checksum))]
         return [raw]
 
-    return passed
+    return apply
 
 
-def _as_sparse(shell: Shell, frame: Frame) -> Block:
-    """The tokens with ids and counts."""
+def _as_sparse(peer: FilteredPeer, frame: Frame) -> Block:
+    """Return the reply in the format of version 2, with a one-hot distribution for each token."""
     row = frame.message
     records = bytes(frame.bodies[0])
     assert isinstance(row, Row)
@@ -140,77 +147,77 @@ def _as_sparse(shell: Shell, frame: Frame) -> Block:
     return Block(bytearray(records + packed.ids + packed.q), ReplyLayout(row.depth, 1), VOCAB_SIZE)
 
 
-def _by_last_version(shell: Shell, frame: Frame) -> Block | None:
-    return _as_sparse(shell, frame) if _LAST["version"] == V2 else None
+def _use_last_version(peer: FilteredPeer, frame: Frame) -> Block | None:
+    return _as_sparse(peer, frame) if _LAST["version"] == V2 else None
 
 
-def _second_time(shell: Shell, frame: Frame) -> Block | None:
-    """A retry has another first token."""
+def _redraft_on_retry(peer: FilteredPeer, frame: Frame) -> Block | None:
+    """Change the first token of a reply that has been sent before."""
     row = frame.message
-    seen = shell.memory.setdefault("seen", set())
+    seen = peer.memory.setdefault("seen", set())
     assert isinstance(row, Row)
-    known = frame.prefix.key in seen
+    is_retry = frame.prefix.key in seen
     seen.add(frame.prefix.key)
     layout = ReplyLayout(row.depth, 1, tokens_only=True)
     block = Block(bytearray(frame.bodies[0]), layout, VOCAB_SIZE)
-    block.token(0, 500 if known else int.from_bytes(block.data[:4], "little"))
-    return block if known else None
+    block.token(0, 500 if is_retry else int.from_bytes(block.data[:4], "little"))
+    return block if is_retry else None
 
 
-def _in_old(changes: dict[str, Any]) -> Filter:
-    """OPEN of version 1 is made right."""
-    return fields(Open, lambda shell, opened: changes if _tokens_only(shell) else {})
+def _repair_v1_open(changes: dict[str, Any]) -> Filter:
+    """Return a filter that overwrites fields of OPEN with the values that version 1 requires."""
+    return edit_fields(Open, lambda peer, opened: changes if _is_v1(peer) else {})
 
 
-def _temperature(shell: Shell, opened: Open) -> dict[str, Any]:
-    greedy = _tokens_only(shell) and opened.lane is Lane.GREEDY
+def _repair_temperature(peer: FilteredPeer, opened: Open) -> dict[str, Any]:
+    greedy = _is_v1(peer) and opened.lane is Lane.GREEDY
     return {"draft_temperature_micro": 0} if greedy else {}
 
 
-def _old_prefix(shell: Shell, raw: bytes) -> list[bytes]:
+def _accept_v1_prefix(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Accept frames with major version 1 in their prefix on a connection of version 1."""
-    old = _tokens_only(shell) and repairs.sound(raw) and raw[4] == 1
-    return [patched(raw, "major", 2) if old else raw]
+    is_v1 = _is_v1(peer) and repairs.has_valid_prefix(raw) and raw[4] == 1
+    return [patched(raw, "major", 2) if is_v1 else raw]
 
 
-def _shelled(incoming: Filter | None = None, outgoing: Filter | None = None) -> Shell:
-    return Shell(ReferenceDrafter(drafter_parameters(reference_facts())), incoming, outgoing)
+def _make_filtered(incoming: Filter | None = None, outgoing: Filter | None = None) -> FilteredPeer:
+    return FilteredPeer(ReferenceDrafter(drafter_parameters(reference_facts())), incoming, outgoing)
 
 
 _INCOMING: tuple[tuple[str, str, Filter], ...] = (
-    ("v1-any-lanes", "does not compare the lanes of version 1", _overlooked("lanes", _GREEDY)),
-    ("v1-any-major", "does not compare the wire major of version 1", _overlooked("wire_major", 1)),
-    ("v1-by-compat", "takes the version of compat", fields(Hello, _by_compat)),
-    ("v1-any-lane", "drafts in any lane of version 1", _in_old({"lane": Lane.GREEDY})),
-    ("v1-any-temperature", "drafts at any temperature of version 1", fields(Open, _temperature)),
-    ("v1-any-support", "takes any support in version 1", _in_old({"support": SupportPolicy.K1})),
-    ("v1-for-ever", "stays with version 1", _sticky(WireVersion.V1_0)),
-    ("v2-for-ever", "stays with version 2", _sticky(WireVersion.V2_0)),
-    ("v1-prefix", "takes prefixes of major 1 in version 1", _old_prefix),
+    ("v1-any-lanes", "does not compare the lanes of version 1", _repair_compat_field("lanes", _GREEDY)),
+    ("v1-any-major", "does not compare the wire major of version 1", _repair_compat_field("wire_major", 1)),
+    ("v1-by-compat", "takes the version of compat", edit_fields(Hello, _choose_version_by_compat)),
+    ("v1-any-lane", "drafts in any lane of version 1", _repair_v1_open({"lane": Lane.GREEDY})),
+    ("v1-any-temperature", "drafts at any temperature of version 1", edit_fields(Open, _repair_temperature)),
+    ("v1-any-support", "accepts any support in version 1", _repair_v1_open({"support": SupportPolicy.K1})),
+    ("v1-for-ever", "stays with version 1", _stick_to_version(WireVersion.V1_0)),
+    ("v2-for-ever", "stays with version 2", _stick_to_version(WireVersion.V2_0)),
+    ("v1-prefix", "accepts prefixes of major 1 in version 1", _accept_v1_prefix),
 )
 
 _OUTGOING: tuple[tuple[str, str, Filter], ...] = (
-    ("v1-upgrades", "calls version 1 version 2", _if_old(lambda accept: {"wire_version": V2})),
+    ("v1-upgrades", "reports version 1 as version 2", _edit_v1_accept(lambda accept: {"wire_version": V2})),
     (
         "v1-bytes",
         "has reply bytes of version 2 in version 1",
-        _if_old(lambda accept: {"reply_bytes": accept.max_depth * (16 + 8 * accept.max_support)}),
+        _edit_v1_accept(lambda accept: {"reply_bytes": accept.max_depth * (16 + 8 * accept.max_support)}),
     ),
-    ("v1-rows", "sends ids and counts in version 1", _changed_rows(_as_sparse)),
-    ("v1-redraws", "drafts again on a retry of version 1", _changed_rows(_second_time)),
+    ("v1-rows", "sends ids and counts in version 1", _edit_v1_replies(_as_sparse)),
+    ("v1-redraws", "drafts again on a retry of version 1", _edit_v1_replies(_redraft_on_retry)),
 )
 
-KINDS: tuple[tuple[str, str, Callable[[], Any]], ...] = (
-    *((name, bug, partial(_shelled, incoming=change)) for name, bug, change in _INCOMING),
-    *((name, bug, partial(_shelled, outgoing=change)) for name, bug, change in _OUTGOING),
+MUTANTS: tuple[tuple[str, str, Callable[[], Any]], ...] = (
+    *((name, bug, partial(_make_filtered, incoming=change)) for name, bug, change in _INCOMING),
+    *((name, bug, partial(_make_filtered, outgoing=change)) for name, bug, change in _OUTGOING),
     (
         "v1-capabilities",
         "has capabilities in version 1",
-        partial(_shelled, on(Hello, _keep_capabilities), fields(Accept, _echo)),
+        partial(_make_filtered, on_message(Hello, _remember_capabilities), edit_fields(Accept, _echo_capabilities)),
     ),
     (
         "one-version",
         "has one version for all connections",
-        partial(_shelled, on(Hello, _note_version), _changed_rows(_by_last_version)),
+        partial(_make_filtered, on_message(Hello, _note_version), _edit_v1_replies(_use_last_version)),
     ),
 )

@@ -1,4 +1,11 @@
-"""Peers with one bug each in what version 2.2 adds: token ids beside the tap after the final norm."""
+"""Peers with one planted bug each in wire version 2.2, which the conformance suite must detect.
+
+Version 2.2 serves MTP heads. They need the target's hidden state after its final norm together with the token ids, so
+CONTEXT and STEP carry pairs of bodies: TAPS (the hidden states) and TOKENS.
+
+Most mutants filter the frames of a correct peer, where repairing an invalid frame simulates a missing check. Many reuse
+the bugs of version 2.1, whose terms `tokens` explains.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +22,11 @@ from ...messages import Context, Open, Reset, Row, Step
 from ...prefix import read_prefix
 from ...registry import BodyKind, WireVersion
 from ..facts import drafter_parameters, reference_facts, verifier_parameters
-from ..filters import Filter, Shell, again, deaf_to, fields, items, on
+from ..filters import Filter, FilteredPeer, drop_if, edit_fields, edit_step_items, on_message, reencode
 from ..record import Role
 from ..reference_drafter import ReferenceDrafter
 from ..reference_verifier import ReferenceVerifier
-from . import tokens as tok
+from . import tokens
 from .mutant import Mutant
 
 V2_1 = int(WireVersion.V2_1)
@@ -27,8 +34,8 @@ V2_2 = int(WireVersion.V2_2)
 _FACTS = reference_facts(final_norm=True)
 
 
-def _invents_tokens(shell: Shell, frame: Frame) -> bytes | None:
-    """Taps that come alone get zeros for their tokens."""
+def _add_missing_tokens(peer: FilteredPeer, frame: Frame) -> bytes | None:
+    """Add a TOKENS body of zeros to a message that has only TAPS."""
     message: Any = frame.message
     if [body.kind for body in message.bodies] != [BodyKind.TAPS]:
         return None
@@ -38,30 +45,32 @@ def _invents_tokens(shell: Shell, frame: Frame) -> bytes | None:
     return bytes(encode_frame(replace(message, bodies=described), frame.prefix.key, [*frame.bodies, zeros]))
 
 
-def _taps_alone(shell: Shell, frame: Frame) -> bytes:
+def _strip_tokens(peer: FilteredPeer, frame: Frame) -> bytes:
     message: Any = frame.message
-    alone = replace(message, bodies=message.bodies[::2])
-    return bytes(encode_frame(alone, frame.prefix.key, frame.bodies[::2]))
+    stripped = replace(message, bodies=message.bodies[::2])
+    return bytes(encode_frame(stripped, frame.prefix.key, frame.bodies[::2]))
 
 
-def _note_reset(shell: Shell, frame: Frame) -> None:
-    shell.memory[frame.prefix.key] = True
+def _note_reset(peer: FilteredPeer, frame: Frame) -> None:
+    peer.memory[frame.prefix.key] = True
 
 
-def _alone_after_reset(shell: Shell, raw: bytes) -> list[bytes]:
-    (raw,) = on(Reset, _note_reset)(shell, raw)
-    return on(Context, lambda s, frame: _taps_alone(s, frame) if frame.prefix.key in s.memory else None)(shell, raw)
+def _strip_tokens_after_reset(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+    (raw,) = on_message(Reset, _note_reset)(peer, raw)
+    return on_message(
+        Context, lambda peer, frame: _strip_tokens(peer, frame) if frame.prefix.key in peer.memory else None
+    )(peer, raw)
 
 
-def _by_taps(shell: Shell, frame: Frame) -> bytes:
-    """A STEP whose items and taps were seen before is that STEP again."""
+def _match_retry_by_taps(peer: FilteredPeer, frame: Frame) -> bytes:
+    """Treat a STEP as a retry of an earlier one with the same items and taps, even if its tokens differ."""
     assert isinstance(frame.message, Step)
-    first: bytes = shell.memory.setdefault((frame.message.items, frame.message.bodies[::2]), again(frame))
+    first: bytes = peer.memory.setdefault((frame.message.items, frame.message.bodies[::2]), reencode(frame))
     return first
 
 
-def _trusts_tokens(shell: Shell, raw: bytes) -> list[bytes]:
-    """TOKENS of a STEP get the checksum that fits them."""
+def _repair_tokens_checksum(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+    """Recompute the checksum of a STEP's TOKENS body, so that corruption there goes unnoticed."""
     view = memoryview(raw)
     try:
         prefix = read_prefix(view)
@@ -72,75 +81,113 @@ def _trusts_tokens(shell: Shell, raw: bytes) -> list[bytes]:
         return [raw]
     bodies = [padded[: one.body_bytes] for one, padded in zip(step.bodies, body_views(prefix, step, view), strict=True)]
     taps, ids = step.bodies
-    fitting = replace(ids, checksum=body_checksum(ids.checksum_kind, bodies[1]))
-    return [bytes(encode_frame(replace(step, bodies=(taps, fitting)), prefix.key, bodies))]
+    repaired = replace(ids, checksum=body_checksum(ids.checksum_kind, bodies[1]))
+    return [bytes(encode_frame(replace(step, bodies=(taps, repaired)), prefix.key, bodies))]
 
 
-def _counts_tokens(shell: Shell, accept: Accept) -> dict[str, Any]:
+def _add_token_to_row_bytes(peer: FilteredPeer, accept: Accept) -> dict[str, Any]:
     return {"tap_row_bytes": accept.tap_row_bytes + 4}
 
 
-def _drafter(incoming: Filter | None = None, outgoing: Filter | None = None) -> Shell:
-    return Shell(ReferenceDrafter(drafter_parameters(_FACTS)), incoming, outgoing)
+def _make_drafter(incoming: Filter | None = None, outgoing: Filter | None = None) -> FilteredPeer:
+    return FilteredPeer(ReferenceDrafter(drafter_parameters(_FACTS)), incoming, outgoing)
 
 
-def _verifier(incoming: Filter | None = None, outgoing: Filter | None = None) -> Shell:
-    return Shell(ReferenceVerifier(verifier_parameters(_FACTS)), incoming, outgoing)
+def _make_verifier(incoming: Filter | None = None, outgoing: Filter | None = None) -> FilteredPeer:
+    return FilteredPeer(ReferenceVerifier(verifier_parameters(_FACTS)), incoming, outgoing)
 
 
-_DRAFTERS: tok.Kinds = (
-    ("row-bytes", "counts the token id as taps", partial(_drafter, None, fields(Accept, _counts_tokens))),
-    ("any-version", "reads the final norm in any version", partial(_drafter, tok.versions(V2_2))),
+_DRAFTERS: tokens.MutantTable = (
+    (
+        "row-bytes",
+        "counts the token id as taps",
+        partial(_make_drafter, None, edit_fields(Accept, _add_token_to_row_bytes)),
+    ),
+    ("any-version", "reads the final norm in any version", partial(_make_drafter, tokens.override_versions(V2_2))),
     (
         "first-version",
         "knows only the first version",
-        partial(_drafter, fields(Hello, lambda s, m: {"wire_versions": m.wire_versions[:1]})),
+        partial(_make_drafter, edit_fields(Hello, lambda peer, message: {"wire_versions": message.wire_versions[:1]})),
     ),
-    ("mute", "does not say what it needs", partial(_drafter, None, fields(Reject, lambda s, m: {"drafter_value": ""}))),
-    ("short-steps", "has room for one round's rows", partial(_drafter, deaf_to(Step, tok.is_long))),
-    ("two-bodies", "takes two bodies in a STEP", partial(_drafter, deaf_to(Step, lambda step: len(step.bodies) > 2))),
-    ("context-alone", "takes a CONTEXT without TOKENS", partial(_drafter, on(Context, _invents_tokens))),
-    ("step-alone", "takes a STEP without TOKENS", partial(_drafter, on(Step, _invents_tokens))),
-    ("context-range", "takes any id in CONTEXT", partial(_drafter, tok.unbounded(Context))),
-    ("step-range", "takes any id in STEP", partial(_drafter, tok.unbounded(Step))),
-    ("adopts", "adopts the digest after rounds without drafts", partial(_drafter, items(tok.adopts))),
-    ("forgets-drafts", "does not compare tokens with its drafts", partial(_drafter, items(tok.forgets_drafts))),
-    ("retry-by-taps", "does not compare the tokens of a retry", partial(_drafter, on(Step, _by_taps))),
-    ("trusts-tokens", "checks the first body only", partial(_drafter, _trusts_tokens)),
-    ("open-unscoped", "ignores the scope of OPEN", partial(_drafter, fields(Open, tok.unscoped))),
-    ("reset-unscoped", "ignores the scope of RESET", partial(_drafter, fields(Reset, tok.unscoped))),
-    ("holes", "sends a draft after a filler", partial(tok.Holes, drafter_parameters(_FACTS))),
-    ("late-fillers", "chooses fillers by the draw", partial(tok.LateFillers, drafter_parameters(_FACTS))),
+    (
+        "mute",
+        "leaves its own value out of REJECT",
+        partial(_make_drafter, None, edit_fields(Reject, lambda peer, message: {"drafter_value": ""})),
+    ),
+    ("short-steps", "drops a STEP with over 32 new positions", partial(_make_drafter, drop_if(Step, tokens.is_long))),
+    (
+        "two-bodies",
+        "accepts at most two bodies in a STEP",
+        partial(_make_drafter, drop_if(Step, lambda step: len(step.bodies) > 2)),
+    ),
+    (
+        "context-alone",
+        "accepts a CONTEXT without TOKENS",
+        partial(_make_drafter, on_message(Context, _add_missing_tokens)),
+    ),
+    ("step-alone", "accepts a STEP without TOKENS", partial(_make_drafter, on_message(Step, _add_missing_tokens))),
+    ("context-range", "accepts any id in CONTEXT", partial(_make_drafter, tokens.skip_vocabulary_check(Context))),
+    ("step-range", "accepts any id in STEP", partial(_make_drafter, tokens.skip_vocabulary_check(Step))),
+    (
+        "adopts",
+        "adopts the digest after rounds without drafts",
+        partial(_make_drafter, edit_step_items(tokens.forget_digest)),
+    ),
+    (
+        "forgets-drafts",
+        "does not compare tokens with its drafts",
+        partial(_make_drafter, edit_step_items(tokens.forget_drafts)),
+    ),
+    (
+        "retry-by-taps",
+        "does not compare the tokens of a retry",
+        partial(_make_drafter, on_message(Step, _match_retry_by_taps)),
+    ),
+    ("trusts-tokens", "checks the first body only", partial(_make_drafter, _repair_tokens_checksum)),
+    ("open-unscoped", "ignores the scope of OPEN", partial(_make_drafter, edit_fields(Open, tokens.clear_scope))),
+    ("reset-unscoped", "ignores the scope of RESET", partial(_make_drafter, edit_fields(Reset, tokens.clear_scope))),
+    ("holes", "sends a draft after a filler", partial(tokens.DraftAfterFiller, drafter_parameters(_FACTS))),
+    ("late-fillers", "chooses fillers by the draw", partial(tokens.FillersAfterSampling, drafter_parameters(_FACTS))),
 )
 
-_VERIFIERS: tok.Kinds = (
-    ("lists-2-1", "lists 2.1 with the final norm", partial(_verifier, None, tok.versions(V2_1, V2_2))),
+_VERIFIERS: tokens.MutantTable = (
+    ("lists-2-1", "lists 2.1 with the final norm", partial(_make_verifier, None, tokens.override_versions(V2_1, V2_2))),
     (
         "falls-back",
         "asks for 2.0 after a refusal",
-        partial(_verifier, on(Reject, tok.note_refusal), fields(Hello, tok.falls_back)),
+        partial(
+            _make_verifier, on_message(Reject, tokens.remember_rejection), edit_fields(Hello, tokens.fall_back_to_2_0)
+        ),
     ),
-    ("any-version", "takes ACCEPT of 2.1", partial(_verifier, fields(Accept, lambda s, m: {"wire_version": V2_2}))),
+    (
+        "any-version",
+        "accepts ACCEPT of 2.1",
+        partial(_make_verifier, edit_fields(Accept, lambda peer, message: {"wire_version": V2_2})),
+    ),
     (
         "long-zeros",
         "loses the tokens of long rounds",
-        partial(_verifier, None, tok.zeros(lambda s, item: item.tap_rows > 5)),
+        partial(_make_verifier, None, tokens.zero_token_ids(lambda peer, item: item.tap_rows > 5)),
     ),
     (
         "gap",
         "loses the tokens of a second round without drafts",
-        partial(_verifier, None, tok.zeros(tok.second_in_a_row)),
+        partial(_make_verifier, None, tokens.zero_token_ids(tokens.follows_two_unused_replies)),
     ),
-    ("reset-alone", "sends taps alone after RESET", partial(_verifier, None, _alone_after_reset)),
-    ("reset-unscoped", "names no scope in RESET", partial(_verifier, None, fields(Reset, tok.unscoped))),
-    ("no-fillers", "refuses confidence 0", partial(_verifier, on(Row, tok.refuses_fillers))),
+    ("reset-alone", "sends taps alone after RESET", partial(_make_verifier, None, _strip_tokens_after_reset)),
+    (
+        "reset-unscoped",
+        "names no scope in RESET",
+        partial(_make_verifier, None, edit_fields(Reset, tokens.clear_scope)),
+    ),
+    ("no-fillers", "refuses confidence 0", partial(_make_verifier, on_message(Row, tokens.drop_reply_with_filler))),
 )
 
 
 def final_norm_mutants() -> list[Mutant]:
-    """All of them."""
+    """Return the mutants of this module."""
     return [
         Mutant(f"{role}-final-norm-{name}", role, bug, make, final_norm=True)
-        for role, kinds in ((Role.DRAFTER, _DRAFTERS), (Role.VERIFIER, _VERIFIERS))
-        for name, bug, make in kinds
+        for role, table in ((Role.DRAFTER, _DRAFTERS), (Role.VERIFIER, _VERIFIERS))
+        for name, bug, make in table
     ]

@@ -1,4 +1,13 @@
-"""Hosts and guests of the join protocol with one bug each: dspark's own, with one method wrapped."""
+"""Hosts and guests of the join protocol with one planted bug each, which the conformance suite must detect.
+
+With `dspark join`, another machine (the guest) works for a server (the host). There are three families of cases:
+
+- PAI, pairing: KNOCK, OFFER, PROOF and CONFIRM are a SPAKE2 key exchange, based on a short invitation code.
+- LNK, the link: numbered frames carry heartbeats and multiplexed streams with flow control.
+- TSK, tasks: the host names the files that the guest is to fetch, which the guest must validate.
+
+Each mutant is dspark's real implementation with one method wrapped.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +17,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NoReturn
 
-from ...join import messages as m
+from ...join import messages
 from ...join.fields import JoinError
 from ...join.pairing import Guest, Host, Invitation, Party
 from ...join.session import NUMBER_BYTES, RefusedTask, Session
@@ -17,173 +26,195 @@ from ..record import Role
 from .mutant import Mutant
 
 Wrapper = Callable[..., Any]
-"""Takes the honest method, bound, then the object and the method's arguments."""
+"""A replacement for a method. It takes the original bound method, the instance, and the method's arguments."""
 _FIELDS = {Invitation: "invitation", Host: "host", Guest: "guest", Session: "session"}
 
 
-def _with(kind: Any, method: str, wrapper: Wrapper) -> Joiner:
-    def wrapped(own: object, *arguments: object) -> object:
-        return wrapper(partial(getattr(kind, method), own), own, *arguments)
+def _wrap_method(kind: Any, method: str, wrapper: Wrapper) -> Joiner:
+    """Return an implementation in which one method of the class `kind` goes through `wrapper`."""
+
+    def wrapped(instance: object, *arguments: object) -> object:
+        return wrapper(partial(getattr(kind, method), instance), instance, *arguments)
 
     changed: dict[str, Any] = {_FIELDS[kind]: type(kind.__name__, (kind,), {method: wrapped})}
     return Joiner(**changed)
 
 
-def _unless(said: str, instead: Callable[[Any], object] = lambda own: None) -> Wrapper:
-    """Return a wrapper that disables the check whose error message contains `said`."""
+def _suppress_error(error_text: str, fallback: Callable[[Any], object] = lambda instance: None) -> Wrapper:
+    """Return a wrapper that disables the check whose error message contains `error_text`."""
 
-    def wrapper(honest: Wrapper, own: object, *arguments: object) -> object:
+    def wrapper(original: Wrapper, instance: object, *arguments: object) -> object:
         try:
-            return honest(*arguments)
+            return original(*arguments)
         except JoinError as error:
-            if said not in str(error):
+            if error_text not in str(error):
                 raise
-            return instead(own)
+            return fallback(instance)
 
     return wrapper
 
 
-def _fail(error: Exception) -> NoReturn:
+def _raise(error: Exception) -> NoReturn:
     raise error
 
 
 def _open_as_if(**fields: object) -> Joiner:
+    """Return a host that decides whether its invitation is still valid as if it had these field values."""
     changed: dict[str, Any] = fields
-    return _with(Invitation, "is_open", lambda _, own, now_s: Invitation.is_open(replace(own, **changed), now_s))
+    return _wrap_method(
+        Invitation, "is_open", lambda _, instance, now_s: Invitation.is_open(replace(instance, **changed), now_s)
+    )
 
 
-def _knocked(change: Callable[[m.Knock], bytes]) -> Joiner:
-    def answer(honest: Wrapper, own: Host, frame: bytes) -> object:
-        return honest(change(knock) if isinstance(knock := m.decode(frame), m.Knock) else frame)
+def _edit_knock(change: Callable[[messages.Knock], bytes]) -> Joiner:
+    def answer(original: Wrapper, instance: Host, frame: bytes) -> object:
+        return original(change(knock) if isinstance(knock := messages.decode(frame), messages.Knock) else frame)
 
-    return _with(Host, "_offer", answer)
+    return _wrap_method(Host, "_offer", answer)
 
 
-def _believes(honest: Wrapper, own: Host, proof: m.Proof, spake: object, offer: bytes, guest: Party) -> object:
-    answer = honest(proof, spake, offer, guest)
-    own._invitation.guest = guest
+def _trust_any_guest(
+    original: Wrapper, instance: Host, proof: messages.Proof, spake: object, offer: bytes, guest: Party
+) -> object:
+    answer = original(proof, spake, offer, guest)
+    instance._invitation.guest = guest
     return answer
 
 
-def _counts_knocks(honest: Wrapper, own: Host, frame: bytes) -> object:
-    own._invitation.tries -= 1
-    answer = honest(frame)
-    if isinstance(m.decode(answer), m.Offer):
-        own._invitation.tries += 1
+def _charge_refused_knock(original: Wrapper, instance: Host, frame: bytes) -> object:
+    instance._invitation.tries -= 1
+    answer = original(frame)
+    if isinstance(messages.decode(answer), messages.Offer):
+        instance._invitation.tries += 1
     return answer
 
 
-def _forgets(field: str) -> Joiner:
-    def answer(honest: Wrapper, own: Host, *arguments: object) -> object:
-        before = getattr(own._invitation, field)
-        result = honest(*arguments)
-        setattr(own._invitation, field, before)
+def _freeze_counter(field: str) -> Joiner:
+    """Return a host that never changes this counter of its invitation."""
+
+    def answer(original: Wrapper, instance: Host, *arguments: object) -> object:
+        before = getattr(instance._invitation, field)
+        result = original(*arguments)
+        setattr(instance._invitation, field, before)
         return result
 
-    return _with(Host, "answer", answer)
+    return _wrap_method(Host, "answer", answer)
 
 
-def _same_scalar(kind: type) -> Joiner:
-    return _with(kind, "__init__", lambda honest, own, *arguments: honest(*arguments, lambda size: b"\1" * size))
+def _fix_randomness(kind: type) -> Joiner:
+    return _wrap_method(
+        kind, "__init__", lambda original, instance, *arguments: original(*arguments, lambda size: b"\1" * size)
+    )
 
 
-def _unbound_offer(honest: Wrapper, own: Guest, frame: bytes) -> object:
-    if isinstance(offer := m.decode(frame), m.Offer):
-        frame = m.encode(offer.model_copy(update={"key": HARNESS.key}))
-    return honest(frame)
+def _replace_host_key(original: Wrapper, instance: Guest, frame: bytes) -> object:
+    if isinstance(offer := messages.decode(frame), messages.Offer):
+        frame = messages.encode(offer.model_copy(update={"key": HARNESS.key}))
+    return original(frame)
 
 
-def _last_bit_flipped(kind: type, method: str) -> Joiner:
-    def wrapper(honest: Wrapper, own: object, *arguments: object) -> object:
-        frame = honest(*arguments)
+def _flip_last_bit(kind: type, method: str) -> Joiner:
+    def wrapper(original: Wrapper, instance: object, *arguments: object) -> object:
+        frame = original(*arguments)
         return frame if frame[:1] == message("REFUSE")[:1] else frame[:-1] + bytes([frame[-1] ^ 1])
 
-    return _with(kind, method, wrapper)
+    return _wrap_method(kind, method, wrapper)
 
 
-def _mute(kind: type) -> Joiner:
-    return _with(Session, "tell", lambda honest, own, said: isinstance(said, kind) or honest(said))
+def _never_send(kind: type) -> Joiner:
+    return _wrap_method(Session, "tell", lambda original, instance, sent: isinstance(sent, kind) or original(sent))
 
 
-def _deaf(said: str) -> Joiner:
-    return _with(Session, "receive", _unless(said))
+def _skip_receive_check(error_text: str) -> Joiner:
+    return _wrap_method(Session, "receive", _suppress_error(error_text))
 
 
-def _tolerant(fault: str) -> Joiner:
+def _skip_task_check(fault: str) -> Joiner:
     """Return a guest that does not refuse the tasks whose fault is described with these words."""
 
-    def decode(honest: Wrapper, own: Session, frame: bytes) -> object:
-        decoded = honest(frame)
+    def decode(original: Wrapper, instance: Session, frame: bytes) -> object:
+        decoded = original(frame)
         return None if isinstance(decoded, RefusedTask) and fault in decoded.status.reason else decoded
 
-    return _with(Session, "_decode", decode)
+    return _wrap_method(Session, "_decode", decode)
 
 
-def _strict(honest: Wrapper, own: Session, frame: bytes, now_s: float) -> object:
+def _refuse_unknown_type(original: Wrapper, instance: Session, frame: bytes, now_s: float) -> object:
     with suppress(IndexError):
-        if frame[NUMBER_BYTES] > max(m.TYPES):
+        if frame[NUMBER_BYTES] > max(messages.TYPES):
             raise JoinError("an unknown type")
-    return honest(frame, now_s)
+    return original(frame, now_s)
 
 
-def _opens_anything(honest: Wrapper, own: Session, service: str) -> object:
-    own.peer = m.Hello(version=m.VERSION, services=(service,))
-    return honest(service)
+def _open_any_service(original: Wrapper, instance: Session, service: str) -> object:
+    instance.peer = messages.Hello(version=messages.VERSION, services=(service,))
+    return original(service)
 
 
 _HOSTS = {
-    "other-confirm": ("its CONFIRM is not the standard's", _last_bit_flipped(Host, "_check_proof")),
+    "other-confirm": ("its CONFIRM is not the standard's", _flip_last_bit(Host, "_check_proof")),
     "unbound-key": (
         "the guest's key is not in the exchange",
-        _knocked(lambda knock: m.encode(knock.model_copy(update={"key": HARNESS.key}))),
+        _edit_knock(lambda knock: messages.encode(knock.model_copy(update={"key": HARNESS.key}))),
     ),
-    "known-fields": ("only the fields that it knows are in the exchange", _knocked(m.encode)),
-    "same-scalar": ("every attempt has the same scalar", _same_scalar(Host)),
-    "believes": ("it takes the guest before the proof is judged", _with(Host, "_check_proof", _believes)),
-    "free-guesses": ("it counts no guess", _forgets("tries")),
+    "known-fields": ("only the fields that it knows are in the exchange", _edit_knock(messages.encode)),
+    "same-scalar": ("every attempt has the same scalar", _fix_randomness(Host)),
+    "believes": ("it pairs with a guest whose proof is wrong", _wrap_method(Host, "_check_proof", _trust_any_guest)),
+    "free-guesses": ("it does not count wrong codes", _freeze_counter("tries")),
     "late-guesses": ("it goes on when the tries are used up", _open_as_if(tries=1)),
-    "second-guest": ("a used code stays good", _open_as_if(guest=None)),
-    "ageless": ("a code never ages", _with(Invitation, "is_open", lambda honest, own, now_s: honest(0))),
-    "free-knocks": ("it counts no OFFER", _forgets("knocks")),
-    "dear-knocks": ("a KNOCK that gets no OFFER costs a try", _with(Host, "_offer", _counts_knocks)),
+    "second-guest": ("a used code stays valid", _open_as_if(guest=None)),
+    "ageless": (
+        "a code never expires",
+        _wrap_method(Invitation, "is_open", lambda original, instance, now_s: original(0)),
+    ),
+    "free-knocks": ("it does not limit its OFFERs", _freeze_counter("knocks")),
+    "dear-knocks": ("a KNOCK that gets no OFFER costs a try", _wrap_method(Host, "_offer", _charge_refused_knock)),
 }
 _GUESTS = {
-    "other-proof": ("its PROOF is not the standard's", _last_bit_flipped(Guest, "prove")),
-    "unbound-key": ("the host's key is not in the exchange", _with(Guest, "prove", _unbound_offer)),
-    "believes": ("it takes any CONFIRM", _with(Guest, "confirmed", _unless("without", lambda own: own._claimed))),
-    "crashes": ("a bad point is an exception", _with(Guest, "prove", _unless("share", lambda _: _fail(ValueError())))),
-    "same-scalar": ("every attempt has the same scalar", _same_scalar(Guest)),
+    "other-proof": ("its PROOF is not the standard's", _flip_last_bit(Guest, "prove")),
+    "unbound-key": ("the host's key is not in the exchange", _wrap_method(Guest, "prove", _replace_host_key)),
+    "believes": (
+        "it accepts any CONFIRM",
+        _wrap_method(Guest, "confirmed", _suppress_error("without", lambda instance: instance._claimed)),
+    ),
+    "crashes": (
+        "a bad point is an exception",
+        _wrap_method(Guest, "prove", _suppress_error("share", lambda _: _raise(ValueError()))),
+    ),
+    "same-scalar": ("every attempt has the same scalar", _fix_randomness(Guest)),
 }
 _LINKS = {
-    "ungreeted": ("it needs no HELLO", _deaf("no HELLO")),
-    "no-bye": ("it never says BYE", _mute(m.Bye)),
-    "stays": ("it ignores BYE", _deaf("BYE (revoked)")),
-    "any-way": ("it takes messages of either direction", _deaf("unexpected")),
-    "gaps": ("it does not count frames", _deaf("gap")),
-    "any-size": ("it takes frames of any size", _deaf("a frame of 1")),
-    "any-field": ("it skips malformed messages", _deaf("a bad")),
-    "strict": ("an unknown type ends the link", _with(Session, "receive", _strict)),
-    "no-pong": ("it answers no PING", _mute(m.Pong)),
-    "no-ping": ("it sends no PING", _mute(m.Ping)),
-    "patient": ("silence ends nothing", _with(Session, "tick", _unless("no answer"))),
-    "opens-anything": ("it opens services that are not on offer", _with(Session, "open", _opens_anything)),
-    "any-stream": ("it takes any id", _deaf("out of turn")),
-    "many-streams": ("it takes any OPEN in turn", _deaf("not on offer")),
+    "ungreeted": ("it needs no HELLO", _skip_receive_check("no HELLO")),
+    "no-bye": ("it never says BYE", _never_send(messages.Bye)),
+    "stays": ("it ignores BYE", _skip_receive_check("BYE (revoked)")),
+    "any-way": ("it accepts messages of either direction", _skip_receive_check("unexpected")),
+    "gaps": ("it does not count frames", _skip_receive_check("gap")),
+    "any-size": ("it accepts frames of any size", _skip_receive_check("a frame of 1")),
+    "any-field": ("it skips malformed messages", _skip_receive_check("a bad")),
+    "strict": ("an unknown type ends the link", _wrap_method(Session, "receive", _refuse_unknown_type)),
+    "no-pong": ("it answers no PING", _never_send(messages.Pong)),
+    "no-ping": ("it sends no PING", _never_send(messages.Ping)),
+    "patient": ("it never times out a silent peer", _wrap_method(Session, "tick", _suppress_error("no answer"))),
+    "opens-anything": ("it opens services that are not on offer", _wrap_method(Session, "open", _open_any_service)),
+    "any-stream": ("it accepts any id", _skip_receive_check("out of turn")),
+    "many-streams": ("it accepts any OPEN in turn", _skip_receive_check("not on offer")),
     "crossed": (
-        "a message behind its CLOSE ends the link",
-        _with(Session, "_of_stream", lambda honest, own, said: honest(said) or _fail(JoinError())),
+        "a message after its CLOSE ends the link",
+        _wrap_method(
+            Session, "_of_stream", lambda original, instance, received: original(received) or _raise(JoinError())
+        ),
     ),
-    "unopened": ("it skips unknown streams", _deaf("never opened")),
-    "no-window": ("it does not keep the window", _deaf("window")),
-    "no-credit": ("it returns no room", _mute(m.Credit)),
+    "unopened": ("it skips unknown streams", _skip_receive_check("never opened")),
+    "no-window": ("it does not enforce the flow-control window", _skip_receive_check("window")),
+    "no-credit": ("it never grants credit", _never_send(messages.Credit)),
 }
 _TASKS = {
-    "any-name": ("it takes any file name", _tolerant("no name of")),
-    "twin-names": ("it takes a name twice", _tolerant("one name")),
-    "any-origin": ("it takes any origin", _tolerant(".origin.")),
-    "many-pieces": ("it counts only each file's pieces", _tolerant("too many pieces")),
-    "long-description": ("it takes any description", _tolerant("too long")),
-    "overlaps": ("it takes pieces in any order", _tolerant("overlap")),
+    "any-name": ("it accepts any file name", _skip_task_check("no name of")),
+    "twin-names": ("it accepts a name twice", _skip_task_check("one name")),
+    "any-origin": ("it accepts any origin", _skip_task_check(".origin.")),
+    "many-pieces": ("it counts only each file's pieces", _skip_task_check("too many pieces")),
+    "long-description": ("it accepts any description", _skip_task_check("too long")),
+    "overlaps": ("it accepts pieces in any order", _skip_task_check("overlap")),
 }
 _TABLES = {Role.HOST: {"PAI": _HOSTS, "LNK": _LINKS}, Role.GUEST: {"PAI": _GUESTS, "LNK": _LINKS, "TSK": _TASKS}}
 

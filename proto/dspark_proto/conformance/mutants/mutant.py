@@ -1,4 +1,4 @@
-"""An entry of the gallery."""
+"""The description of one mutant, with which the conformance suite tests itself."""
 
 from __future__ import annotations
 
@@ -13,25 +13,29 @@ from ..record import Role
 
 @dataclass(frozen=True)
 class Mutant:
-    """One bug. ``make`` builds a fresh one: a `PeerMachine`, a `Codec` or a `Joiner`. ``secret``: it asks for a proof.
-    ``reads_taps``, ``final_norm``: as in its compatibility fields. ``family``: the cases that run a `Joiner`'s bug.
-    """
+    """A protocol implementation with one planted bug, which at least one conformance case must detect."""
 
     name: str
     role: Role
     bug: str
+    """A description of what it does wrong."""
     make: Callable[[], Any] = field(repr=False)
+    """Builds a fresh instance: a `PeerMachine`, a `Codec` or a `Joiner`, depending on `role`."""
     secret: bool = False
+    """Whether it authenticates with a shared secret."""
     reads_taps: bool = True
+    """Whether its connections carry the target's hidden states (taps), rather than only token ids."""
     final_norm: bool = False
+    """Whether they carry the hidden state after the target's final norm, as for an MTP head."""
     family: str = ""
+    """For a `Joiner`, the family of cases that exercises its bug."""
 
     def machine(self) -> PeerMachine:
-        """A network peer."""
+        """Build a mutant drafter or verifier."""
         machine: PeerMachine = self.make()
         return machine
 
     def codec(self) -> Codec:
-        """A decoder."""
+        """Build a mutant decoder."""
         codec: Codec = self.make()
         return codec

@@ -1,4 +1,14 @@
-"""Peers with one bug each in what version 2.1 adds: tokens in place of taps, scopes, fillers, working ahead."""
+"""Peers with one planted bug each in wire version 2.1, which the conformance suite must detect.
+
+Version 2.1 serves draft models, and adds four things:
+
+- CONTEXT and STEP may carry token ids instead of the target's hidden states (taps).
+- A *scope*, in the start digest of OPEN and RESET, says which requests may share cached prefixes.
+- A drafter that stops early pads its reply with *fillers*: one-hot drafts with a confidence of 0.
+- A drafter may work ahead between rounds, if that does not change its replies.
+
+Most mutants filter the frames of a correct peer, where repairing an invalid frame simulates a missing check.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +28,7 @@ from ...philox import DrawKey
 from ...registry import BodyKind, Dtype, ErrorCode, WireVersion
 from ..drafted_rows import DraftedRow, filler
 from ..facts import drafter_parameters, reference_facts, verifier_parameters
-from ..filters import Filter, Shell, again, deaf_to, fields, items, on, slot_of
+from ..filters import Filter, FilteredPeer, drop_if, edit_fields, edit_step_items, on_message, reencode, slot_of
 from ..record import Role
 from ..reference_drafter import ReferenceDrafter
 from ..reference_verifier import ReferenceVerifier
@@ -32,28 +42,28 @@ _IDLE_NS = 40_000_000
 
 
 def _with_bodies(frame: Frame, shapes: list[tuple[BodyKind, Dtype, int, int]], bodies: list[bytes]) -> bytes:
-    """CONTEXT or STEP around other bodies."""
+    """Encode a CONTEXT or STEP with other bodies."""
     message: Any = frame.message
     kind = message.bodies[0].checksum_kind
     described = tuple(describe(*shape, body, kind) for shape, body in zip(shapes, bodies, strict=True))
     return bytes(encode_frame(replace(message, bodies=described), frame.prefix.key, bodies))
 
 
-def _overlooks_taps(when: Callable[[list[Any]], bool]) -> Filter:
-    """The three fields about taps count as the drafter's own where ``when`` holds for them."""
+def _repair_tap_fields(when: Callable[[list[Any]], bool]) -> Filter:
+    """Return a filter that makes a HELLO compatible if `when` holds for its tap layers, dtype and width."""
 
-    def change(shell: Shell, hello: Hello) -> dict[str, Any]:
+    def change(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
         values: Any = decode_canonical(hello.compat)
         if hello.wire_versions != (V2_1,) or not when(values[_TAP_FIELDS]):
             return {}
         compat = _FACTS.compatibility.encoded()
         return {"compat": compat, "compat_hash": sha256(compat).digest()}
 
-    return fields(Hello, change)
+    return edit_fields(Hello, change)
 
 
-def _any_kind(shell: Shell, frame: Frame) -> bytes | None:
-    """A body of four bytes a row is token ids, whatever it calls itself."""
+def _relabel_as_tokens(peer: FilteredPeer, frame: Frame) -> bytes | None:
+    """Relabel bodies with four bytes per position as token ids, whatever kind they declare."""
     message: Any = frame.message
     if not message.bodies or any(body.body_bytes != 4 * body.rows for body in message.bodies):
         return None
@@ -61,71 +71,73 @@ def _any_kind(shell: Shell, frame: Frame) -> bytes | None:
     return _with_bodies(frame, shapes, [bytes(body) for body in frame.bodies])
 
 
-def _by_version(shell: Shell, frame: Frame) -> bytes | None:
+def _replace_tokens_with_taps(peer: FilteredPeer, frame: Frame) -> bytes | None:
     """Accept token ids in version 2.1, although taps were negotiated."""
     message: Any = frame.message
-    terms = shell.inner.connection.negotiated
+    terms = peer.inner.connection.negotiated
     if terms is None or terms.version != V2_1 or [body.kind for body in message.bodies] != [BodyKind.TOKENS]:
         return None
     shape = (BodyKind.TAPS, terms.tap_dtype, message.rows, terms.tap_row_bytes // 2)
     return _with_bodies(frame, [shape], [bytes(message.rows * terms.tap_row_bytes)])
 
 
-def unbounded(kind: type[Context | Step]) -> Filter:
-    """Ids in the bodies of one message type are not compared with the vocabulary size."""
+def skip_vocabulary_check(kind: type[Context | Step]) -> Filter:
+    """Return a filter that disables the range check of token ids for one message type."""
 
-    def passed(shell: Shell, raw: bytes) -> list[bytes]:
-        connection = shell.inner.connection
+    def apply(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+        connection = peer.inner.connection
         if connection.negotiated is not None and len(raw) > 6:
             size = 2**32 if raw[6] == kind.TYPE else _FACTS.compatibility.vocab_size
             connection.negotiated = replace(connection.negotiated, vocab_size=size)
         return [raw]
 
-    return passed
+    return apply
 
 
-def adopts(shell: Shell, item: StepItem) -> dict[str, Any]:
-    slot = slot_of(shell, item.slot)
+def forget_digest(peer: FilteredPeer, item: StepItem) -> dict[str, Any]:
+    """Forget the context's digest after a round without drafts, so that the verifier's is adopted unchecked."""
+    slot = slot_of(peer, item.slot)
     if slot is not None and item.accepted_count == NO_COMMIT and item.tap_rows > len(slot.known_tokens):
         slot.digest = None
     return {}
 
 
-def forgets_drafts(shell: Shell, item: StepItem) -> dict[str, Any]:
-    slot = slot_of(shell, item.slot)
+def forget_drafts(peer: FilteredPeer, item: StepItem) -> dict[str, Any]:
+    """Forget the drafted tokens, so that the verifier's committed tokens are not compared with them."""
+    slot = slot_of(peer, item.slot)
     if slot is not None and item.tap_rows:
         slot.known_tokens = ()
     return {}
 
 
-def _by_fields(shell: Shell, frame: Frame) -> bytes:
-    """A STEP whose items were seen before is that STEP again."""
+def _match_retry_by_items(peer: FilteredPeer, frame: Frame) -> bytes:
+    """Treat a STEP as a retry of an earlier one with the same items, even if its tokens differ."""
     assert isinstance(frame.message, Step)
-    first: bytes = shell.memory.setdefault(frame.message.items, again(frame))
+    first: bytes = peer.memory.setdefault(frame.message.items, reencode(frame))
     return first
 
 
-def unscoped(shell: Shell, message: Open | Reset) -> dict[str, Any]:
+def clear_scope(peer: FilteredPeer, message: Open | Reset) -> dict[str, Any]:
     return {"start_digest": bytes(8)} if message.context_start == 0 else {}
 
 
 class _FullFillers(ReferenceDrafter):
-    """Gives up with confidence 0, and sends whole rows all the same."""
+    """A drafter whose fillers have whole distributions instead of one-hot ones."""
 
     def _rows(self, item: StepItem, policy: Any) -> list[DraftedRow]:
-        honest = super()._rows(item, policy)
-        return [replace(self._row(item, policy, index), confidence=one.confidence) for index, one in enumerate(honest)]
+        correct = super()._rows(item, policy)
+        return [replace(self._row(item, policy, index), confidence=one.confidence) for index, one in enumerate(correct)]
 
 
-class Holes(ReferenceDrafter):
-    """Goes on after a filler."""
+class DraftAfterFiller(ReferenceDrafter):
+    """A drafter whose last row is always a real draft, even after a filler."""
 
     def _rows(self, item: StepItem, policy: Any) -> list[DraftedRow]:
         return [*super()._rows(item, policy)[:-1], self._row(item, policy, item.depth - 1)]
 
 
-class LateFillers(ReferenceDrafter):
-    """Ends the chain where it has drawn an unlikely token."""
+class FillersAfterSampling(ReferenceDrafter):
+    """A drafter that stops at the first sampled token other than the argmax. That biases its drafts."""
 
     def _rows(self, item: StepItem, policy: Any) -> list[DraftedRow]:
         rows = super()._rows(item, policy)
@@ -133,8 +145,8 @@ class LateFillers(ReferenceDrafter):
         return [one if all(likely[: index + 1]) else filler(0) for index, one in enumerate(rows)]
 
 
-class _Ahead(ReferenceDrafter):
-    """Has used a pause to work ahead, under the key of the round before."""
+class _StaleKeyAfterIdle(ReferenceDrafter):
+    """A drafter that samples with the previous round's random key after a pause, as if it had worked ahead wrongly."""
 
     _heard_ns = 0
     _idled = False
@@ -148,168 +160,225 @@ class _Ahead(ReferenceDrafter):
         return super()._uniform(replace(key, round=key.round - 1) if self._idled and key.round else key)
 
 
-def zeros(when: Callable[[Shell, StepItem], bool]) -> Filter:
-    """Some items of a STEP have zeros for token ids."""
+def zero_token_ids(when: Callable[[FilteredPeer, StepItem], bool]) -> Filter:
+    """Return a filter that zeroes the token ids of the STEP items for which `when` holds."""
 
-    def edit(shell: Shell, frame: Frame) -> bytes | None:
+    def edit(peer: FilteredPeer, frame: Frame) -> bytes | None:
         step = frame.message
         assert isinstance(step, Step)
         with_rows = (item for item in step.items if item.tap_rows)
         bodies = [
-            bytes(len(body) if one.kind is BodyKind.TOKENS and when(shell, next(with_rows)) else body)
+            bytes(len(body) if one.kind is BodyKind.TOKENS and when(peer, next(with_rows)) else body)
             for one, body in zip(step.bodies, frame.bodies, strict=True)
         ]
         return _with_bodies(frame, [body.shape[:4] for body in step.bodies], bodies) if bodies else None
 
-    return on(Step, edit)
+    return on_message(Step, edit)
 
 
-def second_in_a_row(shell: Shell, item: StepItem) -> bool:
-    """Whether this item and the one before it both follow a round whose reply was not used."""
+def follows_two_unused_replies(peer: FilteredPeer, item: StepItem) -> bool:
+    """Return whether this item and the one before it both follow a round whose reply was not used."""
     key = (item.slot, item.generation)
-    alone = item.round > 1 and item.accepted_count == NO_COMMIT
-    before = shell.memory.get(key, False)
-    shell.memory[key] = alone
-    return bool(alone and before)
+    was_unused = item.round > 1 and item.accepted_count == NO_COMMIT
+    before = peer.memory.get(key, False)
+    peer.memory[key] = was_unused
+    return bool(was_unused and before)
 
 
-def note_refusal(shell: Shell, frame: Frame) -> None:
-    shell.memory["refused"] = True
+def remember_rejection(peer: FilteredPeer, frame: Frame) -> None:
+    peer.memory["refused"] = True
 
 
-def falls_back(shell: Shell, hello: Hello) -> dict[str, Any]:
-    return {"wire_versions": (V2_0,)} if shell.memory.pop("refused", False) else {}
+def fall_back_to_2_0(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
+    return {"wire_versions": (V2_0,)} if peer.memory.pop("refused", False) else {}
 
 
-def _free_credit(shell: Shell, frame: Frame) -> list[bytes]:
+def _grant_unlimited_credit(peer: FilteredPeer, frame: Frame) -> list[bytes]:
     assert isinstance(frame.message, Accept)
-    return [again(frame), bytes(encode_frame(Pong(frame.message.epoch, 0, 0, 2**40)))]
+    return [reencode(frame), bytes(encode_frame(Pong(frame.message.epoch, 0, 0, 2**40)))]
 
 
-def refuses_fillers(shell: Shell, frame: Frame) -> list[bytes] | None:
-    """Loses a ROW whose last record has confidence 0."""
+def drop_reply_with_filler(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
+    """Drop a ROW whose last draft has a confidence of 0."""
     return [] if frame.bodies and not any(frame.bodies[0][-4:]) else None
 
 
-def _drafter(incoming: Filter | None = None, outgoing: Filter | None = None, reads_taps: bool = False) -> Shell:
-    return Shell(ReferenceDrafter(drafter_parameters(reference_facts(reads_taps=reads_taps))), incoming, outgoing)
+def _make_drafter(
+    incoming: Filter | None = None, outgoing: Filter | None = None, reads_taps: bool = False
+) -> FilteredPeer:
+    return FilteredPeer(
+        ReferenceDrafter(drafter_parameters(reference_facts(reads_taps=reads_taps))), incoming, outgoing
+    )
 
 
-def _verifier(incoming: Filter | None = None, outgoing: Filter | None = None) -> Shell:
-    return Shell(ReferenceVerifier(verifier_parameters(_FACTS)), incoming, outgoing)
+def _make_verifier(incoming: Filter | None = None, outgoing: Filter | None = None) -> FilteredPeer:
+    return FilteredPeer(ReferenceVerifier(verifier_parameters(_FACTS)), incoming, outgoing)
 
 
 def is_long(step: Step) -> bool:
     return any(item.tap_rows > 32 for item in step.items)
 
 
-def versions(*listed: int) -> Filter:
-    return fields(Hello, lambda s, m: {"wire_versions": listed})
+def override_versions(*listed: int) -> Filter:
+    return edit_fields(Hello, lambda peer, message: {"wire_versions": listed})
 
 
-Kinds = tuple[tuple[str, str, Callable[[], Any]], ...]
+MutantTable = tuple[tuple[str, str, Callable[[], Any]], ...]
 
-_DRAFTERS: Kinds = (
+_DRAFTERS: MutantTable = (
     (
         "row-bytes",
         "counts a token id as taps",
-        partial(_drafter, None, fields(Accept, lambda s, m: {"tap_row_bytes": 4})),
+        partial(_make_drafter, None, edit_fields(Accept, lambda peer, message: {"tap_row_bytes": 4})),
     ),
-    ("any-version", "drafts without taps in any version", partial(_drafter, versions(V2_1))),
-    ("mute", "does not say what it needs", partial(_drafter, None, fields(Reject, lambda s, m: {"drafter_value": ""}))),
+    ("any-version", "drafts without taps in any version", partial(_make_drafter, override_versions(V2_1))),
+    (
+        "mute",
+        "leaves its own value out of REJECT",
+        partial(_make_drafter, None, edit_fields(Reject, lambda peer, message: {"drafter_value": ""})),
+    ),
     (
         "first-version",
         "knows only the first version",
-        partial(_drafter, fields(Hello, lambda s, m: {"wire_versions": m.wire_versions[:1]})),
+        partial(_make_drafter, edit_fields(Hello, lambda peer, message: {"wire_versions": message.wire_versions[:1]})),
     ),
-    ("any-taps", "takes a verifier with taps", partial(_drafter, _overlooks_taps(lambda taps: taps[0] and taps[2]))),
+    (
+        "any-taps",
+        "accepts a verifier with taps",
+        partial(_make_drafter, _repair_tap_fields(lambda taps: taps[0] and taps[2])),
+    ),
     (
         "any-form",
-        "takes any width without layers",
-        partial(_drafter, _overlooks_taps(lambda taps: taps[2] and not taps[0])),
+        "accepts any width without layers",
+        partial(_make_drafter, _repair_tap_fields(lambda taps: taps[2] and not taps[0])),
     ),
-    ("short-steps", "has room for one round's tokens", partial(_drafter, deaf_to(Step, is_long))),
-    ("one-body", "takes one body in a STEP", partial(_drafter, deaf_to(Step, lambda step: len(step.bodies) > 1))),
-    ("context-kind", "takes TAPS of CONTEXT for token ids", partial(_drafter, on(Context, _any_kind))),
-    ("step-kind", "takes TAPS of STEP for token ids", partial(_drafter, on(Step, _any_kind))),
-    ("context-range", "takes any id in CONTEXT", partial(_drafter, unbounded(Context))),
-    ("step-range", "takes any id in STEP", partial(_drafter, unbounded(Step))),
-    ("adopts", "adopts the digest after rounds without drafts", partial(_drafter, items(adopts))),
-    ("forgets-drafts", "does not compare tokens with its drafts", partial(_drafter, items(forgets_drafts))),
-    ("retry-by-fields", "does not compare the tokens of a retry", partial(_drafter, on(Step, _by_fields))),
-    ("open-unscoped", "ignores the scope of OPEN", partial(_drafter, fields(Open, unscoped))),
-    ("reset-unscoped", "ignores the scope of RESET", partial(_drafter, fields(Reset, unscoped))),
+    ("short-steps", "drops a STEP with over 32 new positions", partial(_make_drafter, drop_if(Step, is_long))),
+    (
+        "one-body",
+        "accepts only one body in a STEP",
+        partial(_make_drafter, drop_if(Step, lambda step: len(step.bodies) > 1)),
+    ),
+    (
+        "context-kind",
+        "treats TAPS of CONTEXT as token ids",
+        partial(_make_drafter, on_message(Context, _relabel_as_tokens)),
+    ),
+    ("step-kind", "treats TAPS of STEP as token ids", partial(_make_drafter, on_message(Step, _relabel_as_tokens))),
+    ("context-range", "accepts any id in CONTEXT", partial(_make_drafter, skip_vocabulary_check(Context))),
+    ("step-range", "accepts any id in STEP", partial(_make_drafter, skip_vocabulary_check(Step))),
+    ("adopts", "adopts the digest after rounds without drafts", partial(_make_drafter, edit_step_items(forget_digest))),
+    (
+        "forgets-drafts",
+        "does not compare tokens with its drafts",
+        partial(_make_drafter, edit_step_items(forget_drafts)),
+    ),
+    (
+        "retry-by-fields",
+        "does not compare the tokens of a retry",
+        partial(_make_drafter, on_message(Step, _match_retry_by_items)),
+    ),
+    ("open-unscoped", "ignores the scope of OPEN", partial(_make_drafter, edit_fields(Open, clear_scope))),
+    ("reset-unscoped", "ignores the scope of RESET", partial(_make_drafter, edit_fields(Reset, clear_scope))),
     ("full-fillers", "sends fillers of several entries", partial(_FullFillers, drafter_parameters(_FACTS))),
-    ("holes", "sends a draft after a filler", partial(Holes, drafter_parameters(_FACTS))),
-    ("late-fillers", "chooses fillers by the draw", partial(LateFillers, drafter_parameters(_FACTS))),
+    ("holes", "sends a draft after a filler", partial(DraftAfterFiller, drafter_parameters(_FACTS))),
+    ("late-fillers", "chooses fillers by the draw", partial(FillersAfterSampling, drafter_parameters(_FACTS))),
 )
 
-_DRAFTERS_WITH_TAPS: Kinds = (
+_DRAFTERS_WITH_TAPS: MutantTable = (
     (
         "lowest-version",
         "takes 2.0 where both list 2.1",
         partial(
-            _drafter,
-            fields(Hello, lambda s, m: {"wire_versions": (V2_0,)} if m.wire_versions == (V2_0, V2_1) else {}),
+            _make_drafter,
+            edit_fields(
+                Hello, lambda peer, message: {"wire_versions": (V2_0,)} if message.wire_versions == (V2_0, V2_1) else {}
+            ),
             None,
             True,
         ),
     ),
-    ("body-by-version", "takes tokens for taps in 2.1", partial(_drafter, on(Context, _by_version), None, True)),
+    (
+        "body-by-version",
+        "accepts tokens instead of taps in 2.1",
+        partial(_make_drafter, on_message(Context, _replace_tokens_with_taps), None, True),
+    ),
     (
         "old-limits",
-        "calls no taps a bad field in 2.1",
+        "reports an empty list of taps as BAD_FIELD in 2.1",
         partial(
-            _drafter,
+            _make_drafter,
             None,
-            fields(
+            edit_fields(
                 Reject,
-                lambda s, m: {"code": ErrorCode.BAD_FIELD} if m.field == "tap_layers" and not m.verifier_value else {},
+                lambda peer, message: (
+                    {"code": ErrorCode.BAD_FIELD}
+                    if message.field == "tap_layers" and not message.verifier_value
+                    else {}
+                ),
             ),
             True,
         ),
     ),
     (
         "new-limits",
-        "calls no taps incompatible in 2.0",
+        "reports an empty list of taps as INCOMPATIBLE in 2.0",
         partial(
-            _drafter,
+            _make_drafter,
             None,
-            fields(Reject, lambda s, m: {"code": ErrorCode.INCOMPATIBLE} if m.field.endswith(".tap_layers") else {}),
+            edit_fields(
+                Reject,
+                lambda peer, message: {"code": ErrorCode.INCOMPATIBLE} if message.field.endswith(".tap_layers") else {},
+            ),
             True,
         ),
     ),
-    ("stale-ahead", "works ahead under the wrong key", partial(_Ahead, drafter_parameters(reference_facts()))),
+    (
+        "stale-ahead",
+        "works ahead under the wrong key",
+        partial(_StaleKeyAfterIdle, drafter_parameters(reference_facts())),
+    ),
 )
 
-_VERIFIERS: Kinds = (
-    ("lists-2-0", "lists 2.0 without taps", partial(_verifier, None, versions(V2_0, V2_1))),
+_VERIFIERS: MutantTable = (
+    ("lists-2-0", "lists 2.0 without taps", partial(_make_verifier, None, override_versions(V2_0, V2_1))),
     (
         "falls-back",
         "asks for 2.0 after a refusal",
-        partial(_verifier, on(Reject, note_refusal), fields(Hello, falls_back)),
+        partial(_make_verifier, on_message(Reject, remember_rejection), edit_fields(Hello, fall_back_to_2_0)),
     ),
-    ("any-row-bytes", "ignores tap row bytes", partial(_verifier, fields(Accept, lambda s, m: {"tap_row_bytes": 0}))),
-    ("any-version", "takes ACCEPT of 2.0", partial(_verifier, fields(Accept, lambda s, m: {"wire_version": V2_1}))),
+    (
+        "any-row-bytes",
+        "ignores tap row bytes",
+        partial(_make_verifier, edit_fields(Accept, lambda peer, message: {"tap_row_bytes": 0})),
+    ),
+    (
+        "any-version",
+        "accepts ACCEPT of 2.0",
+        partial(_make_verifier, edit_fields(Accept, lambda peer, message: {"wire_version": V2_1})),
+    ),
     (
         "long-zeros",
         "loses the tokens of long rounds",
-        partial(_verifier, None, zeros(lambda s, item: item.tap_rows > 5)),
+        partial(_make_verifier, None, zero_token_ids(lambda peer, item: item.tap_rows > 5)),
     ),
     (
         "gap",
         "loses the tokens of a second round without drafts",
-        partial(_verifier, None, zeros(second_in_a_row)),
+        partial(_make_verifier, None, zero_token_ids(follows_two_unused_replies)),
     ),
-    ("reset-unscoped", "names no scope in RESET", partial(_verifier, None, fields(Reset, unscoped))),
-    ("free-credit", "needs no credit for token ids", partial(_verifier, on(Accept, _free_credit))),
-    ("no-fillers", "refuses confidence 0", partial(_verifier, on(Row, refuses_fillers))),
+    ("reset-unscoped", "names no scope in RESET", partial(_make_verifier, None, edit_fields(Reset, clear_scope))),
+    (
+        "free-credit",
+        "needs no credit for token ids",
+        partial(_make_verifier, on_message(Accept, _grant_unlimited_credit)),
+    ),
+    ("no-fillers", "refuses confidence 0", partial(_make_verifier, on_message(Row, drop_reply_with_filler))),
 )
 
 
 def token_mutants() -> list[Mutant]:
-    """All of them."""
-    found = [Mutant(f"drafter-{name}", Role.DRAFTER, bug, make) for name, bug, make in _DRAFTERS_WITH_TAPS]
-    for role, kinds in ((Role.DRAFTER, _DRAFTERS), (Role.VERIFIER, _VERIFIERS)):
-        found += [Mutant(f"{role}-tokens-{name}", role, bug, make, reads_taps=False) for name, bug, make in kinds]
-    return found
+    """Return the mutants of this module."""
+    mutants = [Mutant(f"drafter-{name}", Role.DRAFTER, bug, make) for name, bug, make in _DRAFTERS_WITH_TAPS]
+    for role, table in ((Role.DRAFTER, _DRAFTERS), (Role.VERIFIER, _VERIFIERS)):
+        mutants += [Mutant(f"{role}-tokens-{name}", role, bug, make, reads_taps=False) for name, bug, make in table]
+    return mutants

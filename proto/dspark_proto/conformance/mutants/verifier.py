@@ -1,6 +1,12 @@
-"""Verifiers with one bug each.
+"""Verifiers with one planted bug each, which the conformance suite must detect.
 
-As in `drafter`: filters before and after the reference verifier, and a few replaced methods.
+Most are filters around a correct reference verifier. An `_INCOMING` filter that repairs an invalid frame simulates a
+missing check, and one that forges an ERROR simulates an overreaction. An `_OUTGOING` filter corrupts what is sent.
+
+A verifier asks for drafts with STEP, which has one item per request (session), and also commits the previous round. The
+drafter replies with ROW frames, which hold the drafts and their distributions, and then with COMPLETION. A frame's key
+is its slot, the slot's generation and the round. Bytes 4 to 7 of its header (the prefix) are the major version, the
+minor version, the message type and the flags.
 """
 
 from __future__ import annotations
@@ -18,73 +24,82 @@ from ...limits import NO_COMMIT, SLOT_NONE
 from ...messages import Completion, Drain, ErrorMessage, Open, Ping, Pong, Reset, Row, Step, StepItem
 from ...negotiation import accept_message, negotiate
 from ...prefix import Key
-from ...registry import ErrorCode, Scope, SupportPolicy
+from ...registry import ErrorCode, MessageType, Scope, SupportPolicy
 from ...rows import ReplyLayout
 from ...states import SlotState
 from .. import repairs
 from ..blocks import Block, layout_of
 from ..clock import NS_PER_MS
 from ..facts import reference_facts, verifier_parameters
-from ..filters import VOCAB_SIZE, Filter, Shell, again, deaf_to, fields, items, on, read, repairing
+from ..filters import (
+    VOCAB_SIZE,
+    Filter,
+    FilteredPeer,
+    drop_if,
+    edit_fields,
+    edit_step_items,
+    has_type,
+    on_message,
+    reencode,
+    repairing,
+    try_decode,
+)
 from ..forge import changed, field_of
 from ..record import Role
 from ..reference_verifier import ReferenceVerifier
 from . import verifier_rare, verifier_terms
 from .mutant import Mutant
 
-E = ErrorCode
 
-
-def reference() -> ReferenceVerifier:
-    """An honest verifier."""
+def _make_reference() -> ReferenceVerifier:
+    """Return a verifier without any bug."""
     return ReferenceVerifier(verifier_parameters(reference_facts()))
 
 
 def _next_step(item: StepItem) -> bytes:
-    """The round after ``item``, at the same anchor and without a commit."""
+    """Encode a STEP for the round after `item`, at the same position and without a commit."""
     second = replace(
         item, round=item.round + 1, tap_first=item.anchor_position, tap_rows=0, taps=b"", accepted_count=NO_COMMIT
     )
     return bytes(encode_frame(Step((second,), ()), Key(item.slot, item.generation, second.round)))
 
 
-class _Careless(ReferenceVerifier):
-    """One method replaced."""
+class _PatchedVerifier(ReferenceVerifier):
+    """A verifier with the one changed behaviour that `bug` selects."""
 
-    kind = ""
-
-    def __init__(self) -> None:
+    def __init__(self, bug: str) -> None:
+        self._bug = bug
         super().__init__(verifier_parameters(reference_facts()))
-        self.checks_rows = self.kind != "rows"
-        self._hurried: set[Key] = set()
-        if self.kind == "lease":
+        self.checks_rows = self._bug != "rows"
+        self._followed_up: set[Key] = set()
+        if self._bug == "lease":
             self.connection._leases.drop = lambda slot: None  # type: ignore[method-assign]
 
     def expire(self, now_ns: int) -> list[bytes]:
-        if self.kind == "deadlines":
+        if self._bug == "deadlines":
             return []
-        hasty = self._hurry(now_ns) if self.kind == "impatient" else []
-        return hasty + super().expire(now_ns)
+        early_steps = self._make_early_steps(now_ns) if self._bug == "impatient" else []
+        return early_steps + super().expire(now_ns)
 
-    def _hurry(self, now_ns: int) -> list[bytes]:
-        """Another STEP for each round that has been unresolved for a third of its deadline, without a new deadline."""
+    def _make_early_steps(self, now_ns: int) -> list[bytes]:
+        """Return an extra STEP for each round that has been in flight for a third of its deadline."""
         frames = []
         for slot in self.connection._slots:
-            if slot.state is SlotState.AWAITING and slot.item is not None and slot.key not in self._hurried:
+            if slot.state is SlotState.AWAITING and slot.item is not None and slot.key not in self._followed_up:
                 terms = self.connection.negotiated
                 assert terms is not None
                 if slot.deadline_ns - now_ns < terms.step_deadline_ms * NS_PER_MS * 2 // 3:
-                    self._hurried.add(slot.key)
+                    self._followed_up.add(slot.key)
                     frames.append(_next_step(slot.item))
         return frames
 
     def _judge(self, proposal: ProposalReady) -> None:
-        if self.kind == "release":
+        if self._bug == "release":
             proposal.lease.retain()
         super()._judge(proposal)
 
     def start(self, now_ns: int) -> list[bytes]:
-        if self.kind == "generations":
+        if self._bug == "generations":
             first = self.connection._handshake.serial
             fresh = ReferenceVerifier(verifier_parameters(reference_facts()))
             self.connection = fresh.connection
@@ -93,123 +108,121 @@ class _Careless(ReferenceVerifier):
         return super().start(now_ns)
 
 
-def _kind(name: str) -> ReferenceVerifier:
-    made = type("Careless", (_Careless,), {"kind": name})()
-    assert isinstance(made, ReferenceVerifier)
-    return made
-
-
-def _flight(shell: Shell) -> dict[int, Any]:
-    """Unresolved items by slot."""
-    slots = shell.inner.connection._slots
+def _rounds_in_flight(peer: FilteredPeer) -> dict[int, Any]:
+    """Return the STEP items that await a reply, by slot."""
+    slots = peer.inner.connection._slots
     return {slot.index: slot.item for slot in slots if slot.state.value == "awaiting" and slot.item is not None}
 
 
-def _item_of(shell: Shell, frame: Frame) -> Any:
-    return _flight(shell).get(frame.prefix.slot)
+def _item_of(peer: FilteredPeer, frame: Frame) -> Any:
+    return _rounds_in_flight(peer).get(frame.prefix.slot)
 
 
-def _rekeyed(shell: Shell, raw: bytes) -> list[bytes]:
-    """Replies are matched by slot only."""
-    if not repairs.sound(raw) or raw[6] not in (19, 20):
+def _match_by_slot(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+    """Give a reply the key of its slot's current round, whatever generation and round it names."""
+    if not repairs.has_valid_prefix(raw) or raw[6] not in (MessageType.ROW, MessageType.COMPLETION):
         return [raw]
-    item = _flight(shell).get(field_of(raw, "slot"))
+    item = _rounds_in_flight(peer).get(field_of(raw, "slot"))
     return [raw] if item is None else [repairs.with_key(raw, Key(item.slot, item.generation, item.round))]
 
 
-def _any_slot(shell: Shell, raw: bytes) -> list[bytes]:
-    """Slots are taken modulo 4."""
-    if not repairs.sound(raw) or raw[6] not in (19, 20) or not 4 <= field_of(raw, "slot") < SLOT_NONE:
+def _wrap_slot(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+    """Redirect a reply for a slot that is out of range to that slot modulo 4."""
+    if (
+        not repairs.has_valid_prefix(raw)
+        or raw[6] not in (MessageType.ROW, MessageType.COMPLETION)
+        or not 4 <= field_of(raw, "slot") < SLOT_NONE
+    ):
         return [raw]
-    item = _flight(shell).get(field_of(raw, "slot") % 4)
+    item = _rounds_in_flight(peer).get(field_of(raw, "slot") % 4)
     return [raw] if item is None else [repairs.with_key(raw, Key(item.slot, item.generation, item.round))]
 
 
-def _by_session(shell: Shell, raw: bytes) -> list[bytes]:
-    """A reply without a slot is for the round of its session."""
-    frame = read(raw)
+def _match_by_session(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+    """Redirect a reply without a slot to the current round of its session."""
+    frame = try_decode(raw)
     if frame is None or frame.prefix.slot != SLOT_NONE or not isinstance(frame.message, Row | Completion):
         return [raw]
-    rounds = [item for item in _flight(shell).values() if item.session == frame.message.session]
-    return [again(frame, key=Key(item.slot, item.generation, item.round)) for item in rounds] or [raw]
+    rounds = [item for item in _rounds_in_flight(peer).values() if item.session == frame.message.session]
+    return [reencode(frame, key=Key(item.slot, item.generation, item.round)) for item in rounds] or [raw]
 
 
-def _owner(shell: Shell, frame: Frame) -> bytes | None:
-    """Epoch and session of replies are not compared."""
-    terms = shell.inner.connection.negotiated
-    item = _item_of(shell, frame)
+def _repair_epoch_and_session(peer: FilteredPeer, frame: Frame) -> bytes | None:
+    """Overwrite a reply's epoch and session with the expected ones."""
+    terms = peer.inner.connection.negotiated
+    item = _item_of(peer, frame)
     if terms is None or item is None:
         return None
-    return again(frame, changed(frame.message, epoch=terms.peer_epoch, session=item.session))
+    return reencode(frame, changed(frame.message, epoch=terms.peer_epoch, session=item.session))
 
 
-def _by_arrival(shell: Shell, raw: bytes) -> list[bytes]:
-    """One reply at a time: the first ROW of another round is dropped until the reply under way is complete."""
-    frame = read(raw)
+def _drop_interleaved_rows(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+    """Drop the ROWs of other rounds while one reply is incomplete."""
+    frame = try_decode(raw)
     if frame is None or not isinstance(frame.message, Row | Completion):
         return [raw]
-    item = _item_of(shell, frame)
+    item = _item_of(peer, frame)
     if item is None or Key(item.slot, item.generation, item.round) != frame.prefix.key:
         return [raw]
-    under_way = shell.memory.get("reply")
-    alive = {Key(one.slot, one.generation, one.round) for one in _flight(shell).values()}
+    under_way = peer.memory.get("reply")
+    alive = {Key(one.slot, one.generation, one.round) for one in _rounds_in_flight(peer).values()}
     if isinstance(frame.message, Row) and under_way in alive and under_way != frame.prefix.key:
         return []
-    shell.memory["reply"] = frame.prefix.key if isinstance(frame.message, Row) else None
+    peer.memory["reply"] = frame.prefix.key if isinstance(frame.message, Row) else None
     return [raw]
 
 
-class _Together(Shell):
+class _SinglePollVerifier(FilteredPeer):
     """A verifier that uses only the ROWs that arrive in the same poll as their COMPLETION."""
 
     def __init__(self) -> None:
-        super().__init__(reference(), self._held)
+        super().__init__(_make_reference(), self._hold_rows)
 
     @staticmethod
-    def _held(shell: Shell, raw: bytes) -> list[bytes]:
-        frame = read(raw)
+    def _hold_rows(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+        frame = try_decode(raw)
         if frame is not None and isinstance(frame.message, Row):
-            shell.memory.setdefault("rows", []).append(raw)
+            peer.memory.setdefault("rows", []).append(raw)
             return []
         ends = frame is not None and isinstance(frame.message, Completion)
-        return [*shell.memory.pop("rows", []), raw] if ends else [raw]
+        return [*peer.memory.pop("rows", []), raw] if ends else [raw]
 
     def expire(self, now_ns: int) -> list[bytes]:
         self.memory.pop("rows", None)
         return super().expire(now_ns)
 
 
-def _greedy() -> Shell:
-    """Three sessions, and as many rounds in flight, whatever the drafter agreed to."""
-    inner = reference()
+def _make_overcommitting_verifier() -> FilteredPeer:
+    """Return a verifier with three rounds in flight, whatever limit the drafter has set."""
+    inner = _make_reference()
     inner.session_count_wanted = 3
-    return Shell(inner, fields(Accept, lambda s, m: {"max_in_flight": 4}))
+    return FilteredPeer(inner, edit_fields(Accept, lambda peer, message: {"max_in_flight": 4}))
 
 
-def _stored(shell: Shell, raw: bytes) -> list[bytes]:
-    """Remembers the ROWs of the round in flight, by key."""
-    frame = read(raw)
+def _remember_rows(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+    """Store each ROW under its key."""
+    frame = try_decode(raw)
     if frame is not None and isinstance(frame.message, Row):
-        shell.memory.setdefault(frame.prefix.key, []).append(frame)
+        peer.memory.setdefault(frame.prefix.key, []).append(frame)
     return [raw]
 
 
-def _recompleted(change: Callable[[Shell, Frame], dict[str, Any]]) -> Filter:
-    """A COMPLETION whose fields are made to fit what came before it."""
+def _repair_completion(change: Callable[[FilteredPeer, Frame], dict[str, Any]]) -> Filter:
+    """Return a filter that overwrites fields of COMPLETION with the expected values, which `change` computes."""
 
-    def edit(shell: Shell, frame: Frame) -> bytes | None:
-        changes = change(shell, frame)
-        return again(frame, replace(frame.message, **changes)) if changes else None  # type: ignore[type-var]
+    def edit(peer: FilteredPeer, frame: Frame) -> bytes | None:
+        changes = change(peer, frame)
+        return reencode(frame, replace(frame.message, **changes)) if changes else None  # type: ignore[type-var]
 
-    def passed(shell: Shell, raw: bytes) -> list[bytes]:
-        _stored(shell, raw)
-        return on(Completion, edit)(shell, raw)
+    def apply(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+        _remember_rows(peer, raw)
+        return on_message(Completion, edit)(peer, raw)
 
-    return passed
+    return apply
 
 
-def _echoes(shell: Shell, frame: Frame) -> dict[str, Any]:
-    item = _item_of(shell, frame)
+def _expected_echoes(peer: FilteredPeer, frame: Frame) -> dict[str, Any]:
+    item = _item_of(peer, frame)
     if item is None:
         return {}
     return {
@@ -219,35 +232,35 @@ def _echoes(shell: Shell, frame: Frame) -> dict[str, Any]:
     }
 
 
-def _sizes(shell: Shell, frame: Frame) -> dict[str, Any]:
-    rows = shell.memory.get(frame.prefix.key)
+def _expected_sizes(peer: FilteredPeer, frame: Frame) -> dict[str, Any]:
+    rows = peer.memory.get(frame.prefix.key)
     if not rows or frame.message.status:  # type: ignore[attr-defined]
         return {}
     row = rows[0].message
     return {"row_count": row.depth, "reply_bytes": layout_of(row, VOCAB_SIZE).total_bytes}
 
 
-def _checksum(shell: Shell, frame: Frame) -> dict[str, Any]:
-    rows = shell.memory.get(frame.prefix.key)
-    terms = shell.inner.connection.negotiated
+def _expected_checksum(peer: FilteredPeer, frame: Frame) -> dict[str, Any]:
+    rows = peer.memory.get(frame.prefix.key)
+    terms = peer.inner.connection.negotiated
     if not rows or terms is None or rows[0].message.row_count != rows[0].message.depth:
         return {}
     return {"reply_checksum": body_checksum(terms.checksum, b"".join(bytes(body) for body in rows[0].bodies))}
 
 
-def _resealed(clamp: bool) -> Filter:
-    """Row crcs, or (with ``clamp``) the ranges of records, are not checked."""
+def _repair_rows(clamp: bool) -> Filter:
+    """Return a filter that recomputes the rows' CRCs. With `clamp`, it first forces their fields into range."""
 
-    def passed(shell: Shell, raw: bytes) -> list[bytes]:
-        frame = read(raw)
+    def apply(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+        frame = try_decode(raw)
         if frame is None or not isinstance(frame.message, Row | Completion):
             return [raw]
         if isinstance(frame.message, Completion):
-            block = shell.memory.pop("block", None)
-            terms = shell.inner.connection.negotiated
+            block = peer.memory.pop("block", None)
+            terms = peer.inner.connection.negotiated
             if block is None or terms is None:
                 return [raw]
-            return [again(frame, replace(frame.message, reply_checksum=body_checksum(terms.checksum, bytes(block))))]
+            return [reencode(frame, replace(frame.message, reply_checksum=body_checksum(terms.checksum, bytes(block))))]
         row = frame.message
         if row.row_count != row.depth or row.support == 0:
             return [raw]
@@ -258,23 +271,23 @@ def _resealed(clamp: bool) -> Filter:
         before = bytes(data)
         block = Block(data, layout, 1000)
         if clamp:
-            _clamp(block)
+            _clamp_records(block)
         block.seal()
         if bytes(data) == before:
             return [raw]
-        shell.memory["block"] = data
-        return [repairs.redescribed(again_with(frame, data, layout))]
+        peer.memory["block"] = data
+        return [repairs.redescribed(_encode_with_bodies(frame, data, layout))]
 
-    return passed
+    return apply
 
 
-def again_with(frame: Frame, data: bytearray, layout: ReplyLayout) -> bytes:
-    """The ROW with other bodies, descriptors left as they are."""
+def _encode_with_bodies(frame: Frame, data: bytearray, layout: ReplyLayout) -> bytes:
+    """Encode a ROW with other bodies, without updating their descriptors."""
     parts = [bytes(data[start : start + length]) for start, length in layout.spans(0, layout.depth)]
     return bytes(encode_frame(frame.message, frame.prefix.key, parts))
 
 
-def _clamp(block: Any) -> None:
+def _clamp_records(block: Any) -> None:
     for row in range(block.layout.depth):
         start = row * 16
         token = int.from_bytes(block.data[start : start + 4], "little", signed=True)
@@ -286,87 +299,87 @@ def _clamp(block: Any) -> None:
         block.confidence(row, min(confidence, 2**24))
 
 
-def _sorted_rows(shell: Shell, raw: bytes) -> list[bytes]:
-    """Rows are put into order before they are used; a missing one is not missed."""
-    frame = read(raw)
+def _sort_rows(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+    """Hold ROWs back until their COMPLETION, and deliver them in order."""
+    frame = try_decode(raw)
     if frame is None:
         return [raw]
     if isinstance(frame.message, Row):
-        shell.memory.setdefault("rows", []).append((frame.message.first_row, raw))
+        peer.memory.setdefault("rows", []).append((frame.message.first_row, raw))
         return []
     if isinstance(frame.message, Completion):
-        rows = sorted(shell.memory.pop("rows", []))
+        rows = sorted(peer.memory.pop("rows", []))
         return [*(row for _, row in rows), raw]
     return [raw]
 
 
-def _old_rows(shell: Shell, raw: bytes) -> list[bytes]:
-    """Where rows are missing, those of the last whole reply are used."""
-    frame = read(raw)
+def _reuse_old_rows(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+    """Supply the last complete ROW again when a COMPLETION arrives without its own."""
+    frame = try_decode(raw)
     if frame is None or frame.prefix.slot >= 4:
         return [raw]
     if isinstance(frame.message, Row) and frame.message.row_count == frame.message.depth:
-        shell.memory["last"] = frame
-        shell.memory["row of"] = frame.prefix.key
-    item = _item_of(shell, frame)
-    late = isinstance(frame.message, Completion) and shell.memory.get("row of") != frame.prefix.key
-    if not late or item is None or "last" not in shell.memory or frame.message.status:  # type: ignore[attr-defined]
+        peer.memory["last"] = frame
+        peer.memory["row of"] = frame.prefix.key
+    item = _item_of(peer, frame)
+    late = isinstance(frame.message, Completion) and peer.memory.get("row of") != frame.prefix.key
+    if not late or item is None or "last" not in peer.memory or frame.message.status:  # type: ignore[attr-defined]
         return [raw]
-    last: Frame = shell.memory["last"]
-    terms = shell.inner.connection.negotiated
+    last: Frame = peer.memory["last"]
+    terms = peer.inner.connection.negotiated
     row = changed(last.message, session=item.session)
     checksum = body_checksum(terms.checksum, b"".join(bytes(body) for body in last.bodies))
     done = changed(frame.message, reply_checksum=checksum)
-    return [again(last, row, frame.prefix.key), again(frame, done)]
+    return [reencode(last, row, frame.prefix.key), reencode(frame, done)]
 
 
-def _once(kind: type[Row] | type[Completion]) -> Filter:
-    """A repetition is a fault that ends the round's generation."""
+def _fail_on_duplicate(kind: type[Row] | type[Completion]) -> Filter:
+    """Return a filter that turns a harmless duplicate into an ERROR, which ends the slot's generation."""
 
-    def passed(shell: Shell, raw: bytes) -> list[bytes]:
-        frame = read(raw)
+    def apply(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+        frame = try_decode(raw)
         if frame is None or not isinstance(frame.message, kind):
             return [raw]
-        seen = shell.memory.setdefault("seen", set())
+        seen = peer.memory.setdefault("seen", set())
         if raw in seen and frame.prefix.slot < 4:
-            slot = shell.inner.connection._slots[frame.prefix.slot]
-            error = ErrorMessage(E.DUPLICATE, Scope.SLOT, 0, "x")
+            slot = peer.inner.connection._slots[frame.prefix.slot]
+            error = ErrorMessage(ErrorCode.DUPLICATE, Scope.SLOT, 0, "x")
             return [bytes(encode_frame(error, Key(slot.index, slot.generation, max(slot.round, 0))))]
         seen.add(raw)
         return [raw]
 
-    return passed
+    return apply
 
 
-def _no_status(shell: Shell, completion: Completion) -> dict[str, Any]:
-    """A failed round is a lost one; the generation goes on."""
+def _hide_failure(peer: FilteredPeer, completion: Completion) -> dict[str, Any]:
+    """Turn a reported failure into a corrupt reply, so that only the round ends and not the generation."""
     return {"status": 0, "reply_checksum": b"\1" * 8} if completion.status else {}
 
 
-def _whole_accept(shell: Shell, raw: bytes) -> list[bytes]:
-    """ACCEPT is believed in everything: replaced by the one that an honest drafter would send."""
-    frame = read(raw)
+def _repair_accept(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+    """Replace an ACCEPT with a correct one, unless it is stale, lowers a limit or chooses another checksum."""
+    frame = try_decode(raw)
     if frame is None or not isinstance(frame.message, Accept):
         return [raw]
     parameters = reference_facts().parameters(frame.message.epoch, step_deadline_ms=300)
-    hello: Hello = shell.memory["hello"]
-    right = accept_message(parameters, hello, negotiate(parameters, hello))
-    wrong = (frame.message.serial, frame.message.verifier_epoch) != (hello.serial, hello.epoch)
-    lower = any(
-        getattr(frame.message, n) < getattr(right, n)
+    hello: Hello = peer.memory["hello"]
+    correct = accept_message(parameters, hello, negotiate(parameters, hello))
+    is_stale = (frame.message.serial, frame.message.verifier_epoch) != (hello.serial, hello.epoch)
+    has_lower_limits = any(
+        getattr(frame.message, n) < getattr(correct, n)
         for n in ("max_slots", "max_depth", "max_support", "max_in_flight")
     )
-    keep = wrong or lower or frame.message.checksum_kind is not right.checksum_kind
-    return [raw] if keep else [again(frame, replace(right, heartbeat_ms=min(frame.message.heartbeat_ms, 1000)))]
+    keep = is_stale or has_lower_limits or frame.message.checksum_kind is not correct.checksum_kind
+    return [raw] if keep else [reencode(frame, replace(correct, heartbeat_ms=min(frame.message.heartbeat_ms, 1000)))]
 
 
-def _keep_hello(shell: Shell, frame: Frame) -> None:
-    shell.memory["hello"] = frame.message
+def _remember_hello(peer: FilteredPeer, frame: Frame) -> None:
+    peer.memory["hello"] = frame.message
 
 
-def _own_terms(shell: Shell, accept: Accept) -> dict[str, Any]:
-    """The verifier's own offer counts, whatever the drafter agreed to."""
-    ours = shell.inner.connection.parameters
+def _ignore_negotiated_limits(peer: FilteredPeer, accept: Accept) -> dict[str, Any]:
+    """Overwrite the limits in ACCEPT with those that the verifier offered."""
+    ours = peer.inner.connection.parameters
     depth = ours.max_depth
     support = ours.max_support
     return {
@@ -377,65 +390,77 @@ def _own_terms(shell: Shell, accept: Accept) -> dict[str, Any]:
     }
 
 
-def _stale_accept(shell: Shell, accept: Accept | Reject) -> dict[str, Any]:
-    connection = shell.inner.connection
+def _repair_handshake_echo(peer: FilteredPeer, accept: Accept | Reject) -> dict[str, Any]:
+    connection = peer.inner.connection
     return {"serial": connection._handshake.serial, "verifier_epoch": connection.parameters.epoch}
 
 
-def _epoch_of(shell: Shell, message: Any) -> dict[str, Any]:
-    terms = shell.inner.connection.negotiated
+def _repair_epoch(peer: FilteredPeer, message: Any) -> dict[str, Any]:
+    terms = peer.inner.connection.negotiated
     return {"epoch": terms.peer_epoch} if terms is not None else {}
 
 
-def _broad_error(shell: Shell, error: ErrorMessage) -> dict[str, Any]:
+def _widen_error_scope(peer: FilteredPeer, error: ErrorMessage) -> dict[str, Any]:
     return {"scope": Scope.SLOT} if error.scope is Scope.FRAME else {}
 
 
-def _narrow_error(shell: Shell, error: ErrorMessage) -> dict[str, Any]:
+def _narrow_error_scope(peer: FilteredPeer, error: ErrorMessage) -> dict[str, Any]:
     return {"scope": Scope.FRAME} if error.scope in (Scope.ROUND, Scope.SLOT, Scope.SESSION) else {}
 
 
-def _any_error(shell: Shell, frame: Frame) -> bytes | None:
-    """Generations of ERROR are not compared."""
-    item = _item_of(shell, frame)
-    return again(frame, key=Key(item.slot, item.generation, item.round)) if item is not None else None
+def _repair_error_key(peer: FilteredPeer, frame: Frame) -> bytes | None:
+    """Give an ERROR the key of its slot's current round, whatever generation it names."""
+    item = _item_of(peer, frame)
+    return reencode(frame, key=Key(item.slot, item.generation, item.round)) if item is not None else None
 
 
-def _junk(bad: Callable[[bytes], bool]) -> Filter:
-    """A bad frame ends the rounds under way."""
+def _fail_rounds_if(is_bad: Callable[[bytes], bool]) -> Filter:
+    """Return a filter that fails all rounds in flight for a bad frame, which should only be dropped."""
 
-    def passed(shell: Shell, raw: bytes) -> list[bytes]:
-        if not bad(raw):
+    def apply(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+        if not is_bad(raw):
             return [raw]
-        error = ErrorMessage(E.BAD_FIELD, Scope.ROUND, 0, "x")
-        flight = _flight(shell).values()
+        error = ErrorMessage(ErrorCode.BAD_FIELD, Scope.ROUND, 0, "x")
+        flight = _rounds_in_flight(peer).values()
         return [bytes(encode_frame(error, Key(item.slot, item.generation, item.round))) for item in flight]
 
-    return passed
+    return apply
 
 
-def _undecodable(raw: bytes) -> bool:
-    return repairs.sound(raw) and raw[6] in {1, 2, 16, 33, 32, 36} and read(raw) is None
+def _has_bad_control(raw: bytes) -> bool:
+    return (
+        repairs.has_valid_prefix(raw)
+        and raw[6]
+        in {
+            MessageType.HELLO,
+            MessageType.ACCEPT,
+            MessageType.OPEN,
+            MessageType.PONG,
+            MessageType.PING,
+            MessageType.STATS,
+        }
+        and try_decode(raw) is None
+    )
 
 
-def _two_steps(shell: Shell, frame: Frame) -> list[bytes] | None:
+def _send_extra_step(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
     """Send a second STEP before the first one is answered."""
     step = frame.message
     assert isinstance(step, Step)
-    count = shell.memory["count"] = shell.memory.get("count", 0) + 1
+    count = peer.memory["count"] = peer.memory.get("count", 0) + 1
     if count != 1 or len(step.items) != 1:
         return None
-    return [again(frame), _next_step(step.items[0])]
+    return [reencode(frame), _next_step(step.items[0])]
 
 
-def _error_back(shell: Shell, raw: bytes) -> list[bytes]:
-    if raw[6:7] == b"\x23" and repairs.sound(raw):
-        shell.inject.append(bytes(encode_frame(ErrorMessage(E.UNEXPECTED_MESSAGE, Scope.FRAME, 0, "ERROR"))))
+def _answer_error(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+    if has_type(raw, MessageType.ERROR) and repairs.has_valid_prefix(raw):
+        peer.inject.append(bytes(encode_frame(ErrorMessage(ErrorCode.UNEXPECTED_MESSAGE, Scope.FRAME, 0, "ERROR"))))
     return [raw]
 
 
-def _commits_anyway(shell: Shell, item: Any) -> dict[str, Any]:
-    """Every STEP commits the round before, whether it was used or not."""
+def _commit_unused_round(peer: FilteredPeer, item: Any) -> dict[str, Any]:
+    """Make a STEP commit the previous round, even if its reply was not used."""
     return (
         {"accepted_count": 0, "commit_token": item.anchor_token}
         if item.accepted_count == NO_COMMIT and item.round > 1
@@ -443,23 +468,23 @@ def _commits_anyway(shell: Shell, item: Any) -> dict[str, Any]:
     )
 
 
-def _early_pong(shell: Shell, raw: bytes) -> list[bytes]:
-    """Answers PING before ACCEPT, with an OPEN."""
-    if shell.inner.connection.state.value == "hello_sent" and raw[6:7] == b"\x20":
+def _open_before_accept(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+    """Send an OPEN when a PING arrives before ACCEPT."""
+    if peer.inner.connection.state.value == "hello_sent" and has_type(raw, MessageType.PING):
         opened = Open(1, 1, 0, SupportPolicy.K1, 3, 0, 0, bytes(8), 0, 0, 0)  # type: ignore[arg-type]
-        shell.inject.append(bytes(encode_frame(opened, Key(0, 1))))
+        peer.inject.append(bytes(encode_frame(opened, Key(0, 1))))
     return [raw]
 
 
-def _whole_only(shell: Shell, frame: Frame) -> list[bytes] | None:
+def _drop_partial_row(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
     row = frame.message
     assert isinstance(row, Row)
     return [] if row.row_count < row.depth else None
 
 
-_Row = tuple[str, str, Filter]
+_FilterMutant = tuple[str, str, Filter]
 
-_INCOMING: tuple[_Row, ...] = (
+_INCOMING: tuple[_FilterMutant, ...] = (
     ("no-prefix-crc", "does not compare the prefix crc", repairing(repairs.prefix_crc)),
     ("flags", "ignores flags", repairing(repairs.no_flags)),
     ("any-major", "does not compare the major version", repairing(repairs.any_major)),
@@ -467,139 +492,188 @@ _INCOMING: tuple[_Row, ...] = (
     ("no-control-crc", "does not compare the control crc", repairing(repairs.control_crc)),
     ("padding", "does not look at padding", repairing(repairs.padding)),
     ("no-body-checksum", "does not compare body checksums", repairing(repairs.redescribed)),
-    ("any-checksum-kind", "takes bodies under any checksum", repairing(lambda f: repairs.redescribed(f, 2))),
+    ("any-checksum-kind", "accepts bodies under any checksum", repairing(lambda frame: repairs.redescribed(frame, 2))),
     ("clamps", "clamps fields into their ranges", repairing(repairs.clamped)),
-    ("refuses-minor", "drops other minor versions", lambda s, f: [] if repairs.sound(f) and f[5] else [f]),
-    ("by-slot", "matches replies by slot only", _rekeyed),
-    ("any-slot", "takes slots modulo their number", _any_slot),
-    ("by-session", "takes replies without a slot", _by_session),
-    ("by-arrival", "cannot take replies of two slots at once", _by_arrival),
-    ("row-owner", "does not compare session and epoch of ROW", on(Row, _owner)),
-    ("completion-owner", "does not compare session and epoch of COMPLETION", on(Completion, _owner)),
-    ("no-echo", "does not compare what COMPLETION echoes", _recompleted(_echoes)),
-    ("no-sizes", "does not compare counts and bytes of COMPLETION", _recompleted(_sizes)),
-    ("no-reply-checksum", "does not compare the reply checksum", _recompleted(_checksum)),
-    ("no-row-crc", "does not compare row crcs", _resealed(clamp=False)),
-    ("no-row-ranges", "clamps the fields of records", _resealed(clamp=True)),
-    ("sorts-rows", "puts rows into order", _sorted_rows),
-    ("old-rows", "uses older rows where some are missing", _old_rows),
-    ("whole-rows", "takes one ROW only", on(Row, _whole_only)),
-    ("row-once", "ends a generation for a ROW twice", _once(Row)),
-    ("completion-once", "ends a generation for a COMPLETION twice", _once(Completion)),
-    ("no-status", "goes on after a failed round", fields(Completion, _no_status)),
+    (
+        "refuses-minor",
+        "drops other minor versions",
+        lambda peer, frame: [] if repairs.has_valid_prefix(frame) and frame[5] else [frame],
+    ),
+    ("by-slot", "matches replies by slot only", _match_by_slot),
+    ("any-slot", "takes slots modulo their number", _wrap_slot),
+    ("by-session", "accepts replies without a slot", _match_by_session),
+    ("by-arrival", "cannot take replies of two slots at once", _drop_interleaved_rows),
+    ("row-owner", "does not compare session and epoch of ROW", on_message(Row, _repair_epoch_and_session)),
+    (
+        "completion-owner",
+        "does not compare session and epoch of COMPLETION",
+        on_message(Completion, _repair_epoch_and_session),
+    ),
+    ("no-echo", "does not compare what COMPLETION echoes", _repair_completion(_expected_echoes)),
+    ("no-sizes", "does not compare counts and bytes of COMPLETION", _repair_completion(_expected_sizes)),
+    ("no-reply-checksum", "does not compare the reply checksum", _repair_completion(_expected_checksum)),
+    ("no-row-crc", "does not compare row crcs", _repair_rows(clamp=False)),
+    ("no-row-ranges", "clamps the fields of records", _repair_rows(clamp=True)),
+    ("sorts-rows", "puts rows into order", _sort_rows),
+    ("old-rows", "uses older rows where some are missing", _reuse_old_rows),
+    ("whole-rows", "accepts one ROW only", on_message(Row, _drop_partial_row)),
+    ("row-once", "ends a generation for a ROW twice", _fail_on_duplicate(Row)),
+    ("completion-once", "ends a generation for a COMPLETION twice", _fail_on_duplicate(Completion)),
+    ("no-status", "goes on after a failed round", edit_fields(Completion, _hide_failure)),
     (
         "row-fields",
         "ignores depth and support of ROW",
-        fields(
+        edit_fields(
             Row,
-            lambda s, m: {
-                "depth": max(m.depth, len(m.bodies) and m.bodies[0].rows),
-                "support": m.bodies[1].entries if len(m.bodies) > 1 else m.support,
+            lambda peer, message: {
+                "depth": max(message.depth, len(message.bodies) and message.bodies[0].rows),
+                "support": message.bodies[1].entries if len(message.bodies) > 1 else message.support,
             },
         ),
     ),
     (
         "any-draft-time",
         "refuses long draft times",
-        fields(Completion, lambda s, m: {"reply_checksum": b"\1" * 8} if m.draft_us > 2**31 else {}),
+        edit_fields(
+            Completion, lambda peer, message: {"reply_checksum": b"\1" * 8} if message.draft_us > 2**31 else {}
+        ),
     ),
-    ("own-terms", "ignores what the drafter agreed to", fields(Accept, _own_terms)),
-    ("stale-accept", "does not compare what ACCEPT echoes", fields(Accept, _stale_accept)),
-    ("stale-reject", "does not compare what REJECT echoes", fields(Reject, _stale_accept)),
-    ("xxh3-only", "always sends XXH3-64", fields(Accept, lambda s, m: {"checksum_kind": 2})),
-    ("more-credit", "sends more context than granted", fields(Accept, lambda s, m: {"context_credit_rows": 64})),
-    ("foreign-credit", "takes credit of any epoch", fields(Pong, _epoch_of)),
-    ("foreign-ping", "answers PINGs of any epoch", fields(Ping, _epoch_of)),
-    ("foreign-drain", "drains for any epoch", fields(Drain, _epoch_of)),
-    ("no-drain", "does not hear DRAIN", on(Drain, lambda s, f: [])),
-    ("broad-errors", "ends a generation for an ERROR of scope FRAME", fields(ErrorMessage, _broad_error)),
-    ("narrow-errors", "ends nothing for an ERROR", fields(ErrorMessage, _narrow_error)),
-    ("any-error", "does not compare generations of ERROR", on(ErrorMessage, _any_error)),
-    ("error-for-error", "answers ERROR with ERROR", _error_back),
-    ("junk-prefix", "ends rounds for a bad prefix", _junk(lambda f: not repairs.sound(f) or f[4] != 2)),
+    ("own-terms", "ignores what the drafter agreed to", edit_fields(Accept, _ignore_negotiated_limits)),
+    ("stale-accept", "does not compare what ACCEPT echoes", edit_fields(Accept, _repair_handshake_echo)),
+    ("stale-reject", "does not compare what REJECT echoes", edit_fields(Reject, _repair_handshake_echo)),
+    ("xxh3-only", "always sends XXH3-64", edit_fields(Accept, lambda peer, message: {"checksum_kind": 2})),
+    (
+        "more-credit",
+        "sends more context than granted",
+        edit_fields(Accept, lambda peer, message: {"context_credit_rows": 64}),
+    ),
+    ("foreign-credit", "accepts credit of any epoch", edit_fields(Pong, _repair_epoch)),
+    ("foreign-ping", "answers PINGs of any epoch", edit_fields(Ping, _repair_epoch)),
+    ("foreign-drain", "drains for any epoch", edit_fields(Drain, _repair_epoch)),
+    ("no-drain", "ignores DRAIN", on_message(Drain, lambda peer, frame: [])),
+    ("broad-errors", "ends a generation for an ERROR of scope FRAME", edit_fields(ErrorMessage, _widen_error_scope)),
+    ("narrow-errors", "ends nothing for an ERROR", edit_fields(ErrorMessage, _narrow_error_scope)),
+    ("any-error", "does not compare generations of ERROR", on_message(ErrorMessage, _repair_error_key)),
+    ("error-for-error", "answers ERROR with ERROR", _answer_error),
+    (
+        "junk-prefix",
+        "ends rounds for a bad prefix",
+        _fail_rounds_if(lambda frame: not repairs.has_valid_prefix(frame) or frame[4] != 2),
+    ),
     (
         "junk-fields",
         "ends rounds for bad fields",
-        _junk(
-            lambda f: (
-                repairs.sound(f)
+        _fail_rounds_if(
+            lambda frame: (
+                repairs.has_valid_prefix(frame)
                 and (
-                    f[7] > 0 or f[6] > 36 or field_of(f, "control_length") > 4096 or field_of(f, "body_length") > 2**26
+                    frame[7] > 0
+                    or frame[6] > MessageType.STATS
+                    or field_of(frame, "control_length") > 4096
+                    or field_of(frame, "body_length") > 2**26
                 )
             )
         ),
     ),
-    ("junk-control", "ends rounds for bad control", _junk(_undecodable)),
-    ("unasked-stats", "ends rounds for an unasked report", _junk(lambda f: f[6:7] == b"\x24")),
-    ("early", "opens sessions before ACCEPT", _early_pong),
+    ("junk-control", "ends rounds for bad control", _fail_rounds_if(_has_bad_control)),
+    (
+        "unasked-stats",
+        "ends rounds for an unasked report",
+        _fail_rounds_if(lambda frame: has_type(frame, MessageType.STATS)),
+    ),
+    ("early", "opens sessions before ACCEPT", _open_before_accept),
 )
 
-_OUTGOING: tuple[_Row, ...] = (
+_OUTGOING: tuple[_FilterMutant, ...] = (
     (
         "small-nonce",
         "answers small nonces with the next",
-        fields(Pong, lambda s, m: {"nonce": m.nonce + 1} if 0 < m.nonce < 100 else {}),
+        edit_fields(Pong, lambda peer, message: {"nonce": message.nonce + 1} if 0 < message.nonce < 100 else {}),
     ),
-    ("wrong-hash", "sends another compatibility hash", fields(Hello, lambda s, m: {"compat_hash": bytes(32)})),
-    ("same-serial", "has one serial for every HELLO", fields(Hello, lambda s, m: {"serial": 1})),
-    ("no-crc32c", "does not offer CRC32C", fields(Hello, lambda s, m: {"checksums": 2})),
-    ("wrong-nonce", "answers PING with the next nonce", fields(Pong, lambda s, m: {"nonce": (m.nonce + 1) % 2**64})),
-    ("no-pings", "never sends PING", on(Ping, lambda s, f: [])),
+    (
+        "wrong-hash",
+        "sends another compatibility hash",
+        edit_fields(Hello, lambda peer, message: {"compat_hash": bytes(32)}),
+    ),
+    ("same-serial", "has one serial for every HELLO", edit_fields(Hello, lambda peer, message: {"serial": 1})),
+    ("no-crc32c", "does not offer CRC32C", edit_fields(Hello, lambda peer, message: {"checksums": 2})),
+    (
+        "wrong-nonce",
+        "answers PING with the next nonce",
+        edit_fields(Pong, lambda peer, message: {"nonce": (message.nonce + 1) % 2**64}),
+    ),
+    ("no-pings", "never sends PING", on_message(Ping, lambda peer, frame: [])),
     (
         "wrong-digest",
-        "covers the anchor in digests",
-        items(lambda s, i: {"prefix_digest": b"\1" * 8} if i.round % 5 == 4 else {}),
+        "sends a wrong digest in every fifth round",
+        edit_step_items(lambda peer, item: {"prefix_digest": b"\1" * 8} if item.round % 5 == 4 else {}),
     ),
-    ("two-steps", "sends a second STEP too early", on(Step, _two_steps)),
-    ("commits-anyway", "commits rounds that it refused", items(_commits_anyway)),
-    ("never-commits", "never commits", items(lambda s, i: {"accepted_count": NO_COMMIT, "commit_token": 0})),
+    ("two-steps", "sends a second STEP too early", on_message(Step, _send_extra_step)),
+    ("commits-anyway", "commits rounds that it refused", edit_step_items(_commit_unused_round)),
+    (
+        "never-commits",
+        "never commits",
+        edit_step_items(lambda peer, item: {"accepted_count": NO_COMMIT, "commit_token": 0}),
+    ),
     (
         "late-anchor",
-        "counts accepted drafts one too few",
-        items(lambda s, i: {"accepted_count": i.accepted_count + 1} if i.accepted_count < 5 else {}),
+        "counts one accepted draft too many",
+        edit_step_items(
+            lambda peer, item: {"accepted_count": item.accepted_count + 1} if item.accepted_count < 5 else {}
+        ),
     ),
-    ("no-reset", "never sends RESET", on(Reset, lambda s, f: [])),
-    ("slots-drift", "names another slot in STEP", items(lambda s, i: {"slot": (i.slot + i.round // 9) % 4})),
+    ("no-reset", "never sends RESET", on_message(Reset, lambda peer, frame: [])),
+    (
+        "slots-drift",
+        "names another slot in STEP",
+        edit_step_items(lambda peer, item: {"slot": (item.slot + item.round // 9) % 4}),
+    ),
 )
 
 
-def _shelled(incoming: Filter | None = None, outgoing: Filter | None = None) -> Shell:
-    return Shell(reference(), incoming, outgoing)
+def _make_filtered(incoming: Filter | None = None, outgoing: Filter | None = None) -> FilteredPeer:
+    return FilteredPeer(_make_reference(), incoming, outgoing)
 
 
-def _believing() -> Shell:
-    def keep(shell: Shell, raw: bytes) -> list[bytes]:
-        frame = read(raw)
+def _make_trusting_verifier() -> FilteredPeer:
+    def keep(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+        frame = try_decode(raw)
         if frame is not None and isinstance(frame.message, Hello):
-            _keep_hello(shell, frame)
+            _remember_hello(peer, frame)
         return [raw]
 
-    return Shell(reference(), _whole_accept, keep)
+    return FilteredPeer(_make_reference(), _repair_accept, keep)
 
 
 def verifier_mutants() -> list[Mutant]:
-    """All of them."""
-    found = [
-        Mutant(f"verifier-{name}", Role.VERIFIER, bug, partial(_shelled, incoming=change))
+    """Return the mutants of this module and of all `verifier_*` modules."""
+    mutants = [
+        Mutant(f"verifier-{name}", Role.VERIFIER, bug, partial(_make_filtered, incoming=change))
         for name, bug, change in _INCOMING
     ]
-    found += [
-        Mutant(f"verifier-{name}", Role.VERIFIER, bug, partial(_shelled, outgoing=change))
+    mutants += [
+        Mutant(f"verifier-{name}", Role.VERIFIER, bug, partial(_make_filtered, outgoing=change))
         for name, bug, change in _OUTGOING
     ]
-    kinds: list[tuple[str, str, Callable[[], Any]]] = [
-        ("believing", "believes every ACCEPT", _believing),
-        ("no-nonce-0", "does not answer PING 0", partial(_shelled, incoming=deaf_to(Ping, lambda p: p.nonce == 0))),
-        ("any-row", "samples from rows that are no distribution", partial(_kind, "rows")),
-        ("no-deadlines", "waits for ever", partial(_kind, "deadlines")),
-        ("leaks-refused", "loses the staging of refused rounds", partial(_kind, "lease")),
-        ("leaks-used", "loses the staging of used rounds", partial(_kind, "release")),
-        ("rows-together", "needs ROW and COMPLETION at once", _Together),
-        ("more-rounds", "has more rounds in flight than agreed", _greedy),
-        ("impatient", "sends a new round before the last is answered", partial(_kind, "impatient")),
-        ("old-generations", "starts generations again after a reconnect", partial(_kind, "generations")),
+    factories: list[tuple[str, str, Callable[[], Any]]] = [
+        ("believing", "does not validate ACCEPT", _make_trusting_verifier),
+        (
+            "no-nonce-0",
+            "does not answer PING 0",
+            partial(_make_filtered, incoming=drop_if(Ping, lambda ping: ping.nonce == 0)),
+        ),
+        ("any-row", "samples from rows that are no distribution", partial(_PatchedVerifier, "rows")),
+        ("no-deadlines", "waits for ever", partial(_PatchedVerifier, "deadlines")),
+        ("leaks-refused", "leaks the reply buffers of refused rounds", partial(_PatchedVerifier, "lease")),
+        ("leaks-used", "leaks the reply buffers of used rounds", partial(_PatchedVerifier, "release")),
+        ("rows-together", "needs ROW and COMPLETION at once", _SinglePollVerifier),
+        ("more-rounds", "has more rounds in flight than agreed", _make_overcommitting_verifier),
+        ("impatient", "sends a new round before the last is answered", partial(_PatchedVerifier, "impatient")),
+        ("old-generations", "starts generations again after a reconnect", partial(_PatchedVerifier, "generations")),
     ]
-    plain = (*kinds, *verifier_terms.PLAIN, *verifier_rare.PLAIN)
-    found += [Mutant(f"verifier-{name}", Role.VERIFIER, bug, make) for name, bug, make in plain]
-    secret = verifier_terms.SECRET
-    return found + [Mutant(f"verifier-{name}", Role.VERIFIER, bug, make, secret=True) for name, bug, make in secret]
+    without_secret = (*factories, *verifier_terms.MUTANTS, *verifier_rare.MUTANTS)
+    mutants += [Mutant(f"verifier-{name}", Role.VERIFIER, bug, make) for name, bug, make in without_secret]
+    with_secret = verifier_terms.MUTANTS_WITH_SECRET
+    return mutants + [
+        Mutant(f"verifier-{name}", Role.VERIFIER, bug, make, secret=True) for name, bug, make in with_secret
+    ]

@@ -1,7 +1,11 @@
-"""Verifiers whose one bug shows only when something unusual happens: credit that is short, an error beside a round, a
-frame that comes again, too early or too late.
+"""Verifiers whose one planted bug shows only in an unusual situation, which the conformance suite must create.
 
-Everything but the bug is honest.
+Examples are scarce credit (the flow control for context positions), an ERROR during a round, and a frame that is
+repeated, early or late. Most mutants filter the frames of a correct verifier. A filter returns the frames that go on,
+and an edit for `on_message` may return None to change nothing.
+
+A verifier asks for drafts with STEP, and the drafter replies with ROW and COMPLETION. A frame's key is its slot, the
+slot's generation and the round. An ERROR's scope says how much it ends, from one frame to the whole connection.
 """
 
 from __future__ import annotations
@@ -19,68 +23,66 @@ from ...hello import Accept, Challenge, Hello, Reject
 from ...limits import AUTH_NONCE_BYTES, AUTH_PROOF_BYTES, NO_COMMIT, SLOT_NONE
 from ...messages import Commit, Completion, ErrorMessage, Pong, Reset, Row, Step, StepItem
 from ...prefix import Key
-from ...registry import Cause, ErrorCode, Scope
+from ...registry import Cause, ErrorCode, MessageType, Scope
 from ...states import SlotState, VerifierState
 from ..clock import NS_PER_MS
 from ..facts import reference_facts, verifier_parameters
-from ..filters import Filter, Shell, again, fields, items, on, read
+from ..filters import Filter, FilteredPeer, edit_fields, edit_step_items, has_type, on_message, reencode, try_decode
 from ..reference_verifier import PROMPT, ReferenceVerifier
 from .drafter_rare import SmallBuffer
 
-E = ErrorCode
 _LATE_ROUND = 7
-_QUEUE = 100
-"""What the mutant with a short queue takes in one poll."""
+_QUEUE_FRAMES = 100
+"""The number of frames that the mutant with a short queue can receive in one poll."""
 
 
 def _key(item: StepItem) -> Key:
     return Key(item.slot, item.generation, item.round)
 
 
-def _flight(shell: Shell) -> dict[int, StepItem]:
-    """Unresolved items by slot."""
-    slots = shell.inner.connection._slots
+def _rounds_in_flight(peer: FilteredPeer) -> dict[int, StepItem]:
+    """Return the STEP items that await a reply, by slot."""
+    slots = peer.inner.connection._slots
     return {one.index: one.item for one in slots if one.state is SlotState.AWAITING and one.item is not None}
 
 
-def _error(key: Key, scope: Scope, code: ErrorCode = E.CONTEXT_GAP) -> bytes:
+def _encode_error(key: Key, scope: Scope, code: ErrorCode = ErrorCode.CONTEXT_GAP) -> bytes:
     return bytes(encode_frame(ErrorMessage(code, scope, 0, "x"), key))
 
 
-class _Odd(ReferenceVerifier):
-    """One habit. ``kind`` says which."""
+class _PatchedVerifier(ReferenceVerifier):
+    """A verifier with the one changed behaviour that `bug` selects."""
 
-    kind = ""
-
-    def __init__(self) -> None:
+    def __init__(self, bug: str) -> None:
+        self._bug = bug
         super().__init__(verifier_parameters(reference_facts()))
         self._shortened: set[Key] = set()
-        prepare = self.connection._credit.start
+        start_credit = self.connection._credit.start
 
-        def keeping(terms: Any) -> None:
+        def start_with_old_credit(terms: Any) -> None:
             limit = self.connection._credit.limit
             sent = self.connection._credit.rows_sent
-            prepare(terms)
-            if self.kind == "old-credit":
+            start_credit(terms)
+            if self._bug == "old-credit":
                 self.connection._credit.limit = max(limit, self.connection._credit.limit)
-            if self.kind == "rows-for-ever":
+            if self._bug == "rows-for-ever":
                 self.connection._credit.rows_sent = sent
 
-        self.connection._credit.start = keeping  # type: ignore[method-assign]
-        if self.kind == "hasty-silence":
-            self.connection._liveness.silence_ends_ns = self._soon  # type: ignore[method-assign]
+        self.connection._credit.start = start_with_old_credit  # type: ignore[method-assign]
+        if self._bug == "hasty-silence":
+            self.connection._liveness.silence_ends_ns = self._early_timeout_ns  # type: ignore[method-assign]
 
-    def _soon(self) -> int:
-        """Silence after one heartbeat and a half."""
+    def _early_timeout_ns(self) -> int:
+        """Return the time at which the drafter counts as silent, after only one and a half heartbeats."""
         since = self.connection._liveness.unanswered_ns
         return 2**64 if since is None else since + self.connection._liveness._heartbeat_ns() * 3 // 2
 
     def expire(self, now_ns: int) -> list[bytes]:
-        if self.kind == "half-deadline":
-            self._halve()
+        if self._bug == "half-deadline":
+            self._halve_deadlines()
         return super().expire(now_ns)
 
-    def _halve(self) -> None:
+    def _halve_deadlines(self) -> None:
         terms = self.connection.negotiated
         for slot in self.connection._slots:
             if terms is not None and slot.state is SlotState.AWAITING and slot.key not in self._shortened:
@@ -88,12 +90,12 @@ class _Odd(ReferenceVerifier):
                 slot.deadline_ns -= terms.step_deadline_ms * NS_PER_MS // 2
 
     def _on(self, event: VerifierEvent, now_ns: int) -> list[memoryview]:
-        if self.kind == "refunds" and isinstance(event, SlotFailed | StepFailed):
+        if self._bug == "refunds" and isinstance(event, SlotFailed | StepFailed):
             self.connection._credit.rows_sent = max(0, self.connection._credit.rows_sent - PROMPT)
         frames = super()._on(event, now_ns)
-        if self.kind == "each-resets" and frames and isinstance(event, StepTimedOut | SlotFailed):
+        if self._bug == "each-resets" and frames and isinstance(event, StepTimedOut | SlotFailed):
             frames.append(self.connection.reset(event.slot, Cause.ROUND_TIMED_OUT))
-        if self.kind == "one-deadline" and isinstance(event, StepTimedOut):
+        if self._bug == "one-deadline" and isinstance(event, StepTimedOut):
             for session in [one for one in self._sessions if one.slot != event.slot]:
                 frames.append(self.connection.reset(session.slot, Cause.ROUND_TIMED_OUT))
                 session.tokens = []
@@ -103,133 +105,127 @@ class _Odd(ReferenceVerifier):
 
     def _judge(self, proposal: ProposalReady) -> None:
         terms = self.connection.negotiated
-        if self.kind == "no-zero":
+        if self._bug == "no-zero":
             proposal = replace(proposal, tokens=tuple(token for token in proposal.tokens if token))
-        if self.kind == "no-last" and terms is not None and terms.vocab_size - 1 in proposal.tokens:
+        if self._bug == "no-last" and terms is not None and terms.vocab_size - 1 in proposal.tokens:
             proposal.lease.release()
             self._go_on_alone(proposal.slot)
             return
         super()._judge(proposal)
 
 
-def _odd(kind: str) -> ReferenceVerifier:
-    made = type("Odd", (_Odd,), {"kind": kind})()
-    assert isinstance(made, ReferenceVerifier)
-    return made
-
-
 # Credit
 
 
-def _adds(shell: Shell, pong: Pong) -> dict[str, Any]:
-    """Each total is taken for a grant beyond the window."""
-    terms = shell.inner.connection.negotiated
-    connection = shell.inner.connection
+def _accumulate_credit(peer: FilteredPeer, pong: Pong) -> dict[str, Any]:
+    """Treat the cumulative credit limit in an unsolicited PONG as an increment."""
+    terms = peer.inner.connection.negotiated
+    connection = peer.inner.connection
     if terms is None or pong.nonce:
         return {}
     return {"credit_limit": max(0, connection._credit.limit + pong.credit_limit - terms.context_credit_rows)}
 
 
-def _taps_cost(shell: Shell, frame: Frame) -> list[bytes] | None:
-    """Taps of STEP count as context."""
+def _charge_step_taps(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
+    """Charge credit for the hidden states in a STEP, which should be free, and drop the STEP if there is too little."""
     step = frame.message
-    connection = shell.inner.connection
+    connection = peer.inner.connection
     assert isinstance(step, Step)
-    if shell.memory.get("serial") != connection._handshake.serial:
-        shell.memory.update(serial=connection._handshake.serial, taps=0)
-    shell.memory["taps"] += sum(item.tap_rows for item in step.items)
-    return [] if connection._credit.rows_sent + shell.memory["taps"] > connection._credit.limit else None
+    if peer.memory.get("serial") != connection._handshake.serial:
+        peer.memory.update(serial=connection._handshake.serial, taps=0)
+    peer.memory["taps"] += sum(item.tap_rows for item in step.items)
+    return [] if connection._credit.rows_sent + peer.memory["taps"] > connection._credit.limit else None
 
 
-def _early_credit(shell: Shell, raw: bytes) -> list[bytes]:
-    """Credit that is told before ACCEPT counts."""
-    frame = read(raw)
-    waiting = shell.inner.connection.state is VerifierState.HELLO_SENT
+def _apply_early_credit(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+    """Use the credit of a PONG that arrived before ACCEPT."""
+    frame = try_decode(raw)
+    waiting = peer.inner.connection.state is VerifierState.HELLO_SENT
     if frame is None or not waiting:
         return [raw]
     if isinstance(frame.message, Pong):
-        shell.memory["early"] = frame.message.credit_limit
-    if isinstance(frame.message, Accept) and "early" in shell.memory:
-        most = shell.inner.connection.parameters.context_credit_rows
-        return [again(frame, replace(frame.message, context_credit_rows=min(most, shell.memory.pop("early"))))]
+        peer.memory["early"] = frame.message.credit_limit
+    if isinstance(frame.message, Accept) and "early" in peer.memory:
+        max_rows = peer.inner.connection.parameters.context_credit_rows
+        return [reencode(frame, replace(frame.message, context_credit_rows=min(max_rows, peer.memory.pop("early"))))]
     return [raw]
 
 
-def _not_yet(shell: Shell, frame: Frame) -> list[bytes] | None:
-    """Errors before the first STEP of a generation are not heard."""
-    if frame.prefix.slot >= len(shell.inner.connection._slots):
+def _drop_before_first_step(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
+    """Drop an ERROR that arrives before the first STEP of its slot's generation."""
+    if frame.prefix.slot >= len(peer.inner.connection._slots):
         return None
-    slot = shell.inner.connection._slots[frame.prefix.slot]
+    slot = peer.inner.connection._slots[frame.prefix.slot]
     return [] if slot.state is SlotState.READY and slot.item is None else None
 
 
 # Replies
 
 
-def _wrong(shell: Shell, raw: bytes) -> Frame | None:
-    """A COMPLETION whose checksum is not that of its ROW."""
-    frame = read(raw)
-    terms = shell.inner.connection.negotiated
+def _find_corrupt_completion(peer: FilteredPeer, raw: bytes) -> Frame | None:
+    """Return the frame if it is a COMPLETION whose checksum does not match its ROW. Remember each ROW for that."""
+    frame = try_decode(raw)
+    terms = peer.inner.connection.negotiated
     if frame is not None and isinstance(frame.message, Row):
-        shell.memory[frame.prefix.key] = b"".join(bytes(body) for body in frame.bodies)
+        peer.memory[frame.prefix.key] = b"".join(bytes(body) for body in frame.bodies)
     if frame is None or terms is None or not isinstance(frame.message, Completion) or frame.message.status:
         return None
-    block = shell.memory.get(frame.prefix.key)
-    right = block is None or body_checksum(terms.checksum, block) == frame.message.reply_checksum
-    return None if right else frame
+    block = peer.memory.get(frame.prefix.key)
+    is_intact = block is None or body_checksum(terms.checksum, block) == frame.message.reply_checksum
+    return None if is_intact else frame
 
 
-def _forgives(shell: Shell, raw: bytes) -> list[bytes]:
-    """A wrong COMPLETION is dropped, and the round goes on."""
-    return [raw] if _wrong(shell, raw) is None else []
+def _drop_corrupt_completion(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+    """Drop a corrupt COMPLETION, so that its round stays open instead of failing."""
+    return [raw] if _find_corrupt_completion(peer, raw) is None else []
 
 
-def _takes_along(shell: Shell, raw: bytes) -> list[bytes]:
-    """A wrong COMPLETION ends every round under way."""
-    wrong = _wrong(shell, raw)
-    if wrong is None:
+def _fail_all_on_corruption(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+    """Fail every round in flight when one COMPLETION is corrupt."""
+    corrupt = _find_corrupt_completion(peer, raw)
+    if corrupt is None:
         return [raw]
-    return [raw, *(_error(_key(item), Scope.ROUND) for item in _flight(shell).values())]
+    return [raw, *(_encode_error(_key(item), Scope.ROUND) for item in _rounds_in_flight(peer).values())]
 
 
-def _completes(shell: Shell, raw: bytes) -> list[bytes]:
-    """ERROR of scope ROUND ends the waiting for COMPLETION, and the rows that came are used."""
-    frame = read(raw)
+def _complete_on_error(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+    """Replace an ERROR that ends a round with a valid COMPLETION, so that the round's rows are used."""
+    frame = try_decode(raw)
     if frame is not None and isinstance(frame.message, Row):
-        shell.memory[frame.prefix.key] = frame
-    rows = None if frame is None else shell.memory.get(frame.prefix.key)
+        peer.memory[frame.prefix.key] = frame
+    rows = None if frame is None else peer.memory.get(frame.prefix.key)
     ends = frame is not None and isinstance(frame.message, ErrorMessage) and frame.message.scope is Scope.ROUND
-    item = None if frame is None else _flight(shell).get(frame.prefix.slot)
+    item = None if frame is None else _rounds_in_flight(peer).get(frame.prefix.slot)
     if not ends or rows is None or item is None:
         return [raw]
     block = b"".join(bytes(body) for body in rows.bodies)
-    checksum = body_checksum(shell.inner.connection.negotiated.checksum, block)
+    checksum = body_checksum(peer.inner.connection.negotiated.checksum, block)
     echo = (item.session, rows.message.epoch, item.anchor_position, item.context_version, item.prefix_digest)
     return [bytes(encode_frame(Completion(*echo, 0, item.depth, len(block), checksum), rows.prefix.key))]
 
 
-def _late_failure(shell: Shell, frame: Frame) -> bytes | None:
-    """A failed COMPLETION ends the generation, whatever its round is."""
-    done = frame.message
-    item = _flight(shell).get(frame.prefix.slot)
-    assert isinstance(done, Completion)
+def _apply_stale_failure(peer: FilteredPeer, frame: Frame) -> bytes | None:
+    """End a slot's generation for a failed COMPLETION of another round than the current one."""
+    completion = frame.message
+    item = _rounds_in_flight(peer).get(frame.prefix.slot)
+    assert isinstance(completion, Completion)
     late = item is not None and item.generation == frame.prefix.generation and item.round != frame.prefix.round
-    return _error(_key(item), Scope.SLOT) if done.status and late and item is not None else None
+    return _encode_error(_key(item), Scope.SLOT) if completion.status and late and item is not None else None
 
 
-def _while_draining(shell: Shell, frame: Frame) -> list[bytes] | None:
-    return [] if shell.inner.connection.state is VerifierState.DRAINING else None
+def _drop_while_draining(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
+    return [] if peer.inner.connection.state is VerifierState.DRAINING else None
 
 
-class _LastWins(Shell):
+class _LastWins(FilteredPeer):
     """A verifier that uses the last of several replies that arrive in one poll."""
 
     def __init__(self) -> None:
-        super().__init__(_honest(), self._keep)
+        super().__init__(_make_reference(), self._hold_reply)
         self._replies: dict[Key, list[bytes]] = {}
 
-    def _keep(self, shell: Shell, raw: bytes) -> list[bytes]:
-        frame = read(raw)
+    def _hold_reply(self, peer: FilteredPeer, raw: bytes) -> list[bytes]:
+        frame = try_decode(raw)
         if frame is None or not isinstance(frame.message, Row | Completion):
             return [raw]
         if isinstance(frame.message, Row) and frame.message.first_row == 0:
@@ -241,183 +237,188 @@ class _LastWins(Shell):
         replies = self._replies
         self._replies = {}
         frames = [frame for reply in replies.values() for frame in reply]
-        return self._out([one for frame in frames for one in self.inner.receive(frame, now_ns)]) + super().expire(
-            now_ns
-        )
+        return self._filter_outgoing(
+            [one for frame in frames for one in self.inner.receive(frame, now_ns)]
+        ) + super().expire(now_ns)
 
 
-def _first_since(kind: type[Hello] | type[Reset]) -> Filter:
-    """The first STEP of a slot on another connection, or in another generation, commits something."""
+def _commit_after(kind: type[Hello] | type[Reset]) -> Filter:
+    """Return a filter that adds a commit to the first STEP after a reconnect or a RESET, where there can be none."""
 
-    def commit(shell: Shell, item: StepItem) -> dict[str, Any]:
-        fresh = shell.memory.setdefault("fresh", {})
+    def commit(peer: FilteredPeer, item: StepItem) -> dict[str, Any]:
+        fresh = peer.memory.setdefault("fresh", {})
         if not fresh.pop(item.slot, False) or item.accepted_count != NO_COMMIT:
             return {}
         return {"accepted_count": 0, "commit_token": item.anchor_token}
 
-    def passed(shell: Shell, raw: bytes) -> list[bytes]:
-        frame = read(raw)
+    def apply(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+        frame = try_decode(raw)
         if frame is not None and isinstance(frame.message, kind):
-            again_said = kind is Reset or shell.inner.connection._handshake.serial > 1
+            is_restart = kind is Reset or peer.inner.connection._handshake.serial > 1
             slots = range(4) if kind is Hello else [frame.prefix.slot]
-            shell.memory["fresh"] = dict.fromkeys(slots, again_said)
-        return items(commit)(shell, raw)
+            peer.memory["fresh"] = dict.fromkeys(slots, is_restart)
+        return edit_step_items(commit)(peer, raw)
 
-    return passed
+    return apply
 
 
-def _modulo_4(shell: Shell, raw: bytes) -> list[bytes]:
+def _match_round_modulo_4(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Match a reply to its round by only the last two bits of the round's number."""
-    frame = read(raw)
+    frame = try_decode(raw)
     if frame is None or not isinstance(frame.message, Row | Completion):
         return [raw]
-    item = _flight(shell).get(frame.prefix.slot)
+    item = _rounds_in_flight(peer).get(frame.prefix.slot)
     same = item is not None and item.generation == frame.prefix.generation and not (item.round - frame.prefix.round) % 4
-    return [again(frame, key=_key(item))] if same and item is not None else [raw]
+    return [reencode(frame, key=_key(item))] if same and item is not None else [raw]
 
 
 # Errors
 
 
-def _this_round(shell: Shell, frame: Frame) -> bytes | None:
-    """ERROR of scope ROUND is for whatever round there is."""
+def _apply_to_current_round(peer: FilteredPeer, frame: Frame) -> bytes | None:
+    """Redirect an ERROR of scope ROUND to its slot's current round, whichever round it names."""
     error = frame.message
-    item = _flight(shell).get(frame.prefix.slot)
+    item = _rounds_in_flight(peer).get(frame.prefix.slot)
     assert isinstance(error, ErrorMessage)
-    mine = item is not None and item.generation == frame.prefix.generation and error.scope is Scope.ROUND
-    return again(frame, key=_key(item)) if mine and item is not None else None
+    applies = item is not None and item.generation == frame.prefix.generation and error.scope is Scope.ROUND
+    return reencode(frame, key=_key(item)) if applies and item is not None else None
 
 
-def _by_session(keyless: bool) -> Filter:
-    """ERROR without a key, or for a free slot, is for the round of its session."""
+def _match_error_by_session(keyless: bool) -> Filter:
+    """Return a filter that redirects an ERROR without a key, or else one for a free slot, to its session's round."""
 
-    def edit(shell: Shell, frame: Frame) -> bytes | None:
+    def edit(peer: FilteredPeer, frame: Frame) -> bytes | None:
         error = frame.message
-        slots = shell.inner.connection._slots
+        slots = peer.inner.connection._slots
         assert isinstance(error, ErrorMessage)
         slot = frame.prefix.slot
         free = slot < len(slots) and slots[slot].state is SlotState.FREE
         if error.scope is Scope.CONNECTION or not (slot == SLOT_NONE if keyless else free):
             return None
-        rounds = [item for item in _flight(shell).values() if item.session == error.session]
-        return again(frame, key=_key(rounds[0])) if rounds else None
+        rounds = [item for item in _rounds_in_flight(peer).values() if item.session == error.session]
+        return reencode(frame, key=_key(rounds[0])) if rounds else None
 
-    return on(ErrorMessage, edit)
-
-
-def _by_code(shell: Shell, error: ErrorMessage) -> dict[str, Any]:
-    return {"scope": Scope.CONNECTION} if error.code is E.HELLO_REQUIRED else {}
+    return on_message(ErrorMessage, edit)
 
 
-def _frames_only(shell: Shell, error: ErrorMessage) -> dict[str, Any]:
-    return {"scope": Scope.FRAME} if error.code is E.BAD_PADDING else {}
+def _widen_scope_by_code(peer: FilteredPeer, error: ErrorMessage) -> dict[str, Any]:
+    return {"scope": Scope.CONNECTION} if error.code is ErrorCode.HELLO_REQUIRED else {}
 
 
-def _overlooked(shell: Shell, error: ErrorMessage) -> dict[str, Any]:
+def _narrow_scope_by_code(peer: FilteredPeer, error: ErrorMessage) -> dict[str, Any]:
+    return {"scope": Scope.FRAME} if error.code is ErrorCode.BAD_PADDING else {}
+
+
+def _narrow_round_scope(peer: FilteredPeer, error: ErrorMessage) -> dict[str, Any]:
     return {"scope": Scope.FRAME} if error.scope is Scope.ROUND else {}
 
 
-def _whole_batch(shell: Shell, frame: Frame) -> list[bytes] | None:
-    """ERROR about one round is for all that are under way."""
+def _apply_to_all_rounds(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
+    """Copy an ERROR about one round to all rounds in flight."""
     error = frame.message
-    flight = _flight(shell)
+    flight = _rounds_in_flight(peer)
     assert isinstance(error, ErrorMessage)
     item = flight.get(frame.prefix.slot)
     if item is None or error.scope not in (Scope.SLOT, Scope.ROUND) or _key(item) != frame.prefix.key:
         return None
-    return [again(frame, key=_key(one)) for one in flight.values()]
+    return [reencode(frame, key=_key(one)) for one in flight.values()]
 
 
 # Connections
 
 
-def _repeats(shell: Shell, raw: bytes) -> list[bytes]:
-    """The last STEP is sent again after ACCEPT."""
-    if raw[6:7] == b"\x02" and "step" in shell.memory:
-        shell.inject.append(shell.memory["step"])
+def _resend_step(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+    """Send the last STEP again when an ACCEPT arrives."""
+    if has_type(raw, MessageType.ACCEPT) and "step" in peer.memory:
+        peer.inject.append(peer.memory["step"])
     return [raw]
 
 
-def _goes_on(shell: Shell, raw: bytes) -> list[bytes]:
-    """A reply that comes before ACCEPT gets the STEP that would follow."""
-    if raw[6:7] == b"\x14" and shell.inner.connection.state is VerifierState.HELLO_SENT and "step" in shell.memory:
-        shell.inject.append(shell.memory.pop("step"))
+def _step_before_accept(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+    """Send a STEP when a COMPLETION arrives before ACCEPT."""
+    if (
+        has_type(raw, MessageType.COMPLETION)
+        and peer.inner.connection.state is VerifierState.HELLO_SENT
+        and "step" in peer.memory
+    ):
+        peer.inject.append(peer.memory.pop("step"))
     return [raw]
 
 
-def _keeps_step(shell: Shell, frame: Frame) -> None:
-    shell.memory["step"] = again(frame)
+def _remember_step(peer: FilteredPeer, frame: Frame) -> None:
+    peer.memory["step"] = reencode(frame)
 
 
-def _begins_again(shell: Shell, frame: Frame) -> None:
-    """ACCEPT on a live connection opens everything again."""
-    connection = shell.inner.connection
+def _restart_on_accept(peer: FilteredPeer, frame: Frame) -> None:
+    """Discard all slots and start over when an ACCEPT arrives on an established connection."""
+    connection = peer.inner.connection
     if connection.state is VerifierState.ACTIVE:
-        connection._slots.retire(E.HELLO_REQUIRED)
+        connection._slots.retire(ErrorCode.HELLO_REQUIRED)
         connection.state = VerifierState.HELLO_SENT
 
 
-def _late_reject(shell: Shell, frame: Frame) -> bytes | None:
-    live = shell.inner.connection.state is VerifierState.ACTIVE
-    return _error(Key(), Scope.CONNECTION, E.HELLO_REQUIRED) if live else None
+def _disconnect_on_reject(peer: FilteredPeer, frame: Frame) -> bytes | None:
+    live = peer.inner.connection.state is VerifierState.ACTIVE
+    return _encode_error(Key(), Scope.CONNECTION, ErrorCode.HELLO_REQUIRED) if live else None
 
 
-def _late_challenge(shell: Shell, frame: Frame) -> None:
-    """A CHALLENGE is answered on a live connection."""
-    hello = shell.inner.connection._handshake.hello
-    if shell.inner.connection.state is VerifierState.ACTIVE and isinstance(hello, Hello):
-        made_up = bytes(AUTH_NONCE_BYTES + AUTH_PROOF_BYTES)
-        shell.inject.append(bytes(encode_frame(replace(hello, auth=made_up))))
+def _answer_late_challenge(peer: FilteredPeer, frame: Frame) -> None:
+    """Answer a CHALLENGE on an established connection."""
+    hello = peer.inner.connection._handshake.hello
+    if peer.inner.connection.state is VerifierState.ACTIVE and isinstance(hello, Hello):
+        fake_auth = bytes(AUTH_NONCE_BYTES + AUTH_PROOF_BYTES)
+        peer.inject.append(bytes(encode_frame(replace(hello, auth=fake_auth))))
 
 
-def _calls_off(shell: Shell, frame: Frame) -> None:
-    """An ERROR for a connection that is lost already ends the waiting for the next HELLO."""
-    if shell.inner.connection.state is VerifierState.LOST:
-        shell.inner._hello_again_ns = None
+def _cancel_reconnect(peer: FilteredPeer, frame: Frame) -> None:
+    """Cancel the next HELLO when an ERROR arrives for a connection that is already lost."""
+    if peer.inner.connection.state is VerifierState.LOST:
+        peer.inner._hello_again_ns = None
 
 
-class _PongsOnly(Shell):
-    """Nothing but PONG is a sign of life."""
+class _PongsOnly(FilteredPeer):
+    """A verifier whose liveness timer is restarted only by PONG."""
 
     def __init__(self) -> None:
-        super().__init__(_honest())
+        super().__init__(_make_reference())
 
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
         """Handle a frame, but count only a PONG as a sign of life."""
         connection = self.inner.connection
         before = connection._liveness.unanswered_ns
         frames = super().receive(frame, now_ns)
-        if frame[6:7] != b"\x21" and connection.state is VerifierState.ACTIVE:
+        if not has_type(frame, MessageType.PONG) and connection.state is VerifierState.ACTIVE:
             connection._liveness.unanswered_ns = before
         return frames
 
 
-# Ranks that speak for themselves, from the seventh round of a session on
+# Tensor parallelism. A verifier's ranks must act as one peer. These mutants behave as if a second rank also sent
+# messages, from the seventh round of a session on.
 
 
-def _each_greets(shell: Shell, frame: Frame) -> list[bytes] | None:
+def _duplicate_hello(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
     step = frame.message
-    hello = shell.inner.connection._handshake.hello
+    hello = peer.inner.connection._handshake.hello
     assert isinstance(step, Step)
-    if step.items[0].round != _LATE_ROUND or shell.memory.get("greeted"):
+    if step.items[0].round != _LATE_ROUND or peer.memory.get("greeted"):
         return None
-    shell.memory["greeted"] = True
-    return [again(frame), bytes(encode_frame(replace(hello, epoch=hello.epoch + 1)))]
+    peer.memory["greeted"] = True
+    return [reencode(frame), bytes(encode_frame(replace(hello, epoch=hello.epoch + 1)))]
 
 
-def _each_asks(shell: Shell, frame: Frame) -> list[bytes] | None:
+def _duplicate_step(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
     step = frame.message
     assert isinstance(step, Step)
     if any(item.round < _LATE_ROUND or item.depth < 2 for item in step.items):
         return None
     shorter = tuple(replace(item, depth=item.depth - 1) for item in step.items)
-    return [again(frame), again(frame, replace(step, items=shorter))]
+    return [reencode(frame), reencode(frame, replace(step, items=shorter))]
 
 
-def _each_commits(shell: Shell, frame: Frame) -> list[bytes] | None:
-    """Commits go out as messages, one from each rank."""
+def _duplicate_commit(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
+    """Move each commit out of its STEP into a COMMIT message, and send that twice."""
     step = frame.message
-    last = shell.memory.setdefault("last", {})
+    last = peer.memory.setdefault("last", {})
     assert isinstance(step, Step)
     commits = []
     plain = []
@@ -428,81 +429,125 @@ def _each_commits(shell: Shell, frame: Frame) -> list[bytes] | None:
         plain.append(replace(item, accepted_count=NO_COMMIT, commit_token=0) if late else item)
         if late:
             position = before.anchor_position + item.accepted_count + 1
-            tokens = shell.inner._session(item.slot).tokens[:position]
+            tokens = peer.inner._session(item.slot).tokens[:position]
             message = Commit(item.session, item.accepted_count, item.commit_token, position, prefix_digest(tokens))
             commits += [bytes(encode_frame(message, _key(before)))] * 2
-    return [*commits, again(frame, replace(step, items=tuple(plain)))] if commits else None
+    return [*commits, reencode(frame, replace(step, items=tuple(plain)))] if commits else None
 
 
-def _honest() -> ReferenceVerifier:
+def _make_reference() -> ReferenceVerifier:
     return ReferenceVerifier(verifier_parameters(reference_facts()))
 
 
-def _plain(incoming: Filter | None = None, outgoing: Filter | None = None) -> Shell:
-    return Shell(_honest(), incoming, outgoing)
+def _make_filtered(incoming: Filter | None = None, outgoing: Filter | None = None) -> FilteredPeer:
+    return FilteredPeer(_make_reference(), incoming, outgoing)
 
 
-def _heard(change: Filter) -> Callable[[], Any]:
-    return partial(_plain, incoming=change)
+def _with_incoming(change: Filter) -> Callable[[], Any]:
+    return partial(_make_filtered, incoming=change)
 
 
-def _said(change: Filter) -> Callable[[], Any]:
-    return partial(_plain, outgoing=change)
+def _with_outgoing(change: Filter) -> Callable[[], Any]:
+    return partial(_make_filtered, outgoing=change)
 
 
-def _both(change: Filter) -> Callable[[], Any]:
-    return partial(_plain, incoming=change, outgoing=on(Step, _keeps_step))
+def _with_remembered_step(change: Filter) -> Callable[[], Any]:
+    return partial(_make_filtered, incoming=change, outgoing=on_message(Step, _remember_step))
 
 
-PLAIN: tuple[tuple[str, str, Callable[[], Any]], ...] = (
-    ("refunds", "gives itself the credit of refused rows back", partial(_odd, "refunds")),
-    ("old-credit", "keeps the credit of an older connection", partial(_odd, "old-credit")),
-    ("rows-for-ever", "counts the rows of older connections", partial(_odd, "rows-for-ever")),
+MUTANTS: tuple[tuple[str, str, Callable[[], Any]], ...] = (
+    ("refunds", "gives itself the credit of refused rows back", partial(_PatchedVerifier, "refunds")),
+    ("old-credit", "keeps the credit of an older connection", partial(_PatchedVerifier, "old-credit")),
+    ("rows-for-ever", "counts the rows of older connections", partial(_PatchedVerifier, "rows-for-ever")),
     (
         "credit-unasked",
-        "takes credit of nonce 0 alone",
-        _heard(fields(Pong, lambda s, m: {"credit_limit": 0} if m.nonce else {})),
+        "accepts credit only from unsolicited PONGs",
+        _with_incoming(edit_fields(Pong, lambda peer, message: {"credit_limit": 0} if message.nonce else {})),
     ),
     (
         "credit-32",
         "cuts credit to 32 bits",
-        _heard(fields(Pong, lambda s, m: {"credit_limit": m.credit_limit % 2**32})),
+        _with_incoming(edit_fields(Pong, lambda peer, message: {"credit_limit": message.credit_limit % 2**32})),
     ),
-    ("credit-adds", "adds totals of credit up", _heard(fields(Pong, _adds))),
-    ("credit-early", "takes credit before ACCEPT", _heard(_early_credit)),
-    ("taps-cost", "counts the taps of STEP as context", _said(on(Step, _taps_cost))),
-    ("errors-later", "hears no error before the first STEP", _heard(on(ErrorMessage, _not_yet))),
-    ("completes", "uses rows of a round that ERROR ended", _heard(_completes)),
-    ("forgives", "waits for a right COMPLETION after a wrong one", _heard(_forgives)),
-    ("takes-along", "discards all rounds for one wrong reply", _heard(_takes_along)),
-    ("commits-reconnected", "commits on a new connection", _said(_first_since(Hello))),
-    ("commits-reset", "commits in a new generation", _said(_first_since(Reset))),
-    ("no-zero", "takes token 0 for none", partial(_odd, "no-zero")),
-    ("no-last", "refuses the last token of the vocabulary", partial(_odd, "no-last")),
-    ("deaf-draining", "takes no replies after DRAIN", _heard(on(Completion, _while_draining))),
+    ("credit-adds", "adds totals of credit up", _with_incoming(edit_fields(Pong, _accumulate_credit))),
+    ("credit-early", "accepts credit before ACCEPT", _with_incoming(_apply_early_credit)),
+    ("taps-cost", "counts the taps of STEP as context", _with_outgoing(on_message(Step, _charge_step_taps))),
+    (
+        "errors-later",
+        "ignores errors before the first STEP",
+        _with_incoming(on_message(ErrorMessage, _drop_before_first_step)),
+    ),
+    ("completes", "uses rows of a round that ERROR ended", _with_incoming(_complete_on_error)),
+    ("forgives", "waits for a right COMPLETION after a wrong one", _with_incoming(_drop_corrupt_completion)),
+    ("takes-along", "discards all rounds for one wrong reply", _with_incoming(_fail_all_on_corruption)),
+    ("commits-reconnected", "commits on a new connection", _with_outgoing(_commit_after(Hello))),
+    ("commits-reset", "commits in a new generation", _with_outgoing(_commit_after(Reset))),
+    ("no-zero", "treats token 0 as none", partial(_PatchedVerifier, "no-zero")),
+    ("no-last", "refuses the last token of the vocabulary", partial(_PatchedVerifier, "no-last")),
+    ("deaf-draining", "accepts no replies after DRAIN", _with_incoming(on_message(Completion, _drop_while_draining))),
     ("last-wins", "uses the last of several replies", _LastWins),
-    ("late-failure", "ends a generation for a failure of an older round", _heard(on(Completion, _late_failure))),
-    ("rounds-modulo-4", "compares two bits of the round", _heard(_modulo_4)),
-    ("errors-any-round", "does not compare rounds of ERROR", _heard(on(ErrorMessage, _this_round))),
-    ("errors-keyless", "matches ERROR without a key by session", _heard(_by_session(keyless=True))),
-    ("errors-by-session", "matches ERROR for a free slot by session", _heard(_by_session(keyless=False))),
-    ("errors-by-code", "goes by the code HELLO_REQUIRED, not by the scope", _heard(fields(ErrorMessage, _by_code))),
-    ("errors-by-frame", "goes by the code BAD_PADDING, not by the scope", _heard(fields(ErrorMessage, _frames_only))),
-    ("errors-wait", "waits for the deadline of a round that ERROR ended", _heard(fields(ErrorMessage, _overlooked))),
-    ("errors-batch", "takes ERROR about one round for all", _heard(on(ErrorMessage, _whole_batch))),
-    ("one-deadline", "has one deadline for all slots", partial(_odd, "one-deadline")),
-    ("half-deadline", "gives a round up after half its deadline", partial(_odd, "half-deadline")),
-    ("repeats-step", "sends its last STEP again on the next connection", _both(_repeats)),
-    ("calls-off", "stays lost when it is told twice", _heard(on(ErrorMessage, _calls_off))),
-    ("goes-on", "takes replies before ACCEPT", _both(_goes_on)),
-    ("begins-again", "takes ACCEPT on a live connection", _heard(on(Accept, _begins_again))),
-    ("late-reject", "takes REJECT on a live connection", _heard(on(Reject, _late_reject))),
-    ("late-challenge", "answers CHALLENGE on a live connection", _heard(on(Challenge, _late_challenge))),
-    ("short-queue", f"loses frames beyond {_QUEUE} at once", partial(SmallBuffer, _honest, _QUEUE)),
-    ("each-greets", "says HELLO from each rank", _said(on(Step, _each_greets))),
-    ("each-asks", "asks for a round from each rank", _said(on(Step, _each_asks))),
-    ("each-commits", "commits a round from each rank", _said(on(Step, _each_commits))),
-    ("each-resets", "resets a generation from each rank", partial(_odd, "each-resets")),
-    ("pongs-only", "takes nothing but PONG for life", _PongsOnly),
-    ("hasty-silence", "gives a drafter up after one heartbeat and a half", partial(_odd, "hasty-silence")),
+    (
+        "late-failure",
+        "ends a generation for a failure of an older round",
+        _with_incoming(on_message(Completion, _apply_stale_failure)),
+    ),
+    ("rounds-modulo-4", "compares two bits of the round", _with_incoming(_match_round_modulo_4)),
+    (
+        "errors-any-round",
+        "does not compare rounds of ERROR",
+        _with_incoming(on_message(ErrorMessage, _apply_to_current_round)),
+    ),
+    ("errors-keyless", "matches ERROR without a key by session", _with_incoming(_match_error_by_session(keyless=True))),
+    (
+        "errors-by-session",
+        "matches ERROR for a free slot by session",
+        _with_incoming(_match_error_by_session(keyless=False)),
+    ),
+    (
+        "errors-by-code",
+        "goes by the code HELLO_REQUIRED, not by the scope",
+        _with_incoming(edit_fields(ErrorMessage, _widen_scope_by_code)),
+    ),
+    (
+        "errors-by-frame",
+        "goes by the code BAD_PADDING, not by the scope",
+        _with_incoming(edit_fields(ErrorMessage, _narrow_scope_by_code)),
+    ),
+    (
+        "errors-wait",
+        "waits for the deadline of a round that ERROR ended",
+        _with_incoming(edit_fields(ErrorMessage, _narrow_round_scope)),
+    ),
+    (
+        "errors-batch",
+        "applies an ERROR about one round to all",
+        _with_incoming(on_message(ErrorMessage, _apply_to_all_rounds)),
+    ),
+    ("one-deadline", "has one deadline for all slots", partial(_PatchedVerifier, "one-deadline")),
+    ("half-deadline", "gives a round up after half its deadline", partial(_PatchedVerifier, "half-deadline")),
+    ("repeats-step", "sends its last STEP again on the next connection", _with_remembered_step(_resend_step)),
+    (
+        "calls-off",
+        "does not reconnect after a second ERROR",
+        _with_incoming(on_message(ErrorMessage, _cancel_reconnect)),
+    ),
+    ("goes-on", "accepts replies before ACCEPT", _with_remembered_step(_step_before_accept)),
+    ("begins-again", "accepts ACCEPT on a live connection", _with_incoming(on_message(Accept, _restart_on_accept))),
+    ("late-reject", "accepts REJECT on a live connection", _with_incoming(on_message(Reject, _disconnect_on_reject))),
+    (
+        "late-challenge",
+        "answers CHALLENGE on a live connection",
+        _with_incoming(on_message(Challenge, _answer_late_challenge)),
+    ),
+    (
+        "short-queue",
+        f"loses frames beyond {_QUEUE_FRAMES} at once",
+        partial(SmallBuffer, _make_reference, _QUEUE_FRAMES),
+    ),
+    ("each-greets", "says HELLO from each rank", _with_outgoing(on_message(Step, _duplicate_hello))),
+    ("each-asks", "asks for a round from each rank", _with_outgoing(on_message(Step, _duplicate_step))),
+    ("each-commits", "commits a round from each rank", _with_outgoing(on_message(Step, _duplicate_commit))),
+    ("each-resets", "resets a generation from each rank", partial(_PatchedVerifier, "each-resets")),
+    ("pongs-only", "counts only PONG as a sign of life", _PongsOnly),
+    ("hasty-silence", "gives a drafter up after one heartbeat and a half", partial(_PatchedVerifier, "hasty-silence")),
 )

@@ -1,6 +1,11 @@
-"""Verifiers with one bug each in what they agree to: the drafter's proof, the version, dense rows.
+"""Verifiers with one planted bug each in what the handshake negotiates, which the conformance suite must detect.
 
-Everything but the bug is honest.
+- Authentication: after a CHALLENGE, the verifier repeats its HELLO with an HMAC of a shared secret (its proof). The
+  drafter's ACCEPT carries a proof in return (its seal).
+- The wire version: version 1 is for greedy requests, and its replies hold only token ids.
+- Dense rows, which are draft distributions over the whole vocabulary.
+
+Most mutants filter the frames of a correct verifier, where repairing an invalid frame simulates a missing check.
 """
 
 from __future__ import annotations
@@ -19,23 +24,21 @@ from ...negotiation import Negotiated
 from ...registry import ErrorCode, Representation, WireVersion
 from ...states import VerifierState
 from ..facts import REFERENCE_SECRET, reference_facts, verifier_parameters
-from ..filters import Filter, Shell, again, fields, items, on, read
+from ..filters import Filter, FilteredPeer, edit_fields, edit_step_items, on_message, reencode, try_decode
 from ..reference_verifier import ReferenceVerifier
 from .drafter_rare import SmallBuffer
 
-E = ErrorCode
 
-
-class _Careless(Authentication):
-    """Believes proofs that it must not. ``kind`` says which; ``seen`` are proofs that were right once."""
+class _FaultyAuthentication(Authentication):
+    """Accepts invalid proofs, in the way that `kind` selects. `seen` holds the valid proofs of earlier handshakes."""
 
     kind = ""
     seen: list[bytes]
 
     def drafter_is_genuine(self, accept: Accept, hello: Hello, drafter_nonce: bytes) -> bool:
-        honest = partial(super().drafter_is_genuine, hello=hello, drafter_nonce=drafter_nonce)
-        right = honest(accept)
-        if right:
+        verify = partial(super().drafter_is_genuine, hello=hello, drafter_nonce=drafter_nonce)
+        is_valid = verify(accept)
+        if is_valid:
             self.seen.append(accept.auth)
         proof = self.sealed(accept, hello, drafter_nonce).auth
         match self.kind:
@@ -46,121 +49,124 @@ class _Careless(Authentication):
             case "last-half-seal":
                 return accept.auth[16:] == proof[16:]
             case "own-seal":
-                return right or accept.auth == self._proof(VERIFIER_LABEL, hello, drafter_nonce)
+                return is_valid or accept.auth == self._proof(VERIFIER_LABEL, hello, drafter_nonce)
             case "old-seal":
-                return right or accept.auth in self.seen
+                return is_valid or accept.auth in self.seen
             case "open-terms":
-                return any(honest(replace(accept, max_slots=slots)) for slots in range(1, 9))
+                return any(verify(replace(accept, max_slots=slots)) for slots in range(1, 9))
             case "unbound":
                 other = replace(self, binding=b"?")
-                return right or other.drafter_is_genuine(accept, hello, drafter_nonce)
-        return right
+                return is_valid or other.drafter_is_genuine(accept, hello, drafter_nonce)
+        return is_valid
 
 
-def _asking(kind: str = "") -> ReferenceVerifier:
-    """A verifier with a secret; its way to judge proofs is replaced."""
+def _make_authenticating(kind: str = "") -> ReferenceVerifier:
+    """Return a verifier with a secret and the bug `kind` of `_PROOF_BUGS`, or without a bug by default."""
     facts = reference_facts(REFERENCE_SECRET)
-    honest = facts.authentication
-    assert honest is not None
-    made: Authentication = honest
+    correct = facts.authentication
+    assert correct is not None
+    authentication: Authentication = correct
     if kind == "same-nonce":
-        made = replace(honest, nonces=lambda: bytes(AUTH_NONCE_BYTES))
+        authentication = replace(correct, nonces=lambda: bytes(AUTH_NONCE_BYTES))
     elif kind:
-        values: dict[str, Any] = {"kind": kind, "seen": [], "__slots__": ()}
-        made = type("Careless", (_Careless,), values)(honest.secret, honest.nonces, honest.binding)
-    return ReferenceVerifier(replace(verifier_parameters(facts), authentication=made))
+        attributes: dict[str, Any] = {"kind": kind, "seen": [], "__slots__": ()}
+        subclass = type("FaultyAuthentication", (_FaultyAuthentication,), attributes)
+        authentication = subclass(correct.secret, correct.nonces, correct.binding)
+    return ReferenceVerifier(replace(verifier_parameters(facts), authentication=authentication))
 
 
-def _lenient(takes: Callable[[Any, Accept], bool]) -> ReferenceVerifier:
-    """A verifier that looks at a proof only where ``takes`` does not wave it through."""
-    verifier = _asking()
-    ask = verifier.connection._handshake._check_proof
+def _make_lenient(skips_check: Callable[[Any, Accept], bool]) -> ReferenceVerifier:
+    """Return a verifier that does not check the proof of an ACCEPT for which `skips_check` holds."""
+    verifier = _make_authenticating()
+    check_proof = verifier.connection._handshake._check_proof
 
     def check(accept: Accept) -> None:
-        if not takes(verifier.connection, accept):
-            ask(accept)
+        if not skips_check(verifier.connection, accept):
+            check_proof(accept)
 
     verifier.connection._handshake._check_proof = check  # type: ignore[method-assign]
     return verifier
 
 
-def _seal_of_zeros(connection: Any, accept: Accept) -> bool:
-    """A proof for no CHALLENGE at all is good."""
-    unasked = connection.state is VerifierState.HELLO_SENT
+def _is_proof_without_challenge(connection: Any, accept: Accept) -> bool:
+    """Return whether ACCEPT came without a CHALLENGE, and has a proof for a nonce of zeros."""
+    is_unchallenged = connection.state is VerifierState.HELLO_SENT
     nonce = bytes(AUTH_NONCE_BYTES)
     secret = connection.parameters.authentication
-    return unasked and bool(secret.drafter_is_genuine(accept, connection._handshake.hello, nonce))
+    return is_unchallenged and bool(secret.drafter_is_genuine(accept, connection._handshake.hello, nonce))
 
 
-def _answers_twice(shell: Shell, frame: Frame) -> None:
-    """Every CHALLENGE is answered."""
-    connection = shell.inner.connection
+def _allow_second_challenge(peer: FilteredPeer, frame: Frame) -> None:
+    """Rewind the handshake's state, so that a second CHALLENGE is answered too."""
+    connection = peer.inner.connection
     if connection.state is VerifierState.PROOF_SENT:
         connection.state = VerifierState.HELLO_SENT
 
 
-def _stale(shell: Shell, challenge: Challenge) -> dict[str, Any]:
-    return {"serial": shell.inner.connection._handshake.serial}
+def _repair_serial(peer: FilteredPeer, challenge: Challenge) -> dict[str, Any]:
+    return {"serial": peer.inner.connection._handshake.serial}
 
 
-def _first_proof(shell: Shell, hello: Hello) -> dict[str, Any]:
-    """Each HELLO has the first one's proof."""
+def _reuse_first_proof(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
+    """Replace the proof of every HELLO with that of the first."""
     if len(hello.auth) <= AUTH_NONCE_BYTES:
         return {}
-    first = shell.memory.setdefault("proof", hello.auth[AUTH_NONCE_BYTES:])
+    first = peer.memory.setdefault("proof", hello.auth[AUTH_NONCE_BYTES:])
     return {"auth": hello.auth[:AUTH_NONCE_BYTES] + first}
 
 
-def _second_thoughts(shell: Shell, raw: bytes) -> list[bytes]:
-    """The second HELLO of a process offers less once it is challenged, and proves that."""
+def _change_challenged_hello(peer: FilteredPeer, raw: bytes) -> list[bytes]:
+    """In the second handshake, answer the CHALLENGE with a valid proof of a HELLO that differs from the first."""
 
-    def edit(shell: Shell, frame: Frame) -> bytes | None:
+    def edit(peer: FilteredPeer, frame: Frame) -> bytes | None:
         hello = frame.message
         assert isinstance(hello, Hello)
-        connection = shell.inner.connection
+        connection = peer.inner.connection
         if hello.serial != 2 or len(hello.auth) <= AUTH_NONCE_BYTES:
             return None
-        less = replace(hello, auth=hello.auth[:AUTH_NONCE_BYTES], heartbeat_ms=hello.heartbeat_ms - 1)
-        return again(frame, connection.parameters.authentication.proven(less, connection._handshake.drafter_nonce))
+        changed_hello = replace(hello, auth=hello.auth[:AUTH_NONCE_BYTES], heartbeat_ms=hello.heartbeat_ms - 1)
+        return reencode(
+            frame, connection.parameters.authentication.proven(changed_hello, connection._handshake.drafter_nonce)
+        )
 
-    return on(Hello, edit)(shell, raw)
+    return on_message(Hello, edit)(peer, raw)
 
 
-def _gives_up(shell: Shell, frame: Frame) -> None:
+def _remember_auth_failure(peer: FilteredPeer, frame: Frame) -> None:
     refused = frame.message
     assert isinstance(refused, Reject)
-    shell.memory["over"] = refused.code is E.AUTH_FAILED
+    peer.memory["auth_failed"] = refused.code is ErrorCode.AUTH_FAILED
 
 
-def _while_hopeful(shell: Shell, frame: Frame) -> list[bytes] | None:
-    return [] if shell.memory.get("over") else None
+def _drop_after_auth_failure(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
+    return [] if peer.memory.get("auth_failed") else None
 
 
-def _answers_anyway(shell: Shell, frame: Frame) -> None:
-    """A CHALLENGE is answered although there is no secret."""
-    hello = shell.inner.connection._handshake.hello
+def _answer_without_secret(peer: FilteredPeer, frame: Frame) -> None:
+    """Answer a CHALLENGE with a made-up proof, although the verifier has no secret."""
+    hello = peer.inner.connection._handshake.hello
     assert isinstance(hello, Hello)
-    made_up = bytes(AUTH_NONCE_BYTES + AUTH_PROOF_BYTES)
-    shell.inject.append(bytes(encode_frame(replace(hello, auth=made_up))))
+    fake_auth = bytes(AUTH_NONCE_BYTES + AUTH_PROOF_BYTES)
+    peer.inject.append(bytes(encode_frame(replace(hello, auth=fake_auth))))
 
 
-def _as_asked(shell: Shell, accept: Accept) -> dict[str, Any]:
-    """The version of ACCEPT is not compared."""
-    return {"wire_version": int(shell.inner.connection._handshake.version)}
+def _repair_version(peer: FilteredPeer, accept: Accept) -> dict[str, Any]:
+    """Overwrite the version in ACCEPT with the one that the verifier asked for."""
+    return {"wire_version": int(peer.inner.connection._handshake.version)}
 
 
-def _no_capabilities(shell: Shell, accept: Accept) -> dict[str, Any]:
+def _clear_v1_capabilities(peer: FilteredPeer, accept: Accept) -> dict[str, Any]:
     """Ignore the capabilities of an ACCEPT of version 1."""
     return {"capabilities": 0} if accept.wire_version == WireVersion.V1_0 else {}
 
 
-def _any_reason(shell: Shell, reject: Reject) -> dict[str, Any]:
-    """Every refusal is a reason for version 1."""
-    return {"code": E.BAD_VERSION}
+def _blame_version(peer: FilteredPeer, reject: Reject) -> dict[str, Any]:
+    """Turn every REJECT into BAD_VERSION, which makes the verifier fall back to version 1."""
+    return {"code": ErrorCode.BAD_VERSION}
 
 
 class _Downgraded(ReferenceVerifier):
-    """Stays with version 1."""
+    """A verifier that never tries version 2 again once it has fallen back to version 1."""
 
     def __init__(self) -> None:
         super().__init__(verifier_parameters(reference_facts()))
@@ -171,114 +177,170 @@ class _Downgraded(ReferenceVerifier):
         return super().start(now_ns)
 
 
-def _sampled(shell: Shell, opened: Open) -> dict[str, Any]:
-    """OPEN of version 1 has a temperature."""
-    terms: Negotiated | None = shell.inner.connection.negotiated
+def _add_v1_temperature(peer: FilteredPeer, opened: Open) -> dict[str, Any]:
+    """Ask for a temperature of 1 in an OPEN of version 1."""
+    terms: Negotiated | None = peer.inner.connection.negotiated
     return {"draft_temperature_micro": 1_000_000} if terms is not None and terms.tokens_only else {}
 
 
-def _old_sizes(shell: Shell, hello: Hello) -> dict[str, Any]:
-    """HELLO of version 1 has version 2's reply bytes."""
+def _offer_v2_reply_size(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
+    """Put the reply size of version 2 into a HELLO of version 1."""
     return {"reply_bytes": hello.max_depth * 24} if WireVersion.V1_0 in hello.wire_versions else {}
 
 
-def _one_row(shell: Shell, frame: Frame) -> list[bytes] | None:
-    """Dense rows must come in one ROW."""
+def _drop_partial_dense_row(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
+    """Drop a dense ROW that holds only a part of its reply."""
     row = frame.message
     assert isinstance(row, Row)
-    several = row.representation is Representation.DENSE and row.row_count < row.depth
-    return [] if several else None
+    is_partial = row.representation is Representation.DENSE and row.row_count < row.depth
+    return [] if is_partial else None
 
 
-def _never_dense(shell: Shell, frame: Frame) -> list[bytes] | None:
-    """Dense rows are not understood."""
+def _drop_dense_row(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
+    """Drop every dense ROW."""
     row = frame.message
     assert isinstance(row, Row)
     return [] if row.representation is Representation.DENSE else None
 
 
-def _miscounts(shell: Shell, item: StepItem) -> dict[str, Any]:
+def _overcount_accepted(peer: FilteredPeer, item: StepItem) -> dict[str, Any]:
     """Count one accepted draft too many, from the seventh round of a session on."""
     return {"accepted_count": item.accepted_count + 1} if item.round > 6 and item.accepted_count < 5 else {}
 
 
-def _falls(shell: Shell, frame: Frame) -> None:
-    """The last total of credit counts, whatever it is."""
+def _lower_credit(peer: FilteredPeer, frame: Frame) -> None:
+    """Let a PONG lower the flow-control limit, which must only ever rise."""
     pong = frame.message
     assert isinstance(pong, Pong)
-    connection = shell.inner.connection
+    connection = peer.inner.connection
     if pong.nonce == 0 and pong.credit_limit < connection._credit.limit:
         connection._credit.limit = pong.credit_limit
 
 
-def _bare_resets(shell: Shell, raw: bytes) -> list[bytes]:
+def _drop_context_after_reset(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Drop the CONTEXT frames that follow a RESET."""
-    frame = read(raw)
+    frame = try_decode(raw)
     if frame is not None and isinstance(frame.message, Reset):
-        shell.memory["reset"] = frame.prefix.slot
-    fresh = frame is not None and isinstance(frame.message, Context) and frame.prefix.slot == shell.memory.get("reset")
+        peer.memory["reset"] = frame.prefix.slot
+    fresh = frame is not None and isinstance(frame.message, Context) and frame.prefix.slot == peer.memory.get("reset")
     return [] if fresh else [raw]
 
 
-def _plain(incoming: Filter | None = None, outgoing: Filter | None = None) -> Shell:
-    return Shell(_honest(), incoming, outgoing)
+def _make_filtered(incoming: Filter | None = None, outgoing: Filter | None = None) -> FilteredPeer:
+    return FilteredPeer(_make_reference(), incoming, outgoing)
 
 
-def _honest() -> ReferenceVerifier:
+def _make_reference() -> ReferenceVerifier:
     return ReferenceVerifier(verifier_parameters(reference_facts()))
 
 
-def _secret(incoming: Filter | None = None, outgoing: Filter | None = None) -> Shell:
-    return Shell(_asking(), incoming, outgoing)
+def _make_filtered_with_secret(incoming: Filter | None = None, outgoing: Filter | None = None) -> FilteredPeer:
+    return FilteredPeer(_make_authenticating(), incoming, outgoing)
 
 
-_SEALS = (
+_PROOF_BUGS = (
     ("any-seal", "does not compare the drafter's proof"),
     ("half-seal", "compares the first half of the drafter's proof"),
     ("last-half-seal", "compares the last half of the drafter's proof"),
-    ("own-seal", "takes its own proof for the drafter's"),
-    ("old-seal", "takes proofs of earlier connections"),
-    ("open-terms", "takes a proof for other terms"),
-    ("unbound", "takes a proof that is bound to another sort of link"),
+    ("own-seal", "treats its own proof as the drafter's"),
+    ("old-seal", "accepts proofs of earlier connections"),
+    ("open-terms", "accepts a proof for other terms"),
+    ("unbound", "accepts a proof that is bound to another sort of link"),
     ("same-nonce", "has one nonce for every HELLO"),
 )
 
-SECRET: tuple[tuple[str, str, Callable[[], Any]], ...] = (
-    *((name, bug, partial(_asking, name)) for name, bug in _SEALS),
-    ("optional-seal", "takes an ACCEPT without a proof", partial(_lenient, lambda c, accept: not accept.auth)),
-    ("unchallenged", "takes a proof where no CHALLENGE was", partial(_lenient, _seal_of_zeros)),
-    ("answers-twice", "answers every CHALLENGE", partial(_secret, incoming=on(Challenge, _answers_twice))),
-    ("stale-challenge", "does not compare what CHALLENGE echoes", partial(_secret, incoming=fields(Challenge, _stale))),
-    ("one-proof", "has one proof for every HELLO", partial(_secret, outgoing=fields(Hello, _first_proof))),
-    ("second-thoughts", "proves another HELLO than the challenged one", partial(_secret, outgoing=_second_thoughts)),
+MUTANTS_WITH_SECRET: tuple[tuple[str, str, Callable[[], Any]], ...] = (
+    *((name, bug, partial(_make_authenticating, name)) for name, bug in _PROOF_BUGS),
+    (
+        "optional-seal",
+        "accepts an ACCEPT without a proof",
+        partial(_make_lenient, lambda connection, accept: not accept.auth),
+    ),
+    ("unchallenged", "accepts a proof where no CHALLENGE was", partial(_make_lenient, _is_proof_without_challenge)),
+    (
+        "answers-twice",
+        "answers every CHALLENGE",
+        partial(_make_filtered_with_secret, incoming=on_message(Challenge, _allow_second_challenge)),
+    ),
+    (
+        "stale-challenge",
+        "does not compare what CHALLENGE echoes",
+        partial(_make_filtered_with_secret, incoming=edit_fields(Challenge, _repair_serial)),
+    ),
+    (
+        "one-proof",
+        "has one proof for every HELLO",
+        partial(_make_filtered_with_secret, outgoing=edit_fields(Hello, _reuse_first_proof)),
+    ),
+    (
+        "second-thoughts",
+        "proves another HELLO than the challenged one",
+        partial(_make_filtered_with_secret, outgoing=_change_challenged_hello),
+    ),
     (
         "gives-up",
         "gives up after AUTH_FAILED",
-        partial(_secret, on(Reject, _gives_up), on(Hello, _while_hopeful)),
+        partial(
+            _make_filtered_with_secret,
+            on_message(Reject, _remember_auth_failure),
+            on_message(Hello, _drop_after_auth_failure),
+        ),
     ),
 )
 
-PLAIN: tuple[tuple[str, str, Callable[[], Any]], ...] = (
+MUTANTS: tuple[tuple[str, str, Callable[[], Any]], ...] = (
     (
         "answers-anyway",
         "answers a CHALLENGE without a secret",
-        partial(_plain, incoming=on(Challenge, _answers_anyway)),
+        partial(_make_filtered, incoming=on_message(Challenge, _answer_without_secret)),
     ),
-    ("strips-seals", "ignores a proof in ACCEPT", partial(_plain, incoming=fields(Accept, lambda s, m: {"auth": b""}))),
-    ("any-version", "does not compare the version of ACCEPT", partial(_plain, incoming=fields(Accept, _as_asked))),
+    (
+        "strips-seals",
+        "ignores a proof in ACCEPT",
+        partial(_make_filtered, incoming=edit_fields(Accept, lambda peer, message: {"auth": b""})),
+    ),
+    (
+        "any-version",
+        "does not compare the version of ACCEPT",
+        partial(_make_filtered, incoming=edit_fields(Accept, _repair_version)),
+    ),
     (
         "v1-capabilities",
         "ignores capabilities in version 1",
-        partial(_plain, incoming=fields(Accept, _no_capabilities)),
+        partial(_make_filtered, incoming=edit_fields(Accept, _clear_v1_capabilities)),
     ),
-    ("v1-eager", "asks for version 1 after any refusal", partial(_plain, incoming=fields(Reject, _any_reason))),
+    (
+        "v1-eager",
+        "asks for version 1 after any refusal",
+        partial(_make_filtered, incoming=edit_fields(Reject, _blame_version)),
+    ),
     ("v1-for-ever", "stays with version 1", _Downgraded),
-    ("v1-sampled", "asks for sampled drafts in version 1", partial(_plain, outgoing=fields(Open, _sampled))),
-    ("v1-sizes", "offers reply bytes of version 2 in version 1", partial(_plain, outgoing=fields(Hello, _old_sizes))),
-    ("miscounts", "counts accepted drafts one too many after a while", partial(_plain, outgoing=items(_miscounts))),
-    ("credit-falls", "takes any total of credit", partial(_plain, incoming=on(Pong, _falls))),
-    ("bare-resets", "sends no context after RESET", partial(_plain, outgoing=_bare_resets)),
-    ("small-buffer", "loses frames that arrive at once", partial(SmallBuffer, _honest)),
-    ("dense-in-one", "takes dense rows in one ROW only", partial(_plain, incoming=on(Row, _one_row))),
-    ("dense-never", "asks for dense rows and takes none", partial(_plain, incoming=on(Row, _never_dense))),
+    (
+        "v1-sampled",
+        "asks for sampled drafts in version 1",
+        partial(_make_filtered, outgoing=edit_fields(Open, _add_v1_temperature)),
+    ),
+    (
+        "v1-sizes",
+        "offers reply bytes of version 2 in version 1",
+        partial(_make_filtered, outgoing=edit_fields(Hello, _offer_v2_reply_size)),
+    ),
+    (
+        "miscounts",
+        "counts accepted drafts one too many after a while",
+        partial(_make_filtered, outgoing=edit_step_items(_overcount_accepted)),
+    ),
+    ("credit-falls", "accepts any total of credit", partial(_make_filtered, incoming=on_message(Pong, _lower_credit))),
+    ("bare-resets", "sends no context after RESET", partial(_make_filtered, outgoing=_drop_context_after_reset)),
+    ("small-buffer", "loses frames that arrive at once", partial(SmallBuffer, _make_reference)),
+    (
+        "dense-in-one",
+        "accepts dense rows in one ROW only",
+        partial(_make_filtered, incoming=on_message(Row, _drop_partial_dense_row)),
+    ),
+    (
+        "dense-never",
+        "asks for dense rows and takes none",
+        partial(_make_filtered, incoming=on_message(Row, _drop_dense_row)),
+    ),
 )
