@@ -6,7 +6,7 @@
  * Every function gives the same bits as the numpy code in apportionment.py, dyadic.py or dense.py of dspark/sampling/,
  * in one or two passes over the vocabulary instead of many. Its time is linear in the input for any values.
  *
- * A float from the network is untrusted. It is read once, and its bits are checked before it is converted. So no
+ * A float from a peer is untrusted. It is read once, and its bits are checked before it is converted. So no
  * conversion can overflow, and a thread that flushes subnormals to zero still refuses them.
  *
  * The callers are dspark/native/kernels.py and chain.c. */

@@ -55,8 +55,8 @@ int64_t sample_draft_index(const int64_t *counts, int64_t length, const uint32_t
 /* The interface through which chain.c asks a drafter for its next prediction. An implementation embeds this structure
  * as its first member. */
 typedef struct DraftSource {
-    /* Predict the token after chain[length], and set the fields below. Returns a forced token, or -1 if the token is to
-     * be sampled from `logits`. */
+    /* Predict the token after the `length` tokens of `chain`, and set the fields below. Returns a forced token, or -1
+     * if the token is to be sampled from `logits`. */
     int64_t (*predict)(struct DraftSource *, const int64_t *chain, int64_t length);
     const float *logits;
     double confidence_logit; /* the log-odds that the target accepts the draft, or NaN if the prediction failed */
