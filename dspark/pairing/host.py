@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import socket
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AsyncExitStack, ExitStack, closing, suppress
@@ -26,14 +25,15 @@ from dspark import __version__
 from dspark.errors import UserError
 from dspark.pairing import discovery, invitation_requests, listening, permissions
 from dspark.pairing.addresses import HostAddress
+from dspark.pairing.guest_tasks import GuestTasks
 from dspark.pairing.incoming import Gate, IncomingConnection
 from dspark.pairing.link import Link, Service
 from dspark.pairing.ports import InvitationPort, LinkPort, PortError
 from dspark.pairing.sockets import LoopThread
 from dspark.pairing.store import Pairing, Store, fingerprint, machine_name
 from dspark.process import logs
-from dspark_proto.join.fields import JoinError, Part, shown
-from dspark_proto.join.messages import Bye, Hello, Status, Unused, decode
+from dspark_proto.join.fields import JoinError, Part
+from dspark_proto.join.messages import Bye, Hello, Status, decode
 from dspark_proto.join.pairing import Code, Party
 from dspark_proto.join.session import NUMBER_BYTES, ByeError, farewell
 from dspark_proto.join.task import Task
@@ -106,27 +106,27 @@ class Host:
 
     @property
     def task(self) -> Task | None:
-        return self._server.task
+        return self._server.tasks.common
 
     def set_task(self, task: Task) -> None:
         """Send `task` to all connected guests, and to each one that connects later."""
-        self._loop.call_soon(self._server.set_task, task)
+        self._loop.call_soon(self._server.tasks.set_common, task)
 
     def set_guest_task(self, key: bytes, task: Task | None) -> None:
         """Give one guest a task of its own in place of the common one. None returns it to the common one."""
-        self._loop.call_soon(self._server.set_guest_task, key, task)
+        self._loop.call_soon(self._server.tasks.set_for_guest, key, task)
 
     def tell_unused(self, key: bytes, reason: str) -> None:
         """Tell a connected guest why its worker is not used, or with an empty `reason` that it is used again."""
-        self._loop.call_soon(self._server.tell, key, Unused(reason=shown(reason)))
+        self._loop.call_soon(self._server.tasks.tell_unused, key, reason)
 
     def exclude_from_drafting(self, key: bytes, reason: str | None) -> None:
         """Exclude a guest from drafting, by sending it an empty task that gives `reason`. None ends the exclusion."""
-        self._loop.call_soon(self._server.exclude_from_drafting, key, reason)
+        self._loop.call_soon(self._server.tasks.exclude, key, reason)
 
     def limit_task_size(self, key: bytes, max_bytes: float, reason: str) -> None:
         """Exclude a guest, for this `reason`, from each later task whose files are larger than `max_bytes`."""
-        self._loop.call_soon(self._server.task_limits.update, {key: (max_bytes, reason)})
+        self._loop.call_soon(self._server.tasks.size_limits.update, {key: (max_bytes, reason)})
 
     def forward(
         self, key: bytes, service: str, listener: socket.socket, admits: Callable[[socket.socket], bool]
@@ -168,10 +168,6 @@ class _LinkServer:
     ) -> None:
         self.snapshot: tuple[GuestState, ...] = ()
         """An immutable copy of the guests' states, which other threads read without a lock."""
-        self.task: Task | None = None
-        self.task_limits: dict[bytes, tuple[float, str]] = {}
-        self._guest_tasks: dict[bytes, Task | None] = {}
-        self._exclusion_reasons: dict[bytes, str | None] = {}
         self._store = store
         self._address = address
         self._services = services
@@ -182,6 +178,7 @@ class _LinkServer:
         """The keys of those `_pairings` that the store neither lists nor has revoked."""
         self._states: dict[bytes, GuestState] = {}
         self._links: dict[bytes, Link] = {}
+        self.tasks = GuestTasks(self._links)
         self._invitation: InvitationPort | None = None
         self._cleanup = AsyncExitStack()
 
@@ -368,7 +365,7 @@ class _LinkServer:
                 release = f"dspark {message.release}" if message.release else "an earlier dspark"
                 logger.info("%s has %s", name, release, extra=logs.event("guest_release", guest=name, cause="release"))
             self._apply_permissions(key)
-            self._send_task(key)
+            self.tasks.send(key)
         elif isinstance(message, Status):
             self._states[key] = replace(self._states[key], status=message)
         self._publish_snapshot()
@@ -404,37 +401,6 @@ class _LinkServer:
             self._links[key].attach(local, service)
         else:
             local.close()
-
-    def set_task(self, task: Task) -> None:
-        self.task = task
-        for key in self._links:
-            self._send_task(key)
-
-    def exclude_from_drafting(self, key: bytes, reason: str | None) -> None:
-        self._exclusion_reasons[key] = reason
-        if key in self._links:
-            self._send_task(key)
-
-    def set_guest_task(self, key: bytes, task: Task | None) -> None:
-        self._guest_tasks[key] = task
-        if key in self._links:
-            self._send_task(key)
-
-    def tell(self, key: bytes, message: Part) -> None:
-        if key in self._links:
-            self._links[key].session.tell(message)
-
-    def _send_task(self, key: bytes) -> None:
-        task = self._guest_tasks.get(key) or self.task
-        if task is None:
-            return
-        reason = self._exclusion_reasons.get(key)
-        max_bytes, limit_reason = self.task_limits.get(key, (math.inf, ""))
-        if not reason and task.size > max_bytes:
-            reason = limit_reason
-        if reason:
-            task = Task(number=0, target=task.target, reason=reason).numbered()
-        self._links[key].session.tell(task)
 
     async def forward(
         self, key: bytes, service: str, listener: socket.socket, admits: Callable[[socket.socket], bool]
