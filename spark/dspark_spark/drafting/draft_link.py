@@ -192,7 +192,7 @@ class DraftLink:
         self._channel.take_client()
         self._revive(now)
         self._slots.open_waiting()
-        if not self._channel.up and now >= self._handshake.next_hello_ns:
+        if not self._channel.up and now >= self._handshake.next_hello_ns and not self._channel.is_reopening():
             self._handshake.say_hello(now)
 
     @contained(None)

@@ -234,10 +234,6 @@ class Metrics:
         """The link to the worker was lost and is back."""
         self._worker_reconnects.inc()
 
-    def record_proxy_restart(self, cause: str, count: int = 1) -> None:
-        """Count UCX proxy processes that were lost and are being replaced."""
-        self._proxy_restarts.labels(cause).inc(count)
-
     def record_generation_bump(self, count: int = 1) -> None:
         """Slots whose generation went up, which makes every reply still under way stale."""
         self._generation_bumps.inc(count)
@@ -344,9 +340,9 @@ class Metrics:
     def _make_link_series(self) -> None:
         self._worker_up = self._gauge("worker_up", "1 while the drafter worker answers")
         self._worker_reconnects = self._counter("worker_reconnects", "Reconnections to workers")
-        self._proxy_restarts = self._counter("worker_proxy_restarts", "Restarts of UCX proxies, by cause", "cause")
+        self.proxy_restarts = self._counter("worker_proxy_restarts", "Restarts of UCX proxies, by cause", "cause")
         for cause in ProxyLostError.CAUSES:
-            self._proxy_restarts.labels(cause)
+            self.proxy_restarts.labels(cause)
         self._pool_workers = self._gauge("pool_workers", "Workers of the pool, by state", "state")
         for state in get_args(WorkerState):
             self._pool_workers.labels(state)

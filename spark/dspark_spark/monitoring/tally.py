@@ -112,7 +112,7 @@ class LinkReporter:
         for cause, count in link.failovers.items():
             self._metrics.record_failover(cause, count)
         for cause, count in link.proxy_restarts.items():
-            self._metrics.record_proxy_restart(cause, count)
+            self._metrics.proxy_restarts.labels(cause).inc(count)
         for seconds in link.respeculations:
             self._metrics.record_respeculation(seconds)
         link.failovers.clear()

@@ -1,9 +1,12 @@
 """What a link does when its transport reports that the proxy process is lost."""
 
+import threading
+from contextlib import closing
 from unittest.mock import Mock
 
 from dspark.lab.bench.wire import SPARSE
 from dspark_proto.transports.base import ProxyLostError
+from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.link.channel import Channel
 from dspark_spark.drafting.pool_members import Member
@@ -28,3 +31,23 @@ def test_restarts_back_off_and_each_is_logged_and_counted_once(monkeypatch, capl
     assert caplog.text.count("gets a new proxy in") == 9
     assert "Traceback" not in caplog.text
     assert pool.workers[0].last_error.endswith("the UCX proxy was silent")
+
+
+def test_a_proxy_that_is_slow_to_start_is_not_blamed_on_the_firewall(caplog):
+    client = Mock(["send", "poll", "close"])
+    client.poll.side_effect = ProxyLostError("exited", "the UCX proxy ended")
+    has_started = threading.Event()
+
+    def connect():
+        has_started.wait()
+        return client
+
+    now_ns = Mock(return_value=0)
+    parameters = SPARSE.parameters(epoch=1, slots=1)
+    with closing(DraftLink("ucx://127.0.0.1:1", parameters, 1000, client, now_ns, connect=connect)) as link:
+        for second in range(20):
+            now_ns.return_value = second * 10**9
+            link.pump()
+    has_started.set()
+    assert "firewall" not in caplog.text
+    assert link.last_error.endswith("the UCX proxy ended")

@@ -94,6 +94,10 @@ class Channel:
             return LOCAL_DRAFTER_ENDED
         return trouble
 
+    def is_reopening(self) -> bool:
+        """Return whether a new transport is on its way. A HELLO would fail, and the log would blame the network."""
+        return isinstance(self.client, Reopening) and self.client.trouble is None
+
     def give_up_client(self, pause_s: float) -> None:
         """Close a transport that is not to be trusted any more, and have another one opened after a pause."""
         if isinstance(self.client, Reopening):
