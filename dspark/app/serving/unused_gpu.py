@@ -7,7 +7,6 @@ from dspark.app.options.settings import ModelOptions
 from dspark.models.engines.engine import AUTO_LAYERS, LLAMA, ModelEngine
 from dspark.models.engines.llama_cpp import llama_install
 from dspark.process import nvidia, packages
-from dspark.targets.source import GgufSource
 
 
 def mention(options: ModelOptions, engine: ModelEngine | None = None) -> None:
@@ -19,6 +18,8 @@ def mention(options: ModelOptions, engine: ModelEngine | None = None) -> None:
 
 def remark(options: ModelOptions, engine: ModelEngine | None) -> str | None:
     """Return why the GPU is unused and what would help, or None. `engine` is the target's, and None on a worker."""
+    from dspark.targets.source import GgufSource  # it would add a quarter to the start of every command
+
     if engine is not None and engine.gpus:
         return None
     on_llama = engine is not None and engine.name == LLAMA
