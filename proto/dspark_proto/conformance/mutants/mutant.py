@@ -28,7 +28,7 @@ class Mutant:
     final_norm: bool = False
     """Whether they carry the hidden state after the target's final norm, as for an MTP head."""
     family: str = ""
-    """For a `Joiner`, the family of cases that exercises its bug."""
+    """The family of cases that exercises its bug, if it is a `Joiner`."""
 
     def machine(self) -> PeerMachine:
         """Build a mutant drafter or verifier."""

@@ -116,7 +116,7 @@ def _reuse_first_proof(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
 
 
 def _change_challenged_hello(peer: FilteredPeer, raw: bytes) -> list[bytes]:
-    """In the second handshake, answer the CHALLENGE with a valid proof of a HELLO that differs from the first."""
+    """Answer the second handshake's CHALLENGE with a valid proof of another HELLO than the challenged one."""
 
     def edit(peer: FilteredPeer, frame: Frame) -> bytes | None:
         hello = frame.message
