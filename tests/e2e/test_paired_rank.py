@@ -11,9 +11,12 @@ import httpx
 import pytest
 
 from dspark.app.diagnostics import pool_table
+from dspark.lab.bench import round_timeline
+from dspark.lab.bench.serial_time import pass_logs
+from dspark.lab.bench.streamed_completions import ask
 from dspark.lab.chaos.compute_cluster import GreedyReference
 from dspark.lab.chaos.processes import Child, process_tree
-from dspark.lab.two_hosts import Cable, NoNamespacesError, TwoHosts
+from dspark.lab.two_hosts import Cable, Machine, NoNamespacesError, TwoHosts
 from dspark.pairing.store import Store
 from tests.support.processes import ROOT
 
@@ -26,6 +29,13 @@ host_memory.memory_limits = lambda: {limits}
 from dspark.app.cli import main
 main()
 """
+IGNORE_TIMINGS = """
+from dspark.app.joining.compute import supervisor
+from dspark_spark.drafting.choice import rules
+supervisor.MIN_TAKEOVER_GAIN = rules.MAX_HIDDEN_WAIT_SHARE = 1e9
+rules.MIN_TRIAL_GAIN = rules.MIN_KEPT_GAIN = rules.MIN_SPEED_GAIN = 0
+"""
+"""Code that keeps the first rank and any remote drafter, however busy the computer is."""
 
 
 class Machines:
@@ -34,6 +44,7 @@ class Machines:
     def __init__(self, home, stack):
         self.home = home
         self.stack = stack
+        self.launcher = LAUNCHER
         self.hosts = TwoHosts(stack)
         stack.enter_context(self.hosts.first.enter())
         self.http = stack.enter_context(httpx.Client(base_url="http://127.0.0.1:8000", timeout=120, trust_env=False))
@@ -48,13 +59,31 @@ class Machines:
         with self.hosts.second.enter():
             self.guest = self._run("guest", ["join", self.hosts.first.address, *words, "--compute"], [])
 
-    def _run(self, name, words, limits):
+    def join_third(self, passes):
+        """Pair a third machine, which has a cable of its own to the server and logs its passes in `passes`."""
+        first = self.hosts.first
+        third = Machine("10.77.0.3", self.stack)
+        first.run(f"ip link add name spur type veth peer name spur netns /proc/{os.getpid()}/fd/{third.descriptor}")
+        for machine, peer in ((first, third), (third, first)):
+            machine.run(f"ip address add {machine.address} peer {peer.address} dev spur")
+            machine.run("ip link set dev spur up")
+        third.run("ip link set dev lo up")
+        server_store = Store(self.home / "server-pairings")
+        store = Store(self.home / "third-pairings")
+        server_store.set_allowed(server_store.add("guest", store.keys[0], "third"), ["compute"])
+        store.add("host", server_store.keys[0], "first")
+        with third.enter():
+            return self._run("third", ["join", first.address, "--compute"], [], passes)
+
+    def _run(self, name, words, limits, passes=None):
         environment = {
             "DSPARK_PAIRINGS": str(self.home / f"{name}-pairings"),
             "HF_ASSETS_CACHE": str(self.home / f"{name}-cache"),
             "PYTHONPATH": os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")]),
         }
-        command = [sys.executable, "-c", LAUNCHER.format(limits=limits), *map(str, words), "--threads", "1"]
+        if passes:
+            environment = passes.add_to(environment)
+        command = [sys.executable, "-c", self.launcher.format(limits=limits), *map(str, words), "--threads", "1"]
         (self.home / name).touch()
         child = Child(name, command, "ready: ", self.home / name, environment=environment)
         self.stack.callback(child.stop)
@@ -171,3 +200,44 @@ def test_a_model_that_fits_only_both_answers_503_until_the_machine_is_back(machi
     assert machines.tokens() == before
     machines.server.stop(DEADLINE_S)
     assert "Traceback" not in machines.log(machines.server) + machines.log(machines.guest)
+
+
+@pytest.mark.slow
+def test_a_third_machine_drafts_and_works_ahead_while_two_compute(machines):
+    machines.launcher = IGNORE_TIMINGS + LAUNCHER
+    drafter = json.dumps({"method": "draft_model", "model": "embedded", "num_speculative_tokens": 2})
+    machines.start("embedded", "--speculative-config", drafter, "--fixed-depth", "--no-copy", "--compute", "always")
+    machines.wait_for_state("computing")
+    expected = machines.tokens(dspark_speculate=False)
+    passes = machines.stack.enter_context(pass_logs())
+    third = machines.join_third(passes)
+    machines.wait_for_line(third, r"(?s)not computing, because the model is split with only one.*ready to draft")
+    assert [one["state"] for one in machines.facts()["compute"]] == ["computing", "standby"]
+    assert "third does not compute, because" in pool_table.render(machines.facts())
+
+    def read_accepted():
+        return next(worker["accepted"] for worker in machines.facts()["workers"] if worker["address"] == "third")
+
+    def count_rounds_prepared_ahead():
+        url = str(machines.http.base_url)
+        accepted_before = read_accepted()
+        answer = ask(url, QUESTION | {"max_tokens": 40})
+        assert list(answer.token_ids) == expected
+        if read_accepted() - accepted_before < answer.speculation["accepted"]:
+            return 0  # the local drafter is being measured
+        rounds = [step for step in round_timeline.read_steps(url, [answer]) if step.asked_worker]
+        logged = passes.read()
+        return len([step for step in rounds if step.verified and not step.count_awaited_passes(logged)])
+
+    machines.wait_for(lambda: count_rounds_prepared_ahead() > 0)
+
+    machines.guest.stop()
+    machines.wait_for_line(machines.server, "third computes")
+
+
+@pytest.mark.slow
+def test_a_server_with_compute_off_says_so_on_both_machines(machines, packed_pair):
+    machines.start(packed_pair.target, "--drafter", packed_pair.drafter, "--compute", "off")
+    for child in (machines.server, machines.guest):
+        machines.wait_for_line(child, "because the server was started with --compute off")
+    machines.wait_for_state("declined")

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -535,10 +536,12 @@ def _run_verifier(
     if model.pair.engine.options.rpc:
         from dspark.app.serving import rpc_recovery
 
-        rpc_recovery.serve(verifier, endpoint)
+        with paired.refuse_compute("the model has layers on other machines") if paired else nullcontext():
+            rpc_recovery.serve(verifier, endpoint)
     elif place.size > 1:
-        groups.lead_verifier(place, verifier, endpoint, verifier.options.link.secret_file)
-    elif paired and paired.allows_compute:
+        with paired.refuse_compute("the server has several ranks already") if paired else nullcontext():
+            groups.lead_verifier(place, verifier, endpoint, verifier.options.link.secret_file)
+    elif paired:
         paired.serve(verifier, place, endpoint)
     else:
         verifier.serve(verifier.load(), endpoint)

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -71,8 +71,20 @@ class PairedMachines:
             oversized.serve(guests, self.fixed_split, verifier, endpoint)
             return
         spark = verifier.load()
+        if not self.allows_compute:
+            option = "--lenders" if self.joining.lenders else "--compute off"
+            with self.refuse_compute(f"the server was started with {option}", spark.group_facts):
+                verifier.serve(spark, endpoint)
+            return
         with closing(ComputeSupervisor(guests, verifier, spark, is_forced=self.joining.compute is ComputeMode.ALWAYS)):
             verifier.serve(spark, endpoint)
+
+    def refuse_compute(self, reason: str, facts: dict[str, object] | None = None) -> AbstractContextManager[None]:
+        """Return a context in which offers to compute are refused for `reason`. The refusals are listed in `facts`."""
+        from dspark.app.joining.compute.refusing import refuse_offers
+        from dspark.app.joining.compute.roster import Roster
+
+        return refuse_offers(self.host, Roster({} if facts is None else facts), reason)
 
     def _list_guests(self, place: RankPlacement) -> Guests:
         from dspark.app.joining.compute.partner import Guests

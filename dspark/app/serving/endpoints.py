@@ -194,9 +194,19 @@ def endpoint_settings(http: Http, defaults: SamplingDefaults, engine_facts: Mapp
     if http.default_chat_template_kwargs != Http().default_chat_template_kwargs:
         changed["default_chat_template_kwargs"] = http.default_chat_template_kwargs
     default_facts = {"defaults": changed} if changed else {}
+    hashed_facts: dict[str, object] | None = None
+    digest = ""
+
+    def get_fingerprint() -> str:
+        nonlocal hashed_facts, digest
+        if engine_facts != hashed_facts:  # every chunk of a stream asks
+            hashed_facts = dict(engine_facts)
+            digest = fingerprint(__version__, {**hashed_facts, **default_facts})
+        return digest
+
     return EndpointSettings(
         version=__version__,
-        system_fingerprint=lambda: fingerprint(__version__, {**engine_facts, **default_facts}),
+        system_fingerprint=get_fingerprint,
         defaults=defaults,
         model_aliases=tuple(http.served_model_name or ())[1:],
         unlisted_model_names=default_pair.unlisted_names(http),

@@ -70,8 +70,6 @@ class Offer(Message, frozen=True):
     free_bytes: Count
     weights_per_s: Annotated[float, Meta(ge=1, le=1e18)]
     """The result of `probes.measure_speed`."""
-    reports_exchange_time: bool = False
-    """Whether its rank knows the plan `GatherExchangeTimes`. Not all builds that call themselves 0.6.0 do."""
 
 
 class RankSettings(msgspec.Struct, frozen=True, kw_only=True):

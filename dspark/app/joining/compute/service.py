@@ -96,13 +96,12 @@ class ComputeService:
 
     def _negotiate(self, channel: control.Channel) -> None:
         """Follow the host from its first message to the end of the group. This ends only by raising."""
-        channel.wait(None)  # a host of an earlier release first waits until it is idle
         channel.compare_releases()
         invite = channel.receive(control.Invite)
         identity = tls.Identity.generate()
         free_bytes = memory.free_memory("cpu")
         weights_per_s = probes.measure_speed(self._threads)
-        channel.send(control.Offer(identity.certificate, free_bytes, weights_per_s, reports_exchange_time=True))
+        channel.send(control.Offer(identity.certificate, free_bytes, weights_per_s))
         system.trim_heap()
         while (host := self._get_host()) is None:  # the main thread may not have heard of the link yet
             channel.check(POLL_INTERVAL_S)

@@ -236,9 +236,7 @@ class ComputeSupervisor:
 
     def _report_split(self, split: _Split) -> None:
         partner = split.partner
-        figures: dict[str, object] = {}
-        if partner.offer.reports_exchange_time:
-            figures["exchange_seconds"] = self._access.gather_exchange_times()
+        figures: dict[str, object] = {"exchange_seconds": self._access.gather_exchange_times()}
         split.reported_step = split.group.step
         split.report_at_s = time.monotonic() + BUSY_REPORT_INTERVAL_S
         if prefill_gain := split.live_gain.estimate_prefill_gain():
