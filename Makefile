@@ -30,7 +30,7 @@ READY = $(VENV)/.ready
 # Serving needs no test tools, but an environment that has them will do.
 SERVABLE = $(or $(wildcard $(READY)),$(VENV)/.servable)
 
-.PHONY: setup torch optional serve chat test test-all test-slow test-rdma test-windows check lint types format reference docs coverage ci bench installed wheels prove release-check clean
+.PHONY: setup torch optional serve chat test test-all test-slow test-rdma test-windows check lint types layout format reference docs coverage ci bench installed wheels prove release-check clean
 
 setup: $(READY)
 
@@ -64,6 +64,8 @@ CACHING = PYTHONDONTWRITEBYTECODE=
 # Two processes share the test files; a file's tests stay together, because its servers are made once.
 PYTEST = $(CACHING) $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations $(SLOWEST)
 USUAL_TESTS = not slow and not install
+# The test files that an earlier step of `make ci` has run.
+ALREADY_RUN =
 
 test: setup
 	$(PYTEST) -m "not system and $(USUAL_TESTS)"
@@ -71,9 +73,9 @@ test: setup
 # The quick tests, and those that start processes, train, prove or run the commands of the docs. They are one session,
 # so that nothing is imported twice, and the short files keep both cores busy to the end.
 test-all: setup
-	$(PYTEST) -m "$(USUAL_TESTS)"
+	$(PYTEST) -m "$(USUAL_TESTS)" $(addprefix --ignore=,$(ALREADY_RUN))
 
-check: lint types
+check: lint types layout
 
 lint: setup
 	$(BIN)/ruff check .
@@ -82,6 +84,12 @@ lint: setup
 
 types: setup
 	$(BIN)/mypy -p dspark_proto -p dspark -p dspark_workers -p dspark_spark -p dspark_vllm -p tests.release
+
+LAYOUT_TESTS = $(addprefix tests/test_,tidy.py import_circles.py no_weights.py setup.py systems.py) tests/manual/test_pages.py
+
+# The tests of the tree itself: its layers, its house rules, its list of packages, and the paths that the manual names.
+layout: setup
+	$(CACHING) $(BIN)/python -m pytest $(LAYOUT_TESTS)
 
 format: setup
 	$(BIN)/ruff check --fix-only --quiet .
@@ -114,11 +122,13 @@ coverage: setup
 	DSPARK_NATIVE=0 $(CACHING) $(BIN)/coverage run --append -m pytest $(CORE_TESTS)
 	$(BIN)/coverage report
 
-# What continuous integration runs. mypy and coverage run beside the tests, so that no core waits for the slower of them.
+# What continuous integration runs. The short checks come first, so that their failure shows within minutes.
+# All packages are installed before them, because mypy must not read one that is half there.
 # A test that misses one of the packages in TESTS_REQUIRE fails instead of being skipped.
 ci: export TESTS_REQUIRE += dflash llama_cpp $(if $(filter Linux,$(shell uname -s)),ucxx)
-ci: optional lint docs
-	$(MAKE) -j 3 types coverage test-all SLOWEST=25
+ci: lint optional $(VENV)/.docs
+	$(MAKE) -j 3 types layout docs coverage
+	$(MAKE) test-all SLOWEST=25 ALREADY_RUN="$(LAYOUT_TESTS) $(CORE_TESTS)"
 
 bench: setup
 	$(BIN)/dspark bench spec
@@ -141,7 +151,7 @@ test-slow: setup
 	$(BIN)/python -m pytest -m slow
 
 # The UCX transport on real verbs, in an emulated machine with Soft-RoCE. Needs Debian 12 on x86-64, and `make optional`.
-#   make test-rdma [PARTS="rounds serving faults conformance transport"]
+#   make test-rdma [PARTS="rounds serving faults conformance transport proxy"]
 test-rdma: setup
 	tests/rdma/install.sh "$(GUEST)"
 	$(BIN)/python -m tests.rdma "$(GUEST)" $(PARTS)

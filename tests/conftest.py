@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 pytest_plugins = [
     "tests.support.required",
     "tests.support.shared_costs",
+    "tests.support.timeouts",
     "tests.support.ucx",
     "tests.support.llama_cpp_models",
 ]

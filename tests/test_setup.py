@@ -175,13 +175,41 @@ def test_a_failed_build_fails_the_set_up(make, tmp_path):
 
 
 def test_ci_runs_all_that_make_test_runs(make, tmp_path):
-    """CI runs the same command, with one condition fewer on the tests."""
-    for tool in ("ruff", "clang-format", "mypy", "coverage"):
+    """CI runs the same command with one condition fewer, and leaves out only the files that it has already run."""
+    for tool in ("ruff", "clang-format", "mypy"):
         (tmp_path / "bin" / tool).symlink_to("dspark")
-    (quick,), (in_ci,) = (re.findall(r"^-m pytest .*", make(target).stdout, re.M) for target in ("test", "ci"))
+    (tmp_path / "bin" / "coverage").symlink_to("python")
+    (quick,) = re.findall(r"^-m pytest .*", make("test").stdout, re.M)
+    *earlier_runs, last_run = re.findall(r"^(?:run )?-m pytest .*", make("ci").stdout, re.M)
+    in_ci, *ignored_files = last_run.split(" --ignore=")
+    assert set(ignored_files) <= set(" ".join(earlier_runs).split())
     assert quick.replace("not system and ", "") == in_ci.replace("--durations 25", "--durations 5") != quick
     assert " or " not in quick
     assert (ROOT / ".ci" / "run").read_text().endswith(" make ci\n")
+
+
+@pytest.mark.parametrize("failing_tool", ["ruff", "mypy"])
+def test_ci_ends_before_the_long_tests_if_a_check_fails(make, tmp_path, failing_tool):
+    for tool in ("ruff", "clang-format", "mypy", "coverage"):
+        (tmp_path / "bin" / tool).symlink_to(shutil.which("false") if tool == failing_tool else "dspark")
+    result = make("ci")
+    assert result.returncode != 0
+    assert f"bin/{failing_tool} " in result.stdout
+    assert "pytest -n" not in result.stdout
+
+
+@pytest.mark.system
+def test_a_test_that_hangs_fails_and_a_slow_one_gets_more_time(tmp_path):
+    (tmp_path / "conftest.py").write_text("from tests.support import timeouts\ntimeouts.TIMEOUT_S = 0.1")
+    tests = ["def test_hangs(): time.sleep(60)", "@pytest.mark.slow", "def test_slow(): time.sleep(0.2)"]
+    (tmp_path / "test_a.py").write_text("\n".join(["import pytest, time", *tests]))
+    environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(ROOT)}
+    command = [sys.executable, "-m", "pytest", "-rA", "-p", "timeout", "-p", "tests.support.timeouts"]
+    # The timer must not strike in pytest's own code, as it could on a busy machine.
+    command += ["-o", "timeout_func_only=true"]
+    output = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True).stdout
+    assert "test_hangs - Failed: Timeout" in output
+    assert "PASSED test_a.py::test_slow" in output
 
 
 def test_ci_builds_the_site_strictly_and_installs_its_generator_once(make, tmp_path):
