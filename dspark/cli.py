@@ -1,5 +1,6 @@
 """The entry point of the `dspark` command, and of `python -m dspark.cli`, through which child processes start."""
 
+import gc
 import signal
 
 
@@ -9,8 +10,14 @@ def main() -> None:
     handler = signal.getsignal(signal.SIGINT)
     if handler is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
+    # Modules live until the process ends, so the garbage collector would scan them in vain, for a tenth of this time.
+    gc.disable()
     from dspark.app import cli
 
+    # Freezing and unfreezing moves all objects to the oldest generation without a scan.
+    gc.freeze()
+    gc.unfreeze()
+    gc.enable()
     signal.signal(signal.SIGINT, handler)
     cli.main()
 
