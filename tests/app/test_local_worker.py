@@ -22,15 +22,13 @@ from dspark.app.serving.local_worker import LocalWorker, WorkerStartError
 from dspark.lab.chaos.processes import process_state
 from dspark_workers.activity import TO_PARENT
 from tests.conftest import TinyPair
+from tests.support import processes
 
 PYTHON = sys.executable
 
 
 def wait_until(condition: Callable[[], object], timeout_s: float = 20.0) -> None:
-    until = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < until, "it never came"
-        time.sleep(0.01)
+    processes.wait_until(condition, timeout_s, interval_s=0.01)
 
 
 @pytest.fixture

@@ -7,7 +7,6 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from unittest.mock import MagicMock
@@ -24,6 +23,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.files.weight_files import INDEX, SINGLE
 from dspark.targets.outline import open_outline
 from tests.hub.local_hub import Hub, digest_of, leave_partial_file
+from tests.support.processes import wait_until
 
 SHARDS = {"1.safetensors": b"1" * 1000, "2.safetensors": bytes(range(256)) * (3 << 12)}
 PATIENCE_S = 120
@@ -63,10 +63,7 @@ def is_sound(hub):
 
 
 def until(condition):
-    end = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.01)
+    wait_until(condition, PATIENCE_S, interval_s=0.01)
 
 
 @pytest.mark.system

@@ -4,7 +4,6 @@ import json
 import os
 import subprocess
 import sys
-import time
 import urllib.request
 from contextlib import suppress
 from pathlib import Path
@@ -19,6 +18,7 @@ from dspark.app.cli import app
 from dspark.app.launcher import cluster_file, state
 from dspark.random_models.tiny_pair import write_drafter, write_target
 from tests.conftest import TinyPair
+from tests.support.processes import wait_until
 
 EXAMPLES = Path(__file__).parents[2] / "deploy" / "examples"
 PATIENT = {"health_s": 120, "step_s": 120, "host_s": 120, "join_s": 600}
@@ -30,11 +30,7 @@ def read(path, backend=None):
 
 
 def until(condition, seconds=300):
-    end = time.monotonic() + seconds
-    while not (found := condition()):
-        assert time.monotonic() < end, "it never happened"
-        time.sleep(0.05)
-    return found
+    return wait_until(condition, seconds, interval_s=0.05)
 
 
 def gone(processes):

@@ -4,7 +4,6 @@ import queue
 import random
 import socket
 import threading
-import time
 from contextlib import ExitStack, closing, contextmanager, suppress
 
 import pytest
@@ -18,16 +17,13 @@ from dspark.pairing.guest import Connected, Guest
 from dspark.pairing.host import Host
 from dspark.pairing.store import Store
 from dspark_proto.join.messages import DRAFTS
+from tests.support.processes import wait_until
 
 PATIENCE_S = 60
 
 
 def until(condition):
-    end = time.monotonic() + PATIENCE_S
-    while not (result := condition()):
-        assert time.monotonic() < end
-        time.sleep(0.01)
-    return result
+    return wait_until(condition, PATIENCE_S, interval_s=0.01)
 
 
 def free_place():

@@ -5,7 +5,6 @@ import os
 import random
 import signal
 import subprocess
-import time
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -19,6 +18,7 @@ from dspark.models.engines.on_torch.loading import load_target, read_weights
 from dspark.models.segments import Segment
 from dspark.targets.source import open_target
 from tests.conftest import worker_arguments
+from tests.support.processes import wait_until
 
 RIG = os.environ.get("DSPARK_VLLM_RIG")
 NEEDS_RIG = [pytest.mark.slow, pytest.mark.skipif(not RIG, reason="needs DSPARK_VLLM_RIG: see docs/guides/vllm.md")]
@@ -45,10 +45,7 @@ VERIFIED = "spec_decode_num_verified_tokens_total"
 
 
 def until(condition):
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(1)
+    wait_until(condition, PATIENCE_S, interval_s=1)
 
 
 class Server:

@@ -11,9 +11,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TypeVar
 
 ROOT = Path(__file__).resolve().parents[2]
 START_S = 90.0
+T = TypeVar("T")
 
 
 @dataclass
@@ -59,11 +61,13 @@ def child(*arguments: str) -> Iterator[Child]:
         reader.join(5)
 
 
-def wait_until(condition: Callable[[], object], timeout_s: float = 60.0) -> None:
-    until = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < until, "it never came"
-        time.sleep(0.02)
+def wait_until(condition: Callable[[], T], timeout_s: float = 60.0, interval_s: float = 0.02) -> T:
+    """Poll `condition` until it returns a true value, and return that value."""
+    deadline = time.monotonic() + timeout_s
+    while not (result := condition()):
+        assert time.monotonic() < deadline, f"the condition was still false after {timeout_s:g} s"
+        time.sleep(interval_s)
+    return result
 
 
 def until_ready(command: list[str], prefix: str) -> tuple[subprocess.Popen[str], str]:

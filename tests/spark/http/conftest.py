@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import queue
 import threading
-import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -26,6 +25,7 @@ from dspark_spark.engine.text import TextStream
 from dspark_spark.http import EndpointSettings, build_app, make_server
 from dspark_spark.http.server import EndpointServer
 from dspark_spark.monitoring.metrics import Metrics
+from tests.support import processes
 
 BOS, EOS = 256, 257
 
@@ -162,11 +162,7 @@ class Endpoint:
 
 
 def wait_until(condition: Callable[[], bool], seconds: float = 15.0) -> bool:
-    """Poll a condition; its last value."""
-    deadline = time.monotonic() + seconds
-    while not condition() and time.monotonic() < deadline:
-        time.sleep(0.01)
-    return condition()
+    return processes.wait_until(condition, seconds, interval_s=0.01)
 
 
 def open_client(url: str) -> httpx.Client:
