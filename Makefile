@@ -9,7 +9,6 @@ PORT ?= 8000
 DTYPE ?= auto
 TARGET ?=
 SPARK_TP ?= 1
-JOBS ?= 2
 SLOWEST ?= 5
 UCX_EXTRA ?= ucx
 GUEST ?= $(HOME)/.cache/dspark/rdma
@@ -61,17 +60,20 @@ chat: $(SERVABLE)
 # Python keeps what it compiles here even where it is told not to: every pytest would otherwise spend 20 seconds on
 # rewriting the tests' asserts.
 CACHING = PYTHONDONTWRITEBYTECODE=
-# Two processes share the test files; a file's tests stay together, because its servers are made once.
+# JOBS processes share the test files; a file's tests stay together, because its servers are made once.
 PYTEST = $(CACHING) $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations $(SLOWEST)
 USUAL_TESTS = not slow and not install
 # The test files that an earlier step of `make ci` has run.
 ALREADY_RUN =
 
+test: JOBS ?= 2
 test: setup
 	$(PYTEST) -m "not system and $(USUAL_TESTS)"
 
 # The quick tests, and those that start processes, train, prove or run the commands of the docs. They are one session,
 # so that nothing is imported twice, and the short files keep both cores busy to the end.
+# System tests often wait for timers, so it takes a third process to keep two cores busy.
+test-all: JOBS ?= 3
 test-all: setup
 	$(PYTEST) -m "$(USUAL_TESTS)" $(addprefix --ignore=,$(ALREADY_RUN))
 

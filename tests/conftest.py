@@ -32,6 +32,10 @@ pytest_plugins = [
 os.environ["DSPARK_LLAMA_CPP"] = "0"
 # A server under test must not let the machines in that its user has paired, nor announce itself to them.
 os.environ["DSPARK_PAIRINGS"] = os.path.join(os.devnull, "pairings")
+# Where gdb is installed, llama.cpp would run it for two seconds in every child that a test makes abort.
+os.environ.setdefault("GGML_NO_BACKTRACE", "1")
+# The idle threads of numpy's BLAS spin after its import and after each call, on cores that other tests need.
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 # A test's own `make` must not inherit the options of the one that runs the tests, such as `make -j 3` in `make ci`.
 for name in ("MAKEFLAGS", "MFLAGS", "MAKELEVEL", "MAKEOVERRIDES"):
     os.environ.pop(name, None)
@@ -85,7 +89,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def start_with_the_long_files(items: list[pytest.Item]) -> None:
-    """Processes take the files in this order, and a long one at the end would leave the other process idle."""
+    """Processes take the files in this order, and a long one at the end would leave the others idle."""
     long = {item.path for item in items if item.get_closest_marker("system")} | {TESTS / SERVED_ANSWER}
     items.sort(key=lambda item: item.path not in long)
 
@@ -102,6 +106,16 @@ def pytest_collection() -> Iterator[None]:
         gc.collect()
         gc.freeze()
         keep_torch_to_one_thread()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def freeze_survivors_of_earlier_files() -> None:
+    """Keep full garbage collections short for the whole session.
+
+    A server that has run in this process unfreezes all objects when it ends, and tests import large libraries late.
+    """
+    gc.collect()
+    gc.freeze()
 
 
 def keep_torch_to_one_thread() -> None:

@@ -22,7 +22,7 @@ EXTRAS = PROJECT["optional-dependencies"]
 PYTHON = f"""case "$*" in
     *tomllib*) exec {sys.executable} "$@";;
     *find_spec*) exit 1;;
-    *" install "*) echo "pip $*";;
+    "-m pip"*" install "*) echo "pip $*";;
     *pytest*|*sphinx*|deploy/*) echo "$*";;
 esac
 case "$*" in
@@ -176,14 +176,15 @@ def test_a_failed_build_fails_the_set_up(make, tmp_path):
 
 def test_ci_runs_all_that_make_test_runs(make, tmp_path):
     """CI runs the same command with one condition fewer, and leaves out only the files that it has already run."""
-    for tool in ("ruff", "clang-format", "mypy"):
+    for tool in ("ruff", "clang-format", "mypy", "coverage"):
         (tmp_path / "bin" / tool).symlink_to("dspark")
-    (tmp_path / "bin" / "coverage").symlink_to("python")
+    (tmp_path / "bin" / "dspark").write_text('#!/bin/sh\necho "$*"\n')
     (quick,) = re.findall(r"^-m pytest .*", make("test").stdout, re.M)
     *earlier_runs, last_run = re.findall(r"^(?:run )?-m pytest .*", make("ci").stdout, re.M)
     in_ci, *ignored_files = last_run.split(" --ignore=")
     assert set(ignored_files) <= set(" ".join(earlier_runs).split())
-    assert quick.replace("not system and ", "") == in_ci.replace("--durations 25", "--durations 5") != quick
+    in_ci = in_ci.replace("--durations 25", "--durations 5").replace("-n 3", "-n 2")
+    assert quick.replace("not system and ", "") == in_ci != quick
     assert " or " not in quick
     assert (ROOT / ".ci" / "run").read_text().endswith(" make ci\n")
 
@@ -230,7 +231,7 @@ def test_ci_installs_ucxx_and_llama_cpp_beside_the_torch_that_is_there_and_requi
         (tmp_path / "bin" / tool).symlink_to("dspark")
     lines = [line for line in make("ci").stdout.splitlines() if ": -m " in line]
     assert [
-        line for line in lines if " install " in line and "--no-deps" not in line and "optional.txt" not in line
+        line for line in lines if " -m pip " in line and "--no-deps" not in line and "optional.txt" not in line
     ] == []
     assert (tmp_path / "optional.txt").read_text().splitlines() == [*EXTRAS["ucx"], "llama.whl"]
     required = [line.partition(":")[0].split() for line in lines if ": -m pytest -n" in line]

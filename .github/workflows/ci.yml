@@ -34,12 +34,13 @@ jobs:
           mkdir -p ~/.cache
           apt-get update -qq
           apt-get install -y -qq --no-install-recommends iproute2
-      - name: Cache pip's downloads and the wheel of llama.cpp
+      - name: Cache pip's downloads, the wheel of llama.cpp and mypy's results
         uses: actions/cache@v4
         with:
           path: |
             ~/.cache/pip
             ~/.cache/dspark/wheels
+            ~/.cache/dspark/mypy
           key: ci-${{ runner.arch }}-${{ hashFiles('pyproject.toml', 'deploy/setup.sh', '.ci/llama*', '.github/workflows/ci.yml') }}
           restore-keys: ci-${{ runner.arch }}-
       - run: .ci/run
