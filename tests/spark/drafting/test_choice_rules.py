@@ -20,6 +20,7 @@ class Server:
         self.links, self.slowness, self.asked = {}, {}, []
         self.now_s, self.own_from_s, self.starts, self.changes = 1e4, 0.0 if has_local else None, 0, 0
         self.max_depths = {}
+        self.target_slowness = {}
         self.text = Random(f"text {seed}")
 
     def look(self):
@@ -44,7 +45,8 @@ class Server:
                 self.rules.record_wait({name}, wait_s, PASS_S * self.rng.uniform(0.85, 1.15), depth, is_lost=False)
                 accepted = next((index for index in range(depth) if self.text.random() < 0.25), depth)
                 judged = min(depth, accepted + 1)
-                step = StepSample(PASS_S + wait_s, PASS_S, 1, depth + 1, accepted + 1, judged, judged - accepted)
+                target_s = PASS_S * self.target_slowness.get(name, 1)
+                step = StepSample(target_s + wait_s, target_s, 1, depth + 1, accepted + 1, judged, judged - accepted)
                 self.rules.record_step({name}, step)
             self.now_s += PASS_S + wait_s
         return self
@@ -190,6 +192,17 @@ def test_a_gain_is_announced_only_once_it_is_precise_and_then_follows_the_machin
     assert meter.reading.gain == pytest.approx(1, abs=0.07)
     announcements = [line for line in caplog.messages if line.startswith("with far drafting, answers are")]
     assert 2 <= len(announcements) <= 3
+
+
+def test_a_slowdown_of_the_target_counts_if_it_comes_with_the_machine_and_not_if_it_comes_later():
+    server = Server()
+    server.slowness["far"] = 0
+    server.target_slowness["far"] = 1 + 3.5 * DRAFT_S / PASS_S
+    meter = server.kept().rounds(400).rules.standings["far"].meter
+    assert meter.reading.gain == pytest.approx(1, abs=0.07)
+    server.target_slowness["far"] *= 1.5
+    server.rounds(1100)
+    assert meter.reading.gain == pytest.approx(1, abs=0.07)
 
 
 def test_a_machine_with_short_waits_but_few_drafts_is_set_aside():

@@ -13,7 +13,7 @@ logger = logging.getLogger(__name__)
 
 UPDATE_STEPS = 64
 """The number of a machine's steps between two estimates, each of which takes about a millisecond."""
-MAX_ANNOUNCED_ERROR = 0.03
+MAX_ANNOUNCED_ERROR = 0.035
 """The relative standard error below which a gain is announced."""
 MAX_SHOWN_ERROR = 0.045
 """The error up to which an announced gain stays in the status, so that it does not come and go."""
@@ -53,13 +53,18 @@ class GainMeter:
         self._announced_gain = 0.0
         self._announced_at_step = 0
 
-    def record(self, name: str, sample: StepSample, local_steps: StepLog) -> None:
-        """Record a step of the machine `name`, and renew the `reading` if that is due."""
+    def record(self, name: str, sample: StepSample, local_steps: StepLog, slowdown: Estimate) -> None:
+        """Record a step of the machine `name`, and renew the `reading` if that is due.
+
+        `slowdown` is the factor by which the machine lengthens the target's passes.
+        """
         self._steps.append(sample)
         if self._steps.count % UPDATE_STEPS:
             return
         model = self.reading.model
         over_local = throughput.estimate_speedup(self._steps, local_steps, model)
+        if over_local is not None:
+            over_local = over_local.divided_by(slowdown)
         over_default_model = None
         if model != SAME_MODEL:
             over_default_model = throughput.estimate_speedup(self._steps, self._default_model_steps, model)

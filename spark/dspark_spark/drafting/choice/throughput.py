@@ -9,9 +9,9 @@ their speeds is therefore off by about 0.15. Both sources of that noise are remo
 - **The machine.** A step's time is divided by the slowness of the target's passes around it. That cancels drift and
   the length of the context, but keeps the cost of verifying more drafts.
 
-Two things are not measured. One is how much less often another model is wrong on the same text, which would take
+Two things come from elsewhere. One is how much less often another model is wrong on the same text, which would take
 thousands of steps with each. `ModelQuality` supplies it, and its uncertainty enters the error. The other is a slowdown
-of the target's passes by the drafter itself, which looks like drift.
+of the target's passes by the drafter itself, which looks like drift here (`interference`).
 """
 
 from __future__ import annotations
@@ -77,6 +77,9 @@ class Estimate(NamedTuple):
 
     def bound(self, standard_errors: float) -> float:
         return self.value * exp(standard_errors * self.relative_error)
+
+    def divided_by(self, other: Estimate) -> Estimate:
+        return Estimate(self.value / other.value, hypot(self.relative_error, other.relative_error))
 
 
 class Workload(NamedTuple):
