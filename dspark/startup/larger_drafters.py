@@ -16,6 +16,8 @@ REJECTION_EXPONENT = -0.22
 
 On greedy chat answers of SmolLM2-1.7B, the 135M is wrong about 25 % of the tokens, and the 360M about 20 %.
 """
+TRANSLATED_REJECTION_EXPONENT = -0.11
+"""The same for a target of another family. On answers of SmolLM3-3B, the two rates are 26 % and 23.5 %."""
 MEASURED_ERROR = 0.03
 """The relative standard error of a rejection ratio that has been measured."""
 EXTRAPOLATED_ERROR = 0.08
@@ -30,11 +32,14 @@ class LargerModel(NamedTuple):
     source: Sibling
     size_ratio: float
     rejection_error: float = EXTRAPOLATED_ERROR
+    is_translated: bool = False
+    """Whether it drafts for a target of another family, with another tokenizer."""
 
     @property
     def rejection_ratio(self) -> float:
         """Its rejection rate over that of the default model."""
-        return float(self.size_ratio**REJECTION_EXPONENT)
+        exponent = TRANSLATED_REJECTION_EXPONENT if self.is_translated else REJECTION_EXPONENT
+        return float(self.size_ratio**exponent)
 
 
 LARGER_MODELS = {
@@ -63,8 +68,9 @@ def list_larger_models(default_name: str | None, target: TargetOutline) -> list[
     if default is None:
         return []
     target_mb = 2 * siblings.estimate_layer_parameters(target) / 1e6  # in 16 bits, as the downloads are
+    is_translated = default != siblings.sibling_of(target)
     return [
-        model
+        model._replace(is_translated=is_translated)
         for model in LARGER_MODELS.get(default.name, ())
         if model.source.download_mb <= MAX_TARGET_SHARE * target_mb
     ]

@@ -29,8 +29,15 @@ TARGET = Workload(requests=1, batch_tokens=4, target_s=0.22, batch_token_s=0.01,
 def test_speed_memory_and_verification_time_decide(guest, target, expected):
     speed = DraftSpeed(**GUEST | {"works_ahead": True, "can_quantize": True} | guest)
     models = LARGER_MODELS[UNIVERSAL_DRAFT_MODEL.name]
-    chosen = choose_candidate(models, speed, TARGET._replace(**target), 0.001, is_translated=False)
+    chosen = choose_candidate(models, speed, TARGET._replace(**target), 0.001)
     assert (chosen and chosen.name.removeprefix("HuggingFaceTB/SmolLM2-")) == expected
+
+
+def test_a_target_of_another_family_gains_less_from_a_larger_model():
+    speed = DraftSpeed(**GUEST, works_ahead=True, can_quantize=True)
+    models = [model._replace(is_translated=True) for model in LARGER_MODELS[UNIVERSAL_DRAFT_MODEL.name]]
+    assert choose_candidate(models, speed, TARGET, 0.001) is None
+    assert choose_candidate(models, speed, TARGET._replace(target_s=0.5), 0.001) is not None
 
 
 def test_each_larger_model_replaces_a_known_sibling():

@@ -22,7 +22,7 @@ from dspark.app.joining.model_prediction import Candidate, choose_candidate
 from dspark.drafters import draft_model
 from dspark.drafters.draft_window import with_draft_window
 from dspark.process import logs
-from dspark.startup import drafter_choice, siblings
+from dspark.startup import drafter_choice
 from dspark.targets.identity import tokenizer_hash
 from dspark_proto.join.messages import MEMORY
 
@@ -87,12 +87,8 @@ class ModelChoice:
         if speed is None or workload is None or workload == self._default_workload or MEMORY in guest.services:
             return
         self._default_workload = workload
-        sibling = siblings.sibling_of(self._pair.outline)
-        is_translated = sibling is None or self._pair.speculative.model not in sibling.names
         round_trip_s = (guest.round_trip_ms or 0.0) / 1e3
-        candidate = choose_candidate(
-            self._pair.larger_models, speed, workload, round_trip_s, is_translated=is_translated
-        )
+        candidate = choose_candidate(self._pair.larger_models, speed, workload, round_trip_s)
         if candidate is None:
             return
         why = (

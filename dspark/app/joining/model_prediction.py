@@ -66,13 +66,13 @@ class Candidate(NamedTuple):
 
 
 def choose_candidate(
-    models: Sequence[LargerModel], speed: DraftSpeed, workload: Workload, round_trip_s: float, *, is_translated: bool
+    models: Sequence[LargerModel], speed: DraftSpeed, workload: Workload, round_trip_s: float
 ) -> Candidate | None:
     """Return the fastest candidate that fits, or None if the default model is about as fast.
 
-    `speed` and `workload` were measured with the default model. `is_translated` says that its tokenizer differs.
+    `speed` and `workload` were measured with the default model.
     """
-    passes_per_draft = TRANSLATED_PASSES_PER_DRAFT if is_translated else 1.0
+    passes_per_draft = TRANSLATED_PASSES_PER_DRAFT if any(model.is_translated for model in models) else 1.0
     best = None
     best_tokens_per_s = MIN_PREDICTED_SPEEDUP * _predict_tokens_per_s(speed, passes_per_draft, workload, round_trip_s)
     for candidate in _list_fitting(models, speed):
