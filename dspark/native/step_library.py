@@ -1,7 +1,10 @@
 """The compiled pass of a decoder over packed weights (`dspark/native/step`): its functions and structures.
 
-`step.h` describes the structures; the classes here repeat them field by field. Without the library (no compiler at
-installation, another system, `DSPARK_NATIVE=0`) `library()` is None and targets run on torch's operators.
+Each class here mirrors the C structure of the same name, which `step.h` documents. Their empty `__slots__` make it an
+error to set a field that does not exist, which ctypes would otherwise accept without effect.
+
+Without the library (no compiler at installation, another system, `DSPARK_NATIVE=0`) `library()` is None and targets run
+on torch's operators.
 """
 
 from __future__ import annotations
@@ -18,203 +21,377 @@ from dspark.process import topology
 INTERFACE = 22
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
-LARGEST_HEAD = 512
-PANEL_COLUMNS = (8, 16, 16, 32, 32, 8, 8)  # `COLUMNS` in the code of each of the INSTRUCTIONS
+MAX_HEAD_DIM = 512
+PANEL_COLUMNS = (8, 16, 16, 32, 32, 8, 8)  # `PANEL_COLUMNS` in the code of each of the INSTRUCTIONS
 INSTRUCTIONS = ("plain", "avx2", "avx_vnni", "avx512", "avx512_vnni", "neon_dotprod", "neon_i8mm")
 
 _SIZE = ctypes.c_size_t
 _POINTER = ctypes.c_void_p
 _INT = ctypes.c_int
 _LONG = ctypes.c_int64
+_DOUBLE = ctypes.c_double
 
 
 class Matrix(ctypes.Structure):
-    _fields_ = [
-        *((name, _POINTER) for name in ("panels", "bias", "factors")),
-        *((name, _LONG) for name in ("format", "narrow", "outputs", "inputs", "column_bytes")),
-    ]
+    __slots__ = ()
+    _fields_ = (
+        ("panels", _POINTER),
+        ("bias", _POINTER),
+        ("output_scales", _POINTER),
+        ("format", _LONG),
+        ("int8_activations", _LONG),
+        ("out_features", _LONG),
+        ("in_features", _LONG),
+        ("column_bytes", _LONG),
+    )
 
 
-class Mixture(ctypes.Structure):
-    _fields_ = [
-        *((name, Matrix) for name in ("router", "gate", "up", "down")),
-        *((name, _POINTER) for name in ("router_norm", "input_norm")),
-        *((name, _POINTER) for name in ("scales", "output_norm", "shared_norm", "shared_gate")),
-    ]
+class MoeWeights(ctypes.Structure):
+    __slots__ = ()
+    _fields_ = (
+        ("router", Matrix),
+        ("gate", Matrix),
+        ("up", Matrix),
+        ("down", Matrix),
+        ("router_norm", _POINTER),
+        ("input_norm", _POINTER),
+        ("scales", _POINTER),
+        ("output_norm", _POINTER),
+        ("shared_norm", _POINTER),
+        ("shared_gate", _POINTER),
+    )
 
 
 class DeltaLayer(ctypes.Structure):
-    _fields_ = [
-        *((name, Matrix) for name in ("qkv", "z", "b", "a")),
-        *((name, _POINTER) for name in ("convolution", "decay", "dt", "norm")),
-        ("number", _LONG),
-    ]
+    __slots__ = ()
+    _fields_ = (
+        ("qkv", Matrix),
+        ("z", Matrix),
+        ("b", Matrix),
+        ("a", Matrix),
+        ("convolution", _POINTER),
+        ("decay", _POINTER),
+        ("dt", _POINTER),
+        ("norm", _POINTER),
+        ("cache_index", _LONG),
+    )
 
 
 class DeltaSizes(ctypes.Structure):
-    _fields_ = [
-        *((name, _LONG) for name in ("layers", "key_heads", "value_heads", "key_dim", "value_dim", "taps", "tiled")),
+    __slots__ = ()
+    _fields_ = (
+        ("layers", _LONG),
+        ("key_heads", _LONG),
+        ("value_heads", _LONG),
+        ("key_dim", _LONG),
+        ("value_dim", _LONG),
+        ("kernel_size", _LONG),
+        ("tiled", _LONG),
         ("sigmoid_gate", _LONG),
-    ]
+    )
 
 
-class Mixer(ctypes.Structure):
-    _fields_ = [("down", Matrix), ("up", Matrix), ("norm", _POINTER), ("inject", _POINTER)]
+class StreamMixer(ctypes.Structure):
+    __slots__ = ()
+    _fields_ = (
+        ("down", Matrix),
+        ("up", Matrix),
+        ("norm", _POINTER),
+        ("inject", _POINTER),
+    )
 
 
 class NgramLayer(ctypes.Structure):
-    _fields_ = [
-        *((name, Matrix) for name in ("key", "value")),
-        *((name, _POINTER) for name in ("key_norm", "query_norm", "convolution_norm", "convolution")),
-        *((name, _LONG) for name in ("layer", "taps", "dilation")),
-    ]
+    __slots__ = ()
+    _fields_ = (
+        ("key", Matrix),
+        ("value", Matrix),
+        ("key_norm", _POINTER),
+        ("query_norm", _POINTER),
+        ("convolution_norm", _POINTER),
+        ("convolution", _POINTER),
+        ("layer", _LONG),
+        ("kernel_size", _LONG),
+        ("dilation", _LONG),
+    )
 
 
-class Indexer(ctypes.Structure):
-    _fields_ = [("q", Matrix), ("k", Matrix), ("q_norm", _POINTER), ("k_norm", _POINTER), ("number", _LONG)]
+class IndexerWeights(ctypes.Structure):
+    __slots__ = ()
+    _fields_ = (
+        ("q", Matrix),
+        ("k", Matrix),
+        ("q_norm", _POINTER),
+        ("k_norm", _POINTER),
+        ("cache_index", _LONG),
+    )
 
 
 class SparseSizes(ctypes.Structure):
-    _fields_ = [(name, _LONG) for name in ("layers", "heads", "head_dim", "block_positions", "selected_blocks")]
+    __slots__ = ()
+    _fields_ = (
+        ("layers", _LONG),
+        ("heads", _LONG),
+        ("head_dim", _LONG),
+        ("block_positions", _LONG),
+        ("selected_blocks", _LONG),
+    )
 
 
-class Layer(ctypes.Structure):
-    _fields_ = [
-        *((name, _POINTER) for name in ("input_norm", "post_norm", "q_norm", "k_norm", "v_norm")),
-        *((name, _POINTER) for name in ("attention_output_norm", "mlp_output_norm", "cosine", "sine")),
-        *((name, _POINTER) for name in ("sinks", "own_input_norm")),
-        *((name, Matrix) for name in ("q", "k", "v", "out", "gate", "up", "down", "own_input_gate", "own_input_out")),
+class DecoderLayer(ctypes.Structure):
+    __slots__ = ()
+    _fields_ = (
+        ("input_norm", _POINTER),
+        ("ffn_norm", _POINTER),
+        ("q_norm", _POINTER),
+        ("k_norm", _POINTER),
+        ("v_norm", _POINTER),
+        ("attention_output_norm", _POINTER),
+        ("ffn_output_norm", _POINTER),
+        ("cosine", _POINTER),
+        ("sine", _POINTER),
+        ("sinks", _POINTER),
+        ("per_layer_norm", _POINTER),
+        ("q", Matrix),
+        ("k", Matrix),
+        ("v", Matrix),
+        ("out", Matrix),
+        ("gate", Matrix),
+        ("up", Matrix),
+        ("down", Matrix),
+        ("per_layer_gate", Matrix),
+        ("per_layer_out", Matrix),
         ("attention_gate", Matrix),
-        ("experts", Mixture),
+        ("experts", MoeWeights),
         ("delta", DeltaLayer),
-        *((name, _LONG) for name in ("window", "kv_heads", "head_dim", "rotated", "heads_before", "numbers_before")),
+        ("window", _LONG),
+        ("kv_heads", _LONG),
+        ("head_dim", _LONG),
+        ("rotary_dim", _LONG),
+        ("kv_head_offset", _LONG),
+        ("kv_element_offset", _LONG),
         ("in_ring", _LONG),
         ("bidirectional_images", _LONG),
-        *((name, ctypes.c_double) for name in ("query_scale", "scalar")),
-        *((name, Mixer) for name in ("attention_mixer", "feed_forward_mixer")),
-        ("indexer", Indexer),
-    ]
+        ("query_scale", _DOUBLE),
+        ("output_scale", _DOUBLE),
+        ("attention_mixer", StreamMixer),
+        ("ffn_mixer", StreamMixer),
+        ("indexer", IndexerWeights),
+    )
 
 
 class Network(ctypes.Structure):
-    _fields_ = [
-        ("layers", ctypes.POINTER(Layer)),
-        *((name, _POINTER) for name in ("norm", "own_inputs_norm")),
-        *((name, Matrix) for name in ("embedding", "head", "own_inputs_embedding", "own_inputs_projection")),
-        *((name, _LONG) for name in ("layer_count", "hidden", "heads", "vocabulary", "positions")),
-        *(
-            (name, _LONG)
-            for name in ("kept_heads", "kept_numbers", "ring_heads", "ring_numbers", "whole_block", "gelu")
-        ),
-        *((name, _LONG) for name in ("expert_count", "active_experts", "softmax_of_all", "limited_silu")),
-        *((name, ctypes.c_double) for name in ("epsilon", "embedding_scale", "residual_scale", "logit_scale")),
-        *((name, ctypes.c_double) for name in ("logit_cap", "expert_limit")),
+    __slots__ = ()
+    _fields_ = (
+        ("layers", ctypes.POINTER(DecoderLayer)),
+        ("norm", _POINTER),
+        ("per_layer_inputs_norm", _POINTER),
+        ("embedding", Matrix),
+        ("lm_head", Matrix),
+        ("per_layer_embedding", Matrix),
+        ("per_layer_projection", Matrix),
+        ("layer_count", _LONG),
+        ("hidden_size", _LONG),
+        ("heads", _LONG),
+        ("vocab_size", _LONG),
+        ("max_positions", _LONG),
+        ("full_kv_heads", _LONG),
+        ("full_kv_elements", _LONG),
+        ("ring_kv_heads", _LONG),
+        ("ring_kv_elements", _LONG),
+        ("non_causal", _LONG),
+        ("gelu", _LONG),
+        ("expert_count", _LONG),
+        ("active_experts", _LONG),
+        ("softmax_of_all", _LONG),
+        ("clamped_silu", _LONG),
+        ("epsilon", _DOUBLE),
+        ("embedding_scale", _DOUBLE),
+        ("residual_scale", _DOUBLE),
+        ("logit_scale", _DOUBLE),
+        ("logit_cap", _DOUBLE),
+        ("swiglu_limit", _DOUBLE),
         ("delta", DeltaSizes),
-        ("join", Matrix),
-        *((name, _POINTER) for name in ("join_embedding_norm", "join_hidden_norm")),
+        ("mtp_projection", Matrix),
+        ("mtp_embedding_norm", _POINTER),
+        ("mtp_hidden_norm", _POINTER),
         ("stream_count", _LONG),
-        ("last_mixer", Mixer),
+        ("last_mixer", StreamMixer),
         ("ngrams", NgramLayer),
         ("sparse", SparseSizes),
-    ]
+    )
 
 
-class KeyValues(ctypes.Structure):
-    _fields_ = [
-        *((name, _POINTER) for name in ("keys", "values", "scales")),
-        *((name, _LONG) for name in ("slots", "length", "number_bytes")),
-        *((name, _POINTER) for name in ("states", "inputs")),
-        ("kept_rows", _LONG),
-        *((name, _POINTER) for name in ("rings", "raw_index_keys", "block_keys", "ngram_inputs")),
-        *((name, _LONG) for name in ("ngram_ring_rows", "is_int16")),
-    ]
+class KvCache(ctypes.Structure):
+    __slots__ = ()
+    _fields_ = (
+        ("keys", _POINTER),
+        ("values", _POINTER),
+        ("scales", _POINTER),
+        ("slots", _LONG),
+        ("capacity", _LONG),
+        ("element_bytes", _LONG),
+        ("delta_states", _POINTER),
+        ("delta_inputs", _POINTER),
+        ("delta_ring_rows", _LONG),
+        ("rings", _POINTER),
+        ("raw_index_keys", _POINTER),
+        ("block_keys", _POINTER),
+        ("ngram_inputs", _POINTER),
+        ("ngram_ring_rows", _LONG),
+        ("is_int16", _LONG),
+    )
 
 
 class RankGroup(ctypes.Structure):
-    _fields_ = [
-        *((name, _POINTER) for name in ("gather", "post", "context", "bounds", "routing_digest")),
-        *((name, _LONG) for name in ("rank", "size", "split_embedding", "code_bytes")),
-    ]
+    __slots__ = ()
+    _fields_ = (
+        ("gather", _POINTER),
+        ("post", _POINTER),
+        ("context", _POINTER),
+        ("bounds", _POINTER),
+        ("routing_digest", _POINTER),
+        ("rank", _LONG),
+        ("size", _LONG),
+        ("split_embedding", _LONG),
+        ("quant_bytes", _LONG),
+    )
 
 
 class ImageInputs(ctypes.Structure):
-    _fields_ = [
-        (name, _POINTER) for name in ("span_ends", "embeddings", "cosine", "sine", "block_cosine", "block_sine")
-    ]
+    __slots__ = ()
+    _fields_ = (
+        ("image_ends", _POINTER),
+        ("embeddings", _POINTER),
+        ("cosine", _POINTER),
+        ("sine", _POINTER),
+        ("block_cosine", _POINTER),
+        ("block_sine", _POINTER),
+    )
 
 
-class Pass(ctypes.Structure):
-    _fields_ = [
-        *((name, _POINTER) for name in ("tokens", "segments", "tap_layers", "taps", "logit_rows", "logits", "hidden")),
-        *((name, _POINTER) for name in ("best", "scratch")),
-        *((name, _LONG) for name in ("scratch_bytes", "rows", "segment_count", "tap_count", "logit_count")),
+class PassArgs(ctypes.Structure):
+    __slots__ = ()
+    _fields_ = (
+        ("tokens", _POINTER),
+        ("segments", _POINTER),
+        ("tap_layers", _POINTER),
+        ("taps", _POINTER),
+        ("logit_rows", _POINTER),
+        ("logits", _POINTER),
+        ("last_hidden", _POINTER),
+        ("argmax_tokens", _POINTER),
+        ("scratch", _POINTER),
+        ("scratch_bytes", _LONG),
+        ("rows", _LONG),
+        ("segment_count", _LONG),
+        ("tap_count", _LONG),
+        ("logit_count", _LONG),
         ("group", ctypes.POINTER(RankGroup)),
-        ("before", _POINTER),
+        ("mtp_hidden", _POINTER),
         ("work_ns", ctypes.POINTER(_LONG)),
         ("images", ctypes.POINTER(ImageInputs)),
-        *((name, _POINTER) for name in ("ngram_embeddings", "streams")),
+        ("ngram_embeddings", _POINTER),
+        ("streams", _POINTER),
         ("expert_bytes", ctypes.POINTER(_LONG)),
-    ]
+    )
 
 
-Gather = ctypes.CFUNCTYPE(_INT, _POINTER, _POINTER, _LONG)
+class TapInputs(ctypes.Structure):
+    __slots__ = ()
+    _fields_ = (
+        ("taps_to_hidden", Matrix),
+        ("norm", _POINTER),
+        ("taps", _POINTER),
+    )
+
+
+class OpenmpThreads(ctypes.Structure):
+    __slots__ = ()
+    _fields_ = (
+        ("gomp_parallel", _POINTER),
+        ("threads", _LONG),
+    )
+
+
+class MatmulArgs(ctypes.Structure):
+    __slots__ = ()
+    _fields_ = (
+        ("weight", Matrix),
+        ("x", _POINTER),
+        ("addend", _POINTER),
+        ("y", _POINTER),
+        ("scratch", _POINTER),
+        ("scratch_bytes", _LONG),
+        ("rows", _LONG),
+        ("openmp", ctypes.POINTER(OpenmpThreads)),
+    )
+
+
+class RowMajorMatrix(ctypes.Structure):
+    __slots__ = ()
+    _fields_ = (
+        ("data", _POINTER),
+        ("scales", _POINTER),
+        ("stride", _LONG),
+        ("scale_stride", _LONG),
+        ("scale_block", _LONG),
+    )
+
+
+class RowMajorMatmulArgs(ctypes.Structure):
+    __slots__ = ()
+    _fields_ = (
+        ("weight", RowMajorMatrix),
+        ("out_features", _LONG),
+        ("in_features", _LONG),
+        ("x", _POINTER),
+        ("y", _POINTER),
+        ("rows", _LONG),
+    )
+
+
+class ExpertShard(ctypes.Structure):
+    __slots__ = ()
+    _fields_ = (
+        ("gate", Matrix),
+        ("up", Matrix),
+        ("down", Matrix),
+        ("first", _LONG),
+        ("count", _LONG),
+        ("limit", _DOUBLE),
+    )
+
+
+class MoeArgs(ctypes.Structure):
+    __slots__ = ()
+    _fields_ = (
+        ("x", _POINTER),
+        ("weights", _POINTER),
+        ("chosen", _POINTER),
+        ("y", _POINTER),
+        ("scratch", _POINTER),
+        ("scratch_bytes", _LONG),
+        ("rows", _LONG),
+        ("k", _LONG),
+    )
 
 
 class Exchange(ctypes.Structure):
-    _fields_ = [
+    __slots__ = ()
+    _fields_ = (
         ("boxes", _POINTER),
-        *((name, _LONG) for name in ("rank", "size", "deadline_ns", "step", "status", "at_fault", "moved_ns")),
-    ]
+        ("rank", _LONG),
+        ("size", _LONG),
+        ("deadline_ns", _LONG),
+        ("step", _LONG),
+        ("status", _LONG),
+        ("at_fault", _LONG),
+        ("moved_ns", _LONG),
+    )
 
 
-class Tapped(ctypes.Structure):
-    _fields_ = [("taps_to_hidden", Matrix), ("norm", _POINTER), ("taps", _POINTER)]
-
-
-class Crew(ctypes.Structure):
-    _fields_ = [("openmp", _POINTER), ("threads", _LONG)]
-
-
-class Product(ctypes.Structure):
-    _fields_ = [
-        ("weight", Matrix),
-        *((name, _POINTER) for name in ("x", "base", "y", "scratch")),
-        *((name, _LONG) for name in ("scratch_bytes", "rows")),
-        ("crew", ctypes.POINTER(Crew)),
-    ]
-
-
-class StoredMatrix(ctypes.Structure):
-    _fields_ = [
-        ("codes", _POINTER),
-        ("scales", _POINTER),
-        *((name, _LONG) for name in ("stride", "scale_stride", "tile")),
-    ]
-
-
-class StoredProduct(ctypes.Structure):
-    _fields_ = [
-        ("weight", StoredMatrix),
-        *((name, _LONG) for name in ("outputs", "inputs")),
-        *((name, _POINTER) for name in ("x", "y")),
-        ("rows", _LONG),
-    ]
-
-
-class Experts(ctypes.Structure):
-    _fields_ = [
-        *((name, Matrix) for name in ("gate", "up", "down")),
-        *((name, _LONG) for name in ("first", "count")),
-        ("limit", ctypes.c_double),
-    ]
-
-
-class Routed(ctypes.Structure):
-    _fields_ = [
-        *((name, _POINTER) for name in ("x", "weights", "chosen", "y", "scratch")),
-        *((name, _LONG) for name in ("scratch_bytes", "rows", "k")),
-    ]
-
+Gather = ctypes.CFUNCTYPE(_INT, _POINTER, _POINTER, _LONG)
 
 _SIGNATURES: Signatures = {
     "dspark_step_interface": ((), _INT),
@@ -222,17 +399,17 @@ _SIGNATURES: Signatures = {
     "dspark_step_matrix_bytes": ((_INT, _LONG, _LONG), _LONG),
     "dspark_step_pack": ((_INT, ctypes.POINTER(Matrix), _INT, _POINTER, _SIZE, _POINTER, _INT), None),
     "dspark_step_quantize": ((_POINTER, _POINTER, _POINTER, _LONG, _INT), None),
-    "dspark_step_pass": ((_INT, *(ctypes.POINTER(s) for s in (Network, KeyValues, Pass, Tapped)), _INT), _SIZE),
-    "dspark_step_product": ((_INT, ctypes.POINTER(Product), _INT), _SIZE),
-    "dspark_step_stored_product": ((_INT, ctypes.POINTER(StoredProduct), ctypes.POINTER(Crew)), None),
-    "dspark_step_experts": ((_INT, *(ctypes.POINTER(s) for s in (Experts, Routed, Crew))), _SIZE),
+    "dspark_step_pass": ((_INT, *(ctypes.POINTER(s) for s in (Network, KvCache, PassArgs, TapInputs)), _INT), _SIZE),
+    "dspark_step_matmul": ((_INT, ctypes.POINTER(MatmulArgs), _INT), _SIZE),
+    "dspark_step_row_major_matmul": ((_INT, ctypes.POINTER(RowMajorMatmulArgs), ctypes.POINTER(OpenmpThreads)), None),
+    "dspark_step_experts": ((_INT, *(ctypes.POINTER(s) for s in (ExpertShard, MoeArgs, OpenmpThreads))), _SIZE),
     "dspark_exchange_bytes": ((_LONG,), _LONG),
     "dspark_exchange_sum": ((_POINTER, _POINTER, _LONG), _INT),
     "dspark_exchange_gather": ((_POINTER, _POINTER, _LONG), _INT),
-    "dspark_step_only_multiply": ((_INT, _LONG, _INT, _INT), None),
+    "dspark_step_benchmark_multiply": ((_INT, _LONG, _INT, _INT), None),
     "dspark_step_interleave": ((_POINTER, _SIZE, _POINTER, _SIZE), _INT),
-    "dspark_step_read": ((_POINTER, _LONG, _INT), None),
-    "dspark_step_markov": ((_INT, ctypes.POINTER(Matrix), _LONG, _POINTER, ctypes.POINTER(Product), _INT), _SIZE),
+    "dspark_step_benchmark_read": ((_POINTER, _LONG, _INT), None),
+    "dspark_step_markov": ((_INT, ctypes.POINTER(Matrix), _LONG, _POINTER, ctypes.POINTER(MatmulArgs), _INT), _SIZE),
 }
 STEP = Library("step", INTERFACE, _SIGNATURES)
 
@@ -243,23 +420,23 @@ def library() -> ctypes.CDLL | None:
     return STEP.load()
 
 
-def share_threads_with_sampling(members: int | None = None) -> None:
+def share_threads_with_sampling(thread_count: int | None = None) -> None:
     """Let the threads of passes also compute the target's distributions, since they are still awake after a pass."""
     if (native := library()) is not None:
-        kernels.share_rows(ctypes.cast(native.dspark_team_run, _POINTER).value or 0, members or threads())
+        kernels.share_rows(ctypes.cast(native.dspark_threadpool_run, _POINTER).value or 0, thread_count or threads())
 
 
 def park_threads() -> None:
     """Put the threads of passes to sleep now, instead of letting them spin for more work first."""
-    if (call := _rest_call()) is not None:
+    if (call := _park_call()) is not None:
         call()
 
 
 @cache
-def _rest_call() -> Callable[[], object] | None:
-    """Bind `dspark_step_rest` so that it holds the GIL, which a round could wait milliseconds to get back."""
+def _park_call() -> Callable[[], object] | None:
+    """Bind `dspark_threadpool_park` so that it holds the GIL, which a round could wait milliseconds to get back."""
     native = library()
-    return None if native is None else ctypes.PYFUNCTYPE(None)(("dspark_step_rest", native))
+    return None if native is None else ctypes.PYFUNCTYPE(None)(("dspark_threadpool_park", native))
 
 
 def padded(count: int) -> int:

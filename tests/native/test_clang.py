@@ -68,12 +68,12 @@ def test_the_clones_of_rows_are_chosen_by_what_linux_reports(tmp_path):
 
 SIX_ROWS = """
 #define LANES 8
-#define TILE 6
-#define INSTRUCTIONS "simd_x86.h"
+#define TILE_ROWS 6
+#define SIMD_BACKEND "simd_x86.h"
 #include "products.h"
-void six(const char *panel, const float *x, int64_t stride, int64_t inputs, tile_sums y)
+void six(const char *panel, const float *x, int64_t stride, int64_t inputs, output_tile y)
 {
-    float_rows(TILE, FORMAT_F16, 0, panel, x, stride, inputs, y);
+    gemm_float(TILE_ROWS, FORMAT_F16, 0, panel, x, stride, inputs, y);
 }
 """
 

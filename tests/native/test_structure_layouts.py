@@ -82,7 +82,16 @@ def test_mirrors_have_the_layout_of_their_c_structures(file):
     assert compiler_errors(file, MIRRORS[file]) == ""
 
 
-SEGMENT_FIELDS = [(name, ctypes.c_int64) for name in ("slot", "start", "first_row", "count", "settled", "firm")]
+def test_setting_a_field_that_does_not_exist_is_an_error():
+    for mirror in structures_in(step_library):
+        with pytest.raises(AttributeError):
+            mirror().misspelt = 1
+
+
+SEGMENT_FIELDS = [
+    (name, ctypes.c_int64)
+    for name in ("slot", "start_position", "first_row", "row_count", "state_position_before", "state_position_after")
+]
 """`PackedNetwork` writes a segment as six integers in this order, without a ctypes structure."""
 
 

@@ -160,13 +160,13 @@ class _MarkovHead:
         self._row = Buffer(np.float32)
         self._scratch = Buffer(np.uint8)
         out = Buffer(np.float32)
-        self._row.take(weight.inputs)
-        self._logits = out.take(padded(weight.outputs))[: weight.outputs]
-        self._padded_shape = (padded(weight.outputs),)
-        self._work = step_library.Product(weight, self._row.address, out.address, out.address, rows=1)
+        self._row.take(weight.in_features)
+        self._logits = out.take(padded(weight.out_features))[: weight.out_features]
+        self._padded_shape = (padded(weight.out_features),)
+        self._work = step_library.MatmulArgs(weight, self._row.address, out.address, out.address, rows=1)
 
     def logits(self, base: np.ndarray, previous: int) -> np.ndarray:
-        if not 0 <= previous < self._table.outputs:
+        if not 0 <= previous < self._table.out_features:
             raise ValueError("a token id is outside the vocabulary")
         if base.shape == self._padded_shape and base.dtype == np.float32 and base.flags.carray:
             # A copy would pull every thread's part of the logits into this core's cache.

@@ -21,7 +21,7 @@ from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.segments import Logits, Segment
 from dspark.models.shapes import HEAD
 from dspark.native.kernels import address_of
-from dspark.native.step_library import BLOCK, PANEL_COLUMNS, Matrix, Product, padded
+from dspark.native.step_library import BLOCK, PANEL_COLUMNS, MatmulArgs, Matrix, padded
 
 _EMBEDDING = "model.embed_tokens.weight"
 _NARROW = frozenset({"q", "k", "v", "attention_gate", "out", "gate", "up", "down", "head", "mixer"})
@@ -49,9 +49,9 @@ class PackedMtp(PackedNetwork):
         self.forget_file()
         self._number_bytes = 2 if options.packed else 4
         # A pass gives hidden states only together with logits, so its LM head is cut to the minimum size.
-        self._head = Matrix.from_buffer_copy(self._network.head)
-        self._network.head.outputs = self._network.vocabulary = min(BLOCK, config.vocab_size)
-        self._product = Product(self._head)
+        self._head = Matrix.from_buffer_copy(self._network.lm_head)
+        self._network.lm_head.out_features = self._network.vocab_size = min(BLOCK, config.vocab_size)
+        self._product = MatmulArgs(self._head)
         self._part_scratch = Buffer(np.uint8)
         self._parts = Buffer(np.float32)
         self._joined = Buffer(np.float32)
@@ -79,7 +79,7 @@ class PackedMtp(PackedNetwork):
         """Run the LM head for these ranges of token ids only, with one matmul for each range."""
         work = self._product
         head = self._head
-        multiply = self.panels.native.dspark_step_product
+        multiply = self.panels.native.dspark_step_matmul
         rows = work.rows
         part = work.weight
         starts = [0, *accumulate(rows * padded(len(run)) for run in ids)]
@@ -87,7 +87,7 @@ class PackedMtp(PackedNetwork):
         width = sum(map(len, ids))
         for run, start in zip(ids, starts, strict=False):
             part.panels = head.panels + run.start * head.column_bytes
-            part.outputs = len(run)
+            part.out_features = len(run)
             work.y = self._parts.address + 4 * start
             while needed := multiply(self.panels.code, work, self.threads):
                 self._part_scratch.lend(work, needed)

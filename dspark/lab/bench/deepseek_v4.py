@@ -151,7 +151,7 @@ def _reading_ms(file: np.ndarray, size: int, threads: int) -> float:
     assert native is not None
     began = time.perf_counter()
     for start in range(0, size, len(file)):
-        native.dspark_step_read(file.ctypes.data, min(len(file), size - start), threads)
+        native.dspark_step_benchmark_read(file.ctypes.data, min(len(file), size - start), threads)
     return 1e3 * (time.perf_counter() - began)
 
 

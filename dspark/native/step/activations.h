@@ -1,377 +1,453 @@
-/* Rows of activations in the forms that products read.
+/* The buffers that hold the input of a matmul, x in y = x @ W^T. quantize_activations.h fills them.
  *
- * For integer weights they become integers with a scale per block of 32 inputs: of 16 bits, an error of 2^-16 of the
- * block's largest and far below what the weights lost, or of 8 for a narrow matrix. Weights in floats meet floats.
+ * Float weights are multiplied with fp32 activations. For quantised weights, the activations are quantised too, with
+ * one scale per block of 32 inputs. They have 8 bits, like ggml's Q8_1, or 16 bits, whose error is far below that of
+ * the weights. Matrices of different formats may share one input, so a buffer can hold it in several encodings at once.
+ *
+ * Rows (tokens) are grouped into *tiles* of TILE_ROWS, and a tile is a series of `activation_block`.
  */
 #include <math.h>
 
 #include "fetching.h"
 #include "panels.h"
 
-/* All but WIDE have 8 bits. BOUNDED is for weights of more than 6 bits where sums have 16: see `room_needed`. HALVES
- * and PAIRS are for woven Q6_K and Q4_K, and lie in their order. */
-enum form { WIDE, NARROW, BOUNDED, HALVES, PAIRS, FORMS = WEAVES ? PAIRS + 1 : HALVES };
+/* The ways to quantise activations. Only ACT_INT16 is 0, so an encoding also serves as the flag `int8_activations`. */
+enum activation_encoding {
+    ACT_INT16,
+    ACT_INT8,
+    ACT_INT8_BOUNDED,  /* for unsigned weights of more than 6 bits; see `bounded_amax` */
+    ACT_INT8_FOR_Q6_K, /* with the halves of each block interleaved, as in interleaved_k_quants.h */
+    ACT_INT8_FOR_Q4_K, /* with each pair of blocks interleaved in the same way */
+    ENCODING_COUNT = INTERLEAVE_K_QUANTS ? ACT_INT8_FOR_Q4_K + 1 : ACT_INT8_FOR_Q6_K
+};
 
-INLINE int form_of(int64_t format, int64_t narrow)
+/* Return the encoding of the activations that a quantised matrix reads. */
+INLINE int encoding_for(int64_t format, int64_t int8_activations)
 {
-    if (is_woven(format, narrow, WEAVES))
-        return format == FORMAT_Q6K ? HALVES : PAIRS;
+    if (is_interleaved(format, int8_activations, INTERLEAVE_K_QUANTS))
+        return format == FORMAT_Q6_K ? ACT_INT8_FOR_Q6_K : ACT_INT8_FOR_Q4_K;
 #ifdef UNSIGNED_WEIGHTS
-    if (narrow && (format == FORMAT_Q8 || value_tables[format].largest > centre(FORMAT_Q6K)))
-        return BOUNDED;
+    if (int8_activations && (format == FORMAT_Q8_0 || codebooks[format].max_magnitude > zero_point(FORMAT_Q6_K)))
+        return ACT_INT8_BOUNDED;
 #endif
-    return narrow ? NARROW : WIDE;
+    return int8_activations ? ACT_INT8 : ACT_INT16;
 }
 
-/* What is added to the weights that meet this form, where they must lose their sign. */
-INLINE int raise_of(int form) { return form == BOUNDED ? 128 : centre(FORMAT_Q6K); }
+/* Return the offset that makes signed weights unsigned for `dot_i8`, when they are multiplied with this encoding. */
+INLINE int unsigned_offset(int encoding) { return encoding == ACT_INT8_BOUNDED ? 128 : zero_point(FORMAT_Q6_K); }
 
-/* Up to TILE rows of one block lie together, so that one register addresses them. */
+/* One block of 32 inputs for all rows of a tile. They are stored together, so that one pointer addresses them all. */
 typedef struct {
-    float scale[TILE], sum[TILE]; /* x ~ scale * code; sum = scale * the sum of the codes */
+    float scale[TILE_ROWS]; /* x is approximately scale * quant. */
+    float sum[TILE_ROWS];   /* scale * the sum of the quants, which is multiplied with the weights' min */
     union {
-        float centring[TILE]; /* sum times minus the centre of Q4_0 */
-        float unit[TILE];     /* of PAIRS: see `least_unit` */
+        float q4_0_correction[TILE_ROWS]; /* -8 * sum, which accounts for Q4_0's zero point */
+        float unit[TILE_ROWS];            /* only in ACT_INT8_FOR_Q4_K: the result of `min_scale_unit` */
     };
-    int32_t start[2][TILE]; /* see `start_of` */
-    char codes[];           /* [TILE, BLOCK] of 8 or 16 bits */
-} coded;
+    /* For each half of the block, this is -unsigned_offset * the sum of its quants. An accumulator that starts from it
+     * cancels the offset of the weights. `store_block_header` says what the interleaved encodings keep here. */
+    int32_t offset_correction[2][TILE_ROWS];
+    char quants[]; /* [TILE_ROWS, BLOCK] of int8 or int16 */
+} activation_block;
 
-INLINE int64_t row_of_codes(int narrow) { return narrow ? BLOCK : 2 * BLOCK; }
-INLINE int64_t coded_bytes(int narrow) { return (int64_t)sizeof(coded) + TILE * row_of_codes(narrow); }
+INLINE int64_t row_quant_bytes(int int8_activations) { return int8_activations ? BLOCK : 2 * BLOCK; }
+INLINE int64_t activation_block_bytes(int int8_activations)
+{
+    return (int64_t)sizeof(activation_block) + TILE_ROWS * row_quant_bytes(int8_activations);
+}
 
-INLINE const coded *coded_block(const char *tile, int b) { return (const coded *)(tile + b * coded_bytes(1)); }
+INLINE const activation_block *int8_block_at(const char *tile, int index)
+{
+    return (const activation_block *)(tile + index * activation_block_bytes(1));
+}
 
-/* The scales of eight blocks of PAIRS as whole multiples of one unit, so that their sums can stay integers. A lane
- * belongs to a row here, and its halves to the blocks of a pair. */
+/* The eight block scales of a super-block in ACT_INT8_FOR_Q4_K, rounded to integer multiples of one unit. That lets the
+ * kernel sum a whole super-block in integers. Lane r belongs to row r, and its two int16 to the two blocks of a
+ * pair. */
 typedef struct {
-    floats unit;
-    ints multiples[4];
-    ints sums[4]; /* of a block's codes, times its multiple, over 64 */
-} common_scale;
+    vec_f32 unit;
+    vec_i32 multiples[4]; /* round(block scale / unit) */
+    vec_i32 sums[4];      /* the sum of a block's quants * its multiple / 64 */
+} super_block_scales;
 
-/* Forms that the products at hand do not read are NULL. */
+/* A view of a matmul's input. Encodings that no consumer needs are NULL, and are not written. */
 typedef struct {
-    char *codes[FORMS];    /* `coded` [tiles, inputs / BLOCK] */
-    float *values;         /* [rows, stride_of(inputs)] */
-    common_scale *commons; /* [tiles from row `first_common` on, inputs / SUPER]; if NULL, see `with_commons` */
-    int64_t first_common, inputs;
-    trickle *meanwhile; /* what to fetch while they are encoded, or NULL */
+    char *quants[ENCODING_COUNT]; /* each an array of activation_block [tiles, in_features / BLOCK] */
+    float *values;                /* [rows, padded_stride(in_features)], for float weights */
+    /* This is [tiles, in_features / SUPER_BLOCK]. If it is NULL, `with_super_scales` computes it on demand. */
+    super_block_scales *super_scales;
+    int64_t super_scales_first_row; /* the row at which `super_scales` begins */
+    int64_t in_features;
+    weight_prefetcher *prefetcher; /* weights to prefetch while rows are quantised, or NULL */
 } activations;
 
-/* A line more than a row needs: rows a multiple of 4 KiB apart would compete for one set of the cache. */
-INLINE int64_t stride_of(int64_t inputs) { return inputs + 16; }
+/* Return a row stride with one extra cache line. Rows that are a multiple of 4 KiB apart would share a cache set. */
+INLINE int64_t padded_stride(int64_t float_count) { return float_count + 16; }
 
-/* Hands out pieces of the caller's scratch memory; without a base it only counts. */
+/* With a NULL `base`, an arena only counts bytes. The caller compares `used` with the memory's size before any
+ * access. */
 typedef struct {
     char *base;
     size_t used;
 } arena;
 
-static void *take(arena *a, int64_t bytes)
+static void *arena_alloc(arena *scratch, int64_t bytes)
 {
-    void *p = a->base ? a->base + a->used : NULL;
-    a->used += (size_t)up(bytes, 64) + 64; /* one line between neighbours, so that no fetch ahead is shared */
-    return p;
+    void *memory = scratch->base ? scratch->base + scratch->used : NULL;
+    /* A spare cache line separates the buffers, so that prefetching past one does not take a line of the next. */
+    scratch->used += (size_t)round_up(bytes, 64) + 64;
+    return memory;
 }
 
-static activations take_rows(arena *a, int64_t rows, int64_t inputs)
+/* Allocate a buffer with space for every encoding. */
+static activations alloc_activations(arena *scratch, int64_t row_count, int64_t in_features)
 {
-    activations out = {.inputs = inputs, .values = take(a, rows * stride_of(inputs) * 4)};
-    for (int form = 0; form < FORMS; form++)
-        out.codes[form] = take(a, up(rows, TILE) / TILE * (inputs / BLOCK) * coded_bytes(form));
+    activations out = {.in_features = in_features,
+                       .values = arena_alloc(scratch, row_count * padded_stride(in_features) * 4)};
+    for (int encoding = 0; encoding < ENCODING_COUNT; encoding++)
+        out.quants[encoding] = arena_alloc(scratch, round_up(row_count, TILE_ROWS) / TILE_ROWS * (in_features / BLOCK) *
+                                                        activation_block_bytes(encoding));
     return out;
 }
 
-/* For rows of which one member writes whole tiles, and then calls `keep_common_scales`. */
-static activations take_whole_rows(arena *a, int64_t rows, int64_t inputs)
+/* Allocate a buffer in which one thread writes whole tiles, and then calls `store_super_scales`. */
+static activations alloc_activations_with_super_scales(arena *scratch, int64_t row_count, int64_t in_features)
 {
-    activations out = take_rows(a, rows, inputs);
-    if (WEAVES)
-        out.commons = take(a, up(rows, TILE) / TILE * (inputs / SUPER) * (int64_t)sizeof(common_scale));
+    activations out = alloc_activations(scratch, row_count, in_features);
+    if (INTERLEAVE_K_QUANTS)
+        out.super_scales = arena_alloc(scratch, round_up(row_count, TILE_ROWS) / TILE_ROWS *
+                                                    (in_features / SUPER_BLOCK) * (int64_t)sizeof(super_block_scales));
     return out;
 }
 
-/* Only the forms and the width that these matrices read; the list ends with NULL. */
-static activations wanted(const activations *a, const matrix *const *readers)
+/* Return a view of `buffer` with the width and the encodings that the matrices in `consumers` read. NULL ends the
+ * list. */
+static activations inputs_for(const activations *buffer, const matrix *const *consumers)
 {
-    activations out = {.inputs = readers[0] ? readers[0]->inputs : 0};
-    for (; *readers; readers++) {
-        const int form = form_of((*readers)->format, (*readers)->narrow);
-        if (!(*readers)->outputs)
+    activations out = {.in_features = consumers[0] ? consumers[0]->in_features : 0};
+    for (; *consumers; consumers++) {
+        const int encoding = encoding_for((*consumers)->format, (*consumers)->int8_activations);
+        if (!(*consumers)->out_features)
             continue;
-        if (is_float((*readers)->format))
-            out.values = a->values;
+        if (is_float((*consumers)->format))
+            out.values = buffer->values;
         else
-            out.codes[form] = a->codes[form];
-        if (form == PAIRS)
-            out.commons = a->commons;
+            out.quants[encoding] = buffer->quants[encoding];
+        if (encoding == ACT_INT8_FOR_Q4_K)
+            out.super_scales = buffer->super_scales;
     }
     return out;
 }
-#define WANTED(a, ...) wanted(a, (const matrix *const[]){__VA_ARGS__, NULL})
+#define INPUTS_FOR(buffer, ...) inputs_for(buffer, (const matrix *const[]){__VA_ARGS__, NULL})
 
-/* The largest magnitude, or NaN where a value is not finite: compared as integers, those are above all others. */
-INLINE float largest_size(ints sizes)
+/* Return the largest of some magnitudes, given as float bits, or NaN if one is not finite. Compared as integers,
+ * infinities and NaNs are above all other floats. */
+INLINE float reduce_abs_max(vec_i32 magnitudes)
 {
     const union {
         int32_t bits;
         float value;
-    } top = {largest_int(sizes)};
-    return top.value + top.value * 0; /* infinity becomes NaN, without a branch */
+    } max = {reduce_max_i32(magnitudes)};
+    /* This turns infinity into NaN without a branch. */
+    return max.value + max.value * 0;
 }
 
-INLINE float magnitude(const float *x, int64_t count)
+/* Return the largest absolute value, or NaN if a value is not finite. */
+INLINE float abs_max(const float *x, int64_t count)
 {
-    ints most = {0};
+    vec_i32 max_bits = {0};
     UNROLLED for (int64_t i = 0; i < count; i += LANES)
-        most = larger_ints(most, (ints)load(x + i) & 0x7fffffff);
-    return largest_size(most);
+        max_bits = vec_max_i32(max_bits, (vec_i32)load(x + i) & 0x7fffffff);
+    return reduce_abs_max(max_bits);
 }
 
-/* Scales below this have no finite inverse; such values count as zeros. */
-#define TINY 1e-30f
+/* Quantisers treat a block whose range is below this as zeros, because the inverse of its scale could overflow. */
+#define MIN_INVERTIBLE 1e-30f
 
-/* Half a block is four groups of four inputs, and a 16-bit sum collects the same two places of each group. Returns the
- * totals of v by these two sums, for both halves of the block. */
-typedef float four __attribute__((vector_size(16)));
-INLINE four by_sums(const floats v[BLOCK / LANES])
+typedef float f32x4 __attribute__((vector_size(16)));
+
+/* Sum a block's values by the int16 accumulator that `dot_i8` will add them to. Of each group of four inputs, the first
+ * two go to a lane's low accumulator and the others to its high one. The result is {low, high} for the block's first 16
+ * inputs, followed by {low, high} for the last 16. */
+INLINE f32x4 sum_per_accumulator(const vec_f32 v[BLOCK / LANES])
 {
-    four groups[BLOCK / 4];
+    f32x4 groups[BLOCK / 4];
     memcpy(groups, v, sizeof groups);
-    const four a = (groups[0] + groups[1]) + (groups[2] + groups[3]);
-    const four b = (groups[4] + groups[5]) + (groups[6] + groups[7]);
-    return (four){a[0], a[2], b[0], b[2]} + (four){a[1], a[3], b[1], b[3]};
+    const f32x4 first_half = (groups[0] + groups[1]) + (groups[2] + groups[3]);
+    const f32x4 second_half = (groups[4] + groups[5]) + (groups[6] + groups[7]);
+    return (f32x4){first_half[0], first_half[2], second_half[0], second_half[2]} +
+           (f32x4){first_half[1], first_half[3], second_half[1], second_half[3]};
 }
 
-/* The value that gets the code 127 in the BOUNDED form, no less than any. No weights can then overflow a sum of 16
- * bits: two neighbouring codes add up to 128 at most, which times 255 fits, and the magnitudes of the eight in a sum to
- * 255, which times 128 fits. Rounding may add a half to each. This costs about one bit of the eight. */
-INLINE float room_needed(const float *x)
+/* Return the amax for ACT_INT8_BOUNDED, with which no 8-bit weights can overflow an int16 accumulator.
+ *
+ * Two adjacent quants then sum to at most 128, which fits when multiplied by an unsigned weight of 255. The magnitudes
+ * of an accumulator's eight quants sum to at most 255, which fits when multiplied by a signed weight of 128. The code
+ * uses 251, because rounding may add a half to each. This costs about one of the eight bits. */
+INLINE float bounded_amax(const float *x)
 {
-#ifdef SHORT_SUMS
-    floats sizes[BLOCK / LANES];
-    ints most = {0};
+#ifdef INT16_ACCUMULATORS
+    vec_f32 magnitudes[BLOCK / LANES];
+    vec_i32 max_bits = {0};
     UNROLLED for (int i = 0; i < BLOCK; i += LANES) {
-        const floats v = load(x + i);
-        sizes[i / LANES] = (floats)((ints)v & 0x7fffffff);
-        most = larger_ints(most, larger_ints((ints)sizes[i / LANES], (ints)(v + neighbours(v)) & 0x7fffffff));
+        const vec_f32 v = load(x + i);
+        magnitudes[i / LANES] = (vec_f32)((vec_i32)v & 0x7fffffff);
+        max_bits = vec_max_i32(
+            max_bits, vec_max_i32((vec_i32)magnitudes[i / LANES], (vec_i32)(v + swap_lane_pairs(v)) & 0x7fffffff));
     }
-    const four totals = by_sums(sizes) * (127 / 251.0f);
-    return largest_size(larger_ints(most, (ints)(floats){totals[0], totals[1], totals[2], totals[3]}));
+    const f32x4 sums = sum_per_accumulator(magnitudes) * (127 / 251.0f);
+    return reduce_abs_max(vec_max_i32(max_bits, (vec_i32)(vec_f32){sums[0], sums[1], sums[2], sums[3]}));
 #else
-    return magnitude(x, BLOCK);
+    return abs_max(x, BLOCK);
 #endif
 }
 
-INLINE float total_of(four totals) { return (totals[0] + totals[1]) + (totals[2] + totals[3]); }
+INLINE float sum_of_four(f32x4 sums) { return (sums[0] + sums[1]) + (sums[2] + sums[3]); }
 
-/* The totals of a block's values, or of their magnitudes; see `by_sums`. */
-INLINE four totals_in(const float *x, const int magnitudes)
+/* Return `sum_per_accumulator` of a block's values, or with USE_ABS of their magnitudes. */
+INLINE f32x4 block_sums(const float *x, const int USE_ABS)
 {
-    floats v[BLOCK / LANES];
+    vec_f32 v[BLOCK / LANES];
     UNROLLED for (int i = 0; i < BLOCK; i += LANES)
-        v[i / LANES] = (floats)((ints)load(x + i) & (magnitudes ? 0x7fffffff : -1));
-    return by_sums(v);
+        v[i / LANES] = (vec_f32)((vec_i32)load(x + i) & (USE_ABS ? 0x7fffffff : -1));
+    return sum_per_accumulator(v);
 }
 
-/* The sum of a block's positive values, or that of its negative ones if it is larger. */
-INLINE float larger_side(const float *x) { return (total_of(totals_in(x, 1)) + fabsf(total_of(totals_in(x, 0)))) / 2; }
-
-INLINE float no_less(float top, float than) { return top < than ? than : top; } /* keeps a `top` that is NaN */
-
-/* The value that gets the code 127. A woven sum of 16 bits takes 16 weights up to 32 in size, or 32 from 0 to 15, so
- * the codes' magnitudes, or those of one sign, may add up to 1,023 or 2,184. Only a flat block comes near that.
- * side: see `larger_side`. */
-INLINE float top_of(const int form, const float *x, float side)
+/* Return the sum of a block's positive values or the magnitude of the sum of its negative ones, whichever is larger. */
+INLINE float max_one_sided_sum(const float *x)
 {
-    if (form == HALVES) {
-        const four sizes = totals_in(x, 1);
-        return no_less(magnitude(x, BLOCK), no_less(sizes[0] + sizes[1], sizes[2] + sizes[3]) * (127 / 1014.0f));
+    return (sum_of_four(block_sums(x, 1)) + fabsf(sum_of_four(block_sums(x, 0)))) / 2;
+}
+
+/* Return the larger value, or NaN if `a` is NaN. */
+INLINE float max_keeping_nan(float a, float b) { return a < b ? b : a; }
+
+/* Return the value that maps to the largest quant in this encoding.
+ *
+ * An int16 accumulator of interleaved Q6_K sums 16 weights of magnitude up to 32, so the quants' magnitudes may sum to
+ * 1,023. One of Q4_K sums 32 weights from 0 to 15, so the quants of one sign may sum to 2,184. The constants leave a
+ * margin for rounding. Only a block of nearly equal magnitudes reaches these limits. */
+INLINE float safe_amax(const int encoding, const float *x, float one_sided_sum)
+{
+    if (encoding == ACT_INT8_FOR_Q6_K) {
+        const f32x4 magnitudes = block_sums(x, 1);
+        return max_keeping_nan(abs_max(x, BLOCK),
+                               max_keeping_nan(magnitudes[0] + magnitudes[1], magnitudes[2] + magnitudes[3]) *
+                                   (127 / 1014.0f));
     }
-    if (form == PAIRS)
-        return no_less(magnitude(x, BLOCK), side * (127 / 2167.0f));
-    return form == BOUNDED ? room_needed(x) : magnitude(x, BLOCK);
+    if (encoding == ACT_INT8_FOR_Q4_K)
+        return max_keeping_nan(abs_max(x, BLOCK), one_sided_sum * (127 / 2167.0f));
+    return encoding == ACT_INT8_BOUNDED ? bounded_amax(x) : abs_max(x, BLOCK);
 }
 
-/* Woven Q4_K rounds the scales of eight blocks to whole multiples of one unit. This is the least that a block allows:
- * its multiple stays below 2^9, so that a small scale times it fits 16 bits, and its products below 2^31 / 8. */
-INLINE float least_unit(float side, float scale)
+/* Return the smallest `super_block_scales.unit` that a block allows. Its multiple must stay below 2^9, so that it fits
+ * int16 when multiplied by a 6-bit scale. Its dot product must stay below 2^28, so that eight of them fit int32. */
+INLINE float min_scale_unit(float one_sided_sum, float scale)
 {
-    const float most = (side + BLOCK / 2 * scale) * (15 * 63 * 1.01f);
-    return fabsf(no_less(scale * (1 / 511.0f), most * 0x1p-28f));
+    const float max_dot = (one_sided_sum + BLOCK / 2 * scale) * (15 * 63 * 1.01f);
+    return fabsf(max_keeping_nan(scale * (1 / 511.0f), max_dot * 0x1p-28f));
 }
 
-/* Where the sums of half a block begin if its weights were raised to lose their sign: at minus what that adds. Q2_K's
- * minima take the sum of that half from it, in the wide form too. */
-INLINE int32_t start_of(const int form, float first, float second)
+/* Return the initial accumulator that cancels the weights' unsigned offset, given the sums of the quants that go to its
+ * two halves. Q2_K recovers the sum of the quants from this value, so ACT_INT16 stores it too. */
+INLINE int32_t offset_correction_for(const int encoding, float low_sum, float high_sum)
 {
-    const int64_t low = (int64_t)first * -raise_of(form), high = (int64_t)second * -raise_of(form);
-#ifdef SHORT_SUMS
-    if (form != WIDE)
+    const int64_t low = (int64_t)low_sum * -unsigned_offset(encoding);
+    const int64_t high = (int64_t)high_sum * -unsigned_offset(encoding);
+#ifdef INT16_ACCUMULATORS
+    if (encoding != ACT_INT16)
         return (int32_t)((low & 0xffff) + high * 0x10000);
 #endif
     return (int32_t)(low + high);
 }
 
-/* Returns the totals of the codes, see `by_sums`. */
-INLINE four write_codes(const int form, char *codes, const float *x, float inverse)
+/* Round one block to consecutive quants, and return their `sum_per_accumulator`. */
+INLINE f32x4 quantize_block(const int encoding, char *quants, const float *x, float inverse_scale)
 {
-    floats whole[BLOCK / LANES];
+    vec_f32 rounded[BLOCK / LANES];
     UNROLLED for (int i = 0; i < BLOCK; i += LANES) {
-        const ints code = nearest(load(x + i) * inverse);
-        whole[i / LANES] = as_floats(code);
-        form == WIDE ? to_shorts(codes + 2 * i, code) : to_bytes(codes + i, code);
+        const vec_i32 quant = round_to_i32(load(x + i) * inverse_scale);
+        rounded[i / LANES] = i32_to_f32(quant);
+        encoding == ACT_INT16 ? store_i16(quants + 2 * i, quant) : store_i8(quants + i, quant);
     }
-    return by_sums(whole);
+    return sum_per_accumulator(rounded);
 }
 
-/* The same for row r of a block in any form. A block of PAIRS is the first or `second` of its pair, and leaves the
- * other one's bytes alone, which another thread may be writing. */
-INLINE four place_codes(const int form, char *block, int64_t r, int second, const float *x, float inverse)
+/* Quantise one block into row `r` of an `activation_block`, in the encoding's order, and return the same sums. */
+INLINE f32x4 store_block_quants(const int encoding, char *block, int64_t r, int index_in_pair, const float *x,
+                                float inverse_scale)
 {
-    char codes[BLOCK], *to = ((coded *)block)->codes + r * row_of_codes(form);
-    const four totals = write_codes(form, form < HALVES ? to : codes, x, inverse);
-    if (form == HALVES)
-        weave(to, codes, codes + BLOCK / 2);
-    if (form == PAIRS) {
-        to += second * (2 - coded_bytes(form));
+    char quants[BLOCK];
+    char *dst = ((activation_block *)block)->quants + r * row_quant_bytes(encoding);
+    const f32x4 sums = quantize_block(encoding, encoding < ACT_INT8_FOR_Q6_K ? dst : quants, x, inverse_scale);
+    if (encoding == ACT_INT8_FOR_Q6_K)
+        interleave_byte_pairs(dst, quants, quants + BLOCK / 2);
+    /* A pair of blocks shares its two `activation_block`: inputs 0 to 15 go to the first, and the rest to the second.
+     * This writes only its own two bytes of each group, because another thread may be writing the other two. */
+    if (encoding == ACT_INT8_FOR_Q4_K) {
+        dst += index_in_pair * (2 - activation_block_bytes(encoding));
         UNROLLED for (int i = 0; i < BLOCK / 2; i++)
-            memcpy(to + i / 8 * coded_bytes(form) + i % 8 * 4, codes + 2 * i, 2);
+            memcpy(dst + i / 8 * activation_block_bytes(encoding) + i % 8 * 4, quants + 2 * i, 2);
     }
-    return totals;
+    return sums;
 }
 
-INLINE void write_sums(const int form, char *block, int64_t r, int second, float side, float scale, four totals)
+/* Write the scale and the sums of row `r` of an `activation_block`. */
+INLINE void store_block_header(const int encoding, char *block, int64_t r, int index_in_pair, float one_sided_sum,
+                               float scale, f32x4 sums)
 {
-    coded *to = (coded *)block;
-    to->scale[r] = scale;
-    if (form == PAIRS) { /* the pair's first `start` has eight times the sum of each block's codes */
-        const int16_t sum = (int16_t)(int32_t)(8 * total_of(totals));
-        memcpy((char *)(((coded *)(block - second * coded_bytes(form)))->start[0] + r) + 2 * second, &sum, 2);
-        to->unit[r] = least_unit(side, scale);
-    } else if (form == HALVES) {
-        to->start[0][r] = start_of(form, totals[0] + totals[1], totals[2] + totals[3]);
+    activation_block *dst = (activation_block *)block;
+    dst->scale[r] = scale;
+    /* Q4_K needs no offset, so the pair's first `offset_correction` holds 8 * the quant sum of each block, as two
+     * int16. In interleaved Q6_K, one accumulator covers both halves of the block. */
+    if (encoding == ACT_INT8_FOR_Q4_K) {
+        const int16_t sum = (int16_t)(int32_t)(8 * sum_of_four(sums));
+        memcpy((char *)(((activation_block *)(block - index_in_pair * activation_block_bytes(encoding)))
+                            ->offset_correction[0] +
+                        r) +
+                   2 * index_in_pair,
+               &sum, 2);
+        dst->unit[r] = min_scale_unit(one_sided_sum, scale);
+    } else if (encoding == ACT_INT8_FOR_Q6_K) {
+        dst->offset_correction[0][r] = offset_correction_for(encoding, sums[0] + sums[1], sums[2] + sums[3]);
     } else {
-        to->sum[r] = scale * total_of(totals);
-        to->centring[r] = to->sum[r] * -(float)centre(FORMAT_Q40);
-        BOTH
-            to->start[h][r] = start_of(form, totals[2 * h], totals[2 * h + 1]);
+        dst->sum[r] = scale * sum_of_four(sums);
+        dst->q4_0_correction[r] = dst->sum[r] * -(float)zero_point(FORMAT_Q4_0);
+        UNROLLED for (int half = 0; half < 2; half++)
+            dst->offset_correction[half][r] = offset_correction_for(encoding, sums[2 * half], sums[2 * half + 1]);
     }
 }
 
-INLINE char *coded_at(const activations *a, int form, int64_t row, int64_t input)
+/* Return the `activation_block` that holds this row and input. */
+INLINE char *activation_block_at(const activations *buffer, int encoding, int64_t row, int64_t input)
 {
-    return a->codes[form] + (row / TILE * a->inputs + input) / BLOCK * coded_bytes(form);
+    return buffer->quants[encoding] +
+           (row / TILE_ROWS * buffer->in_features + input) / BLOCK * activation_block_bytes(encoding);
 }
 
-#define AT_ONCE 16
-_Static_assert(TILE <= AT_ONCE, "the rows of a tile are encoded at once");
+#define MAX_BLOCKS_AT_ONCE 16
+_Static_assert(TILE_ROWS <= MAX_BLOCKS_AT_ONCE, "the rows of a tile are encoded at once");
 
-/* Up to AT_ONCE blocks of x, from `row` and input `first` on: along that row, or `down` the rows of its tile.
+/* Quantise up to MAX_BLOCKS_AT_ONCE blocks of `x` into every encoding of `buffer`, starting at `row` and `first_input`.
+ * With a ROW_STEP of 0 they are consecutive blocks of one row, and with 1 they are the same block of consecutive rows.
  *
- * Step by step for all: a block is one long chain of operations, and the processor overlaps only short ones. */
-INLINE void encode(const activations *a, int64_t row, int64_t first, const float *x, int64_t blocks, const int down)
+ * Each step runs for all blocks before the next begins, because the CPU cannot overlap long dependency chains. */
+INLINE void quantize_blocks(const activations *buffer, int64_t row, int64_t first_input, const float *x,
+                            int64_t block_count, const int ROW_STEP)
 {
-    const int second[] = {first / BLOCK % 2, (first / BLOCK + !down) % 2};
-    UNROLLED for (int form = 0; form < FORMS; form++) {
-        if (!a->codes[form])
+    const int index_in_pair[] = {first_input / BLOCK % 2, (first_input / BLOCK + !ROW_STEP) % 2};
+    UNROLLED for (int encoding = 0; encoding < ENCODING_COUNT; encoding++) {
+        if (!buffer->quants[encoding])
             continue;
-        const float most = form == WIDE ? 32767.0f : 127.0f;
-        const int64_t r = row % TILE, along = down ? 0 : coded_bytes(form);
-        char *to = coded_at(a, form, row, first);
-        float sides[AT_ONCE], tops[AT_ONCE], inverses[AT_ONCE];
-        four totals[AT_ONCE];
-        for (int64_t b = 0; b < blocks; b++) {
-            drip(a->meanwhile, 1);
-            sides[b] = form == PAIRS ? larger_side(x + b * BLOCK) : 0;
-            tops[b] = top_of(form, x + b * BLOCK, sides[b]);
+        const float max_quant = encoding == ACT_INT16 ? 32767.0f : 127.0f;
+        const int64_t r = row % TILE_ROWS;
+        const int64_t block_stride = ROW_STEP ? 0 : activation_block_bytes(encoding);
+        char *dst = activation_block_at(buffer, encoding, row, first_input);
+        float one_sided_sums[MAX_BLOCKS_AT_ONCE], amax[MAX_BLOCKS_AT_ONCE], inverse_scales[MAX_BLOCKS_AT_ONCE];
+        f32x4 sums[MAX_BLOCKS_AT_ONCE];
+        for (int64_t b = 0; b < block_count; b++) {
+            prefetch_next(buffer->prefetcher, 1);
+            one_sided_sums[b] = encoding == ACT_INT8_FOR_Q4_K ? max_one_sided_sum(x + b * BLOCK) : 0;
+            amax[b] = safe_amax(encoding, x + b * BLOCK, one_sided_sums[b]);
         }
-        for (int64_t b = 0; b < blocks; b++)
-            inverses[b] = tops[b] > TINY ? most / tops[b] : 0;
-        for (int64_t b = 0; b < blocks; b++) {
-            drip(a->meanwhile, 1);
-            totals[b] = place_codes(form, to + b * along, r + b * down, second[b % 2], x + b * BLOCK, inverses[b]);
+        for (int64_t b = 0; b < block_count; b++)
+            inverse_scales[b] = amax[b] > MIN_INVERTIBLE ? max_quant / amax[b] : 0;
+        for (int64_t b = 0; b < block_count; b++) {
+            prefetch_next(buffer->prefetcher, 1);
+            sums[b] = store_block_quants(encoding, dst + b * block_stride, r + b * ROW_STEP, index_in_pair[b % 2],
+                                         x + b * BLOCK, inverse_scales[b]);
         }
-        for (int64_t b = 0; b < blocks; b++)
-            write_sums(form, to + b * along, r + b * down, second[b % 2], sides[b], tops[b] * (1 / most), totals[b]);
+        for (int64_t b = 0; b < block_count; b++)
+            store_block_header(encoding, dst + b * block_stride, r + b * ROW_STEP, index_in_pair[b % 2],
+                               one_sided_sums[b], amax[b] * (1 / max_quant), sums[b]);
     }
 }
 
-/* Put `count` values, whole blocks, into `row` from input `first` on. */
-static void activate(const activations *a, int64_t row, int64_t first, const float *x, int64_t count)
+/* Store `count` values, a multiple of BLOCK, in `row` from `first_input` on, in every encoding that `buffer` has. */
+static void quantize_row(const activations *buffer, int64_t row, int64_t first_input, const float *x, int64_t count)
 {
-    if (a->values)
-        memcpy(a->values + row * stride_of(a->inputs) + first, x, (size_t)count * sizeof *x);
-    for (int64_t i = 0; i < count; i += AT_ONCE * BLOCK)
-        encode(a, row, first + i, x + i, least(AT_ONCE, (count - i) / BLOCK), 0);
+    if (buffer->values)
+        memcpy(buffer->values + row * padded_stride(buffer->in_features) + first_input, x, (size_t)count * sizeof *x);
+    for (int64_t i = 0; i < count; i += MAX_BLOCKS_AT_ONCE * BLOCK)
+        quantize_blocks(buffer, row, first_input + i, x + i, min_i64(MAX_BLOCKS_AT_ONCE, (count - i) / BLOCK), 0);
 }
 
-/* The same for x [rows, BLOCK], one block of each row of the tile that begins at `row`. */
-static void activate_tile(const activations *a, int64_t row, int64_t first, const float *x, int64_t rows)
+/* Store x [row_count, BLOCK] in the same way, as one block of each row of the tile that begins at `row`. */
+static void quantize_tile(const activations *buffer, int64_t row, int64_t first_input, const float *x,
+                          int64_t row_count)
 {
-    for (int64_t r = 0; a->values && r < rows; r++)
-        memcpy(a->values + (row + r) * stride_of(a->inputs) + first, x + r * BLOCK, BLOCK * sizeof *x);
-    encode(a, row, first, x, rows, 1);
+    for (int64_t r = 0; buffer->values && r < row_count; r++)
+        memcpy(buffer->values + (row + r) * padded_stride(buffer->in_features) + first_input, x + r * BLOCK,
+               BLOCK * sizeof *x);
+    quantize_blocks(buffer, row, first_input, x, row_count, 1);
 }
 
-#if WEAVES
-/* `count` of them for a tile of so many rows. */
-static void find_common_scales(int rows, const char *tile, int64_t count, common_scale *to)
+#if INTERLEAVE_K_QUANTS
+/* Compute the `super_block_scales` of one tile from its block scales. */
+static void compute_super_scales(int row_count, const char *tile, int64_t super_block_count, super_block_scales *dst)
 {
     static const int32_t lanes[] = {0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15};
-    const ints used = (ints)load(lanes) < rows; /* the others may hold subnormal numbers, which are slow */
-    for (; count > 0; count--, to++, tile += 8 * coded_bytes(1)) {
-        ints largest = (ints)load(coded_block(tile, 0)->unit);
+    /* The lanes of unused rows are masked, because they may hold subnormal numbers, which are slow. */
+    const vec_i32 is_used_row = (vec_i32)load(lanes) < row_count;
+    for (; super_block_count > 0; super_block_count--, dst++, tile += 8 * activation_block_bytes(1)) {
+        vec_i32 max_unit = (vec_i32)load(int8_block_at(tile, 0)->unit);
         UNROLLED for (int b = 1; b < 8; b++)
-            largest = larger_ints(largest, (ints)load(coded_block(tile, b)->unit));
-        to->unit = (floats)larger_ints(largest & used, (ints)all(TINY / 0x1p16f));
-        const floats inverse = 1 / to->unit;
+            max_unit = vec_max_i32(max_unit, (vec_i32)load(int8_block_at(tile, b)->unit));
+        dst->unit = (vec_f32)vec_max_i32(max_unit & is_used_row, (vec_i32)broadcast(MIN_INVERTIBLE / 0x1p16f));
+        const vec_f32 inverse_unit = 1 / dst->unit;
         UNROLLED for (int pair = 0; pair < 4; pair++) {
-            ints rounded[2]; /* in their low bits */
-            BOTH {
-                const ints scale = (ints)load(coded_block(tile, 2 * pair + h)->scale) & used;
-                rounded[h] = (ints)fused((floats)scale, inverse, all(ROUNDING));
+            /* ROUNDING_MAGIC leaves each multiple in the low bits of its lane. */
+            vec_i32 rounded[2];
+            UNROLLED for (int i = 0; i < 2; i++) {
+                const vec_i32 scale = (vec_i32)load(int8_block_at(tile, 2 * pair + i)->scale) & is_used_row;
+                rounded[i] = (vec_i32)fmadd((vec_f32)scale, inverse_unit, broadcast(ROUNDING_MAGIC));
             }
-            to->multiples[pair] = (rounded[0] & 0xffff) | rounded[1] << 16;
-            to->sums[pair] = high_halves(to->multiples[pair] << 6, (ints)load(coded_block(tile, 2 * pair)->start));
+            dst->multiples[pair] = (rounded[0] & 0xffff) | rounded[1] << 16;
+            dst->sums[pair] =
+                mulhrs_i16(dst->multiples[pair] << 6, (vec_i32)load(int8_block_at(tile, 2 * pair)->offset_correction));
         }
     }
 }
 #endif
 
-INLINE common_scale *commons_at(const activations *a, int64_t row)
+/* Return the `super_block_scales` of the tile that begins at `row`, or NULL if the buffer has none. */
+INLINE super_block_scales *super_scales_at(const activations *buffer, int64_t row)
 {
-    return a->commons ? a->commons + (row - a->first_common) / TILE * (a->inputs / SUPER) : NULL;
+    return buffer->super_scales ? buffer->super_scales + (row - buffer->super_scales_first_row) / TILE_ROWS *
+                                                             (buffer->in_features / SUPER_BLOCK)
+                                : NULL;
 }
 
-/* Of the tiles from `row` to `end`. */
-INLINE void keep_common_scales(const activations *a, int64_t row, int64_t end)
+/* Compute the `super_block_scales` of rows that are completely quantised, if the buffer needs them. */
+INLINE void store_super_scales(const activations *buffer, int64_t row, int64_t end_row)
 {
-#if WEAVES
-    for (; a->commons && row < end; row += TILE)
-        find_common_scales((int)least(TILE, end - row), coded_at(a, PAIRS, row, 0), a->inputs / SUPER,
-                           commons_at(a, row));
+#if INTERLEAVE_K_QUANTS
+    for (; buffer->super_scales && row < end_row; row += TILE_ROWS)
+        compute_super_scales((int)min_i64(TILE_ROWS, end_row - row),
+                             activation_block_at(buffer, ACT_INT8_FOR_Q4_K, row, 0), buffer->in_features / SUPER_BLOCK,
+                             super_scales_at(buffer, row));
 #endif
-    (void)a, (void)row, (void)end;
+    (void)buffer, (void)row, (void)end_row;
 }
 
-/* Ask for the lines that `activate_tile` is going to write. */
-INLINE void fetch_tile(const activations *a, int64_t row, int64_t first, int64_t rows)
+/* Prefetch the cache lines that `quantize_tile` will write. For interleaved Q4_K, those are in both blocks of a
+ * pair. */
+INLINE void prefetch_tile_for_write(const activations *buffer, int64_t row, int64_t first_input, int64_t row_count)
 {
-    UNROLLED for (int form = 0; form < FORMS; form++)
-        for (int other = 0; a->codes[form] && other <= (form == PAIRS); other++) /* of a pair */
-            fetch_to_write(coded_at(a, form, row, first ^ other * BLOCK),
-                           (sizeof(coded) + rows * row_of_codes(form)) / 64 + 2, 64);
+    UNROLLED for (int encoding = 0; encoding < ENCODING_COUNT; encoding++)
+        for (int other = 0; buffer->quants[encoding] && other <= (encoding == ACT_INT8_FOR_Q4_K); other++)
+            prefetch_for_write(activation_block_at(buffer, encoding, row, first_input ^ other * BLOCK),
+                               (sizeof(activation_block) + row_count * row_quant_bytes(encoding)) / 64 + 2, 64);
 }
 
+/* Compute out = x / sqrt(mean(x^2) + epsilon) * weight. `out` may be `x`. */
 static void rms_norm(const float *x, const float *weight, int64_t width, float epsilon, float *out)
 {
-    floats squares[2] = {{0}};
-    for (int64_t i = 0; i < width; i += COLUMNS)
-        BOTH
-            squares[h] = fused(load(x + i + h * LANES), load(x + i + h * LANES), squares[h]);
-    const float scale = 1 / sqrtf(sum_of(squares[0] + squares[1]) / (float)width + epsilon);
+    vec_f32 squares[2] = {{0}};
+    for (int64_t i = 0; i < width; i += PANEL_COLUMNS)
+        EACH_VECTOR(v)
+            squares[v] = fmadd(load(x + i + v * LANES), load(x + i + v * LANES), squares[v]);
+    const float scale = 1 / sqrtf(reduce_sum(squares[0] + squares[1]) / (float)width + epsilon);
     for (int64_t i = 0; i < width; i += LANES)
         store(out + i, load(x + i) * scale * load(weight + i));
 }

@@ -1,221 +1,232 @@
-/* Attention over a KV cache of 8 bits, with products of bytes.
+/* The attention kernel for an int8 KV cache. It has the interface of `attend_floats`, but computes both Q @ K^T and P @
+ * V with int8 dot products. kv_cache.h draws the layouts.
  *
- * Queries and softmax weights are rounded to 8 bits too, with a scale for each BLOCK of dimensions or of positions.
- * Blocks of positions begin at multiples of BLOCK in the text, and a position that a query does not see has the weight
- * zero. So a query's codes, and with them its bits, do not depend on the other queries.
+ * Queries and softmax weights are quantised to int8 too, with one scale per BLOCK of dimensions or positions. Blocks of
+ * positions begin at multiples of BLOCK in the sequence, and a masked position has the weight zero. So a query's
+ * quants, and with them its bits, do not depend on the other queries.
  *
- * Keys lie as [length / COLUMNS, head_dim / BYTE_GROUP, COLUMNS, BYTE_GROUP], and values as
- * [head_dim / COLUMNS, length / BYTE_GROUP, COLUMNS, BYTE_GROUP].
- *
- * On x86, one factor of a product of bytes has no sign. Keys are therefore raised like weights in Q8_0 (panels.h).
- * Values keep their sign, because softmax weights have none.
+ * On x86, one operand of an int8 dot product must be unsigned. Keys are therefore stored with an offset, like Q8_0
+ * weights. Values stay signed, because softmax weights are never negative.
  */
 #include "attention.h"
 
+/* The values of the constant SIDE, which says whether a kernel multiplies with keys or with values. */
 enum { KEY_SIDE, VALUE_SIDE };
 
-/* Memory that a product prefetches: from `next` on, and `step_bytes` further for each group that it multiplies. */
+/* A cursor with which a kernel prefetches. It advances by `step_bytes` for each group of inputs that is multiplied. */
 typedef struct {
     const char *next;
     int64_t step_bytes;
 } prefetch_stream;
 
-/* The tiles of a bundle each prefetch a part of what they all read later, so that memory is busy during all of them. */
+/* Each tile prefetches its own part of a later panel, so that the memory bus is busy during all tiles. */
 typedef struct {
     int64_t part_bytes, step_bytes;
-} prefetch_split;
+} prefetch_plan;
 
-/* In bytes and in 16-bit integers alike, one step of a product reads four bytes of each column. */
-INLINE prefetch_split split_prefetches(int64_t panel_bytes, int tile_count)
+/* Divide the prefetches of a panel among the tiles. With int8 and int16 alike, a group is four bytes per column. */
+INLINE prefetch_plan plan_prefetches(int64_t panel_bytes, int tile_count)
 {
-    return (prefetch_split){panel_bytes / tile_count, (BYTE_GROUP * COLUMNS + tile_count - 1) / tile_count};
+    return (prefetch_plan){panel_bytes / tile_count, (INT8_GROUP * PANEL_COLUMNS + tile_count - 1) / tile_count};
 }
 
-INLINE prefetch_stream part_of_prefetches(const char *panel, prefetch_split split, int tile)
+INLINE prefetch_stream prefetch_stream_of_tile(const char *panel, prefetch_plan plan, int tile)
 {
-    return (prefetch_stream){panel + tile * split.part_bytes, split.step_bytes};
+    return (prefetch_stream){panel + tile * plan.part_bytes, plan.step_bytes};
 }
 
-/* t = the integer sums of one of a block's runs. See `RUNS` in products.h. */
-INLINE void sum_byte_run(const int R, const int SIDE, const char *block, const coded *a, int run,
-                         prefetch_stream *coming, ints t[][2])
+/* Set `acc` to the integer dot products of one part of a block. See PARTS_PER_BLOCK in matmul/gemm_quantized.h. */
+INLINE void dot_kv_block_part(const int ROWS, const int SIDE, const char *block, const activation_block *x_block,
+                              int part, prefetch_stream *stream, vec_i32 acc[][2])
 {
-    const int groups = BLOCK / BYTE_GROUP / RUNS(FORMAT_Q8, 1);
-    EACH_ROW {
-        ints start = {0};
-        if (SIDE == KEY_SIDE && RAISED(FORMAT_Q8, 1)) {
-            start = repeated(a->start[run] + r);
-            if (RUNS(FORMAT_Q8, 1) == 1)
-                start = JOINED(start, repeated(a->start[1] + r));
+    const int groups = BLOCK / INT8_GROUP / PARTS_PER_BLOCK(FORMAT_Q8_0, 1);
+    EACH_ROW(r, ROWS) {
+        vec_i32 initial = {0};
+        if (SIDE == KEY_SIDE && HAS_UNSIGNED_OFFSET(FORMAT_Q8_0, 1)) {
+            initial = broadcast_word(x_block->offset_correction[part] + r);
+            if (PARTS_PER_BLOCK(FORMAT_Q8_0, 1) == 1)
+                initial = ADD_ACCUMULATORS(initial, broadcast_word(x_block->offset_correction[1] + r));
         }
-        BOTH
-            t[r][h] = start;
+        EACH_VECTOR(v)
+            acc[r][v] = initial;
     }
     UNROLLED for (int i = 0; i < groups; i++) {
-        const int group = run * groups + i;
-        ints cached[2];
-        fetch(coming->next, BYTE_GROUP * COLUMNS);
-        coming->next += coming->step_bytes;
-        BOTH
-            cached[h] = (ints)load(block + (group * COLUMNS + h * LANES) * BYTE_GROUP);
-        EACH_ROW {
-            const ints x = repeated(a->codes + r * BLOCK + group * BYTE_GROUP);
-            BOTH {
-                t[r][h] = SIDE == KEY_SIDE ? add_bytes(t[r][h], cached[h], x) : add_bytes(t[r][h], x, cached[h]);
-                HOLD(t[r][h]);
+        const int group = part * groups + i;
+        vec_i32 kv_quants[2];
+        prefetch(stream->next, INT8_GROUP * PANEL_COLUMNS);
+        stream->next += stream->step_bytes;
+        EACH_VECTOR(v)
+            kv_quants[v] = (vec_i32)load(block + (group * PANEL_COLUMNS + v * LANES) * INT8_GROUP);
+        EACH_ROW(r, ROWS) {
+            const vec_i32 x = broadcast_word(x_block->quants + r * BLOCK + group * INT8_GROUP);
+            EACH_VECTOR(v) {
+                acc[r][v] = SIDE == KEY_SIDE ? dot_i8(acc[r][v], kv_quants[v], x) : dot_i8(acc[r][v], x, kv_quants[v]);
+                PIN_INT_ACCUMULATOR(acc[r][v]);
             }
         }
     }
-    EACH_ROW
-        BOTH
-            t[r][h] = finish_bytes(t[r][h]);
+    EACH_ROW(r, ROWS)
+        EACH_VECTOR(v)
+            acc[r][v] = widen_dot_i8(acc[r][v]);
 }
 
-/* y += the products of a panel's blocks with R rows of `coded` queries or softmax weights. */
-INLINE void add_byte_rows(const int R, const int SIDE, const char *panel, const char *tile, int64_t blocks,
-                          prefetch_stream coming, tile_sums y)
+/* Compute y += x_tile @ panel^T, where `x_tile` holds ROWS rows of quantised queries or softmax weights. */
+INLINE void gemm_kv_int8(const int ROWS, const int SIDE, const char *panel, const char *x_tile, int64_t block_count,
+                         prefetch_stream stream, output_tile y)
 {
-    for (int b = 0; b < blocks; b++, panel += BLOCK * COLUMNS) {
-        const coded *a = coded_block(tile, b);
-        ints t[TILE][2], second[TILE][2];
-        sum_byte_run(R, SIDE, panel, a, 0, &coming, t);
-        if (RUNS(FORMAT_Q8, 1) == 2)
-            sum_byte_run(R, SIDE, panel, a, 1, &coming, second);
-        EACH_ROW {
-            const floats scale = all(a->scale[r]);
-            BOTH {
-                const ints sum = RUNS(FORMAT_Q8, 1) == 2 ? t[r][h] + second[r][h] : t[r][h];
-                y[r][h] = fused(as_floats(sum), scale, y[r][h]);
+    for (int b = 0; b < block_count; b++, panel += BLOCK * PANEL_COLUMNS) {
+        const activation_block *x_block = int8_block_at(x_tile, b);
+        vec_i32 acc[TILE_ROWS][2], second_acc[TILE_ROWS][2];
+        dot_kv_block_part(ROWS, SIDE, panel, x_block, 0, &stream, acc);
+        if (PARTS_PER_BLOCK(FORMAT_Q8_0, 1) == 2)
+            dot_kv_block_part(ROWS, SIDE, panel, x_block, 1, &stream, second_acc);
+        EACH_ROW(r, ROWS) {
+            const vec_f32 scale = broadcast(x_block->scale[r]);
+            EACH_VECTOR(v) {
+                const vec_i32 sum = PARTS_PER_BLOCK(FORMAT_Q8_0, 1) == 2 ? acc[r][v] + second_acc[r][v] : acc[r][v];
+                y[r][v] = fmadd(i32_to_f32(sum), scale, y[r][v]);
             }
-            __asm__("" ::: "memory"); /* y stays in memory: the registers are for the sums of integers */
+            /* This keeps `y` in memory, because the integer accumulators need the registers. */
+            COMPILER_BARRIER();
         }
     }
 }
 
-INLINE void clear_sums(tile_sums y)
+INLINE void clear_tile(output_tile y)
 {
-    UNROLLED for (int r = 0; r < TILE; r++)
-        BOTH {
-            floats zero = {0};
-            KEEP(zero); /* or the loop becomes a string instruction, which is slow to start */
-            y[r][h] = zero;
+    UNROLLED for (int r = 0; r < TILE_ROWS; r++)
+        EACH_VECTOR(v) {
+            vec_f32 zero = {0};
+            /* Without this, the loop would become a string instruction, which is slow to start. */
+            PIN_REGISTER(zero);
+            y[r][v] = zero;
         }
 }
 
-/* Return the softmax weight that gets the code 127 in a block.
+/* Return the softmax weight that maps to the quant 127 in this block.
  *
- * A sum of 16 bits collects eight products with values of up to 127, so the eight codes may add up to 258. Rounding may
- * add a half to each. */
-INLINE float top_weight(const float *block)
+ * An int16 accumulator sums eight products with values of up to 127, so its eight quants may sum to 258. The code uses
+ * 253, because rounding may add a half to each. */
+INLINE float softmax_block_amax(const float *block)
 {
-    floats weights[BLOCK / LANES];
-    ints largest = {0};
+    vec_f32 weights[BLOCK / LANES];
+    vec_i32 largest = {0};
     UNROLLED for (int i = 0; i < BLOCK / LANES; i++) {
         weights[i] = load(block + i * LANES);
-        largest = larger_ints(largest, (ints)weights[i] & 0x7fffffff);
+        largest = vec_max_i32(largest, (vec_i32)weights[i] & 0x7fffffff);
     }
-#ifdef SHORT_SUMS
-    const four totals = by_sums(weights) * (127 / 253.0f);
-    largest = larger_ints(largest, (ints)(floats){totals[0], totals[1], totals[2], totals[3]});
+#ifdef INT16_ACCUMULATORS
+    const f32x4 totals = sum_per_accumulator(weights) * (127 / 253.0f);
+    largest = vec_max_i32(largest, (vec_i32)(vec_f32){totals[0], totals[1], totals[2], totals[3]});
 #endif
-    return largest_size(largest);
+    return reduce_abs_max(largest);
 }
 
-/* Round a query's softmax weights into row r of a tile. It takes one step for all blocks at a time, as `encode` does.
- */
-static void encode_weights(const float *weights, int64_t blocks, char *tile, int r)
+/* Quantise one query's softmax weights into row `r` of a tile. Two loops let the CPU overlap the work on several
+ * blocks. */
+static void quantize_softmax_weights(const float *weights, int64_t block_count, char *tile, int r)
 {
-    float tops[SPAN / BLOCK];
-    for (int b = 0; b < blocks; b++)
-        tops[b] = top_weight(weights + b * BLOCK);
-    for (int b = 0; b < blocks; b++) {
-        coded *to = (coded *)coded_block(tile, b);
-        to->scale[r] = tops[b] * (1 / 127.0f);
-        write_codes(NARROW, to->codes + r * BLOCK, weights + b * BLOCK, tops[b] > TINY ? 127 / tops[b] : 0);
+    float amax[KV_SPLIT / BLOCK];
+    for (int b = 0; b < block_count; b++)
+        amax[b] = softmax_block_amax(weights + b * BLOCK);
+    for (int b = 0; b < block_count; b++) {
+        activation_block *dst = (activation_block *)int8_block_at(tile, b);
+        dst->scale[r] = amax[b] * (1 / 127.0f);
+        quantize_block(ACT_INT8, dst->quants + r * BLOCK, weights + b * BLOCK,
+                       amax[b] > MIN_INVERTIBLE ? 127 / amax[b] : 0);
     }
 }
 
-static void add_key_products(int rows, const char *panel, const char *tile, int64_t blocks, prefetch_stream coming,
-                             tile_sums y)
+static void accumulate_int8_keys(int row_count, const char *panel, const char *tile, int64_t block_count,
+                                 prefetch_stream stream, output_tile y)
 {
-    BY_ROWS(add_byte_rows, KEY_SIDE, panel, tile, blocks, coming, y)
+    DISPATCH_ROWS(row_count, gemm_kv_int8, KEY_SIDE, panel, tile, block_count, stream, y)
 }
 
-static void add_value_products(int rows, const char *panel, const char *tile, int64_t blocks, prefetch_stream coming,
-                               tile_sums y)
+static void accumulate_int8_values(int row_count, const char *panel, const char *tile, int64_t block_count,
+                                   prefetch_stream stream, output_tile y)
 {
-    BY_ROWS(add_byte_rows, VALUE_SIDE, panel, tile, blocks, coming, y)
+    DISPATCH_ROWS(row_count, gemm_kv_int8, VALUE_SIDE, panel, tile, block_count, stream, y)
 }
 
-/* What `attend_floats` does, for keys and values of 8 bits. */
-static void attend_bytes(const kept_head *k, const float *queries, int query_count, const range *seen,
-                         const float *sinks, float *weights, partial *const *out, trickle *meanwhile)
+/* Write one split's partial for each query. `attend_floats` explains the parameters. */
+static void attend_int8(const kv_head_view *kv, const float *queries, int query_count, const range *visible,
+                        const float *sinks, float *scores, attention_partial *const *out, weight_prefetcher *prefetcher)
 {
-    const tiling tiles = tiles_of(query_count);
-    const int64_t base = seen[0].begin - seen[0].begin % BLOCK, base_at = place_of(k, base);
-    const int64_t count = seen[query_count - 1].end - base, blocks = up(count, BLOCK) / BLOCK;
-    const int64_t stride = stride_of(blocks * BLOCK), head_dim = k->head_dim;
-    const char *values = k->values + base_at * COLUMNS;
-    tile_sums y;
-    /* Each tile's queries, and later its softmax weights. */
-    _Static_assert(LARGEST_HEAD <= SPAN, "a tile's queries fit where its weights do");
-    _Alignas(64) char codes[BUNDLE_TILES][SPAN / BLOCK * (sizeof(coded) + TILE * BLOCK)];
+    const query_tiles tiles = split_into_tiles(query_count);
+    const int64_t base = visible[0].begin - visible[0].begin % BLOCK;
+    const int64_t base_index = ring_index(kv, base);
+    const int64_t score_count = visible[query_count - 1].end - base;
+    const int64_t block_count = round_up(score_count, BLOCK) / BLOCK;
+    const int64_t stride = padded_stride(block_count * BLOCK);
+    const int64_t head_dim = kv->head_dim;
+    const char *values = kv->values + base_index * PANEL_COLUMNS;
+    output_tile y;
+    /* `quants` holds each tile's queries, and later its softmax weights. */
+    _Static_assert(MAX_HEAD_DIM <= KV_SPLIT, "a tile's queries fit where its weights do");
+    _Alignas(64) char quants[MAX_QUERY_TILES][KV_SPLIT / BLOCK * (sizeof(activation_block) + TILE_ROWS * BLOCK)];
 
-    EACH_QUERY_TILE(tile, query, rows, tiles) {
-        activations rounded = {.inputs = head_dim};
-        rounded.codes[form_of(FORMAT_Q8, 1)] = codes[tile];
-        for (int r = 0; r < rows; r++)
-            activate(&rounded, r, 0, queries + (query + r) * head_dim, head_dim);
+    /* Quantise the queries. */
+    EACH_QUERY_TILE(tile, query, row_count, tiles) {
+        activations query_buffer = {.in_features = head_dim};
+        query_buffer.quants[encoding_for(FORMAT_Q8_0, 1)] = quants[tile];
+        for (int r = 0; r < row_count; r++)
+            quantize_row(&query_buffer, r, 0, queries + (query + r) * head_dim, head_dim);
     }
 
-    const prefetch_split of_keys = split_prefetches(COLUMNS * head_dim, tiles.count);
-    for (int64_t i = 0, at = base_at; i < count; i += COLUMNS, at = at + COLUMNS < k->length ? at + COLUMNS : 0) {
-        const char *keys = k->keys + at * head_dim;
-        drip(meanwhile, 4);
-        fetch((const char *)(k->key_scales + at + 4 * COLUMNS), 4 * COLUMNS);
-        fetch((const char *)(k->value_scales + at), 4 * COLUMNS);
-        EACH_QUERY_TILE(tile, query, rows, tiles) {
-            clear_sums(y);
-            add_key_products(rows, keys, codes[tile], head_dim / BLOCK, part_of_prefetches(keys + AHEAD, of_keys, tile),
-                             y);
-            for (int r = 0; r < rows; r++)
-                BOTH
-                    store(weights + (query + r) * stride + i + h * LANES,
-                          y[r][h] * load(k->key_scales + at + h * LANES));
+    /* Compute the scores Q @ K^T, one panel of positions at a time. */
+    const prefetch_plan key_prefetches = plan_prefetches(PANEL_COLUMNS * head_dim, tiles.count);
+    for (int64_t i = 0, index = base_index; i < score_count;
+         i += PANEL_COLUMNS, index = index + PANEL_COLUMNS < kv->capacity ? index + PANEL_COLUMNS : 0) {
+        const char *keys = kv->keys + index * head_dim;
+        prefetch_next(prefetcher, 4);
+        prefetch((const char *)(kv->key_scales + index + 4 * PANEL_COLUMNS), 4 * PANEL_COLUMNS);
+        prefetch((const char *)(kv->value_scales + index), 4 * PANEL_COLUMNS);
+        EACH_QUERY_TILE(tile, query, row_count, tiles) {
+            clear_tile(y);
+            accumulate_int8_keys(row_count, keys, quants[tile], head_dim / BLOCK,
+                                 prefetch_stream_of_tile(keys + PREFETCH_DISTANCE, key_prefetches, tile), y);
+            for (int r = 0; r < row_count; r++)
+                EACH_VECTOR(v)
+                    store(scores + (query + r) * stride + i + v * LANES,
+                          y[r][v] * load(kv->key_scales + index + v * LANES));
         }
     }
 
-    const int64_t panel_bytes = blocks * BLOCK * COLUMNS; /* of the values in this span */
-    const scale_ring value_scales = {k->value_scales, base_at, k->length};
-    const int64_t bytes_per_query = up(panel_bytes / query_count, 64);
-    EACH_QUERY_TILE(tile, first, rows, tiles)
-        for (int query = first; query < first + rows; query++) {
-            const range in_span = {seen[query].begin - base, seen[query].end - base};
-            drip(meanwhile, 4);
+    /* Compute and quantise the softmax weights, and meanwhile prefetch the first panel of values. */
+    const int64_t panel_bytes = block_count * BLOCK * PANEL_COLUMNS;
+    const scale_ring value_scales = {kv->value_scales, base_index, kv->capacity};
+    const int64_t bytes_per_query = round_up(panel_bytes / query_count, 64);
+    EACH_QUERY_TILE(tile, first_query, row_count, tiles)
+        for (int query = first_query; query < first_query + row_count; query++) {
+            const range visible_from_base = {visible[query].begin - base, visible[query].end - base};
+            prefetch_next(prefetcher, 4);
             for (int64_t i = 0; i < bytes_per_query; i += 64)
-                fetch(values + query * bytes_per_query + i, 64);
-            soften_for_integers(weights + query * stride, in_span, blocks * BLOCK, sinks[query], value_scales,
-                                out[query]);
-            encode_weights(weights + query * stride, blocks, codes[tile], query - first);
+                prefetch(values + query * bytes_per_query + i, 64);
+            softmax_for_integers(scores + query * stride, visible_from_base, block_count * BLOCK, sinks[query],
+                                 value_scales, out[query]);
+            quantize_softmax_weights(scores + query * stride, block_count, quants[tile], query - first_query);
         }
 
-    const prefetch_split of_values = split_prefetches(panel_bytes, tiles.count);
-    const int64_t before_wrap = least(blocks, (k->length - base_at) / BLOCK);
-    const char *next_span = k->keys + (base_at + count) * head_dim;
-    for (int64_t d = 0; d < head_dim; d += COLUMNS) {
-        const char *next_panel = d + COLUMNS < head_dim ? values + (d + COLUMNS) * k->length : next_span;
-        drip(meanwhile, 4);
-        EACH_QUERY_TILE(tile, query, rows, tiles) {
-            const prefetch_stream coming = part_of_prefetches(next_panel, of_values, tile);
-            clear_sums(y);
-            add_value_products(rows, values + d * k->length, codes[tile], before_wrap, coming, y);
-            if (before_wrap < blocks)
-                add_value_products(rows, k->values + d * k->length,
-                                   (const char *)coded_block(codes[tile], (int)before_wrap), blocks - before_wrap,
-                                   coming, y);
-            for (int r = 0; r < rows; r++)
-                BOTH
-                    store(out[query + r]->sums + d + h * LANES, y[r][h]);
+    /* Multiply the weights with V, one panel of dimensions at a time. A ring buffer may wrap within the split. */
+    const prefetch_plan value_prefetches = plan_prefetches(panel_bytes, tiles.count);
+    const int64_t blocks_before_wrap = min_i64(block_count, (kv->capacity - base_index) / BLOCK);
+    const char *next_split_keys = kv->keys + (base_index + score_count) * head_dim;
+    for (int64_t dim = 0; dim < head_dim; dim += PANEL_COLUMNS) {
+        const char *next_panel =
+            dim + PANEL_COLUMNS < head_dim ? values + (dim + PANEL_COLUMNS) * kv->capacity : next_split_keys;
+        prefetch_next(prefetcher, 4);
+        EACH_QUERY_TILE(tile, query, row_count, tiles) {
+            const prefetch_stream stream = prefetch_stream_of_tile(next_panel, value_prefetches, tile);
+            clear_tile(y);
+            accumulate_int8_values(row_count, values + dim * kv->capacity, quants[tile], blocks_before_wrap, stream, y);
+            if (blocks_before_wrap < block_count)
+                accumulate_int8_values(row_count, kv->values + dim * kv->capacity,
+                                       (const char *)int8_block_at(quants[tile], (int)blocks_before_wrap),
+                                       block_count - blocks_before_wrap, stream, y);
+            for (int r = 0; r < row_count; r++)
+                EACH_VECTOR(v)
+                    store(out[query + r]->sums + dim + v * LANES, y[r][v]);
         }
     }
 }

@@ -1,36 +1,39 @@
-/* Hints that keep memory busy. None of them reads or writes, so an address may lie outside what is mapped. */
+/* Software prefetching, in cache lines of 64 bytes. A prefetch never faults, so callers may run past their arrays. */
 #include "simd.h"
 
-INLINE void fetch(const char *from, const int bytes)
+INLINE void prefetch(const char *src, const int bytes)
 {
     UNROLLED for (int i = 0; i < bytes; i += 64)
-        __builtin_prefetch(from + i);
+        __builtin_prefetch(src + i);
 }
 
-/* Lines that a product's results go to are in memory, or with another core. Asked for now, they come while it runs.
- * On x86 this is `prfchw`, which a processor with AVX2 either has or ignores. */
-INLINE void fetch_to_write(const void *to, int64_t count, int64_t apart)
+/* Prefetch `count` cache lines for writing. A matmul's output lines are in memory or in another core's cache, and
+ * arrive while it computes. On x86 this is PREFETCHW, which every CPU with AVX2 either has or ignores. */
+INLINE void prefetch_for_write(const void *dst, int64_t count, int64_t stride_bytes)
 {
     for (int64_t i = 0; i < count; i++)
-        __builtin_prefetch((const char *)to + i * apart, 1);
+        __builtin_prefetch((const char *)dst + i * stride_bytes, 1);
 }
 
-/* The next product's weights, to be fetched bit by bit during work that needs no memory: norms and attention, which
- * grow with the rows. Only a third of them is taken, so that the product still has something to read as it computes. */
+/* A cursor that prefetches the next matmul's weights into the L2 cache during compute-bound work, such as norms and
+ * attention. It fetches only every third burst, so that the matmul itself still keeps the memory bus busy. */
 typedef struct {
     const char *next, *end;
-} trickle;
+} weight_prefetcher;
 
-enum { TRICKLE_RUN = 256, TRICKLE_STRIDE = 768, TRICKLE_REACH = 384 << 10 };
+enum { PREFETCH_BURST_BYTES = 256, PREFETCH_STRIDE_BYTES = 768, PREFETCH_WINDOW_BYTES = 384 << 10 };
 
-INLINE trickle trickle_from(const char *weights) { return (trickle){weights, weights + TRICKLE_REACH}; }
-
-/* `t` may be NULL. */
-INLINE void drip(trickle *t, const int runs)
+INLINE weight_prefetcher start_prefetcher(const char *weights)
 {
-    if (!t || t->next >= t->end)
+    return (weight_prefetcher){weights, weights + PREFETCH_WINDOW_BYTES};
+}
+
+/* Prefetch the next few bursts. `prefetcher` may be NULL. */
+INLINE void prefetch_next(weight_prefetcher *prefetcher, const int bursts)
+{
+    if (!prefetcher || prefetcher->next >= prefetcher->end)
         return;
-    UNROLLED for (int run = 0; run < runs; run++, t->next += TRICKLE_STRIDE) UNROLLED
-        for (int i = 0; i < TRICKLE_RUN; i += 64)
-            __builtin_prefetch(t->next + i, 0, 2);
+    UNROLLED for (int burst = 0; burst < bursts; burst++, prefetcher->next += PREFETCH_STRIDE_BYTES) UNROLLED
+        for (int i = 0; i < PREFETCH_BURST_BYTES; i += 64)
+            __builtin_prefetch(prefetcher->next + i, 0, 2);
 }

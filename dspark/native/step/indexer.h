@@ -1,252 +1,269 @@
-/* The indexer of block-sparse attention, which selects the blocks of positions that each row attends to.
+/* The indexer of block-sparse attention, as in Qwen4. It selects the top-k KV blocks that each row attends to, and
+ * sparse_attention.h then reads only those. In this file, a *block* is `block_positions` consecutive positions.
  *
- * It projects a layer's input to a few queries and one raw key. A complete block has a key, which is the mean of its
- * raw keys, normed, and rotated like its first position. A block's score is the sum over the queries of their positive
- * products with that key. A row selects the blocks with the highest scores, and of equal ones the earlier.
+ * The indexer projects the layer's input to a few query heads and one raw key per token, and computes:
  *
- * The cache holds the raw key of every position, so a sequence can be rolled back or cut inside a block. Whichever row
- * completes a block writes its key.
+ *   block key = RoPE(RMSNorm(mean of the block's raw keys)), at the block's first position
+ *   score     = sum over the heads of ReLU(query . block key)
+ *
+ * Only complete blocks are scored, and of equal scores the earlier block wins. The cache keeps every raw key, so that a
+ * sequence can be rolled back or cut inside a block. The row that completes a block writes its key.
  */
 #include "all_reduce.h"
 
-/* The blocks of one piece of work. Their keys stay in the L1 cache while all rows of a batch are scored. */
-#define SCORED_BLOCKS 48
-/* The queries and the keys whose products are summed in registers at once. */
+/* The keys of one task's blocks stay in the L1 cache while all rows are scored against them. */
+#define BLOCKS_PER_TASK 48
+
+/* The dot products of this many queries and keys are accumulated in registers at once. */
 #define QUERY_TILE 4
 #define KEY_TILE 3
-_Static_assert(SCORED_BLOCKS % KEY_TILE == 0, "a tile must not write the scores of another piece");
 
-/* Multiply KEY_TILE keys in the format F with the first QUERY_TILE of `query_count` queries. If there are fewer, the
- * last one fills the tile. A product's bits do not depend on its place in the tile. */
-INLINE void multiply_keys(const int F, const char *const keys[KEY_TILE], const float *queries, int64_t query_count,
-                          int64_t head_dim, float products[QUERY_TILE][KEY_TILE])
+_Static_assert(BLOCKS_PER_TASK % KEY_TILE == 0, "a tile must not write the scores of another task");
+
+/* Compute the dot products of KEY_TILE keys with the first QUERY_TILE queries. If `query_count` is smaller, the last
+ * query is repeated. A result's bits do not depend on its place in the tile. */
+INLINE void dot_queries_with_keys(const int FORMAT, const char *const keys[KEY_TILE], const float *queries,
+                                  int64_t query_count, int64_t head_dim, float dots[QUERY_TILE][KEY_TILE])
 {
-    floats sums[QUERY_TILE][KEY_TILE] = {{{0}}};
+    vec_f32 sums[QUERY_TILE][KEY_TILE] = {{{0}}};
     for (int64_t i = 0; i < head_dim; i += LANES) {
-        floats key[KEY_TILE];
+        vec_f32 key[KEY_TILE];
         UNROLLED for (int k = 0; k < KEY_TILE; k++)
-            key[k] = float_weights(F, keys[k] + i * float_bytes(F), 0, 0);
+            key[k] = load_float_weights(FORMAT, keys[k] + i * element_size(FORMAT), 0, 0);
         UNROLLED for (int q = 0; q < QUERY_TILE; q++) {
-            floats query = load(queries + least(q, query_count - 1) * head_dim + i);
-            KEEP(query);
+            vec_f32 query = load(queries + min_i64(q, query_count - 1) * head_dim + i);
+            PIN_REGISTER(query);
             UNROLLED for (int k = 0; k < KEY_TILE; k++)
-                sums[q][k] = fused(key[k], query, sums[q][k]);
+                sums[q][k] = fmadd(key[k], query, sums[q][k]);
         }
     }
     UNROLLED for (int q = 0; q < QUERY_TILE; q++) {
         UNROLLED for (int k = 0; k < KEY_TILE; k++)
-            products[q][k] = sum_of(sums[q][k]);
+            dots[q][k] = reduce_sum(sums[q][k]);
     }
 }
 
-/* The number of blocks that are complete at a row, including one that it completes. */
-INLINE int64_t complete_blocks(const member *me, int64_t row)
+/* Return the number of blocks that are complete at a row, including one that it completes. */
+INLINE int64_t complete_blocks(const thread_context *ctx, int64_t row)
 {
-    return (me->places[row].position + 1) / me->net->sparse.block_positions;
+    return (ctx->locations[row].position + 1) / ctx->net->sparse.block_positions;
 }
 
-/* Whether a row has more complete blocks than it may attend to. */
-INLINE int drops_blocks(const member *me, int64_t row)
+/* Return whether a row has more complete blocks than it may attend to. */
+INLINE int drops_blocks(const thread_context *ctx, int64_t row)
 {
-    return complete_blocks(me, row) > me->net->sparse.selected_blocks;
+    return complete_blocks(ctx, row) > ctx->net->sparse.selected_blocks;
 }
 
-/* Return the most complete blocks among those of these rows that drop any, or 0. */
-static int64_t blocks_to_score(const member *me, range rows)
+/* Return the largest number of blocks that any of these rows must score, or 0 if none of them drops blocks. */
+static int64_t blocks_to_score(const thread_context *ctx, range rows)
 {
     int64_t blocks = 0;
     for (int64_t row = rows.begin; row < rows.end; row++)
-        if (drops_blocks(me, row))
-            blocks = greater(blocks, complete_blocks(me, row));
+        if (drops_blocks(ctx, row))
+            blocks = max_i64(blocks, complete_blocks(ctx, row));
     return blocks;
 }
 
-/* The indexer's keys are never kept in 8 bits, which would select other blocks. */
-INLINE int index_format(const member *me) { return me->cache->number_bytes == 4 ? FORMAT_F32 : FORMAT_F16; }
+/* Return the format of the indexer's keys. It is never int8, whose error would change which blocks are selected. */
+INLINE int index_format(const thread_context *ctx) { return ctx->cache->element_bytes == 4 ? FORMAT_F32 : FORMAT_F16; }
 
-/* Return a key of the layer at hand, in an array with `count` keys for each slot and layer. */
-INLINE char *index_key_at(const member *me, char *all_keys, int64_t count, int64_t slot, int64_t number)
+/* Return a key of the current layer in `all_keys`, which is [slot, layer, keys_per_layer, head_dim]. */
+INLINE char *index_key_at(const thread_context *ctx, char *all_keys, int64_t keys_per_layer, int64_t slot,
+                          int64_t key_index)
 {
-    const sparse_sizes *sizes = &me->net->sparse;
-    const int64_t layer_index = slot * sizes->layers + me->net->layers[me->layer].indexer.number;
-    return all_keys + (layer_index * count + number) * sizes->head_dim * float_bytes(index_format(me));
+    const sparse_sizes *sizes = &ctx->net->sparse;
+    const int64_t layer_index = slot * sizes->layers + ctx->net->layers[ctx->layer_index].indexer.cache_index;
+    return all_keys + (layer_index * keys_per_layer + key_index) * sizes->head_dim * element_size(index_format(ctx));
 }
 
-INLINE char *raw_key_at(const member *me, int64_t slot, int64_t position)
+INLINE char *raw_key_at(const thread_context *ctx, int64_t slot, int64_t position)
 {
-    return index_key_at(me, me->cache->raw_index_keys, me->cache->length, slot, position);
+    return index_key_at(ctx, ctx->cache->raw_index_keys, ctx->cache->capacity, slot, position);
 }
 
-INLINE char *block_key_at(const member *me, int64_t slot, int64_t block)
+INLINE char *block_key_at(const thread_context *ctx, int64_t slot, int64_t block)
 {
-    return index_key_at(me, me->cache->block_keys, me->cache->length / me->net->sparse.block_positions, slot, block);
+    return index_key_at(ctx, ctx->cache->block_keys, ctx->cache->capacity / ctx->net->sparse.block_positions, slot,
+                        block);
 }
 
-/* Keep the raw keys, and compute the queries if any row needs them. */
-static void project_index(const member *me)
+/* Stage: compute and cache the raw keys, and compute the queries if any row needs them. */
+static void indexer_projection(const thread_context *ctx)
 {
-    const indexer *index = &me->net->layers[me->layer].indexer;
-    const int64_t key_width = index->k.outputs, query_width = me->selection.needs_queries ? index->q.outputs : 0;
-    const int64_t own = share_of(me, key_width + query_width, COLUMNS).begin;
+    const indexer_weights *indexer = &ctx->net->layers[ctx->layer_index].indexer;
+    const int64_t key_width = indexer->k.out_features;
+    const int64_t query_width = ctx->selection.needs_queries ? indexer->q.out_features : 0;
+    const int64_t first_column = thread_share(ctx, key_width + query_width, PANEL_COLUMNS).begin;
     const activations normed =
-        normed_rows(me, own < key_width ? panel_at(&index->k, own) : panel_at(&index->q, own - key_width));
-    const int format = index_format(me);
-    EACH_TILE(column, row, rows, key_width + query_width, COLUMNS, me->pass->rows, me->net->hidden) {
+        normed_input(ctx, first_column < key_width ? panel_at(&indexer->k, first_column)
+                                                   : panel_at(&indexer->q, first_column - key_width));
+    const int format = index_format(ctx);
+    EACH_TILE(ctx, tasks, column, row, row_count,
+              MATMUL_TASKS(key_width + query_width, PANEL_COLUMNS, ctx->pass->rows, ctx->net->hidden_size)) {
         const int is_key = column < key_width;
         const int64_t output = is_key ? column : column - key_width;
-        tile_sums y;
-        panel_product(is_key ? &index->k : &index->q, output, &normed, row, (int)rows, y);
-        for (int r = 0; r < rows; r++) {
-            const place to = me->places[row + r];
+        output_tile y;
+        matmul_tile(is_key ? &indexer->k : &indexer->q, output, &normed, row, (int)row_count, y);
+        for (int r = 0; r < row_count; r++) {
+            const row_location location = ctx->locations[row + r];
             if (is_key)
-                compress(format, (const float *)y[r], COLUMNS, NULL, 0,
-                         raw_key_at(me, to.slot, to.position) + output * float_bytes(format));
+                convert_to_kv_format(format, (const float *)y[r], PANEL_COLUMNS, NULL, 0,
+                                     raw_key_at(ctx, location.slot, location.position) + output * element_size(format));
             else
-                memcpy(me->selection.queries + (row + r) * query_width + output, y[r], sizeof y[r]);
+                memcpy(ctx->selection.queries + (row + r) * query_width + output, y[r], sizeof y[r]);
         }
     }
 }
 
 /* Return the angles of the first position in a row's block, which may belong to an earlier pass. */
-INLINE angles angles_of_block(const member *me, const layer *at, int64_t row)
+INLINE rope_angles angles_of_block(const thread_context *ctx, const decoder_layer *layer, int64_t row)
 {
-    const image_inputs *images = me->pass->images;
+    const image_inputs *images = ctx->pass->images;
     if (images && images->block_cosine)
-        return (angles){images->block_cosine + row * at->rotated, images->block_sine + row * at->rotated, at->rotated};
-    const int64_t position = me->places[row].position;
-    return angles_of_position(at, position - position % me->net->sparse.block_positions);
+        return (rope_angles){images->block_cosine + row * layer->rotary_dim,
+                             images->block_sine + row * layer->rotary_dim, layer->rotary_dim};
+    const int64_t position = ctx->locations[row].position;
+    return angles_of_position(layer, position - position % ctx->net->sparse.block_positions);
 }
 
 /* Write the key of the block that this row completes. */
-static void keep_block_key(const member *me, int64_t row)
+static void store_block_key(const thread_context *ctx, int64_t row)
 {
-    const layer *at = me->net->layers + me->layer;
-    const sparse_sizes *sizes = &me->net->sparse;
-    const int64_t slot = me->places[row].slot, block = complete_blocks(me, row) - 1;
-    const int format = index_format(me);
-    _Alignas(64) float key[LARGEST_HEAD];
+    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const sparse_sizes *sizes = &ctx->net->sparse;
+    const int64_t slot = ctx->locations[row].slot;
+    const int64_t block = complete_blocks(ctx, row) - 1;
+    const int format = index_format(ctx);
+    _Alignas(64) float key[MAX_HEAD_DIM];
     for (int64_t i = 0; i < sizes->head_dim; i += LANES) {
-        floats sum = {0};
-        for (int64_t within = 0; within < sizes->block_positions; within++) {
-            const char *raw = raw_key_at(me, slot, block * sizes->block_positions + within);
-            sum += format == FORMAT_F32 ? load(raw + 4 * i) : from_half(raw + 2 * i);
+        vec_f32 sum = {0};
+        for (int64_t offset = 0; offset < sizes->block_positions; offset++) {
+            const char *raw = raw_key_at(ctx, slot, block * sizes->block_positions + offset);
+            sum += format == FORMAT_F32 ? load(raw + 4 * i) : load_f16(raw + 2 * i);
         }
         store(key + i, sum / (float)sizes->block_positions);
     }
-    rms_norm(key, at->indexer.k_norm, sizes->head_dim, (float)me->net->epsilon, key);
-    const angles rotation = angles_of_block(me, at, row);
-    rotate(&rotation, 0, key, sizes->head_dim, 1, key);
-    compress(format, key, sizes->head_dim, NULL, 0, block_key_at(me, slot, block));
+    rms_norm(key, layer->indexer.k_norm, sizes->head_dim, (float)ctx->net->epsilon, key);
+    const rope_angles angles = angles_of_block(ctx, layer, row);
+    apply_rope(&angles, 0, key, sizes->head_dim, 1, key);
+    convert_to_kv_format(format, key, sizes->head_dim, NULL, 0, block_key_at(ctx, slot, block));
 }
 
-/* Norm and rotate the queries, and write the keys of the blocks that the pass completes. */
-static void finish_index(const member *me)
+/* Stage: apply RMSNorm and RoPE to the queries, and write the keys of the blocks that this pass completes. */
+static void indexer_norm_and_rope(const thread_context *ctx)
 {
-    const layer *at = me->net->layers + me->layer;
-    const sparse_sizes *sizes = &me->net->sparse;
-    EACH_PASS_ROW(row) {
-        if ((me->places[row].position + 1) % sizes->block_positions == 0)
-            keep_block_key(me, row);
-        const angles rotation = angles_of_row(me, at, row);
-        for (int64_t head = 0; me->selection.needs_queries && head < sizes->heads; head++) {
-            float *query = me->selection.queries + (row * sizes->heads + head) * sizes->head_dim;
-            rms_norm(query, at->indexer.q_norm, sizes->head_dim, (float)me->net->epsilon, query);
-            rotate(&rotation, 0, query, sizes->head_dim, 1, query);
+    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const sparse_sizes *sizes = &ctx->net->sparse;
+    EACH_PASS_ROW(ctx, row) {
+        if ((ctx->locations[row].position + 1) % sizes->block_positions == 0)
+            store_block_key(ctx, row);
+        const rope_angles angles = angles_of_row(ctx, layer, row);
+        for (int64_t head = 0; ctx->selection.needs_queries && head < sizes->heads; head++) {
+            float *query = ctx->selection.queries + (row * sizes->heads + head) * sizes->head_dim;
+            rms_norm(query, layer->indexer.q_norm, sizes->head_dim, (float)ctx->net->epsilon, query);
+            apply_rope(&angles, 0, query, sizes->head_dim, 1, query);
         }
     }
 }
 
-INLINE float *block_scores_of(const member *me, int64_t row)
+INLINE float *block_scores_of(const thread_context *ctx, int64_t row)
 {
-    return me->selection.scores + (row - me->selection.rows.begin) * me->selection.score_stride;
+    return ctx->selection.scores + (row - ctx->selection.rows.begin) * ctx->selection.score_stride;
 }
 
-/* Write a row's scores of these blocks. The last block fills the last tile, for which the scores have room. */
-INLINE void score_row(const int F, const member *me, int64_t row, range blocks)
+/* Write one row's scores of `blocks`. The last block is repeated to fill a tile, and the scores are padded for that. */
+INLINE void score_row(const int FORMAT, const thread_context *ctx, int64_t row, range blocks)
 {
-    const int64_t heads = me->net->sparse.heads, head_dim = me->net->sparse.head_dim;
-    const int64_t key_bytes = head_dim * float_bytes(F);
-    const char *block_keys = block_key_at(me, me->places[row].slot, 0);
-    const float *queries = me->selection.queries + row * heads * head_dim;
+    const int64_t heads = ctx->net->sparse.heads;
+    const int64_t head_dim = ctx->net->sparse.head_dim;
+    const int64_t key_bytes = head_dim * element_size(FORMAT);
+    const char *block_keys = block_key_at(ctx, ctx->locations[row].slot, 0);
+    const float *queries = ctx->selection.queries + row * heads * head_dim;
     for (int64_t first = blocks.begin; first < blocks.end; first += KEY_TILE) {
         const char *keys[KEY_TILE];
         UNROLLED for (int k = 0; k < KEY_TILE; k++)
-            keys[k] = block_keys + least(first + k, blocks.end - 1) * key_bytes;
+            keys[k] = block_keys + min_i64(first + k, blocks.end - 1) * key_bytes;
         for (int64_t offset = 0; offset < KEY_TILE * key_bytes; offset += 64)
-            __builtin_prefetch(keys[0] + AHEAD + offset);
+            __builtin_prefetch(keys[0] + PREFETCH_DISTANCE + offset);
         float scores[KEY_TILE] = {0};
         for (int64_t head = 0; head < heads; head += QUERY_TILE) {
-            float products[QUERY_TILE][KEY_TILE];
-            multiply_keys(F, keys, queries + head * head_dim, heads - head, head_dim, products);
-            for (int q = 0; q < least(QUERY_TILE, heads - head); q++) {
+            float dots[QUERY_TILE][KEY_TILE];
+            dot_queries_with_keys(FORMAT, keys, queries + head * head_dim, heads - head, head_dim, dots);
+            for (int q = 0; q < min_i64(QUERY_TILE, heads - head); q++) {
                 UNROLLED for (int k = 0; k < KEY_TILE; k++)
-                    scores[k] += (products[q][k] + fabsf(products[q][k])) / 2; /* max(0, x), without a branch */
+                    /* This is ReLU without a branch. */
+                    scores[k] += (dots[q][k] + fabsf(dots[q][k])) / 2;
             }
         }
-        memcpy(block_scores_of(me, row) + first, scores, sizeof scores);
+        memcpy(block_scores_of(ctx, row) + first, scores, sizeof scores);
     }
 }
 
-static void score_blocks(const member *me)
+/* Stage: score all complete blocks for the rows in `selection.rows`. */
+static void score_blocks(const thread_context *ctx)
 {
-    const range rows = me->selection.rows;
-    EACH_OF(first, blocks_to_score(me, rows), SCORED_BLOCKS, ANY_RUN)
+    const range rows = ctx->selection.rows;
+    EACH_TASK(ctx, first, blocks_to_score(ctx, rows), BLOCKS_PER_TASK, NO_CLAIM_LIMIT)
         for (int64_t row = rows.begin; row < rows.end; row++) {
-            if (!drops_blocks(me, row))
+            if (!drops_blocks(ctx, row))
                 continue;
-            const range blocks = {first, least(first + SCORED_BLOCKS, complete_blocks(me, row))};
-            index_format(me) == FORMAT_F32 ? score_row(FORMAT_F32, me, row, blocks)
-                                           : score_row(FORMAT_F16, me, row, blocks);
+            const range blocks = {first, min_i64(first + BLOCKS_PER_TASK, complete_blocks(ctx, row))};
+            index_format(ctx) == FORMAT_F32 ? score_row(FORMAT_F32, ctx, row, blocks)
+                                            : score_row(FORMAT_F16, ctx, row, blocks);
         }
 }
 
-/* Scores are never negative, so their bits are ordered as they are. Without the sign, that order includes any NaN. */
-#define WITHOUT_SIGN 0x7fffffff
+/* Scores are never negative, so their bit patterns sort as they do. Masking the sign gives a NaN a place in that
+ * order. */
+#define MAGNITUDE_MASK 0x7fffffff
 
 INLINE int32_t score_bits(const float *score)
 {
     int32_t bits;
     memcpy(&bits, score, sizeof bits);
-    return bits & WITHOUT_SIGN;
+    return bits & MAGNITUDE_MASK;
 }
 
-/* Count the scores whose bits are greater than `bound`, which is not negative. Zeros follow them up to a whole panel.
- */
+/* Count the scores whose bits exceed `bound`, which is not negative. They must be zero-padded to two whole vectors. */
 static int64_t count_above(const float *scores, int64_t count, int32_t bound)
 {
-    ints counts[2] = {{0}};
-    for (int64_t i = 0; i < count; i += COLUMNS)
-        BOTH
-            counts[h] -= ((ints)load(scores + i + h * LANES) & WITHOUT_SIGN) > bound; /* true is -1 */
+    vec_i32 counts[2] = {{0}};
+    for (int64_t i = 0; i < count; i += PANEL_COLUMNS)
+        EACH_VECTOR(v)
+            /* A true comparison is -1. */
+            counts[v] -= ((vec_i32)load(scores + i + v * LANES) & MAGNITUDE_MASK) > bound;
     int64_t total = 0;
     for (int lane = 0; lane < LANES; lane++)
         total += counts[0][lane] + counts[1][lane];
     return total;
 }
 
-/* Write the numbers of the `wanted` highest of `count` scores in ascending order. Of equal scores, the first win.
+/* Write the indices of the `k` highest scores in ascending order. Of equal scores, the first win.
  *
- * A bisection finds the lowest bound that at most `wanted` scores exceed. Each of its steps compares whole vectors,
- * which is quicker than a heap or a histogram. */
-static void select_highest(float *scores, int64_t count, int64_t wanted, int32_t *selected)
+ * A bisection finds the lowest bound that at most `k` scores exceed. Each step compares whole vectors, which is faster
+ * than a heap or a histogram. */
+static void select_top_k(float *scores, int64_t count, int64_t k, int32_t *selected)
 {
-    memset(scores + count, 0, (size_t)(up(count, COLUMNS) - count) * 4);
-    int32_t low = 0, bound = WITHOUT_SIGN;
+    memset(scores + count, 0, (size_t)(round_up(count, PANEL_COLUMNS) - count) * 4);
+    int32_t low = 0;
+    int32_t bound = MAGNITUDE_MASK;
     int64_t above_bound = 0;
-    while (low < bound && above_bound < wanted) {
+    while (low < bound && above_bound < k) {
         const int32_t middle = low + (bound - low) / 2;
         const int64_t above_middle = count_above(scores, count, middle);
-        if (above_middle > wanted) {
+        if (above_middle > k) {
             low = middle + 1;
         } else {
             bound = middle;
             above_bound = above_middle;
         }
     }
-    int64_t ties_left = wanted - above_bound;
-    for (int64_t block = 0, found = 0; found < wanted; block++) {
+    int64_t ties_left = k - above_bound;
+    for (int64_t block = 0, found = 0; found < k; block++) {
         const int32_t bits = score_bits(scores + block);
-        selected[found] = (int32_t)block; /* written always and kept sometimes, since a branch could not be predicted */
+        /* The index is always written and only sometimes kept, because a branch would be unpredictable. */
+        selected[found] = (int32_t)block;
         found += bits > bound;
         if (bits == bound && ties_left) {
             ties_left--;
@@ -255,34 +272,36 @@ static void select_highest(float *scores, int64_t count, int64_t wanted, int32_t
     }
 }
 
-static void select_blocks(const member *me)
+/* Stage: select the top-k blocks for the rows in `selection.rows`. */
+static void select_blocks(const thread_context *ctx)
 {
-    const range rows = me->selection.rows;
-    const int64_t wanted = me->net->sparse.selected_blocks;
-    EACH_OF(offset, rows.end - rows.begin, 1, 1) {
+    const range rows = ctx->selection.rows;
+    const int64_t k = ctx->net->sparse.selected_blocks;
+    EACH_TASK(ctx, offset, rows.end - rows.begin, 1, 1) {
         const int64_t row = rows.begin + offset;
-        if (drops_blocks(me, row))
-            select_highest(block_scores_of(me, row), complete_blocks(me, row), wanted,
-                           me->selection.blocks + row * wanted);
+        if (drops_blocks(ctx, row))
+            select_top_k(block_scores_of(ctx, row), complete_blocks(ctx, row), k, ctx->selection.blocks + row * k);
     }
 }
 
-/* Keep the indexer's keys, and unless `keys_only`, select the blocks of every row that drops any. */
-static void run_indexer(member *team, const layer *at, int keys_only)
+/* Cache the indexer's keys. Unless `keys_only` is set, also select the blocks of every row that drops some. */
+static void run_indexer(thread_context *ctx, const decoder_layer *layer, int keys_only)
 {
-    const sparse_sizes *sizes = &team->net->sparse;
-    const int64_t all_rows = team->pass->rows;
-    team->selection.needs_queries = !keys_only && blocks_to_score(team, (range){0, all_rows});
-    normalise(team, (norming){at->input_norm, all_rows, .readers = {&at->indexer.k, &at->indexer.q}});
-    run(team, project_index, for_matrix(team, team->selection.needs_queries ? &at->indexer.q : &at->indexer.k));
-    run_light(team, finish_index);
-    for (int64_t first = 0; team->selection.needs_queries && first < all_rows; first += SELECTING_ROWS) {
-        const int64_t rows = least(SELECTING_ROWS, all_rows - first);
-        team->selection.rows = (range){first, first + rows};
-        const int64_t blocks = blocks_to_score(team, team->selection.rows);
+    const sparse_sizes *sizes = &ctx->net->sparse;
+    const int64_t total_rows = ctx->pass->rows;
+    ctx->selection.needs_queries = !keys_only && blocks_to_score(ctx, (range){0, total_rows});
+    prepare_normed_input(
+        ctx, (norm_request){layer->input_norm, total_rows, .consumers = {&layer->indexer.k, &layer->indexer.q}});
+    run_stage(ctx, indexer_projection,
+              threads_for_matmul(ctx, ctx->selection.needs_queries ? &layer->indexer.q : &layer->indexer.k));
+    run_row_stage(ctx, indexer_norm_and_rope);
+    for (int64_t first = 0; ctx->selection.needs_queries && first < total_rows; first += INDEXER_BATCH_ROWS) {
+        const int64_t rows = min_i64(INDEXER_BATCH_ROWS, total_rows - first);
+        ctx->selection.rows = (range){first, first + rows};
+        const int64_t blocks = blocks_to_score(ctx, ctx->selection.rows);
         if (!blocks)
             continue;
-        run(team, score_blocks, members_for(team->threads, 2 * rows * blocks * sizes->head_dim));
-        run(team, select_blocks, (int)least(team->threads, rows));
+        run_stage(ctx, score_blocks, threads_for_bytes(ctx->max_threads, 2 * rows * blocks * sizes->head_dim));
+        run_stage(ctx, select_blocks, (int)min_i64(ctx->max_threads, rows));
     }
 }

@@ -1,173 +1,186 @@
-/* Attention over a KV cache of 16-bit integers, whose products x86 processors compute faster than those of fp32.
+/* The attention kernel for an int16 KV cache, which is the default on x86, where int16 dot products are faster than
+ * fp32. It has the interface of `attend_floats`. kv_cache.h draws the layouts, and kv_int16.h explains the scales.
  *
- * Queries and softmax weights are rounded to 16 bits too. Every unit is so coarse that a sum of 32 bits cannot overflow
- * over a whole head or span. So a sum is exact and is scaled only once, and a position that a query does not see adds
- * zero to it. A query's codes depend on nothing but its own scores, and so its bits do not depend on the other queries.
- *
- * Keys lie as [length / COLUMNS, head_dim / 2, COLUMNS, 2], and values as [head_dim / COLUMNS, length / 2, COLUMNS, 2].
- * int16_codes.h says how they are rounded.
+ * Queries and softmax weights are quantised to int16 too. All scales are coarse enough that an int32 sum cannot
+ * overflow over a whole head or split. So each sum is exact and is scaled only once, and a masked position adds zero. A
+ * query's quants depend only on its own scores, so its bits do not depend on the other queries.
  */
 #include "byte_attention.h"
 
-/* One instruction multiplies two neighbouring inputs of a panel, which therefore lie together. */
-#define PAIR_BYTES (2 * 2 * COLUMNS)
-/* The codes of a tile lie as [inputs / BLOCK, TILE, BLOCK], so that one register addresses all its rows. */
-#define TILE_BLOCK_CODES (TILE * BLOCK)
-/* The largest sum of a query's softmax weights in a span, in codes. Rounding may add a half to each. */
+/* The size of one pair of inputs for all columns of a panel. One lane of a dot product multiplies such a pair. */
+#define PAIR_BYTES (2 * 2 * PANEL_COLUMNS)
+/* A tile's quants are stored as [inputs / BLOCK, TILE_ROWS, BLOCK], so that one pointer addresses all its rows. */
+#define TILE_BLOCK_QUANTS (TILE_ROWS * BLOCK)
+/* The largest sum of a query's quantised softmax weights in one split, before rounding adds up to a half to each. */
 #define MAX_WEIGHT_TOTAL 520000
-_Static_assert((MAX_WEIGHT_TOTAL + SPAN) * (int64_t)(MAX_VALUE_CODE + 8) < INT32_MAX, "a sum of values must fit");
+_Static_assert((MAX_WEIGHT_TOTAL + KV_SPLIT) * (int64_t)(MAX_VALUE_QUANT + 8) < INT32_MAX, "a sum of values must fit");
 
-typedef ints integer_sums[TILE][2];
+typedef vec_i32 integer_sums[TILE_ROWS][2];
 
 static const integer_sums zero_sums;
 
-/* sums = start + the products of a panel's blocks with R rows of a tile's codes. */
-INLINE void add_int16_rows(const int R, const char *panel, const int16_t *codes, int64_t blocks, prefetch_stream coming,
-                           const integer_sums start, integer_sums sums)
+/* Compute sums = initial + quants @ panel^T, for ROWS rows of quantised queries or softmax weights. */
+INLINE void gemm_kv_int16(const int ROWS, const char *panel, const int16_t *quants, int64_t block_count,
+                          prefetch_stream stream, const integer_sums initial, integer_sums sums)
 {
-    integer_sums in_registers;
-    EACH_ROW
-        BOTH
-            in_registers[r][h] = start[r][h];
-    for (; blocks > 0; blocks--, codes += TILE_BLOCK_CODES - BLOCK)
-        _Pragma("GCC unroll 4") for (int pair = 0; pair < BLOCK / 2; pair++, panel += PAIR_BYTES, codes += 2)
+    integer_sums acc;
+    EACH_ROW(r, ROWS)
+        EACH_VECTOR(v)
+            acc[r][v] = initial[r][v];
+    for (; block_count > 0; block_count--, quants += TILE_BLOCK_QUANTS - BLOCK)
+        _Pragma("GCC unroll 4") for (int pair = 0; pair < BLOCK / 2; pair++, panel += PAIR_BYTES, quants += 2)
         {
-            ints cached[2];
-            fetch(coming.next, PAIR_BYTES);
-            coming.next += coming.step_bytes;
-            BOTH
-                cached[h] = (ints)load(panel + h * PAIR_BYTES / 2);
-            EACH_ROW {
-                const ints x = repeated(codes + r * BLOCK);
-                BOTH {
-                    in_registers[r][h] = add_pairs(in_registers[r][h], cached[h], x);
-                    HOLD(in_registers[r][h]);
+            vec_i32 kv_quants[2];
+            prefetch(stream.next, PAIR_BYTES);
+            stream.next += stream.step_bytes;
+            EACH_VECTOR(v)
+                kv_quants[v] = (vec_i32)load(panel + v * PAIR_BYTES / 2);
+            EACH_ROW(r, ROWS) {
+                const vec_i32 x = broadcast_word(quants + r * BLOCK);
+                EACH_VECTOR(v) {
+                    acc[r][v] = dot_i16(acc[r][v], kv_quants[v], x);
+                    PIN_INT_ACCUMULATOR(acc[r][v]);
                 }
             }
         }
-    EACH_ROW
-        BOTH
-            sums[r][h] = in_registers[r][h];
+    EACH_ROW(r, ROWS)
+        EACH_VECTOR(v)
+            sums[r][v] = acc[r][v];
 }
 
-static void add_int16_products(int rows, const char *panel, const int16_t *codes, int64_t blocks,
-                               prefetch_stream coming, const integer_sums start, integer_sums sums)
+static void accumulate_int16(int row_count, const char *panel, const int16_t *quants, int64_t block_count,
+                             prefetch_stream stream, const integer_sums initial, integer_sums sums)
 {
-    BY_ROWS(add_int16_rows, panel, codes, blocks, coming, start, sums)
+    DISPATCH_ROWS(row_count, gemm_kv_int16, panel, quants, block_count, stream, initial, sums)
 }
 
-/* Round x to multiples of `unit`, into one row of a tile's codes. */
-static void encode_int16_row(const float *x, int64_t blocks, float unit, int16_t *row)
+/* Quantise `x` with the given scale into one row of a tile. */
+static void quantize_int16_row(const float *x, int64_t block_count, float scale, int16_t *row)
 {
-    const float inverse = unit > TINY ? 1 / unit : 0;
-    for (; blocks > 0; blocks--, x += BLOCK, row += TILE_BLOCK_CODES) UNROLLED
+    const float inverse_scale = scale > MIN_INVERTIBLE ? 1 / scale : 0;
+    for (; block_count > 0; block_count--, x += BLOCK, row += TILE_BLOCK_QUANTS) UNROLLED
         for (int i = 0; i < BLOCK; i += LANES)
-            to_shorts(row + i, nearest(load(x + i) * inverse));
+            store_i16(row + i, round_to_i32(load(x + i) * inverse_scale));
 }
 
-/* Return the unit to which a query's softmax weights in a span are rounded. It is NaN if any of them is not finite. */
-static float unit_of_weights(const float *weights, int64_t blocks)
+/* Return the scale for one query's softmax weights in a split. It is NaN if any weight is not finite. */
+static float softmax_weight_scale(const float *weights, int64_t block_count)
 {
-    floats totals[BLOCK / LANES] = {{0}};
-    floats largest[BLOCK / LANES] = {{0}};
-    for (; blocks > 0; blocks--, weights += BLOCK) UNROLLED
+    vec_f32 totals[BLOCK / LANES] = {{0}};
+    vec_f32 largest[BLOCK / LANES] = {{0}};
+    for (; block_count > 0; block_count--, weights += BLOCK) UNROLLED
         for (int v = 0; v < BLOCK / LANES; v++) {
             totals[v] += load(weights + v * LANES);
-            largest[v] = larger(largest[v], load(weights + v * LANES));
+            largest[v] = vec_max(largest[v], load(weights + v * LANES));
         }
     UNROLLED for (int v = 1; v < BLOCK / LANES; v++) {
         totals[0] += totals[v];
-        largest[0] = larger(largest[0], largest[v]);
+        largest[0] = vec_max(largest[0], largest[v]);
     }
-    return no_less(sum_of(totals[0]) * (1.0f / MAX_WEIGHT_TOTAL), largest_of(largest[0]) * (1.0f / INT16_MAX));
+    return max_keeping_nan(reduce_sum(totals[0]) * (1.0f / MAX_WEIGHT_TOTAL),
+                           reduce_max(largest[0]) * (1.0f / INT16_MAX));
 }
 
-/* Read the units of the values at COLUMNS positions, whose first pair begins at `pairs` in the head's first panel. */
-INLINE void read_value_units(const char *pairs, float *units)
+/* Read the scales of the values at PANEL_COLUMNS positions. `pairs` points at them in the head's first panel, which
+ * holds the dimensions 0 and 1. */
+INLINE void read_value_scales(const char *pairs, float *scales)
 {
-    _Alignas(64) uint16_t first_codes[COLUMNS], second_codes[COLUMNS];
-    UNROLLED for (int pair = 0; pair < COLUMNS / 2; pair++) {
-        memcpy(first_codes + 2 * pair, pairs + pair * PAIR_BYTES, 4);
-        memcpy(second_codes + 2 * pair, pairs + pair * PAIR_BYTES + 4, 4);
+    _Alignas(64) uint16_t first_quants[PANEL_COLUMNS], second_quants[PANEL_COLUMNS];
+    UNROLLED for (int pair = 0; pair < PANEL_COLUMNS / 2; pair++) {
+        memcpy(first_quants + 2 * pair, pairs + pair * PAIR_BYTES, 4);
+        memcpy(second_quants + 2 * pair, pairs + pair * PAIR_BYTES + 4, 4);
     }
-    BOTH
-        store(units + h * LANES, units_in(widened(first_codes + h * LANES), widened(second_codes + h * LANES)));
+    EACH_VECTOR(v)
+        store(scales + v * LANES, decode_int16_scales(load_u16_as_i32(first_quants + v * LANES),
+                                                      load_u16_as_i32(second_quants + v * LANES)));
 }
 
-/* What `attend_floats` does, for keys and values in 16-bit integers. */
-static void attend_int16(const kept_head *k, const float *queries, int query_count, const range *seen,
-                         const float *sinks, float *weights, partial *const *out, trickle *meanwhile)
+/* Write one split's partial for each query. `attend_floats` explains the parameters. */
+static void attend_int16(const kv_head_view *kv, const float *queries, int query_count, const range *visible,
+                         const float *sinks, float *scores, attention_partial *const *out,
+                         weight_prefetcher *prefetcher)
 {
-    const tiling tiles = tiles_of(query_count);
-    const int64_t base = seen[0].begin - seen[0].begin % BLOCK, base_at = place_of(k, base);
-    const int64_t count = seen[query_count - 1].end - base, blocks = up(count, BLOCK) / BLOCK;
-    const int64_t stride = stride_of(blocks * BLOCK), head_dim = k->head_dim;
-    const int64_t position_bytes = 2 * COLUMNS; /* in a panel of values */
+    const query_tiles tiles = split_into_tiles(query_count);
+    const int64_t base = visible[0].begin - visible[0].begin % BLOCK;
+    const int64_t base_index = ring_index(kv, base);
+    const int64_t score_count = visible[query_count - 1].end - base;
+    const int64_t block_count = round_up(score_count, BLOCK) / BLOCK;
+    const int64_t stride = padded_stride(block_count * BLOCK);
+    const int64_t head_dim = kv->head_dim;
+    const int64_t position_bytes = 2 * PANEL_COLUMNS; /* in a panel of values */
     integer_sums sums;
-    /* The codes and the units of the queries, and later those of their softmax weights. */
-    _Alignas(64) int16_t codes[BUNDLE_TILES][SPAN * TILE];
-    _Static_assert(LARGEST_HEAD <= SPAN, "a tile's queries fit where its weights do");
-    float units[BUNDLE];
-    _Alignas(64) float value_units[SPAN];
+    /* `quants` and `scales` hold the queries, and later their softmax weights. */
+    _Alignas(64) int16_t quants[MAX_QUERY_TILES][KV_SPLIT * TILE_ROWS];
+    _Static_assert(MAX_HEAD_DIM <= KV_SPLIT, "a tile's queries fit where its weights do");
+    float scales[MAX_QUERY_BATCH];
+    _Alignas(64) float value_scales[KV_SPLIT];
 
-    EACH_QUERY_TILE(tile, first, rows, tiles)
-        for (int query = first; query < first + rows; query++) {
+    /* Quantise the queries. */
+    EACH_QUERY_TILE(tile, first_query, row_count, tiles)
+        for (int query = first_query; query < first_query + row_count; query++) {
             const float *x = queries + query * head_dim;
-            units[query] = euclidean_norm(x, head_dim) * (1.0f / MAX_NORM_IN_CODES);
-            encode_int16_row(x, head_dim / BLOCK, units[query], codes[tile] + (query - first) * BLOCK);
+            scales[query] = euclidean_norm(x, head_dim) * (1.0f / MAX_QUANT_NORM);
+            quantize_int16_row(x, head_dim / BLOCK, scales[query], quants[tile] + (query - first_query) * BLOCK);
         }
 
-    const prefetch_split of_keys = split_prefetches(2 * COLUMNS * head_dim, tiles.count);
-    for (int64_t i = 0, at = base_at; i < count; i += COLUMNS, at = at + COLUMNS < k->length ? at + COLUMNS : 0) {
-        const char *keys = k->keys + 2 * at * head_dim;
-        floats key_units[2];
-        drip(meanwhile, 4);
-        fetch(k->values + at * position_bytes, COLUMNS * position_bytes); /* for their units */
-        BOTH {
-            const ints first_pair = (ints)load(keys + h * PAIR_BYTES / 2);
-            key_units[h] = units_in(first_pair, first_pair >> 16);
+    /* Compute the scores Q @ K^T, one panel of positions at a time. */
+    const prefetch_plan key_prefetches = plan_prefetches(2 * PANEL_COLUMNS * head_dim, tiles.count);
+    for (int64_t i = 0, index = base_index; i < score_count;
+         i += PANEL_COLUMNS, index = index + PANEL_COLUMNS < kv->capacity ? index + PANEL_COLUMNS : 0) {
+        const char *keys = kv->keys + 2 * index * head_dim;
+        vec_f32 key_scales[2];
+        prefetch_next(prefetcher, 4);
+        /* The softmax will need the first panel of values, for their scales. */
+        prefetch(kv->values + index * position_bytes, PANEL_COLUMNS * position_bytes);
+        EACH_VECTOR(v) {
+            const vec_i32 first_pair = (vec_i32)load(keys + v * PAIR_BYTES / 2);
+            key_scales[v] = decode_int16_scales(first_pair, first_pair >> 16);
         }
-        EACH_QUERY_TILE(tile, query, rows, tiles) {
-            add_int16_products(rows, keys, codes[tile], head_dim / BLOCK,
-                               part_of_prefetches(keys + AHEAD, of_keys, tile), zero_sums, sums);
-            for (int r = 0; r < rows; r++)
-                BOTH
-                    store(weights + (query + r) * stride + i + h * LANES,
-                          as_floats(sums[r][h]) * key_units[h] * units[query + r]);
+        EACH_QUERY_TILE(tile, query, row_count, tiles) {
+            accumulate_int16(row_count, keys, quants[tile], head_dim / BLOCK,
+                             prefetch_stream_of_tile(keys + PREFETCH_DISTANCE, key_prefetches, tile), zero_sums, sums);
+            for (int r = 0; r < row_count; r++)
+                EACH_VECTOR(v)
+                    store(scores + (query + r) * stride + i + v * LANES,
+                          i32_to_f32(sums[r][v]) * key_scales[v] * scales[query + r]);
         }
     }
 
-    for (int64_t i = 0, at = base_at; i < blocks * BLOCK;
-         i += COLUMNS, at = at + COLUMNS < k->length ? at + COLUMNS : 0)
-        read_value_units(k->values + at * position_bytes, value_units + i);
-    const scale_ring value_scales = {value_units, 0, SPAN};
-    EACH_QUERY_TILE(tile, first, rows, tiles)
-        for (int query = first; query < first + rows; query++) {
-            const range in_span = {seen[query].begin - base, seen[query].end - base};
-            float *own_weights = weights + query * stride;
-            drip(meanwhile, 4);
-            soften_for_integers(own_weights, in_span, blocks * BLOCK, sinks[query], value_scales, out[query]);
-            units[query] = unit_of_weights(own_weights, blocks);
-            encode_int16_row(own_weights, blocks, units[query], codes[tile] + (query - first) * BLOCK);
+    /* Compute the softmax weights, fold the values' scales into them, and quantise them. */
+    for (int64_t i = 0, index = base_index; i < block_count * BLOCK;
+         i += PANEL_COLUMNS, index = index + PANEL_COLUMNS < kv->capacity ? index + PANEL_COLUMNS : 0)
+        read_value_scales(kv->values + index * position_bytes, value_scales + i);
+    const scale_ring value_scale_ring = {value_scales, 0, KV_SPLIT};
+    EACH_QUERY_TILE(tile, first_query, row_count, tiles)
+        for (int query = first_query; query < first_query + row_count; query++) {
+            const range visible_from_base = {visible[query].begin - base, visible[query].end - base};
+            float *weights = scores + query * stride;
+            prefetch_next(prefetcher, 4);
+            softmax_for_integers(weights, visible_from_base, block_count * BLOCK, sinks[query], value_scale_ring,
+                                 out[query]);
+            scales[query] = softmax_weight_scale(weights, block_count);
+            quantize_int16_row(weights, block_count, scales[query], quants[tile] + (query - first_query) * BLOCK);
         }
 
-    const prefetch_split of_values = split_prefetches(blocks * BLOCK * position_bytes, tiles.count);
-    const int64_t before_wrap = least(blocks, (k->length - base_at) / BLOCK);
-    const char *next_span = k->keys + 2 * (base_at + count) * head_dim;
-    for (int64_t d = 0; d < head_dim; d += COLUMNS) {
-        const char *panel = k->values + 2 * d * k->length;
-        const char *values = panel + base_at * position_bytes;
-        const char *next_values = d + COLUMNS < head_dim ? values + k->length * position_bytes : next_span;
-        drip(meanwhile, 4);
-        EACH_QUERY_TILE(tile, query, rows, tiles) {
-            const prefetch_stream coming = part_of_prefetches(next_values, of_values, tile);
-            add_int16_products(rows, values, codes[tile], before_wrap, coming, zero_sums, sums);
-            if (before_wrap < blocks)
-                add_int16_products(rows, panel, codes[tile] + before_wrap * TILE_BLOCK_CODES, blocks - before_wrap,
-                                   coming, sums, sums);
-            for (int r = 0; r < rows; r++)
-                BOTH
-                    store(out[query + r]->sums + d + h * LANES, as_floats(sums[r][h]) * units[query + r]);
+    /* Multiply the weights with V, one panel of dimensions at a time. A ring buffer may wrap within the split. */
+    const prefetch_plan value_prefetches = plan_prefetches(block_count * BLOCK * position_bytes, tiles.count);
+    const int64_t blocks_before_wrap = min_i64(block_count, (kv->capacity - base_index) / BLOCK);
+    const char *next_split_keys = kv->keys + 2 * (base_index + score_count) * head_dim;
+    for (int64_t dim = 0; dim < head_dim; dim += PANEL_COLUMNS) {
+        const char *panel = kv->values + 2 * dim * kv->capacity;
+        const char *values = panel + base_index * position_bytes;
+        const char *next_values =
+            dim + PANEL_COLUMNS < head_dim ? values + kv->capacity * position_bytes : next_split_keys;
+        prefetch_next(prefetcher, 4);
+        EACH_QUERY_TILE(tile, query, row_count, tiles) {
+            const prefetch_stream stream = prefetch_stream_of_tile(next_values, value_prefetches, tile);
+            accumulate_int16(row_count, values, quants[tile], blocks_before_wrap, stream, zero_sums, sums);
+            if (blocks_before_wrap < block_count)
+                accumulate_int16(row_count, panel, quants[tile] + blocks_before_wrap * TILE_BLOCK_QUANTS,
+                                 block_count - blocks_before_wrap, stream, sums, sums);
+            for (int r = 0; r < row_count; r++)
+                EACH_VECTOR(v)
+                    store(out[query + r]->sums + dim + v * LANES, i32_to_f32(sums[r][v]) * scales[query + r]);
         }
     }
 }

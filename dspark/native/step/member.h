@@ -1,487 +1,589 @@
-/* A member of the team that computes a pass: its view of the scratch memory, and its share of columns and rows. */
+/* The state of a forward pass, which every stage receives as its only argument.
+ *
+ * A *stage* is one parallel step of the pass, with a barrier after it (see run_stage.h). The thread that drives the
+ * pass owns one `thread_context`, and sets the next stage's parameters in it. Each thread then runs the stage on a
+ * read-only copy with its own index and scratch buffers, much like ggml's ggml_compute_params. Stages pass their
+ * results to each other in the shared buffers, which scratch.h allocates.
+ */
 #include "claims.h"
 #include "waiting.h"
 
-/* Activations that are kept close to the core while weights pass by. */
+/* A matmul works on about this many bytes of activations at a time, so that they stay in the L2 cache. */
 #define CHUNK_BYTES (192 << 10)
-/* So many rows go through a panel of a recurrent state in one run. */
+/* Gated DeltaNet applies this many rows to one panel of its state, while that panel is in the L1 cache. */
 #define DELTA_ROWS 8
-/* Members share the spans of a segment with up to so many rows. A longer one has queries enough for all. */
-#define DECODED_ROWS 16
-/* The indexer scores the blocks for so many rows at a time, which bounds the memory of their scores. */
-#define SELECTING_ROWS 32
+/* Up to this many rows, attention also parallelises over KV splits. More rows have enough queries for all threads. */
+#define MAX_DECODE_ROWS 16
+/* The indexer scores the KV blocks for this many rows at a time, which bounds the memory of the scores. */
+#define INDEXER_BATCH_ROWS 32
 
+/* Where a row's token belongs in the KV cache. */
 typedef struct {
     int64_t slot, position;
-} place;
+} row_location;
 
-/* The first of the largest logits of a row, among those that a member has computed. */
+/* The largest logit of a row among those that one thread has computed. */
 typedef struct {
     float logit;
     int32_t token;
-} peak;
+} argmax_candidate;
 
-/* Rows that go through one expert together. They are `count` choices from `first` on, and lie from row `between` on,
- * where a tile begins, in the activations between the expert's products. */
+/* Rows that go through one expert together. An expert with more than a chunk of rows has several batches. */
 typedef struct {
-    int64_t expert, first, count, between;
-} batch;
+    int64_t expert;
+    int64_t first_choice; /* the batch's start in `moe_routing.sorted_choices` */
+    int64_t row_count;
+    int64_t intermediate_row; /* its start in `moe_routing.intermediate`, at a tile boundary */
+} expert_batch;
 
-/* Which experts the rows of a pass have chosen in the layer at hand. Choice c is one of row c / active_experts. */
+/* The routing of the current MoE layer. A *choice* is one of a row's top-k experts; choice c belongs to row c / k. */
 typedef struct {
-    float *scores;    /* [rows, experts rounded up to BLOCK] */
-    int32_t *experts; /* of each choice; -1 for one that another rank holds */
-    float *weights;   /* of each choice */
-    int32_t *choices; /* ordered by expert */
-    int32_t *ends;    /* of each expert's among them */
-    batch *batches;
+    float *scores;           /* [rows, experts rounded up to BLOCK]: the router's logits */
+    int32_t *experts;        /* [choices]: the chosen expert, or -1 if another rank holds it */
+    float *weights;          /* [choices]: the routing weight */
+    int32_t *sorted_choices; /* the choices, sorted by expert */
+    int32_t *expert_ends;    /* [experts]: where each expert's choices end in `sorted_choices` */
+    expert_batch *batches;
     int64_t batch_count;
-    activations between;
-    float *outputs; /* [choices, hidden] */
-} routing;
+    activations intermediate; /* the input of the experts' down projections */
+    float *outputs;           /* [choices, hidden_size]: the experts' outputs before weighting */
+} moe_routing;
 
-/* The buffers of a network with several residual streams, see streams.h. */
+/* The buffers of a model with several residual streams. See layers/hyper_connections.h. */
 typedef struct {
-    float *values;        /* [rows, streams, hidden] */
+    float *values;        /* [rows, streams, hidden_size] */
     float *norm_scales;   /* [rows, streams]: the inverse of each stream's root mean square */
-    float *low_rank;      /* [rows, streams, rank]: what each stream contributes to the mixer's first product */
-    float *inject_scores; /* [rows, stream that is read, stream that is written] */
-    float *mixed;         /* [rows, hidden]: the mixer's output */
+    float *low_rank;      /* [rows, streams, low rank]: each stream's term of the mixer's down projection */
+    float *inject_scores; /* [rows, source stream, destination stream] */
+    float *mixed;         /* [rows, hidden_size]: the mixer's output */
 } stream_buffers;
 
-/* Which blocks the rows of a pass attend to in the layer at hand, see indexer.h. */
+/* The KV blocks that each row attends to in the current block-sparse layer. See layers/indexer.h. */
 typedef struct {
-    int needs_queries; /* 0 if no row has to choose */
-    float *queries;    /* [rows, heads, head_dim] */
-    range rows;        /* whose blocks are being scored */
+    int needs_queries; /* whether any row has more blocks than it may attend to */
+    float *queries;    /* [rows, indexer heads, indexer head_dim] */
+    range rows;        /* the rows whose blocks are being scored */
     float *scores;     /* [those rows, score_stride] */
     int64_t score_stride;
-    int32_t *blocks; /* [rows, selected_blocks] in ascending order; only for rows that drop any */
+    int32_t *blocks; /* [rows, selected_blocks], ascending; written only for rows that drop blocks */
 } block_selection;
 
-typedef struct member member;
-typedef void stage(const member *);
+typedef struct thread_context thread_context;
+typedef void stage_fn(const thread_context *);
 
-/* Rows of `sublayer_input` to be normed, or without a `weight` to be taken as they are: the `chosen` ones or all.
- * `plain` gets the values too, unless it is NULL. */
+/* How the rows of `sublayer_input` become the input of the next matmul. See input_norm.h. */
 typedef struct {
-    const float *weight;
-    int64_t count;
-    const matrix *readers[5];
-    const int32_t *chosen;
-    float *plain;
-} norming;
+    const float *weight; /* the RMSNorm weight, or NULL to quantise the rows without a norm */
+    int64_t row_count;
+    const matrix *consumers[5]; /* the matrices that will read the result, followed by NULL */
+    const int32_t *row_indices; /* the rows to take, or NULL for the first `row_count` */
+    float *float_output;        /* where to write the normed rows in fp32 too, or NULL */
+} norm_request;
 
-/* An all-reduce of the compact exchange, which adds `scale` times the sum over all ranks to the residual stream. */
+/* The parameters of an all-reduce, which computes residual += scale * norm(the sum over all ranks). */
 typedef struct {
-    int64_t code_bytes;
+    int64_t quant_bytes; /* the size of a value in transit, 1 or 2 */
     float scale;
-    const float *norm; /* of the sum before it is added, or NULL */
-    /* NULL, unless the routed and the shared experts have separate sums, which these norm before they are joined */
+    const float *norm; /* NULL for no norm */
+    /* If these are set, the routed and the shared experts are reduced and normed separately, and then added. */
     const float *routed_norm, *shared_norm;
-} reduction;
+} all_reduce_spec;
 
-/* A member of the team: the stage at hand, and its view of the scratch memory. */
-struct member {
-    stage *work;
-    board board;
-    int64_t layer, tap;
-    enum { HEADS, MLP, STREAM } cut; /* what the ranks compute parts of, and gather next */
-    int64_t part_floats;
-    reduction reduction;
-    int64_t slice_start; /* the row of the whole pass at which `x` and `pass` begin, see `run_slices` */
-    int overlaps;        /* 1: other slices are computed while this one's sums travel */
-    int kernels_differ;  /* 1: the ranks use different instruction sets, see `compare_kernels` */
-    norming norm;
-    const mixer *mixer;
-    const float *output_norm; /* of the product that is added to x next, or NULL */
+struct thread_context {
+    /* The driving thread sets these parameters between stages. */
+    stage_fn *stage;
+    work_queues queues;
+    int64_t layer_index;
+    int64_t tap_index; /* the next entry of `pass->tap_layers` to write */
+    /* This says which tensor the ranks compute in shards and all-gather next. */
+    enum { SHARDED_HEADS, SHARDED_FFN, SHARDED_RESIDUAL } sharded_tensor;
+    int64_t shard_floats; /* the stride from one rank's shard to the next in `shards` */
+    all_reduce_spec all_reduce;
+    int64_t slice_start; /* the row of the whole pass at which `residual` begins; see `run_slices` */
+    int overlaps;        /* whether other slices are computed while this one's sums are in transit */
+    int kernels_differ;  /* whether the ranks use different instruction sets */
+    norm_request norm;
+    const stream_mixer *mixer;
+    const float *output_norm; /* the RMSNorm weight for the current sublayer's output, or NULL */
+
+    /* These are the arguments of the pass. */
     const network *net;
-    const key_values *cache;
-    const pass *pass;
-    const tapped *tapped;   /* NULL unless the pass makes a drafter's context rows */
-    const crew *crew;       /* NULL where the process's own team works */
-    int number, members;    /* of this stage */
-    int threads;            /* of the pass */
-    int64_t *working_since; /* NULL unless the member is slowed */
-    /* shared */
-    float *x;               /* [rows, hidden] */
-    float *unnormed;        /* [rows, hidden]: a product that waits for its `output_norm` */
-    float *own_inputs;      /* [rows, layers, their width] */
-    float *query;           /* [kv_heads, rows, heads of a group, head_dim] */
-    float *projected;       /* [rows, outputs]: attention's gate, or see delta_net.h */
-    float *parts;           /* [ranks, part_floats], each [rows, that rank's columns] */
-    char *encoded_sums;     /* for each slice [ranks, its rows, a row's encoded sums] */
-    float *rounding_errors; /* [rows, hidden]: what this rank's 8-bit sums still owe the residual stream */
-    place *places;
-    peak *peaks;             /* [threads, logit_count] */
-    char *partials;          /* of each query and span of the segments whose spans are shared */
-    _Atomic int *spans_done; /* of a bundle of such queries, at its first partial's index; 0 between stages */
-    int64_t partial_count, widest_head;
-    activations normed, attended, between;
-    routing routes;
+    const kv_cache *cache;
+    const pass_args *pass;
+    const tap_inputs *tap_inputs; /* NULL unless the pass fills a drafter's KV cache from taps */
+    const openmp_threads *openmp; /* NULL for dspark's own thread pool */
+
+    int thread_index, thread_count; /* in the current stage, like ggml's ith and nth */
+    int max_threads;                /* the most that any stage may use */
+    int64_t *throttled_since_ns;    /* NULL unless a benchmark slows this thread; see `throttle` */
+
+    /* All threads share these buffers. */
+    float *residual;         /* [rows, hidden_size]: the residual stream */
+    float *sublayer_output;  /* [rows, hidden_size]: an output that is not yet added to the residual stream */
+    float *per_layer_inputs; /* [rows, layers, width of one input] */
+    float *queries;          /* [KV heads, rows, query heads per KV head, head_dim] */
+    float *projected;        /* [rows, width]: attention's gate, DeltaNet's projections, or the n-gram keys */
+    float *shards;           /* [ranks, shard_floats]: the all-gather buffer, each [rows, that rank's columns] */
+    char *quantized_sums;    /* [slices, ranks, rows of the slice, bytes per row]: the all-reduce buffer */
+    float *rounding_errors;  /* [rows, hidden_size]: the error feedback of the 8-bit all-reduce */
+    row_location *locations; /* [rows] */
+    argmax_candidate *argmax_candidates; /* [max_threads, logit_count] */
+    char *partials;                      /* an `attention_partial` for each query and KV split that threads share */
+    _Atomic int *splits_done;            /* a counter of finished splits per query batch, 0 between stages */
+    int64_t partial_count;
+    int64_t max_head_dim;
+    activations normed;           /* the normed input of a sublayer */
+    activations attention_output; /* the input of attention's output projection */
+    activations intermediate;     /* the input of the FFN's down projection, and of some rarer matmuls */
+    moe_routing routing;
     stream_buffers streams;
     block_selection selection;
-    char *own_memory; /* of all members, `own_bytes` each */
-    size_t own_bytes;
-    int64_t widest; /* inputs of any matrix */
-    /* its own */
-    activations few_normed;
-    activations gathered;  /* the normed rows of a batch, or the inputs of a chunk in a mixer */
-    common_scale *commons; /* of a chunk or a batch */
-    float *line;           /* room for a row of any embedding */
-    float *weights;        /* of attention: a bundle of queries, or in sparse attention the heads of one */
-    char *own_partials;    /* [2, that many]: of the spans so far, and of the next */
-    float *delta_rows;     /* [DELTA_ROWS, query, key and value of one head] */
-    float *delta_state;    /* of one head, ahead of the slot's */
+    char *thread_scratch; /* [max_threads, thread_scratch_bytes]: the memory of the buffers below */
+    size_t thread_scratch_bytes;
+    int64_t max_in_features; /* over all matrices */
+
+    /* Each thread has its own copy of these buffers. */
+    activations local_normed;         /* the replacement of `normed` for up to one tile of rows */
+    activations gathered;             /* the rows of one expert batch, or one chunk of a mixer's input */
+    super_block_scales *super_scales; /* See `with_super_scales`. */
+    float *row_buffer;                /* one temporary row, as wide as the widest embedding */
+    float *attention_scores;          /* [queries of a batch, padded_stride(KV_SPLIT)] */
+    char *local_partials;             /* [2, queries of a batch]: the merged splits so far, and the next split */
+    float *delta_rows;                /* [DELTA_ROWS, the query, key and value of one head] */
+    float *delta_state;               /* a copy of one head's state, for rows that may be rolled back */
 };
 
-INLINE int64_t chunk_rows(int64_t inputs) { return up(CHUNK_BYTES / (3 * inputs) + 1, TILE); }
+/* Return the number of rows in a chunk, in whole tiles. It allows three bytes per activation. */
+INLINE int64_t chunk_rows(int64_t in_features) { return round_up(CHUNK_BYTES / (3 * in_features) + 1, TILE_ROWS); }
 
-INLINE int64_t streams_width(const network *net) { return net->stream_count * net->hidden; }
+INLINE int64_t streams_width(const network *net) { return net->stream_count * net->hidden_size; }
 
-/* The rows that attention, the MLP and the head read, before any norm. */
-INLINE const float *sublayer_input(const member *me, int64_t row)
+/* Return a row of the input of attention, the FFN or the LM head, before its norm. */
+INLINE const float *sublayer_input(const thread_context *ctx, int64_t row)
 {
-    return (me->net->stream_count ? me->streams.mixed : me->x) + row * me->net->hidden;
+    return (ctx->net->stream_count ? ctx->streams.mixed : ctx->residual) + row * ctx->net->hidden_size;
 }
 
-INLINE const segment *segment_of(const member *me, int64_t row)
+/* Return the segment (the request) that a row belongs to. */
+INLINE const segment *segment_of(const thread_context *ctx, int64_t row)
 {
-    const segment *s = me->pass->segments;
-    while (row >= s->first_row + s->count)
-        s++;
-    return s;
+    const segment *seg = ctx->pass->segments;
+    while (row >= seg->first_row + seg->row_count)
+        seg++;
+    return seg;
 }
 
-static size_t lay_out_own(member *me, void *base)
+/* Place one thread's private buffers at `base`, and return their size. With a NULL `base`, only the size is useful. */
+static size_t alloc_thread_scratch(thread_context *ctx, void *base)
 {
-    arena a = {.base = base};
-    me->few_normed = take_whole_rows(&a, TILE, me->net->hidden);
-    if (me->net->expert_count || me->net->stream_count)
-        me->gathered = take_whole_rows(&a, chunk_rows(me->net->hidden), me->net->hidden);
-    if (WEAVES) /* no chunk of any width has more numbers than these */
-        me->commons = take(&a, (CHUNK_BYTES / 3 + chunk_rows(me->net->hidden) * me->widest) / (TILE * SUPER) *
-                                   (int64_t)sizeof(common_scale));
-    me->line = take(&a, greater(me->net->hidden, me->net->own_inputs_embedding.inputs) * 4);
-    const int64_t queries = me->net->sparse.layers ? me->net->heads : BUNDLE;
-    me->weights = take(&a, queries * stride_of(SPAN) * 4);
-    me->own_partials = take(&a, 2 * queries * partial_bytes(me->widest_head));
-    me->delta_rows = take(&a, DELTA_ROWS * (2 * me->net->delta.key_dim + me->net->delta.value_dim) * 4);
-    me->delta_state = take(&a, me->net->delta.key_dim * me->net->delta.value_dim * 4);
-    return a.used;
+    arena scratch = {.base = base};
+    ctx->local_normed = alloc_activations_with_super_scales(&scratch, TILE_ROWS, ctx->net->hidden_size);
+    if (ctx->net->expert_count || ctx->net->stream_count)
+        ctx->gathered =
+            alloc_activations_with_super_scales(&scratch, chunk_rows(ctx->net->hidden_size), ctx->net->hidden_size);
+    /* This size is an upper bound for a chunk or an expert batch of any matrix. */
+    if (INTERLEAVE_K_QUANTS)
+        ctx->super_scales =
+            arena_alloc(&scratch, (CHUNK_BYTES / 3 + chunk_rows(ctx->net->hidden_size) * ctx->max_in_features) /
+                                      (TILE_ROWS * SUPER_BLOCK) * (int64_t)sizeof(super_block_scales));
+    ctx->row_buffer =
+        arena_alloc(&scratch, max_i64(ctx->net->hidden_size, ctx->net->per_layer_embedding.in_features) * 4);
+    const int64_t queries = ctx->net->sparse.layers ? ctx->net->heads : MAX_QUERY_BATCH;
+    ctx->attention_scores = arena_alloc(&scratch, queries * padded_stride(KV_SPLIT) * 4);
+    ctx->local_partials = arena_alloc(&scratch, 2 * queries * partial_bytes(ctx->max_head_dim));
+    ctx->delta_rows = arena_alloc(&scratch, DELTA_ROWS * (2 * ctx->net->delta.key_dim + ctx->net->delta.value_dim) * 4);
+    ctx->delta_state = arena_alloc(&scratch, ctx->net->delta.key_dim * ctx->net->delta.value_dim * 4);
+    return scratch.used;
 }
 
-INLINE void copy_range(float *to, const float *from, range part)
+INLINE void copy_range(float *dst, const float *src, range part)
 {
-    memcpy(to + part.begin, from + part.begin, (size_t)(part.end - part.begin) * 4);
+    memcpy(dst + part.begin, src + part.begin, (size_t)(part.end - part.begin) * 4);
 }
 
-INLINE int ranks_gather(const member *me) { return me->pass->group && !me->pass->group->code_bytes; }
-INLINE int ranks_reduce(const member *me) { return me->pass->group && me->pass->group->code_bytes; }
+INLINE int uses_all_gather(const thread_context *ctx) { return ctx->pass->group && !ctx->pass->group->quant_bytes; }
+INLINE int uses_all_reduce(const thread_context *ctx) { return ctx->pass->group && ctx->pass->group->quant_bytes; }
 
-/* The size of one row's sum in the compact exchange, and the most that any all-reduce sends for a row. */
-INLINE int64_t sum_bytes(int64_t hidden, int64_t code_bytes) { return hidden / BLOCK * (2 + BLOCK * code_bytes); }
-INLINE int64_t max_row_bytes(int64_t hidden) { return 2 * sum_bytes(hidden, 2); }
-
-INLINE range columns_of(const rank_group *g, int cut, int64_t rank)
+/* Return the size of one row's sum in the all-reduce. Each block has a two-byte scale and its quants. */
+INLINE int64_t quantized_sum_bytes(int64_t hidden_size, int64_t quant_bytes)
 {
-    const int64_t *bounds = g->bounds + cut * (g->size + 1);
+    return hidden_size / BLOCK * (2 + BLOCK * quant_bytes);
+}
+
+/* Return the most that an all-reduce sends per row, which is two sums of 16 bits. */
+INLINE int64_t max_all_reduce_row_bytes(int64_t hidden_size) { return 2 * quantized_sum_bytes(hidden_size, 2); }
+
+/* Return the columns that a rank computes of `tensor`, which is one of the SHARDED_* values. */
+INLINE range shard_columns(const rank_group *group, int tensor, int64_t rank)
+{
+    const int64_t *bounds = group->bounds + tensor * (group->size + 1);
     return (range){bounds[rank], bounds[rank + 1]};
 }
 
-static int64_t widest_part(const rank_group *g, int cut)
+static int64_t max_shard_width(const rank_group *group, int tensor)
 {
     int64_t widest = 0;
-    for (int64_t rank = 0; rank < g->size; rank++) {
-        const range columns = columns_of(g, cut, rank);
+    for (int64_t rank = 0; rank < group->size; rank++) {
+        const range columns = shard_columns(group, tensor, rank);
         widest = columns.end - columns.begin > widest ? columns.end - columns.begin : widest;
     }
     return widest;
 }
 
-INLINE float *part_of(const member *me, int64_t rank, int64_t row)
+/* Return one row of a rank's shard in the all-gather buffer. */
+INLINE float *shard_row(const thread_context *ctx, int64_t rank, int64_t row)
 {
-    const range columns = columns_of(me->pass->group, me->cut, rank);
-    return me->parts + rank * me->part_floats + row * (columns.end - columns.begin);
+    const range columns = shard_columns(ctx->pass->group, ctx->sharded_tensor, rank);
+    return ctx->shards + rank * ctx->shard_floats + row * (columns.end - columns.begin);
 }
 
-/* Values for the next product; ranks may have to gather them first. */
-INLINE void hand_on(const member *me, const activations *to, int64_t row, int64_t first, const float *x, int64_t count)
+/* Pass values on as input of the next matmul. They go to `dst`, or to this rank's shard if an all-gather comes
+ * first. */
+INLINE void emit_activations(const thread_context *ctx, const activations *dst, int64_t row, int64_t first_input,
+                             const float *x, int64_t count)
 {
-    if (ranks_gather(me))
-        __builtin_memcpy(part_of(me, me->pass->group->rank, row) + first, x, (size_t)count * 4);
+    if (uses_all_gather(ctx))
+        __builtin_memcpy(shard_row(ctx, ctx->pass->group->rank, row) + first_input, x, (size_t)count * 4);
     else
-        activate(to, row, first, x, count);
+        quantize_row(dst, row, first_input, x, count);
 }
 
-static routing take_routes(arena *a, const network *net, int64_t rows)
+static moe_routing alloc_routing(arena *scratch, const network *net, int64_t rows)
 {
-    const int64_t choices = rows * net->active_experts, width = net->layers->experts.down.inputs;
-    const int64_t used = least(choices, net->expert_count);
-    routing r = {.scores = take(a, rows * up(net->expert_count, BLOCK) * 4)};
-    r.experts = take(a, choices * 4);
-    r.weights = take(a, choices * 4);
-    r.choices = take(a, choices * 4);
-    r.ends = take(a, net->expert_count * 4);
-    r.batches = take(a, (used + choices / TILE) * (int64_t)sizeof(batch));
-    r.between = take_rows(a, choices + used * TILE, width);
-    r.outputs = take(a, choices * net->hidden * 4);
-    return r;
+    const int64_t choices = rows * net->active_experts;
+    const int64_t expert_width = net->layers->experts.down.in_features;
+    const int64_t max_used_experts = min_i64(choices, net->expert_count);
+    moe_routing routing = {.scores = arena_alloc(scratch, rows * round_up(net->expert_count, BLOCK) * 4)};
+    routing.experts = arena_alloc(scratch, choices * 4);
+    routing.weights = arena_alloc(scratch, choices * 4);
+    routing.sorted_choices = arena_alloc(scratch, choices * 4);
+    routing.expert_ends = arena_alloc(scratch, net->expert_count * 4);
+    routing.batches = arena_alloc(scratch, (max_used_experts + choices / TILE_ROWS) * (int64_t)sizeof(expert_batch));
+    routing.intermediate = alloc_activations(scratch, choices + max_used_experts * TILE_ROWS, expert_width);
+    routing.outputs = arena_alloc(scratch, choices * net->hidden_size * 4);
+    return routing;
 }
 
-static stream_buffers take_streams(arena *a, const network *net, int64_t rows)
+static stream_buffers alloc_streams(arena *scratch, const network *net, int64_t rows)
 {
     const int64_t streams = rows * net->stream_count;
-    stream_buffers buffers = {.values = take(a, streams * net->hidden * 4)};
-    buffers.norm_scales = take(a, streams * 4);
-    buffers.low_rank = take(a, rows * net->last_mixer.down.outputs * 4);
-    buffers.inject_scores = take(a, streams * net->stream_count * 4);
-    buffers.mixed = take(a, rows * net->hidden * 4);
+    stream_buffers buffers = {.values = arena_alloc(scratch, streams * net->hidden_size * 4)};
+    buffers.norm_scales = arena_alloc(scratch, streams * 4);
+    buffers.low_rank = arena_alloc(scratch, rows * net->last_mixer.down.out_features * 4);
+    buffers.inject_scores = arena_alloc(scratch, streams * net->stream_count * 4);
+    buffers.mixed = arena_alloc(scratch, rows * net->hidden_size * 4);
     return buffers;
 }
 
-/* The scores' memory grows in steps of this many blocks, because each growth maps all scratch memory anew. */
+/* The indexer's scores grow in steps of this many blocks, because each growth makes Python remap all scratch memory. */
 #define SCORES_GROWTH 4096
 
-static block_selection take_selection(arena *a, const sparse_sizes *sizes, const pass *p)
+static block_selection alloc_selection(arena *scratch, const sparse_sizes *sizes, const pass_args *pass)
 {
-    int64_t longest = 0;
-    for (const segment *s = p->segments; s < p->segments + p->segment_count; s++)
-        longest = greater(longest, s->start + s->count);
-    block_selection selection = {.score_stride = stride_of(up(longest / sizes->block_positions, SCORES_GROWTH))};
-    selection.queries = take(a, p->rows * sizes->heads * sizes->head_dim * 4);
-    selection.scores = take(a, least(p->rows, SELECTING_ROWS) * selection.score_stride * 4);
-    selection.blocks = take(a, p->rows * sizes->selected_blocks * 4);
+    int64_t longest_sequence = 0;
+    for (const segment *seg = pass->segments; seg < pass->segments + pass->segment_count; seg++)
+        longest_sequence = max_i64(longest_sequence, seg->start_position + seg->row_count);
+    block_selection selection = {.score_stride =
+                                     padded_stride(round_up(longest_sequence / sizes->block_positions, SCORES_GROWTH))};
+    selection.queries = arena_alloc(scratch, pass->rows * sizes->heads * sizes->head_dim * 4);
+    selection.scores = arena_alloc(scratch, min_i64(pass->rows, INDEXER_BATCH_ROWS) * selection.score_stride * 4);
+    selection.blocks = arena_alloc(scratch, pass->rows * sizes->selected_blocks * 4);
     return selection;
 }
 
-/* Return the number of partials that members share in any layer's attention. */
-static int64_t count_partials(const network *net, const pass *p)
+/* Return the most `attention_partial` that threads share in any one layer. */
+static int64_t count_partials(const network *net, const pass_args *pass)
 {
     if (net->sparse.layers) {
         const int64_t max_positions = (net->sparse.selected_blocks + 1) * net->sparse.block_positions;
-        return p->rows <= DECODED_ROWS ? p->rows * net->heads * (up(max_positions, SPARSE_SPAN) / SPARSE_SPAN) : 0;
+        return pass->rows <= MAX_DECODE_ROWS
+                   ? pass->rows * net->heads * (round_up(max_positions, SPARSE_KV_SPLIT) / SPARSE_KV_SPLIT)
+                   : 0;
     }
     int64_t count = 0;
-    for (const segment *s = p->segments; s < p->segments + p->segment_count; s++)
-        if (s->count <= DECODED_ROWS && s->start + s->count > SPAN)
-            count += s->count * net->heads * spans_of((range){0, s->start + s->count}).end;
+    for (const segment *seg = pass->segments; seg < pass->segments + pass->segment_count; seg++)
+        if (seg->row_count <= MAX_DECODE_ROWS && seg->start_position + seg->row_count > KV_SPLIT)
+            count += seg->row_count * net->heads * splits_of((range){0, seg->start_position + seg->row_count}).end;
     return count;
 }
 
-/* In a layer with the delta rule, a row of `projected` has the outputs of qkv, b, a and z, each in whole panels. */
+/* In a Gated DeltaNet layer, a row of `projected` is | qkv | b | a | z |, each padded to whole blocks. These are the
+ * columns at which b, a and z begin, and the total width. */
 typedef struct {
     int64_t b, a, z, width;
 } delta_columns;
 
-INLINE delta_columns columns_in(const delta_layer *d)
+INLINE delta_columns delta_columns_of(const delta_layer *delta)
 {
-    const int64_t b = d->qkv.outputs, heads = up(d->b.outputs, BLOCK);
-    return (delta_columns){b, b + heads, b + 2 * heads, b + 2 * heads + d->z.outputs};
+    const int64_t b = delta->qkv.out_features;
+    const int64_t heads = round_up(delta->b.out_features, BLOCK);
+    return (delta_columns){b, b + heads, b + 2 * heads, b + 2 * heads + delta->z.out_features};
 }
 
-/* An MTP head joins each stream of a row with that row's embedding. */
-INLINE int64_t joined_rows(const member *me) { return me->pass->rows * greater(1, me->net->stream_count); }
-
-/* Returns the bytes that the team needs. */
-static size_t lay_out(member *me, int threads)
+/* Return the rows of an MTP head's input projection, which has one for each residual stream of each token. */
+INLINE int64_t mtp_input_rows(const thread_context *ctx)
 {
-    const network *net = me->net;
-    const pass *p = me->pass;
-    arena a = {.base = p->scratch};
-    me->threads = threads;
-    me->board = take_board(&a, threads);
-    me->x = take(&a, p->rows * net->hidden * 4);
-    int64_t attended = 0, projected = 0, between = me->tapped ? me->tapped->taps_to_hidden.inputs : net->join.inputs;
-    for (const layer *at = net->layers; at < net->layers + net->layer_count; at++) {
-        attended = greater(attended, at->out.inputs);
-        me->widest_head = greater(me->widest_head, at->head_dim);
-        projected = greater(projected, greater(at->attention_gate.outputs, columns_in(&at->delta).width));
-        between = greater(between, greater(at->down.inputs, at->own_input_out.inputs));
+    return ctx->pass->rows * max_i64(1, ctx->net->stream_count);
+}
+
+/* Place all shared buffers in the pass's scratch memory, and return the bytes needed. This writes nothing to that
+ * memory, so the caller can check its size afterwards. */
+static size_t alloc_pass_scratch(thread_context *ctx, int max_threads)
+{
+    const network *net = ctx->net;
+    const pass_args *pass = ctx->pass;
+    arena scratch = {.base = pass->scratch};
+    ctx->max_threads = max_threads;
+    ctx->queues = alloc_work_queues(&scratch, max_threads);
+    ctx->residual = arena_alloc(&scratch, pass->rows * net->hidden_size * 4);
+    int64_t attention_width = 0;
+    int64_t projected_width = 0;
+    int64_t intermediate_width =
+        ctx->tap_inputs ? ctx->tap_inputs->taps_to_hidden.in_features : net->mtp_projection.in_features;
+    for (const decoder_layer *layer = net->layers; layer < net->layers + net->layer_count; layer++) {
+        attention_width = max_i64(attention_width, layer->out.in_features);
+        ctx->max_head_dim = max_i64(ctx->max_head_dim, layer->head_dim);
+        projected_width = max_i64(projected_width,
+                                  max_i64(layer->attention_gate.out_features, delta_columns_of(&layer->delta).width));
+        intermediate_width =
+            max_i64(intermediate_width, max_i64(layer->down.in_features, layer->per_layer_out.in_features));
     }
-    projected = greater(projected, net->ngrams.key.outputs);
-    between = greater(between, net->ngrams.key.inputs);
-    me->unnormed = take(&a, p->rows * net->hidden * 4);
-    me->own_inputs = take(&a, p->rows * net->own_inputs_projection.outputs * 4);
-    me->query = take(&a, p->rows * attended * 4);
-    me->projected = take(&a, p->rows * projected * 4);
-    me->places = take(&a, p->rows * (int64_t)sizeof(place));
-    me->peaks = take(&a, threads * p->logit_count * (int64_t)sizeof(peak));
-    me->normed = take_whole_rows(&a, p->rows > p->logit_count ? p->rows : p->logit_count, net->hidden);
-    me->attended = take_rows(&a, p->rows, attended);
-    me->between = take_rows(&a, net->join.outputs ? joined_rows(me) : p->rows, between);
+    projected_width = max_i64(projected_width, net->ngrams.key.out_features);
+    intermediate_width = max_i64(intermediate_width, net->ngrams.key.in_features);
+    ctx->sublayer_output = arena_alloc(&scratch, pass->rows * net->hidden_size * 4);
+    ctx->per_layer_inputs = arena_alloc(&scratch, pass->rows * net->per_layer_projection.out_features * 4);
+    ctx->queries = arena_alloc(&scratch, pass->rows * attention_width * 4);
+    ctx->projected = arena_alloc(&scratch, pass->rows * projected_width * 4);
+    ctx->locations = arena_alloc(&scratch, pass->rows * (int64_t)sizeof(row_location));
+    ctx->argmax_candidates = arena_alloc(&scratch, max_threads * pass->logit_count * (int64_t)sizeof(argmax_candidate));
+    ctx->normed = alloc_activations_with_super_scales(
+        &scratch, pass->rows > pass->logit_count ? pass->rows : pass->logit_count, net->hidden_size);
+    ctx->attention_output = alloc_activations(&scratch, pass->rows, attention_width);
+    ctx->intermediate = alloc_activations(&scratch, net->mtp_projection.out_features ? mtp_input_rows(ctx) : pass->rows,
+                                          intermediate_width);
     if (net->stream_count)
-        me->streams = take_streams(&a, net, p->rows);
+        ctx->streams = alloc_streams(&scratch, net, pass->rows);
     if (net->sparse.layers)
-        me->selection = take_selection(&a, &net->sparse, p);
+        ctx->selection = alloc_selection(&scratch, &net->sparse, pass);
     if (net->expert_count)
-        me->routes = take_routes(&a, net, p->rows);
-    if (ranks_reduce(me)) {
-        me->encoded_sums = take(&a, p->group->size * p->rows * max_row_bytes(net->hidden));
-        me->rounding_errors = take(&a, p->rows * net->hidden * 4);
-        if (net->stream_count) /* for `adopt_leaders_scores` */
-            me->parts = take(&a, p->group->size * p->rows * up(net->expert_count, BLOCK) * 4);
+        ctx->routing = alloc_routing(&scratch, net, pass->rows);
+    if (uses_all_reduce(ctx)) {
+        ctx->quantized_sums =
+            arena_alloc(&scratch, pass->group->size * pass->rows * max_all_reduce_row_bytes(net->hidden_size));
+        ctx->rounding_errors = arena_alloc(&scratch, pass->rows * net->hidden_size * 4);
+        /* `broadcast_router_scores` needs this buffer. */
+        if (net->stream_count)
+            ctx->shards =
+                arena_alloc(&scratch, pass->group->size * pass->rows * round_up(net->expert_count, BLOCK) * 4);
     }
-    if (ranks_gather(me)) /* room for any cut, and for whole rows of the embedding */
-        me->parts = take(&a, p->group->size * p->rows *
-                                 (net->hidden + widest_part(p->group, HEADS) + widest_part(p->group, MLP)) * 4);
-    me->partial_count = count_partials(net, p);
-    me->partials = take(&a, me->partial_count * partial_bytes(me->widest_head));
-    me->spans_done = take(&a, me->partial_count * (int64_t)sizeof *me->spans_done);
-    me->widest = greater(greater(net->hidden, attended), greater(between, me->routes.between.inputs));
-    me->own_bytes = lay_out_own(me, NULL);
-    me->own_memory = take(&a, threads * (int64_t)me->own_bytes);
-    return a.used;
+
+    /* This is enough for any sharded tensor, and for whole rows of the embedding. */
+    if (uses_all_gather(ctx))
+        ctx->shards = arena_alloc(&scratch, pass->group->size * pass->rows *
+                                                (net->hidden_size + max_shard_width(pass->group, SHARDED_HEADS) +
+                                                 max_shard_width(pass->group, SHARDED_FFN)) *
+                                                4);
+    ctx->partial_count = count_partials(net, pass);
+    ctx->partials = arena_alloc(&scratch, ctx->partial_count * partial_bytes(ctx->max_head_dim));
+    ctx->splits_done = arena_alloc(&scratch, ctx->partial_count * (int64_t)sizeof *ctx->splits_done);
+    ctx->max_in_features = max_i64(max_i64(net->hidden_size, attention_width),
+                                   max_i64(intermediate_width, ctx->routing.intermediate.in_features));
+    ctx->thread_scratch_bytes = alloc_thread_scratch(ctx, NULL);
+    ctx->thread_scratch = arena_alloc(&scratch, max_threads * (int64_t)ctx->thread_scratch_bytes);
+    return scratch.used;
 }
 
-/* A member's part of `count` things, in whole units. The caller, who begins first, never has a smaller one. */
-INLINE range nth_share(int number, int members, int64_t count, int64_t unit)
+/* Return one thread's even share of `count` items, in multiples of `granularity`. Rounding favours thread 0, because it
+ * starts first. */
+INLINE range even_share(int thread_index, int thread_count, int64_t count, int64_t granularity)
 {
-    const int64_t units = up(count, unit) / unit;
-    const int64_t begin = (units * number + members - 1) / members,
-                  end = (units * (number + 1) + members - 1) / members;
-    return (range){least(count, begin * unit), least(count, end * unit)};
+    const int64_t units = round_up(count, granularity) / granularity;
+    const int64_t begin = (units * thread_index + thread_count - 1) / thread_count,
+                  end = (units * (thread_index + 1) + thread_count - 1) / thread_count;
+    return (range){min_i64(count, begin * granularity), min_i64(count, end * granularity)};
 }
 
-INLINE range share_of(const member *me, int64_t count, int64_t unit)
+INLINE range thread_share(const thread_context *ctx, int64_t count, int64_t granularity)
 {
-    return nth_share(me->number, me->members, count, unit);
+    return even_share(ctx->thread_index, ctx->thread_count, count, granularity);
 }
 
-/* A member's way through a stage, piece by piece: `unit` outputs for a chunk of rows. Once for each stage. */
+/* One thread's iterator over the tasks of a stage. */
 typedef struct {
-    int64_t outputs, unit, all_rows, chunk;
-    int64_t longest_run;          /* short where pieces differ in their work */
-    int batched;                  /* 1: the outputs are those of all batches, one after the other */
-    int ahead;                    /* of the member lies the share at hand */
-    int64_t begin, units, pieces; /* of that share; no units until it is looked at */
-    range run;                    /* its pieces that are claimed and not begun */
-    int64_t column, first_row, end_row;
-} walk;
+    /* These describe the loop, and are equal in all threads. */
+    int64_t columns;
+    int64_t task_width; /* the number of columns in a task */
+    int64_t total_rows;
+    int64_t rows_per_chunk;
+    int64_t max_claim; /* the most tasks to claim at once, which should be few if their costs differ */
+    int over_experts;  /* whether the columns are those of all expert batches, concatenated */
 
-#define ANY_RUN INT64_MAX
+    /* These describe the queue from which this thread currently claims. */
+    int queue_distance; /* 0 for its own queue, 1 for the next thread's, and so on */
+    int64_t queue_first_column;
+    int64_t tasks_per_chunk; /* 0 until the queue's size has been computed */
+    int64_t task_count;
+    range claimed; /* the tasks that this thread has claimed and not yet begun */
 
-/* Reading an expert takes about as long as computing this many more rows. */
-#define READING_ROWS 2
+    /* These describe the current task. */
+    int64_t column;
+    int64_t first_row, end_row;
+} task_iterator;
 
-/* Where a member's share begins if each batch has `pieces`. Shares are of equal work, and a popular expert has many
- * times the rows of another. */
-static int64_t first_piece(const member *me, int number, int64_t pieces)
+#define NO_CLAIM_LIMIT INT64_MAX
+
+/* Reading an expert's weights takes about as long as computing this many rows with them. */
+#define EXPERT_READ_COST_ROWS 2
+
+/* Return the first task in a thread's queue in an MoE stage. Queues get equal costs instead of equal numbers of tasks,
+ * because a popular expert has many times the rows of another. */
+static int64_t first_expert_task(const thread_context *ctx, int thread_index, int64_t tasks_per_batch)
 {
-    const routing *r = &me->routes;
-    const int64_t total = r->ends[me->net->expert_count - 1] + READING_ROWS * r->batch_count;
-    int64_t before = total * pieces * number / me->members, at = 0;
-    for (int64_t work; at < r->batch_count; before -= work * pieces, at++)
-        if (before < (work = r->batches[at].count + READING_ROWS) * pieces)
-            return at * pieces + before / work;
-    return at * pieces;
+    const moe_routing *routing = &ctx->routing;
+    const int64_t total_cost =
+        routing->expert_ends[ctx->net->expert_count - 1] + EXPERT_READ_COST_ROWS * routing->batch_count;
+    int64_t cost_before = total_cost * tasks_per_batch * thread_index / ctx->thread_count;
+    int64_t batch = 0;
+    for (int64_t task_cost; batch < routing->batch_count; cost_before -= task_cost * tasks_per_batch, batch++)
+        if (cost_before < (task_cost = routing->batches[batch].row_count + EXPERT_READ_COST_ROWS) * tasks_per_batch)
+            return batch * tasks_per_batch + cost_before / task_cost;
+    return batch * tasks_per_batch;
 }
 
-INLINE range owned(const member *me, const walk *w, int owner)
+/* Return the columns that the queue of thread `owner` starts with. */
+INLINE range queue_columns(const thread_context *ctx, const task_iterator *tasks, int owner)
 {
-    if (!w->batched)
-        return nth_share(owner, me->members, w->outputs, w->unit);
-    const int64_t pieces = w->outputs / w->unit / me->routes.batch_count;
-    return (range){first_piece(me, owner, pieces) * w->unit, first_piece(me, owner + 1, pieces) * w->unit};
+    if (!tasks->over_experts)
+        return even_share(owner, ctx->thread_count, tasks->columns, tasks->task_width);
+    const int64_t tasks_per_batch = tasks->columns / tasks->task_width / ctx->routing.batch_count;
+    return (range){first_expert_task(ctx, owner, tasks_per_batch) * tasks->task_width,
+                   first_expert_task(ctx, owner + 1, tasks_per_batch) * tasks->task_width};
 }
 
-/* A slowed member waits as long as it has worked. */
-INLINE void lag(const member *me)
+/* If a benchmark runs this thread at half speed, spin for as long as it has worked since the last call. */
+INLINE void throttle(const thread_context *ctx)
 {
-    if (!me->working_since)
+    if (!ctx->throttled_since_ns)
         return;
-    const int64_t until = 2 * now_ns() - *me->working_since;
-    while ((*me->working_since = now_ns()) < until)
+    const int64_t until_ns = 2 * now_ns() - *ctx->throttled_since_ns;
+    while ((*ctx->throttled_since_ns = now_ns()) < until_ns)
         ;
 }
 
-static int next_run(const member *me, walk *w)
+/* Fill `tasks->claimed` from this thread's queue, or else from another's. Return 0 if all queues are empty. */
+static int claim_next_tasks(const thread_context *ctx, task_iterator *tasks)
 {
-    for (; w->ahead < me->members; w->ahead = next_open(&me->board, me->members, me->number, w->ahead + 1)) {
-        const int owner = owner_at(me->members, me->number, w->ahead);
-        if (!w->units) {
-            const range share = owned(me, w, owner);
-            w->begin = share.begin, w->units = (share.end - share.begin + w->unit - 1) / w->unit;
-            w->pieces = w->all_rows <= w->chunk ? w->units : w->units * ((w->all_rows + w->chunk - 1) / w->chunk);
+    for (; tasks->queue_distance < ctx->thread_count;
+         tasks->queue_distance =
+             next_nonempty_queue(&ctx->queues, ctx->thread_count, ctx->thread_index, tasks->queue_distance + 1)) {
+        const int owner = thread_at_distance(ctx->thread_count, ctx->thread_index, tasks->queue_distance);
+        if (!tasks->tasks_per_chunk) {
+            const range share = queue_columns(ctx, tasks, owner);
+            tasks->queue_first_column = share.begin;
+            tasks->tasks_per_chunk = (share.end - share.begin + tasks->task_width - 1) / tasks->task_width;
+            tasks->task_count = tasks->total_rows <= tasks->rows_per_chunk
+                                    ? tasks->tasks_per_chunk
+                                    : tasks->tasks_per_chunk *
+                                          ((tasks->total_rows + tasks->rows_per_chunk - 1) / tasks->rows_per_chunk);
         }
-        w->run = me->members == 1 ? (range){w->run.end, w->pieces}
-                                  : claim_run(&me->board, me->members, owner, w->ahead > 0, w->pieces, w->longest_run);
-        if (w->run.begin < w->run.end)
+        tasks->claimed = ctx->thread_count == 1
+                             ? (range){tasks->claimed.end, tasks->task_count}
+                             : claim_tasks(&ctx->queues, ctx->thread_count, owner, tasks->queue_distance > 0,
+                                           tasks->task_count, tasks->max_claim);
+        if (tasks->claimed.begin < tasks->claimed.end)
             return 1;
-        w->units = 0;
+        tasks->tasks_per_chunk = 0;
     }
     return 0;
 }
 
-/* Within the first chunk it does not divide: that would take as long as a piece of a small matrix. */
-static int next_piece(const member *me, walk *w)
+/* Advance to this thread's next task. Return 0 if none is left. */
+static int next_task(const thread_context *ctx, task_iterator *tasks)
 {
-    lag(me);
-    if (w->run.begin == w->run.end && !next_run(me, w))
+    throttle(ctx);
+    if (tasks->claimed.begin == tasks->claimed.end && !claim_next_tasks(ctx, tasks))
         return 0;
-    const int64_t piece = w->run.begin++, chunk = piece < w->units ? 0 : piece / w->units;
-    w->column = w->begin + (piece - chunk * w->units) * w->unit;
-    w->first_row = chunk * w->chunk, w->end_row = least(w->all_rows, w->first_row + w->chunk);
+    /* The first chunk avoids the division, which would take as long as a whole task of a small matrix. */
+    const int64_t task = tasks->claimed.begin++;
+    const int64_t chunk = task < tasks->tasks_per_chunk ? 0 : task / tasks->tasks_per_chunk;
+    tasks->column = tasks->queue_first_column + (task - chunk * tasks->tasks_per_chunk) * tasks->task_width;
+    tasks->first_row = chunk * tasks->rows_per_chunk;
+    tasks->end_row = min_i64(tasks->total_rows, tasks->first_row + tasks->rows_per_chunk);
     return 1;
 }
 
-/* Runs its body for the outputs that this member gets, `unit` at a time, and every tile of rows. It declares the three
- * variables that are named first: the first output, the tile's first row, and the number of its rows. */
-#define EACH_TILE(column_, row, rows, outputs_, unit, all_rows, inputs)                                                \
-    for (walk at_ = {outputs_, unit, all_rows, chunk_rows(inputs), .longest_run = ANY_RUN}; next_piece(me, &at_);)     \
-        for (int64_t column_ = at_.column, row = at_.first_row, rows; (rows = least(TILE, at_.end_row - row)) > 0;     \
-             row += TILE)
+/* Describe the tasks of a matmul with `columns` output features, of which each task computes `task_width`. */
+#define MATMUL_TASKS(columns, task_width, total_rows, in_features)                                                     \
+    {columns, task_width, total_rows, chunk_rows(in_features), .max_claim = NO_CLAIM_LIMIT}
 
-/* Runs its body for those of `count` things that this member gets, `unit` at a time. It declares the first of them. */
-#define EACH_OF(first, count, unit, longest)                                                                           \
-    for (walk at_ = {count, unit, 1, 1, .longest_run = longest}; next_piece(me, &at_);)                                \
-        for (int64_t first = at_.column, once_ = 1; once_; once_ = 0)
-#define EACH_PASS_ROW(row) EACH_OF(row, me->pass->rows, 1, ANY_RUN)
+/* Loop over this thread's part of `tasks`, and over the tiles of rows in each task. This declares the task's first
+ * column, the tile's first row, and the number of the tile's rows. */
+#define EACH_TILE(ctx, tasks, first_column, row, row_count, ...)                                                       \
+    for (task_iterator tasks = __VA_ARGS__; next_task(ctx, &tasks);)                                                   \
+        for (int64_t first_column = (tasks).column, row = (tasks).first_row, row_count;                                \
+             (row_count = min_i64(TILE_ROWS, (tasks).end_row - row)) > 0; row += TILE_ROWS)
 
-/* Where this member begins in the stage whose first matrix is m, which may be a later stage. */
-INLINE const char *first_panel(const member *me, const matrix *m, int64_t unit)
+/* The parallel form of `for (index = 0; index < count; index += step)`. A thread claims up to `claim_limit` iterations
+ * at once. The inner loop runs once, and only serves to declare `index`. */
+#define EACH_TASK(ctx, index, count, step, claim_limit)                                                                \
+    for (task_iterator tasks_ = {count, step, 1, 1, .max_claim = claim_limit}; next_task(ctx, &tasks_);)               \
+        for (int64_t index = tasks_.column, once_ = 1; once_; once_ = 0)
+
+/* The parallel loop over all rows of the pass. */
+#define EACH_PASS_ROW(ctx, row) EACH_TASK(ctx, row, (ctx)->pass->rows, 1, NO_CLAIM_LIMIT)
+
+/* Return the first panel that this thread will read in the matmul with `weight`, which may be in a later stage. */
+INLINE const char *first_panel(const thread_context *ctx, const matrix *weight, int64_t task_width)
 {
-    const int members = members_of_product(me->threads, m, me->pass->rows);
-    return panel_at(m, nth_share(me->number, members, m->outputs, unit).begin);
+    const int thread_count = threads_for_matmul_rows(ctx->max_threads, weight, ctx->pass->rows);
+    return panel_at(weight, even_share(ctx->thread_index, thread_count, weight->out_features, task_width).begin);
 }
 
-/* Memory would be idle between stages: the first weights of the next product travel meanwhile. */
-INLINE void fetch_share(const member *me, const matrix *next, int64_t unit)
+/* Prefetch this thread's first weights of the next matmul, so that the memory bus is not idle during the barrier. */
+INLINE void prefetch_next_matmul(const thread_context *ctx, const matrix *next, int64_t task_width)
 {
-    const char *from = first_panel(me, next, unit);
-    for (int i = 0; i < AHEAD; i += 64)
-        __builtin_prefetch(from + i, 0, 2);
+    const char *src = first_panel(ctx, next, task_width);
+    for (int i = 0; i < PREFETCH_DISTANCE; i += 64)
+        __builtin_prefetch(src + i, 0, 2);
 }
 
-/* `a` for products of m with a chunk or a batch of its rows. Where several members have written a row, each finds the
- * common scales for itself, which is quicker than a stage more. They last until its next call. */
-static activations with_commons(const member *me, const activations *a, const matrix *m, int64_t row, int64_t end)
+/* Return a view of `x` for multiplying the rows [row, end_row) with `weight`.
+ *
+ * Interleaved Q4_K needs `super_block_scales`, which are missing if several threads wrote parts of each row. Each
+ * thread then computes them for itself, which is faster than another stage. They stay valid until its next call. */
+static activations with_super_scales(const thread_context *ctx, const activations *x, const matrix *weight, int64_t row,
+                                     int64_t end_row)
 {
-    activations out = WANTED(a, m);
-    if (!out.commons && form_of(m->format, m->narrow) == PAIRS) {
-        out.commons = me->commons, out.first_common = row;
-        keep_common_scales(&out, row, end);
+    activations out = INPUTS_FOR(x, weight);
+    if (!out.super_scales && encoding_for(weight->format, weight->int8_activations) == ACT_INT8_FOR_Q4_K) {
+        out.super_scales = ctx->super_scales;
+        out.super_scales_first_row = row;
+        store_super_scales(&out, row, end_row);
     }
     return out;
 }
 
-/* out [all_rows, outputs rounded up to BLOCK] = a @ m^T, or `base` of that shape plus `scale` times that. */
-static void multiply(const member *me, const matrix *m, const activations *a, int64_t all_rows, const float *base,
-                     float scale, float *out)
+/* Compute out = x @ weight^T, or out = addend + scale * (x @ weight^T) if `addend` is not NULL. Both arrays are
+ * [total_rows, out_features rounded up to BLOCK], and may be the same. */
+static void matmul(const thread_context *ctx, const matrix *weight, const activations *x, int64_t total_rows,
+                   const float *addend, float scale, float *out)
 {
-    const int64_t width = up(m->outputs, BLOCK);
+    const int64_t width = round_up(weight->out_features, BLOCK);
     activations chunk;
-    int64_t held = -1;
-    EACH_TILE(column, row, rows, m->outputs, COLUMNS, all_rows, m->inputs) {
-        tile_sums y;
-        if (held != at_.first_row)
-            chunk = with_commons(me, a, m, held = at_.first_row, at_.end_row);
-        fetch_to_write(out + row * width + column, rows, 4 * width);
-        panel_product(m, column, &chunk, row, (int)rows, y);
-        for (int r = 0; r < rows; r++)
-            BOTH {
-                const int64_t i = (row + r) * width + column + h * LANES;
-                store(out + i, base ? fused(y[r][h], all(scale), load(base + i)) : y[r][h]);
+    int64_t chunk_first_row = -1;
+    EACH_TILE(ctx, tasks, column, row, row_count,
+              MATMUL_TASKS(weight->out_features, PANEL_COLUMNS, total_rows, weight->in_features)) {
+        output_tile y;
+        if (chunk_first_row != tasks.first_row) {
+            chunk_first_row = tasks.first_row;
+            chunk = with_super_scales(ctx, x, weight, chunk_first_row, tasks.end_row);
+        }
+        prefetch_for_write(out + row * width + column, row_count, 4 * width);
+        matmul_tile(weight, column, &chunk, row, (int)row_count, y);
+        for (int r = 0; r < row_count; r++)
+            EACH_VECTOR(v) {
+                const int64_t i = (row + r) * width + column + v * LANES;
+                store(out + i, addend ? fmadd(y[r][v], broadcast(scale), load(addend + i)) : y[r][v]);
             }
     }
 }

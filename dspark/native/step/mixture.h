@@ -1,227 +1,267 @@
-/* The stages of a mixture of experts. Rows are grouped by expert, so a pass reads each expert that it needs once.
+/* The mixture-of-experts (MoE) layer. Its steps are:
  *
- * Every choice gets an output of its own, and a row's outputs are added in the order of its scores. So neither the
- * other rows nor the threads change its bits.
+ *   moe_router               compute each row's logits over the experts
+ *   moe_select_experts       take the top-k, and their softmax as routing weights
+ *   sort_choices_by_expert   group the rows into one batch per expert, so that its weights are read only once
+ *   moe_gate_up, moe_down    run each expert's FFN on its batch, like ggml's mul_mat_id
+ *   moe_combine              add the weighted outputs and the shared expert's to the residual stream
+ *
+ * A *choice* is one pair of a row and a selected expert. Each choice has its own output buffer, and a row's outputs are
+ * added in the order of its logits. So neither the other rows nor the threads change its bits.
  */
 #include "stages.h"
 
-static void score_experts(const member *me)
+/* Stage: compute the router's logits into `routing.scores`. */
+static void moe_router(const thread_context *ctx)
 {
-    const matrix *router = &me->net->layers[me->layer].experts.router;
-    const activations normed = normed_rows(me, first_panel(me, router, COLUMNS));
-    multiply(me, router, &normed, me->pass->rows, NULL, 1, me->routes.scores);
+    const matrix *router = &ctx->net->layers[ctx->layer_index].experts.router;
+    const activations normed = normed_input(ctx, first_panel(ctx, router, PANEL_COLUMNS));
+    matmul(ctx, router, &normed, ctx->pass->rows, NULL, 1, ctx->routing.scores);
 }
 
-/* The `active` highest of `count` scores, the highest first, and of equal ones the first. */
-static void highest(const float *scores, int64_t count, int64_t active, int32_t *experts)
+/* Write the indices of the `top_k` highest scores in descending order, by insertion sort. Of equal ones, the first
+ * wins. */
+static void top_k_experts(const float *scores, int64_t count, int64_t top_k, int32_t *experts)
 {
     for (int32_t expert = 0; expert < count; expert++) {
-        int64_t rank = least(expert, active);
+        int64_t rank = min_i64(expert, top_k);
         for (; rank && scores[expert] > scores[experts[rank - 1]]; rank--)
-            if (rank < active)
+            if (rank < top_k)
                 experts[rank] = experts[rank - 1];
-        if (rank < active)
+        if (rank < top_k)
             experts[rank] = expert;
     }
 }
 
-INLINE float exp_of(float x) { return exponential(all(x))[0]; }
+INLINE float scalar_exp(float x) { return vec_exp(broadcast(x))[0]; }
 
-static void choose_experts(const member *me)
+/* Stage: select each row's experts, and compute their routing weights. */
+static void moe_select_experts(const thread_context *ctx)
 {
-    const network *net = me->net;
-    const float *scales = net->layers[me->layer].experts.scales;
-    const int64_t active = net->active_experts;
-    EACH_PASS_ROW(row) {
-        const float *scores = me->routes.scores + row * up(net->expert_count, BLOCK);
-        int32_t *experts = me->routes.experts + row * active;
-        float *weights = me->routes.weights + row * active, total = 0;
-        highest(scores, net->expert_count, active, experts);
-        for (int64_t i = 0; i < active; i++)
-            weights[i] = exp_of(scores[experts[i]] - scores[experts[0]]);
-        for (int64_t i = 0; i < (net->softmax_of_all ? net->expert_count : active); i++)
-            total += net->softmax_of_all ? exp_of(scores[i] - scores[experts[0]]) : weights[i];
-        for (int64_t i = 0; i < active; i++)
-            weights[i] *= (scales ? scales[experts[i]] : 1) / total;
+    const network *net = ctx->net;
+    const float *scales = net->layers[ctx->layer_index].experts.scales;
+    const int64_t top_k = net->active_experts;
+    EACH_PASS_ROW(ctx, row) {
+        const float *scores = ctx->routing.scores + row * round_up(net->expert_count, BLOCK);
+        int32_t *experts = ctx->routing.experts + row * top_k;
+        float *weights = ctx->routing.weights + row * top_k;
+        float sum_exp = 0;
+        top_k_experts(scores, net->expert_count, top_k, experts);
+        for (int64_t i = 0; i < top_k; i++)
+            weights[i] = scalar_exp(scores[experts[i]] - scores[experts[0]]);
+        for (int64_t i = 0; i < (net->softmax_of_all ? net->expert_count : top_k); i++)
+            sum_exp += net->softmax_of_all ? scalar_exp(scores[i] - scores[experts[0]]) : weights[i];
+        for (int64_t i = 0; i < top_k; i++)
+            weights[i] *= (scales ? scales[experts[i]] : 1) / sum_exp;
     }
 }
 
-/* Between two stages, by the caller alone. */
-static void group_choices(member *team)
+/* Sort the choices by expert with a counting sort, and cut them into batches. The driving thread does this alone. */
+static void sort_choices_by_expert(thread_context *ctx)
 {
-    routing *r = &team->routes;
-    const int64_t count = team->net->expert_count, choices = team->pass->rows * team->net->active_experts;
-    const int64_t chunk = chunk_rows(team->net->hidden);
-    memset(r->ends, 0, (size_t)count * sizeof *r->ends);
-    for (int64_t c = 0; c < choices; c++)
-        if (r->experts[c] >= 0)
-            r->ends[r->experts[c]]++;
-    r->batch_count = 0;
-    for (int64_t expert = 0, first = 0, between = 0; expert < count; expert++) {
-        const int64_t end = first + r->ends[expert];
-        r->ends[expert] = (int32_t)first;
-        for (int64_t rows; (rows = least(chunk, end - first)); first += rows, between += up(rows, TILE))
-            r->batches[r->batch_count++] = (batch){expert, first, rows, between};
+    moe_routing *routing = &ctx->routing;
+    const int64_t expert_count = ctx->net->expert_count;
+    const int64_t choices = ctx->pass->rows * ctx->net->active_experts;
+    const int64_t max_batch_rows = chunk_rows(ctx->net->hidden_size);
+    /* `expert_ends` first holds each expert's count, then its start, and after the last loop its end. */
+    memset(routing->expert_ends, 0, (size_t)expert_count * sizeof *routing->expert_ends);
+    for (int64_t choice = 0; choice < choices; choice++)
+        if (routing->experts[choice] >= 0)
+            routing->expert_ends[routing->experts[choice]]++;
+    routing->batch_count = 0;
+    for (int64_t expert = 0, first = 0, intermediate_row = 0; expert < expert_count; expert++) {
+        const int64_t end = first + routing->expert_ends[expert];
+        routing->expert_ends[expert] = (int32_t)first;
+        for (int64_t row_count; (row_count = min_i64(max_batch_rows, end - first));
+             first += row_count, intermediate_row += round_up(row_count, TILE_ROWS))
+            routing->batches[routing->batch_count++] = (expert_batch){expert, first, row_count, intermediate_row};
     }
-    for (int32_t c = 0; c < choices; c++)
-        if (r->experts[c] >= 0)
-            r->choices[r->ends[r->experts[c]]++] = c;
+    for (int32_t choice = 0; choice < choices; choice++)
+        if (routing->experts[choice] >= 0)
+            routing->sorted_choices[routing->expert_ends[routing->experts[choice]]++] = choice;
 }
 
-/* A row's codes and sums as they are, so that it is encoded once however many experts it has. */
-static void copy_row(const activations *from, int64_t row, const activations *to, int64_t to_row)
+/* Copy one row between buffers without quantising it again. An MoE layer gathers each expert's rows with this. */
+static void copy_quantized_row(const activations *src, int64_t src_row, const activations *dst, int64_t dst_row)
 {
-    if (to->values)
-        memcpy(to->values + to_row * stride_of(to->inputs), from->values + row * stride_of(to->inputs),
-               (size_t)to->inputs * 4);
-    UNROLLED for (int form = 0; form < FORMS; form++) {
-        if (!to->codes[form])
+    if (dst->values)
+        memcpy(dst->values + dst_row * padded_stride(dst->in_features),
+               src->values + src_row * padded_stride(dst->in_features), (size_t)dst->in_features * 4);
+    UNROLLED for (int encoding = 0; encoding < ENCODING_COUNT; encoding++) {
+        if (!dst->quants[encoding])
             continue;
-        const char *in = coded_at(from, form, row, 0);
-        char *out = coded_at(to, form, to_row, 0);
-        const int64_t r = row % TILE, to_r = to_row % TILE, bytes = row_of_codes(form);
-        for (int64_t i = 0; i < to->inputs; i += BLOCK, in += coded_bytes(form), out += coded_bytes(form)) {
-            UNROLLED for (size_t sums = 0; sums < sizeof(coded); sums += 4 * TILE)
-                memcpy(out + sums + 4 * to_r, in + sums + 4 * r, 4);
-            memcpy(out + sizeof(coded) + to_r * bytes, in + sizeof(coded) + r * bytes, (size_t)bytes);
+        const char *in = activation_block_at(src, encoding, src_row, 0);
+        char *out = activation_block_at(dst, encoding, dst_row, 0);
+        const int64_t src_r = src_row % TILE_ROWS;
+        const int64_t dst_r = dst_row % TILE_ROWS;
+        const int64_t bytes = row_quant_bytes(encoding);
+        for (int64_t i = 0; i < dst->in_features;
+             i += BLOCK, in += activation_block_bytes(encoding), out += activation_block_bytes(encoding)) {
+            /* Every field of the block's header is an array of four bytes per row. */
+            UNROLLED for (size_t field = 0; field < sizeof(activation_block); field += 4 * TILE_ROWS)
+                memcpy(out + field + 4 * dst_r, in + field + 4 * src_r, 4);
+            memcpy(out + sizeof(activation_block) + dst_r * bytes, in + sizeof(activation_block) + src_r * bytes,
+                   (size_t)bytes);
         }
     }
 }
 
-/* Runs its body for this member's pieces of the batches, each BLOCK of an expert's `outputs` wide. It declares the
- * batch, and the piece's first output within its expert. */
-#define EACH_PIECE(b, column_, outputs)                                                                                \
-    for (walk at_ = {me->routes.batch_count * (outputs), BLOCK, 1, 1, .longest_run = 4, .batched = 1};                 \
-         next_piece(me, &at_);)                                                                                        \
-        for (int64_t b = at_.column / (outputs), column_ = at_.column % (outputs), once_ = 1; once_; once_ = 0)
+/* The parallel loop over all expert batches, and over an expert's `width` output features in steps of BLOCK. It
+ * declares the batch's index, and the task's first column within the expert. The inner loop runs once. */
+#define EACH_EXPERT_TASK(ctx, batch_index, first_column, width)                                                        \
+    for (task_iterator tasks_ = {(ctx)->routing.batch_count * (width), BLOCK, 1, 1, .max_claim = 4,                    \
+                                 .over_experts = 1};                                                                   \
+         next_task(ctx, &tasks_);)                                                                                     \
+        for (int64_t batch_index = tasks_.column / (width), first_column = tasks_.column % (width), once_ = 1; once_;  \
+             once_ = 0)
 
-INLINE floats activated(const network *net, floats gate, floats value)
+/* Return activation(gate) * up, including the clamped variants that some MoE models use. */
+INLINE vec_f32 gated_activation(const network *net, vec_f32 gate, vec_f32 up)
 {
-    const float limit = (float)net->expert_limit;
+    const float limit = (float)net->swiglu_limit;
     if (!limit)
-        return (net->gelu ? gelu(gate) : silu(gate)) * value;
-    gate = -larger(all(-limit), -gate);
-    value = -larger(all(-limit), -larger(all(-limit), value));
-    if (net->limited_silu)
-        return silu(gate) * value;
-    return gate / (exponential(gate * -1.702f) + 1.0f) * (value + 1.0f);
+        return (net->gelu ? gelu(gate) : silu(gate)) * up;
+    /* Clamp the gate from above, and `up` from both sides. */
+    gate = -vec_max(broadcast(-limit), -gate);
+    up = -vec_max(broadcast(-limit), -vec_max(broadcast(-limit), up));
+    if (net->clamped_silu)
+        return silu(gate) * up;
+    /* This is gpt-oss's variant. */
+    return gate / (vec_exp(gate * -1.702f) + 1.0f) * (up + 1.0f);
 }
 
-static void expand_batches(const member *me)
+/* Stage: compute activation(gate(x)) * up(x) for every expert batch, into `routing.intermediate`. */
+static void moe_gate_up(const thread_context *ctx)
 {
-    const routing *r = &me->routes;
-    const mixture *m = &me->net->layers[me->layer].experts;
-    const int64_t width = m->down.inputs, own = first_piece(me, me->number, 1);
-    const activations normed = normed_rows(me, panel_at(&m->gate, r->batches[own].expert * width));
-    const activations gathered = WANTED(&me->gathered, &m->gate, &m->up), between = WANTED(&r->between, &m->down);
+    const moe_routing *routing = &ctx->routing;
+    const moe_weights *moe = &ctx->net->layers[ctx->layer_index].experts;
+    const int64_t width = moe->down.in_features;
+    const int64_t first_batch = first_expert_task(ctx, ctx->thread_index, 1);
+    const activations normed = normed_input(ctx, panel_at(&moe->gate, routing->batches[first_batch].expert * width));
+    const activations gathered = INPUTS_FOR(&ctx->gathered, &moe->gate, &moe->up);
+    const activations intermediate = INPUTS_FOR(&routing->intermediate, &moe->down);
     const activations *inputs = NULL;
-    int64_t held = -1;
-    EACH_PIECE(index, column, width) {
-        const batch *b = r->batches + index;
-        const int64_t output = b->expert * width + column;
-        if (index != held) {
-            fetch(panel_at(&m->gate, output), AHEAD / 2);
-            inputs = b->count == me->pass->rows ? &normed : &gathered; /* a row chooses an expert once */
-            for (int64_t i = 0; inputs == &gathered && i < b->count; i++)
-                copy_row(&normed, r->choices[b->first + i] / me->net->active_experts, &gathered, i);
+    int64_t prepared_batch = -1;
+    EACH_EXPERT_TASK(ctx, batch_index, column, width) {
+        const expert_batch *batch = routing->batches + batch_index;
+        const int64_t output = batch->expert * width + column;
+        if (batch_index != prepared_batch) {
+            prefetch(panel_at(&moe->gate, output), PREFETCH_DISTANCE / 2);
+            /* Gather the batch's rows, unless it has all rows of the pass. No row chooses an expert twice. */
+            inputs = batch->row_count == ctx->pass->rows ? &normed : &gathered;
+            for (int64_t i = 0; inputs == &gathered && i < batch->row_count; i++)
+                copy_quantized_row(&normed, routing->sorted_choices[batch->first_choice + i] / ctx->net->active_experts,
+                                   &gathered, i);
             if (inputs == &gathered)
-                keep_common_scales(&gathered, 0, b->count);
-            held = index;
+                store_super_scales(&gathered, 0, batch->row_count);
+            prepared_batch = batch_index;
         }
-        for (int64_t row = 0, rows; (rows = least(TILE, b->count - row)) > 0; row += TILE) {
-            _Alignas(64) float block[TILE][BLOCK];
-            fetch_tile(&between, b->between + row, column, rows);
-            for (int i = 0; i < BLOCK; i += COLUMNS) {
-                tile_sums gate, value;
-                panel_product(&m->gate, output + i, inputs, row, (int)rows, gate);
-                panel_product(&m->up, output + i, inputs, row, (int)rows, value);
-                for (int t = 0; t < rows; t++)
-                    BOTH
-                        store(block[t] + i + h * LANES, activated(me->net, gate[t][h], value[t][h]));
+        for (int64_t row = 0, row_count; (row_count = min_i64(TILE_ROWS, batch->row_count - row)) > 0;
+             row += TILE_ROWS) {
+            _Alignas(64) float block[TILE_ROWS][BLOCK];
+            prefetch_tile_for_write(&intermediate, batch->intermediate_row + row, column, row_count);
+            for (int i = 0; i < BLOCK; i += PANEL_COLUMNS) {
+                output_tile gate, up;
+                matmul_tile(&moe->gate, output + i, inputs, row, (int)row_count, gate);
+                matmul_tile(&moe->up, output + i, inputs, row, (int)row_count, up);
+                for (int r = 0; r < row_count; r++)
+                    EACH_VECTOR(v)
+                        store(block[r] + i + v * LANES, gated_activation(ctx->net, gate[r][v], up[r][v]));
             }
-            activate_tile(&between, b->between + row, column, (const float *)block, rows);
+            quantize_tile(&intermediate, batch->intermediate_row + row, column, (const float *)block, row_count);
         }
     }
-    fetch(panel_at(&m->down, r->batches[own].expert * me->net->hidden), AHEAD);
+    prefetch(panel_at(&moe->down, routing->batches[first_batch].expert * ctx->net->hidden_size), PREFETCH_DISTANCE);
 }
 
-static void contract_batches(const member *me)
+/* Stage: apply each expert's down projection, and scatter the rows to their choices in `routing.outputs`. */
+static void moe_down(const thread_context *ctx)
 {
-    const routing *r = &me->routes;
-    const matrix *down = &me->net->layers[me->layer].experts.down;
-    const int64_t width = me->net->hidden;
-    activations between;
-    int64_t held = -1;
-    EACH_PIECE(index, column, width) {
-        const batch *b = r->batches + index;
-        if (index != held)
-            between = with_commons(me, &r->between, down, b->between, b->between + b->count), held = index;
-        for (int64_t at = column; at < column + BLOCK; at += COLUMNS)
-            for (int64_t row = 0, rows; (rows = least(TILE, b->count - row)) > 0; row += TILE) {
-                const int32_t *choices = r->choices + b->first + row;
-                tile_sums y;
-                for (int t = 0; t < rows; t++)
-                    fetch_to_write(r->outputs + choices[t] * width + at, 1, 0);
-                panel_product(down, b->expert * width + at, &between, b->between + row, (int)rows, y);
-                for (int t = 0; t < rows; t++)
-                    BOTH
-                        store(r->outputs + choices[t] * width + at + h * LANES, y[t][h]);
+    const moe_routing *routing = &ctx->routing;
+    const matrix *down = &ctx->net->layers[ctx->layer_index].experts.down;
+    const int64_t width = ctx->net->hidden_size;
+    activations intermediate;
+    int64_t prepared_batch = -1;
+    EACH_EXPERT_TASK(ctx, batch_index, column, width) {
+        const expert_batch *batch = routing->batches + batch_index;
+        if (batch_index != prepared_batch) {
+            intermediate = with_super_scales(ctx, &routing->intermediate, down, batch->intermediate_row,
+                                             batch->intermediate_row + batch->row_count);
+            prepared_batch = batch_index;
+        }
+        for (int64_t panel_column = column; panel_column < column + BLOCK; panel_column += PANEL_COLUMNS)
+            for (int64_t row = 0, row_count; (row_count = min_i64(TILE_ROWS, batch->row_count - row)) > 0;
+                 row += TILE_ROWS) {
+                const int32_t *choices = routing->sorted_choices + batch->first_choice + row;
+                output_tile y;
+                for (int r = 0; r < row_count; r++)
+                    prefetch_for_write(routing->outputs + choices[r] * width + panel_column, 1, 0);
+                matmul_tile(down, batch->expert * width + panel_column, &intermediate, batch->intermediate_row + row,
+                            (int)row_count, y);
+                for (int r = 0; r < row_count; r++)
+                    EACH_VECTOR(v)
+                        store(routing->outputs + choices[r] * width + panel_column + v * LANES, y[r][v]);
             }
     }
 }
 
-/* The output of the shared expert, or a rank's part of a dense MLP's, which a later stage adds. */
-static void contract_mlp(const member *me)
+/* Stage: apply the down projection into `ctx->sublayer_output`, for a shared expert or before an all-reduce. */
+static void ffn_down_to_buffer(const thread_context *ctx)
 {
-    multiply(me, &me->net->layers[me->layer].down, &me->between, me->pass->rows, NULL, 1, me->unnormed);
+    matmul(ctx, &ctx->net->layers[ctx->layer_index].down, &ctx->intermediate, ctx->pass->rows, NULL, 1,
+           ctx->sublayer_output);
 }
 
-/* The sigmoid of the shared expert's score. It overwrites the member's line. */
-static float shared_weight(const member *me, const layer *at, int64_t row)
+/* Return the sigmoid gate of the shared expert for one row. This overwrites `ctx->row_buffer`. */
+static float shared_expert_weight(const thread_context *ctx, const decoder_layer *layer, int64_t row)
 {
-    const float *x = sublayer_input(me, row);
-    floats score = {0};
-    if (at->post_norm) {
-        rms_norm(x, at->post_norm, me->net->hidden, (float)me->net->epsilon, me->line);
-        x = me->line;
+    const float *x = sublayer_input(ctx, row);
+    vec_f32 score = {0};
+    if (layer->ffn_norm) {
+        rms_norm(x, layer->ffn_norm, ctx->net->hidden_size, (float)ctx->net->epsilon, ctx->row_buffer);
+        x = ctx->row_buffer;
     }
-    for (int64_t i = 0; i < me->net->hidden; i += LANES)
-        score = fused(load(x + i), load(at->experts.shared_gate + i), score);
-    return 1 / (1 + exp_of(-sum_of(score)));
+    for (int64_t i = 0; i < ctx->net->hidden_size; i += LANES)
+        score = fmadd(load(x + i), load(layer->experts.shared_gate + i), score);
+    return 1 / (1 + scalar_exp(-reduce_sum(score)));
 }
 
 /* Write the weighted sum of the outputs of a row's routed experts. */
-INLINE void sum_routed(const member *me, int64_t row, float *sum)
+INLINE void sum_routed_experts(const thread_context *ctx, int64_t row, float *sum)
 {
-    const int64_t width = me->net->hidden, active = me->net->active_experts;
-    const float *outputs = me->routes.outputs + row * active * width, *weights = me->routes.weights + row * active;
+    const int64_t width = ctx->net->hidden_size;
+    const int64_t top_k = ctx->net->active_experts;
+    const float *outputs = ctx->routing.outputs + row * top_k * width;
+    const float *weights = ctx->routing.weights + row * top_k;
     for (int64_t i = 0; i < width; i += LANES) {
-        floats total = {0};
-        for (int64_t c = 0; c < active; c++)
-            total = fused(load(outputs + c * width + i), all(weights[c]), total);
+        vec_f32 total = {0};
+        for (int64_t choice = 0; choice < top_k; choice++)
+            total = fmadd(load(outputs + choice * width + i), broadcast(weights[choice]), total);
         store(sum + i, total);
     }
 }
 
-/* x += the weighted outputs of a row's experts, and that of the shared one. */
-static void add_mixed(const member *me)
+/* Stage: add the weighted outputs of each row's routed experts, and the shared expert's, to the residual stream. */
+static void moe_combine(const thread_context *ctx)
 {
-    const layer *at = me->net->layers + me->layer;
-    const mixture *m = &at->experts;
-    const int64_t width = me->net->hidden;
-    const float epsilon = (float)me->net->epsilon;
-    EACH_PASS_ROW(row) {
-        float *x = me->x + row * width, *shared = me->unnormed + row * width, *sum = me->line;
-        const float of_shared = m->shared_gate ? shared_weight(me, at, row) : 1;
-        sum_routed(me, row, sum);
-        if (m->output_norm) {
-            rms_norm(sum, m->output_norm, width, epsilon, sum);
-            rms_norm(shared, m->shared_norm, width, epsilon, shared);
+    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const moe_weights *moe = &layer->experts;
+    const int64_t width = ctx->net->hidden_size;
+    const float epsilon = (float)ctx->net->epsilon;
+    EACH_PASS_ROW(ctx, row) {
+        float *x = ctx->residual + row * width;
+        float *shared = ctx->sublayer_output + row * width;
+        float *sum = ctx->row_buffer;
+        const float shared_weight = moe->shared_gate ? shared_expert_weight(ctx, layer, row) : 1;
+        sum_routed_experts(ctx, row, sum);
+        if (moe->output_norm) {
+            rms_norm(sum, moe->output_norm, width, epsilon, sum);
+            rms_norm(shared, moe->shared_norm, width, epsilon, shared);
         }
-        if (at->down.outputs)
-            add_to(sum, shared, of_shared, width);
-        if (at->mlp_output_norm)
-            rms_norm(sum, at->mlp_output_norm, width, epsilon, sum);
-        add_to(x, sum, (float)me->net->residual_scale, width);
+        if (layer->down.out_features)
+            add_scaled(sum, shared, shared_weight, width);
+        if (layer->ffn_output_norm)
+            rms_norm(sum, layer->ffn_output_norm, width, epsilon, sum);
+        add_scaled(x, sum, (float)ctx->net->residual_scale, width);
     }
 }

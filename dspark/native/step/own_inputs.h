@@ -1,52 +1,64 @@
-/* The stages for layers that each have an input of their own, made from the token alone, as in the small Gemma 4. */
+/* Per-layer embeddings, as in the small Gemma 4 models. Before the first layer, each token gets a short input vector
+ * for every layer, which depends on the token alone. After its FFN, each layer then computes:
+ *
+ *   residual += RMSNorm(per_layer_out(activation(per_layer_gate(residual)) * this layer's input))
+ */
 #include "mixture.h"
 
-static void project_own_inputs(const member *me)
+/* Stage: project the token embeddings to the inputs of all layers, into `ctx->per_layer_inputs`. */
+static void project_per_layer_inputs(const thread_context *ctx)
 {
-    const matrix *m = &me->net->own_inputs_projection;
-    const activations embedded = normed_rows(me, first_panel(me, m, COLUMNS));
-    multiply(me, m, &embedded, me->pass->rows, NULL, 1, me->own_inputs);
+    const matrix *weight = &ctx->net->per_layer_projection;
+    const activations embedded = normed_input(ctx, first_panel(ctx, weight, PANEL_COLUMNS));
+    matmul(ctx, weight, &embedded, ctx->pass->rows, NULL, 1, ctx->per_layer_inputs);
 }
 
-/* Each is the sum of two parts of equal size, over the root of two: that projection, normed, and a row of a second
- * embedding. */
-static void finish_own_inputs(const member *me)
+/* Stage: complete each input as (RMSNorm(projection) + sqrt(width) * the token's per-layer embedding) / sqrt(2). */
+static void add_per_layer_embeddings(const thread_context *ctx)
 {
-    const network *net = me->net;
-    const int64_t all_layers = net->own_inputs_projection.outputs, width = all_layers / net->layer_count;
-    const float epsilon = (float)(net->epsilon * (double)net->hidden); /* in place of scaling by hidden ** -0.5 first */
-    EACH_PASS_ROW(row) {
-        float *inputs = me->own_inputs + row * all_layers;
-        read_column(&net->own_inputs_embedding, me->pass->tokens[row], me->line);
-        for (int64_t i = 0; i < all_layers; i += width)
-            rms_norm(inputs + i, net->own_inputs_norm, width, epsilon, inputs + i);
-        for (int64_t i = 0; i < all_layers; i += LANES)
-            store(inputs + i, fused(load(me->line + i), all(sqrtf((float)width)), load(inputs + i)) * sqrtf(0.5f));
+    const network *net = ctx->net;
+    const int64_t total_width = net->per_layer_projection.out_features;
+    const int64_t width = total_width / net->layer_count;
+    /* Scaling epsilon is equivalent to dividing the projection by sqrt(hidden_size) before the norm. */
+    const float epsilon = (float)(net->epsilon * (double)net->hidden_size);
+    EACH_PASS_ROW(ctx, row) {
+        float *inputs = ctx->per_layer_inputs + row * total_width;
+        dequantize_column(&net->per_layer_embedding, ctx->pass->tokens[row], ctx->row_buffer);
+        for (int64_t i = 0; i < total_width; i += width)
+            rms_norm(inputs + i, net->per_layer_inputs_norm, width, epsilon, inputs + i);
+        for (int64_t i = 0; i < total_width; i += LANES)
+            store(inputs + i,
+                  fmadd(load(ctx->row_buffer + i), broadcast(sqrtf((float)width)), load(inputs + i)) * sqrtf(0.5f));
     }
 }
 
-static void gate_own_input(const member *me)
+/* Stage: compute activation(per_layer_gate(residual)) * this layer's input, into `ctx->intermediate`. */
+static void gate_per_layer_input(const thread_context *ctx)
 {
-    const layer *at = me->net->layers + me->layer;
-    const matrix *gate = &at->own_input_gate;
-    const activations stream = normed_rows(me, first_panel(me, gate, BLOCK));
-    const activations between = WANTED(&me->between, &at->own_input_out);
-    EACH_TILE(column, row, rows, gate->outputs, BLOCK, me->pass->rows, gate->inputs) {
-        _Alignas(64) float block[TILE][BLOCK];
-        for (int i = 0; i < BLOCK; i += COLUMNS) {
-            tile_sums y;
-            panel_product(gate, column + i, &stream, row, (int)rows, y);
-            for (int r = 0; r < rows; r++) {
-                const float *own = me->own_inputs + ((row + r) * me->net->layer_count + me->layer) * gate->outputs;
-                BOTH
-                    store(block[r] + i + h * LANES, activated(me->net, y[r][h], load(own + column + i + h * LANES)));
+    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const matrix *gate = &layer->per_layer_gate;
+    const activations residual = normed_input(ctx, first_panel(ctx, gate, BLOCK));
+    const activations intermediate = INPUTS_FOR(&ctx->intermediate, &layer->per_layer_out);
+    EACH_TILE(ctx, tasks, column, row, row_count,
+              MATMUL_TASKS(gate->out_features, BLOCK, ctx->pass->rows, gate->in_features)) {
+        _Alignas(64) float block[TILE_ROWS][BLOCK];
+        for (int i = 0; i < BLOCK; i += PANEL_COLUMNS) {
+            output_tile y;
+            matmul_tile(gate, column + i, &residual, row, (int)row_count, y);
+            for (int r = 0; r < row_count; r++) {
+                const float *layer_input =
+                    ctx->per_layer_inputs + ((row + r) * ctx->net->layer_count + ctx->layer_index) * gate->out_features;
+                EACH_VECTOR(v)
+                    store(block[r] + i + v * LANES,
+                          gated_activation(ctx->net, y[r][v], load(layer_input + column + i + v * LANES)));
             }
         }
-        activate_tile(&between, row, column, (const float *)block, rows);
+        quantize_tile(&intermediate, row, column, (const float *)block, row_count);
     }
 }
 
-static void add_own_input(const member *me)
+/* Stage: project that back to the hidden size, for the residual stream. */
+static void add_per_layer_output(const thread_context *ctx)
 {
-    add_product(me, &me->net->layers[me->layer].own_input_out, &me->between);
+    matmul_into_residual(ctx, &ctx->net->layers[ctx->layer_index].per_layer_out, &ctx->intermediate);
 }

@@ -1,189 +1,228 @@
-/* From a checkpoint's rows to panels. No value changes: codes and scales are the file's own, in another order.
+/* Repacks a weight matrix at load time, from the rows of a GGUF or float tensor into the panels that weight_layout.h
+ * draws. Each row of the tensor becomes one column of a panel. Quants and scales are only reordered, so no value
+ * changes.
  *
- * Rows are those of GGUF tensors (the format's own blocks one after the other) or of plain floats.
+ * This file is compiled once. It takes the panel width and the layout variants from the chosen `kernel_table`.
+ * Parameters in capitals are constants after inlining, and INT8 says that the matrix will meet int8 activations.
  */
 #include "unpack.h"
 
-/* The codes of the four inputs from 4 * q on. */
-INLINE uint32_t four_codes(const unpacked *u, int q) { return (uint32_t)(u->codes[q / 2] >> q % 2 * 32); }
-
-/* Four codes of B bits as two groups of a wide matrix. */
-INLINE uint32_t in_pairs(uint32_t four, const int B)
+/* Return the quants of the four inputs from 4 * group on, one per byte. */
+INLINE uint32_t group_quants(const unpacked_block *block, int group)
 {
-    const uint32_t first = (four & 0xff) | (four & 0xff00) << 8, second = (four >> 16 & 0xff) | (four >> 8 & 0xff0000);
-    return first | second << B;
+    return (uint32_t)(block->quants[group / 2] >> group % 2 * 32);
 }
 
-/* B bits of each code, from bit `from` on, as the words of one column. Returns where the next plane begins. */
-INLINE uint32_t *pack_plane(const int N, const int B, int from, const unpacked *u, uint32_t *words, int columns)
+/* Rearrange four quants into two groups for int16 activations: 0 and 2 in the low half, and 1 and 3 in the high
+ * half. */
+INLINE uint32_t to_int16_order(uint32_t quants, const int BITS)
 {
-    _Pragma("GCC unroll 8") for (int w = 0; w < B; w++, words += columns)
+    const uint32_t first = (quants & 0xff) | (quants & 0xff00) << 8;
+    const uint32_t second = (quants >> 16 & 0xff) | (quants >> 8 & 0xff0000);
+    return first | second << BITS;
+}
+
+/* Write BITS bits of each quant, from `first_bit` on, as one column's field qs or qh. Return where the next field
+ * begins. */
+INLINE uint32_t *pack_bit_plane(const int INT8, const int BITS, int first_bit, const unpacked_block *block,
+                                uint32_t *words, int panel_columns)
+{
+    _Pragma("GCC unroll 8") for (int w = 0; w < BITS; w++, words += panel_columns)
     {
         uint32_t word = 0;
-        _Pragma("GCC unroll 8") for (int i = 0; i < 8 / B; i++)
+        _Pragma("GCC unroll 8") for (int i = 0; i < 8 / BITS; i++)
         {
-            const uint32_t four = four_codes(u, w * 8 / B + i) >> from & ((1u << B) - 1) * 0x01010101;
-            word |= N ? four << i * B : in_pairs(four, B) << 2 * i * B;
+            const uint32_t quants =
+                group_quants(block, w * 8 / BITS + i) >> first_bit & ((1u << BITS) - 1) * 0x01010101;
+            word |= INT8 ? quants << i * BITS : to_int16_order(quants, BITS) << 2 * i * BITS;
         }
         *words = word;
     }
     return words;
 }
 
-INLINE void pack_three_bits(const unpacked *u, uint32_t *words, int columns)
+/* Write 3-bit quants. Groups 0 to 5 fill the low six bits of each byte, and groups 6 and 7 the top two. */
+INLINE void pack_three_bits(const unpacked_block *block, uint32_t *words, int panel_columns)
 {
-    const uint32_t seventh = four_codes(u, 6), eighth = four_codes(u, 7);
-    const uint32_t rest[] = {seventh << 6, eighth << 6, (seventh << 4 & 0x40404040) | (eighth << 5 & 0x80808080)};
-    _Pragma("GCC unroll 3") for (int w = 0; w < 3; w++) words[w * columns] =
-        four_codes(u, 2 * w) | four_codes(u, 2 * w + 1) << 3 | (rest[w] & 0xc0c0c0c0);
+    const uint32_t group6 = group_quants(block, 6);
+    const uint32_t group7 = group_quants(block, 7);
+    const uint32_t top_bits[] = {group6 << 6, group7 << 6, (group6 << 4 & 0x40404040) | (group7 << 5 & 0x80808080)};
+    _Pragma("GCC unroll 3") for (int w = 0; w < 3; w++) words[w * panel_columns] =
+        group_quants(block, 2 * w) | group_quants(block, 2 * w + 1) << 3 | (top_bits[w] & 0xc0c0c0c0);
 }
 
-INLINE void pack_six_bits(const unpacked *u, uint32_t *words, int columns)
+/* Write the quants of interleaved Q6_K, with top bits from which FOURTH_GROUP recovers every fourth group. */
+INLINE void pack_six_bits(const unpacked_block *block, uint32_t *words, int panel_columns)
 {
-    _Pragma("GCC unroll 2") for (int q = 0; q < 8; q += 4, words += 3 * columns)
+    _Pragma("GCC unroll 2") for (int group = 0; group < 8; group += 4, words += 3 * panel_columns)
     {
-        const uint32_t a = four_codes(u, q), b = four_codes(u, q + 1), c = four_codes(u, q + 2);
-        const uint32_t missing = four_codes(u, q + 3) ^ FOURTH_GROUP(a, b, c);
-        words[0] = a | (missing << 2 & ~SIX_BITS);
-        words[columns] = b | (missing << 4 & ~SIX_BITS);
-        words[2 * columns] = c | (missing << 6 & ~SIX_BITS);
+        const uint32_t a = group_quants(block, group);
+        const uint32_t b = group_quants(block, group + 1);
+        const uint32_t c = group_quants(block, group + 2);
+        const uint32_t missing = group_quants(block, group + 3) ^ FOURTH_GROUP(a, b, c);
+        words[0] = a | (missing << 2 & ~LOW_SIX_BITS);
+        words[panel_columns] = b | (missing << 4 & ~LOW_SIX_BITS);
+        words[2 * panel_columns] = c | (missing << 6 & ~LOW_SIX_BITS);
     }
 }
 
-INLINE void pack_codes(const int F, const int N, unpacked *u, uint32_t *words, int columns)
+/* Write all quants of one block and column. This may reorder `block`. */
+INLINE void pack_quants(const int LAYOUT, const int INT8, unpacked_block *block, uint32_t *words, int panel_columns)
 {
-    if (has_table(F) && !N)
-        EACH_WORD { /* of each four bytes, the middle two change places */
-            const uint64_t differ = (u->codes[i] ^ u->codes[i] >> 8) & 0x0000ff000000ff00;
-            u->codes[i] ^= differ | differ << 8;
+    /* Codebook indices for int16 activations have bytes 1 and 2 of every four swapped. */
+    if (has_codebook(LAYOUT) && !INT8)
+        EACH_WORD(i) {
+            const uint64_t swap_mask = (block->quants[i] ^ block->quants[i] >> 8) & 0x0000ff000000ff00;
+            block->quants[i] ^= swap_mask | swap_mask << 8;
         }
-    if (low_bits(F) == 3)
-        pack_three_bits(u, words, columns);
+    if (low_bits(LAYOUT) == 3)
+        pack_three_bits(block, words, panel_columns);
     else
-        words = pack_plane(N || has_table(F), low_bits(F), 0, u, words, columns);
-    if (high_bits(F))
-        pack_plane(N, high_bits(F), 4, u, words, columns);
+        words = pack_bit_plane(INT8 || has_codebook(LAYOUT), low_bits(LAYOUT), 0, block, words, panel_columns);
+    if (high_bits(LAYOUT))
+        pack_bit_plane(INT8, high_bits(LAYOUT), 4, block, words, panel_columns);
 }
 
 typedef struct {
-    const matrix *m;
-    const uint8_t *rows, *grid;
+    const matrix *weight; /* the destination */
+    const uint8_t *rows;  /* the source tensor */
+    const uint8_t *grid;  /* See `grid_point` in gguf_blocks.h. */
     size_t row_bytes;
-    int stored, columns, weaves, raises;
-} packing;
+    int gguf_type;
+    int panel_columns, interleaves_k_quants, q8_is_unsigned; /* copied from the `kernel_table` */
+} pack_job;
 
-/* Numbers of so many bytes. A word is one float, or a group of two in bf16. */
-INLINE void pack_floats(const size_t bytes, const packing *p, const uint8_t *row, char *to, int c)
+/* Pack a row of floats into `column` of the panel at `dst`. A field is one fp32, one fp16, or two bf16. */
+INLINE void pack_floats(const size_t field_bytes, const pack_job *job, const uint8_t *row, char *dst, int column)
 {
-    const size_t apart = bytes * (size_t)p->columns;
-    for (const uint8_t *end = row + p->m->column_bytes; row < end; row += bytes, to += apart)
-        memcpy(to + bytes * (size_t)c, row, bytes);
+    const size_t stride_bytes = field_bytes * (size_t)job->panel_columns;
+    for (const uint8_t *end = row + job->weight->column_bytes; row < end; row += field_bytes, dst += stride_bytes)
+        memcpy(dst + field_bytes * (size_t)column, row, field_bytes);
 }
 
-/* `pack_blocks` for a woven matrix, two blocks at a time. */
-INLINE void pack_woven(const int S, const int bytes, const int F, const packing *p, const uint8_t *row, char *to, int c)
+/* Pack a row of Q4_K or Q6_K in the layout of interleaved_k_quants.h, two blocks at a time. */
+INLINE void pack_interleaved(const int GGUF_TYPE, const int bytes_per_256, const int LAYOUT, const pack_job *job,
+                             const uint8_t *row, char *dst, int column)
 {
-    const int columns = p->columns;
-    for (uint64_t b = 0, end = (uint64_t)p->m->inputs / BLOCK; b < end; b += 2) {
-        unpacked u[2] = {{0}}, woven;
-        _Pragma("GCC unroll 2") for (int i = 0; i < 2; i++)
-            unpack(S, row + b / 8 * (size_t)bytes, bytes, NULL, (int)(b % 8) + i, u + i);
-        for (int i = 0; b % 8 == 0 && i < super_bytes(F) / 2; i++, to += 2 * columns)
-            ((uint16_t *)to)[c] = i ? u->minimum : u->scale;
-        _Pragma("GCC unroll 2") for (int i = 0; i < 2; i++, to += block_bytes(F) * columns)
+    const int panel_columns = job->panel_columns;
+    for (uint64_t b = 0, end = (uint64_t)job->weight->in_features / BLOCK; b < end; b += 2) {
+        unpacked_block pair[2] = {{0}};
+        unpacked_block interleaved;
+        _Pragma("GCC unroll 2") for (int i = 0; i < 2; i++) unpack_block(
+            GGUF_TYPE, row + b / 8 * (size_t)bytes_per_256, bytes_per_256, NULL, (int)(b % 8) + i, pair + i);
+        for (int i = 0; b % 8 == 0 && i < super_scale_bytes(LAYOUT) / 2; i++, dst += 2 * panel_columns)
+            ((uint16_t *)dst)[column] = i ? pair->min : pair->scale;
+        _Pragma("GCC unroll 2") for (int i = 0; i < 2; i++, dst += block_bytes(LAYOUT) * panel_columns)
         {
-            uint32_t *words = (uint32_t *)(to + scale_bytes(F) * columns) + c;
-            if (F == FORMAT_Q6K) {
-                memcpy(to + 2 * c, u[i].small, 2);
-                weave(woven.codes, u[i].codes, u[i].codes + 2);
-                pack_six_bits(&woven, words, columns);
+            uint32_t *words = (uint32_t *)(dst + scale_bytes(LAYOUT) * panel_columns) + column;
+            if (LAYOUT == FORMAT_Q6_K) {
+                memcpy(dst + 2 * column, pair[i].sub_scales, 2);
+                interleave_byte_pairs(interleaved.quants, pair[i].quants, pair[i].quants + 2);
+                pack_six_bits(&interleaved, words, panel_columns);
             } else {
-                to[2 * c] = (char)u[0].small[i], to[2 * c + 1] = (char)u[1].small[i];
-                weave(woven.codes, u[0].codes + 2 * i, u[1].codes + 2 * i);
-                pack_codes(F, 1, &woven, words, columns);
+                dst[2 * column] = (char)pair[0].sub_scales[i];
+                dst[2 * column + 1] = (char)pair[1].sub_scales[i];
+                interleave_byte_pairs(interleaved.quants, pair[0].quants + 2 * i, pair[1].quants + 2 * i);
+                pack_quants(LAYOUT, 1, &interleaved, words, panel_columns);
             }
         }
     }
 }
 
-/* S and `bytes`: see `unpack`. F: the layout. */
-INLINE void pack_blocks(const int S, const int bytes, const int F, const packing *p, const uint8_t *row, char *to,
-                        int c)
+/* Pack a row of quantised blocks into `column` of the panel at `dst`. */
+INLINE void pack_blocks(const int GGUF_TYPE, const int bytes_per_256, const int LAYOUT, const pack_job *job,
+                        const uint8_t *row, char *dst, int column)
 {
-    const int columns = p->columns, narrow = (int)p->m->narrow;
-    const int halves = (super_bytes(F) ? super_bytes(F) : scale_bytes(F)) / 2;
-    const int small = super_bytes(F) || !halves ? scale_bytes(F) : 0;
-    const uint64_t signs = narrow && p->raises ? 0x8080808080808080 : 0;
-    if (is_woven(F, narrow, p->weaves)) {
-        pack_woven(S, bytes, F, p, row, to, c);
+    const int panel_columns = job->panel_columns;
+    const int int8_activations = (int)job->weight->int8_activations;
+    const int f16_fields = (super_scale_bytes(LAYOUT) ? super_scale_bytes(LAYOUT) : scale_bytes(LAYOUT)) / 2;
+    const int byte_fields = super_scale_bytes(LAYOUT) || !f16_fields ? scale_bytes(LAYOUT) : 0;
+    const uint64_t sign_flip = int8_activations && job->q8_is_unsigned ? 0x8080808080808080 : 0;
+    if (is_interleaved(LAYOUT, int8_activations, job->interleaves_k_quants)) {
+        pack_interleaved(GGUF_TYPE, bytes_per_256, LAYOUT, job, row, dst, column);
         return;
     }
-    for (uint64_t b = 0, end = (uint64_t)p->m->inputs / BLOCK; b < end; b++, to += block_bytes(F) * columns) {
-        unpacked u = {0};
-        unpack(S, row + b / 8 * (size_t)bytes, bytes, p->grid, (int)(b % 8), &u);
-        if (!super_bytes(F) || b % 8 == 0) {
-            for (int i = 0; i < halves; i++)
-                ((uint16_t *)to)[i * columns + c] = i ? u.minimum : u.scale;
-            to += super_bytes(F) * columns;
+    for (uint64_t b = 0, end = (uint64_t)job->weight->in_features / BLOCK; b < end;
+         b++, dst += block_bytes(LAYOUT) * panel_columns) {
+        unpacked_block block = {0};
+        unpack_block(GGUF_TYPE, row + b / 8 * (size_t)bytes_per_256, bytes_per_256, job->grid, (int)(b % 8), &block);
+        /* The fp16 fields are in the super-block's header if there is one, and otherwise in every block. */
+        if (!super_scale_bytes(LAYOUT) || b % 8 == 0) {
+            for (int i = 0; i < f16_fields; i++)
+                ((uint16_t *)dst)[i * panel_columns + column] = i ? block.min : block.scale;
+            dst += super_scale_bytes(LAYOUT) * panel_columns;
         }
-        for (int i = 0; i < small; i++)
-            to[i * columns + c] = (char)u.small[i];
-        if (F == FORMAT_Q8)
-            EACH_WORD
-                u.codes[i] ^= signs;
-        uint32_t *words = (uint32_t *)(to + scale_bytes(F) * columns) + c;
-        narrow ? pack_codes(F, 1, &u, words, columns) : pack_codes(F, 0, &u, words, columns);
+        for (int i = 0; i < byte_fields; i++)
+            dst[i * panel_columns + column] = (char)block.sub_scales[i];
+        if (LAYOUT == FORMAT_Q8_0)
+            EACH_WORD(i)
+                block.quants[i] ^= sign_flip;
+        uint32_t *words = (uint32_t *)(dst + scale_bytes(LAYOUT) * panel_columns) + column;
+        int8_activations ? pack_quants(LAYOUT, 1, &block, words, panel_columns)
+                         : pack_quants(LAYOUT, 0, &block, words, panel_columns);
     }
 }
 
-#define DEFINE_PACKER(name, number, format, bytes)                                                                     \
-    static void pack_##name(const packing *p, const uint8_t *row, char *panel, int c)                                  \
+/* Define pack_Q8_0, pack_Q4_0 and so on, each a specialisation of `pack_blocks`. */
+#define DEFINE_PACKER(name, type_id, format, bytes_per_256)                                                            \
+    static void pack_##name(const pack_job *job, const uint8_t *row, char *panel, int column)                          \
     {                                                                                                                  \
-        pack_blocks(number, bytes, layout_of(FORMAT_##format), p, row, panel, c);                                      \
+        pack_blocks(type_id, bytes_per_256, layout_of(FORMAT_##format), job, row, panel, column);                      \
     }
-STORED_FORMATS(DEFINE_PACKER)
-static void pack_halves(const packing *p, const uint8_t *row, char *panel, int c) { pack_floats(2, p, row, panel, c); }
-static void pack_words(const packing *p, const uint8_t *row, char *panel, int c) { pack_floats(4, p, row, panel, c); }
+GGUF_QUANT_TYPES(DEFINE_PACKER)
+static void pack_16_bit_fields(const pack_job *job, const uint8_t *row, char *panel, int column)
+{
+    pack_floats(2, job, row, panel, column);
+}
+static void pack_32_bit_fields(const pack_job *job, const uint8_t *row, char *panel, int column)
+{
+    pack_floats(4, job, row, panel, column);
+}
 
-/* By GGUF's numbers. */
-#define LIST_PACKER(name, number, format, bytes) [number] = {pack_##name, FORMAT_##format},
+/* The table `packers` gives the function and the packed format for each ggml_type number. */
+#define LIST_PACKER(name, type_id, format, bytes_per_256) [type_id] = {pack_##name, FORMAT_##format},
 static const struct {
-    void (*pack_row)(const packing *, const uint8_t *row, char *panel, int column);
+    void (*pack_row)(const pack_job *, const uint8_t *row, char *panel, int column);
     int format;
-} packers[] = {[STORED_F32] = {pack_words, FORMAT_F32},
-               [STORED_F16] = {pack_halves, FORMAT_F16},
-               [STORED_BF16] = {pack_words, FORMAT_BF16},
-               STORED_FORMATS(LIST_PACKER)};
+} packers[] = {[GGUF_F32] = {pack_32_bit_fields, FORMAT_F32},
+               [GGUF_F16] = {pack_16_bit_fields, FORMAT_F16},
+               [GGUF_BF16] = {pack_32_bit_fields, FORMAT_BF16},
+               GGUF_QUANT_TYPES(LIST_PACKER)};
 
-static void pack_work(void *context, int number, int members)
+/* Pack one thread's share of the rows. */
+static void pack_share(void *context, int thread_index, int thread_count)
 {
-    const packing *p = context;
-    const matrix *m = p->m;
-    for (int64_t i = m->outputs * number / members; i < m->outputs * (number + 1) / members; i++) {
-        const int c = (int)(i % p->columns);
-        char *panel = (char *)m->panels + (i - c) * m->column_bytes;
-        packers[p->stored].pack_row(p, p->rows + (size_t)i * p->row_bytes, panel, c);
+    const pack_job *job = context;
+    const matrix *weight = job->weight;
+    for (int64_t i = weight->out_features * thread_index / thread_count;
+         i < weight->out_features * (thread_index + 1) / thread_count; i++) {
+        const int column = (int)(i % job->panel_columns);
+        char *panel = (char *)weight->panels + (i - column) * weight->column_bytes;
+        packers[job->gguf_type].pack_row(job, job->rows + (size_t)i * job->row_bytes, panel, column);
     }
 }
 
-/* Bytes of the panels of a matrix in the format that GGUF calls `stored`; 0 where there is no code for it. */
-EXPORT int64_t dspark_step_matrix_bytes(int stored, int64_t outputs, int64_t inputs)
+/* Return the packed size of a matrix, or 0 if its GGUF type is not supported. */
+EXPORT int64_t dspark_step_matrix_bytes(int gguf_type, int64_t out_features, int64_t in_features)
 {
-    if ((size_t)stored >= sizeof packers / sizeof *packers || !packers[stored].pack_row)
+    if ((size_t)gguf_type >= sizeof packers / sizeof *packers || !packers[gguf_type].pack_row)
         return 0;
-    return up(outputs, BLOCK) * column_bytes(layout_of(packers[stored].format), inputs);
+    return round_up(out_features, BLOCK) * column_bytes(layout_of(packers[gguf_type].format), in_features);
 }
 
-/* Rows, `row_bytes` apart, into m's panels, which are zero at the start and serve these instructions alone. The caller
- * gives panels, outputs, inputs and its wish for narrow; the rest of m is filled in. grid: see `point`; only IQ1, IQ2
- * and IQ3 have one. */
-EXPORT void dspark_step_pack(int instructions, matrix *m, int stored, const uint8_t *rows, size_t row_bytes,
+/* Pack `rows`, which are `row_bytes` apart, for one instruction set. No other instruction set can read the result.
+ *
+ * The caller sets the sizes of `weight`, its zeroed `panels` and the requested `int8_activations`, and this fills in
+ * the rest. Only the IQ1, IQ2 and IQ3 types need a `grid`. */
+EXPORT void dspark_step_pack(int instruction_set, matrix *weight, int gguf_type, const uint8_t *rows, size_t row_bytes,
                              const uint8_t *grid, int threads)
 {
-    const step_code *code = step_codes[instructions];
-    m->format = packers[stored].format;
-    m->narrow = m->narrow && !is_float(m->format);
-    m->column_bytes = column_bytes(layout_of(m->format), m->inputs);
-    dspark_team_run(pack_work, &(packing){m, rows, grid, row_bytes, stored, code->columns, code->weaves, code->raises},
-                    threads);
+    const kernel_table *kernels = kernel_tables[instruction_set];
+    weight->format = packers[gguf_type].format;
+    weight->int8_activations = weight->int8_activations && !is_float(weight->format);
+    weight->column_bytes = column_bytes(layout_of(weight->format), weight->in_features);
+    dspark_threadpool_run(pack_share,
+                          &(pack_job){weight, rows, grid, row_bytes, gguf_type, kernels->panel_columns,
+                                      kernels->interleaves_k_quants, kernels->q8_is_unsigned},
+                          threads);
 }

@@ -1,330 +1,381 @@
-/* One pass of the network: embedding, blocks, taps and head, for any number of rows of any number of requests.
+/* The forward pass of a decoder, from token ids to logits, for any number of tokens of any number of requests.
  *
- * Included once for each set of instructions by a step_*.c, which defines CODE as the name of the result. A pass is a
- * series of stages: `run_layers` gives their order, stages.h their arithmetic, and member.h each thread's part.
+ * There is no compute graph. The calling thread runs this file's code, and starts one parallel *stage* after another
+ * (see stages/run_stage.h). The stages themselves are in layers/. Read from `run_pass` at the bottom upwards.
  *
- * Invariant: a row's bits depend on its token, its position and its request's earlier rows alone. Neither the other
- * rows nor the number of threads change the order of any sum. Nor does the number of ranks, if they gather.
+ * The pass is batch-invariant: a row's bits depend only on its token, its position and its request's earlier tokens.
+ * Neither the other rows nor the number of threads change the order of any sum, and in the all-gather mode nor does the
+ * number of ranks. That is why speculative decoding gives exactly the same text.
+ *
+ * A `run_*` function that returns an int returns 0 if the pass ends early, because the other ranks are lost or because
+ * nothing needs the remaining results.
  */
 #include "sparse_attention.h"
 #include "stored_products.h"
 
-/* A stage that ranks compute parts of, and may gather. Returns 0 if the other ranks are lost. */
-static int run_cut(member *team, int cut, stage *work, int members)
+/* Run a stage that computes this rank's shard of `tensor`, a SHARDED_* value, and all-gather the result. */
+static int run_sharded_stage(thread_context *ctx, int tensor, stage_fn *stage, int thread_count)
 {
-    const rank_group *g = ranks_gather(team) ? team->pass->group : NULL;
-    team->cut = cut;
-    team->part_floats = g ? team->pass->rows * widest_part(g, cut) : 0;
-    run(team, work, members);
-    if (!g)
+    const rank_group *group = uses_all_gather(ctx) ? ctx->pass->group : NULL;
+    ctx->sharded_tensor = tensor;
+    ctx->shard_floats = group ? ctx->pass->rows * max_shard_width(group, tensor) : 0;
+    run_stage(ctx, stage, thread_count);
+    if (!group)
         return 1;
-    if (g->gather(g->context, team->parts, team->part_floats * 4))
+    if (group->gather(group->context, ctx->shards, ctx->shard_floats * 4))
         return 0;
-    run_light(team, take_parts);
+    run_row_stage(ctx, merge_gathered_shards);
     return 1;
 }
 
-/* A stage that adds its product with m to the residual stream, normed if there is such a norm. Returns as `run_cut`
- * does. */
-static int run_added(member *team, stage *work, const matrix *m, const float *output_norm)
+/* Run a stage that calls `matmul_into_residual` with `weight`, and complete the addition. `output_norm` may be NULL. */
+static int run_residual_stage(thread_context *ctx, stage_fn *stage, const matrix *weight, const float *output_norm)
 {
-    team->output_norm = output_norm;
-    if (!run_cut(team, STREAM, work, for_matrix(team, m)))
+    ctx->output_norm = output_norm;
+    if (!run_sharded_stage(ctx, SHARDED_RESIDUAL, stage, threads_for_matmul(ctx, weight)))
         return 0;
     if (output_norm)
-        run_light(team, add_normed);
+        run_row_stage(ctx, norm_and_add_to_residual);
     return 1;
 }
 
-/* One rank has a token's row and the others have zeros, so the sum is exact. Returns as `run_cut` does. */
-static int gather_embedded(member *team)
+/* Sum the ranks' embeddings. One rank has each token's row and the others have zeros, so the sum is exact. */
+static int all_gather_embeddings(thread_context *ctx)
 {
-    const rank_group *g = team->pass->group;
-    const int64_t count = team->pass->rows * team->net->hidden;
-    __builtin_memcpy(team->parts + g->rank * count, team->x, (size_t)count * 4);
-    if (g->gather(g->context, team->parts, count * 4))
+    const rank_group *group = ctx->pass->group;
+    const int64_t count = ctx->pass->rows * ctx->net->hidden_size;
+    __builtin_memcpy(ctx->shards + group->rank * count, ctx->residual, (size_t)count * 4);
+    if (group->gather(group->context, ctx->shards, count * 4))
         return 0;
-    for (int64_t rank = 0; rank < g->size; rank++)
-        if (rank != g->rank)
-            add_to(team->x, team->parts + rank * count, 1, count);
+    for (int64_t rank = 0; rank < group->size; rank++)
+        if (rank != group->rank)
+            add_scaled(ctx->residual, ctx->shards + rank * count, 1, count);
     return 1;
 }
 
-static void run_head(member *team)
+/* Write the logits and the other outputs of the rows in `pass->logit_rows`. */
+static void run_lm_head(thread_context *ctx)
 {
-    const pass *p = team->pass;
-    const int64_t rows = p->logit_count;
-    for (int64_t i = 0; i < team->threads * rows; i++)
-        team->peaks[i] = (peak){-INFINITY, -1};
-    run_normed(team, predict, (norming){team->net->norm, rows, {&team->net->head}, p->logit_rows, p->hidden});
-    for (int64_t row = 0; p->streams && row < rows; row++) {
-        const int64_t width = streams_width(team->net), source = p->logit_rows ? p->logit_rows[row] : row;
-        memcpy(p->streams + row * width, team->streams.values + source * width, (size_t)width * 4);
+    const pass_args *pass = ctx->pass;
+    const int64_t rows = pass->logit_count;
+    for (int64_t i = 0; i < ctx->max_threads * rows; i++)
+        ctx->argmax_candidates[i] = (argmax_candidate){-INFINITY, -1};
+    run_stage_with_norm(
+        ctx, lm_head, (norm_request){ctx->net->norm, rows, {&ctx->net->lm_head}, pass->logit_rows, pass->last_hidden});
+    for (int64_t row = 0; pass->streams && row < rows; row++) {
+        const int64_t width = streams_width(ctx->net);
+        const int64_t source = pass->logit_rows ? pass->logit_rows[row] : row;
+        memcpy(pass->streams + row * width, ctx->streams.values + source * width, (size_t)width * 4);
     }
-    for (int64_t row = 0; p->best && row < rows; row++) {
-        peak *top = team->peaks + row;
-        for (int number = 1; number < team->threads; number++)
-            raise_peak(top, top[number * rows].logit, top[number * rows].token);
-        p->best[row] = isfinite(top->logit) ? top->token : -1;
+
+    /* Reduce the threads' candidates to one argmax per row. */
+    for (int64_t row = 0; pass->argmax_tokens && row < rows; row++) {
+        argmax_candidate *best = ctx->argmax_candidates + row;
+        for (int thread_index = 1; thread_index < ctx->max_threads; thread_index++)
+            update_argmax(best, best[thread_index * rows].logit, best[thread_index * rows].token);
+        pass->argmax_tokens[row] = isfinite(best->logit) ? best->token : -1;
     }
 }
 
-/* Whether only the head reads what this layer adds, and of rows that come in their order. Ranks may each predict other
- * rows, and must gather the same ones. */
-static int serves_head_alone(const member *team)
+/* Return whether the current layer may skip its FFN for rows that need no logits. It must be the last layer, with no
+ * tap left to write. Ranks cannot do this, because they may want logits of different rows and must exchange the
+ * same. */
+static int can_drop_rows(const thread_context *ctx)
 {
-    const pass *p = team->pass;
+    const pass_args *pass = ctx->pass;
     int ascending = 1;
-    for (int64_t i = 1; i < p->logit_count; i++)
-        ascending &= p->logit_rows[i - 1] < p->logit_rows[i];
-    return team->layer == team->net->layer_count - 1 && team->tap == p->tap_count && ascending && !p->group &&
-           !team->net->own_inputs_projection.outputs;
+    for (int64_t i = 1; i < pass->logit_count; i++)
+        ascending &= pass->logit_rows[i - 1] < pass->logit_rows[i];
+    return ctx->layer_index == ctx->net->layer_count - 1 && ctx->tap_index == pass->tap_count && ascending &&
+           !pass->group && !ctx->net->per_layer_projection.out_features;
 }
 
-/* Move the rows that get logits to the front of an array. */
-static void move_predicting_rows(const pass *p, float *array, int64_t width)
+/* Move the rows that need logits to the front of an array. They must be in ascending order. */
+static void compact_logit_rows(const pass_args *pass, float *array, int64_t width)
 {
-    for (int64_t i = 0; i < p->logit_count; i++)
-        if (p->logit_rows[i] != i)
-            memcpy(array + i * width, array + p->logit_rows[i] * width, (size_t)width * 4);
+    for (int64_t i = 0; i < pass->logit_count; i++)
+        if (pass->logit_rows[i] != i)
+            memcpy(array + i * width, array + pass->logit_rows[i] * width, (size_t)width * 4);
 }
 
-/* From here on the pass, which becomes `rest`, has only the rows that get logits. Of a prompt that is one. */
-static void keep_predicting_rows(member *team, pass *rest)
+/* Continue with only the rows that need logits, which is one for a prompt. `reduced_pass` stores the new arguments. */
+static void keep_only_logit_rows(thread_context *ctx, pass_args *reduced_pass)
 {
-    const network *net = team->net;
-    *rest = *team->pass;
-    move_predicting_rows(rest, team->x, net->hidden);
+    const network *net = ctx->net;
+    *reduced_pass = *ctx->pass;
+    compact_logit_rows(reduced_pass, ctx->residual, net->hidden_size);
     if (net->stream_count) {
-        move_predicting_rows(rest, team->streams.values, streams_width(net));
-        move_predicting_rows(rest, team->streams.inject_scores, net->stream_count * net->stream_count);
+        compact_logit_rows(reduced_pass, ctx->streams.values, streams_width(net));
+        compact_logit_rows(reduced_pass, ctx->streams.inject_scores, net->stream_count * net->stream_count);
     }
-    rest->rows = rest->logit_count;
-    rest->logit_rows = NULL;
-    team->pass = rest;
+    reduced_pass->rows = reduced_pass->logit_count;
+    reduced_pass->logit_rows = NULL;
+    ctx->pass = reduced_pass;
 }
 
-/* Returns as `run_layer` does. unread: nobody reads what the layer adds, so it only keeps keys and values. */
-static int run_attention(member *team, const layer *at, int unread)
+/* Add attention's output to the residual stream. With `cache_only`, only store the keys and values, and end the
+ * pass. */
+static int run_attention(thread_context *ctx, const decoder_layer *layer, int cache_only)
 {
-    const int64_t rows = team->pass->rows;
-    const int is_sparse = team->net->sparse.layers > 0;
-    run_normed(team, project, (norming){at->input_norm, rows, .readers = {&at->q, &at->k, &at->v}});
+    const int64_t rows = ctx->pass->rows;
+    const int is_sparse = ctx->net->sparse.layers > 0;
+    run_stage_with_norm(ctx, qkv_projection,
+                        (norm_request){layer->input_norm, rows, .consumers = {&layer->q, &layer->k, &layer->v}});
     if (is_sparse)
-        run_indexer(team, at, unread);
-    if (unread)
+        run_indexer(ctx, layer, cache_only);
+    if (cache_only)
         return 0;
-    if (at->attention_gate.outputs)
-        run_normed(team, project_gate, (norming){at->input_norm, rows, .readers = {&at->attention_gate}});
-    if (!run_cut(team, HEADS, is_sparse ? attend_selected : attend_all, for_attention(team)))
+    if (layer->attention_gate.out_features)
+        run_stage_with_norm(ctx, attention_gate_projection,
+                            (norm_request){layer->input_norm, rows, .consumers = {&layer->attention_gate}});
+    if (!run_sharded_stage(ctx, SHARDED_HEADS, is_sparse ? sparse_attention : dense_attention,
+                           threads_for_attention(ctx)))
         return 0;
-    if (ranks_reduce(team))
-        return send_attention_output(team, at);
-    return run_added(team, add_attended, &at->out, at->attention_output_norm);
+    if (uses_all_reduce(ctx))
+        return send_attention_output(ctx, layer);
+    return run_residual_stage(ctx, attention_output_projection, &layer->out, layer->attention_output_norm);
 }
 
-static int run_delta_rule(member *team, const layer *at, int unread)
+/* Do the same for a Gated DeltaNet layer. */
+static int run_delta_net(thread_context *ctx, const decoder_layer *layer, int cache_only)
 {
-    const delta_layer *d = &at->delta;
-    const norming input = {at->input_norm, team->pass->rows, .readers = {&d->qkv, &d->z, &d->b, &d->a}};
-    run_normed(team, project_delta, input);
-    run(team, recur_all, for_states(team));
-    if (ranks_reduce(team)) {
-        run_light(team, keep_inputs);
-        return send_attention_output(team, at);
+    const delta_layer *delta = &layer->delta;
+    const norm_request input = {layer->input_norm, ctx->pass->rows,
+                                .consumers = {&delta->qkv, &delta->z, &delta->b, &delta->a}};
+    run_stage_with_norm(ctx, delta_net_input_projection, input);
+    run_stage(ctx, delta_net_recurrence, threads_for_delta_net(ctx));
+    if (uses_all_reduce(ctx)) {
+        run_row_stage(ctx, store_delta_inputs);
+        return send_attention_output(ctx, layer);
     }
-    return run_added(team, keep_inputs_and_add, &at->out, NULL) && !unread;
+    return run_residual_stage(ctx, store_delta_inputs_and_project_output, &layer->out, NULL) && !cache_only;
 }
 
-/* Add the output of the dense MLP or the MoE to the residual stream. Returns as `run_cut` does. */
-static int run_feed_forward(member *team, const layer *at)
+/* Add the output of the dense FFN or the MoE to the residual stream. */
+static int run_ffn(thread_context *ctx, const decoder_layer *layer)
 {
-    const int64_t rows = team->pass->rows;
-    if (ranks_reduce(team))
-        return reduce_feed_forward(team, at);
-    if (team->net->stream_count)
-        mix_after_attention(team, at);
-    if (team->net->expert_count) {
-        run_normed(team, score_experts, (norming){at->experts.router_norm, rows, .readers = {&at->experts.router}});
-        run_scored_experts(team, at);
-        run_light(team, add_mixed);
+    const int64_t rows = ctx->pass->rows;
+    if (uses_all_reduce(ctx))
+        return run_ffn_with_all_reduce(ctx, layer);
+    if (ctx->net->stream_count)
+        mix_after_attention(ctx, layer);
+    if (ctx->net->expert_count) {
+        run_stage_with_norm(ctx, moe_router,
+                            (norm_request){layer->experts.router_norm, rows, .consumers = {&layer->experts.router}});
+        run_moe_after_router(ctx, layer);
+        run_row_stage(ctx, moe_combine);
         return 1;
     }
-    normalise(team, (norming){at->post_norm, rows, .readers = {&at->gate, &at->up}});
-    return run_cut(team, MLP, expand, for_matrix(team, &at->gate)) &&
-           run_added(team, add_expanded, &at->down, at->mlp_output_norm);
+    prepare_normed_input(ctx, (norm_request){layer->ffn_norm, rows, .consumers = {&layer->gate, &layer->up}});
+    return run_sharded_stage(ctx, SHARDED_FFN, ffn_gate_up, threads_for_matmul(ctx, &layer->gate)) &&
+           run_residual_stage(ctx, ffn_down_and_add, &layer->down, layer->ffn_output_norm);
 }
 
-/* Returns 0 if the pass ends here: the other ranks are lost, or nobody reads the rest. */
-static int run_layer(member *team, const layer *at, pass *rest)
+/* Run one decoder layer. */
+static int run_layer(thread_context *ctx, const decoder_layer *layer, pass_args *reduced_pass)
 {
-    const int last = serves_head_alone(team);
-    if (!(at->delta.qkv.outputs ? run_delta_rule : run_attention)(team, at, last && !team->pass->logit_count))
+    const int drops_rows = can_drop_rows(ctx);
+    if (!(layer->delta.qkv.out_features ? run_delta_net : run_attention)(ctx, layer,
+                                                                         drops_rows && !ctx->pass->logit_count))
         return 0;
-    if (last)
-        keep_predicting_rows(team, rest);
-    if (!run_feed_forward(team, at))
+    if (drops_rows)
+        keep_only_logit_rows(ctx, reduced_pass);
+    if (!run_ffn(ctx, layer))
         return 0;
-    if (at->own_input_gate.outputs) {
-        run_normed(team, gate_own_input, (norming){NULL, team->pass->rows, .readers = {&at->own_input_gate}});
-        run_added(team, add_own_input, &at->own_input_out, at->own_input_norm);
+    if (layer->per_layer_gate.out_features) {
+        run_stage_with_norm(ctx, gate_per_layer_input,
+                            (norm_request){NULL, ctx->pass->rows, .consumers = {&layer->per_layer_gate}});
+        run_residual_stage(ctx, add_per_layer_output, &layer->per_layer_out, layer->per_layer_norm);
     }
-    if (at->scalar != 1)
-        run_light(team, scale_stream);
-    if (team->net->stream_count)
-        mix_after_feed_forward(team);
+    if (layer->output_scale != 1)
+        run_row_stage(ctx, scale_residual);
+    if (ctx->net->stream_count)
+        mix_after_ffn(ctx);
     return 1;
 }
 
-static void run_layers(member *team)
+/* Run the whole model: the embedding, all layers with their taps, and the LM head. */
+static void run_layers(thread_context *ctx)
 {
-    const network *net = team->net;
-    const pass *p = team->pass;
-    pass rest;
-    run(team, embed, for_rows(team));
-    if (p->group && p->group->split_embedding && !(ranks_reduce(team) ? reduce_embedded : gather_embedded)(team))
+    const network *net = ctx->net;
+    const pass_args *pass = ctx->pass;
+    pass_args reduced_pass;
+    run_stage(ctx, embed_tokens, threads_for_rows(ctx));
+    if (pass->group && pass->group->split_embedding &&
+        !(uses_all_reduce(ctx) ? all_reduce_embeddings : all_gather_embeddings)(ctx))
         return;
-    if (ranks_reduce(team) && net->stream_count && net->expert_count && !compare_kernels(team))
+    if (uses_all_reduce(ctx) && net->stream_count && net->expert_count && !compare_instruction_sets(ctx))
         return;
-    if (net->join.outputs) {
-        run_light(team, norm_for_join);
-        run(team, join, for_matrix(team, &net->join));
+    if (net->mtp_projection.out_features) {
+        run_row_stage(ctx, mtp_norm_inputs);
+        run_stage(ctx, mtp_input_projection, threads_for_matmul(ctx, &net->mtp_projection));
     }
-    if (net->own_inputs_projection.outputs) {
-        run_normed(team, project_own_inputs, (norming){NULL, p->rows, .readers = {&net->own_inputs_projection}});
-        run(team, finish_own_inputs, for_rows(team));
+    if (net->per_layer_projection.out_features) {
+        run_stage_with_norm(ctx, project_per_layer_inputs,
+                            (norm_request){NULL, pass->rows, .consumers = {&net->per_layer_projection}});
+        run_stage(ctx, add_per_layer_embeddings, threads_for_rows(ctx));
     }
     if (net->stream_count)
-        start_streams(team);
-    for (const layer *at = net->layers; team->layer < net->layer_count; team->layer++, at++) {
-        if (!run_layer(team, at, &rest))
+        start_streams(ctx);
+    for (const decoder_layer *layer = net->layers; ctx->layer_index < net->layer_count; ctx->layer_index++, layer++) {
+        if (!run_layer(ctx, layer, &reduced_pass))
             return;
-        for (; team->tap < p->tap_count && p->tap_layers[team->tap] == team->layer; team->tap++)
-            run_light(team, tap);
+        for (; ctx->tap_index < pass->tap_count && pass->tap_layers[ctx->tap_index] == ctx->layer_index;
+             ctx->tap_index++)
+            run_row_stage(ctx, write_tap);
     }
-    for (; team->tap < p->tap_count; team->tap++)
-        run_light(team, tap);
-    if (p->logit_count)
-        run_head(team);
+    for (; ctx->tap_index < pass->tap_count; ctx->tap_index++)
+        run_row_stage(ctx, write_tap);
+    if (pass->logit_count)
+        run_lm_head(ctx);
 }
 
-/* Keys and values of every layer from the target's taps. */
-static void extend_context(member *team)
+/* Compute a drafter's keys and values in every layer directly from the target's taps, without attention or FFNs. */
+static void fill_cache_from_taps(thread_context *ctx)
 {
-    run(team, read_taps, for_rows(team));
-    run(team, mix_taps, for_matrix(team, &team->tapped->taps_to_hidden));
-    for (const layer *at = team->net->layers; team->layer < team->net->layer_count; team->layer++, at++)
-        run_normed(team, project, (norming){team->tapped->norm, team->pass->rows, .readers = {&at->k, &at->v}});
+    run_stage(ctx, quantize_taps, threads_for_rows(ctx));
+    run_stage(ctx, project_taps, threads_for_matmul(ctx, &ctx->tap_inputs->taps_to_hidden));
+    for (const decoder_layer *layer = ctx->net->layers; ctx->layer_index < ctx->net->layer_count;
+         ctx->layer_index++, layer++)
+        run_stage_with_norm(
+            ctx, qkv_projection,
+            (norm_request){ctx->tap_inputs->norm, ctx->pass->rows, .consumers = {&layer->k, &layer->v}});
 }
 
-static size_t run_pass(const network *net, const key_values *cache, const pass *p, const tapped *from, int threads)
+/* Run a pass and return 0. If the scratch memory is too small, compute nothing and return the bytes needed. */
+static size_t run_pass(const network *net, const kv_cache *cache, const pass_args *pass, const tap_inputs *taps,
+                       int threads)
 {
-    member team = {.net = net, .cache = cache, .pass = p, .tapped = from};
-    const size_t needed = lay_out(&team, threads);
-    if (needed > (size_t)p->scratch_bytes)
-        return needed;
-    for (const segment *s = p->segments; s < p->segments + p->segment_count; s++)
-        for (int64_t i = 0; i < s->count; i++)
-            team.places[s->first_row + i] = (place){s->slot, s->start + i};
-    memset((void *)team.spans_done, 0, (size_t)team.partial_count * sizeof *team.spans_done);
-    if (ranks_reduce(&team))
-        memset(team.rounding_errors, 0, (size_t)(p->rows * net->hidden) * 4);
-    dspark_team_begin(threads);
-    (from ? extend_context : run_layers)(&team);
-    dspark_team_end();
+    thread_context ctx = {.net = net, .cache = cache, .pass = pass, .tap_inputs = taps};
+    const size_t needed_bytes = alloc_pass_scratch(&ctx, threads);
+    if (needed_bytes > (size_t)pass->scratch_bytes)
+        return needed_bytes;
+    for (const segment *seg = pass->segments; seg < pass->segments + pass->segment_count; seg++)
+        for (int64_t i = 0; i < seg->row_count; i++)
+            ctx.locations[seg->first_row + i] = (row_location){seg->slot, seg->start_position + i};
+    memset((void *)ctx.splits_done, 0, (size_t)ctx.partial_count * sizeof *ctx.splits_done);
+    if (uses_all_reduce(&ctx))
+        memset(ctx.rounding_errors, 0, (size_t)(pass->rows * net->hidden_size) * 4);
+    dspark_threadpool_acquire(threads);
+    (taps ? fill_cache_from_taps : run_layers)(&ctx);
+    dspark_threadpool_release();
     return 0;
 }
 
-/* The stages of a mixture alone, for a network that routes by itself. */
-static size_t run_experts(const experts *e, const routed *asked, const crew *c)
+/* Compute the weighted sum of the experts that the caller has chosen. It wraps them in a one-layer network, so that the
+ * stages of layers/moe.h can run. */
+static size_t run_experts(const expert_shard *shard, const moe_args *args, const openmp_threads *openmp)
 {
-    const int64_t width = e->gate.inputs, choices = asked->rows * asked->k;
-    const layer only = {.experts = {.gate = e->gate, .up = e->up, .down = e->down}};
-    const network net = {&only,
+    const int64_t width = shard->gate.in_features;
+    const int64_t choices = args->rows * args->k;
+    const decoder_layer layer = {.experts = {.gate = shard->gate, .up = shard->up, .down = shard->down}};
+    const network net = {&layer,
                          .layer_count = 1,
-                         .hidden = width,
-                         .expert_count = e->count,
-                         .active_experts = asked->k,
-                         .limited_silu = 1,
-                         .expert_limit = e->limit};
-    member team = {.net = &net, .pass = &(pass){.scratch = asked->scratch, .rows = asked->rows}, .crew = c};
-    const size_t needed = lay_out(&team, (int)c->threads);
-    if (needed > (size_t)asked->scratch_bytes)
-        return needed;
-    const routing *r = &team.routes;
-    team.x = (float *)asked->x; /* these stages only read it */
+                         .hidden_size = width,
+                         .expert_count = shard->count,
+                         .active_experts = args->k,
+                         .clamped_silu = 1,
+                         .swiglu_limit = shard->limit};
+    thread_context ctx = {
+        .net = &net, .pass = &(pass_args){.scratch = args->scratch, .rows = args->rows}, .openmp = openmp};
+    const size_t needed_bytes = alloc_pass_scratch(&ctx, (int)openmp->threads);
+    if (needed_bytes > (size_t)args->scratch_bytes)
+        return needed_bytes;
+    const moe_routing *routing = &ctx.routing;
+    /* The cast is safe, because these stages only read the residual stream. */
+    ctx.residual = (float *)args->x;
     for (int64_t i = 0; i < choices; i++) {
-        const uint64_t held = (uint64_t)asked->chosen[i] - (uint64_t)e->first;
-        r->experts[i] = held < (uint64_t)e->count ? (int32_t)held : -1;
+        /* For an expert before the shard, the unsigned difference wraps around and is out of range too. */
+        const uint64_t local_expert = (uint64_t)args->chosen[i] - (uint64_t)shard->first;
+        routing->experts[i] = local_expert < (uint64_t)shard->count ? (int32_t)local_expert : -1;
     }
-    group_choices(&team);
-    if (r->batch_count)
-        run_batches(&team, &only.experts);
-    memset(asked->y, 0, (size_t)(asked->rows * width) * 4);
+    sort_choices_by_expert(&ctx);
+    if (routing->batch_count)
+        run_routed_experts(&ctx, &layer.experts);
+    memset(args->y, 0, (size_t)(args->rows * width) * 4);
     for (int64_t i = 0; i < choices; i++)
-        if (r->experts[i] >= 0)
-            add_to(asked->y + i / asked->k * width, r->outputs + i * width, asked->weights[i], width);
+        if (routing->experts[i] >= 0)
+            add_scaled(args->y + i / args->k * width, routing->outputs + i * width, args->weights[i], width);
     return 0;
 }
 
 typedef struct {
-    const product *asked;
-    activations rows;
-    board board;
-} product_task;
+    const matmul_args *args;
+    activations x;
+    work_queues queues;
+} matmul_job;
 
-/* A Markov head's product: one row, and panels so short that the way from one to the next would take most of the time.
- * Its weights are used once for each draft, so they are in the cache and need no `pace`. */
-INLINE int is_short(const product *p)
+/* Return whether this is the matrix-vector product of a drafter's low-rank Markov head. Its panels are so short that
+ * the general loop's overhead per panel would take most of the time. */
+INLINE int is_short_gemv(const matmul_args *args)
 {
-    const matrix *m = &p->weight;
-    return p->rows == 1 && p->base && m->format == FORMAT_Q8 && m->narrow && !m->bias && m->inputs <= 4 * BLOCK;
+    const matrix *weight = &args->weight;
+    return args->rows == 1 && args->addend && weight->format == FORMAT_Q8_0 && weight->int8_activations &&
+           !weight->bias && weight->in_features <= 4 * BLOCK;
 }
 
-static void multiply_short(const product *p, const activations *a, range columns)
+/* Compute some columns of such a product. The weights are used for every draft token, so they are in the cache. */
+static void short_gemv(const matmul_args *args, const activations *x, range columns)
 {
-    const matrix m = p->weight;
-    const char *codes = a->codes[form_of(FORMAT_Q8, 1)];
-    for (int64_t column = columns.begin; column < columns.end; column += COLUMNS) {
-        tile_sums y;
-        fetch((const char *)(p->base + column + 16 * COLUMNS), 4 * COLUMNS);
-        fetch_to_write(p->y + column + 16 * COLUMNS, COLUMNS / 16, 64);
-        coded_rows(1, FORMAT_Q8, CACHED, panel_at(&m, column), codes, m.inputs / BLOCK, y, (ints){0}, NULL);
-        BOTH
-            store(p->y + column + h * LANES, load(p->base + column + h * LANES) + y[0][h]);
+    const matrix weight = args->weight;
+    const char *quants = x->quants[encoding_for(FORMAT_Q8_0, 1)];
+    for (int64_t column = columns.begin; column < columns.end; column += PANEL_COLUMNS) {
+        output_tile y;
+        prefetch((const char *)(args->addend + column + 16 * PANEL_COLUMNS), 4 * PANEL_COLUMNS);
+        prefetch_for_write(args->y + column + 16 * PANEL_COLUMNS, PANEL_COLUMNS / 16, 64);
+        gemm_quantized(1, FORMAT_Q8_0, INT8_CACHED, panel_at(&weight, column), quants, weight.in_features / BLOCK, y,
+                       (vec_i32){0}, NULL);
+        EACH_VECTOR(v)
+            store(args->y + column + v * LANES, load(args->addend + column + v * LANES) + y[0][v]);
     }
 }
 
-static void product_work(void *context, int number, int members)
+/* Run one thread's part of a matmul, with a context that has only what the task loops need. */
+static void matmul_share(void *context, int thread_index, int thread_count)
 {
-    const product_task *task = context;
-    const product *p = task->asked;
-    const member *me = &(member){.board = task->board, .number = number, .members = members};
-    if (is_short(p))
-        for (walk w = {p->weight.outputs, COLUMNS, 1, 1, .longest_run = ANY_RUN}; next_run(me, &w);)
-            multiply_short(p, &task->rows, (range){w.begin + w.run.begin * COLUMNS, w.begin + w.run.end * COLUMNS});
+    const matmul_job *job = context;
+    const matmul_args *args = job->args;
+    const thread_context *ctx =
+        &(thread_context){.queues = job->queues, .thread_index = thread_index, .thread_count = thread_count};
+    if (is_short_gemv(args))
+        for (task_iterator tasks = {args->weight.out_features, PANEL_COLUMNS, 1, 1, .max_claim = NO_CLAIM_LIMIT};
+             claim_next_tasks(ctx, &tasks);)
+            short_gemv(args, &job->x,
+                       (range){tasks.queue_first_column + tasks.claimed.begin * PANEL_COLUMNS,
+                               tasks.queue_first_column + tasks.claimed.end * PANEL_COLUMNS});
     else
-        multiply(me, &p->weight, &task->rows, p->rows, p->base, 1, p->y);
+        matmul(ctx, &args->weight, &job->x, args->rows, args->addend, 1, args->y);
 }
 
-static size_t run_product(const product *p, int threads)
+/* Quantise the input on the calling thread, and then multiply in parallel. */
+static size_t run_matmul(const matmul_args *args, int threads)
 {
-    arena a = {.base = p->scratch};
-    const activations room = take_whole_rows(&a, p->rows, p->weight.inputs);
-    const int members = members_of_product(p->crew ? (int)p->crew->threads : threads, &p->weight, p->rows);
-    product_task task = {p, WANTED(&room, &p->weight), take_board(&a, members)};
-    if (a.used > (size_t)p->scratch_bytes)
-        return a.used;
-    open_stage(&task.board, members, members);
-    for (int64_t r = 0; r < p->rows; r++)
-        activate(&task.rows, r, 0, p->x + r * room.inputs, room.inputs);
-    keep_common_scales(&task.rows, 0, p->rows);
-    if (p->crew)
-        share_among(p->crew, product_work, &task, members);
+    arena scratch = {.base = args->scratch};
+    const activations buffer = alloc_activations_with_super_scales(&scratch, args->rows, args->weight.in_features);
+    const int thread_count =
+        threads_for_matmul_rows(args->openmp ? (int)args->openmp->threads : threads, &args->weight, args->rows);
+    matmul_job job = {args, INPUTS_FOR(&buffer, &args->weight), alloc_work_queues(&scratch, thread_count)};
+    if (scratch.used > (size_t)args->scratch_bytes)
+        return scratch.used;
+    reset_work_queues(&job.queues, thread_count, thread_count);
+    for (int64_t r = 0; r < args->rows; r++)
+        quantize_row(&job.x, r, 0, args->x + r * buffer.in_features, buffer.in_features);
+    store_super_scales(&job.x, 0, args->rows);
+    if (args->openmp)
+        dispatch_on_openmp(args->openmp, matmul_share, &job, thread_count);
     else
-        dspark_team_run(product_work, &task, members);
+        dspark_threadpool_run(matmul_share, &job, thread_count);
     return 0;
 }
 
-const step_code CODE = {run_pass,      run_product, read_column, run_stored_product,  run_experts,
-                        only_multiply, COLUMNS,     WEAVES,      RAISED(FORMAT_Q8, 1)};
+const kernel_table KERNEL_TABLE_NAME = {
+    .forward = run_pass,
+    .matmul = run_matmul,
+    .dequantize_column = dequantize_column,
+    .row_major_matmul = run_row_major_matmul,
+    .sum_experts = run_experts,
+    .benchmark_multiply = benchmark_multiply,
+    .panel_columns = PANEL_COLUMNS,
+    .interleaves_k_quants = INTERLEAVE_K_QUANTS,
+    .q8_is_unsigned = HAS_UNSIGNED_OFFSET(FORMAT_Q8_0, 1),
+};

@@ -1,77 +1,84 @@
-/* Arithmetic whose bits are the same in every instruction set: nothing is fused, and no order depends on LANES.
+/* RMSNorm, residual addition and the MoE router, with the same bits on every instruction set. Nothing here is fused,
+ * and no order of summation depends on LANES.
  *
- * Each rank holds a part of every expert, so all must choose the same ones, even where two scores differ in their last
- * bit. In the compact exchange, the router and all that writes the residual stream therefore use only this. Mixers
- * are too large for that, so see `compare_kernels` in all_reduce.h.
+ * Under tensor parallelism, each rank holds a shard of every expert and runs the router itself. Ranks on different CPUs
+ * must select the same experts, even if two scores differ only in their last bit. So all_reduce.h uses these functions
+ * for the router and for every update of the residual stream. Hyper-connection mixers would be too slow this way, and
+ * `compare_instruction_sets` in all_reduce.h handles them.
  */
 #include "streams.h"
 
 /* The number of rows that share one reading of the router's weights. */
 #define ROUTER_ROWS 4
 
-INLINE void add_portably(float *x, const float *part, float scale, int64_t count)
+/* Compute x += scale * addend. */
+INLINE void add_scaled_reproducibly(float *x, const float *addend, float scale, int64_t count)
 {
     for (int64_t i = 0; i < count; i += LANES)
-        store(x + i, load(x + i) + load(part + i) * scale);
+        store(x + i, load(x + i) + load(addend + i) * scale);
 }
 
-/* RMSNorm of a row of the residual stream's width. */
-static void norm_portably(const network *net, const float *x, const float *weight, float *out)
+/* Apply RMSNorm to one row. It keeps BLOCK partial sums, whatever the vector width is. */
+static void rms_norm_reproducibly(const network *net, const float *x, const float *weight, float *out)
 {
-    floats squares[BLOCK / LANES] = {{0}};
-    for (int64_t first = 0; first < net->hidden; first += BLOCK) UNROLLED
+    vec_f32 squares[BLOCK / LANES] = {{0}};
+    for (int64_t first = 0; first < net->hidden_size; first += BLOCK) UNROLLED
         for (int i = 0; i < BLOCK; i += LANES)
             squares[i / LANES] += load(x + first + i) * load(x + first + i);
     float total = 0;
     for (int i = 0; i < BLOCK; i++)
         total += squares[i / LANES][i % LANES];
-    const float scale = 1 / sqrtf(total / (float)net->hidden + (float)net->epsilon);
-    for (int64_t i = 0; i < net->hidden; i += LANES)
+    const float scale = 1 / sqrtf(total / (float)net->hidden_size + (float)net->epsilon);
+    for (int64_t i = 0; i < net->hidden_size; i += LANES)
         store(out + i, load(x + i) * scale * load(weight + i));
 }
 
-/* Put the router's inputs into `unnormed`, which is free until the shared expert writes it. */
-static void norm_for_router(const member *me)
+/* Stage: write the router's normed inputs into `sublayer_output`, which is free until the shared expert writes it. */
+static void norm_for_router(const thread_context *ctx)
 {
-    const network *net = me->net;
-    const float *weight = net->layers[me->layer].experts.router_norm;
-    EACH_PASS_ROW(row) {
-        float *input = me->unnormed + row * net->hidden;
+    const network *net = ctx->net;
+    const float *weight = net->layers[ctx->layer_index].experts.router_norm;
+    EACH_PASS_ROW(ctx, row) {
+        float *input = ctx->sublayer_output + row * net->hidden_size;
         if (weight)
-            norm_portably(net, sublayer_input(me, row), weight, input);
+            rms_norm_reproducibly(net, sublayer_input(ctx, row), weight, input);
         else
-            memcpy(input, sublayer_input(me, row), (size_t)net->hidden * 4);
+            memcpy(input, sublayer_input(ctx, row), (size_t)net->hidden_size * 4);
     }
 }
 
-/* Score one panel of an fp32 router for R rows. A lane belongs to one expert, and adds its inputs in order. */
-INLINE void score_rows(const int R, const member *me, const matrix *router, int64_t column, int64_t row)
+/* Multiply one panel of an fp32 router with ROWS rows. Each lane belongs to one expert, and sums its inputs in
+ * order. */
+INLINE void router_tile(const int ROWS, const thread_context *ctx, const matrix *router, int64_t column, int64_t row)
 {
-    const int64_t inputs = router->inputs, width = up(router->outputs, BLOCK);
-    const float *weights = (const float *)panel_at(router, column), *x = me->unnormed + row * inputs;
-    floats sums[ROUTER_ROWS][2];
-    EACH_ROW
-        BOTH
-            sums[r][h] = router->bias ? load(router->bias + column + h * LANES) : (floats){0};
-    for (int64_t i = 0; i < inputs; i++, weights += COLUMNS) {
-        fetch((const char *)weights + AHEAD, 4 * COLUMNS);
-        EACH_ROW
-            BOTH
-                sums[r][h] += load(weights + h * LANES) * x[r * inputs + i];
+    const int64_t in_features = router->in_features;
+    const int64_t width = round_up(router->out_features, BLOCK);
+    const float *weights = (const float *)panel_at(router, column);
+    const float *x = ctx->sublayer_output + row * in_features;
+    vec_f32 sums[ROUTER_ROWS][2];
+    EACH_ROW(r, ROWS)
+        EACH_VECTOR(v)
+            sums[r][v] = router->bias ? load(router->bias + column + v * LANES) : (vec_f32){0};
+    for (int64_t i = 0; i < in_features; i++, weights += PANEL_COLUMNS) {
+        prefetch((const char *)weights + PREFETCH_DISTANCE, 4 * PANEL_COLUMNS);
+        EACH_ROW(r, ROWS)
+            EACH_VECTOR(v)
+                sums[r][v] += load(weights + v * LANES) * x[r * in_features + i];
     }
-    EACH_ROW
-        BOTH
-            store(me->routes.scores + (row + r) * width + column + h * LANES, sums[r][h]);
+    EACH_ROW(r, ROWS)
+        EACH_VECTOR(v)
+            store(ctx->routing.scores + (row + r) * width + column + v * LANES, sums[r][v]);
 }
 
-static void score_experts_portably(const member *me)
+/* Stage: compute the router's logits from the output of `norm_for_router`. */
+static void moe_router_reproducibly(const thread_context *ctx)
 {
-    const matrix *router = &me->net->layers[me->layer].experts.router;
-    EACH_OF(column, router->outputs, COLUMNS, ANY_RUN) {
+    const matrix *router = &ctx->net->layers[ctx->layer_index].experts.router;
+    EACH_TASK(ctx, column, router->out_features, PANEL_COLUMNS, NO_CLAIM_LIMIT) {
         int64_t row = 0;
-        for (; row + ROUTER_ROWS <= me->pass->rows; row += ROUTER_ROWS)
-            score_rows(ROUTER_ROWS, me, router, column, row);
-        for (; row < me->pass->rows; row++)
-            score_rows(1, me, router, column, row);
+        for (; row + ROUTER_ROWS <= ctx->pass->rows; row += ROUTER_ROWS)
+            router_tile(ROUTER_ROWS, ctx, router, column, row);
+        for (; row < ctx->pass->rows; row++)
+            router_tile(1, ctx, router, column, row);
     }
 }

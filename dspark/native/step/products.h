@@ -1,512 +1,593 @@
-/* Products of one panel with the rows of one tile. Inside a block every sum of integers is exact.
+/* The matmul micro-kernel for quantised weights. It multiplies one tile of activations (up to TILE_ROWS tokens) with
+ * one panel of weights (PANEL_COLUMNS output features). matmul.h instantiates it for every layout.
  *
- * Capital arguments are constants where a function is inlined: R rows, layout F, N for narrow.
+ * For each block of 32 inputs, it computes exact integer dot products, multiplies them by the scales of both sides, and
+ * adds them to the fp32 result. Every row goes through the same operations, so its bits do not depend on the other
+ * rows.
  *
- * Invariant: a row's result has the same bits whatever rows it is computed with.
+ * Parameters in capitals are constants after inlining. ROWS is the number of rows, LAYOUT the weights' layout (see
+ * weight_layout.h), and INT8 says whether the activations are int8 or int16.
  */
 #include "activations.h"
 
-/* How far ahead of the products weights are fetched: the processor's own fetching stops at every 4 KiB. */
-#define AHEAD 4096
+/* Kernels prefetch this many bytes ahead, because the hardware prefetcher stops at every 4 KiB page boundary. */
+#define PREFETCH_DISTANCE 4096
 
-/* A value of N: narrow, for weights that do not come from memory. */
-#define CACHED 2
+/* A third value of INT8, besides 0 and 1: the activations are int8, and the weights are in the cache and need no
+ * pacing. */
+#define INT8_CACHED 2
 
-typedef floats tile_sums[TILE][2];
+/* The product of a tile and a panel. Element [r][v] holds row r's LANES outputs from column v * LANES on. */
+typedef vec_f32 output_tile[TILE_ROWS][2];
 
-/* Instructions that do nothing, for a loop with too little work between its fetches. AMD's Zen 3 reads memory a sixth
- * faster with about 25 instructions for each line than with 8; it seems to drop fetches that come too closely. */
-INLINE void pace(const int R, const int F, const int N)
+/* Insert NOPs where a kernel has too little work between its prefetches. AMD's Zen 3 reads memory a sixth faster with
+ * about 25 instructions per cache line than with 8. It seems to drop prefetches that follow each other too closely. */
+INLINE void pace_prefetches(const int ROWS, const int LAYOUT, const int INT8)
 {
 #if defined(STEP_X86) && LANES == 8
-    const int pauses = N != 1 ? 0 : F == FORMAT_Q8 ? 3 - R : F == FORMAT_Q40 ? 2 - R : 0;
+    const int pauses = INT8 != 1 ? 0 : LAYOUT == FORMAT_Q8_0 ? 3 - ROWS : LAYOUT == FORMAT_Q4_0 ? 2 - ROWS : 0;
     UNROLLED for (int i = 0; i < pauses; i++)
         __asm__ volatile(".rept 8; nop; .endr");
 #endif
-    (void)R, (void)F, (void)N;
+    (void)ROWS, (void)LAYOUT, (void)INT8;
 }
 
-/* A loop that waits for memory also wants fewer lines under way. On Zen 3, one row of Q8_0 takes a tenth less time with
- * half the distance, and three or four rows gain a percent. */
-INLINE int ahead(const int R, const int F, const int N)
+/* Return how many bytes ahead to prefetch. A memory-bound kernel is faster with fewer lines in flight. On Zen 3, one
+ * row of Q8_0 takes a tenth less time with half the distance, and three or four rows gain a percent. */
+INLINE int prefetch_distance(const int ROWS, const int LAYOUT, const int INT8)
 {
 #if defined(STEP_X86) && LANES == 8
-    if (N && R <= 2)
-        return AHEAD / 2;
-    if (N && R <= 5 && F == FORMAT_Q8)
-        return AHEAD / 8 * 5;
+    if (INT8 && ROWS <= 2)
+        return PREFETCH_DISTANCE / 2;
+    if (INT8 && ROWS <= 5 && LAYOUT == FORMAT_Q8_0)
+        return PREFETCH_DISTANCE / 8 * 5;
 #endif
-    (void)R, (void)F, (void)N;
-    return AHEAD;
+    (void)ROWS, (void)LAYOUT, (void)INT8;
+    return PREFETCH_DISTANCE;
 }
 
-INLINE int block_lines(const int F) { return (block_bytes(F) * COLUMNS + 63) / 64; }
+INLINE int block_cache_lines(const int LAYOUT) { return (block_bytes(LAYOUT) * PANEL_COLUMNS + 63) / 64; }
 
-/* Group g's part of the fetches for a later block. Spread evenly they take a percent less than in bursts. */
-INLINE void fetch_for_group(const int R, const int F, const int N, const char *block, int g)
+/* Issue one group's part of the prefetches for a later block. Spreading them evenly is a percent faster than bursts. */
+INLINE void prefetch_for_group(const int ROWS, const int LAYOUT, const int INT8, const char *block, int group)
 {
-    const int groups = BLOCK / group_size(N), first = g * block_lines(F) / groups;
-    UNROLLED for (int i = 0; i <= block_lines(F) / groups; i++)
-        if (first + i < (g + 1) * block_lines(F) / groups) {
-            fetch(block + ahead(R, F, N) + (first + i) * 64, 64);
-            pace(R, F, N);
+    const int groups = BLOCK / group_size(INT8);
+    const int first_line = group * block_cache_lines(LAYOUT) / groups;
+    UNROLLED for (int i = 0; i <= block_cache_lines(LAYOUT) / groups; i++)
+        if (first_line + i < (group + 1) * block_cache_lines(LAYOUT) / groups) {
+            prefetch(block + prefetch_distance(ROWS, LAYOUT, INT8) + (first_line + i) * 64, 64);
+            pace_prefetches(ROWS, LAYOUT, INT8);
         }
 }
 
-/* The even or odd bytes, with their signs, as a group of a wide matrix. */
-INLINE ints alternate_bytes(shorts word, unsigned odd) { return (ints)((signed_shorts)(odd ? word : word << 8) >> 8); }
-
-/* The bits of group g in a plane of words that has B bits of each code, moved to bit `to`. */
-INLINE ints plane(const int N, const int B, const char *words, unsigned g, const unsigned to)
+/* Sign-extend the even or the odd bytes to int16. */
+INLINE vec_i32 sign_extend_alternate_bytes(vec_u16 word, unsigned odd)
 {
-    const unsigned in_word = (N ? 8 : 16) / B, from = g % in_word * B;
-    const shorts word = (shorts)load(words + g / in_word * 4 * COLUMNS);
-    if (B == 8)
-        return N ? (ints)word : alternate_bytes(word, g % 2);
-    const int32_t mask = ((1 << B) - 1) * (N ? 0x01010101 : 0x00010001);
-    if (!N) /* g is no constant there */
-        return ((ints)(word >> from) & mask) << to;
-    return (ints)(from > to ? word >> (from - to) : word << (to - from)) & mask << to;
+    return (vec_i32)((vec_i16)(odd ? word : word << 8) >> 8);
 }
 
-/* The places of the four inputs from 4 * q on, in bytes. */
-INLINE ints places(const int B, const char *words, unsigned q)
+/* Extract one group from the field qs or qh, which has BITS bits per quant, and shift it to start at `dst_bit`. */
+INLINE vec_i32 extract_bit_plane(const int INT8, const int BITS, const char *words, unsigned group,
+                                 const unsigned dst_bit)
 {
-    if (B == 3 && q >= 6) {
-        const shorts low = (shorts)load(words + q % 2 * 4 * COLUMNS), high = (shorts)load(words + 8 * COLUMNS);
-        return ((ints)(low >> 6) & 0x03030303) | ((ints)(high >> (4 + q % 2)) & 0x04040404);
+    const unsigned groups_per_word = (INT8 ? 8 : 16) / BITS;
+    const unsigned src_bit = group % groups_per_word * BITS;
+    const vec_u16 word = (vec_u16)load(words + group / groups_per_word * 4 * PANEL_COLUMNS);
+    if (BITS == 8)
+        return INT8 ? (vec_i32)word : sign_extend_alternate_bytes(word, group % 2);
+    const int32_t mask = ((1 << BITS) - 1) * (INT8 ? 0x01010101 : 0x00010001);
+    /* The int16 kernels are not unrolled, so `group` is not a constant there, and two shifts avoid a branch. */
+    if (!INT8)
+        return ((vec_i32)(word >> src_bit) & mask) << dst_bit;
+    return (vec_i32)(src_bit > dst_bit ? word >> (src_bit - dst_bit) : word << (dst_bit - src_bit)) & mask << dst_bit;
+}
+
+/* Extract the codebook indices of the four inputs from 4 * group on, one per byte. */
+INLINE vec_i32 extract_codebook_indices(const int BITS, const char *words, unsigned group)
+{
+    if (BITS == 3 && group >= 6) {
+        const vec_u16 low = (vec_u16)load(words + group % 2 * 4 * PANEL_COLUMNS);
+        const vec_u16 high = (vec_u16)load(words + 8 * PANEL_COLUMNS);
+        return ((vec_i32)(low >> 6) & 0x03030303) | ((vec_i32)(high >> (4 + group % 2)) & 0x04040404);
     }
-    const unsigned in_word = 8 / B;
-    return (ints)((shorts)load(words + q / in_word * 4 * COLUMNS) >> q % in_word * B) & ((1 << B) - 1) * 0x01010101;
+    const unsigned groups_per_word = 8 / BITS;
+    return (vec_i32)((vec_u16)load(words + group / groups_per_word * 4 * PANEL_COLUMNS) >>
+                     group % groups_per_word * BITS) &
+           ((1 << BITS) - 1) * 0x01010101;
 }
 
-/* Codes of group g of a block, for the columns of vector h; or what they stand for in `table`. */
-INLINE ints decode(const int F, const int N, ints table, const char *block, unsigned g, int h)
+/* Return the quants of one group, or their values in `lookup_table` if the layout has a codebook. */
+INLINE vec_i32 decode_group(const int LAYOUT, const int INT8, vec_i32 lookup_table, const char *block, unsigned group,
+                            int v)
 {
-    const char *low = block + scale_bytes(F) * COLUMNS + h * 4 * LANES;
-    if (has_table(F)) {
-        const ints values = look_up(table, places(low_bits(F), low, N ? g : g / 2));
-        return N ? values : alternate_bytes((shorts)values, g % 2);
+    const char *qs = block + scale_bytes(LAYOUT) * PANEL_COLUMNS + v * 4 * LANES;
+    if (has_codebook(LAYOUT)) {
+        const vec_i32 values =
+            lookup_bytes(lookup_table, extract_codebook_indices(low_bits(LAYOUT), qs, INT8 ? group : group / 2));
+        return INT8 ? values : sign_extend_alternate_bytes((vec_u16)values, group % 2);
     }
-    const ints codes = plane(N, low_bits(F), low, g, 0);
-    return high_bits(F) ? codes | plane(N, high_bits(F), low + 16 * COLUMNS, g, 4) : codes;
+    const vec_i32 quants = extract_bit_plane(INT8, low_bits(LAYOUT), qs, group, 0);
+    return high_bits(LAYOUT) ? quants | extract_bit_plane(INT8, high_bits(LAYOUT), qs + 16 * PANEL_COLUMNS, group, 4)
+                             : quants;
 }
 
-/* Whether weights that have a sign are multiplied without it, raised. Their sums then begin at the rows' `start`. */
+/* This says whether signed weights are multiplied as weight + `unsigned_offset`, because `dot_i8` needs them unsigned.
+ * The accumulators then start from the activations' `offset_correction`. */
 #ifdef UNSIGNED_WEIGHTS
-#define RAISED(F, N) ((N) && ((F) == FORMAT_Q8 || (F) == FORMAT_Q6K || has_table(F)))
+#define HAS_UNSIGNED_OFFSET(LAYOUT, INT8)                                                                              \
+    ((INT8) && ((LAYOUT) == FORMAT_Q8_0 || (LAYOUT) == FORMAT_Q6_K || has_codebook(LAYOUT)))
 #else
-#define RAISED(F, N) 0
+#define HAS_UNSIGNED_OFFSET(LAYOUT, INT8) 0
 #endif
 
-/* Those codes as the instructions multiply them. */
-INLINE ints operand(const int F, const int N, ints table, const char *block, unsigned g, int h)
+/* Return one group as the dot product needs it. Q6_K loses its zero point here, unless that is its unsigned offset. */
+INLINE vec_i32 load_weight_group(const int LAYOUT, const int INT8, vec_i32 lookup_table, const char *block,
+                                 unsigned group, int v)
 {
-    const ints codes = decode(F, N, table, block, g, h);
-    const int32_t signs = (int32_t)0x80808080;
-    if (RAISED(F, N) || F != FORMAT_Q6K)
-        return codes;
-    return N ? (ints)((shorts)codes + 0x0101 * (128 - 32)) ^ signs : (ints)((shorts)codes - 32);
+    const vec_i32 quants = decode_group(LAYOUT, INT8, lookup_table, block, group, v);
+    const int32_t sign_bits = (int32_t)0x80808080;
+    if (HAS_UNSIGNED_OFFSET(LAYOUT, INT8) || LAYOUT != FORMAT_Q6_K)
+        return quants;
+    /* For bytes, (q + 96) ^ 128 equals q - 32, and cannot carry into the next byte. */
+    return INT8 ? (vec_i32)((vec_u16)quants + 0x0101 * (128 - 32)) ^ sign_bits : (vec_i32)((vec_u16)quants - 32);
 }
 
-/* weight = scale * (code - centre) + minimum. Some formats have those for each `half` of a block. */
-INLINE void scales(const int F, const char *super, const char *block, int half, int h, floats *scale, floats *minimum)
+/* Load the factors of weight = scale * (quant - zero_point) + min. `half` matters only with `has_half_block_scales`. */
+INLINE void load_block_scales(const int LAYOUT, const char *super_block, const char *block, int half, int v,
+                              vec_f32 *scale, vec_f32 *min)
 {
-    const char *halves_at = (super_bytes(F) ? super : block) + 2 * h * LANES;
-    const char *small = block + (in_halves(F) ? half * COLUMNS : 0) + h * LANES;
-    if (F == FORMAT_MXFP4) /* the exponent 0, which blocks of zeros have, gives 0 for 2^-127 */
-        *scale = (floats)(bytes_as_ints(small) << 23);
+    const char *f16_fields = (super_scale_bytes(LAYOUT) ? super_block : block) + 2 * v * LANES;
+    const char *byte_fields = block + (has_half_block_scales(LAYOUT) ? half * PANEL_COLUMNS : 0) + v * LANES;
+    /* MXFP4's exponent 0, which blocks of zeros have, gives 0 instead of 2^-127. */
+    if (LAYOUT == FORMAT_MXFP4)
+        *scale = (vec_f32)(load_u8_as_i32(byte_fields) << 23);
     else
-        *scale = from_half(halves_at + (F == FORMAT_NVFP4 ? half * 2 * COLUMNS : 0));
-    *minimum = has_minimum(F) ? from_half(halves_at + 2 * COLUMNS) : (floats){0};
-    if (F == FORMAT_Q2K) {
-        *scale *= as_floats(bytes_as_ints(small) & 15);
-        *minimum *= -as_floats(bytes_as_ints(small) >> 4);
-    } else if (super_bytes(F)) {
-        *scale *= from_bytes(small);
-        if (has_minimum(F))
-            *minimum *= -from_bytes(small + COLUMNS);
+        *scale = load_f16(f16_fields + (LAYOUT == FORMAT_NVFP4 ? half * 2 * PANEL_COLUMNS : 0));
+    *min = has_min(LAYOUT) ? load_f16(f16_fields + 2 * PANEL_COLUMNS) : (vec_f32){0};
+    if (LAYOUT == FORMAT_Q2_K) {
+        *scale *= i32_to_f32(load_u8_as_i32(byte_fields) & 15);
+        *min *= -i32_to_f32(load_u8_as_i32(byte_fields) >> 4);
+    } else if (super_scale_bytes(LAYOUT)) {
+        *scale *= load_i8_as_f32(byte_fields);
+        if (has_min(LAYOUT))
+            *min *= -load_i8_as_f32(byte_fields + PANEL_COLUMNS);
     }
 }
 
-/* Whether the loop over a block is unrolled. Wide products have twice the code, which in all formats would fill the
- * processor's cache of instructions; Q8_0 is that of heads, which are wide by default. Plain vectors
- * need so many instructions that unrolling all formats would treble the time of their compilation. */
+/* This says whether the loop over a block is unrolled. The int16 kernels have twice the code, and unrolling all of them
+ * would fill the instruction cache. Q8_0 is the exception, because LM heads use it with int16 by default. In the plain
+ * backend, unrolling every layout would triple the compile time. */
 #ifdef PLAIN_VECTORS
-#define STRAIGHT(F, N) (((N) && (F) < FORMAT_Q2K) || (F) == FORMAT_Q8)
+#define UNROLLS_BLOCK(LAYOUT, INT8) (((INT8) && (LAYOUT) < FORMAT_Q2_K) || (LAYOUT) == FORMAT_Q8_0)
 #else
-#define STRAIGHT(F, N) ((N) || (F) == FORMAT_Q8)
+#define UNROLLS_BLOCK(LAYOUT, INT8) ((INT8) || (LAYOUT) == FORMAT_Q8_0)
 #endif
 
-/* t += the products of inputs 8 * eighth to 8 * eighth + 7 of a block. */
-INLINE void add_eight(const int R, const int F, const int N, ints table, const char *block, const coded *a,
-                      unsigned eighth, ints t[][2])
+/* Add the dot products of a block's inputs 8 * octet to 8 * octet + 7 to `acc`. */
+INLINE void dot_eight_inputs(const int ROWS, const int LAYOUT, const int INT8, vec_i32 lookup_table, const char *block,
+                             const activation_block *x_block, unsigned octet, vec_i32 acc[][2])
 {
-    const unsigned groups = 8 / group_size(N);
-    int done = 0;
-    if (!STRAIGHT(F, N))
-        fetch(block + AHEAD + eighth * up(block_lines(F), 4) * 16, (int)up(block_lines(F), 4) * 16);
-#ifdef BYTE_MATRICES
-    const int in_pairs = N ? R - R % 2 : 0; /* in the condition, a branch would part the loop from its pragma */
-    UNROLLED for (; done < in_pairs; done += 2) {
-        const char *upper = a->codes + done * BLOCK + 8 * eighth;
-        BOTH
-            add_byte_matrix(&t[done][h], &t[done + 1][h], operand(F, N, table, block, 2 * eighth, h),
-                            operand(F, N, table, block, 2 * eighth + 1, h), upper, upper + BLOCK);
+    const unsigned groups = 8 / group_size(INT8);
+    int rows_done = 0;
+    if (!UNROLLS_BLOCK(LAYOUT, INT8))
+        prefetch(block + PREFETCH_DISTANCE + octet * round_up(block_cache_lines(LAYOUT), 4) * 16,
+                 (int)round_up(block_cache_lines(LAYOUT), 4) * 16);
+#ifdef HAS_I8MM
+    /* SMMLA takes two rows at a time, and leaves an odd last row to the loop below. The bound is a variable, because a
+     * branch in the loop's condition would separate the loop from its pragma. */
+    const int paired_rows = INT8 ? ROWS - ROWS % 2 : 0;
+    UNROLLED for (; rows_done < paired_rows; rows_done += 2) {
+        const char *x_pair = x_block->quants + rows_done * BLOCK + 8 * octet;
+        EACH_VECTOR(v)
+            mmla_i8(&acc[rows_done][v], &acc[rows_done + 1][v],
+                    load_weight_group(LAYOUT, INT8, lookup_table, block, 2 * octet, v),
+                    load_weight_group(LAYOUT, INT8, lookup_table, block, 2 * octet + 1, v), x_pair, x_pair + BLOCK);
     }
 #endif
     UNROLLED for (unsigned i = 0; i < groups; i++) {
-        const unsigned g = groups * eighth + i;
-        ints w[2];
-        if (STRAIGHT(F, N))
-            fetch_for_group(R, F, N, block, (int)g);
-        BOTH
-            w[h] = operand(F, N, table, block, g, h);
-        EACH_ROW
-            if (r >= done) {
-                const ints x = repeated(a->codes + r * row_of_codes(N) + 4 * (size_t)g);
-                BOTH {
-                    t[r][h] = N ? add_bytes(t[r][h], w[h], x) : add_pairs(t[r][h], w[h], x);
-                    HOLD(t[r][h]);
+        const unsigned group = groups * octet + i;
+        vec_i32 w[2];
+        if (UNROLLS_BLOCK(LAYOUT, INT8))
+            prefetch_for_group(ROWS, LAYOUT, INT8, block, (int)group);
+        EACH_VECTOR(v)
+            w[v] = load_weight_group(LAYOUT, INT8, lookup_table, block, group, v);
+        EACH_ROW(r, ROWS)
+            if (r >= rows_done) {
+                const vec_i32 x = broadcast_word(x_block->quants + r * row_quant_bytes(INT8) + 4 * (size_t)group);
+                EACH_VECTOR(v) {
+                    acc[r][v] = INT8 ? dot_i8(acc[r][v], w[v], x) : dot_i16(acc[r][v], w[v], x);
+                    PIN_INT_ACCUMULATOR(acc[r][v]);
                 }
             }
     }
 }
 
-/* Into how many runs of integer sums a block falls. Where products of bytes collect in 16 bits, a block of weights
- * up to 16 stays below 2^15, and half a block of the others does. */
-#ifdef SHORT_SUMS
-#define ABOVE_16(F) (low_bits(F) + high_bits(F) > 4 || (F) == FORMAT_IQ4NL || (F) == FORMAT_IQ4XS)
-#define RUNS(F, N) (in_halves(F) || ((N) && ABOVE_16(F)) ? 2 : 1)
-#define JOINED(a, b) (ints)((shorts)(a) + (shorts)(b))
+/* A block is summed in one part of 32 inputs, or in two parts of 16. It needs two if each half has its own scale, or if
+ * quants above 16 could overflow an int16 accumulator over the whole block. */
+#ifdef INT16_ACCUMULATORS
+#define HAS_LARGE_QUANTS(LAYOUT)                                                                                       \
+    (low_bits(LAYOUT) + high_bits(LAYOUT) > 4 || (LAYOUT) == FORMAT_IQ4_NL || (LAYOUT) == FORMAT_IQ4_XS)
+#define PARTS_PER_BLOCK(LAYOUT, INT8) (has_half_block_scales(LAYOUT) || ((INT8) && HAS_LARGE_QUANTS(LAYOUT)) ? 2 : 1)
+#define ADD_ACCUMULATORS(a, b) (vec_i32)((vec_u16)(a) + (vec_u16)(b))
 #else
-#define RUNS(F, N) (in_halves(F) ? 2 : 1)
-#define JOINED(a, b) ((a) + (b))
+#define PARTS_PER_BLOCK(LAYOUT, INT8) (has_half_block_scales(LAYOUT) ? 2 : 1)
+#define ADD_ACCUMULATORS(a, b) ((a) + (b))
 #endif
 
-/* t = the integer sums of one run of a block, before `finish_bytes`. */
-INLINE void add_run(const int R, const int F, const int N, ints table, const char *block, const coded *a, unsigned run,
-                    ints t[][2])
+/* Set `acc` to the dot products of one part of a block, still in the instructions' own accumulator format. */
+INLINE void accumulate_block_part(const int ROWS, const int LAYOUT, const int INT8, vec_i32 lookup_table,
+                                  const char *block, const activation_block *x_block, unsigned part, vec_i32 acc[][2])
 {
-    const unsigned eighths = 4 / RUNS(F, N);
-    EACH_ROW {
-        ints start = RAISED(F, N) ? repeated(a->start[run] + r) : (ints){0};
-        if (RAISED(F, N) && RUNS(F, N) == 1)
-            start = JOINED(start, repeated(a->start[1] + r));
-        BOTH
-            t[r][h] = start;
+    const unsigned octets = 4 / PARTS_PER_BLOCK(LAYOUT, INT8);
+    EACH_ROW(r, ROWS) {
+        vec_i32 initial =
+            HAS_UNSIGNED_OFFSET(LAYOUT, INT8) ? broadcast_word(x_block->offset_correction[part] + r) : (vec_i32){0};
+        if (HAS_UNSIGNED_OFFSET(LAYOUT, INT8) && PARTS_PER_BLOCK(LAYOUT, INT8) == 1)
+            initial = ADD_ACCUMULATORS(initial, broadcast_word(x_block->offset_correction[1] + r));
+        EACH_VECTOR(v)
+            acc[r][v] = initial;
     }
-    if (STRAIGHT(F, N)) {
-        UNROLLED for (unsigned i = 0; i < eighths; i++)
-            add_eight(R, F, N, table, block, a, run * eighths + i, t);
+    if (UNROLLS_BLOCK(LAYOUT, INT8)) {
+        UNROLLED for (unsigned i = 0; i < octets; i++)
+            dot_eight_inputs(ROWS, LAYOUT, INT8, lookup_table, block, x_block, part * octets + i, acc);
     } else {
-        _Pragma("GCC unroll 1") for (unsigned i = 0; i < eighths; i++)
-            add_eight(R, F, N, table, block, a, run * eighths + i, t);
+        NOT_UNROLLED for (unsigned i = 0; i < octets; i++)
+            dot_eight_inputs(ROWS, LAYOUT, INT8, lookup_table, block, x_block, part * octets + i, acc);
     }
 }
 
-INLINE void sum_run(const int R, const int F, const int N, ints table, const char *block, const coded *a, unsigned run,
-                    ints t[][2])
+/* Set `acc` to the dot products of one part of a block, as one int32 for each row and column. */
+INLINE void dot_block_part(const int ROWS, const int LAYOUT, const int INT8, vec_i32 lookup_table, const char *block,
+                           const activation_block *x_block, unsigned part, vec_i32 acc[][2])
 {
-    add_run(R, F, N, table, block, a, run, t);
-#ifdef BYTE_MATRICES
-    EACH_ROW
-        if (N && r % 2)
-            BOTH
-                finish_byte_matrix(&t[r - 1][h], &t[r][h]);
+    accumulate_block_part(ROWS, LAYOUT, INT8, lookup_table, block, x_block, part, acc);
+#ifdef HAS_I8MM
+    EACH_ROW(r, ROWS)
+        if (INT8 && r % 2)
+            EACH_VECTOR(v)
+                unzip_mmla_sums(&acc[r - 1][v], &acc[r][v]);
 #endif
-    EACH_ROW
-        BOTH
-            t[r][h] = N ? finish_bytes(t[r][h]) : t[r][h];
+    EACH_ROW(r, ROWS)
+        EACH_VECTOR(v)
+            acc[r][v] = INT8 ? widen_dot_i8(acc[r][v]) : acc[r][v];
 }
 
-/* Of the codes in a half of row r's block. */
-INLINE floats half_sum(const int N, const coded *a, int half, int r)
+/* Recover the sum of row r's quants in one half of a block from its `offset_correction`. Q2_K's mins need it. */
+INLINE vec_f32 half_block_quant_sum(const int INT8, const activation_block *x_block, int half, int r)
 {
-    const ints start = repeated(a->start[half] + r);
-    return as_floats(N ? finish_bytes(start) : start) * (-1.0f / (float)raise_of(NARROW));
+    const vec_i32 correction = broadcast_word(x_block->offset_correction[half] + r);
+    return i32_to_f32(INT8 ? widen_dot_i8(correction) : correction) * (-1.0f / (float)unsigned_offset(ACT_INT8));
 }
 
-/* y += the integer sums t of a block, or of a `half` of it, times the scales of both sides. */
-INLINE void add_scaled(const int R, const int F, const int N, const char *super, const char *block, const coded *a,
-                       int half, ints t[][2], tile_sums y)
+/* Multiply the integer dot products of a block, or of one `half`, by the scales of both sides, and add them to `y`. A
+ * min or a zero point contributes its product with the sum of the activations. */
+INLINE void scale_and_accumulate(const int ROWS, const int LAYOUT, const int INT8, const char *super_block,
+                                 const char *block, const activation_block *x_block, int half, vec_i32 acc[][2],
+                                 output_tile y)
 {
-    floats scale[2], minimum[2];
-    BOTH
-        scales(F, super, block, half, h, scale + h, minimum + h);
-    EACH_ROW {
-        const floats row_scale = all(a->scale[r]), row_sum = all(F == FORMAT_Q40 ? a->centring[r] : a->sum[r]);
-        BOTH {
-            const floats sum = as_floats(t[r][h]);
-            if (F == FORMAT_Q40)
-                y[r][h] = fused(fused(sum, row_scale, row_sum), scale[h], y[r][h]);
-            else if (F == FORMAT_Q2K)
-                y[r][h] = fused(fused(minimum[h], half_sum(N, a, half, r), sum * scale[h]), row_scale, y[r][h]);
-            else if (has_minimum(F))
-                y[r][h] = fused(minimum[h], row_sum, fused(sum, scale[h] * row_scale, y[r][h]));
+    vec_f32 scale[2], min[2];
+    EACH_VECTOR(v)
+        load_block_scales(LAYOUT, super_block, block, half, v, scale + v, min + v);
+    EACH_ROW(r, ROWS) {
+        const vec_f32 x_scale = broadcast(x_block->scale[r]);
+        const vec_f32 x_sum = broadcast(LAYOUT == FORMAT_Q4_0 ? x_block->q4_0_correction[r] : x_block->sum[r]);
+        EACH_VECTOR(v) {
+            const vec_f32 dot_product = i32_to_f32(acc[r][v]);
+            if (LAYOUT == FORMAT_Q4_0)
+                y[r][v] = fmadd(fmadd(dot_product, x_scale, x_sum), scale[v], y[r][v]);
+            else if (LAYOUT == FORMAT_Q2_K)
+                y[r][v] = fmadd(fmadd(min[v], half_block_quant_sum(INT8, x_block, half, r), dot_product * scale[v]),
+                                x_scale, y[r][v]);
+            else if (has_min(LAYOUT))
+                y[r][v] = fmadd(min[v], x_sum, fmadd(dot_product, scale[v] * x_scale, y[r][v]));
             else
-                y[r][h] = fused(sum, scale[h] * row_scale, y[r][h]);
+                y[r][v] = fmadd(dot_product, scale[v] * x_scale, y[r][v]);
         }
-        __asm__("" ::: "memory");
+        COMPILER_BARRIER();
     }
 }
 
 #include "woven.h"
 
-/* The sums of a block are in registers, those of the whole row in y: both together would not fit. */
-INLINE void coded_rows(const int R, const int F, const int N, const char *panel, const char *rows, int64_t blocks,
-                       tile_sums y, ints table, const common_scale *commons)
+/* Compute y = x_tile @ panel^T. The integer accumulators fill the registers, so `y` stays in memory. */
+INLINE void gemm_quantized(const int ROWS, const int LAYOUT, const int INT8, const char *panel, const char *x_tile,
+                           int64_t block_count, output_tile y, vec_i32 lookup_table,
+                           const super_block_scales *super_scales)
 {
-    const char *super = panel;
-    EACH_ROW
-        BOTH
-            y[r][h] = (floats){0};
-#if WEAVES
-    if (is_woven(F, N, WEAVES)) {
-        woven_rows(R, F, panel, rows, commons, blocks / 8, y);
+    const char *super_block = panel;
+    EACH_ROW(r, ROWS)
+        EACH_VECTOR(v)
+            y[r][v] = (vec_f32){0};
+#if INTERLEAVE_K_QUANTS
+    if (is_interleaved(LAYOUT, INT8, INTERLEAVE_K_QUANTS)) {
+        gemm_interleaved(ROWS, LAYOUT, panel, x_tile, super_scales, block_count / 8, y);
         return;
     }
 #endif
-    (void)commons;
-    for (int64_t b = 0; b < blocks; b++, rows += coded_bytes(N), panel += block_bytes(F) * COLUMNS) {
-        const coded *a = (const coded *)rows;
-        ints t[TILE][2], second[TILE][2];
-        if (super_bytes(F) && b % 8 == 0) {
-            super = panel;
-            panel += super_bytes(F) * COLUMNS;
+    (void)super_scales;
+    for (int64_t b = 0; b < block_count;
+         b++, x_tile += activation_block_bytes(INT8), panel += block_bytes(LAYOUT) * PANEL_COLUMNS) {
+        const activation_block *x_block = (const activation_block *)x_tile;
+        vec_i32 acc[TILE_ROWS][2], second_acc[TILE_ROWS][2];
+        if (super_scale_bytes(LAYOUT) && b % 8 == 0) {
+            super_block = panel;
+            panel += super_scale_bytes(LAYOUT) * PANEL_COLUMNS;
         }
-        sum_run(R, F, N, table, panel, a, 0, t);
-        if (in_halves(F)) {
-            add_scaled(R, F, N, super, panel, a, 0, t, y);
-            sum_run(R, F, N, table, panel, a, 1, t);
-        } else if (RUNS(F, N) == 2) {
-            sum_run(R, F, N, table, panel, a, 1, second);
-            EACH_ROW
-                BOTH
-                    t[r][h] += second[r][h];
+        dot_block_part(ROWS, LAYOUT, INT8, lookup_table, panel, x_block, 0, acc);
+        if (has_half_block_scales(LAYOUT)) {
+            scale_and_accumulate(ROWS, LAYOUT, INT8, super_block, panel, x_block, 0, acc, y);
+            dot_block_part(ROWS, LAYOUT, INT8, lookup_table, panel, x_block, 1, acc);
+        } else if (PARTS_PER_BLOCK(LAYOUT, INT8) == 2) {
+            dot_block_part(ROWS, LAYOUT, INT8, lookup_table, panel, x_block, 1, second_acc);
+            EACH_ROW(r, ROWS)
+                EACH_VECTOR(v)
+                    acc[r][v] += second_acc[r][v];
         }
-        add_scaled(R, F, N, super, panel, a, 1, t, y);
+        scale_and_accumulate(ROWS, LAYOUT, INT8, super_block, panel, x_block, 1, acc, y);
     }
 }
 
-/* Keys and values in integers of 8 and of 16 bits. Their scales are attention's business. */
-#define FORMAT_BYTES FORMATS
-#define FORMAT_INT16 (FORMATS + 1)
+/* These two formats occur only in the KV cache. The attention kernels apply their scales. */
+#define FORMAT_KV_INT8 FORMAT_COUNT
+#define FORMAT_KV_INT16 (FORMAT_COUNT + 1)
 
-INLINE int float_bytes(const int F) { return F == FORMAT_F32 ? 4 : F == FORMAT_BYTES ? 1 : 2; }
+/* Return the bytes per element of a float or KV cache format. */
+INLINE int element_size(const int FORMAT) { return FORMAT == FORMAT_F32 ? 4 : FORMAT == FORMAT_KV_INT8 ? 1 : 2; }
 
-/* Weights of vector h for the input that begins at `from`; in bf16, for the first or `second` of a group. */
-INLINE floats float_weights(const int F, const char *from, int second, int h)
+/* Load one input's weights for vector `v` of a panel, as fp32. bf16 stores inputs in pairs, and needs
+ * `index_in_pair`. */
+INLINE vec_f32 load_float_weights(const int FORMAT, const char *src, int index_in_pair, int v)
 {
-    if (F == FORMAT_BF16) {
-        const ints both = (ints)load(from + 4 * h * LANES);
-        return (floats)(second ? both & (int32_t)0xffff0000 : both << 16);
+    if (FORMAT == FORMAT_BF16) {
+        const vec_i32 pair = (vec_i32)load(src + 4 * v * LANES);
+        return (vec_f32)(index_in_pair ? pair & (int32_t)0xffff0000 : pair << 16);
     }
-    from += float_bytes(F) * h * LANES;
-    return F == FORMAT_F32 ? load(from) : F == FORMAT_F16 ? from_half(from) : from_bytes(from);
+    src += element_size(FORMAT) * v * LANES;
+    return FORMAT == FORMAT_F32 ? load(src) : FORMAT == FORMAT_F16 ? load_f16(src) : load_i8_as_f32(src);
 }
 
-/* ADDS: the sums go on from y. */
-INLINE void float_rows(const int R, const int F, const int ADDS, const char *panel, const float *x, int64_t stride,
-                       int64_t inputs, tile_sums y)
+/* Compute y = x @ panel^T, or add that to `y` if ACCUMULATE is set. */
+INLINE void gemm_float(const int ROWS, const int FORMAT, const int ACCUMULATE, const char *panel, const float *x,
+                       int64_t x_stride, int64_t in_features, output_tile y)
 {
-    const int together = F == FORMAT_BF16 ? 2 : 1, bytes = together * float_bytes(F) * COLUMNS;
-    tile_sums sums;
-    EACH_ROW
-        BOTH
-            sums[r][h] = ADDS ? y[r][h] : (floats){0};
-    for (int64_t i = 0; i < inputs; i += together, panel += bytes) {
-        fetch(panel + AHEAD, bytes);
-        UNROLLED for (int j = 0; j < together; j++) {
-            floats w[2];
-            BOTH
-                w[h] = float_weights(F, panel, j, h);
-            EACH_ROW {
-                /* Read once: behind a KEEP clang would read it again, add into that register, and spill the sums. */
-                const floats input = all(x[r * stride + i + j]);
-                BOTH {
-                    floats sum = fused(w[h], input, sums[r][h]);
-                    KEEP(sum);
-                    sums[r][h] = sum;
+    const int inputs_per_step = FORMAT == FORMAT_BF16 ? 2 : 1;
+    const int step_bytes = inputs_per_step * element_size(FORMAT) * PANEL_COLUMNS;
+    output_tile acc;
+    EACH_ROW(r, ROWS)
+        EACH_VECTOR(v)
+            acc[r][v] = ACCUMULATE ? y[r][v] : (vec_f32){0};
+    for (int64_t i = 0; i < in_features; i += inputs_per_step, panel += step_bytes) {
+        prefetch(panel + PREFETCH_DISTANCE, step_bytes);
+        UNROLLED for (int j = 0; j < inputs_per_step; j++) {
+            vec_f32 w[2];
+            EACH_VECTOR(v)
+                w[v] = load_float_weights(FORMAT, panel, j, v);
+            EACH_ROW(r, ROWS) {
+                /* Load this once. After a PIN_REGISTER, clang would load it again and spill the accumulators. */
+                const vec_f32 input = broadcast(x[r * x_stride + i + j]);
+                EACH_VECTOR(v) {
+                    vec_f32 sum = fmadd(w[v], input, acc[r][v]);
+                    PIN_REGISTER(sum);
+                    acc[r][v] = sum;
                 }
             }
         }
     }
-    EACH_ROW
-        BOTH
-            y[r][h] = sums[r][h];
+    EACH_ROW(r, ROWS)
+        EACH_VECTOR(v)
+            y[r][v] = acc[r][v];
 }
 
-/* The number of rows becomes a constant, so that their sums are registers. */
-#define CASE(R, kernel, ...)                                                                                           \
-    case R:                                                                                                            \
-        if (R <= TILE)                                                                                                 \
-            kernel(R, __VA_ARGS__);                                                                                    \
+#define ROWS_CASE(ROWS, kernel, ...)                                                                                   \
+    case ROWS:                                                                                                         \
+        if (ROWS <= TILE_ROWS)                                                                                         \
+            kernel(ROWS, __VA_ARGS__);                                                                                 \
         break;
-#define BY_ROWS(...)                                                                                                   \
-    switch (rows) {                                                                                                    \
-        CASE(1, __VA_ARGS__)                                                                                           \
-        CASE(2, __VA_ARGS__)                                                                                           \
-        CASE(3, __VA_ARGS__)                                                                                           \
-        CASE(4, __VA_ARGS__)                                                                                           \
-        CASE(5, __VA_ARGS__)                                                                                           \
-        CASE(6, __VA_ARGS__)                                                                                           \
-        CASE(7, __VA_ARGS__)                                                                                           \
-        CASE(8, __VA_ARGS__)                                                                                           \
+
+/* Call `kernel(ROWS, ...)`, where ROWS is `row_count` as a constant. */
+#define DISPATCH_ROWS(row_count, ...)                                                                                  \
+    switch (row_count) {                                                                                               \
+        ROWS_CASE(1, __VA_ARGS__)                                                                                      \
+        ROWS_CASE(2, __VA_ARGS__)                                                                                      \
+        ROWS_CASE(3, __VA_ARGS__)                                                                                      \
+        ROWS_CASE(4, __VA_ARGS__)                                                                                      \
+        ROWS_CASE(5, __VA_ARGS__)                                                                                      \
+        ROWS_CASE(6, __VA_ARGS__)                                                                                      \
+        ROWS_CASE(7, __VA_ARGS__)                                                                                      \
+        ROWS_CASE(8, __VA_ARGS__)                                                                                      \
     }
 
-/* Fewer numbers of rows take less time to compile, which every installation does. A tile always has room for TILE
- * rows, so those that are computed beyond `rows` touch nothing else; nobody looks at their sums. */
-#define BY_ONE_OR_ALL(kernel, ...) rows == 1 ? kernel(1, __VA_ARGS__) : kernel(TILE, __VA_ARGS__);
+/* These two round `row_count` up to fewer specialisations, which shortens the compilation at every installation. A tile
+ * of quantised activations always has memory for TILE_ROWS rows, and the results of the extra rows are ignored. */
+#define DISPATCH_1_OR_FULL(row_count, kernel, ...)                                                                     \
+    (row_count) == 1 ? kernel(1, __VA_ARGS__) : kernel(TILE_ROWS, __VA_ARGS__);
 #ifdef PLAIN_VECTORS
-#define BY_SOME_ROWS BY_ONE_OR_ALL
+#define DISPATCH_1_2_4_OR_FULL DISPATCH_1_OR_FULL
 #else
-#define BY_SOME_ROWS(kernel, ...)                                                                                      \
-    if (rows == 2)                                                                                                     \
+#define DISPATCH_1_2_4_OR_FULL(row_count, kernel, ...)                                                                 \
+    if ((row_count) == 2)                                                                                              \
         kernel(2, __VA_ARGS__);                                                                                        \
-    else if (rows == 3 || rows == 4)                                                                                   \
+    else if ((row_count) == 3 || (row_count) == 4)                                                                     \
         kernel(4, __VA_ARGS__);                                                                                        \
     else                                                                                                               \
-        BY_ONE_OR_ALL(kernel, __VA_ARGS__)
+        DISPATCH_1_OR_FULL(row_count, kernel, __VA_ARGS__)
 #endif
 
-/* A format's values as its products multiply them. */
-INLINE ints table_of(const int F, const int N, int64_t format)
+/* Return a format's codebook as a table for `lookup_bytes`, with the unsigned offset added where the kernel needs
+ * it. */
+INLINE vec_i32 load_codebook(const int LAYOUT, const int INT8, int64_t format)
 {
-    const uint8_t raise = RAISED(F, N) ? (uint8_t)raise_of(form_of(format, N)) : 0;
-    return has_table(F) ? (ints)((octets)load(value_tables[format].values) + raise) : (ints){0};
+    const uint8_t offset = HAS_UNSIGNED_OFFSET(LAYOUT, INT8) ? (uint8_t)unsigned_offset(encoding_for(format, INT8)) : 0;
+    return has_codebook(LAYOUT) ? (vec_i32)((vec_u8)load(codebooks[format].values) + offset) : (vec_i32){0};
 }
 
-typedef void coded_kernel(int rows, const char *panel, const char *a, int64_t blocks, tile_sums y, int64_t format,
-                          const common_scale *commons);
-typedef void float_kernel(int rows, const char *panel, const float *x, int64_t stride, int64_t inputs, tile_sums y);
+typedef void quantized_kernel(int row_count, const char *panel, const char *x_tile, int64_t block_count, output_tile y,
+                              int64_t format, const super_block_scales *super_scales);
+typedef void float_kernel(int row_count, const char *panel, const float *x, int64_t stride, int64_t in_features,
+                          output_tile y);
 
-/* X(layout, narrow, which numbers of rows get code of their own). Weights of few bits are seldom worth wide products.
- */
-#define FINE(X, F) X(F, 0, BY_ROWS) X(F, 1, BY_ROWS)
-#define COARSE(X, F) X(F, 0, BY_ONE_OR_ALL) X(F, 1, BY_SOME_ROWS)
-#define RARE(X, F) X(F, 0, BY_ONE_OR_ALL) X(F, 1, BY_ONE_OR_ALL)
-// clang-format off
-#define CODED_KERNELS(X)                                                                                               \
-    FINE(X, Q8) FINE(X, Q40) FINE(X, Q4) FINE(X, Q5) FINE(X, Q4K) FINE(X, Q5K) FINE(X, Q6K)                            \
-    COARSE(X, MXFP4) COARSE(X, IQ4NL) COARSE(X, IQ4XS) COARSE(X, Q3K) COARSE(X, Q2K) RARE(X, NVFP4) RARE(X, TQ)
-// clang-format on
-#define FLOAT_KERNELS(X) X(F32) X(F16) X(BF16)
+/* Each layout gets an int16 and an int8 kernel, as X(layout, INT8, dispatch macro). Less common layouts are specialised
+ * for fewer row counts, to save compile time. Low-bit weights are seldom worth int16 activations. */
+#define COMMON_LAYOUT(X, name)                                                                                         \
+    X(name, 0, DISPATCH_ROWS)                                                                                          \
+    X(name, 1, DISPATCH_ROWS)
+#define LOW_BIT_LAYOUT(X, name)                                                                                        \
+    X(name, 0, DISPATCH_1_OR_FULL)                                                                                     \
+    X(name, 1, DISPATCH_1_2_4_OR_FULL)
+#define RARE_LAYOUT(X, name)                                                                                           \
+    X(name, 0, DISPATCH_1_OR_FULL)                                                                                     \
+    X(name, 1, DISPATCH_1_OR_FULL)
+#define QUANTIZED_KERNELS(X)                                                                                           \
+    COMMON_LAYOUT(X, Q8_0)                                                                                             \
+    COMMON_LAYOUT(X, Q4_0)                                                                                             \
+    COMMON_LAYOUT(X, Q4_1)                                                                                             \
+    COMMON_LAYOUT(X, Q5_1)                                                                                             \
+    COMMON_LAYOUT(X, Q4_K)                                                                                             \
+    COMMON_LAYOUT(X, Q5_K)                                                                                             \
+    COMMON_LAYOUT(X, Q6_K)                                                                                             \
+    LOW_BIT_LAYOUT(X, MXFP4)                                                                                           \
+    LOW_BIT_LAYOUT(X, IQ4_NL)                                                                                          \
+    LOW_BIT_LAYOUT(X, IQ4_XS)                                                                                          \
+    LOW_BIT_LAYOUT(X, Q3_K)                                                                                            \
+    LOW_BIT_LAYOUT(X, Q2_K)                                                                                            \
+    RARE_LAYOUT(X, NVFP4)                                                                                              \
+    RARE_LAYOUT(X, TQ)
+#define FLOAT_KERNELS(X)                                                                                               \
+    X(F32)                                                                                                             \
+    X(F16)                                                                                                             \
+    X(BF16)
 
-#define DEFINE_CODED(F, N, BY)                                                                                         \
-    static void times_##F##_##N(int rows, const char *panel, const char *a, int64_t blocks, tile_sums y,               \
-                                int64_t format, const common_scale *commons)                                           \
+/* This defines, for example, gemm_Q4_K_1 for int8 activations. `format` selects among the layout's codebooks. */
+#define DEFINE_QUANTIZED_KERNEL(name, INT8, DISPATCH)                                                                  \
+    static void gemm_##name##_##INT8(int row_count, const char *panel, const char *x_tile, int64_t block_count,        \
+                                     output_tile y, int64_t format, const super_block_scales *super_scales)            \
     {                                                                                                                  \
-        const ints table = table_of(FORMAT_##F, N, format);                                                            \
-        BY(coded_rows, FORMAT_##F, N, panel, a, blocks, y, table, commons)                                             \
-        for (int r = 0; has_table(FORMAT_##F) && r < rows; r++)                                                        \
-            BOTH y[r][h] *= value_tables[format].unit;                                                                 \
+        const vec_i32 lookup_table = load_codebook(FORMAT_##name, INT8, format);                                       \
+        DISPATCH(row_count, gemm_quantized, FORMAT_##name, INT8, panel, x_tile, block_count, y, lookup_table,          \
+                 super_scales)                                                                                         \
+        for (int r = 0; has_codebook(FORMAT_##name) && r < row_count; r++)                                             \
+            EACH_VECTOR(v)                                                                                             \
+                y[r][v] *= codebooks[format].unit;                                                                     \
     }
-#define DEFINE_FLOAT(F)                                                                                                \
-    static void times_##F(int rows, const char *panel, const float *x, int64_t stride, int64_t inputs, tile_sums y)    \
+#define DEFINE_FLOAT_KERNEL(name)                                                                                      \
+    static void gemm_##name(int row_count, const char *panel, const float *x, int64_t stride, int64_t in_features,     \
+                            output_tile y)                                                                             \
     {                                                                                                                  \
-        BY_ROWS(float_rows, FORMAT_##F, 0, panel, x, stride, inputs, y)                                                \
+        DISPATCH_ROWS(row_count, gemm_float, FORMAT_##name, 0, panel, x, stride, in_features, y)                       \
     }
-#define LIST_CODED(F, N, BY) [FORMAT_##F][N] = times_##F##_##N,
-#define LIST_FLOAT(F) [FORMAT_##F] = times_##F,
+#define LIST_QUANTIZED_KERNEL(name, INT8, DISPATCH) [FORMAT_##name][INT8] = gemm_##name##_##INT8,
+#define LIST_FLOAT_KERNEL(name) [FORMAT_##name] = gemm_##name,
 
-CODED_KERNELS(DEFINE_CODED)
-FLOAT_KERNELS(DEFINE_FLOAT)
-static coded_kernel *const coded_kernels[FORMATS][2] = {CODED_KERNELS(LIST_CODED)};
-static float_kernel *const float_kernels[] = {FLOAT_KERNELS(LIST_FLOAT)};
+QUANTIZED_KERNELS(DEFINE_QUANTIZED_KERNEL)
+FLOAT_KERNELS(DEFINE_FLOAT_KERNEL)
+static quantized_kernel *const quantized_kernels[FORMAT_COUNT][2] = {QUANTIZED_KERNELS(LIST_QUANTIZED_KERNEL)};
+static float_kernel *const float_kernels[] = {FLOAT_KERNELS(LIST_FLOAT_KERNEL)};
 
+/* Do `count` scalar multiply-adds, in fp32 or in int8, with as many accumulators as a full tile has. */
 INLINE void multiply_in_registers(const int IN_FLOATS, int64_t count)
 {
-    const int R = TILE;
-    volatile ints unknown = {0}; /* or the compiler would know the result */
-    ints sums[TILE][2] = {{{0}}};
-    const ints w = unknown;
-    for (int64_t left = count; left > 0; left -= TILE * COLUMNS * (IN_FLOATS ? 1 : 4)) {
-        ints x = unknown;
-        EACH_ROW
-            BOTH {
-                KEEP(x);
-                sums[r][h] =
-                    IN_FLOATS ? (ints)fused((floats)w, (floats)x, (floats)sums[r][h]) : add_bytes(sums[r][h], w, x);
-                KEEP(sums[r][h]);
+    const int ROWS = TILE_ROWS;
+    /* This is volatile, so that the compiler can neither predict nor drop the results. */
+    volatile vec_i32 opaque = {0};
+    vec_i32 acc[TILE_ROWS][2] = {{{0}}};
+    const vec_i32 w = opaque;
+    for (int64_t remaining = count; remaining > 0; remaining -= TILE_ROWS * PANEL_COLUMNS * (IN_FLOATS ? 1 : 4)) {
+        vec_i32 x = opaque;
+        EACH_ROW(r, ROWS)
+            EACH_VECTOR(v) {
+                PIN_REGISTER(x);
+                acc[r][v] =
+                    IN_FLOATS ? (vec_i32)fmadd((vec_f32)w, (vec_f32)x, (vec_f32)acc[r][v]) : dot_i8(acc[r][v], w, x);
+                PIN_REGISTER(acc[r][v]);
             }
     }
-    EACH_ROW
-        BOTH
-            unknown = sums[r][h];
+    EACH_ROW(r, ROWS)
+        EACH_VECTOR(v)
+            opaque = acc[r][v];
 }
 
-/* A member's share of some `bare_products`, in registers and with nothing else: what no product here can beat. */
-static void only_multiply(void *context, int number, int members)
+/* Run one thread's share of a `peak_benchmark`. */
+static void benchmark_multiply(void *context, int thread_index, int thread_count)
 {
-    const bare_products *asked = context;
-    (void)number;
-    if (asked->in_floats)
-        multiply_in_registers(1, asked->count / members);
+    const peak_benchmark *args = context;
+    (void)thread_index;
+    if (args->in_floats)
+        multiply_in_registers(1, args->count / thread_count);
     else
-        multiply_in_registers(0, asked->count / members);
+        multiply_in_registers(0, args->count / thread_count);
 }
 
-/* The panel that begins with output `column`. */
-INLINE const char *panel_at(const matrix *m, int64_t column)
+/* Return the panel that begins at `column`, which must be a multiple of the panel width. */
+INLINE const char *panel_at(const matrix *weight, int64_t column)
 {
-    return (const char *)m->panels + column * m->column_bytes;
+    return (const char *)weight->panels + column * weight->column_bytes;
 }
 
-/* y = outputs from `column` on, of `rows` rows from `row` on, where a tile begins. */
-static void panel_product(const matrix *m, int64_t column, const activations *a, int64_t row, int rows, tile_sums y)
+/* Compute one tile of y = x @ weight^T + bias: `row_count` rows from `row` on, and PANEL_COLUMNS outputs from `column`
+ * on. `row` must be the start of a tile, and `column` the start of a panel. */
+static void matmul_tile(const matrix *weight, int64_t column, const activations *x, int64_t row, int row_count,
+                        output_tile y)
 {
-    const int64_t blocks = m->inputs / BLOCK, stride = stride_of(m->inputs);
-    const int narrow = (int)m->narrow, form = form_of(m->format, narrow);
-    if (is_float(m->format))
-        float_kernels[m->format](rows, panel_at(m, column), a->values + row * stride, stride, m->inputs, y);
+    const int64_t block_count = weight->in_features / BLOCK;
+    const int64_t stride = padded_stride(weight->in_features);
+    const int int8_activations = (int)weight->int8_activations;
+    const int encoding = encoding_for(weight->format, int8_activations);
+    if (is_float(weight->format))
+        float_kernels[weight->format](row_count, panel_at(weight, column), x->values + row * stride, stride,
+                                      weight->in_features, y);
     else
-        coded_kernels[layout_of(m->format)][narrow](rows, panel_at(m, column),
-                                                    a->codes[form] + row / TILE * blocks * coded_bytes(narrow), blocks,
-                                                    y, m->format, commons_at(a, row));
-    if (m->factors)
-        for (int r = 0; r < rows; r++)
-            BOTH
-                y[r][h] *= m->factors[column / BLOCK];
-    if (m->bias)
-        for (int r = 0; r < rows; r++)
-            BOTH
-                y[r][h] += load(m->bias + column + h * LANES);
+        quantized_kernels[layout_of(weight->format)][int8_activations](
+            row_count, panel_at(weight, column),
+            x->quants[encoding] + row / TILE_ROWS * block_count * activation_block_bytes(int8_activations), block_count,
+            y, weight->format, super_scales_at(x, row));
+    if (weight->output_scales)
+        for (int r = 0; r < row_count; r++)
+            EACH_VECTOR(v)
+                y[r][v] *= weight->output_scales[column / BLOCK];
+    if (weight->bias)
+        for (int r = 0; r < row_count; r++)
+            EACH_VECTOR(v)
+                y[r][v] += load(weight->bias + column + v * LANES);
 }
 
-/* The weights of one output as floats: how an embedding is read. */
-static void read_column(const matrix *m, int64_t column, float *out)
+/* Write the `in_features` weights of one output feature to `out`. It decodes whole vectors, and keeps one lane. */
+static void dequantize_column(const matrix *weight, int64_t column, float *out)
 {
-    const int F = layout_of(m->format), N = (int)m->narrow, h = column % COLUMNS / LANES, lane = column % LANES;
-    const char *panel = panel_at(m, column - column % COLUMNS), *super = panel;
-    if (is_float(F)) {
-        for (int64_t i = 0; i < m->inputs; i++)
-            out[i] =
-                float_weights(F, panel + (F == FORMAT_BF16 ? i & ~1 : i) * float_bytes(F) * COLUMNS, i % 2, h)[lane];
+    const int layout = layout_of(weight->format);
+    const int is_int8 = (int)weight->int8_activations;
+    const int v = column % PANEL_COLUMNS / LANES;
+    const int lane = column % LANES;
+    const char *panel = panel_at(weight, column - column % PANEL_COLUMNS);
+    const char *super_block = panel;
+    if (is_float(layout)) {
+        for (int64_t i = 0; i < weight->in_features; i++)
+            out[i] = load_float_weights(
+                layout, panel + (layout == FORMAT_BF16 ? i & ~1 : i) * element_size(layout) * PANEL_COLUMNS, i % 2,
+                v)[lane];
         return;
     }
-#if WEAVES
-    if (is_woven(F, N, WEAVES)) {
-        read_woven(F, panel, h, lane, m->inputs, out);
+#if INTERLEAVE_K_QUANTS
+    if (is_interleaved(layout, is_int8, INTERLEAVE_K_QUANTS)) {
+        dequantize_interleaved_column(layout, panel, v, lane, weight->in_features, out);
         return;
     }
 #endif
-    const ints table = table_of(F, 0, m->format);
-    const int32_t signs = F == FORMAT_Q8 && RAISED(F, N) ? (int32_t)0x80808080 : 0;
-    const float unit =
-        (has_table(F) ? value_tables[m->format].unit : 1) * (m->factors ? m->factors[column / BLOCK] : 1);
-    for (int64_t b = 0; b < m->inputs / BLOCK; b++, panel += block_bytes(F) * COLUMNS) {
-        if (super_bytes(F) && b % 8 == 0) {
-            super = panel;
-            panel += super_bytes(F) * COLUMNS;
+    const vec_i32 lookup_table = load_codebook(layout, 0, weight->format);
+    const int32_t sign_flip = layout == FORMAT_Q8_0 && HAS_UNSIGNED_OFFSET(layout, is_int8) ? (int32_t)0x80808080 : 0;
+    const float unit = (has_codebook(layout) ? codebooks[weight->format].unit : 1) *
+                       (weight->output_scales ? weight->output_scales[column / BLOCK] : 1);
+    for (int64_t b = 0; b < weight->in_features / BLOCK; b++, panel += block_bytes(layout) * PANEL_COLUMNS) {
+        if (super_scale_bytes(layout) && b % 8 == 0) {
+            super_block = panel;
+            panel += super_scale_bytes(layout) * PANEL_COLUMNS;
         }
-        for (int g = 0; g < BLOCK / group_size(N); g++) {
-            floats scale, minimum;
-            const int32_t codes = decode(F, N, table, panel, g, h)[lane] ^ signs;
-            scales(F, super, panel, g * group_size(N) / 16, h, &scale, &minimum);
-            for (int i = 0; i < group_size(N); i++) {
-                const int code = N ? (int8_t)(codes >> 8 * i) : (int16_t)(codes >> 16 * i);
-                *out++ = (float)(code - centre(F)) * (unit * scale[lane]) + minimum[lane];
+        for (int group = 0; group < BLOCK / group_size(is_int8); group++) {
+            vec_f32 scale, min;
+            const int32_t quants = decode_group(layout, is_int8, lookup_table, panel, group, v)[lane] ^ sign_flip;
+            load_block_scales(layout, super_block, panel, group * group_size(is_int8) / 16, v, &scale, &min);
+            for (int i = 0; i < group_size(is_int8); i++) {
+                const int quant = is_int8 ? (int8_t)(quants >> 8 * i) : (int16_t)(quants >> 16 * i);
+                *out++ = (float)(quant - zero_point(layout)) * (unit * scale[lane]) + min[lane];
             }
         }
     }

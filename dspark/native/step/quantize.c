@@ -1,5 +1,6 @@
-/* bf16 to the codes of GGUF's Q8_0. The gguf library gives the same bytes, but takes half a minute for a billion
- * weights. */
+/* Quantises bf16 weights to GGUF's Q8_0 blocks at load time, before pack.c repacks them. The gguf Python package gives
+ * the same bytes, but takes half a minute for a billion weights.
+ */
 #include <string.h>
 
 #include "step.h"
@@ -8,10 +9,10 @@ typedef struct {
     const char *weights;
     int8_t *blocks;
     float *scales;
-    int64_t count;
-} quantizing;
+    int64_t block_count;
+} quantize_job;
 
-INLINE float widened(uint16_t bits)
+INLINE float bf16_to_f32(uint16_t bits)
 {
     return (union {
                uint32_t bits;
@@ -20,30 +21,37 @@ INLINE float widened(uint16_t bits)
         .value;
 }
 
-static void quantize_work(void *context, int number, int members)
+/* Quantise one thread's share of the blocks. */
+static void quantize_share(void *context, int thread_index, int thread_count)
 {
-    const quantizing q = *(const quantizing *)context;
-    for (int64_t b = q.count * number / members, end = q.count * (number + 1) / members; b < end; b++) {
+    const quantize_job job = *(const quantize_job *)context;
+    for (int64_t block = job.block_count * thread_index / thread_count,
+                 end = job.block_count * (thread_index + 1) / thread_count;
+         block < end; block++) {
         uint16_t weights[BLOCK];
-        int8_t codes[BLOCK];
-        int16_t top = 0; /* magnitudes are ordered like their bits */
-        memcpy(weights, q.weights + b * sizeof weights, sizeof weights);
+        int8_t quants[BLOCK];
+        /* The magnitudes of floats are ordered like their bit patterns, so integers can find the maximum. */
+        int16_t amax_bits = 0;
+        memcpy(weights, job.weights + block * sizeof weights, sizeof weights);
         for (int i = 0; i < BLOCK; i++) {
-            const int16_t size = weights[i] & 0x7fff;
-            top = size > top ? size : top;
+            const int16_t abs_bits = weights[i] & 0x7fff;
+            amax_bits = abs_bits > amax_bits ? abs_bits : amax_bits;
         }
-        const float scale = widened((uint16_t)top) / 127, inverse = scale > 1e-38f ? 1 / scale : 0;
-        for (int i = 0; i < BLOCK; i++) { /* roundf, in a form that compilers vectorise */
-            const float x = widened(weights[i]) * inverse;
-            codes[i] = (int8_t)(int32_t)(x + __builtin_copysignf(0.49999997f, x));
+        const float scale = bf16_to_f32((uint16_t)amax_bits) / 127;
+        const float inverse_scale = scale > 1e-38f ? 1 / scale : 0;
+        /* This is roundf, in a form that compilers vectorise. */
+        for (int i = 0; i < BLOCK; i++) {
+            const float x = bf16_to_f32(weights[i]) * inverse_scale;
+            quants[i] = (int8_t)(int32_t)(x + __builtin_copysignf(0.49999997f, x));
         }
-        q.scales[b] = scale;
-        memcpy(q.blocks + b * (2 + BLOCK) + 2, codes, BLOCK);
+        job.scales[block] = scale;
+        memcpy(job.blocks + block * (2 + BLOCK) + 2, quants, BLOCK);
     }
 }
 
-/* `count` blocks. The caller puts each scale, as a half, into the two bytes in front of its codes. */
-EXPORT void dspark_step_quantize(const char *weights, int8_t *blocks, float *scales, int64_t count, int threads)
+/* Write the quants of `block_count` Q8_0 blocks, and their fp32 `scales`. The caller converts each scale to fp16, and
+ * stores it in the first two bytes of its block. */
+EXPORT void dspark_step_quantize(const char *weights, int8_t *blocks, float *scales, int64_t block_count, int threads)
 {
-    dspark_team_run(quantize_work, &(quantizing){weights, blocks, scales, count}, threads);
+    dspark_threadpool_run(quantize_share, &(quantize_job){weights, blocks, scales, block_count}, threads);
 }

@@ -1,235 +1,254 @@
-/* Attention over the blocks that the indexer has selected for each row, and over the incomplete block that it ends.
+/* The stage of block-sparse attention. Each row attends to the KV blocks that indexer.h has selected for it, and to its
+ * own incomplete block.
  *
- * Every row selects other blocks, so panels of many positions would mostly be read in vain. In a network with an
- * indexer, keys and values therefore lie position by position, [length, head_dim], and a block is one run of memory.
- * All heads of a row that share a kv head read it together.
+ * Every row selects different blocks, so most of a panel of positions would be read in vain. These models therefore
+ * have a row-major KV cache, in which a block is contiguous. The query heads that share a KV head, a *group*, read it
+ * together.
  *
- * A row's positions are listed in ascending order, and that list is cut into spans of SPARSE_SPAN entries. As in
- * attention.h, each span gives a partial result, and those are added in their order. The list depends only on the row's
- * text, so its bits are the same in any batch and with any number of threads.
- *
- * F, the format of the KV cache, is a constant where a function is inlined.
+ * A row's positions are listed in ascending order, and the list is cut into splits of SPARSE_KV_SPLIT entries, which
+ * are merged as in attention/softmax.h. The list depends only on the row's own sequence, so its bits are the same in
+ * any batch and with any number of threads.
  */
 #include "indexer.h"
 
-/* The positions whose values stay in the L1 cache while all queries and dimensions go through them. */
-#define VALUE_RUN 32
-/* How many positions ahead keys are prefetched. The processor cannot guess where the next block lies. */
-#define KEYS_AHEAD 12
+/* The values of this many positions stay in the L1 cache while all queries and dimensions use them. */
+#define VALUE_CHUNK 32
+/* Keys are prefetched this many positions ahead, because the CPU cannot predict where the next block is. */
+#define KEY_PREFETCH_POSITIONS 12
 
-/* The positions of one span. The last one is repeated after them, so that tiles and fetches need not stop short. */
+/* The positions of one split. The last is repeated after them, so that tiles and prefetches need no bounds checks. */
 typedef struct {
     int64_t count;
-    int32_t positions[SPARSE_SPAN + 2 * VALUE_RUN];
+    int32_t positions[SPARSE_KV_SPLIT + 2 * VALUE_CHUNK];
 } position_list;
 
-/* The number of positions that a row attends to. */
-INLINE int64_t attended_count(const member *me, int64_t row)
+/* Return the number of positions that a row attends to. */
+INLINE int64_t attended_count(const thread_context *ctx, int64_t row)
 {
-    const sparse_sizes *sizes = &me->net->sparse;
-    const int64_t dropped_blocks = greater(0, complete_blocks(me, row) - sizes->selected_blocks);
-    return me->places[row].position + 1 - dropped_blocks * sizes->block_positions;
+    const sparse_sizes *sizes = &ctx->net->sparse;
+    const int64_t dropped_blocks = max_i64(0, complete_blocks(ctx, row) - sizes->selected_blocks);
+    return ctx->locations[row].position + 1 - dropped_blocks * sizes->block_positions;
 }
 
-INLINE int64_t span_count(const member *me, int64_t row)
+INLINE int64_t split_count(const thread_context *ctx, int64_t row)
 {
-    return up(attended_count(me, row), SPARSE_SPAN) / SPARSE_SPAN;
+    return round_up(attended_count(ctx, row), SPARSE_KV_SPLIT) / SPARSE_KV_SPLIT;
 }
 
-static void list_positions(const member *me, int64_t row, int64_t span, position_list *list)
+/* List the positions in one split of a row. */
+static void list_positions(const thread_context *ctx, int64_t row, int64_t split, position_list *list)
 {
-    const sparse_sizes *sizes = &me->net->sparse;
-    const int32_t *selected = me->selection.blocks + row * sizes->selected_blocks;
-    const int is_sparse = drops_blocks(me, row);
-    list->count = least(SPARSE_SPAN, attended_count(me, row) - span * SPARSE_SPAN);
-    int64_t entry = span * SPARSE_SPAN / sizes->block_positions; /* which counts the row's blocks */
+    const sparse_sizes *sizes = &ctx->net->sparse;
+    const int32_t *selected = ctx->selection.blocks + row * sizes->selected_blocks;
+    const int is_sparse = drops_blocks(ctx, row);
+    list->count = min_i64(SPARSE_KV_SPLIT, attended_count(ctx, row) - split * SPARSE_KV_SPLIT);
+    /* `entry` counts through the row's selected blocks, which its incomplete block follows. */
+    int64_t entry = split * SPARSE_KV_SPLIT / sizes->block_positions;
     for (int64_t i = 0; i < list->count; entry++) {
         int64_t block = entry;
         if (is_sparse)
-            block = entry < sizes->selected_blocks ? selected[entry] : complete_blocks(me, row);
-        for (int64_t within = 0; within < sizes->block_positions; within++)
-            list->positions[i++] = (int32_t)(block * sizes->block_positions + within);
+            block = entry < sizes->selected_blocks ? selected[entry] : complete_blocks(ctx, row);
+        for (int64_t offset = 0; offset < sizes->block_positions; offset++)
+            list->positions[i++] = (int32_t)(block * sizes->block_positions + offset);
     }
-    for (int64_t i = list->count; i < list->count + 2 * VALUE_RUN; i++)
+    for (int64_t i = list->count; i < list->count + 2 * VALUE_CHUNK; i++)
         list->positions[i] = list->positions[list->count - 1];
 }
 
 /* Prefetch the keys or the values of `count` positions. */
-INLINE void fetch_positions(const char *rows, int64_t row_bytes, const int32_t *positions, int64_t count)
+INLINE void prefetch_positions(const char *rows, int64_t row_bytes, const int32_t *positions, int64_t count)
 {
     for (int64_t i = 0; i < count; i++)
         for (int64_t offset = 0; offset < row_bytes; offset += 64)
             __builtin_prefetch(rows + positions[i] * row_bytes + offset);
 }
 
-/* Write scores [queries, stride] of all listed positions. */
-INLINE void score_positions(const int F, const kept_head *kept, const position_list *list, const float *queries,
+/* Compute Q @ K^T for the listed positions, into `scores` [query_count, stride]. */
+INLINE void score_positions(const int FORMAT, const kv_head_view *kv, const position_list *list, const float *queries,
                             int64_t query_count, float *scores, int64_t stride)
 {
-    const int64_t head_dim = kept->head_dim, row_bytes = head_dim * float_bytes(F);
-    fetch_positions(kept->keys, row_bytes, list->positions, KEYS_AHEAD);
+    const int64_t head_dim = kv->head_dim;
+    const int64_t row_bytes = head_dim * element_size(FORMAT);
+    prefetch_positions(kv->keys, row_bytes, list->positions, KEY_PREFETCH_POSITIONS);
     for (int64_t first = 0; first < list->count; first += KEY_TILE) {
         const char *keys[KEY_TILE];
         UNROLLED for (int k = 0; k < KEY_TILE; k++)
-            keys[k] = kept->keys + list->positions[first + k] * row_bytes;
-        fetch_positions(kept->keys, row_bytes, list->positions + first + KEYS_AHEAD, KEY_TILE);
+            keys[k] = kv->keys + list->positions[first + k] * row_bytes;
+        prefetch_positions(kv->keys, row_bytes, list->positions + first + KEY_PREFETCH_POSITIONS, KEY_TILE);
         for (int64_t first_query = 0; first_query < query_count; first_query += QUERY_TILE) {
-            float products[QUERY_TILE][KEY_TILE];
-            multiply_keys(F, keys, queries + first_query * head_dim, query_count - first_query, head_dim, products);
+            float dots[QUERY_TILE][KEY_TILE];
+            dot_queries_with_keys(FORMAT, keys, queries + first_query * head_dim, query_count - first_query, head_dim,
+                                  dots);
             UNROLLED for (int q = 0; q < QUERY_TILE; q++) {
-                float *row = scores + least(first_query + q, query_count - 1) * stride;
+                float *row = scores + min_i64(first_query + q, query_count - 1) * stride;
                 UNROLLED for (int k = 0; k < KEY_TILE; k++)
-                    row[first + k] = products[q][k];
+                    row[first + k] = dots[q][k];
             }
         }
     }
 }
 
-/* Write the sums of the listed values, times weights [queries, stride], into a partial for each query. */
-INLINE void sum_values(const int F, const kept_head *kept, const position_list *list, const float *weights,
+/* Multiply the softmax `weights` [query_count, stride] with the listed values, into one partial for each query. */
+INLINE void sum_values(const int FORMAT, const kv_head_view *kv, const position_list *list, const float *weights,
                        int64_t stride, int64_t query_count, char *partials)
 {
-    const int64_t head_dim = kept->head_dim, row_bytes = head_dim * float_bytes(F);
-    const int64_t steps_per_run = up(query_count, QUERY_TILE) / QUERY_TILE * (head_dim / COLUMNS);
-    const int64_t fetches_per_step = up(VALUE_RUN, steps_per_run) / steps_per_run;
-    for (int64_t first = 0; first < list->count; first += VALUE_RUN) {
-        const int64_t count = least(VALUE_RUN, list->count - first);
-        const char *values[VALUE_RUN];
+    const int64_t head_dim = kv->head_dim;
+    const int64_t row_bytes = head_dim * element_size(FORMAT);
+    const int64_t steps_per_chunk = round_up(query_count, QUERY_TILE) / QUERY_TILE * (head_dim / PANEL_COLUMNS);
+    const int64_t prefetches_per_step = round_up(VALUE_CHUNK, steps_per_chunk) / steps_per_chunk;
+    for (int64_t first = 0; first < list->count; first += VALUE_CHUNK) {
+        const int64_t count = min_i64(VALUE_CHUNK, list->count - first);
+        const char *values[VALUE_CHUNK];
         for (int64_t i = 0; i < count; i++)
-            values[i] = kept->values + list->positions[first + i] * row_bytes;
-        int64_t fetched = 0;
+            values[i] = kv->values + list->positions[first + i] * row_bytes;
+        int64_t prefetched = 0;
         for (int64_t first_query = 0; first_query < query_count; first_query += QUERY_TILE) {
             const float *weight_rows[QUERY_TILE];
             float *outputs[QUERY_TILE];
             UNROLLED for (int q = 0; q < QUERY_TILE; q++) {
-                const int64_t query = least(first_query + q, query_count - 1);
+                const int64_t query = min_i64(first_query + q, query_count - 1);
                 weight_rows[q] = weights + query * stride + first;
                 outputs[q] = partial_at(partials, query, head_dim)->sums;
             }
-            for (int64_t dim = 0; dim < head_dim; dim += COLUMNS) {
-                const int64_t fetches = least(fetches_per_step, VALUE_RUN - fetched);
-                fetch_positions(kept->values, row_bytes, list->positions + first + VALUE_RUN + fetched, fetches);
-                fetched += fetches;
-                floats sums[QUERY_TILE][2];
+            for (int64_t dim = 0; dim < head_dim; dim += PANEL_COLUMNS) {
+                /* Each step prefetches a part of the next chunk. */
+                const int64_t prefetches = min_i64(prefetches_per_step, VALUE_CHUNK - prefetched);
+                prefetch_positions(kv->values, row_bytes, list->positions + first + VALUE_CHUNK + prefetched,
+                                   prefetches);
+                prefetched += prefetches;
+                vec_f32 sums[QUERY_TILE][2];
                 UNROLLED for (int q = 0; q < QUERY_TILE; q++)
-                    BOTH
-                        sums[q][h] = first ? load(outputs[q] + dim + h * LANES) : (floats){0};
+                    EACH_VECTOR(v)
+                        sums[q][v] = first ? load(outputs[q] + dim + v * LANES) : (vec_f32){0};
                 for (int64_t i = 0; i < count; i++) {
-                    floats value[2];
-                    BOTH
-                        value[h] = float_weights(F, values[i] + dim * float_bytes(F), 0, h);
+                    vec_f32 value[2];
+                    EACH_VECTOR(v)
+                        value[v] = load_float_weights(FORMAT, values[i] + dim * element_size(FORMAT), 0, v);
                     UNROLLED for (int q = 0; q < QUERY_TILE; q++)
-                        BOTH
-                            sums[q][h] = fused(value[h], all(weight_rows[q][i]), sums[q][h]);
+                        EACH_VECTOR(v)
+                            sums[q][v] = fmadd(value[v], broadcast(weight_rows[q][i]), sums[q][v]);
                 }
                 UNROLLED for (int q = 0; q < QUERY_TILE; q++)
-                    BOTH
-                        store(outputs[q] + dim + h * LANES, sums[q][h]);
+                    EACH_VECTOR(v)
+                        store(outputs[q] + dim + v * LANES, sums[q][v]);
             }
         }
     }
 }
 
-/* Multiply each number of a row by the scale of its position, if the KV cache has 8 bits. */
+/* Multiply each element of `row` by the scale of its position. Only an int8 cache has such scales. */
 static void apply_scales(float *row, const float *position_scales, const position_list *list)
 {
     for (int64_t i = 0; position_scales && i < list->count; i++)
         row[i] *= position_scales[list->positions[i]];
 }
 
-/* Calls a function whose first argument is the format as a constant. */
-#define BY_FORMAT(format, function, ...)                                                                               \
+/* Call `function` with the cache's format as a constant first argument. */
+#define DISPATCH_KV_FORMAT(format, function, ...)                                                                      \
     ((format) == FORMAT_F32   ? function(FORMAT_F32, __VA_ARGS__)                                                      \
      : (format) == FORMAT_F16 ? function(FORMAT_F16, __VA_ARGS__)                                                      \
-                              : function(FORMAT_BYTES, __VA_ARGS__))
+                              : function(FORMAT_KV_INT8, __VA_ARGS__))
 
-/* The number of query heads that share a kv head. */
-INLINE int64_t group_heads(const member *me) { return me->net->heads / me->net->layers[me->layer].kv_heads; }
-
-/* Write the partials of one span, for all heads of a row that share this kv head. */
-static void attend_listed(const member *me, int64_t row, int64_t kv, int64_t span, char *partials)
+/* Return the number of query heads that share a KV head. */
+INLINE int64_t group_heads(const thread_context *ctx)
 {
-    const kept_head kept = head_at(me->net, me->cache, me->net->layers + me->layer, me->places[row].slot, kv);
-    const int64_t heads = group_heads(me), stride = stride_of(SPARSE_SPAN);
-    const float *queries = me->query + (kv * me->pass->rows + row) * heads * kept.head_dim;
+    return ctx->net->heads / ctx->net->layers[ctx->layer_index].kv_heads;
+}
+
+/* Compute attention over one split of a row, and write a partial for each query head of the group. */
+static void attend_sparse_split(const thread_context *ctx, int64_t row, int64_t kv_head, int64_t split, char *partials)
+{
+    const kv_head_view kv =
+        view_kv_head(ctx->net, ctx->cache, ctx->net->layers + ctx->layer_index, ctx->locations[row].slot, kv_head);
+    const int64_t heads = group_heads(ctx);
+    const int64_t stride = padded_stride(SPARSE_KV_SPLIT);
+    const float *queries = ctx->queries + (kv_head * ctx->pass->rows + row) * heads * kv.head_dim;
     position_list list;
-    list_positions(me, row, span, &list);
-    BY_FORMAT(kept.format, score_positions, &kept, &list, queries, heads, me->weights, stride);
+    list_positions(ctx, row, split, &list);
+    DISPATCH_KV_FORMAT(kv.format, score_positions, &kv, &list, queries, heads, ctx->attention_scores, stride);
     for (int64_t head = 0; head < heads; head++) {
-        const range to_fetch = nth_share((int)head, (int)heads, VALUE_RUN, 1);
-        fetch_positions(kept.values, kept.head_dim * float_bytes(kept.format), list.positions + to_fetch.begin,
-                        to_fetch.end - to_fetch.begin);
-        float *weights = me->weights + head * stride;
-        apply_scales(weights, kept.key_scales, &list);
-        soften_floats(weights, (range){0, list.count}, list.count, -INFINITY,
-                      partial_at(partials, head, kept.head_dim));
-        apply_scales(weights, kept.value_scales, &list);
+        const range to_prefetch = even_share((int)head, (int)heads, VALUE_CHUNK, 1);
+        prefetch_positions(kv.values, kv.head_dim * element_size(kv.format), list.positions + to_prefetch.begin,
+                           to_prefetch.end - to_prefetch.begin);
+        float *weights = ctx->attention_scores + head * stride;
+        apply_scales(weights, kv.key_scales, &list);
+        softmax_for_floats(weights, (range){0, list.count}, list.count, -INFINITY,
+                           partial_at(partials, head, kv.head_dim));
+        apply_scales(weights, kv.value_scales, &list);
     }
-    BY_FORMAT(kept.format, sum_values, &kept, &list, me->weights, stride, heads, partials);
+    DISPATCH_KV_FORMAT(kv.format, sum_values, &kv, &list, ctx->attention_scores, stride, heads, partials);
 }
 
-/* Add the partials of the next span, one for each head of a group, to those of the earlier spans. */
-static void add_group_partials(const member *me, char *sums, char *next)
+/* Merge the next split's partials, one for each head of a group, into those of the earlier splits. */
+static void merge_group_partials(const thread_context *ctx, char *merged, char *next)
 {
-    const int64_t head_dim = me->net->layers[me->layer].head_dim;
-    for (int64_t head = 0; head < group_heads(me); head++)
-        add_partial(partial_at(sums, head, head_dim), partial_at(next, head, head_dim), head_dim);
+    const int64_t head_dim = ctx->net->layers[ctx->layer_index].head_dim;
+    for (int64_t head = 0; head < group_heads(ctx); head++)
+        merge_partial(partial_at(merged, head, head_dim), partial_at(next, head, head_dim), head_dim);
 }
 
-static void finish_group(const member *me, int64_t row, int64_t kv, char *sums)
+/* Turn a group's merged partials into inputs of the output projection. */
+static void finish_group(const thread_context *ctx, int64_t row, int64_t kv_head, char *merged)
 {
-    const layer *at = me->net->layers + me->layer;
-    const activations attended = WANTED(&me->attended, &at->out);
-    const int64_t heads = group_heads(me);
+    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const activations attention_output = INPUTS_FOR(&ctx->attention_output, &layer->out);
+    const int64_t heads = group_heads(ctx);
     for (int64_t head = 0; head < heads; head++)
-        finish_query(me, row, kv * heads + head, -INFINITY, partial_at(sums, head, at->head_dim), &attended);
+        finish_query(ctx, row, kv_head * heads + head, -INFINITY, partial_at(merged, head, layer->head_dim),
+                     &attention_output);
 }
 
-/* The stage for many rows: a piece is one row and kv head. */
-static void attend_selected_by_rows(const member *me)
+/* With many rows, as in prefill, a task is one row and KV head. */
+static void sparse_attention_by_rows(const thread_context *ctx)
 {
-    const layer *at = me->net->layers + me->layer;
-    const int64_t rows = me->pass->rows;
-    char *sums = me->own_partials, *next = sums + group_heads(me) * partial_bytes(at->head_dim);
-    EACH_OF(piece, at->kv_heads * rows, 1, 4) {
-        const int64_t kv = piece / rows, row = piece % rows;
-        attend_listed(me, row, kv, 0, sums);
-        for (int64_t span = 1; span < span_count(me, row); span++) {
-            attend_listed(me, row, kv, span, next);
-            add_group_partials(me, sums, next);
+    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const int64_t rows = ctx->pass->rows;
+    char *merged = ctx->local_partials;
+    char *next = merged + group_heads(ctx) * partial_bytes(layer->head_dim);
+    EACH_TASK(ctx, task, layer->kv_heads * rows, 1, 4) {
+        const int64_t kv_head = task / rows;
+        const int64_t row = task % rows;
+        attend_sparse_split(ctx, row, kv_head, 0, merged);
+        for (int64_t split = 1; split < split_count(ctx, row); split++) {
+            attend_sparse_split(ctx, row, kv_head, split, next);
+            merge_group_partials(ctx, merged, next);
         }
-        finish_group(me, row, kv, sums);
+        finish_group(ctx, row, kv_head, merged);
     }
 }
 
-/* The stage for a few rows: a piece is one span, and whoever does the last of a row and kv head adds them up. The rows
- * of a span follow each other, because drafts select mostly the same blocks. */
-static void attend_selected_by_spans(const member *me)
+/* With few rows, a task is one split, and the thread that finishes a group's last split merges them all. Consecutive
+ * tasks are the same split of different rows, because draft tokens select mostly the same blocks. */
+static void sparse_attention_by_splits(const thread_context *ctx)
 {
-    const layer *at = me->net->layers + me->layer;
-    const int64_t rows = me->pass->rows, group_bytes = group_heads(me) * partial_bytes(at->head_dim);
-    int64_t max_spans = 0;
+    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const int64_t rows = ctx->pass->rows;
+    const int64_t group_bytes = group_heads(ctx) * partial_bytes(layer->head_dim);
+    int64_t max_splits = 0;
     for (int64_t row = 0; row < rows; row++)
-        max_spans = greater(max_spans, span_count(me, row));
-    EACH_OF(piece, at->kv_heads * max_spans * rows, 1, 1) {
-        const int64_t kv = piece / rows / max_spans, span = piece / rows % max_spans, row = piece % rows;
-        const int64_t spans = span_count(me, row);
-        if (span >= spans)
+        max_splits = max_i64(max_splits, split_count(ctx, row));
+    EACH_TASK(ctx, task, layer->kv_heads * max_splits * rows, 1, 1) {
+        const int64_t kv_head = task / rows / max_splits;
+        const int64_t split = task / rows % max_splits;
+        const int64_t row = task % rows;
+        const int64_t splits = split_count(ctx, row);
+        if (split >= splits)
             continue;
-        char *partials = me->partials + (kv * rows + row) * max_spans * group_bytes;
-        _Atomic int *spans_done = me->spans_done + kv * rows + row;
-        attend_listed(me, row, kv, span, partials + span * group_bytes);
-        if (atomic_fetch_add_explicit(spans_done, 1, memory_order_acq_rel) + 1 < spans)
+        char *partials = ctx->partials + (kv_head * rows + row) * max_splits * group_bytes;
+        _Atomic int *splits_done = ctx->splits_done + kv_head * rows + row;
+        attend_sparse_split(ctx, row, kv_head, split, partials + split * group_bytes);
+        if (atomic_fetch_add_explicit(splits_done, 1, memory_order_acq_rel) + 1 < splits)
             continue;
-        atomic_store_explicit(spans_done, 0, memory_order_relaxed);
-        for (int64_t next = 1; next < spans; next++)
-            add_group_partials(me, partials, partials + next * group_bytes);
-        finish_group(me, row, kv, partials);
+        atomic_store_explicit(splits_done, 0, memory_order_relaxed);
+        for (int64_t next = 1; next < splits; next++)
+            merge_group_partials(ctx, partials, partials + next * group_bytes);
+        finish_group(ctx, row, kv_head, partials);
     }
-    fetch_share(me, &at->out, COLUMNS);
+    prefetch_next_matmul(ctx, &layer->out, PANEL_COLUMNS);
 }
 
-static void attend_selected(const member *me)
+/* Stage: compute block-sparse attention from `ctx->queries` into `ctx->attention_output`. */
+static void sparse_attention(const thread_context *ctx)
 {
-    me->pass->rows <= DECODED_ROWS ? attend_selected_by_spans(me) : attend_selected_by_rows(me);
+    ctx->pass->rows <= MAX_DECODE_ROWS ? sparse_attention_by_splits(ctx) : sparse_attention_by_rows(ctx);
 }

@@ -1,43 +1,47 @@
-/* The arithmetic of a decoder, stage by stage. In a stage every member of the team computes some of the columns or
- * rows, and reads only what earlier stages wrote.
+/* Applies RMSNorm to a sublayer's input and quantises it for the matmul that follows.
  *
- * `BOTH` (simd.h) is a loop of `h` over the two vectors of a panel, so y[r][h] holds LANES outputs of a tile's row r.
+ * The driving thread describes the norm with `prepare_normed_input`, and the matmul's stage gets the result from
+ * `normed_input`. Many rows are normed in parallel, in a stage of their own. Up to one tile, as in decoding, every
+ * thread norms all rows for itself, which is faster than another barrier.
  */
 #include "member.h"
 
-static void norm_rows(const member *me, range rows, float *plain, const activations *out)
+/* Norm and quantise some rows into `out`, as `ctx->norm` asks. `float_output` may be NULL. */
+static void norm_rows(const thread_context *ctx, range rows, float *float_output, const activations *out)
 {
-    const int64_t width = me->net->hidden;
+    const int64_t width = ctx->net->hidden_size;
     for (int64_t r = rows.begin; r < rows.end; r++) {
-        float *line = plain ? plain + r * width : me->line;
-        const float *x = sublayer_input(me, me->norm.chosen ? me->norm.chosen[r] : r);
-        if (me->norm.weight)
-            rms_norm(x, me->norm.weight, width, (float)me->net->epsilon, line);
-        else if (plain)
-            memcpy(line, x, (size_t)width * 4);
-        activate(out, r, 0, me->norm.weight ? line : x, width);
+        float *normed = float_output ? float_output + r * width : ctx->row_buffer;
+        const float *x = sublayer_input(ctx, ctx->norm.row_indices ? ctx->norm.row_indices[r] : r);
+        if (ctx->norm.weight)
+            rms_norm(x, ctx->norm.weight, width, (float)ctx->net->epsilon, normed);
+        else if (float_output)
+            memcpy(normed, x, (size_t)width * 4);
+        quantize_row(out, r, 0, ctx->norm.weight ? normed : x, width);
     }
-    keep_common_scales(out, rows.begin, rows.end);
+    store_super_scales(out, rows.begin, rows.end);
 }
 
-static void normalise_many(const member *me)
+/* Stage: norm and quantise all requested rows into `ctx->normed`. */
+static void norm_all_rows(const thread_context *ctx)
 {
-    const activations out = wanted(&me->normed, me->norm.readers);
-    EACH_OF(row, me->norm.count, TILE, ANY_RUN)
-        norm_rows(me, (range){row, least(row + TILE, me->norm.count)}, me->norm.plain, &out);
+    const activations out = inputs_for(&ctx->normed, ctx->norm.consumers);
+    EACH_TASK(ctx, row, ctx->norm.row_count, TILE_ROWS, NO_CLAIM_LIMIT)
+        norm_rows(ctx, (range){row, min_i64(row + TILE_ROWS, ctx->norm.row_count)}, ctx->norm.float_output, &out);
 }
 
-/* The stage's normed rows. A few are normed by each member for itself, which is quicker than a stage more.
- * `weights`: the first that this member multiplies them with. */
-static activations normed_rows(const member *me, const char *weights)
+/* Return the normed input of the current stage. If this thread computes it now, it prefetches `first_weights`
+ * meanwhile. */
+static activations normed_input(const thread_context *ctx, const char *first_weights)
 {
-    if (me->norm.count > TILE)
-        return me->normed;
-    trickle coming = trickle_from(weights);
-    activations out = wanted(&me->few_normed, me->norm.readers);
-    out.meanwhile = &coming;
-    norm_rows(me, (range){0, me->norm.count}, me->number ? NULL : me->norm.plain, &out);
-    out.meanwhile = NULL;
+    if (ctx->norm.row_count > TILE_ROWS)
+        return ctx->normed;
+    weight_prefetcher prefetcher = start_prefetcher(first_weights);
+    activations out = inputs_for(&ctx->local_normed, ctx->norm.consumers);
+    out.prefetcher = &prefetcher;
+    /* Only thread 0 writes the shared fp32 copy. */
+    norm_rows(ctx, (range){0, ctx->norm.row_count}, ctx->thread_index ? NULL : ctx->norm.float_output, &out);
+    out.prefetcher = NULL;
     return out;
 }
 
@@ -45,542 +49,645 @@ static activations normed_rows(const member *me, const char *weights)
 typedef struct {
     const float *cosine, *sine;
     int64_t count;
-} angles;
+} rope_angles;
 
-INLINE angles angles_of_position(const layer *at, int64_t position)
+INLINE rope_angles angles_of_position(const decoder_layer *layer, int64_t position)
 {
-    const int64_t offset = position * at->rotated;
-    return at->rotated ? (angles){at->cosine + offset, at->sine + offset, at->rotated} : (angles){0};
+    const int64_t offset = position * layer->rotary_dim;
+    return layer->rotary_dim ? (rope_angles){layer->cosine + offset, layer->sine + offset, layer->rotary_dim}
+                             : (rope_angles){0};
 }
 
 /* Return the angles of a row of the pass. With M-RoPE, they no longer follow from its position after an image. */
-INLINE angles angles_of_row(const member *me, const layer *at, int64_t row)
+INLINE rope_angles angles_of_row(const thread_context *ctx, const decoder_layer *layer, int64_t row)
 {
-    const image_inputs *images = me->pass->images;
+    const image_inputs *images = ctx->pass->images;
     if (images && images->cosine)
-        return (angles){images->cosine + row * at->rotated, images->sine + row * at->rotated, at->rotated};
-    return angles_of_position(at, me->places[row].position);
+        return (rope_angles){images->cosine + row * layer->rotary_dim, images->sine + row * layer->rotary_dim,
+                             layer->rotary_dim};
+    return angles_of_position(layer, ctx->locations[row].position);
 }
 
-/* `count` numbers of a head from dimension `first` on, times `scale`, and rotated as far as the layer does that. Pairs
- * are neighbours. */
-static void rotate(const angles *by, int64_t first, const float *x, int64_t count, float scale, float *out)
+/* Rotate `count` elements of a head, which begin at its dimension `first_dim`, and multiply them by `scale`. Dimensions
+ * beyond the rotary ones are only scaled. `out` may be `x`. */
+static void apply_rope(const rope_angles *angles, int64_t first_dim, const float *x, int64_t count, float scale,
+                       float *out)
 {
     int64_t i = 0;
-    for (; i < least(count, by->count - first); i += LANES) {
-        const floats cosine = load(by->cosine + first + i), sine = load(by->sine + first + i);
-        store(out + i, fused(load(x + i), cosine, neighbours(load(x + i)) * sine) * scale);
+    for (; i < min_i64(count, angles->count - first_dim); i += LANES) {
+        const vec_f32 cosine = load(angles->cosine + first_dim + i);
+        const vec_f32 sine = load(angles->sine + first_dim + i);
+        store(out + i, fmadd(load(x + i), cosine, swap_lane_pairs(load(x + i)) * sine) * scale);
     }
     for (; i < count; i += LANES)
         store(out + i, load(x + i) * scale);
 }
 
-/* Ask for the lines that get some dimensions of these rows' keys, or values. Keys of a request share theirs. */
-INLINE void fetch_kept(const member *me, int keys, range rows, int64_t head, int64_t first, int64_t count)
+/* Prefetch the cache lines to which these rows' keys or values will be written. Consecutive keys share their lines, so
+ * the first row is enough for them. */
+INLINE void prefetch_kv_for_write(const thread_context *ctx, int is_key, range rows, int64_t head, int64_t first_dim,
+                                  int64_t count)
 {
-    for (const place *to = me->places + rows.begin; to < me->places + (keys ? rows.begin + 1 : rows.end); to++) {
-        const kept_head kept = head_at(me->net, me->cache, me->net->layers + me->layer, to->slot, head);
-        if (kept.by_position)
-            fetch_to_write(at_position(&kept, keys ? kept.keys : kept.values, to->position, first),
-                           count * float_bytes(kept.format) / 64, 64);
+    for (const row_location *location = ctx->locations + rows.begin;
+         location < ctx->locations + (is_key ? rows.begin + 1 : rows.end); location++) {
+        const kv_head_view kv =
+            view_kv_head(ctx->net, ctx->cache, ctx->net->layers + ctx->layer_index, location->slot, head);
+        if (kv.row_major)
+            prefetch_for_write(row_major_address(&kv, is_key ? kv.keys : kv.values, location->position, first_dim),
+                               count * element_size(kv.format) / 64, 64);
         else
-            keys ? fetch_key(&kept, to->position, first, count) : fetch_value(&kept, to->position, first, count);
+            is_key ? prefetch_key_for_write(&kv, location->position, first_dim, count)
+                   : prefetch_value_for_write(&kv, location->position, first_dim, count);
     }
 }
 
-/* One of the three matrices whose outputs `project` counts through, and the number that its first output has there. */
+/* One of several matrices with the same input, whose output features a stage treats as one concatenated range. */
 typedef struct {
     const matrix *weight;
-    const float *head_norm;
-    int64_t first;
+    const float *head_norm; /* the RMSNorm weight for each head of its output, or NULL */
+    int64_t first_column;   /* where its output features begin in that range */
 } projection;
 
-INLINE const projection *projection_at(const projection *const in_order[3], int64_t column)
+/* Return which of the Q, K and V projections a column belongs to. */
+INLINE const projection *projection_at(const projection *const projections[3], int64_t column)
 {
-    if (column >= in_order[2]->first)
-        return in_order[2];
-    return column >= in_order[1]->first ? in_order[1] : in_order[0];
+    if (column >= projections[2]->first_column)
+        return projections[2];
+    return column >= projections[1]->first_column ? projections[1] : projections[0];
 }
 
-/* A whole head of keys, not yet normed, as a value. Keys have their dimensions in pairs, and values do not. */
-static void keep_key_as_value(const member *me, const layer *at, place to, int64_t head, const float *key)
+/* Store a key, before its norm and RoPE, as the value of a layer without a V matrix. This undoes the pairing of the
+ * dimensions for RoPE, which values do not have. */
+static void store_key_as_value(const thread_context *ctx, const decoder_layer *layer, row_location location,
+                               int64_t head, const float *key)
 {
-    const kept_head kept = head_at(me->net, me->cache, at, to.slot, head);
-    _Alignas(64) float value[LARGEST_HEAD];
-    for (int64_t i = 0, half = at->head_dim / 2; i < half; i++)
-        value[i] = key[2 * i], value[half + i] = key[2 * i + 1];
-    if (at->v_norm)
-        rms_norm(value, at->v_norm, at->head_dim, (float)me->net->epsilon, value);
-    keep_value(&kept, to.position, 0, value, at->head_dim);
+    const kv_head_view kv = view_kv_head(ctx->net, ctx->cache, layer, location.slot, head);
+    _Alignas(64) float value[MAX_HEAD_DIM];
+    for (int64_t i = 0, half = layer->head_dim / 2; i < half; i++) {
+        value[i] = key[2 * i];
+        value[half + i] = key[2 * i + 1];
+    }
+    if (layer->v_norm)
+        rms_norm(value, layer->v_norm, layer->head_dim, (float)ctx->net->epsilon, value);
+    store_value(&kv, location.position, 0, value, layer->head_dim);
 }
 
-/* Queries, keys and values; context rows have no queries. */
-static void project(const member *me)
+/* Stage: compute the queries, and store the keys and values. A pass that only fills the cache from taps has no
+ * queries. */
+static void qkv_projection(const thread_context *ctx)
 {
-    const network *net = me->net;
-    const layer *at = net->layers + me->layer;
-    const int64_t hd = at->head_dim, group = net->heads / at->kv_heads, all_rows = me->pass->rows;
-    const projection queries = {&at->q, at->q_norm, 0};
-    const projection keys = {&at->k, at->k_norm, me->tapped ? 0 : at->q.outputs};
-    const projection values = {&at->v, at->v_norm, keys.first + at->k.outputs};
-    const int whole_heads = at->q_norm || at->v_norm || !at->v.outputs || me->cache->scales || me->cache->is_int16;
-    const int64_t unit = whole_heads ? hd : COLUMNS;
-    const float query_scale = (float)at->query_scale / sqrtf((float)hd);
-    const projection *const in_order[] = {&queries, &keys, &values};
-    const int64_t outputs = values.first + at->v.outputs, own = share_of(me, outputs, unit).begin;
-    const projection *which = projection_at(in_order, own);
-    const activations normed = normed_rows(me, panel_at(which->weight, own - which->first));
-    EACH_TILE(column, row, rows, outputs, unit, all_rows, net->hidden) {
-        which = projection_at(in_order, column);
-        const int64_t output = column - which->first, head = output / hd, dim = output % hd;
-        const int64_t first_query = head / group * all_rows * group + head % group;
-        _Alignas(64) float parts[TILE][LARGEST_HEAD];
-        if (which == &queries)
-            fetch_to_write(me->query + (first_query + row * group) * hd + dim, rows, 4 * group * hd);
+    const network *net = ctx->net;
+    const decoder_layer *layer = net->layers + ctx->layer_index;
+    const int64_t head_dim = layer->head_dim;
+    const int64_t heads_per_kv = net->heads / layer->kv_heads;
+    const int64_t total_rows = ctx->pass->rows;
+    const projection queries = {&layer->q, layer->q_norm, 0};
+    const projection keys = {&layer->k, layer->k_norm, ctx->tap_inputs ? 0 : layer->q.out_features};
+    const projection values = {&layer->v, layer->v_norm, keys.first_column + layer->k.out_features};
+    /* A norm or an integer scale needs the whole head in one task. Otherwise a task is one panel. */
+    const int needs_whole_heads =
+        layer->q_norm || layer->v_norm || !layer->v.out_features || ctx->cache->scales || ctx->cache->is_int16;
+    const int64_t task_width = needs_whole_heads ? head_dim : PANEL_COLUMNS;
+    const float query_scale = (float)layer->query_scale / sqrtf((float)head_dim);
+    const projection *const projections[] = {&queries, &keys, &values};
+    const int64_t total_columns = values.first_column + layer->v.out_features;
+    const int64_t first_column = thread_share(ctx, total_columns, task_width).begin;
+    const projection *current = projection_at(projections, first_column);
+    const activations normed = normed_input(ctx, panel_at(current->weight, first_column - current->first_column));
+    EACH_TILE(ctx, tasks, column, row, row_count,
+              MATMUL_TASKS(total_columns, task_width, total_rows, net->hidden_size)) {
+        current = projection_at(projections, column);
+        const int64_t output = column - current->first_column;
+        const int64_t head = output / head_dim;
+        const int64_t dim = output % head_dim;
+        const int64_t first_query = head / heads_per_kv * total_rows * heads_per_kv + head % heads_per_kv;
+        _Alignas(64) float head_rows[TILE_ROWS][MAX_HEAD_DIM];
+        if (current == &queries)
+            prefetch_for_write(ctx->queries + (first_query + row * heads_per_kv) * head_dim + dim, row_count,
+                               4 * heads_per_kv * head_dim);
         else
-            fetch_kept(me, which == &keys, (range){row, row + rows}, head, dim, unit);
-        for (int64_t i = 0; i < unit; i += COLUMNS) {
-            tile_sums y;
-            panel_product(which->weight, output + i, &normed, row, (int)rows, y);
-            for (int r = 0; r < rows; r++)
-                BOTH
-                    store(parts[r] + i + h * LANES, y[r][h]);
+            prefetch_kv_for_write(ctx, current == &keys, (range){row, row + row_count}, head, dim, task_width);
+        /* Project this tile's rows. */
+        for (int64_t i = 0; i < task_width; i += PANEL_COLUMNS) {
+            output_tile y;
+            matmul_tile(current->weight, output + i, &normed, row, (int)row_count, y);
+            for (int r = 0; r < row_count; r++)
+                EACH_VECTOR(v)
+                    store(head_rows[r] + i + v * LANES, y[r][v]);
         }
-        for (int r = 0; r < rows; r++) {
-            const place to = me->places[row + r];
-            const angles rotation = angles_of_row(me, at, row + r);
-            if (which == &keys && !at->v.outputs)
-                keep_key_as_value(me, at, to, head, parts[r]);
-            if (which->head_norm)
-                rms_norm(parts[r], which->head_norm, hd, (float)net->epsilon, parts[r]);
-            if (which == &queries) {
-                float *query = me->query + (first_query + (row + r) * group) * hd;
-                rotate(&rotation, dim, parts[r], unit, query_scale, query + dim);
+        /* Norm, rotate and store each of them. */
+        for (int r = 0; r < row_count; r++) {
+            const row_location location = ctx->locations[row + r];
+            const rope_angles angles = angles_of_row(ctx, layer, row + r);
+            if (current == &keys && !layer->v.out_features)
+                store_key_as_value(ctx, layer, location, head, head_rows[r]);
+            if (current->head_norm)
+                rms_norm(head_rows[r], current->head_norm, head_dim, (float)net->epsilon, head_rows[r]);
+            if (current == &queries) {
+                float *query = ctx->queries + (first_query + (row + r) * heads_per_kv) * head_dim;
+                apply_rope(&angles, dim, head_rows[r], task_width, query_scale, query + dim);
                 continue;
             }
-            const kept_head kept = head_at(net, me->cache, at, to.slot, head);
-            if (which == &keys) {
-                rotate(&rotation, dim, parts[r], unit, 1, parts[r]);
-                keep_key(&kept, to.position, dim, parts[r], unit);
+            const kv_head_view kv = view_kv_head(net, ctx->cache, layer, location.slot, head);
+            if (current == &keys) {
+                apply_rope(&angles, dim, head_rows[r], task_width, 1, head_rows[r]);
+                store_key(&kv, location.position, dim, head_rows[r], task_width);
             } else {
-                keep_value(&kept, to.position, dim, parts[r], unit);
+                store_value(&kv, location.position, dim, head_rows[r], task_width);
             }
         }
     }
 }
 
-static void project_gate(const member *me)
+/* Stage: compute the logits of attention's output gate into `ctx->projected`. */
+static void attention_gate_projection(const thread_context *ctx)
 {
-    const matrix *gate = &me->net->layers[me->layer].attention_gate;
-    const activations normed = normed_rows(me, first_panel(me, gate, COLUMNS));
-    multiply(me, gate, &normed, me->pass->rows, NULL, 1, me->projected);
+    const matrix *gate = &ctx->net->layers[ctx->layer_index].attention_gate;
+    const activations normed = normed_input(ctx, first_panel(ctx, gate, PANEL_COLUMNS));
+    matmul(ctx, gate, &normed, ctx->pass->rows, NULL, 1, ctx->projected);
 }
 
-/* The positions that a segment's row sees in the layer at hand. */
-INLINE range seen_by(const member *me, const segment *s, int64_t row)
+/* Return the attention mask of a row, as a range of positions. `row` counts from the start of the segment. */
+INLINE range visible_positions(const thread_context *ctx, const segment *seg, int64_t row)
 {
-    const layer *at = me->net->layers + me->layer;
-    const int64_t end = s->start + (me->net->whole_block ? s->count : row + 1);
-    range seen = {at->window && end > at->window ? end - at->window : 0, end};
-    if (me->pass->images && at->bidirectional_images) /* the window still counts back from the row itself */
-        seen.end = greater(end, me->pass->images->span_ends[s->first_row + row]);
-    return seen;
+    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const int64_t end = seg->start_position + (ctx->net->non_causal ? seg->row_count : row + 1);
+    range visible = {layer->window && end > layer->window ? end - layer->window : 0, end};
+    /* An image token also sees the rest of its image. The sliding window still counts back from the token itself. */
+    if (ctx->pass->images && layer->bidirectional_images)
+        visible.end = max_i64(end, ctx->pass->images->image_ends[seg->first_row + row]);
+    return visible;
 }
 
-/* Up to BUNDLE queries of a segment and a kv head, from `first` on. They are ordered by position, then by head. */
+/* Queries of one segment that share a KV head. They are ordered by position, and then by query head. */
 typedef struct {
-    kept_head kept;
-    const float *queries;
+    kv_head_view kv;
+    const float *queries; /* [count, head_dim] */
     int count;
-    range seen[BUNDLE];
-    float sinks[BUNDLE];
-    int64_t rows[BUNDLE], heads[BUNDLE];
-} query_bundle;
+    range visible[MAX_QUERY_BATCH]; /* the positions that each query attends to */
+    float sinks[MAX_QUERY_BATCH];   /* each query's sink logit, or -INFINITY */
+    int64_t rows[MAX_QUERY_BATCH];  /* each query's row in the pass */
+    int64_t heads[MAX_QUERY_BATCH]; /* each query's head */
+} query_batch;
 
-static void find_queries(const member *me, const segment *s, int64_t kv, range queries, query_bundle *bundle)
+/* Fill `batch` with a range of the queries that a segment has for one KV head. */
+static void make_query_batch(const thread_context *ctx, const segment *seg, int64_t kv_head, range queries,
+                             query_batch *batch)
 {
-    const layer *at = me->net->layers + me->layer;
-    const int64_t group = me->net->heads / at->kv_heads;
-    bundle->kept = head_at(me->net, me->cache, at, s->slot, kv);
-    bundle->queries = me->query + ((kv * me->pass->rows + s->first_row) * group + queries.begin) * at->head_dim;
-    bundle->count = (int)(queries.end - queries.begin);
-    for (int64_t r = 0, row = queries.begin / group, head = queries.begin % group; r < bundle->count; r++) {
-        bundle->seen[r] = seen_by(me, s, row);
-        bundle->rows[r] = s->first_row + row;
-        bundle->heads[r] = kv * group + head;
-        bundle->sinks[r] = at->sinks ? at->sinks[bundle->heads[r]] : -INFINITY;
-        if (++head == group) {
+    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const int64_t heads_per_kv = ctx->net->heads / layer->kv_heads;
+    batch->kv = view_kv_head(ctx->net, ctx->cache, layer, seg->slot, kv_head);
+    batch->queries =
+        ctx->queries + ((kv_head * ctx->pass->rows + seg->first_row) * heads_per_kv + queries.begin) * layer->head_dim;
+    batch->count = (int)(queries.end - queries.begin);
+    for (int64_t q = 0, row = queries.begin / heads_per_kv, head = queries.begin % heads_per_kv; q < batch->count;
+         q++) {
+        batch->visible[q] = visible_positions(ctx, seg, row);
+        batch->rows[q] = seg->first_row + row;
+        batch->heads[q] = kv_head * heads_per_kv + head;
+        batch->sinks[q] = layer->sinks ? layer->sinks[batch->heads[q]] : -INFINITY;
+        if (++head == heads_per_kv) {
             head = 0;
             row++;
         }
     }
 }
 
-/* Fill out[r] for the bundle's queries that see some of this span, and return which those are. */
-static range attend_span(const member *me, const query_bundle *bundle, int64_t span, partial *const *out,
-                         trickle *meanwhile)
+/* Run the attention kernel on one split. Return the queries that see any of it; only those get a partial in `out`. */
+static range attend_split(const thread_context *ctx, const query_batch *batch, int64_t split,
+                          attention_partial *const *out, weight_prefetcher *prefetcher)
 {
-    range seen[BUNDLE], seeing = {0, 0};
-    for (int r = 0; r < bundle->count; r++) {
-        seen[r] = (range){greater(bundle->seen[r].begin, span * SPAN), least(bundle->seen[r].end, (span + 1) * SPAN)};
-        if (bundle->seen[r].end <= span * SPAN)
-            seeing.begin++;
-        if (bundle->seen[r].begin < (span + 1) * SPAN)
-            seeing.end++;
+    range visible[MAX_QUERY_BATCH];
+    range active = {0, 0};
+    for (int q = 0; q < batch->count; q++) {
+        visible[q] = (range){max_i64(batch->visible[q].begin, split * KV_SPLIT),
+                             min_i64(batch->visible[q].end, (split + 1) * KV_SPLIT)};
+        if (batch->visible[q].end <= split * KV_SPLIT)
+            active.begin++;
+        if (batch->visible[q].begin < (split + 1) * KV_SPLIT)
+            active.end++;
     }
-    __typeof__(attend_floats) *const attend = bundle->kept.format == FORMAT_INT16   ? attend_int16
-                                              : bundle->kept.format == FORMAT_BYTES ? attend_bytes
-                                                                                    : attend_floats;
-    if (seeing.begin < seeing.end)
-        attend(&bundle->kept, bundle->queries + seeing.begin * bundle->kept.head_dim, (int)(seeing.end - seeing.begin),
-               seen + seeing.begin, bundle->sinks + seeing.begin, me->weights, out + seeing.begin, meanwhile);
-    return seeing;
+    __typeof__(attend_floats) *const attend = batch->kv.format == FORMAT_KV_INT16  ? attend_int16
+                                              : batch->kv.format == FORMAT_KV_INT8 ? attend_int8
+                                                                                   : attend_floats;
+    if (active.begin < active.end)
+        attend(&batch->kv, batch->queries + active.begin * batch->kv.head_dim, (int)(active.end - active.begin),
+               visible + active.begin, batch->sinks + active.begin, ctx->attention_scores, out + active.begin,
+               prefetcher);
+    return active;
 }
 
-/* Turn `p`, the partial of all spans that one head of a row sees, into an input of the layer's last product. */
-static void finish_query(const member *me, int64_t row, int64_t head, float sink, partial *p,
-                         const activations *attended)
+/* Normalise a query's merged partial, apply the sigmoid gate if there is one, and pass it on to the output
+ * projection. */
+static void finish_query(const thread_context *ctx, int64_t row, int64_t head, float sink, attention_partial *merged,
+                         const activations *attention_output)
 {
-    const layer *at = me->net->layers + me->layer;
-    const int64_t hd = at->head_dim, gated = at->attention_gate.outputs;
-    const float *gate = me->projected + row * gated + head * hd;
-    finish_partial(p, sink, hd);
-    for (int64_t i = 0; gated && i < hd; i += LANES)
-        store(p->sums + i, load(p->sums + i) / (exponential(-load(gate + i)) + 1.0f));
-    hand_on(me, attended, row, head * hd, p->sums, hd);
+    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const int64_t head_dim = layer->head_dim;
+    const int64_t gate_width = layer->attention_gate.out_features;
+    const float *gate = ctx->projected + row * gate_width + head * head_dim;
+    normalize_partial(merged, sink, head_dim);
+    for (int64_t i = 0; gate_width && i < head_dim; i += LANES)
+        store(merged->sums + i, load(merged->sums + i) / (vec_exp(-load(gate + i)) + 1.0f));
+    emit_activations(ctx, attention_output, row, head * head_dim, merged->sums, head_dim);
 }
 
-static void attend_alone(const member *me, const query_bundle *bundle, const activations *attended, trickle *meanwhile)
+/* Compute a batch's whole attention on this thread. */
+static void attend_all_splits(const thread_context *ctx, const query_batch *batch, const activations *attention_output,
+                              weight_prefetcher *prefetcher)
 {
-    const int64_t hd = bundle->kept.head_dim;
-    const range spans = spans_of((range){bundle->seen[0].begin, bundle->seen[bundle->count - 1].end});
-    for (int64_t span = spans.begin; span < spans.end; span++) {
-        partial *out[BUNDLE];
-        for (int r = 0; r < bundle->count; r++)
-            out[r] = partial_at(me->own_partials, bundle->seen[r].begin < span * SPAN ? bundle->count + r : r, hd);
-        const range seeing = attend_span(me, bundle, span, out, meanwhile);
-        for (int64_t r = seeing.begin; r < seeing.end; r++)
-            if (bundle->seen[r].begin < span * SPAN)
-                add_partial(partial_at(me->own_partials, r, hd), out[r], hd);
+    const int64_t head_dim = batch->kv.head_dim;
+    const range splits = splits_of((range){batch->visible[0].begin, batch->visible[batch->count - 1].end});
+    for (int64_t split = splits.begin; split < splits.end; split++) {
+        attention_partial *out[MAX_QUERY_BATCH];
+        /* A query's first split goes straight to its merged partial, and later splits go to a temporary one. */
+        for (int q = 0; q < batch->count; q++)
+            out[q] = partial_at(ctx->local_partials, batch->visible[q].begin < split * KV_SPLIT ? batch->count + q : q,
+                                head_dim);
+        const range active = attend_split(ctx, batch, split, out, prefetcher);
+        for (int64_t q = active.begin; q < active.end; q++)
+            if (batch->visible[q].begin < split * KV_SPLIT)
+                merge_partial(partial_at(ctx->local_partials, q, head_dim), out[q], head_dim);
     }
-    for (int r = 0; r < bundle->count; r++)
-        finish_query(me, bundle->rows[r], bundle->heads[r], bundle->sinks[r], partial_at(me->own_partials, r, hd),
-                     attended);
+    for (int q = 0; q < batch->count; q++)
+        finish_query(ctx, batch->rows[q], batch->heads[q], batch->sinks[q],
+                     partial_at(ctx->local_partials, q, head_dim), attention_output);
 }
 
-/* One of `spans`, whose partials [spans, queries of the bundle] lie from `first` on. Who does the last one adds them
- * up, which is quicker than a stage more. */
-static void attend_shared(const member *me, const query_bundle *bundle, range spans, int64_t span, int64_t first,
-                          const activations *attended, trickle *meanwhile)
+/* Compute one split of a batch whose splits several threads share. Their partials are [splits, queries], from index
+ * `first_partial` on. The thread that finishes last merges them, which is faster than another stage. */
+static void attend_shared_split(const thread_context *ctx, const query_batch *batch, range splits, int64_t split,
+                                int64_t first_partial, const activations *attention_output,
+                                weight_prefetcher *prefetcher)
 {
-    const int64_t hd = bundle->kept.head_dim;
-#define PARTIAL(span, r) partial_at(me->partials, first + ((span) - spans.begin) * bundle->count + (r), hd)
-    partial *out[BUNDLE];
-    for (int r = 0; r < bundle->count; r++)
-        out[r] = PARTIAL(span, r);
-    attend_span(me, bundle, span, out, meanwhile);
-    if (atomic_fetch_add_explicit(me->spans_done + first, 1, memory_order_acq_rel) + 1 < spans.end - spans.begin)
+    const int64_t head_dim = batch->kv.head_dim;
+#define PARTIAL(split, q)                                                                                              \
+    partial_at(ctx->partials, first_partial + ((split) - splits.begin) * batch->count + (q), head_dim)
+    attention_partial *out[MAX_QUERY_BATCH];
+    for (int q = 0; q < batch->count; q++)
+        out[q] = PARTIAL(split, q);
+    attend_split(ctx, batch, split, out, prefetcher);
+    if (atomic_fetch_add_explicit(ctx->splits_done + first_partial, 1, memory_order_acq_rel) + 1 <
+        splits.end - splits.begin)
         return;
-    atomic_store_explicit(me->spans_done + first, 0, memory_order_relaxed);
-    for (int r = 0; r < bundle->count; r++) {
-        const range seen = spans_of(bundle->seen[r]);
-        partial *sum = memcpy(me->own_partials, PARTIAL(seen.begin, r), (size_t)partial_bytes(hd));
-        for (int64_t next = seen.begin + 1; next < seen.end; next++)
-            add_partial(sum, PARTIAL(next, r), hd);
-        finish_query(me, bundle->rows[r], bundle->heads[r], bundle->sinks[r], sum, attended);
+    atomic_store_explicit(ctx->splits_done + first_partial, 0, memory_order_relaxed);
+    for (int q = 0; q < batch->count; q++) {
+        const range visible = splits_of(batch->visible[q]);
+        attention_partial *merged =
+            memcpy(ctx->local_partials, PARTIAL(visible.begin, q), (size_t)partial_bytes(head_dim));
+        for (int64_t next = visible.begin + 1; next < visible.end; next++)
+            merge_partial(merged, PARTIAL(next, q), head_dim);
+        finish_query(ctx, batch->rows[q], batch->heads[q], batch->sinks[q], merged, attention_output);
     }
 #undef PARTIAL
 }
 
-/* A segment's attention has a piece for each kv head, shared span and bundle of queries. They are in that order, so
- * that keys and values come from memory once. */
+/* How one segment's attention is divided into tasks. They are ordered as [KV head, split, query batch], so that
+ * consecutive tasks read the same keys and values. */
 typedef struct {
-    range spans;
-    int64_t shared_spans;     /* 1 where a piece has them all */
-    int64_t queries, bundles; /* of a kv head */
-    int64_t pieces, partials;
-} attention_cut;
+    range splits;
+    int64_t parallel_splits; /* the number of splits, or 1 if each task computes all of them */
+    int64_t query_count;     /* per KV head */
+    int64_t batch_count;     /* per KV head */
+    int64_t task_count;
+    int64_t partial_count; /* the entries of `ctx->partials` that the segment uses */
+} attention_plan;
 
-/* Larger bundles read a long context less often, but each member needs a few pieces for the work to be even. */
-#define PIECES_PER_MEMBER 6
+/* Larger query batches read a long context less often, but each thread needs a few tasks for the load to balance. */
+#define TASKS_PER_THREAD 6
 
-static attention_cut cut_attention(const member *me, const segment *s)
+static attention_plan plan_attention(const thread_context *ctx, const segment *seg)
 {
-    const int64_t kv_heads = me->net->layers[me->layer].kv_heads;
-    attention_cut cut = {spans_of((range){seen_by(me, s, 0).begin, s->start + s->count}),
-                         .queries = me->net->heads / kv_heads * s->count};
-    cut.shared_spans = s->count <= DECODED_ROWS ? cut.spans.end - cut.spans.begin : 1;
-    const int64_t pieces_per_bundle = me->pass->segment_count * kv_heads * cut.shared_spans;
-    cut.bundles = up(cut.queries, TILE) / TILE;
-    if (cut.spans.end - cut.spans.begin > 1) {
-        const int64_t for_balance = up(PIECES_PER_MEMBER * me->members, pieces_per_bundle) / pieces_per_bundle;
-        cut.bundles = greater(up(cut.queries, BUNDLE) / BUNDLE, least(cut.bundles, for_balance));
+    const int64_t kv_heads = ctx->net->layers[ctx->layer_index].kv_heads;
+    attention_plan plan = {
+        splits_of((range){visible_positions(ctx, seg, 0).begin, seg->start_position + seg->row_count}),
+        .query_count = ctx->net->heads / kv_heads * seg->row_count};
+    plan.parallel_splits = seg->row_count <= MAX_DECODE_ROWS ? plan.splits.end - plan.splits.begin : 1;
+    const int64_t tasks_per_batch = ctx->pass->segment_count * kv_heads * plan.parallel_splits;
+    /* Start with one tile per batch. With several splits, use larger batches as far as the load still balances. */
+    plan.batch_count = round_up(plan.query_count, TILE_ROWS) / TILE_ROWS;
+    if (plan.splits.end - plan.splits.begin > 1) {
+        const int64_t batches_for_balance =
+            round_up(TASKS_PER_THREAD * ctx->thread_count, tasks_per_batch) / tasks_per_batch;
+        plan.batch_count = max_i64(round_up(plan.query_count, MAX_QUERY_BATCH) / MAX_QUERY_BATCH,
+                                   min_i64(plan.batch_count, batches_for_balance));
     }
-    const int64_t for_every_member = least(cut.queries, me->members / pieces_per_bundle);
-    cut.bundles = greater(cut.bundles, for_every_member);
-    cut.pieces = kv_heads * cut.shared_spans * cut.bundles;
-    cut.partials = cut.shared_spans > 1 ? kv_heads * cut.shared_spans * cut.queries : 0;
-    return cut;
+
+    /* If threads would be idle, use batches that are smaller than a tile. */
+    const int64_t batches_for_all_threads = min_i64(plan.query_count, ctx->thread_count / tasks_per_batch);
+    plan.batch_count = max_i64(plan.batch_count, batches_for_all_threads);
+    plan.task_count = kv_heads * plan.parallel_splits * plan.batch_count;
+    plan.partial_count = plan.parallel_splits > 1 ? kv_heads * plan.parallel_splits * plan.query_count : 0;
+    return plan;
 }
 
-static void attend_all(const member *me)
+/* Stage: compute attention for all segments, from `ctx->queries` into `ctx->attention_output`. */
+static void dense_attention(const thread_context *ctx)
 {
-    const matrix *next = &me->net->layers[me->layer].out;
-    const activations attended = WANTED(&me->attended, next);
-    trickle coming = trickle_from(first_panel(me, next, COLUMNS));
-    const segment *s = me->pass->segments;
-    attention_cut cut = cut_attention(me, s);
-    int64_t pieces = cut.pieces, pieces_before = 0, partials_before = 0;
-    for (int64_t i = 1; i < me->pass->segment_count; i++)
-        pieces += cut_attention(me, s + i).pieces;
-    EACH_OF(piece, pieces, 1, 1) {
-        for (; piece >= pieces_before + cut.pieces; cut = cut_attention(me, ++s))
-            pieces_before += cut.pieces, partials_before += cut.partials;
-        for (; piece < pieces_before; pieces_before -= cut.pieces, partials_before -= cut.partials)
-            cut = cut_attention(me, --s);
-        const int64_t number = (piece - pieces_before) % cut.bundles, above = (piece - pieces_before) / cut.bundles;
-        const int64_t kv = above / cut.shared_spans, span = cut.spans.begin + above % cut.shared_spans;
-        const range queries = {cut.queries * number / cut.bundles, cut.queries * (number + 1) / cut.bundles};
-        const int64_t first = partials_before + (kv * cut.queries + queries.begin) * cut.shared_spans;
-        query_bundle bundle;
-        find_queries(me, s, kv, queries, &bundle);
-        if (cut.shared_spans > 1)
-            attend_shared(me, &bundle, cut.spans, span, first, &attended, &coming);
-        else
-            attend_alone(me, &bundle, &attended, &coming);
-    }
-    fetch_share(me, next, COLUMNS);
-}
-
-INLINE floats sigmoid(floats x) { return 1.0f / (exponential(-x) + 1.0f); }
-INLINE floats silu(floats x) { return x / (exponential(-x) + 1.0f); }
-
-/* The tanh form, by (1 + tanh u) / 2 = 1 / (1 + exp -2u). Far below zero it is zero, not a slow subnormal number. */
-INLINE floats gelu(floats x)
-{
-    const floats twice_u = x * fused(x * x, all(0.044715f), all(1.0f)) * 1.59576912f; /* 2 sqrt(2 / pi) */
-    return (floats)((ints)x & ~(twice_u < NEGLIGIBLE)) / (exponential(-twice_u) + 1.0f);
-}
-
-/* The activated gate times up for this member's blocks, which are then ready for the next product. */
-static void expand(const member *me)
-{
-    const layer *at = me->net->layers + me->layer;
-    const activations normed = normed_rows(me, first_panel(me, &at->gate, BLOCK));
-    const activations between = WANTED(&me->between, &at->down);
-    const int64_t by_gelu = me->net->gelu;
-    EACH_TILE(column, row, rows, at->gate.outputs, BLOCK, me->pass->rows, me->net->hidden) {
-        _Alignas(64) float block[TILE][BLOCK];
-        fetch_tile(&between, row, column, rows);
-        for (int i = 0; i < BLOCK; i += COLUMNS) {
-            tile_sums gate, value;
-            panel_product(&at->gate, column + i, &normed, row, (int)rows, gate);
-            panel_product(&at->up, column + i, &normed, row, (int)rows, value);
-            for (int r = 0; r < rows; r++)
-                BOTH
-                    store(block[r] + i + h * LANES, (by_gelu ? gelu(gate[r][h]) : silu(gate[r][h])) * value[r][h]);
+    const matrix *out_projection = &ctx->net->layers[ctx->layer_index].out;
+    const activations attention_output = INPUTS_FOR(&ctx->attention_output, out_projection);
+    weight_prefetcher prefetcher = start_prefetcher(first_panel(ctx, out_projection, PANEL_COLUMNS));
+    const segment *seg = ctx->pass->segments;
+    attention_plan plan = plan_attention(ctx, seg);
+    int64_t task_count = plan.task_count;
+    int64_t tasks_before = 0;
+    int64_t partials_before = 0;
+    for (int64_t i = 1; i < ctx->pass->segment_count; i++)
+        task_count += plan_attention(ctx, seg + i).task_count;
+    EACH_TASK(ctx, task, task_count, 1, 1) {
+        /* Move to the segment that holds this task. A stolen task may be in an earlier one. */
+        for (; task >= tasks_before + plan.task_count; plan = plan_attention(ctx, ++seg)) {
+            tasks_before += plan.task_count;
+            partials_before += plan.partial_count;
         }
-        if (ranks_gather(me))
-            for (int r = 0; r < rows; r++)
-                hand_on(me, &between, row + r, column, block[r], BLOCK);
+        for (; task < tasks_before; tasks_before -= plan.task_count, partials_before -= plan.partial_count)
+            plan = plan_attention(ctx, --seg);
+        const int64_t batch_index = (task - tasks_before) % plan.batch_count;
+        const int64_t head_and_split = (task - tasks_before) / plan.batch_count;
+        const int64_t kv_head = head_and_split / plan.parallel_splits;
+        const int64_t split = plan.splits.begin + head_and_split % plan.parallel_splits;
+        const range queries = {plan.query_count * batch_index / plan.batch_count,
+                               plan.query_count * (batch_index + 1) / plan.batch_count};
+        const int64_t first_partial =
+            partials_before + (kv_head * plan.query_count + queries.begin) * plan.parallel_splits;
+        query_batch batch;
+        make_query_batch(ctx, seg, kv_head, queries, &batch);
+        if (plan.parallel_splits > 1)
+            attend_shared_split(ctx, &batch, plan.splits, split, first_partial, &attention_output, &prefetcher);
         else
-            activate_tile(&between, row, column, (const float *)block, rows);
+            attend_all_splits(ctx, &batch, &attention_output, &prefetcher);
     }
-    fetch_share(me, &at->down, COLUMNS);
+    prefetch_next_matmul(ctx, out_projection, PANEL_COLUMNS);
+}
+
+INLINE vec_f32 sigmoid(vec_f32 x) { return 1.0f / (vec_exp(-x) + 1.0f); }
+INLINE vec_f32 silu(vec_f32 x) { return x / (vec_exp(-x) + 1.0f); }
+
+/* Return GELU's tanh approximation, using (1 + tanh u) / 2 = 1 / (1 + exp(-2u)). Far below zero, the result is exactly
+ * zero instead of a slow subnormal number. */
+INLINE vec_f32 gelu(vec_f32 x)
+{
+    const vec_f32 twice_u = x * fmadd(x * x, broadcast(0.044715f), broadcast(1.0f)) * 1.59576912f; /* 2 sqrt(2 / pi) */
+    return (vec_f32)((vec_i32)x & ~(twice_u < MIN_EXP_ARGUMENT)) / (vec_exp(-twice_u) + 1.0f);
+}
+
+/* Stage: compute activation(gate(x)) * up(x) into `ctx->intermediate`. A task is BLOCK columns wide, so that it can
+ * quantise its own output. */
+static void ffn_gate_up(const thread_context *ctx)
+{
+    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const activations normed = normed_input(ctx, first_panel(ctx, &layer->gate, BLOCK));
+    const activations intermediate = INPUTS_FOR(&ctx->intermediate, &layer->down);
+    const int64_t uses_gelu = ctx->net->gelu;
+    EACH_TILE(ctx, tasks, column, row, row_count,
+              MATMUL_TASKS(layer->gate.out_features, BLOCK, ctx->pass->rows, ctx->net->hidden_size)) {
+        _Alignas(64) float block[TILE_ROWS][BLOCK];
+        prefetch_tile_for_write(&intermediate, row, column, row_count);
+        for (int i = 0; i < BLOCK; i += PANEL_COLUMNS) {
+            output_tile gate, up;
+            matmul_tile(&layer->gate, column + i, &normed, row, (int)row_count, gate);
+            matmul_tile(&layer->up, column + i, &normed, row, (int)row_count, up);
+            for (int r = 0; r < row_count; r++)
+                EACH_VECTOR(v)
+                    store(block[r] + i + v * LANES, (uses_gelu ? gelu(gate[r][v]) : silu(gate[r][v])) * up[r][v]);
+        }
+        if (uses_all_gather(ctx))
+            for (int r = 0; r < row_count; r++)
+                emit_activations(ctx, &intermediate, row + r, column, block[r], BLOCK);
+        else
+            quantize_tile(&intermediate, row, column, (const float *)block, row_count);
+    }
+    prefetch_next_matmul(ctx, &layer->down, PANEL_COLUMNS);
 }
 
 /* Return the sum of the widths of the pass's first `count` taps. */
-static int64_t taps_width(const member *me, int64_t count)
+static int64_t taps_width(const thread_context *ctx, int64_t count)
 {
-    const network *net = me->net;
+    const network *net = ctx->net;
     int64_t width = 0;
     for (int64_t i = 0; i < count; i++)
-        width += net->stream_count && me->pass->tap_layers[i] >= net->layer_count ? streams_width(net) : net->hidden;
+        width +=
+            net->stream_count && ctx->pass->tap_layers[i] >= net->layer_count ? streams_width(net) : net->hidden_size;
     return width;
 }
 
-/* Write a tap in bf16. A layer's tap is the input of whatever follows that layer. The last tap is the residual stream
- * after the last norm, or where there are several, all of them before the last mixer. */
-static void tap(const member *me)
+/* Stage: write the current hidden state to tap `ctx->tap_index`, in bf16. A layer's tap is the input of whatever
+ * follows that layer. The final tap is the residual stream after the last norm, or all streams before the last
+ * mixer. */
+static void write_tap(const thread_context *ctx)
 {
-    const int is_last = me->layer == me->net->layer_count;
-    const int64_t first = taps_width(me, me->tap), width = taps_width(me, me->tap + 1) - first;
-    const int64_t row_width = taps_width(me, me->pass->tap_count);
-    EACH_PASS_ROW(row) {
-        const float *x = sublayer_input(me, row);
-        if (is_last && me->net->stream_count) {
-            x = me->streams.values + row * width;
+    const int is_last = ctx->layer_index == ctx->net->layer_count;
+    const int64_t first_column = taps_width(ctx, ctx->tap_index);
+    const int64_t width = taps_width(ctx, ctx->tap_index + 1) - first_column;
+    const int64_t row_width = taps_width(ctx, ctx->pass->tap_count);
+    EACH_PASS_ROW(ctx, row) {
+        const float *x = sublayer_input(ctx, row);
+        if (is_last && ctx->net->stream_count) {
+            x = ctx->streams.values + row * width;
         } else if (is_last) {
-            rms_norm(x, me->net->norm, width, (float)me->net->epsilon, me->line);
-            x = me->line;
+            rms_norm(x, ctx->net->norm, width, (float)ctx->net->epsilon, ctx->row_buffer);
+            x = ctx->row_buffer;
         }
+        /* Round to bf16, with ties to even. A NaN gets its quiet bit, so that truncation cannot make it infinite. */
         for (int64_t i = 0; i < width; i += LANES) {
-            const ints bits = (ints)load(x + i), nan = (bits & 0x7fffffff) > 0x7f800000;
-            const ints rounded = (bits & ~nan) + 0x7fff + ((bits >> 16) & 1);
-            to_shorts(me->pass->taps + row * row_width + first + i, (rounded | ((bits | 0x400000) & nan)) >> 16);
+            const vec_i32 bits = (vec_i32)load(x + i);
+            const vec_i32 is_nan = (bits & 0x7fffffff) > 0x7f800000;
+            const vec_i32 rounded = (bits & ~is_nan) + 0x7fff + ((bits >> 16) & 1);
+            store_i16(ctx->pass->taps + row * row_width + first_column + i,
+                      (rounded | ((bits | 0x400000) & is_nan)) >> 16);
         }
     }
 }
 
-/* x += a @ m^T, times the network's scale. In a group `take_parts` adds, and where the product is normed first,
- * `add_normed`. */
-static void add_product(const member *me, const matrix *m, const activations *a)
+/* Compute a sublayer's last matmul, normally fused with the addition: residual += residual_scale * (x @ weight^T).
+ *
+ * If an all-gather or an output norm must come first, the product goes to a buffer instead, and `merge_gathered_shards`
+ * or `norm_and_add_to_residual` adds it in a later stage. */
+static void matmul_into_residual(const thread_context *ctx, const matrix *weight, const activations *x)
 {
-    if (me->pass->group)
-        multiply(me, m, a, me->pass->rows, NULL, 1, part_of(me, me->pass->group->rank, 0));
-    else if (me->output_norm)
-        multiply(me, m, a, me->pass->rows, NULL, 1, me->unnormed);
+    if (ctx->pass->group)
+        matmul(ctx, weight, x, ctx->pass->rows, NULL, 1, shard_row(ctx, ctx->pass->group->rank, 0));
+    else if (ctx->output_norm)
+        matmul(ctx, weight, x, ctx->pass->rows, NULL, 1, ctx->sublayer_output);
     else
-        multiply(me, m, a, me->pass->rows, me->x, (float)me->net->residual_scale, me->x);
+        matmul(ctx, weight, x, ctx->pass->rows, ctx->residual, (float)ctx->net->residual_scale, ctx->residual);
 }
 
-INLINE void add_to(float *x, const float *part, float scale, int64_t count)
+/* Compute x += scale * addend. */
+INLINE void add_scaled(float *x, const float *addend, float scale, int64_t count)
 {
     for (int64_t i = 0; i < count; i += LANES)
-        store(x + i, fused(load(part + i), all(scale), load(x + i)));
+        store(x + i, fmadd(load(addend + i), broadcast(scale), load(x + i)));
 }
 
-/* Put the parts of all ranks where a whole network has its values. */
-static void take_parts(const member *me)
+/* Stage: move the gathered shards of all ranks to where a single rank would have written these values. */
+static void merge_gathered_shards(const thread_context *ctx)
 {
-    const layer *at = me->net->layers + me->layer;
-    const activations to = me->cut == HEADS ? WANTED(&me->attended, &at->out) : WANTED(&me->between, &at->down);
-    EACH_OF(first, me->pass->rows, TILE, ANY_RUN)
-        for (int64_t row = first; row < least(first + TILE, me->pass->rows); row++)
-            for (int64_t rank = 0; rank < me->pass->group->size; rank++) {
-                const range columns = columns_of(me->pass->group, me->cut, rank);
-                const int64_t count = columns.end - columns.begin, in_stream = row * me->net->hidden + columns.begin;
-                if (me->cut != STREAM)
-                    activate(&to, row, columns.begin, part_of(me, rank, row), count);
-                else if (me->output_norm)
-                    __builtin_memcpy(me->unnormed + in_stream, part_of(me, rank, row), (size_t)count * 4);
+    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const activations next_input = ctx->sharded_tensor == SHARDED_HEADS
+                                       ? INPUTS_FOR(&ctx->attention_output, &layer->out)
+                                       : INPUTS_FOR(&ctx->intermediate, &layer->down);
+    EACH_TASK(ctx, first_row, ctx->pass->rows, TILE_ROWS, NO_CLAIM_LIMIT)
+        for (int64_t row = first_row; row < min_i64(first_row + TILE_ROWS, ctx->pass->rows); row++)
+            for (int64_t rank = 0; rank < ctx->pass->group->size; rank++) {
+                const range columns = shard_columns(ctx->pass->group, ctx->sharded_tensor, rank);
+                const int64_t count = columns.end - columns.begin;
+                const int64_t offset = row * ctx->net->hidden_size + columns.begin;
+                if (ctx->sharded_tensor != SHARDED_RESIDUAL)
+                    quantize_row(&next_input, row, columns.begin, shard_row(ctx, rank, row), count);
+                else if (ctx->output_norm)
+                    __builtin_memcpy(ctx->sublayer_output + offset, shard_row(ctx, rank, row), (size_t)count * 4);
                 else
-                    add_to(me->x + in_stream, part_of(me, rank, row), (float)me->net->residual_scale, count);
+                    add_scaled(ctx->residual + offset, shard_row(ctx, rank, row), (float)ctx->net->residual_scale,
+                               count);
             }
 }
 
-static void add_normed(const member *me)
+/* Stage: compute residual += residual_scale * RMSNorm(sublayer_output), for models with a norm after the sublayer. */
+static void norm_and_add_to_residual(const thread_context *ctx)
 {
-    const int64_t width = me->net->hidden;
-    EACH_PASS_ROW(row) {
-        rms_norm(me->unnormed + row * width, me->output_norm, width, (float)me->net->epsilon, me->line);
-        add_to(me->x + row * width, me->line, (float)me->net->residual_scale, width);
+    const int64_t width = ctx->net->hidden_size;
+    EACH_PASS_ROW(ctx, row) {
+        rms_norm(ctx->sublayer_output + row * width, ctx->output_norm, width, (float)ctx->net->epsilon,
+                 ctx->row_buffer);
+        add_scaled(ctx->residual + row * width, ctx->row_buffer, (float)ctx->net->residual_scale, width);
     }
 }
 
-static void add_attended(const member *me)
+/* Stage: apply the output projection and add it to the residual stream. Then prefetch whichever matrix comes next. */
+static void attention_output_projection(const thread_context *ctx)
 {
-    const layer *at = me->net->layers + me->layer;
-    add_product(me, &at->out, &me->attended);
-    if (me->net->stream_count)
-        fetch_share(me, &at->feed_forward_mixer.down, COLUMNS);
-    else if (me->net->expert_count)
-        fetch_share(me, &at->experts.router, COLUMNS);
+    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    matmul_into_residual(ctx, &layer->out, &ctx->attention_output);
+    if (ctx->net->stream_count)
+        prefetch_next_matmul(ctx, &layer->ffn_mixer.down, PANEL_COLUMNS);
+    else if (ctx->net->expert_count)
+        prefetch_next_matmul(ctx, &layer->experts.router, PANEL_COLUMNS);
     else
-        fetch_share(me, &at->gate, BLOCK);
+        prefetch_next_matmul(ctx, &layer->gate, BLOCK);
 }
 
-static void add_expanded(const member *me) { add_product(me, &me->net->layers[me->layer].down, &me->between); }
-
-static void scale_stream(const member *me)
+/* Stage: apply the down projection and add it to the residual stream. */
+static void ffn_down_and_add(const thread_context *ctx)
 {
-    EACH_PASS_ROW(row)
-        for (int64_t i = row * me->net->hidden; i < (row + 1) * me->net->hidden; i += LANES)
-            store(me->x + i, load(me->x + i) * (float)me->net->layers[me->layer].scalar);
+    matmul_into_residual(ctx, &ctx->net->layers[ctx->layer_index].down, &ctx->intermediate);
 }
 
-/* cap * tanh(x / cap). What is not finite must stay so, or a broken pass would go unnoticed. */
-INLINE floats capped(floats x, float cap) { return cap - 2 * cap / (exponential(x * (2 / cap)) + 1.0f) + x * 0.0f; }
+/* Stage: multiply the residual stream by the layer's `output_scale`. */
+static void scale_residual(const thread_context *ctx)
+{
+    EACH_PASS_ROW(ctx, row)
+        for (int64_t i = row * ctx->net->hidden_size; i < (row + 1) * ctx->net->hidden_size; i += LANES)
+            store(ctx->residual + i, load(ctx->residual + i) * (float)ctx->net->layers[ctx->layer_index].output_scale);
+}
 
-/* A NaN counts as infinite, so that it stays. */
-INLINE void raise_peak(peak *top, float logit, int64_t token)
+/* Return cap * tanh(x / cap). The term x * 0 keeps a non-finite logit so, or a broken pass would go unnoticed. */
+INLINE vec_f32 soft_cap(vec_f32 x, float cap) { return cap - 2 * cap / (vec_exp(x * (2 / cap)) + 1.0f) + x * 0.0f; }
+
+/* Keep the larger logit, and of equal ones the lower token. A NaN counts as infinite, so that it is never lost. */
+INLINE void update_argmax(argmax_candidate *best, float logit, int64_t token)
 {
     logit = logit == logit ? logit : INFINITY;
-    if (logit > top->logit || (logit == top->logit && token < top->token))
-        *top = (peak){logit, (int32_t)token};
+    if (logit > best->logit || (logit == best->logit && token < best->token))
+        *best = (argmax_candidate){logit, (int32_t)token};
 }
 
-/* Logits are compared while they are in registers: afterwards they lie in the caches of all members' cores. */
-static void predict(const member *me)
+/* Stage: compute the logits, and each thread's argmax of its own columns. They are compared while still in registers,
+ * because afterwards they are scattered over the caches of all cores. */
+static void lm_head(const thread_context *ctx)
 {
-    const matrix *head = &me->net->head;
-    const int64_t width = up(head->outputs, BLOCK);
-    const float scale = (float)me->net->logit_scale, cap = (float)me->net->logit_cap;
-    const activations normed = normed_rows(me, first_panel(me, head, COLUMNS));
-    EACH_TILE(column, row, rows, head->outputs, COLUMNS, me->pass->logit_count, head->inputs) {
-        tile_sums y;
-        fetch_to_write(me->pass->logits + row * width + column, rows, 4 * width);
-        panel_product(head, column, &normed, row, (int)rows, y);
-        for (int r = 0; r < rows; r++) {
-            float *logits = me->pass->logits + (row + r) * width;
-            peak *top = me->peaks + me->number * me->pass->logit_count + row + r;
-            BOTH {
-                y[r][h] = cap ? capped(y[r][h] * scale, cap) : y[r][h] * scale;
-                store(logits + column + h * LANES, y[r][h]);
+    const matrix *head = &ctx->net->lm_head;
+    const int64_t width = round_up(head->out_features, BLOCK);
+    const float scale = (float)ctx->net->logit_scale;
+    const float cap = (float)ctx->net->logit_cap;
+    const activations normed = normed_input(ctx, first_panel(ctx, head, PANEL_COLUMNS));
+    EACH_TILE(ctx, tasks, column, row, row_count,
+              MATMUL_TASKS(head->out_features, PANEL_COLUMNS, ctx->pass->logit_count, head->in_features)) {
+        output_tile y;
+        prefetch_for_write(ctx->pass->logits + row * width + column, row_count, 4 * width);
+        matmul_tile(head, column, &normed, row, (int)row_count, y);
+        for (int r = 0; r < row_count; r++) {
+            float *logits = ctx->pass->logits + (row + r) * width;
+            argmax_candidate *best = ctx->argmax_candidates + ctx->thread_index * ctx->pass->logit_count + row + r;
+            EACH_VECTOR(v) {
+                y[r][v] = cap ? soft_cap(y[r][v] * scale, cap) : y[r][v] * scale;
+                store(logits + column + v * LANES, y[r][v]);
             }
-            if (me->pass->best && !largest_int((y[r][0] < all(top->logit)) & (y[r][1] < all(top->logit))))
-                for (int64_t token = column; token < least(column + COLUMNS, me->net->vocabulary); token++)
-                    raise_peak(top, logits[token], token);
+            /* Scan the panel only if some lane is not below the best logit so far. A true comparison is -1, and a false
+             * one 0. */
+            if (ctx->pass->argmax_tokens &&
+                !reduce_max_i32((y[r][0] < broadcast(best->logit)) & (y[r][1] < broadcast(best->logit))))
+                for (int64_t token = column; token < min_i64(column + PANEL_COLUMNS, ctx->net->vocab_size); token++)
+                    update_argmax(best, logits[token], token);
         }
     }
 }
 
-static void embed(const member *me)
+/* Stage: initialise the residual stream with each row's token embedding or image embedding. */
+static void embed_tokens(const thread_context *ctx)
 {
-    const int64_t width = me->net->hidden;
-    EACH_PASS_ROW(row) {
-        float *x = me->x + row * width;
-        const image_inputs *images = me->pass->images;
-        if (images && images->span_ends[row]) {
+    const int64_t width = ctx->net->hidden_size;
+    EACH_PASS_ROW(ctx, row) {
+        float *x = ctx->residual + row * width;
+        const image_inputs *images = ctx->pass->images;
+        if (images && images->image_ends[row]) {
             __builtin_memcpy(x, images->embeddings + row * width, (size_t)width * 4);
             continue;
         }
-        if (me->pass->tokens[row] < 0)
+        /* A negative id means that another rank holds this token's embedding. The ranks sum their rows afterwards. */
+        if (ctx->pass->tokens[row] < 0)
             __builtin_memset(x, 0, (size_t)width * 4);
         else
-            read_column(&me->net->embedding, me->pass->tokens[row], x);
+            dequantize_column(&ctx->net->embedding, ctx->pass->tokens[row], x);
         for (int64_t i = 0; i < width; i += LANES)
-            store(x + i, load(x + i) * (float)me->net->embedding_scale);
+            store(x + i, load(x + i) * (float)ctx->net->embedding_scale);
     }
 }
 
-static void norm_for_join(const member *me)
+/* Stage: write concat(RMSNorm(embedding), RMSNorm(previous hidden state)) to `ctx->intermediate`, for each stream. */
+static void mtp_norm_inputs(const thread_context *ctx)
 {
-    const network *net = me->net;
-    const activations both = WANTED(&me->between, &net->join);
-    const int64_t hidden = net->hidden, streams = greater(1, net->stream_count);
-    EACH_PASS_ROW(row)
+    const network *net = ctx->net;
+    const activations concatenated = INPUTS_FOR(&ctx->intermediate, &net->mtp_projection);
+    const int64_t hidden_size = net->hidden_size;
+    const int64_t streams = max_i64(1, net->stream_count);
+    EACH_PASS_ROW(ctx, row)
         for (int64_t stream = 0; stream < streams; stream++) {
-            const int64_t joined = row * streams + stream;
-            const float *const from[] = {me->x + row * hidden, me->pass->before + joined * hidden};
-            const float *const norms[] = {net->join_embedding_norm, net->join_hidden_norm + stream * hidden};
-            BOTH {
-                rms_norm(from[h], norms[h], hidden, (float)net->epsilon, me->line);
-                activate(&both, joined, h * hidden, me->line, hidden);
+            const int64_t input_row = row * streams + stream;
+            const float *const sources[] = {ctx->residual + row * hidden_size,
+                                            ctx->pass->mtp_hidden + input_row * hidden_size};
+            const float *const norms[] = {net->mtp_embedding_norm, net->mtp_hidden_norm + stream * hidden_size};
+            UNROLLED for (int half = 0; half < 2; half++) {
+                rms_norm(sources[half], norms[half], hidden_size, (float)net->epsilon, ctx->row_buffer);
+                quantize_row(&concatenated, input_row, half * hidden_size, ctx->row_buffer, hidden_size);
             }
         }
 }
 
-static void join(const member *me)
+/* Stage: project the output of `mtp_norm_inputs`. The result replaces the residual stream or streams. */
+static void mtp_input_projection(const thread_context *ctx)
 {
-    float *residual = me->net->stream_count ? me->streams.values : me->x;
-    multiply(me, &me->net->join, &me->between, joined_rows(me), NULL, 1, residual);
+    float *residual = ctx->net->stream_count ? ctx->streams.values : ctx->residual;
+    matmul(ctx, &ctx->net->mtp_projection, &ctx->intermediate, mtp_input_rows(ctx), NULL, 1, residual);
 }
 
-static void read_taps(const member *me)
+/* Stage: convert the target's bf16 taps into the matmul input `ctx->intermediate`. */
+static void quantize_taps(const thread_context *ctx)
 {
-    const matrix *m = &me->tapped->taps_to_hidden;
-    const activations taps = WANTED(&me->between, m);
-    EACH_PASS_ROW(row)
-        for (int64_t first = 0; first < m->inputs; first += BLOCK) {
+    const matrix *weight = &ctx->tap_inputs->taps_to_hidden;
+    const activations taps = INPUTS_FOR(&ctx->intermediate, weight);
+    EACH_PASS_ROW(ctx, row)
+        for (int64_t first = 0; first < weight->in_features; first += BLOCK) {
             _Alignas(64) float block[BLOCK];
             for (int i = 0; i < BLOCK; i += LANES)
-                store(block + i, (floats)(widened(me->tapped->taps + row * m->inputs + first + i) << 16));
-            activate(&taps, row, first, block, BLOCK);
+                store(block + i,
+                      (vec_f32)(load_u16_as_i32(ctx->tap_inputs->taps + row * weight->in_features + first + i) << 16));
+            quantize_row(&taps, row, first, block, BLOCK);
         }
 }
 
-static void mix_taps(const member *me)
+/* Stage: project the taps to the drafter's hidden size, into `ctx->residual`. */
+static void project_taps(const thread_context *ctx)
 {
-    multiply(me, &me->tapped->taps_to_hidden, &me->between, me->pass->rows, NULL, 1, me->x);
+    matmul(ctx, &ctx->tap_inputs->taps_to_hidden, &ctx->intermediate, ctx->pass->rows, NULL, 1, ctx->residual);
 }

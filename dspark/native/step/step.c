@@ -1,4 +1,6 @@
-/* What Python calls: passes and products by the instructions that this processor has. */
+/* The entry points that Python calls through ctypes. They detect the CPU's features, and forward each call to the
+ * kernels of the instruction set that Python has chosen.
+ */
 #include "step.h"
 
 #if defined(STEP_X86)
@@ -6,7 +8,7 @@
 #elif defined(STEP_ARM) && defined(__APPLE__)
 #include <sys/sysctl.h>
 
-static int has(const char *feature)
+static int has_cpu_feature(const char *feature)
 {
     int present = 0;
     size_t size = sizeof present;
@@ -16,17 +18,17 @@ static int has(const char *feature)
 #include <sys/auxv.h>
 #endif
 
-/* Raised whenever an argument or a structure changes its meaning; step_library.py asks for it. */
+/* Raise this whenever an argument or a structure changes its meaning. step_library.py refuses another version. */
 #define INTERFACE 22
 
 enum { PLAIN, AVX2, AVX_VNNI, AVX512, VNNI, DOTPROD, I8MM };
-extern const step_code step_plain, step_avx2, step_avx_vnni, step_avx512, step_vnni, step_dotprod, step_i8mm;
+extern const kernel_table step_plain, step_avx2, step_avx_vnni, step_avx512, step_vnni, step_dotprod, step_i8mm;
 
-const step_code *const step_codes[] = {
+const kernel_table *const kernel_tables[] = {
     [PLAIN] = &step_plain,
 #if defined(STEP_X86)
     [AVX2] = &step_avx2,
-/* These two shorten a build that stays on a machine which would not use that code. */
+/* A build for one machine defines NO_AVX_VNNI or NO_AVX512 if its CPU lacks them, which saves compile time. */
 #ifndef NO_AVX_VNNI
     [AVX_VNNI] = &step_avx_vnni,
 #endif
@@ -41,81 +43,88 @@ const step_code *const step_codes[] = {
 
 EXPORT int dspark_step_interface(void) { return INTERFACE; }
 
-/* Bit i: instruction set i can be used here. */
+/* Return a mask in which bit i is set if this CPU can run instruction set i. */
 EXPORT int dspark_step_instructions(void)
 {
     int usable = 1 << PLAIN;
 #if defined(STEP_X86)
-    const int has = x86_features();
-    usable |= !!(has & X86_AVX2) << AVX2;
+    const int features = x86_features();
+    usable |= !!(features & X86_AVX2) << AVX2;
 #ifndef NO_AVX_VNNI
-    usable |= !!(has & X86_AVX_VNNI) << AVX_VNNI;
+    usable |= !!(features & X86_AVX_VNNI) << AVX_VNNI;
 #endif
 #ifndef NO_AVX512
-    usable |= !!(has & X86_AVX512) << AVX512 | !!(has & X86_VNNI) << VNNI;
+    usable |= !!(features & X86_AVX512) << AVX512 | !!(features & X86_VNNI) << VNNI;
 #endif
 #elif defined(STEP_ARM) && defined(__APPLE__)
-    /* Every Mac on ARM has the dot products; the matrices came with the M2. */
-    usable |= 1 << DOTPROD | has("hw.optional.arm.FEAT_I8MM") << I8MM;
+    /* Every ARM Mac has the dot product instructions. The i8mm extension came with the M2. */
+    usable |= 1 << DOTPROD | has_cpu_feature("hw.optional.arm.FEAT_I8MM") << I8MM;
 #elif defined(STEP_ARM)
-    /* HWCAP_ASIMDDP and HWCAP2_I8MM, which older C libraries do not name. */
-    const int dotprod = getauxval(AT_HWCAP) >> 20 & 1, i8mm = getauxval(AT_HWCAP2) >> 13 & 1;
+    /* These bits are HWCAP_ASIMDDP and HWCAP2_I8MM, which older C libraries do not name. */
+    const int dotprod = getauxval(AT_HWCAP) >> 20 & 1;
+    const int i8mm = getauxval(AT_HWCAP2) >> 13 & 1;
     usable |= dotprod << DOTPROD | (dotprod & i8mm) << I8MM;
 #endif
     return usable;
 }
 
-/* A pass over tokens, or with `from` one that makes context rows. */
-EXPORT size_t dspark_step_pass(int instructions, const network *n, const key_values *c, const pass *p,
-                               const tapped *from, int threads)
+/* Run a forward pass. If `taps` is not NULL, only fill a drafter's KV cache from them. */
+EXPORT size_t dspark_step_pass(int instruction_set, const network *net, const kv_cache *cache, const pass_args *args,
+                               const tap_inputs *taps, int threads)
 {
-    return step_codes[instructions]->run(n, c, p, from, threads);
+    return kernel_tables[instruction_set]->forward(net, cache, args, taps, threads);
 }
 
-EXPORT size_t dspark_step_product(int instructions, const product *p, int threads)
+EXPORT size_t dspark_step_matmul(int instruction_set, const matmul_args *args, int threads)
 {
-    return step_codes[instructions]->multiply(p, threads);
+    return kernel_tables[instruction_set]->matmul(args, threads);
 }
 
-/* The Markov head: logits = base + the row of `table` for the token before, times p's weight. That row is left in p->x.
- */
-EXPORT size_t dspark_step_markov(int instructions, const matrix *table, int64_t previous, const float *base, product *p,
-                                 int threads)
+/* Apply a drafter's Markov head, a low-rank bigram correction: y = base_logits + embedding[previous_token] @ weight^T.
+ * The embedding is left in `args->x` for the caller. */
+EXPORT size_t dspark_step_markov(int instruction_set, const matrix *embedding, int64_t previous_token,
+                                 const float *base_logits, matmul_args *args, int threads)
 {
-    p->base = base;
-    step_codes[instructions]->read_column(table, previous, (float *)p->x);
-    return dspark_step_product(instructions, p, threads);
+    args->addend = base_logits;
+    kernel_tables[instruction_set]->dequantize_column(embedding, previous_token, (float *)args->x);
+    return dspark_step_matmul(instruction_set, args, threads);
 }
 
-EXPORT void dspark_step_stored_product(int instructions, const stored_product *p, const crew *c)
+EXPORT void dspark_step_row_major_matmul(int instruction_set, const row_major_matmul_args *args,
+                                         const openmp_threads *openmp)
 {
-    step_codes[instructions]->multiply_stored(p, c);
+    kernel_tables[instruction_set]->row_major_matmul(args, openmp);
 }
 
-EXPORT size_t dspark_step_experts(int instructions, const experts *e, const routed *asked, const crew *c)
+EXPORT size_t dspark_step_experts(int instruction_set, const expert_shard *shard, const moe_args *args,
+                                  const openmp_threads *openmp)
 {
-    return step_codes[instructions]->sum_experts(e, asked, c);
+    return kernel_tables[instruction_set]->sum_experts(shard, args, openmp);
 }
 
-static void read_share(void *weights, int number, int members)
+/* Touch every cache line in one thread's share of some memory. */
+static void read_cache_lines(void *context, int thread_index, int thread_count)
 {
-    const matrix *m = weights;
-    const int64_t half = m->outputs * m->column_bytes / members / 2;
-    const volatile char *from = (const char *)m->panels + 2 * half * number;
-    for (int64_t i = 0; i < half; i += 64) /* two streams keep more lines under way than one */
-        for (const volatile char *line = from + i; line < from + 2 * half; line += half) {
+    const matrix *memory = context;
+    const int64_t half_share_bytes = memory->out_features * memory->column_bytes / thread_count / 2;
+    const volatile char *src = (const char *)memory->panels + 2 * half_share_bytes * thread_index;
+    /* Reading two halves side by side keeps more cache misses in flight than one stream would. */
+    for (int64_t i = 0; i < half_share_bytes; i += 64)
+        for (const volatile char *line = src + i; line < src + 2 * half_share_bytes; line += half_share_bytes) {
             __builtin_prefetch((const char *)line + 2048);
             (void)*line;
         }
 }
 
-/* Bring every line of a piece of memory to a core and do nothing else: what no pass over it can beat. */
-EXPORT void dspark_step_read(void *memory, int64_t bytes, int threads)
+/* Read memory and compute nothing. Benchmarks time this to find the bandwidth limit of a pass. */
+EXPORT void dspark_step_benchmark_read(void *memory, int64_t bytes, int threads)
 {
-    dspark_team_run(read_share, &(matrix){memory, .outputs = 1, .column_bytes = bytes}, threads);
+    dspark_threadpool_run(read_cache_lines, &(matrix){memory, .out_features = 1, .column_bytes = bytes}, threads);
 }
 
-EXPORT void dspark_step_only_multiply(int instructions, int64_t count, int in_floats, int threads)
+/* Do `count` multiply-adds in registers. Benchmarks time this to find the arithmetic limit of a pass. */
+EXPORT void dspark_step_benchmark_multiply(int instruction_set, int64_t count, int in_floats, int threads)
 {
-    dspark_team_run(step_codes[instructions]->only_multiply, &(bare_products){count, in_floats}, threads);
+    dspark_threadpool_run(kernel_tables[instruction_set]->benchmark_multiply, &(peak_benchmark){count, in_floats},
+                          threads);
 }

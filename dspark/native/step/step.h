@@ -1,7 +1,12 @@
-/* A whole pass of a decoder over packed weights: what Python describes, and what the parts share.
+/* The interface between Python and dspark's CPU kernels. One call computes a whole forward pass of a decoder, which is
+ * also called a step. README.md in this folder is the map of the code and defines its terms.
  *
- * Everything that Python fills in is made of pointers, 64-bit integers and doubles, so that the layout has no gaps:
- * dspark/native/step_library.py repeats these structures field by field.
+ * A *row* is one token of the batch. A *slot* is one request's part of the KV cache. A *tap* is a hidden state that the
+ * pass exports for a speculative drafter.
+ *
+ * dspark/native/step_library.py mirrors these structures with ctypes, and tests/native/test_structure_layouts.py
+ * compares the two. Every mirrored field is a pointer, a 64-bit integer or a double, so there is no padding. Flags are
+ * 0 or 1.
  */
 #ifndef DSPARK_STEP_H
 #define DSPARK_STEP_H
@@ -18,322 +23,382 @@
 #define INLINE static inline __attribute__((always_inline, unused))
 #define EXPORT __attribute__((visibility("default")))
 
-/* Inputs that share a scale, of weights and of activations alike. No panel has more columns. */
+/* The quantisation block size, like ggml's QK8_0: this many consecutive weights or activations share a scale. It is a
+ * multiple of every panel width, so matrices and buffers are padded to it. */
 #define BLOCK 32
-#define LARGEST_HEAD 512
-#define LARGEST_CONVOLUTION 16
+/* These two limits size arrays on the stack. Larger models do not run in these kernels. */
+#define MAX_HEAD_DIM 512
+#define MAX_CONV_KERNEL_SIZE 16
 
-INLINE int64_t up(int64_t n, int64_t to) { return (n + to - 1) / to * to; }
-INLINE int64_t least(int64_t a, int64_t b) { return a < b ? a : b; }
-INLINE int64_t greater(int64_t a, int64_t b) { return a > b ? a : b; }
+INLINE int64_t round_up(int64_t n, int64_t multiple) { return (n + multiple - 1) / multiple * multiple; }
+INLINE int64_t min_i64(int64_t a, int64_t b) { return a < b ? a : b; }
+INLINE int64_t max_i64(int64_t a, int64_t b) { return a > b ? a : b; }
 
-/* How the weights of a matrix are stored. The packed formats keep the file's own codes and scales. */
+/* The format of a packed matrix. Packing keeps the quants and scales of the GGUF type with the same name, and only
+ * reorders them. matmul/weight_layout.h draws each layout. */
 enum format {
     FORMAT_F32,
     FORMAT_F16,
     FORMAT_BF16,
-    FORMAT_Q8,  /* 8-bit codes, a scale per block: GGUF's Q8_0 */
-    FORMAT_Q40, /* 4-bit codes around 8, a scale per block: Q4_0 */
-    FORMAT_Q4,  /* 4-bit codes, scale and minimum: Q4_1 */
-    FORMAT_Q5,  /* 5-bit codes, scale and minimum: Q5_0, Q5_1 */
-    FORMAT_Q4K, /* 4-bit codes, scales and minima that are themselves scaled over 256 inputs: Q4_K */
-    FORMAT_Q5K, /* the same with 5-bit codes: Q5_K */
-    FORMAT_Q6K, /* 6-bit codes, a scale per 16 inputs, scaled over 256: Q6_K */
-    FORMAT_Q2K, /* 2-bit codes, a scale and a minimum of 4 bits per 16 inputs, scaled over 256: Q2_K */
-    /* From here on a code is a place in a table of values, see panels.h. */
-    FORMAT_MXFP4, /* 4-bit places, a power of two per block */
-    FORMAT_NVFP4, /* 4-bit places, a scale per 16 inputs */
-    FORMAT_IQ4NL, /* 4-bit places, a scale per block */
-    FORMAT_IQ4XS, /* 4-bit places, a scale per block, scaled over 256 */
-    FORMAT_Q3K,   /* 3-bit places, a scale per 16 inputs, scaled over 256 */
-    FORMAT_TQ,    /* 2-bit places, a scale per block, scaled over 256: TQ1_0, TQ2_0 */
-    /* These lie like one of the above, and have a table of their own. */
-    FORMAT_IQ3S,
-    FORMAT_IQ3XXS,
-    FORMAT_IQ2, /* IQ2_XXS, IQ2_XS, IQ2_S */
-    FORMAT_IQ1M,
-    FORMAT_IQ1S,
-    FORMATS
+    FORMAT_Q8_0,
+    FORMAT_Q4_0,
+    FORMAT_Q4_1,
+    FORMAT_Q5_1, /* This also holds Q5_0. */
+    FORMAT_Q4_K,
+    FORMAT_Q5_K,
+    FORMAT_Q6_K,
+    FORMAT_Q2_K,
+    /* From here on, a quant is an index into a codebook of up to 16 integers. */
+    FORMAT_MXFP4,
+    FORMAT_NVFP4,
+    FORMAT_IQ4_NL,
+    FORMAT_IQ4_XS,
+    FORMAT_Q3_K,
+    FORMAT_TQ, /* This holds TQ1_0 and TQ2_0. */
+    /* These reuse the layout and the kernels of a format above, with a codebook of their own. */
+    FORMAT_IQ3_S,
+    FORMAT_IQ3_XXS,
+    FORMAT_IQ2, /* This holds IQ2_XXS, IQ2_XS and IQ2_S. */
+    FORMAT_IQ1_M,
+    FORMAT_IQ1_S,
+    FORMAT_COUNT
 };
 
-/* y = x @ w^T (+ bias). `outputs` and `inputs` are the matrix's own; the panels are padded to whole ones.
- * narrow: the weights meet activations of 8 bits instead of 16, which takes half as long. */
+/* The packed weights of a linear layer, y = x @ W^T + bias. A matrix that a model lacks has 0 `out_features`. */
 typedef struct {
-    void *panels;
-    const float *bias;
-    const float *factors; /* of the weights, one for each BLOCK of outputs; NULL but for NVFP4 */
-    int64_t format, narrow, outputs, inputs, column_bytes;
+    void *panels;               /* the weights, with the output features padded to a multiple of BLOCK */
+    const float *bias;          /* [out_features], or NULL */
+    const float *output_scales; /* NVFP4's tensor scale for each BLOCK of output features, or NULL */
+    int64_t format;             /* an `enum format` */
+    int64_t int8_activations;   /* whether x is quantised to 8 bits instead of 16, which halves the time */
+    int64_t out_features;
+    int64_t in_features;
+    int64_t column_bytes; /* the packed size of one output feature's weights */
 } matrix;
 
-/* The experts of a layer; `Experts` in dspark/models/config.py says what they compute. */
+/* The weights of a mixture-of-experts (MoE) layer. See layers/moe.h. The shared expert is the layer's dense FFN. */
 typedef struct {
     matrix router;
-    matrix gate, up, down; /* of all experts, one below the other */
-    const float *router_norm, *input_norm;
-    /* NULL where there are none. `scales` has a number for each expert. */
-    const float *scales, *output_norm, *shared_norm, *shared_gate;
-} mixture;
+    matrix gate, up, down;    /* all routed experts, concatenated along the output features */
+    const float *router_norm; /* the RMSNorm weight for the router's input */
+    const float *input_norm;  /* the RMSNorm weight for the routed experts' input */
+    /* The remaining fields are NULL in models that lack them. */
+    const float *scales;      /* [experts]: a factor on each expert's routing weight */
+    const float *output_norm; /* the RMSNorm weight for the sum of the routed experts */
+    const float *shared_norm; /* the RMSNorm weight for the shared expert's output */
+    const float *shared_gate; /* [hidden_size]: the weights of the shared expert's sigmoid gate */
+} moe_weights;
 
-/* What a layer with the gated delta rule has in place of q, k and v; shapes.py names the tensors. */
+/* The weights of a Gated DeltaNet layer, which replaces attention. See layers/delta_net.h. */
 typedef struct {
-    matrix qkv, z, b, a;
-    const float *convolution; /* [taps, outputs of qkv] */
-    const float *decay, *dt, *norm;
-    int64_t number; /* among such layers */
+    matrix qkv;
+    matrix z;                 /* the projection for the output gate */
+    matrix b;                 /* the projection for beta, the strength of a state update */
+    matrix a;                 /* the projection for the state's decay */
+    const float *convolution; /* [kernel_size, qkv.out_features] */
+    const float *decay;       /* [value_heads]: -exp(A_log) */
+    const float *dt;          /* [value_heads]: dt_bias */
+    const float *norm;        /* the RMSNorm weight for each head's output */
+    int64_t cache_index;      /* this layer's index among the DeltaNet layers */
 } delta_layer;
 
+/* The sizes that all Gated DeltaNet layers share. They are 0 in a model without such layers. */
 typedef struct {
-    int64_t layers, key_heads, value_heads, key_dim, value_dim, taps, tiled;
-    int64_t sigmoid_gate; /* 1: the output gate's activation is the sigmoid, not SiLU */
+    int64_t layers;
+    int64_t key_heads, value_heads;
+    int64_t key_dim, value_dim;
+    int64_t kernel_size;  /* the length of the causal convolution */
+    int64_t tiled;        /* whether value head v uses key head v % key_heads; otherwise neighbours share one */
+    int64_t sigmoid_gate; /* whether the output gate uses the sigmoid instead of SiLU */
 } delta_sizes;
 
-/* What makes one input of several residual streams; see `HyperConnections` in dspark/models/config.py, and streams.h.
- */
+/* The weights that mix several residual streams into one sublayer input. See layers/hyper_connections.h. */
 typedef struct {
-    matrix down;         /* outputs [stream, rank], each of which reads only its stream */
-    matrix up;           /* outputs [hidden / BLOCK, stream, BLOCK] */
-    const float *norm;   /* [stream, hidden] */
-    const float *inject; /* [stream that is read, stream that is written, hidden], times `norm`; NULL before the head */
-} mixer;
+    matrix down;       /* Its output features are [stream, low rank], and each reads only its own stream. */
+    matrix up;         /* Its output features are [hidden_size / BLOCK, stream, BLOCK]. */
+    const float *norm; /* [stream, hidden_size] */
+    /* This is [source stream, destination stream, hidden_size], premultiplied by `norm`. The last mixer has none. */
+    const float *inject;
+} stream_mixer;
 
-/* See `Ngrams` in dspark/models/config.py, and ngrams.h. In a network without n-grams, the matrices have no outputs. */
+/* The weights of the n-gram embedding layer. See layers/ngram_embedding.h. */
 typedef struct {
     matrix key, value;
-    const float *key_norm, *query_norm, *convolution_norm; /* [stream, hidden] */
-    const float *convolution;                              /* [taps, stream, hidden], the oldest tap first */
-    int64_t layer;                                         /* the one that it comes before */
-    int64_t taps, dilation;
+    const float *key_norm, *query_norm, *convolution_norm; /* [stream, hidden_size] */
+    const float *convolution;                              /* [kernel_size, stream, hidden_size], oldest first */
+    int64_t layer;                                         /* the index of the decoder layer that it precedes */
+    int64_t kernel_size, dilation;
 } ngram_layer;
 
-/* What selects the blocks that a layer attends to; see `Indexer` in dspark/models/config.py, and indexer.h. */
+/* The weights that select which KV blocks a layer with block-sparse attention reads. See layers/indexer.h. */
 typedef struct {
     matrix q, k;
     const float *q_norm, *k_norm;
-    int64_t number; /* among the layers with attention */
-} indexer;
+    int64_t cache_index; /* this layer's index among the attention layers */
+} indexer_weights;
 
-/* The sizes of all indexers. They are 0 where attention is dense. */
+/* The sizes that all indexers share. They are 0 in a model with dense attention. */
 typedef struct {
-    int64_t layers, heads, head_dim, block_positions, selected_blocks;
+    int64_t layers;
+    int64_t heads, head_dim;
+    int64_t block_positions; /* the number of positions in a KV block */
+    int64_t selected_blocks; /* the number of complete KV blocks that a row attends to */
 } sparse_sizes;
 
-/* A matrix that a layer lacks has no outputs. Without k it reads the keys and values of an earlier layer, and with k
- * but without v it takes its values from the keys. */
+/* The weights and sizes of one decoder layer. Every `*_norm` is an RMSNorm weight, or NULL if the model has none there.
+ * A layer without `k` reads the KV cache of an earlier layer. One with `k` but without `v` uses its keys as values. */
 typedef struct {
-    const float *input_norm, *post_norm;
-    const float *q_norm, *k_norm, *v_norm; /* NULL without norms of the heads */
-    /* NULL where the outputs of attention and MLP are added as they are */
-    const float *attention_output_norm, *mlp_output_norm;
-    /* [positions, rotated]; neighbours are a pair, the sine of the first is negative */
+    const float *input_norm;                              /* before attention */
+    const float *ffn_norm;                                /* before the FFN */
+    const float *q_norm, *k_norm, *v_norm;                /* applied to each head */
+    const float *attention_output_norm, *ffn_output_norm; /* applied before the residual addition */
+    /* The RoPE tables are [max_positions, rotary_dim]. Adjacent dimensions form a pair, whose first sine is negated. */
     const float *cosine, *sine;
-    const float *sinks; /* [heads], or NULL */
-    const float *own_input_norm;
-    matrix q, k, v, out, gate, up, down;
-    matrix own_input_gate, own_input_out; /* around the layer's own input */
-    matrix attention_gate;
-    mixture experts;
+    const float *sinks;          /* [heads]: the logits of the attention sinks, or NULL */
+    const float *per_layer_norm; /* applied to the output of `per_layer_out` */
+    matrix q, k, v, out;
+    matrix gate, up, down;
+    matrix per_layer_gate, per_layer_out; /* See layers/per_layer_inputs.h. */
+    matrix attention_gate;                /* the projection for a sigmoid gate on attention's output */
+    moe_weights experts;
     delta_layer delta;
-    int64_t window; /* positions that a query sees, its own included; 0 for all */
-    int64_t kv_heads, head_dim;
-    int64_t rotated;                           /* so many first numbers of a head, a multiple of BLOCK */
-    int64_t heads_before, numbers_before;      /* in a position's keys, before those that it reads */
-    int64_t in_ring;                           /* 1: those lie in the cache's `rings` */
-    int64_t bidirectional_images;              /* 1: the tokens of an image attend to each other in both directions */
-    double query_scale;                        /* besides 1 / sqrt(head_dim) */
-    double scalar;                             /* of the residual stream behind it */
-    mixer attention_mixer, feed_forward_mixer; /* with several streams, in place of `input_norm` and `post_norm` */
-    indexer indexer;
-} layer;
+    int64_t window; /* the sliding window including the query's position, or 0 for full attention */
+    int64_t kv_heads;
+    int64_t head_dim;
+    int64_t rotary_dim;           /* the leading dimensions of a head that RoPE rotates, a multiple of BLOCK */
+    int64_t kv_head_offset;       /* the number of KV heads that precede this layer's in a slot */
+    int64_t kv_element_offset;    /* the sum of the head_dim of those heads */
+    int64_t in_ring;              /* whether this layer's keys and values are in the cache's `rings` */
+    int64_t bidirectional_images; /* whether the tokens of an image attend to each other in both directions */
+    double query_scale;           /* a factor on the scores, in addition to 1 / sqrt(head_dim) */
+    double output_scale;          /* a factor on the residual stream after this layer */
+    stream_mixer attention_mixer, ffn_mixer; /* With several streams, these replace `input_norm` and `ffn_norm`. */
+    indexer_weights indexer;
+} decoder_layer;
 
+/* A whole model, or one rank's shard of it. */
 typedef struct {
-    const layer *layers;
-    const float *norm, *own_inputs_norm;
-    matrix embedding, head;
-    matrix own_inputs_embedding, own_inputs_projection; /* give the inputs of all layers side by side */
-    int64_t layer_count, hidden, heads, vocabulary, positions;
-    int64_t kept_heads, kept_numbers; /* of a position's keys in all layers that keep every position */
-    int64_t ring_heads, ring_numbers; /* and in the others */
-    int64_t whole_block; /* 1: a request's new rows see each other in both directions, as a drafter's block does */
-    int64_t gelu;        /* 1: the gate's activation is GELU in its tanh form, not SiLU */
-    int64_t expert_count, active_experts, softmax_of_all;
-    int64_t limited_silu; /* 1: experts with a limit are SiLU's, as DeepSeek's are, and not those of gpt-oss */
-    double epsilon, embedding_scale, residual_scale, logit_scale;
-    double logit_cap, expert_limit; /* 0 for none */
+    const decoder_layer *layers;
+    const float *norm; /* the weight of the final RMSNorm */
+    const float *per_layer_inputs_norm;
+    matrix embedding; /* Output feature t holds the embedding of token t. */
+    matrix lm_head;
+    matrix per_layer_embedding, per_layer_projection; /* See layers/per_layer_inputs.h. */
+    int64_t layer_count;
+    int64_t hidden_size;
+    int64_t heads; /* the number of query heads */
+    int64_t vocab_size;
+    int64_t max_positions;
+    /* These are the sums of kv_heads, and of kv_heads * head_dim, over the layers that cache every position. */
+    int64_t full_kv_heads, full_kv_elements;
+    /* These are the same sums over the layers that cache a sliding window in a ring buffer. */
+    int64_t ring_kv_heads, ring_kv_elements;
+    int64_t non_causal; /* whether all new rows of a request attend to each other, as in a block drafter */
+    int64_t gelu;       /* whether the FFN is GeGLU instead of SwiGLU */
+    int64_t expert_count;
+    int64_t active_experts; /* the router's top-k */
+    int64_t softmax_of_all; /* whether the router's softmax covers all experts instead of the top-k */
+    int64_t clamped_silu;   /* whether `swiglu_limit` means DeepSeek's activation instead of gpt-oss's */
+    double epsilon;         /* RMSNorm's epsilon */
+    double embedding_scale;
+    double residual_scale; /* a factor on each sublayer's output before the residual addition */
+    double logit_scale;
+    double logit_cap;    /* the soft cap of the logits, or 0 for none */
+    double swiglu_limit; /* the clamp on the experts' gate and up values, or 0 for none */
     delta_sizes delta;
-    /* An MTP head begins with this product of a token's embedding and a hidden state, each normed, in that order. */
-    matrix join;
-    const float *join_embedding_norm, *join_hidden_norm;
-    int64_t stream_count; /* 0 for the usual single residual stream, which has no mixers */
-    mixer last_mixer;     /* in place of `norm` */
+    /* A multi-token prediction (MTP) head begins by projecting concat(norm(embedding), norm(hidden state)). */
+    matrix mtp_projection;
+    const float *mtp_embedding_norm, *mtp_hidden_norm;
+    int64_t stream_count;    /* the number of hyper-connection streams, or 0 for the usual single residual stream */
+    stream_mixer last_mixer; /* With several streams, this replaces `norm`. */
     ngram_layer ngrams;
     sparse_sizes sparse;
 } network;
 
-/* Keys and values [slot, layer, kv_head, length * head_dim], see attention.h; length is a multiple of BLOCK. They are
- * floats, halves or integers, as `number_bytes` and `is_int16` say; bytes have scales [slot, layer, kv_head, 2,
- * length]. */
-typedef struct key_values {
-    char *keys, *values;
-    float *scales;
-    int64_t slots, length, number_bytes;
-    float *states; /* [slot, layer, value head, key_dim * value_dim] of the layers with the delta rule */
-    float *inputs; /* [slot, position % kept_rows, such a layer, its outputs of qkv, b and a] */
-    int64_t kept_rows;
-    /* Of the layers that keep only a window: there a position lies at position % length. */
-    const struct key_values *rings;
-    /* The indexers' keys are floats if those above are, and else halves. */
-    char *raw_index_keys; /* [slot, layer, length, head_dim] */
-    char *block_keys;     /* [slot, layer, length / block_positions, head_dim] */
-    float *ngram_inputs;  /* [slot, position % ngram_ring_rows, stream, hidden] */
+/* The KV cache and the recurrent states of all slots. attention/kv_cache.h draws the layouts. */
+typedef struct kv_cache {
+    char *keys, *values; /* [slot, layer, KV head, capacity * head_dim] */
+    float *scales;       /* [slot, layer, KV head, keys or values, capacity] for int8, and otherwise NULL */
+    int64_t slots;
+    int64_t capacity;      /* the positions that a slot can hold, a multiple of BLOCK */
+    int64_t element_bytes; /* 4 for fp32, 2 for fp16 or int16, and 1 for int8 */
+    float *delta_states;   /* [slot, DeltaNet layer, value head, key_dim * value_dim] */
+    float *delta_inputs;   /* [slot, position % delta_ring_rows, DeltaNet layer, the outputs of qkv, b and a] */
+    int64_t delta_ring_rows;
+    /* Sliding-window layers may use this second, shorter cache, which stores a position at position % capacity. */
+    const struct kv_cache *rings;
+    /* The indexers' keys are fp32 in an fp32 cache, and otherwise fp16. */
+    char *raw_index_keys; /* [slot, layer, capacity, head_dim] */
+    char *block_keys;     /* [slot, layer, capacity / block_positions, head_dim] */
+    float *ngram_inputs;  /* [slot, position % ngram_ring_rows, stream, hidden_size] */
     int64_t ngram_ring_rows;
-    int64_t is_int16; /* 1: keys and values of two bytes are integers, not halves. Never with an indexer */
-} key_values;
+    int64_t is_int16; /* whether two-byte elements are int16 instead of fp16; never set with an indexer */
+} kv_cache;
 
-/* New tokens of one request: `count` rows from `first_row` on, at positions start, start + 1 ... of `slot`.
- * A recurrent state stands at the position `settled` before the pass, and at `firm` after it. */
+/* The new tokens of one request in a pass. They are consecutive rows of the batch, at consecutive positions. */
 typedef struct {
-    int64_t slot, start, first_row, count, settled, firm;
+    int64_t slot;
+    int64_t start_position;
+    int64_t first_row;
+    int64_t row_count;
+    /* The slot's recurrent state covers this many positions before and after the pass. It lags behind the sequence, so
+     * that rejected draft tokens never enter it. */
+    int64_t state_position_before, state_position_after;
 } segment;
 
-/* The ranks that share a network. Either each has some outputs of every matrix, and they gather what the next one
- * reads, or they use the compact exchange of all_reduce.h. */
+/* The tensor-parallel ranks that share a model. They exchange data as in ranks/all_gather.h or ranks/all_reduce.h. */
 typedef struct {
-    /* parts [size, bytes]: this rank's is there, and the others are filled in. Anything but 0 ends the pass. */
+    /* All-gather `parts` [size, bytes] in place, given this rank's part. A result other than 0 aborts the pass. */
     int (*gather)(void *context, void *parts, int64_t bytes);
-    /* Starts a gather without waiting, or is NULL. While any are posted, `gather` completes the oldest of them. */
+    /* Start an all-gather without waiting. While any are posted, `gather` completes the oldest. This may be NULL. */
     int (*post)(void *context, void *parts, int64_t bytes);
     void *context;
-    /* [3, size + 1]: each rank's columns of the attended heads, the MLP and the residual stream, where they gather */
+    /* This is [3, size + 1]: each rank's first column in attention's output, the FFN and the residual stream. */
     const int64_t *bounds;
-    uint64_t *routing_digest; /* a running hash of all chosen experts, which must be equal on all ranks */
+    uint64_t *routing_digest; /* a running hash of all selected experts, which must be equal on all ranks */
     int64_t rank, size;
-    int64_t split_embedding; /* 1: a token whose row another rank has is -1 */
-    int64_t code_bytes;      /* of a value in the compact exchange, 1 or 2; 0 where the ranks gather */
+    int64_t split_embedding; /* whether the embedding is sharded; another rank's token then has the id -1 */
+    int64_t quant_bytes;     /* the size of a value in the all-reduce, 1 or 2, or 0 for the all-gather mode */
 } rank_group;
 
-/* What a pass reads besides token ids if one of its sequences has images. Each array has an entry for every row. */
+/* The inputs that a pass needs besides token ids if one of its requests has images. */
 typedef struct {
-    const int64_t *span_ends; /* the position after the image that the row belongs to, or 0 for text */
-    const float *embeddings;  /* [rows, hidden]: the input of an image's row */
-    /* [rows, rotated]: with M-RoPE, these replace the rows of the layers' tables. NULL otherwise. */
+    const int64_t *image_ends; /* [rows]: the position after the image that the row belongs to, or 0 for text */
+    const float *embeddings;   /* [rows, hidden_size]: the input embeddings of the image rows */
+    /* With M-RoPE, these [rows, rotary_dim] replace the layers' RoPE tables. Otherwise they are NULL. */
     const float *cosine, *sine;
-    /* The same for the first position of each row's block, if the network also has indexers. */
+    /* These are the same for the first position of each row's KV block, if the model also has indexers. */
     const float *block_cosine, *block_sine;
 } image_inputs;
 
+/* The inputs and outputs of one forward pass. */
 typedef struct {
-    const int32_t *tokens;
-    const segment *segments;
-    const int32_t *tap_layers; /* ascending; one beyond the layers is the last tap, see `tap` in stages.h */
-    uint16_t *taps;            /* [rows, the widths of all taps] in bf16 */
-    const int32_t *logit_rows;
-    float *logits; /* [logit_count, vocabulary rounded up to BLOCK] */
-    float *hidden; /* [logit_count, hidden]: what the head read */
-    int32_t *best; /* [logit_count], or NULL: the first of each row's largest logits; -1 if that is not finite */
+    const int32_t *tokens;     /* [rows] */
+    const segment *segments;   /* [segment_count] */
+    const int32_t *tap_layers; /* [tap_count], ascending; `layer_count` stands for the final hidden state */
+    uint16_t *taps;            /* output [rows, total width of the taps] in bf16 */
+    const int32_t *logit_rows; /* [logit_count]: the rows that need logits */
+    float *logits;             /* output [logit_count, vocab_size rounded up to BLOCK] */
+    float *last_hidden;        /* output [logit_count, hidden_size]: the input of the LM head */
+    int32_t *argmax_tokens;    /* optional output [logit_count], with -1 where the top logit is not finite */
     void *scratch;
-    int64_t scratch_bytes, rows, segment_count, tap_count, logit_count;
-    const rank_group *group; /* NULL where the network is whole */
-    const float *before;     /* [rows, streams, hidden]: the hidden states that `join` reads */
-    /* NULL, or for a measurement: the last member works at half its speed, and all add up here how long their shares
-     * would have taken at full speed. */
+    int64_t scratch_bytes;
+    int64_t rows, segment_count, tap_count, logit_count;
+    const rank_group *group; /* NULL without tensor parallelism */
+    const float *mtp_hidden; /* [rows, streams, hidden_size]: the hidden states that an MTP head continues from */
+    /* A benchmark of load balancing sets this. The last thread then runs at half speed, and all threads add here how
+     * long their work would have taken at full speed. */
     int64_t *work_ns;
-    const image_inputs *images;    /* NULL if all sequences are text */
-    const float *ngram_embeddings; /* [rows, inputs of the n-gram layer] */
-    float *streams;                /* NULL, or [logit_count, streams, hidden]: what the last mixer read */
-    /* NULL, or for a measurement: the pass adds the bytes of the distinct experts that its rows chose in each layer. */
+    const image_inputs *images;    /* NULL if all requests are text */
+    const float *ngram_embeddings; /* [rows, ngrams.key.in_features] */
+    float *streams;                /* optional output [logit_count, streams, hidden_size]: the last mixer's input */
+    /* If a benchmark sets this, the pass adds the size of the distinct experts that it reads in each layer. */
     int64_t *expert_bytes;
-} pass;
+} pass_args;
 
-/* Positions that a drafter's layers read without computing them: their keys and values are made from the target's
- * hidden states. The segments of a pass say where the rows belong. */
+/* The target model's taps, from which a drafter fills its KV cache without running its layers. See layers/taps.h. */
 typedef struct {
     matrix taps_to_hidden;
-    const float *norm;
-    const uint16_t *taps; /* [rows, inputs of taps_to_hidden] in bf16 */
-} tapped;
+    const float *norm;    /* the RMSNorm weight for the projected taps */
+    const uint16_t *taps; /* [rows, taps_to_hidden.in_features] in bf16 */
+} tap_inputs;
 
-/* Threads for work between torch's operators. `openmp` is GOMP_parallel of torch's library, because two teams on the
- * same cores starve each other; with NULL the process's own team works. */
+/* Torch's OpenMP threads. Kernels that run between torch's operators borrow them, because two thread pools that spin on
+ * the same cores starve each other. */
 typedef struct {
-    void (*openmp)(void (*work)(void *), void *context, unsigned threads, unsigned flags);
+    /* This is GOMP_parallel of torch's library. If it is NULL, dspark's own thread pool runs the work. */
+    void (*gomp_parallel)(void (*work)(void *), void *context, unsigned threads, unsigned flags);
     int64_t threads;
-} crew;
+} openmp_threads;
 
-/* y [rows, outputs rounded up to BLOCK] = x [rows, inputs] @ weight^T, plus `base` of y's shape unless it is NULL. */
+/* The arguments of a single matmul, y = x @ weight^T + addend. */
 typedef struct {
     matrix weight;
-    const float *x, *base;
-    float *y;
+    const float *x;      /* [rows, in_features] */
+    const float *addend; /* shaped like y, or NULL */
+    float *y;            /* [rows, out_features rounded up to BLOCK] */
     void *scratch;
-    int64_t scratch_bytes, rows;
-    const crew *crew; /* NULL unless torch's threads are at work too */
-} product;
-
-/* A matrix as its file has it: an output's codes are `stride` bytes after those of the one before. FP8 has a scale for
- * each square of `tile`, which is STORED_TILE or BLOCK; for bf16 it is 0. Inputs are multiples of STORED_TILE. */
-#define STORED_TILE 128
-typedef struct {
-    const uint8_t *codes, *scales;
-    int64_t stride, scale_stride, tile;
-} stored_matrix;
-
-/* y [rows, outputs] = x [rows, inputs] @ weight^T, for FP8 and bf16. */
-typedef struct {
-    stored_matrix weight;
-    int64_t outputs, inputs;
-    const float *x;
-    float *y;
+    int64_t scratch_bytes;
     int64_t rows;
-} stored_product;
+    const openmp_threads *openmp; /* NULL for dspark's own thread pool */
+} matmul_args;
 
-/* Experts `first` to `first + count - 1`, one below the other as in a `mixture`. They compute `limited_silu`. */
+/* FP8 weights have one scale for each square of this side, or of the side BLOCK. */
+#define FP8_LARGE_BLOCK 128
+
+/* An FP8 or bf16 matrix [out_features, in_features] that is read straight from its mapped file, without packing. */
+typedef struct {
+    const uint8_t *data;
+    const uint8_t *scales;        /* one E8M0 exponent for each square of FP8 weights */
+    int64_t stride, scale_stride; /* the bytes from one row of `data`, or of `scales`, to the next */
+    int64_t scale_block;          /* the side of those squares, or 0 for bf16 */
+} row_major_matrix;
+
+/* The arguments of y = x @ weight^T with a row-major matrix. */
+typedef struct {
+    row_major_matrix weight;
+    int64_t out_features;
+    int64_t in_features; /* a multiple of FP8_LARGE_BLOCK */
+    const float *x;      /* [rows, in_features] */
+    float *y;            /* [rows, out_features] */
+    int64_t rows;
+} row_major_matmul_args;
+
+/* The experts `first` to `first + count - 1` of an MoE layer, concatenated as in `moe_weights`. */
 typedef struct {
     matrix gate, up, down;
     int64_t first, count;
-    double limit;
-} experts;
+    double limit; /* the clamp of DeepSeek's SwiGLU */
+} expert_shard;
 
-/* y [rows, width] = the sum of weights [rows, k] times the experts `chosen` [rows, k] at x [rows, width]. A row chooses
- * an expert once at most, and one that is not held counts as zero. */
+/* The arguments of an MoE layer whose caller has done the routing: y = the weighted sum of the chosen experts at x. */
 typedef struct {
-    const float *x, *weights;
-    const int64_t *chosen;
-    float *y;
+    const float *x;        /* [rows, hidden_size] */
+    const float *weights;  /* [rows, k] */
+    const int64_t *chosen; /* [rows, k]: distinct experts for each row; those outside the shard add zero */
+    float *y;              /* [rows, hidden_size] */
     void *scratch;
-    int64_t scratch_bytes, rows, k;
-} routed;
+    int64_t scratch_bytes;
+    int64_t rows, k;
+} moe_args;
 
-/* Calls `work(context)` in up to that many threads, which divide the job among themselves. */
-void dspark_crew_run(const crew *c, void (*work)(void *), void *context);
+/* Call `work(context)` on up to `openmp->threads` threads, which must divide the work among themselves. */
+void dspark_openmp_run(const openmp_threads *openmp, void (*work)(void *), void *context);
 
-/* Between `begin` and `end` the process's team belongs to the caller and stays awake; a second caller waits. `share`
- * returns when `work(context, number, members)` has run once for every number, in whichever thread. A job has no more
- * members than `begin` got. `run` is all three. */
-void dspark_team_begin(int members);
-void dspark_team_share(void (*work)(void *, int, int), void *context, int members);
-void dspark_team_end(void);
-EXPORT void dspark_team_run(void (*work)(void *, int, int), void *context, int members);
+/* Reserve the pool for a series of jobs with up to `thread_count` threads. A second caller blocks until the release. */
+void dspark_threadpool_acquire(int thread_count);
 
-/* A measurement of arithmetic alone: so many products, of floats or else of bytes. */
+/* Run one job: call `work(context, thread_index, thread_count)` once for every index, and return when all are done. One
+ * thread may run several indices in turn, so they must not wait for each other. */
+void dspark_threadpool_dispatch(void (*work)(void *, int, int), void *context, int thread_count);
+
+void dspark_threadpool_release(void);
+
+/* Acquire the pool, dispatch one job, and release the pool. */
+EXPORT void dspark_threadpool_run(void (*work)(void *, int, int), void *context, int thread_count);
+
+/* The arguments of the benchmark of peak arithmetic throughput. */
 typedef struct {
-    int64_t count, in_floats;
-} bare_products;
+    int64_t count;     /* the number of scalar multiply-adds */
+    int64_t in_floats; /* whether they are fp32 instead of int8 */
+} peak_benchmark;
 
-/* The code for one set of instructions. What returns a size returns 0, or does nothing and returns the bytes of
- * scratch memory that it needs. */
+/* The kernels of one instruction set. A function that returns a size returns 0 on success. If its scratch memory is too
+ * small, it computes nothing and returns the bytes that it needs. */
 typedef struct {
-    size_t (*run)(const network *, const key_values *, const pass *, const tapped *, int threads);
-    size_t (*multiply)(const product *, int threads);
-    void (*read_column)(const matrix *, int64_t column, float *out);
-    void (*multiply_stored)(const stored_product *, const crew *);
-    size_t (*sum_experts)(const experts *, const routed *, const crew *);
-    void (*only_multiply)(void *bare_products, int number, int members);
-    int columns; /* of a panel */
-    int weaves;  /* see `is_woven` in panels.h */
-    int raises;  /* 1: narrow Q8 lies in panels without its sign */
-} step_code;
+    size_t (*forward)(const network *, const kv_cache *, const pass_args *, const tap_inputs *, int threads);
+    size_t (*matmul)(const matmul_args *, int threads);
+    void (*dequantize_column)(const matrix *, int64_t column, float *out);
+    void (*row_major_matmul)(const row_major_matmul_args *, const openmp_threads *);
+    size_t (*sum_experts)(const expert_shard *, const moe_args *, const openmp_threads *);
+    void (*benchmark_multiply)(void *peak_benchmark, int thread_index, int thread_count);
+    /* These tell matmul/pack.c which variant of the weight layouts the kernels read. */
+    int panel_columns;
+    int interleaves_k_quants;
+    int q8_is_unsigned;
+} kernel_table;
 
-/* By the numbers of step_library.INSTRUCTIONS. */
-extern const step_code *const step_codes[];
+/* The kernels of each instruction set, in the order of INSTRUCTIONS in step_library.py. */
+extern const kernel_table *const kernel_tables[];
 
 #endif

@@ -1,11 +1,11 @@
-/* A pass for x86-64 processors with AVX2, FMA and half-precision conversions. */
+/* Compiles all kernels for x86-64 with AVX2, FMA and F16C. simd/simd.h explains the parameters. */
 #include "step.h"
 
 #ifdef STEP_X86
-#define FEATURES "avx2,fma,f16c,prfchw"
+#define TARGET_FEATURES "avx2,fma,f16c,prfchw"
 #define LANES 8
-#define TILE 6
-#define INSTRUCTIONS "simd_x86.h"
-#define CODE step_avx2
+#define TILE_ROWS 6
+#define SIMD_BACKEND "simd_x86.h"
+#define KERNEL_TABLE_NAME step_avx2
 #include "with_features.h"
 #endif

@@ -1,11 +1,11 @@
-/* A pass for x86-64 processors with AVX-512. */
+/* Compiles all kernels for x86-64 with AVX-512. simd/simd.h explains the parameters. */
 #include "step.h"
 
 #if defined(STEP_X86) && !defined(NO_AVX512)
-#define FEATURES "avx2,fma,f16c,prfchw,avx512f,avx512bw,avx512dq,avx512vl"
+#define TARGET_FEATURES "avx2,fma,f16c,prfchw,avx512f,avx512bw,avx512dq,avx512vl"
 #define LANES 16
-#define TILE 8
-#define INSTRUCTIONS "simd_x86.h"
-#define CODE step_avx512
+#define TILE_ROWS 8
+#define SIMD_BACKEND "simd_x86.h"
+#define KERNEL_TABLE_NAME step_avx512
 #include "with_features.h"
 #endif

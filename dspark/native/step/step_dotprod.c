@@ -1,13 +1,13 @@
-/* A pass for ARM processors with dot products of bytes. */
+/* Compiles all kernels for ARM with NEON's int8 dot products. simd/simd.h explains the parameters. */
 #include "step.h"
 
 #ifdef STEP_ARM
-#define GCC_FEATURES "arch=armv8.2-a+dotprod"
-#define FEATURES "dotprod"
+#define GCC_TARGET_FEATURES "arch=armv8.2-a+dotprod"
+#define TARGET_FEATURES "dotprod"
 #define LANES 4
-#define TILE 8
-#define BYTE_DOTS
-#define INSTRUCTIONS "simd_neon.h"
-#define CODE step_dotprod
+#define TILE_ROWS 8
+#define HAS_INT8_DOT
+#define SIMD_BACKEND "simd_neon.h"
+#define KERNEL_TABLE_NAME step_dotprod
 #include "with_features.h"
 #endif

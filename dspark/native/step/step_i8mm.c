@@ -1,14 +1,14 @@
-/* A pass for ARM processors that multiply small matrices of bytes. */
+/* Compiles all kernels for ARM with NEON's int8 matrix instructions. simd/simd.h explains the parameters. */
 #include "step.h"
 
 #ifdef STEP_ARM
-#define GCC_FEATURES "arch=armv8.2-a+dotprod+i8mm"
-#define FEATURES "dotprod,i8mm"
+#define GCC_TARGET_FEATURES "arch=armv8.2-a+dotprod+i8mm"
+#define TARGET_FEATURES "dotprod,i8mm"
 #define LANES 4
-#define TILE 8
-#define BYTE_DOTS
-#define BYTE_MATRICES
-#define INSTRUCTIONS "simd_neon.h"
-#define CODE step_i8mm
+#define TILE_ROWS 8
+#define HAS_INT8_DOT
+#define HAS_I8MM
+#define SIMD_BACKEND "simd_neon.h"
+#define KERNEL_TABLE_NAME step_i8mm
 #include "with_features.h"
 #endif

@@ -1,6 +1,8 @@
-/* A pass in the compiler's own vectors, for processors that have no code of their own here. */
+/* Compiles all kernels with the compiler's generic vectors. They are the fallback for other CPUs, and the reference
+ * that the other instruction sets are checked against. simd/simd.h explains the parameters.
+ */
 #define LANES 4
-#define TILE 4
-#define INSTRUCTIONS "simd_plain.h"
-#define CODE step_plain
+#define TILE_ROWS 4
+#define SIMD_BACKEND "simd_plain.h"
+#define KERNEL_TABLE_NAME step_plain
 #include "pass.h"

@@ -1,12 +1,12 @@
-/* A pass for x86-64 processors with the dot products of AVX-512. */
+/* Compiles all kernels for x86-64 with AVX-512 VNNI. simd/simd.h explains the parameters. */
 #include "step.h"
 
 #if defined(STEP_X86) && !defined(NO_AVX512)
-#define FEATURES "avx2,fma,f16c,prfchw,avx512f,avx512bw,avx512dq,avx512vl,avx512vnni"
+#define TARGET_FEATURES "avx2,fma,f16c,prfchw,avx512f,avx512bw,avx512dq,avx512vl,avx512vnni"
 #define LANES 16
-#define TILE 8
-#define BYTE_DOTS
-#define INSTRUCTIONS "simd_x86.h"
-#define CODE step_vnni
+#define TILE_ROWS 8
+#define HAS_INT8_DOT
+#define SIMD_BACKEND "simd_x86.h"
+#define KERNEL_TABLE_NAME step_vnni
 #include "with_features.h"
 #endif

@@ -1,130 +1,158 @@
-/* Products of rows in floats with a matrix in FP8 or bf16 that lies as its file has it, output by output.
+/* A multithreaded matmul of fp32 activations with FP8 (E4M3) or bf16 weights that are not packed. The torch engine uses
+ * it for DeepSeek-V4's drafter.
  *
- * Lanes run along the inputs here, so nothing is reordered and a mapped file needs no second copy. Weights become
- * floats without loss. The two NaNs of FP8 count as +-480, and a scale of 2^-127 as zero.
+ * Unlike in the other kernels, SIMD lanes run along the inputs. So the weights are read straight from the mapped file,
+ * and need no second copy. They are converted to fp32 exactly, except that FP8's two NaNs count as +-480, and a scale
+ * of 2^-127 as zero.
  *
- * Invariant: a row's result has the same bits whatever rows it is computed with, and by however many threads.
+ * A row's result has the same bits with any other rows and any number of threads.
  */
 #include <stdatomic.h>
 
-/* Outputs that share a piece of the rows, and the inputs of that piece: it stays in the first cache meanwhile. */
-#define BAND 8
-#define PIECE 1024
+/* A *band* of outputs is multiplied with one chunk of the inputs at a time, so that the chunk stays in the L1 cache. */
+#define BAND_OUTPUTS 8
+#define CHUNK_INPUTS 1024
 
 typedef struct {
-    const stored_product *p;
-    int64_t share; /* outputs that a thread takes at a time */
-    _Atomic int64_t next;
-} stored_task;
+    const row_major_matmul_args *args;
+    int64_t outputs_per_claim;
+    _Atomic int64_t next_output; /* the first output that no thread has claimed */
+} row_major_job;
 
-/* How many of `count` things a thread takes at a time: few enough that a slow thread does not hold up the others. */
-INLINE int64_t helping(const crew *c, int64_t count, int64_t unit) { return up(count / (8 * c->threads) + 1, unit); }
-
-/* 64 FP8 codes of each output as halves with the same fields, which are 1/256 of their values. They go through memory:
- * widening a half from there costs nothing beside the products, and from a register a quarter of their time. */
-INLINE void stage_halves(const int outputs, const uint8_t *const w[4], int64_t first, shorts to[4][32 / LANES])
+/* Return how many outputs a thread claims at once. With about eight claims each, a slow thread delays the others
+ * little. */
+INLINE int64_t claim_size(const openmp_threads *openmp, int64_t count, int64_t multiple)
 {
-    UNROLLED for (int j = 0; j < outputs; j++) UNROLLED
+    return round_up(count / (8 * openmp->threads) + 1, multiple);
+}
+
+/* Move the bit fields of 64 FP8 weights per output into fp16 numbers, which then have 1/256 of their values.
+ *
+ * The result is forced into memory. Converting fp16 from there is free beside the multiplications, while converting it
+ * from a register would take a quarter of their time. */
+INLINE void fp8_to_f16(const int output_count, const uint8_t *const weight_rows[4], int64_t first_input,
+                       vec_u16 dst[4][32 / LANES])
+{
+    UNROLLED for (int j = 0; j < output_count; j++) UNROLLED
         for (int v = 0; v < 32 / LANES; v++)
-            to[j][v] = bytes_as_shorts(w[j] + first + 2 * LANES * v) << 7 & 0xbfff;
-    __asm__("" : "+m"(*(char (*)[4 * 128]) to));
+            dst[j][v] = load_i8_as_i16(weight_rows[j] + first_input + 2 * LANES * v) << 7 & 0xbfff;
+    __asm__("" : "+m"(*(char (*)[4 * 128]) dst));
 }
 
-/* What those halves are multiplied with. */
-INLINE floats tile_scale(const uint64_t side, const stored_matrix *m, uint64_t output, uint64_t input)
+/* Return the scale of the square that holds this weight, times 256 to make up for `fp8_to_f16`. */
+INLINE vec_f32 load_fp8_scale(const uint64_t scale_block, const row_major_matrix *weight, uint64_t output,
+                              uint64_t input)
 {
-    const int32_t exponent = m->scales[output / side * m->scale_stride + input / side];
-    return (floats)((ints){0} + (exponent << 23)) * 256.0f;
+    const int32_t exponent = weight->scales[output / scale_block * weight->scale_stride + input / scale_block];
+    return (vec_f32)((vec_i32){0} + (exponent << 23)) * 256.0f;
 }
 
-/* totals[o][r] += the products of the band's outputs from `first` on with R rows, over inputs `from` to `to`.
- * FP8: the side of its tiles, or 0 for bf16. A large tile scales its sums, and a small one its weights. */
-INLINE void stored_rows(const int R, const int FP8, const stored_product *p, const float *x, int64_t first,
-                        int64_t from, int64_t to, floats totals[BAND][TILE])
+/* Add the products of one band with ROWS rows, over the inputs [input_begin, input_end), to totals[output][row].
+ *
+ * SCALE_BLOCK is the matrix's `scale_block` as a constant, so 0 means bf16. The scale of a large block is applied to
+ * its sums, and that of a small block to its weights. */
+INLINE void gemm_row_major(const int ROWS, const int SCALE_BLOCK, const row_major_matmul_args *args, const float *x,
+                           int64_t first_output, int64_t input_begin, int64_t input_end,
+                           vec_f32 totals[BAND_OUTPUTS][TILE_ROWS])
 {
-    /* Enough sums to keep the multipliers busy, and no more than there are registers. */
-    const int together = R <= 2 ? 4 : 2, bytes = FP8 ? 1 : 2;
-    const stored_matrix *m = &p->weight;
-    const int64_t inputs = p->inputs, run = FP8 == STORED_TILE ? STORED_TILE : to - from;
-    /* The next band is fetched meanwhile, in the order in which it lies. */
-    const uint8_t *ahead = m->codes + (first + BAND) * m->stride + from * bytes * BAND;
-    for (int o = 0; o < BAND; o += together) {
-        const uint8_t *w[4];
-        UNROLLED for (int j = 0; j < together; j++)
-            w[j] = m->codes + least(first + o + j, p->outputs - 1) * m->stride;
-        for (int64_t start = from; start < to; start += run) {
-            floats sums[4][TILE];
-            UNROLLED for (int j = 0; j < together; j++)
-                EACH_ROW
-                    sums[j][r] = (floats){0};
-            for (int64_t line = start; line < start + run; line += 64 / bytes) {
-                UNROLLED for (int j = 0; j < together; j++, ahead += 64)
-                    __builtin_prefetch(ahead);
-                shorts staged[4][32 / LANES];
-                floats small[2];
-                BOTH
-                    small[h] = FP8 == BLOCK ? tile_scale(BLOCK, m, first, line + h * BLOCK) : all(1.0f);
-                if (FP8)
-                    stage_halves(together, w, line, staged);
-                UNROLLED for (int step = 0; step < 64 / bytes; step += LANES) {
-                    const int64_t i = line + step;
-                    floats weights[4];
-                    UNROLLED for (int j = 0; j < together; j++)
-                        weights[j] = FP8 ? from_half((const char *)staged[j] + 2 * step) : from_bf16(w[j] + 2 * i);
-                    UNROLLED for (int j = 0; j < together; j++)
-                        if (FP8 == BLOCK)
-                            weights[j] *= small[step / BLOCK];
-                    EACH_ROW {
-                        floats value = load(x + r * inputs + i);
-                        KEEP(value);
-                        UNROLLED for (int j = 0; j < together; j++)
-                            sums[j][r] = fused(weights[j], value, sums[j][r]);
+    /* This gives enough accumulators to keep the FMA units busy, and no more than there are registers. */
+    const int outputs_at_once = ROWS <= 2 ? 4 : 2;
+    const int weight_bytes = SCALE_BLOCK ? 1 : 2;
+    const row_major_matrix *weight = &args->weight;
+    const int64_t in_features = args->in_features;
+    const int64_t inputs_per_sum = SCALE_BLOCK == FP8_LARGE_BLOCK ? FP8_LARGE_BLOCK : input_end - input_begin;
+    /* The next band is prefetched in address order while this one is computed. */
+    const uint8_t *next_band =
+        weight->data + (first_output + BAND_OUTPUTS) * weight->stride + input_begin * weight_bytes * BAND_OUTPUTS;
+    for (int o = 0; o < BAND_OUTPUTS; o += outputs_at_once) {
+        const uint8_t *weight_rows[4];
+        UNROLLED for (int j = 0; j < outputs_at_once; j++)
+            weight_rows[j] = weight->data + min_i64(first_output + o + j, args->out_features - 1) * weight->stride;
+        for (int64_t start = input_begin; start < input_end; start += inputs_per_sum) {
+            vec_f32 acc[4][TILE_ROWS];
+            UNROLLED for (int j = 0; j < outputs_at_once; j++)
+                EACH_ROW(r, ROWS)
+                    acc[j][r] = (vec_f32){0};
+            /* Each iteration consumes one cache line of weights for each output. */
+            for (int64_t line_start = start; line_start < start + inputs_per_sum; line_start += 64 / weight_bytes) {
+                UNROLLED for (int j = 0; j < outputs_at_once; j++, next_band += 64)
+                    __builtin_prefetch(next_band);
+                vec_u16 f16_weights[4][32 / LANES];
+                vec_f32 small_block_scales[2];
+                UNROLLED for (int block = 0; block < 2; block++)
+                    small_block_scales[block] =
+                        SCALE_BLOCK == BLOCK ? load_fp8_scale(BLOCK, weight, first_output, line_start + block * BLOCK)
+                                             : broadcast(1.0f);
+                if (SCALE_BLOCK)
+                    fp8_to_f16(outputs_at_once, weight_rows, line_start, f16_weights);
+                UNROLLED for (int step = 0; step < 64 / weight_bytes; step += LANES) {
+                    const int64_t i = line_start + step;
+                    vec_f32 weights[4];
+                    UNROLLED for (int j = 0; j < outputs_at_once; j++)
+                        weights[j] = SCALE_BLOCK ? load_f16((const char *)f16_weights[j] + 2 * step)
+                                                 : load_bf16(weight_rows[j] + 2 * i);
+                    UNROLLED for (int j = 0; j < outputs_at_once; j++)
+                        if (SCALE_BLOCK == BLOCK)
+                            weights[j] *= small_block_scales[step / BLOCK];
+                    EACH_ROW(r, ROWS) {
+                        vec_f32 value = load(x + r * in_features + i);
+                        PIN_REGISTER(value);
+                        UNROLLED for (int j = 0; j < outputs_at_once; j++)
+                            acc[j][r] = fmadd(weights[j], value, acc[j][r]);
                     }
                 }
             }
-            const floats scale = FP8 == STORED_TILE ? tile_scale(STORED_TILE, m, first, start) : all(1.0f);
-            UNROLLED for (int j = 0; j < together; j++)
-                EACH_ROW
-                    totals[o + j][r] = fused(sums[j][r], scale, totals[o + j][r]);
+            const vec_f32 scale = SCALE_BLOCK == FP8_LARGE_BLOCK
+                                      ? load_fp8_scale(FP8_LARGE_BLOCK, weight, first_output, start)
+                                      : broadcast(1.0f);
+            UNROLLED for (int j = 0; j < outputs_at_once; j++)
+                EACH_ROW(r, ROWS)
+                    totals[o + j][r] = fmadd(acc[j][r], scale, totals[o + j][r]);
         }
     }
 }
 
-static void stored_band(const stored_product *p, int64_t first, int64_t row, int rows)
+/* Compute one band of outputs for one tile of rows, and store it in `y`. */
+static void multiply_band(const row_major_matmul_args *args, int64_t first_output, int64_t row, int row_count)
 {
-    floats totals[BAND][TILE];
-    const float *x = p->x + row * p->inputs;
-    for (int r = 0; r < rows; r++) UNROLLED
-        for (int o = 0; o < BAND; o++)
-            totals[o][r] = (floats){0};
-    for (int64_t from = 0; from < p->inputs; from += PIECE) {
-        const int64_t to = least(from + PIECE, p->inputs);
-        if (p->weight.tile == STORED_TILE) {
-            BY_ROWS(stored_rows, STORED_TILE, p, x, first, from, to, totals)
-        } else if (p->weight.tile) {
-            BY_ROWS(stored_rows, BLOCK, p, x, first, from, to, totals)
+    vec_f32 totals[BAND_OUTPUTS][TILE_ROWS];
+    const float *x = args->x + row * args->in_features;
+    for (int r = 0; r < row_count; r++) UNROLLED
+        for (int o = 0; o < BAND_OUTPUTS; o++)
+            totals[o][r] = (vec_f32){0};
+    for (int64_t input_begin = 0; input_begin < args->in_features; input_begin += CHUNK_INPUTS) {
+        const int64_t input_end = min_i64(input_begin + CHUNK_INPUTS, args->in_features);
+        if (args->weight.scale_block == FP8_LARGE_BLOCK) {
+            DISPATCH_ROWS(row_count, gemm_row_major, FP8_LARGE_BLOCK, args, x, first_output, input_begin, input_end,
+                          totals)
+        } else if (args->weight.scale_block) {
+            DISPATCH_ROWS(row_count, gemm_row_major, BLOCK, args, x, first_output, input_begin, input_end, totals)
         } else {
-            BY_ROWS(stored_rows, 0, p, x, first, from, to, totals)
+            DISPATCH_ROWS(row_count, gemm_row_major, 0, args, x, first_output, input_begin, input_end, totals)
         }
     }
-    for (int r = 0; r < rows; r++)
-        for (int o = 0; o < least(BAND, p->outputs - first); o++)
-            p->y[(row + r) * p->outputs + first + o] = sum_of(totals[o][r]);
+    for (int r = 0; r < row_count; r++)
+        for (int o = 0; o < min_i64(BAND_OUTPUTS, args->out_features - first_output); o++)
+            args->y[(row + r) * args->out_features + first_output + o] = reduce_sum(totals[o][r]);
 }
 
-static void stored_work(void *context)
+/* Claim and compute bands until none is left. Every thread runs this. The rows are cut into tiles of even size. */
+static void multiply_claimed_bands(void *context)
 {
-    stored_task *task = context;
-    const stored_product *p = task->p;
-    const int64_t tiles = up(p->rows, TILE) / TILE, even = up(p->rows, tiles) / tiles;
-    for (int64_t start; (start = atomic_fetch_add(&task->next, task->share)) < p->outputs;)
-        for (int64_t first = start; first < least(start + task->share, p->outputs); first += BAND)
-            for (int64_t row = 0; row < p->rows; row += even)
-                stored_band(p, first, row, (int)least(even, p->rows - row));
+    row_major_job *job = context;
+    const row_major_matmul_args *args = job->args;
+    const int64_t tiles = round_up(args->rows, TILE_ROWS) / TILE_ROWS;
+    const int64_t rows_per_tile = round_up(args->rows, tiles) / tiles;
+    for (int64_t start; (start = atomic_fetch_add(&job->next_output, job->outputs_per_claim)) < args->out_features;)
+        for (int64_t first_output = start; first_output < min_i64(start + job->outputs_per_claim, args->out_features);
+             first_output += BAND_OUTPUTS)
+            for (int64_t row = 0; row < args->rows; row += rows_per_tile)
+                multiply_band(args, first_output, row, (int)min_i64(rows_per_tile, args->rows - row));
 }
 
-static void run_stored_product(const stored_product *p, const crew *c)
+static void run_row_major_matmul(const row_major_matmul_args *args, const openmp_threads *openmp)
 {
-    if (p->rows)
-        dspark_crew_run(c, stored_work, &(stored_task){p, helping(c, p->outputs, BAND), 0});
+    if (args->rows)
+        dspark_openmp_run(openmp, multiply_claimed_bands,
+                          &(row_major_job){args, claim_size(openmp, args->out_features, BAND_OUTPUTS), 0});
 }

@@ -1,187 +1,200 @@
-/* Several residual streams in place of one, as in Qwen4.
+/* Hyper-connections, as in Qwen4: the model has several residual streams instead of one.
  *
- * Before each sublayer, a *mixer* norms the streams and makes one input of them: a low-rank product gives a gate for
- * every number, and the gated streams are averaged. The mixer also says how much of the sublayer's output each stream
- * gets. There are no other norms of the residual.
+ * Before each sublayer (attention or the FFN), a *mixer* combines the n streams into one input. It takes the place of
+ * the usual input norm, and also decides how much of the sublayer's output each stream receives:
  *
- * The sublayers' stages are those of any decoder. They read `streams.mixed` without a norm, and add their output to
- * `x`, which holds zeros until then. `add_to_streams` moves it from there into the streams.
+ *   normed    = RMSNorm of each stream
+ *   gates     = sigmoid(up(SiLU(down(normed) / n))), one for each element of each stream
+ *   input     = the mean over the streams of gates * normed
+ *   stream s += 2 * sigmoid(inject[s] . normed / n) * sublayer(input)
  *
- * A mixer takes two stages of the team. Its first matrix has few outputs, so it is packed as one matrix for each
- * stream. That gives more members work, and each of them quantises only the streams that it multiplies.
+ * The sublayers run the same stages as in any model. They read `streams.mixed`, and add their output to
+ * `ctx->residual`, which is zeroed beforehand. `add_to_streams` then distributes it.
+ *
+ * `down` has few output features, so it is packed as one matrix per stream, whose results are summed afterwards. That
+ * gives more threads work, and each quantises only the streams that it multiplies.
  */
 #include "ngrams.h"
 
-/* Like `dot`, with enough independent sums for a long vector. `count` is a multiple of BLOCK. */
+/* Return a dot product like `dot`, with enough accumulators for long vectors. `count` is a multiple of BLOCK. */
 INLINE float long_dot(const float *x, const float *y, int64_t count)
 {
-    floats sums[BLOCK / LANES] = {{0}};
+    vec_f32 sums[BLOCK / LANES] = {{0}};
     for (int64_t first = 0; first < count; first += BLOCK) UNROLLED
         for (int i = 0; i < BLOCK; i += LANES)
-            sums[i / LANES] = fused(load(x + first + i), load(y + first + i), sums[i / LANES]);
+            sums[i / LANES] = fmadd(load(x + first + i), load(y + first + i), sums[i / LANES]);
     UNROLLED for (int i = 1; i < BLOCK / LANES; i++)
         sums[0] += sums[i];
-    return sum_of(sums[0]);
+    return reduce_sum(sums[0]);
 }
 
-/* The number of one stream of one row among all streams of the pass. */
-INLINE int64_t stream_index(const member *me, int64_t row, int64_t stream)
+/* Return the index into an array that is [rows, streams]. */
+INLINE int64_t stream_index(const thread_context *ctx, int64_t row, int64_t stream)
 {
-    return row * me->net->stream_count + stream;
+    return row * ctx->net->stream_count + stream;
 }
 
-INLINE float *stream_at(const member *me, int64_t row, int64_t stream)
+INLINE float *stream_at(const thread_context *ctx, int64_t row, int64_t stream)
 {
-    return me->streams.values + stream_index(me, row, stream) * me->net->hidden;
+    return ctx->streams.values + stream_index(ctx, row, stream) * ctx->net->hidden_size;
 }
 
-/* Make a row whose streams have changed ready for the next mixer and sublayer. */
-static void finish_streams(const member *me, int64_t row)
+/* After a row's streams have changed, compute their RMSNorm scales, and zero `ctx->residual` for the next sublayer. */
+static void prepare_streams(const thread_context *ctx, int64_t row)
 {
-    const int64_t hidden = me->net->hidden;
-    for (int64_t stream = 0; stream < me->net->stream_count; stream++) {
-        const float *values = stream_at(me, row, stream);
-        const float mean_square = long_dot(values, values, hidden) / (float)hidden;
-        me->streams.norm_scales[stream_index(me, row, stream)] = 1 / sqrtf(mean_square + (float)me->net->epsilon);
+    const int64_t hidden_size = ctx->net->hidden_size;
+    for (int64_t stream = 0; stream < ctx->net->stream_count; stream++) {
+        const float *values = stream_at(ctx, row, stream);
+        const float mean_square = long_dot(values, values, hidden_size) / (float)hidden_size;
+        ctx->streams.norm_scales[stream_index(ctx, row, stream)] = 1 / sqrtf(mean_square + (float)ctx->net->epsilon);
     }
-    memset(me->x + row * hidden, 0, (size_t)hidden * 4);
+    memset(ctx->residual + row * hidden_size, 0, (size_t)hidden_size * 4);
 }
 
-static void finish_all_streams(const member *me)
+/* Stage: do that for every row. */
+static void prepare_all_streams(const thread_context *ctx)
 {
-    EACH_PASS_ROW(row)
-        finish_streams(me, row);
+    EACH_PASS_ROW(ctx, row)
+        prepare_streams(ctx, row);
 }
 
-/* Every stream begins as the embedding. */
-static void copy_into_streams(const member *me)
+/* Stage: initialise every stream with the embedding. */
+static void copy_into_streams(const thread_context *ctx)
 {
-    const int64_t hidden = me->net->hidden;
-    EACH_PASS_ROW(row)
-        for (int64_t stream = 0; stream < me->net->stream_count; stream++)
-            memcpy(stream_at(me, row, stream), me->x + row * hidden, (size_t)hidden * 4);
+    const int64_t hidden_size = ctx->net->hidden_size;
+    EACH_PASS_ROW(ctx, row)
+        for (int64_t stream = 0; stream < ctx->net->stream_count; stream++)
+            memcpy(stream_at(ctx, row, stream), ctx->residual + row * hidden_size, (size_t)hidden_size * 4);
 }
 
-/* Add a sublayer's output to each stream, with the weight that its mixer gave. */
-static void add_to_streams(const member *me)
+/* Stage: add a sublayer's output to each stream, with the weight that its mixer computed. */
+static void add_to_streams(const thread_context *ctx)
 {
-    const int64_t count = me->net->stream_count, hidden = me->net->hidden;
-    EACH_PASS_ROW(row) {
-        for (int64_t stream = 0; stream < count; stream++) {
+    const int64_t stream_count = ctx->net->stream_count;
+    const int64_t hidden_size = ctx->net->hidden_size;
+    EACH_PASS_ROW(ctx, row) {
+        for (int64_t stream = 0; stream < stream_count; stream++) {
             float score = 0;
-            for (int64_t source = 0; source < count; source++)
-                score += me->streams.inject_scores[stream_index(me, row, source) * count + stream];
-            const float weight = 2 / (1 + exp_of(-score / (float)count));
-            add_to(stream_at(me, row, stream), me->x + row * hidden, weight, hidden);
+            for (int64_t source = 0; source < stream_count; source++)
+                score += ctx->streams.inject_scores[stream_index(ctx, row, source) * stream_count + stream];
+            const float weight = 2 / (1 + scalar_exp(-score / (float)stream_count));
+            add_scaled(stream_at(ctx, row, stream), ctx->residual + row * hidden_size, weight, hidden_size);
         }
-        finish_streams(me, row);
+        prepare_streams(ctx, row);
     }
 }
 
-/* Put one normed stream of these rows into `out`, from its first row on. */
-static void encode_stream(const member *me, int64_t stream, range rows, const activations *out)
+/* Norm one stream of these rows, and quantise it into `out`, starting at row 0 there. */
+static void quantize_normed_stream(const thread_context *ctx, int64_t stream, range rows, const activations *out)
 {
-    const int64_t hidden = me->net->hidden;
-    const float *weight = me->mixer->norm + stream * hidden;
+    const int64_t hidden_size = ctx->net->hidden_size;
+    const float *weight = ctx->mixer->norm + stream * hidden_size;
     for (int64_t row = rows.begin; row < rows.end; row++) {
-        const float *values = stream_at(me, row, stream);
-        const float scale = me->streams.norm_scales[stream_index(me, row, stream)];
-        for (int64_t i = 0; i < hidden; i += LANES)
-            store(me->line + i, load(values + i) * scale * load(weight + i));
-        activate(out, row - rows.begin, 0, me->line, hidden);
+        const float *values = stream_at(ctx, row, stream);
+        const float scale = ctx->streams.norm_scales[stream_index(ctx, row, stream)];
+        for (int64_t i = 0; i < hidden_size; i += LANES)
+            store(ctx->row_buffer + i, load(values + i) * scale * load(weight + i));
+        quantize_row(out, row - rows.begin, 0, ctx->row_buffer, hidden_size);
     }
-    keep_common_scales(out, 0, rows.end - rows.begin);
+    store_super_scales(out, 0, rows.end - rows.begin);
 }
 
-/* Compute what the stream `source` contributes to the score of each stream's weight in `add_to_streams`. */
-static void score_injection(const member *me, int64_t source, range rows)
+/* Compute the terms of inject[s] . normed that come from the stream `source`. `add_to_streams` sums them. */
+static void score_injection(const thread_context *ctx, int64_t source, range rows)
 {
-    const int64_t count = me->net->stream_count, hidden = me->net->hidden;
+    const int64_t stream_count = ctx->net->stream_count;
+    const int64_t hidden_size = ctx->net->hidden_size;
     for (int64_t row = rows.begin; row < rows.end; row++)
-        for (int64_t stream = 0; stream < count; stream++) {
-            const int64_t index = stream_index(me, row, source);
-            const float *weights = me->mixer->inject + (source * count + stream) * hidden;
-            const float score = long_dot(stream_at(me, row, source), weights, hidden);
-            me->streams.inject_scores[index * count + stream] = score * me->streams.norm_scales[index];
+        for (int64_t stream = 0; stream < stream_count; stream++) {
+            const int64_t index = stream_index(ctx, row, source);
+            const float *weights = ctx->mixer->inject + (source * stream_count + stream) * hidden_size;
+            const float score = long_dot(stream_at(ctx, row, source), weights, hidden_size);
+            ctx->streams.inject_scores[index * stream_count + stream] = score * ctx->streams.norm_scales[index];
         }
 }
 
-/* The mixer's first product, for each stream alone. */
-static void project_streams_down(const member *me)
+/* Stage: apply the mixer's down projection to each stream separately, into `streams.low_rank`. */
+static void project_streams_down(const thread_context *ctx)
 {
-    const matrix *down = &me->mixer->down;
-    const int64_t rank = me->mixer->up.inputs;
-    activations normed = WANTED(&me->gathered, down);
-    int64_t held_stream = -1, held_row = -1;
-    EACH_TILE(column, row, rows, down->outputs, COLUMNS, me->pass->rows, down->inputs) {
-        const int64_t stream = column / rank;
-        if (stream != held_stream || at_.first_row != held_row) {
-            trickle coming = trickle_from(panel_at(down, column));
-            normed.meanwhile = &coming;
-            encode_stream(me, stream, (range){at_.first_row, at_.end_row}, &normed);
-            normed.meanwhile = NULL;
-            held_stream = stream;
-            held_row = at_.first_row;
+    const matrix *down = &ctx->mixer->down;
+    const int64_t low_rank_size = ctx->mixer->up.in_features;
+    activations normed = INPUTS_FOR(&ctx->gathered, down);
+    int64_t quantized_stream = -1;
+    int64_t chunk_first_row = -1;
+    EACH_TILE(ctx, tasks, column, row, row_count,
+              MATMUL_TASKS(down->out_features, PANEL_COLUMNS, ctx->pass->rows, down->in_features)) {
+        const int64_t stream = column / low_rank_size;
+        if (stream != quantized_stream || tasks.first_row != chunk_first_row) {
+            weight_prefetcher prefetcher = start_prefetcher(panel_at(down, column));
+            normed.prefetcher = &prefetcher;
+            quantize_normed_stream(ctx, stream, (range){tasks.first_row, tasks.end_row}, &normed);
+            normed.prefetcher = NULL;
+            quantized_stream = stream;
+            chunk_first_row = tasks.first_row;
         }
-        float *out = me->streams.low_rank + row * down->outputs + column;
-        tile_sums y;
-        fetch_to_write(out, rows, 4 * down->outputs);
-        panel_product(down, column, &normed, row - held_row, (int)rows, y);
-        for (int r = 0; r < rows; r++)
-            BOTH
-                store(out + r * down->outputs + h * LANES, y[r][h]);
-        if (me->mixer->inject && column == stream * rank)
-            score_injection(me, stream, (range){row, row + rows});
+        float *out = ctx->streams.low_rank + row * down->out_features + column;
+        output_tile y;
+        prefetch_for_write(out, row_count, 4 * down->out_features);
+        matmul_tile(down, column, &normed, row - chunk_first_row, (int)row_count, y);
+        for (int r = 0; r < row_count; r++)
+            EACH_VECTOR(v)
+                store(out + r * down->out_features + v * LANES, y[r][v]);
+        /* The task with a stream's first panel also computes that stream's injection scores. */
+        if (ctx->mixer->inject && column == stream * low_rank_size)
+            score_injection(ctx, stream, (range){row, row + row_count});
     }
-    fetch_share(me, &me->mixer->up, me->net->stream_count * BLOCK);
+    prefetch_next_matmul(ctx, &ctx->mixer->up, ctx->net->stream_count * BLOCK);
 }
 
-/* Put the input of the mixer's second product for these rows into `out`, from its first row on. */
-static void encode_low_rank(const member *me, range rows, const activations *out)
+/* Sum the streams' down projections for these rows, apply SiLU, and quantise the result into `out` from row 0 on. */
+static void quantize_low_rank(const thread_context *ctx, range rows, const activations *out)
 {
-    const int64_t count = me->net->stream_count, rank = me->mixer->up.inputs;
+    const int64_t stream_count = ctx->net->stream_count;
+    const int64_t low_rank_size = ctx->mixer->up.in_features;
     for (int64_t row = rows.begin; row < rows.end; row++) {
-        for (int64_t i = 0; i < rank; i += LANES) {
-            floats sum = {0};
-            for (int64_t stream = 0; stream < count; stream++)
-                sum += load(me->streams.low_rank + stream_index(me, row, stream) * rank + i);
-            store(me->line + i, silu(sum / (float)count));
+        for (int64_t i = 0; i < low_rank_size; i += LANES) {
+            vec_f32 sum = {0};
+            for (int64_t stream = 0; stream < stream_count; stream++)
+                sum += load(ctx->streams.low_rank + stream_index(ctx, row, stream) * low_rank_size + i);
+            store(ctx->row_buffer + i, silu(sum / (float)stream_count));
         }
-        activate(out, row - rows.begin, 0, me->line, rank);
+        quantize_row(out, row - rows.begin, 0, ctx->row_buffer, low_rank_size);
     }
-    keep_common_scales(out, 0, rows.end - rows.begin);
+    store_super_scales(out, 0, rows.end - rows.begin);
 }
 
-/* The mixer's second product, which gives the gates, and the mean of the gated streams. A piece is one BLOCK of every
- * stream, and the matrix has its outputs in that order. */
-static void mix_streams(const member *me)
+/* Stage: compute the gates with the up projection, and average the gated streams into `streams.mixed`. A task is the
+ * same BLOCK dimensions of every stream, and the matrix is packed in that order. */
+static void mix_streams(const thread_context *ctx)
 {
-    const matrix *up = &me->mixer->up;
-    const int64_t count = me->net->stream_count, hidden = me->net->hidden;
-    const float share = 1 / (float)count;
-    const activations low_rank = WANTED(&me->gathered, up);
-    int64_t held_row = -1;
-    EACH_TILE(column, row, rows, up->outputs, count * BLOCK, me->pass->rows, hidden) {
-        if (at_.first_row != held_row) {
-            encode_low_rank(me, (range){at_.first_row, at_.end_row}, &low_rank);
-            held_row = at_.first_row;
+    const matrix *up = &ctx->mixer->up;
+    const int64_t stream_count = ctx->net->stream_count;
+    const int64_t hidden_size = ctx->net->hidden_size;
+    const float inverse_count = 1 / (float)stream_count;
+    const activations low_rank = INPUTS_FOR(&ctx->gathered, up);
+    int64_t chunk_first_row = -1;
+    EACH_TILE(ctx, tasks, column, row, row_count,
+              MATMUL_TASKS(up->out_features, stream_count * BLOCK, ctx->pass->rows, hidden_size)) {
+        if (tasks.first_row != chunk_first_row) {
+            quantize_low_rank(ctx, (range){tasks.first_row, tasks.end_row}, &low_rank);
+            chunk_first_row = tasks.first_row;
         }
-        const int64_t first = column / count;
-        float *mixed = me->streams.mixed + row * hidden + first;
-        for (int64_t stream = 0; stream < count; stream++) {
-            for (int r = 0; r < rows; r++)
-                fetch((const char *)(stream_at(me, row + r, stream) + first), 4 * BLOCK);
-            for (int i = 0; i < BLOCK; i += COLUMNS) {
-                tile_sums gates;
-                panel_product(up, column + stream * BLOCK + i, &low_rank, row - held_row, (int)rows, gates);
-                for (int r = 0; r < rows; r++) {
-                    const float scale = me->streams.norm_scales[stream_index(me, row + r, stream)] * share;
-                    BOTH {
-                        const int64_t at = first + i + h * LANES;
-                        const floats normed = load(stream_at(me, row + r, stream) + at) * scale *
-                                              load(me->mixer->norm + stream * hidden + at);
-                        const floats gated = normed / (exponential(-gates[r][h]) + 1.0f);
-                        float *sum = mixed + r * hidden + i + h * LANES;
+        const int64_t first_dim = column / stream_count;
+        float *mixed = ctx->streams.mixed + row * hidden_size + first_dim;
+        for (int64_t stream = 0; stream < stream_count; stream++) {
+            for (int r = 0; r < row_count; r++)
+                prefetch((const char *)(stream_at(ctx, row + r, stream) + first_dim), 4 * BLOCK);
+            for (int i = 0; i < BLOCK; i += PANEL_COLUMNS) {
+                output_tile gates;
+                matmul_tile(up, column + stream * BLOCK + i, &low_rank, row - chunk_first_row, (int)row_count, gates);
+                for (int r = 0; r < row_count; r++) {
+                    const float scale = ctx->streams.norm_scales[stream_index(ctx, row + r, stream)] * inverse_count;
+                    EACH_VECTOR(v) {
+                        const int64_t dim = first_dim + i + v * LANES;
+                        const vec_f32 normed = load(stream_at(ctx, row + r, stream) + dim) * scale *
+                                               load(ctx->mixer->norm + stream * hidden_size + dim);
+                        const vec_f32 gated = normed / (vec_exp(-gates[r][v]) + 1.0f);
+                        float *sum = mixed + r * hidden_size + i + v * LANES;
                         store(sum, stream ? load(sum) + gated : gated);
                     }
                 }
@@ -190,43 +203,44 @@ static void mix_streams(const member *me)
     }
 }
 
-static void run_mixer(member *team, const mixer *m)
+static void run_mixer(thread_context *ctx, const stream_mixer *mixer)
 {
-    team->mixer = m;
-    run(team, project_streams_down, for_matrix(team, &m->down));
-    run(team, mix_streams, for_matrix(team, &m->up));
+    ctx->mixer = mixer;
+    run_stage(ctx, project_streams_down, threads_for_matmul(ctx, &mixer->down));
+    run_stage(ctx, mix_streams, threads_for_matmul(ctx, &mixer->up));
 }
 
-/* Make the input of the layer with this number, or after the last layer that of the LM head. */
-static void mix_for_layer(member *team, int64_t number)
+/* Compute the input of a layer, or that of the LM head if `layer_index` is past the last layer. */
+static void mix_for_layer(thread_context *ctx, int64_t layer_index)
 {
-    const network *net = team->net;
-    if (net->ngrams.key.outputs && net->ngrams.layer == number) {
-        run_ngram_layer(team);
-        run_light(team, finish_all_streams);
+    const network *net = ctx->net;
+    if (net->ngrams.key.out_features && net->ngrams.layer == layer_index) {
+        run_ngram_layer(ctx);
+        run_row_stage(ctx, prepare_all_streams);
     }
-    run_mixer(team, number < net->layer_count ? &net->layers[number].attention_mixer : &net->last_mixer);
+    run_mixer(ctx, layer_index < net->layer_count ? &net->layers[layer_index].attention_mixer : &net->last_mixer);
 }
 
-/* What pass.h and all_reduce.h call. */
-
-/* An MTP head's `join` has filled the streams already. */
-static void start_streams(member *team)
+/* Initialise the streams and mix the first layer's input. In an MTP head, the input projection has already filled
+ * them. */
+static void start_streams(thread_context *ctx)
 {
-    if (!team->net->join.outputs)
-        run_light(team, copy_into_streams);
-    run_light(team, finish_all_streams);
-    mix_for_layer(team, 0);
+    if (!ctx->net->mtp_projection.out_features)
+        run_row_stage(ctx, copy_into_streams);
+    run_row_stage(ctx, prepare_all_streams);
+    mix_for_layer(ctx, 0);
 }
 
-static void mix_after_attention(member *team, const layer *at)
+/* Add attention's output to the streams, and mix the FFN's input. */
+static void mix_after_attention(thread_context *ctx, const decoder_layer *layer)
 {
-    run_light(team, add_to_streams);
-    run_mixer(team, &at->feed_forward_mixer);
+    run_row_stage(ctx, add_to_streams);
+    run_mixer(ctx, &layer->ffn_mixer);
 }
 
-static void mix_after_feed_forward(member *team)
+/* Add the FFN's output to the streams, and mix the next layer's input. */
+static void mix_after_ffn(thread_context *ctx)
 {
-    run_light(team, add_to_streams);
-    mix_for_layer(team, team->layer + 1);
+    run_row_stage(ctx, add_to_streams);
+    mix_for_layer(ctx, ctx->layer_index + 1);
 }

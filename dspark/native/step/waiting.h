@@ -1,18 +1,19 @@
-/* What threads and ranks need to wait for each other. */
+/* The pause instruction, time limit and clock of the loops in which threads and ranks spin while they wait. */
 #include <stdatomic.h>
 #include <stdint.h>
 #include <time.h>
 
 #if defined(__x86_64__) || defined(__i386__)
-#define RELAX() __builtin_ia32_pause()
+#define CPU_RELAX() __builtin_ia32_pause()
 #elif defined(__aarch64__)
-#define RELAX() __asm__ volatile("isb" ::: "memory") /* `yield` does not pause on cores with one thread */
+/* ARM's `yield` does not pause on cores without SMT, so this uses `isb`. */
+#define CPU_RELAX() __asm__ volatile("isb" ::: "memory")
 #else
-#define RELAX() atomic_signal_fence(memory_order_seq_cst)
+#define CPU_RELAX() atomic_signal_fence(memory_order_seq_cst)
 #endif
 
-/* How long a thread looks before it sleeps: about twice what waking it costs. */
-#define PATIENCE_NS 200000
+/* A thread spins this long before it sleeps, which is about twice the cost of waking it. */
+#define SPIN_NS 200000
 
 static inline int64_t now_ns(void)
 {

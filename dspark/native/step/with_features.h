@@ -1,16 +1,18 @@
-/* pass.h for a processor with FEATURES, whatever the build's own are. GCC gets GCC_FEATURES where those are defined. */
+/* Includes all kernels with the CPU features in TARGET_FEATURES enabled, so that every file builds with the same
+ * compiler flags. GCC uses GCC_TARGET_FEATURES instead where it spells the features differently.
+ */
 #define PRAGMA_OF(text) _Pragma(#text)
 #define PRAGMA(text) PRAGMA_OF(text)
 
 #ifdef __clang__
-/* The system's headers come first: their functions must keep the features that they name themselves. */
+/* System headers come before the pragma, because their functions must keep their own target attributes. */
 #include <math.h>
 #include <stdatomic.h>
 #include <string.h>
 #ifdef STEP_X86
 #include <immintrin.h>
 #else
-/* Before version 16 the header declares only what the whole build may use. */
+/* Before clang 16, arm_neon.h declares only the intrinsics that the command line enables. */
 #ifndef __ARM_FEATURE_DOTPROD
 #define __ARM_FEATURE_DOTPROD 1
 #endif
@@ -19,14 +21,14 @@
 #endif
 #include <arm_neon.h>
 #endif
-#pragma clang attribute push(__attribute__((target(FEATURES))), apply_to = function)
+#pragma clang attribute push(__attribute__((target(TARGET_FEATURES))), apply_to = function)
 #include "pass.h"
 #pragma clang attribute pop
 
 #else
-#ifndef GCC_FEATURES
-#define GCC_FEATURES FEATURES
+#ifndef GCC_TARGET_FEATURES
+#define GCC_TARGET_FEATURES TARGET_FEATURES
 #endif
-PRAGMA(GCC target(GCC_FEATURES))
+PRAGMA(GCC target(GCC_TARGET_FEATURES))
 #include "pass.h"
 #endif

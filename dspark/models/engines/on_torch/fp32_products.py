@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from dspark.models.engines.on_torch.crew import torchs_crew
+from dspark.models.engines.on_torch.openmp import torch_threads
 from dspark.models.engines.packed.weights import Buffer, Panels
 from dspark.models.files.stored_tensor import from_floats
 from dspark.native import step_library
@@ -52,13 +52,13 @@ class PanelWeight:
         rows = x.numel() // self.in_features
         width = step_library.padded(self.out_features)
         y = x.new_empty((*x.shape[:-1], width))
-        crew = torchs_crew()
+        openmp = torch_threads()
         if x.numel() * width <= _FEW_PRODUCTS:
-            crew.threads = 1
-        work = step_library.Product(
-            self._matrix, x.data_ptr(), None, y.data_ptr(), rows=rows, crew=ctypes.pointer(crew)
+            openmp.threads = 1
+        work = step_library.MatmulArgs(
+            self._matrix, x.data_ptr(), None, y.data_ptr(), rows=rows, openmp=ctypes.pointer(openmp)
         )
         _thread_state.scratch.lend(work, len(_thread_state.scratch.array))
-        while needed := self._panels.native.dspark_step_product(self._panels.code, work, crew.threads):
+        while needed := self._panels.native.dspark_step_matmul(self._panels.code, work, openmp.threads):
             _thread_state.scratch.lend(work, needed)
         return y if width == self.out_features else y[..., : self.out_features].contiguous()

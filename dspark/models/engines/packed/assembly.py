@@ -13,7 +13,7 @@ from dspark.models.engines.packed.rotations import Rotations
 from dspark.models.engines.packed.weights import Panels, in_pairs
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.models.shapes import LAYER_EMBEDDING
-from dspark.native.step_library import DeltaSizes, Layer, Matrix, Mixer, Network, SparseSizes, padded
+from dspark.native.step_library import DecoderLayer, DeltaSizes, Matrix, Network, SparseSizes, StreamMixer, padded
 
 _MLP = {"gate": "gate_proj", "up": "up_proj", "down": "down_proj"}
 _MATRICES = {
@@ -23,16 +23,16 @@ _MATRICES = {
     "out": "self_attn.o_proj",
     "attention_gate": "self_attn.gate_proj",
     **{field: f"mlp.{name}" for field, name in _MLP.items()},
-    "own_input_gate": "per_layer_input_gate",
-    "own_input_out": "per_layer_projection",
+    "per_layer_gate": "per_layer_input_gate",
+    "per_layer_out": "per_layer_projection",
 }
 _VECTORS = {
     "input_norm": "input_layernorm",
-    "post_norm": "post_attention_layernorm",
+    "ffn_norm": "post_attention_layernorm",
     "attention_output_norm": "attention_output_norm",
-    "mlp_output_norm": "mlp_output_norm",
+    "ffn_output_norm": "mlp_output_norm",
     "sinks": "self_attn.sinks",
-    "own_input_norm": "post_per_layer_input_norm",
+    "per_layer_norm": "post_per_layer_input_norm",
 }
 _EXPERT_VECTORS = {
     "input_norm": "experts_input_norm",
@@ -82,38 +82,41 @@ class Assembly:
     def network(self, names: Names, positions: int, rings: bool = False) -> Network:
         """Build the network. Its vocabulary size is the number of rows of the LM head."""
         c = self._config
-        layers = (Layer * c.layers)()
+        layers = (DecoderLayer * c.layers)()
         self._kept.append(layers)
-        network = Network(layers=layers, layer_count=c.layers, positions=positions)
+        network = Network(layers=layers, layer_count=c.layers, max_positions=positions)
         angles = window_angles = self.rotations.add(c.rotated_numbers, c.rope_theta, c.rope_scaling, positions)
         if c.window_rope_theta and c.windows:
             head_dim = c.window_heads[1] if c.window_heads else c.head_dim
             window_angles = self.rotations.add(head_dim, c.window_rope_theta, None, positions)
-        kept = [(0, 0), (0, 0)]  # heads and numbers so far, of layers that keep all positions and of the others
+        kept = [(0, 0), (0, 0)]  # heads and elements so far, of layers that keep all positions and of the others
         for index, layer in enumerate(layers):
             self._fill_layer(layer, index, f"{names.layers}{index}.")
             if index not in c.unrotated_layers:
-                layer.cosine, layer.sine, layer.rotated = window_angles if layer.window else angles
+                layer.cosine, layer.sine, layer.rotary_dim = window_angles if layer.window else angles
             layer.bidirectional_images = c.image_attention == "all_layers" or (
                 c.image_attention == "window_layers" and layer.window > 0
             )
             layer.in_ring = rings and layer.window > 0
             if (keeper := c.layer(index).kv_source_layer) != index:
-                layer.heads_before, layer.numbers_before = layers[keeper].heads_before, layers[keeper].numbers_before
+                layer.kv_head_offset = layers[keeper].kv_head_offset
+                layer.kv_element_offset = layers[keeper].kv_element_offset
             else:
-                heads_before, numbers_before = layer.heads_before, layer.numbers_before = kept[layer.in_ring]
-                kept[layer.in_ring] = heads_before + layer.kv_heads, numbers_before + layer.kv_heads * layer.head_dim
-        (network.kept_heads, network.kept_numbers), (network.ring_heads, network.ring_numbers) = kept
+                heads, elements = kept[layer.in_ring]
+                layer.kv_head_offset = heads
+                layer.kv_element_offset = elements
+                kept[layer.in_ring] = heads + layer.kv_heads, elements + layer.kv_heads * layer.head_dim
+        (network.full_kv_heads, network.full_kv_elements), (network.ring_kv_heads, network.ring_kv_elements) = kept
         self._fill_ends(network, names)
         for field in ("heads", "gelu", "embedding_scale", "residual_scale", "logit_scale", "logit_cap"):
             setattr(network, field, getattr(c, field))
-        network.hidden = c.hidden_size
+        network.hidden_size = c.hidden_size
         network.epsilon = c.rms_eps
         if experts := c.experts:
             network.expert_count = experts.count
             network.active_experts = experts.active
             network.softmax_of_all = experts.softmax_of_all
-            network.expert_limit = experts.limit
+            network.swiglu_limit = experts.limit
         if net := c.delta_net:
             heads = (net.key_heads, net.value_heads, net.key_dim, net.value_dim)
             network.delta = DeltaSizes(len(net.layers), *heads, net.convolution, net.tiled, net.sigmoid_gate)
@@ -147,19 +150,19 @@ class Assembly:
             network.last_mixer = self._mixer("model.head_mixer")
         else:
             network.norm = self.vector(names.norm)
-        network.head = self._panels.matrix(names.head, narrow="head" in self._narrow)
-        network.vocabulary = network.head.outputs
-        network.embedding = network.head if names.head == names.embedding else self._panels.matrix(names.embedding)
+        network.lm_head = self._panels.matrix(names.head, narrow="head" in self._narrow)
+        network.vocab_size = network.lm_head.out_features
+        network.embedding = network.lm_head if names.head == names.embedding else self._panels.matrix(names.embedding)
         if JOIN in self._stored:
-            network.join = self._panels.matrix(JOIN)
-            network.join_embedding_norm = self.vector("model.join_embedding_norm.weight")
-            network.join_hidden_norm = self.vector("model.join_hidden_norm.weight")
+            network.mtp_projection = self._panels.matrix(JOIN)
+            network.mtp_embedding_norm = self.vector("model.join_embedding_norm.weight")
+            network.mtp_hidden_norm = self.vector("model.join_hidden_norm.weight")
         if self._config.layer_input_size:
-            network.own_inputs_embedding = self._panels.matrix(LAYER_EMBEDDING)
-            network.own_inputs_projection = self._panels.matrix("model.per_layer_model_projection.weight")
-            network.own_inputs_norm = self.vector("model.per_layer_projection_norm.weight")
+            network.per_layer_embedding = self._panels.matrix(LAYER_EMBEDDING)
+            network.per_layer_projection = self._panels.matrix("model.per_layer_model_projection.weight")
+            network.per_layer_inputs_norm = self.vector("model.per_layer_projection_norm.weight")
 
-    def _fill_layer(self, layer: Layer, index: int, prefix: str) -> None:
+    def _fill_layer(self, layer: DecoderLayer, index: int, prefix: str) -> None:
         c = self._config
         sizes = self._config.layer(index)
         for field in ("window", "kv_heads", "head_dim", "query_scale"):
@@ -167,19 +170,19 @@ class Assembly:
         self._fill_vectors(layer, prefix, _VECTORS)
         self._fill_vectors(layer, prefix, {name: f"self_attn.{name}" for name in ("q_norm", "k_norm")}, sizes.head_dim)
         layer.v_norm = self._keep(np.ones(sizes.head_dim)) if c.value_norm else None
-        layer.scalar = as_floats(self._stored[f"{prefix}layer_scalar.weight"]).item() if c.layer_scalars else 1
+        layer.output_scale = as_floats(self._stored[f"{prefix}layer_scalar.weight"]).item() if c.layer_scalars else 1
         for field, name in _MATRICES.items():
             if f"{prefix}{name}.weight" in self._stored:
                 heads = {"q": c.heads, "k": sizes.kv_heads}.get(field, 0)
                 setattr(layer, field, self._matrix(prefix + name, field, heads))
         if c.hyper_connections:
             layer.attention_mixer = self._mixer(f"{prefix}attention_mixer")
-            layer.feed_forward_mixer = self._mixer(f"{prefix}mlp_mixer")
+            layer.ffn_mixer = self._mixer(f"{prefix}mlp_mixer")
         if c.delta_net and c.is_recurrent(index):
             self._fill_delta_rule(layer, c.delta_net.layers.index(index), f"{prefix}linear_attn.")
         if c.experts:
             experts = layer.experts
-            experts.router_norm = experts.input_norm = layer.post_norm
+            experts.router_norm = experts.input_norm = layer.ffn_norm
             self._fill_vectors(experts, prefix, _EXPERT_VECTORS)
             if c.experts.own_norms:
                 weight = as_floats(self._stored[f"{prefix}router_norm.weight"])
@@ -188,18 +191,18 @@ class Assembly:
             for field, name in _MLP.items():
                 setattr(experts, field, self._matrix(f"{prefix}mlp.experts.{name}", field))
 
-    def _fill_delta_rule(self, layer: Layer, number: int, prefix: str) -> None:
+    def _fill_delta_rule(self, layer: DecoderLayer, number: int, prefix: str) -> None:
         delta = layer.delta
         for field in ("qkv", "z", "b", "a"):
             setattr(delta, field, self._matrix(f"{prefix}in_proj_{field}", field))
         self._fill_vectors(delta, prefix, {name: name for name in ("decay", "dt", "norm")})
         delta.convolution = self._keep(as_floats(self._stored[f"{prefix}conv1d.weight"]).T)
-        delta.number = number
+        delta.cache_index = number
         layer.out = self._matrix(f"{prefix}out_proj", "out")
 
-    def _mixer(self, name: str) -> Mixer:
+    def _mixer(self, name: str) -> StreamMixer:
         """Build a mixer from tensors that `mixers.rearranged` has put into the order of step.h."""
-        mixer = Mixer(self._matrix(f"{name}.down", "mixer"), self._matrix(f"{name}.up", "mixer"))
+        mixer = StreamMixer(self._matrix(f"{name}.down", "mixer"), self._matrix(f"{name}.up", "mixer"))
         self._fill_vectors(mixer, f"{name}.", {"norm": "norm", "inject": "inject"})
         return mixer
 
@@ -211,7 +214,7 @@ class Assembly:
         self._fill_vectors(ngrams, prefix, norms)
         ngrams.convolution = self._keep(as_floats(self._stored[f"{prefix}conv1d.weight"]).T)
         ngrams.layer = sizes.layer
-        ngrams.taps = sizes.convolution
+        ngrams.kernel_size = sizes.convolution
         ngrams.dilation = sizes.size
 
     def _fill_indexers(self, network: Network, sizes: Indexer, layers_prefix: str) -> None:
@@ -224,7 +227,7 @@ class Assembly:
             indexer.q = self._matrix(f"{prefix}q_proj", "indexer", sizes.heads)
             indexer.k = self._matrix(f"{prefix}k_proj", "indexer", 1)
             self._fill_vectors(indexer, prefix, {"q_norm": "q_norm", "k_norm": "k_norm"}, sizes.head_dim)
-            indexer.number = number
+            indexer.cache_index = number
 
     def _fill_vectors(self, into: ctypes.Structure, prefix: str, names: Mapping[str, str], head_dim: int = 0) -> None:
         for field, name in names.items():
@@ -234,5 +237,5 @@ class Assembly:
     def _matrix(self, name: str, field: str, heads: int = 0) -> Matrix:
         matrix = self._panels.matrix(f"{name}.weight", heads, field in self._narrow, self._config.rotary_dim)
         if f"{name}.bias" in self._stored:
-            matrix.bias = self.vector(f"{name}.bias", heads and matrix.outputs // heads)
+            matrix.bias = self.vector(f"{name}.bias", heads and matrix.out_features // heads)
         return matrix

@@ -23,7 +23,7 @@ class ImageInputs:
 
     tokens: list[int]
     """The tokens of all segments, with `PADDING_TOKEN` for those of images."""
-    span_ends: np.ndarray
+    image_ends: np.ndarray
     embeddings: np.ndarray
     angles: np.ndarray | None
     """The cosines and the sines, or None for a model without M-RoPE."""
@@ -32,7 +32,7 @@ class ImageInputs:
 
     def describe(self) -> step_library.ImageInputs:
         """Return the structure that the compiled pass reads."""
-        described = step_library.ImageInputs(self.span_ends.ctypes.data, self.embeddings.ctypes.data)
+        described = step_library.ImageInputs(self.image_ends.ctypes.data, self.embeddings.ctypes.data)
         if self.angles is not None:
             described.cosine = self.angles[0].ctypes.data
             described.sine = self.angles[1].ctypes.data
@@ -45,7 +45,7 @@ class ImageInputs:
 def gather_image_inputs(config: DecoderConfig, segments: Sequence[Segment], rotations: Rotations) -> ImageInputs:
     """Collect the inputs of a pass. Raises ValueError for an image span that cannot be computed as given."""
     tokens = [token for segment in segments for token in segment.tokens]
-    span_ends = np.zeros(len(tokens), np.int64)
+    image_ends = np.zeros(len(tokens), np.int64)
     embeddings = np.empty((len(tokens), config.hidden_size), np.float32)  # the rows of text are never read
     first_row = 0
     for segment in segments:
@@ -57,7 +57,7 @@ def gather_image_inputs(config: DecoderConfig, segments: Sequence[Segment], rota
                 continue
             rows = slice(first_row + start - segment.start, first_row + end - segment.start)
             embeddings[rows] = _scaled_embeddings(config, image, start, end)
-            span_ends[rows] = image.end
+            image_ends[rows] = image.end
             tokens[rows] = [PADDING_TOKEN] * (end - start)
         first_row += len(segment.tokens)
     angles = block_angles = None
@@ -65,7 +65,7 @@ def gather_image_inputs(config: DecoderConfig, segments: Sequence[Segment], rota
         angles = _gather_angles(config, segments, rotations)
         if config.indexer:
             block_angles = _gather_angles(config, segments, rotations, config.indexer.block_tokens)
-    return ImageInputs(tokens, span_ends, embeddings, angles, block_angles)
+    return ImageInputs(tokens, image_ends, embeddings, angles, block_angles)
 
 
 def _scaled_embeddings(config: DecoderConfig, image: ImageSpan, start: int, end: int) -> np.ndarray:

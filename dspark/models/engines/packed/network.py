@@ -49,7 +49,7 @@ def is_supported(config: DecoderConfig) -> bool:
     widths += [config.delta_net.key_dim, config.delta_net.value_dim] if config.delta_net else []
     widths += [config.hyper_connections.rank] if config.hyper_connections else []
     widths += [config.ngrams.width] if config.ngrams else []
-    fits = max(head_dims) <= step_library.LARGEST_HEAD and not any(width % BLOCK for width in widths)
+    fits = max(head_dims) <= step_library.MAX_HEAD_DIM and not any(width % BLOCK for width in widths)
     fits &= config.position_numbers > 0
     return fits and step_library.library() is not None
 
@@ -100,7 +100,7 @@ class PackedNetwork:
         self._logits = Buffer(np.float32)
         self._hidden = Buffer(np.float32)
         self._streams = Buffer(np.float32)
-        self._work = step_library.Pass()
+        self._work = step_library.PassArgs()
         self._images: ImageInputs | None = None
         self._share = share
         if share is not None:
@@ -114,11 +114,11 @@ class PackedNetwork:
                 rank=share.ranks.rank,
                 size=share.ranks.size,
                 split_embedding=share.embedded is not None,
-                code_bytes=compact_code_bytes(config, narrow=has_narrow_products) if share.compact else 0,
+                quant_bytes=compact_code_bytes(config, narrow=has_narrow_products) if share.compact else 0,
             )
             self._work.group = ctypes.pointer(group)
         self._network = self._assembly.network(names, positions, rings)
-        self._network.whole_block = whole_block
+        self._network.non_causal = whole_block
 
     def forget_file(self) -> None:
         """All weights are packed: nothing of the file is needed any more."""
@@ -146,12 +146,12 @@ class PackedNetwork:
         rows = len(tokens)
         hidden_size = self.config.hidden_size
         residual_width = self.config.residual_width
-        vocabulary = self._network.vocabulary
-        if self._network.join.outputs:
+        vocabulary = self._network.vocab_size
+        if self._network.mtp_projection.out_features:
             if before is None or before.shape != (rows, residual_width):
                 raise ValueError(f"an MTP head needs a hidden state of {residual_width} for each of the {rows} rows")
             before = np.ascontiguousarray(before, np.float32)
-            work.before = kernels.address_of(before)
+            work.mtp_hidden = kernels.address_of(before)
         wanted = range(rows) if logit_rows is None else logit_rows
         if self._share is not None and (held := self._share.embedded) is not None:
             tokens = [token - held.start if token in held else -1 for token in tokens]
@@ -179,10 +179,10 @@ class PackedNetwork:
         work.tap_layers = first + 4 * (rows + count)
         work.taps = self._taps.address
         work.logits = self._logits.address
-        work.hidden = self._hidden.address
+        work.last_hidden = self._hidden.address
         work.tap_count = len(tap_layers)
         work.logit_count = count
-        work.best = first + 4 * given if best else None
+        work.argmax_tokens = first + 4 * given if best else None
         self._compute(cache, segments)
         if self._share is not None:
             self._share.ranks.check()
@@ -208,10 +208,10 @@ class PackedNetwork:
         self._place(cache, places)
         if len(taps) != self._work.rows:
             raise ValueError(f"{len(taps)} rows of taps for {self._work.rows} positions")
-        if taps.shape[1] * taps.itemsize != 2 * fc.inputs:
-            raise ValueError(f"a row of taps has {taps.shape[1]} values of {taps.dtype}, not {fc.inputs} of bf16")
+        if taps.shape[1] * taps.itemsize != 2 * fc.in_features:
+            raise ValueError(f"a row of taps has {taps.shape[1]} values of {taps.dtype}, not {fc.in_features} of bf16")
         taps = np.ascontiguousarray(taps)
-        self._call(cache, step_library.Tapped(fc, norm, kernels.address_of(taps)))
+        self._call(cache, step_library.TapInputs(fc, norm, kernels.address_of(taps)))
 
     def use_threads(self, threads: int, work_ns: ctypes.c_int64 | None = None) -> None:
         """Set the number of threads for later passes.
@@ -231,11 +231,13 @@ class PackedNetwork:
     def read_bytes(self, size: int) -> None:
         """Read `size` bytes of the panels and compute nothing. At their end it starts again."""
         for start in range(0, size, self.panels.size):
-            self.panels.native.dspark_step_read(self.panels.base, min(size - start, self.panels.size), self.threads)
+            self.panels.native.dspark_step_benchmark_read(
+                self.panels.base, min(size - start, self.panels.size), self.threads
+            )
 
     def dense_weight_bytes(self) -> int:
         """Return the size of the matrices that every pass reads whole, which are all but the routed experts."""
-        return sum(matrix.outputs * matrix.column_bytes for matrix in self._dense_matrices())
+        return sum(matrix.out_features * matrix.column_bytes for matrix in self._dense_matrices())
 
     def count_expert_bytes(self, total: ctypes.c_int64 | None) -> None:
         """Let later passes add to `total` the bytes of the distinct experts that they read. None ends that."""
@@ -243,13 +245,13 @@ class PackedNetwork:
 
     def only_multiply(self, rows: int) -> int:
         """Do as many products of bytes as a pass of so many tokens does, and read nothing; returns how many."""
-        count = rows * sum(outputs * matrix.inputs for matrix, outputs in self._matrices_per_token())
+        count = rows * sum(outputs * matrix.in_features for matrix, outputs in self._matrices_per_token())
         self.multiply(count, in_floats=False)
         return count
 
     def multiply(self, count: int, *, in_floats: bool) -> None:
         """Do `count` products of floats or of bytes in registers, and read nothing."""
-        self.panels.native.dspark_step_only_multiply(self.panels.code, count, in_floats, self.threads)
+        self.panels.native.dspark_step_benchmark_multiply(self.panels.code, count, in_floats, self.threads)
 
     def vector(self, name: str) -> int:
         """Address of a vector in fp32, which stays alive as long as this."""
@@ -260,12 +262,12 @@ class PackedNetwork:
         network = self._network
         for layer in network.layers[: network.layer_count] if network.expert_count else ():
             for matrix in (layer.experts.gate, layer.experts.up, layer.experts.down):
-                yield matrix, matrix.outputs // network.expert_count * network.active_experts
-        yield from ((matrix, matrix.outputs) for matrix in self._dense_matrices())
+                yield matrix, matrix.out_features // network.expert_count * network.active_experts
+        yield from ((matrix, matrix.out_features) for matrix in self._dense_matrices())
 
     def _dense_matrices(self) -> list[step_library.Matrix]:
         network = self._network
-        whole = [network.head, network.own_inputs_projection, network.join]
+        whole = [network.lm_head, network.per_layer_projection, network.mtp_projection]
         whole += [network.last_mixer.down, network.last_mixer.up, network.ngrams.key, network.ngrams.value]
         for layer in network.layers[: network.layer_count]:
             whole += [
@@ -276,8 +278,8 @@ class PackedNetwork:
                 layer.gate,
                 layer.up,
                 layer.down,
-                layer.own_input_gate,
-                layer.own_input_out,
+                layer.per_layer_gate,
+                layer.per_layer_out,
             ]
             whole += [
                 layer.experts.router,
@@ -288,7 +290,7 @@ class PackedNetwork:
                 layer.delta.a,
             ]
             whole += [layer.indexer.q, layer.indexer.k]
-            for mixer in (layer.attention_mixer, layer.feed_forward_mixer):
+            for mixer in (layer.attention_mixer, layer.ffn_mixer):
                 whole += [mixer.down, mixer.up]
         return whole
 
@@ -335,7 +337,7 @@ class PackedNetwork:
         if cache.ngram_context:
             cache.ngram_context.commit(segments)
 
-    def _call(self, cache: PackedCache, tapped: step_library.Tapped | None) -> None:
+    def _call(self, cache: PackedCache, tapped: step_library.TapInputs | None) -> None:
         run = self.panels.native.dspark_step_pass
         work = self._work
         while needed := run(self.panels.code, self._network, cache.description, work, tapped, self.threads):

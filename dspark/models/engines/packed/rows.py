@@ -52,7 +52,7 @@ class Rows:
         self._memory = sparse_memory(max(whole + index_bytes, 1))
         first = address_of(self._memory)
         scales_at = first + 2 * size if number_bytes == 1 else None
-        self.description = step_library.KeyValues(first, first + size, scales_at, slots, length, number_bytes)
+        self.description = step_library.KvCache(first, first + size, scales_at, slots, length, number_bytes)
         keys, values, scales = np.split(np.frombuffer(self._memory, "B", whole), [size, 2 * size])
         keys, values = (part.view(f"u{number_bytes}").reshape(slots, -1) for part in (keys, values))
         parts: list[np.ndarray] = []  # each [slots, stripes, length, ...]

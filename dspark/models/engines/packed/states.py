@@ -12,14 +12,14 @@ from dspark.models.config import MAX_REPLAY_TOKENS, DecoderConfig
 from dspark.models.ngram_context import NgramContext
 from dspark.models.rollback import RollbackTracker
 from dspark.models.saved import Saved
-from dspark.native.step_library import KeyValues
+from dspark.native.step_library import KvCache
 from dspark.system import Memory, anonymous_memory, decommit
 
 
 class PackedStates:
     """The recurrent states of all slots, whose addresses are written to `into`. A slot takes memory on first use."""
 
-    def __init__(self, config: DecoderConfig, slots: int, into: KeyValues) -> None:
+    def __init__(self, config: DecoderConfig, slots: int, into: KvCache) -> None:
         net = config.delta_net
         assert net is not None
         self.tracker = RollbackTracker(slots)
@@ -27,10 +27,10 @@ class PackedStates:
         self._memories: list[Memory] = []
         layers = len(net.layers)
         self._states = self._allocate(layers * net.value_heads * net.key_dim * net.value_dim, huge=True)
-        into.kept_rows = MAX_REPLAY_TOKENS + net.convolution - 1
-        inputs = self._allocate_ring(into.kept_rows, layers * (net.channels + 2 * net.value_heads))
-        into.states = self._states.ctypes.data
-        into.inputs = inputs.ctypes.data
+        into.delta_ring_rows = MAX_REPLAY_TOKENS + net.convolution - 1
+        inputs = self._allocate_ring(into.delta_ring_rows, layers * (net.channels + 2 * net.value_heads))
+        into.delta_states = self._states.ctypes.data
+        into.delta_inputs = inputs.ctypes.data
         # Each ring is [slots, rows, ...] and has a position at position % rows. It holds what a segment may have to
         # replay, and as many positions before those as a convolution or the n-gram hash reaches back.
         self._rings = [inputs]

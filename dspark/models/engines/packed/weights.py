@@ -52,7 +52,7 @@ class Buffer:
             self.array, self.address = np.frombuffer(memory, self.array.dtype), address_of(memory)
         return self.array[:size]
 
-    def lend(self, work: step_library.Pass | step_library.Product | step_library.Routed, size: int) -> None:
+    def lend(self, work: step_library.PassArgs | step_library.MatmulArgs | step_library.MoeArgs, size: int) -> None:
         """Become the scratch memory of `work`, with `size` bytes."""
         self.take(size)
         work.scratch = self.address
@@ -106,10 +106,10 @@ class Panels:
         head = rows // heads if heads and not tensor.paired else 1
         unit = math.lcm(head, step_library.BLOCK)  # whole heads and whole panels
         step = unit * max(1, _PIECE // max(packed_bytes(one, (unit, inputs)) for one in (kind, tensor.kind)))
-        matrix = step_library.Matrix(narrow=narrow, inputs=inputs)
+        matrix = step_library.Matrix(int8_activations=narrow, in_features=inputs)
         if tensor.factors is not None and kind == tensor.kind:  # in another format they are part of the values
             self._factors.append(tensor.factors[:: step_library.BLOCK].copy())
-            matrix.factors = self._factors[-1].ctypes.data
+            matrix.output_scales = self._factors[-1].ctypes.data
         for first in range(0, rows or 1, step):
             piece = tensor.rows(slice(first, first + step))
             matrix.panels = self.base + self._offsets[name] + first * matrix.column_bytes
@@ -119,23 +119,23 @@ class Panels:
                     data = in_pairs(data, head, rotated)
                 self._pack(matrix, kind, np.ascontiguousarray(data))
         matrix.panels = self.base + self._offsets[name]
-        matrix.outputs = rows
+        matrix.out_features = rows
         return matrix
 
     def _pack(self, matrix: step_library.Matrix, kind: int, rows: np.ndarray) -> None:
-        matrix.outputs = len(rows)
+        matrix.out_features = len(rows)
         threads = step_library.threads()
         self.native.dspark_step_pack(self.code, matrix, kind, rows.ctypes.data, rows.shape[1], _grid(kind), threads)
 
     def product(self, weight: step_library.Matrix, x: np.ndarray, threads: int = 1) -> np.ndarray:
         """x [rows, inputs] @ weight^T in fp32, as a pass computes it: for checks."""
         x = np.ascontiguousarray(x, np.float32)
-        out = np.empty((len(x), padded(weight.outputs)), np.float32)
+        out = np.empty((len(x), padded(weight.out_features)), np.float32)
         scratch = Buffer(np.uint8)
-        work = step_library.Product(weight, x.ctypes.data, None, out.ctypes.data, rows=len(x))
-        while needed := self.native.dspark_step_product(self.code, work, threads):
+        work = step_library.MatmulArgs(weight, x.ctypes.data, None, out.ctypes.data, rows=len(x))
+        while needed := self.native.dspark_step_matmul(self.code, work, threads):
             scratch.lend(work, needed)
-        return out[:, : weight.outputs]
+        return out[:, : weight.out_features]
 
 
 @cache

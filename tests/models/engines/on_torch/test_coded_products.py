@@ -5,7 +5,7 @@ import psutil
 import pytest
 import torch
 
-from dspark.models.engines.on_torch import crew
+from dspark.models.engines.on_torch import openmp
 from dspark.models.engines.on_torch.coded import Experts, bf16_linear, decode_fp8, experts_on_torch, fp8_linear, on_cpu
 from dspark.native.step_library import usable_instructions
 from tests.models.engines.on_torch import coded_cases as cases
@@ -63,7 +63,7 @@ def test_experts_refuse_other_shapes():
 def threads(request, monkeypatch):
     """Sets the number of threads, in torch's team or in the one for a torch without OpenMP."""
     if request.param == "own":
-        monkeypatch.setattr(crew, "_openmp", lambda: None)
+        monkeypatch.setattr(openmp, "_openmp", lambda: None)
     yield torch.set_num_threads
     torch.set_num_threads(1)
 
@@ -121,4 +121,4 @@ def test_real_sizes_take_the_compiled_products_on_torchs_threads():
     assert isinstance(bf16_linear(np.zeros((8, 256), np.uint16), "cpu", torch.float32), on_cpu.Product)
     assert isinstance(fp8_linear(*cases.fp8(8, 1280, 32), "cpu", torch.float32, 32), on_cpu.Product)
     assert isinstance(Experts(cases.experts(1, 64, 32), 0, LIMIT, "cpu", torch.float32)._sum, on_cpu.ExpertSum)
-    assert bool(crew._openmp()) == torch.backends.openmp.is_available()
+    assert bool(openmp._openmp()) == torch.backends.openmp.is_available()

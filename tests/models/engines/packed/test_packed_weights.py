@@ -93,7 +93,7 @@ def test_an_embedding_has_the_stored_values(kind: Kind, instructions: str) -> No
     for narrow in (False, True):
         panels, row = Panels({"w": tensor}, instructions), np.empty(INPUTS, np.float32)
         table = panels.matrix("w", narrow=narrow)
-        work = step_library.Product(table, row.ctypes.data, rows=1)  # without scratch memory it multiplies nothing
+        work = step_library.MatmulArgs(table, row.ctypes.data, rows=1)  # without scratch memory it multiplies nothing
         for token in (0, 9, 18, OUTPUTS - 1):
             assert panels.native.dspark_step_markov(panels.code, table, token, None, work, 1)
             assert np.array_equal(row, values[token])

@@ -16,7 +16,7 @@ from gguf import GGMLQuantizationType as Kind
 from torch import Tensor
 
 from dspark.models.engines.on_torch.coded.formats import FP4_BLOCK, Coded, Expert
-from dspark.models.engines.on_torch.crew import torchs_crew
+from dspark.models.engines.on_torch.openmp import torch_threads
 from dspark.models.engines.packed.weights import Buffer, Panels, best_instructions
 from dspark.models.files.expert_tensors import mxfp4_rows
 from dspark.models.files.stored_tensor import Stack, StoredTensor
@@ -47,7 +47,7 @@ class Product:
         self._native = native
         self._arrays = (codes, scales)  # compiled code holds their addresses
         self._code = step_library.INSTRUCTIONS.index(instructions or best_instructions())
-        self._matrix = step_library.StoredMatrix(codes.ctypes.data, stride=codes.strides[0], tile=tile)
+        self._matrix = step_library.RowMajorMatrix(codes.ctypes.data, stride=codes.strides[0], scale_block=tile)
         if scales is not None:
             self._matrix.scales = scales.ctypes.data
             self._matrix.scale_stride = scales.strides[0]
@@ -61,10 +61,10 @@ class Product:
             raise ValueError(f"x is {list(x.shape)} on {x.device}, wanted [..., {self._inputs}] on the CPU")
         floats = x.float().contiguous()
         y = floats.new_empty((*x.shape[:-1], self._outputs))
-        product = step_library.StoredProduct(
+        product = step_library.RowMajorMatmulArgs(
             self._matrix, self._outputs, self._inputs, floats.data_ptr(), y.data_ptr(), x.numel() // self._inputs
         )
-        self._native.dspark_step_stored_product(self._code, product, torchs_crew())
+        self._native.dspark_step_row_major_matmul(self._code, product, torch_threads())
         return y.to(x.dtype)
 
 
@@ -77,9 +77,9 @@ class ExpertSum:
         stacks = {name: _stack(column) for name, column in zip(_MATRICES, zip(*held, strict=True), strict=True)}
         self._panels = Panels(stacks, instructions)
         self._scratch = Buffer(np.uint8)
-        self._asked = step_library.Routed()
+        self._asked = step_library.MoeArgs()
         packed = (self._panels.matrix(name, narrow=narrow) for name in _MATRICES)
-        self._experts = step_library.Experts(*packed, first, len(held), limit)
+        self._experts = step_library.ExpertShard(*packed, first, len(held), limit)
         self._panels.forget_file()
 
     def __call__(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
@@ -89,7 +89,7 @@ class ExpertSum:
         panels = self._panels
         asked.x, asked.weights, asked.chosen, asked.y = (tensor.data_ptr() for tensor in (*given, y))
         asked.rows, asked.k = chosen.shape
-        while needed := panels.native.dspark_step_experts(panels.code, self._experts, asked, torchs_crew()):
+        while needed := panels.native.dspark_step_experts(panels.code, self._experts, asked, torch_threads()):
             self._scratch.lend(asked, needed)
         return y
 

@@ -11,13 +11,13 @@ from dspark.native import step_library
 from tests.models.random_sources import source_of
 
 THREADS = (1, 2, 3, 7, 70)
-SPAN = 512  # of attention.h
-TOKENS = [(7 * n * n + n // 3) % 61 for n in range(3 * SPAN)]
+KV_SPLIT = 512  # of attention.h
+TOKENS = [(7 * n * n + n // 3) % 61 for n in range(3 * KV_SPLIT)]
 DENSE = DecoderConfig(8192, 64, 2, 4, 2, 32, 96, 1e-5, 2048, True)
 CONFIGS = {
     "dense": DENSE,
-    # Rings that wrap, one with a window of more than a span. One kv head leaves nothing but spans and queries to share.
-    "windows": replace(DENSE, layers=3, kv_heads=1, windows=(41, 0, SPAN + 9), sinks=True),
+    # Rings that wrap, one with a window of more than a split. One KV head leaves only splits and queries to share.
+    "windows": replace(DENSE, layers=3, kv_heads=1, windows=(41, 0, KV_SPLIT + 9), sinks=True),
     "experts": replace(DENSE, experts=Experts(8, 3, 64)),
     "recurrent": replace(DENSE, delta_net=DeltaNet((0,), 2, 6, 32, 64, 4), attention_gate=True),
 }
@@ -63,8 +63,8 @@ if __name__ == "__main__":
         model, found = packed(config, instructions=sys.argv[2]), []
         for threads in (2, 70, 3, 7):
             model.use_threads(threads)
-            first = SPAN - 4 if name == "windows" else 20
+            first = KV_SPLIT - 4 if name == "windows" else 20
             found.append(as_decoded(model, first, first + 27))
-            step_library.library().dspark_step_rest()
+            step_library.library().dspark_threadpool_park()
         assert all(rows == found[0] for rows in found), name
         print(name)

@@ -1,4 +1,4 @@
-"""Lends torch's threads to compiled code that runs between torch's operators: see `crew` in step.h."""
+"""Lends torch's threads to compiled code that runs between torch's operators: see `openmp_threads` in step.h."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import torch
 from dspark.native import step_library
 
 
-def torchs_crew() -> step_library.Crew:
-    return step_library.Crew(_openmp(), torch.get_num_threads())
+def torch_threads() -> step_library.OpenmpThreads:
+    return step_library.OpenmpThreads(_openmp(), torch.get_num_threads())
 
 
 @cache
