@@ -24,7 +24,7 @@ BIN = $(VENV)/bin
 PIP = $(BIN)/python -m pip --disable-pip-version-check install --quiet
 # Prints the requirements of one extra, so that pip can install them without building dspark again.
 PRINT_EXTRA = $(BIN)/python -c 'import sys, tomllib; print(*tomllib.load(sys.stdin.buffer)["project"]["optional-dependencies"]["$(1)"], sep="\n")' < pyproject.toml
-C_SOURCES = $(wildcard dspark/native/*.[ch] dspark/native/step/*.[ch] proto/dspark_proto/*.[ch])
+C_SOURCES = $(wildcard dspark/native/*.[ch] dspark/native/step/*.[ch] dspark/native/step/*/*.[ch] proto/dspark_proto/*.[ch])
 READY = $(VENV)/.ready
 # Serving needs no test tools, but an environment that has them will do.
 SERVABLE = $(or $(wildcard $(READY)),$(VENV)/.servable)

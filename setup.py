@@ -107,6 +107,9 @@ class Kernels(build_ext):
 
     def finalize_options(self) -> None:
         super().finalize_options()
+        for extension in self.extensions:  # A source distribution gets its headers from `depends`.
+            headers = (path for pattern in extension.depends for path in Path().glob(pattern))
+            extension.depends = sorted(path.as_posix() for path in headers)
         if TAG or sys.platform == "win32":
             self.extensions = [one for one in self.extensions if one.name != CODEC]
         if self.distribution.get_name() == "dspark-cpu":  # it has no torch to fall back on

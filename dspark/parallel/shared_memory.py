@@ -1,4 +1,4 @@
-"""Collectives of ranks on one host (`dspark/native/step/exchange.c`)."""
+"""Collectives of ranks on one host (`dspark/native/step/ranks/shared_memory.c`)."""
 
 from __future__ import annotations
 

@@ -53,4 +53,4 @@ def test_without_the_checks_of_sizes_that_run_finds_the_packer_reading_past_a_te
     claims = [number for number in range(0, CASES, len(READERS)) if Case(SEED, number).damage == {"claim"}]
     program = ("-c", WITHOUT_SIZE_CHECKS)
     found = (text for n in claims for _, text in outcomes(built, SEED, range(n, n + 1), INSTRUCTIONS, program=program))
-    assert any("heap-buffer-overflow" in text and "step/pack.c" in text for text in found)
+    assert any("heap-buffer-overflow" in text and "step/matmul/pack.c" in text for text in found)

@@ -1,4 +1,4 @@
-/* The instructions of AVX-512 that simd_x86.h uses, each as two of AVX2. Sums over lanes may take another order. */
+/* The instructions of AVX-512 that simd/x86.h uses, each as two of AVX2. Sums over lanes may take another order. */
 #pragma GCC target("avx2,fma,f16c")
 #include <immintrin.h>
 

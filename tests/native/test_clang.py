@@ -69,8 +69,8 @@ def test_the_clones_of_rows_are_chosen_by_what_linux_reports(tmp_path):
 SIX_ROWS = """
 #define LANES 8
 #define TILE_ROWS 6
-#define SIMD_BACKEND "simd_x86.h"
-#include "products.h"
+#define SIMD_BACKEND "x86.h"
+#include "matmul/gemm_float.h"
 void six(const char *panel, const float *x, int64_t stride, int64_t inputs, output_tile y)
 {
     gemm_float(TILE_ROWS, FORMAT_F16, 0, panel, x, stride, inputs, y);

@@ -24,7 +24,7 @@ ARM_WHEELS = sorted(ROOT.glob("dist/*manylinux*aarch64.whl"))
 
 
 def built(folder, *compiler, step=NATIVE / "step", level="-O2"):
-    sources = [HERE / "step_check.c", *step.glob("*.c")]
+    sources = [HERE / "step_check.c", *step.rglob("*.c")]
     flags = ["-std=gnu11", level, "-ffp-contract=off", "-Wall", "-Werror", "-Wno-psabi", f"-I{NATIVE / 'step'}"]
     subprocess.run([*compiler, *flags, *sources, "-lm", "-lpthread", "-o", folder / "check"], check=True)
     return folder / "check"
@@ -75,10 +75,10 @@ def test_avx_vnni(tmp_path):
 
 
 WITHOUT_AVX512 = [
-    ("step_avx512.c", r",avx512\w+", ""),
-    ("step_vnni.c", r",avx512\w+", ""),
-    ("simd_x86.h", r"_mm512_", "emulated_"),
-    ("simd_x86.h", r'__asm__ volatile\(""[ :]+"\+?v"\(v\)\)', "(void)(v)"),  # no register holds 512 bits
+    ("isa/step_avx512.c", r",avx512\w+", ""),
+    ("isa/step_vnni.c", r",avx512\w+", ""),
+    ("simd/x86.h", r"_mm512_", "emulated_"),
+    ("simd/x86.h", r'__asm__ volatile\(""[ :]+"\+?v"\(v\)\)', "(void)(v)"),  # no register holds 512 bits
     ("step.c", r"x86_features\(\)", "x86_features() | X86_AVX512 | X86_VNNI"),
 ]
 """Replacements by which the code for AVX-512 calls `emulated_avx512.h`: a file, a pattern, and its substitute."""
@@ -91,7 +91,7 @@ def test_avx512_on_avx2(tmp_path):
         text, count = re.subn(pattern, substitute, (step / name).read_text())
         assert count, f"{name} no longer has {pattern}"
         (step / name).write_text(text)
-    for name in ("step_avx512.c", "step_vnni.c"):
+    for name in ("isa/step_avx512.c", "isa/step_vnni.c"):
         (step / name).write_text(f'#include "{HERE / "emulated_avx512.h"}"\n{(step / name).read_text()}')
     program = built(tmp_path, "gcc", "-D_GNU_SOURCE=", "-DNO_AVX_VNNI", step=step, level="-O1")
     assert instructions_that_agree(program) == {"avx2", "avx512", "avx512_vnni"}

@@ -45,8 +45,12 @@ MIRRORS = {
     "answers.c": {"Recall": recall._Native, "Candidates": np.ctypeslib.as_ctypes_type(recall.CANDIDATES_DTYPE)},
     "chain.c": {"Sampler": ChainSampler, "Heads": packed_drafter.NativeHeads, "BlockDraftSource": draft_source._Native},
     "phrases.c": {"Phrases": phrases._Native},
-    # This file defines `exchange`, and includes step.h with all the others.
-    "step/exchange.c": {snake_case(mirror.__name__): mirror for mirror in structures_in(step_library)},
+    "step/step.h": {
+        snake_case(mirror.__name__): mirror
+        for mirror in structures_in(step_library)
+        if mirror is not step_library.Exchange
+    },
+    "step/ranks/shared_memory.c": {"exchange": step_library.Exchange},
 }
 """For each C file, the names of its structures with their mirrors."""
 

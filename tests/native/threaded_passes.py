@@ -11,7 +11,7 @@ from dspark.native import step_library
 from tests.models.random_sources import source_of
 
 THREADS = (1, 2, 3, 7, 70)
-KV_SPLIT = 512  # of attention.h
+KV_SPLIT = 512  # of attention/softmax.h
 TOKENS = [(7 * n * n + n // 3) % 61 for n in range(3 * KV_SPLIT)]
 DENSE = DecoderConfig(8192, 64, 2, 4, 2, 32, 96, 1e-5, 2048, True)
 CONFIGS = {

@@ -3,10 +3,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 
-#define LANES 4
-#define TILE_ROWS 4
-#define SIMD_BACKEND "simd_plain.h"
-#include "member.h"
+#include "stages/tasks.h"
 
 int main(int count, char **arguments)
 {

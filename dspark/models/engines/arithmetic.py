@@ -11,13 +11,13 @@ needs no new version, because the key covers theirs too.
 VERSION = 1
 
 BYTE_ATTENTION_VERSION = 2
-"""Raise this instead if only `native/step/byte_attention.h` has changed, so that the files of other formats still hit.
+"""Raise this instead if only `native/step/attention/attend_int8.h` has changed, so that other formats still hit.
 
 That is the packed engine's attention over a KV cache of 8 bits, in models without an indexer.
 """
 
 INT16_ATTENTION_VERSION = 1
-"""The same for `native/step/int16_attention.h` and `int16_codes.h`, the default KV cache of that engine on x86."""
+"""The same for `attend_int16.h` and `kv_int16.h`, the default KV cache of that engine on x86."""
 
 LABEL = "dspark 0.5.0.dev0" if VERSION == 1 else f"arithmetic {VERSION}"
 """The version as `Description.layout` spells it. The first release with such files put its own version there."""

@@ -1,7 +1,9 @@
 /* The entry points that Python calls through ctypes. They detect the CPU's features, and forward each call to the
  * kernels of the instruction set that Python has chosen.
  */
+#include "common.h"
 #include "step.h"
+#include "threads/threadpool.h"
 
 #if defined(STEP_X86)
 #include "../../../proto/dspark_proto/x86.h"

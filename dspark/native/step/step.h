@@ -14,26 +14,6 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#if defined(__x86_64__)
-#define STEP_X86
-#elif defined(__aarch64__) && (defined(__linux__) || defined(__APPLE__)) && (__clang_major__ >= 11 || __GNUC__ >= 10)
-#define STEP_ARM
-#endif
-
-#define INLINE static inline __attribute__((always_inline, unused))
-#define EXPORT __attribute__((visibility("default")))
-
-/* The quantisation block size, like ggml's QK8_0: this many consecutive weights or activations share a scale. It is a
- * multiple of every panel width, so matrices and buffers are padded to it. */
-#define BLOCK 32
-/* These two limits size arrays on the stack. Larger models do not run in these kernels. */
-#define MAX_HEAD_DIM 512
-#define MAX_CONV_KERNEL_SIZE 16
-
-INLINE int64_t round_up(int64_t n, int64_t multiple) { return (n + multiple - 1) / multiple * multiple; }
-INLINE int64_t min_i64(int64_t a, int64_t b) { return a < b ? a : b; }
-INLINE int64_t max_i64(int64_t a, int64_t b) { return a > b ? a : b; }
-
 /* The format of a packed matrix. Packing keeps the quants and scales of the GGUF type with the same name, and only
  * reorders them. matmul/weight_layout.h draws each layout. */
 enum format {
@@ -361,21 +341,6 @@ typedef struct {
     int64_t scratch_bytes;
     int64_t rows, k;
 } moe_args;
-
-/* Call `work(context)` on up to `openmp->threads` threads, which must divide the work among themselves. */
-void dspark_openmp_run(const openmp_threads *openmp, void (*work)(void *), void *context);
-
-/* Reserve the pool for a series of jobs with up to `thread_count` threads. A second caller blocks until the release. */
-void dspark_threadpool_acquire(int thread_count);
-
-/* Run one job: call `work(context, thread_index, thread_count)` once for every index, and return when all are done. One
- * thread may run several indices in turn, so they must not wait for each other. */
-void dspark_threadpool_dispatch(void (*work)(void *, int, int), void *context, int thread_count);
-
-void dspark_threadpool_release(void);
-
-/* Acquire the pool, dispatch one job, and release the pool. */
-EXPORT void dspark_threadpool_run(void (*work)(void *, int, int), void *context, int thread_count);
 
 /* The arguments of the benchmark of peak arithmetic throughput. */
 typedef struct {

@@ -1,4 +1,7 @@
-"""Reorders the tensors of mixers into the layout that `native/step/streams.h` reads. No matrix changes a value."""
+"""Reorders the tensors of mixers into the layout that `native/step/layers/hyper_connections.h` reads.
+
+No matrix changes a value.
+"""
 
 from __future__ import annotations
 

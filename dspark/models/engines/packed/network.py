@@ -1,7 +1,7 @@
 """A decoder whose weights stay packed, and the native passes over it: what a target and a drafter have in common.
 
-The weights keep the codes and scales of their file (see `dspark/native/step/panels.h`), activations are integers within
-blocks of 32, and keys and values are floats or integers. A token's results depend on its request alone.
+The weights keep the codes and scales of their file (see `dspark/native/step/matmul/weight_layout.h`), activations are
+integers within blocks of 32, and keys and values are floats or integers. A token's results depend on its request alone.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The memory of keys and values in the compiled pass; `native/step/attention.h` has their layout."""
+"""The memory of keys and values in the compiled pass; `native/step/attention/kv_cache.h` has their layout."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The recurrent states of the compiled pass, and the recent inputs that it reads again after a rollback.
 
-`native/step/delta_net.h` and `ngrams.h` read them.
+`native/step/layers/delta_net.h` and `layers/ngram_embedding.h` read them.
 """
 
 from __future__ import annotations

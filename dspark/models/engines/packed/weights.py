@@ -1,7 +1,8 @@
 """Weights in the order in which the compiled pass reads them, and as their file has them: no value changes.
 
 A `StoredTensor` is a matrix of a GGUF file or of a safetensors checkpoint, byte for byte. `Panels` puts them in groups
-of outputs (`dspark/native/step/panels.h`), which is about as quick as reading them, so nothing is kept on disk.
+of outputs (`dspark/native/step/matmul/weight_layout.h`), which is about as quick as reading them, so nothing is kept on
+disk.
 """
 
 from __future__ import annotations
@@ -140,7 +141,7 @@ class Panels:
 
 @cache
 def _grid(kind: int) -> bytes | None:
-    """The points that the blocks of an IQ format name, as `unpack.h` reads them: by the rank of each magnitude."""
+    """Return the grid of an IQ format as `matmul/gguf_blocks.h` reads it, with the rank of each magnitude."""
     reader = getattr(gguf.quants, gguf.GGMLQuantizationType(kind).name, None)
     if reader is None or reader.grid_hex is None:
         return None

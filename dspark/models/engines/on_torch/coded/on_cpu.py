@@ -1,5 +1,5 @@
-"""The compiled products of a CPU: FP8 and bf16 straight from the stored bytes (`stored_products.h`), and experts
-from panels, by the stages of the packed pass (`mixture.h`).
+"""The compiled products of a CPU: FP8 and bf16 straight from the stored bytes (`matmul/row_major_matmul.h`), and
+experts from panels, by the stages of the packed pass (`layers/moe.h`).
 
 They run on torch's threads, and a row has the same bits in any batch.
 """

@@ -1,0 +1,39 @@
+/* Macros, limits and integer helpers that all kernels use. */
+#ifndef DSPARK_STEP_COMMON_H
+#define DSPARK_STEP_COMMON_H
+
+#include <stddef.h>
+#include <stdint.h>
+#include <string.h>
+
+#if defined(__x86_64__)
+#define STEP_X86
+#elif defined(__aarch64__) && (defined(__linux__) || defined(__APPLE__)) && (__clang_major__ >= 11 || __GNUC__ >= 10)
+#define STEP_ARM
+#endif
+
+#define INLINE static inline __attribute__((always_inline, unused))
+#define EXPORT __attribute__((visibility("default")))
+
+/* The quantisation block size, like ggml's QK8_0: this many consecutive weights or activations share a scale. It is a
+ * multiple of every panel width, so matrices and buffers are padded to it. */
+#define BLOCK 32
+/* These two limits size arrays on the stack. Larger models do not run in these kernels. */
+#define MAX_HEAD_DIM 512
+#define MAX_CONV_KERNEL_SIZE 16
+
+INLINE int64_t round_up(int64_t n, int64_t multiple) { return (n + multiple - 1) / multiple * multiple; }
+INLINE int64_t min_i64(int64_t a, int64_t b) { return a < b ? a : b; }
+INLINE int64_t max_i64(int64_t a, int64_t b) { return a > b ? a : b; }
+
+/* The half-open interval [begin, end). */
+typedef struct {
+    int64_t begin, end;
+} range;
+
+INLINE void copy_range(float *dst, const float *src, range part)
+{
+    memcpy(dst + part.begin, src + part.begin, (size_t)(part.end - part.begin) * 4);
+}
+
+#endif

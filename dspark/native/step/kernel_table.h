@@ -1,0 +1,28 @@
+/* Includes all kernels and defines their `kernel_table`. Each file in isa/ compiles this once for its instruction set,
+ * under its own KERNEL_TABLE_NAME, and step.c chooses among the tables at run time.
+ */
+#ifndef DSPARK_STEP_KERNEL_TABLE_H
+#define DSPARK_STEP_KERNEL_TABLE_H
+
+#include "forward.h"
+#include "matmul/decode_weights.h"
+#include "matmul/dequantize.h"
+#include "matmul/peak_benchmark.h"
+#include "matmul/row_major_matmul.h"
+#include "simd/simd.h"
+#include "single_ops.h"
+#include "step.h"
+
+const kernel_table KERNEL_TABLE_NAME = {
+    .forward = run_pass,
+    .matmul = run_matmul,
+    .dequantize_column = dequantize_column,
+    .row_major_matmul = run_row_major_matmul,
+    .sum_experts = run_experts,
+    .benchmark_multiply = benchmark_multiply,
+    .panel_columns = PANEL_COLUMNS,
+    .interleaves_k_quants = INTERLEAVE_K_QUANTS,
+    .q8_is_unsigned = HAS_UNSIGNED_OFFSET(FORMAT_Q8_0, 1),
+};
+
+#endif

@@ -1,0 +1,91 @@
+/* The dense feed-forward network, SwiGLU or GeGLU: down(activation(gate(x)) * up(x)). It is also an MoE layer's shared
+ * expert.
+ *
+ * It takes two stages. The first fuses the gate and up projections with the activation and with the quantisation of the
+ * result, and the second is the down projection.
+ */
+#ifndef DSPARK_STEP_LAYERS_FFN_H
+#define DSPARK_STEP_LAYERS_FFN_H
+
+#include "../common.h"
+#include "../matmul/activations.h"
+#include "../matmul/matmul.h"
+#include "../matmul/quantize_activations.h"
+#include "../matmul/tile.h"
+#include "../simd/simd.h"
+#include "../simd/vector_math.h"
+#include "../stages/context.h"
+#include "../stages/input_norm.h"
+#include "../stages/parallel_matmul.h"
+#include "../stages/run_stage.h"
+#include "../stages/shards.h"
+#include "../stages/tasks.h"
+#include "../step.h"
+#include "residual.h"
+
+/* Stage: compute activation(gate(x)) * up(x) into `ctx->intermediate`. A task is BLOCK columns wide, so that it can
+ * quantise its own output. */
+static void ffn_gate_up(const thread_context *ctx)
+{
+    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const activations normed = normed_input(ctx, first_panel(ctx, &layer->gate, BLOCK));
+    const activations intermediate = INPUTS_FOR(&ctx->intermediate, &layer->down);
+    const int64_t uses_gelu = ctx->net->gelu;
+    EACH_TILE(ctx, tasks, column, row, row_count,
+              MATMUL_TASKS(layer->gate.out_features, BLOCK, ctx->pass->rows, ctx->net->hidden_size)) {
+        _Alignas(64) float block[TILE_ROWS][BLOCK];
+        prefetch_tile_for_write(&intermediate, row, column, row_count);
+        for (int i = 0; i < BLOCK; i += PANEL_COLUMNS) {
+            output_tile gate, up;
+            matmul_tile(&layer->gate, column + i, &normed, row, (int)row_count, gate);
+            matmul_tile(&layer->up, column + i, &normed, row, (int)row_count, up);
+            for (int r = 0; r < row_count; r++)
+                EACH_VECTOR(v)
+                    store(block[r] + i + v * LANES, (uses_gelu ? gelu(gate[r][v]) : silu(gate[r][v])) * up[r][v]);
+        }
+        if (uses_all_gather(ctx))
+            for (int r = 0; r < row_count; r++)
+                emit_activations(ctx, &intermediate, row + r, column, block[r], BLOCK);
+        else
+            quantize_tile(&intermediate, row, column, (const float *)block, row_count);
+    }
+    prefetch_next_matmul(ctx, &layer->down, PANEL_COLUMNS);
+}
+
+/* Stage: apply the down projection and add it to the residual stream. */
+static void ffn_down_and_add(const thread_context *ctx)
+{
+    matmul_into_residual(ctx, &ctx->net->layers[ctx->layer_index].down, &ctx->intermediate);
+}
+
+/* Return activation(gate) * up, including the clamped variants that some MoE models use. */
+INLINE vec_f32 gated_activation(const network *net, vec_f32 gate, vec_f32 up)
+{
+    const float limit = (float)net->swiglu_limit;
+    if (!limit)
+        return (net->gelu ? gelu(gate) : silu(gate)) * up;
+    /* Clamp the gate from above, and `up` from both sides. */
+    gate = -vec_max(broadcast(-limit), -gate);
+    up = -vec_max(broadcast(-limit), -vec_max(broadcast(-limit), up));
+    if (net->clamped_silu)
+        return silu(gate) * up;
+    /* This is gpt-oss's variant. */
+    return gate / (vec_exp(gate * -1.702f) + 1.0f) * (up + 1.0f);
+}
+
+/* Stage: apply the down projection into `ctx->sublayer_output`, for a shared expert or before an all-reduce. */
+static void ffn_down_to_buffer(const thread_context *ctx)
+{
+    matmul(ctx, &ctx->net->layers[ctx->layer_index].down, &ctx->intermediate, ctx->pass->rows, NULL, 1,
+           ctx->sublayer_output);
+}
+
+/* Compute the dense FFN or the shared expert into `sublayer_output`, without adding it to the residual stream. */
+static void run_ffn_to_buffer(thread_context *ctx, const decoder_layer *layer)
+{
+    run_stage_with_norm(ctx, ffn_gate_up,
+                        (norm_request){layer->ffn_norm, ctx->pass->rows, .consumers = {&layer->gate, &layer->up}});
+    run_stage(ctx, ffn_down_to_buffer, threads_for_matmul(ctx, &layer->down));
+}
+
+#endif

@@ -1,0 +1,284 @@
+/* The mixture-of-experts (MoE) layer. Its steps are:
+ *
+ *   moe_router               compute each row's logits over the experts
+ *   moe_select_experts       take the top-k, and their softmax as routing weights
+ *   sort_choices_by_expert   group the rows into one batch per expert, so that its weights are read only once
+ *   moe_gate_up, moe_down    run each expert's FFN on its batch, like ggml's mul_mat_id
+ *   moe_combine              add the weighted outputs and the shared expert's to the residual stream
+ *
+ * A *choice* is one pair of a row and a selected expert. Each choice has its own output buffer, and a row's outputs are
+ * added in the order of its logits. So neither the other rows nor the threads change its bits.
+ */
+#ifndef DSPARK_STEP_LAYERS_MOE_H
+#define DSPARK_STEP_LAYERS_MOE_H
+
+#include <string.h>
+
+#include "../common.h"
+#include "../matmul/activations.h"
+#include "../matmul/matmul.h"
+#include "../matmul/quantize_activations.h"
+#include "../matmul/tile.h"
+#include "../matmul/weight_layout.h"
+#include "../simd/prefetch.h"
+#include "../simd/simd.h"
+#include "../simd/vector_math.h"
+#include "../stages/context.h"
+#include "../stages/input_norm.h"
+#include "../stages/parallel_matmul.h"
+#include "../stages/run_stage.h"
+#include "../stages/tasks.h"
+#include "../step.h"
+#include "../threads/work_stealing.h"
+#include "ffn.h"
+
+/* Stage: compute the router's logits into `routing.scores`. */
+static void moe_router(const thread_context *ctx)
+{
+    const matrix *router = &ctx->net->layers[ctx->layer_index].experts.router;
+    const activations normed = normed_input(ctx, first_panel(ctx, router, PANEL_COLUMNS));
+    matmul(ctx, router, &normed, ctx->pass->rows, NULL, 1, ctx->routing.scores);
+}
+
+/* Write the indices of the `top_k` highest scores in descending order, by insertion sort. Of equal ones, the first
+ * wins. */
+static void top_k_experts(const float *scores, int64_t count, int64_t top_k, int32_t *experts)
+{
+    for (int32_t expert = 0; expert < count; expert++) {
+        int64_t rank = min_i64(expert, top_k);
+        for (; rank && scores[expert] > scores[experts[rank - 1]]; rank--)
+            if (rank < top_k)
+                experts[rank] = experts[rank - 1];
+        if (rank < top_k)
+            experts[rank] = expert;
+    }
+}
+
+/* Stage: select each row's experts, and compute their routing weights. */
+static void moe_select_experts(const thread_context *ctx)
+{
+    const network *net = ctx->net;
+    const float *scales = net->layers[ctx->layer_index].experts.scales;
+    const int64_t top_k = net->active_experts;
+    EACH_PASS_ROW(ctx, row) {
+        const float *scores = ctx->routing.scores + row * round_up(net->expert_count, BLOCK);
+        int32_t *experts = ctx->routing.experts + row * top_k;
+        float *weights = ctx->routing.weights + row * top_k;
+        float sum_exp = 0;
+        top_k_experts(scores, net->expert_count, top_k, experts);
+        for (int64_t i = 0; i < top_k; i++)
+            weights[i] = scalar_exp(scores[experts[i]] - scores[experts[0]]);
+        for (int64_t i = 0; i < (net->softmax_of_all ? net->expert_count : top_k); i++)
+            sum_exp += net->softmax_of_all ? scalar_exp(scores[i] - scores[experts[0]]) : weights[i];
+        for (int64_t i = 0; i < top_k; i++)
+            weights[i] *= (scales ? scales[experts[i]] : 1) / sum_exp;
+    }
+}
+
+/* Sort the choices by expert with a counting sort, and cut them into batches. The driving thread does this alone. */
+static void sort_choices_by_expert(thread_context *ctx)
+{
+    moe_routing *routing = &ctx->routing;
+    const int64_t expert_count = ctx->net->expert_count;
+    const int64_t choices = ctx->pass->rows * ctx->net->active_experts;
+    const int64_t max_batch_rows = chunk_rows(ctx->net->hidden_size);
+    /* `expert_ends` first holds each expert's count, then its start, and after the last loop its end. */
+    memset(routing->expert_ends, 0, (size_t)expert_count * sizeof *routing->expert_ends);
+    for (int64_t choice = 0; choice < choices; choice++)
+        if (routing->experts[choice] >= 0)
+            routing->expert_ends[routing->experts[choice]]++;
+    routing->batch_count = 0;
+    for (int64_t expert = 0, first = 0, intermediate_row = 0; expert < expert_count; expert++) {
+        const int64_t end = first + routing->expert_ends[expert];
+        routing->expert_ends[expert] = (int32_t)first;
+        for (int64_t row_count; (row_count = min_i64(max_batch_rows, end - first));
+             first += row_count, intermediate_row += round_up(row_count, TILE_ROWS))
+            routing->batches[routing->batch_count++] = (expert_batch){expert, first, row_count, intermediate_row};
+    }
+    for (int32_t choice = 0; choice < choices; choice++)
+        if (routing->experts[choice] >= 0)
+            routing->sorted_choices[routing->expert_ends[routing->experts[choice]]++] = choice;
+}
+
+/* The parallel loop over all expert batches, and over an expert's `width` output features in steps of BLOCK. It
+ * declares the batch's index, and the task's first column within the expert. The inner loop runs once. */
+#define EACH_EXPERT_TASK(ctx, batch_index, first_column, width)                                                        \
+    for (task_iterator tasks_ = {(ctx)->routing.batch_count * (width), BLOCK, 1, 1, .max_claim = 4,                    \
+                                 .over_experts = 1};                                                                   \
+         next_task(ctx, &tasks_);)                                                                                     \
+        for (int64_t batch_index = tasks_.column / (width), first_column = tasks_.column % (width), once_ = 1; once_;  \
+             once_ = 0)
+
+/* Stage: compute activation(gate(x)) * up(x) for every expert batch, into `routing.intermediate`. */
+static void moe_gate_up(const thread_context *ctx)
+{
+    const moe_routing *routing = &ctx->routing;
+    const moe_weights *moe = &ctx->net->layers[ctx->layer_index].experts;
+    const int64_t width = moe->down.in_features;
+    const int64_t first_batch = first_expert_task(ctx, ctx->thread_index, 1);
+    const activations normed = normed_input(ctx, panel_at(&moe->gate, routing->batches[first_batch].expert * width));
+    const activations gathered = INPUTS_FOR(&ctx->gathered, &moe->gate, &moe->up);
+    const activations intermediate = INPUTS_FOR(&routing->intermediate, &moe->down);
+    const activations *inputs = NULL;
+    int64_t prepared_batch = -1;
+    EACH_EXPERT_TASK(ctx, batch_index, column, width) {
+        const expert_batch *batch = routing->batches + batch_index;
+        const int64_t output = batch->expert * width + column;
+        if (batch_index != prepared_batch) {
+            prefetch(panel_at(&moe->gate, output), PREFETCH_DISTANCE / 2);
+            /* Gather the batch's rows, unless it has all rows of the pass. No row chooses an expert twice. */
+            inputs = batch->row_count == ctx->pass->rows ? &normed : &gathered;
+            for (int64_t i = 0; inputs == &gathered && i < batch->row_count; i++)
+                copy_quantized_row(&normed, routing->sorted_choices[batch->first_choice + i] / ctx->net->active_experts,
+                                   &gathered, i);
+            if (inputs == &gathered)
+                store_super_scales(&gathered, 0, batch->row_count);
+            prepared_batch = batch_index;
+        }
+        for (int64_t row = 0, row_count; (row_count = min_i64(TILE_ROWS, batch->row_count - row)) > 0;
+             row += TILE_ROWS) {
+            _Alignas(64) float block[TILE_ROWS][BLOCK];
+            prefetch_tile_for_write(&intermediate, batch->intermediate_row + row, column, row_count);
+            for (int i = 0; i < BLOCK; i += PANEL_COLUMNS) {
+                output_tile gate, up;
+                matmul_tile(&moe->gate, output + i, inputs, row, (int)row_count, gate);
+                matmul_tile(&moe->up, output + i, inputs, row, (int)row_count, up);
+                for (int r = 0; r < row_count; r++)
+                    EACH_VECTOR(v)
+                        store(block[r] + i + v * LANES, gated_activation(ctx->net, gate[r][v], up[r][v]));
+            }
+            quantize_tile(&intermediate, batch->intermediate_row + row, column, (const float *)block, row_count);
+        }
+    }
+    prefetch(panel_at(&moe->down, routing->batches[first_batch].expert * ctx->net->hidden_size), PREFETCH_DISTANCE);
+}
+
+/* Stage: apply each expert's down projection, and scatter the rows to their choices in `routing.outputs`. */
+static void moe_down(const thread_context *ctx)
+{
+    const moe_routing *routing = &ctx->routing;
+    const matrix *down = &ctx->net->layers[ctx->layer_index].experts.down;
+    const int64_t width = ctx->net->hidden_size;
+    activations intermediate;
+    int64_t prepared_batch = -1;
+    EACH_EXPERT_TASK(ctx, batch_index, column, width) {
+        const expert_batch *batch = routing->batches + batch_index;
+        if (batch_index != prepared_batch) {
+            intermediate = with_super_scales(ctx, &routing->intermediate, down, batch->intermediate_row,
+                                             batch->intermediate_row + batch->row_count);
+            prepared_batch = batch_index;
+        }
+        for (int64_t panel_column = column; panel_column < column + BLOCK; panel_column += PANEL_COLUMNS)
+            for (int64_t row = 0, row_count; (row_count = min_i64(TILE_ROWS, batch->row_count - row)) > 0;
+                 row += TILE_ROWS) {
+                const int32_t *choices = routing->sorted_choices + batch->first_choice + row;
+                output_tile y;
+                for (int r = 0; r < row_count; r++)
+                    prefetch_for_write(routing->outputs + choices[r] * width + panel_column, 1, 0);
+                matmul_tile(down, batch->expert * width + panel_column, &intermediate, batch->intermediate_row + row,
+                            (int)row_count, y);
+                for (int r = 0; r < row_count; r++)
+                    EACH_VECTOR(v)
+                        store(routing->outputs + choices[r] * width + panel_column + v * LANES, y[r][v]);
+            }
+    }
+}
+
+/* Return the sigmoid gate of the shared expert for one row. This overwrites `ctx->row_buffer`. */
+static float shared_expert_weight(const thread_context *ctx, const decoder_layer *layer, int64_t row)
+{
+    const float *x = sublayer_input(ctx, row);
+    vec_f32 score = {0};
+    if (layer->ffn_norm) {
+        rms_norm(x, layer->ffn_norm, ctx->net->hidden_size, (float)ctx->net->epsilon, ctx->row_buffer);
+        x = ctx->row_buffer;
+    }
+    for (int64_t i = 0; i < ctx->net->hidden_size; i += LANES)
+        score = fmadd(load(x + i), load(layer->experts.shared_gate + i), score);
+    return 1 / (1 + scalar_exp(-reduce_sum(score)));
+}
+
+/* Write the weighted sum of the outputs of a row's routed experts. */
+INLINE void sum_routed_experts(const thread_context *ctx, int64_t row, float *sum)
+{
+    const int64_t width = ctx->net->hidden_size;
+    const int64_t top_k = ctx->net->active_experts;
+    const float *outputs = ctx->routing.outputs + row * top_k * width;
+    const float *weights = ctx->routing.weights + row * top_k;
+    for (int64_t i = 0; i < width; i += LANES) {
+        vec_f32 total = {0};
+        for (int64_t choice = 0; choice < top_k; choice++)
+            total = fmadd(load(outputs + choice * width + i), broadcast(weights[choice]), total);
+        store(sum + i, total);
+    }
+}
+
+/* Stage: add the weighted outputs of each row's routed experts, and the shared expert's, to the residual stream. */
+static void moe_combine(const thread_context *ctx)
+{
+    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const moe_weights *moe = &layer->experts;
+    const int64_t width = ctx->net->hidden_size;
+    const float epsilon = (float)ctx->net->epsilon;
+    EACH_PASS_ROW(ctx, row) {
+        float *x = ctx->residual + row * width;
+        float *shared = ctx->sublayer_output + row * width;
+        float *sum = ctx->row_buffer;
+        const float shared_weight = moe->shared_gate ? shared_expert_weight(ctx, layer, row) : 1;
+        sum_routed_experts(ctx, row, sum);
+        if (moe->output_norm) {
+            rms_norm(sum, moe->output_norm, width, epsilon, sum);
+            rms_norm(shared, moe->shared_norm, width, epsilon, shared);
+        }
+        if (layer->down.out_features)
+            add_scaled(sum, shared, shared_weight, width);
+        if (layer->ffn_output_norm)
+            rms_norm(sum, layer->ffn_output_norm, width, epsilon, sum);
+        add_scaled(x, sum, (float)ctx->net->residual_scale, width);
+    }
+}
+
+/* Return the thread count for one of the experts' matmuls. Computing four rows costs about as much as reading an
+ * expert. */
+INLINE int threads_for_experts(const thread_context *ctx, const matrix *weight)
+{
+    const int64_t expert_reads = max_i64(ctx->routing.batch_count, ctx->pass->rows * ctx->net->active_experts / 4);
+    return threads_for_bytes(ctx->max_threads,
+                             weight->out_features / ctx->net->expert_count * weight->column_bytes * expert_reads);
+}
+
+INLINE int64_t matrix_bytes(const matrix *weight) { return weight->out_features * weight->column_bytes; }
+
+/* Return the size of the experts that at least one row has chosen. */
+static int64_t chosen_expert_bytes(const thread_context *ctx, const moe_weights *moe)
+{
+    const moe_routing *routing = &ctx->routing;
+    int64_t chosen = 0;
+    for (int64_t i = 0; i < routing->batch_count; i++)
+        if (!i || routing->batches[i].expert != routing->batches[i - 1].expert)
+            chosen++;
+    return chosen * (matrix_bytes(&moe->gate) + matrix_bytes(&moe->up) + matrix_bytes(&moe->down)) /
+           ctx->net->expert_count;
+}
+
+/* Compute the output of every choice, after `sort_choices_by_expert`. */
+static void run_routed_experts(thread_context *ctx, const moe_weights *moe)
+{
+    if (ctx->pass->expert_bytes)
+        *ctx->pass->expert_bytes += chosen_expert_bytes(ctx, moe);
+    prepare_normed_input(ctx, (norm_request){moe->input_norm, ctx->pass->rows, .consumers = {&moe->gate, &moe->up}});
+    run_stage(ctx, moe_gate_up, threads_for_experts(ctx, &moe->gate));
+    run_stage(ctx, moe_down, threads_for_experts(ctx, &moe->down));
+}
+
+/* Select experts by the router's logits, and compute their outputs and the shared expert's. */
+static void run_moe_after_router(thread_context *ctx, const decoder_layer *layer)
+{
+    run_row_stage(ctx, moe_select_experts);
+    sort_choices_by_expert(ctx);
+    run_routed_experts(ctx, &layer->experts);
+    if (layer->down.out_features)
+        run_ffn_to_buffer(ctx, layer);
+}
+
+#endif

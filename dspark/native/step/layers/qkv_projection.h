@@ -1,0 +1,135 @@
+/* The first stage of an attention layer. It fuses the Q, K and V projections with the per-head norms, RoPE and the
+ * writes to the KV cache. The queries go to `ctx->queries`, where attention.h or sparse_attention.h reads them.
+ */
+#ifndef DSPARK_STEP_LAYERS_QKV_PROJECTION_H
+#define DSPARK_STEP_LAYERS_QKV_PROJECTION_H
+
+#include <math.h>
+
+#include "../attention/kv_cache.h"
+#include "../common.h"
+#include "../matmul/activations.h"
+#include "../matmul/gemm_float.h"
+#include "../matmul/matmul.h"
+#include "../matmul/tile.h"
+#include "../matmul/weight_layout.h"
+#include "../simd/prefetch.h"
+#include "../simd/simd.h"
+#include "../simd/vector_math.h"
+#include "../stages/context.h"
+#include "../stages/input_norm.h"
+#include "../stages/parallel_matmul.h"
+#include "../stages/tasks.h"
+#include "../step.h"
+#include "rope.h"
+
+/* Prefetch the cache lines to which these rows' keys or values will be written. Consecutive keys share their lines, so
+ * the first row is enough for them. */
+INLINE void prefetch_kv_for_write(const thread_context *ctx, int is_key, range rows, int64_t head, int64_t first_dim,
+                                  int64_t count)
+{
+    for (const row_location *location = ctx->locations + rows.begin;
+         location < ctx->locations + (is_key ? rows.begin + 1 : rows.end); location++) {
+        const kv_head_view kv =
+            view_kv_head(ctx->net, ctx->cache, ctx->net->layers + ctx->layer_index, location->slot, head);
+        if (kv.row_major)
+            prefetch_for_write(row_major_address(&kv, is_key ? kv.keys : kv.values, location->position, first_dim),
+                               count * element_size(kv.format) / 64, 64);
+        else
+            is_key ? prefetch_key_for_write(&kv, location->position, first_dim, count)
+                   : prefetch_value_for_write(&kv, location->position, first_dim, count);
+    }
+}
+
+/* Return which of the Q, K and V projections a column belongs to. */
+INLINE const projection *projection_at(const projection *const projections[3], int64_t column)
+{
+    if (column >= projections[2]->first_column)
+        return projections[2];
+    return column >= projections[1]->first_column ? projections[1] : projections[0];
+}
+
+/* Store a key, before its norm and RoPE, as the value of a layer without a V matrix. This undoes the pairing of the
+ * dimensions for RoPE, which values do not have. */
+static void store_key_as_value(const thread_context *ctx, const decoder_layer *layer, row_location location,
+                               int64_t head, const float *key)
+{
+    const kv_head_view kv = view_kv_head(ctx->net, ctx->cache, layer, location.slot, head);
+    _Alignas(64) float value[MAX_HEAD_DIM];
+    for (int64_t i = 0, half = layer->head_dim / 2; i < half; i++) {
+        value[i] = key[2 * i];
+        value[half + i] = key[2 * i + 1];
+    }
+    if (layer->v_norm)
+        rms_norm(value, layer->v_norm, layer->head_dim, (float)ctx->net->epsilon, value);
+    store_value(&kv, location.position, 0, value, layer->head_dim);
+}
+
+/* Stage: compute the queries, and store the keys and values. A pass that only fills the cache from taps has no
+ * queries. */
+static void qkv_projection(const thread_context *ctx)
+{
+    const network *net = ctx->net;
+    const decoder_layer *layer = net->layers + ctx->layer_index;
+    const int64_t head_dim = layer->head_dim;
+    const int64_t heads_per_kv = net->heads / layer->kv_heads;
+    const int64_t total_rows = ctx->pass->rows;
+    const projection queries = {&layer->q, layer->q_norm, 0};
+    const projection keys = {&layer->k, layer->k_norm, ctx->tap_inputs ? 0 : layer->q.out_features};
+    const projection values = {&layer->v, layer->v_norm, keys.first_column + layer->k.out_features};
+    /* A norm or an integer scale needs the whole head in one task. Otherwise a task is one panel. */
+    const int needs_whole_heads =
+        layer->q_norm || layer->v_norm || !layer->v.out_features || ctx->cache->scales || ctx->cache->is_int16;
+    const int64_t task_width = needs_whole_heads ? head_dim : PANEL_COLUMNS;
+    const float query_scale = (float)layer->query_scale / sqrtf((float)head_dim);
+    const projection *const projections[] = {&queries, &keys, &values};
+    const int64_t total_columns = values.first_column + layer->v.out_features;
+    const int64_t first_column = thread_share(ctx, total_columns, task_width).begin;
+    const projection *current = projection_at(projections, first_column);
+    const activations normed = normed_input(ctx, panel_at(current->weight, first_column - current->first_column));
+    EACH_TILE(ctx, tasks, column, row, row_count,
+              MATMUL_TASKS(total_columns, task_width, total_rows, net->hidden_size)) {
+        current = projection_at(projections, column);
+        const int64_t output = column - current->first_column;
+        const int64_t head = output / head_dim;
+        const int64_t dim = output % head_dim;
+        const int64_t first_query = head / heads_per_kv * total_rows * heads_per_kv + head % heads_per_kv;
+        _Alignas(64) float head_rows[TILE_ROWS][MAX_HEAD_DIM];
+        if (current == &queries)
+            prefetch_for_write(ctx->queries + (first_query + row * heads_per_kv) * head_dim + dim, row_count,
+                               4 * heads_per_kv * head_dim);
+        else
+            prefetch_kv_for_write(ctx, current == &keys, (range){row, row + row_count}, head, dim, task_width);
+        /* Project this tile's rows. */
+        for (int64_t i = 0; i < task_width; i += PANEL_COLUMNS) {
+            output_tile y;
+            matmul_tile(current->weight, output + i, &normed, row, (int)row_count, y);
+            for (int r = 0; r < row_count; r++)
+                EACH_VECTOR(v)
+                    store(head_rows[r] + i + v * LANES, y[r][v]);
+        }
+        /* Norm, rotate and store each of them. */
+        for (int r = 0; r < row_count; r++) {
+            const row_location location = ctx->locations[row + r];
+            const rope_angles angles = angles_of_row(ctx, layer, row + r);
+            if (current == &keys && !layer->v.out_features)
+                store_key_as_value(ctx, layer, location, head, head_rows[r]);
+            if (current->head_norm)
+                rms_norm(head_rows[r], current->head_norm, head_dim, (float)net->epsilon, head_rows[r]);
+            if (current == &queries) {
+                float *query = ctx->queries + (first_query + (row + r) * heads_per_kv) * head_dim;
+                apply_rope(&angles, dim, head_rows[r], task_width, query_scale, query + dim);
+                continue;
+            }
+            const kv_head_view kv = view_kv_head(net, ctx->cache, layer, location.slot, head);
+            if (current == &keys) {
+                apply_rope(&angles, dim, head_rows[r], task_width, 1, head_rows[r]);
+                store_key(&kv, location.position, dim, head_rows[r], task_width);
+            } else {
+                store_value(&kv, location.position, dim, head_rows[r], task_width);
+            }
+        }
+    }
+}
+
+#endif

@@ -1,0 +1,118 @@
+/* Loads quants and scales from a block of packed weights into vectors. weight_layout.h draws the bytes that it reads.
+ *
+ * Each function serves vector `v` (0 or 1) of a panel, with one column per lane. A *group* is the consecutive inputs
+ * that fill a lane: four int8 if INT8 is set, and otherwise two int16. In the kernels, parameters in capitals are
+ * constants.
+ */
+#ifndef DSPARK_STEP_MATMUL_DECODE_WEIGHTS_H
+#define DSPARK_STEP_MATMUL_DECODE_WEIGHTS_H
+
+#include "../common.h"
+#include "../simd/simd.h"
+#include "../step.h"
+#include "activations.h"
+#include "weight_layout.h"
+
+/* Sign-extend the even or the odd bytes to int16. */
+INLINE vec_i32 sign_extend_alternate_bytes(vec_u16 word, unsigned odd)
+{
+    return (vec_i32)((vec_i16)(odd ? word : word << 8) >> 8);
+}
+
+/* Extract one group from the field qs or qh, which has BITS bits per quant, and shift it to start at `dst_bit`. */
+INLINE vec_i32 extract_bit_plane(const int INT8, const int BITS, const char *words, unsigned group,
+                                 const unsigned dst_bit)
+{
+    const unsigned groups_per_word = (INT8 ? 8 : 16) / BITS;
+    const unsigned src_bit = group % groups_per_word * BITS;
+    const vec_u16 word = (vec_u16)load(words + group / groups_per_word * 4 * PANEL_COLUMNS);
+    if (BITS == 8)
+        return INT8 ? (vec_i32)word : sign_extend_alternate_bytes(word, group % 2);
+    const int32_t mask = ((1 << BITS) - 1) * (INT8 ? 0x01010101 : 0x00010001);
+    /* The int16 kernels are not unrolled, so `group` is not a constant there, and two shifts avoid a branch. */
+    if (!INT8)
+        return ((vec_i32)(word >> src_bit) & mask) << dst_bit;
+    return (vec_i32)(src_bit > dst_bit ? word >> (src_bit - dst_bit) : word << (dst_bit - src_bit)) & mask << dst_bit;
+}
+
+/* Extract the codebook indices of the four inputs from 4 * group on, one per byte. */
+INLINE vec_i32 extract_codebook_indices(const int BITS, const char *words, unsigned group)
+{
+    if (BITS == 3 && group >= 6) {
+        const vec_u16 low = (vec_u16)load(words + group % 2 * 4 * PANEL_COLUMNS);
+        const vec_u16 high = (vec_u16)load(words + 8 * PANEL_COLUMNS);
+        return ((vec_i32)(low >> 6) & 0x03030303) | ((vec_i32)(high >> (4 + group % 2)) & 0x04040404);
+    }
+    const unsigned groups_per_word = 8 / BITS;
+    return (vec_i32)((vec_u16)load(words + group / groups_per_word * 4 * PANEL_COLUMNS) >>
+                     group % groups_per_word * BITS) &
+           ((1 << BITS) - 1) * 0x01010101;
+}
+
+/* Return the quants of one group, or their values in `lookup_table` if the layout has a codebook. */
+INLINE vec_i32 decode_group(const int LAYOUT, const int INT8, vec_i32 lookup_table, const char *block, unsigned group,
+                            int v)
+{
+    const char *qs = block + scale_bytes(LAYOUT) * PANEL_COLUMNS + v * 4 * LANES;
+    if (has_codebook(LAYOUT)) {
+        const vec_i32 values =
+            lookup_bytes(lookup_table, extract_codebook_indices(low_bits(LAYOUT), qs, INT8 ? group : group / 2));
+        return INT8 ? values : sign_extend_alternate_bytes((vec_u16)values, group % 2);
+    }
+    const vec_i32 quants = extract_bit_plane(INT8, low_bits(LAYOUT), qs, group, 0);
+    return high_bits(LAYOUT) ? quants | extract_bit_plane(INT8, high_bits(LAYOUT), qs + 16 * PANEL_COLUMNS, group, 4)
+                             : quants;
+}
+
+/* This says whether signed weights are multiplied as weight + `unsigned_offset`, because `dot_i8` needs them unsigned.
+ * The accumulators then start from the activations' `offset_correction`. */
+#ifdef UNSIGNED_WEIGHTS
+#define HAS_UNSIGNED_OFFSET(LAYOUT, INT8)                                                                              \
+    ((INT8) && ((LAYOUT) == FORMAT_Q8_0 || (LAYOUT) == FORMAT_Q6_K || has_codebook(LAYOUT)))
+#else
+#define HAS_UNSIGNED_OFFSET(LAYOUT, INT8) 0
+#endif
+
+/* Return one group as the dot product needs it. Q6_K loses its zero point here, unless that is its unsigned offset. */
+INLINE vec_i32 load_weight_group(const int LAYOUT, const int INT8, vec_i32 lookup_table, const char *block,
+                                 unsigned group, int v)
+{
+    const vec_i32 quants = decode_group(LAYOUT, INT8, lookup_table, block, group, v);
+    const int32_t sign_bits = (int32_t)0x80808080;
+    if (HAS_UNSIGNED_OFFSET(LAYOUT, INT8) || LAYOUT != FORMAT_Q6_K)
+        return quants;
+    /* For bytes, (q + 96) ^ 128 equals q - 32, and cannot carry into the next byte. */
+    return INT8 ? (vec_i32)((vec_u16)quants + 0x0101 * (128 - 32)) ^ sign_bits : (vec_i32)((vec_u16)quants - 32);
+}
+
+/* Load the factors of weight = scale * (quant - zero_point) + min. `half` matters only with `has_half_block_scales`. */
+INLINE void load_block_scales(const int LAYOUT, const char *super_block, const char *block, int half, int v,
+                              vec_f32 *scale, vec_f32 *min)
+{
+    const char *f16_fields = (super_scale_bytes(LAYOUT) ? super_block : block) + 2 * v * LANES;
+    const char *byte_fields = block + (has_half_block_scales(LAYOUT) ? half * PANEL_COLUMNS : 0) + v * LANES;
+    /* MXFP4's exponent 0, which blocks of zeros have, gives 0 instead of 2^-127. */
+    if (LAYOUT == FORMAT_MXFP4)
+        *scale = (vec_f32)(load_u8_as_i32(byte_fields) << 23);
+    else
+        *scale = load_f16(f16_fields + (LAYOUT == FORMAT_NVFP4 ? half * 2 * PANEL_COLUMNS : 0));
+    *min = has_min(LAYOUT) ? load_f16(f16_fields + 2 * PANEL_COLUMNS) : (vec_f32){0};
+    if (LAYOUT == FORMAT_Q2_K) {
+        *scale *= i32_to_f32(load_u8_as_i32(byte_fields) & 15);
+        *min *= -i32_to_f32(load_u8_as_i32(byte_fields) >> 4);
+    } else if (super_scale_bytes(LAYOUT)) {
+        *scale *= load_i8_as_f32(byte_fields);
+        if (has_min(LAYOUT))
+            *min *= -load_i8_as_f32(byte_fields + PANEL_COLUMNS);
+    }
+}
+
+/* Return a format's codebook as a table for `lookup_bytes`, with the unsigned offset added where the kernel needs
+ * it. */
+INLINE vec_i32 load_codebook(const int LAYOUT, const int INT8, int64_t format)
+{
+    const uint8_t offset = HAS_UNSIGNED_OFFSET(LAYOUT, INT8) ? (uint8_t)unsigned_offset(encoding_for(format, INT8)) : 0;
+    return has_codebook(LAYOUT) ? (vec_i32)((vec_u8)load(codebooks[format].values) + offset) : (vec_i32){0};
+}
+
+#endif

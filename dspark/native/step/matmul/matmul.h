@@ -1,0 +1,108 @@
+/* Instantiates the matmul micro-kernels for every weight layout, and picks one at run time in `matmul_tile`.
+ *
+ * One call multiplies a tile of up to TILE_ROWS tokens with a panel of PANEL_COLUMNS output features, on one thread.
+ * stages/parallel_matmul.h and the layers loop over the tiles and panels.
+ */
+#ifndef DSPARK_STEP_MATMUL_MATMUL_H
+#define DSPARK_STEP_MATMUL_MATMUL_H
+
+#include "../common.h"
+#include "../simd/simd.h"
+#include "../step.h"
+#include "activations.h"
+#include "decode_weights.h"
+#include "gemm_float.h"
+#include "gemm_quantized.h"
+#include "tile.h"
+#include "weight_layout.h"
+
+typedef void quantized_kernel(int row_count, const char *panel, const char *x_tile, int64_t block_count, output_tile y,
+                              int64_t format, const super_block_scales *super_scales);
+typedef void float_kernel(int row_count, const char *panel, const float *x, int64_t stride, int64_t in_features,
+                          output_tile y);
+
+/* Each layout gets an int16 and an int8 kernel, as X(layout, INT8, dispatch macro). Less common layouts are specialised
+ * for fewer row counts, to save compile time. Low-bit weights are seldom worth int16 activations. */
+#define COMMON_LAYOUT(X, name)                                                                                         \
+    X(name, 0, DISPATCH_ROWS)                                                                                          \
+    X(name, 1, DISPATCH_ROWS)
+#define LOW_BIT_LAYOUT(X, name)                                                                                        \
+    X(name, 0, DISPATCH_1_OR_FULL)                                                                                     \
+    X(name, 1, DISPATCH_1_2_4_OR_FULL)
+#define RARE_LAYOUT(X, name)                                                                                           \
+    X(name, 0, DISPATCH_1_OR_FULL)                                                                                     \
+    X(name, 1, DISPATCH_1_OR_FULL)
+#define QUANTIZED_KERNELS(X)                                                                                           \
+    COMMON_LAYOUT(X, Q8_0)                                                                                             \
+    COMMON_LAYOUT(X, Q4_0)                                                                                             \
+    COMMON_LAYOUT(X, Q4_1)                                                                                             \
+    COMMON_LAYOUT(X, Q5_1)                                                                                             \
+    COMMON_LAYOUT(X, Q4_K)                                                                                             \
+    COMMON_LAYOUT(X, Q5_K)                                                                                             \
+    COMMON_LAYOUT(X, Q6_K)                                                                                             \
+    LOW_BIT_LAYOUT(X, MXFP4)                                                                                           \
+    LOW_BIT_LAYOUT(X, IQ4_NL)                                                                                          \
+    LOW_BIT_LAYOUT(X, IQ4_XS)                                                                                          \
+    LOW_BIT_LAYOUT(X, Q3_K)                                                                                            \
+    LOW_BIT_LAYOUT(X, Q2_K)                                                                                            \
+    RARE_LAYOUT(X, NVFP4)                                                                                              \
+    RARE_LAYOUT(X, TQ)
+#define FLOAT_KERNELS(X)                                                                                               \
+    X(F32)                                                                                                             \
+    X(F16)                                                                                                             \
+    X(BF16)
+
+/* This defines, for example, gemm_Q4_K_1 for int8 activations. `format` selects among the layout's codebooks. */
+#define DEFINE_QUANTIZED_KERNEL(name, INT8, DISPATCH)                                                                  \
+    static void gemm_##name##_##INT8(int row_count, const char *panel, const char *x_tile, int64_t block_count,        \
+                                     output_tile y, int64_t format, const super_block_scales *super_scales)            \
+    {                                                                                                                  \
+        const vec_i32 lookup_table = load_codebook(FORMAT_##name, INT8, format);                                       \
+        DISPATCH(row_count, gemm_quantized, FORMAT_##name, INT8, panel, x_tile, block_count, y, lookup_table,          \
+                 super_scales)                                                                                         \
+        for (int r = 0; has_codebook(FORMAT_##name) && r < row_count; r++)                                             \
+            EACH_VECTOR(v)                                                                                             \
+                y[r][v] *= codebooks[format].unit;                                                                     \
+    }
+#define DEFINE_FLOAT_KERNEL(name)                                                                                      \
+    static void gemm_##name(int row_count, const char *panel, const float *x, int64_t stride, int64_t in_features,     \
+                            output_tile y)                                                                             \
+    {                                                                                                                  \
+        DISPATCH_ROWS(row_count, gemm_float, FORMAT_##name, 0, panel, x, stride, in_features, y)                       \
+    }
+#define LIST_QUANTIZED_KERNEL(name, INT8, DISPATCH) [FORMAT_##name][INT8] = gemm_##name##_##INT8,
+#define LIST_FLOAT_KERNEL(name) [FORMAT_##name] = gemm_##name,
+
+QUANTIZED_KERNELS(DEFINE_QUANTIZED_KERNEL)
+FLOAT_KERNELS(DEFINE_FLOAT_KERNEL)
+static quantized_kernel *const quantized_kernels[FORMAT_COUNT][2] = {QUANTIZED_KERNELS(LIST_QUANTIZED_KERNEL)};
+static float_kernel *const float_kernels[] = {FLOAT_KERNELS(LIST_FLOAT_KERNEL)};
+
+/* Compute one tile of y = x @ weight^T + bias: `row_count` rows from `row` on, and PANEL_COLUMNS outputs from `column`
+ * on. `row` must be the start of a tile, and `column` the start of a panel. */
+static void matmul_tile(const matrix *weight, int64_t column, const activations *x, int64_t row, int row_count,
+                        output_tile y)
+{
+    const int64_t block_count = weight->in_features / BLOCK;
+    const int64_t stride = padded_stride(weight->in_features);
+    const int int8_activations = (int)weight->int8_activations;
+    const int encoding = encoding_for(weight->format, int8_activations);
+    if (is_float(weight->format))
+        float_kernels[weight->format](row_count, panel_at(weight, column), x->values + row * stride, stride,
+                                      weight->in_features, y);
+    else
+        quantized_kernels[layout_of(weight->format)][int8_activations](
+            row_count, panel_at(weight, column),
+            x->quants[encoding] + row / TILE_ROWS * block_count * activation_block_bytes(int8_activations), block_count,
+            y, weight->format, super_scales_at(x, row));
+    if (weight->output_scales)
+        for (int r = 0; r < row_count; r++)
+            EACH_VECTOR(v)
+                y[r][v] *= weight->output_scales[column / BLOCK];
+    if (weight->bias)
+        for (int r = 0; r < row_count; r++)
+            EACH_VECTOR(v)
+                y[r][v] += load(weight->bias + column + v * LANES);
+}
+
+#endif

@@ -1,0 +1,59 @@
+/* Tunes how the quantised matmul kernels prefetch their weights. With few rows they are bound by memory bandwidth, so
+ * the distance and the spacing of the prefetches decide their speed. No result depends on this file.
+ *
+ * ROWS, LAYOUT and INT8 are the kernel's compile-time constants, as in gemm_quantized.h.
+ */
+#ifndef DSPARK_STEP_MATMUL_WEIGHT_PREFETCH_H
+#define DSPARK_STEP_MATMUL_WEIGHT_PREFETCH_H
+
+#include "../common.h"
+#include "../simd/prefetch.h"
+#include "../simd/simd.h"
+#include "../step.h"
+#include "weight_layout.h"
+
+/* A third value of INT8, besides 0 and 1: the activations are int8, and the weights are in the cache and need no
+ * pacing. */
+#define INT8_CACHED 2
+
+/* Insert NOPs where a kernel has too little work between its prefetches. AMD's Zen 3 reads memory a sixth faster with
+ * about 25 instructions per cache line than with 8. It seems to drop prefetches that follow each other too closely. */
+INLINE void pace_prefetches(const int ROWS, const int LAYOUT, const int INT8)
+{
+#if defined(STEP_X86) && LANES == 8
+    const int pauses = INT8 != 1 ? 0 : LAYOUT == FORMAT_Q8_0 ? 3 - ROWS : LAYOUT == FORMAT_Q4_0 ? 2 - ROWS : 0;
+    UNROLLED for (int i = 0; i < pauses; i++)
+        __asm__ volatile(".rept 8; nop; .endr");
+#endif
+    (void)ROWS, (void)LAYOUT, (void)INT8;
+}
+
+/* Return how many bytes ahead to prefetch. A memory-bound kernel is faster with fewer lines in flight. On Zen 3, one
+ * row of Q8_0 takes a tenth less time with half the distance, and three or four rows gain a percent. */
+INLINE int prefetch_distance(const int ROWS, const int LAYOUT, const int INT8)
+{
+#if defined(STEP_X86) && LANES == 8
+    if (INT8 && ROWS <= 2)
+        return PREFETCH_DISTANCE / 2;
+    if (INT8 && ROWS <= 5 && LAYOUT == FORMAT_Q8_0)
+        return PREFETCH_DISTANCE / 8 * 5;
+#endif
+    (void)ROWS, (void)LAYOUT, (void)INT8;
+    return PREFETCH_DISTANCE;
+}
+
+INLINE int block_cache_lines(const int LAYOUT) { return (block_bytes(LAYOUT) * PANEL_COLUMNS + 63) / 64; }
+
+/* Issue one group's part of the prefetches for a later block. Spreading them evenly is a percent faster than bursts. */
+INLINE void prefetch_for_group(const int ROWS, const int LAYOUT, const int INT8, const char *block, int group)
+{
+    const int groups = BLOCK / group_size(INT8);
+    const int first_line = group * block_cache_lines(LAYOUT) / groups;
+    UNROLLED for (int i = 0; i <= block_cache_lines(LAYOUT) / groups; i++)
+        if (first_line + i < (group + 1) * block_cache_lines(LAYOUT) / groups) {
+            prefetch(block + prefetch_distance(ROWS, LAYOUT, INT8) + (first_line + i) * 64, 64);
+            pace_prefetches(ROWS, LAYOUT, INT8);
+        }
+}
+
+#endif

@@ -1,0 +1,45 @@
+/* The SIMD layer, through which one source of the kernels serves every instruction set. Vectors are GCC vector types,
+ * so arithmetic operators work lane by lane, a comparison gives -1 or 0, and a cast reinterprets the bits.
+ *
+ * Each file in isa/ defines these parameters before it includes the kernels:
+ *
+ *   LANES         the number of 32-bit lanes in a vector
+ *   TILE_ROWS     the most rows (tokens) that a matmul kernel computes at once, with two registers for each
+ *   SIMD_BACKEND  the header that implements the operations below: x86.h, neon.h or plain.h
+ *   HAS_INT8_DOT  defined if the CPU sums int8 products in 32 bits (VNNI or SDOT)
+ *   HAS_I8MM      defined if it also has ARM's SMMLA
+ *
+ * Besides converting loads and stores, reductions and `fmadd`, a backend provides these operations:
+ *
+ *   dot_i16(acc, w, x)          Add the two int16 products in each lane to `acc`. The sum wraps around on overflow,
+ *                               which happens when a damaged model's NaNs saturate attention's integers.
+ *   dot_i8(acc, w, x)           Add the four int8 products in each lane to `acc`.
+ *   widen_dot_i8(acc)           Turn the accumulator of a series of `dot_i8` into one int32 per lane.
+ *   lookup_bytes(table, index)  Look each byte up in a table of 16, like PSHUFB. The index 128 gives 0.
+ *   PIN_REGISTER(v)             Force `v` into a register here. Otherwise the compiler reorders the loop and spills.
+ *   PIN_INT_ACCUMULATOR(v)      Do the same for an integer accumulator.
+ *
+ * A backend describes its `dot_i8` with these macros:
+ *
+ *   UNSIGNED_WEIGHTS     The bytes of `w` are unsigned, as on x86.
+ *   INT16_ACCUMULATORS   Each lane of `acc` is two int16 sums, and each gets two of the four products (PMADDUBSW).
+ *                        A sum may wrap around on the way, but each pair of products and the result must fit.
+ *   INTERLEAVE_K_QUANTS  It has the two further operations that matmul/interleaved_k_quants.h needs.
+ *
+ * The build sets -ffp-contract=off, so `fmadd` is the only fused operation. If the compiler could choose, a row's bits
+ * would depend on how many rows its kernel was specialised for.
+ */
+#ifndef DSPARK_STEP_SIMD_SIMD_H
+#define DSPARK_STEP_SIMD_SIMD_H
+
+#include "vectors.h"
+
+#include SIMD_BACKEND
+#ifndef PIN_INT_ACCUMULATOR
+#define PIN_INT_ACCUMULATOR PIN_REGISTER
+#endif
+#ifndef INTERLEAVE_K_QUANTS
+#define INTERLEAVE_K_QUANTS 0
+#endif
+
+#endif

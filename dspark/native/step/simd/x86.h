@@ -1,0 +1,124 @@
+/* The SIMD backend for AVX2 (8 lanes) and AVX-512 (16 lanes), each with or without VNNI. simd.h documents the
+ * operations. `X86(name)` and `VNNI(name)` give the intrinsic of the current width.
+ */
+#ifndef DSPARK_STEP_SIMD_X86_H
+#define DSPARK_STEP_SIMD_X86_H
+
+#include <immintrin.h>
+#include <string.h>
+
+#include "../common.h"
+#include "vectors.h"
+
+#if LANES == 16
+#define X86(name) _mm512_##name
+#define VNNI(name) _mm512_##name##_epi32
+typedef __m512i native_int;
+typedef __m256i native_half;
+INLINE float reduce_sum(vec_f32 v) { return _mm512_reduce_add_ps(v); }
+INLINE int32_t reduce_max_i32(vec_i32 v) { return _mm512_reduce_max_epi32((native_int)v); }
+INLINE float reduce_max(vec_f32 v) { return _mm512_reduce_max_ps(v); }
+INLINE __m128i load_bytes(const void *src) { return _mm_loadu_si128(src); }
+INLINE void store_i16(void *dst, vec_i32 v) { _mm256_storeu_si256(dst, _mm512_cvtepi32_epi16((native_int)v)); }
+INLINE void store_i8(void *dst, vec_i32 v) { _mm_storeu_si128(dst, _mm512_cvtepi32_epi8((native_int)v)); }
+#else
+#define X86(name) _mm256_##name
+#define VNNI(name) _mm256_##name##_avx_epi32
+typedef __m256i native_int;
+typedef __m128i native_half;
+/* Combine all eight lanes of `v` in three shuffle steps. Every lane then holds the result. */
+#define REDUCE_LANES(v, combine)                                                                                       \
+    v = combine(v, (__typeof__(v))_mm256_permute4x64_epi64((native_int)v, 0x4e));                                      \
+    v = combine(v, (__typeof__(v))_mm256_shuffle_epi32((native_int)v, 0x4e));                                          \
+    v = combine(v, (__typeof__(v))_mm256_shuffle_epi32((native_int)v, 0xb1))
+INLINE float reduce_sum(vec_f32 v)
+{
+    REDUCE_LANES(v, _mm256_add_ps);
+    return v[0];
+}
+INLINE int32_t reduce_max_i32(vec_i32 v)
+{
+    native_int w = (native_int)v;
+    REDUCE_LANES(w, _mm256_max_epi32);
+    return ((vec_i32)w)[0];
+}
+INLINE float reduce_max(vec_f32 v)
+{
+    REDUCE_LANES(v, _mm256_max_ps);
+    return v[0];
+}
+INLINE __m128i load_bytes(const void *src) { return _mm_loadl_epi64(src); }
+INLINE __m128i pack_to_i16(vec_i32 v)
+{
+    return _mm_packs_epi32(_mm256_castsi256_si128((native_int)v), _mm256_extracti128_si256((native_int)v, 1));
+}
+INLINE void store_i16(void *dst, vec_i32 v) { _mm_storeu_si128(dst, pack_to_i16(v)); }
+INLINE void store_i8(void *dst, vec_i32 v) { _mm_storel_epi64(dst, _mm_packs_epi16(pack_to_i16(v), pack_to_i16(v))); }
+#endif
+
+#define PIN_REGISTER(v) __asm__ volatile("" : "+v"(v))
+/* This only reads `v`, because after PIN_REGISTER, GCC would copy each int16 accumulator to another register. */
+#define PIN_INT_ACCUMULATOR(v) __asm__ volatile("" : : "v"(v))
+
+INLINE vec_f32 fmadd(vec_f32 a, vec_f32 b, vec_f32 c) { return X86(fmadd_ps)(a, b, c); }
+INLINE vec_f32 vec_max(vec_f32 a, vec_f32 b) { return X86(max_ps)(a, b); }
+INLINE vec_i32 vec_max_i32(vec_i32 a, vec_i32 b) { return (vec_i32)X86(max_epi32)((native_int)a, (native_int)b); }
+INLINE vec_f32 load_i8_as_f32(const void *src) { return i32_to_f32((vec_i32)X86(cvtepi8_epi32)(load_bytes(src))); }
+INLINE vec_i32 load_u8_as_i32(const void *src) { return (vec_i32)X86(cvtepu8_epi32)(load_bytes(src)); }
+INLINE native_half load_half_vector(const void *src)
+{
+    native_half packed;
+    memcpy(&packed, src, sizeof packed);
+    return packed;
+}
+INLINE vec_f32 load_f16(const void *src) { return X86(cvtph_ps)(load_half_vector(src)); }
+INLINE vec_f32 load_bf16(const void *src)
+{
+    return (vec_f32)((vec_i32)X86(cvtepu16_epi32)(load_half_vector(src)) << 16);
+}
+INLINE vec_u16 load_i8_as_i16(const void *src) { return (vec_u16)X86(cvtepi8_epi16)(load_half_vector(src)); }
+INLINE vec_i32 lookup_bytes(vec_i32 table, vec_i32 indices)
+{
+    return (vec_i32)X86(shuffle_epi8)((native_int)table, (native_int)indices);
+}
+INLINE void store_f16(void *dst, vec_f32 v)
+{
+    const native_half packed = X86(cvtps_ph)(v, _MM_FROUND_TO_NEAREST_INT);
+    memcpy(dst, &packed, sizeof packed);
+}
+
+#define UNSIGNED_WEIGHTS
+#ifdef HAS_INT8_DOT
+INLINE vec_i32 dot_i16(vec_i32 acc, vec_i32 w, vec_i32 x)
+{
+    return (vec_i32)VNNI(dpwssd)((native_int)acc, (native_int)w, (native_int)x);
+}
+INLINE vec_i32 dot_i8(vec_i32 acc, vec_i32 w, vec_i32 x)
+{
+    return (vec_i32)VNNI(dpbusd)((native_int)acc, (native_int)w, (native_int)x);
+}
+INLINE vec_i32 widen_dot_i8(vec_i32 acc) { return acc; }
+#else
+#define INT16_ACCUMULATORS
+#define INTERLEAVE_K_QUANTS 1
+INLINE vec_i32 dot_i16(vec_i32 acc, vec_i32 w, vec_i32 x)
+{
+    return (vec_i32)((vec_u32)acc + (vec_u32)X86(madd_epi16)((native_int)w, (native_int)x));
+}
+INLINE vec_i32 dot_i8(vec_i32 acc, vec_i32 w, vec_i32 x)
+{
+    return (vec_i32)((vec_u16)acc + (vec_u16)X86(maddubs_epi16)((native_int)w, (native_int)x));
+}
+
+/* Like `widen_dot_i8`, but first multiply each int16 sum by the matching int16 of `scales`, at no extra cost. */
+INLINE vec_i32 widen_and_scale_dot_i8(vec_i32 acc, vec_i32 scales)
+{
+    return (vec_i32)X86(madd_epi16)((native_int)acc, (native_int)scales);
+}
+INLINE vec_i32 widen_dot_i8(vec_i32 acc) { return widen_and_scale_dot_i8(acc, (vec_i32)X86(set1_epi16)(1)); }
+
+/* Return round(a * b / 2^15) for each int16. */
+INLINE vec_i32 mulhrs_i16(vec_i32 a, vec_i32 b) { return (vec_i32)X86(mulhrs_epi16)((native_int)a, (native_int)b); }
+#endif
+
+#endif

@@ -1,0 +1,169 @@
+/* Divides the scratch memory of a forward pass into the buffers of `thread_context`. context.h says what each holds.
+ *
+ * Layers reuse the buffers, so each is sized for its largest use.
+ */
+#ifndef DSPARK_STEP_STAGES_SCRATCH_H
+#define DSPARK_STEP_STAGES_SCRATCH_H
+
+#include "../arena.h"
+#include "../attention/query_tiles.h"
+#include "../attention/softmax.h"
+#include "../common.h"
+#include "../matmul/activations.h"
+#include "../matmul/weight_layout.h"
+#include "../simd/simd.h"
+#include "../step.h"
+#include "../threads/work_stealing.h"
+#include "context.h"
+#include "shards.h"
+
+/* Place one thread's private buffers at `base`, and return their size. With a NULL `base`, only the size is useful. */
+static size_t alloc_thread_scratch(thread_context *ctx, void *base)
+{
+    arena scratch = {.base = base};
+    ctx->local_normed = alloc_activations_with_super_scales(&scratch, TILE_ROWS, ctx->net->hidden_size);
+    if (ctx->net->expert_count || ctx->net->stream_count)
+        ctx->gathered =
+            alloc_activations_with_super_scales(&scratch, chunk_rows(ctx->net->hidden_size), ctx->net->hidden_size);
+    /* This size is an upper bound for a chunk or an expert batch of any matrix. */
+    if (INTERLEAVE_K_QUANTS)
+        ctx->super_scales =
+            arena_alloc(&scratch, (CHUNK_BYTES / 3 + chunk_rows(ctx->net->hidden_size) * ctx->max_in_features) /
+                                      (TILE_ROWS * SUPER_BLOCK) * (int64_t)sizeof(super_block_scales));
+    ctx->row_buffer =
+        arena_alloc(&scratch, max_i64(ctx->net->hidden_size, ctx->net->per_layer_embedding.in_features) * 4);
+    const int64_t queries = ctx->net->sparse.layers ? ctx->net->heads : MAX_QUERY_BATCH;
+    ctx->attention_scores = arena_alloc(&scratch, queries * padded_stride(KV_SPLIT) * 4);
+    ctx->local_partials = arena_alloc(&scratch, 2 * queries * partial_bytes(ctx->max_head_dim));
+    ctx->delta_rows = arena_alloc(&scratch, DELTA_ROWS * (2 * ctx->net->delta.key_dim + ctx->net->delta.value_dim) * 4);
+    ctx->delta_state = arena_alloc(&scratch, ctx->net->delta.key_dim * ctx->net->delta.value_dim * 4);
+    return scratch.used;
+}
+
+static moe_routing alloc_routing(arena *scratch, const network *net, int64_t rows)
+{
+    const int64_t choices = rows * net->active_experts;
+    const int64_t expert_width = net->layers->experts.down.in_features;
+    const int64_t max_used_experts = min_i64(choices, net->expert_count);
+    moe_routing routing = {.scores = arena_alloc(scratch, rows * round_up(net->expert_count, BLOCK) * 4)};
+    routing.experts = arena_alloc(scratch, choices * 4);
+    routing.weights = arena_alloc(scratch, choices * 4);
+    routing.sorted_choices = arena_alloc(scratch, choices * 4);
+    routing.expert_ends = arena_alloc(scratch, net->expert_count * 4);
+    routing.batches = arena_alloc(scratch, (max_used_experts + choices / TILE_ROWS) * (int64_t)sizeof(expert_batch));
+    routing.intermediate = alloc_activations(scratch, choices + max_used_experts * TILE_ROWS, expert_width);
+    routing.outputs = arena_alloc(scratch, choices * net->hidden_size * 4);
+    return routing;
+}
+
+static stream_buffers alloc_streams(arena *scratch, const network *net, int64_t rows)
+{
+    const int64_t streams = rows * net->stream_count;
+    stream_buffers buffers = {.values = arena_alloc(scratch, streams * net->hidden_size * 4)};
+    buffers.norm_scales = arena_alloc(scratch, streams * 4);
+    buffers.low_rank = arena_alloc(scratch, rows * net->last_mixer.down.out_features * 4);
+    buffers.inject_scores = arena_alloc(scratch, streams * net->stream_count * 4);
+    buffers.mixed = arena_alloc(scratch, rows * net->hidden_size * 4);
+    return buffers;
+}
+
+/* The indexer's scores grow in steps of this many blocks, because each growth makes Python remap all scratch memory. */
+#define SCORES_GROWTH 4096
+
+static block_selection alloc_selection(arena *scratch, const sparse_sizes *sizes, const pass_args *pass)
+{
+    int64_t longest_sequence = 0;
+    for (const segment *seg = pass->segments; seg < pass->segments + pass->segment_count; seg++)
+        longest_sequence = max_i64(longest_sequence, seg->start_position + seg->row_count);
+    block_selection selection = {.score_stride =
+                                     padded_stride(round_up(longest_sequence / sizes->block_positions, SCORES_GROWTH))};
+    selection.queries = arena_alloc(scratch, pass->rows * sizes->heads * sizes->head_dim * 4);
+    selection.scores = arena_alloc(scratch, min_i64(pass->rows, INDEXER_BATCH_ROWS) * selection.score_stride * 4);
+    selection.blocks = arena_alloc(scratch, pass->rows * sizes->selected_blocks * 4);
+    return selection;
+}
+
+/* Return the most `attention_partial` that threads share in any one layer. */
+static int64_t count_partials(const network *net, const pass_args *pass)
+{
+    if (net->sparse.layers) {
+        const int64_t max_positions = (net->sparse.selected_blocks + 1) * net->sparse.block_positions;
+        return pass->rows <= MAX_DECODE_ROWS
+                   ? pass->rows * net->heads * (round_up(max_positions, SPARSE_KV_SPLIT) / SPARSE_KV_SPLIT)
+                   : 0;
+    }
+    int64_t count = 0;
+    for (const segment *seg = pass->segments; seg < pass->segments + pass->segment_count; seg++)
+        if (seg->row_count <= MAX_DECODE_ROWS && seg->start_position + seg->row_count > KV_SPLIT)
+            count += seg->row_count * net->heads * splits_of((range){0, seg->start_position + seg->row_count}).end;
+    return count;
+}
+
+/* Place all shared buffers in the pass's scratch memory, and return the bytes needed. This writes nothing to that
+ * memory, so the caller can check its size afterwards. */
+static size_t alloc_pass_scratch(thread_context *ctx, int max_threads)
+{
+    const network *net = ctx->net;
+    const pass_args *pass = ctx->pass;
+    arena scratch = {.base = pass->scratch};
+    ctx->max_threads = max_threads;
+    ctx->queues = alloc_work_queues(&scratch, max_threads);
+    ctx->residual = arena_alloc(&scratch, pass->rows * net->hidden_size * 4);
+    int64_t attention_width = 0;
+    int64_t projected_width = 0;
+    int64_t intermediate_width =
+        ctx->tap_inputs ? ctx->tap_inputs->taps_to_hidden.in_features : net->mtp_projection.in_features;
+    for (const decoder_layer *layer = net->layers; layer < net->layers + net->layer_count; layer++) {
+        attention_width = max_i64(attention_width, layer->out.in_features);
+        ctx->max_head_dim = max_i64(ctx->max_head_dim, layer->head_dim);
+        projected_width = max_i64(projected_width,
+                                  max_i64(layer->attention_gate.out_features, delta_columns_of(&layer->delta).width));
+        intermediate_width =
+            max_i64(intermediate_width, max_i64(layer->down.in_features, layer->per_layer_out.in_features));
+    }
+    projected_width = max_i64(projected_width, net->ngrams.key.out_features);
+    intermediate_width = max_i64(intermediate_width, net->ngrams.key.in_features);
+    ctx->sublayer_output = arena_alloc(&scratch, pass->rows * net->hidden_size * 4);
+    ctx->per_layer_inputs = arena_alloc(&scratch, pass->rows * net->per_layer_projection.out_features * 4);
+    ctx->queries = arena_alloc(&scratch, pass->rows * attention_width * 4);
+    ctx->projected = arena_alloc(&scratch, pass->rows * projected_width * 4);
+    ctx->locations = arena_alloc(&scratch, pass->rows * (int64_t)sizeof(row_location));
+    ctx->argmax_candidates = arena_alloc(&scratch, max_threads * pass->logit_count * (int64_t)sizeof(argmax_candidate));
+    ctx->normed = alloc_activations_with_super_scales(
+        &scratch, pass->rows > pass->logit_count ? pass->rows : pass->logit_count, net->hidden_size);
+    ctx->attention_output = alloc_activations(&scratch, pass->rows, attention_width);
+    ctx->intermediate = alloc_activations(&scratch, net->mtp_projection.out_features ? mtp_input_rows(ctx) : pass->rows,
+                                          intermediate_width);
+    if (net->stream_count)
+        ctx->streams = alloc_streams(&scratch, net, pass->rows);
+    if (net->sparse.layers)
+        ctx->selection = alloc_selection(&scratch, &net->sparse, pass);
+    if (net->expert_count)
+        ctx->routing = alloc_routing(&scratch, net, pass->rows);
+    if (uses_all_reduce(ctx)) {
+        ctx->quantized_sums =
+            arena_alloc(&scratch, pass->group->size * pass->rows * max_all_reduce_row_bytes(net->hidden_size));
+        ctx->rounding_errors = arena_alloc(&scratch, pass->rows * net->hidden_size * 4);
+        /* `broadcast_router_scores` needs this buffer. */
+        if (net->stream_count)
+            ctx->shards =
+                arena_alloc(&scratch, pass->group->size * pass->rows * round_up(net->expert_count, BLOCK) * 4);
+    }
+
+    /* This is enough for any sharded tensor, and for whole rows of the embedding. */
+    if (uses_all_gather(ctx))
+        ctx->shards = arena_alloc(&scratch, pass->group->size * pass->rows *
+                                                (net->hidden_size + max_shard_width(pass->group, SHARDED_HEADS) +
+                                                 max_shard_width(pass->group, SHARDED_FFN)) *
+                                                4);
+    ctx->partial_count = count_partials(net, pass);
+    ctx->partials = arena_alloc(&scratch, ctx->partial_count * partial_bytes(ctx->max_head_dim));
+    ctx->splits_done = arena_alloc(&scratch, ctx->partial_count * (int64_t)sizeof *ctx->splits_done);
+    ctx->max_in_features = max_i64(max_i64(net->hidden_size, attention_width),
+                                   max_i64(intermediate_width, ctx->routing.intermediate.in_features));
+    ctx->thread_scratch_bytes = alloc_thread_scratch(ctx, NULL);
+    ctx->thread_scratch = arena_alloc(&scratch, max_threads * (int64_t)ctx->thread_scratch_bytes);
+    return scratch.used;
+}
+
+#endif

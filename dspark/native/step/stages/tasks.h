@@ -1,0 +1,155 @@
+/* The parallel loops of a stage: EACH_TILE, EACH_TASK and EACH_PASS_ROW. Every thread runs the same loop, and each
+ * iteration is executed by exactly one of them. A stage may contain only one such loop.
+ *
+ * A *task* is a few output columns for one *chunk* of rows, which is as many rows as fit in the L2 cache. Each thread's
+ * queue starts with a contiguous share of the columns, and threads/work_stealing.h balances the rest.
+ */
+#ifndef DSPARK_STEP_STAGES_TASKS_H
+#define DSPARK_STEP_STAGES_TASKS_H
+
+#include "../common.h"
+#include "../simd/simd.h"
+#include "../threads/spin_wait.h"
+#include "../threads/work_stealing.h"
+#include "context.h"
+
+/* Return one thread's even share of `count` items, in multiples of `granularity`. Rounding favours thread 0, because it
+ * starts first. */
+INLINE range even_share(int thread_index, int thread_count, int64_t count, int64_t granularity)
+{
+    const int64_t units = round_up(count, granularity) / granularity;
+    const int64_t begin = (units * thread_index + thread_count - 1) / thread_count,
+                  end = (units * (thread_index + 1) + thread_count - 1) / thread_count;
+    return (range){min_i64(count, begin * granularity), min_i64(count, end * granularity)};
+}
+
+INLINE range thread_share(const thread_context *ctx, int64_t count, int64_t granularity)
+{
+    return even_share(ctx->thread_index, ctx->thread_count, count, granularity);
+}
+
+/* One thread's iterator over the tasks of a stage. */
+typedef struct {
+    /* These describe the loop, and are equal in all threads. */
+    int64_t columns;
+    int64_t task_width; /* the number of columns in a task */
+    int64_t total_rows;
+    int64_t rows_per_chunk;
+    int64_t max_claim; /* the most tasks to claim at once, which should be few if their costs differ */
+    int over_experts;  /* whether the columns are those of all expert batches, concatenated */
+
+    /* These describe the queue from which this thread currently claims. */
+    int queue_distance; /* 0 for its own queue, 1 for the next thread's, and so on */
+    int64_t queue_first_column;
+    int64_t tasks_per_chunk; /* 0 until the queue's size has been computed */
+    int64_t task_count;
+    range claimed; /* the tasks that this thread has claimed and not yet begun */
+
+    /* These describe the current task. */
+    int64_t column;
+    int64_t first_row, end_row;
+} task_iterator;
+
+#define NO_CLAIM_LIMIT INT64_MAX
+
+/* Reading an expert's weights takes about as long as computing this many rows with them. */
+#define EXPERT_READ_COST_ROWS 2
+
+/* Return the first task in a thread's queue in an MoE stage. Queues get equal costs instead of equal numbers of tasks,
+ * because a popular expert has many times the rows of another. */
+static int64_t first_expert_task(const thread_context *ctx, int thread_index, int64_t tasks_per_batch)
+{
+    const moe_routing *routing = &ctx->routing;
+    const int64_t total_cost =
+        routing->expert_ends[ctx->net->expert_count - 1] + EXPERT_READ_COST_ROWS * routing->batch_count;
+    int64_t cost_before = total_cost * tasks_per_batch * thread_index / ctx->thread_count;
+    int64_t batch = 0;
+    for (int64_t task_cost; batch < routing->batch_count; cost_before -= task_cost * tasks_per_batch, batch++)
+        if (cost_before < (task_cost = routing->batches[batch].row_count + EXPERT_READ_COST_ROWS) * tasks_per_batch)
+            return batch * tasks_per_batch + cost_before / task_cost;
+    return batch * tasks_per_batch;
+}
+
+/* Return the columns that the queue of thread `owner` starts with. */
+INLINE range queue_columns(const thread_context *ctx, const task_iterator *tasks, int owner)
+{
+    if (!tasks->over_experts)
+        return even_share(owner, ctx->thread_count, tasks->columns, tasks->task_width);
+    const int64_t tasks_per_batch = tasks->columns / tasks->task_width / ctx->routing.batch_count;
+    return (range){first_expert_task(ctx, owner, tasks_per_batch) * tasks->task_width,
+                   first_expert_task(ctx, owner + 1, tasks_per_batch) * tasks->task_width};
+}
+
+/* If a benchmark runs this thread at half speed, spin for as long as it has worked since the last call. */
+INLINE void throttle(const thread_context *ctx)
+{
+    if (!ctx->throttled_since_ns)
+        return;
+    const int64_t until_ns = 2 * now_ns() - *ctx->throttled_since_ns;
+    while ((*ctx->throttled_since_ns = now_ns()) < until_ns)
+        ;
+}
+
+/* Fill `tasks->claimed` from this thread's queue, or else from another's. Return 0 if all queues are empty. */
+static int claim_next_tasks(const thread_context *ctx, task_iterator *tasks)
+{
+    for (; tasks->queue_distance < ctx->thread_count;
+         tasks->queue_distance =
+             next_nonempty_queue(&ctx->queues, ctx->thread_count, ctx->thread_index, tasks->queue_distance + 1)) {
+        const int owner = thread_at_distance(ctx->thread_count, ctx->thread_index, tasks->queue_distance);
+        if (!tasks->tasks_per_chunk) {
+            const range share = queue_columns(ctx, tasks, owner);
+            tasks->queue_first_column = share.begin;
+            tasks->tasks_per_chunk = (share.end - share.begin + tasks->task_width - 1) / tasks->task_width;
+            tasks->task_count = tasks->total_rows <= tasks->rows_per_chunk
+                                    ? tasks->tasks_per_chunk
+                                    : tasks->tasks_per_chunk *
+                                          ((tasks->total_rows + tasks->rows_per_chunk - 1) / tasks->rows_per_chunk);
+        }
+        tasks->claimed = ctx->thread_count == 1
+                             ? (range){tasks->claimed.end, tasks->task_count}
+                             : claim_tasks(&ctx->queues, ctx->thread_count, owner, tasks->queue_distance > 0,
+                                           tasks->task_count, tasks->max_claim);
+        if (tasks->claimed.begin < tasks->claimed.end)
+            return 1;
+        tasks->tasks_per_chunk = 0;
+    }
+    return 0;
+}
+
+/* Advance to this thread's next task. Return 0 if none is left. */
+static int next_task(const thread_context *ctx, task_iterator *tasks)
+{
+    throttle(ctx);
+    if (tasks->claimed.begin == tasks->claimed.end && !claim_next_tasks(ctx, tasks))
+        return 0;
+    /* The first chunk avoids the division, which would take as long as a whole task of a small matrix. */
+    const int64_t task = tasks->claimed.begin++;
+    const int64_t chunk = task < tasks->tasks_per_chunk ? 0 : task / tasks->tasks_per_chunk;
+    tasks->column = tasks->queue_first_column + (task - chunk * tasks->tasks_per_chunk) * tasks->task_width;
+    tasks->first_row = chunk * tasks->rows_per_chunk;
+    tasks->end_row = min_i64(tasks->total_rows, tasks->first_row + tasks->rows_per_chunk);
+    return 1;
+}
+
+/* Describe the tasks of a matmul with `columns` output features, of which each task computes `task_width`. */
+#define MATMUL_TASKS(columns, task_width, total_rows, in_features)                                                     \
+    {columns, task_width, total_rows, chunk_rows(in_features), .max_claim = NO_CLAIM_LIMIT}
+
+/* Loop over this thread's part of `tasks`, and over the tiles of rows in each task. This declares the task's first
+ * column, the tile's first row, and the number of the tile's rows. */
+#define EACH_TILE(ctx, tasks, first_column, row, row_count, ...)                                                       \
+    for (task_iterator tasks = __VA_ARGS__; next_task(ctx, &tasks);)                                                   \
+        for (int64_t first_column = (tasks).column, row = (tasks).first_row, row_count;                                \
+             (row_count = min_i64(TILE_ROWS, (tasks).end_row - row)) > 0; row += TILE_ROWS)
+
+/* The parallel form of `for (index = 0; index < count; index += step)`. A thread claims up to `claim_limit` iterations
+ * at once. The inner loop runs once, and only serves to declare `index`. */
+#define EACH_TASK(ctx, index, count, step, claim_limit)                                                                \
+    for (task_iterator tasks_ = {count, step, 1, 1, .max_claim = claim_limit}; next_task(ctx, &tasks_);)               \
+        for (int64_t index = tasks_.column, once_ = 1; once_; once_ = 0)
+
+/* The parallel loop over all rows of the pass. */
+#define EACH_PASS_ROW(ctx, row) EACH_TASK(ctx, row, (ctx)->pass->rows, 1, NO_CLAIM_LIMIT)
+
+#endif

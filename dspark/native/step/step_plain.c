@@ -1,8 +1,0 @@
-/* Compiles all kernels with the compiler's generic vectors. They are the fallback for other CPUs, and the reference
- * that the other instruction sets are checked against. simd/simd.h explains the parameters.
- */
-#define LANES 4
-#define TILE_ROWS 4
-#define SIMD_BACKEND "simd_plain.h"
-#define KERNEL_TABLE_NAME step_plain
-#include "pass.h"

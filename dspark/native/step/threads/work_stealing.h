@@ -1,0 +1,125 @@
+/* Lock-free work stealing for the tasks of one parallel stage. stages/tasks.h builds the kernels' loops on it.
+ *
+ * Each thread has a queue, which is a contiguous range of task numbers. It claims its own tasks from the front, so that
+ * it reads weights sequentially. Then it steals from the back of the other queues. Any thread may get any task, so no
+ * result may depend on which thread computes it.
+ */
+#ifndef DSPARK_STEP_THREADS_WORK_STEALING_H
+#define DSPARK_STEP_THREADS_WORK_STEALING_H
+
+#include <stdatomic.h>
+#include <string.h>
+
+#include "../arena.h"
+#include "../common.h"
+#include "../step.h"
+
+/* This many threads add almost no overhead to a stage, and find work fastest by checking every queue. */
+#define FEW_THREADS 4
+/* Each further thread must have this much to read. That takes a few microseconds, which outweighs its overhead. */
+#define MIN_BYTES_PER_THREAD (64 << 10)
+
+/* Return the thread count for a stage that reads `bytes`, or does as much work. */
+INLINE int threads_for_bytes(int max_threads, int64_t bytes)
+{
+    return (int)min_i64(max_threads, max_i64(FEW_THREADS, bytes / MIN_BYTES_PER_THREAD));
+}
+
+/* Return the thread count for a matmul. Computing four rows takes about as long as reading the weights once. */
+INLINE int threads_for_matmul_rows(int max_threads, const matrix *weight, int64_t rows)
+{
+    return threads_for_bytes(max_threads, weight->out_features * weight->column_bytes * (round_up(rows, 4) / 4));
+}
+
+/* The state of a queue is one atomic word:
+ *
+ *   bits 63..56   bits 55..28                  bits 27..0
+ *   epoch         tasks stolen from the back   tasks claimed from the front
+ *
+ * Each stage has a new epoch. A word with an older epoch counts as a full queue, so it need not be cleared. */
+enum { COUNT_BITS = 28, LAST_EPOCH = 255 };
+
+typedef struct {
+    _Alignas(64) _Atomic uint64_t word;
+} queue_state;
+
+typedef struct {
+    uint64_t epoch; /* the current stage's epoch, from 1 to LAST_EPOCH */
+    /* This is [threads, 2]. Stages alternate between the two, so a thread can prefetch the next without contention. */
+    queue_state *states;
+    _Atomic uint64_t *empty_bits; /* one bit for each empty queue, used only with more than FEW_THREADS */
+} work_queues;
+
+/* Allocate the queues. They start at LAST_EPOCH, so that the first reset clears their memory. */
+static work_queues alloc_work_queues(arena *scratch, int max_threads)
+{
+    work_queues queues = {LAST_EPOCH, .states = arena_alloc(scratch, 2 * max_threads * (int64_t)sizeof(queue_state))};
+    queues.empty_bits = arena_alloc(scratch, round_up(max_threads, 64) / 8);
+    return queues;
+}
+
+/* Begin a new epoch, in which all queues are full. The calling thread does this before each stage. */
+static void reset_work_queues(work_queues *queues, int max_threads, int thread_count)
+{
+    if (queues->epoch++ == LAST_EPOCH) {
+        memset(queues->states, 0, 2 * (size_t)max_threads * sizeof(queue_state));
+        queues->epoch = 1;
+    }
+    if (thread_count > FEW_THREADS)
+        memset((void *)queues->empty_bits, 0, (size_t)round_up(thread_count, 64) / 8);
+}
+
+INLINE _Atomic uint64_t *queue_word(const work_queues *queues, int owner, uint64_t epoch)
+{
+    return &queues->states[2 * owner + (int)(epoch % 2)].word;
+}
+
+/* Claim up to `max_claim` tasks from the queue of `owner`, which began with `task_count`. Return their numbers within
+ * that queue, or an empty range if none is left.
+ *
+ * A claim takes a fraction of what remains. That keeps claims few, which matters because each waits for all earlier
+ * stores, and yet a slow thread never holds much work at the end. */
+static range claim_tasks(const work_queues *queues, int thread_count, int owner, int is_stealing, int64_t task_count,
+                         int64_t max_claim)
+{
+    _Atomic uint64_t *const word = queue_word(queues, owner, queues->epoch);
+    const uint64_t full_state = queues->epoch << 2 * COUNT_BITS;
+    const uint64_t mask = (1 << COUNT_BITS) - 1;
+    uint64_t observed = atomic_load_explicit(word, memory_order_relaxed);
+    uint64_t state;
+    int64_t front, remaining, claimed;
+    do {
+        state = observed >> 2 * COUNT_BITS == queues->epoch ? observed : full_state;
+        front = (int64_t)(state & mask);
+        remaining = task_count - front - (int64_t)(state >> COUNT_BITS & mask);
+        claimed = min_i64(min_i64(remaining, max_claim),
+                          max_i64(1, is_stealing ? remaining / (thread_count + 1) : remaining / 3));
+    } while (claimed && !atomic_compare_exchange_weak_explicit(word, &observed,
+                                                               state + ((uint64_t)claimed << is_stealing * COUNT_BITS),
+                                                               memory_order_relaxed, memory_order_relaxed));
+    if (thread_count > FEW_THREADS && claimed == remaining && (claimed || !task_count))
+        atomic_fetch_or_explicit(queues->empty_bits + owner / 64, 1ull << owner % 64, memory_order_relaxed);
+    front += is_stealing ? remaining - claimed : 0;
+    return (range){front, front + claimed};
+}
+
+/* Return (thread_index + distance) % thread_count, without a division. */
+INLINE int thread_at_distance(int thread_count, int thread_index, int distance)
+{
+    return thread_index + distance - (thread_index + distance < thread_count ? 0 : thread_count);
+}
+
+/* Return the smallest distance from `thread_index`, at least `distance`, at which a queue may still have tasks. A
+ * result of `thread_count` or more means that there is none. */
+static int next_nonempty_queue(const work_queues *queues, int thread_count, int thread_index, int distance)
+{
+    for (int skipped = thread_count > FEW_THREADS; skipped && distance < thread_count; distance += skipped) {
+        const int owner = thread_at_distance(thread_count, thread_index, distance);
+        const uint64_t nonempty_bits =
+            ~atomic_load_explicit(queues->empty_bits + owner / 64, memory_order_relaxed) >> owner % 64;
+        skipped = nonempty_bits ? __builtin_ctzll(nonempty_bits) : 64 - owner % 64;
+    }
+    return distance;
+}
+
+#endif
