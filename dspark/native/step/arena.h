@@ -19,4 +19,6 @@ static void *arena_alloc(arena *scratch, int64_t bytes)
     return memory;
 }
 
+#define ALLOC_ARRAY(scratch, count, type) ((type *)arena_alloc(scratch, (count) * (int64_t)sizeof(type)))
+
 #endif

@@ -6,14 +6,21 @@
 #include <stdint.h>
 #include <string.h>
 
+/* These say which family of vector kernels is built. With neither, only the plain backend is. */
 #if defined(__x86_64__)
 #define STEP_X86
 #elif defined(__aarch64__) && (defined(__linux__) || defined(__APPLE__)) && (__clang_major__ >= 11 || __GNUC__ >= 10)
 #define STEP_ARM
 #endif
 
+/* Inlining is forced, so that constant arguments specialise a function as template parameters would. */
 #define INLINE static inline __attribute__((always_inline, unused))
 #define EXPORT __attribute__((visibility("default")))
+
+/* PRAGMA expands the macros in its argument, which #pragma would not do. */
+#define PRAGMA_OF(text) _Pragma(#text)
+#define PRAGMA(text) PRAGMA_OF(text)
+#define UNROLLED_BY(count) PRAGMA(GCC unroll count)
 
 /* The quantisation block size, like ggml's QK8_0: this many consecutive weights or activations share a scale. It is a
  * multiple of every panel width, so matrices and buffers are padded to it. */
@@ -22,7 +29,8 @@
 #define MAX_HEAD_DIM 512
 #define MAX_CONV_KERNEL_SIZE 16
 
-INLINE int64_t round_up(int64_t n, int64_t multiple) { return (n + multiple - 1) / multiple * multiple; }
+INLINE int64_t ceil_div(int64_t n, int64_t divisor) { return (n + divisor - 1) / divisor; }
+INLINE int64_t round_up(int64_t n, int64_t multiple) { return ceil_div(n, multiple) * multiple; }
 INLINE int64_t min_i64(int64_t a, int64_t b) { return a < b ? a : b; }
 INLINE int64_t max_i64(int64_t a, int64_t b) { return a > b ? a : b; }
 
@@ -33,7 +41,7 @@ typedef struct {
 
 INLINE void copy_range(float *dst, const float *src, range part)
 {
-    memcpy(dst + part.begin, src + part.begin, (size_t)(part.end - part.begin) * 4);
+    memcpy(dst + part.begin, src + part.begin, (size_t)(part.end - part.begin) * sizeof(float));
 }
 
 #endif

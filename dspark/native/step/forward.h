@@ -46,7 +46,8 @@ static int can_drop_rows(const thread_context *ctx)
     const pass_args *pass = ctx->pass;
     int ascending = 1;
     for (int64_t i = 1; i < pass->logit_count; i++)
-        ascending &= pass->logit_rows[i - 1] < pass->logit_rows[i];
+        if (pass->logit_rows[i - 1] >= pass->logit_rows[i])
+            ascending = 0;
     return ctx->layer_index == ctx->net->layer_count - 1 && ctx->tap_index == pass->tap_count && ascending &&
            !pass->group && !ctx->net->per_layer_projection.out_features;
 }
@@ -56,7 +57,7 @@ static void compact_logit_rows(const pass_args *pass, float *array, int64_t widt
 {
     for (int64_t i = 0; i < pass->logit_count; i++)
         if (pass->logit_rows[i] != i)
-            memcpy(array + i * width, array + pass->logit_rows[i] * width, (size_t)width * 4);
+            memcpy(array + i * width, array + pass->logit_rows[i] * width, (size_t)width * sizeof(float));
 }
 
 /* Continue with only the rows that need logits, which is one for a prompt. `reduced_pass` stores the new arguments. */
@@ -136,8 +137,10 @@ static int run_ffn(thread_context *ctx, const decoder_layer *layer)
 static int run_layer(thread_context *ctx, const decoder_layer *layer, pass_args *reduced_pass)
 {
     const int drops_rows = can_drop_rows(ctx);
-    if (!(layer->delta.qkv.out_features ? run_delta_net : run_attention)(ctx, layer,
-                                                                         drops_rows && !ctx->pass->logit_count))
+    const int cache_only = drops_rows && !ctx->pass->logit_count;
+    const int is_delta_net = layer->delta.qkv.out_features > 0;
+    const int continues = is_delta_net ? run_delta_net(ctx, layer, cache_only) : run_attention(ctx, layer, cache_only);
+    if (!continues)
         return 0;
     if (drops_rows)
         keep_only_logit_rows(ctx, reduced_pass);
@@ -162,9 +165,11 @@ static void run_layers(thread_context *ctx)
     const pass_args *pass = ctx->pass;
     pass_args reduced_pass;
     run_stage(ctx, embed_tokens, threads_for_rows(ctx));
-    if (pass->group && pass->group->split_embedding &&
-        !(uses_all_reduce(ctx) ? all_reduce_embeddings : all_gather_embeddings)(ctx))
-        return;
+    if (pass->group && pass->group->split_embedding) {
+        const int connected = uses_all_reduce(ctx) ? all_reduce_embeddings(ctx) : all_gather_embeddings(ctx);
+        if (!connected)
+            return;
+    }
     if (uses_all_reduce(ctx) && net->stream_count && net->expert_count && !compare_instruction_sets(ctx))
         return;
     if (net->mtp_projection.out_features) {
@@ -185,6 +190,7 @@ static void run_layers(thread_context *ctx)
              ctx->tap_index++)
             run_row_stage(ctx, write_tap);
     }
+    /* The remaining taps are of the final hidden state. */
     for (; ctx->tap_index < pass->tap_count; ctx->tap_index++)
         run_row_stage(ctx, write_tap);
     if (pass->logit_count)
@@ -216,9 +222,12 @@ static size_t run_pass(const network *net, const kv_cache *cache, const pass_arg
             ctx.locations[seg->first_row + i] = (row_location){seg->slot, seg->start_position + i};
     memset((void *)ctx.splits_done, 0, (size_t)ctx.partial_count * sizeof *ctx.splits_done);
     if (uses_all_reduce(&ctx))
-        memset(ctx.rounding_errors, 0, (size_t)(pass->rows * net->hidden_size) * 4);
+        memset(ctx.rounding_errors, 0, (size_t)(pass->rows * net->hidden_size) * sizeof(float));
     dspark_threadpool_acquire(threads);
-    (taps ? fill_cache_from_taps : run_layers)(&ctx);
+    if (taps)
+        fill_cache_from_taps(&ctx);
+    else
+        run_layers(&ctx);
     dspark_threadpool_release();
     return 0;
 }

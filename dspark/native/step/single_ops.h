@@ -59,7 +59,7 @@ static size_t run_experts(const expert_shard *shard, const moe_args *args, const
     sort_choices_by_expert(&ctx);
     if (routing->batch_count)
         run_routed_experts(&ctx, &layer.experts);
-    memset(args->y, 0, (size_t)(args->rows * width) * 4);
+    memset(args->y, 0, (size_t)(args->rows * width) * sizeof(float));
     for (int64_t i = 0; i < choices; i++)
         if (routing->experts[i] >= 0)
             add_scaled(args->y + i / args->k * width, routing->outputs + i * width, args->weights[i], width);
@@ -104,14 +104,16 @@ static void matmul_share(void *context, int thread_index, int thread_count)
     const matmul_args *args = job->args;
     const thread_context *ctx =
         &(thread_context){.queues = job->queues, .thread_index = thread_index, .thread_count = thread_count};
-    if (is_short_gemv(args))
-        for (task_iterator tasks = {args->weight.out_features, PANEL_COLUMNS, 1, 1, .max_claim = NO_CLAIM_LIMIT};
-             claim_next_tasks(ctx, &tasks);)
-            short_gemv(args, &job->x,
-                       (range){tasks.queue_first_column + tasks.claimed.begin * PANEL_COLUMNS,
-                               tasks.queue_first_column + tasks.claimed.end * PANEL_COLUMNS});
-    else
+    if (!is_short_gemv(args)) {
         matmul(ctx, &args->weight, &job->x, args->rows, args->addend, 1, args->y);
+        return;
+    }
+    task_iterator tasks = RANGE_TASKS(args->weight.out_features, PANEL_COLUMNS, NO_CLAIM_LIMIT);
+    while (claim_next_tasks(ctx, &tasks)) {
+        const range columns = {tasks.queue_first_column + tasks.claimed.begin * PANEL_COLUMNS,
+                               tasks.queue_first_column + tasks.claimed.end * PANEL_COLUMNS};
+        short_gemv(args, &job->x, columns);
+    }
 }
 
 /* Quantise the input on the calling thread, and then multiply in parallel. */

@@ -51,21 +51,31 @@ EXPORT int dspark_step_instructions(void)
     int usable = 1 << PLAIN;
 #if defined(STEP_X86)
     const int features = x86_features();
-    usable |= !!(features & X86_AVX2) << AVX2;
+    if (features & X86_AVX2)
+        usable |= 1 << AVX2;
 #ifndef NO_AVX_VNNI
-    usable |= !!(features & X86_AVX_VNNI) << AVX_VNNI;
+    if (features & X86_AVX_VNNI)
+        usable |= 1 << AVX_VNNI;
 #endif
 #ifndef NO_AVX512
-    usable |= !!(features & X86_AVX512) << AVX512 | !!(features & X86_VNNI) << VNNI;
+    if (features & X86_AVX512)
+        usable |= 1 << AVX512;
+    if (features & X86_VNNI)
+        usable |= 1 << VNNI;
 #endif
 #elif defined(STEP_ARM) && defined(__APPLE__)
     /* Every ARM Mac has the dot product instructions. The i8mm extension came with the M2. */
-    usable |= 1 << DOTPROD | has_cpu_feature("hw.optional.arm.FEAT_I8MM") << I8MM;
+    usable |= 1 << DOTPROD;
+    if (has_cpu_feature("hw.optional.arm.FEAT_I8MM"))
+        usable |= 1 << I8MM;
 #elif defined(STEP_ARM)
     /* These bits are HWCAP_ASIMDDP and HWCAP2_I8MM, which older C libraries do not name. */
     const int dotprod = getauxval(AT_HWCAP) >> 20 & 1;
     const int i8mm = getauxval(AT_HWCAP2) >> 13 & 1;
-    usable |= dotprod << DOTPROD | (dotprod & i8mm) << I8MM;
+    if (dotprod)
+        usable |= 1 << DOTPROD;
+    if (dotprod && i8mm)
+        usable |= 1 << I8MM;
 #endif
     return usable;
 }
@@ -104,12 +114,17 @@ EXPORT size_t dspark_step_experts(int instruction_set, const expert_shard *shard
     return kernel_tables[instruction_set]->sum_experts(shard, args, openmp);
 }
 
+typedef struct {
+    const char *start;
+    int64_t bytes;
+} memory_region;
+
 /* Touch every cache line in one thread's share of some memory. */
 static void read_cache_lines(void *context, int thread_index, int thread_count)
 {
-    const matrix *memory = context;
-    const int64_t half_share_bytes = memory->out_features * memory->column_bytes / thread_count / 2;
-    const volatile char *src = (const char *)memory->panels + 2 * half_share_bytes * thread_index;
+    const memory_region *memory = context;
+    const int64_t half_share_bytes = memory->bytes / thread_count / 2;
+    const volatile char *src = memory->start + 2 * half_share_bytes * thread_index;
     /* Reading two halves side by side keeps more cache misses in flight than one stream would. */
     for (int64_t i = 0; i < half_share_bytes; i += 64)
         for (const volatile char *line = src + i; line < src + 2 * half_share_bytes; line += half_share_bytes) {
@@ -121,7 +136,7 @@ static void read_cache_lines(void *context, int thread_index, int thread_count)
 /* Read memory and compute nothing. Benchmarks time this to find the bandwidth limit of a pass. */
 EXPORT void dspark_step_benchmark_read(void *memory, int64_t bytes, int threads)
 {
-    dspark_threadpool_run(read_cache_lines, &(matrix){memory, .out_features = 1, .column_bytes = bytes}, threads);
+    dspark_threadpool_run(read_cache_lines, &(memory_region){memory, bytes}, threads);
 }
 
 /* Do `count` multiply-adds in registers. Benchmarks time this to find the arithmetic limit of a pass. */

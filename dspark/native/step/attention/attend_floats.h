@@ -50,8 +50,7 @@ static void attend_floats(const kv_head_view *kv, const float *queries, int quer
     const char *values = kv->values + first_index * PANEL_COLUMNS * element_bytes;
     output_tile y;
     /* Compute the scores Q @ K^T, one panel of positions at a time. */
-    for (int64_t i = 0, index = base_index; i < score_count;
-         i += PANEL_COLUMNS, index = index + PANEL_COLUMNS < kv->capacity ? index + PANEL_COLUMNS : 0) {
+    for (int64_t i = 0, index = base_index; i < score_count; i += PANEL_COLUMNS, index = next_panel_index(kv, index)) {
         prefetch_next(prefetcher, 4);
         EACH_QUERY_TILE(tile, query, row_count, tiles) {
             gemm(row_count, kv->keys + index * kv->head_dim * element_bytes, queries + query * kv->head_dim,

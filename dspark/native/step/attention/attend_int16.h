@@ -41,9 +41,9 @@ INLINE void gemm_kv_int16(const int ROWS, const char *panel, const int16_t *quan
     EACH_ROW(r, ROWS)
         EACH_VECTOR(v)
             acc[r][v] = initial[r][v];
-    for (; block_count > 0; block_count--, quants += TILE_BLOCK_QUANTS - BLOCK)
-        _Pragma("GCC unroll 4") for (int pair = 0; pair < BLOCK / 2; pair++, panel += PAIR_BYTES, quants += 2)
-        {
+    for (; block_count > 0; block_count--, quants += TILE_BLOCK_QUANTS - BLOCK) {
+        UNROLLED_BY(4)
+        for (int pair = 0; pair < BLOCK / 2; pair++, panel += PAIR_BYTES, quants += 2) {
             vec_i32 kv_quants[2];
             prefetch(stream.next, PAIR_BYTES);
             stream.next += stream.step_bytes;
@@ -57,6 +57,7 @@ INLINE void gemm_kv_int16(const int ROWS, const char *panel, const int16_t *quan
                 }
             }
         }
+    }
     EACH_ROW(r, ROWS)
         EACH_VECTOR(v)
             sums[r][v] = acc[r][v];
@@ -72,9 +73,10 @@ static void accumulate_int16(int row_count, const char *panel, const int16_t *qu
 static void quantize_int16_row(const float *x, int64_t block_count, float scale, int16_t *row)
 {
     const float inverse_scale = scale > MIN_INVERTIBLE ? 1 / scale : 0;
-    for (; block_count > 0; block_count--, x += BLOCK, row += TILE_BLOCK_QUANTS) UNROLLED
-        for (int i = 0; i < BLOCK; i += LANES)
+    for (; block_count > 0; block_count--, x += BLOCK, row += TILE_BLOCK_QUANTS) {
+        UNROLLED for (int i = 0; i < BLOCK; i += LANES)
             store_i16(row + i, round_to_i32(load(x + i) * inverse_scale));
+    }
 }
 
 /* Return the scale for one query's softmax weights in a split. It is NaN if any weight is not finite. */
@@ -82,11 +84,12 @@ static float softmax_weight_scale(const float *weights, int64_t block_count)
 {
     vec_f32 totals[BLOCK / LANES] = {{0}};
     vec_f32 largest[BLOCK / LANES] = {{0}};
-    for (; block_count > 0; block_count--, weights += BLOCK) UNROLLED
-        for (int v = 0; v < BLOCK / LANES; v++) {
+    for (; block_count > 0; block_count--, weights += BLOCK) {
+        UNROLLED for (int v = 0; v < BLOCK / LANES; v++) {
             totals[v] += load(weights + v * LANES);
             largest[v] = vec_max(largest[v], load(weights + v * LANES));
         }
+    }
     UNROLLED for (int v = 1; v < BLOCK / LANES; v++) {
         totals[0] += totals[v];
         largest[0] = vec_max(largest[0], largest[v]);
@@ -118,7 +121,7 @@ static void attend_int16(const kv_head_view *kv, const float *queries, int query
     const int64_t base = visible[0].begin - visible[0].begin % BLOCK;
     const int64_t base_index = ring_index(kv, base);
     const int64_t score_count = visible[query_count - 1].end - base;
-    const int64_t block_count = round_up(score_count, BLOCK) / BLOCK;
+    const int64_t block_count = ceil_div(score_count, BLOCK);
     const int64_t stride = padded_stride(block_count * BLOCK);
     const int64_t head_dim = kv->head_dim;
     const int64_t position_bytes = 2 * PANEL_COLUMNS; /* in a panel of values */
@@ -139,8 +142,7 @@ static void attend_int16(const kv_head_view *kv, const float *queries, int query
 
     /* Compute the scores Q @ K^T, one panel of positions at a time. */
     const prefetch_plan key_prefetches = plan_prefetches(2 * PANEL_COLUMNS * head_dim, tiles.count);
-    for (int64_t i = 0, index = base_index; i < score_count;
-         i += PANEL_COLUMNS, index = index + PANEL_COLUMNS < kv->capacity ? index + PANEL_COLUMNS : 0) {
+    for (int64_t i = 0, index = base_index; i < score_count; i += PANEL_COLUMNS, index = next_panel_index(kv, index)) {
         const char *keys = kv->keys + 2 * index * head_dim;
         vec_f32 key_scales[2];
         prefetch_next(prefetcher, 4);
@@ -162,7 +164,7 @@ static void attend_int16(const kv_head_view *kv, const float *queries, int query
 
     /* Compute the softmax weights, fold the values' scales into them, and quantise them. */
     for (int64_t i = 0, index = base_index; i < block_count * BLOCK;
-         i += PANEL_COLUMNS, index = index + PANEL_COLUMNS < kv->capacity ? index + PANEL_COLUMNS : 0)
+         i += PANEL_COLUMNS, index = next_panel_index(kv, index))
         read_value_scales(kv->values + index * position_bytes, value_scales + i);
     const scale_ring value_scale_ring = {value_scales, 0, KV_SPLIT};
     EACH_QUERY_TILE(tile, first_query, row_count, tiles)

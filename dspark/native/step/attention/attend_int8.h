@@ -150,7 +150,7 @@ static void attend_int8(const kv_head_view *kv, const float *queries, int query_
     const int64_t base = visible[0].begin - visible[0].begin % BLOCK;
     const int64_t base_index = ring_index(kv, base);
     const int64_t score_count = visible[query_count - 1].end - base;
-    const int64_t block_count = round_up(score_count, BLOCK) / BLOCK;
+    const int64_t block_count = ceil_div(score_count, BLOCK);
     const int64_t stride = padded_stride(block_count * BLOCK);
     const int64_t head_dim = kv->head_dim;
     const char *values = kv->values + base_index * PANEL_COLUMNS;
@@ -169,8 +169,7 @@ static void attend_int8(const kv_head_view *kv, const float *queries, int query_
 
     /* Compute the scores Q @ K^T, one panel of positions at a time. */
     const prefetch_plan key_prefetches = plan_prefetches(PANEL_COLUMNS * head_dim, tiles.count);
-    for (int64_t i = 0, index = base_index; i < score_count;
-         i += PANEL_COLUMNS, index = index + PANEL_COLUMNS < kv->capacity ? index + PANEL_COLUMNS : 0) {
+    for (int64_t i = 0, index = base_index; i < score_count; i += PANEL_COLUMNS, index = next_panel_index(kv, index)) {
         const char *keys = kv->keys + index * head_dim;
         prefetch_next(prefetcher, 4);
         prefetch((const char *)(kv->key_scales + index + 4 * PANEL_COLUMNS), 4 * PANEL_COLUMNS);

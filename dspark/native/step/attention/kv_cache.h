@@ -89,11 +89,17 @@ INLINE int64_t ring_index(const kv_head_view *kv, int64_t position)
     return position < kv->capacity ? position : position % kv->capacity;
 }
 
+/* Advance a `ring_index` by one panel of positions. */
+INLINE int64_t next_panel_index(const kv_head_view *kv, int64_t index)
+{
+    return index + PANEL_COLUMNS < kv->capacity ? index + PANEL_COLUMNS : 0;
+}
+
 /* Convert `count` values to fp32, fp16 or int8. For int8, also write their scale to `scales[position]`. */
 INLINE void convert_to_kv_format(int format, const float *x, int64_t count, float *scales, int64_t position, char *dst)
 {
     if (format == FORMAT_F32) {
-        memcpy(dst, x, (size_t)count * 4);
+        memcpy(dst, x, (size_t)count * sizeof(float));
     } else if (format == FORMAT_F16) {
         for (int64_t i = 0; i < count; i += LANES)
             store_f16(dst + 2 * i, load(x + i));

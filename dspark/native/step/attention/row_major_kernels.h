@@ -91,8 +91,8 @@ INLINE void sum_values(const int FORMAT, const kv_head_view *kv, const position_
 {
     const int64_t head_dim = kv->head_dim;
     const int64_t row_bytes = head_dim * element_size(FORMAT);
-    const int64_t steps_per_chunk = round_up(query_count, QUERY_TILE) / QUERY_TILE * (head_dim / PANEL_COLUMNS);
-    const int64_t prefetches_per_step = round_up(VALUE_CHUNK, steps_per_chunk) / steps_per_chunk;
+    const int64_t steps_per_chunk = ceil_div(query_count, QUERY_TILE) * (head_dim / PANEL_COLUMNS);
+    const int64_t prefetches_per_step = ceil_div(VALUE_CHUNK, steps_per_chunk);
     for (int64_t first = 0; first < list->count; first += VALUE_CHUNK) {
         const int64_t count = min_i64(VALUE_CHUNK, list->count - first);
         const char *values[VALUE_CHUNK];

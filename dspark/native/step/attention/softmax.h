@@ -33,10 +33,7 @@ INLINE attention_partial *partial_at(char *partials, int64_t index, int64_t head
 }
 
 /* Return the splits that overlap a range of positions. */
-INLINE range splits_of(range visible)
-{
-    return (range){visible.begin / KV_SPLIT, round_up(visible.end, KV_SPLIT) / KV_SPLIT};
-}
+INLINE range splits_of(range visible) { return (range){visible.begin / KV_SPLIT, ceil_div(visible.end, KV_SPLIT)}; }
 
 /* Set the scores outside `visible` to -INFINITY, up to a multiple of BLOCK. Return the maximum of the scores and
  * `sink`. */
@@ -49,9 +46,10 @@ INLINE float mask_scores(float *scores, range visible, float sink)
         store(scores + i, broadcast(-INFINITY));
     UNROLLED for (int v = 0; v < BLOCK / LANES; v++)
         maxima[v] = broadcast(sink);
-    for (int64_t i = 0; i < visible.end; i += BLOCK) UNROLLED
-        for (int v = 0; v < BLOCK / LANES; v++)
+    for (int64_t i = 0; i < visible.end; i += BLOCK) {
+        UNROLLED for (int v = 0; v < BLOCK / LANES; v++)
             maxima[v] = vec_max(maxima[v], load(scores + i + v * LANES));
+    }
     UNROLLED for (int v = 1; v < BLOCK / LANES; v++)
         maxima[0] = vec_max(maxima[0], maxima[v]);
     return reduce_max(maxima[0]);
@@ -118,7 +116,7 @@ static void merge_partial(attention_partial *merged, const attention_partial *ne
     const int next_is_higher = next->max_score > merged->max_score;
     const float difference = next_is_higher ? merged->max_score - next->max_score : next->max_score - merged->max_score;
     /* Multiplying by zero keeps a NaN, so that a broken pass does not go unnoticed. */
-    const float factor = difference > MIN_EXP_ARGUMENT ? vec_exp(broadcast(difference))[0] : difference * 0;
+    const float factor = difference > MIN_EXP_ARGUMENT ? scalar_exp(difference) : difference * 0;
     const attention_partial *lower = next_is_higher ? merged : next;
     const attention_partial *higher = next_is_higher ? next : merged;
     for (int64_t i = 0; i < head_dim; i += LANES)
@@ -130,9 +128,9 @@ static void merge_partial(attention_partial *merged, const attention_partial *ne
 /* Divide the merged partial of all splits by the softmax's denominator. Its `sums` are then attention's output. */
 static void normalize_partial(attention_partial *partial, float sink, int64_t head_dim)
 {
-    const float inverse_sum =
-        1 / (partial->sum_exp +
-             (sink - partial->max_score > MIN_EXP_ARGUMENT ? vec_exp(broadcast(sink - partial->max_score))[0] : 0));
+    const float sink_score = sink - partial->max_score;
+    const float sink_weight = sink_score > MIN_EXP_ARGUMENT ? scalar_exp(sink_score) : 0;
+    const float inverse_sum = 1 / (partial->sum_exp + sink_weight);
     for (int64_t i = 0; i < head_dim; i += LANES)
         store(partial->sums + i, load(partial->sums + i) * inverse_sum);
 }

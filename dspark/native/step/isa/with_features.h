@@ -6,9 +6,6 @@
 
 #include "../common.h"
 
-#define PRAGMA_OF(text) _Pragma(#text)
-#define PRAGMA(text) PRAGMA_OF(text)
-
 #ifdef __clang__
 /* System headers come before the pragma, because their functions must keep their own target attributes. */
 #include <math.h>

@@ -36,7 +36,7 @@
 /* Stage: compute the logits of attention's output gate into `ctx->projected`. */
 static void attention_gate_projection(const thread_context *ctx)
 {
-    const matrix *gate = &ctx->net->layers[ctx->layer_index].attention_gate;
+    const matrix *gate = &current_layer(ctx)->attention_gate;
     const activations normed = normed_input(ctx, first_panel(ctx, gate, PANEL_COLUMNS));
     matmul(ctx, gate, &normed, ctx->pass->rows, NULL, 1, ctx->projected);
 }
@@ -44,7 +44,7 @@ static void attention_gate_projection(const thread_context *ctx)
 /* Return the attention mask of a row, as a range of positions. `row` counts from the start of the segment. */
 INLINE range visible_positions(const thread_context *ctx, const segment *seg, int64_t row)
 {
-    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const decoder_layer *layer = current_layer(ctx);
     const int64_t end = seg->start_position + (ctx->net->non_causal ? seg->row_count : row + 1);
     range visible = {layer->window && end > layer->window ? end - layer->window : 0, end};
     /* An image token also sees the rest of its image. The sliding window still counts back from the token itself. */
@@ -68,7 +68,7 @@ typedef struct {
 static void make_query_batch(const thread_context *ctx, const segment *seg, int64_t kv_head, range queries,
                              query_batch *batch)
 {
-    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const decoder_layer *layer = current_layer(ctx);
     const int64_t heads_per_kv = ctx->net->heads / layer->kv_heads;
     batch->kv = view_kv_head(ctx->net, ctx->cache, layer, seg->slot, kv_head);
     batch->queries =
@@ -101,9 +101,11 @@ static range attend_split(const thread_context *ctx, const query_batch *batch, i
         if (batch->visible[q].begin < (split + 1) * KV_SPLIT)
             active.end++;
     }
-    __typeof__(attend_floats) *const attend = batch->kv.format == FORMAT_KV_INT16  ? attend_int16
-                                              : batch->kv.format == FORMAT_KV_INT8 ? attend_int8
-                                                                                   : attend_floats;
+    __typeof__(attend_floats) *attend = attend_floats;
+    if (batch->kv.format == FORMAT_KV_INT16)
+        attend = attend_int16;
+    else if (batch->kv.format == FORMAT_KV_INT8)
+        attend = attend_int8;
     if (active.begin < active.end)
         attend(&batch->kv, batch->queries + active.begin * batch->kv.head_dim, (int)(active.end - active.begin),
                visible + active.begin, batch->sinks + active.begin, ctx->attention_scores, out + active.begin,
@@ -116,7 +118,7 @@ static range attend_split(const thread_context *ctx, const query_batch *batch, i
 static void finish_query(const thread_context *ctx, int64_t row, int64_t head, float sink, attention_partial *merged,
                          const activations *attention_output)
 {
-    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const decoder_layer *layer = current_layer(ctx);
     const int64_t head_dim = layer->head_dim;
     const int64_t gate_width = layer->attention_gate.out_features;
     const float *gate = ctx->projected + row * gate_width + head * head_dim;
@@ -148,6 +150,12 @@ static void attend_all_splits(const thread_context *ctx, const query_batch *batc
                      partial_at(ctx->local_partials, q, head_dim), attention_output);
 }
 
+/* Return query q's entry among a batch's shared `partials`, which are [splits, queries]. */
+INLINE attention_partial *shared_partial(char *partials, const query_batch *batch, int64_t split_offset, int q)
+{
+    return partial_at(partials, split_offset * batch->count + q, batch->kv.head_dim);
+}
+
 /* Compute one split of a batch whose splits several threads share. Their partials are [splits, queries], from index
  * `first_partial` on. The thread that finishes last merges them, which is faster than another stage. */
 static void attend_shared_split(const thread_context *ctx, const query_batch *batch, range splits, int64_t split,
@@ -155,25 +163,25 @@ static void attend_shared_split(const thread_context *ctx, const query_batch *ba
                                 weight_prefetcher *prefetcher)
 {
     const int64_t head_dim = batch->kv.head_dim;
-#define PARTIAL(split, q)                                                                                              \
-    partial_at(ctx->partials, first_partial + ((split) - splits.begin) * batch->count + (q), head_dim)
+
+    char *partials = ctx->partials + first_partial * partial_bytes(head_dim);
     attention_partial *out[MAX_QUERY_BATCH];
     for (int q = 0; q < batch->count; q++)
-        out[q] = PARTIAL(split, q);
+        out[q] = shared_partial(partials, batch, split - splits.begin, q);
     attend_split(ctx, batch, split, out, prefetcher);
-    if (atomic_fetch_add_explicit(ctx->splits_done + first_partial, 1, memory_order_acq_rel) + 1 <
-        splits.end - splits.begin)
+    const int finished = atomic_fetch_add_explicit(ctx->splits_done + first_partial, 1, memory_order_acq_rel) + 1;
+    if (finished < splits.end - splits.begin)
         return;
     atomic_store_explicit(ctx->splits_done + first_partial, 0, memory_order_relaxed);
     for (int q = 0; q < batch->count; q++) {
         const range visible = splits_of(batch->visible[q]);
-        attention_partial *merged =
-            memcpy(ctx->local_partials, PARTIAL(visible.begin, q), (size_t)partial_bytes(head_dim));
+        attention_partial *merged = partial_at(ctx->local_partials, 0, head_dim);
+        memcpy(merged, shared_partial(partials, batch, visible.begin - splits.begin, q),
+               (size_t)partial_bytes(head_dim));
         for (int64_t next = visible.begin + 1; next < visible.end; next++)
-            merge_partial(merged, PARTIAL(next, q), head_dim);
+            merge_partial(merged, shared_partial(partials, batch, next - splits.begin, q), head_dim);
         finish_query(ctx, batch->rows[q], batch->heads[q], batch->sinks[q], merged, attention_output);
     }
-#undef PARTIAL
 }
 
 /* How one segment's attention is divided into tasks. They are ordered as [KV head, split, query batch], so that
@@ -192,19 +200,18 @@ typedef struct {
 
 static attention_plan plan_attention(const thread_context *ctx, const segment *seg)
 {
-    const int64_t kv_heads = ctx->net->layers[ctx->layer_index].kv_heads;
+    const int64_t kv_heads = current_layer(ctx)->kv_heads;
     attention_plan plan = {
         splits_of((range){visible_positions(ctx, seg, 0).begin, seg->start_position + seg->row_count}),
         .query_count = ctx->net->heads / kv_heads * seg->row_count};
     plan.parallel_splits = seg->row_count <= MAX_DECODE_ROWS ? plan.splits.end - plan.splits.begin : 1;
     const int64_t tasks_per_batch = ctx->pass->segment_count * kv_heads * plan.parallel_splits;
     /* Start with one tile per batch. With several splits, use larger batches as far as the load still balances. */
-    plan.batch_count = round_up(plan.query_count, TILE_ROWS) / TILE_ROWS;
+    plan.batch_count = ceil_div(plan.query_count, TILE_ROWS);
     if (plan.splits.end - plan.splits.begin > 1) {
-        const int64_t batches_for_balance =
-            round_up(TASKS_PER_THREAD * ctx->thread_count, tasks_per_batch) / tasks_per_batch;
-        plan.batch_count = max_i64(round_up(plan.query_count, MAX_QUERY_BATCH) / MAX_QUERY_BATCH,
-                                   min_i64(plan.batch_count, batches_for_balance));
+        const int64_t batches_for_balance = ceil_div(TASKS_PER_THREAD * ctx->thread_count, tasks_per_batch);
+        plan.batch_count =
+            max_i64(ceil_div(plan.query_count, MAX_QUERY_BATCH), min_i64(plan.batch_count, batches_for_balance));
     }
 
     /* If threads would be idle, use batches that are smaller than a tile. */
@@ -218,7 +225,7 @@ static attention_plan plan_attention(const thread_context *ctx, const segment *s
 /* Stage: compute attention for all segments, from `ctx->queries` into `ctx->attention_output`. */
 static void dense_attention(const thread_context *ctx)
 {
-    const matrix *out_projection = &ctx->net->layers[ctx->layer_index].out;
+    const matrix *out_projection = &current_layer(ctx)->out;
     const activations attention_output = INPUTS_FOR(&ctx->attention_output, out_projection);
     weight_prefetcher prefetcher = start_prefetcher(first_panel(ctx, out_projection, PANEL_COLUMNS));
     const segment *seg = ctx->pass->segments;
@@ -230,12 +237,16 @@ static void dense_attention(const thread_context *ctx)
         task_count += plan_attention(ctx, seg + i).task_count;
     EACH_TASK(ctx, task, task_count, 1, 1) {
         /* Move to the segment that holds this task. A stolen task may be in an earlier one. */
-        for (; task >= tasks_before + plan.task_count; plan = plan_attention(ctx, ++seg)) {
+        while (task >= tasks_before + plan.task_count) {
             tasks_before += plan.task_count;
             partials_before += plan.partial_count;
+            plan = plan_attention(ctx, ++seg);
         }
-        for (; task < tasks_before; tasks_before -= plan.task_count, partials_before -= plan.partial_count)
+        while (task < tasks_before) {
             plan = plan_attention(ctx, --seg);
+            tasks_before -= plan.task_count;
+            partials_before -= plan.partial_count;
+        }
         const int64_t batch_index = (task - tasks_before) % plan.batch_count;
         const int64_t head_and_split = (task - tasks_before) / plan.batch_count;
         const int64_t kv_head = head_and_split / plan.parallel_splits;
@@ -257,7 +268,7 @@ static void dense_attention(const thread_context *ctx)
 /* Stage: apply the output projection and add it to the residual stream. Then prefetch whichever matrix comes next. */
 static void attention_output_projection(const thread_context *ctx)
 {
-    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const decoder_layer *layer = current_layer(ctx);
     matmul_into_residual(ctx, &layer->out, &ctx->attention_output);
     if (ctx->net->stream_count)
         prefetch_next_matmul(ctx, &layer->ffn_mixer.down, PANEL_COLUMNS);
@@ -274,8 +285,7 @@ static int threads_for_attention(const thread_context *ctx)
     for (const segment *seg = ctx->pass->segments; seg < ctx->pass->segments + ctx->pass->segment_count; seg++)
         scores_per_head +=
             seg->row_count * (seg->start_position + seg->row_count - visible_positions(ctx, seg, 0).begin);
-    return threads_for_bytes(ctx->max_threads,
-                             2 * scores_per_head * ctx->net->heads * ctx->net->layers[ctx->layer_index].head_dim);
+    return threads_for_bytes(ctx->max_threads, 2 * scores_per_head * ctx->net->heads * current_layer(ctx)->head_dim);
 }
 
 #endif

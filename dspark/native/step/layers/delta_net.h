@@ -38,20 +38,18 @@
 /* Stage: compute the projections qkv, b, a and z into `ctx->projected`. */
 static void delta_net_input_projection(const thread_context *ctx)
 {
-    const delta_layer *delta = &ctx->net->layers[ctx->layer_index].delta;
+    const delta_layer *delta = &current_layer(ctx)->delta;
     const delta_columns columns = delta_columns_of(delta);
     const projection projections[] = {{&delta->qkv, NULL, 0},
                                       {&delta->b, NULL, columns.b},
                                       {&delta->a, NULL, columns.a},
                                       {&delta->z, NULL, columns.z}};
-#define PROJECTION_AT(column)                                                                                          \
-    (projections + ((column) >= columns.b) + ((column) >= columns.a) + ((column) >= columns.z))
     const int64_t first_column = thread_share(ctx, columns.width, PANEL_COLUMNS).begin;
-    const activations normed = normed_input(
-        ctx, panel_at(PROJECTION_AT(first_column)->weight, first_column - PROJECTION_AT(first_column)->first_column));
-    EACH_TILE(ctx, tasks, column, row, row_count,
-              MATMUL_TASKS(columns.width, PANEL_COLUMNS, ctx->pass->rows, ctx->net->hidden_size)) {
-        const projection *current = PROJECTION_AT(column);
+    const projection *current = projection_at(projections, 4, first_column);
+    const activations normed = normed_input(ctx, panel_at(current->weight, first_column - current->first_column));
+    task_iterator tasks = MATMUL_TASKS(columns.width, PANEL_COLUMNS, ctx->pass->rows, ctx->net->hidden_size);
+    EACH_TILE(ctx, tasks, column, row, row_count) {
+        current = projection_at(projections, 4, column);
         float *out = ctx->projected + row * columns.width + column;
         output_tile y;
         prefetch_for_write(out, row_count, 4 * columns.width);
@@ -60,7 +58,6 @@ static void delta_net_input_projection(const thread_context *ctx)
             EACH_VECTOR(v)
                 store(out + r * columns.width + v * LANES, y[r][v]);
     }
-#undef PROJECTION_AT
 }
 
 /* The projections of one position: the qkv channels before the convolution, and one `b` and `a` for each value head. */
@@ -71,7 +68,7 @@ typedef struct {
 /* Return a position's entry in the slot's ring buffer. */
 INLINE delta_inputs cached_delta_inputs(const thread_context *ctx, int64_t slot, int64_t position)
 {
-    const delta_layer *delta = &ctx->net->layers[ctx->layer_index].delta;
+    const delta_layer *delta = &current_layer(ctx)->delta;
     const int64_t row =
         (slot * ctx->cache->delta_ring_rows + position % ctx->cache->delta_ring_rows) * ctx->net->delta.layers;
     float *channels =
@@ -85,7 +82,7 @@ INLINE delta_inputs delta_inputs_at(const thread_context *ctx, const segment *se
 {
     if (position < seg->start_position)
         return cached_delta_inputs(ctx, seg->slot, position);
-    const delta_columns columns = delta_columns_of(&ctx->net->layers[ctx->layer_index].delta);
+    const delta_columns columns = delta_columns_of(&current_layer(ctx)->delta);
     float *channels = ctx->projected + (seg->first_row + position - seg->start_position) * columns.width;
     return (delta_inputs){channels, channels + columns.b, channels + columns.a};
 }
@@ -123,7 +120,7 @@ static delta_row prepare_delta_row(const thread_context *ctx, const segment *seg
                                    float *buffer)
 {
     const delta_sizes *sizes = &ctx->net->delta;
-    const delta_layer *delta = &ctx->net->layers[ctx->layer_index].delta;
+    const delta_layer *delta = &current_layer(ctx)->delta;
     const int64_t key_head = sizes->tiled ? head % sizes->key_heads : head / (sizes->value_heads / sizes->key_heads);
     const int64_t key_channels = sizes->key_heads * sizes->key_dim;
     const float *window[MAX_CONV_KERNEL_SIZE];
@@ -160,8 +157,8 @@ static void apply_delta_rule(const delta_row *row, int64_t key_dim, const float 
     vec_f32 state_dot_query[2][2] = {{{0}}};
     vec_f32 update[2];
     /* Even and odd dimensions have separate accumulators, which keeps both FMA units busy. */
-    for (int64_t i = 0; i < key_dim; i += 2) UNROLLED
-        for (int odd = 0; odd < 2; odd++) {
+    for (int64_t i = 0; i < key_dim; i += 2) {
+        UNROLLED for (int odd = 0; odd < 2; odd++) {
             prefetch((const char *)(old_state + (i + odd) * PANEL_COLUMNS) + PREFETCH_DISTANCE, 4 * PANEL_COLUMNS);
             EACH_VECTOR(v) {
                 const vec_f32 state = load(old_state + (i + odd) * PANEL_COLUMNS + v * LANES);
@@ -169,6 +166,7 @@ static void apply_delta_rule(const delta_row *row, int64_t key_dim, const float 
                 state_dot_query[odd][v] = fmadd(state, broadcast(query[i + odd]), state_dot_query[odd][v]);
             }
         }
+    }
     /* The output follows from the old state: decay * S^T query + update * (query . key). */
     EACH_VECTOR(v) {
         update[v] = fmadd(state_dot_key[0][v] + state_dot_key[1][v], -decay, load(value + v * LANES)) * row->beta;
@@ -186,7 +184,7 @@ static void apply_delta_rule(const delta_row *row, int64_t key_dim, const float 
 /* Norm one head's output, gate it with z, and quantise it as input of the output projection. */
 static void finish_delta_head(const thread_context *ctx, int64_t row, int64_t head, float *output)
 {
-    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const decoder_layer *layer = current_layer(ctx);
     const delta_columns columns = delta_columns_of(&layer->delta);
     const int64_t width = ctx->net->delta.value_dim;
     const int64_t sigmoid_gate = ctx->net->delta.sigmoid_gate;
@@ -208,10 +206,10 @@ static void run_head_recurrence(const thread_context *ctx, const segment *seg, i
     const int64_t state_floats = sizes->key_dim * sizes->value_dim;
     const int64_t end = seg->start_position + seg->row_count;
     const int64_t state_index =
-        (seg->slot * sizes->layers + ctx->net->layers[ctx->layer_index].delta.cache_index) * sizes->value_heads + head;
+        (seg->slot * sizes->layers + current_layer(ctx)->delta.cache_index) * sizes->value_heads + head;
     float *const cached_state = ctx->cache->delta_states + state_index * state_floats;
     if (!seg->state_position_before)
-        memset(cached_state, 0, (size_t)state_floats * 4);
+        memset(cached_state, 0, (size_t)state_floats * sizeof(float));
     for (int64_t first_position = seg->state_position_before; first_position < end; first_position += DELTA_ROWS) {
         const int64_t count = min_i64(DELTA_ROWS, end - first_position);
         delta_row rows[DELTA_ROWS];
@@ -222,12 +220,13 @@ static void run_head_recurrence(const thread_context *ctx, const segment *seg, i
             for (int64_t r = 0, position = first_position; r < count; r++, position++) {
                 float *const scratch_panel = ctx->delta_state + column * sizes->key_dim;
                 float *const cached_panel = cached_state + column * sizes->key_dim;
-                float *dst = position < seg->state_position_after ? cached_panel
-                             : position + 1 < end                 ? scratch_panel
-                                                                  : NULL;
-                apply_delta_rule(rows + r, sizes->key_dim,
-                                 position <= seg->state_position_after ? cached_panel : scratch_panel, dst,
-                                 rows[r].value + column);
+                const float *old_state = position <= seg->state_position_after ? cached_panel : scratch_panel;
+                float *new_state = NULL;
+                if (position < seg->state_position_after)
+                    new_state = cached_panel;
+                else if (position + 1 < end)
+                    new_state = scratch_panel;
+                apply_delta_rule(rows + r, sizes->key_dim, old_state, new_state, rows[r].value + column);
             }
         /* Replayed positions need no output. */
         for (int64_t r = max_i64(0, seg->start_position - first_position); r < count; r++)
@@ -241,14 +240,14 @@ static void delta_net_recurrence(const thread_context *ctx)
     const int64_t heads = ctx->net->delta.value_heads;
     EACH_TASK(ctx, i, ctx->pass->segment_count * heads, 1, 1)
         run_head_recurrence(ctx, ctx->pass->segments + i / heads, i % heads);
-    prefetch_next_matmul(ctx, &ctx->net->layers[ctx->layer_index].out, PANEL_COLUMNS);
+    prefetch_next_matmul(ctx, &current_layer(ctx)->out, PANEL_COLUMNS);
 }
 
 /* Stage: copy the projections that the next pass may need into the ring buffer. This overwrites older entries, so it
  * must follow `delta_net_recurrence`. */
 static void store_delta_inputs(const thread_context *ctx)
 {
-    const delta_layer *delta = &ctx->net->layers[ctx->layer_index].delta;
+    const delta_layer *delta = &current_layer(ctx)->delta;
     const range channels = thread_share(ctx, delta->qkv.out_features, BLOCK);
     const range heads = thread_share(ctx, delta->b.out_features, delta->b.out_features);
     for (const segment *seg = ctx->pass->segments; seg < ctx->pass->segments + ctx->pass->segment_count; seg++)

@@ -2,6 +2,8 @@
 #ifndef DSPARK_STEP_LAYERS_EMBEDDING_H
 #define DSPARK_STEP_LAYERS_EMBEDDING_H
 
+#include <string.h>
+
 #include "../common.h"
 #include "../matmul/activations.h"
 #include "../matmul/dequantize.h"
@@ -21,12 +23,12 @@ static void embed_tokens(const thread_context *ctx)
         float *x = ctx->residual + row * width;
         const image_inputs *images = ctx->pass->images;
         if (images && images->image_ends[row]) {
-            __builtin_memcpy(x, images->embeddings + row * width, (size_t)width * 4);
+            memcpy(x, images->embeddings + row * width, (size_t)width * sizeof(float));
             continue;
         }
         /* A negative id means that another rank holds this token's embedding. The ranks sum their rows afterwards. */
         if (ctx->pass->tokens[row] < 0)
-            __builtin_memset(x, 0, (size_t)width * 4);
+            memset(x, 0, (size_t)width * sizeof(float));
         else
             dequantize_column(&ctx->net->embedding, ctx->pass->tokens[row], x);
         for (int64_t i = 0; i < width; i += LANES)

@@ -27,12 +27,12 @@
  * quantise its own output. */
 static void ffn_gate_up(const thread_context *ctx)
 {
-    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const decoder_layer *layer = current_layer(ctx);
     const activations normed = normed_input(ctx, first_panel(ctx, &layer->gate, BLOCK));
     const activations intermediate = INPUTS_FOR(&ctx->intermediate, &layer->down);
     const int64_t uses_gelu = ctx->net->gelu;
-    EACH_TILE(ctx, tasks, column, row, row_count,
-              MATMUL_TASKS(layer->gate.out_features, BLOCK, ctx->pass->rows, ctx->net->hidden_size)) {
+    task_iterator tasks = MATMUL_TASKS(layer->gate.out_features, BLOCK, ctx->pass->rows, ctx->net->hidden_size);
+    EACH_TILE(ctx, tasks, column, row, row_count) {
         _Alignas(64) float block[TILE_ROWS][BLOCK];
         prefetch_tile_for_write(&intermediate, row, column, row_count);
         for (int i = 0; i < BLOCK; i += PANEL_COLUMNS) {
@@ -55,7 +55,7 @@ static void ffn_gate_up(const thread_context *ctx)
 /* Stage: apply the down projection and add it to the residual stream. */
 static void ffn_down_and_add(const thread_context *ctx)
 {
-    matmul_into_residual(ctx, &ctx->net->layers[ctx->layer_index].down, &ctx->intermediate);
+    matmul_into_residual(ctx, &current_layer(ctx)->down, &ctx->intermediate);
 }
 
 /* Return activation(gate) * up, including the clamped variants that some MoE models use. */
@@ -76,8 +76,7 @@ INLINE vec_f32 gated_activation(const network *net, vec_f32 gate, vec_f32 up)
 /* Stage: apply the down projection into `ctx->sublayer_output`, for a shared expert or before an all-reduce. */
 static void ffn_down_to_buffer(const thread_context *ctx)
 {
-    matmul(ctx, &ctx->net->layers[ctx->layer_index].down, &ctx->intermediate, ctx->pass->rows, NULL, 1,
-           ctx->sublayer_output);
+    matmul(ctx, &current_layer(ctx)->down, &ctx->intermediate, ctx->pass->rows, NULL, 1, ctx->sublayer_output);
 }
 
 /* Compute the dense FFN or the shared expert into `sublayer_output`, without adding it to the residual stream. */

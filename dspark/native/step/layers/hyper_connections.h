@@ -56,7 +56,7 @@ static void prepare_streams(const thread_context *ctx, int64_t row)
         const float mean_square = long_dot(values, values, hidden_size) / (float)hidden_size;
         ctx->streams.norm_scales[stream_index(ctx, row, stream)] = 1 / sqrtf(mean_square + (float)ctx->net->epsilon);
     }
-    memset(ctx->residual + row * hidden_size, 0, (size_t)hidden_size * 4);
+    memset(ctx->residual + row * hidden_size, 0, (size_t)hidden_size * sizeof(float));
 }
 
 /* Stage: do that for every row. */
@@ -72,7 +72,7 @@ static void copy_into_streams(const thread_context *ctx)
     const int64_t hidden_size = ctx->net->hidden_size;
     EACH_PASS_ROW(ctx, row)
         for (int64_t stream = 0; stream < ctx->net->stream_count; stream++)
-            memcpy(stream_at(ctx, row, stream), ctx->residual + row * hidden_size, (size_t)hidden_size * 4);
+            memcpy(stream_at(ctx, row, stream), ctx->residual + row * hidden_size, (size_t)hidden_size * sizeof(float));
 }
 
 /* Stage: add a sublayer's output to each stream, with the weight that its mixer computed. */
@@ -129,8 +129,8 @@ static void project_streams_down(const thread_context *ctx)
     activations normed = INPUTS_FOR(&ctx->gathered, down);
     int64_t quantized_stream = -1;
     int64_t chunk_first_row = -1;
-    EACH_TILE(ctx, tasks, column, row, row_count,
-              MATMUL_TASKS(down->out_features, PANEL_COLUMNS, ctx->pass->rows, down->in_features)) {
+    task_iterator tasks = MATMUL_TASKS(down->out_features, PANEL_COLUMNS, ctx->pass->rows, down->in_features);
+    EACH_TILE(ctx, tasks, column, row, row_count) {
         const int64_t stream = column / low_rank_size;
         if (stream != quantized_stream || tasks.first_row != chunk_first_row) {
             weight_prefetcher prefetcher = start_prefetcher(panel_at(down, column));
@@ -181,8 +181,8 @@ static void mix_streams(const thread_context *ctx)
     const float inverse_count = 1 / (float)stream_count;
     const activations low_rank = INPUTS_FOR(&ctx->gathered, up);
     int64_t chunk_first_row = -1;
-    EACH_TILE(ctx, tasks, column, row, row_count,
-              MATMUL_TASKS(up->out_features, stream_count * BLOCK, ctx->pass->rows, hidden_size)) {
+    task_iterator tasks = MATMUL_TASKS(up->out_features, stream_count * BLOCK, ctx->pass->rows, hidden_size);
+    EACH_TILE(ctx, tasks, column, row, row_count) {
         if (tasks.first_row != chunk_first_row) {
             quantize_low_rank(ctx, (range){tasks.first_row, tasks.end_row}, &low_rank);
             chunk_first_row = tasks.first_row;

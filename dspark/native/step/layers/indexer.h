@@ -69,7 +69,7 @@ INLINE char *index_key_at(const thread_context *ctx, char *all_keys, int64_t key
                           int64_t key_index)
 {
     const sparse_sizes *sizes = &ctx->net->sparse;
-    const int64_t layer_index = slot * sizes->layers + ctx->net->layers[ctx->layer_index].indexer.cache_index;
+    const int64_t layer_index = slot * sizes->layers + current_layer(ctx)->indexer.cache_index;
     return all_keys + (layer_index * keys_per_layer + key_index) * sizes->head_dim * element_size(index_format(ctx));
 }
 
@@ -87,7 +87,7 @@ INLINE char *block_key_at(const thread_context *ctx, int64_t slot, int64_t block
 /* Stage: compute and cache the raw keys, and compute the queries if any row needs them. */
 static void indexer_projection(const thread_context *ctx)
 {
-    const indexer_weights *indexer = &ctx->net->layers[ctx->layer_index].indexer;
+    const indexer_weights *indexer = &current_layer(ctx)->indexer;
     const int64_t key_width = indexer->k.out_features;
     const int64_t query_width = ctx->selection.needs_queries ? indexer->q.out_features : 0;
     const int64_t first_column = thread_share(ctx, key_width + query_width, PANEL_COLUMNS).begin;
@@ -95,8 +95,8 @@ static void indexer_projection(const thread_context *ctx)
         normed_input(ctx, first_column < key_width ? panel_at(&indexer->k, first_column)
                                                    : panel_at(&indexer->q, first_column - key_width));
     const int format = index_format(ctx);
-    EACH_TILE(ctx, tasks, column, row, row_count,
-              MATMUL_TASKS(key_width + query_width, PANEL_COLUMNS, ctx->pass->rows, ctx->net->hidden_size)) {
+    task_iterator tasks = MATMUL_TASKS(key_width + query_width, PANEL_COLUMNS, ctx->pass->rows, ctx->net->hidden_size);
+    EACH_TILE(ctx, tasks, column, row, row_count) {
         const int is_key = column < key_width;
         const int64_t output = is_key ? column : column - key_width;
         output_tile y;
@@ -126,7 +126,7 @@ INLINE rope_angles angles_of_block(const thread_context *ctx, const decoder_laye
 /* Write the key of the block that this row completes. */
 static void store_block_key(const thread_context *ctx, int64_t row)
 {
-    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const decoder_layer *layer = current_layer(ctx);
     const sparse_sizes *sizes = &ctx->net->sparse;
     const int64_t slot = ctx->locations[row].slot;
     const int64_t block = complete_blocks(ctx, row) - 1;
@@ -149,7 +149,7 @@ static void store_block_key(const thread_context *ctx, int64_t row)
 /* Stage: apply RMSNorm and RoPE to the queries, and write the keys of the blocks that this pass completes. */
 static void indexer_norm_and_rope(const thread_context *ctx)
 {
-    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const decoder_layer *layer = current_layer(ctx);
     const sparse_sizes *sizes = &ctx->net->sparse;
     EACH_PASS_ROW(ctx, row) {
         if ((ctx->locations[row].position + 1) % sizes->block_positions == 0)
@@ -205,8 +205,10 @@ static void score_blocks(const thread_context *ctx)
             if (!drops_blocks(ctx, row))
                 continue;
             const range blocks = {first, min_i64(first + BLOCKS_PER_TASK, complete_blocks(ctx, row))};
-            index_format(ctx) == FORMAT_F32 ? score_row(FORMAT_F32, ctx, row, blocks)
-                                            : score_row(FORMAT_F16, ctx, row, blocks);
+            if (index_format(ctx) == FORMAT_F32)
+                score_row(FORMAT_F32, ctx, row, blocks);
+            else
+                score_row(FORMAT_F16, ctx, row, blocks);
         }
 }
 
@@ -260,7 +262,7 @@ static void select_top_k(float *scores, int64_t count, int64_t k, int32_t *selec
         const int32_t bits = score_bits(scores + block);
         /* The index is always written and only sometimes kept, because a branch would be unpredictable. */
         selected[found] = (int32_t)block;
-        found += bits > bound;
+        found += bits > bound ? 1 : 0;
         if (bits == bound && ties_left) {
             ties_left--;
             found++;

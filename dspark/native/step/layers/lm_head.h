@@ -40,8 +40,8 @@ static void lm_head(const thread_context *ctx)
     const float scale = (float)ctx->net->logit_scale;
     const float cap = (float)ctx->net->logit_cap;
     const activations normed = normed_input(ctx, first_panel(ctx, head, PANEL_COLUMNS));
-    EACH_TILE(ctx, tasks, column, row, row_count,
-              MATMUL_TASKS(head->out_features, PANEL_COLUMNS, ctx->pass->logit_count, head->in_features)) {
+    task_iterator tasks = MATMUL_TASKS(head->out_features, PANEL_COLUMNS, ctx->pass->logit_count, head->in_features);
+    EACH_TILE(ctx, tasks, column, row, row_count) {
         output_tile y;
         prefetch_for_write(ctx->pass->logits + row * width + column, row_count, 4 * width);
         matmul_tile(head, column, &normed, row, (int)row_count, y);
@@ -74,7 +74,7 @@ static void run_lm_head(thread_context *ctx)
     for (int64_t row = 0; pass->streams && row < rows; row++) {
         const int64_t width = streams_width(ctx->net);
         const int64_t source = pass->logit_rows ? pass->logit_rows[row] : row;
-        memcpy(pass->streams + row * width, ctx->streams.values + source * width, (size_t)width * 4);
+        memcpy(pass->streams + row * width, ctx->streams.values + source * width, (size_t)width * sizeof(float));
     }
 
     /* Reduce the threads' candidates to one argmax per row. */

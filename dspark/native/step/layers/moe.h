@@ -35,7 +35,7 @@
 /* Stage: compute the router's logits into `routing.scores`. */
 static void moe_router(const thread_context *ctx)
 {
-    const matrix *router = &ctx->net->layers[ctx->layer_index].experts.router;
+    const matrix *router = &current_layer(ctx)->experts.router;
     const activations normed = normed_input(ctx, first_panel(ctx, router, PANEL_COLUMNS));
     matmul(ctx, router, &normed, ctx->pass->rows, NULL, 1, ctx->routing.scores);
 }
@@ -58,7 +58,7 @@ static void top_k_experts(const float *scores, int64_t count, int64_t top_k, int
 static void moe_select_experts(const thread_context *ctx)
 {
     const network *net = ctx->net;
-    const float *scales = net->layers[ctx->layer_index].experts.scales;
+    const float *scales = current_layer(ctx)->experts.scales;
     const int64_t top_k = net->active_experts;
     EACH_PASS_ROW(ctx, row) {
         const float *scores = ctx->routing.scores + row * round_up(net->expert_count, BLOCK);
@@ -91,9 +91,12 @@ static void sort_choices_by_expert(thread_context *ctx)
     for (int64_t expert = 0, first = 0, intermediate_row = 0; expert < expert_count; expert++) {
         const int64_t end = first + routing->expert_ends[expert];
         routing->expert_ends[expert] = (int32_t)first;
-        for (int64_t row_count; (row_count = min_i64(max_batch_rows, end - first));
-             first += row_count, intermediate_row += round_up(row_count, TILE_ROWS))
+        while (first < end) {
+            const int64_t row_count = min_i64(max_batch_rows, end - first);
             routing->batches[routing->batch_count++] = (expert_batch){expert, first, row_count, intermediate_row};
+            first += row_count;
+            intermediate_row += round_up(row_count, TILE_ROWS);
+        }
     }
     for (int32_t choice = 0; choice < choices; choice++)
         if (routing->experts[choice] >= 0)
@@ -103,8 +106,8 @@ static void sort_choices_by_expert(thread_context *ctx)
 /* The parallel loop over all expert batches, and over an expert's `width` output features in steps of BLOCK. It
  * declares the batch's index, and the task's first column within the expert. The inner loop runs once. */
 #define EACH_EXPERT_TASK(ctx, batch_index, first_column, width)                                                        \
-    for (task_iterator tasks_ = {(ctx)->routing.batch_count * (width), BLOCK, 1, 1, .max_claim = 4,                    \
-                                 .over_experts = 1};                                                                   \
+    for (task_iterator tasks_ = {(ctx)->routing.batch_count * (width), BLOCK, .total_rows = 1, .rows_per_chunk = 1,    \
+                                 .max_claim = 4, .over_experts = 1};                                                   \
          next_task(ctx, &tasks_);)                                                                                     \
         for (int64_t batch_index = tasks_.column / (width), first_column = tasks_.column % (width), once_ = 1; once_;  \
              once_ = 0)
@@ -113,7 +116,7 @@ static void sort_choices_by_expert(thread_context *ctx)
 static void moe_gate_up(const thread_context *ctx)
 {
     const moe_routing *routing = &ctx->routing;
-    const moe_weights *moe = &ctx->net->layers[ctx->layer_index].experts;
+    const moe_weights *moe = &current_layer(ctx)->experts;
     const int64_t width = moe->down.in_features;
     const int64_t first_batch = first_expert_task(ctx, ctx->thread_index, 1);
     const activations normed = normed_input(ctx, panel_at(&moe->gate, routing->batches[first_batch].expert * width));
@@ -128,15 +131,18 @@ static void moe_gate_up(const thread_context *ctx)
             prefetch(panel_at(&moe->gate, output), PREFETCH_DISTANCE / 2);
             /* Gather the batch's rows, unless it has all rows of the pass. No row chooses an expert twice. */
             inputs = batch->row_count == ctx->pass->rows ? &normed : &gathered;
-            for (int64_t i = 0; inputs == &gathered && i < batch->row_count; i++)
-                copy_quantized_row(&normed, routing->sorted_choices[batch->first_choice + i] / ctx->net->active_experts,
-                                   &gathered, i);
-            if (inputs == &gathered)
+            if (inputs == &gathered) {
+                for (int64_t i = 0; i < batch->row_count; i++) {
+                    const int64_t source_row =
+                        routing->sorted_choices[batch->first_choice + i] / ctx->net->active_experts;
+                    copy_quantized_row(&normed, source_row, &gathered, i);
+                }
                 store_super_scales(&gathered, 0, batch->row_count);
+            }
             prepared_batch = batch_index;
         }
-        for (int64_t row = 0, row_count; (row_count = min_i64(TILE_ROWS, batch->row_count - row)) > 0;
-             row += TILE_ROWS) {
+        for (int64_t row = 0; row < batch->row_count; row += TILE_ROWS) {
+            const int64_t row_count = min_i64(TILE_ROWS, batch->row_count - row);
             _Alignas(64) float block[TILE_ROWS][BLOCK];
             prefetch_tile_for_write(&intermediate, batch->intermediate_row + row, column, row_count);
             for (int i = 0; i < BLOCK; i += PANEL_COLUMNS) {
@@ -157,7 +163,7 @@ static void moe_gate_up(const thread_context *ctx)
 static void moe_down(const thread_context *ctx)
 {
     const moe_routing *routing = &ctx->routing;
-    const matrix *down = &ctx->net->layers[ctx->layer_index].experts.down;
+    const matrix *down = &current_layer(ctx)->experts.down;
     const int64_t width = ctx->net->hidden_size;
     activations intermediate;
     int64_t prepared_batch = -1;
@@ -169,8 +175,8 @@ static void moe_down(const thread_context *ctx)
             prepared_batch = batch_index;
         }
         for (int64_t panel_column = column; panel_column < column + BLOCK; panel_column += PANEL_COLUMNS)
-            for (int64_t row = 0, row_count; (row_count = min_i64(TILE_ROWS, batch->row_count - row)) > 0;
-                 row += TILE_ROWS) {
+            for (int64_t row = 0; row < batch->row_count; row += TILE_ROWS) {
+                const int64_t row_count = min_i64(TILE_ROWS, batch->row_count - row);
                 const int32_t *choices = routing->sorted_choices + batch->first_choice + row;
                 output_tile y;
                 for (int r = 0; r < row_count; r++)
@@ -216,7 +222,7 @@ INLINE void sum_routed_experts(const thread_context *ctx, int64_t row, float *su
 /* Stage: add the weighted outputs of each row's routed experts, and the shared expert's, to the residual stream. */
 static void moe_combine(const thread_context *ctx)
 {
-    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const decoder_layer *layer = current_layer(ctx);
     const moe_weights *moe = &layer->experts;
     const int64_t width = ctx->net->hidden_size;
     const float epsilon = (float)ctx->net->epsilon;

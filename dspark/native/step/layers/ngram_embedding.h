@@ -125,7 +125,7 @@ static void store_conv_inputs(const thread_context *ctx)
         const row_location location = ctx->locations[row];
         if (location.position >= segment_of(ctx, row)->state_position_after - history_positions)
             memcpy(cached_conv_input(ctx, location.slot, location.position), ctx->projected + row * width,
-                   (size_t)width * 4);
+                   (size_t)width * sizeof(float));
     }
 }
 

@@ -54,12 +54,12 @@ static void add_per_layer_embeddings(const thread_context *ctx)
 /* Stage: compute activation(per_layer_gate(residual)) * this layer's input, into `ctx->intermediate`. */
 static void gate_per_layer_input(const thread_context *ctx)
 {
-    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const decoder_layer *layer = current_layer(ctx);
     const matrix *gate = &layer->per_layer_gate;
     const activations residual = normed_input(ctx, first_panel(ctx, gate, BLOCK));
     const activations intermediate = INPUTS_FOR(&ctx->intermediate, &layer->per_layer_out);
-    EACH_TILE(ctx, tasks, column, row, row_count,
-              MATMUL_TASKS(gate->out_features, BLOCK, ctx->pass->rows, gate->in_features)) {
+    task_iterator tasks = MATMUL_TASKS(gate->out_features, BLOCK, ctx->pass->rows, gate->in_features);
+    EACH_TILE(ctx, tasks, column, row, row_count) {
         _Alignas(64) float block[TILE_ROWS][BLOCK];
         for (int i = 0; i < BLOCK; i += PANEL_COLUMNS) {
             output_tile y;
@@ -79,7 +79,7 @@ static void gate_per_layer_input(const thread_context *ctx)
 /* Stage: project that back to the hidden size, for the residual stream. */
 static void add_per_layer_output(const thread_context *ctx)
 {
-    matmul_into_residual(ctx, &ctx->net->layers[ctx->layer_index].per_layer_out, &ctx->intermediate);
+    matmul_into_residual(ctx, &current_layer(ctx)->per_layer_out, &ctx->intermediate);
 }
 
 #endif

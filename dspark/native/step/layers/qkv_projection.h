@@ -30,23 +30,15 @@ INLINE void prefetch_kv_for_write(const thread_context *ctx, int is_key, range r
 {
     for (const row_location *location = ctx->locations + rows.begin;
          location < ctx->locations + (is_key ? rows.begin + 1 : rows.end); location++) {
-        const kv_head_view kv =
-            view_kv_head(ctx->net, ctx->cache, ctx->net->layers + ctx->layer_index, location->slot, head);
+        const kv_head_view kv = view_kv_head(ctx->net, ctx->cache, current_layer(ctx), location->slot, head);
         if (kv.row_major)
             prefetch_for_write(row_major_address(&kv, is_key ? kv.keys : kv.values, location->position, first_dim),
                                count * element_size(kv.format) / 64, 64);
+        else if (is_key)
+            prefetch_key_for_write(&kv, location->position, first_dim, count);
         else
-            is_key ? prefetch_key_for_write(&kv, location->position, first_dim, count)
-                   : prefetch_value_for_write(&kv, location->position, first_dim, count);
+            prefetch_value_for_write(&kv, location->position, first_dim, count);
     }
-}
-
-/* Return which of the Q, K and V projections a column belongs to. */
-INLINE const projection *projection_at(const projection *const projections[3], int64_t column)
-{
-    if (column >= projections[2]->first_column)
-        return projections[2];
-    return column >= projections[1]->first_column ? projections[1] : projections[0];
 }
 
 /* Store a key, before its norm and RoPE, as the value of a layer without a V matrix. This undoes the pairing of the
@@ -70,36 +62,41 @@ static void store_key_as_value(const thread_context *ctx, const decoder_layer *l
 static void qkv_projection(const thread_context *ctx)
 {
     const network *net = ctx->net;
-    const decoder_layer *layer = net->layers + ctx->layer_index;
+    const decoder_layer *layer = current_layer(ctx);
     const int64_t head_dim = layer->head_dim;
     const int64_t heads_per_kv = net->heads / layer->kv_heads;
     const int64_t total_rows = ctx->pass->rows;
-    const projection queries = {&layer->q, layer->q_norm, 0};
-    const projection keys = {&layer->k, layer->k_norm, ctx->tap_inputs ? 0 : layer->q.out_features};
-    const projection values = {&layer->v, layer->v_norm, keys.first_column + layer->k.out_features};
+    const int64_t query_columns = ctx->tap_inputs ? 0 : layer->q.out_features;
+    const projection projections[] = {
+        {&layer->q, layer->q_norm, 0},
+        {&layer->k, layer->k_norm, query_columns},
+        {&layer->v, layer->v_norm, query_columns + layer->k.out_features},
+    };
     /* A norm or an integer scale needs the whole head in one task. Otherwise a task is one panel. */
     const int needs_whole_heads =
         layer->q_norm || layer->v_norm || !layer->v.out_features || ctx->cache->scales || ctx->cache->is_int16;
     const int64_t task_width = needs_whole_heads ? head_dim : PANEL_COLUMNS;
     const float query_scale = (float)layer->query_scale / sqrtf((float)head_dim);
-    const projection *const projections[] = {&queries, &keys, &values};
-    const int64_t total_columns = values.first_column + layer->v.out_features;
+    const int64_t total_columns = query_columns + layer->k.out_features + layer->v.out_features;
     const int64_t first_column = thread_share(ctx, total_columns, task_width).begin;
-    const projection *current = projection_at(projections, first_column);
+    const projection *current = projection_at(projections, 3, first_column);
     const activations normed = normed_input(ctx, panel_at(current->weight, first_column - current->first_column));
-    EACH_TILE(ctx, tasks, column, row, row_count,
-              MATMUL_TASKS(total_columns, task_width, total_rows, net->hidden_size)) {
-        current = projection_at(projections, column);
+    task_iterator tasks = MATMUL_TASKS(total_columns, task_width, total_rows, net->hidden_size);
+    EACH_TILE(ctx, tasks, column, row, row_count) {
+        current = projection_at(projections, 3, column);
+        const int is_query = current->weight == &layer->q;
+        const int is_key = current->weight == &layer->k;
         const int64_t output = column - current->first_column;
         const int64_t head = output / head_dim;
         const int64_t dim = output % head_dim;
+        /* This is the head's index for row 0 in `ctx->queries`, which is [KV heads, rows, heads_per_kv]. */
         const int64_t first_query = head / heads_per_kv * total_rows * heads_per_kv + head % heads_per_kv;
         _Alignas(64) float head_rows[TILE_ROWS][MAX_HEAD_DIM];
-        if (current == &queries)
+        if (is_query)
             prefetch_for_write(ctx->queries + (first_query + row * heads_per_kv) * head_dim + dim, row_count,
                                4 * heads_per_kv * head_dim);
         else
-            prefetch_kv_for_write(ctx, current == &keys, (range){row, row + row_count}, head, dim, task_width);
+            prefetch_kv_for_write(ctx, is_key, (range){row, row + row_count}, head, dim, task_width);
         /* Project this tile's rows. */
         for (int64_t i = 0; i < task_width; i += PANEL_COLUMNS) {
             output_tile y;
@@ -112,17 +109,17 @@ static void qkv_projection(const thread_context *ctx)
         for (int r = 0; r < row_count; r++) {
             const row_location location = ctx->locations[row + r];
             const rope_angles angles = angles_of_row(ctx, layer, row + r);
-            if (current == &keys && !layer->v.out_features)
+            if (is_key && !layer->v.out_features)
                 store_key_as_value(ctx, layer, location, head, head_rows[r]);
             if (current->head_norm)
                 rms_norm(head_rows[r], current->head_norm, head_dim, (float)net->epsilon, head_rows[r]);
-            if (current == &queries) {
+            if (is_query) {
                 float *query = ctx->queries + (first_query + (row + r) * heads_per_kv) * head_dim;
                 apply_rope(&angles, dim, head_rows[r], task_width, query_scale, query + dim);
                 continue;
             }
             const kv_head_view kv = view_kv_head(net, ctx->cache, layer, location.slot, head);
-            if (current == &keys) {
+            if (is_key) {
                 apply_rope(&angles, dim, head_rows[r], task_width, 1, head_rows[r]);
                 store_key(&kv, location.position, dim, head_rows[r], task_width);
             } else {

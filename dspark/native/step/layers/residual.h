@@ -41,7 +41,7 @@ static void scale_residual(const thread_context *ctx)
 {
     EACH_PASS_ROW(ctx, row)
         for (int64_t i = row * ctx->net->hidden_size; i < (row + 1) * ctx->net->hidden_size; i += LANES)
-            store(ctx->residual + i, load(ctx->residual + i) * (float)ctx->net->layers[ctx->layer_index].output_scale);
+            store(ctx->residual + i, load(ctx->residual + i) * (float)current_layer(ctx)->output_scale);
 }
 
 #endif

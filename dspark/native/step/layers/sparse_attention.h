@@ -39,7 +39,7 @@ INLINE int64_t attended_count(const thread_context *ctx, int64_t row)
 
 INLINE int64_t split_count(const thread_context *ctx, int64_t row)
 {
-    return round_up(attended_count(ctx, row), SPARSE_KV_SPLIT) / SPARSE_KV_SPLIT;
+    return ceil_div(attended_count(ctx, row), SPARSE_KV_SPLIT);
 }
 
 /* List the positions in one split of a row. */
@@ -63,16 +63,12 @@ static void list_positions(const thread_context *ctx, int64_t row, int64_t split
 }
 
 /* Return the number of query heads that share a KV head. */
-INLINE int64_t group_heads(const thread_context *ctx)
-{
-    return ctx->net->heads / ctx->net->layers[ctx->layer_index].kv_heads;
-}
+INLINE int64_t group_heads(const thread_context *ctx) { return ctx->net->heads / current_layer(ctx)->kv_heads; }
 
 /* Compute attention over one split of a row, and write a partial for each query head of the group. */
 static void attend_sparse_split(const thread_context *ctx, int64_t row, int64_t kv_head, int64_t split, char *partials)
 {
-    const kv_head_view kv =
-        view_kv_head(ctx->net, ctx->cache, ctx->net->layers + ctx->layer_index, ctx->locations[row].slot, kv_head);
+    const kv_head_view kv = view_kv_head(ctx->net, ctx->cache, current_layer(ctx), ctx->locations[row].slot, kv_head);
     const int64_t heads = group_heads(ctx);
     const int64_t stride = padded_stride(SPARSE_KV_SPLIT);
     const float *queries = ctx->queries + (kv_head * ctx->pass->rows + row) * heads * kv.head_dim;
@@ -95,7 +91,7 @@ static void attend_sparse_split(const thread_context *ctx, int64_t row, int64_t 
 /* Merge the next split's partials, one for each head of a group, into those of the earlier splits. */
 static void merge_group_partials(const thread_context *ctx, char *merged, char *next)
 {
-    const int64_t head_dim = ctx->net->layers[ctx->layer_index].head_dim;
+    const int64_t head_dim = current_layer(ctx)->head_dim;
     for (int64_t head = 0; head < group_heads(ctx); head++)
         merge_partial(partial_at(merged, head, head_dim), partial_at(next, head, head_dim), head_dim);
 }
@@ -103,7 +99,7 @@ static void merge_group_partials(const thread_context *ctx, char *merged, char *
 /* Turn a group's merged partials into inputs of the output projection. */
 static void finish_group(const thread_context *ctx, int64_t row, int64_t kv_head, char *merged)
 {
-    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const decoder_layer *layer = current_layer(ctx);
     const activations attention_output = INPUTS_FOR(&ctx->attention_output, &layer->out);
     const int64_t heads = group_heads(ctx);
     for (int64_t head = 0; head < heads; head++)
@@ -114,7 +110,7 @@ static void finish_group(const thread_context *ctx, int64_t row, int64_t kv_head
 /* With many rows, as in prefill, a task is one row and KV head. */
 static void sparse_attention_by_rows(const thread_context *ctx)
 {
-    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const decoder_layer *layer = current_layer(ctx);
     const int64_t rows = ctx->pass->rows;
     char *merged = ctx->local_partials;
     char *next = merged + group_heads(ctx) * partial_bytes(layer->head_dim);
@@ -134,7 +130,7 @@ static void sparse_attention_by_rows(const thread_context *ctx)
  * tasks are the same split of different rows, because draft tokens select mostly the same blocks. */
 static void sparse_attention_by_splits(const thread_context *ctx)
 {
-    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const decoder_layer *layer = current_layer(ctx);
     const int64_t rows = ctx->pass->rows;
     const int64_t group_bytes = group_heads(ctx) * partial_bytes(layer->head_dim);
     int64_t max_splits = 0;
@@ -163,7 +159,10 @@ static void sparse_attention_by_splits(const thread_context *ctx)
 /* Stage: compute block-sparse attention from `ctx->queries` into `ctx->attention_output`. */
 static void sparse_attention(const thread_context *ctx)
 {
-    ctx->pass->rows <= MAX_DECODE_ROWS ? sparse_attention_by_splits(ctx) : sparse_attention_by_rows(ctx);
+    if (ctx->pass->rows <= MAX_DECODE_ROWS)
+        sparse_attention_by_splits(ctx);
+    else
+        sparse_attention_by_rows(ctx);
 }
 
 #endif

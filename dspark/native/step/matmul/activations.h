@@ -97,7 +97,7 @@ static activations alloc_activations(arena *scratch, int64_t row_count, int64_t 
     activations out = {.in_features = in_features,
                        .values = arena_alloc(scratch, row_count * padded_stride(in_features) * 4)};
     for (int encoding = 0; encoding < ENCODING_COUNT; encoding++)
-        out.quants[encoding] = arena_alloc(scratch, round_up(row_count, TILE_ROWS) / TILE_ROWS * (in_features / BLOCK) *
+        out.quants[encoding] = arena_alloc(scratch, ceil_div(row_count, TILE_ROWS) * (in_features / BLOCK) *
                                                         activation_block_bytes(encoding));
     return out;
 }
@@ -107,8 +107,8 @@ static activations alloc_activations_with_super_scales(arena *scratch, int64_t r
 {
     activations out = alloc_activations(scratch, row_count, in_features);
     if (INTERLEAVE_K_QUANTS)
-        out.super_scales = arena_alloc(scratch, round_up(row_count, TILE_ROWS) / TILE_ROWS *
-                                                    (in_features / SUPER_BLOCK) * (int64_t)sizeof(super_block_scales));
+        out.super_scales = arena_alloc(scratch, ceil_div(row_count, TILE_ROWS) * (in_features / SUPER_BLOCK) *
+                                                    (int64_t)sizeof(super_block_scales));
     return out;
 }
 
@@ -142,9 +142,10 @@ INLINE char *activation_block_at(const activations *buffer, int encoding, int64_
 /* Return the `super_block_scales` of the tile that begins at `row`, or NULL if the buffer has none. */
 INLINE super_block_scales *super_scales_at(const activations *buffer, int64_t row)
 {
-    return buffer->super_scales ? buffer->super_scales + (row - buffer->super_scales_first_row) / TILE_ROWS *
-                                                             (buffer->in_features / SUPER_BLOCK)
-                                : NULL;
+    if (!buffer->super_scales)
+        return NULL;
+    const int64_t tile = (row - buffer->super_scales_first_row) / TILE_ROWS;
+    return buffer->super_scales + tile * (buffer->in_features / SUPER_BLOCK);
 }
 
 /* Copy one row between buffers without quantising it again. An MoE layer gathers each expert's rows with this. */
@@ -152,7 +153,7 @@ static void copy_quantized_row(const activations *src, int64_t src_row, const ac
 {
     if (dst->values)
         memcpy(dst->values + dst_row * padded_stride(dst->in_features),
-               src->values + src_row * padded_stride(dst->in_features), (size_t)dst->in_features * 4);
+               src->values + src_row * padded_stride(dst->in_features), (size_t)dst->in_features * sizeof(float));
     UNROLLED for (int encoding = 0; encoding < ENCODING_COUNT; encoding++) {
         if (!dst->quants[encoding])
             continue;

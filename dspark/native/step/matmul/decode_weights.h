@@ -44,9 +44,8 @@ INLINE vec_i32 extract_codebook_indices(const int BITS, const char *words, unsig
         return ((vec_i32)(low >> 6) & 0x03030303) | ((vec_i32)(high >> (4 + group % 2)) & 0x04040404);
     }
     const unsigned groups_per_word = 8 / BITS;
-    return (vec_i32)((vec_u16)load(words + group / groups_per_word * 4 * PANEL_COLUMNS) >>
-                     group % groups_per_word * BITS) &
-           ((1 << BITS) - 1) * 0x01010101;
+    const vec_u16 word = (vec_u16)load(words + group / groups_per_word * 4 * PANEL_COLUMNS);
+    return (vec_i32)(word >> (group % groups_per_word * BITS)) & (((1 << BITS) - 1) * 0x01010101);
 }
 
 /* Return the quants of one group, or their values in `lookup_table` if the layout has a codebook. */

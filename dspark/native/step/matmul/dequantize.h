@@ -22,10 +22,11 @@ static void dequantize_column(const matrix *weight, int64_t column, float *out)
     const char *panel = panel_at(weight, column - column % PANEL_COLUMNS);
     const char *super_block = panel;
     if (is_float(layout)) {
-        for (int64_t i = 0; i < weight->in_features; i++)
-            out[i] = load_float_weights(
-                layout, panel + (layout == FORMAT_BF16 ? i & ~1 : i) * element_size(layout) * PANEL_COLUMNS, i % 2,
-                v)[lane];
+        for (int64_t i = 0; i < weight->in_features; i++) {
+            const int64_t field_start = layout == FORMAT_BF16 ? i & ~1 : i;
+            const char *field = panel + field_start * element_size(layout) * PANEL_COLUMNS;
+            out[i] = load_float_weights(layout, field, i % 2, v)[lane];
+        }
         return;
     }
 #if INTERLEAVE_K_QUANTS
@@ -35,6 +36,7 @@ static void dequantize_column(const matrix *weight, int64_t column, float *out)
     }
 #endif
     const vec_i32 lookup_table = load_codebook(layout, 0, weight->format);
+    /* Flipping the top bit of each byte removes the offset of unsigned Q8_0. */
     const int32_t sign_flip = layout == FORMAT_Q8_0 && HAS_UNSIGNED_OFFSET(layout, is_int8) ? (int32_t)0x80808080 : 0;
     const float unit = (has_codebook(layout) ? codebooks[weight->format].unit : 1) *
                        (weight->output_scales ? weight->output_scales[column / BLOCK] : 1);

@@ -37,6 +37,7 @@ INLINE void dot_eight_inputs(const int ROWS, const int LAYOUT, const int INT8, v
 {
     const unsigned groups = 8 / group_size(INT8);
     int rows_done = 0;
+    /* Without unrolling, each of the four octets prefetches a quarter of a later block. */
     if (!UNROLLS_BLOCK(LAYOUT, INT8))
         prefetch(block + PREFETCH_DISTANCE + octet * round_up(block_cache_lines(LAYOUT), 4) * 16,
                  (int)round_up(block_cache_lines(LAYOUT), 4) * 16);

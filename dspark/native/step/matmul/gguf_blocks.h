@@ -49,7 +49,7 @@ typedef struct {
 } unpacked_block;
 
 /* Loop over the four words of `unpacked_block.quants`. */
-#define EACH_WORD(i) _Pragma("GCC unroll 4") for (int i = 0; i < 4; i++)
+#define EACH_WORD(i) UNROLLED_BY(4) for (int i = 0; i < 4; i++)
 #define ONE_PER_BYTE 0x0101010101010101u
 
 /* Read a little-endian integer of up to eight bytes. */
@@ -71,7 +71,9 @@ INLINE uint64_t extract_bit_fields(const uint8_t *src, int first_bit, const int 
 /* Expand the lowest eight bits to eight bytes, each 0 or 1. */
 INLINE uint64_t bits_to_bytes(uint64_t bits)
 {
-    return (((bits & 255) * ONE_PER_BYTE & 0x8040201008040201u) + 127 * ONE_PER_BYTE) >> 7 & ONE_PER_BYTE;
+    /* Byte i keeps only bit i of a copy. Adding 127 then carries into its top bit if that bit was set. */
+    const uint64_t isolated = (bits & 255) * ONE_PER_BYTE & 0x8040201008040201u;
+    return (isolated + 127 * ONE_PER_BYTE) >> 7 & ONE_PER_BYTE;
 }
 
 INLINE int read_nibble(const uint8_t *src, int i) { return src[i / 2] >> i % 2 * 4 & 15; }
@@ -116,6 +118,7 @@ static uint16_t negate_and_scale_f16(uint16_t f16_bits, int power)
 /* Convert NVFP4's unsigned E4M3 scale to fp16. Its NaN becomes 0. */
 INLINE uint16_t e4m3_to_f16(uint8_t e4m3)
 {
+    /* The exponent biases differ by 8. Setting the sign bit cancels the negation. */
     return e4m3 == 127 ? 0 : negate_and_scale_f16((uint16_t)((e4m3 & 127) << 7 | 0x8000), 8);
 }
 
@@ -178,10 +181,12 @@ INLINE void unpack_k_quant(const int GGUF_TYPE, const uint8_t *src, int block, u
         return;
     case GGUF_Q3_K:
         out->scale = read_u16(src + 108);
-        for (int half = 0, sub_block = 2 * block; half < 2; half++, sub_block++)
-            out->sub_scales[half] = (uint8_t)(((src[96 + sub_block % 8] >> sub_block / 8 * 4 & 15) |
-                                               (src[104 + sub_block % 4] >> sub_block / 4 * 2 & 3) << 4) -
-                                              32);
+        for (int half = 0; half < 2; half++) {
+            const int sub_block = 2 * block + half;
+            const int scale_low = src[96 + sub_block % 8] >> (sub_block / 8 * 4) & 15;
+            const int scale_high = src[104 + sub_block % 4] >> (sub_block / 4 * 2) & 3;
+            out->sub_scales[half] = (uint8_t)((scale_low | scale_high << 4) - 32);
+        }
         unpack_two_bits(src + 32, block, out);
         EACH_WORD(i)
             out->quants[i] |= extract_bit_fields(src + 8 * i, block, 1) << 2;
@@ -269,11 +274,12 @@ INLINE void unpack_iq2(const int GGUF_TYPE, const uint8_t *src, const uint8_t *g
 {
     const uint64_t word = read_uint(src + 2 + 8 * block, 8);
     out->scale = read_u16(src);
-    for (int half = 0; half < 2; half++)
-        out->sub_scales[half] =
-            odd_scale(GGUF_TYPE == GGUF_IQ2_XXS
-                          ? word >> 60
-                          : (uint64_t)read_nibble(src + (GGUF_TYPE == GGUF_IQ2_S ? 74 : 66), 2 * block + half));
+    for (int half = 0; half < 2; half++) {
+        if (GGUF_TYPE == GGUF_IQ2_XXS)
+            out->sub_scales[half] = odd_scale(word >> 60);
+        else
+            out->sub_scales[half] = odd_scale(read_nibble(src + (GGUF_TYPE == GGUF_IQ2_S ? 74 : 66), 2 * block + half));
+    }
     EACH_WORD(i)
         if (GGUF_TYPE == GGUF_IQ2_XXS)
             out->quants[i] = grid_point(grid, word >> 8 * i & 255, 8) | even_signs(word >> (32 + 7 * i)) << 2;
@@ -294,7 +300,7 @@ INLINE void unpack_iq1(const int GGUF_TYPE, const uint8_t *src, const uint8_t *g
         const uint16_t qh = read_u16(src + 34 + 2 * block);
         const uint16_t delta_is_negative = qh >> 15;
         out->scale = read_u16(src);
-        out->sub_scales[0] = (uint8_t)(odd_scale(qh >> 12 & 7) * (1 - 2 * delta_is_negative));
+        out->sub_scales[0] = (uint8_t)(odd_scale(qh >> 12 & 7) * (delta_is_negative ? -1 : 1));
         EACH_WORD(i) {
             const uint64_t indices = grid_point(grid, src[2 + 4 * block + i] | (qh >> 3 * i & 7) << 8, 8);
             out->quants[i] = delta_is_negative ? 2 * ONE_PER_BYTE - indices : indices;
@@ -318,6 +324,7 @@ INLINE void unpack_block(const int GGUF_TYPE, const uint8_t *src, const int byte
     if (GGUF_TYPE >= GGUF_Q2_K && GGUF_TYPE <= GGUF_Q6_K) {
         unpack_k_quant(GGUF_TYPE, src, block, out);
     } else if (GGUF_TYPE == GGUF_IQ4_XS) {
+        /* IQ4_XS is | d:2 | scales_h:2 | scales_l:4 | qs:128 |. */
         out->scale = read_u16(src);
         out->sub_scales[0] = (uint8_t)((read_nibble(src + 4, block) | (read_u16(src + 2) >> 2 * block & 3) << 4) - 32);
         unpack_nibbles(src + 8 + 16 * block, out);

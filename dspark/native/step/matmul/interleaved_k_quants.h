@@ -157,6 +157,7 @@ INLINE void accumulate_q4_k(const int ROWS, const char *super_block, const char 
         scale[v] = load_f16(super_block + 2 * v * LANES);
         min[v] = load_f16(super_block + 2 * (PANEL_COLUMNS + v * LANES)) * -64.0f;
     }
+    /* From here on, the registers of `acc` hold fp32 bits. */
     EACH_ROW(r, ROWS)
         EACH_VECTOR(v) {
             vec_f32 sum = fmadd(i32_to_f32(acc[r][v]), min[v], i32_to_f32(super_acc[r][v]) * scale[v]);
@@ -174,8 +175,10 @@ INLINE void gemm_interleaved(const int ROWS, const int LAYOUT, const char *panel
 {
     for (int64_t i = 0; i < super_block_count;
          i++, panel += column_bytes(LAYOUT, SUPER_BLOCK) * PANEL_COLUMNS, x_tile += 8 * activation_block_bytes(1))
-        LAYOUT == FORMAT_Q4_K ? accumulate_q4_k(ROWS, panel, x_tile, super_scales + i, y)
-                              : accumulate_q6_k(ROWS, panel, x_tile, y);
+        if (LAYOUT == FORMAT_Q4_K)
+            accumulate_q4_k(ROWS, panel, x_tile, super_scales + i, y);
+        else
+            accumulate_q6_k(ROWS, panel, x_tile, y);
 }
 
 /* Dequantise the column of an interleaved panel that is in `lane` of vector `v`. */
@@ -195,10 +198,14 @@ static void dequantize_interleaved_column(int layout, const char *super_block, i
             const int8_t *sub_scales = (const int8_t *)(block - index_in_pair * block_stride) + 2 * (v * LANES + lane);
             for (int group = 0; group < 8; group++) {
                 const int32_t quants = load_interleaved_group(layout, block, group, v)[lane];
-                for (int i = 0; i < 4; i++)
-                    out[b * BLOCK - index_in_pair * BLOCK / 2 + i / 2 * sub_block_size + 2 * group + i % 2] =
-                        (float)((quants >> 8 * i & 255) - zero_point(layout)) * (scale * sub_scales[i / 2]) +
-                        (is_q4_k ? min * -(float)sub_scales[block_stride + i / 2] : 0);
+                for (int i = 0; i < 4; i++) {
+                    const int sub_block = i / 2;
+                    const int input =
+                        b * BLOCK - index_in_pair * BLOCK / 2 + sub_block * sub_block_size + 2 * group + i % 2;
+                    const int quant = (quants >> 8 * i & 255) - zero_point(layout);
+                    const float offset = is_q4_k ? min * -(float)sub_scales[block_stride + sub_block] : 0;
+                    out[input] = (float)quant * (scale * sub_scales[sub_block]) + offset;
+                }
             }
         }
     }

@@ -87,14 +87,15 @@ static void matmul_tile(const matrix *weight, int64_t column, const activations 
     const int64_t stride = padded_stride(weight->in_features);
     const int int8_activations = (int)weight->int8_activations;
     const int encoding = encoding_for(weight->format, int8_activations);
-    if (is_float(weight->format))
-        float_kernels[weight->format](row_count, panel_at(weight, column), x->values + row * stride, stride,
-                                      weight->in_features, y);
-    else
-        quantized_kernels[layout_of(weight->format)][int8_activations](
-            row_count, panel_at(weight, column),
-            x->quants[encoding] + row / TILE_ROWS * block_count * activation_block_bytes(int8_activations), block_count,
-            y, weight->format, super_scales_at(x, row));
+    const char *panel = panel_at(weight, column);
+    if (is_float(weight->format)) {
+        float_kernels[weight->format](row_count, panel, x->values + row * stride, stride, weight->in_features, y);
+    } else {
+        quantized_kernel *const kernel = quantized_kernels[layout_of(weight->format)][int8_activations];
+        const char *x_tile =
+            x->quants[encoding] + row / TILE_ROWS * block_count * activation_block_bytes(int8_activations);
+        kernel(row_count, panel, x_tile, block_count, y, weight->format, super_scales_at(x, row));
+    }
     if (weight->output_scales)
         for (int r = 0; r < row_count; r++)
             EACH_VECTOR(v)

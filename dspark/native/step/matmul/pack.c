@@ -31,11 +31,9 @@ INLINE uint32_t to_int16_order(uint32_t quants, const int BITS)
 INLINE uint32_t *pack_bit_plane(const int INT8, const int BITS, int first_bit, const unpacked_block *block,
                                 uint32_t *words, int panel_columns)
 {
-    _Pragma("GCC unroll 8") for (int w = 0; w < BITS; w++, words += panel_columns)
-    {
+    UNROLLED_BY(8) for (int w = 0; w < BITS; w++, words += panel_columns) {
         uint32_t word = 0;
-        _Pragma("GCC unroll 8") for (int i = 0; i < 8 / BITS; i++)
-        {
+        UNROLLED_BY(8) for (int i = 0; i < 8 / BITS; i++) {
             const uint32_t quants =
                 group_quants(block, w * 8 / BITS + i) >> first_bit & ((1u << BITS) - 1) * 0x01010101;
             word |= INT8 ? quants << i * BITS : to_int16_order(quants, BITS) << 2 * i * BITS;
@@ -51,15 +49,15 @@ INLINE void pack_three_bits(const unpacked_block *block, uint32_t *words, int pa
     const uint32_t group6 = group_quants(block, 6);
     const uint32_t group7 = group_quants(block, 7);
     const uint32_t top_bits[] = {group6 << 6, group7 << 6, (group6 << 4 & 0x40404040) | (group7 << 5 & 0x80808080)};
-    _Pragma("GCC unroll 3") for (int w = 0; w < 3; w++) words[w * panel_columns] =
-        group_quants(block, 2 * w) | group_quants(block, 2 * w + 1) << 3 | (top_bits[w] & 0xc0c0c0c0);
+    UNROLLED_BY(3) for (int w = 0; w < 3; w++)
+        words[w * panel_columns] =
+            group_quants(block, 2 * w) | group_quants(block, 2 * w + 1) << 3 | (top_bits[w] & 0xc0c0c0c0);
 }
 
 /* Write the quants of interleaved Q6_K, with top bits from which FOURTH_GROUP recovers every fourth group. */
 INLINE void pack_six_bits(const unpacked_block *block, uint32_t *words, int panel_columns)
 {
-    _Pragma("GCC unroll 2") for (int group = 0; group < 8; group += 4, words += 3 * panel_columns)
-    {
+    UNROLLED_BY(2) for (int group = 0; group < 8; group += 4, words += 3 * panel_columns) {
         const uint32_t a = group_quants(block, group);
         const uint32_t b = group_quants(block, group + 1);
         const uint32_t c = group_quants(block, group + 2);
@@ -112,12 +110,12 @@ INLINE void pack_interleaved(const int GGUF_TYPE, const int bytes_per_256, const
     for (uint64_t b = 0, end = (uint64_t)job->weight->in_features / BLOCK; b < end; b += 2) {
         unpacked_block pair[2] = {{0}};
         unpacked_block interleaved;
-        _Pragma("GCC unroll 2") for (int i = 0; i < 2; i++) unpack_block(
-            GGUF_TYPE, row + b / 8 * (size_t)bytes_per_256, bytes_per_256, NULL, (int)(b % 8) + i, pair + i);
+        UNROLLED_BY(2) for (int i = 0; i < 2; i++)
+            unpack_block(GGUF_TYPE, row + b / 8 * (size_t)bytes_per_256, bytes_per_256, NULL, (int)(b % 8) + i,
+                         pair + i);
         for (int i = 0; b % 8 == 0 && i < super_scale_bytes(LAYOUT) / 2; i++, dst += 2 * panel_columns)
             ((uint16_t *)dst)[column] = i ? pair->min : pair->scale;
-        _Pragma("GCC unroll 2") for (int i = 0; i < 2; i++, dst += block_bytes(LAYOUT) * panel_columns)
-        {
+        UNROLLED_BY(2) for (int i = 0; i < 2; i++, dst += block_bytes(LAYOUT) * panel_columns) {
             uint32_t *words = (uint32_t *)(dst + scale_bytes(LAYOUT) * panel_columns) + column;
             if (LAYOUT == FORMAT_Q6_K) {
                 memcpy(dst + 2 * column, pair[i].sub_scales, 2);
@@ -162,8 +160,10 @@ INLINE void pack_blocks(const int GGUF_TYPE, const int bytes_per_256, const int 
             EACH_WORD(i)
                 block.quants[i] ^= sign_flip;
         uint32_t *words = (uint32_t *)(dst + scale_bytes(LAYOUT) * panel_columns) + column;
-        int8_activations ? pack_quants(LAYOUT, 1, &block, words, panel_columns)
-                         : pack_quants(LAYOUT, 0, &block, words, panel_columns);
+        if (int8_activations)
+            pack_quants(LAYOUT, 1, &block, words, panel_columns);
+        else
+            pack_quants(LAYOUT, 0, &block, words, panel_columns);
     }
 }
 

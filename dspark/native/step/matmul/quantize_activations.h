@@ -81,9 +81,8 @@ INLINE float safe_amax(const int encoding, const float *x, float one_sided_sum)
 {
     if (encoding == ACT_INT8_FOR_Q6_K) {
         const f32x4 magnitudes = block_sums(x, 1);
-        return max_keeping_nan(abs_max(x, BLOCK),
-                               max_keeping_nan(magnitudes[0] + magnitudes[1], magnitudes[2] + magnitudes[3]) *
-                                   (127 / 1014.0f));
+        const float max_half_sum = max_keeping_nan(magnitudes[0] + magnitudes[1], magnitudes[2] + magnitudes[3]);
+        return max_keeping_nan(abs_max(x, BLOCK), max_half_sum * (127 / 1014.0f));
     }
     if (encoding == ACT_INT8_FOR_Q4_K)
         return max_keeping_nan(abs_max(x, BLOCK), one_sided_sum * (127 / 2167.0f));
@@ -118,7 +117,10 @@ INLINE f32x4 quantize_block(const int encoding, char *quants, const float *x, fl
     UNROLLED for (int i = 0; i < BLOCK; i += LANES) {
         const vec_i32 quant = round_to_i32(load(x + i) * inverse_scale);
         rounded[i / LANES] = i32_to_f32(quant);
-        encoding == ACT_INT16 ? store_i16(quants + 2 * i, quant) : store_i8(quants + i, quant);
+        if (encoding == ACT_INT16)
+            store_i16(quants + 2 * i, quant);
+        else
+            store_i8(quants + i, quant);
     }
     return sum_per_accumulator(rounded);
 }
@@ -152,11 +154,8 @@ INLINE void store_block_header(const int encoding, char *block, int64_t r, int i
      * int16. In interleaved Q6_K, one accumulator covers both halves of the block. */
     if (encoding == ACT_INT8_FOR_Q4_K) {
         const int16_t sum = (int16_t)(int32_t)(8 * sum_of_four(sums));
-        memcpy((char *)(((activation_block *)(block - index_in_pair * activation_block_bytes(encoding)))
-                            ->offset_correction[0] +
-                        r) +
-                   2 * index_in_pair,
-               &sum, 2);
+        activation_block *pair = (activation_block *)(block - index_in_pair * activation_block_bytes(encoding));
+        memcpy((char *)&pair->offset_correction[0][r] + index_in_pair * sizeof sum, &sum, sizeof sum);
         dst->unit[r] = min_scale_unit(one_sided_sum, scale);
     } else if (encoding == ACT_INT8_FOR_Q6_K) {
         dst->offset_correction[0][r] = offset_correction_for(encoding, sums[0] + sums[1], sums[2] + sums[3]);
@@ -169,7 +168,7 @@ INLINE void store_block_header(const int encoding, char *block, int64_t r, int i
 }
 
 #define MAX_BLOCKS_AT_ONCE 16
-_Static_assert(TILE_ROWS <= MAX_BLOCKS_AT_ONCE, "the rows of a tile are encoded at once");
+_Static_assert(TILE_ROWS <= MAX_BLOCKS_AT_ONCE, "the rows of a tile are quantised at once");
 
 /* Quantise up to MAX_BLOCKS_AT_ONCE blocks of `x` into every encoding of `buffer`, starting at `row` and `first_input`.
  * With a ROW_STEP of 0 they are consecutive blocks of one row, and with 1 they are the same block of consecutive rows.
@@ -178,7 +177,9 @@ _Static_assert(TILE_ROWS <= MAX_BLOCKS_AT_ONCE, "the rows of a tile are encoded 
 INLINE void quantize_blocks(const activations *buffer, int64_t row, int64_t first_input, const float *x,
                             int64_t block_count, const int ROW_STEP)
 {
-    const int index_in_pair[] = {first_input / BLOCK % 2, (first_input / BLOCK + !ROW_STEP) % 2};
+    /* These are the positions within their Q4_K pairs of the even and of the odd blocks of `x`. */
+    const int block_step = ROW_STEP ? 0 : 1;
+    const int index_in_pair[] = {first_input / BLOCK % 2, (first_input / BLOCK + block_step) % 2};
     UNROLLED for (int encoding = 0; encoding < ENCODING_COUNT; encoding++) {
         if (!buffer->quants[encoding])
             continue;
@@ -269,10 +270,14 @@ INLINE void store_super_scales(const activations *buffer, int64_t row, int64_t e
  * pair. */
 INLINE void prefetch_tile_for_write(const activations *buffer, int64_t row, int64_t first_input, int64_t row_count)
 {
-    UNROLLED for (int encoding = 0; encoding < ENCODING_COUNT; encoding++)
-        for (int other = 0; buffer->quants[encoding] && other <= (encoding == ACT_INT8_FOR_Q4_K); other++)
-            prefetch_for_write(activation_block_at(buffer, encoding, row, first_input ^ other * BLOCK),
-                               (sizeof(activation_block) + row_count * row_quant_bytes(encoding)) / 64 + 2, 64);
+    UNROLLED for (int encoding = 0; encoding < ENCODING_COUNT; encoding++) {
+        if (!buffer->quants[encoding])
+            continue;
+        const int64_t lines = (sizeof(activation_block) + row_count * row_quant_bytes(encoding)) / 64 + 2;
+        prefetch_for_write(activation_block_at(buffer, encoding, row, first_input), lines, 64);
+        if (encoding == ACT_INT8_FOR_Q4_K)
+            prefetch_for_write(activation_block_at(buffer, encoding, row, first_input ^ BLOCK), lines, 64);
+    }
 }
 
 #endif

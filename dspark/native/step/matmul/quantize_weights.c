@@ -15,20 +15,19 @@ typedef struct {
 
 INLINE float bf16_to_f32(uint16_t bits)
 {
-    return (union {
-               uint32_t bits;
-               float value;
-           }){(uint32_t)bits << 16}
-        .value;
+    const uint32_t f32_bits = (uint32_t)bits << 16;
+    float value;
+    memcpy(&value, &f32_bits, sizeof value);
+    return value;
 }
 
 /* Quantise one thread's share of the blocks. */
 static void quantize_share(void *context, int thread_index, int thread_count)
 {
     const quantize_job job = *(const quantize_job *)context;
-    for (int64_t block = job.block_count * thread_index / thread_count,
-                 end = job.block_count * (thread_index + 1) / thread_count;
-         block < end; block++) {
+    const int64_t begin = job.block_count * thread_index / thread_count;
+    const int64_t end = job.block_count * (thread_index + 1) / thread_count;
+    for (int64_t block = begin; block < end; block++) {
         uint16_t weights[BLOCK];
         int8_t quants[BLOCK];
         /* The magnitudes of floats are ordered like their bit patterns, so integers can find the maximum. */

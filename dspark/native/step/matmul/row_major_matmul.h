@@ -42,9 +42,10 @@ INLINE int64_t claim_size(const openmp_threads *openmp, int64_t count, int64_t m
 INLINE void fp8_to_f16(const int output_count, const uint8_t *const weight_rows[4], int64_t first_input,
                        vec_u16 dst[4][32 / LANES])
 {
-    UNROLLED for (int j = 0; j < output_count; j++) UNROLLED
-        for (int v = 0; v < 32 / LANES; v++)
+    UNROLLED for (int j = 0; j < output_count; j++) {
+        UNROLLED for (int v = 0; v < 32 / LANES; v++)
             dst[j][v] = load_i8_as_i16(weight_rows[j] + first_input + 2 * LANES * v) << 7 & 0xbfff;
+    }
     __asm__("" : "+m"(*(char (*)[4 * 128]) dst));
 }
 
@@ -126,9 +127,10 @@ static void multiply_band(const row_major_matmul_args *args, int64_t first_outpu
 {
     vec_f32 totals[BAND_OUTPUTS][TILE_ROWS];
     const float *x = args->x + row * args->in_features;
-    for (int r = 0; r < row_count; r++) UNROLLED
-        for (int o = 0; o < BAND_OUTPUTS; o++)
+    for (int r = 0; r < row_count; r++) {
+        UNROLLED for (int o = 0; o < BAND_OUTPUTS; o++)
             totals[o][r] = (vec_f32){0};
+    }
     for (int64_t input_begin = 0; input_begin < args->in_features; input_begin += CHUNK_INPUTS) {
         const int64_t input_end = min_i64(input_begin + CHUNK_INPUTS, args->in_features);
         if (args->weight.scale_block == FP8_LARGE_BLOCK) {
@@ -150,8 +152,8 @@ static void multiply_claimed_bands(void *context)
 {
     row_major_job *job = context;
     const row_major_matmul_args *args = job->args;
-    const int64_t tiles = round_up(args->rows, TILE_ROWS) / TILE_ROWS;
-    const int64_t rows_per_tile = round_up(args->rows, tiles) / tiles;
+    const int64_t tiles = ceil_div(args->rows, TILE_ROWS);
+    const int64_t rows_per_tile = ceil_div(args->rows, tiles);
     for (int64_t start; (start = atomic_fetch_add(&job->next_output, job->outputs_per_claim)) < args->out_features;)
         for (int64_t first_output = start; first_output < min_i64(start + job->outputs_per_claim, args->out_features);
              first_output += BAND_OUTPUTS)

@@ -73,6 +73,8 @@
 #ifndef DSPARK_STEP_MATMUL_WEIGHT_LAYOUT_H
 #define DSPARK_STEP_MATMUL_WEIGHT_LAYOUT_H
 
+#include <string.h>
+
 #include "../common.h"
 #include "../step.h"
 
@@ -129,7 +131,11 @@ INLINE int zero_point(int64_t layout) { return layout == FORMAT_Q4_0 ? 8 : layou
 /* Return the bits per quant in the field qs. */
 INLINE int low_bits(int64_t layout)
 {
-    return layout == FORMAT_Q8_0 ? 8 : layout == FORMAT_Q3_K ? 3 : layout == FORMAT_Q2_K || layout == FORMAT_TQ ? 2 : 4;
+    if (layout == FORMAT_Q8_0)
+        return 8;
+    if (layout == FORMAT_Q3_K)
+        return 3;
+    return layout == FORMAT_Q2_K || layout == FORMAT_TQ ? 2 : 4;
 }
 
 /* Return the bits per quant in the field qh. */
@@ -177,13 +183,13 @@ INLINE int is_interleaved(int64_t layout, int64_t int8_activations, int interlea
 INLINE void interleave_byte_pairs(void *dst, const void *first, const void *second)
 {
     uint16_t a[BLOCK / 4], b[BLOCK / 4], interleaved[BLOCK / 2];
-    __builtin_memcpy(a, first, sizeof a);
-    __builtin_memcpy(b, second, sizeof b);
+    memcpy(a, first, sizeof a);
+    memcpy(b, second, sizeof b);
     for (int i = 0; i < BLOCK / 4; i++) {
         interleaved[2 * i] = a[i];
         interleaved[2 * i + 1] = b[i];
     }
-    __builtin_memcpy(dst, interleaved, sizeof interleaved);
+    memcpy(dst, interleaved, sizeof interleaved);
 }
 
 /* Return the packed size of one column. */

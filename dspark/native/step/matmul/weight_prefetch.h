@@ -21,7 +21,11 @@
 INLINE void pace_prefetches(const int ROWS, const int LAYOUT, const int INT8)
 {
 #if defined(STEP_X86) && LANES == 8
-    const int pauses = INT8 != 1 ? 0 : LAYOUT == FORMAT_Q8_0 ? 3 - ROWS : LAYOUT == FORMAT_Q4_0 ? 2 - ROWS : 0;
+    int pauses = 0;
+    if (INT8 == 1 && LAYOUT == FORMAT_Q8_0)
+        pauses = 3 - ROWS;
+    if (INT8 == 1 && LAYOUT == FORMAT_Q4_0)
+        pauses = 2 - ROWS;
     UNROLLED for (int i = 0; i < pauses; i++)
         __asm__ volatile(".rept 8; nop; .endr");
 #endif

@@ -10,6 +10,8 @@
 #ifndef DSPARK_STEP_RANKS_ALL_GATHER_H
 #define DSPARK_STEP_RANKS_ALL_GATHER_H
 
+#include <string.h>
+
 #include "../common.h"
 #include "../layers/residual.h"
 #include "../matmul/activations.h"
@@ -25,7 +27,7 @@
 /* Stage: move the gathered shards of all ranks to where a single rank would have written these values. */
 static void merge_gathered_shards(const thread_context *ctx)
 {
-    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const decoder_layer *layer = current_layer(ctx);
     const activations next_input = ctx->sharded_tensor == SHARDED_HEADS
                                        ? INPUTS_FOR(&ctx->attention_output, &layer->out)
                                        : INPUTS_FOR(&ctx->intermediate, &layer->down);
@@ -38,7 +40,7 @@ static void merge_gathered_shards(const thread_context *ctx)
                 if (ctx->sharded_tensor != SHARDED_RESIDUAL)
                     quantize_row(&next_input, row, columns.begin, shard_row(ctx, rank, row), count);
                 else if (ctx->output_norm)
-                    __builtin_memcpy(ctx->sublayer_output + offset, shard_row(ctx, rank, row), (size_t)count * 4);
+                    memcpy(ctx->sublayer_output + offset, shard_row(ctx, rank, row), (size_t)count * sizeof(float));
                 else
                     add_scaled(ctx->residual + offset, shard_row(ctx, rank, row), (float)ctx->net->residual_scale,
                                count);
@@ -76,7 +78,7 @@ static int all_gather_embeddings(thread_context *ctx)
 {
     const rank_group *group = ctx->pass->group;
     const int64_t count = ctx->pass->rows * ctx->net->hidden_size;
-    __builtin_memcpy(ctx->shards + group->rank * count, ctx->residual, (size_t)count * 4);
+    memcpy(ctx->shards + group->rank * count, ctx->residual, (size_t)count * sizeof(float));
     if (group->gather(group->context, ctx->shards, count * 4))
         return 0;
     for (int64_t rank = 0; rank < group->size; rank++)

@@ -72,7 +72,10 @@ static void quantize_sum(float *values, int64_t count, int64_t quant_bytes, char
         const float inverse_scale = scale > MIN_INVERTIBLE ? 1 / scale : 0;
         UNROLLED for (int i = 0; i < BLOCK; i += LANES) {
             const vec_i32 quants = round_to_i32(load(x + i) * inverse_scale);
-            quant_bytes == 1 ? store_i8(block + 2 + i, quants) : store_i16(block + 2 + 2 * i, quants);
+            if (quant_bytes == 1)
+                store_i8(block + 2 + i, quants);
+            else
+                store_i16(block + 2 + 2 * i, quants);
             store(x + i, load(x + i) - i32_to_f32(quants) * scale);
         }
     }
@@ -136,7 +139,7 @@ static void quantize_embeddings(const thread_context *ctx)
     EACH_PASS_ROW(ctx, row) {
         float *x = ctx->residual + row * ctx->net->hidden_size;
         quantize_partial_sum(ctx, MAIN_SUM, row, x);
-        memset(x, 0, (size_t)ctx->net->hidden_size * 4);
+        memset(x, 0, (size_t)ctx->net->hidden_size * sizeof(float));
     }
 }
 
@@ -150,7 +153,7 @@ static void quantize_sublayer_output(const thread_context *ctx)
 /* Stage: combine and quantise this rank's partial outputs of the routed and the shared experts. */
 static void quantize_moe_output(const thread_context *ctx)
 {
-    const decoder_layer *layer = ctx->net->layers + ctx->layer_index;
+    const decoder_layer *layer = current_layer(ctx);
     const int64_t width = ctx->net->hidden_size;
     EACH_PASS_ROW(ctx, row) {
         float *shared = ctx->sublayer_output + row * width;
@@ -166,7 +169,7 @@ static void quantize_moe_output(const thread_context *ctx)
 
 static void sum_over_ranks(const thread_context *ctx, int sum_index, int64_t row, float *total)
 {
-    memset(total, 0, (size_t)ctx->net->hidden_size * 4);
+    memset(total, 0, (size_t)ctx->net->hidden_size * sizeof(float));
     for (int64_t rank = 0; rank < ctx->pass->group->size; rank++)
         add_dequantized(total, ctx->net->hidden_size, ctx->all_reduce.quant_bytes,
                         quantized_sum_at(ctx, rank, sum_index, row));
@@ -196,7 +199,7 @@ static void add_reduced(const thread_context *ctx)
 /* Stage: apply attention's output projection to the current slice. `ctx->attention_output` holds the whole pass. */
 static void project_attention_slice(const thread_context *ctx)
 {
-    const matrix *out = &ctx->net->layers[ctx->layer_index].out;
+    const matrix *out = &current_layer(ctx)->out;
     activations slice = INPUTS_FOR(&ctx->attention_output, out);
     if (slice.values)
         slice.values += ctx->slice_start * padded_stride(slice.in_features);
@@ -251,13 +254,13 @@ static int run_slices(thread_context *ctx, const decoder_layer *layer,
     return connected;
 }
 
-INLINE all_reduce_spec attention_all_reduce(const thread_context *ctx, const decoder_layer *layer)
+INLINE all_reduce_spec attention_all_reduce_spec(const thread_context *ctx, const decoder_layer *layer)
 {
     return (all_reduce_spec){ctx->pass->group->quant_bytes, (float)ctx->net->residual_scale,
                              .norm = layer->attention_output_norm};
 }
 
-INLINE all_reduce_spec ffn_all_reduce(const thread_context *ctx, const decoder_layer *layer)
+INLINE all_reduce_spec ffn_all_reduce_spec(const thread_context *ctx, const decoder_layer *layer)
 {
     return (all_reduce_spec){ctx->pass->group->quant_bytes, (float)ctx->net->residual_scale, layer->ffn_output_norm,
                              layer->experts.output_norm, layer->experts.shared_norm};
@@ -266,18 +269,18 @@ INLINE all_reduce_spec ffn_all_reduce(const thread_context *ctx, const decoder_l
 static int send_attention_slice(thread_context *ctx, const decoder_layer *layer)
 {
     run_stage(ctx, project_attention_slice, threads_for_matmul(ctx, &layer->out));
-    return send_sums(ctx, quantize_sublayer_output, attention_all_reduce(ctx, layer));
+    return send_sums(ctx, quantize_sublayer_output, attention_all_reduce_spec(ctx, layer));
 }
 
 static int receive_attention(thread_context *ctx, const decoder_layer *layer)
 {
-    return receive_sums(ctx, attention_all_reduce(ctx, layer));
+    return receive_sums(ctx, attention_all_reduce_spec(ctx, layer));
 }
 
 static int send_ffn(thread_context *ctx, const decoder_layer *layer)
 {
     run_ffn_to_buffer(ctx, layer);
-    return send_sums(ctx, quantize_sublayer_output, ffn_all_reduce(ctx, layer));
+    return send_sums(ctx, quantize_sublayer_output, ffn_all_reduce_spec(ctx, layer));
 }
 
 static int receive_attention_and_send_ffn(thread_context *ctx, const decoder_layer *layer)
@@ -290,10 +293,10 @@ static int broadcast_router_scores(thread_context *ctx)
 {
     const rank_group *group = ctx->pass->group;
     const int64_t count = ctx->pass->rows * round_up(ctx->net->expert_count, BLOCK);
-    memcpy(ctx->shards + group->rank * count, ctx->routing.scores, (size_t)count * 4);
+    memcpy(ctx->shards + group->rank * count, ctx->routing.scores, (size_t)count * sizeof(float));
     if (group->gather(group->context, ctx->shards, count * 4))
         return 0;
-    memcpy(ctx->routing.scores, ctx->shards, (size_t)count * 4);
+    memcpy(ctx->routing.scores, ctx->shards, (size_t)count * sizeof(float));
     return 1;
 }
 
@@ -309,12 +312,12 @@ static int send_moe(thread_context *ctx, const decoder_layer *layer)
     /* Python compares this hash between the ranks after the pass. */
     for (int64_t choice = 0; choice < ctx->pass->rows * ctx->net->active_experts; choice++)
         *digest = (*digest ^ (uint64_t)ctx->routing.experts[choice]) * FNV_PRIME;
-    return send_sums(ctx, quantize_moe_output, ffn_all_reduce(ctx, layer));
+    return send_sums(ctx, quantize_moe_output, ffn_all_reduce_spec(ctx, layer));
 }
 
 static int receive_ffn(thread_context *ctx, const decoder_layer *layer)
 {
-    return receive_sums(ctx, ffn_all_reduce(ctx, layer));
+    return receive_sums(ctx, ffn_all_reduce_spec(ctx, layer));
 }
 
 /* Sum the ranks' embeddings. One rank has each token's row, and the others have zeros. */
@@ -358,7 +361,8 @@ static int run_ffn_with_all_reduce(thread_context *ctx, const decoder_layer *lay
         return 0;
     if (net->stream_count)
         mix_after_attention(ctx, layer);
-    return (net->expert_count ? send_moe : send_ffn)(ctx, layer) && receive_ffn(ctx, layer);
+    const int connected = net->expert_count ? send_moe(ctx, layer) : send_ffn(ctx, layer);
+    return connected && receive_ffn(ctx, layer);
 }
 
 #endif

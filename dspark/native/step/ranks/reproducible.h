@@ -34,9 +34,10 @@ INLINE void add_scaled_reproducibly(float *x, const float *addend, float scale, 
 static void rms_norm_reproducibly(const network *net, const float *x, const float *weight, float *out)
 {
     vec_f32 squares[BLOCK / LANES] = {{0}};
-    for (int64_t first = 0; first < net->hidden_size; first += BLOCK) UNROLLED
-        for (int i = 0; i < BLOCK; i += LANES)
+    for (int64_t first = 0; first < net->hidden_size; first += BLOCK) {
+        UNROLLED for (int i = 0; i < BLOCK; i += LANES)
             squares[i / LANES] += load(x + first + i) * load(x + first + i);
+    }
     float total = 0;
     for (int i = 0; i < BLOCK; i++)
         total += squares[i / LANES][i % LANES];
@@ -49,13 +50,13 @@ static void rms_norm_reproducibly(const network *net, const float *x, const floa
 static void norm_for_router(const thread_context *ctx)
 {
     const network *net = ctx->net;
-    const float *weight = net->layers[ctx->layer_index].experts.router_norm;
+    const float *weight = current_layer(ctx)->experts.router_norm;
     EACH_PASS_ROW(ctx, row) {
         float *input = ctx->sublayer_output + row * net->hidden_size;
         if (weight)
             rms_norm_reproducibly(net, sublayer_input(ctx, row), weight, input);
         else
-            memcpy(input, sublayer_input(ctx, row), (size_t)net->hidden_size * 4);
+            memcpy(input, sublayer_input(ctx, row), (size_t)net->hidden_size * sizeof(float));
     }
 }
 
@@ -85,7 +86,7 @@ INLINE void router_tile(const int ROWS, const thread_context *ctx, const matrix 
 /* Stage: compute the router's logits from the output of `norm_for_router`. */
 static void moe_router_reproducibly(const thread_context *ctx)
 {
-    const matrix *router = &ctx->net->layers[ctx->layer_index].experts.router;
+    const matrix *router = &current_layer(ctx)->experts.router;
     EACH_TASK(ctx, column, router->out_features, PANEL_COLUMNS, NO_CLAIM_LIMIT) {
         int64_t row = 0;
         for (; row + ROUTER_ROWS <= ctx->pass->rows; row += ROUTER_ROWS)

@@ -79,7 +79,9 @@ static int current_core(void) { return -1; }
 static void wake(mailbox *box) { (void)box; }
 static void sleep_until_post(mailbox *box, uint32_t post_count)
 {
-    (void)box, (void)post_count, nanosleep(&(struct timespec){0, 50000}, NULL);
+    (void)box, (void)post_count;
+    /* Without a futex, a sleeping rank polls every 50 microseconds. */
+    nanosleep(&(struct timespec){0, 50000}, NULL);
 }
 static void migrate_to_free_core(exchange *group) { (void)group; }
 #endif

@@ -37,9 +37,10 @@ INLINE void prefetch_next(weight_prefetcher *prefetcher, const int bursts)
 {
     if (!prefetcher || prefetcher->next >= prefetcher->end)
         return;
-    UNROLLED for (int burst = 0; burst < bursts; burst++, prefetcher->next += PREFETCH_STRIDE_BYTES) UNROLLED
-        for (int i = 0; i < PREFETCH_BURST_BYTES; i += 64)
+    UNROLLED for (int burst = 0; burst < bursts; burst++, prefetcher->next += PREFETCH_STRIDE_BYTES) {
+        UNROLLED for (int i = 0; i < PREFETCH_BURST_BYTES; i += 64)
             __builtin_prefetch(prefetcher->next + i, 0, 2);
+    }
 }
 
 /* Kernels prefetch this many bytes ahead, because the hardware prefetcher stops at every 4 KiB page boundary. */

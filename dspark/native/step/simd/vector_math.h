@@ -152,9 +152,10 @@ INLINE float dot(const float *x, const float *y, int64_t count)
 INLINE float long_dot(const float *x, const float *y, int64_t count)
 {
     vec_f32 sums[BLOCK / LANES] = {{0}};
-    for (int64_t first = 0; first < count; first += BLOCK) UNROLLED
-        for (int i = 0; i < BLOCK; i += LANES)
+    for (int64_t first = 0; first < count; first += BLOCK) {
+        UNROLLED for (int i = 0; i < BLOCK; i += LANES)
             sums[i / LANES] = fmadd(load(x + first + i), load(y + first + i), sums[i / LANES]);
+    }
     UNROLLED for (int i = 1; i < BLOCK / LANES; i++)
         sums[0] += sums[i];
     return reduce_sum(sums[0]);

@@ -16,6 +16,8 @@
 /* The number of output features in a panel of weights. It is two vectors, so each broadcast activation is used
  * twice. */
 #define PANEL_COLUMNS (2 * LANES)
+
+/* UNROLLED fully unrolls the loop that follows it. */
 #ifdef __clang__
 /* Given a count, clang would unroll by it before inlining has made the bounds constants. */
 #define UNROLLED _Pragma("clang loop unroll(full)")

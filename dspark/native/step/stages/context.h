@@ -159,6 +159,8 @@ struct thread_context {
     float *delta_state;               /* a copy of one head's state, for rows that may be rolled back */
 };
 
+INLINE const decoder_layer *current_layer(const thread_context *ctx) { return ctx->net->layers + ctx->layer_index; }
+
 /* Return the number of rows in a chunk, in whole tiles. It allows three bytes per activation. */
 INLINE int64_t chunk_rows(int64_t in_features) { return round_up(CHUNK_BYTES / (3 * in_features) + 1, TILE_ROWS); }
 

@@ -56,8 +56,8 @@ static void matmul(const thread_context *ctx, const matrix *weight, const activa
     const int64_t width = round_up(weight->out_features, BLOCK);
     activations chunk;
     int64_t chunk_first_row = -1;
-    EACH_TILE(ctx, tasks, column, row, row_count,
-              MATMUL_TASKS(weight->out_features, PANEL_COLUMNS, total_rows, weight->in_features)) {
+    task_iterator tasks = MATMUL_TASKS(weight->out_features, PANEL_COLUMNS, total_rows, weight->in_features);
+    EACH_TILE(ctx, tasks, column, row, row_count) {
         output_tile y;
         if (chunk_first_row != tasks.first_row) {
             chunk_first_row = tasks.first_row;
@@ -79,5 +79,14 @@ typedef struct {
     const float *head_norm; /* the RMSNorm weight for each head of its output, or NULL */
     int64_t first_column;   /* where its output features begin in that range */
 } projection;
+
+/* Return which of `count` projections, in ascending order, a column belongs to. */
+INLINE const projection *projection_at(const projection *projections, int count, int64_t column)
+{
+    const projection *found = projections + count - 1;
+    while (found > projections && column < found->first_column)
+        found--;
+    return found;
+}
 
 #endif

@@ -71,8 +71,10 @@ static void run_stage(thread_context *ctx, stage_fn *stage, int thread_count)
         return;
     }
     reset_work_queues(&ctx->queues, ctx->max_threads, thread_count);
-    ctx->openmp ? dispatch_on_openmp(ctx->openmp, run_stage_on_thread, ctx, thread_count)
-                : dspark_threadpool_dispatch(run_stage_on_thread, ctx, thread_count);
+    if (ctx->openmp)
+        dispatch_on_openmp(ctx->openmp, run_stage_on_thread, ctx, thread_count);
+    else
+        dspark_threadpool_dispatch(run_stage_on_thread, ctx, thread_count);
 }
 
 /* Return the thread count for a stage that multiplies all rows with `weight`. */

@@ -27,16 +27,18 @@ static size_t alloc_thread_scratch(thread_context *ctx, void *base)
             alloc_activations_with_super_scales(&scratch, chunk_rows(ctx->net->hidden_size), ctx->net->hidden_size);
     /* This size is an upper bound for a chunk or an expert batch of any matrix. */
     if (INTERLEAVE_K_QUANTS)
-        ctx->super_scales =
-            arena_alloc(&scratch, (CHUNK_BYTES / 3 + chunk_rows(ctx->net->hidden_size) * ctx->max_in_features) /
-                                      (TILE_ROWS * SUPER_BLOCK) * (int64_t)sizeof(super_block_scales));
+        ctx->super_scales = ALLOC_ARRAY(&scratch,
+                                        (CHUNK_BYTES / 3 + chunk_rows(ctx->net->hidden_size) * ctx->max_in_features) /
+                                            (TILE_ROWS * SUPER_BLOCK),
+                                        super_block_scales);
     ctx->row_buffer =
-        arena_alloc(&scratch, max_i64(ctx->net->hidden_size, ctx->net->per_layer_embedding.in_features) * 4);
+        ALLOC_ARRAY(&scratch, max_i64(ctx->net->hidden_size, ctx->net->per_layer_embedding.in_features), float);
     const int64_t queries = ctx->net->sparse.layers ? ctx->net->heads : MAX_QUERY_BATCH;
-    ctx->attention_scores = arena_alloc(&scratch, queries * padded_stride(KV_SPLIT) * 4);
+    ctx->attention_scores = ALLOC_ARRAY(&scratch, queries * padded_stride(KV_SPLIT), float);
     ctx->local_partials = arena_alloc(&scratch, 2 * queries * partial_bytes(ctx->max_head_dim));
-    ctx->delta_rows = arena_alloc(&scratch, DELTA_ROWS * (2 * ctx->net->delta.key_dim + ctx->net->delta.value_dim) * 4);
-    ctx->delta_state = arena_alloc(&scratch, ctx->net->delta.key_dim * ctx->net->delta.value_dim * 4);
+    ctx->delta_rows =
+        ALLOC_ARRAY(&scratch, DELTA_ROWS * (2 * ctx->net->delta.key_dim + ctx->net->delta.value_dim), float);
+    ctx->delta_state = ALLOC_ARRAY(&scratch, ctx->net->delta.key_dim * ctx->net->delta.value_dim, float);
     return scratch.used;
 }
 
@@ -45,25 +47,25 @@ static moe_routing alloc_routing(arena *scratch, const network *net, int64_t row
     const int64_t choices = rows * net->active_experts;
     const int64_t expert_width = net->layers->experts.down.in_features;
     const int64_t max_used_experts = min_i64(choices, net->expert_count);
-    moe_routing routing = {.scores = arena_alloc(scratch, rows * round_up(net->expert_count, BLOCK) * 4)};
-    routing.experts = arena_alloc(scratch, choices * 4);
-    routing.weights = arena_alloc(scratch, choices * 4);
-    routing.sorted_choices = arena_alloc(scratch, choices * 4);
-    routing.expert_ends = arena_alloc(scratch, net->expert_count * 4);
-    routing.batches = arena_alloc(scratch, (max_used_experts + choices / TILE_ROWS) * (int64_t)sizeof(expert_batch));
+    moe_routing routing = {.scores = ALLOC_ARRAY(scratch, rows * round_up(net->expert_count, BLOCK), float)};
+    routing.experts = ALLOC_ARRAY(scratch, choices, int32_t);
+    routing.weights = ALLOC_ARRAY(scratch, choices, float);
+    routing.sorted_choices = ALLOC_ARRAY(scratch, choices, int32_t);
+    routing.expert_ends = ALLOC_ARRAY(scratch, net->expert_count, int32_t);
+    routing.batches = ALLOC_ARRAY(scratch, max_used_experts + choices / TILE_ROWS, expert_batch);
     routing.intermediate = alloc_activations(scratch, choices + max_used_experts * TILE_ROWS, expert_width);
-    routing.outputs = arena_alloc(scratch, choices * net->hidden_size * 4);
+    routing.outputs = ALLOC_ARRAY(scratch, choices * net->hidden_size, float);
     return routing;
 }
 
 static stream_buffers alloc_streams(arena *scratch, const network *net, int64_t rows)
 {
     const int64_t streams = rows * net->stream_count;
-    stream_buffers buffers = {.values = arena_alloc(scratch, streams * net->hidden_size * 4)};
-    buffers.norm_scales = arena_alloc(scratch, streams * 4);
-    buffers.low_rank = arena_alloc(scratch, rows * net->last_mixer.down.out_features * 4);
-    buffers.inject_scores = arena_alloc(scratch, streams * net->stream_count * 4);
-    buffers.mixed = arena_alloc(scratch, rows * net->hidden_size * 4);
+    stream_buffers buffers = {.values = ALLOC_ARRAY(scratch, streams * net->hidden_size, float)};
+    buffers.norm_scales = ALLOC_ARRAY(scratch, streams, float);
+    buffers.low_rank = ALLOC_ARRAY(scratch, rows * net->last_mixer.down.out_features, float);
+    buffers.inject_scores = ALLOC_ARRAY(scratch, streams * net->stream_count, float);
+    buffers.mixed = ALLOC_ARRAY(scratch, rows * net->hidden_size, float);
     return buffers;
 }
 
@@ -77,9 +79,9 @@ static block_selection alloc_selection(arena *scratch, const sparse_sizes *sizes
         longest_sequence = max_i64(longest_sequence, seg->start_position + seg->row_count);
     block_selection selection = {.score_stride =
                                      padded_stride(round_up(longest_sequence / sizes->block_positions, SCORES_GROWTH))};
-    selection.queries = arena_alloc(scratch, pass->rows * sizes->heads * sizes->head_dim * 4);
-    selection.scores = arena_alloc(scratch, min_i64(pass->rows, INDEXER_BATCH_ROWS) * selection.score_stride * 4);
-    selection.blocks = arena_alloc(scratch, pass->rows * sizes->selected_blocks * 4);
+    selection.queries = ALLOC_ARRAY(scratch, pass->rows * sizes->heads * sizes->head_dim, float);
+    selection.scores = ALLOC_ARRAY(scratch, min_i64(pass->rows, INDEXER_BATCH_ROWS) * selection.score_stride, float);
+    selection.blocks = ALLOC_ARRAY(scratch, pass->rows * sizes->selected_blocks, int32_t);
     return selection;
 }
 
@@ -88,9 +90,7 @@ static int64_t count_partials(const network *net, const pass_args *pass)
 {
     if (net->sparse.layers) {
         const int64_t max_positions = (net->sparse.selected_blocks + 1) * net->sparse.block_positions;
-        return pass->rows <= MAX_DECODE_ROWS
-                   ? pass->rows * net->heads * (round_up(max_positions, SPARSE_KV_SPLIT) / SPARSE_KV_SPLIT)
-                   : 0;
+        return pass->rows <= MAX_DECODE_ROWS ? pass->rows * net->heads * ceil_div(max_positions, SPARSE_KV_SPLIT) : 0;
     }
     int64_t count = 0;
     for (const segment *seg = pass->segments; seg < pass->segments + pass->segment_count; seg++)
@@ -108,7 +108,7 @@ static size_t alloc_pass_scratch(thread_context *ctx, int max_threads)
     arena scratch = {.base = pass->scratch};
     ctx->max_threads = max_threads;
     ctx->queues = alloc_work_queues(&scratch, max_threads);
-    ctx->residual = arena_alloc(&scratch, pass->rows * net->hidden_size * 4);
+    ctx->residual = ALLOC_ARRAY(&scratch, pass->rows * net->hidden_size, float);
     int64_t attention_width = 0;
     int64_t projected_width = 0;
     int64_t intermediate_width =
@@ -123,14 +123,14 @@ static size_t alloc_pass_scratch(thread_context *ctx, int max_threads)
     }
     projected_width = max_i64(projected_width, net->ngrams.key.out_features);
     intermediate_width = max_i64(intermediate_width, net->ngrams.key.in_features);
-    ctx->sublayer_output = arena_alloc(&scratch, pass->rows * net->hidden_size * 4);
-    ctx->per_layer_inputs = arena_alloc(&scratch, pass->rows * net->per_layer_projection.out_features * 4);
-    ctx->queries = arena_alloc(&scratch, pass->rows * attention_width * 4);
-    ctx->projected = arena_alloc(&scratch, pass->rows * projected_width * 4);
-    ctx->locations = arena_alloc(&scratch, pass->rows * (int64_t)sizeof(row_location));
-    ctx->argmax_candidates = arena_alloc(&scratch, max_threads * pass->logit_count * (int64_t)sizeof(argmax_candidate));
-    ctx->normed = alloc_activations_with_super_scales(
-        &scratch, pass->rows > pass->logit_count ? pass->rows : pass->logit_count, net->hidden_size);
+    ctx->sublayer_output = ALLOC_ARRAY(&scratch, pass->rows * net->hidden_size, float);
+    ctx->per_layer_inputs = ALLOC_ARRAY(&scratch, pass->rows * net->per_layer_projection.out_features, float);
+    ctx->queries = ALLOC_ARRAY(&scratch, pass->rows * attention_width, float);
+    ctx->projected = ALLOC_ARRAY(&scratch, pass->rows * projected_width, float);
+    ctx->locations = ALLOC_ARRAY(&scratch, pass->rows, row_location);
+    ctx->argmax_candidates = ALLOC_ARRAY(&scratch, max_threads * pass->logit_count, argmax_candidate);
+    ctx->normed =
+        alloc_activations_with_super_scales(&scratch, max_i64(pass->rows, pass->logit_count), net->hidden_size);
     ctx->attention_output = alloc_activations(&scratch, pass->rows, attention_width);
     ctx->intermediate = alloc_activations(&scratch, net->mtp_projection.out_features ? mtp_input_rows(ctx) : pass->rows,
                                           intermediate_width);
@@ -143,19 +143,19 @@ static size_t alloc_pass_scratch(thread_context *ctx, int max_threads)
     if (uses_all_reduce(ctx)) {
         ctx->quantized_sums =
             arena_alloc(&scratch, pass->group->size * pass->rows * max_all_reduce_row_bytes(net->hidden_size));
-        ctx->rounding_errors = arena_alloc(&scratch, pass->rows * net->hidden_size * 4);
+        ctx->rounding_errors = ALLOC_ARRAY(&scratch, pass->rows * net->hidden_size, float);
         /* `broadcast_router_scores` needs this buffer. */
         if (net->stream_count)
             ctx->shards =
-                arena_alloc(&scratch, pass->group->size * pass->rows * round_up(net->expert_count, BLOCK) * 4);
+                ALLOC_ARRAY(&scratch, pass->group->size * pass->rows * round_up(net->expert_count, BLOCK), float);
     }
 
-    /* This is enough for any sharded tensor, and for whole rows of the embedding. */
-    if (uses_all_gather(ctx))
-        ctx->shards = arena_alloc(&scratch, pass->group->size * pass->rows *
-                                                (net->hidden_size + max_shard_width(pass->group, SHARDED_HEADS) +
-                                                 max_shard_width(pass->group, SHARDED_FFN)) *
-                                                4);
+    if (uses_all_gather(ctx)) {
+        /* This is enough for any sharded tensor, and for whole rows of the embedding. */
+        const int64_t width =
+            net->hidden_size + max_shard_width(pass->group, SHARDED_HEADS) + max_shard_width(pass->group, SHARDED_FFN);
+        ctx->shards = ALLOC_ARRAY(&scratch, pass->group->size * pass->rows * width, float);
+    }
     ctx->partial_count = count_partials(net, pass);
     ctx->partials = arena_alloc(&scratch, ctx->partial_count * partial_bytes(ctx->max_head_dim));
     ctx->splits_done = arena_alloc(&scratch, ctx->partial_count * (int64_t)sizeof *ctx->splits_done);

@@ -4,6 +4,8 @@
 #ifndef DSPARK_STEP_STAGES_SHARDS_H
 #define DSPARK_STEP_STAGES_SHARDS_H
 
+#include <string.h>
+
 #include "../common.h"
 #include "../matmul/activations.h"
 #include "../matmul/quantize_activations.h"
@@ -34,7 +36,7 @@ static int64_t max_shard_width(const rank_group *group, int tensor)
     int64_t widest = 0;
     for (int64_t rank = 0; rank < group->size; rank++) {
         const range columns = shard_columns(group, tensor, rank);
-        widest = columns.end - columns.begin > widest ? columns.end - columns.begin : widest;
+        widest = max_i64(widest, columns.end - columns.begin);
     }
     return widest;
 }
@@ -52,7 +54,7 @@ INLINE void emit_activations(const thread_context *ctx, const activations *dst, 
                              const float *x, int64_t count)
 {
     if (uses_all_gather(ctx))
-        __builtin_memcpy(shard_row(ctx, ctx->pass->group->rank, row) + first_input, x, (size_t)count * 4);
+        memcpy(shard_row(ctx, ctx->pass->group->rank, row) + first_input, x, (size_t)count * sizeof(float));
     else
         quantize_row(dst, row, first_input, x, count);
 }

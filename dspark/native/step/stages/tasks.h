@@ -17,9 +17,9 @@
  * starts first. */
 INLINE range even_share(int thread_index, int thread_count, int64_t count, int64_t granularity)
 {
-    const int64_t units = round_up(count, granularity) / granularity;
-    const int64_t begin = (units * thread_index + thread_count - 1) / thread_count,
-                  end = (units * (thread_index + 1) + thread_count - 1) / thread_count;
+    const int64_t units = ceil_div(count, granularity);
+    const int64_t begin = ceil_div(units * thread_index, thread_count);
+    const int64_t end = ceil_div(units * (thread_index + 1), thread_count);
     return (range){min_i64(count, begin * granularity), min_i64(count, end * granularity)};
 }
 
@@ -63,11 +63,13 @@ static int64_t first_expert_task(const thread_context *ctx, int thread_index, in
     const int64_t total_cost =
         routing->expert_ends[ctx->net->expert_count - 1] + EXPERT_READ_COST_ROWS * routing->batch_count;
     int64_t cost_before = total_cost * tasks_per_batch * thread_index / ctx->thread_count;
-    int64_t batch = 0;
-    for (int64_t task_cost; batch < routing->batch_count; cost_before -= task_cost * tasks_per_batch, batch++)
-        if (cost_before < (task_cost = routing->batches[batch].row_count + EXPERT_READ_COST_ROWS) * tasks_per_batch)
+    for (int64_t batch = 0; batch < routing->batch_count; batch++) {
+        const int64_t task_cost = routing->batches[batch].row_count + EXPERT_READ_COST_ROWS;
+        if (cost_before < task_cost * tasks_per_batch)
             return batch * tasks_per_batch + cost_before / task_cost;
-    return batch * tasks_per_batch;
+        cost_before -= task_cost * tasks_per_batch;
+    }
+    return routing->batch_count * tasks_per_batch;
 }
 
 /* Return the columns that the queue of thread `owner` starts with. */
@@ -93,26 +95,28 @@ INLINE void throttle(const thread_context *ctx)
 /* Fill `tasks->claimed` from this thread's queue, or else from another's. Return 0 if all queues are empty. */
 static int claim_next_tasks(const thread_context *ctx, task_iterator *tasks)
 {
-    for (; tasks->queue_distance < ctx->thread_count;
-         tasks->queue_distance =
-             next_nonempty_queue(&ctx->queues, ctx->thread_count, ctx->thread_index, tasks->queue_distance + 1)) {
+    while (tasks->queue_distance < ctx->thread_count) {
         const int owner = thread_at_distance(ctx->thread_count, ctx->thread_index, tasks->queue_distance);
         if (!tasks->tasks_per_chunk) {
             const range share = queue_columns(ctx, tasks, owner);
             tasks->queue_first_column = share.begin;
-            tasks->tasks_per_chunk = (share.end - share.begin + tasks->task_width - 1) / tasks->task_width;
-            tasks->task_count = tasks->total_rows <= tasks->rows_per_chunk
-                                    ? tasks->tasks_per_chunk
-                                    : tasks->tasks_per_chunk *
-                                          ((tasks->total_rows + tasks->rows_per_chunk - 1) / tasks->rows_per_chunk);
+            tasks->tasks_per_chunk = ceil_div(share.end - share.begin, tasks->task_width);
+            tasks->task_count = tasks->tasks_per_chunk;
+            if (tasks->total_rows > tasks->rows_per_chunk)
+                tasks->task_count *= ceil_div(tasks->total_rows, tasks->rows_per_chunk);
         }
-        tasks->claimed = ctx->thread_count == 1
-                             ? (range){tasks->claimed.end, tasks->task_count}
-                             : claim_tasks(&ctx->queues, ctx->thread_count, owner, tasks->queue_distance > 0,
-                                           tasks->task_count, tasks->max_claim);
+        const int is_stealing = tasks->queue_distance > 0;
+        /* A single thread needs no atomics. It takes all tasks in its first call, and finds none in its second. */
+        if (ctx->thread_count == 1)
+            tasks->claimed = (range){tasks->claimed.end, tasks->task_count};
+        else
+            tasks->claimed =
+                claim_tasks(&ctx->queues, ctx->thread_count, owner, is_stealing, tasks->task_count, tasks->max_claim);
         if (tasks->claimed.begin < tasks->claimed.end)
             return 1;
         tasks->tasks_per_chunk = 0;
+        tasks->queue_distance =
+            next_nonempty_queue(&ctx->queues, ctx->thread_count, ctx->thread_index, tasks->queue_distance + 1);
     }
     return 0;
 }
@@ -136,17 +140,21 @@ static int next_task(const thread_context *ctx, task_iterator *tasks)
 #define MATMUL_TASKS(columns, task_width, total_rows, in_features)                                                     \
     {columns, task_width, total_rows, chunk_rows(in_features), .max_claim = NO_CLAIM_LIMIT}
 
+/* Describe the tasks of a loop without rows: `count` items, of which each task takes `step`. */
+#define RANGE_TASKS(count, step, claim_limit)                                                                          \
+    {count, step, .total_rows = 1, .rows_per_chunk = 1, .max_claim = claim_limit}
+
 /* Loop over this thread's part of `tasks`, and over the tiles of rows in each task. This declares the task's first
  * column, the tile's first row, and the number of the tile's rows. */
-#define EACH_TILE(ctx, tasks, first_column, row, row_count, ...)                                                       \
-    for (task_iterator tasks = __VA_ARGS__; next_task(ctx, &tasks);)                                                   \
+#define EACH_TILE(ctx, tasks, first_column, row, row_count)                                                            \
+    while (next_task(ctx, &(tasks)))                                                                                   \
         for (int64_t first_column = (tasks).column, row = (tasks).first_row, row_count;                                \
              (row_count = min_i64(TILE_ROWS, (tasks).end_row - row)) > 0; row += TILE_ROWS)
 
 /* The parallel form of `for (index = 0; index < count; index += step)`. A thread claims up to `claim_limit` iterations
  * at once. The inner loop runs once, and only serves to declare `index`. */
 #define EACH_TASK(ctx, index, count, step, claim_limit)                                                                \
-    for (task_iterator tasks_ = {count, step, 1, 1, .max_claim = claim_limit}; next_task(ctx, &tasks_);)               \
+    for (task_iterator tasks_ = RANGE_TASKS(count, step, claim_limit); next_task(ctx, &tasks_);)                       \
         for (int64_t index = tasks_.column, once_ = 1; once_; once_ = 0)
 
 /* The parallel loop over all rows of the pass. */

@@ -249,7 +249,8 @@ void dspark_threadpool_dispatch(void (*work)(void *, int, int), void *context, i
         work(context, 0, 1);
         return;
     }
-    const uint64_t job_id = (job.sequence += THREAD_COUNT_MASK + 1) | (uint64_t)thread_count;
+    job.sequence += THREAD_COUNT_MASK + 1;
+    const uint64_t job_id = job.sequence | (uint64_t)thread_count;
     keep_off_callers_core();
     job.published_shares += (uint64_t)thread_count - 1;
     job.work = work;

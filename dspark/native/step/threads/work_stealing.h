@@ -28,7 +28,7 @@ INLINE int threads_for_bytes(int max_threads, int64_t bytes)
 /* Return the thread count for a matmul. Computing four rows takes about as long as reading the weights once. */
 INLINE int threads_for_matmul_rows(int max_threads, const matrix *weight, int64_t rows)
 {
-    return threads_for_bytes(max_threads, weight->out_features * weight->column_bytes * (round_up(rows, 4) / 4));
+    return threads_for_bytes(max_threads, weight->out_features * weight->column_bytes * ceil_div(rows, 4));
 }
 
 /* The state of a queue is one atomic word:
@@ -86,21 +86,26 @@ static range claim_tasks(const work_queues *queues, int thread_count, int owner,
     const uint64_t full_state = queues->epoch << 2 * COUNT_BITS;
     const uint64_t mask = (1 << COUNT_BITS) - 1;
     uint64_t observed = atomic_load_explicit(word, memory_order_relaxed);
-    uint64_t state;
+    const int counter_shift = is_stealing ? COUNT_BITS : 0;
+    uint64_t new_state;
     int64_t front, remaining, claimed;
     do {
-        state = observed >> 2 * COUNT_BITS == queues->epoch ? observed : full_state;
+        const uint64_t observed_epoch = observed >> 2 * COUNT_BITS;
+        const uint64_t state = observed_epoch == queues->epoch ? observed : full_state;
+        const int64_t stolen = (int64_t)(state >> COUNT_BITS & mask);
         front = (int64_t)(state & mask);
-        remaining = task_count - front - (int64_t)(state >> COUNT_BITS & mask);
-        claimed = min_i64(min_i64(remaining, max_claim),
-                          max_i64(1, is_stealing ? remaining / (thread_count + 1) : remaining / 3));
-    } while (claimed && !atomic_compare_exchange_weak_explicit(word, &observed,
-                                                               state + ((uint64_t)claimed << is_stealing * COUNT_BITS),
-                                                               memory_order_relaxed, memory_order_relaxed));
+        remaining = task_count - front - stolen;
+        const int64_t fraction = is_stealing ? remaining / (thread_count + 1) : remaining / 3;
+        claimed = min_i64(min_i64(remaining, max_claim), max_i64(1, fraction));
+        new_state = state + ((uint64_t)claimed << counter_shift);
+    } while (claimed && !atomic_compare_exchange_weak_explicit(word, &observed, new_state, memory_order_relaxed,
+                                                               memory_order_relaxed));
+
+    /* Mark the queue as empty if this claim took its last task, or if it never had any. */
     if (thread_count > FEW_THREADS && claimed == remaining && (claimed || !task_count))
         atomic_fetch_or_explicit(queues->empty_bits + owner / 64, 1ull << owner % 64, memory_order_relaxed);
-    front += is_stealing ? remaining - claimed : 0;
-    return (range){front, front + claimed};
+    const int64_t first_task = is_stealing ? front + remaining - claimed : front;
+    return (range){first_task, first_task + claimed};
 }
 
 /* Return (thread_index + distance) % thread_count, without a division. */
@@ -113,11 +118,15 @@ INLINE int thread_at_distance(int thread_count, int thread_index, int distance)
  * result of `thread_count` or more means that there is none. */
 static int next_nonempty_queue(const work_queues *queues, int thread_count, int thread_index, int distance)
 {
-    for (int skipped = thread_count > FEW_THREADS; skipped && distance < thread_count; distance += skipped) {
+    if (thread_count <= FEW_THREADS)
+        return distance;
+    while (distance < thread_count) {
         const int owner = thread_at_distance(thread_count, thread_index, distance);
         const uint64_t nonempty_bits =
             ~atomic_load_explicit(queues->empty_bits + owner / 64, memory_order_relaxed) >> owner % 64;
-        skipped = nonempty_bits ? __builtin_ctzll(nonempty_bits) : 64 - owner % 64;
+        if (nonempty_bits & 1)
+            break;
+        distance += nonempty_bits ? __builtin_ctzll(nonempty_bits) : 64 - owner % 64;
     }
     return distance;
 }
