@@ -5,6 +5,7 @@ import runpy
 import shutil
 import subprocess
 import sys
+import tarfile
 import threading
 import tomllib
 import zipfile
@@ -22,7 +23,7 @@ version = "1"
 [tool.setuptools]
 packages = []
 ext-modules = [
-    {{name = "dspark.native._step", sources = ["a.c"], optional = true}},
+    {{name = "dspark.native._step", sources = ["a.c"], depends = ["kernels/**/*.h"], optional = true}},
     {{name = "dspark_proto._codec", sources = ["a.c"], optional = true}},
 ]
 """
@@ -73,6 +74,17 @@ def test_a_wheel_for_another_system_suits_every_python(tmp_path):
     assert "zig cc -target x86_64-windows-gnu " in done.stdout
     with zipfile.ZipFile(tmp_path / "dspark_cpu-1-py3-none-win_amd64.whl") as wheel:
         assert [name for name in wheel.namelist() if "dist-info" not in name] == ["dspark/native/_step.pyd"]
+
+
+@pytest.mark.system
+def test_a_source_distribution_has_the_headers_of_every_folder(tmp_path):
+    headers = ["kernels/common.h", "kernels/simd/x86.h"]
+    (tmp_path / "kernels" / "simd").mkdir(parents=True)
+    for header in headers:
+        (tmp_path / header).touch()
+    build(tmp_path, "dspark", "build_sdist('.')").check_returncode()
+    with tarfile.open(tmp_path / "dspark-1.tar.gz") as archive:
+        assert {f"dspark-1/{header}" for header in headers} <= set(archive.getnames())
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""House rules that a machine can check, over every tracked Python file."""
+"""House rules that a machine can check, over every tracked Python file and the includes of the kernels."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from functools import cache
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -23,6 +24,8 @@ LONGEST_LINE = 120
 MAX_METHODS = 25
 FORBIDDEN_IMPORTS = {"pickle", "marshal", "shelve", "dill", "cloudpickle"}
 ARCHITECTURE = ROOT / "docs" / "internals" / "architecture.md"
+KERNELS = ROOT / "dspark" / "native" / "step"
+KERNEL_SOURCES = sorted(KERNELS.rglob("*.[ch]"))
 OLD_NAMES = {"dspark/model_check/__main__.py", "dspark/speculative.py", "dspark/models/outline.py"}
 """Names that stay where they were released; each of them is one import."""
 PACKAGES = {"dspark", "dspark_proto", "dspark_workers", "dspark_spark", "dspark_vllm"}
@@ -183,10 +186,10 @@ def test_no_child_process_imports_from_the_working_directory(path: Path) -> None
 
 
 @cache
-def layers() -> dict[str, dict[str, int]]:
+def layers(document: Path = ARCHITECTURE) -> dict[str, dict[str, int]]:
     """The drawings of the manual: for all packages ("") and for some of them, the height of each part."""
     found = {}
-    for package, drawing in re.findall(r"```layers ?(\S*)\n(.*?)```", ARCHITECTURE.read_text("utf-8"), re.DOTALL):
+    for package, drawing in re.findall(r"```layers ?(\S*)\n(.*?)```", document.read_text("utf-8"), re.DOTALL):
         rows = [line.partition("#")[0].split() for line in reversed(drawing.splitlines())]
         found[package] = {part: height for height, row in enumerate(rows) for part in row}
     return found
@@ -246,6 +249,35 @@ def test_imports_go_down_the_layers_of_the_manual(path: Path) -> None:
         assert set(imports(parsed(path))) & {"torch", "numpy"} == set()
 
 
+def kernel_includes(path: Path) -> list[Path]:
+    """Return the files of the kernels that a C file includes."""
+    names = re.findall(r'^#include "(.+)"', path.read_text("utf-8"), re.MULTILINE)
+    included = [(path.parent / one).resolve() for one in names]
+    return [one for one in included if one.is_relative_to(KERNELS)]
+
+
+def include_goes_down(path: Path, included: Path) -> bool:
+    heights = layers(KERNELS / "README.md")["step"]
+    part, included_part = (one.relative_to(KERNELS).parts[0] for one in (path, included))
+    assert {part, included_part} <= set(heights), "a part is missing in the layers of the kernels' README"
+    return part == included_part or heights[part] > heights[included_part]
+
+
+@pytest.mark.parametrize("included", ["layers/moe.h", "simd/simd.h"])
+def test_an_include_upwards_or_sideways_is_found(included: str) -> None:
+    assert not include_goes_down(KERNELS / "threads" / "work_stealing.h", KERNELS / included)
+
+
+@holds_for(KERNEL_SOURCES)
+def test_includes_go_down_the_layers_of_the_kernels(path: Path) -> None:
+    assert [name(one) for one in kernel_includes(path) if not include_goes_down(path, one)] == []
+
+
+def test_includes_form_no_cycle() -> None:
+    """Guards would hide one within a folder. `prepare` raises CycleError."""
+    TopologicalSorter({path: kernel_includes(path) for path in KERNEL_SOURCES}).prepare()
+
+
 @holds_for(TEST_FILES)
 def test_no_test_file_is_imported(path: Path) -> None:
     """What two test files share belongs in a module of helpers."""
@@ -255,7 +287,7 @@ def test_no_test_file_is_imported(path: Path) -> None:
 
 
 def test_documents_link_to_files_that_exist() -> None:
-    documents = [ROOT / "README.md", ROOT / "proto" / "SPEC.md", *(ROOT / "docs").rglob("*.md")]
+    documents = [ROOT / "README.md", KERNELS / "README.md", ROOT / "proto" / "SPEC.md", *(ROOT / "docs").rglob("*.md")]
     missing = []
     for document in documents:
         for target in re.findall(r"\]\(([^)#\s]+)[^)]*\)", document.read_text("utf-8")):
