@@ -41,3 +41,16 @@ main()
 """
     ended = subprocess.run([sys.executable, "-c", program], capture_output=True)
     assert (ended.returncode, ended.stderr) == (-signal.SIGINT, b"")
+
+
+def test_a_short_command_imports_no_model_library_and_leaves_the_garbage_collector_on():
+    program = """
+import gc, sys
+from dspark.cli import main
+try:
+    main()
+finally:
+    print(sorted({"gguf", "jinja2", "tokenizers", "torch"} & sys.modules.keys()), gc.isenabled(), gc.get_freeze_count())
+"""
+    output = subprocess.check_output([sys.executable, "-c", program, "--version"], text=True)
+    assert output.splitlines()[-1] == "[] True 0"
