@@ -90,6 +90,8 @@ class Description(TargetSizes):
     """Whether each request with drafts takes a pass of its own, as with llama.cpp's snapshots of a recurrent state."""
     shares_cells: bool = False
     """Whether `copy_kv` shares the source's memory instead of copying it, so that the KV pool counts it once."""
+    computes_trees: bool = False
+    """Whether the forward pass reads `Segment.tree`."""
     takes_images: bool = False
     """Whether the forward pass reads `Segment.images`."""
     needs_whole_image_spans: bool = False

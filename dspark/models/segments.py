@@ -43,6 +43,26 @@ class ImageSpan:
         return self.start + self.grid_width * self.grid_height
 
 
+class TokenTree(NamedTuple):
+    """Says that a slot's positions from `start` on hold a tree of continuations instead of one text.
+
+    `parents` has the position of the preceding token for each of them. A token attends to the text before `start`, to
+    its ancestors and to itself, and is rotated by its place in that text. Its logits are those of that text up to
+    rounding, except that a sliding window also counts the other branches. So trees serve drafters only.
+    """
+
+    start: int
+    parents: Sequence[int]
+
+    def path_to(self, position: int) -> list[int]:
+        """Return the ascending positions within the tree that the token at `position` attends to."""
+        path = []
+        while position >= self.start:
+            path.append(position)
+            position = self.parents[position - self.start]
+        return path[::-1]
+
+
 @dataclass(frozen=True, slots=True)
 class Segment:
     """The new tokens of one request. They take the positions [start, start + len(tokens)) of `slot`."""
@@ -62,6 +82,8 @@ class Segment:
     The target ignores the values of `tokens` within a span, which may lie outside the vocabulary. Only a target with
     `Description.takes_images` gets any.
     """
+    tree: TokenTree | None = None
+    """The tree that ends with these tokens. It needs `Description.computes_trees`, and a pass of its own."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ from dspark.native import kernels
 from dspark.native.loader import VARIABLE, Library, Signatures
 from dspark.process import topology
 
-INTERFACE = 22
+INTERFACE = 23
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
 MAX_HEAD_DIM = 512
@@ -270,6 +270,16 @@ class ImageInputs(ctypes.Structure):
     )
 
 
+class TreeInputs(ctypes.Structure):
+    __slots__ = ()
+    _fields_ = (
+        ("rotary_positions", _POINTER),
+        ("is_visible", _POINTER),
+        ("start", _LONG),
+        ("length", _LONG),
+    )
+
+
 class PassArgs(ctypes.Structure):
     __slots__ = ()
     _fields_ = (
@@ -294,6 +304,7 @@ class PassArgs(ctypes.Structure):
         ("ngram_embeddings", _POINTER),
         ("streams", _POINTER),
         ("expert_bytes", ctypes.POINTER(_LONG)),
+        ("tree", ctypes.POINTER(TreeInputs)),
     )
 
 

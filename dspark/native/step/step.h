@@ -251,6 +251,13 @@ typedef struct {
     const float *block_cosine, *block_sine;
 } image_inputs;
 
+/* A token tree at the end of a slot, which ends with the only segment of the pass. See attention/tree_mask.h. */
+typedef struct {
+    const int64_t *rotary_positions; /* [rows]: each token's position in the text that its branch forms */
+    const uint8_t *is_visible;       /* [rows, length]: 1 for the row's own token and for its ancestors */
+    int64_t start, length;           /* the tree's positions in the KV cache */
+} tree_inputs;
+
 /* The inputs and outputs of one forward pass. */
 typedef struct {
     const int32_t *tokens;     /* [rows] */
@@ -274,6 +281,7 @@ typedef struct {
     float *streams;                /* optional output [logit_count, streams, hidden_size]: the last mixer's input */
     /* If a benchmark sets this, the pass adds the size of the distinct experts that it reads in each layer. */
     int64_t *expert_bytes;
+    const tree_inputs *tree; /* NULL unless a drafter works ahead */
 } pass_args;
 
 /* The target model's taps, from which a drafter fills its KV cache without running its layers. See layers/taps.h. */

@@ -18,6 +18,7 @@ from dspark.models.engines.packed.assembly import Assembly, Names
 from dspark.models.engines.packed.cache import PackedCache
 from dspark.models.engines.packed.image_inputs import ImageInputs, gather_image_inputs
 from dspark.models.engines.packed.quantize import is_quantized
+from dspark.models.engines.packed.tree_inputs import TreeInputs
 from dspark.models.engines.packed.weights import Buffer, Panels
 from dspark.models.engines.shares import Share, compact_code_bytes
 from dspark.models.files.ngram_table import NgramTable
@@ -143,6 +144,8 @@ class PackedNetwork:
         work = self._work
         self._place(cache, [(s.slot, s.start, len(s.tokens)) for s in segments])
         tokens = self._take_inputs(segments)
+        tree = TreeInputs(segments) if any(segment.tree for segment in segments) else None
+        work.tree = ctypes.pointer(tree.description) if tree else None
         rows = len(tokens)
         hidden_size = self.config.hidden_size
         residual_width = self.config.residual_width

@@ -84,6 +84,8 @@ class PackedTarget:
         self.description = Description.of_decoder(config, kv_bytes, compiled=True, positions=positions)
         if share is not None:  # the ranks' plans carry no embeddings
             self.description = replace(self.description, takes_images=False)
+        elif self.description.rollback is None and config.indexer is None:
+            self.description = replace(self.description, computes_trees=True)
         embedding = "model.embed_tokens.weight"
         head = embedding if config.tied_embeddings else "lm_head.weight"
         self._network = PackedNetwork(

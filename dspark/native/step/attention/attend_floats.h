@@ -15,6 +15,7 @@
 #include "kv_cache.h"
 #include "query_tiles.h"
 #include "softmax.h"
+#include "tree_mask.h"
 
 /* Compute y += x @ panel^T. This continues a sum over the values after a ring buffer wraps. */
 static void accumulate_values(int format, int row_count, const char *panel, const float *x, int64_t stride,
@@ -33,7 +34,7 @@ static void accumulate_values(int format, int row_count, const char *panel, cons
  * masked position adds an exact zero. Scores are counted from `base`, the start of a panel, so a position always has
  * the same lane. A query's bits therefore do not depend on the rest of the batch. */
 static void attend_floats(const kv_head_view *kv, const float *queries, int query_count, const range *visible,
-                          const float *sinks, float *scores, attention_partial *const *out,
+                          tree_mask mask, const float *sinks, float *scores, attention_partial *const *out,
                           weight_prefetcher *prefetcher)
 {
     float_kernel *const gemm = float_kernels[kv->format];
@@ -66,6 +67,7 @@ static void attend_floats(const kv_head_view *kv, const float *queries, int quer
     for (int query = 0; query < query_count; query++) {
         const range visible_from_base = {visible[query].begin - base, visible[query].end - base};
         prefetch_next(prefetcher, 4);
+        apply_tree_mask(mask, query, visible[query], base, scores + query * stride);
         softmax_for_floats(scores + query * stride, visible_from_base, score_count, sinks[query], out[query]);
     }
 

@@ -20,6 +20,7 @@
 #include "kv_int16.h"
 #include "query_tiles.h"
 #include "softmax.h"
+#include "tree_mask.h"
 
 /* The size of one pair of inputs for all columns of a panel. One lane of a dot product multiplies such a pair. */
 #define PAIR_BYTES (2 * 2 * PANEL_COLUMNS)
@@ -114,7 +115,7 @@ INLINE void read_value_scales(const char *pairs, float *scales)
 
 /* Write one split's partial for each query. `attend_floats` explains the parameters. */
 static void attend_int16(const kv_head_view *kv, const float *queries, int query_count, const range *visible,
-                         const float *sinks, float *scores, attention_partial *const *out,
+                         tree_mask mask, const float *sinks, float *scores, attention_partial *const *out,
                          weight_prefetcher *prefetcher)
 {
     const query_tiles tiles = split_into_tiles(query_count);
@@ -172,6 +173,7 @@ static void attend_int16(const kv_head_view *kv, const float *queries, int query
             const range visible_from_base = {visible[query].begin - base, visible[query].end - base};
             float *weights = scores + query * stride;
             prefetch_next(prefetcher, 4);
+            apply_tree_mask(mask, query, visible[query], base, weights);
             softmax_for_integers(weights, visible_from_base, block_count * BLOCK, sinks[query], value_scale_ring,
                                  out[query]);
             scales[query] = softmax_weight_scale(weights, block_count);

@@ -24,6 +24,7 @@
 #include "kv_cache.h"
 #include "query_tiles.h"
 #include "softmax.h"
+#include "tree_mask.h"
 
 /* The values of the constant SIDE, which says whether a kernel multiplies with keys or with values. */
 enum { KEY_SIDE, VALUE_SIDE };
@@ -144,7 +145,8 @@ static void accumulate_int8_values(int row_count, const char *panel, const char 
 
 /* Write one split's partial for each query. `attend_floats` explains the parameters. */
 static void attend_int8(const kv_head_view *kv, const float *queries, int query_count, const range *visible,
-                        const float *sinks, float *scores, attention_partial *const *out, weight_prefetcher *prefetcher)
+                        tree_mask mask, const float *sinks, float *scores, attention_partial *const *out,
+                        weight_prefetcher *prefetcher)
 {
     const query_tiles tiles = split_into_tiles(query_count);
     const int64_t base = visible[0].begin - visible[0].begin % BLOCK;
@@ -195,6 +197,7 @@ static void attend_int8(const kv_head_view *kv, const float *queries, int query_
             prefetch_next(prefetcher, 4);
             for (int64_t i = 0; i < bytes_per_query; i += 64)
                 prefetch(values + query * bytes_per_query + i, 64);
+            apply_tree_mask(mask, query, visible[query], base, scores + query * stride);
             softmax_for_integers(scores + query * stride, visible_from_base, block_count * BLOCK, sinks[query],
                                  value_scales, out[query]);
             quantize_softmax_weights(scores + query * stride, block_count, quants[tile], query - first_query);

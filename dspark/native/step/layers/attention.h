@@ -18,6 +18,7 @@
 #include "../attention/kv_cache.h"
 #include "../attention/query_tiles.h"
 #include "../attention/softmax.h"
+#include "../attention/tree_mask.h"
 #include "../common.h"
 #include "../matmul/activations.h"
 #include "../matmul/gemm_float.h"
@@ -106,9 +107,10 @@ static range attend_split(const thread_context *ctx, const query_batch *batch, i
         attend = attend_int16;
     else if (batch->kv.format == FORMAT_KV_INT8)
         attend = attend_int8;
+    const tree_mask mask = {ctx->pass->tree, batch->rows + active.begin};
     if (active.begin < active.end)
         attend(&batch->kv, batch->queries + active.begin * batch->kv.head_dim, (int)(active.end - active.begin),
-               visible + active.begin, batch->sinks + active.begin, ctx->attention_scores, out + active.begin,
+               visible + active.begin, mask, batch->sinks + active.begin, ctx->attention_scores, out + active.begin,
                prefetcher);
     return active;
 }

@@ -24,13 +24,16 @@ INLINE rope_angles angles_of_position(const decoder_layer *layer, int64_t positi
                              : (rope_angles){0};
 }
 
-/* Return the angles of a row of the pass. With M-RoPE, they no longer follow from its position after an image. */
+/* Return the angles of a row of the pass. They follow from its position in the KV cache, except after an image with
+ * M-RoPE, and in a token tree. */
 INLINE rope_angles angles_of_row(const thread_context *ctx, const decoder_layer *layer, int64_t row)
 {
     const image_inputs *images = ctx->pass->images;
     if (images && images->cosine)
         return (rope_angles){images->cosine + row * layer->rotary_dim, images->sine + row * layer->rotary_dim,
                              layer->rotary_dim};
+    if (ctx->pass->tree)
+        return angles_of_position(layer, ctx->pass->tree->rotary_positions[row]);
     return angles_of_position(layer, ctx->locations[row].position);
 }
 
