@@ -102,9 +102,10 @@ def test_a_block_drafter_is_asked_for_more_than_pays_on_average(lane, in_passes,
 
 
 @pytest.mark.parametrize(
-    ("lane", "draft_s", "asked"), [(Lane.GREEDY, 0.0002, 5), (Lane.GREEDY, 0.002, 2), (Lane.RATIO, 0.0002, 2)]
+    ("lane", "draft_s", "asked"),
+    [(Lane.GREEDY, 0.0002, 5), (Lane.GREEDY, 0.002, 2), (Lane.RATIO, 0.0002, 3), (Lane.RATIO, 0.002, 2)],
 )
-def test_so_is_a_draft_model_whose_greedy_drafts_are_cheap_beside_rows(lane, draft_s, asked) -> None:
+def test_so_is_a_draft_model_whose_drafts_are_cheap_beside_rows(lane, draft_s, asked) -> None:
     made = DepthPlanner(8, 9, lambda rows: 0.010 + 0.002 * rows, in_passes=True)
     for _ in range(200):
         made.record_acceptance(0, lane, 8, 2)

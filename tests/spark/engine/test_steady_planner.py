@@ -104,6 +104,15 @@ def test_only_a_quick_drafter_that_stops_in_doubt_chooses_its_depth(requests, dr
     assert planner.leaves_depth_to_drafter() == is_left
 
 
+def test_a_links_round_trip_does_not_cap_a_quick_drafters_depth():
+    planner = DepthPlanner(8, 18, lambda size: 1.0, in_passes=True)
+    planner.begin_step(1, frozenset([Lane.GREEDY]))
+    for depth in [1, 2, 3] * 20:
+        planner.record_timing(StepTiming(4, 4, 1.0, 0.0, 0.2 + 0.05 * depth, depth=depth))
+    planner.record_greedy_chain(3, (0.9, 0.2))
+    assert planner.leaves_depth_to_drafter()
+
+
 @pytest.mark.parametrize(("temperature", "depth"), [(0.0, 3), (1.0, 2)])
 def test_the_engine_lifts_the_planned_depth_only_for_greedy_chains(head, monkeypatch, temperature, depth):
     monkeypatch.setattr(DepthPlanner, "record_timing", lambda *_: None)

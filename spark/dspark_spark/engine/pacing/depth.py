@@ -253,7 +253,8 @@ class DepthPlanner:
         if budget and costs.holds_size:
             return dict(zip(limits, self._prefer_held_size(depths, rates, load), strict=True))
         verification_s = float(costs.target.seconds(load.rows + budget) - no_drafts_s)
-        is_cheap = load.requests == 1 and 0 < costs.drafting.seconds(budget) < CHEAP_DRAFTING_SHARE * verification_s
+        is_lone_and_timed = load.requests == 1 and costs.drafting.seconds(budget) > 0
+        is_cheap = is_lone_and_timed and costs.drafting.marginal_seconds(budget) < CHEAP_DRAFTING_SHARE * verification_s
         return {
             slot: min(limit, self._add_spare_drafts(lane, depth, is_cheap))
             for (slot, (lane, limit)), depth in zip(limits.items(), depths, strict=True)
@@ -282,7 +283,7 @@ class DepthPlanner:
         if not self._load.chains_end_in_doubt:
             return False
         costs = self._costs(1)
-        return not costs.holds_size and costs.drafting.seconds(1) < QUICK_DRAFT_SHARE * costs.target.seconds(1)
+        return not costs.holds_size and costs.drafting.marginal_seconds(1) < QUICK_DRAFT_SHARE * costs.target.seconds(1)
 
     def record_greedy_chain(self, asked: int, confidences: Sequence[float]) -> None:
         """Learn whether the drafter ends its chains when in doubt, which depends on options of the worker."""
@@ -302,9 +303,9 @@ class DepthPlanner:
 
         Further drafts cost a block drafter little, and greedy ones least. Their confidences tell good rounds from bad
         ones, so the early stop verifies them only where they are likely to be accepted. The same goes for a draft
-        model's greedy chain, which ends by itself when in doubt, provided that its drafting `is_cheap`.
+        model whose drafting `is_cheap`, as it is on a machine that works ahead.
         """
-        if not depth or (self._is_autoregressive and not (is_cheap and lane is Lane.GREEDY)):
+        if not depth or (self._is_autoregressive and not is_cheap):
             return depth
         return 2 * depth + 1 if lane is Lane.GREEDY else depth + 1
 

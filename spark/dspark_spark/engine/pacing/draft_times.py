@@ -26,9 +26,15 @@ class DraftLine(NamedTuple):
     per_draft_s: float = 0.0
     median_s: float = 0.0
     """The median of the recent rounds, whatever their depth."""
+    has_slope: bool = False
+    """Whether rounds of different depths have been timed, so that a `per_draft_s` of 0 is a measurement."""
 
     def seconds(self, depth: float) -> float:
         return self.base_s + self.per_draft_s * depth
+
+    def marginal_seconds(self, depth: float) -> float:
+        """Return what the drafts themselves take, as far as that is known. A link's round trip is due at any depth."""
+        return self.per_draft_s * depth if self.has_slope else self.seconds(depth)
 
 
 class DraftTimes:
@@ -61,4 +67,5 @@ class DraftTimes:
         # A slope from a slower period would make the intercept negative.
         per_draft_s = min(per_draft_s, median([seconds / max(1, depth) for depth, seconds in recent]))
         base_s = max(0.0, median([seconds - per_draft_s * depth for depth, seconds in recent]))
-        return DraftLine(base_s, per_draft_s, median([seconds for _, seconds in recent]))
+        has_slope = self._line.has_slope or len(slopes) >= MIN_SLOPE_PAIRS
+        return DraftLine(base_s, per_draft_s, median([seconds for _, seconds in recent]), has_slope)
