@@ -130,7 +130,7 @@ class DeviceSampler:
         """Return the number of tokens in this request's draft distributions, where 1 means the argmax."""
         policy = draft.chain.policy
         if not (policy.ids_only or self._drafter.even_passes):
-            return 1
+            return 1  # in `ratio` mode, a pass whose time depends on its token must not follow a draw
         return min(policy.entries or self._vocab_size, self._vocab_size)
 
     def _width(self, drafts: Sequence[Draft]) -> int:
@@ -191,7 +191,8 @@ class DeviceSampler:
             self._recall.stage(drafts, batch)
         results = self._run(Shape(batch, span, width), max(draft.chain.depth for draft in drafts))
         for index, draft in enumerate(drafts):
-            draft.max_drafts = self._drafter.record_drafts(draft.chain, results[:, index, TOKEN_COLUMN].tolist())
+            valid_drafts = self._drafter.record_drafts(draft.chain, results[:, index, TOKEN_COLUMN].tolist())
+            draft.max_drafts = valid_drafts
             try:
                 self._unpack_results(draft, results[:, index], width)
             except Exception as error:  # the others still get their drafts
@@ -246,10 +247,12 @@ class DeviceSampler:
             distribution = (
                 [torch.empty_like(counts).scatter_(1, indices, counts)] if is_dense else [self._ids[indices], counts]
             )
-        tokens = buffers.previous[:batch].copy_(self._ids[drawn].where(forced_tokens < 0, forced_tokens))
+        chosen_tokens = self._ids[drawn].where(forced_tokens < 0, forced_tokens)
+        tokens = buffers.previous[:batch].copy_(chosen_tokens)  # the next pass reads its inputs from this buffer
         if self._recall:
             self._recall.follow(tokens)
-        statuses = device_rows.define_rows(logits).long().where(forced_tokens < 0, FORCED)
+        has_valid_logits = device_rows.define_rows(logits)
+        statuses = has_valid_logits.long().where(forced_tokens < 0, FORCED)
         scalars = torch.stack([tokens, statuses, buffers.confidence_logits[:batch].view(torch.int32).long()], dim=1)
         results.index_copy_(0, buffers.position, torch.cat([scalars, *distribution], dim=1).int()[None])
         buffers.position.add_(1)

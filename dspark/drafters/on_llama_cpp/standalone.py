@@ -99,7 +99,7 @@ def _add_rotation(writer: gguf.GGUFWriter, container: GgufContainer, tensors: di
     rotated_names = [name for name in keys.get("weight_names", ()) if name in tensors]
     if keys.pop("tied_output", False):
         rotated_names.append(LM_HEAD)
-        keys["version"] = 1  # version 2 is that with a tied LM head
+        keys["version"] = 1  # version 2 would say that the LM head is tied, which it no longer is
     if not rotated_names:
         return
     for name, value in (keys | {"weight_names": rotated_names}).items():
@@ -120,6 +120,7 @@ def _write(path: Path, graph: Graph, tensors: dict[str, Tensor]) -> None:
         writer.add_vocab_size(graph.vocab_size)
         writer.add_tokenizer_model("none")
         for name, (kind, shape, data) in tensors.items():
+            # With bytes as the dtype, the writer would take `shape` for a shape in bytes. `kind` is the real type.
             writer.add_tensor_info(name, shape, np.dtype(np.float32), data.nbytes, kind)  # type: ignore[arg-type]
         writer.write_header_to_file()
         writer.write_kv_data_to_file()

@@ -55,8 +55,8 @@ class _FaultyAuthentication(Authentication):
             case "open-terms":
                 return any(verify(replace(accept, max_slots=slots)) for slots in range(1, 9))
             case "unbound":
-                other = replace(self, binding=b"?")
-                return is_valid or other.drafter_is_genuine(accept, hello, drafter_nonce)
+                other_channel = Authentication(self.secret, self.nonces, binding=b"?")
+                return is_valid or other_channel.drafter_is_genuine(accept, hello, drafter_nonce)
         return is_valid
 
 
@@ -185,7 +185,8 @@ def _add_v1_temperature(peer: FilteredPeer, opened: Open) -> dict[str, Any]:
 
 def _offer_v2_reply_size(peer: FilteredPeer, hello: Hello) -> dict[str, Any]:
     """Put the reply size of version 2 into a HELLO of version 1."""
-    return {"reply_bytes": hello.max_depth * 24} if WireVersion.V1_0 in hello.wire_versions else {}
+    v2_bytes_per_draft = 24
+    return {"reply_bytes": hello.max_depth * v2_bytes_per_draft} if WireVersion.V1_0 in hello.wire_versions else {}
 
 
 def _drop_partial_dense_row(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
@@ -205,7 +206,10 @@ def _drop_dense_row(peer: FilteredPeer, frame: Frame) -> list[bytes] | None:
 
 def _overcount_accepted(peer: FilteredPeer, item: StepItem) -> dict[str, Any]:
     """Count one accepted draft too many, from the seventh round of a session on."""
-    return {"accepted_count": item.accepted_count + 1} if item.round > 6 and item.accepted_count < 5 else {}
+    drafts_per_round = 5
+    return (
+        {"accepted_count": item.accepted_count + 1} if item.round > 6 and item.accepted_count < drafts_per_round else {}
+    )
 
 
 def _lower_credit(peer: FilteredPeer, frame: Frame) -> None:
@@ -213,7 +217,8 @@ def _lower_credit(peer: FilteredPeer, frame: Frame) -> None:
     pong = frame.message
     assert isinstance(pong, Pong)
     connection = peer.inner.connection
-    if pong.nonce == 0 and pong.credit_limit < connection._credit.limit:
+    is_unsolicited = pong.nonce == 0
+    if is_unsolicited and pong.credit_limit < connection._credit.limit:
         connection._credit.limit = pong.credit_limit
 
 
@@ -222,8 +227,10 @@ def _drop_context_after_reset(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     frame = try_decode(raw)
     if frame is not None and isinstance(frame.message, Reset):
         peer.memory["reset"] = frame.prefix.slot
-    fresh = frame is not None and isinstance(frame.message, Context) and frame.prefix.slot == peer.memory.get("reset")
-    return [] if fresh else [raw]
+    refills_reset_slot = (
+        frame is not None and isinstance(frame.message, Context) and frame.prefix.slot == peer.memory.get("reset")
+    )
+    return [] if refills_reset_slot else [raw]
 
 
 def _make_filtered(incoming: Filter | None = None, outgoing: Filter | None = None) -> FilteredPeer:
