@@ -25,6 +25,7 @@ from dspark.lab.bench.cases import Case, Prompts
 from dspark.lab.bench.peer_servers import IDLE_WINDOW_S, NO_DRAFTS, START_TIMEOUT_S, download_models, dspark_child
 from dspark.lab.bench.record import Repetition, remarks, shown
 from dspark.lab.bench.remote_pair import ServerOnShare, Split, split_cores
+from dspark.lab.bench.round_timeline import TracedStep
 from dspark.lab.bench.runner import Arm, BenchRunner
 from dspark.lab.bench.serial_time import pass_logs
 from dspark.lab.bench.speculation import BenchOptions
@@ -40,7 +41,7 @@ ALONE = "serve alone"
 CONTROL = "control: the same again"
 TARGET = "the target alone"
 GUEST = "second"
-MAX_TRIAL_ANSWERS = 24
+MAX_TRIAL_ANSWERS = 50
 """The number of answers after which the measurement begins even if the server has not chosen its drafter."""
 
 
@@ -161,7 +162,8 @@ def run(options: BenchOptions, cables: Sequence[Cable], log: Callable[[str], Non
             count = options.prompts if case.one_by_one else options.repetitions
             found = runner.measure(case, arms, prompts, count, lambda repetition: repetition.decode_rate)
             cases[case.name] = {name: compared(found[name], found[ALONE]) for name in found if name != ALONE}
-            rounds[case.name] = {server.name: _describe_rounds(server, found[server.name]) for server in servers}
+            steps = {server: _read_steps(server, found[server.name]) for server in servers}
+            rounds[case.name] = {one.name: _describe_rounds(one, steps[one], steps[alone]) for one in servers}
         machines = {pair.name: pair.worker_status() for pair in pairs}
         for server in servers:
             runner.stop(server)
@@ -187,10 +189,16 @@ def _enter_first_machine(stack: ExitStack, log: Callable[[str], None]) -> TwoHos
     return hosts
 
 
-def _describe_rounds(server: ServerOnShare, repetitions: Sequence[Repetition]) -> dict[str, Any]:
-    """Return where the time of a server's steps went in these repetitions."""
-    steps = round_timeline.read_steps(server.url, [answer for one in repetitions for answer in one.answers])
-    described: dict[str, Any] = {"verifier": round_timeline.summarize_verifier(steps)}
+def _read_steps(server: ServerOnShare, repetitions: Sequence[Repetition]) -> list[TracedStep]:
+    return round_timeline.read_steps(server.url, [answer for one in repetitions for answer in one.answers])
+
+
+def _describe_rounds(server: ServerOnShare, steps: list[TracedStep], steps_alone: list[TracedStep]) -> dict[str, Any]:
+    """Return where the time of a server's steps went."""
+    described: dict[str, Any] = {
+        "verifier": round_timeline.summarize_verifier(steps),
+        "target_slowdown": round_timeline.compare_target_passes(steps, steps_alone),
+    }
     if isinstance(server, JoinedPair):
         status = server.worker_status()
         described["announced_gain"] = status["gain"]
@@ -228,11 +236,12 @@ def _format_speeds(case: str, arms: Mapping[str, Any], rounds: Mapping[str, Any]
 
 
 def _format_stages(rounds: Mapping[str, Any]) -> str:
-    rows = [["ms per step", *round_timeline.STAGES, "remote passes: awaited", "overrun", "ahead"]]
+    rows = [["ms per step", *round_timeline.STAGES, "remote passes: awaited", "overrun", "ahead", "target slowdown"]]
     for name, described in rounds.items():
         verifier_ms = [described["verifier"].get(stage) for stage in round_timeline.STAGES]
         drafter_ms = [described.get("drafter", {}).get(kind) for kind in ("awaited", "overrun", "ahead")]
-        rows.append([f"  {name}", *(shown(ms, 1) for ms in (*verifier_ms, *drafter_ms))])
+        times = [shown(ms, 1) for ms in (*verifier_ms, *drafter_ms)]
+        rows.append([f"  {name}", *times, shown(described["target_slowdown"])])
     return tables.as_columns(rows)
 
 

@@ -1,7 +1,7 @@
 """Shows where the time of a round goes, on the verifier's machine and on the drafter's.
 
 The verifier's stages come from its trace. The drafter's passes are timed from outside (`pass_log`), so a round counts
-as a hit if no pass really began while the verifier waited, whatever the worker believes. Both emulated machines have
+as a hit if no pass really ran while the verifier waited, whatever the worker believes. Both emulated machines have
 the same clock.
 """
 
@@ -42,10 +42,13 @@ class TracedStep:
     def asked_worker(self) -> bool:
         return self.stage_s["drafter"] > 0
 
+    def select_awaited(self, passes: np.ndarray) -> np.ndarray:
+        """Return the drafter's passes that lie within this step's wait. `passes` holds starts and ends."""
+        starts, ends = passes.T
+        return passes[(starts >= self.start_s) & (ends <= self.drafts_arrived_s)]
+
     def count_awaited_passes(self, passes: np.ndarray) -> int:
-        """Count the drafter's passes that began while this step waited. `passes` holds starts and ends."""
-        starts = passes[:, 0]
-        return int(((starts >= self.start_s) & (starts < self.drafts_arrived_s)).sum())
+        return len(self.select_awaited(passes))
 
 
 def read_steps(url: str, answers: Sequence[Answer]) -> list[TracedStep]:
@@ -73,17 +76,27 @@ def summarize_verifier(steps: Sequence[TracedStep]) -> dict[str, float]:
     return {stage: round(1e3 * fmean(step.stage_s[stage] for step in steps), 2) for stage in STAGES}
 
 
+def compare_target_passes(steps: Sequence[TracedStep], reference: Sequence[TracedStep]) -> float | None:
+    """Return the time of the target's passes over that of the reference's passes with as many drafts."""
+    reference_times_s = defaultdict[int, list[float]](list)
+    for step in reference:
+        reference_times_s[step.verified].append(step.stage_s["verify"])
+    comparable = [step for step in steps if step.verified in reference_times_s]
+    expected_s = sum(fmean(reference_times_s[step.verified]) for step in comparable)
+    return round(sum(step.stage_s["verify"] for step in comparable) / expected_s, 3) if expected_s else None
+
+
 def summarize_drafter(steps: Sequence[TracedStep], passes: np.ndarray) -> dict[str, float]:
     """Return the remote drafter's hit rate, and the mean milliseconds of its passes in a step.
 
-    `awaited` passes began while the verifier waited. `overrun` is the part of an earlier pass that reached into that
+    `awaited` passes ran while the verifier waited. `overrun` is the part of an earlier pass that reached into that
     wait, and `ahead` is the time of all passes during verification.
     """
     rounds = [step for step in steps if step.asked_worker]
     if not rounds or not len(passes):
         return {}
     starts = passes[:, 0]
-    awaited_s = [_overlap_s(passes[starts >= step.start_s], step.start_s, step.drafts_arrived_s) for step in steps]
+    awaited_s = [_overlap_s(step.select_awaited(passes), step.start_s, step.drafts_arrived_s) for step in steps]
     overrun_s = [_overlap_s(passes[starts < step.start_s], step.start_s, step.drafts_arrived_s) for step in steps]
     ahead_s = [_overlap_s(passes, step.drafts_arrived_s, step.end_s) for step in steps]
     hits = [step for step in rounds if not step.count_awaited_passes(passes)]
@@ -146,8 +159,10 @@ def draw(timeline: Mapping[str, Any], title: str, file: Path) -> None:
         axes.text(start_ms, 1.4, f" {name}: waits {arrived_ms - start_ms:.0f} ms")
     _, miss_answered_ms = timeline["steps"][0]["wait"]
     passes = timeline["passes"]
-    draw_bars([span for span in passes if span[0] < miss_answered_ms], 0, plots.RED, "a pass that the target waits for")
-    draw_bars([span for span in passes if span[0] >= miss_answered_ms], 0, plots.BLUE, "a pass over likely outcomes")
+    draw_bars(
+        [span for span in passes if span[1] <= miss_answered_ms], 0, plots.RED, "a pass that the target waits for"
+    )
+    draw_bars([span for span in passes if span[1] > miss_answered_ms], 0, plots.BLUE, "a pass over likely outcomes")
     axes.set_yticks([0, 1], ["drafter's machine", "target's machine"])
     axes.set(xlabel="milliseconds", ylim=(-0.5, 1.8), xlim=(0, None))
     axes.set_title(title, loc="left", fontweight="bold")
