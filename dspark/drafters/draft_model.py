@@ -14,6 +14,7 @@ import numpy as np
 from dspark.drafters.blocks.drafter_layouts import LAYOUTS
 from dspark.drafters.draft_window import limit_to_window
 from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors
+from dspark.drafters.small_model.branches import MAX_TREE_TOKENS
 from dspark.drafters.small_model.contexts import LINE_STATES, Model, ModelContexts
 from dspark.drafters.small_model.drafter import GPU_SLICE, ModelDrafter
 from dspark.drafters.small_model.sharded import ShardedModel
@@ -198,6 +199,7 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
         copies_prefixes=description.copies_prefixes,
         eos_ids=eos_ids,
         pool=loading.pool,
+        tree_capacity=_count_positions(engine, loading) if description.computes_trees else 0,
     )
     drafter = (
         TranslatingDrafter(contexts, translator, stop_below)
@@ -273,10 +275,16 @@ def _slot_capacity(engine: ModelEngine, loading: LoadSettings) -> int:
     return min(loading.length + 2 * (MAX_DEPTH + 1), engine.description.max_context)
 
 
+def _count_positions(engine: ModelEngine, loading: LoadSettings) -> int:
+    """Return the positions to load the model for. The packed engine takes memory only for those that it writes."""
+    tree_tokens = MAX_TREE_TOKENS if engine.name == "packed" and loading.group is None else 0
+    return min(_slot_capacity(engine, loading) + tree_tokens, engine.description.max_context)
+
+
 def _load_model(engine: ModelEngine, loading: LoadSettings) -> Model:
     """Load this rank's shard of the model."""
     return engine.load(
-        _slot_capacity(engine, loading), Share.of(engine.source.config, loading.group) if loading.group else None
+        _count_positions(engine, loading), Share.of(engine.source.config, loading.group) if loading.group else None
     )
 
 

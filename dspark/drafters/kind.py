@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, cast, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -186,7 +186,7 @@ class Chain:
     tokens: list[int]
     """The tokens after the slot's context: the anchor, then the drafts so far."""
     remember: bool = False
-    """Whether to cache outputs, because the worker works ahead for this request and may ask for them again."""
+    """Whether the worker works ahead for this request, and will ask for other continuations after the round."""
     work_is_fixed: bool = False
     """Whether sampling has begun in `ratio` mode.
 
@@ -221,7 +221,7 @@ class DrafterSlots(Protocol):
     stop_below: float
     """A chain ends once the probability that all of it is accepted falls below this. It is 0 if drafts cost nothing."""
     works_ahead: bool
-    """Whether it can draft between rounds. It then needs no taps, and caches outputs if `Chain.remember` is set."""
+    """Whether it can draft between rounds. It then needs no taps, and gives the output after any tokens of a chain."""
     even_passes: bool
     """Whether a pass takes the same time for every token, which is not so with MoE routing or another tokenizer."""
 
@@ -262,6 +262,24 @@ class HostDrafter(DrafterSlots, Protocol):
 
     def next_logits(self, chains: Sequence[Chain]) -> Iterator[DraftOutput | None]:
         """Yield each chain's output, or None to end that chain. Each is valid until the next is taken."""
+
+
+class TreeDrafter(HostDrafter, Protocol):
+    """A `HostDrafter` that can continue one context in several ways in one pass, for working ahead."""
+
+    branches_per_pass: int
+    """The number of chains that take little longer together than one does alone. It is 0 if it computes no trees."""
+
+    def branch_logits(self, chains: Sequence[Chain]) -> Iterator[tuple[int, DraftOutput | None]]:
+        """Run at most one pass for these chains of one slot, and yield the index and output of each that is finished.
+
+        The others are asked for again. With `even_passes`, a chain is always finished if only its last token is new.
+        """
+
+
+def tree_drafter_of(drafter: HostDrafter) -> TreeDrafter | None:
+    """Return the drafter if it computes trees."""
+    return cast(TreeDrafter, drafter) if getattr(drafter, "branches_per_pass", 0) else None
 
 
 @runtime_checkable

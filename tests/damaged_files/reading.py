@@ -69,7 +69,7 @@ def serve(case, folder):
 def draft(case, folder, target):
     spec = dspark_checkpoint.read(str(folder), target.config)
     drafter = dspark_checkpoint.load(folder, target, LoadSettings("cpu", "packed", len(_POLICIES), 16))
-    sampler, drafts = sampler_for(drafter, spec.vocab_size, 16)[0], []
+    sampler, drafts = sampler_for(drafter, spec.vocab_size, 16), []
     for slot, policy in enumerate(_POLICIES):
         *text, anchor = case.random.choices([0, 1, 2, 3, spec.vocab_size - 1], k=9)
         drafter.open(slot, None)

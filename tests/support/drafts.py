@@ -11,7 +11,9 @@ from dspark.drafters.blocks.drafter import BlockDrafter
 from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
 from dspark.drafters.kind import Chain
 from dspark.targets.identity import tokenizer_hash
+from dspark_workers.ahead.verifier_stats import CutRates
 from dspark_workers.chain import ChainSampler, Draft
+from dspark_workers.idle_work import begin_guesses
 
 
 def compatibility(source, tokenizer, directory, config):
@@ -92,3 +94,12 @@ def passes(worker, monkeypatch):
 
     monkeypatch.setattr(model, "forward", counted)
     return seen
+
+
+def work_ahead(sampler, sent, slices=100):
+    """Run up to `slices` passes ahead of the round that was `sent`, with time for ten, and return the guesses."""
+    guesses = begin_guesses(sampler, sent, CutRates())
+    for _ in range(slices):
+        if guesses.estimate_saved_passes():
+            guesses.advance(10)
+    return guesses

@@ -195,6 +195,7 @@ class Wire:
         if self.frozen or not self.connected:
             return
         frames, self._stuck = self._stuck, []
+        self.worker.idle.clock_ns = lambda: 0  # only `idle_slices` limits working ahead
         self.worker.receive([PeerFrame(self.peer, memoryview(f)) for f in frames], CLOCK.now_ns())
         self.worker.draft_pending()
         self.worker.expire(CLOCK.now_ns())

@@ -156,4 +156,4 @@ def test_a_worker_takes_it_for_a_packed_checkpoint_with_phrases(tmp_path, dtype,
     directory = tiny_pair.write_drafter(tmp_path / "drafter", target, confidence_head=confidence_head)
     (directory / PHRASES).write_bytes(random_phrases(np.random.default_rng(0)).packed())
     drafter = dspark_checkpoint.load(directory, open_outline(str(target)), LoadSettings("cpu", dtype, 1, 32))
-    assert type(sampler_for(drafter, 288, 16)[0]) is wanted
+    assert type(sampler_for(drafter, 288, 16)) is wanted

@@ -144,7 +144,7 @@ def test_remembered_answers_are_mixed_in_as_on_the_host(kind, tiny_pair, target,
         rounds = loaded(where, target, device, slots=2, length=32, stop_below=0.0)
         text, recall = rounds.drafter.draft_ids[20:25].tolist(), Recall(AnswerMemory(scopes=1, tokens=64), 288)
         recall.memory.add(1, np.array([START, 3, *text] * 4, np.int32))
-        sampler, _ = sampler_for(rounds.drafter, 288, 256, recall)
+        sampler = sampler_for(rounds.drafter, 288, 256, recall)
         assert device == "cpu" or sampler.eager_because is None
 
         def sample(drafts, sampler=sampler, recall=recall, scope=scope):

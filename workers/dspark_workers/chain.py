@@ -10,21 +10,24 @@ a round based on a confidence (`dspark.sampling.stopping_rules`).
 
 In `ratio` mode a late reply is not verified, so the reply's latency must not depend on its draws. All forward passes of
 a round are therefore fixed before its first draw. Until then a chain takes the tokens that the drafter is sure of
-without drawing, and may end early or use cached logits, as in any mode. The other modes are exact at any timing.
+without drawing, and may end early, as in any mode. The other modes are exact at any timing.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from math import inf, tanh
+from math import inf, isnan, tanh
+from typing import NamedTuple
+
+import numpy as np
 
 from dspark.drafters.answers.recall import Answer, Recall
 from dspark.drafters.kind import MATCH_SUPPORT, Chain, DraftOutput, DraftPolicy, HostDrafter
 from dspark.models.segments import Logits
 from dspark.native import step_library
 from dspark.sampling.dense import dense_row
-from dspark.sampling.dyadic import MASS, CertainRows, Int32s, Row, draw, greedy_row, sparse_row
+from dspark.sampling.dyadic import MASS, CertainRows, Int32s, Row, draw, greedy_row, sparse_row, top_indices
 from dspark.sampling.philox import Domain, Keys
 from dspark_proto import CONFIDENCE_MAX, SupportPolicy
 
@@ -32,6 +35,25 @@ NEARLY_CERTAIN_COUNT = 0.85 * MASS
 """The count from which a token is accepted as often without a draw as with one."""
 USUAL_CONFIDENCE = 0.75
 """The confidence assumed for the positions after a draw, when a chain's length is fixed in advance."""
+ALTERNATIVES = 12
+"""The number of top tokens among which working ahead looks for the verifier's correction of a draft."""
+
+
+class DraftedToken(NamedTuple):
+    """One draft, as working ahead keeps it.
+
+    `row` is the distribution that it was drawn from, or None if it was not drawn. `alternatives` maps other tokens to
+    the probability that the verifier takes them instead, given that it rejects this one.
+    """
+
+    token: int
+    row: Row | None
+    confidence_logit: float | None
+    alternatives: dict[int, float]
+
+    @property
+    def confidence(self) -> float:
+        return _confidence(self.confidence_logit) / CONFIDENCE_MAX
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +72,9 @@ class Draft:
     `drawn` counts the drafts without padding, and `max_drafts` bounds it. `survival` is the probability that all of
     them are accepted. `error` is what ended the draft, such as a NaN confidence or logits that give no distribution.
     `answer` is set if remembered answers of the request's scope are mixed in.
+
+    While the worker works ahead, `history` records all drafts. After a hit, the proposal begins with the `prepared`
+    drafts, or is drawn from the `prepared_outputs`, whose keys are values of `chain.tokens`.
     """
 
     chain: Chain
@@ -61,6 +86,9 @@ class Draft:
     drawn: int = 0
     survival: float = 1.0
     error: Exception | None = None
+    prepared: Sequence[DraftedToken] = ()
+    prepared_outputs: Mapping[tuple[int, ...], DraftOutput] = field(default_factory=dict)
+    history: list[DraftedToken] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         tokens: list[int] = []
@@ -79,7 +107,7 @@ class Draft:
         self.proposal.confidences.append(confidence)
 
     def random_word(self, index: int) -> int:
-        """The 24 random bits that draw this draft of the chain."""
+        """Return the 24 random bits that draw this draft of the chain."""
         return self.keys.draw24(Domain.PROPOSAL, self.anchor_position + 1 + index)
 
     def add_drawn(self, token: int, row: Row | None, confidence_logit: float | None, stop_below: float) -> None:
@@ -91,8 +119,16 @@ class Draft:
         if self.drawn >= self.max_drafts or (self.survival < stop_below and not self.chain.work_is_fixed):
             self.pad()
 
+    def add_prepared(self, stop_below: float) -> None:
+        """Add all prepared drafts. They cost no pass, so only the last can end the chain."""
+        for drafted in self.prepared:
+            self.history.append(drafted)
+            self.add_drawn(drafted.token, drafted.row, drafted.confidence_logit, stop_below=0.0)
+        if self.survival < stop_below:
+            self.pad()
+
     def expected_length(self, confidence_logit: float | None, stop_below: float) -> int:
-        """Where the chain would end, if the next draft has this confidence and all later ones the usual confidence."""
+        """Return the chain's length, if the next draft has this confidence and all later ones the usual one."""
         length = self.drawn + 1
         survival = self.survival * _confidence(confidence_logit) / CONFIDENCE_MAX
         while length < self.chain.depth and survival >= stop_below:
@@ -118,8 +154,21 @@ class ChainSampler:
     def sample(self, drafts: Sequence[Draft]) -> None:
         """Finish every draft. A single draft's failure is stored in its `error`; a failure of the drafter is raised."""
         self.drafter.begin([draft.chain for draft in drafts])
+        for draft in drafts:
+            if draft.prepared and draft.error is None:
+                draft.add_prepared(self.drafter.stop_below)
+            elif draft.prepared_outputs:
+                self._use_prepared_outputs(draft)
         self.finish(drafts)
         step_library.park_threads()  # the reply wakes a verifier, which may share these cores
+
+    def _use_prepared_outputs(self, draft: Draft) -> None:
+        """Draft without passes up to the first draw. After it, a saved pass would reveal what was drawn."""
+        while draft.needs_tokens and not draft.chain.work_is_fixed:
+            output = draft.prepared_outputs.get(tuple(draft.chain.tokens))
+            if output is None:
+                return
+            self.draw_next(draft, output)
 
     def finish(self, drafts: Sequence[Draft]) -> None:
         """Draw all tokens of chains that the drafter has begun."""
@@ -127,16 +176,13 @@ class ChainSampler:
             self.extend(drafts)
 
     def extend(self, drafts: Sequence[Draft]) -> None:
-        """Draw the next token of each."""
+        """Draw the next token of each draft, after one call of the drafter for all."""
         for draft in drafts:
             is_last = len(draft.proposal.tokens) + 1 == draft.chain.depth
             draft.chain.ends_below = inf if is_last else self.drafter.stop_below / max(draft.survival, 1e-9)
         outputs = self.drafter.next_logits([draft.chain for draft in drafts])
         for draft, output in zip(drafts, outputs, strict=True):
-            try:
-                self._draw(draft, self.mix_remembered_answers(draft.answer, draft.chain, output))
-            except Exception as error:  # the others still get their drafts
-                draft.error = error
+            self.draw_next(draft, output)
 
     def mix_remembered_answers(
         self, answer: Answer | None, chain: Chain, output: DraftOutput | None
@@ -145,6 +191,22 @@ class ChainSampler:
         if self._recall is None or answer is None or output is None:
             return output
         return self._recall.mixed(answer, chain, output, self._ids if output.ids is None else output.ids)
+
+    def take_likeliest(self, answer: Answer | None, chain: Chain, output: DraftOutput | None) -> DraftedToken | None:
+        """Return the likeliest token after `chain` as a draft, if there is one. That takes no random number."""
+        output = self.mix_remembered_answers(answer, chain, output)
+        if output is None or isnan(output.confidence_logit or 0.0):
+            return None
+        ids = self._ids if output.ids is None else output.ids
+        token = output.token if output.logits is None else ids.item(output.logits.argmax())
+        return DraftedToken(token, None, output.confidence_logit, _list_alternatives(output.logits, ids, token))
+
+    def draw_next(self, draft: Draft, output: DraftOutput | None) -> None:
+        """Add a token to `draft` from the drafter's `output` after it, or end it if there is no output."""
+        try:
+            self._draw(draft, self.mix_remembered_answers(draft.answer, draft.chain, output))
+        except Exception as error:  # the other drafts of the batch go on
+            draft.error = error
 
     def _draw(self, draft: Draft, output: DraftOutput | None) -> None:
         if output is None:
@@ -169,6 +231,9 @@ class ChainSampler:
                 token = row.ids.item(row.counts.argmax())
                 row = None
         draft.add_drawn(token, row, output.confidence_logit, self.drafter.stop_below)
+        if draft.chain.remember:
+            alternatives = _list_alternatives(output.logits, ids, token)
+            draft.history.append(DraftedToken(token, row, output.confidence_logit, alternatives))
 
     def _try_fix_length(self, draft: Draft, row: Row, confidence_logit: float | None) -> bool:
         """Fix the chain's length in `ratio` mode, so that it may draw from `row`. Return False to postpone that.
@@ -187,12 +252,22 @@ class ChainSampler:
         return True
 
     def _row(self, logits: Logits, ids: Int32s, policy: DraftPolicy) -> Row:
-        """The row to draw from."""
+        """Return the draft distribution for these logits."""
         if policy.ids_only:
             return sparse_row(logits, ids, policy.temperature, MATCH_SUPPORT)
         if policy.support == SupportPolicy.DENSE:
             return dense_row(logits, ids, policy.temperature, self._vocab_size)
         return sparse_row(logits, ids, policy.temperature, policy.support)
+
+
+def _list_alternatives(logits: Logits | None, ids: Int32s, drafted: int) -> dict[int, float]:
+    """Return the top tokens other than `drafted`, with their shares of the probability that they have together."""
+    if logits is None:
+        return {}
+    indices = top_indices(logits, ALTERNATIVES)
+    indices = indices[ids[indices] != drafted]
+    weights = np.exp(logits[indices] - logits[indices].max(initial=-np.inf))
+    return dict(zip(ids[indices].tolist(), (weights / weights.sum()).tolist(), strict=True))
 
 
 def _confidence(confidence_logit: float | None) -> int:

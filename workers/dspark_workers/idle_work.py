@@ -3,48 +3,59 @@
 from __future__ import annotations
 
 import math
+import socket
+import time
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Literal
 
 import numpy as np
 
 from dspark.drafters.kind import DrafterSlots
 from dspark_proto import StepItem
-from dspark_workers.ahead import MAX_REQUESTS, Guesses, is_remote_host
-from dspark_workers.chain import Draft
+from dspark_workers.ahead.greedy_guesses import GreedyGuesses
+from dspark_workers.ahead.guesses import Guesses
+from dspark_workers.ahead.logit_guesses import LogitGuesses
+from dspark_workers.ahead.sampled_guesses import SampledGuesses, can_draw_ahead
+from dspark_workers.ahead.verifier_stats import CutRates, VerificationTimes
+from dspark_workers.chain import ChainSampler, Draft
 from dspark_workers.peers import Lease, Peer
 from dspark_workers.report import WorkerCounters, logger
 
 WorkAhead = Literal["auto", "on", "off"]
 """When to work ahead. `auto` does so only for remote verifiers: on shared cores it would slow the target's pass."""
+MAX_AHEAD_REQUESTS = 2
+"""The largest batch to work ahead for. One miss delays the whole batch, so larger ones would rarely gain."""
 STEP_FOLLOWS_NS = 2_000_000
 """The delay before a prompt is prefilled, because a STEP follows right after its last tokens.
 
 Prefilling at once would take the cores from a local verifier that has yet to send that STEP, and the first token to its
 client.
 """
+REPLY_LEAVES_NS = 1_000_000
+"""The pause between a reply and working ahead. The threads that send the reply would otherwise wait for a core."""
+MIN_VERIFICATION_FOR_PAUSE_NS = 20 * REPLY_LEAVES_NS
 
 
 class IdleWork:
     """Schedules the background work. A slice that fails costs speed, but never fails a step.
 
-    `pending` says whether `advance` may have something to do.
+    `pending` says whether `advance` may have something to do. `clock_ns` times verifications and passes.
     """
 
     def __init__(
-        self,
-        drafter: DrafterSlots,
-        guess: Callable[[Draft], Guesses] | None,
-        counters: WorkerCounters,
-        ahead: WorkAhead,
+        self, drafter: DrafterSlots, sampler: ChainSampler | None, counters: WorkerCounters, ahead: WorkAhead
     ) -> None:
-        """Set up the scheduler. `guess` starts working ahead after a reply, and is None if the drafter cannot."""
+        """Set up the scheduler. `sampler` is None if the drafter cannot work ahead."""
         self.pending = False
+        self.clock_ns: Callable[[], int] = time.perf_counter_ns
         self._drafter = drafter
-        self._guesses_after = guess
+        self._sampler = sampler
         self._counters = counters
-        self._ahead = ahead if guess else "off"
-        self._guessing: list[Lease] = []
+        self._ahead = ahead if sampler else "off"
+        self._times = VerificationTimes()
+        self._cut_rates = CutRates()
+        self._guessing: list[Lease] = []  # they take turns
         self._due_ns = 0
 
     def on_context(self, now_ns: int) -> None:
@@ -53,7 +64,7 @@ class IdleWork:
             self._due_ns = now_ns + STEP_FOLLOWS_NS
 
     def wait_ms(self, now_ns: int, max_wait_ms: int) -> int:
-        """How long the worker may sleep before the next slice; 0 when that is due."""
+        """Return how long the worker may sleep before the next slice, which is 0 when that is due."""
         return min(max_wait_ms, max(0, math.ceil((self._due_ns - now_ns) / 1e6))) if self.pending else max_wait_ms
 
     def is_due(self, now_ns: int) -> bool:
@@ -61,36 +72,81 @@ class IdleWork:
 
     def works_ahead_for(self, peer: Peer, requests: int) -> bool:
         """Return whether to work ahead for `peer`, given the total number of `requests` on this worker."""
-        if self._ahead == "off" or requests > MAX_REQUESTS:
+        if self._ahead == "off" or requests > MAX_AHEAD_REQUESTS:
             return False
         return self._ahead == "on" or is_remote_host(peer.host)
 
-    def replied(self, lease: Lease, draft: Draft) -> None:
-        if self._guesses_after and draft.chain.remember and draft.drawn:
-            lease.guesses = self._guesses_after(draft)
+    def on_reply(self, lease: Lease, draft: Draft) -> None:
+        """Begin to work ahead of the round that has just been answered, if its chain was marked for that."""
+        if self._sampler and draft.chain.remember and draft.drawn:
+            lease.guesses = begin_guesses(self._sampler, draft, self._cut_rates)
             self._guessing = [*(other for other in self._guessing if other is not lease), lease]
+            self._times.record_reply(self.clock_ns())
+            if self._times.last_verification_ns >= MIN_VERIFICATION_FOR_PAUSE_NS:
+                self._due_ns = time.monotonic_ns() + REPLY_LEAVES_NS
         self.pending |= draft.chain.remember or not draft.drawn  # without drafts its context may lag behind
 
-    def stepped(self, lease: Lease | None, item: StepItem) -> None:
-        """Count whether the guesses, which this step ends, have foreseen it."""
-        if lease is not None and lease.guesses is not None:
-            hit = lease.guesses.foresaw([*np.frombuffer(item.token_ids, "<i4").tolist(), item.anchor_token])
-            if hit:
-                self._counters.ahead_hits += 1
-            else:
-                self._counters.ahead_misses += 1
+    def on_step(self, lease: Lease, item: StepItem, draft: Draft) -> None:
+        """Give a step's `draft` what has been prepared for it. The step's tokens must not be in the context yet."""
+        if (guesses := lease.guesses) is None:
+            return
+        self._times.record_step(self.clock_ns())
+        outcome = (*np.frombuffer(item.token_ids, "<i4").tolist(), item.anchor_token)
+        sent = guesses.sent
+        if item.anchor_position == sent.anchor_position + len(outcome) - 1:
+            self._cut_rates.record(sent.proposal.tokens[: sent.drawn], outcome[1:])
+            try:
+                guesses.hand_over(outcome, draft)
+            except Exception:
+                logger.exception("work between steps failed")
+        if draft.prepared or draft.prepared_outputs:
+            self._counters.ahead_hits += 1
+        else:
+            self._counters.ahead_misses += 1
 
     def advance(self) -> None:
+        """Run one slice."""
         try:
-            self.pending = self._drafter.catch_up() or self._guess()
+            self.pending = self._drafter.catch_up() or self._advance_guesses()
         except Exception:
             self.pending = False  # until the next frame: the same slice might fail again and again
             logger.exception("work between steps failed")
 
-    def _guess(self) -> bool:
+    def _advance_guesses(self) -> bool:
+        """Run one pass for the next request that has a worthwhile one, and return whether there was any."""
         while self._guessing:
+            requests = len(self._guessing)
             lease = self._guessing.pop(0)
-            if lease.guesses is not None and lease.guesses.advance():
+            if lease.guesses is None or not (saved_passes := lease.guesses.estimate_saved_passes()):
+                continue
+            started_ns = self.clock_ns()
+            if self._times.is_pass_worthwhile(saved_passes, started_ns):
+                lease.guesses.advance(self._times.count_fitting_passes(started_ns) // requests)
+                self._times.record_pass(started_ns, self.clock_ns())
                 self._guessing.append(lease)
                 return True
         return False
+
+
+def begin_guesses(sampler: ChainSampler, sent: Draft, cut_rates: CutRates) -> Guesses:
+    """Choose the way of working ahead of the round that was `sent`."""
+    if can_draw_ahead(sampler.drafter, sent):
+        return SampledGuesses(sampler, sent, cut_rates)
+    if sampler.drafter.even_passes and not sent.chain.policy.certain:
+        return LogitGuesses(sampler, sent, cut_rates)
+    return GreedyGuesses(sampler, sent, cut_rates)
+
+
+@lru_cache(maxsize=1024)
+def is_remote_host(host: str) -> bool:
+    """Return whether a verifier's address is another machine's: one to which no socket can be bound here."""
+    try:
+        family, kind, *_, address = socket.getaddrinfo(host, 0, flags=socket.AI_NUMERICHOST)[0]
+    except OSError:  # no address, as on a socket in the file system
+        return False
+    with socket.socket(family, kind) as probe:
+        try:
+            probe.bind(address)
+        except OSError:
+            return True
+    return False

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from dspark.drafters.answers.recall import Answer
 from dspark.drafters.kind import DraftPolicy
 from dspark_proto import DrafterConnection
-from dspark_workers.ahead import Guesses
+from dspark_workers.ahead.guesses import Guesses
 
 
 @dataclass(slots=True)

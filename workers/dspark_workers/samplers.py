@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
 from typing import TYPE_CHECKING
 
 from dspark.drafters.answers.recall import Recall
 from dspark.drafters.kind import CompiledDrafter, DeviceDrafter, Drafter
-from dspark_workers.ahead import Guesses
-from dspark_workers.chain import ChainSampler, Draft
+from dspark_workers.chain import ChainSampler
 from dspark_workers.compiled_chain import CompiledSampler
 
 if TYPE_CHECKING:
@@ -18,13 +15,12 @@ if TYPE_CHECKING:
 
 def sampler_for(
     drafter: Drafter, vocab_size: int, max_support: int, recall: Recall | None = None
-) -> tuple[ChainSampler | DeviceSampler, Callable[[Draft], Guesses] | None]:
-    """The sampler, and what works ahead after a round if the drafter can. No slot may be open yet."""
+) -> ChainSampler | DeviceSampler:
+    """Return the sampler for `drafter`. No slot may be open yet."""
     if isinstance(drafter, DeviceDrafter):
         from dspark_workers.device_chain import DeviceSampler  # a worker on a CPU does without torch
 
-        return DeviceSampler(drafter, max_support, recall), None
+        return DeviceSampler(drafter, max_support, recall)
     if isinstance(drafter, CompiledDrafter):
-        return CompiledSampler(drafter, vocab_size, recall), None
-    sampler = ChainSampler(drafter, vocab_size, recall)
-    return sampler, partial(Guesses, drafter, sampler) if drafter.works_ahead else None
+        return CompiledSampler(drafter, vocab_size, recall)
+    return ChainSampler(drafter, vocab_size, recall)

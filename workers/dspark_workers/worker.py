@@ -45,7 +45,7 @@ from dspark_proto import (
     StepItem,
 )
 from dspark_proto.transports.base import LARGE_SEND_BYTES, PeerFrame
-from dspark_workers.chain import Draft, Proposal
+from dspark_workers.chain import ChainSampler, Draft, Proposal
 from dspark_workers.idle_work import IdleWork, WorkAhead
 from dspark_workers.leases import Leases
 from dspark_workers.peers import Lease, Peer
@@ -83,13 +83,14 @@ class Worker:
         self.counters = WorkerCounters()
         self.log = VerifierLog(self.counters)
         self.peers: dict[bytes, Peer] = {}
-        self._chains, guess = sampler_for(drafter, self._vocab, parameters.max_support, self._recall)
-        self.idle = IdleWork(drafter, guess, self.counters, ahead)
+        self._chains = sampler_for(drafter, self._vocab, parameters.max_support, self._recall)
+        ahead_sampler = self._chains if drafter.works_ahead and type(self._chains) is ChainSampler else None
+        self.idle = IdleWork(drafter, ahead_sampler, self.counters, ahead)
         reads_tokens = parameters.compatibility.reads_tokens
         reads_taps = parameters.compatibility.reads_taps
         state = DraftSlots(drafter, slots, length, window, reads_tokens=reads_tokens, reads_taps=reads_taps, pool=pool)
         self._leases = Leases(state, self.peers, self.counters)
-        self._pending: list[tuple[Peer, StepItem]] = []
+        self._pending: list[tuple[Peer, StepItem, Lease, Draft]] = []
         self._started_ns = 0
         self._draining = False
         self._outbox: list[tuple[bytes, list[memoryview]]] = []
@@ -143,11 +144,11 @@ class Worker:
         """
         pending = self._pending
         self._pending = []
-        live = []
-        for peer, item in pending:
-            state_slot = self._leases.state_slot(peer, item.slot)
-            if state_slot is not None:
-                live.append((peer, item, _draft(peer, item, state_slot)))
+        live = [
+            (peer, item, draft)
+            for peer, item, lease, draft in pending
+            if peer.leases.get(item.slot) is lease and lease.state_slot == draft.chain.slot
+        ]
         if not live:
             return
         for peer, _, draft in live:
@@ -214,7 +215,7 @@ class Worker:
         self.counters.rounds += 1
         self.counters.drafted_tokens += draft.drawn
         peer.leases[item.slot].drawn = draft.drawn
-        self.idle.replied(peer.leases[item.slot], draft)
+        self.idle.on_reply(peer.leases[item.slot], draft)
 
     def _fail(self, peer: Peer, item: StepItem) -> None:
         """Refuse a step because of the exception at hand."""
@@ -307,14 +308,20 @@ class Worker:
         if not self._pending:
             self._started_ns = time.perf_counter_ns()
         for item in items:
-            self.idle.stepped(peer.leases.get(item.slot), item)
+            state_slot = self._leases.state_slot(peer, item.slot)
+            if state_slot is None:
+                self._refuse(peer, item)
+                continue
+            lease = peer.leases[item.slot]
+            draft = _begin_draft(peer, item, state_slot)
+            self.idle.on_step(lease, item, draft)
             extended = self._leases.extend(peer, item.slot, item.tap_first, item.tap_rows, item.taps, item.token_ids)
             if extended and (
                 item.accepted_count == NO_COMMIT or self._leases.commit(peer, item.slot, item.accepted_count)
             ):
-                self.counters.stepped(peer.leases[item.slot], item)
-                _record_committed_tokens(peer.leases[item.slot], item)
-                self._pending.append((peer, item))
+                self.counters.stepped(lease, item)
+                _record_committed_tokens(lease, item)
+                self._pending.append((peer, item, lease, draft))
             else:
                 self._refuse(peer, item)
 
@@ -335,7 +342,7 @@ def _record_committed_tokens(lease: Lease, item: StepItem) -> None:
     answer.record(item.anchor_position, (item.anchor_token,))
 
 
-def _draft(peer: Peer, item: StepItem, state_slot: int) -> Draft:
+def _begin_draft(peer: Peer, item: StepItem, state_slot: int) -> Draft:
     lease = peer.leases[item.slot]
     resets = peer.connection.reset_count(item.slot)
     # No two replies share a key: rounds of a request only grow, and a lost generation raises the reset count.

@@ -44,7 +44,7 @@ class DraftedRounds:
         self.drafter = drafter
         self._tap_width = spec.tap_width
         self._tokens = tokens
-        self.sampler, _ = sampler_for(drafter, spec.vocab_size, MAX_SUPPORT)
+        self.sampler = sampler_for(drafter, spec.vocab_size, MAX_SUPPORT)
         self.slots = DraftSlots(drafter, loading.slots, loading.length)
         self._random = np.random.default_rng(seed)
         self._anchors: dict[int, int] = {}

@@ -136,7 +136,7 @@ class _Contexts(ModelContexts):
         return super().logits(tails, counts)
 
 
-class MtpDrafter(ModelSlots[None]):
+class MtpDrafter(ModelSlots):
     """A `HostDrafter` with `slots` contexts, each of at most `capacity` positions including its drafts.
 
     `shortlist` is the number of leading token ids that always get logits, as in `Shortlists`.

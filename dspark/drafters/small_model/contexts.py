@@ -16,16 +16,17 @@ from collections.abc import Collection, Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol, cast
 
+from dspark.drafters.small_model.branches import MAX_TREE_TOKENS, Branches
 from dspark.models.message_ends import message_ends
 from dspark.models.rollback import RollbackTracker
-from dspark.models.segments import ForwardResult, RecurrentTarget, Segment
+from dspark.models.segments import ForwardResult, Logits, RecurrentTarget, Segment
 from dspark.process.device_health import if_memory_allows
 
 LINE_STATES = 3
 """The maximum number of state checkpoints in a line."""
 _COMPARE_CHUNK = 64
 _DRAFT_MARGIN = 64
-"""An upper bound on the drafted and guessed tokens that a line holds after its committed text."""
+"""An upper bound on the drafted and guessed tokens that a line holds after its text, apart from a tree."""
 
 
 class Model(Protocol):
@@ -59,6 +60,8 @@ class _Line:
     """The number of positions that occupy memory in the KV pool."""
     freed_at: int = 0
     """The number of contexts that had been opened when the line lost its last one."""
+    branches: Branches | None = None
+    """The token tree that follows `tokens` in the KV cache, until the line's next ordinary pass."""
 
 
 @dataclass(slots=True)
@@ -82,7 +85,7 @@ class ModelContexts:
     model's `Description`. `eos_ids` are the tokens that end messages, or None unless the model `saves_states`.
 
     `pool` is the size of the KV pool in tokens, and needs a `PoolingModel`. Lines without a context are evicted when
-    the pool is full.
+    the pool is full. With `tree_capacity`, the model computes trees, and a line with its tree has that length.
     """
 
     def __init__(
@@ -97,16 +100,19 @@ class ModelContexts:
         copies_prefixes: bool = True,
         eos_ids: Collection[int] | None = None,
         pool: int | None = None,
+        tree_capacity: int = 0,
     ) -> None:
         self.capacity = capacity
+        self.tree_capacity = tree_capacity
+        line_length = max(capacity, tree_capacity)
         self.rollback = capacity if rollback is None else rollback
         self._copies_prefixes = copies_prefixes
         self._model = model
         self._pool = pool
         if pool is None:
-            self.cache = model.new_cache(slots + spare, capacity)
+            self.cache = model.new_cache(slots + spare, line_length)
         else:
-            self.cache = cast(PoolingModel, model).new_cache(slots + spare, capacity, pool + slots * _DRAFT_MARGIN)
+            self.cache = cast(PoolingModel, model).new_cache(slots + spare, line_length, pool + slots * _DRAFT_MARGIN)
         self._tracker = None if rollback is None else RollbackTracker(slots, rollback, window)
         self._window = window
         self._eos_ids = None if eos_ids is None else frozenset(eos_ids)
@@ -123,6 +129,7 @@ class ModelContexts:
     def close(self, slot: int) -> None:
         context = self._contexts.pop(slot, None)
         if context is not None and context.line is not None:
+            context.line.branches = None
             context.line.freed_at = self._opened_count
             self._free.append(context.line)
 
@@ -185,6 +192,40 @@ class ModelContexts:
             rows += len(wanted) - same
             ends += range(rows - count, rows)
         return self._run(segments, ends)
+
+    def branch_logits(self, slot: int, paths: Sequence[tuple[tuple[int, ...], int]], max_rows: int) -> list[Logits]:
+        """Run one pass that adds `paths` to the token tree after a text without a backlog.
+
+        Each path comes with the number of its last tokens whose logits are wanted. Return those logits for as many
+        leading paths as fit: into the tree, and except for the first, into a pass of `max_rows` tokens.
+        """
+        context = self._contexts[slot]
+        line = self._assign_line(context)
+        branches = line.branches
+        if branches is None or branches.text_length != len(context.text):
+            branches = Branches(len(context.text), line.tokens[len(context.text) :])
+        start = branches.end
+        max_end = min(self.tree_capacity, len(line.tokens) + MAX_TREE_TOKENS)
+        tokens: list[int] = []
+        logit_rows: list[int] = []
+        logit_slices = []
+        for path, logit_count in paths:
+            new_tokens = branches.count_new_tokens(path, logit_count)
+            if branches.end + new_tokens > max_end or (tokens and len(tokens) + new_tokens > max_rows):
+                break
+            branches.add(path, new_tokens)
+            tokens += path[-new_tokens:]
+            logit_slices.append(slice(len(logit_rows), len(logit_rows) + logit_count))
+            logit_rows += range(len(tokens) - logit_count, len(tokens))
+        if not tokens:
+            return []
+        if self._pool is not None:
+            self._evict_for({line: branches.end})
+        line.branches = None  # a pass that fails leaves no tree
+        segment = Segment(line.number, start, tokens, tree=branches.describe())
+        logits = self._model.forward(self.cache, [segment], logit_rows=logit_rows).logits
+        line.branches = branches
+        return [logits[rows] for rows in logit_slices]
 
     def rewind(self, slots: Sequence[int]) -> list[int]:
         """Bring each slot's line to just before its text's last token, and return the lines' numbers.
@@ -256,6 +297,7 @@ class ModelContexts:
         """Run one pass. A line records its new tokens only after the pass has succeeded."""
         for segment in segments:
             del self._lines[segment.slot].tokens[segment.start :]
+            self._lines[segment.slot].branches = None
         if self._pool is not None:
             self._evict_for({self._lines[one.slot]: one.start + len(one.tokens) for one in segments})
         if self._tracker is None:
@@ -279,6 +321,8 @@ class ModelContexts:
         for line in (*sorted(self._free, key=self._eviction_cost), *self._lines):
             is_free = line in self._free and line not in ends
             keep = 0 if is_free else len(line.tokens)
+            if line.branches is not None:
+                keep = line.branches.end
             evictable = line.written - max(keep, ends.get(line, 0))
             if evictable <= (0 if is_free else _DRAFT_MARGIN):
                 continue

@@ -1,7 +1,6 @@
 """A `HostDrafter` that is a language model: the logits after a chain are a function of the text alone.
 
-That is why it can work ahead. Whatever it computed for a text that was only guessed is what it would compute for the
-same text once it is committed, so it remembers logits by their text, and a reply is drawn from them as from new ones.
+That is why it can work ahead: what it predicts after a text that was only guessed still holds once that is committed.
 
 If a text outgrows its slot, the drafter reads the opening, which says what the text is about, and the end.
 
@@ -12,13 +11,12 @@ gets no drafts.
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterator, Sequence
-from dataclasses import dataclass, field
 from math import log
-from typing import Generic, TypeVar
 
 import numpy as np
 
 from dspark.drafters.kind import Chain, DraftOutput, DraftPolicy
+from dspark.drafters.small_model.branches import MAX_TREE_TOKENS
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.models.segments import Logits, Taps
 
@@ -34,45 +32,30 @@ MAX_LOG_ODDS = 8.0
 """The limit to which log-odds are clamped. Larger ones say no more, and a confidence of 0 would denote a filler."""
 OPENING = 64
 """The tokens at the start of a text that stay, if they take no more than an eighth of a slot."""
-Known = TypeVar("Known")
+BRANCHES_PER_PASS = 6
+"""The tokens in a pass over a token tree. The matmul kernels take at least this many rows with one read of a weight."""
 
 
-@dataclass(slots=True)
-class _Remembered(Generic[Known]):
-    """Draft outputs by the tokens after the first `base` of a slot's text."""
-
-    base: int = 0
-    outputs: dict[tuple[int, ...], Known] = field(default_factory=dict)
-
-    def move_to(self, text: list[int]) -> None:
-        """Keep what may still follow this text."""
-        new = tuple(text[self.base :]) if self.outputs else ()
-        self.outputs = {key[len(new) :]: value for key, value in self.outputs.items() if key[: len(new)] == new}
-        self.base = len(text)
-
-
-class ModelSlots(Generic[Known]):
-    """The base of drafters that use `ModelContexts`. It schedules their prefill, and caches their predictions."""
+class ModelSlots:
+    """The base of drafters that use `ModelContexts`. It schedules their prefill."""
 
     works_ahead = True
     slice_tokens = 32
-    """The size of a prefill chunk: enough for the products to run at full speed, but too small to hold up a STEP."""
+    """The size of a prefill chunk: enough for the matmuls to run at full speed, but too small to hold up a STEP."""
 
     def __init__(self, contexts: ModelContexts) -> None:
         self._contexts = contexts
         self._opening = min(OPENING, contexts.capacity // 8)
-        self._remembered: dict[int, _Remembered[Known]] = {}
+        self.branches_per_pass = BRANCHES_PER_PASS if contexts.tree_capacity else 0
         self._prefill_queue: dict[int, None] = {}  # slots that may have a backlog, served round-robin
         self._unready: set[int] = set()  # slots whose backlog is too long for this round
 
     def open(self, slot: int, scope: Hashable) -> None:
         self.close(slot)
         self._contexts.open(slot, scope)
-        self._remembered[slot] = _Remembered()
 
     def close(self, slot: int) -> None:
         self._contexts.close(slot)
-        self._remembered.pop(slot, None)
         self._prefill_queue.pop(slot, None)
         self._unready.discard(slot)
 
@@ -92,23 +75,20 @@ class ModelSlots(Generic[Known]):
     def begin(self, chains: Sequence[Chain]) -> None:
         budget = ROUND_BACKLOG
         for backlog, slot in sorted((self._backlog(chain.slot), chain.slot) for chain in chains):
-            self._remembered[slot].move_to(self._contexts.text(slot))
             budget -= backlog
             if budget >= 0:
                 self._unready.discard(slot)
-                self._prefill_queue.pop(slot, None)  # the round's next pass prefills it
+                # The next pass prefills it. After a hit, a long backlog must not hold up the next STEP in that way.
+                if backlog <= self.slice_tokens:
+                    self._prefill_queue.pop(slot, None)
             else:
                 self._unready.add(slot)
 
     def _backlog(self, slot: int) -> int:
         return self._contexts.backlog(slot)
 
-    def _rewritten(self, slot: int) -> None:
-        self._contexts.rewritten(slot)
-        self._remembered[slot].outputs.clear()
 
-
-class ModelDrafter(ModelSlots[DraftOutput]):
+class ModelDrafter(ModelSlots):
     """A draft model with the target's tokenizer.
 
     `vocab_size` is the draft model's, and it drafts only the first `drafted` ids. `DrafterSlots` explains the rest.
@@ -137,24 +117,26 @@ class ModelDrafter(ModelSlots[DraftOutput]):
     def move(self, slot: int, start: int) -> None:
         del self._contexts.text(slot)[self._opening : self._opening + start - self._dropped[slot]]
         self._dropped[slot] = start
-        self._rewritten(slot)
+        self._contexts.rewritten(slot)
 
     def next_logits(self, chains: Sequence[Chain]) -> Iterator[DraftOutput | None]:
-        known = [self._recalled(chain) for chain in chains]
-        new = [chain for chain, output in zip(chains, known, strict=True) if output is None and self._fits(chain)]
-        rows = (
-            self._contexts.logits([(chain.slot, self._embeddable(chain.tokens)) for chain in new]).logits if new else ()
-        )
-        computed = {chain.slot: row[: len(self.draft_ids)] for chain, row in zip(new, rows, strict=True)}
-        for chain, output in zip(chains, known, strict=True):
-            if (logits := computed.get(chain.slot)) is not None:
-                output = DraftOutput(logits, estimate_confidence_logit(logits, chain.policy, self._scratch))
-                if chain.remember:  # a copy, since the next pass writes over the model's logits
-                    self._remembered[chain.slot].outputs[tuple(chain.tokens)] = output._replace(logits=logits.copy())
-            yield output
+        fitting = [chain for chain in chains if self._fits(chain)]
+        tails = [(chain.slot, self._embeddable(chain.tokens)) for chain in fitting]
+        rows = self._contexts.logits(tails).logits if tails else ()
+        logits_by_slot = {chain.slot: logits for chain, logits in zip(fitting, rows, strict=True)}
+        for chain in chains:
+            yield self._make_output(chain, logits_by_slot[chain.slot]) if chain.slot in logits_by_slot else None
 
-    def _recalled(self, chain: Chain) -> DraftOutput | None:
-        return None if chain.work_is_fixed else self._remembered[chain.slot].outputs.get(tuple(chain.tokens))
+    def branch_logits(self, chains: Sequence[Chain]) -> Iterator[tuple[int, DraftOutput | None]]:
+        slot = chains[0].slot
+        paths = [(tuple(self._embeddable(chain.tokens)), 1) for chain in chains]
+        rows = [] if self._backlog(slot) else self._contexts.branch_logits(slot, paths, MAX_TREE_TOKENS)
+        for index, chain in enumerate(chains):
+            yield index, self._make_output(chain, rows[index][0]) if index < len(rows) else None
+
+    def _make_output(self, chain: Chain, logits: Logits) -> DraftOutput:
+        logits = logits[: len(self.draft_ids)]
+        return DraftOutput(logits, estimate_confidence_logit(logits, chain.policy, self._scratch))
 
     def _fits(self, chain: Chain) -> bool:
         length = len(self._contexts.text(chain.slot)) + len(chain.tokens)

@@ -8,15 +8,25 @@ pass that looks ahead for one draft is also the first pass of the next.
 from __future__ import annotations
 
 from collections.abc import Generator, Hashable, Iterator, Sequence
+from dataclasses import dataclass, field
 from math import exp, log, nan
+from typing import TypeAlias
 
 import numpy as np
 
 from dspark.drafters.kind import Chain, DraftOutput
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.small_model.drafter import MAX_LOG_ODDS, ROUND_BACKLOG, ModelSlots
-from dspark.drafters.translation.next_token import LOOK_AHEAD, Distribution, NextToken, Question, top_probabilities
+from dspark.drafters.translation.next_token import (
+    LOOK_AHEAD,
+    Distribution,
+    NextToken,
+    Question,
+    Tail,
+    top_probabilities,
+)
 from dspark.drafters.translation.view import Translator, View
+from dspark.models.segments import Logits
 
 GREEDY_CALIBRATION = (0.2, 0.92)
 SAMPLED_CALIBRATION = (0.0, 0.97)
@@ -27,9 +37,31 @@ _TAIL_RESERVE = 96
 """The positions reserved for the unfinished word and the drafts. A chain that needs more than are left ends early."""
 _BROKEN = DraftOutput(None, nan)
 """A draft output with a confidence of NaN, which fails the step of that request alone."""
+_Estimate: TypeAlias = Generator[Question, None, Distribution]
 
 
-class TranslatingDrafter(ModelSlots[Distribution]):
+@dataclass(slots=True)
+class _DistributionCache:
+    """The draft model's distributions, by the tokens that follow the first `text_length` of a slot's text."""
+
+    text_length: int = 0
+    by_tail: dict[Tail, Distribution] = field(default_factory=dict)
+    waiting: dict[tuple[int, ...], tuple[_Estimate, Question]] = field(default_factory=dict)
+    """The estimates of this round's guesses that wait for a pass, by the tokens of their chains."""
+
+    def has_answer(self, question: Question) -> bool:
+        tail, count = question
+        return all(tail[: len(tail) - back] in self.by_tail for back in range(count))
+
+    def move_to(self, text: list[int]) -> None:
+        """Keep only the distributions that may still follow `text`, which has grown."""
+        new = tuple(text[self.text_length :]) if self.by_tail else ()
+        self.by_tail = {tail[len(new) :]: value for tail, value in self.by_tail.items() if tail[: len(new)] == new}
+        self.text_length = len(text)
+        self.waiting.clear()
+
+
+class TranslatingDrafter(ModelSlots):
     """Drafts target tokens with a model that has another tokenizer. `DrafterSlots` explains the attributes."""
 
     even_passes = False
@@ -40,6 +72,7 @@ class TranslatingDrafter(ModelSlots[Distribution]):
         self.stop_below = stop_below
         self.draft_ids = np.arange(len(translator.target.pieces), dtype=np.int32)
         self._views: dict[int, View] = {}
+        self._distributions: dict[int, _DistributionCache] = {}
         self._logits = np.full(len(self.draft_ids), -np.inf, np.float32)
         self._likely = list[int]()
         self._scratch = np.empty(len(translator.draft.pieces), np.float32)
@@ -50,10 +83,12 @@ class TranslatingDrafter(ModelSlots[Distribution]):
         capacity = self._contexts.capacity
         capacity -= min(capacity // 2, _TAIL_RESERVE)
         self._views[slot] = View(self._translator, self._contexts.text(slot), capacity, self._opening)
+        self._distributions[slot] = _DistributionCache()
 
     def close(self, slot: int) -> None:
         super().close(slot)
         self._views.pop(slot, None)
+        self._distributions.pop(slot, None)
 
     def add_tokens(self, slot: int, first: int, tokens: Sequence[int]) -> None:
         self._views[slot].add(first, tokens)
@@ -73,12 +108,13 @@ class TranslatingDrafter(ModelSlots[Distribution]):
     def begin(self, chains: Sequence[Chain]) -> None:
         for chain in chains:
             self._translate(chain.slot)
+            self._distributions[chain.slot].move_to(self._contexts.text(chain.slot))
         super().begin(chains)
 
     def next_logits(self, chains: Sequence[Chain]) -> Iterator[DraftOutput | None]:
         """Advance one generator for each chain, and batch the forward passes that they ask for."""
         found: dict[int, Distribution] = {}
-        asking = {chain.slot: self._predict(chain) for chain in chains}
+        asking = {chain.slot: self._estimate_next_token(chain) for chain in chains}
         while asking:
             questions: dict[int, Question] = {}
             for slot, work in asking.items():
@@ -93,14 +129,51 @@ class TranslatingDrafter(ModelSlots[Distribution]):
             asking = {slot: asking[slot] for slot in self._answer(questions)}
         return (self._make_output(chain, found[chain.slot]) if chain.slot in found else _BROKEN for chain in chains)
 
+    def branch_logits(self, chains: Sequence[Chain]) -> Iterator[tuple[int, DraftOutput | None]]:
+        """Finish the chains that need no more pass, or if there are none, run the next pass of as many as fit.
+
+        The caller replaces the finished chains before it asks again, so every pass has a full batch.
+        """
+        questions: list[Question] = []
+        for index, chain in enumerate(chains):
+            try:
+                questions.append(self._resume_estimate(chain))
+            except StopIteration as end:
+                yield index, self._make_output(chain, end.value)
+        if len(questions) == len(chains) and not self._answer_in_tree(chains[0].slot, list(dict.fromkeys(questions))):
+            yield 0, None
+
+    def _resume_estimate(self, chain: Chain) -> Question:
+        """Return the next open question of a chain's estimate, or raise StopIteration with its result."""
+        cache = self._distributions[chain.slot]
+        tokens = tuple(chain.tokens)
+        estimate, question = cache.waiting.pop(tokens, None) or (self._estimate_next_token(chain), None)
+        if question is None or cache.has_answer(question):
+            question = next(estimate)
+        cache.waiting[tokens] = (estimate, question)
+        return question
+
+    def _answer_in_tree(self, slot: int, questions: list[Question]) -> bool:
+        """Answer the first question and as many more as fit into its pass. Return False if that is impossible."""
+        # A tree begins after the committed text, so it can neither prefill that nor give the logits of its last token.
+        after_text = [(tail, count) for tail, count in questions if count <= len(tail)]
+        if self._contexts.backlog(slot) or questions[0] not in after_text:
+            return bool(self._answer({slot: questions[0]}))
+        answers = self._contexts.branch_logits(slot, after_text, self.branches_per_pass)
+        return bool(answers) and all(
+            self._cache_distributions(slot, tail, logits)
+            for (tail, _), logits in zip(after_text, answers, strict=False)
+        )
+
     def _backlog(self, slot: int) -> int:
         return ROUND_BACKLOG + 1 if self._views[slot].untranslated else super()._backlog(slot)
 
     def _translate(self, slot: int) -> None:
         if self._views[slot].translate(TRANSLATED_AT_ONCE):
-            self._rewritten(slot)
+            self._contexts.rewritten(slot)
+            self._distributions[slot] = _DistributionCache()
 
-    def _predict(self, chain: Chain) -> Generator[Question, None, Distribution]:
+    def _estimate_next_token(self, chain: Chain) -> _Estimate:
         view = self._views[chain.slot]
         translator = self._translator
         tail, unfinished = view.tail(chain.tokens)
@@ -108,7 +181,7 @@ class TranslatingDrafter(ModelSlots[Distribution]):
         if chain.slot in self._unready or not 0 < length < self._contexts.capacity - LOOK_AHEAD:
             return {}
         position = NextToken(
-            translator.target, translator.draft, self._remembered[chain.slot].outputs, chain.tokens[-1]
+            translator.target, translator.draft, self._distributions[chain.slot].by_tail, chain.tokens[-1]
         )
         return (yield from position.estimate(tail, min(unfinished, length - 1), _stop_probability(chain)))
 
@@ -118,15 +191,21 @@ class TranslatingDrafter(ModelSlots[Distribution]):
             return []
         tails = [(slot, tail) for slot, (tail, _) in questions.items()]
         counts = [count for _, count in questions.values()]
-        rows = iter(self._contexts.logits(tails, counts).logits)
-        broken = set()
-        for slot, (tail, count) in questions.items():
-            for end in range(len(tail) - count + 1, len(tail) + 1):
-                if distribution := top_probabilities(next(rows), self._scratch):
-                    self._remembered[slot].outputs[tail[:end]] = distribution
-                else:
-                    broken.add(slot)
-        return [slot for slot in questions if slot not in broken]
+        answers = np.split(self._contexts.logits(tails, counts).logits, np.cumsum(counts[:-1], dtype=int))
+        return [
+            slot
+            for (slot, tail), logits in zip(tails, answers, strict=True)
+            if self._cache_distributions(slot, tail, logits)
+        ]
+
+    def _cache_distributions(self, slot: int, tail: Tail, logits: Logits) -> bool:
+        """Cache the distributions after the last tokens of `tail`, and return whether their logits were finite."""
+        for length, row in enumerate(logits, start=len(tail) - len(logits) + 1):
+            distribution = top_probabilities(row, self._scratch)
+            if not distribution:
+                return False
+            self._distributions[slot].by_tail[tail[:length]] = distribution
+        return True
 
     def _make_output(self, chain: Chain, probabilities: Distribution) -> DraftOutput | None:
         self._logits[self._likely] = -np.inf

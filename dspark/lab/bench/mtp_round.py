@@ -50,7 +50,7 @@ def run(
         )
     tokens = [text[at % len(text)] for at in range(max_positions)]
     drafter = mtp.load(mtp.inside(name, outline).location, outline, loading)
-    sampler, _ = sampler_for(drafter, model.description.vocab_size, 1)
+    sampler = sampler_for(drafter, model.description.vocab_size, 1)
     slots = DraftSlots(drafter, 1, max_positions)
     cache = model.new_cache(2, max_positions)
     slots.open(0)

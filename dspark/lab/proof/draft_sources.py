@@ -4,7 +4,7 @@ Purpose: three settings. A draft model whose chain ends by its survival; its sec
 first is verified; and prompt lookup, whose source and depth follow the committed text. In the first two a reply may be
 late, and that is the likelier the more the model has computed for it.
 
-Invariants: the chain sampler, the drafter with its memory, the guesses, prompt lookup and its choice of depth are the
+Invariants: the chain sampler, the drafter with its tree, the guesses, prompt lookup and its choice of depth are the
 served ones. The draft model is a table whose rows have one token, or two of equal weight, so the top bit of a random
 number decides a draw and all draws can be enumerated. A setting that never met its cases raises ValueError.
 
@@ -23,7 +23,7 @@ from typing import TypeVar, cast
 
 import numpy as np
 
-from dspark.drafters.kind import Chain, DraftPolicy
+from dspark.drafters.kind import Chain, DraftPolicy, tree_drafter_of
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.small_model.drafter import ModelDrafter
 from dspark.lab import oracle
@@ -31,20 +31,25 @@ from dspark.lab.oracle import Prefix, SequenceDistribution
 from dspark.lab.proof.admission_rules import CURVE, Depth
 from dspark.lab.proof.toys import Case, Step, Toy, proposals, verdict_distribution
 from dspark.models.segments import ForwardResult, Segment
-from dspark.sampling.dyadic import MASS, Row, greedy_row
+from dspark.sampling.dyadic import MASS, Row
 from dspark.sampling.philox import Domain, Keys
 from dspark.startup.speculative import PromptLookupSettings
 from dspark_proto import CONFIDENCE_MAX, Lane
 from dspark_spark.engine.prompt_lookup import choice
 from dspark_spark.engine.prompt_lookup.proposer import LookupProposer, Prediction
-from dspark_workers.ahead import Guesses
-from dspark_workers.chain import ChainSampler, Draft, Proposal
+from dspark_workers.ahead.guesses import Guesses, Tokens
+from dspark_workers.ahead.sampled_guesses import SampledGuesses, can_draw_ahead
+from dspark_workers.ahead.verifier_stats import CutRates
+from dspark_workers.chain import ChainSampler, Draft, DraftedToken, Proposal
+from dspark_workers.idle_work import begin_guesses
 
 Found = TypeVar("Found")
 Script = dict[tuple[int, int], int]
 """Random numbers by round and position."""
 Reply = Callable[[ChainSampler, Draft], Proposal]
 """What a worker sends for a round."""
+BeginGuesses = Callable[[ChainSampler, Draft, CutRates], Guesses]
+"""How a worker works ahead of the round that it has sent."""
 TakesLookup = Callable[[int, Prefix, Prefix], bool]
 """A rule that says whether a lookup draft is verified, from its planned depth, its tokens and the worker's drafts.
 
@@ -54,6 +59,7 @@ _Rows = tuple[tuple[tuple[int, Fraction], ...], ...]
 
 _WIDTH = 16
 _FIRST_ROUND = 100
+_PLANNED_PASSES = 4
 _SHORT, _LONG = 0.5, 0.4
 """Values of `stop_below`. A chain is fixed at two drafts after a row of two tokens, and leaves a filler; or at three,
 where a second such row would have ended it."""
@@ -83,11 +89,20 @@ class _TableModel:
     def forward(
         self, cache: list[list[int]], segments: Sequence[Segment], *, logit_rows: Sequence[int] | None = None
     ) -> ForwardResult:
-        logits = np.full((len(segments), _WIDTH), -1e4, np.float32)
-        for row, segment in zip(logits, segments, strict=True):
-            cache[segment.slot][segment.start :] = segment.tokens
-            row[list(_support(cache[segment.slot]))] = 0
+        texts = []
+        for segment in segments:
+            cached = cache[segment.slot]
+            cached[segment.start :] = segment.tokens
+            for position in range(segment.start, len(cached)):
+                if tree := segment.tree:
+                    texts.append([*cached[: tree.start], *(cached[place] for place in tree.path_to(position))])
+                else:
+                    texts.append(cached[: position + 1])
             self.time += sum(1 + token if self._experts else 1 for token in segment.tokens)
+        wanted = texts if logit_rows is None else [texts[row] for row in logit_rows]
+        logits = np.full((len(wanted), _WIDTH), -1e4, np.float32)
+        for row, text in zip(logits, wanted, strict=True):
+            row[list(_support(text))] = 0
         return ForwardResult(logits, np.empty((0, 0), np.uint16))
 
 
@@ -117,9 +132,11 @@ def _explored(run: Callable[[Script], Found], given: Script) -> Iterator[tuple[S
 class _Worker:
     """One request at a worker. Its prompt is the token 0."""
 
-    def __init__(self, script: Script, depth: int, stop_below: float = _LONG, *, experts: bool = False) -> None:
+    def __init__(
+        self, script: Script, depth: int, stop_below: float = _LONG, *, experts: bool = False, trees: bool = True
+    ) -> None:
         self._model = _TableModel(experts)
-        contexts = ModelContexts(self._model, 1, 32)
+        contexts = ModelContexts(self._model, 1, 32, tree_capacity=96 if trees else 0)
         self.drafter = ModelDrafter(contexts, _WIDTH, _WIDTH, stop_below, even_passes=not experts)
         self.sampler = ChainSampler(self.drafter, _WIDTH)
         self.drafter.open(0, None)
@@ -127,8 +144,12 @@ class _Worker:
         self._depth = depth
 
     def step(self, prefix: Prefix, round_: int) -> Draft:
+        """Commit `prefix`, and return the round after it."""
+        self.drafter.add_tokens(0, 0, (0, *prefix)[:-1])
+        return self.begin_round(prefix, round_)
+
+    def begin_round(self, prefix: Prefix, round_: int) -> Draft:
         *context, anchor = 0, *prefix
-        self.drafter.add_tokens(0, 0, context)
         chain = Chain(0, self._depth, DraftPolicy(1.0, _WIDTH, Lane.RATIO), [anchor], remember=True)
         return Draft(chain, len(context), cast(Keys, _ScriptedKeys(self._script, round_)))
 
@@ -271,26 +292,35 @@ def fillers_with_another_row(sampler: ChainSampler, draft: Draft) -> Proposal:
 # --- a reply prepared ahead ------------------------------------------------------------------------------------------
 
 
-def ahead_distribution(toy: Toy, on_a_hit: Reply, step: Step, slices: int) -> SequenceDistribution:
-    """Joint distribution of 3 tokens of two rounds of depth 2, with ``slices`` passes of guesses between them.
+def ahead_distribution(
+    toy: Toy, begin: BeginGuesses, step: Step, slices: int, *, experts: bool, trees: bool
+) -> SequenceDistribution:
+    """Return the joint distribution of 3 tokens of two rounds of depth 2, with ``slices`` passes between them.
 
-    Prepared guesses make the second reply quicker, and so does the first chain where it was not verified.
+    The guesses count on `_PLANNED_PASSES`, so with fewer slices the second STEP comes early. A hit changes both the
+    depth of the second reply and its time.
     """
     hits: set[bool] = set()
 
     def first(script: Script) -> tuple[_Worker, Draft]:
-        worker = _Worker(script, 2)
+        worker = _Worker(script, 2, experts=experts, trees=trees)
         draft = worker.step((), _FIRST_ROUND)
         served_reply(worker.sampler, draft)
         return worker, draft
 
     def second(committed: Prefix, script: Script) -> tuple[Proposal, Fraction]:
         worker, sent = first(script)
-        guesses = Guesses(worker.drafter, worker.sampler, sent)
-        for _ in range(slices):
-            guesses.advance()
-        hits.add(hit := guesses.foresaw([0, *committed]))
-        return worker.timed(on_a_hit if hit else served_reply, worker.step(committed, _FIRST_ROUND + 1))
+        guesses = begin(worker.sampler, sent, CutRates())
+        _work_ahead(guesses, slices)
+
+        def answer_step(sampler: ChainSampler, draft: Draft) -> Proposal:
+            outcome = (0, *committed)
+            guesses.hand_over(outcome, draft)
+            hits.add(bool(draft.prepared or draft.prepared_outputs))
+            worker.drafter.add_tokens(0, 0, outcome[:-1])
+            return served_reply(sampler, draft)
+
+        return worker.timed(answer_step, worker.begin_round(committed, _FIRST_ROUND + 1))
 
     def verify_reply(prefix: Prefix, reply: Proposal) -> SequenceDistribution:
         return _verified(toy, prefix, reply.tokens[: _drafts(reply)], reply.rows[: _drafts(reply)], step)
@@ -310,11 +340,50 @@ def ahead_distribution(toy: Toy, on_a_hit: Reply, step: Step, slices: int) -> Se
     )
 
 
-def branch_by_its_draw(sampler: ChainSampler, draft: Draft) -> Proposal:
-    """Two branches are ready, the drawn one and the likeliest token alone; the first is sent where they agree."""
-    reply = served_reply(sampler, draft)
-    likeliest = int(reply.rows[0].ids[0])
-    return reply if reply.tokens[0] == likeliest else Proposal([likeliest], [greedy_row(likeliest)], [CONFIDENCE_MAX])
+def _work_ahead(guesses: Guesses, slices: int) -> None:
+    for _ in range(slices):
+        if guesses.estimate_saved_passes():
+            guesses.advance(_PLANNED_PASSES)
+
+
+def drawing_with(mutant: type[SampledGuesses]) -> BeginGuesses:
+    """Return the served way of working ahead, with ``mutant`` in the place of `SampledGuesses`."""
+
+    def begin(sampler: ChainSampler, sent: Draft, cut_rates: CutRates) -> Guesses:
+        chosen = mutant if can_draw_ahead(sampler.drafter, sent) else begin_guesses
+        return chosen(sampler, sent, cut_rates)
+
+    return begin
+
+
+def draws_with_any_passes(sampler: ChainSampler, sent: Draft, cut_rates: CutRates) -> Guesses:
+    """Draw ahead whenever the drafter computes trees, even if the time of its passes depends on their tokens."""
+    chosen = SampledGuesses if tree_drafter_of(sampler.drafter) else begin_guesses
+    return chosen(sampler, sent, cut_rates)
+
+
+def _is_likeliest(drafted: DraftedToken) -> bool:
+    return drafted.row is None or drafted.token == drafted.row.ids[0]
+
+
+class BranchByItsDraw(SampledGuesses):
+    """Sends the drawn chain only if it begins with the likeliest token, and otherwise that token alone."""
+
+    def hand_over(self, outcome: Tokens, draft: Draft) -> None:
+        super().hand_over(outcome, draft)
+        if draft.prepared and (first := draft.prepared[0]).row and not _is_likeliest(first):
+            draft.prepared = [first._replace(token=int(first.row.ids[0]), row=None)]
+            draft.max_drafts = 1
+
+
+class DeeperAfterALikelyDraw(SampledGuesses):
+    """Gives a hit its last prepared draft only if that is the likeliest token."""
+
+    def hand_over(self, outcome: Tokens, draft: Draft) -> None:
+        super().hand_over(outcome, draft)
+        if len(draft.prepared) > 1 and not _is_likeliest(draft.prepared[-1]):
+            draft.prepared = draft.prepared[:-1]
+            draft.max_drafts = len(draft.prepared)
 
 
 # --- prompt lookup ---------------------------------------------------------------------------------------------------

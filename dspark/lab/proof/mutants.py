@@ -264,7 +264,21 @@ def _sources() -> list[Mutant]:
             "branch chosen by its draw",
             "which prepared branch is sent depends on what was drawn in it",
             False,
-            draft_sources.branch_by_its_draw,
+            draft_sources.drawing_with(draft_sources.BranchByItsDraw),
+        ),
+        _mutant(
+            "ahead",
+            "hit deepened by its draw",
+            "a hit gets its last prepared draft only if that is the likeliest token",
+            False,
+            draft_sources.drawing_with(draft_sources.DeeperAfterALikelyDraw),
+        ),
+        _mutant(
+            "ahead",
+            "guesses drawn before slow experts",
+            "an early STEP waits for prepared passes whose time depends on the drawn tokens",
+            False,
+            draft_sources.draws_with_any_passes,
         ),
         _mutant(
             "source",

@@ -17,6 +17,7 @@ from dspark.lab.proof.worker_steps import ReadDense, ReadSparse
 from dspark.sampling.dense import validate_dense_reply
 from dspark.sampling.dyadic import validate_reply
 from dspark_vllm.confidences import handed_over
+from dspark_workers.idle_work import begin_guesses
 
 
 @dataclass(frozen=True)
@@ -51,8 +52,8 @@ class Subject:
     """The validation of a reply whose distributions cover the whole draft vocabulary."""
     chain: Reply = draft_sources.served_reply
     """The reply of a draft model."""
-    ahead: Reply = draft_sources.served_reply
-    """The reply of a draft model that has drafted ahead, on a guess of the previous round's outcome."""
+    ahead: draft_sources.BeginGuesses = begin_guesses
+    """How a draft model prepares the next round for the likely outcomes of the one that is being verified."""
     source: TakesLookup = draft_sources.lookup_as_planned
     """The rule for whether a round uses prompt lookup instead of a worker."""
 

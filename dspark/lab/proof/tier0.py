@@ -361,6 +361,13 @@ def _pair_distribution(head: Confidence, subject: Subject) -> SequenceDistributi
 # --- sources of drafts without taps ----------------------------------------------------------------------------------
 
 
+_WAYS_OF_WORKING_AHEAD = {
+    "drawn": {"experts": False, "trees": True},
+    "prepared without draws": {"experts": True, "trees": True},
+    "prepared up to its first draw": {"experts": False, "trees": False},
+}
+
+
 def _sources(lanes: Sequence[str], *, few: bool = False) -> Iterator[DistributionClaim]:
     """Yield the claims about draft sources. Each names only its source's part, as other mutants have cheaper ones."""
     for lane in lanes:
@@ -373,8 +380,10 @@ def _sources(lanes: Sequence[str], *, few: bool = False) -> Iterator[Distributio
             ("copies alone", "source", 4): partial(_prompt_lookup, toy, lane, False, False),
             ("copies and a prediction beside a worker", "source", 4): partial(_prompt_lookup, toy, lane, True, True),
         }
-        for slices in (5,) if few else (5, 20):  # 5 leave only some tokens of a row prepared
-            distributions[f"a reply prepared in up to {slices} passes", "ahead", 3] = partial(_ahead, toy, lane, slices)
+        for slices in (2,) if few else (2, 20):  # after 2, the STEP comes before the guesses are finished
+            for verb, drafter in _WAYS_OF_WORKING_AHEAD.items():
+                name = f"a reply {verb} in up to {slices} passes"
+                distributions[name, "ahead", 3] = partial(_ahead, toy, lane, slices, **drafter)
         for (name, part, length), distribution in distributions.items():
             yield DistributionClaim(
                 f"{lane}, {name}: joint distribution of {length} tokens",
@@ -392,8 +401,8 @@ def _late_chain(toy: Toy, lane: str, experts: bool, subject: Subject) -> Sequenc
     return chain_distribution(toy, subject.chain, getattr(subject, lane), late=True, experts=experts)
 
 
-def _ahead(toy: Toy, lane: str, slices: int, subject: Subject) -> SequenceDistribution:
-    return ahead_distribution(toy, subject.ahead, getattr(subject, lane), slices)
+def _ahead(toy: Toy, lane: str, slices: int, subject: Subject, **drafter: bool) -> SequenceDistribution:
+    return ahead_distribution(toy, subject.ahead, getattr(subject, lane), slices, **drafter)
 
 
 def _prompt_lookup(toy: Toy, lane: str, predicted: bool, beside: bool, subject: Subject) -> SequenceDistribution:

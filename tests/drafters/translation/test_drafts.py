@@ -14,11 +14,11 @@ from dspark.lab.sim.toy_states import StrictStates
 from dspark.models.segments import ForwardResult
 from dspark.native import step_library
 from dspark.sampling.philox import Keys
-from dspark_proto import Lane, MessageType
-from dspark_workers.ahead import Guesses
+from dspark_proto import Lane
 from dspark_workers.chain import ChainSampler, Draft
 from tests.drafters.translation.vocabularies import PAIRS, TEXT, translator
-from tests.support.rig import build_rig, load_parts, type_of, with_draft_model
+from tests.support.drafts import work_ahead
+from tests.support.rig import build_rig, load_parts, with_draft_model
 from tests.support.state_models import Hashing
 
 GREEDY, SAMPLED = DraftPolicy(0, 1, Lane.GREEDY), DraftPolicy(1.0, 32, Lane.RATIO)
@@ -47,7 +47,11 @@ class Reciter:
         for segment in segments:
             assert len(cache[segment.slot]) >= segment.start
             line = cache[segment.slot] = [*cache[segment.slot][: segment.start], *segment.tokens]
-            rows += [line[: end + 1] for end in range(segment.start, len(line))]
+            for position in range(segment.start, len(line)):
+                if tree := segment.tree:
+                    rows.append([*line[: tree.start], *(line[place] for place in tree.path_to(position))])
+                else:
+                    rows.append(line[: position + 1])
         return ForwardResult(np.array([self._after(rows[row]) for row in logit_rows], np.float32), None)
 
     def _after(self, tokens):
@@ -58,12 +62,14 @@ class Reciter:
 
 
 class Rounds:
-    def __init__(self, target="llama3", own="smollm", stop_below=0.0, room=2000, rollback=None, **how):
+    def __init__(self, target="llama3", own="smollm", stop_below=0.0, room=2000, rollback=None, tree_capacity=0, **how):
         pair = translator(target, own)
         self.model, self.pieces = Reciter(pair.draft, pair.frames.start, **how), pair.target.pieces
         self.text = list(pair.target.spell(TEXT.encode()))
         model = self.model if rollback is None else StrictStates(self.model, 1, rollback)
-        contexts = ModelContexts(model, 3, room, rollback=rollback, eos_ids=rollback and ())
+        contexts = ModelContexts(
+            model, 3, room, rollback=rollback, eos_ids=rollback and (), tree_capacity=tree_capacity
+        )
         self.drafter = TranslatingDrafter(contexts, pair, stop_below)
         self.sampler = ChainSampler(self.drafter, len(self.pieces))
         for slot in range(3):
@@ -74,7 +80,8 @@ class Rounds:
         drafts = []
         for slot, count in enumerate(known):
             self.drafter.add_tokens(slot, 0, self.text[: count - 1])
-            drafts.append(Draft(Chain(slot, depth, policy, [self.text[count - 1]]), count - 1, Keys(seed, 0, count)))
+            chain = Chain(slot, depth, policy, [self.text[count - 1]], remember=True)
+            drafts.append(Draft(chain, count - 1, Keys(seed, 0, count)))
         self.model.passes.clear()
         self.sampler.sample(drafts)
         return drafts
@@ -135,14 +142,35 @@ def test_no_pass_follows_a_draw_of_the_ratio_lane(stop_below):
     for seed in range(20):
         rounds = Rounds(stop_below=stop_below, sureness=4.0)
         (first,) = rounds.drafts(8, policy=SAMPLED)
-        ahead = Guesses(rounds.drafter, rounds.sampler, first)
-        while ahead.advance():
-            pass
+        work_ahead(rounds.sampler, first)
         (draft,) = rounds.drafts(10, policy=SAMPLED, seed=seed)
         *sure, drawn = draft.proposal.tokens[: draft.drawn]
         assert [len(row) > 1 for row in draft.proposal.rows[: draft.drawn]] == [False] * len(sure) + [True]
         found.append((str((sure, rounds.model.passes)), drawn))
     assert [len(set(column)) > 1 for column in zip(*found, strict=True)] == [False, True]
+
+
+@pytest.mark.parametrize(("target", "own"), [pair for pair in PAIRS if pair[1] == "smollm"])
+def test_a_tree_prepares_the_same_drafts_as_single_guesses_in_fewer_passes(target, own):
+    def prepare(tree_capacity):
+        rounds = Rounds(target, own, sureness=6.5, tree_capacity=tree_capacity)
+        prepared = []
+        pass_count = 0
+        for count in range(8, 60, 5):
+            (sent,) = rounds.drafts(count, depth=3)
+            rounds.model.passes.clear()
+            guesses = work_ahead(rounds.sampler, sent)
+            pass_count += len(rounds.model.passes)
+            draft = Draft(Chain(0, 3, GREEDY, [rounds.text[count + 3]]), count + 3, sent.keys)
+            guesses.hand_over(tuple(rounds.text[count - 1 : count + 4]), draft)
+            prepared.append([drafted.token for drafted in draft.prepared])
+        return prepared, pass_count
+
+    in_tree, tree_passes = prepare(tree_capacity=2200)
+    one_by_one, single_passes = prepare(tree_capacity=0)
+    assert in_tree == one_by_one
+    assert sum(len(drafts) == 3 for drafts in in_tree) > 5
+    assert tree_passes < single_passes
 
 
 def test_a_long_prompt_is_translated_between_rounds(monkeypatch):
@@ -197,14 +225,13 @@ def test_sampled_rows_pass_the_audit(make, support):
 
 
 @pytest.mark.parametrize("lane", LANES)
-def test_working_ahead_changes_no_reply(make, lane):
-    def replies(ahead):
-        worker = parts.worker(ahead=ahead, step_deadline_ms=600_000, epoch=1)
-        rig, frames = build_rig(parts, worker=worker, epoch=2), []
-        rig.wire.idle_slices, rig.wire.down = 1000, lambda frame: frames.append(frame) or [frame]
-        rig.answer(PROMPT, max_tokens=60, **LANES[lane])
-        return [frame for frame in frames if type_of(frame) is MessageType.ROW], worker.counters.ahead_hits
-
+def test_working_ahead_keeps_the_text_and_passes_the_audit(make, lane):
     parts = make(stop_below=0.2)
-    (in_turn, _), (ahead, hits) = replies("off"), replies("on")
-    assert (ahead, hits > 2) == (in_turn, True)
+    worker = parts.worker(ahead="on", step_deadline_ms=600_000)
+    rig = build_rig(parts, worker=worker)
+    answer = rig.answer(PROMPT, max_tokens=60, **LANES[lane])
+    assert worker.counters.ahead_hits > 2
+    if lane == "ratio":
+        assert rig.labelled("draft_audits_total") == {"passed": answer.last.stats.verified}
+    else:
+        assert answer.ids == rig.answer(PROMPT, speculate=False, max_tokens=60, **LANES[lane]).ids

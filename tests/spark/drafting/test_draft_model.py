@@ -17,11 +17,11 @@ from dspark.sampling.philox import Keys
 from dspark.startup.speculative import PromptLookupSettings
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
-from dspark_proto import Lane, MessageType
-from dspark_workers.ahead import Guesses, is_remote_host
+from dspark_proto import Lane
 from dspark_workers.chain import ChainSampler, Draft
-from tests.support.drafts import passes, tamper
-from tests.support.rig import LENGTH, build_pool_rig, build_rig, plain_settings, type_of, with_draft_model
+from dspark_workers.idle_work import is_remote_host
+from tests.support.drafts import passes, tamper, work_ahead
+from tests.support.rig import LENGTH, build_pool_rig, build_rig, plain_settings, with_draft_model
 
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="needs the compiled pass")
 
@@ -86,20 +86,23 @@ def second_rounds(parts, monkeypatch, text, lane, *, guesses=0, even=True):
     drafter, seen = worker._chains.drafter, passes(worker, monkeypatch)
     drafter.even_passes, sampler = even, ChainSampler(drafter, len(drafter.draft_ids))
 
-    def drafted(tokens, keys):
-        drafter.add_tokens(0, 0, tokens[:-1])
+    def drafted(tokens, keys, ahead=None):
         draft = Draft(Chain(0, 6, DraftPolicy(0.8, 32, lane), tokens[-1:], remember=True), len(tokens) - 1, keys)
         seen.clear()
+        if ahead:
+            ahead.hand_over(tuple(tokens[len(text) - 1 :]), draft)
+        drafter.add_tokens(0, 0, tokens[:-1])
         sampler.sample([draft])
         return draft
 
     for seed in range(20):
         drafter.open(0, seed)
         first = drafted(text, Keys(0, 0, round=100))
-        ahead = Guesses(drafter, sampler, first)
-        for _ in range(guesses):
-            ahead.advance()
-        draft = drafted(text + first.proposal.tokens[:1], Keys(seed, 0, round=101))
+        first.keys = Keys(seed, 0, round=100)  # the guesses derive the second round's keys from these
+        ahead = work_ahead(sampler, first, guesses) if guesses else None
+        alternatives = first.history[0].alternatives
+        correction = max(alternatives, key=alternatives.get)
+        draft = drafted([*text, correction], Keys(seed, 0, round=101), ahead)
         rounds.append((tuple(draft.proposal.tokens[: draft.drawn]), str(seen)))
     return rounds
 
@@ -107,7 +110,7 @@ def second_rounds(parts, monkeypatch, text, lane, *, guesses=0, even=True):
 TEXTS = [[*PROMPT, last] for last in range(6)]
 
 
-@pytest.mark.parametrize("guesses", [0, 30])
+@pytest.mark.parametrize("guesses", [0, 2, 30])
 @pytest.mark.parametrize("stop_below", [0.0, 0.4])
 def test_a_sampled_round_has_the_same_passes_for_every_seed(make, monkeypatch, stop_below, guesses):
     """Else the draws would decide whether the reply is late, and with that whether they are verified."""
@@ -115,6 +118,7 @@ def test_a_sampled_round_has_the_same_passes_for_every_seed(make, monkeypatch, s
     for text in TEXTS:
         drafts, work = zip(*second_rounds(parts, monkeypatch, text, Lane.RATIO, guesses=guesses), strict=True)
         assert len(set(work)) == 1
+        assert len({len(tokens) for tokens in drafts}) == 1
         lengths.add(len(drafts[0]))
         if len({tokens[:-1] for tokens in drafts}) > 1:
             drawn_before_a_pass += 1
@@ -272,35 +276,78 @@ def test_copies_take_the_rounds_in_which_they_promise_more(make):
 # -- working ahead ---------------------------------------------------------------------------------------------
 
 
-def replies(parts, ahead, slices, monkeypatch, **params):
-    """The ROW frames of an answer, the worker's counters, and its passes between a STEP and the reply."""
-    worker = parts.worker(ahead=ahead, step_deadline_ms=600_000, epoch=1)
-    rig, frames, waited = build_rig(parts, worker=worker, epoch=2), [], []
-    rig.wire.idle_slices, rig.wire.down = slices, lambda frame: frames.append(frame) or [frame]
-    seen, sample = passes(worker, monkeypatch), worker._chains.sample
+def answer_with_ahead(parts, ahead, slices, monkeypatch, **params):
+    """Return an answer, the worker's counters, and for each round its depth and the passes that it waited for."""
+    worker = parts.worker(ahead=ahead, step_deadline_ms=600_000)
+    rig = build_rig(parts, worker=worker)
+    rig.wire.idle_slices = slices
+    seen = passes(worker, monkeypatch)
+    sample = worker._chains.sample
+    rounds = []
 
-    def counted(drafts):
+    def sample_and_count(drafts):
         before = len(seen)
         sample(drafts)
-        waited.append(len(seen) - before)
+        rounds.append((drafts[0].drawn, len(seen) - before))
 
-    monkeypatch.setattr(worker._chains, "sample", counted)
-    rig.answer(PROMPT, max_tokens=100, **params)
-    return [frame for frame in frames if type_of(frame) is MessageType.ROW], worker.counters, waited
+    monkeypatch.setattr(worker._chains, "sample", sample_and_count)
+    answer = rig.answer(PROMPT, max_tokens=100, **params)
+    assert set(rig.labelled("draft_audits_total")) <= {"passed"}
+    assert rig.labelled("proposal_discards_total") == {}
+    return answer, worker.counters, rounds
 
 
 @pytest.mark.parametrize("lane", LANES)
-def test_a_hit_and_a_miss_give_the_same_bytes(make, monkeypatch, lane):
+def test_a_hit_waits_for_no_pass_and_is_deeper_than_a_miss(make, monkeypatch, lane):
     parts = make(stop_below=0.4)
-    in_turn, counters, waited = replies(parts, "off", 1000, monkeypatch, **LANES[lane])
-    assert (counters.ahead_hits, counters.ahead_misses, waited.count(0)) == (0, 0, 0)
-    for slices in (1, 3, 1000):  # the next STEP cuts the guesses short, or finds them done
-        frames, counters, quicker = replies(parts, "on", slices, monkeypatch, **LANES[lane])
-        assert frames == in_turn
-        assert counters.ahead_hits + counters.ahead_misses == counters.rounds - 1
-    assert min(counters.ahead_hits, counters.ahead_misses) > 2
-    assert quicker.count(0) > 2
-    assert sum(quicker) < 0.8 * sum(waited)
+    _, counters, rounds = answer_with_ahead(parts, "on", 1000, monkeypatch, **LANES[lane])
+    assert counters.ahead_hits + counters.ahead_misses == counters.rounds - 1
+    hit_depths = [depth for depth, awaited_passes in rounds if not awaited_passes]
+    assert len(hit_depths) > len(rounds) / 2
+
+    _, counters, rounds = answer_with_ahead(parts, "off", 1000, monkeypatch, **LANES[lane])
+    miss_depths, awaited_passes = zip(*rounds, strict=True)
+    assert (counters.ahead_hits, counters.ahead_misses, awaited_passes.count(0)) == (0, 0, 0)
+    assert np.mean(hit_depths) > np.mean(miss_depths)
+
+
+@pytest.mark.parametrize("lane", ["greedy", "match"])
+@pytest.mark.parametrize("slices", [1, 3, 1000])
+def test_the_text_is_the_same_wherever_a_step_cuts_the_guesses_short(make, monkeypatch, lane, slices):
+    parts = make(stop_below=0.4)
+    answer, _, _ = answer_with_ahead(parts, "on", slices, monkeypatch, **LANES[lane])
+    assert answer.ids == build_rig(parts).answer(PROMPT, speculate=False, max_tokens=100, **LANES[lane]).ids
+
+
+@pytest.mark.parametrize("lane", ["greedy", "ratio"])
+def test_without_stop_below_a_hit_has_the_full_depth_too(make, monkeypatch, lane):
+    _, counters, rounds = answer_with_ahead(make(stop_below=0.0), "on", 3, monkeypatch, **LANES[lane])
+    assert counters.ahead_hits > 0
+    assert {depth for depth, _ in rounds[:-4]} == {6}
+
+
+def test_without_trees_a_sampled_round_has_its_usual_drafts_and_waits_less(make, monkeypatch):
+    monkeypatch.setattr(small_drafter, "BRANCHES_PER_PASS", 0)
+    parts = make(stop_below=0.4)
+    usual, _, usual_rounds = answer_with_ahead(parts, "off", 1000, monkeypatch, **LANES["ratio"])
+    answer, _, rounds = answer_with_ahead(parts, "on", 1000, monkeypatch, **LANES["ratio"])
+    assert answer.ids == usual.ids
+    assert sum(awaited for _, awaited in rounds) < 0.8 * sum(awaited for _, awaited in usual_rounds)
+
+
+def test_nothing_is_drawn_ahead_unless_the_sent_chain_is_in_the_cache(make, monkeypatch):
+    """Guesses would otherwise share drawn tokens, and the sizes of their passes would depend on the draws."""
+    worker = make().worker()
+    sampler = worker._chains
+    sampler.drafter.open(0, None)
+    sampler.drafter.add_tokens(0, 0, PROMPT[:-1])
+    chain = Chain(0, 6, DraftPolicy(0.8, 32, Lane.RATIO), PROMPT[-1:], remember=True)
+    sent = Draft(chain, len(PROMPT) - 1, Keys(0, 0, round=100))
+    sampler.sample([sent])
+    sampler.drafter._unready.add(0)
+    seen = passes(worker, monkeypatch)
+    work_ahead(sampler, sent)
+    assert seen == []
 
 
 def test_a_slice_is_one_pass_so_that_a_step_waits_for_no_more(make, monkeypatch):

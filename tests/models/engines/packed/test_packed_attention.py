@@ -5,10 +5,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
-from dspark.models.segments import Segment
+from dspark.models.segments import Segment, TokenTree
 from dspark.native import step_library
 from tests.models.random_sources import source_of
 
@@ -138,3 +139,48 @@ def test_what_sixteen_bit_integers_cannot_hold_spoils_the_logits(projection, sca
     """A pass that is broken must not look sound, because the engine ends only requests whose logits are not finite."""
     stored = with_projections(ONE_LAYER, **{projection: lambda rows: scale * rows})
     assert not np.isfinite(last_logits(stored, TOKENS[:20], int16_kv=True, instructions=instructions)).any()
+
+
+def with_trees(config, text_length, **options):
+    """Return the contexts of a draft model whose only slot holds a text, and then the trunk 1, 2, 3."""
+    model = PackedTarget(config, dict(source_of(config).stored()), threads=2, **options)
+    assert model.description.computes_trees
+    contexts = ModelContexts(model, 1, 600, tree_capacity=620)
+    contexts.open(0, None)
+    contexts.text(0).extend(TOKENS[:text_length])
+    contexts.logits([(0, [1, 2, 3])])
+    return contexts
+
+
+@pytest.mark.parametrize("cache_format", CACHE_FORMATS)
+@pytest.mark.parametrize("text_length", [2, 506])  # the second tree lies in two splits
+def test_each_branch_of_a_tree_has_the_logits_of_its_own_text(cache_format, text_length, instructions):
+    options = {**CACHE_FORMATS[cache_format], "instructions": instructions}
+    contexts = with_trees(replace(CONFIG, windows=()), text_length, **options)
+    batches = [[(9,), (1, 7), (1, 2, 3, 4), (1, 2, 8, 8)], [(1, 7, 5), (9, 6), (1, 2, 8, 8, 8)]]
+    in_tree = {}
+    for paths in batches:
+        answers = contexts.branch_logits(0, [(path, 1) for path in paths], max_rows=5)
+        in_tree |= {path: logits.copy() for path, logits in zip(paths, answers, strict=True)}
+    for path, logits in in_tree.items():
+        expected = contexts.logits([(0, path)]).logits
+        assert np.abs(logits - expected).max() < TOLERANCES.get(cache_format, 0.001) * expected.std()
+
+
+def test_a_window_may_leave_a_branch_nothing_to_see_in_a_split(instructions):
+    contexts = with_trees(replace(CONFIG, windows=(0, 4), max_context=516), 500, instructions=instructions)
+    answers = contexts.branch_logits(0, [((token,), 1) for token in range(12)], max_rows=12)
+    assert np.isfinite(answers).all()
+
+
+def test_a_tree_ends_with_its_slot(instructions):
+    contexts = with_trees(ONE_LAYER, 597, instructions=instructions)
+    paths = [((token,), 1) for token in range(12)]
+    assert [len(contexts.branch_logits(0, paths, max_rows=9)) for _ in range(4)] == [9, 9, 2, 0]
+
+
+@pytest.mark.parametrize("tree", [TokenTree(4, [3]), TokenTree(4, [3, 5]), TokenTree(4, [2, 4]), TokenTree(5, [4])])
+def test_a_tree_that_does_not_fit_its_segment_is_refused(tree, instructions):
+    model = PackedTarget(ONE_LAYER, dict(source_of(ONE_LAYER).stored()), instructions=instructions)
+    with pytest.raises(ValueError, match="tree"):
+        model.forward(model.new_cache(1, 32), [Segment(0, 4, [1, 2], tree=tree)])

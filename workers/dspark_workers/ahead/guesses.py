@@ -1,0 +1,101 @@
+"""What both ways of working ahead share: the outcomes of a round, and the value of preparing a draft for each."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import accumulate
+from operator import mul
+from typing import TypeAlias
+
+from dspark.drafters.kind import Chain
+from dspark_workers.ahead.verifier_stats import CutRates
+from dspark_workers.chain import ChainSampler, Draft, DraftedToken
+
+MIN_SAVED_PASSES = 0.025
+"""The value that the best draft of a pass must have. Further passes would take energy, and gain less than 1 %."""
+FIRST_PASS_VALUE = 0.25
+"""The passes that the pass over the sent chain is assumed to save. It prepares nothing, but all guesses need it."""
+WORTHLESS_SURVIVAL_SHARE = 0.25
+"""The share of `stop_below` at which a further draft is no longer worth the verifier's time, even if it is free."""
+
+Tokens: TypeAlias = tuple[int, ...]
+"""Tokens after a request's committed context. They begin with the anchor of the round that is being verified."""
+
+
+@dataclass(slots=True)
+class Guess:
+    """An `outcome` with its `probability`. Its `depth` drafts are all accepted with probability `survival`."""
+
+    outcome: Tokens
+    probability: float
+    depth: int = 0
+    survival: float = 1.0
+
+
+class Guesses(ABC):
+    """The work ahead for one request until its next STEP. `sent` is the round that the target verifies meanwhile."""
+
+    def __init__(self, sampler: ChainSampler, sent: Draft, cut_rates: CutRates) -> None:
+        self.sent = sent
+        self._sampler = sampler
+        self._cut_rates = cut_rates
+        self._sent_tokens = tuple(sent.chain.tokens[: 1 + sent.drawn])
+        # By index in a chain, the probability that the verifier takes that draft.
+        self._probabilities_verified = list(
+            accumulate((1 - cut_rates.after(depth) for depth in range(sent.chain.depth)), mul)
+        )
+
+    @abstractmethod
+    def estimate_saved_passes(self) -> float:
+        """Return the expected number of passes that the next `advance` saves the verifier, or 0 if nothing is left."""
+
+    @abstractmethod
+    def advance(self, fitting_passes: int) -> None:
+        """Run one pass. `fitting_passes` is how many are expected to end before the STEP, including this one."""
+
+    @abstractmethod
+    def hand_over(self, outcome: Tokens, draft: Draft) -> None:
+        """Give the next round's `draft` what has been prepared for `outcome`, if anything.
+
+        Call this before the outcome is added to the drafter's context.
+        """
+
+    def _make_chain(self, tokens: Sequence[int]) -> Chain:
+        return replace(self.sent.chain, tokens=list(tokens), work_is_fixed=False, ends_below=0.0)
+
+    def _predict_bonus_token(self) -> DraftedToken | None:
+        """Run the sent chain through the drafter, whose KV cache the guesses then share, and predict what follows."""
+        chain = self._make_chain(self._sent_tokens)
+        return self._sampler.take_likeliest(self.sent.answer, chain, next(self._sampler.drafter.next_logits([chain])))
+
+    def _list_guesses(self, bonus: DraftedToken | None) -> Iterator[Guess]:
+        """Yield the outcomes that the drafter can imagine.
+
+        The verifier's token is either an alternative to a draft, or the draft itself where the verifier took no more.
+        """
+        reached = 1.0
+        for depth, drafted in enumerate([*self.sent.history, bonus]):
+            if drafted is None:
+                return
+            accepted = self._sent_tokens[: 1 + depth]
+            for token, share in drafted.alternatives.items():
+                yield Guess((*accepted, token), reached * (1 - drafted.confidence) * share)
+            cut_rate = 1.0 if drafted is bonus else self._cut_rates.after(depth)
+            yield Guess((*accepted, drafted.token), reached * drafted.confidence * cut_rate)
+            reached *= drafted.confidence * (1 - cut_rate)
+
+    def _value_next_draft(self, guess: Guess) -> float:
+        """Return the expected number of passes that one more draft for `guess` is worth.
+
+        While the survival is above `stop_below`, the draft would otherwise be made while the verifier waits, so it
+        saves a whole pass. A deeper draft is worth less, in proportion to its survival.
+        """
+        if guess.depth >= self.sent.chain.depth:
+            return 0.0
+        worth = 1.0
+        if stop_below := self._sampler.drafter.stop_below:
+            survival_ratio = guess.survival * self._probabilities_verified[guess.depth] / stop_below
+            worth = min(1.0, (survival_ratio - WORTHLESS_SURVIVAL_SHARE) / (1 - WORTHLESS_SURVIVAL_SHARE))
+        return guess.probability * max(0.0, worth)

@@ -1,0 +1,44 @@
+"""Prepares a `ratio` round up to its first draw, where `sampled_guesses` cannot draw in advance.
+
+Greedy drafts would be accepted less often than drawn ones. So only logits are kept, and the round is drafted from them
+as from new ones. It still waits for the passes after its first draw. Nothing here reads a random number.
+"""
+
+from __future__ import annotations
+
+from copy import deepcopy
+
+from dspark.drafters.kind import DraftOutput
+from dspark_workers.ahead.greedy_guesses import GreedyGuesses
+from dspark_workers.ahead.guesses import Tokens
+from dspark_workers.ahead.verifier_stats import CutRates
+from dspark_workers.chain import ChainSampler, Draft
+
+NEARLY_CERTAIN_CONFIDENCE = 0.8
+"""The confidence from which a round is expected to take the likeliest token without a draw."""
+
+
+class LogitGuesses(GreedyGuesses):
+    """Follows each guess while its drafts are nearly certain, and keeps the drafter's outputs on the way."""
+
+    def __init__(self, sampler: ChainSampler, sent: Draft, cut_rates: CutRates) -> None:
+        super().__init__(sampler, sent, cut_rates)
+        self._predictions.clear()  # the logits of the drafts that were sent are gone
+        self._outputs: dict[Tokens, DraftOutput] = {}
+
+    def hand_over(self, outcome: Tokens, draft: Draft) -> None:
+        if outcome in self._outputs:
+            anchor_index = len(outcome) - 1
+            draft.prepared_outputs = {
+                text[anchor_index:]: output for text, output in self._outputs.items() if text[: len(outcome)] == outcome
+            }
+
+    def _record_output(self, text: Tokens, output: DraftOutput | None) -> None:
+        super()._record_output(text, output)
+        drafted = self._predictions[text]
+        if output is None or drafted is None:
+            return
+        # The next pass overwrites the drafter's arrays.
+        self._outputs[text] = deepcopy(output)
+        if drafted.confidence < NEARLY_CERTAIN_CONFIDENCE:
+            self._predictions[text] = None

@@ -1,0 +1,111 @@
+"""Draws the next round's drafts in advance, for a request in the `ratio` acceptance mode.
+
+Drawn drafts are accepted more often than the likeliest tokens. But they use the next round's random numbers, and
+neither that round's depth nor its time may depend on those. Otherwise some drafts would be verified more often than
+others.
+
+Invariants:
+
+- The plan is complete before the first draw. It says which guesses advance in which pass, and so how deep each gets.
+- The passes of the plan take the same work whatever is drawn: one new token for each of their guesses.
+- A hit always gets its planned depth. If its STEP comes early, the reply waits for the remaining passes of that guess.
+- A miss gets nothing from here, even if its text was drawn as part of another guess. The guesses live in a token tree,
+  so they leave nothing in the KV cache that would shorten its passes either.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import replace
+from heapq import nlargest
+from math import inf
+
+from dspark.drafters.kind import HostDrafter, tree_drafter_of
+from dspark_workers.ahead.guesses import FIRST_PASS_VALUE, MIN_SAVED_PASSES, Guess, Guesses, Tokens
+from dspark_workers.ahead.verifier_stats import CutRates
+from dspark_workers.chain import USUAL_CONFIDENCE, ChainSampler, Draft
+
+MAX_PLANNED_PASSES = 16
+"""The limit on a plan's length, and so on the wait of a STEP that comes much earlier than those before it."""
+
+
+def can_draw_ahead(drafter: HostDrafter, sent: Draft) -> bool:
+    """Return whether `SampledGuesses` can prepare the round after `sent`.
+
+    Some verifiers number a round by its anchor's position. The keys of a wrong guess could then be a later round's.
+    """
+    is_numbered_by_position = sent.keys.round == sent.anchor_position
+    has_fixed_work = drafter.even_passes and tree_drafter_of(drafter) is not None
+    return has_fixed_work and not sent.chain.policy.certain and not is_numbered_by_position
+
+
+class SampledGuesses(Guesses):
+    """Plans a depth for each likely outcome, and then draws those chains side by side."""
+
+    def __init__(self, sampler: ChainSampler, sent: Draft, cut_rates: CutRates) -> None:
+        super().__init__(sampler, sent, cut_rates)
+        tree_drafter = tree_drafter_of(sampler.drafter)
+        assert tree_drafter is not None
+        self._tree_drafter = tree_drafter
+        self._needs_full_depth = not sampler.drafter.stop_below
+        self._is_planned = False
+        self._batches: deque[list[Tokens]] = deque()  # the outcomes that advance in each remaining pass
+        self._drafts: dict[Tokens, Draft] = {}
+
+    def estimate_saved_passes(self) -> float:
+        if not self._is_planned:
+            return FIRST_PASS_VALUE
+        return inf if self._batches else 0.0  # the plan has already weighed these passes against the time
+
+    def advance(self, fitting_passes: int) -> None:
+        if self._is_planned:
+            self._draw_batch()
+        else:
+            self._plan(min(fitting_passes - 1, MAX_PLANNED_PASSES))
+
+    def hand_over(self, outcome: Tokens, draft: Draft) -> None:
+        guessed = self._drafts.get(outcome)
+        if guessed is None or guessed.keys != draft.keys:
+            return
+        if self._needs_full_depth and guessed.chain.depth < draft.chain.depth:
+            return
+        # The other guesses stay in these passes. Another layout of the tree would round this one's logits otherwise.
+        while any(outcome in batch for batch in self._batches):
+            self._draw_batch()
+        draft.error = guessed.error
+        if guessed.history:  # the tree may have had no room for it
+            draft.prepared = guessed.history[: draft.chain.depth]
+            draft.max_drafts = len(draft.prepared)
+
+    def _plan(self, passes: int) -> None:
+        """Spend each pass on the guesses whose next drafts are worth most, if every draft has the usual confidence."""
+        self._is_planned = True
+        bonus = self._predict_bonus_token()
+        if bonus is None:  # without the sent chain in the KV cache, a guess could build on tokens that another drew
+            return
+        if self._needs_full_depth and passes < self.sent.chain.depth:
+            return
+        guesses = list(self._list_guesses(bonus))
+        for _ in range(passes):
+            worthwhile = filter(self._value_next_draft, guesses)
+            batch = nlargest(self._tree_drafter.branches_per_pass, worthwhile, key=self._value_next_draft)
+            if not batch or self._value_next_draft(batch[0]) < MIN_SAVED_PASSES:
+                break
+            for guess in batch:
+                guess.depth += 1
+                guess.survival *= USUAL_CONFIDENCE
+            self._batches.append([guess.outcome for guess in batch])
+        self._drafts = {guess.outcome: self._begin_round(guess) for guess in guesses if guess.depth}
+
+    def _begin_round(self, guess: Guess) -> Draft:
+        """Return the round that would follow a guess. If the verifier skips its number, that only causes a miss."""
+        sent = self.sent
+        chain = replace(self._make_chain(guess.outcome), depth=guess.depth, work_is_fixed=True)
+        keys = replace(sent.keys, round=(sent.keys.round + 1) % 2**32)
+        return Draft(chain, sent.anchor_position + len(guess.outcome) - 1, keys, answer=sent.answer)
+
+    def _draw_batch(self) -> None:
+        drafts = [self._drafts[outcome] for outcome in self._batches.popleft()]
+        if drafts := [draft for draft in drafts if draft.needs_tokens]:
+            for index, output in self._tree_drafter.branch_logits([draft.chain for draft in drafts]):
+                self._sampler.draw_next(drafts[index], output)
