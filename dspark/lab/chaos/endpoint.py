@@ -47,6 +47,7 @@ if __name__ == "__main__":
         steady_depth(),
         mock.patch.object(drafter_choice, "Rules", SteadyRules),
         mock.patch.dict(vars(rules), WAITS_S),
+        mock.patch.object(rules, "BASELINE_STEPS", 0),  # a fault of the paired machine would miss it meanwhile
         mock.patch.object(engine, "ImageEmbeddings", FewEmbeddings),
         mock.patch.object(encoder, "MAX_REMEMBERED_FILES", REMEMBERED_IMAGE_FILES),
     ):
