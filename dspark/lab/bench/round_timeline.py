@@ -45,7 +45,7 @@ class TracedStep:
     def select_awaited(self, passes: np.ndarray) -> np.ndarray:
         """Return the drafter's passes that lie within this step's wait. `passes` holds starts and ends."""
         starts, ends = passes.T
-        return passes[(starts >= self.start_s) & (ends <= self.drafts_arrived_s)]
+        return passes.compress((starts >= self.start_s) & (ends <= self.drafts_arrived_s), axis=0)
 
     def count_awaited_passes(self, passes: np.ndarray) -> int:
         return len(self.select_awaited(passes))

@@ -383,7 +383,7 @@ def _sources(lanes: Sequence[str], *, few: bool = False) -> Iterator[Distributio
         for slices in (2,) if few else (2, 20):  # after 2, the STEP comes before the guesses are finished
             for verb, drafter in _WAYS_OF_WORKING_AHEAD.items():
                 name = f"a reply {verb} in up to {slices} passes"
-                distributions[name, "ahead", 3] = partial(_ahead, toy, lane, slices, **drafter)
+                distributions[name, "ahead", 3] = partial(_ahead, toy, lane, slices, drafter)
         for (name, part, length), distribution in distributions.items():
             yield DistributionClaim(
                 f"{lane}, {name}: joint distribution of {length} tokens",
@@ -401,7 +401,7 @@ def _late_chain(toy: Toy, lane: str, experts: bool, subject: Subject) -> Sequenc
     return chain_distribution(toy, subject.chain, getattr(subject, lane), late=True, experts=experts)
 
 
-def _ahead(toy: Toy, lane: str, slices: int, subject: Subject, **drafter: bool) -> SequenceDistribution:
+def _ahead(toy: Toy, lane: str, slices: int, drafter: dict[str, bool], subject: Subject) -> SequenceDistribution:
     return ahead_distribution(toy, subject.ahead, getattr(subject, lane), slices, **drafter)
 
 
