@@ -146,6 +146,7 @@ class Step:
             rejections=rejections,
             expected_rejections=expected_rejections,
             is_neutral=is_neutral,
+            context_tokens=sum(len(sequence.tokens) for sequence, _ in self.batch.decoding) // len(self.batch.decoding),
         )
 
     def decide(self, method: RejectionMethod) -> None:

@@ -198,7 +198,7 @@ def test_a_slowdown_of_the_target_counts_if_it_comes_with_the_machine_and_not_if
     server = Server()
     server.slowness["far"] = 0
     server.target_slowness["far"] = 1 + 3.5 * DRAFT_S / PASS_S
-    meter = server.kept().rounds(400).rules.standings["far"].meter
+    meter = server.kept().rounds(1000).rules.standings["far"].meter
     assert meter.reading.gain == pytest.approx(1, abs=0.07)
     server.target_slowness["far"] *= 1.5
     server.rounds(1100)

@@ -4,6 +4,7 @@ from random import Random
 
 import pytest
 
+from dspark_spark.drafting.choice.interference import estimate_slowdown
 from dspark_spark.drafting.choice.throughput import ModelQuality, StepLog, StepSample, estimate_speedup, summarize
 
 
@@ -61,6 +62,14 @@ def test_only_enough_steps_of_the_same_load_are_compared():
     assert estimate_speedup(remote, StepLog()) is None
     assert estimate_speedup(remote, log_of(simulate(12, 0.3, works_ahead=False))) is None
     assert estimate_speedup(remote, log_of(simulate(100, 0.3, works_ahead=False, requests=8))) is None
+
+
+def test_neither_a_busy_moment_nor_a_longer_context_counts_as_a_slowdown_by_the_drafter():
+    local = simulate(192, 0.3, works_ahead=False)
+    remote = simulate(30, 0.3, works_ahead=True, slowness=2) + simulate(200, 0.3, works_ahead=True, slowness=1.1)
+    remote += [step._replace(context_tokens=4000) for step in simulate(500, 0.3, works_ahead=True, slowness=2)]
+    assert estimate_slowdown(log_of(remote), log_of(local)).value == pytest.approx(1.1, abs=0.03)
+    assert estimate_slowdown(log_of(remote), StepLog()).value == 1
 
 
 def test_the_workload_is_that_of_the_latest_steps():

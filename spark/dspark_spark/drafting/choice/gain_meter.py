@@ -6,7 +6,7 @@ import logging
 from typing import NamedTuple
 
 from dspark.process import logs
-from dspark_spark.drafting.choice import throughput
+from dspark_spark.drafting.choice import interference, throughput
 from dspark_spark.drafting.choice.throughput import SAME_MODEL, Estimate, ModelQuality, StepLog, StepSample, Workload
 
 logger = logging.getLogger(__name__)
@@ -41,6 +41,7 @@ class GainMeter:
         self.reading = Reading()
         self._steps = StepLog()
         self._default_model_steps = StepLog()
+        self._slowdown = interference.NO_SLOWDOWN
         self._announced_gain = 0.0
         self._announced_at_step = 0
 
@@ -53,18 +54,17 @@ class GainMeter:
         self._announced_gain = 0.0
         self._announced_at_step = 0
 
-    def record(self, name: str, sample: StepSample, local_steps: StepLog, slowdown: Estimate) -> None:
-        """Record a step of the machine `name`, and renew the `reading` if that is due.
-
-        `slowdown` is the factor by which the machine lengthens the target's passes.
-        """
+    def record(self, name: str, sample: StepSample, local_steps: StepLog) -> None:
+        """Record a step of the machine `name`, and renew the `reading` if that is due."""
         self._steps.append(sample)
         if self._steps.count % UPDATE_STEPS:
             return
+        if self._steps.count <= throughput.WINDOW_STEPS:  # later steps are too far from the baseline
+            self._slowdown = interference.estimate_slowdown(self._steps, local_steps)
         model = self.reading.model
         over_local = throughput.estimate_speedup(self._steps, local_steps, model)
         if over_local is not None:
-            over_local = over_local.divided_by(slowdown)
+            over_local = over_local.divided_by(self._slowdown)
         over_default_model = None
         if model != SAME_MODEL:
             over_default_model = throughput.estimate_speedup(self._steps, self._default_model_steps, model)

@@ -1,61 +1,58 @@
 """Measures how much slower the target's passes are with a remote drafter than with the local one.
 
-Two virtual machines may share a memory bus, and the link takes some of the target's processor. Over minutes, such a
-slowdown cannot be told from drift or from longer contexts. So only the steps on either side of a switch are compared.
+Two virtual machines may share a memory bus, and the link takes some of the target's processor. Only passes with the
+same batch and similar contexts are compared. Drift cannot be told from such a slowdown, so its size enters the error.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
-from itertools import product
-from math import exp, log, sqrt
+from collections import defaultdict
+from math import exp, hypot, sqrt
 from statistics import median
 
-from dspark_spark.drafting.choice.throughput import Estimate, StepSample
+import numpy as np
 
-SIDE_STEPS = 10
-"""The number of steps on each side of a switch. It is less than a trial has."""
-MIN_SWITCHES = 3
-"""The number of switches whose median withstands one that coincided with other work. A new machine has four."""
-KEPT_SWITCHES = 16
+from dspark_spark.drafting.choice.throughput import Estimate, Floats, StepLog
+
+CONTEXT_BUCKET_TOKENS = 256
+BLOCK_STEPS = 16
+"""The number of consecutive steps that count as one observation, since neighbouring passes are slow together."""
+MIN_BLOCKS = 3
 STANDARD_DEVIATIONS_PER_MAD = 1.48
 NO_SLOWDOWN = Estimate(1.0, 0.0)
 
+PassKind = tuple[float, float, float]
+"""The requests, the batch tokens and the bucket of the context."""
 
-class Interference:
-    """The slowdown by each remote machine. `local_name` is the name under which the local drafter's steps come."""
 
-    def __init__(self, local_name: str) -> None:
-        self._local_name = local_name
-        self._recent: deque[tuple[str, StepSample]] = deque(maxlen=2 * SIDE_STEPS)
-        self._log_ratios: dict[str, deque[float]] = defaultdict(lambda: deque(maxlen=KEPT_SWITCHES))
-        self._slowdowns: dict[str, Estimate] = {}
+def estimate_slowdown(remote: StepLog, local: StepLog) -> Estimate:
+    """Return the time of the target's pass with `remote` over that with `local`, or 1 if too few passes are alike."""
+    local_passes = _list_passes(local)
+    times_by_kind = defaultdict(list)
+    for kind, time_s in local_passes:
+        times_by_kind[kind].append(time_s)
+    usual_s = {kind: median(times_s) for kind, times_s in times_by_kind.items()}
+    remote_blocks = _list_block_slowness(_list_passes(remote), usual_s)
+    local_blocks = _list_block_slowness(local_passes, usual_s)
+    if min(len(remote_blocks), len(local_blocks)) < MIN_BLOCKS:
+        return NO_SLOWDOWN
+    # Medians ignore the seconds in which the host hashes a model or stops its drafter. Faster passes are only drift.
+    slowdown = max(1.0, exp(np.median(remote_blocks)))
+    return Estimate(slowdown, hypot(_standard_error(remote_blocks), _standard_error(local_blocks)))
 
-    def slowdown(self, name: str) -> Estimate:
-        """Return the time of the target's pass with this machine drafting, over that with the local drafter."""
-        return self._slowdowns.get(name, NO_SLOWDOWN)
 
-    def record(self, name: str, sample: StepSample) -> None:
-        self._recent.append((name, sample))
-        if len(self._recent) < 2 * SIDE_STEPS:
-            return
-        in_the_middle = {self._recent[SIDE_STEPS - 1][0], self._recent[SIDE_STEPS][0]}
-        if len(in_the_middle) == 2 and self._local_name in in_the_middle:
-            (remote_name,) = in_the_middle - {self._local_name}
-            self._record_switch(remote_name)
+def _list_passes(log: StepLog) -> list[tuple[PassKind, float]]:
+    rows = log.in_order()[["requests", "batch_tokens", "context_tokens", "target_s"]].tolist()
+    return [((requests, batch, context // CONTEXT_BUCKET_TOKENS), time_s) for requests, batch, context, time_s in rows]
 
-    def _record_switch(self, remote_name: str) -> None:
-        local_steps = [step for name, step in self._recent if name == self._local_name]
-        remote_steps = [step for name, step in self._recent if name == remote_name]
-        of_equal_batches = [
-            log(remote.target_s / local.target_s)
-            for local, remote in product(local_steps, remote_steps)
-            if (local.requests, local.batch_tokens) == (remote.requests, remote.batch_tokens)
-        ]
-        log_ratios = self._log_ratios[remote_name]
-        if of_equal_batches:
-            log_ratios.append(median(of_equal_batches))
-        if len(log_ratios) >= MIN_SWITCHES:
-            center = median(log_ratios)
-            deviation = STANDARD_DEVIATIONS_PER_MAD * median(abs(one - center) for one in log_ratios)
-            self._slowdowns[remote_name] = Estimate(exp(center), deviation / sqrt(len(log_ratios)))
+
+def _list_block_slowness(passes: list[tuple[PassKind, float]], usual_s: dict[PassKind, float]) -> Floats:
+    """Return, for each block of comparable steps, the median logarithm of their time over the usual one."""
+    ratios = [time_s / usual_s[kind] for kind, time_s in passes if kind in usual_s]
+    in_whole_blocks = ratios[len(ratios) % BLOCK_STEPS :]
+    medians: Floats = np.median(np.log(in_whole_blocks).reshape(-1, BLOCK_STEPS), axis=1)
+    return medians
+
+
+def _standard_error(values: Floats) -> float:
+    return STANDARD_DEVIATIONS_PER_MAD * float(np.median(np.abs(values - np.median(values)))) / sqrt(len(values))

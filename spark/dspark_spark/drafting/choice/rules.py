@@ -29,7 +29,6 @@ from typing import Literal
 
 from dspark.process import logs
 from dspark_spark.drafting.choice.gain_meter import UPDATE_STEPS, GainMeter
-from dspark_spark.drafting.choice.interference import Interference
 from dspark_spark.drafting.choice.throughput import ModelQuality, StepLog, StepSample
 from dspark_spark.drafting.choice.waits import ERRORS, Ranking, Wait, Waits, estimate_gain, mean_share
 
@@ -113,7 +112,6 @@ class Rules:
         """The number of calls of `change_target`."""
         self._in_passes = in_passes
         self._local_steps = StepLog()
-        self._interference = Interference(LOCAL)
         self._baseline_steps = 0  # those of `_local_steps` that are not neutral
         self._remote_steps = 0
         self._local_waits = Waits()
@@ -156,7 +154,6 @@ class Rules:
         if is_switching or sample.target_s <= 0:
             return
         if LOCAL in drafters:
-            self._interference.record(LOCAL, sample)
             self._local_steps.append(sample)
             if not sample.is_neutral:
                 self._baseline_steps += 1
@@ -164,8 +161,7 @@ class Rules:
         self._remote_steps += 1
         if len(drafters) == 1:
             (name,) = drafters
-            self._interference.record(name, sample)
-            self.standings[name].meter.record(name, sample, self._local_steps, self._interference.slowdown(name))
+            self.standings[name].meter.record(name, sample, self._local_steps)
 
     def set_model(self, name: str, model: ModelQuality) -> None:
         """Record the draft model that a machine runs. With another one than before, it gets a new trial."""
@@ -182,7 +178,6 @@ class Rules:
         self.trial = None
         self._local_waits.clear()
         self._local_steps = StepLog()
-        self._interference = Interference(LOCAL)
         self._baseline_steps = 0
         self._remote_steps = 0
         self._target_s = 0.0

@@ -55,6 +55,8 @@ class StepSample(NamedTuple):
     """The sum of one minus the confidence, over the judged drafts."""
     is_neutral: bool = False
     """Whether the step would have been the same with any drafter, as one with only prompt lookup is."""
+    context_tokens: int = 0
+    """The mean length of the requests' texts."""
 
 
 class ModelQuality(NamedTuple):
@@ -104,9 +106,12 @@ class StepLog:
         self._ring[self.count % WINDOW_STEPS] = sample
         self.count += 1
 
+    def in_order(self) -> Steps:
+        return np.roll(self._ring[: self.count], -self.count)
+
     def split_by_load(self) -> dict[int, Steps]:
         """Return the steps of each load that has enough. A load is a number of requests within a power of two."""
-        steps = np.roll(self._ring[: self.count], -self.count)
+        steps = self.in_order()
         loads = np.log2(steps["requests"]).astype(np.int64)
         counts = np.bincount(loads[steps["is_neutral"] == 0])
         return {load: steps[loads == load] for load, count in enumerate(counts) if count >= MIN_STEPS}
