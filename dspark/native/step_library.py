@@ -394,7 +394,7 @@ class Exchange(ctypes.Structure):
         ("boxes", _POINTER),
         ("rank", _LONG),
         ("size", _LONG),
-        ("deadline_ns", _LONG),
+        ("timeout_ns", _LONG),
         ("step", _LONG),
         ("status", _LONG),
         ("at_fault", _LONG),

@@ -15,7 +15,7 @@ static void *arena_alloc(arena *scratch, int64_t bytes)
 {
     void *memory = scratch->base ? scratch->base + scratch->used : NULL;
     /* A spare cache line separates the buffers, so that prefetching past one does not take a line of the next. */
-    scratch->used += (size_t)round_up(bytes, 64) + 64;
+    scratch->used += (size_t)round_up(bytes, CACHE_LINE_BYTES) + CACHE_LINE_BYTES;
     return memory;
 }
 

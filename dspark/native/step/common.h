@@ -25,6 +25,9 @@
 /* The quantisation block size, like ggml's QK8_0: this many consecutive weights or activations share a scale. It is a
  * multiple of every panel width, so matrices and buffers are padded to it. */
 #define BLOCK 32
+
+#define CACHE_LINE_BYTES 64
+
 /* These two limits size arrays on the stack. Larger models do not run in these kernels. */
 #define MAX_HEAD_DIM 512
 #define MAX_CONV_KERNEL_SIZE 16

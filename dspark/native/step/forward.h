@@ -110,7 +110,8 @@ static int run_delta_net(thread_context *ctx, const decoder_layer *layer, int ca
         run_row_stage(ctx, store_delta_inputs);
         return send_attention_output(ctx, layer);
     }
-    return run_residual_stage(ctx, store_delta_inputs_and_project_output, &layer->out, NULL) && !cache_only;
+    return run_residual_stage(ctx, store_delta_inputs_and_project_output, &layer->out, /*output_norm=*/NULL) &&
+           !cache_only;
 }
 
 /* Add the output of the dense FFN or the MoE to the residual stream. */

@@ -22,7 +22,7 @@ const kernel_table KERNEL_TABLE_NAME = {
     .benchmark_multiply = benchmark_multiply,
     .panel_columns = PANEL_COLUMNS,
     .interleaves_k_quants = INTERLEAVE_K_QUANTS,
-    .q8_is_unsigned = HAS_UNSIGNED_OFFSET(FORMAT_Q8_0, 1),
+    .q8_is_unsigned = HAS_UNSIGNED_OFFSET(FORMAT_Q8_0, /*INT8=*/1),
 };
 
 #endif

@@ -72,8 +72,9 @@ typedef struct {
     work_queues queues;
 } matmul_job;
 
-/* Return whether this is the matrix-vector product of a drafter's low-rank Markov head. Its panels are so short that
- * the general loop's overhead per panel would take most of the time. */
+/* Return whether this is a Q8_0 matrix-vector product with at most 128 inputs. A drafter computes one for each draft
+ * token, to add a low-rank bigram term to its logits (see `dspark_step_markov`). Its panels are so short that the
+ * general loop's overhead per panel would take most of the time. */
 INLINE int is_short_gemv(const matmul_args *args)
 {
     const matrix *weight = &args->weight;
@@ -81,17 +82,24 @@ INLINE int is_short_gemv(const matmul_args *args)
            !weight->bias && weight->in_features <= 4 * BLOCK;
 }
 
-/* Compute some columns of such a product. The weights are used for every draft token, so they are in the cache. */
+/* `short_gemv` prefetches its addend and its output this many columns ahead. */
+#define GEMV_PREFETCH_COLUMNS (16 * PANEL_COLUMNS)
+/* The whole cache lines that the fp32 outputs of one panel fill. */
+#define PANEL_OUTPUT_LINES (PANEL_COLUMNS * (int)sizeof(float) / CACHE_LINE_BYTES)
+
+/* Compute some columns of such a product. The weights are used for every draft token, so they are in the cache, and
+ * INT8_CACHED selects the int8 kernel without its pauses for memory. */
 static void short_gemv(const matmul_args *args, const activations *x, range columns)
 {
     const matrix weight = args->weight;
-    const char *quants = x->quants[encoding_for(FORMAT_Q8_0, 1)];
+    const char *quants = x->quants[encoding_for(FORMAT_Q8_0, /*int8_activations=*/1)];
     for (int64_t column = columns.begin; column < columns.end; column += PANEL_COLUMNS) {
         output_tile y;
-        prefetch((const char *)(args->addend + column + 16 * PANEL_COLUMNS), 4 * PANEL_COLUMNS);
-        prefetch_for_write(args->y + column + 16 * PANEL_COLUMNS, PANEL_COLUMNS / 16, 64);
-        gemm_quantized(1, FORMAT_Q8_0, INT8_CACHED, panel_at(&weight, column), quants, weight.in_features / BLOCK, y,
-                       (vec_i32){0}, NULL);
+        prefetch((const char *)(args->addend + column + GEMV_PREFETCH_COLUMNS), PANEL_COLUMNS * sizeof(float));
+        prefetch_for_write(args->y + column + GEMV_PREFETCH_COLUMNS, PANEL_OUTPUT_LINES, CACHE_LINE_BYTES);
+        gemm_quantized(/*ROWS=*/1, FORMAT_Q8_0, INT8_CACHED, panel_at(&weight, column), quants,
+                       weight.in_features / BLOCK, y,
+                       /*lookup_table=*/(vec_i32){0}, /*super_scales=*/NULL);
         EACH_VECTOR(v)
             store(args->y + column + v * LANES, load(args->addend + column + v * LANES) + y[0][v]);
     }
@@ -105,7 +113,7 @@ static void matmul_share(void *context, int thread_index, int thread_count)
     const thread_context *ctx =
         &(thread_context){.queues = job->queues, .thread_index = thread_index, .thread_count = thread_count};
     if (!is_short_gemv(args)) {
-        matmul(ctx, &args->weight, &job->x, args->rows, args->addend, 1, args->y);
+        matmul(ctx, &args->weight, &job->x, args->rows, args->addend, /*scale=*/1, args->y);
         return;
     }
     task_iterator tasks = RANGE_TASKS(args->weight.out_features, PANEL_COLUMNS, NO_CLAIM_LIMIT);
@@ -128,8 +136,8 @@ static size_t run_matmul(const matmul_args *args, int threads)
         return scratch.used;
     reset_work_queues(&job.queues, thread_count, thread_count);
     for (int64_t r = 0; r < args->rows; r++)
-        quantize_row(&job.x, r, 0, args->x + r * buffer.in_features, buffer.in_features);
-    store_super_scales(&job.x, 0, args->rows);
+        quantize_row(&job.x, r, /*first_input=*/0, args->x + r * buffer.in_features, buffer.in_features);
+    store_super_scales(&job.x, /*row=*/0, args->rows);
     if (args->openmp)
         dispatch_on_openmp(args->openmp, matmul_share, &job, thread_count);
     else

@@ -22,9 +22,9 @@ static void accumulate_values(int format, int row_count, const char *panel, cons
                               int64_t position_count, output_tile y)
 {
     if (format == FORMAT_F32)
-        DISPATCH_ROWS(row_count, gemm_float, FORMAT_F32, 1, panel, x, stride, position_count, y)
+        DISPATCH_ROWS(row_count, gemm_float, FORMAT_F32, /*ACCUMULATE=*/1, panel, x, stride, position_count, y)
     else
-        DISPATCH_ROWS(row_count, gemm_float, FORMAT_F16, 1, panel, x, stride, position_count, y)
+        DISPATCH_ROWS(row_count, gemm_float, FORMAT_F16, /*ACCUMULATE=*/1, panel, x, stride, position_count, y)
 }
 
 /* Write one split's partial to `out` for each of up to MAX_QUERY_BATCH `queries` [query_count, head_dim], which are
@@ -52,7 +52,7 @@ static void attend_floats(const kv_head_view *kv, const float *queries, int quer
     output_tile y;
     /* Compute the scores Q @ K^T, one panel of positions at a time. */
     for (int64_t i = 0, index = base_index; i < score_count; i += PANEL_COLUMNS, index = next_panel_index(kv, index)) {
-        prefetch_next(prefetcher, 4);
+        prefetch_next(prefetcher, /*bursts=*/4);
         EACH_QUERY_TILE(tile, query, row_count, tiles) {
             gemm(row_count, kv->keys + index * kv->head_dim * element_bytes, queries + query * kv->head_dim,
                  kv->head_dim, kv->head_dim, y);
@@ -66,14 +66,14 @@ static void attend_floats(const kv_head_view *kv, const float *queries, int quer
     prefetch(values, PREFETCH_DISTANCE / 4);
     for (int query = 0; query < query_count; query++) {
         const range visible_from_base = {visible[query].begin - base, visible[query].end - base};
-        prefetch_next(prefetcher, 4);
+        prefetch_next(prefetcher, /*bursts=*/4);
         apply_tree_mask(mask, query, visible[query], base, scores + query * stride);
         softmax_for_floats(scores + query * stride, visible_from_base, score_count, sinks[query], out[query]);
     }
 
     /* Multiply the weights with V, one panel of dimensions at a time. */
     for (int64_t dim = 0; dim < kv->head_dim; dim += PANEL_COLUMNS) {
-        prefetch_next(prefetcher, 4);
+        prefetch_next(prefetcher, /*bursts=*/4);
         EACH_QUERY_TILE(tile, query, row_count, tiles) {
             const float *tile_weights = scores + query * stride + first_position - base;
             gemm(row_count, values + dim * kv->capacity * element_bytes, tile_weights, stride, before_wrap, y);

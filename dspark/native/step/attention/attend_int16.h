@@ -146,7 +146,7 @@ static void attend_int16(const kv_head_view *kv, const float *queries, int query
     for (int64_t i = 0, index = base_index; i < score_count; i += PANEL_COLUMNS, index = next_panel_index(kv, index)) {
         const char *keys = kv->keys + 2 * index * head_dim;
         vec_f32 key_scales[2];
-        prefetch_next(prefetcher, 4);
+        prefetch_next(prefetcher, /*bursts=*/4);
         /* The softmax will need the first panel of values, for their scales. */
         prefetch(kv->values + index * position_bytes, PANEL_COLUMNS * position_bytes);
         EACH_VECTOR(v) {
@@ -172,7 +172,7 @@ static void attend_int16(const kv_head_view *kv, const float *queries, int query
         for (int query = first_query; query < first_query + row_count; query++) {
             const range visible_from_base = {visible[query].begin - base, visible[query].end - base};
             float *weights = scores + query * stride;
-            prefetch_next(prefetcher, 4);
+            prefetch_next(prefetcher, /*bursts=*/4);
             apply_tree_mask(mask, query, visible[query], base, weights);
             softmax_for_integers(weights, visible_from_base, block_count * BLOCK, sinks[query], value_scale_ring,
                                  out[query]);
@@ -189,7 +189,7 @@ static void attend_int16(const kv_head_view *kv, const float *queries, int query
         const char *values = panel + base_index * position_bytes;
         const char *next_values =
             dim + PANEL_COLUMNS < head_dim ? values + kv->capacity * position_bytes : next_split_keys;
-        prefetch_next(prefetcher, 4);
+        prefetch_next(prefetcher, /*bursts=*/4);
         EACH_QUERY_TILE(tile, query, row_count, tiles) {
             const prefetch_stream stream = prefetch_stream_of_tile(next_values, value_prefetches, tile);
             accumulate_int16(row_count, values, quants[tile], blocks_before_wrap, stream, zero_sums, sums);

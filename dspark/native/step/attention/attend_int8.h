@@ -33,12 +33,12 @@ enum { KEY_SIDE, VALUE_SIDE };
 INLINE void dot_kv_block_part(const int ROWS, const int SIDE, const char *block, const activation_block *x_block,
                               int part, prefetch_stream *stream, vec_i32 acc[][2])
 {
-    const int groups = BLOCK / INT8_GROUP / PARTS_PER_BLOCK(FORMAT_Q8_0, 1);
+    const int groups = BLOCK / INT8_GROUP / PARTS_PER_BLOCK(FORMAT_Q8_0, /*INT8=*/1);
     EACH_ROW(r, ROWS) {
         vec_i32 initial = {0};
-        if (SIDE == KEY_SIDE && HAS_UNSIGNED_OFFSET(FORMAT_Q8_0, 1)) {
+        if (SIDE == KEY_SIDE && HAS_UNSIGNED_OFFSET(FORMAT_Q8_0, /*INT8=*/1)) {
             initial = broadcast_word(x_block->offset_correction[part] + r);
-            if (PARTS_PER_BLOCK(FORMAT_Q8_0, 1) == 1)
+            if (PARTS_PER_BLOCK(FORMAT_Q8_0, /*INT8=*/1) == 1)
                 initial = ADD_ACCUMULATORS(initial, broadcast_word(x_block->offset_correction[1] + r));
         }
         EACH_VECTOR(v)
@@ -71,13 +71,14 @@ INLINE void gemm_kv_int8(const int ROWS, const int SIDE, const char *panel, cons
     for (int b = 0; b < block_count; b++, panel += BLOCK * PANEL_COLUMNS) {
         const activation_block *x_block = int8_block_at(x_tile, b);
         vec_i32 acc[TILE_ROWS][2], second_acc[TILE_ROWS][2];
-        dot_kv_block_part(ROWS, SIDE, panel, x_block, 0, &stream, acc);
-        if (PARTS_PER_BLOCK(FORMAT_Q8_0, 1) == 2)
-            dot_kv_block_part(ROWS, SIDE, panel, x_block, 1, &stream, second_acc);
+        dot_kv_block_part(ROWS, SIDE, panel, x_block, /*part=*/0, &stream, acc);
+        if (PARTS_PER_BLOCK(FORMAT_Q8_0, /*INT8=*/1) == 2)
+            dot_kv_block_part(ROWS, SIDE, panel, x_block, /*part=*/1, &stream, second_acc);
         EACH_ROW(r, ROWS) {
             const vec_f32 scale = broadcast(x_block->scale[r]);
             EACH_VECTOR(v) {
-                const vec_i32 sum = PARTS_PER_BLOCK(FORMAT_Q8_0, 1) == 2 ? acc[r][v] + second_acc[r][v] : acc[r][v];
+                const vec_i32 sum =
+                    PARTS_PER_BLOCK(FORMAT_Q8_0, /*INT8=*/1) == 2 ? acc[r][v] + second_acc[r][v] : acc[r][v];
                 y[r][v] = fmadd(i32_to_f32(sum), scale, y[r][v]);
             }
             /* This keeps `y` in memory, because the integer accumulators need the registers. */
@@ -164,16 +165,16 @@ static void attend_int8(const kv_head_view *kv, const float *queries, int query_
     /* Quantise the queries. */
     EACH_QUERY_TILE(tile, query, row_count, tiles) {
         activations query_buffer = {.in_features = head_dim};
-        query_buffer.quants[encoding_for(FORMAT_Q8_0, 1)] = quants[tile];
+        query_buffer.quants[encoding_for(FORMAT_Q8_0, /*int8_activations=*/1)] = quants[tile];
         for (int r = 0; r < row_count; r++)
-            quantize_row(&query_buffer, r, 0, queries + (query + r) * head_dim, head_dim);
+            quantize_row(&query_buffer, r, /*first_input=*/0, queries + (query + r) * head_dim, head_dim);
     }
 
     /* Compute the scores Q @ K^T, one panel of positions at a time. */
     const prefetch_plan key_prefetches = plan_prefetches(PANEL_COLUMNS * head_dim, tiles.count);
     for (int64_t i = 0, index = base_index; i < score_count; i += PANEL_COLUMNS, index = next_panel_index(kv, index)) {
         const char *keys = kv->keys + index * head_dim;
-        prefetch_next(prefetcher, 4);
+        prefetch_next(prefetcher, /*bursts=*/4);
         prefetch((const char *)(kv->key_scales + index + 4 * PANEL_COLUMNS), 4 * PANEL_COLUMNS);
         prefetch((const char *)(kv->value_scales + index), 4 * PANEL_COLUMNS);
         EACH_QUERY_TILE(tile, query, row_count, tiles) {
@@ -194,9 +195,9 @@ static void attend_int8(const kv_head_view *kv, const float *queries, int query_
     EACH_QUERY_TILE(tile, first_query, row_count, tiles)
         for (int query = first_query; query < first_query + row_count; query++) {
             const range visible_from_base = {visible[query].begin - base, visible[query].end - base};
-            prefetch_next(prefetcher, 4);
+            prefetch_next(prefetcher, /*bursts=*/4);
             for (int64_t i = 0; i < bytes_per_query; i += 64)
-                prefetch(values + query * bytes_per_query + i, 64);
+                prefetch(values + query * bytes_per_query + i, /*bytes=*/64);
             apply_tree_mask(mask, query, visible[query], base, scores + query * stride);
             softmax_for_integers(scores + query * stride, visible_from_base, block_count * BLOCK, sinks[query],
                                  value_scales, out[query]);
@@ -210,7 +211,7 @@ static void attend_int8(const kv_head_view *kv, const float *queries, int query_
     for (int64_t dim = 0; dim < head_dim; dim += PANEL_COLUMNS) {
         const char *next_panel =
             dim + PANEL_COLUMNS < head_dim ? values + (dim + PANEL_COLUMNS) * kv->capacity : next_split_keys;
-        prefetch_next(prefetcher, 4);
+        prefetch_next(prefetcher, /*bursts=*/4);
         EACH_QUERY_TILE(tile, query, row_count, tiles) {
             const prefetch_stream stream = prefetch_stream_of_tile(next_panel, value_prefetches, tile);
             clear_tile(y);

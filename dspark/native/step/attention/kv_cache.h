@@ -122,7 +122,7 @@ INLINE void scatter_into_column(const size_t field_bytes, const char *src, int64
 /* Add 128 to each int8 quant, if this instruction set needs unsigned weights. */
 INLINE void make_keys_unsigned(char *quants, int64_t count)
 {
-    for (int64_t i = 0; HAS_UNSIGNED_OFFSET(FORMAT_Q8_0, 1) && i < count; i += 8) {
+    for (int64_t i = 0; HAS_UNSIGNED_OFFSET(FORMAT_Q8_0, /*INT8=*/1) && i < count; i += 8) {
         uint64_t word;
         memcpy(&word, quants + i, sizeof word);
         word ^= 0x8080808080808080u;
@@ -142,7 +142,7 @@ INLINE void prefetch_key_for_write(const kv_head_view *kv, int64_t position, int
     const int64_t bytes_per_dim = PANEL_COLUMNS * element_size(kv->format);
     position = ring_index(kv, position);
     prefetch_for_write(kv->keys + (position / PANEL_COLUMNS * kv->head_dim + first_dim) * bytes_per_dim,
-                       count * bytes_per_dim / 64, 64);
+                       count * bytes_per_dim / CACHE_LINE_BYTES, CACHE_LINE_BYTES);
 }
 
 /* Prefetch the cache lines that `store_value` will write. */
@@ -169,14 +169,14 @@ static void store_key(const kv_head_view *kv, int64_t position, int64_t first_di
     const int64_t column = position % PANEL_COLUMNS;
     if (kv->format == FORMAT_KV_INT16) {
         quantize_int16_key(x, count, converted);
-        scatter_into_column(4, converted, count / 2, panel + 4 * column);
+        scatter_into_column(/*field_bytes=*/4, converted, count / 2, panel + 4 * column);
         return;
     }
     convert_to_kv_format(kv->format, x, count, kv->key_scales, position, converted);
     if (kv->format == FORMAT_F32) {
-        scatter_into_column(4, converted, count, panel + 4 * column);
+        scatter_into_column(/*field_bytes=*/4, converted, count, panel + 4 * column);
     } else if (kv->format == FORMAT_F16) {
-        scatter_into_column(2, converted, count, panel + 2 * column);
+        scatter_into_column(/*field_bytes=*/2, converted, count, panel + 2 * column);
     } else {
         make_keys_unsigned(converted, count);
         scatter_into_column(INT8_GROUP, converted, count / INT8_GROUP, panel + INT8_GROUP * column);
@@ -207,12 +207,12 @@ static void store_value(const kv_head_view *kv, int64_t position, int64_t first_
     position = ring_index(kv, position);
     if (kv->format == FORMAT_KV_INT16) {
         quantize_int16_value(x, count, converted);
-        interleave_value(2, kv, position, converted);
+        interleave_value(/*element_bytes=*/2, kv, position, converted);
         return;
     }
     convert_to_kv_format(kv->format, x, count, kv->value_scales, position, converted);
     if (kv->format == FORMAT_KV_INT8) {
-        interleave_value(1, kv, position, converted);
+        interleave_value(/*element_bytes=*/1, kv, position, converted);
         return;
     }
     for (int64_t i = 0; i < count; i += PANEL_COLUMNS) {

@@ -50,6 +50,7 @@ static void quantize_int16_head(const float *x, int64_t head_dim, float min_scal
 {
     uint32_t bits;
     memcpy(&bits, &min_scale, sizeof bits);
+    /* Take the exponent field of `min_scale`, add 1 for the next power of two, change its bias, and clamp it. */
     const int exponent =
         (int)min_i64(max_i64((int)(bits >> 23 & 255) + 1 - FP32_BIAS + EXPONENT_BIAS, 0), NAN_EXPONENT);
     const vec_f32 inverse_scale =

@@ -27,7 +27,7 @@ INLINE void dot_queries_with_keys(const int FORMAT, const char *const keys[KEY_T
     for (int64_t i = 0; i < head_dim; i += LANES) {
         vec_f32 key[KEY_TILE];
         UNROLLED for (int k = 0; k < KEY_TILE; k++)
-            key[k] = load_float_weights(FORMAT, keys[k] + i * element_size(FORMAT), 0, 0);
+            key[k] = load_float_weights(FORMAT, keys[k] + i * element_size(FORMAT), /*index_in_pair=*/0, /*v=*/0);
         UNROLLED for (int q = 0; q < QUERY_TILE; q++) {
             vec_f32 query = load(queries + min_i64(q, query_count - 1) * head_dim + i);
             PIN_REGISTER(query);
@@ -46,17 +46,20 @@ INLINE void dot_queries_with_keys(const int FORMAT, const char *const keys[KEY_T
 /* Keys are prefetched this many positions ahead, because the CPU cannot predict where the next block is. */
 #define KEY_PREFETCH_POSITIONS 12
 
+/* Prefetches reach to the end of the chunk after the last one, which may itself be almost empty. */
+#define LIST_PADDING (2 * VALUE_CHUNK)
+
 /* The positions of one split. The last is repeated after them, so that tiles and prefetches need no bounds checks. */
 typedef struct {
     int64_t count;
-    int32_t positions[SPARSE_KV_SPLIT + 2 * VALUE_CHUNK];
+    int32_t positions[SPARSE_KV_SPLIT + LIST_PADDING];
 } position_list;
 
 /* Prefetch the keys or the values of `count` positions. */
 INLINE void prefetch_positions(const char *rows, int64_t row_bytes, const int32_t *positions, int64_t count)
 {
     for (int64_t i = 0; i < count; i++)
-        for (int64_t offset = 0; offset < row_bytes; offset += 64)
+        for (int64_t offset = 0; offset < row_bytes; offset += CACHE_LINE_BYTES)
             __builtin_prefetch(rows + positions[i] * row_bytes + offset);
 }
 
@@ -120,7 +123,8 @@ INLINE void sum_values(const int FORMAT, const kv_head_view *kv, const position_
                 for (int64_t i = 0; i < count; i++) {
                     vec_f32 value[2];
                     EACH_VECTOR(v)
-                        value[v] = load_float_weights(FORMAT, values[i] + dim * element_size(FORMAT), 0, v);
+                        value[v] =
+                            load_float_weights(FORMAT, values[i] + dim * element_size(FORMAT), /*index_in_pair=*/0, v);
                     UNROLLED for (int q = 0; q < QUERY_TILE; q++)
                         EACH_VECTOR(v)
                             sums[q][v] = fmadd(value[v], broadcast(weight_rows[q][i]), sums[q][v]);

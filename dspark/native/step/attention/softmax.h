@@ -101,13 +101,13 @@ INLINE void softmax_split(const int FOR_INTEGERS, float *scores, range visible, 
 
 static void softmax_for_floats(float *scores, range visible, int64_t count, float sink, attention_partial *out)
 {
-    softmax_split(0, scores, visible, count, sink, (scale_ring){0}, out);
+    softmax_split(/*FOR_INTEGERS=*/0, scores, visible, count, sink, (scale_ring){0}, out);
 }
 
 static void softmax_for_integers(float *scores, range visible, int64_t count, float sink, scale_ring value_scales,
                                  attention_partial *out)
 {
-    softmax_split(1, scores, visible, count, sink, value_scales, out);
+    softmax_split(/*FOR_INTEGERS=*/1, scores, visible, count, sink, value_scales, out);
 }
 
 /* Merge the partial of the next split into that of the earlier ones, rescaling the one with the lower maximum. */

@@ -39,7 +39,7 @@ static void attention_gate_projection(const thread_context *ctx)
 {
     const matrix *gate = &current_layer(ctx)->attention_gate;
     const activations normed = normed_input(ctx, first_panel(ctx, gate, PANEL_COLUMNS));
-    matmul(ctx, gate, &normed, ctx->pass->rows, NULL, 1, ctx->projected);
+    matmul(ctx, gate, &normed, ctx->pass->rows, /*addend=*/NULL, /*scale=*/1, ctx->projected);
 }
 
 /* Return the attention mask of a row, as a range of positions. `row` counts from the start of the segment. */
@@ -177,7 +177,7 @@ static void attend_shared_split(const thread_context *ctx, const query_batch *ba
     atomic_store_explicit(ctx->splits_done + first_partial, 0, memory_order_relaxed);
     for (int q = 0; q < batch->count; q++) {
         const range visible = splits_of(batch->visible[q]);
-        attention_partial *merged = partial_at(ctx->local_partials, 0, head_dim);
+        attention_partial *merged = partial_at(ctx->local_partials, /*index=*/0, head_dim);
         memcpy(merged, shared_partial(partials, batch, visible.begin - splits.begin, q),
                (size_t)partial_bytes(head_dim));
         for (int64_t next = visible.begin + 1; next < visible.end; next++)
@@ -204,7 +204,7 @@ static attention_plan plan_attention(const thread_context *ctx, const segment *s
 {
     const int64_t kv_heads = current_layer(ctx)->kv_heads;
     attention_plan plan = {
-        splits_of((range){visible_positions(ctx, seg, 0).begin, seg->start_position + seg->row_count}),
+        splits_of((range){visible_positions(ctx, seg, /*row=*/0).begin, seg->start_position + seg->row_count}),
         .query_count = ctx->net->heads / kv_heads * seg->row_count};
     plan.parallel_splits = seg->row_count <= MAX_DECODE_ROWS ? plan.splits.end - plan.splits.begin : 1;
     const int64_t tasks_per_batch = ctx->pass->segment_count * kv_heads * plan.parallel_splits;
@@ -237,7 +237,7 @@ static void dense_attention(const thread_context *ctx)
     int64_t partials_before = 0;
     for (int64_t i = 1; i < ctx->pass->segment_count; i++)
         task_count += plan_attention(ctx, seg + i).task_count;
-    EACH_TASK(ctx, task, task_count, 1, 1) {
+    EACH_TASK(ctx, task, task_count, /*step=*/1, /*claim_limit=*/1) {
         /* Move to the segment that holds this task. A stolen task may be in an earlier one. */
         while (task >= tasks_before + plan.task_count) {
             tasks_before += plan.task_count;
@@ -286,7 +286,7 @@ static int threads_for_attention(const thread_context *ctx)
     int64_t scores_per_head = 0;
     for (const segment *seg = ctx->pass->segments; seg < ctx->pass->segments + ctx->pass->segment_count; seg++)
         scores_per_head +=
-            seg->row_count * (seg->start_position + seg->row_count - visible_positions(ctx, seg, 0).begin);
+            seg->row_count * (seg->start_position + seg->row_count - visible_positions(ctx, seg, /*row=*/0).begin);
     return threads_for_bytes(ctx->max_threads, 2 * scores_per_head * ctx->net->heads * current_layer(ctx)->head_dim);
 }
 

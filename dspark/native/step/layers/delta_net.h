@@ -45,11 +45,11 @@ static void delta_net_input_projection(const thread_context *ctx)
                                       {&delta->a, NULL, columns.a},
                                       {&delta->z, NULL, columns.z}};
     const int64_t first_column = thread_share(ctx, columns.width, PANEL_COLUMNS).begin;
-    const projection *current = projection_at(projections, 4, first_column);
+    const projection *current = projection_at(projections, /*count=*/4, first_column);
     const activations normed = normed_input(ctx, panel_at(current->weight, first_column - current->first_column));
     task_iterator tasks = MATMUL_TASKS(columns.width, PANEL_COLUMNS, ctx->pass->rows, ctx->net->hidden_size);
     EACH_TILE(ctx, tasks, column, row, row_count) {
-        current = projection_at(projections, 4, column);
+        current = projection_at(projections, /*count=*/4, column);
         float *out = ctx->projected + row * columns.width + column;
         output_tile y;
         prefetch_for_write(out, row_count, 4 * columns.width);
@@ -134,7 +134,7 @@ static delta_row prepare_delta_row(const thread_context *ctx, const segment *seg
     causal_conv_silu(delta, window, sizes->kernel_size, 2 * key_channels + head * sizes->value_dim, sizes->value_dim,
                      row.value);
     l2_normalize(row.query, sizes->key_dim, 1 / sqrtf((float)sizes->key_dim));
-    l2_normalize(row.key, sizes->key_dim, 1);
+    l2_normalize(row.key, sizes->key_dim, /*length=*/1);
     const delta_inputs inputs = delta_inputs_at(ctx, seg, position);
     /* The decay is exp(-exp(A_log) * softplus(a + dt_bias)), and beta is sigmoid(b). */
     const float a = inputs.a[head] + delta->dt[head];
@@ -238,7 +238,7 @@ static void run_head_recurrence(const thread_context *ctx, const segment *seg, i
 static void delta_net_recurrence(const thread_context *ctx)
 {
     const int64_t heads = ctx->net->delta.value_heads;
-    EACH_TASK(ctx, i, ctx->pass->segment_count * heads, 1, 1)
+    EACH_TASK(ctx, i, ctx->pass->segment_count * heads, /*step=*/1, /*claim_limit=*/1)
         run_head_recurrence(ctx, ctx->pass->segments + i / heads, i % heads);
     prefetch_next_matmul(ctx, &current_layer(ctx)->out, PANEL_COLUMNS);
 }

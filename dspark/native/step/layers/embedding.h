@@ -60,7 +60,8 @@ static void mtp_norm_inputs(const thread_context *ctx)
 static void mtp_input_projection(const thread_context *ctx)
 {
     float *residual = ctx->net->stream_count ? ctx->streams.values : ctx->residual;
-    matmul(ctx, &ctx->net->mtp_projection, &ctx->intermediate, mtp_input_rows(ctx), NULL, 1, residual);
+    matmul(ctx, &ctx->net->mtp_projection, &ctx->intermediate, mtp_input_rows(ctx), /*addend=*/NULL, /*scale=*/1,
+           residual);
 }
 
 #endif

@@ -76,7 +76,8 @@ INLINE vec_f32 gated_activation(const network *net, vec_f32 gate, vec_f32 up)
 /* Stage: apply the down projection into `ctx->sublayer_output`, for a shared expert or before an all-reduce. */
 static void ffn_down_to_buffer(const thread_context *ctx)
 {
-    matmul(ctx, &current_layer(ctx)->down, &ctx->intermediate, ctx->pass->rows, NULL, 1, ctx->sublayer_output);
+    matmul(ctx, &current_layer(ctx)->down, &ctx->intermediate, ctx->pass->rows, /*addend=*/NULL, /*scale=*/1,
+           ctx->sublayer_output);
 }
 
 /* Compute the dense FFN or the shared expert into `sublayer_output`, without adding it to the residual stream. */

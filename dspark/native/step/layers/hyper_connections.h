@@ -102,9 +102,9 @@ static void quantize_normed_stream(const thread_context *ctx, int64_t stream, ra
         const float scale = ctx->streams.norm_scales[stream_index(ctx, row, stream)];
         for (int64_t i = 0; i < hidden_size; i += LANES)
             store(ctx->row_buffer + i, load(values + i) * scale * load(weight + i));
-        quantize_row(out, row - rows.begin, 0, ctx->row_buffer, hidden_size);
+        quantize_row(out, row - rows.begin, /*first_input=*/0, ctx->row_buffer, hidden_size);
     }
-    store_super_scales(out, 0, rows.end - rows.begin);
+    store_super_scales(out, /*row=*/0, rows.end - rows.begin);
 }
 
 /* Compute the terms of inject[s] . normed that come from the stream `source`. `add_to_streams` sums them. */
@@ -166,9 +166,9 @@ static void quantize_low_rank(const thread_context *ctx, range rows, const activ
                 sum += load(ctx->streams.low_rank + stream_index(ctx, row, stream) * low_rank_size + i);
             store(ctx->row_buffer + i, silu(sum / (float)stream_count));
         }
-        quantize_row(out, row - rows.begin, 0, ctx->row_buffer, low_rank_size);
+        quantize_row(out, row - rows.begin, /*first_input=*/0, ctx->row_buffer, low_rank_size);
     }
-    store_super_scales(out, 0, rows.end - rows.begin);
+    store_super_scales(out, /*row=*/0, rows.end - rows.begin);
 }
 
 /* Stage: compute the gates with the up projection, and average the gated streams into `streams.mixed`. A task is the
@@ -236,7 +236,7 @@ static void start_streams(thread_context *ctx)
     if (!ctx->net->mtp_projection.out_features)
         run_row_stage(ctx, copy_into_streams);
     run_row_stage(ctx, prepare_all_streams);
-    mix_for_layer(ctx, 0);
+    mix_for_layer(ctx, /*layer_index=*/0);
 }
 
 /* Add attention's output to the streams, and mix the FFN's input. */

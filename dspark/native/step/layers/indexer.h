@@ -104,7 +104,7 @@ static void indexer_projection(const thread_context *ctx)
         for (int r = 0; r < row_count; r++) {
             const row_location location = ctx->locations[row + r];
             if (is_key)
-                convert_to_kv_format(format, (const float *)y[r], PANEL_COLUMNS, NULL, 0,
+                convert_to_kv_format(format, (const float *)y[r], PANEL_COLUMNS, /*scales=*/NULL, /*position=*/0,
                                      raw_key_at(ctx, location.slot, location.position) + output * element_size(format));
             else
                 memcpy(ctx->selection.queries + (row + r) * query_width + output, y[r], sizeof y[r]);
@@ -142,8 +142,8 @@ static void store_block_key(const thread_context *ctx, int64_t row)
     }
     rms_norm(key, layer->indexer.k_norm, sizes->head_dim, (float)ctx->net->epsilon, key);
     const rope_angles angles = angles_of_block(ctx, layer, row);
-    apply_rope(&angles, 0, key, sizes->head_dim, 1, key);
-    convert_to_kv_format(format, key, sizes->head_dim, NULL, 0, block_key_at(ctx, slot, block));
+    apply_rope(&angles, /*first_dim=*/0, key, sizes->head_dim, /*scale=*/1, key);
+    convert_to_kv_format(format, key, sizes->head_dim, /*scales=*/NULL, /*position=*/0, block_key_at(ctx, slot, block));
 }
 
 /* Stage: apply RMSNorm and RoPE to the queries, and write the keys of the blocks that this pass completes. */
@@ -158,7 +158,7 @@ static void indexer_norm_and_rope(const thread_context *ctx)
         for (int64_t head = 0; ctx->selection.needs_queries && head < sizes->heads; head++) {
             float *query = ctx->selection.queries + (row * sizes->heads + head) * sizes->head_dim;
             rms_norm(query, layer->indexer.q_norm, sizes->head_dim, (float)ctx->net->epsilon, query);
-            apply_rope(&angles, 0, query, sizes->head_dim, 1, query);
+            apply_rope(&angles, /*first_dim=*/0, query, sizes->head_dim, /*scale=*/1, query);
         }
     }
 }
@@ -174,13 +174,13 @@ INLINE void score_row(const int FORMAT, const thread_context *ctx, int64_t row, 
     const int64_t heads = ctx->net->sparse.heads;
     const int64_t head_dim = ctx->net->sparse.head_dim;
     const int64_t key_bytes = head_dim * element_size(FORMAT);
-    const char *block_keys = block_key_at(ctx, ctx->locations[row].slot, 0);
+    const char *block_keys = block_key_at(ctx, ctx->locations[row].slot, /*block=*/0);
     const float *queries = ctx->selection.queries + row * heads * head_dim;
     for (int64_t first = blocks.begin; first < blocks.end; first += KEY_TILE) {
         const char *keys[KEY_TILE];
         UNROLLED for (int k = 0; k < KEY_TILE; k++)
             keys[k] = block_keys + min_i64(first + k, blocks.end - 1) * key_bytes;
-        for (int64_t offset = 0; offset < KEY_TILE * key_bytes; offset += 64)
+        for (int64_t offset = 0; offset < KEY_TILE * key_bytes; offset += CACHE_LINE_BYTES)
             __builtin_prefetch(keys[0] + PREFETCH_DISTANCE + offset);
         float scores[KEY_TILE] = {0};
         for (int64_t head = 0; head < heads; head += QUERY_TILE) {
@@ -275,7 +275,7 @@ static void select_blocks(const thread_context *ctx)
 {
     const range rows = ctx->selection.rows;
     const int64_t k = ctx->net->sparse.selected_blocks;
-    EACH_TASK(ctx, offset, rows.end - rows.begin, 1, 1) {
+    EACH_TASK(ctx, offset, rows.end - rows.begin, /*step=*/1, /*claim_limit=*/1) {
         const int64_t row = rows.begin + offset;
         if (drops_blocks(ctx, row))
             select_top_k(block_scores_of(ctx, row), complete_blocks(ctx, row), k, ctx->selection.blocks + row * k);

@@ -37,7 +37,7 @@ static void moe_router(const thread_context *ctx)
 {
     const matrix *router = &current_layer(ctx)->experts.router;
     const activations normed = normed_input(ctx, first_panel(ctx, router, PANEL_COLUMNS));
-    matmul(ctx, router, &normed, ctx->pass->rows, NULL, 1, ctx->routing.scores);
+    matmul(ctx, router, &normed, ctx->pass->rows, /*addend=*/NULL, /*scale=*/1, ctx->routing.scores);
 }
 
 /* Write the indices of the `top_k` highest scores in descending order, by insertion sort. Of equal ones, the first
@@ -118,7 +118,7 @@ static void moe_gate_up(const thread_context *ctx)
     const moe_routing *routing = &ctx->routing;
     const moe_weights *moe = &current_layer(ctx)->experts;
     const int64_t width = moe->down.in_features;
-    const int64_t first_batch = first_expert_task(ctx, ctx->thread_index, 1);
+    const int64_t first_batch = first_expert_task(ctx, ctx->thread_index, /*tasks_per_batch=*/1);
     const activations normed = normed_input(ctx, panel_at(&moe->gate, routing->batches[first_batch].expert * width));
     const activations gathered = INPUTS_FOR(&ctx->gathered, &moe->gate, &moe->up);
     const activations intermediate = INPUTS_FOR(&routing->intermediate, &moe->down);
@@ -137,7 +137,7 @@ static void moe_gate_up(const thread_context *ctx)
                         routing->sorted_choices[batch->first_choice + i] / ctx->net->active_experts;
                     copy_quantized_row(&normed, source_row, &gathered, i);
                 }
-                store_super_scales(&gathered, 0, batch->row_count);
+                store_super_scales(&gathered, /*row=*/0, batch->row_count);
             }
             prepared_batch = batch_index;
         }
@@ -180,7 +180,8 @@ static void moe_down(const thread_context *ctx)
                 const int32_t *choices = routing->sorted_choices + batch->first_choice + row;
                 output_tile y;
                 for (int r = 0; r < row_count; r++)
-                    prefetch_for_write(routing->outputs + choices[r] * width + panel_column, 1, 0);
+                    prefetch_for_write(routing->outputs + choices[r] * width + panel_column, /*count=*/1,
+                                       /*stride_bytes=*/0);
                 matmul_tile(down, batch->expert * width + panel_column, &intermediate, batch->intermediate_row + row,
                             (int)row_count, y);
                 for (int r = 0; r < row_count; r++)

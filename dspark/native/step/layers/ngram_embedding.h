@@ -32,20 +32,22 @@ static void quantize_ngram_embeddings(const thread_context *ctx)
     const int64_t width = ngrams->key.in_features;
     const activations embeddings = INPUTS_FOR(&ctx->intermediate, &ngrams->key, &ngrams->value);
     EACH_PASS_ROW(ctx, row)
-        quantize_row(&embeddings, row, 0, ctx->pass->ngram_embeddings + row * width, width);
+        quantize_row(&embeddings, row, /*first_input=*/0, ctx->pass->ngram_embeddings + row * width, width);
 }
 
 /* Stage: compute the keys of all streams. */
 static void project_ngram_keys(const thread_context *ctx)
 {
-    matmul(ctx, &ctx->net->ngrams.key, &ctx->intermediate, ctx->pass->rows, NULL, 1, ctx->projected);
+    matmul(ctx, &ctx->net->ngrams.key, &ctx->intermediate, ctx->pass->rows, /*addend=*/NULL, /*scale=*/1,
+           ctx->projected);
     prefetch_next_matmul(ctx, &ctx->net->ngrams.value, PANEL_COLUMNS);
 }
 
 /* Stage: compute the values. */
 static void project_ngram_values(const thread_context *ctx)
 {
-    matmul(ctx, &ctx->net->ngrams.value, &ctx->intermediate, ctx->pass->rows, NULL, 1, ctx->sublayer_output);
+    matmul(ctx, &ctx->net->ngrams.value, &ctx->intermediate, ctx->pass->rows, /*addend=*/NULL, /*scale=*/1,
+           ctx->sublayer_output);
 }
 
 /* Return the sigmoid of the signed square root of `similarity`. */
@@ -72,7 +74,7 @@ static void add_gated_ngrams(const thread_context *ctx)
             const float gate = ngram_gate(dot(key, ctx->row_buffer, hidden_size) / sqrtf((float)hidden_size));
             for (int64_t i = 0; i < hidden_size; i += LANES)
                 store(ctx->row_buffer + i, load(value + i) * gate);
-            add_scaled(stream, ctx->row_buffer, 1, hidden_size);
+            add_scaled(stream, ctx->row_buffer, /*scale=*/1, hidden_size);
             rms_norm(ctx->row_buffer, ngrams->convolution_norm + stream_offset, hidden_size, epsilon, key);
         }
 }

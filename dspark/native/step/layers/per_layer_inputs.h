@@ -29,7 +29,7 @@ static void project_per_layer_inputs(const thread_context *ctx)
 {
     const matrix *weight = &ctx->net->per_layer_projection;
     const activations embedded = normed_input(ctx, first_panel(ctx, weight, PANEL_COLUMNS));
-    matmul(ctx, weight, &embedded, ctx->pass->rows, NULL, 1, ctx->per_layer_inputs);
+    matmul(ctx, weight, &embedded, ctx->pass->rows, /*addend=*/NULL, /*scale=*/1, ctx->per_layer_inputs);
 }
 
 /* Stage: complete each input as (RMSNorm(projection) + sqrt(width) * the token's per-layer embedding) / sqrt(2). */

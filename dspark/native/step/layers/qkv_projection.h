@@ -33,7 +33,7 @@ INLINE void prefetch_kv_for_write(const thread_context *ctx, int is_key, range r
         const kv_head_view kv = view_kv_head(ctx->net, ctx->cache, current_layer(ctx), location->slot, head);
         if (kv.row_major)
             prefetch_for_write(row_major_address(&kv, is_key ? kv.keys : kv.values, location->position, first_dim),
-                               count * element_size(kv.format) / 64, 64);
+                               count * element_size(kv.format) / CACHE_LINE_BYTES, CACHE_LINE_BYTES);
         else if (is_key)
             prefetch_key_for_write(&kv, location->position, first_dim, count);
         else
@@ -54,7 +54,7 @@ static void store_key_as_value(const thread_context *ctx, const decoder_layer *l
     }
     if (layer->v_norm)
         rms_norm(value, layer->v_norm, layer->head_dim, (float)ctx->net->epsilon, value);
-    store_value(&kv, location.position, 0, value, layer->head_dim);
+    store_value(&kv, location.position, /*first_dim=*/0, value, layer->head_dim);
 }
 
 /* Stage: compute the queries, and store the keys and values. A pass that only fills the cache from taps has no
@@ -79,11 +79,11 @@ static void qkv_projection(const thread_context *ctx)
     const float query_scale = (float)layer->query_scale / sqrtf((float)head_dim);
     const int64_t total_columns = query_columns + layer->k.out_features + layer->v.out_features;
     const int64_t first_column = thread_share(ctx, total_columns, task_width).begin;
-    const projection *current = projection_at(projections, 3, first_column);
+    const projection *current = projection_at(projections, /*count=*/3, first_column);
     const activations normed = normed_input(ctx, panel_at(current->weight, first_column - current->first_column));
     task_iterator tasks = MATMUL_TASKS(total_columns, task_width, total_rows, net->hidden_size);
     EACH_TILE(ctx, tasks, column, row, row_count) {
-        current = projection_at(projections, 3, column);
+        current = projection_at(projections, /*count=*/3, column);
         const int is_query = current->weight == &layer->q;
         const int is_key = current->weight == &layer->k;
         const int64_t output = column - current->first_column;
@@ -120,7 +120,7 @@ static void qkv_projection(const thread_context *ctx)
             }
             const kv_head_view kv = view_kv_head(net, ctx->cache, layer, location.slot, head);
             if (is_key) {
-                apply_rope(&angles, dim, head_rows[r], task_width, 1, head_rows[r]);
+                apply_rope(&angles, dim, head_rows[r], task_width, /*scale=*/1, head_rows[r]);
                 store_key(&kv, location.position, dim, head_rows[r], task_width);
             } else {
                 store_value(&kv, location.position, dim, head_rows[r], task_width);

@@ -18,9 +18,10 @@
 static void matmul_into_residual(const thread_context *ctx, const matrix *weight, const activations *x)
 {
     if (ctx->pass->group)
-        matmul(ctx, weight, x, ctx->pass->rows, NULL, 1, shard_row(ctx, ctx->pass->group->rank, 0));
+        matmul(ctx, weight, x, ctx->pass->rows, /*addend=*/NULL, /*scale=*/1,
+               shard_row(ctx, ctx->pass->group->rank, /*row=*/0));
     else if (ctx->output_norm)
-        matmul(ctx, weight, x, ctx->pass->rows, NULL, 1, ctx->sublayer_output);
+        matmul(ctx, weight, x, ctx->pass->rows, /*addend=*/NULL, /*scale=*/1, ctx->sublayer_output);
     else
         matmul(ctx, weight, x, ctx->pass->rows, ctx->residual, (float)ctx->net->residual_scale, ctx->residual);
 }

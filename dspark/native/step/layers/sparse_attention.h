@@ -29,6 +29,9 @@
 #include "attention.h"
 #include "indexer.h"
 
+/* These layers have no attention sink. A sink with this logit gets no weight. */
+#define NO_SINK (-INFINITY)
+
 /* Return the number of positions that a row attends to. */
 INLINE int64_t attended_count(const thread_context *ctx, int64_t row)
 {
@@ -49,7 +52,8 @@ static void list_positions(const thread_context *ctx, int64_t row, int64_t split
     const int32_t *selected = ctx->selection.blocks + row * sizes->selected_blocks;
     const int is_sparse = drops_blocks(ctx, row);
     list->count = min_i64(SPARSE_KV_SPLIT, attended_count(ctx, row) - split * SPARSE_KV_SPLIT);
-    /* `entry` counts through the row's selected blocks, which its incomplete block follows. */
+    /* `entry` counts through the row's selected blocks, which its incomplete block follows. A split begins at a block,
+     * because Python accepts only block sizes that divide SPARSE_KV_SPLIT. */
     int64_t entry = split * SPARSE_KV_SPLIT / sizes->block_positions;
     for (int64_t i = 0; i < list->count; entry++) {
         int64_t block = entry;
@@ -58,7 +62,8 @@ static void list_positions(const thread_context *ctx, int64_t row, int64_t split
         for (int64_t offset = 0; offset < sizes->block_positions; offset++)
             list->positions[i++] = (int32_t)(block * sizes->block_positions + offset);
     }
-    for (int64_t i = list->count; i < list->count + 2 * VALUE_CHUNK; i++)
+    /* Pad the list with its last position, for tiles and prefetches that run past its end. */
+    for (int64_t i = list->count; i < list->count + LIST_PADDING; i++)
         list->positions[i] = list->positions[list->count - 1];
 }
 
@@ -76,12 +81,13 @@ static void attend_sparse_split(const thread_context *ctx, int64_t row, int64_t 
     list_positions(ctx, row, split, &list);
     DISPATCH_KV_FORMAT(kv.format, score_positions, &kv, &list, queries, heads, ctx->attention_scores, stride);
     for (int64_t head = 0; head < heads; head++) {
-        const range to_prefetch = even_share((int)head, (int)heads, VALUE_CHUNK, 1);
+        /* Each head's softmax prefetches an equal part of the first chunk of values. */
+        const range to_prefetch = even_share((int)head, (int)heads, VALUE_CHUNK, /*granularity=*/1);
         prefetch_positions(kv.values, kv.head_dim * element_size(kv.format), list.positions + to_prefetch.begin,
                            to_prefetch.end - to_prefetch.begin);
         float *weights = ctx->attention_scores + head * stride;
         apply_scales(weights, kv.key_scales, &list);
-        softmax_for_floats(weights, (range){0, list.count}, list.count, -INFINITY,
+        softmax_for_floats(weights, (range){0, list.count}, list.count, NO_SINK,
                            partial_at(partials, head, kv.head_dim));
         apply_scales(weights, kv.value_scales, &list);
     }
@@ -103,7 +109,7 @@ static void finish_group(const thread_context *ctx, int64_t row, int64_t kv_head
     const activations attention_output = INPUTS_FOR(&ctx->attention_output, &layer->out);
     const int64_t heads = group_heads(ctx);
     for (int64_t head = 0; head < heads; head++)
-        finish_query(ctx, row, kv_head * heads + head, -INFINITY, partial_at(merged, head, layer->head_dim),
+        finish_query(ctx, row, kv_head * heads + head, NO_SINK, partial_at(merged, head, layer->head_dim),
                      &attention_output);
 }
 
@@ -114,10 +120,10 @@ static void sparse_attention_by_rows(const thread_context *ctx)
     const int64_t rows = ctx->pass->rows;
     char *merged = ctx->local_partials;
     char *next = merged + group_heads(ctx) * partial_bytes(layer->head_dim);
-    EACH_TASK(ctx, task, layer->kv_heads * rows, 1, 4) {
+    EACH_TASK(ctx, task, layer->kv_heads * rows, /*step=*/1, /*claim_limit=*/4) {
         const int64_t kv_head = task / rows;
         const int64_t row = task % rows;
-        attend_sparse_split(ctx, row, kv_head, 0, merged);
+        attend_sparse_split(ctx, row, kv_head, /*split=*/0, merged);
         for (int64_t split = 1; split < split_count(ctx, row); split++) {
             attend_sparse_split(ctx, row, kv_head, split, next);
             merge_group_partials(ctx, merged, next);
@@ -136,7 +142,7 @@ static void sparse_attention_by_splits(const thread_context *ctx)
     int64_t max_splits = 0;
     for (int64_t row = 0; row < rows; row++)
         max_splits = max_i64(max_splits, split_count(ctx, row));
-    EACH_TASK(ctx, task, layer->kv_heads * max_splits * rows, 1, 1) {
+    EACH_TASK(ctx, task, layer->kv_heads * max_splits * rows, /*step=*/1, /*claim_limit=*/1) {
         const int64_t kv_head = task / rows / max_splits;
         const int64_t split = task / rows % max_splits;
         const int64_t row = task % rows;

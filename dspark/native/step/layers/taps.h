@@ -50,8 +50,8 @@ static void write_tap(const thread_context *ctx)
             const vec_i32 bits = (vec_i32)load(x + i);
             const vec_i32 is_nan = (bits & 0x7fffffff) > 0x7f800000;
             const vec_i32 rounded = (bits & ~is_nan) + 0x7fff + ((bits >> 16) & 1);
-            store_i16(ctx->pass->taps + row * row_width + first_column + i,
-                      (rounded | ((bits | 0x400000) & is_nan)) >> 16);
+            const vec_i32 quiet_nan = (bits | 0x400000) & is_nan;
+            store_i16(ctx->pass->taps + row * row_width + first_column + i, (rounded | quiet_nan) >> 16);
         }
     }
 }
@@ -74,7 +74,8 @@ static void quantize_taps(const thread_context *ctx)
 /* Stage: project the taps to the drafter's hidden size, into `ctx->residual`. */
 static void project_taps(const thread_context *ctx)
 {
-    matmul(ctx, &ctx->tap_inputs->taps_to_hidden, &ctx->intermediate, ctx->pass->rows, NULL, 1, ctx->residual);
+    matmul(ctx, &ctx->tap_inputs->taps_to_hidden, &ctx->intermediate, ctx->pass->rows, /*addend=*/NULL, /*scale=*/1,
+           ctx->residual);
 }
 
 #endif

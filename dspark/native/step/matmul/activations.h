@@ -65,7 +65,7 @@ INLINE int64_t activation_block_bytes(int int8_activations)
 
 INLINE const activation_block *int8_block_at(const char *tile, int index)
 {
-    return (const activation_block *)(tile + index * activation_block_bytes(1));
+    return (const activation_block *)(tile + index * activation_block_bytes(/*int8_activations=*/1));
 }
 
 /* The eight block scales of a super-block in ACT_INT8_FOR_Q4_K, rounded to integer multiples of one unit. That lets the
@@ -157,8 +157,8 @@ static void copy_quantized_row(const activations *src, int64_t src_row, const ac
     UNROLLED for (int encoding = 0; encoding < ENCODING_COUNT; encoding++) {
         if (!dst->quants[encoding])
             continue;
-        const char *in = activation_block_at(src, encoding, src_row, 0);
-        char *out = activation_block_at(dst, encoding, dst_row, 0);
+        const char *in = activation_block_at(src, encoding, src_row, /*input=*/0);
+        char *out = activation_block_at(dst, encoding, dst_row, /*input=*/0);
         const int64_t src_r = src_row % TILE_ROWS;
         const int64_t dst_r = dst_row % TILE_ROWS;
         const int64_t bytes = row_quant_bytes(encoding);

@@ -28,6 +28,7 @@ INLINE vec_i32 extract_bit_plane(const int INT8, const int BITS, const char *wor
     const vec_u16 word = (vec_u16)load(words + group / groups_per_word * 4 * PANEL_COLUMNS);
     if (BITS == 8)
         return INT8 ? (vec_i32)word : sign_extend_alternate_bytes(word, group % 2);
+    /* The multiplication repeats the mask of one quant in every byte, or in every int16. */
     const int32_t mask = ((1 << BITS) - 1) * (INT8 ? 0x01010101 : 0x00010001);
     /* The int16 kernels are not unrolled, so `group` is not a constant there, and two shifts avoid a branch. */
     if (!INT8)
@@ -41,6 +42,7 @@ INLINE vec_i32 extract_codebook_indices(const int BITS, const char *words, unsig
     if (BITS == 3 && group >= 6) {
         const vec_u16 low = (vec_u16)load(words + group % 2 * 4 * PANEL_COLUMNS);
         const vec_u16 high = (vec_u16)load(words + 8 * PANEL_COLUMNS);
+        /* Bits 0 and 1 are at the top of the bytes of word 0 or 1, and bit 2 is at the top of word 2. */
         return ((vec_i32)(low >> 6) & 0x03030303) | ((vec_i32)(high >> (4 + group % 2)) & 0x04040404);
     }
     const unsigned groups_per_word = 8 / BITS;
@@ -58,9 +60,11 @@ INLINE vec_i32 decode_group(const int LAYOUT, const int INT8, vec_i32 lookup_tab
             lookup_bytes(lookup_table, extract_codebook_indices(low_bits(LAYOUT), qs, INT8 ? group : group / 2));
         return INT8 ? values : sign_extend_alternate_bytes((vec_u16)values, group % 2);
     }
-    const vec_i32 quants = extract_bit_plane(INT8, low_bits(LAYOUT), qs, group, 0);
-    return high_bits(LAYOUT) ? quants | extract_bit_plane(INT8, high_bits(LAYOUT), qs + 16 * PANEL_COLUMNS, group, 4)
-                             : quants;
+    const vec_i32 quants = extract_bit_plane(INT8, low_bits(LAYOUT), qs, group, /*dst_bit=*/0);
+    /* The field qh follows the four words of qs, which take 16 bytes per column. */
+    return high_bits(LAYOUT)
+               ? quants | extract_bit_plane(INT8, high_bits(LAYOUT), qs + 16 * PANEL_COLUMNS, group, /*dst_bit=*/4)
+               : quants;
 }
 
 /* This says whether signed weights are multiplied as weight + `unsigned_offset`, because `dot_i8` needs them unsigned.

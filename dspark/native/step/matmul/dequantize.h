@@ -35,7 +35,7 @@ static void dequantize_column(const matrix *weight, int64_t column, float *out)
         return;
     }
 #endif
-    const vec_i32 lookup_table = load_codebook(layout, 0, weight->format);
+    const vec_i32 lookup_table = load_codebook(layout, /*INT8=*/0, weight->format);
     /* Flipping the top bit of each byte removes the offset of unsigned Q8_0. */
     const int32_t sign_flip = layout == FORMAT_Q8_0 && HAS_UNSIGNED_OFFSET(layout, is_int8) ? (int32_t)0x80808080 : 0;
     const float unit = (has_codebook(layout) ? codebooks[weight->format].unit : 1) *

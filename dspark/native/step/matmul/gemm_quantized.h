@@ -6,7 +6,8 @@
  * rows.
  *
  * Parameters in capitals are constants after inlining. ROWS is the number of rows, LAYOUT the weights' layout (see
- * weight_layout.h), and INT8 says whether the activations are int8 or int16.
+ * weight_layout.h), and INT8 says whether the activations are int8 (1) or int16 (0). It may also be INT8_CACHED, which
+ * is int8 with unpaced prefetches, for weights that are already in the cache.
  */
 #ifndef DSPARK_STEP_MATMUL_GEMM_QUANTIZED_H
 #define DSPARK_STEP_MATMUL_GEMM_QUANTIZED_H
@@ -24,7 +25,8 @@
 
 /* This says whether the loop over a block is unrolled. The int16 kernels have twice the code, and unrolling all of them
  * would fill the instruction cache. Q8_0 is the exception, because LM heads use it with int16 by default. In the plain
- * backend, unrolling every layout would triple the compile time. */
+ * backend, unrolling every layout would triple the compile time, so it unrolls only the common ones, Q8_0 to Q6_K,
+ * which precede Q2_K in `enum format`. */
 #ifdef PLAIN_VECTORS
 #define UNROLLS_BLOCK(LAYOUT, INT8) (((INT8) && (LAYOUT) < FORMAT_Q2_K) || (LAYOUT) == FORMAT_Q8_0)
 #else
@@ -38,9 +40,10 @@ INLINE void dot_eight_inputs(const int ROWS, const int LAYOUT, const int INT8, v
     const unsigned groups = 8 / group_size(INT8);
     int rows_done = 0;
     /* Without unrolling, each of the four octets prefetches a quarter of a later block. */
-    if (!UNROLLS_BLOCK(LAYOUT, INT8))
-        prefetch(block + PREFETCH_DISTANCE + octet * round_up(block_cache_lines(LAYOUT), 4) * 16,
-                 (int)round_up(block_cache_lines(LAYOUT), 4) * 16);
+    if (!UNROLLS_BLOCK(LAYOUT, INT8)) {
+        const int64_t quarter_bytes = ceil_div(block_cache_lines(LAYOUT), 4) * CACHE_LINE_BYTES;
+        prefetch(block + PREFETCH_DISTANCE + octet * quarter_bytes, (int)quarter_bytes);
+    }
 #ifdef HAS_I8MM
     /* SMMLA takes two rows at a time, and leaves an odd last row to the loop below. The bound is a variable, because a
      * branch in the loop's condition would separate the loop from its pragma. */
@@ -152,6 +155,7 @@ INLINE void scale_and_accumulate(const int ROWS, const int LAYOUT, const int INT
             else
                 y[r][v] = fmadd(dot_product, scale[v] * x_scale, y[r][v]);
         }
+        /* Finish this row before loading for the next, or the compiler would spill the accumulators. */
         COMPILER_BARRIER();
     }
 }
@@ -180,17 +184,19 @@ INLINE void gemm_quantized(const int ROWS, const int LAYOUT, const int INT8, con
             super_block = panel;
             panel += super_scale_bytes(LAYOUT) * PANEL_COLUMNS;
         }
-        dot_block_part(ROWS, LAYOUT, INT8, lookup_table, panel, x_block, 0, acc);
+        dot_block_part(ROWS, LAYOUT, INT8, lookup_table, panel, x_block, /*part=*/0, acc);
         if (has_half_block_scales(LAYOUT)) {
-            scale_and_accumulate(ROWS, LAYOUT, INT8, super_block, panel, x_block, 0, acc, y);
-            dot_block_part(ROWS, LAYOUT, INT8, lookup_table, panel, x_block, 1, acc);
+            scale_and_accumulate(ROWS, LAYOUT, INT8, super_block, panel, x_block, /*half=*/0, acc, y);
+            dot_block_part(ROWS, LAYOUT, INT8, lookup_table, panel, x_block, /*part=*/1, acc);
         } else if (PARTS_PER_BLOCK(LAYOUT, INT8) == 2) {
-            dot_block_part(ROWS, LAYOUT, INT8, lookup_table, panel, x_block, 1, second_acc);
+            dot_block_part(ROWS, LAYOUT, INT8, lookup_table, panel, x_block, /*part=*/1, second_acc);
             EACH_ROW(r, ROWS)
                 EACH_VECTOR(v)
                     acc[r][v] += second_acc[r][v];
         }
-        scale_and_accumulate(ROWS, LAYOUT, INT8, super_block, panel, x_block, 1, acc, y);
+        /* `acc` holds the second half if the halves have their own scales. Otherwise it holds the whole block, and
+         * `half` is ignored. */
+        scale_and_accumulate(ROWS, LAYOUT, INT8, super_block, panel, x_block, /*half=*/1, acc, y);
     }
 }
 

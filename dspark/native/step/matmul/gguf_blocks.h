@@ -60,12 +60,12 @@ INLINE uint64_t read_uint(const uint8_t *src, const size_t bytes)
     return value;
 }
 
-INLINE uint16_t read_u16(const uint8_t *src) { return (uint16_t)read_uint(src, 2); }
+INLINE uint16_t read_u16(const uint8_t *src) { return (uint16_t)read_uint(src, /*bytes=*/2); }
 
 /* Extract `bit_count` bits, from `first_bit` on, from each of eight bytes. */
 INLINE uint64_t extract_bit_fields(const uint8_t *src, int first_bit, const int bit_count)
 {
-    return read_uint(src, 8) >> first_bit & ((1u << bit_count) - 1) * ONE_PER_BYTE;
+    return read_uint(src, /*bytes=*/8) >> first_bit & ((1u << bit_count) - 1) * ONE_PER_BYTE;
 }
 
 /* Expand the lowest eight bits to eight bytes, each 0 or 1. */
@@ -82,7 +82,7 @@ INLINE int read_nibble(const uint8_t *src, int i) { return src[i / 2] >> i % 2 *
 INLINE void unpack_nibbles(const uint8_t *src, unpacked_block *out)
 {
     EACH_WORD(i)
-        out->quants[i] = extract_bit_fields(src + i % 2 * 8, i / 2 * 4, 4);
+        out->quants[i] = extract_bit_fields(src + i % 2 * 8, i / 2 * 4, /*bit_count=*/4);
 }
 
 INLINE void add_fifth_bits(const uint8_t *src, unpacked_block *out)
@@ -95,7 +95,7 @@ INLINE void add_fifth_bits(const uint8_t *src, unpacked_block *out)
 INLINE void unpack_two_bits(const uint8_t *src, int block, unpacked_block *out)
 {
     EACH_WORD(i)
-        out->quants[i] = extract_bit_fields(src + block / 4 * 32 + 8 * i, block % 4 * 2, 2);
+        out->quants[i] = extract_bit_fields(src + block / 4 * 32 + 8 * i, block % 4 * 2, /*bit_count=*/2);
 }
 
 /* Multiply an fp16 number by -2^power. This is exact, because real scales are far from overflowing. */
@@ -119,7 +119,7 @@ static uint16_t negate_and_scale_f16(uint16_t f16_bits, int power)
 INLINE uint16_t e4m3_to_f16(uint8_t e4m3)
 {
     /* The exponent biases differ by 8. Setting the sign bit cancels the negation. */
-    return e4m3 == 127 ? 0 : negate_and_scale_f16((uint16_t)((e4m3 & 127) << 7 | 0x8000), 8);
+    return e4m3 == 127 ? 0 : negate_and_scale_f16((uint16_t)((e4m3 & 127) << 7 | 0x8000), /*power=*/8);
 }
 
 /* Read a block's 6-bit scale and min from the 12 bytes of Q4_K or Q5_K, like ggml's get_scale_min_k4. */
@@ -144,7 +144,7 @@ INLINE void unpack_simple(const int GGUF_TYPE, const uint8_t *src, const int byt
         out->scale = e4m3_to_f16(src[block % 2 * 2]);
         out->min = e4m3_to_f16(src[block % 2 * 2 + 1]);
         EACH_WORD(i)
-            out->quants[i] = extract_bit_fields(src + 4 + block % 2 * 16 + i / 2 * 8, i % 2 * 4, 4);
+            out->quants[i] = extract_bit_fields(src + 4 + block % 2 * 16 + i / 2 * 8, i % 2 * 4, /*bit_count=*/4);
         return;
     }
     src += block * (bytes_per_256 / 8);
@@ -153,7 +153,7 @@ INLINE void unpack_simple(const int GGUF_TYPE, const uint8_t *src, const int byt
     /* This byte is MXFP4's exponent. */
     out->sub_scales[0] = src[0];
     /* Q5_0 becomes Q5_1 with a min of -16 * d. */
-    out->min = GGUF_TYPE == GGUF_Q5_0 ? negate_and_scale_f16(out->scale, 4) : read_u16(src + 2);
+    out->min = GGUF_TYPE == GGUF_Q5_0 ? negate_and_scale_f16(out->scale, /*power=*/4) : read_u16(src + 2);
     if (GGUF_TYPE == GGUF_Q8_0)
         memcpy(out->quants, src + 2, BLOCK);
     else
@@ -189,25 +189,27 @@ INLINE void unpack_k_quant(const int GGUF_TYPE, const uint8_t *src, int block, u
         }
         unpack_two_bits(src + 32, block, out);
         EACH_WORD(i)
-            out->quants[i] |= extract_bit_fields(src + 8 * i, block, 1) << 2;
+            out->quants[i] |= extract_bit_fields(src + 8 * i, block, /*bit_count=*/1) << 2;
         return;
     case GGUF_Q6_K:
         out->scale = read_u16(src + 208);
         memcpy(out->sub_scales, src + 192 + 2 * block, 2);
         unpack_two_bits(src + 128, block, out);
-        EACH_WORD(i)
-            out->quants[i] = out->quants[i] << 4 |
-                             extract_bit_fields(src + block / 4 * 64 + block % 2 * 32 + 8 * i, block % 4 / 2 * 4, 4);
+        EACH_WORD(i) {
+            const uint8_t *ql = src + block / 4 * 64 + block % 2 * 32 + 8 * i;
+            const uint64_t low_nibbles = extract_bit_fields(ql, block % 4 / 2 * 4, /*bit_count=*/4);
+            out->quants[i] = (out->quants[i] << 4) | low_nibbles;
+        }
         return;
     default: /* Q4_K, Q5_K */
         out->scale = read_u16(src);
         out->min = read_u16(src + 2);
         unpack_k_scale_and_min(src + 4, block, out);
         EACH_WORD(i) {
-            out->quants[i] =
-                extract_bit_fields(src + (GGUF_TYPE == GGUF_Q4_K ? 16 : 48) + block / 2 * 32 + 8 * i, block % 2 * 4, 4);
+            out->quants[i] = extract_bit_fields(src + (GGUF_TYPE == GGUF_Q4_K ? 16 : 48) + block / 2 * 32 + 8 * i,
+                                                block % 2 * 4, /*bit_count=*/4);
             if (GGUF_TYPE == GGUF_Q5_K)
-                out->quants[i] |= extract_bit_fields(src + 16 + 8 * i, block, 1) << 4;
+                out->quants[i] |= extract_bit_fields(src + 16 + 8 * i, block, /*bit_count=*/1) << 4;
         }
     }
 }
@@ -216,6 +218,7 @@ INLINE void unpack_k_quant(const int GGUF_TYPE, const uint8_t *src, int block, u
 INLINE void unpack_ternary(const int GGUF_TYPE, const uint8_t *src, int block, unpacked_block *out)
 {
     out->scale = read_u16(src + (GGUF_TYPE == GGUF_TQ2_0 ? 64 : 52));
+    /* These types have no block scale, but share their layout with IQ1_S, which has one. */
     out->sub_scales[0] = 1;
     if (GGUF_TYPE == GGUF_TQ2_0) {
         unpack_two_bits(src, block, out);
@@ -240,10 +243,10 @@ INLINE uint64_t even_signs(uint64_t sign_bits)
 }
 
 /* Read one point of an IQ1, IQ2 or IQ3 grid, which gives the magnitudes of 8 weights, or of 4 in IQ3. Python has
- * translated `grid` into codebook indices. The caller adds each sign as the top bit of its index. */
-INLINE uint64_t grid_point(const uint8_t *grid, uint64_t index, const size_t point_size)
+ * replaced each magnitude in `grid` by its quant, so the caller only adds the sign as each quant's top bit. */
+INLINE uint64_t grid_point(const uint8_t *grid, uint64_t point_id, const size_t point_size)
 {
-    return read_uint(grid + index * point_size, point_size);
+    return read_uint(grid + point_id * point_size, point_size);
 }
 
 /* The IQ types store a sub-block scale of 2n + 1 as n. */
@@ -253,26 +256,32 @@ INLINE uint8_t odd_scale(uint64_t n) { return (uint8_t)(2 * n + 1); }
 INLINE void unpack_iq3(const int GGUF_TYPE, const uint8_t *src, const uint8_t *grid, int block, unpacked_block *out)
 {
     const uint8_t *points = src + 2 + 8 * block;
-    const uint64_t signs = read_uint(src + (GGUF_TYPE == GGUF_IQ3_S ? 74 : 66) + 4 * block, 4);
+    const uint64_t signs = read_uint(src + (GGUF_TYPE == GGUF_IQ3_S ? 74 : 66) + 4 * block, /*bytes=*/4);
     const unsigned ninth_bits = GGUF_TYPE == GGUF_IQ3_S ? src[66 + block] : 0;
     out->scale = read_u16(src);
     out->sub_scales[0] = odd_scale(GGUF_TYPE == GGUF_IQ3_S ? (uint64_t)read_nibble(src + 106, block) : signs >> 28);
     EACH_WORD(i) {
-        out->quants[i] = (GGUF_TYPE == GGUF_IQ3_S ? bits_to_bytes(signs >> 8 * i) : even_signs(signs >> 7 * i)) << 3;
-        for (int k = 2 * i; k < 2 * i + 2; k++)
-            out->quants[i] |= grid_point(grid, points[k] | (ninth_bits >> k & 1) << 8, 4) << k % 2 * 32;
+        const uint64_t sign_bytes =
+            GGUF_TYPE == GGUF_IQ3_S ? bits_to_bytes(signs >> 8 * i) : even_signs(signs >> 7 * i);
+        out->quants[i] = sign_bytes << 3;
+        /* Two points fill the low and the high half of a word. */
+        for (int k = 2 * i; k < 2 * i + 2; k++) {
+            const unsigned ninth_bit = (ninth_bits >> k) & 1;
+            const uint64_t magnitudes = grid_point(grid, points[k] | (ninth_bit << 8), /*point_size=*/4);
+            out->quants[i] |= magnitudes << (k % 2 * 32);
+        }
     }
 }
 
 /* Unpack one of these types:
  *
- *   IQ2_XXS  | d:2 | grid indices, signs and scales:64 |
- *   IQ2_XS   | d:2 | grid indices and signs:64 | scales:8 |
+ *   IQ2_XXS  | d:2 | point ids, signs and scales:64 |
+ *   IQ2_XS   | d:2 | point ids and signs:64 | scales:8 |
  *   IQ2_S    | d:2 | qs:32 | signs:32 | qh:8 | scales:8 |
  */
 INLINE void unpack_iq2(const int GGUF_TYPE, const uint8_t *src, const uint8_t *grid, int block, unpacked_block *out)
 {
-    const uint64_t word = read_uint(src + 2 + 8 * block, 8);
+    const uint64_t word = read_uint(src + 2 + 8 * block, /*bytes=*/8);
     out->scale = read_u16(src);
     for (int half = 0; half < 2; half++) {
         if (GGUF_TYPE == GGUF_IQ2_XXS)
@@ -280,40 +289,57 @@ INLINE void unpack_iq2(const int GGUF_TYPE, const uint8_t *src, const uint8_t *g
         else
             out->sub_scales[half] = odd_scale(read_nibble(src + (GGUF_TYPE == GGUF_IQ2_S ? 74 : 66), 2 * block + half));
     }
-    EACH_WORD(i)
-        if (GGUF_TYPE == GGUF_IQ2_XXS)
-            out->quants[i] = grid_point(grid, word >> 8 * i & 255, 8) | even_signs(word >> (32 + 7 * i)) << 2;
-        else if (GGUF_TYPE == GGUF_IQ2_XS)
-            out->quants[i] = grid_point(grid, word >> 16 * i & 511, 8) | even_signs(word >> (16 * i + 9)) << 2;
-        else
-            out->quants[i] = grid_point(grid, src[2 + 4 * block + i] | (src[66 + block] >> 2 * i & 3) << 8, 8) |
-                             bits_to_bytes(src[34 + 4 * block + i]) << 2;
+    EACH_WORD(i) {
+        uint64_t point_id, sign_bytes;
+        if (GGUF_TYPE == GGUF_IQ2_XXS) {
+            /* `word` has four 8-bit ids, four times 7 signs, and the scale. */
+            point_id = (word >> 8 * i) & 255;
+            sign_bytes = even_signs(word >> (32 + 7 * i));
+        } else if (GGUF_TYPE == GGUF_IQ2_XS) {
+            /* Each 16 bits of `word` have a 9-bit id and 7 signs. */
+            point_id = (word >> 16 * i) & 511;
+            sign_bytes = even_signs(word >> (16 * i + 9));
+        } else {
+            const int id_high = (src[66 + block] >> 2 * i) & 3;
+            point_id = src[2 + 4 * block + i] | (id_high << 8);
+            sign_bytes = bits_to_bytes(src[34 + 4 * block + i]);
+        }
+        out->quants[i] = grid_point(grid, point_id, /*point_size=*/8) | (sign_bytes << 2);
+    }
 }
 
 /* Unpack IQ1_S, | d:2 | qs:32 | qh:16 |, or IQ1_M, | qs:32 | qh:16 | scales and the nibbles of d:8 |.
  *
- * A weight is -1, 0 or 1, plus a delta of 1/8 or -1/8. IQ1_M keeps the delta's sign as a third bit of the index. IQ1_S
+ * A weight is -1, 0 or 1, plus a delta of 1/8 or -1/8. IQ1_M keeps the delta's sign as a third bit of the quant. IQ1_S
  * has one sign per block, so it negates the scale and the weights instead, and needs only two bits. */
 INLINE void unpack_iq1(const int GGUF_TYPE, const uint8_t *src, const uint8_t *grid, int block, unpacked_block *out)
 {
     if (GGUF_TYPE == GGUF_IQ1_S) {
+        /* qh has three high bits for each of four point ids, a 3-bit scale, and the sign of the delta. */
         const uint16_t qh = read_u16(src + 34 + 2 * block);
         const uint16_t delta_is_negative = qh >> 15;
         out->scale = read_u16(src);
         out->sub_scales[0] = (uint8_t)(odd_scale(qh >> 12 & 7) * (delta_is_negative ? -1 : 1));
         EACH_WORD(i) {
-            const uint64_t indices = grid_point(grid, src[2 + 4 * block + i] | (qh >> 3 * i & 7) << 8, 8);
-            out->quants[i] = delta_is_negative ? 2 * ONE_PER_BYTE - indices : indices;
+            const int id_high = (qh >> 3 * i) & 7;
+            const uint64_t quants = grid_point(grid, src[2 + 4 * block + i] | (id_high << 8), /*point_size=*/8);
+            /* The quants 0, 1 and 2 stand for -1, 0 and 1, so 2 - quant negates a weight. */
+            out->quants[i] = delta_is_negative ? 2 * ONE_PER_BYTE - quants : quants;
         }
         return;
     }
+    /* Each of IQ1_M's last four uint16 has four 3-bit scales, and one nibble of d at its top. */
     out->scale = 0;
     for (int half = 0; half < 2; half++)
         out->sub_scales[half] = odd_scale(read_u16(src + 48 + block / 2 * 2) >> (block % 2 * 6 + 3 * half) & 7);
     EACH_WORD(i) {
+        const int d_nibble = src[49 + 2 * i] >> 4;
+        out->scale |= (uint16_t)(d_nibble << 4 * i);
+        /* A nibble of qh has the three high bits of a point id, and the sign of the delta. */
         const unsigned qh = (unsigned)read_nibble(src + 32, 4 * block + i);
-        out->scale |= (uint16_t)(src[49 + 2 * i] >> 4 << 4 * i);
-        out->quants[i] = grid_point(grid, src[4 * block + i] | (qh & 7) << 8, 8) | (qh >> 3) * 4 * ONE_PER_BYTE;
+        const unsigned point_id = src[4 * block + i] | ((qh & 7) << 8);
+        const uint64_t sign_bytes = (qh >> 3) * ONE_PER_BYTE;
+        out->quants[i] = grid_point(grid, point_id, /*point_size=*/8) | (sign_bytes << 2);
     }
 }
 
@@ -326,7 +352,9 @@ INLINE void unpack_block(const int GGUF_TYPE, const uint8_t *src, const int byte
     } else if (GGUF_TYPE == GGUF_IQ4_XS) {
         /* IQ4_XS is | d:2 | scales_h:2 | scales_l:4 | qs:128 |. */
         out->scale = read_u16(src);
-        out->sub_scales[0] = (uint8_t)((read_nibble(src + 4, block) | (read_u16(src + 2) >> 2 * block & 3) << 4) - 32);
+        const int scale_low = read_nibble(src + 4, block);
+        const int scale_high = (read_u16(src + 2) >> 2 * block) & 3;
+        out->sub_scales[0] = (uint8_t)((scale_low | scale_high << 4) - 32);
         unpack_nibbles(src + 8 + 16 * block, out);
     } else if (GGUF_TYPE == GGUF_IQ3_S || GGUF_TYPE == GGUF_IQ3_XXS) {
         unpack_iq3(GGUF_TYPE, src, grid, block, out);

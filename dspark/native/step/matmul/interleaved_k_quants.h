@@ -60,7 +60,7 @@ INLINE void dot_interleaved_block(const int ROWS, const int LAYOUT, const char *
 {
     UNROLLED for (int group = 0; group < 8; group++) {
         vec_i32 w[2];
-        prefetch_for_group(ROWS, LAYOUT, 1, block, group);
+        prefetch_for_group(ROWS, LAYOUT, /*INT8=*/1, block, group);
         EACH_VECTOR(v)
             w[v] = load_interleaved_group(LAYOUT, block, group, v);
         EACH_ROW(r, ROWS) {
@@ -70,6 +70,7 @@ INLINE void dot_interleaved_block(const int ROWS, const int LAYOUT, const char *
                 PIN_INT_ACCUMULATOR(acc[r][v]);
             }
         }
+        /* Keep the next group's loads from moving up, because no registers are free for them. */
         COMPILER_BARRIER();
     }
 }
@@ -82,6 +83,7 @@ INLINE void accumulate_q6_k(const int ROWS, const char *super_block, const char 
     EACH_ROW(r, ROWS)
         EACH_VECTOR(v)
             super_acc[r][v] = (vec_f32){0};
+    /* The int16 accumulators in `acc` need the registers. */
     FORCE_TO_MEMORY(super_acc);
     NOT_UNROLLED for (int b = 0; b < 8; b++, block += block_bytes(FORMAT_Q6_K) * PANEL_COLUMNS) {
         const activation_block *x_block = int8_block_at(x_tile, b);
@@ -91,12 +93,14 @@ INLINE void accumulate_q6_k(const int ROWS, const char *super_block, const char 
             EACH_VECTOR(v)
                 acc[r][v] = broadcast_word(x_block->offset_correction[0] + r);
         dot_interleaved_block(ROWS, FORMAT_Q6_K, block, x_block, acc);
-        const vec_i32 sub_scales[] = {(vec_i32)load_sub_scales(block, 0), (vec_i32)load_sub_scales(block, 1)};
+        const vec_i32 sub_scales[] = {(vec_i32)load_sub_scales(block, /*v=*/0),
+                                      (vec_i32)load_sub_scales(block, /*v=*/1)};
         EACH_ROW(r, ROWS) {
             const vec_f32 row_scale = broadcast(x_block->scale[r]);
             EACH_VECTOR(v)
                 super_acc[r][v] =
                     fmadd(i32_to_f32(widen_and_scale_dot_i8(acc[r][v], sub_scales[v])), row_scale, super_acc[r][v]);
+            /* Finish this row before loading for the next, or the compiler would spill the accumulators. */
             COMPILER_BARRIER();
         }
     }
@@ -115,10 +119,12 @@ INLINE void accumulate_q4_k(const int ROWS, const char *super_block, const char 
     const int block_stride = block_bytes(FORMAT_Q4_K) * PANEL_COLUMNS;
     const char *blocks = super_block + super_scale_bytes(FORMAT_Q4_K) * PANEL_COLUMNS;
     vec_i32 super_acc[TILE_ROWS][2], acc[TILE_ROWS][2];
-    prefetch(super_block + prefetch_distance(ROWS, FORMAT_Q4_K, 1), super_scale_bytes(FORMAT_Q4_K) * PANEL_COLUMNS);
+    prefetch(super_block + prefetch_distance(ROWS, FORMAT_Q4_K, /*INT8=*/1),
+             super_scale_bytes(FORMAT_Q4_K) * PANEL_COLUMNS);
     EACH_ROW(r, ROWS)
         EACH_VECTOR(v)
             super_acc[r][v] = (vec_i32){0};
+    /* The int16 accumulators in `acc` need the registers. */
     FORCE_TO_MEMORY(super_acc);
     NOT_UNROLLED for (int b = 0; b < 8; b += 2) {
         /* Sum quant * activation over this pair of blocks, and then apply the integer scales of both sides. */
@@ -128,12 +134,13 @@ INLINE void accumulate_q4_k(const int ROWS, const char *super_block, const char 
         UNROLLED for (int i = 0; i < 2; i++)
             dot_interleaved_block(ROWS, FORMAT_Q4_K, blocks + (b + i) * block_stride, int8_block_at(x_tile, b + i),
                                   acc);
-        const vec_u16 sub_scales[] = {load_sub_scales(blocks + b * block_stride, 0),
-                                      load_sub_scales(blocks + b * block_stride, 1)};
+        const vec_u16 sub_scales[] = {load_sub_scales(blocks + b * block_stride, /*v=*/0),
+                                      load_sub_scales(blocks + b * block_stride, /*v=*/1)};
         EACH_ROW(r, ROWS) {
             const vec_u16 multiples = (vec_u16)broadcast_lane(x_scales->multiples + b / 2, r);
             EACH_VECTOR(v)
                 super_acc[r][v] += widen_and_scale_dot_i8(acc[r][v], (vec_i32)(sub_scales[v] * multiples));
+            /* Finish this row before loading for the next, or the compiler would spill the accumulators. */
             COMPILER_BARRIER();
         }
     }
@@ -141,8 +148,8 @@ INLINE void accumulate_q4_k(const int ROWS, const char *super_block, const char 
     /* Reuse `acc` for the term of the mins: each block's min times the sum of its activations. */
     UNROLLED for (int pair = 0; pair < 4; pair++) {
         const char *second_block = blocks + (2 * pair + 1) * block_stride;
-        const vec_i32 sub_mins[] = {(vec_i32)load_sub_scales(second_block, 0),
-                                    (vec_i32)load_sub_scales(second_block, 1)};
+        const vec_i32 sub_mins[] = {(vec_i32)load_sub_scales(second_block, /*v=*/0),
+                                    (vec_i32)load_sub_scales(second_block, /*v=*/1)};
         EACH_ROW(r, ROWS)
             EACH_VECTOR(v) {
                 acc[r][v] =
@@ -173,8 +180,8 @@ INLINE void accumulate_q4_k(const int ROWS, const char *super_block, const char 
 INLINE void gemm_interleaved(const int ROWS, const int LAYOUT, const char *panel, const char *x_tile,
                              const super_block_scales *super_scales, int64_t super_block_count, output_tile y)
 {
-    for (int64_t i = 0; i < super_block_count;
-         i++, panel += column_bytes(LAYOUT, SUPER_BLOCK) * PANEL_COLUMNS, x_tile += 8 * activation_block_bytes(1))
+    for (int64_t i = 0; i < super_block_count; i++, panel += column_bytes(LAYOUT, SUPER_BLOCK) * PANEL_COLUMNS,
+                 x_tile += 8 * activation_block_bytes(/*int8_activations=*/1))
         if (LAYOUT == FORMAT_Q4_K)
             accumulate_q4_k(ROWS, panel, x_tile, super_scales + i, y);
         else

@@ -68,7 +68,7 @@ typedef void float_kernel(int row_count, const char *panel, const float *x, int6
     static void gemm_##name(int row_count, const char *panel, const float *x, int64_t stride, int64_t in_features,     \
                             output_tile y)                                                                             \
     {                                                                                                                  \
-        DISPATCH_ROWS(row_count, gemm_float, FORMAT_##name, 0, panel, x, stride, in_features, y)                       \
+        DISPATCH_ROWS(row_count, gemm_float, FORMAT_##name, /*ACCUMULATE=*/0, panel, x, stride, in_features, y)        \
     }
 #define LIST_QUANTIZED_KERNEL(name, INT8, DISPATCH) [FORMAT_##name][INT8] = gemm_##name##_##INT8,
 #define LIST_FLOAT_KERNEL(name) [FORMAT_##name] = gemm_##name,

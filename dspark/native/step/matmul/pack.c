@@ -34,8 +34,8 @@ INLINE uint32_t *pack_bit_plane(const int INT8, const int BITS, int first_bit, c
     UNROLLED_BY(8) for (int w = 0; w < BITS; w++, words += panel_columns) {
         uint32_t word = 0;
         UNROLLED_BY(8) for (int i = 0; i < 8 / BITS; i++) {
-            const uint32_t quants =
-                group_quants(block, w * 8 / BITS + i) >> first_bit & ((1u << BITS) - 1) * 0x01010101;
+            const uint32_t mask_in_each_byte = ((1u << BITS) - 1) * 0x01010101;
+            const uint32_t quants = (group_quants(block, w * 8 / BITS + i) >> first_bit) & mask_in_each_byte;
             word |= INT8 ? quants << i * BITS : to_int16_order(quants, BITS) << 2 * i * BITS;
         }
         *words = word;
@@ -46,8 +46,9 @@ INLINE uint32_t *pack_bit_plane(const int INT8, const int BITS, int first_bit, c
 /* Write 3-bit quants. Groups 0 to 5 fill the low six bits of each byte, and groups 6 and 7 the top two. */
 INLINE void pack_three_bits(const unpacked_block *block, uint32_t *words, int panel_columns)
 {
-    const uint32_t group6 = group_quants(block, 6);
-    const uint32_t group7 = group_quants(block, 7);
+    const uint32_t group6 = group_quants(block, /*group=*/6);
+    const uint32_t group7 = group_quants(block, /*group=*/7);
+    /* Words 0 and 1 take the low two bits of these groups, and word 2 takes the third bit of both. */
     const uint32_t top_bits[] = {group6 << 6, group7 << 6, (group6 << 4 & 0x40404040) | (group7 << 5 & 0x80808080)};
     UNROLLED_BY(3) for (int w = 0; w < 3; w++)
         words[w * panel_columns] =
@@ -61,6 +62,7 @@ INLINE void pack_six_bits(const unpacked_block *block, uint32_t *words, int pane
         const uint32_t a = group_quants(block, group);
         const uint32_t b = group_quants(block, group + 1);
         const uint32_t c = group_quants(block, group + 2);
+        /* These are the six bits that the XOR still gets wrong. Each word supplies two of them. */
         const uint32_t missing = group_quants(block, group + 3) ^ FOURTH_GROUP(a, b, c);
         words[0] = a | (missing << 2 & ~LOW_SIX_BITS);
         words[panel_columns] = b | (missing << 4 & ~LOW_SIX_BITS);
@@ -80,9 +82,10 @@ INLINE void pack_quants(const int LAYOUT, const int INT8, unpacked_block *block,
     if (low_bits(LAYOUT) == 3)
         pack_three_bits(block, words, panel_columns);
     else
-        words = pack_bit_plane(INT8 || has_codebook(LAYOUT), low_bits(LAYOUT), 0, block, words, panel_columns);
+        words = pack_bit_plane(INT8 || has_codebook(LAYOUT), low_bits(LAYOUT), /*first_bit=*/0, block, words,
+                               panel_columns);
     if (high_bits(LAYOUT))
-        pack_bit_plane(INT8, high_bits(LAYOUT), 4, block, words, panel_columns);
+        pack_bit_plane(INT8, high_bits(LAYOUT), /*first_bit=*/4, block, words, panel_columns);
 }
 
 typedef struct {
@@ -111,7 +114,7 @@ INLINE void pack_interleaved(const int GGUF_TYPE, const int bytes_per_256, const
         unpacked_block pair[2] = {{0}};
         unpacked_block interleaved;
         UNROLLED_BY(2) for (int i = 0; i < 2; i++)
-            unpack_block(GGUF_TYPE, row + b / 8 * (size_t)bytes_per_256, bytes_per_256, NULL, (int)(b % 8) + i,
+            unpack_block(GGUF_TYPE, row + b / 8 * (size_t)bytes_per_256, bytes_per_256, /*grid=*/NULL, (int)(b % 8) + i,
                          pair + i);
         for (int i = 0; b % 8 == 0 && i < super_scale_bytes(LAYOUT) / 2; i++, dst += 2 * panel_columns)
             ((uint16_t *)dst)[column] = i ? pair->min : pair->scale;
@@ -125,7 +128,7 @@ INLINE void pack_interleaved(const int GGUF_TYPE, const int bytes_per_256, const
                 dst[2 * column] = (char)pair[0].sub_scales[i];
                 dst[2 * column + 1] = (char)pair[1].sub_scales[i];
                 interleave_byte_pairs(interleaved.quants, pair[0].quants + 2 * i, pair[1].quants + 2 * i);
-                pack_quants(LAYOUT, 1, &interleaved, words, panel_columns);
+                pack_quants(LAYOUT, /*INT8=*/1, &interleaved, words, panel_columns);
             }
         }
     }
@@ -161,9 +164,9 @@ INLINE void pack_blocks(const int GGUF_TYPE, const int bytes_per_256, const int 
                 block.quants[i] ^= sign_flip;
         uint32_t *words = (uint32_t *)(dst + scale_bytes(LAYOUT) * panel_columns) + column;
         if (int8_activations)
-            pack_quants(LAYOUT, 1, &block, words, panel_columns);
+            pack_quants(LAYOUT, /*INT8=*/1, &block, words, panel_columns);
         else
-            pack_quants(LAYOUT, 0, &block, words, panel_columns);
+            pack_quants(LAYOUT, /*INT8=*/0, &block, words, panel_columns);
     }
 }
 
@@ -176,11 +179,11 @@ INLINE void pack_blocks(const int GGUF_TYPE, const int bytes_per_256, const int 
 GGUF_QUANT_TYPES(DEFINE_PACKER)
 static void pack_16_bit_fields(const pack_job *job, const uint8_t *row, char *panel, int column)
 {
-    pack_floats(2, job, row, panel, column);
+    pack_floats(/*field_bytes=*/2, job, row, panel, column);
 }
 static void pack_32_bit_fields(const pack_job *job, const uint8_t *row, char *panel, int column)
 {
-    pack_floats(4, job, row, panel, column);
+    pack_floats(/*field_bytes=*/4, job, row, panel, column);
 }
 
 /* The table `packers` gives the function and the packed format for each ggml_type number. */

@@ -37,9 +37,9 @@ static void benchmark_multiply(void *context, int thread_index, int thread_count
     const peak_benchmark *args = context;
     (void)thread_index;
     if (args->in_floats)
-        multiply_in_registers(1, args->count / thread_count);
+        multiply_in_registers(/*IN_FLOATS=*/1, args->count / thread_count);
     else
-        multiply_in_registers(0, args->count / thread_count);
+        multiply_in_registers(/*IN_FLOATS=*/0, args->count / thread_count);
 }
 
 #endif

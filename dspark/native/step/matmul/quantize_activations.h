@@ -69,7 +69,7 @@ INLINE f32x4 block_sums(const float *x, const int USE_ABS)
 /* Return the sum of a block's positive values or the magnitude of the sum of its negative ones, whichever is larger. */
 INLINE float max_one_sided_sum(const float *x)
 {
-    return (sum_of_four(block_sums(x, 1)) + fabsf(sum_of_four(block_sums(x, 0)))) / 2;
+    return (sum_of_four(block_sums(x, /*USE_ABS=*/1)) + fabsf(sum_of_four(block_sums(x, /*USE_ABS=*/0)))) / 2;
 }
 
 /* Return the value that maps to the largest quant in this encoding.
@@ -80,7 +80,7 @@ INLINE float max_one_sided_sum(const float *x)
 INLINE float safe_amax(const int encoding, const float *x, float one_sided_sum)
 {
     if (encoding == ACT_INT8_FOR_Q6_K) {
-        const f32x4 magnitudes = block_sums(x, 1);
+        const f32x4 magnitudes = block_sums(x, /*USE_ABS=*/1);
         const float max_half_sum = max_keeping_nan(magnitudes[0] + magnitudes[1], magnitudes[2] + magnitudes[3]);
         return max_keeping_nan(abs_max(x, BLOCK), max_half_sum * (127 / 1014.0f));
     }
@@ -190,14 +190,14 @@ INLINE void quantize_blocks(const activations *buffer, int64_t row, int64_t firs
         float one_sided_sums[MAX_BLOCKS_AT_ONCE], amax[MAX_BLOCKS_AT_ONCE], inverse_scales[MAX_BLOCKS_AT_ONCE];
         f32x4 sums[MAX_BLOCKS_AT_ONCE];
         for (int64_t b = 0; b < block_count; b++) {
-            prefetch_next(buffer->prefetcher, 1);
+            prefetch_next(buffer->prefetcher, /*bursts=*/1);
             one_sided_sums[b] = encoding == ACT_INT8_FOR_Q4_K ? max_one_sided_sum(x + b * BLOCK) : 0;
             amax[b] = safe_amax(encoding, x + b * BLOCK, one_sided_sums[b]);
         }
         for (int64_t b = 0; b < block_count; b++)
             inverse_scales[b] = amax[b] > MIN_INVERTIBLE ? max_quant / amax[b] : 0;
         for (int64_t b = 0; b < block_count; b++) {
-            prefetch_next(buffer->prefetcher, 1);
+            prefetch_next(buffer->prefetcher, /*bursts=*/1);
             sums[b] = store_block_quants(encoding, dst + b * block_stride, r + b * ROW_STEP, index_in_pair[b % 2],
                                          x + b * BLOCK, inverse_scales[b]);
         }
@@ -213,7 +213,8 @@ static void quantize_row(const activations *buffer, int64_t row, int64_t first_i
     if (buffer->values)
         memcpy(buffer->values + row * padded_stride(buffer->in_features) + first_input, x, (size_t)count * sizeof *x);
     for (int64_t i = 0; i < count; i += MAX_BLOCKS_AT_ONCE * BLOCK)
-        quantize_blocks(buffer, row, first_input + i, x + i, min_i64(MAX_BLOCKS_AT_ONCE, (count - i) / BLOCK), 0);
+        quantize_blocks(buffer, row, first_input + i, x + i, min_i64(MAX_BLOCKS_AT_ONCE, (count - i) / BLOCK),
+                        /*ROW_STEP=*/0);
 }
 
 /* Store x [row_count, BLOCK] in the same way, as one block of each row of the tile that begins at `row`. */
@@ -223,7 +224,7 @@ static void quantize_tile(const activations *buffer, int64_t row, int64_t first_
     for (int64_t r = 0; buffer->values && r < row_count; r++)
         memcpy(buffer->values + (row + r) * padded_stride(buffer->in_features) + first_input, x + r * BLOCK,
                BLOCK * sizeof *x);
-    quantize_blocks(buffer, row, first_input, x, row_count, 1);
+    quantize_blocks(buffer, row, first_input, x, row_count, /*ROW_STEP=*/1);
 }
 
 #if INTERLEAVE_K_QUANTS
@@ -233,8 +234,9 @@ static void compute_super_scales(int row_count, const char *tile, int64_t super_
     static const int32_t lanes[] = {0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15};
     /* The lanes of unused rows are masked, because they may hold subnormal numbers, which are slow. */
     const vec_i32 is_used_row = (vec_i32)load(lanes) < row_count;
-    for (; super_block_count > 0; super_block_count--, dst++, tile += 8 * activation_block_bytes(1)) {
-        vec_i32 max_unit = (vec_i32)load(int8_block_at(tile, 0)->unit);
+    for (; super_block_count > 0;
+         super_block_count--, dst++, tile += 8 * activation_block_bytes(/*int8_activations=*/1)) {
+        vec_i32 max_unit = (vec_i32)load(int8_block_at(tile, /*index=*/0)->unit);
         UNROLLED for (int b = 1; b < 8; b++)
             max_unit = vec_max_i32(max_unit, (vec_i32)load(int8_block_at(tile, b)->unit));
         dst->unit = (vec_f32)vec_max_i32(max_unit & is_used_row, (vec_i32)broadcast(MIN_INVERTIBLE / 0x1p16f));
@@ -260,8 +262,8 @@ INLINE void store_super_scales(const activations *buffer, int64_t row, int64_t e
 #if INTERLEAVE_K_QUANTS
     for (; buffer->super_scales && row < end_row; row += TILE_ROWS)
         compute_super_scales((int)min_i64(TILE_ROWS, end_row - row),
-                             activation_block_at(buffer, ACT_INT8_FOR_Q4_K, row, 0), buffer->in_features / SUPER_BLOCK,
-                             super_scales_at(buffer, row));
+                             activation_block_at(buffer, ACT_INT8_FOR_Q4_K, row, /*input=*/0),
+                             buffer->in_features / SUPER_BLOCK, super_scales_at(buffer, row));
 #endif
     (void)buffer, (void)row, (void)end_row;
 }
@@ -273,10 +275,11 @@ INLINE void prefetch_tile_for_write(const activations *buffer, int64_t row, int6
     UNROLLED for (int encoding = 0; encoding < ENCODING_COUNT; encoding++) {
         if (!buffer->quants[encoding])
             continue;
-        const int64_t lines = (sizeof(activation_block) + row_count * row_quant_bytes(encoding)) / 64 + 2;
-        prefetch_for_write(activation_block_at(buffer, encoding, row, first_input), lines, 64);
+        const int64_t lines = (sizeof(activation_block) + row_count * row_quant_bytes(encoding)) / CACHE_LINE_BYTES + 2;
+        prefetch_for_write(activation_block_at(buffer, encoding, row, first_input), lines, CACHE_LINE_BYTES);
         if (encoding == ACT_INT8_FOR_Q4_K)
-            prefetch_for_write(activation_block_at(buffer, encoding, row, first_input ^ BLOCK), lines, 64);
+            prefetch_for_write(activation_block_at(buffer, encoding, row, first_input ^ BLOCK), lines,
+                               CACHE_LINE_BYTES);
     }
 }
 

@@ -44,6 +44,7 @@ INLINE void fp8_to_f16(const int output_count, const uint8_t *const weight_rows[
 {
     UNROLLED for (int j = 0; j < output_count; j++) {
         UNROLLED for (int v = 0; v < 32 / LANES; v++)
+            /* The shift leaves the extended sign in bits 15 and 14, and the mask clears bit 14. */
             dst[j][v] = load_i8_as_i16(weight_rows[j] + first_input + 2 * LANES * v) << 7 & 0xbfff;
     }
     __asm__("" : "+m"(*(char (*)[4 * 128]) dst));
@@ -84,8 +85,9 @@ INLINE void gemm_row_major(const int ROWS, const int SCALE_BLOCK, const row_majo
                 EACH_ROW(r, ROWS)
                     acc[j][r] = (vec_f32){0};
             /* Each iteration consumes one cache line of weights for each output. */
-            for (int64_t line_start = start; line_start < start + inputs_per_sum; line_start += 64 / weight_bytes) {
-                UNROLLED for (int j = 0; j < outputs_at_once; j++, next_band += 64)
+            for (int64_t line_start = start; line_start < start + inputs_per_sum;
+                 line_start += CACHE_LINE_BYTES / weight_bytes) {
+                UNROLLED for (int j = 0; j < outputs_at_once; j++, next_band += CACHE_LINE_BYTES)
                     __builtin_prefetch(next_band);
                 vec_u16 f16_weights[4][32 / LANES];
                 vec_f32 small_block_scales[2];
@@ -95,7 +97,7 @@ INLINE void gemm_row_major(const int ROWS, const int SCALE_BLOCK, const row_majo
                                              : broadcast(1.0f);
                 if (SCALE_BLOCK)
                     fp8_to_f16(outputs_at_once, weight_rows, line_start, f16_weights);
-                UNROLLED for (int step = 0; step < 64 / weight_bytes; step += LANES) {
+                UNROLLED for (int step = 0; step < CACHE_LINE_BYTES / weight_bytes; step += LANES) {
                     const int64_t i = line_start + step;
                     vec_f32 weights[4];
                     UNROLLED for (int j = 0; j < outputs_at_once; j++)
@@ -139,7 +141,8 @@ static void multiply_band(const row_major_matmul_args *args, int64_t first_outpu
         } else if (args->weight.scale_block) {
             DISPATCH_ROWS(row_count, gemm_row_major, BLOCK, args, x, first_output, input_begin, input_end, totals)
         } else {
-            DISPATCH_ROWS(row_count, gemm_row_major, 0, args, x, first_output, input_begin, input_end, totals)
+            DISPATCH_ROWS(row_count, gemm_row_major, /*SCALE_BLOCK=*/0, args, x, first_output, input_begin, input_end,
+                          totals)
         }
     }
     for (int r = 0; r < row_count; r++)

@@ -46,7 +46,10 @@ INLINE int prefetch_distance(const int ROWS, const int LAYOUT, const int INT8)
     return PREFETCH_DISTANCE;
 }
 
-INLINE int block_cache_lines(const int LAYOUT) { return (block_bytes(LAYOUT) * PANEL_COLUMNS + 63) / 64; }
+INLINE int block_cache_lines(const int LAYOUT)
+{
+    return (block_bytes(LAYOUT) * PANEL_COLUMNS + CACHE_LINE_BYTES - 1) / CACHE_LINE_BYTES;
+}
 
 /* Issue one group's part of the prefetches for a later block. Spreading them evenly is a percent faster than bursts. */
 INLINE void prefetch_for_group(const int ROWS, const int LAYOUT, const int INT8, const char *block, int group)
@@ -55,7 +58,8 @@ INLINE void prefetch_for_group(const int ROWS, const int LAYOUT, const int INT8,
     const int first_line = group * block_cache_lines(LAYOUT) / groups;
     UNROLLED for (int i = 0; i <= block_cache_lines(LAYOUT) / groups; i++)
         if (first_line + i < (group + 1) * block_cache_lines(LAYOUT) / groups) {
-            prefetch(block + prefetch_distance(ROWS, LAYOUT, INT8) + (first_line + i) * 64, 64);
+            prefetch(block + prefetch_distance(ROWS, LAYOUT, INT8) + (first_line + i) * CACHE_LINE_BYTES,
+                     CACHE_LINE_BYTES);
             pace_prefetches(ROWS, LAYOUT, INT8);
         }
 }

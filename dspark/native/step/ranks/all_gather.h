@@ -83,7 +83,7 @@ static int all_gather_embeddings(thread_context *ctx)
         return 0;
     for (int64_t rank = 0; rank < group->size; rank++)
         if (rank != group->rank)
-            add_scaled(ctx->residual, ctx->shards + rank * count, 1, count);
+            add_scaled(ctx->residual, ctx->shards + rank * count, /*scale=*/1, count);
     return 1;
 }
 

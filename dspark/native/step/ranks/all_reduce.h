@@ -126,7 +126,7 @@ static void quantize_partial_sum(const thread_context *ctx, int sum_index, int64
     const int64_t width = ctx->net->hidden_size;
     if (ctx->all_reduce.quant_bytes == 1) {
         float *with_feedback = ctx->rounding_errors + (ctx->slice_start + row) * width;
-        add_scaled(with_feedback, values, 1, width);
+        add_scaled(with_feedback, values, /*scale=*/1, width);
         values = with_feedback;
     }
     quantize_sum(values, width, ctx->all_reduce.quant_bytes,
@@ -188,7 +188,7 @@ static void add_reduced(const thread_context *ctx)
             sum_over_ranks(ctx, SHARED_SUM, row, shared);
             rms_norm_reproducibly(ctx->net, total, spec->routed_norm, total);
             rms_norm_reproducibly(ctx->net, shared, spec->shared_norm, shared);
-            add_scaled_reproducibly(total, shared, 1, width);
+            add_scaled_reproducibly(total, shared, /*scale=*/1, width);
         }
         if (spec->norm)
             rms_norm_reproducibly(ctx->net, total, spec->norm, total);
@@ -205,8 +205,8 @@ static void project_attention_slice(const thread_context *ctx)
         slice.values += ctx->slice_start * padded_stride(slice.in_features);
     for (int encoding = 0; encoding < ENCODING_COUNT; encoding++)
         if (slice.quants[encoding])
-            slice.quants[encoding] = activation_block_at(&slice, encoding, ctx->slice_start, 0);
-    matmul(ctx, out, &slice, ctx->pass->rows, NULL, 1, ctx->sublayer_output);
+            slice.quants[encoding] = activation_block_at(&slice, encoding, ctx->slice_start, /*input=*/0);
+    matmul(ctx, out, &slice, ctx->pass->rows, /*addend=*/NULL, /*scale=*/1, ctx->sublayer_output);
 }
 
 /* Begin an all-reduce. If no computation overlaps it, nothing is posted, and `receive_sums` sends and receives at

@@ -92,7 +92,7 @@ static void moe_router_reproducibly(const thread_context *ctx)
         for (; row + ROUTER_ROWS <= ctx->pass->rows; row += ROUTER_ROWS)
             router_tile(ROUTER_ROWS, ctx, router, column, row);
         for (; row < ctx->pass->rows; row++)
-            router_tile(1, ctx, router, column, row);
+            router_tile(/*ROWS=*/1, ctx, router, column, row);
     }
 }
 

@@ -24,8 +24,13 @@
 #define SLEEP_NS 20000000
 #define MIGRATION_INTERVAL_NS 2000000
 
-/* The values of `status`. DIVERGED means that two ranks made different collective calls. */
-enum { DONE, ENDED, TIMED_OUT, DIVERGED };
+/* The values of `status`. */
+enum {
+    RUNNING,   /* Nothing has gone wrong. */
+    ENDED,     /* Python has closed the group. */
+    TIMED_OUT, /* A rank did not post within `timeout_ns`. */
+    DIVERGED,  /* Two ranks made different collective calls. */
+};
 
 /* The description of a collective call, which must be equal on all ranks. */
 typedef struct {
@@ -44,7 +49,7 @@ typedef struct {
 typedef struct {
     mailbox *boxes;
     int64_t rank, size;
-    int64_t deadline_ns;    /* the longest time to wait for another rank */
+    int64_t timeout_ns;     /* the longest time to wait for another rank */
     int64_t step;           /* the caller's step number, which becomes part of each `call_signature` */
     _Atomic int64_t status; /* Another thread may set this to ENDED. */
     int64_t at_fault;       /* the rank that timed out or diverged */
@@ -86,28 +91,29 @@ static void sleep_until_post(mailbox *box, uint32_t post_count)
 static void migrate_to_free_core(exchange *group) { (void)group; }
 #endif
 
-/* Wait until `rank` has made more than `post_count` posts, and return a status. It does not spin on that rank's
- * core. */
+/* Wait until `rank` has made more than `post_count` posts, and return a status. */
 static int wait_for_post(exchange *group, int64_t rank, uint32_t post_count)
 {
     mailbox *box = group->boxes + rank;
     const int core = current_core();
+    /* Of two ranks on one core, only the higher moves, or both could land on the same free core. */
     if (rank < group->rank && box->core == core)
         migrate_to_free_core(group);
     const int64_t start_ns = now_ns();
+    /* Spinning on the core that the other rank needs would only delay it. */
     const int64_t spin_ns = core >= 0 && box->core == current_core() ? 0 : SPIN_NS;
     for (int64_t waited_ns = 0; box->posted == post_count; waited_ns = now_ns() - start_ns) {
         if (waited_ns < spin_ns) {
             CPU_RELAX();
             continue;
         }
-        if (group->status || waited_ns > group->deadline_ns)
+        if (group->status || waited_ns > group->timeout_ns)
             return group->status ? ENDED : TIMED_OUT;
         box->sleepers++;
         sleep_until_post(box, post_count);
         box->sleepers--;
     }
-    return DONE;
+    return RUNNING;
 }
 
 /* Post a chunk and wait for those of all ranks. Return the index of their buffer, or -1 with the reason in `status`. */
@@ -125,7 +131,7 @@ static int post_and_wait(exchange *group, call_signature signature, const void *
     if (own_box->sleepers)
         wake(own_box);
     for (int64_t rank = 0; rank < group->size; rank++) {
-        const int status = rank == group->rank ? DONE : wait_for_post(group, rank, post_count);
+        const int status = rank == group->rank ? RUNNING : wait_for_post(group, rank, post_count);
         if (status || memcmp(group->boxes[rank].calls + buffer_index, &signature, sizeof signature)) {
             group->at_fault = rank;
             group->status = status ? status : DIVERGED;
@@ -153,8 +159,8 @@ EXPORT int dspark_exchange_sum(exchange *group, float *values, int64_t count)
 {
     for (int64_t first = 0; first < count; first += BUFFER_BYTES / 4) {
         const int64_t chunk_size = min_i64(BUFFER_BYTES / 4, count - first);
-        const int buffer_index =
-            post_and_wait(group, (call_signature){group->step, 4 * count, 1}, values + first, 4 * chunk_size);
+        const int buffer_index = post_and_wait(group, (call_signature){group->step, .bytes = 4 * count, .is_sum = 1},
+                                               values + first, 4 * chunk_size);
         if (buffer_index < 0)
             return 1;
         for (int64_t rank = 1; rank < group->size; rank++)
@@ -171,7 +177,7 @@ EXPORT int dspark_exchange_gather(void *context, void *memory, int64_t bytes)
     char *parts = memory;
     for (int64_t first = 0; first < bytes; first += BUFFER_BYTES) {
         const int64_t chunk_size = min_i64(BUFFER_BYTES, bytes - first);
-        const int buffer_index = post_and_wait(group, (call_signature){group->step, bytes, 0},
+        const int buffer_index = post_and_wait(group, (call_signature){group->step, bytes, .is_sum = 0},
                                                parts + group->rank * bytes + first, chunk_size);
         if (buffer_index < 0)
             return 1;

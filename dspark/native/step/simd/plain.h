@@ -99,6 +99,8 @@ INLINE void store_f16(void *dst, vec_f32 v)
 
 #define UNSIGNED_WEIGHTS
 #define INT16_ACCUMULATORS
+
+/* Below, shifting left and back sign-extends the low half of an element, and shifting right the high half. */
 INLINE vec_i32 dot_i16(vec_i32 acc, vec_i32 w, vec_i32 x)
 {
     const vec_i32 low = (w << 16 >> 16) * (x << 16 >> 16);

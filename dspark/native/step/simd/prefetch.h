@@ -7,7 +7,7 @@
 
 INLINE void prefetch(const char *src, const int bytes)
 {
-    UNROLLED for (int i = 0; i < bytes; i += 64)
+    UNROLLED for (int i = 0; i < bytes; i += CACHE_LINE_BYTES)
         __builtin_prefetch(src + i);
 }
 
@@ -16,7 +16,7 @@ INLINE void prefetch(const char *src, const int bytes)
 INLINE void prefetch_for_write(const void *dst, int64_t count, int64_t stride_bytes)
 {
     for (int64_t i = 0; i < count; i++)
-        __builtin_prefetch((const char *)dst + i * stride_bytes, 1);
+        __builtin_prefetch((const char *)dst + i * stride_bytes, /*for_write=*/1);
 }
 
 /* A cursor that prefetches the next matmul's weights into the L2 cache during compute-bound work, such as norms and
@@ -38,8 +38,8 @@ INLINE void prefetch_next(weight_prefetcher *prefetcher, const int bursts)
     if (!prefetcher || prefetcher->next >= prefetcher->end)
         return;
     UNROLLED for (int burst = 0; burst < bursts; burst++, prefetcher->next += PREFETCH_STRIDE_BYTES) {
-        UNROLLED for (int i = 0; i < PREFETCH_BURST_BYTES; i += 64)
-            __builtin_prefetch(prefetcher->next + i, 0, 2);
+        UNROLLED for (int i = 0; i < PREFETCH_BURST_BYTES; i += CACHE_LINE_BYTES)
+            __builtin_prefetch(prefetcher->next + i, /*for_write=*/0, /*locality=*/2);
     }
 }
 

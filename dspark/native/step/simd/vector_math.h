@@ -74,7 +74,7 @@ INLINE vec_f32 vec_exp(vec_f32 x)
 {
     x = vec_max(x, broadcast(-87.0f));
     x = -vec_max(-x, broadcast(-87.0f));
-    exp_in_place(1, &x);
+    exp_in_place(/*count=*/1, &x);
     return x;
 }
 

@@ -30,7 +30,7 @@ static void norm_rows(const thread_context *ctx, range rows, float *float_output
             rms_norm(x, ctx->norm.weight, width, (float)ctx->net->epsilon, normed);
         else if (float_output)
             memcpy(normed, x, (size_t)width * sizeof(float));
-        quantize_row(out, r, 0, ctx->norm.weight ? normed : x, width);
+        quantize_row(out, r, /*first_input=*/0, ctx->norm.weight ? normed : x, width);
     }
     store_super_scales(out, rows.begin, rows.end);
 }

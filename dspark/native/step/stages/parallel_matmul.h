@@ -28,8 +28,8 @@ INLINE const char *first_panel(const thread_context *ctx, const matrix *weight, 
 INLINE void prefetch_next_matmul(const thread_context *ctx, const matrix *next, int64_t task_width)
 {
     const char *src = first_panel(ctx, next, task_width);
-    for (int i = 0; i < PREFETCH_DISTANCE; i += 64)
-        __builtin_prefetch(src + i, 0, 2);
+    for (int i = 0; i < PREFETCH_DISTANCE; i += CACHE_LINE_BYTES)
+        __builtin_prefetch(src + i, /*for_write=*/0, /*locality=*/2);
 }
 
 /* Return a view of `x` for multiplying the rows [row, end_row) with `weight`.

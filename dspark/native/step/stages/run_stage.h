@@ -53,7 +53,7 @@ static void run_stage_on_thread(void *shared_context, int thread_index, int thre
     int64_t throttled_since_ns = start_ns;
     ctx.throttled_since_ns = start_ns && thread_index == ctx.max_threads - 1 ? &throttled_since_ns : NULL;
     /* Fetch the cache line of the work queue that this thread will use in the next stage. */
-    prefetch_for_write(queue_word(&ctx.queues, thread_index, ctx.queues.epoch + 1), 1, 0);
+    prefetch_for_write(queue_word(&ctx.queues, thread_index, ctx.queues.epoch + 1), /*count=*/1, /*stride_bytes=*/0);
     alloc_thread_scratch(&ctx, ctx.thread_scratch + (size_t)thread_index * ctx.thread_scratch_bytes);
     ctx.stage(&ctx);
     throttle(&ctx);
@@ -67,7 +67,7 @@ static void run_stage(thread_context *ctx, stage_fn *stage, int thread_count)
 {
     ctx->stage = stage;
     if (thread_count == 1) {
-        run_stage_on_thread(ctx, 0, 1);
+        run_stage_on_thread(ctx, /*thread_index=*/0, /*thread_count=*/1);
         return;
     }
     reset_work_queues(&ctx->queues, ctx->max_threads, thread_count);

@@ -161,7 +161,7 @@ static size_t alloc_pass_scratch(thread_context *ctx, int max_threads)
     ctx->splits_done = arena_alloc(&scratch, ctx->partial_count * (int64_t)sizeof *ctx->splits_done);
     ctx->max_in_features = max_i64(max_i64(net->hidden_size, attention_width),
                                    max_i64(intermediate_width, ctx->routing.intermediate.in_features));
-    ctx->thread_scratch_bytes = alloc_thread_scratch(ctx, NULL);
+    ctx->thread_scratch_bytes = alloc_thread_scratch(ctx, /*base=*/NULL);
     ctx->thread_scratch = arena_alloc(&scratch, max_threads * (int64_t)ctx->thread_scratch_bytes);
     return scratch.used;
 }

@@ -22,7 +22,10 @@ INLINE int64_t quantized_sum_bytes(int64_t hidden_size, int64_t quant_bytes)
 }
 
 /* Return the most that an all-reduce sends per row, which is two sums of 16 bits. */
-INLINE int64_t max_all_reduce_row_bytes(int64_t hidden_size) { return 2 * quantized_sum_bytes(hidden_size, 2); }
+INLINE int64_t max_all_reduce_row_bytes(int64_t hidden_size)
+{
+    return 2 * quantized_sum_bytes(hidden_size, /*quant_bytes=*/2);
+}
 
 /* Return the columns that a rank computes of `tensor`, which is one of the SHARDED_* values. */
 INLINE range shard_columns(const rank_group *group, int tensor, int64_t rank)

@@ -1,5 +1,6 @@
 /* The parallel loops of a stage: EACH_TILE, EACH_TASK and EACH_PASS_ROW. Every thread runs the same loop, and each
- * iteration is executed by exactly one of them. A stage may contain only one such loop.
+ * iteration is executed by exactly one of them. A stage may contain only one such loop, because the work queues are
+ * refilled only between stages, and a second loop would find them empty.
  *
  * A *task* is a few output columns for one *chunk* of rows, which is as many rows as fit in the L2 cache. Each thread's
  * queue starts with a contiguous share of the columns, and threads/work_stealing.h balances the rest.
@@ -60,8 +61,9 @@ typedef struct {
 static int64_t first_expert_task(const thread_context *ctx, int thread_index, int64_t tasks_per_batch)
 {
     const moe_routing *routing = &ctx->routing;
-    const int64_t total_cost =
-        routing->expert_ends[ctx->net->expert_count - 1] + EXPERT_READ_COST_ROWS * routing->batch_count;
+    /* The last expert's end in the sorted choices is the number of rows in all batches. */
+    const int64_t routed_rows = routing->expert_ends[ctx->net->expert_count - 1];
+    const int64_t total_cost = routed_rows + EXPERT_READ_COST_ROWS * routing->batch_count;
     int64_t cost_before = total_cost * tasks_per_batch * thread_index / ctx->thread_count;
     for (int64_t batch = 0; batch < routing->batch_count; batch++) {
         const int64_t task_cost = routing->batches[batch].row_count + EXPERT_READ_COST_ROWS;
@@ -87,6 +89,7 @@ INLINE void throttle(const thread_context *ctx)
 {
     if (!ctx->throttled_since_ns)
         return;
+    /* This is now + the time worked, which is now - throttled_since_ns. The loop then restarts that clock. */
     const int64_t until_ns = 2 * now_ns() - *ctx->throttled_since_ns;
     while ((*ctx->throttled_since_ns = now_ns()) < until_ns)
         ;
@@ -158,6 +161,6 @@ static int next_task(const thread_context *ctx, task_iterator *tasks)
         for (int64_t index = tasks_.column, once_ = 1; once_; once_ = 0)
 
 /* The parallel loop over all rows of the pass. */
-#define EACH_PASS_ROW(ctx, row) EACH_TASK(ctx, row, (ctx)->pass->rows, 1, NO_CLAIM_LIMIT)
+#define EACH_PASS_ROW(ctx, row) EACH_TASK(ctx, row, (ctx)->pass->rows, /*step=*/1, NO_CLAIM_LIMIT)
 
 #endif

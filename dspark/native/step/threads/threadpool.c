@@ -246,7 +246,7 @@ void dspark_threadpool_dispatch(void (*work)(void *, int, int), void *context, i
 {
     thread_count = (int)min_i64(thread_count, (int64_t)active_threads);
     if (thread_count < 2) {
-        work(context, 0, 1);
+        work(context, /*thread_index=*/0, /*thread_count=*/1);
         return;
     }
     job.sequence += THREAD_COUNT_MASK + 1;
@@ -257,7 +257,7 @@ void dspark_threadpool_dispatch(void (*work)(void *, int, int), void *context, i
     job.context = context;
     job.id = job_id;
     wake_all(&idle_workers);
-    work(context, 0, thread_count);
+    work(context, /*thread_index=*/0, thread_count);
     wait_for_job(job_id);
 }
 
@@ -315,7 +315,7 @@ static void run_unindexed_job(void *context, int thread_index, int thread_count)
 void dspark_openmp_run(const openmp_threads *openmp, void (*work)(void *), void *context)
 {
     if (openmp->gomp_parallel)
-        openmp->gomp_parallel(work, context, (unsigned)openmp->threads, 0);
+        openmp->gomp_parallel(work, context, (unsigned)openmp->threads, /*flags=*/0);
     else
         dspark_threadpool_run(run_unindexed_job, &(unindexed_job){work, context}, (int)openmp->threads);
 }
