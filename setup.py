@@ -12,6 +12,7 @@ import subprocess
 import sys
 import sysconfig
 import tempfile
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -71,6 +72,8 @@ def zig_target() -> str | None:
 
 def usable_memory_bytes() -> int:
     """Return the least of the machine's memory, what Linux has available, and a container's limit."""
+    if sys.platform == "win32":  # It has no sysconf, so assume a small machine.
+        return 3 << 30
     limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
     with suppress(OSError, IndexError):
         available_kib = Path("/proc/meminfo").read_text().split("MemAvailable:")[1].split()[0]
@@ -87,17 +90,22 @@ def compiler_jobs() -> int:
     return max(1, min(cores, usable_memory_bytes() // BYTES_PER_COMPILER))
 
 
-def compile_in_parallel(compiler: Any) -> None:
-    """Make a compiler of setuptools compile an extension's files side by side.
+def compile_each(compile_source: Callable[[str], str], sources: list[str]) -> list[str]:
+    """Compile files side by side, and return their object files.
 
     Each instruction set is one file, which takes about half a minute. The objects are still linked in the order of
     their sources, so the library does not depend on which finishes first.
     """
+    with ThreadPoolExecutor(compiler_jobs()) as pool:
+        return list(pool.map(compile_source, sources))
+
+
+def compile_in_parallel(compiler: Any) -> None:
+    """Make a compiler of setuptools, which takes its files in turn, use `compile_each`."""
     compile_serially = compiler.compile
 
     def compile_sources(sources: list[str], **options: Any) -> list[str]:
-        with ThreadPoolExecutor(compiler_jobs()) as pool:
-            return list(pool.map(lambda source: compile_serially([source], **options)[0], sources))
+        return compile_each(lambda source: compile_serially([source], **options)[0], sources)
 
     compiler.compile = compile_sources
 
@@ -124,23 +132,33 @@ class Kernels(build_ext):
         return os.path.join(*fullname.split(".")) + (".pyd" if TAG.startswith("win") else ".so")
 
     def build_extensions(self) -> None:
-        if TARGET is None and sys.platform != "win32":  # zig compiles its files in parallel by itself.
+        if TARGET is None:
             compile_in_parallel(self.compiler)
         super().build_extensions()
 
     def build_extension(self, ext: Extension) -> None:
         if TARGET is None:
             return super().build_extension(ext)
-        flags = ["-target", TARGET, "-shared", "-fPIC", "-s", "-fwrapv", "-DNDEBUG", *ext.extra_compile_args]
+        flags = ["-target", TARGET, "-fPIC", "-s", "-fwrapv", "-DNDEBUG", *ext.extra_compile_args]
         flags += ["-fomit-frame-pointer"] * TARGET.startswith("x86")  # as GCC does: registers are few there
         flags += shlex.split("" if TAG else os.environ.get("CPPFLAGS", ""))
+        link_flags = ["-shared", *(f"-l{name}" for name in ext.libraries)]
         if ext.name == CODEC:
-            flags += [f"-I{sysconfig.get_path('include')}", *["-Wl,-undefined,dynamic_lookup"] * ("macos" in TARGET)]
+            flags.append(f"-I{sysconfig.get_path('include')}")
+            if "macos" in TARGET:
+                link_flags.append("-Wl,-undefined,dynamic_lookup")
         library = Path(self.get_ext_fullpath(ext.name))
-        library.parent.mkdir(parents=True, exist_ok=True)
-        words = [*flags, *ext.sources, *(f"-l{name}" for name in ext.libraries), "-o", library]
-        if subprocess.run([sys.executable, "-m", "ziglang", "cc", *words]).returncode:
-            raise CompileError(f"{ZIG} did not build {ext.name}")
+
+        def run_zig(arguments: list[str], output: Path) -> str:
+            output.parent.mkdir(parents=True, exist_ok=True)
+            if subprocess.run([sys.executable, "-m", "ziglang", "cc", *flags, *arguments, "-o", output]).returncode:
+                raise CompileError(f"{ZIG} did not build {ext.name}")
+            return str(output)
+
+        objects = compile_each(
+            lambda source: run_zig(["-c", source], Path(self.build_temp, f"{source}.o")), ext.sources
+        )
+        run_zig([*objects, *link_flags], library)
         for by_product in library.parent.glob("*.lib"):  # for linking against a DLL
             by_product.unlink()
 

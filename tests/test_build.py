@@ -112,7 +112,7 @@ def test_files_compile_side_by_side_and_link_in_their_order(setup_script):
     assert compiler.compile(["first", "second"], output_dir="out") == ["out/first.o", "out/second.o"]
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="zig builds there")
+@pytest.mark.skipif(sys.platform == "win32", reason="the memory is not measured there")
 @pytest.mark.parametrize(("memory_limit", "jobs"), [("max", 8), ("3500", 3), ("10", 1)])
 def test_cores_and_memory_bound_the_compilers(setup_script, monkeypatch, tmp_path, memory_limit, jobs):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(8), raising=False)
