@@ -69,6 +69,12 @@ def private_state_folder(tmp_path_factory):
     os.environ["XDG_STATE_HOME"] = str(tmp_path_factory.mktemp("state"))
 
 
+@pytest.fixture(scope="session", autouse=True)
+def private_derived_cache(tmp_path_factory):
+    """Keep the pass times that are measured beside other tests away from the user's own servers."""
+    os.environ["DSPARK_DERIVED_CACHE"] = str(tmp_path_factory.mktemp("derived"))
+
+
 def is_system(file: Path) -> bool:
     return file != TESTS / SERVED_ANSWER and any(file.is_relative_to(TESTS / place) for place in SYSTEM)
 
