@@ -9,21 +9,36 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from functools import cache
 from pathlib import Path
 from pkgutil import resolve_name
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from dspark import __version__, system
 from dspark.app import interrupts
-from dspark.app.commands import chatting, check, cluster, install, outline, pairing, plan, serving, storage, training
 from dspark.app.options import help_pages
 from dspark.app.options.common import Engine, Json, known_device
-from dspark.app.serving.endpoints import Transport
 from dspark.errors import DeviceFailedError, GroupBrokenError, UserError
 from dspark.process import garbage, handover, logs, packages, streams
 
+if TYPE_CHECKING:
+    from dspark.app.serving.endpoints import Transport
+
+COMMAND_MODULES = {
+    "serving": ("serve", "spark", "worker"),
+    "chatting": ("run", "chat"),
+    "storage": ("pull", "ls", "rm", "hf"),
+    "pairing": ("join", "pairings"),
+    "check": ("check",),
+    "training": ("train", "export"),
+    "cluster": ("launch", "apply", "status", "logs", "stop", "restart"),
+    "plan": ("plan",),
+    "outline": ("outline",),
+    "install": ("install",),
+}
+"""The modules of `dspark.app.commands`, and the commands that each registers."""
 LABORATORY = "dspark.lab.commands.register:app"
 TORCH_SETUP = "DSPARK_ADDS_TORCH_TO"
 _COMMAND_HINTS = {
@@ -35,15 +50,20 @@ _COMMAND_HINTS = {
 
 
 class Root(help_pages.Group):
-    """The `dspark` group. It loads the commands of `dspark.lab` on demand, so that a server never imports them."""
+    """The `dspark` group. It loads a command on demand, so that no process pays for importing all the others."""
 
-    _has_laboratory = False
+    _has_all_commands = False
 
     @property
     def commands(self) -> Any:
-        if not self._has_laboratory:
-            self._commands |= typer.main.get_group(resolve_name(LABORATORY)).commands
-            self._has_laboratory = True
+        if not self._has_all_commands:
+            from_modules = {name: self._load(name) for names in COMMAND_MODULES.values() for name in names}
+            self._commands = {
+                **from_modules,
+                **self._commands,
+                **typer.main.get_group(resolve_name(LABORATORY)).commands,
+            }
+            self._has_all_commands = True
         return self._commands
 
     @commands.setter
@@ -53,7 +73,22 @@ class Root(help_pages.Group):
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         if cmd_name in _COMMAND_HINTS and not ctx.resilient_parsing:
             raise UserError(f"there is no command {cmd_name!r}: {_COMMAND_HINTS[cmd_name]}")
-        return self._commands.get(cmd_name) or self.commands.get(cmd_name)
+        return self._load(cmd_name) or self.commands.get(cmd_name)
+
+    def _load(self, name: str) -> Any:
+        """Return a command, or None if it is unknown or one of `dspark.lab` that has not been loaded."""
+        for module, names in COMMAND_MODULES.items():
+            if name in names and name not in self._commands:
+                self._commands |= typer.main.get_group(_register_commands(module)).commands
+        return self._commands.get(name)
+
+
+@cache
+def _register_commands(module: str) -> typer.Typer:
+    group = typer.Typer(rich_markup_mode=None, add_completion=False)
+    resolve_name(f"dspark.app.commands.{module}:register")(group)
+    help_pages.use_for_commands(group)
+    return group
 
 
 app = typer.Typer(
@@ -80,10 +115,6 @@ def _root(
     ] = False,
 ) -> None:
     pass
-
-
-for part in (serving, chatting, storage, pairing, check, training, cluster, plan, outline, install):
-    part.register(app)
 
 
 @app.command()

@@ -5,14 +5,19 @@ from __future__ import annotations
 import atexit
 import gc
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from itertools import chain
+from itertools import chain, islice
 
 from dspark.process import huge_pages
 
 _DEFAULT_THRESHOLD = gc.get_threshold()
 _LOADING_THRESHOLD = 20_000
+HUGE_PAGES_DELAY_S = 20.0
+"""The age at which a server moves its objects. That takes 0.3 s of a core, which a short life would not earn back."""
+_OBJECTS_PER_SAMPLE = 32
+"""A huge page holds thousands of objects, so a sample of them finds every page that matters."""
 
 
 @contextmanager
@@ -43,11 +48,12 @@ def freeze_existing_objects() -> Iterator[None]:
     """
     gc.set_threshold(*_DEFAULT_THRESHOLD)  # short collections, between rounds
     gc.collect(1)
-    into_huge_pages()
+    move = schedule_huge_pages(HUGE_PAGES_DELAY_S)
     gc.freeze()
     try:
         yield
     finally:
+        move.cancel()
         gc.unfreeze()
 
 
@@ -61,11 +67,18 @@ def collect_all() -> None:
         gc.freeze()
 
 
-def into_huge_pages() -> None:
-    """Ask Linux to put Python's objects into huge pages, unless those are switched off.
+def schedule_huge_pages(delay_s: float) -> threading.Timer:
+    """Start a timer that asks Linux to put the existing objects into huge pages, unless those are switched off.
 
     A round touches objects all over the heap, after a pass has pushed their page tables out of every cache.
     """
+    addresses = []
     if huge_pages.are_offered():
         # All in one call, so that no other thread runs meanwhile: a tuple that it makes cannot grow while we hold it.
-        huge_pages.collapse(list(map(id, chain.from_iterable(map(gc.get_objects, [None])))))
+        addresses = list(
+            map(id, islice(chain.from_iterable(map(gc.get_objects, [None])), 0, None, _OBJECTS_PER_SAMPLE))
+        )
+    timer = threading.Timer(delay_s, huge_pages.collapse, [addresses])
+    timer.daemon = True
+    timer.start()
+    return timer

@@ -6,7 +6,6 @@ Both roles compute them from the same files. Equal digests mean that draft token
 from __future__ import annotations
 
 import hashlib
-import struct
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -18,12 +17,7 @@ def tokenizer_hash(tokenizer: ChatTokenizer | bytes) -> bytes:
     """SHA-256 over the byte pieces in id order. A tokenizer that cannot be read comes as the digest of its file."""
     if isinstance(tokenizer, bytes):
         return tokenizer
-    if tokenizer.file_digest is not None:
-        return tokenizer.file_digest
-    digest = hashlib.sha256()
-    for piece in tokenizer.pieces:
-        digest.update(struct.pack("<I", len(piece)) + piece)
-    return digest.digest()
+    return tokenizer.file_digest or tokenizer.pieces_digest
 
 
 def token_map_hash(draft_ids: ArrayLike) -> bytes:

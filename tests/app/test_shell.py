@@ -5,8 +5,10 @@ import subprocess
 import sys
 
 import pytest
+import typer
 from typer.testing import CliRunner
 
+from dspark.app import cli
 from dspark.app.cli import app
 
 
@@ -54,3 +56,8 @@ finally:
 """
     output = subprocess.check_output([sys.executable, "-c", program, "--version"], text=True)
     assert output.splitlines()[-1] == "[] True 0"
+
+
+@pytest.mark.parametrize(("module", "names"), cli.COMMAND_MODULES.items())
+def test_the_table_of_modules_names_every_command(module, names):
+    assert tuple(typer.main.get_group(cli._register_commands(module)).commands) == names

@@ -40,14 +40,14 @@ def test_a_command_collects_seldom_while_it_loads_and_as_usual_once_it_serves():
     ("setting", "asks"), [("always [madvise] never", True), ("always madvise [never]", False), (None, False)]
 )
 def test_huge_pages_are_asked_for_unless_the_system_has_none(tmp_path, monkeypatch, setting, asks):
-    file, libc, mine = tmp_path / "enabled", Mock(), []
+    file, libc, mine = tmp_path / "enabled", Mock(), [[] for _ in range(1000)]
     if setting:
         file.write_text(setting)
     monkeypatch.setattr("ctypes.CDLL", lambda name: libc)
     monkeypatch.setattr(huge_pages, "SETTING", file)
-    garbage.into_huge_pages()
+    garbage.schedule_huge_pages(0).join()
     ranges = [call.args[:2] for call in libc.madvise.call_args_list]
-    assert any(start % size == 0 and start <= id(mine) < start + size for start, size in ranges) == asks
+    assert any(start % size == 0 and start <= id(one) < start + size for start, size in ranges for one in mine) == asks
 
 
 @pytest.mark.system
@@ -57,7 +57,7 @@ def test_a_tuple_that_another_thread_is_making_is_not_held(tmp_path, monkeypatch
     monkeypatch.setattr(huge_pages, "SETTING", file)
     _many = [[] for _ in range(300_000)]
     with ThreadPoolExecutor(1) as pool:
-        done = pool.submit(lambda: [garbage.into_huge_pages() for _ in range(3)])
+        done = pool.submit(lambda: [garbage.schedule_huge_pages(0).join() for _ in range(3)])
         while not done.done():
             assert len(tuple(-number for number in range(1000))) == 1000
         done.result()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from importlib import import_module
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -109,8 +110,6 @@ def run(
     The exit status is 1 if the server refuses or fails, 2 if the command or its input is wrong, 3 if the server's limit
     cuts the answer off, and 130 after Ctrl-C.
     """
-    from dspark.app.chat import session
-
     model, question_words = question.split_model([] if model is None else [model, *(words or [])])
     # Files come before the question, which would otherwise swallow a piped image or key.
     attached = [attachments.read_image(path) for path in images or ()]
@@ -142,13 +141,22 @@ def run(
             arguments += offer.offer_for_model(model)
         if model:
             arguments.append(f"--target={model}")
-        server = children.private_server(arguments, shows_progress=shows_progress, verbose=verbose)
+        if not is_interactive:
+            arguments.append("--single-answer")
+        server = children.private_server(
+            arguments,
+            shows_progress=shows_progress,
+            verbose=verbose,
+            meanwhile=lambda: import_module("dspark.app.chat.session"),
+        )
         try:
             access = context.with_resource(server)
         except SystemExit:
             if model and model.isalpha():
                 console.note(f'{model!r} was taken as the model. A question is a sentence in quotes: "{model} ..."')
             raise
+
+    from dspark.app.chat import session
 
     options = session.ChatOptions(
         access.url,

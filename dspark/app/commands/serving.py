@@ -143,6 +143,7 @@ def serve(
     replica_ram_bytes: Annotated[int | None, typer.Option(hidden=True)] = None,
     background_folder: Annotated[Path | None, typer.Option(hidden=True)] = None,
     parent_pid: Annotated[int | None, typer.Option(hidden=True)] = None,
+    single_answer: Annotated[bool, typer.Option("--single-answer", hidden=True)] = False,
 ) -> None:
     """Serve a model over an OpenAI-compatible API, with its drafter on this machine or on another.
 
@@ -186,6 +187,7 @@ def serve(
         workers_file=workers_file,
         tp_sampler=ranks.tp_sampler,
         chat_template=endpoint.chat_template,
+        single_answer=single_answer,
     )
     has_remote_workers = options.names_workers or paired is not None
     _require_drafter(workers, has_remote_workers)
@@ -233,7 +235,6 @@ def serve(
         draft_shortlist=drafting.draft_shortlist,
         free=paired.fixed_split.memory if paired and paired.fixed_split else None,
     )
-    sampling_defaults = _read_sampling_defaults(resolved, http)
     loaded_model.record_for_this_server()
 
     # 5. Start the drafters, which load while the target does, and serve.
@@ -248,7 +249,9 @@ def serve(
         restart=restart_worker,
         scheme=QUICKEST_SCHEME,
         remembering=remembering,
+        drains=not single_answer,
     ) as local_workers:
+        sampling_defaults = _read_sampling_defaults(resolved, http)
         verifier = Verifier(resolved, options, sampling_defaults, local_workers, list_paired_machines)
         _run_verifier(verifier, place, endpoint, paired)
 
@@ -485,7 +488,7 @@ def _require_drafter(local_workers: int, has_remote_workers: bool) -> None:
 
 def _listen_for_paired_machines(context: typer.Context, joining: Joining) -> PairedMachines | None:
     """Listen until the command ends, or return None if no other machine can connect."""
-    if joining == Joining() and not _has_pairings():
+    if joining == Joining(join_listen=Joining.OFF) or (joining == Joining() and not _has_pairings()):
         return None
     from dspark.app.joining import paired_machines
 

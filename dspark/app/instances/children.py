@@ -9,9 +9,8 @@ import shutil
 import subprocess
 import sys
 import threading
-import time
-from collections.abc import Iterator, Mapping, Sequence
-from concurrent.futures import Future
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import IO, NoReturn
@@ -76,10 +75,13 @@ def start_in_background(arguments: Sequence[str], files: Mapping[str, SettingsFi
 
 
 @contextmanager
-def private_server(arguments: Sequence[str], *, shows_progress: bool, verbose: bool) -> Iterator[Access]:
+def private_server(
+    arguments: Sequence[str], *, shows_progress: bool, verbose: bool, meanwhile: Callable[[], object] = lambda: None
+) -> Iterator[Access]:
     """Run a server for this process alone during the block. Raise SystemExit with its status if it fails to start.
 
     It shares this process's standard error, where it draws the progress of a download and explains a failure.
+    `meanwhile` is called while it starts.
     """
     api_key = secrets.token_urlsafe()
     command = [*SERVE_COMMAND, "--parent-pid", str(os.getpid()), "--port", "0", "--slots", "1", "--no-ui"]
@@ -92,8 +94,9 @@ def private_server(arguments: Sequence[str], *, shows_progress: bool, verbose: b
         try:
             reader = threading.Thread(target=_read_output, args=(server.stdout, url, shows_progress), daemon=True)
             reader.start()
+            meanwhile()
             while reader.is_alive() and not url.done():
-                time.sleep(POLL_S)  # on Windows, Ctrl-C would not interrupt a wait for the result
+                wait([url], POLL_S)  # on Windows, Ctrl-C would not interrupt an endless wait
             if not url.done():
                 exit_like(server)
             yield Access(url.result(), api_key)

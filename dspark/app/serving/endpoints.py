@@ -145,7 +145,8 @@ def read_sampling_defaults(
 
 def check_sampling_options(generation_config: str, override: str) -> None:
     """Check the sampling defaults as far as possible before the target is downloaded. Raises UserError."""
-    read_sampling_defaults("", "vllm" if generation_config == "auto" else generation_config, override)
+    if (generation_config, override) != ("auto", "{}"):  # the imports are slow, and the drafter's start waits for this
+        read_sampling_defaults("", "vllm" if generation_config == "auto" else generation_config, override)
 
 
 def sampling_defaults(

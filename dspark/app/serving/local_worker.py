@@ -78,12 +78,12 @@ class ReservedPort:
         self._socket.close()
 
 
-def stop_all(workers: Sequence[LocalWorker]) -> None:
+def stop_all(workers: Sequence[LocalWorker], *, drains: bool = True) -> None:
     """Stop several workers. All are signalled before any is awaited, so that they drain at the same time."""
     for worker in workers:
         worker.ask_to_stop()
     for worker in workers:
-        worker.stop()
+        worker.stop(drains=drains)
 
 
 class LocalWorkers:
@@ -213,6 +213,10 @@ class LocalWorker:
             raise WorkerStartError(f"the drafter worker has ended with code {exit_code}")
         raise self._start_error("ended at start")
 
+    def is_loading(self) -> bool:
+        """Return whether the child is running, but has not been ready since `start`."""
+        return not self.was_ready_since_start and self._final_exit_code() is None
+
     def _final_exit_code(self) -> int | None:
         """Return the child's exit code if it has exited and will not be restarted, and otherwise None."""
         exit_code = None if self._process is None else self._process.poll()
@@ -230,14 +234,14 @@ class LocalWorker:
             problem += ":\n" + "\n".join(self._last_lines)
         return WorkerStartError(f"the drafter worker {problem}")
 
-    def stop(self) -> None:
-        """Terminate the child and wait for it. Kill it if it has not exited after `STOP_TIMEOUT_S`."""
+    def stop(self, *, drains: bool = True) -> None:
+        """Terminate the child and wait for it. Kill it after `STOP_TIMEOUT_S`, or at once without `drains`."""
         self.ask_to_stop()
         process = self._process
         if process is None or process.poll() is not None:
             return
         try:
-            process.wait(STOP_TIMEOUT_S)
+            process.wait(STOP_TIMEOUT_S if drains else 0)
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()

@@ -9,9 +9,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from dspark import system
 from dspark.app.console import say
 from dspark.app.options.settings import Decoding, Drafting, Link, Remembering, Sampler
-from dspark.app.serving import endpoints, worker_setup
+from dspark.app.serving import cores, endpoints, worker_setup
 from dspark.app.serving.local_worker import (
     START_TIMEOUT_S,
     LocalWorker,
@@ -48,6 +49,8 @@ class VerifierOptions:
     workers_file: Path | None = None
     tp_sampler: Sampler = Sampler.VOCABULARY
     chat_template: str = ""
+    single_answer: bool = False
+    """Whether the server exists for one question of `dspark run`, so that only the time until its answer counts."""
 
     @property
     def names_workers(self) -> bool:
@@ -89,10 +92,40 @@ class Verifier:
             group=group,
         )
         spark = load_spark(self.model.pair, settings)
+        has_profile = group is None and self._restore_profile(spark)
+        if self.options.single_answer:
+            spark.engine.profiles_while_idle = False
+            # A loading worker would distort the trial passes, and the failure of a named one must end the start.
+            if has_profile and not self.model.pair.is_named:
+                self._skip_waiting_for_worker(spark)
         deadline_s = time.monotonic() + START_TIMEOUT_S
         while self._starting_workers:
             self._await_worker(self._starting_workers.pop(), deadline_s)
         return spark
+
+    def _restore_profile(self, spark: Spark) -> bool:
+        """Give the planner the pass times of earlier starts, and return whether there are any.
+
+        Only the packed engine keeps them. The times of the others also depend on GPUs, drivers and offloaded layers.
+        """
+        from dspark_spark.engine.pacing.stored_profile import StoredProfile
+
+        planner = spark.engine.core.planner
+        if planner is None or spark.facts["engine"] != "packed":
+            return False
+        model = [
+            spark.facts[name] for name in ("target_identity", "kernels", "dtype", "quantization", "kv_cache_dtype")
+        ]
+        machine = [cores.cpu_name(), len(system.allowed_cpus()), self.model.pair.engine.options.threads]
+        planner.stored_profile = StoredProfile(repr([model, machine]).encode())
+        return bool(planner.stored_profile.fastest_s)
+
+    def _skip_waiting_for_worker(self, spark: Spark) -> None:
+        """Let the prompt begin while a lone local worker loads. Its link comes up as soon as it listens."""
+        from dspark_spark.drafting.draft_link import DraftLink
+
+        if self._starting_workers and isinstance(spark.engine.link, DraftLink):
+            spark.engine.link.is_worker_loading = self._starting_workers.pop().is_loading
 
     def _await_worker(self, worker: LocalWorker, deadline_s: float) -> None:
         """Wait until a local worker is ready. Its failure ends the start only if an option of the user has caused it.

@@ -38,10 +38,12 @@ def local_workers(
     log: Callable[[str], None] = say,
     scheme: str = "plain+tcp",
     remembering: Remembering | None = None,
+    drains: bool = True,
 ) -> Iterator[list[local_worker.LocalWorker]]:
     """Run `count` worker processes for the duration of the block, or none if the pair needs no such process.
 
-    The `scheme` of their links is TCP by default, so that a benchmark can put a relay in between.
+    The `scheme` of their links is TCP by default, so that a benchmark can put a relay in between. Without `drains`,
+    workers that have no answers to save are killed at the end, which is half a second quicker.
     """
     check_device(options.device)
     if pair.drafter is None or count == 0 or not pair.drafts_locally or pair.in_process:
@@ -87,7 +89,8 @@ def local_workers(
         yield workers
     finally:
         with interrupts.ignored():
-            local_worker.stop_all(workers)
+            saves_answers = bool(remembering and remembering.answers_folder)
+            local_worker.stop_all(workers, drains=drains or saves_answers)
 
 
 def _check_loadable(drafter: ResolvedDrafter, options: ModelOptions) -> None:

@@ -74,7 +74,7 @@ def _load_phrases(
     obstacle = phrases.obstacle() if loading.device == "cpu" else "only a worker on a CPU looks them up"
     if obstacle is None:
         found = phrases.read(directory, vocab)
-        return phrases.PhraseIndex(found, draft_ids, vocab) if found else None
+        return phrases.PhraseIndex(found, draft_ids, vocab, may_cache=phrases.is_shipped(directory)) if found else None
     if (directory / PHRASES).is_file():
         logger.info("the drafter's phrases are left out, so fewer drafts will be accepted: %s", obstacle)
     return None

@@ -28,6 +28,7 @@ from dspark.models.files import safetensors_file
 from dspark.models.files.weight_files import PHRASES
 from dspark.models.segments import Logits
 from dspark.native.kernels import address_of
+from dspark.process import derived_cache
 
 Floats = NDArray[np.float32]
 
@@ -99,13 +100,23 @@ def read(directory: Path, vocab_size: int) -> Phrases | None:
     return found
 
 
+def is_shipped(directory: Path) -> bool:
+    """Return whether a checkpoint comes with dspark. Others are not cached, since phrases may be the user's text."""
+    return directory.is_relative_to(Path(__file__).parents[2] / "checkpoints")
+
+
 def _decompress(file: Path) -> bytes:
     decoder = lzma.LZMADecompressor(memlimit=_DECODER_BYTES)
     max_bytes = 4 * MAX_TOKENS + (1 << 16)
     with file.open("rb") as opened:
-        content = decoder.decompress(opened.read(max_bytes), max_bytes)
+        compressed = opened.read(max_bytes)
+    if cached := derived_cache.load("phrases", compressed):
+        return cached
+    content = decoder.decompress(compressed, max_bytes)
     if not decoder.eof:
         raise ValueError(f"it is cut off, or has more than {MAX_TOKENS:,} tokens")
+    if is_shipped(file.parent):
+        derived_cache.store("phrases", compressed, content)
     return content
 
 
@@ -163,13 +174,15 @@ class PhraseIndex:
     anchor and the drafts so far; and the logit of the confidence head.
     """
 
-    def __init__(self, phrases: Phrases, draft_ids: NDArray[np.integer], vocab: int) -> None:
+    def __init__(
+        self, phrases: Phrases, draft_ids: NDArray[np.integer], vocab: int, *, may_cache: bool = False
+    ) -> None:
         library = native.choice().library
         assert library is not None
         self._library = library
         corpus = np.concatenate([np.full(TOPIC_TOKENS, BREAK, np.int32), phrases.corpus])
         corpus[corpus == BREAK] = vocab
-        keys, positions = _build_index(corpus, vocab)
+        keys, positions = _build_index(corpus, vocab, may_cache)
         surprisal = -np.log((np.bincount(corpus, minlength=vocab + 1) + 1) / (len(corpus) + vocab)).astype(np.float32)
         surprisal[vocab] = 0
         logit_indices = np.full(vocab, -1, np.int32)
@@ -225,7 +238,9 @@ class PhraseIndex:
         )
 
 
-def _build_index(corpus: NDArray[np.int32], separator: int) -> tuple[NDArray[np.uint64], NDArray[np.int32]]:
+def _build_index(
+    corpus: NDArray[np.int32], separator: int, may_cache: bool
+) -> tuple[NDArray[np.uint64], NDArray[np.int32]]:
     """Return the sorted keys of the corpus, and the position of the token that follows each.
 
     A key packs the low 16 bits of `ORDERS` tokens. A larger vocabulary therefore has a few false matches, which only
@@ -236,6 +251,12 @@ def _build_index(corpus: NDArray[np.int32], separator: int) -> tuple[NDArray[np.
     for back in range(1, ORDERS + 1):
         keys <<= 16
         keys[back:] |= low[:-back]
+    cache_key = f"{ORDERS} {separator} ".encode() + corpus.tobytes()
+    if cached := derived_cache.load("phrase-order", cache_key):
+        positions = np.frombuffer(cached, np.int32)
+        return keys[positions], positions
     positions = 1 + np.flatnonzero((corpus[1:] != separator) & (corpus[:-1] != separator)).astype(np.int32)
     positions = positions[np.argsort(keys[positions], kind="stable")]
+    if may_cache:
+        derived_cache.store("phrase-order", cache_key, positions.tobytes())
     return keys[positions], positions

@@ -122,13 +122,26 @@ def _gemma4(meta: GgufTokenizer) -> Tokenizer:
 
 
 def _merging(meta: GgufTokenizer, ignore_merges: bool = False, byte_fallback: bool = False) -> Tokenizer:
-    merges = [(left, right) for left, _, right in (merge.partition(" ") for merge in meta.merges)]
+    merges = [merge.partition(" ")[::2] for merge in meta.merges]
     vocabulary = {text: token for token, text in enumerate(meta.tokens)}
-    # The library raises a plain Exception for these, or panics.
+    # Checking every merge is slow, and the library does so too. But it panics if one is longer than every token.
+    if _max_bytes(meta.merges) > _max_bytes(meta.tokens) + len(" "):
+        _check_merges(merges, vocabulary)
+    try:
+        return Tokenizer(models.BPE(vocabulary, merges, ignore_merges=ignore_merges, byte_fallback=byte_fallback))
+    except Exception:  # the library has no class of its own for this
+        _check_merges(merges, vocabulary)
+        raise
+
+
+def _max_bytes(texts: list[str]) -> int:
+    return max(map(len, map(str.encode, texts)), default=0)
+
+
+def _check_merges(merges: list[tuple[str, str]], vocabulary: dict[str, int]) -> None:
     for left, right in merges:
         if not (left in vocabulary and right in vocabulary and left + right in vocabulary):
             raise ModelConfigError(f"tokenizer.ggml.merges has '{left} {right}' of no tokens: fetch the file again")
-    return Tokenizer(models.BPE(vocabulary, merges, ignore_merges=ignore_merges, byte_fallback=byte_fallback))
 
 
 def _sentencepiece(meta: GgufTokenizer) -> Tokenizer:

@@ -11,6 +11,7 @@ import hashlib
 import re
 from collections.abc import Mapping, Sequence
 from copy import copy
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -68,8 +69,7 @@ class ChatTokenizer:
         model = tokenizer.model
         has_spaces = model.token_to_id(gguf_vocabulary.SPACE) is not None
         self._sentencepiece = isinstance(model, models.BPE) and model.byte_fallback and has_spaces
-        vocabulary = {token: text for text, token in tokenizer.get_vocab().items()}
-        self.pieces = [self._piece(token, vocabulary.get(token)) for token in range(self.vocab_size)]
+        self.pieces = [self._piece(token, model.id_to_token(token)) for token in range(self.vocab_size)]
         self.max_token_bytes = self._longest_token()
         self.named_tokens = dict(special_tokens)
         self.template_source = template
@@ -78,6 +78,11 @@ class ChatTokenizer:
         self._control = ControlText(self.special_texts.values(), markers)
         self._template = ChatTemplate(template, special_tokens, self._control.uncover) if template else None
         self._plain = {at_start: _without_added_tokens(tokenizer, at_start) for at_start in (True, False)}
+
+    @cached_property
+    def pieces_digest(self) -> bytes:
+        """The SHA-256 of all pieces in the order of their ids, each after its length in four bytes."""
+        return hashlib.sha256(b"".join([len(piece).to_bytes(4, "little") + piece for piece in self.pieces])).digest()
 
     def ending_at(self, eos_ids: Sequence[int]) -> ChatTokenizer:
         """The same tokenizer, whose texts end at these tokens too."""
@@ -93,6 +98,8 @@ class ChatTokenizer:
         return ChatTokenizer(self._tokenizer, template, special_tokens=named, eos_ids=ends, file_digest=digest)
 
     def _piece(self, token: int, text: str | None) -> bytes:
+        if token in self._added:
+            text = self._added[token].content
         if text is None or token in self.special_texts:
             return b""
         if self._sentencepiece:

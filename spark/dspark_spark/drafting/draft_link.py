@@ -73,6 +73,8 @@ class DraftLink:
         epochs of worker processes that sent invalid content. The links of a pool share it, and also `counts`.
         """
         self.address = endpoint
+        self.is_worker_loading: Callable[[], bool] = lambda: False
+        """Whether a local worker does not listen yet. Connecting to it would report an error and start a backoff."""
         counts = counts or LinkCounts()
         self.discards = counts.discards
         self.failovers = counts.failovers
@@ -173,6 +175,8 @@ class DraftLink:
     @contained(None)
     def listen(self) -> None:
         """The first half of `pump`: what has arrived, what is overdue, and the end of a worker that drains."""
+        if not self._channel.up and self.is_worker_loading():
+            return
         for _ in range(READS_MAX):
             if not self._events.receive(0):
                 break
@@ -192,7 +196,9 @@ class DraftLink:
         self._channel.take_client()
         self._revive(now)
         self._slots.open_waiting()
-        if not self._channel.up and now >= self._handshake.next_hello_ns and not self._channel.is_reopening():
+        if self._channel.up or self.is_worker_loading():
+            return
+        if now >= self._handshake.next_hello_ns and not self._channel.is_reopening():
             self._handshake.say_hello(now)
 
     @contained(None)

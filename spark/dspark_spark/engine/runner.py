@@ -56,6 +56,8 @@ class EngineRunner:
         self.failure: Exception | None = None  # what ended the loop; None while it runs, and after `stop`
         self.fallback: TargetLoader | None = None
         """The loader of the target that replaces a lost one. Without it, a lost target ends the loop."""
+        self.profiles_while_idle = True
+        """Whether idle time refines the planner's profile. A request or `stop` may then wait for one trial pass."""
         self._tasks = TargetTasks(core)
         self.trace = RoundTrace()
         self._inbox = RequestQueue(core.settings.queue_limit + core.settings.slots)
@@ -78,6 +80,7 @@ class EngineRunner:
     def stop(self) -> None:
         """Abort what runs, close the link, end the thread. Safe to call twice, and on an engine never started."""
         self._stop.set()
+        self._inbox.wake()
         if self._thread is None:
             self.start()
         if self._thread is not None:
@@ -180,7 +183,8 @@ class EngineRunner:
     def _use_idle_time(self) -> None:
         if self.fallback is not None and isinstance(self.core.model, DistributedTarget):
             self.core.model.check()
-        self._profile_while_idle()
+        if self.profiles_while_idle:
+            self._profile_while_idle()
         self._ping_while_idle()
         self.on_idle()
 

@@ -58,12 +58,24 @@ class EndpointServer(uvicorn.Server):
         self._generations = generations
         self._is_alive = is_alive
         self.on_signal: Callable[[], None] = lambda: None
+        self._ticking: asyncio.Task[None] | None = None
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         """Open the port, then say which one (port 0 in the configuration means any free one)."""
         await super().startup(sockets)
         if self.started and self._on_listening is not None:
             self._on_listening(self.port)
+
+    async def main_loop(self) -> None:
+        """Run uvicorn's loop as a task that a signal cancels, because by itself it notices one only after 0.1 s."""
+        self._ticking = asyncio.create_task(super().main_loop())
+        try:
+            await self._ticking
+        except asyncio.CancelledError:
+            if not self.should_exit:
+                raise
+        finally:
+            self._ticking = None
 
     async def on_tick(self, counter: int) -> bool:
         """Several times a second: without an engine there is nothing to serve, so that the server drains and ends."""
@@ -72,6 +84,12 @@ class EndpointServer(uvicorn.Server):
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         """Let requests finish until the drain is over or a second signal comes, then end those that are left."""
+        if not (self.server_state.tasks or self.server_state.connections):  # uvicorn would wait even then
+            for server in self.servers:
+                server.close()
+            for listener in sockets or ():
+                listener.close()
+            return
         if self.server_state.tasks and not self.force_exit:
             running = len(self.server_state.tasks)
             logger.warning("%d running request(s) have %g s to end; Ctrl-C ends them now", running, self._drain_s)
@@ -107,6 +125,8 @@ class EndpointServer(uvicorn.Server):
         """uvicorn would raise the signal again after the drain and end the process with it; ours returns."""
         self.force_exit = self.should_exit
         self.should_exit = True
+        if self._ticking is not None:
+            self._ticking.get_loop().call_soon_threadsafe(self._ticking.cancel)
         self.on_signal()
 
 

@@ -79,7 +79,9 @@ def _view(name: str, worker: Mapping[str, Any]) -> WorkerView:
     is_own = worker.get("place") == "own"
     # A paired machine that is still loading its drafter does not count as down.
     prepares = state == "connecting" and worker.get("note") and not (worker["last_error"] or worker["is_used"])
-    is_down = state in _DOWN and not prepares
+    # Neither does the local drafter of `dspark run`, which a short answer does not wait for.
+    is_loading = state == "connecting" and is_own and not worker["last_error"]
+    is_down = state in _DOWN and not (prepares or is_loading)
     return WorkerView(name, printable(shown), is_own, is_down, is_drafting, _figures(worker), printable(why))
 
 

@@ -17,7 +17,9 @@ from dspark.drafters.blocks.phrases import BREAK, PhraseIndex
 from dspark.drafters.kind import Chain, DraftOutput, DraftPolicy, LoadSettings
 from dspark.models.config import ModelConfigError
 from dspark.models.files.weight_files import PHRASES
+from dspark.process import derived_cache
 from dspark.random_models.tiny_pair import write_drafter, write_target
+from dspark.startup.speculative import DEFAULT_DRAFTER
 from dspark.targets.outline import open_outline
 from dspark_proto import Lane
 from tests.drafters.blocks.given_phrases import FOUND, KINSHIP, MATCH, SAID, VOTES, trusting
@@ -211,3 +213,19 @@ def test_a_worker_says_when_it_cannot_use_the_phrases_that_are_there(tmp_path, m
     (directory / PHRASES).write_bytes(trusting([5, 6]).packed())
     assert said(True)
     assert not said(False)
+
+
+def test_only_shipped_phrases_are_cached_and_a_hit_gives_the_same_index(tmp_path, monkeypatch):
+    cache = tmp_path / "cache"
+    monkeypatch.setenv(derived_cache.FOLDER_VARIABLE, str(cache))
+    (tmp_path / PHRASES).write_bytes((DEFAULT_DRAFTER / PHRASES).read_bytes())
+
+    def index_of(directory):
+        corpus = phrases.read(directory, 49152).corpus[:5000]
+        return phrases._build_index(corpus, BREAK, phrases.is_shipped(directory))
+
+    expected = index_of(tmp_path)
+    assert not cache.exists()
+    index_of(DEFAULT_DRAFTER)
+    assert len(list(cache.iterdir())) == 2
+    np.testing.assert_equal(index_of(DEFAULT_DRAFTER), expected)

@@ -1,6 +1,5 @@
 """Which engine takes a model, and that start-up asks once."""
 
-import contextlib
 import json
 from collections import Counter
 from dataclasses import replace
@@ -125,7 +124,7 @@ def test_start_up_opens_target_and_drafter_once(monkeypatch, sibling_pair, role,
     monkeypatch.setattr(endpoints, "serve_endpoint", end)
     for name in ("start", "wait_ready"):
         monkeypatch.setattr(local_worker.LocalWorker, name, lambda *_: None)
-    monkeypatch.setattr(local_worker, "stop_all", contextlib.nullcontext)
+    monkeypatch.setattr(local_worker, "stop_all", lambda workers, drains: None)
     names = ["embedded"] if drafter in ("shipped", "method") else [str(sibling_pair.target), str(sibling_pair.drafter)]
     config = json.dumps({"draft model": {"model": names[-1]}, "method": {"method": "dspark"}}.get(drafter, {}))
     monkeypatch.setattr("dspark.startup.drafter_choice.small_models", lambda _: [Sibling(names[-1], 1, ())])

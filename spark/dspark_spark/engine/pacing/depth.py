@@ -38,6 +38,7 @@ from dspark_spark.engine.pacing.acceptance_rates import AcceptanceRates
 from dspark_spark.engine.pacing.account import DraftAccount, straggler_penalty
 from dspark_spark.engine.pacing.draft_times import RECENT_SAMPLES, DraftLine, DraftTimes
 from dspark_spark.engine.pacing.pass_times import PassTimes
+from dspark_spark.engine.pacing.stored_profile import StoredProfile
 from dspark_spark.engine.prompt_lookup.choice import Baseline
 
 logger = logging.getLogger(__name__)
@@ -165,6 +166,8 @@ class DepthPlanner:
         self._max_batch_tokens = max_batch_tokens
         self._measure = measure
         self._times: PassTimes | None = None
+        self.stored_profile: StoredProfile | None = None
+        """The times of earlier starts, which the caller may set for a target that reuses no graph."""
         self._acceptance = AcceptanceRates(depth)
         self.grammar_slots = self._acceptance.grammar_slots
         """The slots of requests with a grammar, which the caller adds. They are measured apart from free text."""
@@ -386,6 +389,7 @@ class DepthPlanner:
         """Drop all measured times, and time passes with `measure` from now on. It is None while there is no target."""
         self._measure = measure
         self._times = None
+        self.stored_profile = None
         self._loads.clear()
         self._load = LoadStats(DraftAccount(1))
         self._plans = []
@@ -439,6 +443,7 @@ class DepthPlanner:
             self._times = PassTimes(
                 self._max_batch_tokens,
                 self._measure,
+                self.stored_profile,
                 even_passes=self._even_passes,
                 reuses_graph=self._reuses_graph,
                 verifies_separately=self._verifies_separately,

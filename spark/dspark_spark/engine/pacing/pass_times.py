@@ -1,6 +1,7 @@
 """Estimates how long the target's forward pass takes on this machine, by its *size*: the number of its tokens.
 
-1. At start-up a few sizes are timed on an empty context. The fastest time of each makes the *profile*.
+1. At start-up a few sizes are timed on an empty context. The fastest time of each makes the *profile*. If an
+   earlier start has stored one (`stored_profile`), they are timed only once the server is idle.
 2. One curve is fitted through the profile and the passes of real steps (`curve_fit`).
 3. Sizes that were profiled as far too slow are never planned, so no real step corrects them. Therefore a *spot check*
    times one of the larger sizes now and then. If that is much faster than the profile says, all sizes are timed again.
@@ -21,6 +22,7 @@ from statistics import median
 from dspark.models.segments import Segment, Target
 from dspark.sampling.stopping_rules import StepCurve
 from dspark_spark.engine.pacing.curve_fit import CurveFit
+from dspark_spark.engine.pacing.stored_profile import StoredProfile
 
 MAX_PROFILED_TOKENS = 16
 """The largest size that is profiled. Beyond it the curve is extrapolated, until real steps correct it."""
@@ -67,6 +69,7 @@ class PassTimes:
         self,
         max_batch_tokens: int,
         measure: Callable[[int], float],
+        stored: StoredProfile | None = None,
         *,
         even_passes: bool = True,
         reuses_graph: bool = False,
@@ -74,6 +77,7 @@ class PassTimes:
     ) -> None:
         self._max_batch_tokens = max_batch_tokens
         self._measure = measure
+        self._stored = stored
         self._even_passes = even_passes
         self._reuses_graph = reuses_graph
         self._verifies_separately = verifies_separately
@@ -84,7 +88,8 @@ class PassTimes:
         sizes = _profile_sizes(min(max_batch_tokens, MAX_PROFILED_TOKENS))
         # Sweep after sweep, not size after size: a moment in which the machine is busy then spoils no size for good.
         self._pending_sizes = sizes * SWEEPS
-        self._fastest_s = dict.fromkeys(sizes, math.inf)
+        stored_s = stored.fastest_s if stored else {}
+        self._fastest_s = {size: stored_s.get(size, math.inf) for size in sizes}
         self._fastest_before_replay_s = dict.fromkeys(sizes, math.inf)
         self._profile_noise = _Noise()
         larger_sizes = [size for size in sizes if size > 2]
@@ -94,9 +99,10 @@ class PassTimes:
         """Whether a spot check, or the sweep that it has caused, should run even though the server is busy."""
         self._steps_since_check = 0
         self._check_interval_steps = MIN_CHECK_INTERVAL_STEPS
-        spent_s = sum(self._time_next() for _ in sizes)
-        while self._pending_sizes and spent_s < STARTUP_BUDGET_S:
-            spent_s += self._time_next()
+        if math.inf in self._fastest_s.values():
+            spent_s = sum(self._time_next() for _ in sizes)
+            while self._pending_sizes and spent_s < STARTUP_BUDGET_S:
+                spent_s += self._time_next()
         self._build_profile()
 
     def refine(self) -> bool:
@@ -141,7 +147,9 @@ class PassTimes:
             self._fastest_before_replay_s[size] - PASSES_BEFORE_REPLAY * replay_s
             for size, replay_s in self._fastest_s.items()
         ]
-        self.size_change_s = max(0.0, median(losses_s))
+        self.size_change_s = max(0.0, median(losses_s)) if self._reuses_graph else 0.0
+        if self._stored:
+            self._stored.save(self._fastest_s)
         for requests, curve in self._curves.items():
             curve.restart(self._fit_profile(requests))
 

@@ -1,0 +1,92 @@
+"""Times `dspark run` from command to exit, beside another build of dspark and a script on llama-cpp-python.
+
+    python -m tests.app.bench_start MODEL.gguf --against OTHER/bin/dspark
+    python -m tests.app.bench_start MODEL.gguf --max-tokens 128 --llama-python RELEASE/bin/python
+
+Every round runs all arms in a shuffled order, with a warm page cache. "first start" has an empty derived cache.
+llama-cpp-python must be an optimised build, which that of `make optional` is not.
+"""
+
+import argparse
+import os
+import random
+import subprocess
+import sys
+import tempfile
+import time
+from collections import defaultdict
+from itertools import cycle, islice
+from pathlib import Path
+from statistics import median
+
+from dspark.process import derived_cache, topology
+
+QUESTIONS = (
+    "Explain in detail, step by step, how a bicycle's gears work.",
+    "Write a long story about a lighthouse keeper who loses his key.",
+    "Give me ten tips for growing tomatoes on a balcony, and explain each.",
+    "Write a Python class for a bank account, with docstrings and an example.",
+    "Write a long essay on why cities should plant more trees.",
+)
+LLAMA_SCRIPT = """
+import sys
+from llama_cpp import Llama
+
+path, question, max_tokens, threads = sys.argv[1:]
+model = Llama(path, n_ctx=2048, n_threads=int(threads), n_threads_batch=int(threads), verbose=False)
+reply = model.create_chat_completion([{"role": "user", "content": question}], max_tokens=int(max_tokens), temperature=0)
+if reply["usage"]["completion_tokens"] >= int(max_tokens):
+    print("The answer reached its limit", file=sys.stderr)
+"""
+
+
+def list_commands(options, question):
+    arguments = ["run", options.model, question, "--max-tokens", options.max_tokens, "--temperature", 0]
+    commands = {"dspark": [Path(sys.executable).with_name("dspark"), *arguments]}
+    if options.first_start:
+        commands["first start"] = commands["dspark"]
+    if options.against:
+        commands["other build"] = [options.against, *arguments]
+    if options.llama_python:
+        script_arguments = [options.model, question, options.max_tokens, topology.default_threads()]
+        commands["llama.cpp"] = [options.llama_python, "-c", LLAMA_SCRIPT, *script_arguments]
+    return commands
+
+
+def time_command(command, folder):
+    """Return the seconds until the command has exited. A state folder of its own hides any running server from it."""
+    environment = os.environ | {derived_cache.FOLDER_VARIABLE: folder, "XDG_STATE_HOME": folder}
+    started_s = time.perf_counter()
+    result = subprocess.run(list(map(str, command)), input="", capture_output=True, text=True, env=environment)
+    if "reached its limit" not in result.stderr:
+        sys.exit(f"{command[0]} failed, or its answer is too short to compare:\n{result.stdout}{result.stderr}")
+    return time.perf_counter() - started_s
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("model")
+    parser.add_argument("--max-tokens", type=int, default=1)
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--first-start", action="store_true")
+    parser.add_argument("--against")
+    parser.add_argument("--llama-python")
+    options = parser.parse_args()
+
+    times_s = defaultdict(list)
+    with tempfile.TemporaryDirectory() as folder:
+        time_command([*list_commands(options, "Hi")["dspark"], "--max-tokens", 1], folder)
+        for question in islice(cycle(QUESTIONS if options.max_tokens > 1 else ["Hi"]), options.rounds):
+            arms = list(list_commands(options, question).items())
+            random.shuffle(arms)
+            for name, command in arms:
+                arm_folder = tempfile.mkdtemp(dir=folder) if name == "first start" else folder
+                times_s[name].append(time_command(command, arm_folder))
+    for name, samples_s in sorted(times_s.items()):
+        ratios = [ours_s / theirs_s for ours_s, theirs_s in zip(times_s["dspark"], samples_s, strict=True)]
+        spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
+        print(f"{name:12} {median(samples_s):6.2f} s   dspark over it: {median(ratios):.2f} ({spread})")
+
+
+if __name__ == "__main__":
+    main()

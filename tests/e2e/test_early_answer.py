@@ -1,0 +1,61 @@
+"""The server of a single question answers while its drafter loads, and drafts once that is up."""
+
+from contextlib import contextmanager
+
+import httpx
+import psutil
+
+from dspark.app.instances import children
+from dspark.process import derived_cache
+from dspark_spark.monitoring import pool_view
+from tests.support.processes import wait_until
+
+QUESTION = {"messages": [{"role": "user", "content": "Why is the sky blue?"}], "max_tokens": 16, "temperature": 0}
+
+
+@contextmanager
+def serve_single_answer(**options):
+    arguments = ["--target=embedded", "--single-answer", "--threads=1"]
+    with children.private_server(arguments, shows_progress=False, verbose=False, **options) as access:
+        headers = {"authorization": f"Bearer {access.api_key}"}
+        with httpx.Client(base_url=access.url, headers=headers, trust_env=False, timeout=120) as client:
+            yield client
+
+
+def view_drafter(client):
+    (view,) = pool_view.views(client.get("/ready").json()["engine"])
+    return view
+
+
+def ask(client):
+    return client.post("/v1/chat/completions", json=QUESTION).json()["choices"][0]["message"]["content"]
+
+
+def test_a_repeated_start_does_not_wait_for_its_drafter(tmp_path, monkeypatch, capfd):
+    monkeypatch.setenv(derived_cache.FOLDER_VARIABLE, str(tmp_path))
+    with serve_single_answer() as client:
+        assert view_drafter(client).is_drafting
+        expected = ask(client)
+
+    earlier_children = set(psutil.Process().children())
+    workers = []
+
+    def find_worker():
+        (server,) = set(psutil.Process().children()) - earlier_children
+        workers.extend(child for child in server.children() if "worker" in child.cmdline())
+        return workers
+
+    def suspend_worker():
+        wait_until(find_worker)
+        workers[0].suspend()
+
+    with serve_single_answer(meanwhile=suspend_worker) as client:
+        assert ask(client) == expected
+        assert not view_drafter(client).is_drafting
+        assert not view_drafter(client).is_down
+        workers[0].resume()
+        wait_until(lambda: view_drafter(client).is_drafting)
+        assert ask(client) == expected
+        assert view_drafter(client).figures["accepted"]
+    assert not workers[0].is_running()
+    assert capfd.readouterr().err == ""
