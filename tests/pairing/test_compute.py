@@ -35,6 +35,7 @@ LARGE_MODEL = sizing.CostModel(
     link=GIGABIT,
     guest_speed=1.0,
     guest_parts=8,
+    model_bytes=16 * GIB,
     layers=64,
     bytes_per_token=700_000,
     decode_tokens=4,
@@ -101,6 +102,7 @@ class Supervised:
         self.guests.host.guests = []
         self.facts = {}
         self.engine = mock.Mock(is_busy=False, split_target=lambda group: LiveGain(), gather_exchange_times=list)
+        self.engine.measure_imbalance.return_value = None
         self.engine.time_passes.side_effect = lambda *arguments: self.split_times
         monkeypatch.setattr(supervisor, "POLL_INTERVAL_S", 0.01)
         monkeypatch.setattr(supervisor, "RECHECK_INTERVAL_S", 0.01)
@@ -112,11 +114,13 @@ class Supervised:
             self.guests, mock.Mock(), mock.Mock(group_facts=self.facts), is_forced=is_forced
         )
         running._build_cost_model = lambda partner, alone: self.costs[partner.name]
+        self.corrected_speeds = running._corrected_speeds
         self.close = running.close
 
     def _open_partner(self, guests, guest, engine, stops_drafting):
         partner = mock.Mock(guest=guest, link=GIGABIT)
         partner.name = guest.name
+        partner.choose_parts = lambda speed, *_, **__: sizing.choose_parts(speed, ANY_SHARE, None)
         partner.connect.side_effect = self.connect_error
         self.partners[guest.name] = partner
         return partner
@@ -152,6 +156,17 @@ def test_the_server_splits_only_while_that_is_faster(monkeypatch):
         server.split_times = PassTimes(0.66, 1.2)
         assert "had only 0.50x" in server.wait_for(laptop="declined")["note"]
         server.partners["laptop"].close.assert_called_once()
+
+
+@pytest.mark.parametrize(("imbalance", "corrected_speeds"), [(0.6, {b"laptop": 1.0}), (1.02, {})])
+def test_a_share_that_leaves_a_rank_waiting_is_corrected_once(monkeypatch, imbalance, corrected_speeds):
+    monkeypatch.setattr("dspark.app.joining.compute.roster.MIN_RETRY_S", 0)
+    with closing(Supervised(monkeypatch)) as server:
+        server.engine.measure_imbalance.return_value = imbalance
+        server.join(laptop=costs_with_speed(0.6))
+        server.wait_for(laptop="computing")
+        assert server.corrected_speeds == corrected_speeds
+        assert server.engine.drop_lost_target.call_count == len(corrected_speeds)
 
 
 def test_a_host_that_has_slowed_down_does_not_blame_the_split(monkeypatch):

@@ -58,6 +58,12 @@ class EngineAccess:
         traffic = group.traffic if group else None
         return self.call(lambda target: probes.time_passes(target, decode_tokens, threads, traffic))
 
+    def measure_imbalance(self, decode_tokens: int) -> float | None:
+        """Return the guest's computing time over the host's, or None if that cannot be measured."""
+        return self.call(
+            lambda target: probes.measure_imbalance(target, decode_tokens) if isinstance(target, GroupTarget) else None
+        )
+
     def split_target(self, group: RankGroup) -> LiveGain:
         """Load the target on `group`, and return the record of its steps."""
         live_gain = LiveGain()

@@ -17,6 +17,7 @@ from dspark.models.engines.packed.weights import Panels
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.segments import Segment, Target
 from dspark.parallel.group import Traffic
+from dspark_spark.ranks.group_target import GroupTarget
 
 VERIFIED_TOKENS = 4
 """The tokens of a typical pass with speculation: an anchor and three drafts."""
@@ -27,6 +28,7 @@ _REQUEST = struct.Struct("<II")
 _MIN_TRANSFER_BYTES = 64 << 10
 _MAX_TRANSFER_BYTES = 4 << 20
 _MIN_TRANSFER_S = 0.1
+_MIN_BALANCED_PASS_S = 0.03
 _MATRIX_WIDTH = 4096
 _MATRIX_COUNT = 16
 """The number of matrices of the speed probe. Their 150 MB exceed most CPUs' caches, as a model's weights do."""
@@ -123,7 +125,7 @@ def measure_speed(threads: int) -> float:
     Only the ratio of two machines' results has a meaning. The fastest twentieth of many short products counts, since
     other work only slows them.
     """
-    durations_s = _time_calls(_prepare_reference_product(threads), max_calls=400, budget_s=1.5)
+    durations_s = _time_calls(_prepare_reference_product(threads), max_calls=4000, budget_s=1.0)
     return _MATRIX_WIDTH**2 / statistics.quantiles(durations_s, n=20, method="inclusive")[0]
 
 
@@ -172,6 +174,21 @@ def time_passes(target: Target, decode_tokens: int, threads: int, traffic: Traff
     )
     exchange_s = statistics.median_low(sample.decode_exchange_s for sample in samples)
     return PassTimes(compute_s + exchange_s, min(prefill_s), exchange_s, reference_s)
+
+
+def measure_imbalance(target: GroupTarget, decode_tokens: int) -> float | None:
+    """Return the guest's computing time in decode passes over the host's.
+
+    The result is None for passes so short that they mostly show the time in Python, which no share changes.
+    """
+    cache = target.new_cache(1, decode_tokens)
+    segments = [Segment(0, 0, list(range(decode_tokens)))]
+    if min(_time_calls(lambda: target.forward(cache, segments), max_calls=4, budget_s=0.1)) < _MIN_BALANCED_PASS_S:
+        return None
+    earlier_waits_s = target.gather_exchange_times()
+    total_s = sum(_time_calls(lambda: target.forward(cache, segments), max_calls=32, budget_s=3.0))
+    host_s, guest_s = total_s - np.subtract(target.gather_exchange_times(), earlier_waits_s)
+    return float(guest_s / host_s) if 0 < guest_s <= total_s else None  # the guest may report anything
 
 
 def _time_calls(call: Callable[[], object], *, max_calls: int, budget_s: float) -> list[float]:

@@ -35,6 +35,10 @@ class StandbyError(UserError):
     """Another guest is the rank."""
 
 
+class UnbalancedError(UserError):
+    """The guest's share does not suit its speed, so the target is to be split again."""
+
+
 @dataclass(slots=True)
 class _Backoff:
     """The time before which a guest is not tried again. An attempt can pause the server, so the waits grow."""
@@ -93,6 +97,10 @@ class Roster:
             state = "standby"
             level = logging.INFO
             backoff = _Backoff(previous_wait_s, math.inf, guest.address, is_standby=True)
+        elif isinstance(error, UnbalancedError):
+            state = "measuring"
+            level = logging.INFO
+            backoff = _Backoff(previous_wait_s, self._clock() + MIN_RETRY_S, guest.address)
         elif isinstance(error, DeclinedError):
             state = "declined"
             level = logging.WARNING if previous_wait_s < DECLINED_RETRY_S else logging.DEBUG

@@ -66,6 +66,7 @@ class CostModel:
     guest_speed: float
     """The guest's speed over the host's."""
     guest_parts: int
+    model_bytes: float
     layers: int
     bytes_per_token: int
     """The bytes that a rank sends for each token of a pass."""

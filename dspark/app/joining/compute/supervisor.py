@@ -5,6 +5,7 @@ Invariants:
 - A guest that cannot connect as a rank never pauses the server.
 - No weights move before the link and both machines have been measured, and the cost model predicts a gain.
 - The real passes are timed before and after splitting, and again every few minutes. A split that is slower is undone.
+- A share that leaves one rank waiting is corrected, but only once for each guest, since that reloads the target.
 - The server answers while the guest downloads. Requests wait only while something is timed and while a target loads.
 - Whatever ends the group, the engine's fallback loads the whole target, and running requests continue.
 """
@@ -24,7 +25,7 @@ from dspark.app.joining.compute.control import SHARE_PARTS
 from dspark.app.joining.compute.engine_access import STOPPED, EngineAccess
 from dspark.app.joining.compute.live_gain import LiveGain
 from dspark.app.joining.compute.partner import Guests, Partner, find_obstacle
-from dspark.app.joining.compute.roster import DeclinedError, HopelessError, Roster, StandbyError
+from dspark.app.joining.compute.roster import DeclinedError, HopelessError, Roster, StandbyError, UnbalancedError
 from dspark.app.serving.verifier_setup import Verifier
 from dspark.errors import GroupBrokenError, UserError
 from dspark.models.engines.shares import compact_bytes_per_token
@@ -79,6 +80,8 @@ class ComputeSupervisor:
         self._roster = Roster(spark.group_facts)
         self._partners: dict[bytes, Partner] = {}
         """The open negotiations by the guest's key, including that of the rank."""
+        self._corrected_speeds: dict[bytes, float] = {}
+        """The speeds of those guests whose real passes have contradicted the short probe, by their keys."""
         self._split: _Split | None = None
         self._stop = threading.Event()
         self._access = EngineAccess(spark, self._stop)
@@ -144,9 +147,10 @@ class ComputeSupervisor:
         self._roster.report(partner.guest, round_trip_ms=round_trip_ms, mbit_per_s=round(partner.link.mbit_per_s))
 
     def _build_cost_model(self, partner: Partner, alone: probes.PassTimes) -> sizing.CostModel:
-        guest_speed = partner.offer.weights_per_s / self._access.call(
-            lambda target: probes.measure_speed(self._threads)
-        )
+        guest_speed = self._corrected_speeds.get(partner.guest.key)
+        if guest_speed is None:
+            host_weights_per_s = self._access.call(lambda target: probes.measure_speed(self._threads))
+            guest_speed = partner.offer.weights_per_s / host_weights_per_s
         self._roster.report(partner.guest, speed=round(guest_speed, 2))
         footprint = self._engine.footprint()
         kv_bytes = self._model.max_context * footprint.position_bytes + self._model.slots * footprint.slot_bytes
@@ -158,6 +162,7 @@ class ComputeSupervisor:
             link=partner.link,
             guest_speed=guest_speed,
             guest_parts=partner.choose_parts(guest_speed, model_bytes, host_bytes=model_bytes),
+            model_bytes=model_bytes,
             layers=config.layers,
             bytes_per_token=compact_bytes_per_token(config),
             decode_tokens=self._decode_tokens,
@@ -192,12 +197,26 @@ class ComputeSupervisor:
                 self._put_on_standby(self._split.partner, partner)
         self._split = _Split(partner, group, costs, live_gain)
 
+        self._check_balance(partner, costs)
         self._check_gain(self._split)
         self._report_split(self._split)
         message = "%s computes %.0f%% of the model; as a rank, it can read and change the texts"
         logger.info(message, name, 100 * share, extra=logs.event("compute_started", guest=name))
         if self._is_forced:
             self._roster.reset_backoff(guest)
+
+    def _check_balance(self, partner: Partner, costs: sizing.CostModel) -> None:
+        """Raise UnbalancedError if real passes show that another share would be clearly better."""
+        if partner.guest.key in self._corrected_speeds:
+            return
+        imbalance = self._access.measure_imbalance(self._decode_tokens)
+        if imbalance is None:
+            return
+        guest_speed = costs.guest_parts / (SHARE_PARTS - costs.guest_parts) / imbalance
+        better_parts = partner.choose_parts(guest_speed, costs.model_bytes, host_bytes=costs.model_bytes)
+        if better_parts != costs.guest_parts:
+            self._corrected_speeds[partner.guest.key] = guest_speed
+            raise UnbalancedError(f"its share is being changed to {better_parts / SHARE_PARTS:.0%}, to suit its speed")
 
     # Watching the rank.
 
