@@ -17,7 +17,6 @@ from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors
 from dspark.drafters.small_model.branches import MAX_TREE_TOKENS
 from dspark.drafters.small_model.contexts import LINE_STATES, Model, ModelContexts
 from dspark.drafters.small_model.drafter import GPU_SLICE, ModelDrafter
-from dspark.drafters.small_model.sharded import ShardedModel
 from dspark.drafters.translation.drafter import TranslatingDrafter
 from dspark.drafters.translation.frames import turns_of
 from dspark.drafters.translation.view import Translator
@@ -33,10 +32,10 @@ from dspark.models.engines.shares import Share
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_files import DRAFTER_PREFIX, TOWER_PREFIX, is_gguf
 from dspark.models.segments import Target
-from dspark.models.text.tokenizer import ChatTokenizer
-from dspark.targets import identity
+from dspark.targets import identity, token_table
 from dspark.targets.outline import TargetOutline
 from dspark.targets.source import EMBEDDED, LocatedTarget, locate, open_target
+from dspark.targets.token_table import TokenTable
 from dspark_proto import Compatibility, Dtype
 
 if TYPE_CHECKING:
@@ -102,10 +101,8 @@ class ModelSpec:
         Raises ModelConfigError if they need one and it is impossible.
         """
         with _as_drafter(self.location), self.located.files.named():
-            tokenizer = register.read_tokenizer(self.source)
-        return identity.tokenizer_hash(tokenizer) == tokenizer_hash or not _differing_tokenizer(
-            self.location, tokenizer, target
-        )
+            draft_table = token_table.of_draft_model(self.source)
+        return draft_table.digest == tokenizer_hash or not _differing_table(self.location, draft_table, target)
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         is_same = self.has_tokens_of(target, tokenizer_hash)
@@ -161,7 +158,7 @@ def read(where: str, target: DecoderConfig | TargetSizes) -> ModelSpec:
         with located.files.named():
             description = register.choose(located.source, Options()).description
             if not located.files.is_whole:
-                register.read_tokenizer(located.source)
+                token_table.of_draft_model(located.source)
     return ModelSpec(
         Path(where), located, target.vocab_size, description.max_context, min(description.vocab_size, target.vocab_size)
     )
@@ -172,8 +169,8 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
     description = engine.description
     capacity = _slot_capacity(engine, loading)
     with _as_drafter(location):
-        tokenizer = register.read_tokenizer(engine.source)
-    translator = _translator(location, engine, tokenizer, target, loading.turns)
+        draft_table = token_table.of_draft_model(engine.source)
+    translator = _translator(location, engine, draft_table, target, loading.turns)
     default_stop_below = TRANSLATED_STOP_BELOW if translator else STOP_BELOW
     stop_below = default_stop_below if loading.stop_below is None else loading.stop_below
     model = _load_model(engine, loading)
@@ -183,13 +180,15 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
     description = replace(cast(Target, model).description, vocab_size=description.vocab_size)
     is_on_gpu = engine.name == "torch" and loading.device != "cpu"
     if loading.group is not None:
+        from dspark.drafters.small_model.sharded import ShardedModel  # a single rank starts sooner without it
+
         model = ShardedModel(loading.group, model, description.vocab_size)
     elif is_on_gpu and not (loading.work_ahead or translator or description.saves_states):
         # Each of those three would need the host at every pass.
         from dspark.drafters.small_model.on_device import DeviceModelDrafter
 
         return DeviceModelDrafter(cast("TorchTarget", model), drafted, loading.slots, capacity, stop_below, MAX_DEPTH)
-    eos_ids = (*description.eos_ids, *tokenizer.eos_ids) if description.saves_states else None
+    eos_ids = (*description.eos_ids, *draft_table.eos_ids) if description.saves_states else None
     contexts = ModelContexts(
         model,
         loading.slots,
@@ -218,6 +217,8 @@ def sizes(location: Path) -> DecoderConfig:
 
 
 def follow(location: Path, target: TargetOutline, loading: LoadSettings) -> None:
+    from dspark.drafters.small_model.sharded import ShardedModel
+
     assert loading.group is not None
     engine = _choose_engine(open_target(location.as_posix()), loading.options)
     ShardedModel(loading.group, _load_model(engine, loading), engine.description.vocab_size).follow()
@@ -226,13 +227,17 @@ def follow(location: Path, target: TargetOutline, loading: LoadSettings) -> None
 def _translator(
     location: Path,
     engine: ModelEngine,
-    draft_tokenizer: ChatTokenizer,
+    draft_table: TokenTable,
     target: TargetOutline,
     turns: tuple[str, ...] | None,
 ) -> Translator | None:
     """Return a translator between the two vocabularies, or None if they are the same."""
-    if (target_tokenizer := _differing_tokenizer(location, draft_tokenizer, target)) is None:
+    if (target_table := _differing_table(location, draft_table, target)) is None:
         return None
+    target_tokenizer = target_table if target_table.word_splitter_json else target.tokenizer()
+    assert not isinstance(target_tokenizer, bytes)
+    with _as_drafter(location):
+        draft_tokenizer = register.read_tokenizer(engine.source)
     return Translator(
         Vocabulary(target_tokenizer, target.config.vocab_size),
         Vocabulary(draft_tokenizer, engine.description.vocab_size),
@@ -240,24 +245,21 @@ def _translator(
     )
 
 
-def _differing_tokenizer(location: Path, draft_tokenizer: ChatTokenizer, target: TargetOutline) -> ChatTokenizer | None:
-    """Return the target's tokenizer, or None if the drafter has the same. Raises ModelConfigError.
+def _differing_table(location: Path, draft_table: TokenTable, target: TargetOutline) -> TokenTable | None:
+    """Return the target's vocabulary, or None if the drafter has the same. Raises ModelConfigError.
 
     Sizes of one family pad their vocabularies differently, and later releases add a few tokens at the end.
     """
-    target_tokenizer = target.tokenizer()
-    if identity.tokenizer_hash(draft_tokenizer) == identity.tokenizer_hash(target_tokenizer):
+    target_table = token_table.of_target(target)
+    if draft_table.digest == target_table.digest:
         return None
-    if not isinstance(target_tokenizer, bytes):
-        differing = (
-            (mine, other)
-            for mine, other in zip(draft_tokenizer.pieces, target_tokenizer.pieces, strict=False)
-            if mine != other
-        )
+    if target_table.pieces:
+        pairs = zip(draft_table.pieces, target_table.pieces, strict=False)
+        differing = ((mine, other) for mine, other in pairs if mine != other)
         if all(_FILLER_PIECE.fullmatch(mine) or _FILLER_PIECE.fullmatch(other) for mine, other in differing):
             return None
-        if target_tokenizer.file_digest is None:  # else a worker would know that digest only
-            return target_tokenizer
+        if target_table.file_digest is None:  # else a worker would know that digest only
+            return target_table
     raise ModelConfigError(
         f"the draft model {location} has another tokenizer than the target {target.name}, which has no tokenizer.json "
         'to translate its drafts with: name a model of the target\'s family, or use {"method": "suffix"}'

@@ -35,7 +35,7 @@ from dspark.startup import memory
 from dspark.startup.drafter_choice import default_drafter
 from dspark.startup.plan import Plan, make_plan
 from dspark.startup.request import AUTO, Auto, MemoryRequest, given_or
-from dspark.targets.identity import tokenizer_hash
+from dspark.targets import token_table
 from dspark.targets.outline import TargetOutline, open_outline
 from dspark_proto import HelloParameters, LocalProtocolError, spoken_versions
 from dspark_proto.auth import Authentication
@@ -239,7 +239,7 @@ def _worker(
     loading: LoadSettings,
     at_exit: AtExit,
 ) -> Worker:
-    compatibility = spec.compatibility(target, tokenizer_hash(target.tokenizer()))
+    compatibility = spec.compatibility(target, token_table.of_target(target).digest)
     parameters = HelloParameters(
         compatibility,
         epoch=secrets.randbits(64),

@@ -47,6 +47,7 @@ class Frames:
     """
 
     def __init__(self, target: Vocabulary, draft: Vocabulary, turns: Sequence[str] | None = None) -> None:
+        assert isinstance(draft.tokenizer, ChatTokenizer)
         self._target = target
         self._draft = draft
         self.markers = {token: target.controls.get(token, "") for token, piece in enumerate(target.pieces) if not piece}

@@ -5,9 +5,12 @@ from __future__ import annotations
 import re
 from bisect import bisect_left
 from functools import cached_property, lru_cache
-from itertools import accumulate
+
+import numpy as np
+from numpy.typing import NDArray
 
 from dspark.models.text.tokenizer import ChatTokenizer
+from dspark.targets.token_table import TokenTable
 
 REMEMBERED_WORDS = 1 << 15
 _INVALID_UTF8 = re.compile("([\udc80-\udcff]+)")
@@ -20,12 +23,12 @@ class Vocabulary:
     """The tokens of a model with `size` ids, which may be more or fewer than its tokenizer has.
 
     `pieces` holds the bytes of each id, and is empty for control tokens and padding. `controls` holds the text of each
-    control token.
+    control token. For a target, a `TokenTable` that can encode may replace the tokenizer.
     """
 
-    def __init__(self, tokenizer: ChatTokenizer, size: int) -> None:
+    def __init__(self, tokenizer: ChatTokenizer | TokenTable, size: int) -> None:
         self.tokenizer = tokenizer
-        self.pieces = tokenizer.pieces[:size] + [b""] * (size - tokenizer.vocab_size)
+        self.pieces = tokenizer.pieces[:size] + [b""] * (size - len(tokenizer.pieces))
         self.controls = {token: text for token, text in tokenizer.special_texts.items() if token < size}
         # Of two tokens with the same bytes the later is the usual one: SentencePiece's single bytes come first.
         self.ids = {piece: token for token, piece in enumerate(self.pieces) if piece}
@@ -89,9 +92,11 @@ class Vocabulary:
         if first == end:
             return 0.0
         first_longer = first + 1 if ordered[first] == data else first
-        return (sums[end] - sums[first_longer]) / (sums[end] - sums[first])
+        return float((sums[end] - sums[first_longer]) / (sums[end] - sums[first]))
 
     @cached_property
-    def _ordered(self) -> tuple[list[bytes], list[float]]:
-        ordered = sorted(self.ids)
-        return ordered, list(accumulate((1 / (self.ids[piece] + _ZIPF_OFFSET) for piece in ordered), initial=0.0))
+    def _ordered(self) -> tuple[list[bytes], NDArray[np.float64]]:
+        """The pieces in lexicographic order, and the total share of the tokens before each."""
+        tokens = sorted(self.ids.values(), key=self.pieces.__getitem__)
+        shares = 1 / (np.array(tokens) + _ZIPF_OFFSET)
+        return [self.pieces[token] for token in tokens], np.concatenate([[0.0], shares.cumsum()])

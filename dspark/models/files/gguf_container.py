@@ -16,6 +16,7 @@ from typing import Any
 import gguf
 import numpy as np
 import numpy.typing as npt
+import xxhash
 from gguf import GGUFValueType as _Type
 
 from dspark.models.config import ModelConfigError
@@ -240,6 +241,10 @@ class GgufContainer:
             )
         if count > 1 and not len(self.tensors) == len(listed) == self.optional("split.tensors.count", len(listed)):
             raise ModelConfigError(f"{path}: the parts do not hold each tensor once: fetch all of them again")
+
+    def header_digest(self) -> bytes:
+        """Return a digest that covers all metadata."""
+        return xxhash.xxh3_128_digest(self._reader.data.data[: self._reader.data_offset])
 
     def required(self, key: str) -> Any:
         """A value of the metadata. Raises ModelConfigError where the file lacks it."""

@@ -123,6 +123,14 @@ class ChatTokenizer:
         covered = mark + self._control.cover(text)
         return self._encode_covered(covered) if has_covers(covered) else self.encode(covered)
 
+    def word_splitter_json(self) -> str | None:
+        """Return a serialized tokenizer without a vocabulary, whose tokens are this one's words and added tokens."""
+        splitter = Tokenizer(models.WordLevel({"": 0}, unk_token=""))
+        if self._tokenizer.pre_tokenizer is not None:
+            splitter.pre_tokenizer = self._tokenizer.pre_tokenizer
+        splitter.add_tokens([added for added in self._added.values() if not added.special])
+        return str(splitter.to_str())
+
     def decode_bytes(self, ids: Sequence[int]) -> bytes:
         """The raw bytes of `ids`; special tokens give none, nor do the ids that pad the model's vocabulary."""
         return b"".join([self.pieces[i] for i in ids if i < self.vocab_size])

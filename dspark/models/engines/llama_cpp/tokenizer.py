@@ -73,6 +73,9 @@ class LlamaCppTokenizer(ChatTokenizer):
         ids = self._encode_covered(text)
         return self._with_special(ids) if add_special else ids
 
+    def word_splitter_json(self) -> None:
+        """Return None, because llama.cpp does not tell how it splits a text."""
+
     def _encode_covered(self, text: str) -> list[int]:
         parts = self._any_marker.split(text)
         ids = list[int]()
