@@ -125,13 +125,17 @@ INLINE uint16_t e4m3_to_f16(uint8_t e4m3)
 /* Read a block's 6-bit scale and min from the 12 bytes of Q4_K or Q5_K, like ggml's get_scale_min_k4. */
 INLINE void unpack_k_scale_and_min(const uint8_t *packed, int block, unpacked_block *out)
 {
-    if (block < 4) {
-        out->sub_scales[0] = packed[block] & 63;
-        out->sub_scales[1] = packed[block + 4] & 63;
-    } else {
-        out->sub_scales[0] = (uint8_t)((packed[block + 4] & 15) | packed[block - 4] >> 6 << 4);
-        out->sub_scales[1] = (uint8_t)(packed[block + 4] >> 4 | packed[block] >> 6 << 4);
+    /* This decodes four blocks at once, and the packer's unrolled loop shares that work among them. */
+    uint64_t scales = read_uint(packed, /*bytes=*/4);
+    uint64_t mins = read_uint(packed + 4, /*bytes=*/4);
+    if (block >= 4) {
+        const uint64_t low_nibbles = read_uint(packed + 8, /*bytes=*/4);
+        scales = (low_nibbles & 0x0f0f0f0f) | (scales >> 2 & 0x30303030);
+        mins = (low_nibbles >> 4 & 0x0f0f0f0f) | (mins >> 2 & 0x30303030);
     }
+    const int shift = block % 4 * 8;
+    const uint16_t scale_and_min = (uint16_t)((scales >> shift & 63) | (mins >> shift & 63) << 8);
+    memcpy(out->sub_scales, &scale_and_min, 2);
 }
 
 /* Unpack the types without super-blocks: Q8_0, Q4_0, Q4_1, Q5_0, Q5_1, IQ4_NL, MXFP4 and NVFP4. */

@@ -2,6 +2,9 @@
  * draws. Each row of the tensor becomes one column of a panel. Quants and scales are only reordered, so no value
  * changes.
  *
+ * A panel is written from front to back, 256 inputs at a time. gguf_blocks.h first unpacks those of every column into a
+ * buffer that fits the L1 cache. Their quants are then transposed and packed for four columns at once.
+ *
  * This file is compiled once. It takes the panel width and the layout variants from the chosen `kernel_table`.
  * Parameters in capitals are constants after inlining, and INT8 says that the matrix will meet int8 activations.
  */
@@ -11,81 +14,178 @@
 #include "gguf_blocks.h"
 #include "weight_layout.h"
 
-/* Return the quants of the four inputs from 4 * group on, one per byte. */
-INLINE uint32_t group_quants(const unpacked_block *block, int group)
+#define MAX_PANEL_COLUMNS BLOCK
+#define BLOCKS_AT_ONCE (SUPER_BLOCK / BLOCK)
+
+/* One 32-bit word of each of four adjacent columns. Every x86-64 and ARM64 processor has vectors of this size. */
+typedef uint32_t u32x4 __attribute__((vector_size(16)));
+
+#ifdef __clang__
+#define SHUFFLE(a, b, ...) __builtin_shufflevector(a, b, __VA_ARGS__)
+#else
+#define SHUFFLE(a, b, ...) __builtin_shuffle(a, b, (u32x4){__VA_ARGS__})
+#endif
+
+/* Alternate the first two, or the last two, lanes of `a` and `b`. */
+INLINE u32x4 zip_low(u32x4 a, u32x4 b) { return SHUFFLE(a, b, 0, 4, 1, 5); }
+INLINE u32x4 zip_high(u32x4 a, u32x4 b) { return SHUFFLE(a, b, 2, 6, 3, 7); }
+
+/* The quants of one block in four columns. `groups[g]` has those of the four inputs from 4 * g on, one per byte. */
+typedef struct {
+    u32x4 groups[BLOCK / 4];
+} block_quants;
+
+/* Gather the quants of four adjacent `columns`, with two 4x4 transpositions. */
+INLINE block_quants transpose_quants(const unpacked_block *columns)
 {
-    return (uint32_t)(block->quants[group / 2] >> group % 2 * 32);
+    block_quants out;
+    UNROLLED_BY(2) for (int half = 0; half < 2; half++) {
+        u32x4 a, b, c, d;
+        memcpy(&a, columns[0].quants + 2 * half, sizeof a);
+        memcpy(&b, columns[1].quants + 2 * half, sizeof b);
+        memcpy(&c, columns[2].quants + 2 * half, sizeof c);
+        memcpy(&d, columns[3].quants + 2 * half, sizeof d);
+        out.groups[4 * half] = zip_low(zip_low(a, c), zip_low(b, d));
+        out.groups[4 * half + 1] = zip_high(zip_low(a, c), zip_low(b, d));
+        out.groups[4 * half + 2] = zip_low(zip_high(a, c), zip_high(b, d));
+        out.groups[4 * half + 3] = zip_high(zip_high(a, c), zip_high(b, d));
+    }
+    return out;
+}
+
+/* Interleave four groups of `first` with four groups of `second`, two quants at a time. */
+INLINE block_quants interleave_groups(const u32x4 *first, const u32x4 *second)
+{
+    block_quants out;
+    UNROLLED_BY(4) for (int group = 0; group < 4; group++) {
+        out.groups[2 * group] = (first[group] & 0xffff) | second[group] << 16;
+        out.groups[2 * group + 1] = first[group] >> 16 | (second[group] & 0xffff0000);
+    }
+    return out;
 }
 
 /* Rearrange four quants into two groups for int16 activations: 0 and 2 in the low half, and 1 and 3 in the high
  * half. */
-INLINE uint32_t to_int16_order(uint32_t quants, const int BITS)
+INLINE u32x4 to_int16_order(u32x4 quants, const int BITS)
 {
-    const uint32_t first = (quants & 0xff) | (quants & 0xff00) << 8;
-    const uint32_t second = (quants >> 16 & 0xff) | (quants >> 8 & 0xff0000);
+    const u32x4 first = (quants & 0xff) | (quants & 0xff00) << 8;
+    const u32x4 second = (quants >> 16 & 0xff) | (quants >> 8 & 0xff0000);
     return first | second << BITS;
 }
 
-/* Write BITS bits of each quant, from `first_bit` on, as one column's field qs or qh. Return where the next field
- * begins. */
-INLINE uint32_t *pack_bit_plane(const int INT8, const int BITS, int first_bit, const unpacked_block *block,
-                                uint32_t *words, int panel_columns)
+INLINE void store_words(uint32_t *dst, u32x4 words) { memcpy(dst, &words, sizeof words); }
+
+/* Write BITS bits of each quant, from `first_bit` on, as the field qs or qh. Return where the next field begins. */
+INLINE uint32_t *pack_bit_plane(const int INT8, const int BITS, int first_bit, const u32x4 *groups, uint32_t *words,
+                                int panel_columns)
 {
     UNROLLED_BY(8) for (int w = 0; w < BITS; w++, words += panel_columns) {
-        uint32_t word = 0;
+        u32x4 word = {0};
         UNROLLED_BY(8) for (int i = 0; i < 8 / BITS; i++) {
             const uint32_t mask_in_each_byte = ((1u << BITS) - 1) * 0x01010101;
-            const uint32_t quants = (group_quants(block, w * 8 / BITS + i) >> first_bit) & mask_in_each_byte;
+            const u32x4 quants = (groups[w * 8 / BITS + i] >> first_bit) & mask_in_each_byte;
             word |= INT8 ? quants << i * BITS : to_int16_order(quants, BITS) << 2 * i * BITS;
         }
-        *words = word;
+        store_words(words, word);
     }
     return words;
 }
 
 /* Write 3-bit quants. Groups 0 to 5 fill the low six bits of each byte, and groups 6 and 7 the top two. */
-INLINE void pack_three_bits(const unpacked_block *block, uint32_t *words, int panel_columns)
+INLINE void pack_three_bits(const u32x4 *groups, uint32_t *words, int panel_columns)
 {
-    const uint32_t group6 = group_quants(block, /*group=*/6);
-    const uint32_t group7 = group_quants(block, /*group=*/7);
-    /* Words 0 and 1 take the low two bits of these groups, and word 2 takes the third bit of both. */
-    const uint32_t top_bits[] = {group6 << 6, group7 << 6, (group6 << 4 & 0x40404040) | (group7 << 5 & 0x80808080)};
+    /* Words 0 and 1 take the low two bits of groups 6 and 7, and word 2 takes the third bit of both. */
+    const u32x4 third_bits = (groups[6] << 4 & 0x40404040) | (groups[7] << 5 & 0x80808080);
+    const u32x4 top_bits[] = {groups[6] << 6, groups[7] << 6, third_bits};
     UNROLLED_BY(3) for (int w = 0; w < 3; w++)
-        words[w * panel_columns] =
-            group_quants(block, 2 * w) | group_quants(block, 2 * w + 1) << 3 | (top_bits[w] & 0xc0c0c0c0);
+        store_words(words + w * panel_columns, groups[2 * w] | groups[2 * w + 1] << 3 | (top_bits[w] & 0xc0c0c0c0));
 }
 
 /* Write the quants of interleaved Q6_K, with top bits from which FOURTH_GROUP recovers every fourth group. */
-INLINE void pack_six_bits(const unpacked_block *block, uint32_t *words, int panel_columns)
+INLINE void pack_six_bits(const u32x4 *groups, uint32_t *words, int panel_columns)
 {
-    UNROLLED_BY(2) for (int group = 0; group < 8; group += 4, words += 3 * panel_columns) {
-        const uint32_t a = group_quants(block, group);
-        const uint32_t b = group_quants(block, group + 1);
-        const uint32_t c = group_quants(block, group + 2);
+    UNROLLED_BY(2) for (int half = 0; half < 2; half++, groups += 4) {
         /* These are the six bits that the XOR still gets wrong. Each word supplies two of them. */
-        const uint32_t missing = group_quants(block, group + 3) ^ FOURTH_GROUP(a, b, c);
-        words[0] = a | (missing << 2 & ~LOW_SIX_BITS);
-        words[panel_columns] = b | (missing << 4 & ~LOW_SIX_BITS);
-        words[2 * panel_columns] = c | (missing << 6 & ~LOW_SIX_BITS);
+        const u32x4 missing = groups[3] ^ FOURTH_GROUP(groups[0], groups[1], groups[2]);
+        UNROLLED_BY(3) for (int w = 0; w < 3; w++, words += panel_columns)
+            store_words(words, groups[w] | (missing << (2 + 2 * w) & ~(uint32_t)LOW_SIX_BITS));
     }
 }
 
-/* Write all quants of one block and column. This may reorder `block`. */
-INLINE void pack_quants(const int LAYOUT, const int INT8, unpacked_block *block, uint32_t *words, int panel_columns)
+/* Write all quants of one block in four columns. */
+INLINE void pack_quants(const int LAYOUT, const int INT8, block_quants quants, uint32_t *words, int panel_columns)
 {
+    u32x4 *groups = quants.groups;
     /* Codebook indices for int16 activations have bytes 1 and 2 of every four swapped. */
     if (has_codebook(LAYOUT) && !INT8)
-        EACH_WORD(i) {
-            const uint64_t swap_mask = (block->quants[i] ^ block->quants[i] >> 8) & 0x0000ff000000ff00;
-            block->quants[i] ^= swap_mask | swap_mask << 8;
-        }
+        for (int group = 0; group < BLOCK / 4; group++)
+            groups[group] = to_int16_order(groups[group], /*BITS=*/8);
     if (low_bits(LAYOUT) == 3)
-        pack_three_bits(block, words, panel_columns);
+        pack_three_bits(groups, words, panel_columns);
     else
-        words = pack_bit_plane(INT8 || has_codebook(LAYOUT), low_bits(LAYOUT), /*first_bit=*/0, block, words,
+        words = pack_bit_plane(INT8 || has_codebook(LAYOUT), low_bits(LAYOUT), /*first_bit=*/0, groups, words,
                                panel_columns);
     if (high_bits(LAYOUT))
-        pack_bit_plane(INT8, high_bits(LAYOUT), /*first_bit=*/4, block, words, panel_columns);
+        pack_bit_plane(INT8, high_bits(LAYOUT), /*first_bit=*/4, groups, words, panel_columns);
+}
+
+/* Write the fp16 fields of all `columns`: none, only d, or d and dmin. */
+INLINE void pack_f16_fields(const int FIELD_COUNT, const unpacked_block *columns, char *dst, int panel_columns)
+{
+    UNROLLED_BY(2) for (int field = 0; field < FIELD_COUNT; field++)
+        for (int64_t column = 0; column < panel_columns; column++)
+            ((uint16_t *)dst)[field * panel_columns + column] = field ? columns[column].min : columns[column].scale;
+}
+
+/* Write one block of all `columns`. */
+INLINE void pack_block(const int LAYOUT, int int8_activations, const unpacked_block *columns, char *dst,
+                       int panel_columns)
+{
+    /* A block's own scales are bytes if the fp16 fields are in a header, and in MXFP4, which has none. */
+    if (super_scale_bytes(LAYOUT) || LAYOUT == FORMAT_MXFP4) {
+        for (int64_t column = 0; column < panel_columns; column++)
+            for (int field = 0; field < scale_bytes(LAYOUT); field++)
+                dst[field * panel_columns + column] = (char)columns[column].sub_scales[field];
+    } else {
+        pack_f16_fields(scale_bytes(LAYOUT) / 2, columns, dst, panel_columns);
+    }
+    uint32_t *words = (uint32_t *)(dst + scale_bytes(LAYOUT) * panel_columns);
+    for (int64_t column = 0; column < panel_columns; column += 4) {
+        if (int8_activations)
+            pack_quants(LAYOUT, /*INT8=*/1, transpose_quants(columns + column), words + column, panel_columns);
+        else
+            pack_quants(LAYOUT, /*INT8=*/0, transpose_quants(columns + column), words + column, panel_columns);
+    }
+}
+
+/* Write one block of Q6_K in the layout of interleaved_k_quants.h. */
+INLINE void pack_interleaved_q6_k(const unpacked_block *columns, char *dst, int panel_columns)
+{
+    for (int64_t column = 0; column < panel_columns; column++)
+        memcpy(dst + 2 * column, columns[column].sub_scales, 2);
+    uint32_t *words = (uint32_t *)(dst + scale_bytes(FORMAT_Q6_K) * panel_columns);
+    for (int64_t column = 0; column < panel_columns; column += 4) {
+        const block_quants quants = transpose_quants(columns + column);
+        const block_quants interleaved = interleave_groups(quants.groups, quants.groups + 4);
+        pack_six_bits(interleaved.groups, words + column, panel_columns);
+    }
+}
+
+/* Write the first or the second HALF of a pair of Q4_K blocks, A and B, in the layout of interleaved_k_quants.h. */
+INLINE void pack_interleaved_q4_k(const int HALF, const unpacked_block *a_columns, const unpacked_block *b_columns,
+                                  char *dst, int panel_columns)
+{
+    uint32_t *words = (uint32_t *)(dst + scale_bytes(FORMAT_Q4_K) * panel_columns);
+    for (int64_t column = 0; column < panel_columns; column += 4) {
+        UNROLLED_BY(4) for (int i = 0; i < 4; i++) {
+            dst[2 * (column + i)] = (char)a_columns[column + i].sub_scales[HALF];
+            dst[2 * (column + i) + 1] = (char)b_columns[column + i].sub_scales[HALF];
+        }
+        const block_quants a = transpose_quants(a_columns + column);
+        const block_quants b = transpose_quants(b_columns + column);
+        const block_quants interleaved = interleave_groups(a.groups + 4 * HALF, b.groups + 4 * HALF);
+        pack_quants(FORMAT_Q4_K, /*INT8=*/1, interleaved, words + column, panel_columns);
+    }
 }
 
 typedef struct {
@@ -97,122 +197,124 @@ typedef struct {
     int panel_columns, interleaves_k_quants, q8_is_unsigned; /* copied from the `kernel_table` */
 } pack_job;
 
-/* Pack a row of floats into `column` of the panel at `dst`. A field is one fp32, one fp16, or two bf16. */
-INLINE void pack_floats(const size_t field_bytes, const pack_job *job, const uint8_t *row, char *dst, int column)
+/* Prefetch what the next panel will read in place of these bytes. A panel reads too many rows at once for the hardware
+ * prefetcher. */
+INLINE void prefetch_for_next_panel(const pack_job *job, const uint8_t *src, const int bytes)
 {
-    const size_t stride_bytes = field_bytes * (size_t)job->panel_columns;
-    for (const uint8_t *end = row + job->weight->column_bytes; row < end; row += field_bytes, dst += stride_bytes)
-        memcpy(dst + field_bytes * (size_t)column, row, field_bytes);
+    for (int i = 0; i < bytes; i += CACHE_LINE_BYTES)
+        __builtin_prefetch(src + job->panel_columns * job->row_bytes + i, /*for_write=*/0, /*locality=*/2);
 }
 
-/* Pack a row of Q4_K or Q6_K in the layout of interleaved_k_quants.h, two blocks at a time. */
-INLINE void pack_interleaved(const int GGUF_TYPE, const int bytes_per_256, const int LAYOUT, const pack_job *job,
-                             const uint8_t *row, char *dst, int column)
+/* Pack `row_count` rows of floats into a panel. A field is one fp32, one fp16, or two bf16. */
+INLINE void pack_float_panel(const int FIELD_BYTES, const pack_job *job, const uint8_t *rows, int row_count,
+                             char *panel)
 {
-    const int panel_columns = job->panel_columns;
-    for (uint64_t b = 0, end = (uint64_t)job->weight->in_features / BLOCK; b < end; b += 2) {
-        unpacked_block pair[2] = {{0}};
-        unpacked_block interleaved;
-        UNROLLED_BY(2) for (int i = 0; i < 2; i++)
-            unpack_block(GGUF_TYPE, row + b / 8 * (size_t)bytes_per_256, bytes_per_256, /*grid=*/NULL, (int)(b % 8) + i,
-                         pair + i);
-        for (int i = 0; b % 8 == 0 && i < super_scale_bytes(LAYOUT) / 2; i++, dst += 2 * panel_columns)
-            ((uint16_t *)dst)[column] = i ? pair->min : pair->scale;
-        UNROLLED_BY(2) for (int i = 0; i < 2; i++, dst += block_bytes(LAYOUT) * panel_columns) {
-            uint32_t *words = (uint32_t *)(dst + scale_bytes(LAYOUT) * panel_columns) + column;
-            if (LAYOUT == FORMAT_Q6_K) {
-                memcpy(dst + 2 * column, pair[i].sub_scales, 2);
-                interleave_byte_pairs(interleaved.quants, pair[i].quants, pair[i].quants + 2);
-                pack_six_bits(&interleaved, words, panel_columns);
-            } else {
-                dst[2 * column] = (char)pair[0].sub_scales[i];
-                dst[2 * column + 1] = (char)pair[1].sub_scales[i];
-                interleave_byte_pairs(interleaved.quants, pair[0].quants + 2 * i, pair[1].quants + 2 * i);
-                pack_quants(LAYOUT, /*INT8=*/1, &interleaved, words, panel_columns);
-            }
+    enum { BYTES_AT_ONCE = 256 };
+    const int64_t panel_columns = job->panel_columns;
+    for (int64_t begin = 0; begin < job->weight->column_bytes; begin += BYTES_AT_ONCE) {
+        const int64_t end = min_i64(begin + BYTES_AT_ONCE, job->weight->column_bytes);
+        for (int64_t column = 0; column < row_count; column++) {
+            const uint8_t *row = rows + column * job->row_bytes;
+            prefetch_for_next_panel(job, row + begin, BYTES_AT_ONCE);
+            UNROLLED_BY(4) for (int64_t i = begin; i < end; i += FIELD_BYTES)
+                memcpy(panel + i * panel_columns + column * FIELD_BYTES, row + i, FIELD_BYTES);
         }
     }
 }
 
-/* Pack a row of quantised blocks into `column` of the panel at `dst`. */
-INLINE void pack_blocks(const int GGUF_TYPE, const int bytes_per_256, const int LAYOUT, const pack_job *job,
-                        const uint8_t *row, char *dst, int column)
+/* Unpack the first `block_count` blocks at `src` into one column of `blocks`. */
+INLINE void unpack_column(const int GGUF_TYPE, const int bytes_per_256, const pack_job *job, const uint8_t *src,
+                          int block_count, unpacked_block blocks[][MAX_PANEL_COLUMNS], int64_t column)
+{
+    const uint64_t sign_flip = job->weight->int8_activations && job->q8_is_unsigned ? 128 * ONE_PER_BYTE : 0;
+    prefetch_for_next_panel(job, src, bytes_per_256);
+    /* Unrolling turns the offsets and shifts that depend on the block's number into constants. */
+    UNROLLED_BY(8) for (int b = 0; b < BLOCKS_AT_ONCE; b++) {
+        if (b == block_count)
+            break;
+        unpack_block(GGUF_TYPE, src, bytes_per_256, job->grid, b, &blocks[b][column]);
+        if (GGUF_TYPE == GGUF_Q8_0)
+            EACH_WORD(i)
+                blocks[b][column].quants[i] ^= sign_flip;
+    }
+}
+
+/* Pack `row_count` rows of quantised blocks into the panel at `dst`. */
+INLINE void pack_quantized_panel(const int GGUF_TYPE, const int bytes_per_256, const int LAYOUT, const pack_job *job,
+                                 const uint8_t *rows, int row_count, char *dst)
 {
     const int panel_columns = job->panel_columns;
     const int int8_activations = (int)job->weight->int8_activations;
-    const int f16_fields = (super_scale_bytes(LAYOUT) ? super_scale_bytes(LAYOUT) : scale_bytes(LAYOUT)) / 2;
-    const int byte_fields = super_scale_bytes(LAYOUT) || !f16_fields ? scale_bytes(LAYOUT) : 0;
-    const uint64_t sign_flip = int8_activations && job->q8_is_unsigned ? 0x8080808080808080 : 0;
-    if (is_interleaved(LAYOUT, int8_activations, job->interleaves_k_quants)) {
-        pack_interleaved(GGUF_TYPE, bytes_per_256, LAYOUT, job, row, dst, column);
-        return;
-    }
-    for (uint64_t b = 0, end = (uint64_t)job->weight->in_features / BLOCK; b < end;
-         b++, dst += block_bytes(LAYOUT) * panel_columns) {
-        unpacked_block block = {0};
-        unpack_block(GGUF_TYPE, row + b / 8 * (size_t)bytes_per_256, bytes_per_256, job->grid, (int)(b % 8), &block);
-        /* The fp16 fields are in the super-block's header if there is one, and otherwise in every block. */
-        if (!super_scale_bytes(LAYOUT) || b % 8 == 0) {
-            for (int i = 0; i < f16_fields; i++)
-                ((uint16_t *)dst)[i * panel_columns + column] = i ? block.min : block.scale;
-            dst += super_scale_bytes(LAYOUT) * panel_columns;
+    unpacked_block blocks[BLOCKS_AT_ONCE][MAX_PANEL_COLUMNS];
+    /* The last panel is padded with columns of zeros. */
+    if (row_count < panel_columns)
+        memset(blocks, 0, sizeof blocks);
+    for (int64_t input = 0; input < job->weight->in_features; input += SUPER_BLOCK, rows += bytes_per_256) {
+        const int block_count = (int)min_i64(BLOCKS_AT_ONCE, (job->weight->in_features - input) / BLOCK);
+        for (int64_t column = 0; column < row_count; column++)
+            unpack_column(GGUF_TYPE, bytes_per_256, job, rows + column * job->row_bytes, block_count, blocks, column);
+        for (int b = 0; b < block_count; b++, dst += block_bytes(LAYOUT) * panel_columns) {
+            if (b == 0) {
+                pack_f16_fields(super_scale_bytes(LAYOUT) / 2, blocks[b], dst, panel_columns);
+                dst += super_scale_bytes(LAYOUT) * panel_columns;
+            }
+            if (!is_interleaved(LAYOUT, int8_activations, job->interleaves_k_quants))
+                pack_block(LAYOUT, int8_activations, blocks[b], dst, panel_columns);
+            else if (LAYOUT == FORMAT_Q6_K)
+                pack_interleaved_q6_k(blocks[b], dst, panel_columns);
+            else if (b % 2 == 0)
+                pack_interleaved_q4_k(/*HALF=*/0, blocks[b], blocks[b + 1], dst, panel_columns);
+            else
+                pack_interleaved_q4_k(/*HALF=*/1, blocks[b - 1], blocks[b], dst, panel_columns);
         }
-        for (int i = 0; i < byte_fields; i++)
-            dst[i * panel_columns + column] = (char)block.sub_scales[i];
-        if (LAYOUT == FORMAT_Q8_0)
-            EACH_WORD(i)
-                block.quants[i] ^= sign_flip;
-        uint32_t *words = (uint32_t *)(dst + scale_bytes(LAYOUT) * panel_columns) + column;
-        if (int8_activations)
-            pack_quants(LAYOUT, /*INT8=*/1, &block, words, panel_columns);
-        else
-            pack_quants(LAYOUT, /*INT8=*/0, &block, words, panel_columns);
     }
 }
 
-/* Define pack_Q8_0, pack_Q4_0 and so on, each a specialisation of `pack_blocks`. */
+/* Define pack_Q8_0, pack_Q4_0 and so on, each a specialisation of `pack_quantized_panel`. */
 #define DEFINE_PACKER(name, type_id, format, bytes_per_256)                                                            \
-    static void pack_##name(const pack_job *job, const uint8_t *row, char *panel, int column)                          \
+    static void pack_##name(const pack_job *job, const uint8_t *rows, int row_count, char *panel)                      \
     {                                                                                                                  \
-        pack_blocks(type_id, bytes_per_256, layout_of(FORMAT_##format), job, row, panel, column);                      \
+        pack_quantized_panel(type_id, bytes_per_256, layout_of(FORMAT_##format), job, rows, row_count, panel);         \
     }
 GGUF_QUANT_TYPES(DEFINE_PACKER)
-static void pack_16_bit_fields(const pack_job *job, const uint8_t *row, char *panel, int column)
+static void pack_16_bit_fields(const pack_job *job, const uint8_t *rows, int row_count, char *panel)
 {
-    pack_floats(/*field_bytes=*/2, job, row, panel, column);
+    pack_float_panel(/*FIELD_BYTES=*/2, job, rows, row_count, panel);
 }
-static void pack_32_bit_fields(const pack_job *job, const uint8_t *row, char *panel, int column)
+static void pack_32_bit_fields(const pack_job *job, const uint8_t *rows, int row_count, char *panel)
 {
-    pack_floats(/*field_bytes=*/4, job, row, panel, column);
+    pack_float_panel(/*FIELD_BYTES=*/4, job, rows, row_count, panel);
 }
 
 /* The table `packers` gives the function and the packed format for each ggml_type number. */
 #define LIST_PACKER(name, type_id, format, bytes_per_256) [type_id] = {pack_##name, FORMAT_##format},
 static const struct {
-    void (*pack_row)(const pack_job *, const uint8_t *row, char *panel, int column);
+    void (*pack_panel)(const pack_job *, const uint8_t *rows, int row_count, char *panel);
     int format;
 } packers[] = {[GGUF_F32] = {pack_32_bit_fields, FORMAT_F32},
                [GGUF_F16] = {pack_16_bit_fields, FORMAT_F16},
                [GGUF_BF16] = {pack_32_bit_fields, FORMAT_BF16},
                GGUF_QUANT_TYPES(LIST_PACKER)};
 
-/* Pack one thread's share of the rows. */
+/* Pack one thread's share of the panels. */
 static void pack_share(void *context, int thread_index, int thread_count)
 {
     const pack_job *job = context;
     const matrix *weight = job->weight;
-    for (int64_t i = weight->out_features * thread_index / thread_count;
-         i < weight->out_features * (thread_index + 1) / thread_count; i++) {
-        const int column = (int)(i % job->panel_columns);
-        char *panel = (char *)weight->panels + (i - column) * weight->column_bytes;
-        packers[job->gguf_type].pack_row(job, job->rows + (size_t)i * job->row_bytes, panel, column);
+    const int64_t panel_count = ceil_div(weight->out_features, job->panel_columns);
+    const int64_t end = panel_count * (thread_index + 1) / thread_count;
+    for (int64_t panel = panel_count * thread_index / thread_count; panel < end; panel++) {
+        const int64_t first_row = panel * job->panel_columns;
+        const int row_count = (int)min_i64(job->panel_columns, weight->out_features - first_row);
+        char *dst = (char *)weight->panels + first_row * weight->column_bytes;
+        packers[job->gguf_type].pack_panel(job, job->rows + (size_t)first_row * job->row_bytes, row_count, dst);
     }
 }
 
 /* Return the packed size of a matrix, or 0 if its GGUF type is not supported. */
 EXPORT int64_t dspark_step_matrix_bytes(int gguf_type, int64_t out_features, int64_t in_features)
 {
-    if ((size_t)gguf_type >= sizeof packers / sizeof *packers || !packers[gguf_type].pack_row)
+    if ((size_t)gguf_type >= sizeof packers / sizeof *packers || !packers[gguf_type].pack_panel)
         return 0;
     return round_up(out_features, BLOCK) * column_bytes(layout_of(packers[gguf_type].format), in_features);
 }
