@@ -5,6 +5,7 @@ from __future__ import annotations
 import mmap
 from collections.abc import Iterator
 from contextlib import contextmanager
+from weakref import WeakKeyDictionary
 
 import numpy as np
 
@@ -14,6 +15,9 @@ _READ_AHEAD_BYTES = 1 << 24
 """What follows a matrix in its file is wanted soon too, and the disk should not wait until it is asked for."""
 _PAGE_TABLE_BYTES = mmap.PAGESIZE**2 // 8
 """What one page table maps. Reading a byte may bring all its neighbours within that into the process."""
+_CHUNK_BYTES = 1 << 20
+_requested_chunks: WeakKeyDictionary[mmap.mmap, set[int]] = WeakKeyDictionary()
+"""The offsets of each mapping's chunks that were read ahead. A request takes time even if its pages are cached."""
 
 
 @contextmanager
@@ -28,9 +32,14 @@ def read_once(*arrays: np.ndarray) -> Iterator[None]:
 
 def _read_ahead(data: np.ndarray, beyond: int) -> None:
     """Have the disk read these bytes and so many after them, without waiting. Nothing, unless they are a file's."""
-    if (found := _mapped(data, mmap.PAGESIZE)) is not None:
-        memory, base, begin, end = found
-        system.read_ahead(memory, base, begin, min(end + beyond, len(memory)))
+    if (found := _mapped(data, mmap.PAGESIZE)) is None:
+        return
+    memory, base, begin, end = found
+    requested = _requested_chunks.setdefault(memory, set())
+    for offset in range(begin - begin % _CHUNK_BYTES, min(end + beyond, len(memory)), _CHUNK_BYTES):
+        if offset not in requested:
+            requested.add(offset)
+            system.read_ahead(memory, base, offset, min(offset + _CHUNK_BYTES, len(memory)))
 
 
 def _release(data: np.ndarray) -> None:

@@ -259,6 +259,17 @@ def test_a_file_leaves_the_process_while_it_is_packed(container, form, tmp_path,
     assert resident_bytes(file) >= values.nbytes
 
 
+def test_each_byte_of_a_file_is_read_ahead_once(tmp_path, monkeypatch) -> None:
+    file = tmp_path / "w.safetensors"
+    safetensors_file.write(file, dict.fromkeys("abc", from_floats(np.ones((200, 1024), np.float32))))
+    requests = []
+    monkeypatch.setattr("dspark.system.read_ahead", lambda _memory, _base, begin, end: requests.append(end - begin))
+    panels = Panels(dict(safetensors_file.stored(file)))
+    for name in "cab":
+        panels.matrix(name)
+    assert sum(requests) == file.stat().st_size
+
+
 def test_memory_that_is_no_file_keeps_its_contents() -> None:
     data = np.frombuffer(anonymous_memory(1 << 16), np.uint8).reshape(32, -1)
     data[:] = 1
