@@ -13,6 +13,21 @@
 #include "activations.h"
 #include "weight_layout.h"
 
+/* A *word* is 32 bits of one column's quants. A block stores word 0 of all its columns, then word 1 of all, and so on,
+ * so the words of one column are this far apart. */
+#define WORD_STRIDE_BYTES (4 * PANEL_COLUMNS)
+
+/* Load word number `index` of the LANES columns whose words 0 are at `words`. */
+INLINE vec_u16 load_word(const char *words, unsigned index) { return (vec_u16)load(words + index * WORD_STRIDE_BYTES); }
+
+/* Shift so that bit `src_bit` becomes bit `dst_bit`. */
+INLINE vec_i32 move_bits(vec_u16 word, unsigned src_bit, unsigned dst_bit)
+{
+    if (src_bit > dst_bit)
+        return (vec_i32)(word >> (src_bit - dst_bit));
+    return (vec_i32)(word << (dst_bit - src_bit));
+}
+
 /* Sign-extend the even or the odd bytes to int16. */
 INLINE vec_i32 sign_extend_alternate_bytes(vec_u16 word, unsigned odd)
 {
@@ -25,7 +40,7 @@ INLINE vec_i32 extract_bit_plane(const int INT8, const int BITS, const char *wor
 {
     const unsigned groups_per_word = (INT8 ? 8 : 16) / BITS;
     const unsigned src_bit = group % groups_per_word * BITS;
-    const vec_u16 word = (vec_u16)load(words + group / groups_per_word * 4 * PANEL_COLUMNS);
+    const vec_u16 word = load_word(words, group / groups_per_word);
     if (BITS == 8)
         return INT8 ? (vec_i32)word : sign_extend_alternate_bytes(word, group % 2);
     /* The multiplication repeats the mask of one quant in every byte, or in every int16. */
@@ -33,20 +48,23 @@ INLINE vec_i32 extract_bit_plane(const int INT8, const int BITS, const char *wor
     /* The int16 kernels are not unrolled, so `group` is not a constant there, and two shifts avoid a branch. */
     if (!INT8)
         return ((vec_i32)(word >> src_bit) & mask) << dst_bit;
-    return (vec_i32)(src_bit > dst_bit ? word >> (src_bit - dst_bit) : word << (dst_bit - src_bit)) & mask << dst_bit;
+    return move_bits(word, src_bit, dst_bit) & (mask << dst_bit);
 }
 
 /* Extract the codebook indices of the four inputs from 4 * group on, one per byte. */
 INLINE vec_i32 extract_codebook_indices(const int BITS, const char *words, unsigned group)
 {
-    if (BITS == 3 && group >= 6) {
-        const vec_u16 low = (vec_u16)load(words + group % 2 * 4 * PANEL_COLUMNS);
-        const vec_u16 high = (vec_u16)load(words + 8 * PANEL_COLUMNS);
-        /* Bits 0 and 1 are at the top of the bytes of word 0 or 1, and bit 2 is at the top of word 2. */
+    /* A byte has room for only two whole indices of 3 bits, so the three words hold groups 0 to 5 in that way. Groups 6
+     * and 7 are split over the two spare bits at the top of each byte: their bits 0 and 1 are in word 0 or 1, and their
+     * bit 2 is in word 2. */
+    const int is_split_group = BITS == 3 && group >= 6;
+    if (is_split_group) {
+        const vec_u16 low = load_word(words, group % 2);
+        const vec_u16 high = load_word(words, /*index=*/2);
         return ((vec_i32)(low >> 6) & 0x03030303) | ((vec_i32)(high >> (4 + group % 2)) & 0x04040404);
     }
     const unsigned groups_per_word = 8 / BITS;
-    const vec_u16 word = (vec_u16)load(words + group / groups_per_word * 4 * PANEL_COLUMNS);
+    const vec_u16 word = load_word(words, group / groups_per_word);
     return (vec_i32)(word >> (group % groups_per_word * BITS)) & (((1 << BITS) - 1) * 0x01010101);
 }
 
@@ -61,14 +79,18 @@ INLINE vec_i32 decode_group(const int LAYOUT, const int INT8, vec_i32 lookup_tab
         return INT8 ? values : sign_extend_alternate_bytes((vec_u16)values, group % 2);
     }
     const vec_i32 quants = extract_bit_plane(INT8, low_bits(LAYOUT), qs, group, /*dst_bit=*/0);
-    /* The field qh follows the four words of qs, which take 16 bytes per column. */
-    return high_bits(LAYOUT)
-               ? quants | extract_bit_plane(INT8, high_bits(LAYOUT), qs + 16 * PANEL_COLUMNS, group, /*dst_bit=*/4)
-               : quants;
+    if (!high_bits(LAYOUT))
+        return quants;
+    /* The field qh follows the four words of qs. */
+    const char *qh = qs + 4 * WORD_STRIDE_BYTES;
+    return quants | extract_bit_plane(INT8, high_bits(LAYOUT), qh, group, /*dst_bit=*/4);
 }
 
 /* This says whether signed weights are multiplied as weight + `unsigned_offset`, because `dot_i8` needs them unsigned.
- * The accumulators then start from the activations' `offset_correction`. */
+ * The accumulators then start from the activations' `offset_correction`, which cancels it.
+ *
+ * No kernel spends an instruction on adding the offset. pack.c has added 128 to Q8_0's quants, Q6_K's quants are stored
+ * as weight + 32 anyway, and `load_codebook` adds it to a codebook's values. */
 #ifdef UNSIGNED_WEIGHTS
 #define HAS_UNSIGNED_OFFSET(LAYOUT, INT8)                                                                              \
     ((INT8) && ((LAYOUT) == FORMAT_Q8_0 || (LAYOUT) == FORMAT_Q6_K || has_codebook(LAYOUT)))

@@ -52,6 +52,13 @@ typedef void float_kernel(int row_count, const char *panel, const float *x, int6
     X(F16)                                                                                                             \
     X(BF16)
 
+INLINE void scale_tile(output_tile y, int row_count, float factor)
+{
+    for (int r = 0; r < row_count; r++)
+        EACH_VECTOR(v)
+            y[r][v] *= factor;
+}
+
 /* This defines, for example, gemm_Q4_K_1 for int8 activations. `format` selects among the layout's codebooks. */
 #define DEFINE_QUANTIZED_KERNEL(name, INT8, DISPATCH)                                                                  \
     static void gemm_##name##_##INT8(int row_count, const char *panel, const char *x_tile, int64_t block_count,        \
@@ -60,9 +67,8 @@ typedef void float_kernel(int row_count, const char *panel, const float *x, int6
         const vec_i32 lookup_table = load_codebook(FORMAT_##name, INT8, format);                                       \
         DISPATCH(row_count, gemm_quantized, FORMAT_##name, INT8, panel, x_tile, block_count, y, lookup_table,          \
                  super_scales)                                                                                         \
-        for (int r = 0; has_codebook(FORMAT_##name) && r < row_count; r++)                                             \
-            EACH_VECTOR(v)                                                                                             \
-                y[r][v] *= codebooks[format].unit;                                                                     \
+        if (has_codebook(FORMAT_##name))                                                                               \
+            scale_tile(y, row_count, codebooks[format].unit);                                                          \
     }
 #define DEFINE_FLOAT_KERNEL(name)                                                                                      \
     static void gemm_##name(int row_count, const char *panel, const float *x, int64_t stride, int64_t in_features,     \
@@ -96,10 +102,10 @@ static void matmul_tile(const matrix *weight, int64_t column, const activations 
             x->quants[encoding] + row / TILE_ROWS * block_count * activation_block_bytes(int8_activations);
         kernel(row_count, panel, x_tile, block_count, y, weight->format, super_scales_at(x, row));
     }
+    /* NVFP4 has a scale for a whole tensor, but a matrix may concatenate several tensors, such as experts. So it keeps
+     * one scale for every BLOCK output features, and a panel lies within one such run. */
     if (weight->output_scales)
-        for (int r = 0; r < row_count; r++)
-            EACH_VECTOR(v)
-                y[r][v] *= weight->output_scales[column / BLOCK];
+        scale_tile(y, row_count, weight->output_scales[column / BLOCK]);
     if (weight->bias)
         for (int r = 0; r < row_count; r++)
             EACH_VECTOR(v)

@@ -95,7 +95,7 @@ typedef struct {
 #define CODEBOOK_VALUES(...) {__VA_ARGS__, [16] = __VA_ARGS__, [32] = __VA_ARGS__, [48] = __VA_ARGS__}
 #define FP4_VALUES CODEBOOK_VALUES(0, 1, 2, 3, 4, 6, 8, 12, 0, -1, -2, -3, -4, -6, -8, -12)
 #define IQ4_VALUES CODEBOOK_VALUES(-127, -104, -83, -65, -49, -35, -22, -10, 1, 13, 25, 38, 53, 69, 89, 113)
-#define WITH_SIGNS(a, b, c, d, e, f, g, v) CODEBOOK_VALUES(a, b, c, d, e, f, g, v, -a, -b, -c, -d, -e, -f, -g, -v)
+#define WITH_SIGNS(a, b, c, d, e, f, g, h) CODEBOOK_VALUES(a, b, c, d, e, f, g, h, -a, -b, -c, -d, -e, -f, -g, -h)
 static const codebook codebooks[FORMAT_COUNT] = {
     [FORMAT_MXFP4] = {FP4_VALUES, 0.5f, FORMAT_MXFP4, 12},
     [FORMAT_NVFP4] = {FP4_VALUES, 0.5f, FORMAT_NVFP4, 12},
