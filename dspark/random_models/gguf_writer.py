@@ -17,6 +17,7 @@ from gguf import GGMLQuantizationType as Format
 from gguf import TokenType
 from tokenizers.pre_tokenizers import ByteLevel
 
+from dspark.models.files.stored_tensor import block_sizes
 from dspark.models.text.gguf_vocabulary import GgufTokenizer
 
 _UINT64_ARRAYS = ("ple.layer_multipliers", "ple.head_offsets", "ple.head_vocab_sizes")
@@ -53,7 +54,7 @@ def new_gguf(
 
 
 def stored_bytes(kind: Format, shape: tuple[int, ...]) -> int:
-    weights, size = gguf.GGML_QUANT_SIZES[kind]
+    weights, size = block_sizes(kind)
     return int(math.prod(shape) // weights * size)
 
 

@@ -128,7 +128,7 @@ def write(
     try:
         if (free := shutil.disk_usage(file.parent).free) < total and not hollow:
             raise UserError(f"the model takes {total / 1e9:.1f} GB, and {file.parent} has {free / 1e9:.1f} free")
-        tokenizer = _tokenizer(model, vocabulary or GgufFile(embedded_gguf()).tokenizer())
+        tokenizer = padded_tokenizer(model, vocabulary or GgufFile(embedded_gguf()).tokenizer())
         blocks = RandomBlocks()
         done = 0
         with exit_on_signals(), shared_files.replacing(file, part, fsync=True):
@@ -140,7 +140,7 @@ def write(
                     if hollow and len(shape) > 1:
                         out.truncate(out.seek(sizes[name], os.SEEK_CUR))
                         continue
-                    for piece in _tensor(blocks, name, kinds[name], shape, model, tokenizer):
+                    for piece in random_tensor(blocks, name, kinds[name], shape, model, tokenizer):
                         out.write(piece.data)
                     done += sizes[name]
                     if done // _REPORT_EVERY > (done - sizes[name]) // _REPORT_EVERY:
@@ -149,7 +149,7 @@ def write(
         raise UserError(f"--output {file}: {error.strerror}: name a file in a directory that can be written") from None
 
 
-def _tensor(
+def random_tensor(
     blocks: RandomBlocks, name: str, kind: Format, shape: tuple[int, ...], model: Model, tokenizer: GgufTokenizer
 ) -> Iterator[NDArray[np.generic]]:
     """A matrix keeps the size of what it multiplies, but all layers together add only as much as the embedding."""
@@ -175,7 +175,7 @@ def _vector(name: str, size: int, model: Model) -> NDArray[np.float64]:
     return np.ones(size)
 
 
-def _tokenizer(model: Model, base: GgufTokenizer) -> GgufTokenizer:
+def padded_tokenizer(model: Model, base: GgufTokenizer) -> GgufTokenizer:
     """Return the tokenizer `base`, padded with made-up words to the size of the model's vocabulary."""
     if model.thinks:
         markers = list(tiny_hybrid.MARKERS)

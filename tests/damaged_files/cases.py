@@ -8,7 +8,7 @@ from random import Random
 from types import SimpleNamespace
 
 import numpy as np
-from gguf import GGML_QUANT_SIZES, MODEL_ARCH, get_tensor_name_map
+from gguf import MODEL_ARCH, get_tensor_name_map
 from gguf import GGMLQuantizationType as Kind
 
 from dspark.drafters.blocks.phrases import FEATURES, HIDDEN, OUTPUTS
@@ -37,6 +37,7 @@ _FLOATS = ("F32", "F16", "BF16")
 _FORMATS = (
     *(*_FLOATS, "Q8_0", "Q4_0", "Q4_1", "Q5_0", "Q5_1", "Q2_K", "Q3_K", "Q4_K", "Q5_K", "Q6_K", "MXFP4", "NVFP4"),
     *("IQ4_NL", "IQ4_XS", "IQ3_S", "IQ3_XXS", "IQ2_S", "IQ2_XS", "IQ2_XXS", "IQ1_M", "IQ1_S", "TQ2_0", "TQ1_0"),
+    *("Q2_0", "Q2_0 with equal scales", "legacy Q2_0", "PQ2_0", "PTQ1_0"),
 )
 _FAMILIES = {"llama": "Llama", "qwen2": "Qwen2", "qwen3": "Qwen3", "gemma3": "Gemma3", "smollm3": "SmolLM3"}
 _FAMILIES |= {"qwen3moe": "Qwen3Moe", "gpt-oss": "GptOss", "gemma4": "Gemma4", "qwen35": "Qwen3_5"}
@@ -109,7 +110,9 @@ class Case:
     def _gguf(self):
         random, damage = self.random, self.damage
         family, kind = random.choice(list(_FAMILIES)), random.choice(_FORMATS)
-        block = GGML_QUANT_SIZES[Kind[kind]][0]
+        _, block, _ = containers.GGUF_FORMATS[kind]
+        if kind == "Q2_0 with equal scales":
+            block *= 2  # the packer merges the scales of whole pairs
 
         def tensors_of(sizes):
             named = _target(sizes, family, lambda shape: "F32" if len(shape) == 1 or shape[-1] % block else kind)

@@ -14,6 +14,10 @@ _NOISE = np.random.default_rng(0).integers(1, 60, 1 << 21, np.uint8).tobytes()
 EDGES = (0, 1, 2, 3, 31, 32, 33, 255, 256, 1 << 16, 1 << 22, (1 << 31) - 1, 1 << 31, 1 << 32, 1 << 62, 1 << 63)
 STRANGERS = (None, True, -1, 0.5, 1e308, math.inf, math.nan, 10**400, "", "32", "x", [], [1], [[]], ["x"], {}, {"a": 1})
 DTYPES = ("F32", "F16", "BF16", "F64", "I64", "I32", "U8", "BOOL", "F8_E4M3", "F4")
+GGUF_FORMATS = {kind.name: (int(kind), *GGML_QUANT_SIZES[kind]) for kind in Kind}
+GGUF_FORMATS |= {"Q2_0": (42, 64, 18), "legacy Q2_0": (42, 128, 34), "PQ2_0": (142, 128, 34), "PTQ1_0": (143, 128, 28)}
+GGUF_FORMATS["Q2_0 with equal scales"] = GGUF_FORMATS["Q2_0"]
+"""Each format's number in a file, and the weights and the bytes of its blocks."""
 
 
 class Tensor(NamedTuple):
@@ -26,8 +30,11 @@ class Tensor(NamedTuple):
 
 def filled(kind, shape):
     """With as many bytes as the shape needs, but no more than a tiny model has."""
-    numbers, size = GGML_QUANT_SIZES[Kind[kind]] if kind in Kind.__members__ else (1, 1)
-    return Tensor(kind, tuple(shape), _NOISE[: max(0, math.prod(shape) // numbers * size)])
+    _, numbers, size = GGUF_FORMATS.get(kind, (None, 1, 1))
+    data = _NOISE[: max(0, math.prod(shape) // numbers * size)]
+    if kind == "Q2_0 with equal scales":
+        data = data[:size] * (len(data) // size)
+    return Tensor(kind, tuple(shape), data)
 
 
 def bent(random, number):
@@ -104,11 +111,14 @@ def gguf(random, metadata, tensors, damage):
         fields += [*_encoded(key)[1:], *_encoded(value)]
     for name, (kind, shape, data) in tensors.items():
         fields += [*_encoded(name)[1:], (4, len(shape)), *((8, size) for size in shape[::-1])]
-        fields += [(4, int(Kind[kind])), (8, offset)]
+        fields += [(4, GGUF_FORMATS[kind][0]), (8, offset)]
         offset += len(data) + -len(data) % 32
     if "header" in damage:
         at = random.choice([at for at, field in enumerate(fields) if isinstance(field, tuple)])
-        fields[at] = fields[at][0], random.choice([bent(random, fields[at][1]), random.randrange(42)])
+        fields[at] = (
+            fields[at][0],
+            random.choice([bent(random, fields[at][1]), random.choice([*range(44), 142, 143, 255])]),
+        )
     header = b"".join(f if isinstance(f, bytes) else (f[1] % 256 ** f[0]).to_bytes(f[0], "little") for f in fields)
     content = b"".join(part + bytes(-len(part) % 32) for part in (header, *(one.data for one in tensors.values())))
     return bend_bytes(random, content, len(header)) if "bytes" in damage else content

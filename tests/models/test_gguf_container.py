@@ -8,7 +8,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.files.gguf_container import GgufContainer
 
 UINT8, UINT32, TEXT, LIST = 0, 4, 8, 9
-F32, Q4_K = 0, 12
+F32, Q4_K, Q2_0 = 0, 12, 42
 
 
 def text(content):
@@ -89,8 +89,31 @@ def test_text_that_is_no_utf8_names_its_key(tmp_path):
         container.required("k")
 
 
-@pytest.mark.parametrize(("kind", "name"), [(142, "PQ2_0"), (143, "PTQ1_0"), (42, "Q2_0 with groups of 128")])
-def test_a_format_of_prismmls_fork_is_named_and_not_called_damage(tmp_path, kind, name):
-    tensors = [tensor(b"v", (128, 16), kind), tensor(offset=16 * 34)]
-    with pytest.raises(ModelConfigError, match=f"is in the format {name}, which only PrismML's fork"):
-        GgufContainer(written(tmp_path, header(tensors=tensors)))
+@pytest.mark.parametrize(
+    ("row_counts", "distances", "alignment", "name"),
+    [
+        ([16, 16], [576, 576], 32, "Q2_0"),
+        ([16, 16], [544, 544], 32, "PQ2_0"),
+        ([17, 17], [608, 578], 32, "PQ2_0"),  # with padding, except at the end of the file
+        ([65, 65], [2304, 2304], 128, "PQ2_0"),
+        ([16], [544], 32, "PQ2_0"),
+        ([1, 16], [64, 544], 32, "PQ2_0"),  # the first tensor alone could be either
+        ([1, 1], [64, 64], 32, "Q2_0"),
+    ],
+)
+def test_distances_tell_the_two_layouts_of_q2_0_apart(tmp_path, row_counts, distances, alignment, name):
+    container = GgufContainer(write_q2_0(tmp_path, row_counts, distances, alignment))
+    assert {one.tensor_type.name for one in container.tensors.values()} == {name}
+
+
+@pytest.mark.parametrize(("distances", "said"), [([576, 544], "lies outside"), ([544, 576], "shares bytes")])
+def test_a_damaged_q2_0_is_not_taken_for_the_other_layout(tmp_path, distances, said):
+    with pytest.raises(ModelConfigError, match=said):
+        GgufContainer(write_q2_0(tmp_path, [16, 16], distances, alignment=32))
+
+
+def write_q2_0(tmp_path, row_counts, distances, alignment):
+    """Write tensors with rows of 128 weights. `distances` has the bytes from each one to the next, or to the end."""
+    tensors = [tensor(b"w%d" % i, (128, rows), Q2_0, sum(distances[:i])) for i, rows in enumerate(row_counts)]
+    content = header([key(b"general.alignment", UINT32, struct.pack("<I", alignment))], tensors)
+    return written(tmp_path, content, size=len(content) + -len(content) % alignment + sum(distances))

@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 
 from dspark.models.engines.packed.weights import Panels
+from dspark.models.files.stored_tensor import NewerFormat
 from dspark.native import step_library
 from tests.models.engines.packed.random_weights import FLOATS, Kind, stored
 from tests.native.compiler import NATIVE
@@ -31,7 +32,9 @@ CODEBOOKS = {
     "Q3_K": np.arange(8) - 4,
     "TQ": np.arange(4) - 1,
 }
-ZERO_POINTS = {"Q4_0": 8, "Q6_K": 32, "Q8_0": 128}
+ZERO_POINTS = {"Q4_0": 8, "Q6_K": 32, "Q8_0": 128, "Q2_G128": 1, "Q2_G64": 1}
+GGUF_TYPES = {"TQ": Kind.TQ2_0, "Q2_G128": NewerFormat.PQ2_0, "Q2_G64": NewerFormat.Q2_0}
+BLOCKS_PER_HEADER = {"Q2_G128": 4, "Q2_G64": 2}
 COLUMN = 5
 
 
@@ -120,23 +123,26 @@ INTERLEAVED = {"Q4_K": read_interleaved_q4_k, "Q6_K": read_interleaved_q6_k}
 
 
 def test_every_layout_with_kernels_has_a_diagram():
-    assert set(re.findall(r"_LAYOUT\(X, ([A-Z]\w+)\)", (MATMUL / "matmul.h").read_text())) == set(DIAGRAMS)
+    assert set(re.findall(r"(?:_LAYOUT\(X, |\[FORMAT_(?!COUNT))([A-Z]\w+)", (MATMUL / "matmul.h").read_text())) == set(
+        DIAGRAMS
+    )
 
 
 @pytest.mark.parametrize("instructions", step_library.usable_instructions())
 @pytest.mark.parametrize("int8", [False, True])
 @pytest.mark.parametrize("layout", DIAGRAMS)
 def test_quantised_weights_are_where_the_diagrams_say(layout, int8, instructions):
-    tensor, values = stored(Kind.TQ2_0 if layout == "TQ" else Kind[layout])
+    tensor, values = stored(GGUF_TYPES.get(layout) or Kind[layout])
     column = PackedColumn(tensor, instructions, int8)
     header_diagram, block_diagram = DIAGRAMS[layout]
     unsigned = int8 and not instructions.startswith("neon")
-    for super_block in values[COLUMN].reshape(-1, 256):
+    block_count = BLOCKS_PER_HEADER.get(layout, 8)
+    for super_block in values[COLUMN].reshape(-1, 32 * block_count):
         header = column.read_fields(header_diagram)
         if int8 and layout in INTERLEAVED and instructions in ("avx2", "avx512"):
             found = list(INTERLEAVED[layout](column, header))
         else:
-            blocks = [header | column.read_fields(block_diagram) for _ in range(8)]
+            blocks = [header | column.read_fields(block_diagram) for _ in range(block_count)]
             found = [block_weights(layout, fields, int8, unsigned) for fields in blocks]
         np.testing.assert_allclose(np.ravel(found), super_block, rtol=1e-6)
     assert column.panel.read() == b""

@@ -12,7 +12,7 @@ from dspark.models.engines.engine import ModelEngine, Options
 from dspark.models.engines.shares import Share, check_ranks
 from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.ngram_table import GGUF_TABLE
-from dspark.models.files.stored_tensor import check_format
+from dspark.models.files.stored_tensor import TERNARY_FORMATS, check_format, format_name
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.zeroed import zeroed
 from dspark.models.segments import Target
@@ -23,6 +23,8 @@ logger = logging.getLogger(__name__)
 
 class DecoderEngine(ModelEngine):
     supports_tensor_parallel = True
+    reads_ternary_formats = False
+    """An engine that would expand two bits to sixteen leaves these files to one that keeps them small."""
 
     def __init__(self, source: TargetSource, options: Options) -> None:
         super().__init__(source, options)
@@ -30,9 +32,16 @@ class DecoderEngine(ModelEngine):
         if isinstance(source, GgufSource):  # now, while another engine can still take the file
             for name, tensor in source.file.container.tensors.items():
                 if name != GGUF_TABLE or not source.config.ngrams:
-                    check_format(f"{source.path}: {name}", int(tensor.tensor_type))
+                    self._check_format(f"{source.path}: {name}", int(tensor.tensor_type))
             if source.config.ngrams:
                 source.ngram_table()  # it has more formats, and checks them itself
+
+    def _check_format(self, name: str, kind: int) -> None:
+        check_format(name, kind)
+        if kind in TERNARY_FORMATS and not self.reads_ternary_formats:
+            raise ModelConfigError(
+                f"{name} is stored in {format_name(kind)}, which this engine does not run: use --engine packed on a CPU"
+            )
 
     @staticmethod
     def check_options(options: Options) -> None:

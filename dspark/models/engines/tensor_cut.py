@@ -7,12 +7,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-import gguf
 import numpy as np
 from gguf import GGMLQuantizationType as Kind
 
 from dspark.models.files.mapped_pages import read_once
-from dspark.models.files.stored_tensor import Stack, StoredTensor, as_floats, from_floats
+from dspark.models.files.stored_tensor import Stack, StoredTensor, as_floats, block_sizes, from_floats
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -55,7 +54,7 @@ class Cut:
 
 def block_columns(tensor: StoredTensor) -> int:
     """Return the number of columns in a quantisation block, which a cut should not divide."""
-    return int(gguf.GGML_QUANT_SIZES[Kind(tensor.kind)][0])
+    return block_sizes(tensor.kind)[0]
 
 
 def _join(values: np.ndarray, spans: Sequence[range]) -> np.ndarray:
@@ -78,7 +77,7 @@ def _cut_rows(whole: StoredTensor, spans: Sequence[range]) -> StoredTensor:
 
 def _cut_columns(whole: StoredTensor, spans: Sequence[range]) -> StoredTensor:
     """Keep the file's own blocks. If a span divides one, which only narrow matrices force, convert to fp32."""
-    columns, block_bytes = gguf.GGML_QUANT_SIZES[Kind(whole.kind)]
+    columns, block_bytes = block_sizes(whole.kind)
     keeps_blocks = not any(span.start % columns or span.stop % columns for span in spans)
     byte_spans = [range(span.start // columns * block_bytes, span.stop // columns * block_bytes) for span in spans]
     rows = whole.shape[0]

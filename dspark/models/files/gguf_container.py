@@ -45,12 +45,8 @@ _WORDS = {
     _Type.FLOAT64: "float",
     _Type.BOOL: "bool",
 }
-_FORK_FORMATS = {142: "PQ2_0", 143: "PTQ1_0"}
-"""The formats that only PrismML's fork of llama.cpp reads. It also had a Q2_0 with 128 weights in 34 bytes."""
-
-
-class _ForkFormatError(ValueError):
-    """The file is intact, but in a format of PrismML's fork. The message is the format's name."""
+_FORK_FORMATS: dict[int, str] = {NewerFormat.PQ2_0: "PQ2_0 (Q2_0 with groups of 128)", NewerFormat.PTQ1_0: "PTQ1_0"}
+"""The formats of PrismML's fork of llama.cpp, which llama.cpp itself does not read."""
 
 
 class _CutOffError(ValueError):
@@ -117,7 +113,7 @@ class _Reader(gguf.GGUFReader):
 
     def _build_tensors(self, start_offs: int, fields: list[gguf.ReaderField]) -> None:
         self._end = len(self.data)
-        _refuse_fork_formats(fields)
+        _renumber_legacy_q2_0(fields, self._end - int(start_offs), int(self.alignment))
         spans = []
         for field in fields:
             *_, dimensions, (kind,), (offset,) = field.parts
@@ -152,18 +148,28 @@ class _Reader(gguf.GGUFReader):
         return np.frombuffer(self.data, dtype, int(count), int(offset))
 
 
-def _refuse_fork_formats(fields: list[gguf.ReaderField]) -> None:
-    """Raise _ForkFormatError if one of these tensors is in such a format, which would otherwise look like damage."""
-    offsets = {int(field.parts[-1][0]) for field in fields}
-    for field in fields:
-        *_, dimensions, (kind,), (offset,) = field.parts
-        if int(kind) in _FORK_FORMATS:
-            raise _ForkFormatError(_FORK_FORMATS[int(kind)])
-        # Both kinds of Q2_0 have one number, so only the start of the next tensor tells them apart.
-        if kind == NewerFormat.Q2_0 and len(dimensions) == 2:
-            legacy_bytes = math.prod(dimensions.tolist()) // 128 * 34
-            if legacy_bytes and int(offset) + legacy_bytes in offsets:
-                raise _ForkFormatError("Q2_0 with groups of 128")
+def _renumber_legacy_q2_0(fields: list[gguf.ReaderField], data_bytes: int, alignment: int) -> None:
+    """Give these tensors PQ2_0's number, if they have its layout under the number of Q2_0.
+
+    PrismML's fork used that number before llama.cpp gave it to groups of 64 weights. Only the distance to the next
+    tensor tells the two apart. All of a file's tensors must agree, so that one damaged offset changes no format.
+    """
+    q2_0_fields = [field for field in fields if int(field.parts[-2][0]) == NewerFormat.Q2_0]
+    offsets = sorted({int(field.parts[-1][0]) for field in fields})
+    distances = {begin: end - begin for begin, end in pairwise([*offsets, data_bytes])}
+    fits_groups_of_64 = True  # the padding after a tiny tensor can leave room for either layout
+    for field in q2_0_fields:
+        *_, dimensions, _, (offset,) = field.parts
+        shape = tuple(dimensions[::-1].tolist())
+        distance = distances[int(offset)]
+        legacy_bytes = stored_bytes(NewerFormat.PQ2_0, shape) if len(shape) <= _MAX_DIMENSIONS else None
+        if not legacy_bytes or not legacy_bytes <= distance < legacy_bytes + alignment:
+            return
+        if distance < (stored_bytes(NewerFormat.Q2_0, shape) or 0):
+            fits_groups_of_64 = False
+    if not fits_groups_of_64:
+        for field in q2_0_fields:
+            field.parts[-2] = np.array([NewerFormat.PQ2_0], np.uint32)
 
 
 def _end_of_strings(data: memoryview, begin: int, count: int) -> int:
@@ -201,11 +207,6 @@ def _read(path: Path) -> _Reader:
         return _Reader(path)
     except OSError as error:
         raise ModelConfigError(f"{path} cannot be read ({error.strerror}): check its path and permissions") from None
-    except _ForkFormatError as error:
-        raise ModelConfigError(
-            f"{path} is in the format {error}, which only PrismML's fork of llama.cpp reads: take this model's file "
-            "with groups of 64, whose name has Q2_g64, or else Q2_0"
-        ) from None
     except ValueError as error:
         raise ModelConfigError(f"{path} is no GGUF file that can be read ({error}): fetch it again") from None
 
@@ -270,6 +271,15 @@ class GgufContainer:
     def under(self, prefix: str) -> dict[str, Any]:
         """The metadata whose keys begin with `prefix`, without it."""
         return {key.removeprefix(prefix): self.required(key) for key in self.keys_under(prefix)}
+
+    def check_llama_cpp_formats(self) -> None:
+        """Raise ModelConfigError for a format of PrismML's fork, which llama.cpp would report as damage."""
+        for tensor in self.tensors.values():
+            if name := _FORK_FORMATS.get(tensor.tensor_type):
+                raise ModelConfigError(
+                    f"{self.path} is in the format {name}, which llama.cpp does not read: use --engine packed on a "
+                    "CPU, or take this model's file with groups of 64, whose name has Q2_g64, or else Q2_0"
+                )
 
     def stored(self, name: str) -> StoredTensor:
         """One of `tensors`, with the rows first in its shape. Raises ModelConfigError for a format without floats."""

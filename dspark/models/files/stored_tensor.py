@@ -13,16 +13,30 @@ import numpy as np
 
 from dspark.models.config import ModelConfigError
 from dspark.models.files.mapped_pages import read_once
+from dspark.models.files.ternary_blocks import dequantize_base_3, dequantize_two_bits
 
 
 class NewerFormat(IntEnum):
-    """The formats of llama.cpp that the `gguf` package does not know yet."""
+    """The formats of llama.cpp, and of PrismML's fork of it, that the `gguf` package does not know yet."""
 
     Q2_0 = 42
     F8_E4M3 = 43
+    PQ2_0 = 142
+    PTQ1_0 = 143
 
 
-_BLOCKS: dict[int, tuple[int, int]] = {NewerFormat.Q2_0: (64, 18), NewerFormat.F8_E4M3: (1, 1)}
+_TERNARY_READERS: dict[int, Callable[[np.ndarray], np.ndarray]] = {
+    NewerFormat.Q2_0: dequantize_two_bits,
+    NewerFormat.PQ2_0: dequantize_two_bits,
+    NewerFormat.PTQ1_0: dequantize_base_3,
+}
+TERNARY_FORMATS = frozenset(_TERNARY_READERS)
+_BLOCKS: dict[int, tuple[int, int]] = {
+    NewerFormat.Q2_0: (64, 18),
+    NewerFormat.F8_E4M3: (1, 1),
+    NewerFormat.PQ2_0: (128, 34),
+    NewerFormat.PTQ1_0: (128, 28),
+}
 _BLOCKS |= {int(kind): sizes for kind, sizes in gguf.GGML_QUANT_SIZES.items()}
 """The numbers and the bytes of a block, by format."""
 
@@ -92,6 +106,16 @@ class StoredTensor:
         return replace(self, storage=data, shape=(len(data), self.shape[1]), factors=factors)
 
 
+def format_name(kind: int) -> str:
+    """Return the name of a GGUF format, such as Q4_K."""
+    return (gguf.GGMLQuantizationType(kind) if kind in gguf.GGML_QUANT_SIZES else NewerFormat(kind)).name
+
+
+def block_sizes(kind: int) -> tuple[int, int]:
+    """Return the number of weights and the number of bytes in a block of a GGUF format."""
+    return _BLOCKS[kind]
+
+
 def stored_bytes(kind: int, shape: tuple[int, ...]) -> int | None:
     """Return the size of a tensor in a GGUF format, or None if that is unknown or a row is not whole blocks."""
     numbers, block_bytes = _BLOCKS.get(kind, (0, 0))
@@ -111,10 +135,17 @@ def check_format(name: str, kind: int) -> None:
 @cache
 def _has_floats(kind: int) -> bool:
     try:
-        gguf.dequantize(np.zeros(_BLOCKS[kind][1], np.uint8), gguf.GGMLQuantizationType(kind))
+        _dequantize(np.zeros(_BLOCKS[kind][1], np.uint8), kind)
     except (NotImplementedError, ValueError):
         return False
     return True
+
+
+def _dequantize(data: np.ndarray, kind: int) -> np.ndarray:
+    if kind in _TERNARY_READERS:
+        _, block_bytes = block_sizes(kind)
+        return _TERNARY_READERS[kind](data.reshape(-1, block_bytes))
+    return gguf.dequantize(data, gguf.GGMLQuantizationType(kind))
 
 
 def as_floats(tensor: StoredTensor) -> np.ndarray:
@@ -122,7 +153,7 @@ def as_floats(tensor: StoredTensor) -> np.ndarray:
     # Joined rows: gguf works on 16 at a time, and a norm can come as a thousand rows of one number.
     data = tensor.data
     joined = math.gcd(math.prod(data.shape[:-1]), 32) * data.shape[-1]
-    values = gguf.dequantize(data.reshape(-1, joined), gguf.GGMLQuantizationType(tensor.kind))
+    values = _dequantize(data.reshape(-1, joined), tensor.kind)
     floats: np.ndarray = values.astype(np.float32).reshape(*data.shape[:-1], -1)
     return floats if tensor.factors is None else floats * tensor.factors[:, None]
 

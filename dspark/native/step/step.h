@@ -28,6 +28,8 @@ enum format {
     FORMAT_Q5_K,
     FORMAT_Q6_K,
     FORMAT_Q2_K,
+    FORMAT_Q2_G128, /* This holds PQ2_0, PTQ1_0, and Q2_0 whose scales are equal in pairs. */
+    FORMAT_Q2_G64,  /* This holds any other Q2_0. */
     /* From here on, a quant is an index into a codebook of up to 16 integers. */
     FORMAT_MXFP4,
     FORMAT_NVFP4,

@@ -265,9 +265,10 @@ class LlamaCppEngine(ModelEngine):
 
 
 def _require_gguf(source: TargetSource) -> tuple[GgufSource, list[Path]]:
-    """Return the source as a GGUF, with the paths of its parts. Raises OutOfScopeError for another format."""
+    """Return the source as a GGUF, with the paths of its parts. Raises ModelConfigError for another format."""
     if not isinstance(source, GgufSource):
         raise OutOfScopeError("it reads only GGUF files")
+    source.file.container.check_llama_cpp_formats()
     return source, gguf_paths(source.path)
 
 

@@ -36,6 +36,8 @@ def _fit_rings_to_images(config: DecoderConfig, options: Options) -> DecoderConf
 
 
 class PackedEngine(DecoderEngine):
+    reads_ternary_formats = True
+
     def __init__(self, source: TargetSource, options: Options) -> None:
         super().__init__(source, options)
         reason = native_support.obstacle(source.config)

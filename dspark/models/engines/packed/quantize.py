@@ -13,7 +13,7 @@ import numpy as np
 from gguf import GGMLQuantizationType as Kind
 
 from dspark.models.config import ModelConfigError
-from dspark.models.files.stored_tensor import StoredTensor, as_floats
+from dspark.models.files.stored_tensor import StoredTensor, as_floats, format_name
 from dspark.native import step_library
 
 NONE = "none"
@@ -41,7 +41,7 @@ def quantized(stored: Iterable[tuple[str, StoredTensor]], quantization: str) -> 
             continue
         if not in_floats(tensor):
             raise ModelConfigError(
-                f"--quantization {quantization}: the target's file is quantised already ({Kind(tensor.kind).name}): "
+                f"--quantization {quantization}: the target's file is quantised already ({format_name(tensor.kind)}): "
                 "leave the option out, or give a --target in bf16, fp16 or fp32"
             )
         kind = _LAYERS[quantization] if name.startswith("model.layers.") else _OUTSIDE_LAYERS

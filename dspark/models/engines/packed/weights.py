@@ -17,7 +17,7 @@ import numpy as np
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.packed.quantize import rows_in
 from dspark.models.files.mapped_pages import read_once
-from dspark.models.files.stored_tensor import StoredTensor
+from dspark.models.files.stored_tensor import NewerFormat, StoredTensor, block_sizes, format_name
 from dspark.native import numa, step_library
 from dspark.native.step_library import padded
 from dspark.system import address_of, anonymous_memory
@@ -26,6 +26,8 @@ _HUGE_PAGE = 1 << 21
 _LINE = 64
 _PIECE = 1 << 23
 """About so many bytes of a matrix are packed at a time. Only those are in memory twice."""
+_Q2_0_MERGED = 255
+"""The packer's number for Q2_0 of which it keeps only one scale for every 128 weights."""
 
 
 def in_pairs(values: np.ndarray, head_dim: int, rotated: int = 0) -> np.ndarray:
@@ -83,9 +85,9 @@ class Panels:
                 raise ModelConfigError(
                     f"{name} is stored in GGUF format {tensor.kind}, which is not supported: use a Q8_0 or Q4_K_M file"
                 )
-            self._offsets[name] = size
             size += matrix_bytes + -matrix_bytes % _LINE
-        self.size = size
+        self.size = 0
+        """The bytes that are packed so far. Q2_0 may leave the end of the memory unused, which then takes no pages."""
         self.memory = anonymous_memory(size + _HUGE_PAGE, huge=size >= _HUGE_PAGE)
         self.base = address_of(self.memory)
         numa.spread(native, self.base, size + _HUGE_PAGE)
@@ -102,31 +104,52 @@ class Panels:
         activations may have 8 bits.
         """
         tensor = self._stored[name]
+        kind = packed_kind(tensor)
+        offset = self._offsets.setdefault(name, self.size)
+        matrix = step_library.Matrix(self.base + offset, int8_activations=narrow, in_features=tensor.shape[1])
+        if tensor.factors is not None and kind == tensor.kind:  # in another format they are part of the values
+            self._factors.append(tensor.factors[:: step_library.BLOCK].copy())
+            matrix.output_scales = self._factors[-1].ctypes.data
+        # Trying the smaller layout first reads the file only once.
+        is_merged = kind == NewerFormat.Q2_0 and self._pack_in_pieces(matrix, tensor, _Q2_0_MERGED, heads, rotated)
+        if not is_merged:
+            self._pack_in_pieces(matrix, tensor, kind, heads, rotated)
+        end = offset + padded(matrix.out_features) * matrix.column_bytes
+        self.size = max(self.size, end + -end % _LINE)
+        return matrix
+
+    def _pack_in_pieces(
+        self, matrix: step_library.Matrix, tensor: StoredTensor, packer: int, heads: int, rotated: int
+    ) -> bool:
+        """Fill `matrix` with the packer of this number. Return False as soon as that would change a weight."""
         rows, inputs = tensor.shape
         kind = packed_kind(tensor)
         head = rows // heads if heads and not tensor.paired else 1
         unit = math.lcm(head, step_library.BLOCK)  # whole heads and whole panels
         step = unit * max(1, _PIECE // max(packed_bytes(one, (unit, inputs)) for one in (kind, tensor.kind)))
-        matrix = step_library.Matrix(int8_activations=narrow, in_features=inputs)
-        if tensor.factors is not None and kind == tensor.kind:  # in another format they are part of the values
-            self._factors.append(tensor.factors[:: step_library.BLOCK].copy())
-            matrix.output_scales = self._factors[-1].ctypes.data
+        matrix.out_features = 0
         for first in range(0, rows or 1, step):
             piece = tensor.rows(slice(first, first + step))
-            matrix.panels = self.base + self._offsets[name] + first * matrix.column_bytes
             with read_once(piece.data):
                 data = piece.data if kind == piece.kind else rows_in(piece, kind)
                 if head > 1:
                     data = in_pairs(data, head, rotated)
-                self._pack(matrix, kind, np.ascontiguousarray(data))
-        matrix.panels = self.base + self._offsets[name]
-        matrix.out_features = rows
-        return matrix
+                data = np.ascontiguousarray(data)
+                if packer == _Q2_0_MERGED and not _has_equal_scales_in_pairs(data):
+                    return False
+                self._pack(matrix, packer, data, _grid(kind))
+        return True
 
-    def _pack(self, matrix: step_library.Matrix, kind: int, rows: np.ndarray) -> None:
+    def _pack(self, matrix: step_library.Matrix, packer: int, rows: np.ndarray, grid: bytes | None) -> None:
+        """Append `rows` to the output features of `matrix`."""
+        start = matrix.panels
+        packed_rows = matrix.out_features
+        matrix.panels += packed_rows * matrix.column_bytes
         matrix.out_features = len(rows)
         threads = step_library.threads()
-        self.native.dspark_step_pack(self.code, matrix, kind, rows.ctypes.data, rows.shape[1], _grid(kind), threads)
+        self.native.dspark_step_pack(self.code, matrix, packer, rows.ctypes.data, rows.shape[1], grid, threads)
+        matrix.panels = start
+        matrix.out_features += packed_rows
 
     def product(self, weight: step_library.Matrix, x: np.ndarray, threads: int = 1) -> np.ndarray:
         """x [rows, inputs] @ weight^T in fp32, as a pass computes it: for checks."""
@@ -139,10 +162,17 @@ class Panels:
         return out[:, : weight.out_features]
 
 
+def _has_equal_scales_in_pairs(rows: np.ndarray) -> bool:
+    """Return whether these rows of Q2_0 need only one scale for every two blocks, as those of Bonsai do."""
+    _, block_bytes = block_sizes(NewerFormat.Q2_0)
+    scales = rows.view(np.uint16)[:, :: block_bytes // 2]
+    return np.array_equal(scales[:, 0::2], scales[:, 1::2])
+
+
 @cache
 def _grid(kind: int) -> bytes | None:
     """Return the grid of an IQ format as `matmul/gguf_blocks.h` reads it, with the rank of each magnitude."""
-    reader = getattr(gguf.quants, gguf.GGMLQuantizationType(kind).name, None)
+    reader = getattr(gguf.quants, format_name(kind), None)
     if reader is None or reader.grid_hex is None:
         return None
     reader.init_grid()
@@ -152,7 +182,8 @@ def _grid(kind: int) -> bytes | None:
 def packed_bytes(kind: int, shape: tuple[int, ...]) -> int:
     """Return the memory that a tensor in a GGUF format takes once it is loaded. In `shape`, the inputs come last.
 
-    Vectors are kept in fp32, and without the compiled library everything is.
+    Vectors are kept in fp32, and without the compiled library everything is. For Q2_0 this is an upper bound, since
+    only its weights tell whether half of its scales can be dropped.
     """
     native = step_library.library()
     floats = 4 * math.prod(shape)

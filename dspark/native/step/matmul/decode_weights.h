@@ -125,7 +125,7 @@ INLINE void load_block_scales(const int LAYOUT, const char *super_block, const c
     if (LAYOUT == FORMAT_Q2_K) {
         *scale *= i32_to_f32(load_u8_as_i32(byte_fields) & 15);
         *min *= -i32_to_f32(load_u8_as_i32(byte_fields) >> 4);
-    } else if (super_scale_bytes(LAYOUT)) {
+    } else if (super_scale_bytes(LAYOUT) && scale_bytes(LAYOUT)) {
         *scale *= load_i8_as_f32(byte_fields);
         if (has_min(LAYOUT))
             *min *= -load_i8_as_f32(byte_fields + PANEL_COLUMNS);

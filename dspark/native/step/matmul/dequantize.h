@@ -41,7 +41,7 @@ static void dequantize_column(const matrix *weight, int64_t column, float *out)
     const float unit = (has_codebook(layout) ? codebooks[weight->format].unit : 1) *
                        (weight->output_scales ? weight->output_scales[column / BLOCK] : 1);
     for (int64_t b = 0; b < weight->in_features / BLOCK; b++, panel += block_bytes(layout) * PANEL_COLUMNS) {
-        if (super_scale_bytes(layout) && b % 8 == 0) {
+        if (super_scale_bytes(layout) && b % blocks_per_header(layout) == 0) {
             super_block = panel;
             panel += super_scale_bytes(layout) * PANEL_COLUMNS;
         }

@@ -1,5 +1,6 @@
 /* The matmul micro-kernel for quantised weights. It multiplies one tile of activations (up to TILE_ROWS tokens) with
- * one panel of weights (PANEL_COLUMNS output features). matmul.h instantiates it for every layout.
+ * one panel of weights (PANEL_COLUMNS output features). matmul.h instantiates it for every layout but
+ * those of gemm_ternary.h.
  *
  * For each block of 32 inputs, it computes exact integer dot products, multiplies them by the scales of both sides, and
  * adds them to the fp32 result. Every row goes through the same operations, so its bits do not depend on the other

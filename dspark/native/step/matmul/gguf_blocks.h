@@ -11,7 +11,10 @@
 
 #include "../common.h"
 
-/* The supported GGUF types, as X(name, ggml_type number, packed format, bytes per 256 weights in the file). */
+/* The supported GGUF types, as X(name, ggml_type number, packed format, bytes per 256 weights in the file).
+ *
+ * Q2_0_MERGED is no type of ggml. Python passes it for Q2_0 after checking that each pair of blocks has equal scales.
+ */
 #define GGUF_QUANT_TYPES(X)                                                                                            \
     X(Q8_0, 8, Q8_0, 272)                                                                                              \
     X(Q4_0, 2, Q4_0, 144)                                                                                              \
@@ -35,7 +38,11 @@
     X(IQ1_M, 29, IQ1_M, 56)                                                                                            \
     X(IQ1_S, 19, IQ1_S, 50)                                                                                            \
     X(TQ2_0, 35, TQ, 66)                                                                                               \
-    X(TQ1_0, 34, TQ, 54)
+    X(TQ1_0, 34, TQ, 54)                                                                                               \
+    X(Q2_0, 42, Q2_G64, 72)                                                                                            \
+    X(PQ2_0, 142, Q2_G128, 68)                                                                                         \
+    X(PTQ1_0, 143, Q2_G128, 56)                                                                                        \
+    X(Q2_0_MERGED, 255, Q2_G128, 72)
 
 #define GGUF_ENUMERATOR(name, type_id, format, bytes) GGUF_##name = type_id,
 enum gguf_type { GGUF_F32 = 0, GGUF_F16 = 1, GGUF_BF16 = 30, GGUF_QUANT_TYPES(GGUF_ENUMERATOR) };
@@ -218,26 +225,81 @@ INLINE void unpack_k_quant(const int GGUF_TYPE, const uint8_t *src, int block, u
     }
 }
 
+/* Replace each of eight bytes by the base-3 digit number `digit` of byte / 256. */
+INLINE uint64_t extract_base_3_digits(uint64_t bytes, int digit)
+{
+    static const uint8_t powers[] = {1, 3, 9, 27, 81};
+    /* Even and odd bytes take turns, so that each has 16 bits. The first product drops the earlier digits, and the
+     * second carries the wanted one into the upper byte. */
+    const uint64_t even_bytes = 0x00ff00ff00ff00ffu;
+    const uint64_t even = ((bytes & even_bytes) * powers[digit] & even_bytes) * 3;
+    const uint64_t odd = ((bytes >> 8 & even_bytes) * powers[digit] & even_bytes) * 3;
+    return (even >> 8 & even_bytes) | (odd & ~even_bytes);
+}
+
+/* Read eight quants, from number `first` on, from a run of bytes that gives the first digits of all its bytes, then
+ * their second digits, and so on. */
+INLINE uint64_t read_base_3_run(const uint8_t *run, const int run_bytes, int first)
+{
+    if (run_bytes >= 8)
+        return extract_base_3_digits(read_uint(run + first % run_bytes, /*bytes=*/8), first / run_bytes);
+    uint64_t quants = 0;
+    for (int i = 0; i < 8; i += run_bytes)
+        quants |= extract_base_3_digits(read_uint(run, run_bytes), (first + i) / run_bytes) << 8 * i;
+    return quants;
+}
+
+/* Read one block of quants from three such runs. They have 32, 16 and 4 bytes in TQ1_0, and half of that in PTQ1_0. A
+ * byte of the first two runs has five digits. */
+INLINE void unpack_base_3(const uint8_t *src, const int first_run_bytes, int block, unpacked_block *out)
+{
+    const int second_run = first_run_bytes;
+    const int third_run = second_run + first_run_bytes / 2;
+    EACH_WORD(i) {
+        const int input = block * BLOCK + 8 * i;
+        if (input < 5 * second_run)
+            out->quants[i] = read_base_3_run(src, first_run_bytes, input);
+        else if (input < 5 * third_run)
+            out->quants[i] = read_base_3_run(src + second_run, first_run_bytes / 2, input - 5 * second_run);
+        else
+            out->quants[i] = read_base_3_run(src + third_run, first_run_bytes / 8, input - 5 * third_run);
+    }
+}
+
 /* Unpack TQ2_0, which is | qs:64 | d:2 |, or TQ1_0, which is | qs:48 | qh:4 | d:2 |. */
-INLINE void unpack_ternary(const int GGUF_TYPE, const uint8_t *src, int block, unpacked_block *out)
+INLINE void unpack_tq(const int GGUF_TYPE, const uint8_t *src, int block, unpacked_block *out)
 {
     out->scale = read_u16(src + (GGUF_TYPE == GGUF_TQ2_0 ? 64 : 52));
     /* These types have no block scale, but share their layout with IQ1_S, which has one. */
     out->sub_scales[0] = 1;
-    if (GGUF_TYPE == GGUF_TQ2_0) {
+    if (GGUF_TYPE == GGUF_TQ2_0)
         unpack_two_bits(src, block, out);
-        return;
+    else
+        unpack_base_3(src, /*first_run_bytes=*/32, block, out);
+}
+
+/* Unpack PTQ1_0, which stores 128 weights as | qs:24 | qh:2 | d:2 |. */
+INLINE void unpack_ptq1_0(const uint8_t *src, int block, unpacked_block *out)
+{
+    src += block / 4 * 28;
+    out->scale = read_u16(src + 26);
+    unpack_base_3(src, /*first_run_bytes=*/16, block % 4, out);
+}
+
+/* Unpack Q2_0, which stores 64 weights as | d:2 | qs:16 |, or PQ2_0, which stores 128 as | d:2 | qs:32 |. Unlike in
+ * TQ2_0, a byte holds four consecutive weights. */
+INLINE void unpack_q2_0(const int GGUF_TYPE, const uint8_t *src, int block, unpacked_block *out)
+{
+    const int blocks_per_scale = GGUF_TYPE == GGUF_PQ2_0 ? 4 : 2;
+    src += block / blocks_per_scale * (2 + 8 * blocks_per_scale);
+    out->scale = read_u16(src);
+    const uint8_t *qs = src + 2 + block % blocks_per_scale * 8;
+    EACH_WORD(i) {
+        /* Spread 16 bits over a word in three steps: its bytes, then their nibbles, and then their quants. */
+        const uint64_t bytes = qs[2 * i] | (uint64_t)qs[2 * i + 1] << 32;
+        const uint64_t nibbles = bytes | bytes << 12;
+        out->quants[i] = (nibbles | nibbles << 6) & 3 * ONE_PER_BYTE;
     }
-    /* The base-3 digits of byte / 256 are quants. Runs of 32, 16 and 4 bytes each give their first digits, then their
-     * second digits, and so on. */
-    static const uint8_t powers[] = {1, 3, 9, 27, 81};
-    uint8_t quants[BLOCK];
-    for (int i = 0, input = block * BLOCK; i < BLOCK; i++, input++) {
-        const int byte = input < 160 ? i : input < 240 ? 32 + i % 16 : 48 + i % 4;
-        const int digit = input < 160 ? block : input < 240 ? (input - 160) / 16 : (input - 240) / 4;
-        quants[i] = (uint8_t)((uint8_t)(src[byte] * powers[digit]) * 3 >> 8);
-    }
-    memcpy(out->quants, quants, BLOCK);
 }
 
 /* Expand seven stored sign bits to eight bytes. The eighth sign makes the number of minus signs even. */
@@ -367,7 +429,11 @@ INLINE void unpack_block(const int GGUF_TYPE, const uint8_t *src, const int byte
     } else if (GGUF_TYPE == GGUF_IQ1_M || GGUF_TYPE == GGUF_IQ1_S) {
         unpack_iq1(GGUF_TYPE, src, grid, block, out);
     } else if (GGUF_TYPE == GGUF_TQ2_0 || GGUF_TYPE == GGUF_TQ1_0) {
-        unpack_ternary(GGUF_TYPE, src, block, out);
+        unpack_tq(GGUF_TYPE, src, block, out);
+    } else if (GGUF_TYPE == GGUF_PTQ1_0) {
+        unpack_ptq1_0(src, block, out);
+    } else if (GGUF_TYPE == GGUF_Q2_0 || GGUF_TYPE == GGUF_Q2_0_MERGED || GGUF_TYPE == GGUF_PQ2_0) {
+        unpack_q2_0(GGUF_TYPE, src, block, out);
     } else {
         unpack_simple(GGUF_TYPE, src, bytes_per_256, block, out);
     }

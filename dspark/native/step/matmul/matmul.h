@@ -13,6 +13,7 @@
 #include "decode_weights.h"
 #include "gemm_float.h"
 #include "gemm_quantized.h"
+#include "gemm_ternary.h"
 #include "tile.h"
 #include "weight_layout.h"
 
@@ -70,6 +71,13 @@ INLINE void scale_tile(output_tile y, int row_count, float factor)
         if (has_codebook(FORMAT_##name))                                                                               \
             scale_tile(y, row_count, codebooks[format].unit);                                                          \
     }
+#define DEFINE_TERNARY_KERNEL(INT8)                                                                                    \
+    static void gemm_ternary_##INT8(int row_count, const char *panel, const char *x_tile, int64_t block_count,         \
+                                    output_tile y, int64_t format, const super_block_scales *super_scales)             \
+    {                                                                                                                  \
+        (void)super_scales;                                                                                            \
+        DISPATCH_ROWS(row_count, gemm_ternary, INT8, panel, x_tile, block_count, blocks_per_header(format), y)         \
+    }
 #define DEFINE_FLOAT_KERNEL(name)                                                                                      \
     static void gemm_##name(int row_count, const char *panel, const float *x, int64_t stride, int64_t in_features,     \
                             output_tile y)                                                                             \
@@ -80,8 +88,13 @@ INLINE void scale_tile(output_tile y, int row_count, float factor)
 #define LIST_FLOAT_KERNEL(name) [FORMAT_##name] = gemm_##name,
 
 QUANTIZED_KERNELS(DEFINE_QUANTIZED_KERNEL)
+DEFINE_TERNARY_KERNEL(0)
+DEFINE_TERNARY_KERNEL(1)
 FLOAT_KERNELS(DEFINE_FLOAT_KERNEL)
-static quantized_kernel *const quantized_kernels[FORMAT_COUNT][2] = {QUANTIZED_KERNELS(LIST_QUANTIZED_KERNEL)};
+static quantized_kernel *const quantized_kernels[FORMAT_COUNT][2] = {
+    [FORMAT_Q2_G128] = {gemm_ternary_0, gemm_ternary_1},
+    [FORMAT_Q2_G64] = {gemm_ternary_0, gemm_ternary_1},
+    QUANTIZED_KERNELS(LIST_QUANTIZED_KERNEL)};
 static float_kernel *const float_kernels[] = {FLOAT_KERNELS(LIST_FLOAT_KERNEL)};
 
 /* Compute one tile of y = x @ weight^T + bias: `row_count` rows from `row` on, and PANEL_COLUMNS outputs from `column`

@@ -254,7 +254,7 @@ INLINE void pack_quantized_panel(const int GGUF_TYPE, const int bytes_per_256, c
         for (int64_t column = 0; column < row_count; column++)
             unpack_column(GGUF_TYPE, bytes_per_256, job, rows + column * job->row_bytes, block_count, blocks, column);
         for (int b = 0; b < block_count; b++, dst += block_bytes(LAYOUT) * panel_columns) {
-            if (b == 0) {
+            if (b % blocks_per_header(LAYOUT) == 0) {
                 pack_f16_fields(super_scale_bytes(LAYOUT) / 2, blocks[b], dst, panel_columns);
                 dst += super_scale_bytes(LAYOUT) * panel_columns;
             }

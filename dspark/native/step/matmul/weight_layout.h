@@ -17,7 +17,7 @@
  * Below, `name:n` is a field of n bytes per column, and `name:kx4` is k such fields, each a 32-bit word. Fields that
  * begin with d are fp16, and sc and m are int8. The quant q has its low bits in qs and its high bits in qh. A field
  * that ends in 0 or 1 covers the first or the last 16 inputs. The header comes once before every 8 blocks (a
- * super-block).
+ * super-block), but before every 4 blocks in Q2_G128, and before every 2 in Q2_G64.
  *
  *   layout   header             block                                 weight
  *   Q8_0                        | d:2 | qs:8x4 |                      d * q, with q signed
@@ -28,6 +28,8 @@
  *   Q5_K     | d:2 | dmin:2 |   | sc:1 | m:1 | qs:4x4 | qh:1x4 |      d * sc * q - dmin * m
  *   Q6_K     | d:2 |            | sc0:1 | sc1:1 | qs:4x4 | qh:2x4 |   d * sc * (q - 32)
  *   Q2_K     | d:2 | dmin:2 |   | sm0:1 | sm1:1 | qs:2x4 |            d * (sm & 15) * q - dmin * (sm >> 4)
+ *   Q2_G128  | d:2 |            | qs:2x4 |                            d * (q - 1)
+ *   Q2_G64   | d:2 |            | qs:2x4 |                            d * (q - 1)
  *   MXFP4                       | e:1 | qs:4x4 |                      2^(e - 127) * codebook[q]
  *   NVFP4                       | d0:2 | d1:2 | qs:4x4 |              d * codebook[q]
  *   IQ4_NL                      | d:2 | qs:4x4 |                      d * codebook[q]
@@ -83,6 +85,8 @@
 
 INLINE int is_float(int64_t format) { return format <= FORMAT_BF16; }
 INLINE int has_codebook(int64_t format) { return format >= FORMAT_MXFP4; }
+/* Ternary models use only the quants 0, 1 and 2 of these formats, but 3 is valid too. */
+INLINE int is_ternary(int64_t format) { return format == FORMAT_Q2_G128 || format == FORMAT_Q2_G64; }
 
 /* The values that the quants of a format stand for: weight = block scale * unit * values[quant]. */
 typedef struct {
@@ -116,7 +120,8 @@ INLINE int layout_of(int64_t format) { return has_codebook(format) ? codebooks[f
 /* Return whether a block has an additive min besides its scale. */
 INLINE int has_min(int64_t layout)
 {
-    return layout != FORMAT_Q8_0 && layout != FORMAT_Q4_0 && layout != FORMAT_Q6_K && !has_codebook(layout);
+    return layout != FORMAT_Q8_0 && layout != FORMAT_Q4_0 && layout != FORMAT_Q6_K && !is_ternary(layout) &&
+           !has_codebook(layout);
 }
 
 /* Return whether each half of a block, 16 weights, has its own scale. */
@@ -126,7 +131,12 @@ INLINE int has_half_block_scales(int64_t layout)
 }
 
 /* Return the quant that stands for a weight of zero, in layouts without a min. */
-INLINE int zero_point(int64_t layout) { return layout == FORMAT_Q4_0 ? 8 : layout == FORMAT_Q6_K ? 32 : 0; }
+INLINE int zero_point(int64_t layout)
+{
+    if (is_ternary(layout))
+        return 1;
+    return layout == FORMAT_Q4_0 ? 8 : layout == FORMAT_Q6_K ? 32 : 0;
+}
 
 /* Return the bits per quant in the field qs. */
 INLINE int low_bits(int64_t layout)
@@ -135,7 +145,7 @@ INLINE int low_bits(int64_t layout)
         return 8;
     if (layout == FORMAT_Q3_K)
         return 3;
-    return layout == FORMAT_Q2_K || layout == FORMAT_TQ ? 2 : 4;
+    return layout == FORMAT_Q2_K || layout == FORMAT_TQ || is_ternary(layout) ? 2 : 4;
 }
 
 /* Return the bits per quant in the field qh. */
@@ -147,17 +157,27 @@ INLINE int high_bits(int64_t layout)
 /* Return the bytes per column of a block's scales and mins, which precede its quants. */
 INLINE int scale_bytes(int64_t layout)
 {
+    if (is_ternary(layout))
+        return 0;
     if (layout == FORMAT_MXFP4 || layout == FORMAT_IQ4_XS || layout == FORMAT_TQ)
         return 1;
     return layout == FORMAT_Q4_1 || layout == FORMAT_Q5_1 || layout == FORMAT_NVFP4 ? 4 : 2;
 }
 
-/* Return the bytes per column of a super-block's header, or 0 if the layout has no super-blocks. */
+/* Return the bytes per column of a header, or 0 if the layout has no headers. */
 INLINE int super_scale_bytes(int64_t layout)
 {
     if (layout == FORMAT_Q4_K || layout == FORMAT_Q5_K || layout == FORMAT_Q2_K)
         return 4;
+    if (is_ternary(layout))
+        return 2;
     return layout == FORMAT_Q6_K || layout == FORMAT_IQ4_XS || layout == FORMAT_Q3_K || layout == FORMAT_TQ ? 2 : 0;
+}
+
+/* Return the number of blocks that follow each header. */
+INLINE int blocks_per_header(int64_t layout)
+{
+    return (layout == FORMAT_Q2_G64 ? 64 : layout == FORMAT_Q2_G128 ? 128 : SUPER_BLOCK) / BLOCK;
 }
 
 /* Return the bytes per column of one block. */
@@ -197,7 +217,8 @@ INLINE int64_t column_bytes(int64_t layout, int64_t in_features)
 {
     if (is_float(layout))
         return (layout == FORMAT_F32 ? 4 : 2) * in_features;
-    return in_features / BLOCK * block_bytes(layout) + in_features / SUPER_BLOCK * super_scale_bytes(layout);
+    const int64_t block_count = in_features / BLOCK;
+    return block_count * block_bytes(layout) + block_count / blocks_per_header(layout) * super_scale_bytes(layout);
 }
 
 /* Return the panel that begins at `column`, which must be a multiple of the panel width. */

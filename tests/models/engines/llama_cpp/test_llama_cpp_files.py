@@ -85,7 +85,7 @@ class TestWithTheLibrary:
         whole, first = write_gguf(tmp_path / "whole.gguf"), write_gguf(tmp_path / "split.gguf", parts=3)
         assert np.array_equal(logits(first.replace("00001-of", "00002-of")), logits(whole))
 
-    def test_a_format_that_only_it_reads_in_a_family_of_ours(self, tmp_path):
+    def test_a_format_that_torch_refuses_in_a_family_of_ours(self, tmp_path):
         def as_llama(writer, tensors):
             metadata = writer.kv_data[0]
             writer.kv_data[0] = {
@@ -99,11 +99,12 @@ class TestWithTheLibrary:
             writer.add_tensor("token_embd.weight", blocks.view(np.int8), (VOCAB, HIDDEN), raw_dtype=42)
 
         file = write_gguf(tmp_path / "q2_0.gguf", change=as_llama)
-        engine = register.choose(open_target(file), ON_CPU)
-        assert (engine.name, "stored in GGUF format 42" in engine.choice_reason) == ("llama.cpp", True)
+        unpacked = Options(dtype="bf16", threads=1, n_gpu_layers=0)
+        engine = register.choose(open_target(file), unpacked)
+        assert (engine.name, "stored in Q2_0" in engine.choice_reason) == ("llama.cpp", True)
         assert engine.source.file.container.tensors["token_embd.weight"].tensor_type.name == "Q2_0"
         assert open_outline(file).config.vocab_size == VOCAB
-        assert 0.1 < logits(file).std() < 10
+        assert 0.1 < logits(file, unpacked).std() < 10
 
     @pytest.mark.parametrize(
         ("damage", "said"),

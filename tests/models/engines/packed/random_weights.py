@@ -3,7 +3,7 @@
 import gguf
 import numpy as np
 
-from dspark.models.files.stored_tensor import StoredTensor
+from dspark.models.files.stored_tensor import NewerFormat, StoredTensor, as_floats, block_sizes
 
 Kind = gguf.GGMLQuantizationType
 
@@ -19,6 +19,8 @@ HIGH_BYTES = {
     **dict.fromkeys([Kind.IQ2_XXS, Kind.IQ1_S], (1,)),
     Kind.Q2_K: (-3, -1),
     Kind.NVFP4: (),
+    **dict.fromkeys([NewerFormat.Q2_0, NewerFormat.PQ2_0], (1,)),
+    NewerFormat.PTQ1_0: (-1,),
 }
 """Where a block has the sign and the exponent of a half."""
 CODED = (*WRITTEN, *HIGH_BYTES)
@@ -28,11 +30,11 @@ def stored(kind: Kind) -> tuple[StoredTensor, np.ndarray]:
     """A random matrix as a file has it, and its values."""
     rng = np.random.default_rng(int(kind))
     if kind in HIGH_BYTES:
-        weights, size = gguf.GGML_QUANT_SIZES[kind]
+        weights, size = block_sizes(kind)
         data = rng.integers(0, 256, (OUTPUTS, INPUTS // weights, size), dtype=np.uint8)
         data[..., HIGH_BYTES[kind]] &= 0x9F  # up to 2^-7, subnormal ones among them
         data = data.reshape(OUTPUTS, -1)
     else:
         data = gguf.quantize(rng.standard_normal((OUTPUTS, INPUTS)).astype(np.float32), kind)
-    values = gguf.dequantize(data, kind).reshape(OUTPUTS, INPUTS)
-    return StoredTensor(int(kind), data.view(np.uint8).reshape(OUTPUTS, -1), (OUTPUTS, INPUTS)), values
+    tensor = StoredTensor(int(kind), data.view(np.uint8).reshape(OUTPUTS, -1), (OUTPUTS, INPUTS))
+    return tensor, as_floats(tensor)

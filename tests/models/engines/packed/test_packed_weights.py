@@ -15,7 +15,15 @@ from dspark.models.config import ModelConfigError
 from dspark.models.engines.packed.weights import Panels, anonymous_memory, best_instructions, packed_bytes
 from dspark.models.files import expert_tensors, safetensors_file
 from dspark.models.files.gguf_container import GgufContainer
-from dspark.models.files.stored_tensor import StoredTensor, from_floats, stored_bytes
+from dspark.models.files.stored_tensor import (
+    TERNARY_FORMATS,
+    NewerFormat,
+    StoredTensor,
+    as_floats,
+    block_sizes,
+    from_floats,
+    stored_bytes,
+)
 from dspark.native import step_library
 from dspark.random_models.gguf_writer import new_gguf
 from tests.models.engines.packed.random_weights import CODED, FLOATS, INPUTS, OUTPUTS, stored
@@ -79,16 +87,16 @@ def test_every_format_that_has_values_stays_near_its_size() -> None:
             return gguf.dequantize(np.zeros(gguf.GGML_QUANT_SIZES[kind][1], np.uint8), kind).size > 0
         return False
 
-    assert set(filter(has_values, Kind)) == {*FLOATS, *CODED}
+    assert set(filter(has_values, Kind)) | TERNARY_FORMATS == {*FLOATS, *CODED}
     grown = {kind.name: packed_bytes(kind, (2, 32, 512)) / stored_bytes(kind, (2, 32, 512)) for kind in CODED}
     assert {name: round(ratio, 1) for name, ratio in grown.items() if ratio > 1.05} == {
         **{"Q5_0": 1.1, "NVFP4": 1.1, "TQ2_0": 1.1, "IQ3_S": 1.3, "IQ3_XXS": 1.4, "IQ2_S": 1.4, "TQ1_0": 1.4},
-        **{"IQ2_XS": 1.5, "IQ1_S": 1.5, "IQ2_XXS": 1.7, "IQ1_M": 2.0},
+        **{"IQ2_XS": 1.5, "IQ1_S": 1.5, "IQ2_XXS": 1.7, "IQ1_M": 2.0, "PTQ1_0": 1.2},
     }
 
 
 CODES = {
-    **dict.fromkeys([Kind.Q8_0, Kind.Q4_0, Kind.IQ4_NL], slice(2, None)),
+    **dict.fromkeys([Kind.Q8_0, Kind.Q4_0, Kind.IQ4_NL, NewerFormat.PQ2_0], slice(2, None)),
     **dict.fromkeys([Kind.IQ3_S, Kind.IQ3_XXS, Kind.IQ2_S, Kind.IQ1_S], slice(2, None)),
     Kind.Q5_1: slice(4, None),
     Kind.Q6_K: slice(192),
@@ -103,11 +111,11 @@ CODES = {
 def extremes(kind: Kind) -> tuple[StoredTensor, np.ndarray]:
     """Outputs whose codes are all one byte, among them the lowest and the highest, and outputs of mixed extremes."""
     tensor, _ = stored(kind)
-    blocks = tensor.data.reshape(OUTPUTS, -1, gguf.GGML_QUANT_SIZES[kind][1])[..., CODES[kind]]
+    blocks = tensor.data.reshape(OUTPUTS, -1, block_sizes(kind)[1])[..., CODES[kind]]
     ends = np.array([0x00, 0xFF, 0x7F, 0x80], np.uint8)
     blocks[:] = np.random.default_rng(2).choice(ends, blocks.shape)
     blocks[:4] = ends[:, None, None]
-    return tensor, gguf.dequantize(tensor.data, kind).reshape(OUTPUTS, INPUTS)
+    return tensor, as_floats(tensor)
 
 
 def flat_activations() -> np.ndarray:
@@ -183,7 +191,7 @@ def test_a_row_has_the_same_bits_in_any_company(kind: Kind, narrow: bool, instru
 
 
 @pytest.mark.parametrize(
-    "kind", [Kind.Q8_0, Kind.Q4_0, Kind.Q4_1, Kind.Q2_K, Kind.Q4_K, Kind.Q6_K, Kind.MXFP4], ids=named
+    "kind", [Kind.Q8_0, Kind.Q4_0, Kind.Q4_1, Kind.Q2_K, Kind.Q4_K, Kind.Q6_K, Kind.MXFP4, NewerFormat.PQ2_0], ids=named
 )
 def test_a_value_that_is_no_number_reaches_every_output_of_its_row_alone(kind: Kind) -> None:
     panels = Panels({"w": stored(kind)[0]})
