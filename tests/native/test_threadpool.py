@@ -81,6 +81,8 @@ def test_one_thread_steals_all_tasks_that_a_stalled_one_has_not_claimed(tmp_path
         printed = subprocess.check_output([program, *map(str, (thread_count, outputs, chunks))])
         share = -(-outputs // thread_count) * chunks
         assert [*map(int, printed.split())] == [max(1, share // 3), 0]
+    # In a batch of 64 rows, the stalled thread holds only two tasks.
+    assert subprocess.check_output([program, "3", "9", "64"], text=True).split() == ["2", "0"]
 
 
 @pytest.mark.slow

@@ -1,5 +1,6 @@
 /* Thread 0 begins a stage and stalls in its first task. Then only the last thread comes, and then thread 0 goes on.
- * Arguments: threads, outputs, chunks. Prints how many tasks thread 0 did, and how many were not done exactly once. */
+ * Arguments: threads, outputs, chunks of one row. Prints how many tasks thread 0 did, and how many were not done
+ * exactly once. */
 #include <stdio.h>
 #include <stdlib.h>
 
@@ -19,7 +20,9 @@ int main(int count, char **arguments)
         reset_work_queues(&queues, thread_count, present);
         const thread_context slow = {.queues = queues, .thread_count = present};
         const thread_context other = {.queues = queues, .thread_count = present, .thread_index = present - 1};
-        task_iterator first = {outputs, 1, chunks, 1, .max_claim = NO_CLAIM_LIMIT}, second = first;
+        task_iterator first = MATMUL_TASKS(outputs, /*task_width=*/1, chunks, /*in_features=*/BLOCK);
+        first.rows_per_chunk = 1;
+        task_iterator second = first;
         int more = next_task(&slow, &first);
         while (next_task(&other, &second))
             done[second.first_row * outputs + second.column]++;

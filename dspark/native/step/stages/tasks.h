@@ -53,6 +53,16 @@ typedef struct {
 
 #define NO_CLAIM_LIMIT INT64_MAX
 
+/* From this many rows on, a matmul's tasks take so long that frequent claims cost nothing. A thread then claims only a
+ * few at once, so that the others do not wait for one on an efficiency core. */
+#define LARGE_BATCH_ROWS 64
+#define LARGE_BATCH_CLAIM_LIMIT 2
+
+INLINE int64_t matmul_claim_limit(int64_t rows)
+{
+    return rows >= LARGE_BATCH_ROWS ? LARGE_BATCH_CLAIM_LIMIT : NO_CLAIM_LIMIT;
+}
+
 /* Reading an expert's weights takes about as long as computing this many rows with them. */
 #define EXPERT_READ_COST_ROWS 2
 
@@ -141,7 +151,7 @@ static int next_task(const thread_context *ctx, task_iterator *tasks)
 
 /* Describe the tasks of a matmul with `columns` output features, of which each task computes `task_width`. */
 #define MATMUL_TASKS(columns, task_width, total_rows, in_features)                                                     \
-    {columns, task_width, total_rows, chunk_rows(in_features), .max_claim = NO_CLAIM_LIMIT}
+    {columns, task_width, total_rows, chunk_rows(in_features), .max_claim = matmul_claim_limit(total_rows)}
 
 /* Describe the tasks of a loop without rows: `count` items, of which each task takes `step`. */
 #define RANGE_TASKS(count, step, claim_limit)                                                                          \
