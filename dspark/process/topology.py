@@ -1,7 +1,8 @@
 """The processor's cores, and how many threads a pass should have on them.
 
 It takes one for each physical core of the fastest kind. A sibling thread adds no arithmetic and no bandwidth, and a
-pass has hundreds of stages, each of which ends with its slowest thread.
+pass has hundreds of stages, each of which ends with its slowest thread. Only a large batch may gain from the
+efficiency cores too.
 """
 
 from __future__ import annotations
@@ -38,6 +39,12 @@ def default_threads() -> int:
     A CPU quota caps it, because more threads would only be throttled in the middle of a matrix product.
     """
     count = len(fastest(cores()))
+    return min(count, cpu_quota() or count)
+
+
+def max_threads() -> int:
+    """Return the number of compute threads that uses the efficiency cores too. A CPU quota also caps this."""
+    count = len(cores())
     return min(count, cpu_quota() or count)
 
 

@@ -6,10 +6,12 @@ import os
 import subprocess
 import sys
 
+import httpx
 import pytest
 
 from dspark.app.serving import cores
 from dspark.process import topology
+from tests.support.processes import child
 
 CORES = len(os.sched_getaffinity(0))
 
@@ -34,7 +36,30 @@ def usual_threads(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_threads(argument: int | None, environment: dict[str, str], threads: int) -> None:
     chosen = cores.choose(argument, environment)
     assert chosen.threads == threads
+    assert chosen.is_default == (threads == 24)
     assert len(chosen.cores) == CORES
+
+
+HYBRID_PROCESSOR = """
+from dspark.process import topology
+
+topology.cores = lambda: [topology.Core((0,)), topology.Core((1,), speed=0.4)]
+topology.cpu_quota = lambda: None
+"""
+
+
+@pytest.mark.parametrize("options", [(), ("--threads", "1")])
+def test_a_server_tries_the_efficiency_cores_unless_threads_are_given(packed_pair, tmp_path, monkeypatch, options):
+    (tmp_path / "sitecustomize.py").write_text(HYBRID_PROCESSOR)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
+    with child("serve", str(packed_pair.target), "--spec-draft-n-max", "0", "--port", "0", *options) as server:
+        url = server.wait_for(r"ready: .*?(http://[\d.:]+)")
+        for token in (5, 6):
+            request = {"prompt": [token] * 100, "max_tokens": 1}
+            httpx.post(f"{url}/v1/completions", json=request, timeout=60).raise_for_status()
+    verdicts = [line for line in server.lines if "of 2 cores: with the efficiency cores" in line]
+    assert len(verdicts) == (0 if options else 1), server.lines
 
 
 def test_roles_wait_passively() -> None:

@@ -95,6 +95,7 @@ def test_a_mac_counts_its_performance_cores_and_a_quota_bounds_all(monkeypatch, 
     for quota, wanted in ((None, threads), (3, 3)):
         monkeypatch.setattr(topology, "cpu_quota", lambda quota=quota: quota)
         assert topology.default_threads() == wanted
+        assert topology.max_threads() == (quota or core_count)
 
 
 def test_a_mac_is_asked_for_numbers_and_for_its_processor(monkeypatch):

@@ -199,7 +199,11 @@ KvCacheDtype = Annotated[
         "and never for a model with key biases, such as Qwen2.5. Other weights have a cache in --dtype.",
     ),
 ]
-THREADS_OPTION = typer.Option(min=1, help="The threads of each process; by default one for each fast physical core.")
+THREADS_OPTION = typer.Option(
+    min=1,
+    help="The threads of each process. By default there is one for each fast physical core, and a server's packed "
+    "engine adds the efficiency cores for large batches if that measures faster.",
+)
 Threads = Annotated[int | None, THREADS_OPTION]
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON object instead of text.")]
 Speculative = Annotated[

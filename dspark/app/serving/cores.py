@@ -37,25 +37,38 @@ class Placement:
 
     threads: int
     cores: tuple[int, ...]
+    is_default: bool = False
+    """Whether nobody has asked for this number of threads, so that large batches may use more."""
 
     def environment(self) -> dict[str, str]:
         """What a role's process needs in its environment."""
         return {**PASSIVE, "OMP_NUM_THREADS": str(self.threads), "MKL_NUM_THREADS": str(self.threads)}
 
 
+_prepared: Placement | None = None
+"""The placement of this process. After `prepare`, OMP_NUM_THREADS no longer shows whether the user has set it."""
+
+
 def choose(threads: int | None = None, environment: Mapping[str, str] = os.environ) -> Placement:
     """Choose the number of threads: `threads`, else the user's OMP_NUM_THREADS, else `topology.default_threads`."""
     wished = environment.get("OMP_NUM_THREADS", "")
-    default = int(wished) if wished.isdigit() and int(wished) > 0 else topology.default_threads()
-    return Placement(threads or default, tuple(system.allowed_cpus()))
+    requested = threads or (int(wished) if wished.isdigit() else 0)
+    return Placement(requested or topology.default_threads(), tuple(system.allowed_cpus()), is_default=not requested)
 
 
 def prepare(placement: Placement) -> None:
     """Set up this process. Must be called before torch is imported."""
+    global _prepared
     if "torch" in sys.modules:
         raise RuntimeError("cores.prepare() was called after torch was imported: OpenMP is set up by then")
     os.environ.update(placement.environment())
+    _prepared = placement
     keep_big_buffers()
+
+
+def may_use_efficiency_cores() -> bool:
+    """Return whether this process was prepared without a requested number of threads."""
+    return _prepared is not None and _prepared.is_default
 
 
 def keep_big_buffers(environment: Mapping[str, str] = os.environ) -> None:

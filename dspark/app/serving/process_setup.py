@@ -59,6 +59,7 @@ def engine_options(options: ModelOptions) -> Options:
         device=options.device,
         dtype=runtime.dtype,
         threads=runtime.threads,
+        may_use_efficiency_cores=cores.may_use_efficiency_cores(),
         quantization=options.quantization,
         kv_cache_dtype=options.kv_cache_dtype,
         max_num_batched_tokens=given_or(options.max_num_batched_tokens, None),

@@ -71,6 +71,8 @@ class Options:
     """
     draft_quantization: str = "int8"
     """The format that the packed engine gives a draft model which is stored in floats: `int8` or `int4`."""
+    may_use_efficiency_cores: bool = False
+    """Whether large batches may run on all physical cores, because `threads` is only the default."""
     max_num_batched_tokens: int | None = None
     """The most prompt tokens of an engine step, or None to let the engine choose."""
     ubatch_size: int | None = None

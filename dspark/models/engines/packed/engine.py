@@ -11,6 +11,7 @@ from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.engine import AUTO, PACKED, Options
 from dspark.models.engines.packed import native_support, quantize
 from dspark.models.engines.packed.target import PackedTarget
+from dspark.models.engines.packed.thread_tuner import make_thread_tuner
 from dspark.models.engines.packed.weights import best_instructions, packed_bytes, packed_kind
 from dspark.models.engines.shares import Share, in_blocks
 from dspark.models.files.stored_tensor import StoredTensor
@@ -106,6 +107,8 @@ class PackedEngine(DecoderEngine):
             share=share,
             ngram_table=self.source.ngram_table() if self.source.config.ngrams else None,
         )
+        if options.may_use_efficiency_cores and share is None:  # a rank's passes also wait for the other ranks
+            model.use_thread_tuner(make_thread_tuner(step_library.threads()))
         if options.role == "verifier":
             step_library.share_threads_with_sampling(options.threads)
         return model

@@ -18,6 +18,7 @@ from dspark.models.engines.packed.assembly import Assembly, Names
 from dspark.models.engines.packed.cache import PackedCache
 from dspark.models.engines.packed.image_inputs import ImageInputs, gather_image_inputs
 from dspark.models.engines.packed.quantize import is_quantized
+from dspark.models.engines.packed.thread_tuner import MIN_LARGE_BATCH_TOKENS, BatchShape, ThreadTuner
 from dspark.models.engines.packed.tree_inputs import TreeInputs
 from dspark.models.engines.packed.weights import Buffer, Panels
 from dspark.models.engines.shares import Share, compact_code_bytes
@@ -27,6 +28,9 @@ from dspark.models.segments import ForwardResult, Segment
 from dspark.native import kernels, step_library
 from dspark.native.step_library import BLOCK, padded
 from dspark.system import MUST_COMMIT
+
+_ATTENTION_PRODUCT_COST = 2
+"""A product in attention takes about as long as this many products with weights, whose numbers are narrower."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +96,7 @@ class PackedNetwork:
         self.config = config
         self.positions = positions
         self.threads = threads or step_library.threads()
+        self.thread_tuner: ThreadTuner | None = None
         self.panels = Panels(stored, instructions)
         self._assembly = Assembly(config, stored, self.panels, narrow)
         self._numbers = Buffer(np.int32)
@@ -186,7 +191,11 @@ class PackedNetwork:
         work.tap_count = len(tap_layers)
         work.logit_count = count
         work.argmax_tokens = first + 4 * given if best else None
-        self._compute(cache, segments)
+        if self.thread_tuner is not None and rows >= MIN_LARGE_BATCH_TOKENS:
+            shape = BatchShape(rows, self._estimate_work(segments, count))
+            self.thread_tuner.run(shape, lambda threads: self._compute(cache, segments, threads))
+        else:
+            self._compute(cache, segments, self.threads)
         if self._share is not None:
             self._share.ranks.check()
             if self.config.experts:
@@ -214,7 +223,7 @@ class PackedNetwork:
         if taps.shape[1] * taps.itemsize != 2 * fc.in_features:
             raise ValueError(f"a row of taps has {taps.shape[1]} values of {taps.dtype}, not {fc.in_features} of bf16")
         taps = np.ascontiguousarray(taps)
-        self._call(cache, step_library.TapInputs(fc, norm, kernels.address_of(taps)))
+        self._call(cache, step_library.TapInputs(fc, norm, kernels.address_of(taps)), self.threads)
 
     def use_threads(self, threads: int, work_ns: ctypes.c_int64 | None = None) -> None:
         """Set the number of threads for later passes.
@@ -259,6 +268,22 @@ class PackedNetwork:
     def vector(self, name: str) -> int:
         """Address of a vector in fp32, which stays alive as long as this."""
         return self._assembly.vector(name)
+
+    def _estimate_work(self, segments: Sequence[Segment], logit_count: int) -> float:
+        """Return the arithmetic of a pass, in products with weights. It makes passes at other positions comparable."""
+        config = self.config
+        head_products = self._network.lm_head.out_features * self._network.lm_head.in_features
+        token_products = sum(outputs * matrix.in_features for matrix, outputs in self._matrices_per_token())
+        weight_products: int = self._work.rows * (token_products - head_products) + logit_count * head_products
+        attention_products = 0.0
+        for layer in map(config.layer, range(config.layers)):
+            if not layer.kv_heads:
+                continue
+            max_attended = config.indexer.budget_tokens if config.indexer else layer.window
+            for segment in segments:
+                mean_attended = min(segment.start + len(segment.tokens) / 2, max_attended or self.positions)
+                attention_products += 2 * config.heads * layer.head_dim * mean_attended * len(segment.tokens)
+        return weight_products + _ATTENTION_PRODUCT_COST * attention_products
 
     def _matrices_per_token(self) -> Iterator[tuple[step_library.Matrix, int]]:
         """Yield the matrices that one token is multiplied with, and the number of outputs that it uses of each."""
@@ -325,23 +350,23 @@ class PackedNetwork:
             self._images = self._work.images = None
         return [token for segment in segments for token in segment.tokens]
 
-    def _compute(self, cache: PackedCache, segments: Sequence[Segment]) -> None:
+    def _compute(self, cache: PackedCache, segments: Sequence[Segment], threads: int) -> None:
         """Make the native call of a prepared pass, and record how it has advanced the slots' states."""
         if not cache.states:
-            self._call(cache, None)
+            self._call(cache, None, threads)
             return
         advances = cache.states.tracker.plan(segments)
         self._places.array[: 6 * len(segments)].reshape(-1, 6)[:, 4:] = advances
         if cache.ngram_context and self._ngram_table:
             embeddings = self._ngram_table.embed(cache.ngram_context.windows(segments))
             self._work.ngram_embeddings = kernels.address_of(embeddings)
-        self._call(cache, None)
+        self._call(cache, None, threads)
         cache.states.tracker.commit(segments, advances)
         if cache.ngram_context:
             cache.ngram_context.commit(segments)
 
-    def _call(self, cache: PackedCache, tapped: step_library.TapInputs | None) -> None:
+    def _call(self, cache: PackedCache, tapped: step_library.TapInputs | None, threads: int) -> None:
         run = self.panels.native.dspark_step_pass
         work = self._work
-        while needed := run(self.panels.code, self._network, cache.description, work, tapped, self.threads):
+        while needed := run(self.panels.code, self._network, cache.description, work, tapped, threads):
             self._scratch.lend(work, needed)

@@ -21,6 +21,7 @@ from dspark.models.engines.packed.cache import PackedCache
 from dspark.models.engines.packed.native_support import obstacle
 from dspark.models.engines.packed.network import PackedNetwork, PassResult
 from dspark.models.engines.packed.rings import PackedRings
+from dspark.models.engines.packed.thread_tuner import ThreadTuner
 from dspark.models.engines.packed.weights import packed_kind
 from dspark.models.engines.shares import Share
 from dspark.models.files.ngram_table import NgramTable
@@ -145,6 +146,10 @@ class PackedTarget:
     def use_threads(self, threads: int, work_ns: ctypes.c_int64 | None = None) -> None:
         """Set the number of threads for later passes, as `PackedNetwork.use_threads` describes."""
         self._network.use_threads(threads, work_ns)
+
+    def use_thread_tuner(self, tuner: ThreadTuner | None) -> None:
+        """Let `tuner` choose the threads of large batches. With None, they get as many as other passes."""
+        self._network.thread_tuner = tuner
 
     def read_weights(self) -> int:
         """Read the weights that a pass of one token reads, without computing, and return their size in bytes."""
