@@ -46,6 +46,7 @@ def find_companion(
     `method` is the prefix of the file's name. `belongs` replaces `is_head_of` as the test of whether a file on disk
     belongs to this model.
     """
+    # `awaited` is the model's pending download. Until that is done, only the companion's header is fetched.
     if model.awaited and (listed := model.awaited.listed):
         headers = (model.awaited.headers(name) for name in ranked(listed.files, model.awaited.weights[0], method))
         return next((GgufFile(path) for path in headers if path), None)
@@ -85,7 +86,8 @@ def ranked(names: Iterable[str], model: str, method: str = _MTP) -> list[str]:
         distance = folders.index(folder_of(name))
         return distance, is_named_otherwise, candidate_tag != tag, abs(candidate_bits - bits), name
 
-    first_parts = (name for name in names if name.endswith(".gguf") and gguf_files(name)[0] == name != model)
+    other_ggufs = (name for name in names if name.endswith(".gguf") and name != model)
+    first_parts = (name for name in other_ggufs if name == gguf_files(name)[0])  # these stand for their split GGUFs
     return sorted((name for name in first_parts if folder_of(name) in folders), key=rank)
 
 
@@ -121,7 +123,8 @@ def _on_hub(repository: str, model: Path, method: str = _MTP) -> Path | None:
     name = "/".join(model.parts[at + 1 :])
     snapshot = hub_api.folder_of(repository) / "snapshots" / commit
     cached = (file.relative_to(snapshot).as_posix() for file in snapshot.rglob("*.gguf"))
-    # Notes that begin with `mtp-` are of releases that did not look into `MTP/`.
+    # Earlier versions of dspark did not search `MTP/`, so their notes `mtp-*` may wrongly say that there is no head.
+    # The prefix `head-` keeps those from being read.
     kind = "head" if method == _MTP else method
     note = hub_api.folder_of(repository) / "dspark-chosen" / f"{kind}-{commit}-{name.replace('/', '--')}"
     try:
@@ -141,19 +144,19 @@ def _on_hub(repository: str, model: Path, method: str = _MTP) -> Path | None:
     return snapshot / chosen
 
 
-def _listing(repository: str, commit: str, silence: Path) -> hub_api.Listing | None:
+def _listing(repository: str, commit: str, timeout_marker: Path) -> hub_api.Listing | None:
     """List the repository's files, or return None when offline.
 
-    A timeout is remembered for a day in the file `silence`. Otherwise a firewall that drops packets would delay every
-    start.
+    A timeout is remembered for a day by the age of the file `timeout_marker`. Otherwise a firewall that drops packets
+    would delay every start.
     """
     with suppress(OSError):
-        if 0 <= time.time() - silence.stat().st_mtime < hub.REMEMBERED_S:
+        if 0 <= time.time() - timeout_marker.stat().st_mtime < hub.REMEMBERED_S:
             return None
     try:
-        return hub_api.listing(repository, commit, patient=False)
+        return hub_api.listing(repository, commit, patient=False)  # no retries, since the model runs without a head
     except Exception as error:  # as in `hub.explained`
-        if hub_api.diagnosis(error).cause == "silence":
+        if hub_api.diagnosis(error).cause == "silence":  # the request has timed out
             with suppress(OSError):  # a cache may be read-only
-                shared_files.put_bytes(silence, b"")
+                shared_files.put_bytes(timeout_marker, b"")
         return None

@@ -42,12 +42,12 @@ class NoHeadError(ModelConfigError):
 class CheckpointHead:
     """A head in the safetensors files of `model`.
 
-    `stated` is that model's config.json, and `config` describes the head.
+    `config_json` is that model's config.json, and `config` describes the head.
     """
 
     model: TargetOutline
     files: ModelFiles
-    stated: Mapping[str, Any]
+    config_json: Mapping[str, Any]
     config: DecoderConfig
     place = "checkpoint"
 
@@ -61,7 +61,7 @@ class CheckpointHead:
     def tensors(self) -> dict[str, StoredTensor]:
         names = [name for name in self.files.tensors() if name.startswith(DRAFTER_PREFIX)]
         with add_path_to_errors(self.files.directory):
-            return mtp_tensors.in_checkpoint(self.stated, self.files.holding(names))
+            return mtp_tensors.in_checkpoint(self.config_json, self.files.holding(names))
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,11 +150,11 @@ def _matrix(model: TargetOutline, name: str, shape: tuple[int, int]) -> StoredTe
 
 def _in_checkpoint(model: TargetOutline, files: ModelFiles) -> CheckpointHead:
     file = files.first_of(CONFIGS)
-    stated = read_json(file)
-    if not families.has_mtp(families.architecture_of(stated)):
-        parts = (part for part in (stated, stated.get("text_config")) if isinstance(part, dict))
+    config_json = read_json(file)
+    if not families.has_mtp(families.architecture_of(config_json)):
+        parts = (part for part in (config_json, config_json.get("text_config")) if isinstance(part, dict))
         has_head = any(part.get(field) for part in parts for field in _LAYER_COUNTS)
-        raise _other_family(model.name, families.architecture_of(stated), has_head)
+        raise _other_family(model.name, families.architecture_of(config_json), has_head)
     names = [name for name in files.tensors() if name.startswith(DRAFTER_PREFIX)]
     if not names:
         raise NoHeadError(
@@ -168,9 +168,9 @@ def _in_checkpoint(model: TargetOutline, files: ModelFiles) -> CheckpointHead:
         )
     if any(name.startswith(f"{DRAFTER_PREFIX}layers.1.") for name in names):
         raise ModelConfigError(f"the MTP head of {model.name} has several layers, and dspark runs heads of one")
-    stated = {**stated, "quantization_config": None}  # it speaks of the target's layers
+    config_json = {**config_json, "quantization_config": None}  # it speaks of the target's layers
     with add_path_to_errors(file):
-        return CheckpointHead(model, files, stated, mtp_tensors.head_config(families.from_hf(stated)))
+        return CheckpointHead(model, files, config_json, mtp_tensors.head_config(families.from_hf(config_json)))
 
 
 def _in_gguf(model: SourceOutline, model_file: GgufFile) -> GgufHead:

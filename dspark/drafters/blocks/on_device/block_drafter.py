@@ -38,6 +38,8 @@ from dspark.models.segments import Taps
 
 _BF16_ONE = 0x3F80
 """The bits of 1.0 in bfloat16."""
+_BF16_ONE_SIXTEENTH = 0x3D80
+"""The bits of 1/16. Positive floats are ordered as their bits are, so the integers between these two mean 1/16 to 1."""
 
 
 class DeviceBlockDrafter(BlockSlots):
@@ -53,7 +55,9 @@ class DeviceBlockDrafter(BlockSlots):
         self.next = steps.next
         self.eager_because = steps.eager_because
         self._steps = steps
-        self._window_tokens = steps.whole.tail  # the sliding window of its attention, if any
+        unsharded_sizes = steps.whole
+        self._window_tokens = unsharded_sizes.tail
+        """The sliding window of the drafter's attention, or None if it attends to its whole context."""
         if self._window_tokens and self._window_tokens <= SHORTEST_SPAN:
             # Attention then costs the same at every context length.
             self.spans = [length]
@@ -61,7 +65,7 @@ class DeviceBlockDrafter(BlockSlots):
             self.spans = doublings(SHORTEST_SPAN, length)
         self._rows = steps.buffers.host_rows
         self._pending_rows = 0
-        self._taps = self._rows[:, ROW_TAPS:].view(np.uint16)[:, : steps.whole.tap_width]
+        self._taps = self._rows[:, ROW_TAPS:].view(np.uint16)[:, : unsharded_sizes.tap_width]
 
     @torch.inference_mode()
     def move(self, slot: int, start: int) -> None:
@@ -74,7 +78,8 @@ class DeviceBlockDrafter(BlockSlots):
     def add_taps(self, slot: int, first: int, taps: Taps) -> None:
         """Queue the taps of the positions from `first` on. They wait for the next round unless the buffer is full."""
         self._ends[slot] = first + len(taps)
-        end = self._ends[slot] - self._starts[slot]
+        # `first`, `_starts` and `_ends` are positions in the text. Those in the KV cache count from the slot's start.
+        context_length = self._ends[slot] - self._starts[slot]
         if self._window_tokens:
             taps = taps[-self._window_tokens :]
             # The KV cache is a ring buffer, so more than one window in an upload would write a cell twice.
@@ -87,7 +92,8 @@ class DeviceBlockDrafter(BlockSlots):
             new_rows = slice(self._pending_rows, self._pending_rows + count)
             self._taps[new_rows] = taps[:count]
             self._rows[new_rows, ROW_SLOT] = slot
-            self._rows[new_rows, ROW_POSITION] = range(end - len(taps), end - len(taps) + count)
+            cache_position = context_length - len(taps)
+            self._rows[new_rows, ROW_POSITION] = range(cache_position, cache_position + count)
             self._pending_rows = new_rows.stop
             taps = taps[count:]
 
@@ -111,17 +117,19 @@ class DeviceBlockDrafter(BlockSlots):
         if self._pending_rows > self._steps.rows_of_round(batch):
             self.catch_up()
         _, records = self.buffers.host_records(batch)
-        records[:, :TEXT] = (self._steps.padding_slot, 0, 0, 0, self._pending_rows)
+        # Every record starts as padding, which is an empty context in the spare slot.
+        records[:, :TEXT] = 0
+        records[:, SLOT] = self._steps.padding_slot
+        records[:, UPLOADED_ROWS] = self._pending_rows
         records[:, TEXT:] = UNKNOWN
         for record, chain in zip(records, chains, strict=False):
-            start = self._starts[chain.slot]
-            end = self._ends[chain.slot]
+            anchor_position = self._ends[chain.slot]
             record[SLOT] = chain.slot
-            record[CONTEXT_LENGTH] = end - start
+            record[CONTEXT_LENGTH] = anchor_position - self._starts[chain.slot]
             record[ANCHOR] = chain.tokens[0]
             record[NEARLY_GREEDY] = chain.policy.nearly_greedy
             if (history := self._histories.get(chain.slot)) is not None:
-                history.record(end, chain.tokens)
+                history.record(anchor_position, chain.tokens)
                 text = history.last(self._steps.searched_tokens)
                 record[len(record) - len(text) :] = text
         return rounded_up(int(records[:, CONTEXT_LENGTH].max()), self.spans)
@@ -134,7 +142,8 @@ class DeviceBlockDrafter(BlockSlots):
         self._pending_rows = shape.batch
         self._rows[: shape.batch, ROW_SLOT] = range(shape.batch)
         self._rows[: shape.batch, ROW_POSITION] = 0
-        self._taps[: shape.batch] = _BF16_ONE - random.integers(0, 512, self._taps[: shape.batch].shape)
+        taps = self._taps[: shape.batch]
+        taps[:] = random.integers(_BF16_ONE_SIXTEENTH, _BF16_ONE, taps.shape)  # numpy has no bf16, so draw the bits
         records[:, ANCHOR:] = random.choice(self.draft_ids[:8], records[:, ANCHOR:].shape)
         records[:, SLOT] = range(shape.batch)
         records[:, UPLOADED_ROWS] = self._pending_rows
