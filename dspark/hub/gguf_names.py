@@ -11,17 +11,21 @@ from dspark.models.files.weight_files import GGUF_PART, gguf_files
 
 USUAL = ("Q4_K_M", "Q8_0")
 """The quantisations that are tried, in this order, when no tag is given."""
-QUANTISATION = re.compile(r"(?i)(?<=[-.])(UD-)?([IT]?Q\d\w*|B?F\d+|[A-Z]{2}FP4\w*)$")
+QUANTISATION = re.compile(r"(?i)(?<=[-.])(UD-)?(P?[IT]?Q\d\w*|B?F\d+|[A-Z]{2}FP4\w*)$")
 """The quantisation at the end of a `short_name`."""
 _NEVER_A_MODEL = "mmproj"
 _BESIDE_A_MODEL = (_NEVER_A_MODEL, "imatrix", "mtp-", "dflash-", "eagle3-", "dspark-")
 """The words in the file names of image encoders, calibration data and drafters."""
-_LAST_RESORT = re.compile(r"(?i)mmproj|(dflash\d*|eagle3)-|[-.]PT?Q\d")
+_PROBABLY_NO_MODEL = re.compile(r"(?i)mmproj|(dflash\d*|eagle3)-")
+_NOT_FOR_LLAMA_CPP = re.compile(r"(?i)[-.]PT?Q\d")
+_TERNARY_PACKINGS = ("Q2_G64", "Q2_0_G64", "Q2_0", "PQ2_0", "PTQ1_0")
+"""The packings of ternary weights, which are equal once loaded. Those that llama.cpp can run on a GPU come first."""
+_FLOAT_TYPES = frozenset({"F16", "BF16", "F32"})
 
 
 def is_last_resort(name: str) -> bool:
-    """Return whether a file passes llama.cpp's rule, but looks like no model or has a type that only a fork reads."""
-    return bool(_LAST_RESORT.search(PurePosixPath(name).name))
+    """Return whether a file passes llama.cpp's rule, but looks like no model or has a type that llama.cpp lacks."""
+    return any(pattern.search(PurePosixPath(name).name) for pattern in (_PROBABLY_NO_MODEL, _NOT_FOR_LLAMA_CPP))
 
 
 def in_head_folder(name: str) -> bool:
@@ -53,8 +57,28 @@ def pick(names: Sequence[str], tag: str, *, is_whole_list: bool = True) -> str |
         tag += "/"
     folder, slash, tag = tag.rpartition("/")
     offered = [name for name in offered if name.startswith(folder + slash)]
+    if not tag and (ternary := _pick_ternary(offered)):
+        return ternary
     preferred = [name for name in offered if not is_last_resort(name)]
     return _find_by_word(preferred, tag) or _find_by_word(offered, tag)
+
+
+def _pick_ternary(offered: Sequence[str]) -> str | None:
+    """Return the best packing of a ternary model, with its MTP head if possible, or None for any other model.
+
+    A model is taken to be ternary if it has no other quantisation. Its files in floats then hold the same weights.
+    """
+    candidates = []
+    for name in offered:
+        words = set(re.split(r"[-.]", short_name(name).upper()))
+        if _PROBABLY_NO_MODEL.search(short_name(name)):
+            continue
+        if packings := words.intersection(_TERNARY_PACKINGS):
+            lacks_head = "MTP" not in words
+            candidates.append((lacks_head, min(map(_TERNARY_PACKINGS.index, packings)), name))
+        elif not words & _FLOAT_TYPES:
+            return None
+    return min(candidates)[-1] if candidates else None
 
 
 def _find_by_word(offered: Sequence[str], tag: str) -> str | None:

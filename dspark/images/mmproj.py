@@ -24,7 +24,7 @@ _WORD = "mmproj"
 _PREFERRED_TYPES = ("q8_0", "f16", "bf16", "f32")
 """The number formats of an mmproj, from the smallest that loses little to the largest."""
 _ANONYMOUS = ("", "model")
-_VARIANT = re.compile(r"(?i)(^|[-._])((UD|i1|imat|imatrix|MTP)[-._])*([IT]?Q\d|B?FP?(16|32)|[A-Z]{2}FP4).*")
+_VARIANT = re.compile(r"(?i)(^|[-._])((UD|i1|imat|imatrix|MTP)[-._])*(P?[IT]?Q\d|B?FP?(16|32)|[A-Z]{2}FP4).*")
 """The end of a file's name, from its quantisation on, by which the files of one model differ."""
 
 

@@ -1,6 +1,7 @@
 """`dspark ls --suggest`, and its catalog against files that have the published models' shapes."""
 
 import json
+import re
 
 import pytest
 from typer.testing import CliRunner
@@ -41,8 +42,18 @@ def test_a_card_counts_before_llama_cpp_is_installed(monkeypatch):
     assert "`dspark install llama`" in CliRunner().invoke(app, ["ls", "--suggest"]).stdout
 
 
+@pytest.mark.parametrize(("name", "base_name"), [("Bonsai-2-9B", "Qwen3.5-9B"), ("Bonsai-2.5-27B", "Qwen3.8-27B")])
+def test_bonsai_is_suggested_with_a_caveat_and_the_caches_of_its_base(name, base_name):
+    (model,) = (one.model for one in suggestions.suggest(suggestions.Machine(12 * GIB)) if name in one.model.name)
+    (base,) = (one for one in catalog.read() if base_name in one.name)
+    assert "quality disputed" in model.about
+    assert (model.has_run, model.layers, model.footprint) == (False, base.layers, base.footprint)
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("model", [one for one in catalog.read() if "SmolLM" not in one.name], ids=lambda one: one.name)
+@pytest.mark.parametrize(
+    "model", [one for one in catalog.read() if not re.search("SmolLM|Bonsai", one.name)], ids=lambda one: one.name
+)
 def test_the_catalog_agrees_with_the_engine(model, tmp_path):
     (name,) = (name for name in published_sizes.MODELS if name in model.name.lower())
     path = tmp_path / "model.gguf"

@@ -50,13 +50,28 @@ PARTS = ["Q8_0/m-Q8_0-00001-of-00002.gguf", "Q8_0/m-Q8_0-00002-of-00002.gguf"]
         (["base/m-tuned-Q8_0.gguf", "tuned/m-F16.gguf", "tuned/m-Q8_0.gguf"], "tuned", "tuned/m-Q8_0.gguf"),
         (["base/m-F16.gguf", "tuned/m-F16.gguf", "tuned/m-Q8_0.gguf"], "tuned/f16", "tuned/m-F16.gguf"),
         (["base/m-F16.gguf"], "tuned/m-F16", None),
-        (["m-DFlash2-Q8_0.gguf", "m-PQ2_0-mtp.gguf", "m-PTQ1_0.gguf", "m-Q2_0.gguf"], "", "m-Q2_0.gguf"),
         (["m-DFlash2-Q8_0.gguf", "m-Q8_0.gguf"], "Q8_0", "m-Q8_0.gguf"),
         (["m-DFlash2-Q8_0.gguf", "m-Q2_0.gguf"], "Q8_0", "m-DFlash2-Q8_0.gguf"),
     ],
 )
 def test_the_file_is_the_one_that_llama_cpp_picks(names, tag, picked):
     assert pick(names, tag) == picked
+
+
+@pytest.mark.parametrize(
+    ("variants", "tag", "picked"),
+    [
+        ("F16 PQ2_0-mtp PQ2_0 PTQ1_0-mtp PTQ1_0 Q2_0-mtp Q2_0 mmproj-Q8_0", "", "Q2_0-mtp"),
+        ("DFlash2-BF16 DFlash2-Q8_0 PQ2_0-MTP-Q8_0 PQ2_0 PTQ1_0 Q2_0", "", "PQ2_0-MTP-Q8_0"),
+        ("DFlash2-BF16 DFlash2-Q8_0 PQ2_0-MTP-Q8_0 PQ2_0 PTQ1_0 Q2_0", "Q2_0", "Q2_0"),
+        ("F16 PQ2_0 PTQ1_0", "", "PQ2_0"),
+        ("F16 PQ2_0 Q2_0 Q2_g64 dspark-Q4_1", "", "Q2_g64"),
+        ("F16 Q2_0 Q4_K_M", "", "Q4_K_M"),
+        ("PQ2_0 Q6_K", "", "Q6_K"),
+    ],
+)
+def test_a_ternary_model_comes_in_its_best_packing_and_with_its_head(variants, tag, picked):
+    assert pick([f"m-2.5-{variant}.gguf" for variant in variants.split()], tag) == f"m-2.5-{picked}.gguf"
 
 
 def choose_as_earlier_release(hub, tag, name):

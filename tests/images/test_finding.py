@@ -66,6 +66,12 @@ def test_only_an_encoder_that_belongs_to_the_model_is_taken(tmp_path, others, ex
     assert find(write_model(tmp_path / "tiny-1b-UD-Q4_K_XL.gguf")) == (expected and f"{expected}.gguf")
 
 
+def test_all_packings_of_a_ternary_model_share_its_encoder(tmp_path):
+    write_mmproj(tmp_path / "tiny-mmproj-Q8_0.gguf")
+    (tmp_path / "tiny-Q2_0.gguf").touch()
+    assert find(write_model(tmp_path / "tiny-PTQ1_0-mtp.gguf")) == "tiny-mmproj-Q8_0.gguf"
+
+
 def test_metadata_decides_where_names_do_not(tmp_path):
     model = write_model(tmp_path / "Q4_K_M" / "tiny.gguf")
     (tmp_path / "other.gguf").touch()
