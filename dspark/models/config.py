@@ -365,6 +365,8 @@ class DecoderConfig:
 
     It changes no arithmetic, and is therefore left out of the `repr` by which ranks compare their models.
     """
+    hadamard_rotation: bool = dataclasses.field(default=False, repr=False)
+    """Whether some matrices have a `StoredTensor.rotation`. Ranks refuse such a model, so the `repr` omits this too."""
 
     @property
     def residual_width(self) -> int:

@@ -18,7 +18,7 @@ from dspark.native import kernels
 from dspark.native.loader import VARIABLE, Library, Signatures
 from dspark.process import topology
 
-INTERFACE = 23
+INTERFACE = 24
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
 MAX_HEAD_DIM = 512
@@ -43,6 +43,8 @@ class Matrix(ctypes.Structure):
         ("out_features", _LONG),
         ("in_features", _LONG),
         ("column_bytes", _LONG),
+        ("hadamard_block_size", _LONG),
+        ("hadamard_signs", _POINTER),
     )
 
 
@@ -74,6 +76,7 @@ class DeltaLayer(ctypes.Structure):
         ("dt", _POINTER),
         ("norm", _POINTER),
         ("cache_index", _LONG),
+        ("groups_value_heads", _LONG),
     )
 
 

@@ -14,7 +14,6 @@ from dspark.drafters.register import kind_of
 from dspark.images.interface import NoImageEncoder
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.engine import LLAMA, ModelEngine
-from dspark.models.files import hadamard
 from dspark.models.segments import FINAL_NORM
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.startup import drafter_choice
@@ -147,11 +146,6 @@ def _adapt_to_target(pair: Pair, say: Callable[[str], None], *, has_workers: boo
     drafter = pair.drafter
     assert drafter is not None
     engine = pair.engine
-    if _borrows_rotated_matrices(drafter.config, pair.outline):
-        reason = f"llama.cpp does not apply the target's Hadamard rotation for the drafter {drafter.directory}"
-        if not pair.is_named:
-            return pair.with_prompt_lookup(reason, say)
-        say(f"warning: hardly any draft will be accepted, because {reason}: use an MTP head or a draft model")
     missing = _missing_taps(drafter.config, engine)
     if not missing:
         placed = _place_drafter(drafter.config, engine, pair.local_workers, say)
@@ -161,12 +155,6 @@ def _adapt_to_target(pair: Pair, say: Callable[[str], None], *, has_workers: boo
     if has_workers or pair.is_named:
         raise ModelConfigError(f'{reason}: name a draft model instead, or use {{"method": "{SUFFIX}"}}')
     return pair.with_prompt_lookup(reason, say)
-
-
-def _borrows_rotated_matrices(spec: DrafterSpec, target: SourceOutline) -> bool:
-    """Return whether llama.cpp would run the drafter with the embedding or LM head of a rotated target."""
-    is_rotated = target.gguf is not None and hadamard.is_rotated(target.gguf.container)
-    return is_rotated and isinstance(spec, GraphSpec) and bool(spec.graph.borrowed_tensors)
 
 
 def _missing_taps(spec: DrafterSpec, engine: ModelEngine) -> list[int]:

@@ -108,6 +108,11 @@ class _Run:
         self._options = options
         self._console = Console(stderr=True)
         self._source = source = open_target(options.target)
+        if source.config.hadamard_rotation:
+            raise UserError(
+                f"--target {options.target} has a Hadamard rotation, which training does not support: use its MTP "
+                "head, or train for the model that it was made from"
+            )
         self._initial = _initial_checkpoint(options, source)
         self._config = _planned_config(options, source.config, self._initial)
         if options.export is not None:

@@ -38,6 +38,7 @@ from tests.drafters.mtp import qwen4_head
 from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
 from tests.models.hybrid_files import write_gguf
 from tests.pairing.conftest import until
+from tests.support import rotated_models
 
 pytestmark = pytest.mark.system
 
@@ -220,6 +221,17 @@ def test_a_guest_gets_qwen4s_head_without_the_ngram_table(is_gguf, two, workers,
     two.wait_for_phase("ready")
     tensors = assert_matches(two, workers[0])
     assert 0.9 * tensors < sum(two.sent) < tensors + 100_000
+
+
+def test_a_guest_gets_the_hadamard_rotation_of_what_its_head_borrows(two, workers, tmp_path):
+    two.serve(rotated_models.write_copy(rotated_models.write_hybrid(tmp_path), tmp_path / "rotated.gguf"), {})
+    two.join()
+    two.wait_for_phase("ready")
+    assert_matches(two, workers[0])
+    on_guest = dict(open_outline(workers[0]["--target"]).stored())
+    on_host = dict(two.pair.outline.stored())
+    for name in ("model.embed_tokens.weight", "lm_head.weight"):
+        assert np.array_equal(on_guest[name].rotation.signs, on_host[name].rotation.signs)
 
 
 def test_identities_of_whole_files_match_too(two, workers, packed_pair):

@@ -15,12 +15,13 @@ from dspark.drafters.draft_window import limit_to_window
 from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors, final_tap_width
 from dspark.drafters.mtp import companion, network
 from dspark.drafters.mtp.drafter import MtpDrafter
-from dspark.drafters.mtp.stored import KNOWN, StoredHead, head_of, needs_of, with_shared_matrices
+from dspark.drafters.mtp.stored import KNOWN, GgufHead, StoredHead, head_of, needs_of, with_shared_matrices
 from dspark.hub import hub
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.engines.engine import Options
 from dspark.models.engines.footprint import Footprint
 from dspark.models.files.gguf_source import GgufFile
+from dspark.models.files.tensor_names import OUTSIDE_LAYERS
 from dspark.models.files.weight_files import is_gguf
 from dspark.models.segments import FINAL_NORM
 from dspark.targets.identity import token_map_hash
@@ -59,9 +60,10 @@ class MtpSpec:
     default_support: None = None
     tail: None = None
     draft_window: int | None = None
+    packed_weight_bytes: float | None = None
 
     def footprint(self, options: Options) -> Footprint:
-        return limit_to_window(self, network.footprint(self.sizes, options))
+        return limit_to_window(self, network.footprint(self.sizes, options, self.packed_weight_bytes))
 
     def download(self) -> None:
         """Do nothing, because a verifier needs only the head's digest."""
@@ -152,4 +154,17 @@ def _build_spec(where: str, head: StoredHead, target: DecoderConfig | TargetSize
             )
     digest = head.identity(False)
     sizes = replace(config, tied_embeddings=target.tied_embeddings)
-    return MtpSpec(Path(where), head.place, config.vocab_size, tap_width, config.max_context, digest, sizes)
+    spec = MtpSpec(Path(where), head.place, config.vocab_size, tap_width, config.max_context, digest, sizes)
+    return replace(spec, packed_weight_bytes=_count_rotated_head_bytes(head))
+
+
+def _count_rotated_head_bytes(head: StoredHead) -> float | None:
+    """Return the packed size of a rotated GGUF's head with its shared matrices, or None for any other head.
+
+    Such models have about 2 bits per weight, so the usual estimate of 8 would drop the head from plans that it fits.
+    """
+    if not isinstance(head, GgufHead) or not head.config.hadamard_rotation:
+        return None
+    container = head.file.container
+    names = (name for name in container.tensors if name.startswith((*head.prefixes, *OUTSIDE_LAYERS)))
+    return network.count_packed_bytes(map(container.unchecked, names))

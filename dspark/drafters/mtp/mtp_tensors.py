@@ -50,19 +50,16 @@ def head_config(target: DecoderConfig) -> DecoderConfig:
     return replace(target, layers=1, delta_net=None, ngrams=None)
 
 
-def in_checkpoint(stated: Fields, files: Iterable[Path]) -> dict[str, StoredTensor]:
-    """Read the head from safetensors `files`, which must include all its tensors.
-
-    `stated` is the target's config.json.
-    """
-    family = families.of_directory(stated)
+def in_checkpoint(target_config_json: Fields, files: Iterable[Path]) -> dict[str, StoredTensor]:
+    """Read the head from safetensors `files`, which must include all its tensors."""
+    family = families.of_directory(target_config_json)
     raw = {}
     for file in files if family.mtp else ():
         for name, tensor in safetensors_file.raw(file).items():
             before, found, suffix = name.partition(DRAFTER_PREFIX)
             if found and before in ("", "model."):
                 raw[_IN_CHECKPOINT.get(suffix, f"model.{suffix}")] = file, tensor
-    config = head_config(families.from_hf(stated))
+    config = head_config(families.from_hf(target_config_json))
     tensors = dict(checkpoint_tensors.converted(family, config, raw))
     square = (config.hidden_size, config.hidden_size)
     if all(name in tensors and tensors[name].shape == square for name in _JOIN_HALVES):
@@ -80,14 +77,17 @@ def in_gguf(file: GgufFile) -> dict[str, StoredTensor]:
     prefix = f"blk.{target.layers}."
     for name in (name for name in container.tensors if name.startswith(prefix) and not file.is_scale(name)):
         suffix = name.removeprefix(prefix)
-        whole = container.stored(name)
+        whole = file.read_tensor(name)
         if suffix in _IN_GGUF:
             found[_IN_GGUF[suffix]] = file.with_factors(name, whole)
         else:
             parts = gguf_parts(f"blk.0.{suffix}", config, file.family.gguf_renamed)
             found |= {new: file.with_factors(name, part(whole)) for new, part in parts.items()}
-    # As in llama.cpp, a head without a last norm has the target's.
-    return _checked(config, found and dict(file.outside_layers(frozenset({_NORM}))) | found)
+    if not found:
+        return {}
+    if _NORM not in found:  # as in llama.cpp, the head then uses the target's final norm
+        found.update(file.outside_layers(frozenset({_NORM})))
+    return _checked(config, found)
 
 
 def _checked(config: DecoderConfig, tensors: dict[str, StoredTensor]) -> dict[str, StoredTensor]:

@@ -12,7 +12,7 @@ only the LM head sees its output.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
@@ -23,6 +23,8 @@ from dspark.models.config import DecoderConfig
 from dspark.models.engines.engine import Options
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.packed import native_support
+from dspark.models.engines.packed.quantize import in_floats
+from dspark.models.engines.packed.weights import packed_bytes
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.segments import Logits, Segment, Taps
 from dspark.models.shapes import HEAD, mtp_shapes
@@ -96,22 +98,31 @@ def load(config: DecoderConfig, stored: Mapping[str, StoredTensor], options: Opt
     return TorchMtp(config, stored, options, positions)
 
 
-def footprint(config: DecoderConfig, options: Options) -> Footprint:
+def footprint(config: DecoderConfig, options: Options, packed_weight_bytes: float | None = None) -> Footprint:
     """Return the memory that `load` takes. Each worker has its own copy of the embedding and the LM head.
 
-    Packed weights are assumed to have 8 bits, although a GGUF's may have fewer.
+    Without `packed_weight_bytes`, packed weights are assumed to have 8 bits, although a GGUF's may have fewer.
     """
     is_packed = options.packed and _is_compiled(config, options)
     value_bytes = 2 if is_packed or options.dtype == "bf16" else 4
     parameters = sum(map(math.prod, mtp_shapes(config).values()))
     parameters += (1 if config.tied_embeddings else 2) * config.vocab_size * config.hidden_size
+    packed_weight_bytes = packed_weight_bytes or parameters * _INT8_WEIGHT_BYTES
     return Footprint(
         max_context=config.max_context,
-        weight_bytes=parameters * (_INT8_WEIGHT_BYTES if is_packed else value_bytes),
+        weight_bytes=packed_weight_bytes if is_packed else parameters * value_bytes,
         position_bytes=2 * config.position_numbers * value_bytes + config.index_bytes_per_token(value_bytes),
         cache_grows=options.packed,
         has_kv_pool=_is_compiled(config, options),
         on_gpu=options.device != "cpu",
+    )
+
+
+def count_packed_bytes(tensors: Iterable[StoredTensor]) -> float:
+    """Return the memory of these tensors on the packed engine, which quantises a head's floats to 8 bits."""
+    return sum(
+        math.prod(tensor.shape) * _INT8_WEIGHT_BYTES if in_floats(tensor) else packed_bytes(tensor.kind, tensor.shape)
+        for tensor in tensors
     )
 
 

@@ -87,12 +87,12 @@ def _max_batch_tokens(graph: Graph) -> int:
 def footprint(graph: Graph, options: Options, beside: ModelEngine | None, embedding_bytes: int) -> Footprint:
     """Return the drafter's memory needs.
 
-    `beside` is the target's engine if the drafter shares its process. Otherwise the drafter needs a copy of each
-    borrowed matrix, which counts as `embedding_bytes`.
+    `beside` is the target's engine if the drafter shares its process. Otherwise, or if the target has a Hadamard
+    rotation, the drafter needs a copy of each borrowed matrix, which counts as `embedding_bytes`.
     """
     inside = beside is not None and is_inside(graph, beside)
     sizes = graph.tensor_bytes(only_blocks=inside)
-    if beside is None:
+    if beside is None or standalone.borrows_rotated_matrices(graph, beside.source):
         sizes |= dict.fromkeys(graph.borrowed_tensors, embedding_bytes)
     cpu_moe_layers = beside.options.n_cpu_moe if beside and inside else options.n_cpu_moe
     host_tensors = [name for name in sizes if (match := _EXPERTS.match(name)) and int(match[1]) < cpu_moe_layers]
@@ -188,7 +188,8 @@ def _load_model(graph: Graph, target: TargetOutline, loading: LoadSettings) -> l
     gpus: Sequence[Device] = ()
     if setup.gpu_layers:
         gpus = target_model.gpus[-1:] if target_model else select_gpus(loading.options)[-1:]
-    if not graph.includes_target and (beside or not graph.borrowed_tensors):
+    can_borrow = beside is not None and not standalone.borrows_rotated_matrices(graph, target)
+    if not graph.includes_target and (can_borrow or not graph.borrowed_tensors):
         return library.Model(graph.file.path, setup, gpus)
     with standalone.temporary_gguf(graph, target) as path:
         return library.Model(path, setup, gpus, in_huge_pages=True)  # this maps nothing, so the file can be deleted

@@ -2,6 +2,9 @@
 
 llama.cpp loads every layer of a file, and a drafter can borrow matrices only from a target that is loaded. So the
 temporary file leaves out the target's layers, and includes the borrowed matrices.
+
+llama.cpp does not apply a target's Hadamard rotation to borrowed matrices, and would draft noise. So the file gets
+unrotated copies of those, and is then needed in the target's process too.
 """
 
 from __future__ import annotations
@@ -21,6 +24,8 @@ from dspark.drafters.on_llama_cpp.graph import EMBEDDING, LM_HEAD, Graph
 from dspark.models.config import ModelConfigError
 from dspark.models.files import hadamard
 from dspark.models.files.gguf_container import GgufContainer
+from dspark.models.files.gguf_target import GgufSource
+from dspark.models.files.target_source import TargetSource
 from dspark.models.files.tensor_names import OUTSIDE_LAYERS
 from dspark.targets.outline import SourceOutline, TargetOutline, is_tied
 
@@ -33,6 +38,12 @@ Tensor = tuple[int, tuple[int, ...], np.ndarray]
 def source_of(name: str, target: TargetOutline) -> str:
     """Return the name of the target's tensor that provides one of `Graph.borrowed_tensors`."""
     return EMBEDDING if is_tied(target) else name
+
+
+def borrows_rotated_matrices(graph: Graph, target: TargetOutline | TargetSource) -> bool:
+    """Return whether the drafter needs unrotated copies of the target's embedding or LM head."""
+    file = target.file if isinstance(target, GgufSource) else getattr(target, "gguf", None)
+    return bool(graph.borrowed_tensors) and file is not None and hadamard.is_rotated(file.container)
 
 
 @contextmanager
@@ -77,6 +88,11 @@ def _read_from_target(name: str, target: TargetOutline) -> dict[str, Tensor]:
     if isinstance(target, SourceOutline) and target.gguf is not None:
         target.fetch((source.removesuffix("weight"),))
         container = target.gguf.container
+        if source in hadamard.read(container):
+            matrix = dict(target.stored(frozenset({OUTSIDE_LAYERS[source]})))[OUTSIDE_LAYERS[source]]
+            return {
+                name: (gguf.GGMLQuantizationType.F16, matrix.shape, hadamard.as_unrotated_floats(matrix, np.float16))
+            }
         pairs = ((name, source), (name.replace("weight", "scale"), source.replace("weight", "scale")))
         tensors = {new: _read_tensor(container, old) for new, old in pairs if old in container.tensors}
     else:

@@ -114,6 +114,7 @@ def _unshared(config: DecoderConfig, size: int) -> str:
         "an input for each layer": config.layer_input_size,
         "GQA groups that overlap from layer to layer": group_sizes[0] % group_sizes[-1],
         "fewer Gated DeltaNet key heads than ranks": config.delta_net and config.delta_net.key_heads < size,
+        "a Hadamard rotation": config.hadamard_rotation,
     }
     return " and ".join(what for what, present in found.items() if present)
 

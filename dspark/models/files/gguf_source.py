@@ -17,6 +17,7 @@ from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, a
 from dspark.models.families.family import Family
 from dspark.models.files import gguf_config, hadamard, ngram_table
 from dspark.models.files.gguf_container import GgufContainer
+from dspark.models.files.hadamard_rotation import HadamardRotation
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.models.files.tensor_names import OUTSIDE_LAYERS, Part, gguf_parts
 from dspark.models.files.weight_files import visible_files
@@ -56,6 +57,18 @@ class GgufFile:
     def family(self) -> Family:
         return families.of_gguf(self._architecture)
 
+    @cached_property
+    def _rotations(self) -> dict[str, HadamardRotation]:
+        with add_path_to_errors(self.path):
+            return hadamard.read(self.container)
+
+    def read_tensor(self, name: str) -> StoredTensor:
+        """Return a tensor by its name in the file, with its Hadamard rotation attached. Raises ModelConfigError."""
+        tensor = self.container.stored(name)
+        # A norm identifies a model, and must be readable even if only llama.cpp knows the file's rotation.
+        rotation = self._rotations.get(name) if len(tensor.shape) > 1 else None
+        return replace(tensor, rotation=rotation) if rotation else tensor
+
     def sizes(self) -> TargetSizes:
         """Return the sizes of a model of any architecture. The blocks of an MTP head do not count as layers."""
         hidden, blocks = (self.container.required(f"{self._architecture}.{key}") for key in _SIZES)
@@ -75,15 +88,13 @@ class GgufFile:
             return self.sizes().hidden_size * (int(streams) if self._architecture in ("deepseek4", "qwen4exp") else 1)
 
     def outside_layers(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
-        """Yield the embedding, final norm and LM head of any architecture, unrotated and under Llama's names."""
+        """Yield the embedding, final norm and LM head of any architecture, under Llama's names."""
         for gguf_name, name in OUTSIDE_LAYERS.items():
             if gguf_name in self.container.tensors and (only is None or name in only):
-                tensor = self.with_factors(gguf_name, self.container.stored(gguf_name))
-                yield name, hadamard.unrotate(self.container, gguf_name, tensor)
+                yield name, self.with_factors(gguf_name, self.read_tensor(gguf_name))
 
     def config(self) -> DecoderConfig:
-        if hadamard.is_rotated(self.container):
-            raise ModelConfigError(f"{hadamard.PREFIX}* is not supported: only llama.cpp computes rotated weights")
+        hadamard.check_packed_support(self._architecture, self._rotations, self.container.tensors)
         prefix = f"{self._architecture}."
         config = gguf_config.read(self.family, prefix, self.container.under(prefix), self.container.tensors)
         # Further tensors change the arithmetic: a model without them is another model.
@@ -93,6 +104,7 @@ class GgufFile:
                 raise ModelConfigError(f"the GGUF's tensor {tensor.name} is not supported in {self._architecture}")
         return replace(
             config,
+            hadamard_rotation=bool(self._rotations),
             bos_id=self.container.optional("tokenizer.ggml.bos_token_id", None),
             eos_ids=(int(self.container.required("tokenizer.ggml.eos_token_id")), *self._other_eos_ids()),
         )
@@ -142,7 +154,7 @@ class GgufFile:
         """(Hugging Face name, tensor as it lies in the file) pairs."""
         for name, tensor, part in self._parts(self.config()):
             if only is None or name in only:
-                whole = replace(self.container.stored(tensor.name), paired=self.family.gguf_paired)
+                whole = replace(self.read_tensor(tensor.name), paired=self.family.gguf_paired)
                 yield name, self.with_factors(tensor.name, part(whole))
 
     def is_scale(self, name: str) -> bool:

@@ -12,6 +12,7 @@ import gguf
 import numpy as np
 
 from dspark.models.config import ModelConfigError
+from dspark.models.files.hadamard_rotation import HadamardRotation
 from dspark.models.files.mapped_pages import read_once
 from dspark.models.files.ternary_blocks import dequantize_base_3, dequantize_two_bits
 
@@ -82,6 +83,8 @@ class StoredTensor:
     """The format to convert the matrix to when it is packed, if that is another one."""
     factors: np.ndarray | None = None
     """The scale factor of each row of an NVFP4 matrix."""
+    rotation: HadamardRotation | None = None
+    """The rotation that is folded into the matrix's rows. `as_floats` does not undo it."""
 
     def __post_init__(self) -> None:
         if isinstance(data := self.storage, Stack):  # what is read of it is checked as a tensor of its own

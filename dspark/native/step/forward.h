@@ -31,6 +31,7 @@
 #include "ranks/all_gather.h"
 #include "ranks/all_reduce.h"
 #include "stages/context.h"
+#include "stages/hadamard_rotation.h"
 #include "stages/input_norm.h"
 #include "stages/run_stage.h"
 #include "stages/scratch.h"
@@ -93,6 +94,7 @@ static int run_attention(thread_context *ctx, const decoder_layer *layer, int ca
     if (!run_sharded_stage(ctx, SHARDED_HEADS, is_sparse ? sparse_attention : dense_attention,
                            threads_for_attention(ctx)))
         return 0;
+    run_rotation_stage(ctx, rotate_attention_output, &layer->out);
     if (uses_all_reduce(ctx))
         return send_attention_output(ctx, layer);
     return run_residual_stage(ctx, attention_output_projection, &layer->out, layer->attention_output_norm);
@@ -101,11 +103,9 @@ static int run_attention(thread_context *ctx, const decoder_layer *layer, int ca
 /* Do the same for a Gated DeltaNet layer. */
 static int run_delta_net(thread_context *ctx, const decoder_layer *layer, int cache_only)
 {
-    const delta_layer *delta = &layer->delta;
-    const norm_request input = {layer->input_norm, ctx->pass->rows,
-                                .consumers = {&delta->qkv, &delta->z, &delta->b, &delta->a}};
-    run_stage_with_norm(ctx, delta_net_input_projection, input);
+    run_delta_net_projections(ctx, layer);
     run_stage(ctx, delta_net_recurrence, threads_for_delta_net(ctx));
+    run_rotation_stage(ctx, rotate_attention_output, &layer->out);
     if (uses_all_reduce(ctx)) {
         run_row_stage(ctx, store_delta_inputs);
         return send_attention_output(ctx, layer);
@@ -130,8 +130,10 @@ static int run_ffn(thread_context *ctx, const decoder_layer *layer)
         return 1;
     }
     prepare_normed_input(ctx, (norm_request){layer->ffn_norm, rows, .consumers = {&layer->gate, &layer->up}});
-    return run_sharded_stage(ctx, SHARDED_FFN, ffn_gate_up, threads_for_matmul(ctx, &layer->gate)) &&
-           run_residual_stage(ctx, ffn_down_and_add, &layer->down, layer->ffn_output_norm);
+    if (!run_sharded_stage(ctx, SHARDED_FFN, ffn_gate_up, threads_for_matmul(ctx, &layer->gate)))
+        return 0;
+    run_rotation_stage(ctx, rotate_ffn_intermediate, &layer->down);
+    return run_residual_stage(ctx, ffn_down_and_add, &layer->down, layer->ffn_output_norm);
 }
 
 /* Run one decoder layer. */

@@ -21,6 +21,7 @@
 #include "simd/simd.h"
 #include "simd/vector_math.h"
 #include "stages/context.h"
+#include "stages/hadamard_rotation.h"
 #include "stages/parallel_matmul.h"
 #include "stages/run_stage.h"
 #include "stages/scratch.h"
@@ -30,7 +31,8 @@
 #include "threads/work_stealing.h"
 
 /* Compute the weighted sum of the experts that the caller has chosen. It wraps them in a one-layer network, so that the
- * stages of layers/moe.h can run. */
+ * stages of layers/moe.h can run. Only DeepSeek's drafter calls this, so the activation is always DeepSeek's
+ * clamped SwiGLU. */
 static size_t run_experts(const expert_shard *shard, const moe_args *args, const openmp_threads *openmp)
 {
     const int64_t width = shard->gate.in_features;
@@ -74,12 +76,12 @@ typedef struct {
 
 /* Return whether this is a Q8_0 matrix-vector product with at most 128 inputs. A drafter computes one for each draft
  * token, to add a low-rank bigram term to its logits (see `dspark_step_markov`). Its panels are so short that the
- * general loop's overhead per panel would take most of the time. */
+ * general loop's overhead per panel would take most of the time. `short_gemv` applies no bias and no output scales. */
 INLINE int is_short_gemv(const matmul_args *args)
 {
     const matrix *weight = &args->weight;
     return args->rows == 1 && args->addend && weight->format == FORMAT_Q8_0 && weight->int8_activations &&
-           !weight->bias && weight->in_features <= 4 * BLOCK;
+           !weight->bias && !weight->output_scales && weight->in_features <= 4 * BLOCK;
 }
 
 /* `short_gemv` prefetches its addend and its output this many columns ahead. */
@@ -87,8 +89,8 @@ INLINE int is_short_gemv(const matmul_args *args)
 /* The whole cache lines that the fp32 outputs of one panel fill. */
 #define PANEL_OUTPUT_LINES (PANEL_COLUMNS * (int)sizeof(float) / CACHE_LINE_BYTES)
 
-/* Compute some columns of such a product. The weights are used for every draft token, so they are in the cache, and
- * INT8_CACHED selects the int8 kernel without its pauses for memory. */
+/* Compute some columns of such a product. The weights are used for every draft token, so they are in the CPU's cache.
+ * INT8_CACHED therefore omits the NOPs that space out a kernel's prefetches from RAM (see matmul/weight_prefetch.h). */
 static void short_gemv(const matmul_args *args, const activations *x, range columns)
 {
     const matrix weight = args->weight;
@@ -132,11 +134,15 @@ static size_t run_matmul(const matmul_args *args, int threads)
     const int thread_count =
         threads_for_matmul_rows(args->openmp ? (int)args->openmp->threads : threads, &args->weight, args->rows);
     matmul_job job = {args, INPUTS_FOR(&buffer, &args->weight), alloc_work_queues(&scratch, thread_count)};
+    float *rotated_row = ALLOC_ARRAY(&scratch, buffer.in_features, float);
     if (scratch.used > (size_t)args->scratch_bytes)
         return scratch.used;
-    reset_work_queues(&job.queues, thread_count, thread_count);
-    for (int64_t r = 0; r < args->rows; r++)
-        quantize_row(&job.x, r, /*first_input=*/0, args->x + r * buffer.in_features, buffer.in_features);
+    /* A pass has queues for more threads than some of its stages use. Here, all that were allocated are used. */
+    reset_work_queues(&job.queues, /*max_threads=*/thread_count, thread_count);
+    for (int64_t r = 0; r < args->rows; r++) {
+        const float *x = rotate_row_for(&args->weight, args->x + r * buffer.in_features, rotated_row);
+        quantize_row(&job.x, r, /*first_input=*/0, x, buffer.in_features);
+    }
     store_super_scales(&job.x, /*row=*/0, args->rows);
     if (args->openmp)
         dispatch_on_openmp(args->openmp, matmul_share, &job, thread_count);

@@ -56,6 +56,9 @@ typedef struct {
     int64_t out_features;
     int64_t in_features;
     int64_t column_bytes; /* the packed size of one output feature's weights */
+    /* These describe a Hadamard rotation that x needs first, and are otherwise 0. See stages/hadamard_rotation.h. */
+    int64_t hadamard_block_size;
+    const float *hadamard_signs; /* [in_features] */
 } matrix;
 
 /* The weights of a mixture-of-experts (MoE) layer. See layers/moe.h. The shared expert is the layer's dense FFN. */
@@ -82,6 +85,8 @@ typedef struct {
     const float *dt;          /* [value_heads]: dt_bias */
     const float *norm;        /* the RMSNorm weight for each head's output */
     int64_t cache_index;      /* this layer's index among the DeltaNet layers */
+    /* If this is set, the output projection reads each key head's value heads side by side, despite `tiled`. */
+    int64_t groups_value_heads;
 } delta_layer;
 
 /* The sizes that all Gated DeltaNet layers share. They are 0 in a model without such layers. */
@@ -268,7 +273,7 @@ typedef struct {
     uint16_t *taps;            /* output [rows, total width of the taps] in bf16 */
     const int32_t *logit_rows; /* [logit_count]: the rows that need logits */
     float *logits;             /* output [logit_count, vocab_size rounded up to BLOCK] */
-    float *last_hidden;        /* output [logit_count, hidden_size]: the input of the LM head */
+    float *last_hidden;        /* output [logit_count, hidden_size]: the LM head's input, before any rotation */
     int32_t *argmax_tokens;    /* optional output [logit_count], with -1 where the top logit is not finite */
     void *scratch;
     int64_t scratch_bytes;

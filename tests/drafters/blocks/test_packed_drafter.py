@@ -74,6 +74,15 @@ def test_a_markov_head_of_any_rank_has_the_bits_of_the_general_product(instructi
         assert np.array_equal(found, base + head._panels.product(head._work.weight, head._row.array[None])[0])
 
 
+def test_the_short_product_of_a_markov_head_does_not_drop_output_scales() -> None:
+    head = packed()._markov
+    base = np.zeros(CONFIG.draft_vocab_size, np.float32)
+    unscaled = head.logits(base, 1).copy()
+    scales = np.full(step_library.padded(len(base)) // step_library.BLOCK, 2, np.float32)
+    head._work.weight.output_scales = scales.ctypes.data
+    assert np.array_equal(head.logits(base, 1), 2 * unscaled)
+
+
 def test_the_markov_head_and_the_confidence_are_those_of_the_network(
     drafter: PackedDrafter, network: DrafterNetwork
 ) -> None:

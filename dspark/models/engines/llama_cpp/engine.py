@@ -24,6 +24,7 @@ from dspark.models.engines.llama_cpp.setup import Setup
 from dspark.models.engines.llama_cpp.target import HEADER_BYTES, MAX_BATCH_OUTPUTS, LlamaCppTarget
 from dspark.models.engines.llama_cpp.tokenizer import LlamaCppTokenizer
 from dspark.models.engines.shares import Share
+from dspark.models.files import hadamard
 from dspark.models.files.gguf_container import GgufContainer, gguf_paths
 from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.target_source import TargetSource
@@ -74,6 +75,7 @@ class LlamaCppEngine(ModelEngine):
         gguf, self._paths = _require_gguf(source)
         file = gguf.file.container
         sizes = gguf.file.sizes()
+        hadamard.check_key_names(file, allows_unknown=options.engine != AUTO)
         facts = probe.probe_model(self._paths[0], file_digest(self._paths), Setup.of(options))
         architecture = file.required("general.architecture")
         self._recurrent_slots = _choose_recurrent_slots(facts, architecture)

@@ -15,6 +15,7 @@ from dspark.models.engines.engine import AUTO, Options
 from dspark.models.engines.on_torch.fp4_experts import stays_coded
 from dspark.models.engines.packed.weights import best_instructions
 from dspark.models.engines.shares import Share
+from dspark.models.files import hadamard
 from dspark.models.files.stored_tensor import stored_bytes
 from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import Target
@@ -25,9 +26,19 @@ from dspark.process import packages
 logger = logging.getLogger(__name__)
 
 
+def check_unrotated(source: TargetSource) -> None:
+    """Raise ModelConfigError for a target with a Hadamard rotation."""
+    if source.config.hadamard_rotation:
+        raise ModelConfigError(
+            f"{source.name} has {hadamard.DESCRIPTION}, which torch does not compute: use the packed engine on a CPU, "
+            "or llama.cpp"
+        )
+
+
 class TorchEngine(DecoderEngine):
     def __init__(self, source: TargetSource, options: Options) -> None:
         super().__init__(source, options)
+        check_unrotated(source)
         self.dtype = "fp32" if options.packed else options.dtype
         self._number_bytes = 4 if self.dtype == "fp32" else 2
         self.description = Description.of_decoder(source.config, self._number_bytes, compiled=False)

@@ -11,9 +11,11 @@ from torch import Tensor
 
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.on_torch.decoder import TargetModel
+from dspark.models.engines.on_torch.engine import check_unrotated
 from dspark.models.engines.on_torch.fp4_experts import stays_coded
 from dspark.models.engines.on_torch.placing import prepare_device
 from dspark.models.engines.shares import Share
+from dspark.models.files import hadamard
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.models.files.target_source import TargetSource
 from dspark.models.shapes import EMBED, HEAD, check_target
@@ -21,21 +23,15 @@ from dspark.models.shapes import EMBED, HEAD, check_target
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "packed": torch.float32, "packed16": torch.float32}
 """What torch computes in for a `--dtype`; where weights were to stay packed and cannot, in fp32."""
 EMBED_TENSOR = "model.embed_tokens.weight"
-_ROWS_AT_ONCE = 1024
 
 
 def as_tensor(stored: StoredTensor) -> Tensor:
-    """A copy: in bf16 where the file has that, else in fp32."""
-    if stored.kind == Kind.BF16:
+    """Return a copy without any Hadamard rotation. It is in fp32, unless the file's bf16 can be used as it is."""
+    if stored.kind == Kind.BF16 and not stored.rotation:
         return torch.from_numpy(stored.data.copy()).view(torch.bfloat16).reshape(stored.shape)
     if len(stored.shape) != 2:
         return torch.from_numpy(as_floats(stored)).reshape(stored.shape)
-    # In pieces: the library's temporaries are several times their result, and an embedding is gigabytes.
-    values = np.empty(stored.shape, np.float32)
-    for first in range(0, len(values), _ROWS_AT_ONCE):
-        rows = slice(first, first + _ROWS_AT_ONCE)
-        values[rows] = as_floats(stored.rows(rows))
-    return torch.from_numpy(values)
+    return torch.from_numpy(hadamard.as_unrotated_floats(stored, np.float32))
 
 
 def read_weights(
@@ -46,6 +42,7 @@ def read_weights(
     With `keep_codes`, experts in MXFP4 come as `joined_weights` takes them. With a `share`, each tensor is cut
     before it is converted, so that a rank never needs memory for a whole one.
     """
+    check_unrotated(source)
     if only is None:
         check_target(source.config, dict(source.stored()))  # before rows are reordered or cut
     for name, whole in source.stored(only):

@@ -150,9 +150,9 @@ class Assembly:
             network.last_mixer = self._mixer("model.head_mixer")
         else:
             network.norm = self.vector(names.norm)
-        network.lm_head = self._panels.matrix(names.head, narrow="head" in self._narrow)
+        network.lm_head = self._pack(names.head, narrow="head" in self._narrow)
         network.vocab_size = network.lm_head.out_features
-        network.embedding = network.lm_head if names.head == names.embedding else self._panels.matrix(names.embedding)
+        network.embedding = network.lm_head if names.head == names.embedding else self._pack(names.embedding)
         if JOIN in self._stored:
             network.mtp_projection = self._panels.matrix(JOIN)
             network.mtp_embedding_norm = self.vector("model.join_embedding_norm.weight")
@@ -199,6 +199,8 @@ class Assembly:
         delta.convolution = self._keep(as_floats(self._stored[f"{prefix}conv1d.weight"]).T)
         delta.cache_index = number
         layer.out = self._matrix(f"{prefix}out_proj", "out")
+        if rotation := self._stored[f"{prefix}out_proj.weight"].rotation:
+            delta.groups_value_heads = rotation.groups_value_heads
 
     def _mixer(self, name: str) -> StreamMixer:
         """Build a mixer from tensors that `mixers.rearranged` has put into the order of step.h."""
@@ -235,7 +237,16 @@ class Assembly:
                 setattr(into, field, self.vector(f"{prefix}{name}.weight", head_dim))
 
     def _matrix(self, name: str, field: str, heads: int = 0) -> Matrix:
-        matrix = self._panels.matrix(f"{name}.weight", heads, field in self._narrow, self._config.rotary_dim)
+        matrix = self._pack(f"{name}.weight", heads, narrow=field in self._narrow)
         if f"{name}.bias" in self._stored:
             matrix.bias = self.vector(f"{name}.bias", heads and matrix.out_features // heads)
+        return matrix
+
+    def _pack(self, name: str, heads: int = 0, *, narrow: bool = False) -> Matrix:
+        """Pack a matrix, and attach its Hadamard rotation if it has one."""
+        matrix = self._panels.matrix(name, heads, narrow, self._config.rotary_dim)
+        if rotation := self._stored[name].rotation:
+            self._kept.append(rotation.signs)
+            matrix.hadamard_block_size = rotation.block_size
+            matrix.hadamard_signs = rotation.signs.ctypes.data
         return matrix

@@ -57,6 +57,8 @@ class PackedEngine(DecoderEngine):
         columns = step_library.PANEL_COLUMNS[step_library.INSTRUCTIONS.index(self.kernels)]
         # The 16 is in the keys of released prefix files, and stays. Changes are counted by `arithmetic.VERSION`.
         self.layout = f"packed 16, panels of {columns}"
+        if source.config.hadamard_rotation:  # dspark 0.6.0 ignored it, so the prefixes that it has stored are wrong
+            self.layout += ", Hadamard rotation"
         self._int16_kv = _prefers_int16_kv(source.config, options, self.kernels)
         if self._int16_kv:
             self.layout += f", 16-bit attention {arithmetic.INT16_ATTENTION_VERSION}"

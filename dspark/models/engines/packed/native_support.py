@@ -58,6 +58,7 @@ _IMPLEMENTED = frozenset(
         "ngrams",
         "indexer",
         "ring_spare_tokens",
+        "hadamard_rotation",
         "bos_id",
         "eos_ids",
     }

@@ -26,6 +26,7 @@
 #include "../simd/simd.h"
 #include "../simd/vector_math.h"
 #include "../stages/context.h"
+#include "../stages/hadamard_rotation.h"
 #include "../stages/input_norm.h"
 #include "../stages/parallel_matmul.h"
 #include "../stages/shards.h"
@@ -228,7 +229,7 @@ static attention_plan plan_attention(const thread_context *ctx, const segment *s
 static void dense_attention(const thread_context *ctx)
 {
     const matrix *out_projection = &current_layer(ctx)->out;
-    const activations attention_output = INPUTS_FOR(&ctx->attention_output, out_projection);
+    const activations attention_output = outputs_for(&ctx->attention_output, out_projection);
     weight_prefetcher prefetcher = start_prefetcher(first_panel(ctx, out_projection, PANEL_COLUMNS));
     const segment *seg = ctx->pass->segments;
     attention_plan plan = plan_attention(ctx, seg);

@@ -28,6 +28,7 @@
 #include "../simd/simd.h"
 #include "../simd/vector_math.h"
 #include "../stages/context.h"
+#include "../stages/hadamard_rotation.h"
 #include "../stages/input_norm.h"
 #include "../stages/parallel_matmul.h"
 #include "../stages/tasks.h"
@@ -35,8 +36,8 @@
 #include "../threads/work_stealing.h"
 #include "attention.h"
 
-/* Stage: compute the projections qkv, b, a and z into `ctx->projected`. */
-static void delta_net_input_projection(const thread_context *ctx)
+/* Compute a range of the columns of `ctx->projected`, except for matrices that are not rotated as the input is. */
+static void project_delta_columns(const thread_context *ctx, range part)
 {
     const delta_layer *delta = &current_layer(ctx)->delta;
     const delta_columns columns = delta_columns_of(delta);
@@ -44,12 +45,16 @@ static void delta_net_input_projection(const thread_context *ctx)
                                       {&delta->b, NULL, columns.b},
                                       {&delta->a, NULL, columns.a},
                                       {&delta->z, NULL, columns.z}};
-    const int64_t first_column = thread_share(ctx, columns.width, PANEL_COLUMNS).begin;
+    const int input_is_rotated = is_rotated(ctx->norm.consumers[0]);
+    const int64_t first_column = part.begin + thread_share(ctx, part.end - part.begin, PANEL_COLUMNS).begin;
     const projection *current = projection_at(projections, /*count=*/4, first_column);
     const activations normed = normed_input(ctx, panel_at(current->weight, first_column - current->first_column));
-    task_iterator tasks = MATMUL_TASKS(columns.width, PANEL_COLUMNS, ctx->pass->rows, ctx->net->hidden_size);
-    EACH_TILE(ctx, tasks, column, row, row_count) {
+    task_iterator tasks = MATMUL_TASKS(part.end - part.begin, PANEL_COLUMNS, ctx->pass->rows, ctx->net->hidden_size);
+    EACH_TILE(ctx, tasks, column_in_part, row, row_count) {
+        const int64_t column = part.begin + column_in_part;
         current = projection_at(projections, /*count=*/4, column);
+        if (is_rotated(current->weight) != input_is_rotated)
+            continue;
         float *out = ctx->projected + row * columns.width + column;
         output_tile y;
         prefetch_for_write(out, row_count, 4 * columns.width);
@@ -57,6 +62,37 @@ static void delta_net_input_projection(const thread_context *ctx)
         for (int r = 0; r < row_count; r++)
             EACH_VECTOR(v)
                 store(out + r * columns.width + v * LANES, y[r][v]);
+    }
+}
+
+/* Stage: compute the projections qkv and z, and also b and a if they read the same input. */
+static void delta_net_input_projection(const thread_context *ctx)
+{
+    project_delta_columns(ctx, (range){0, delta_columns_of(&current_layer(ctx)->delta).width});
+}
+
+/* Stage: compute only the projections b and a. */
+static void delta_net_b_a_projection(const thread_context *ctx)
+{
+    const delta_columns columns = delta_columns_of(&current_layer(ctx)->delta);
+    project_delta_columns(ctx, (range){columns.b, columns.z});
+}
+
+/* Compute qkv, b, a and z into `ctx->projected`. A Hadamard rotation never covers b and a, which then need a stage with
+ * the unrotated input. */
+static void run_delta_net_projections(thread_context *ctx, const decoder_layer *layer)
+{
+    const delta_layer *delta = &layer->delta;
+    const float *norm = layer->input_norm;
+    const int64_t rows = ctx->pass->rows;
+    if (is_rotated(&delta->qkv)) {
+        run_stage_with_norm(ctx, delta_net_input_projection,
+                            (norm_request){norm, rows, .consumers = {&delta->qkv, &delta->z}});
+        run_stage_with_norm(ctx, delta_net_b_a_projection,
+                            (norm_request){norm, rows, .consumers = {&delta->b, &delta->a}});
+    } else {
+        run_stage_with_norm(ctx, delta_net_input_projection,
+                            (norm_request){norm, rows, .consumers = {&delta->qkv, &delta->z, &delta->b, &delta->a}});
     }
 }
 
@@ -181,7 +217,15 @@ static void apply_delta_rule(const delta_row *row, int64_t key_dim, const float 
     }
 }
 
-/* Norm one head's output, gate it with z, and quantise it as input of the output projection. */
+/* Return a tiled value head's index in the order that has each key head's value heads side by side. */
+INLINE int64_t grouped_head_index(const delta_sizes *sizes, int64_t head)
+{
+    const int64_t key_head = head % sizes->key_heads;
+    const int64_t index_in_group = head / sizes->key_heads;
+    return key_head * (sizes->value_heads / sizes->key_heads) + index_in_group;
+}
+
+/* Norm one head's output, gate it with z, and store it as input of the output projection. */
 static void finish_delta_head(const thread_context *ctx, int64_t row, int64_t head, float *output)
 {
     const decoder_layer *layer = current_layer(ctx);
@@ -189,11 +233,12 @@ static void finish_delta_head(const thread_context *ctx, int64_t row, int64_t he
     const int64_t width = ctx->net->delta.value_dim;
     const int64_t sigmoid_gate = ctx->net->delta.sigmoid_gate;
     const float *gate = ctx->projected + row * columns.width + columns.z + head * width;
-    const activations attention_output = INPUTS_FOR(&ctx->attention_output, &layer->out);
+    const activations attention_output = outputs_for(&ctx->attention_output, &layer->out);
     rms_norm(output, layer->delta.norm, width, (float)ctx->net->epsilon, output);
     for (int64_t i = 0; i < width; i += LANES)
         store(output + i, load(output + i) * (sigmoid_gate ? sigmoid(load(gate + i)) : silu(load(gate + i))));
-    quantize_row(&attention_output, row, head * width, output, width);
+    const int64_t output_head = layer->delta.groups_value_heads ? grouped_head_index(&ctx->net->delta, head) : head;
+    quantize_row(&attention_output, row, output_head * width, output, width);
 }
 
 /* Run one value head over a segment's replayed and new positions.

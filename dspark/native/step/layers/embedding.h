@@ -11,6 +11,7 @@
 #include "../simd/simd.h"
 #include "../simd/vector_math.h"
 #include "../stages/context.h"
+#include "../stages/hadamard_rotation.h"
 #include "../stages/parallel_matmul.h"
 #include "../stages/tasks.h"
 #include "../step.h"
@@ -31,6 +32,8 @@ static void embed_tokens(const thread_context *ctx)
             memset(x, 0, (size_t)width * sizeof(float));
         else
             dequantize_column(&ctx->net->embedding, ctx->pass->tokens[row], x);
+        if (is_rotated(&ctx->net->embedding))
+            unrotate_embedding(&ctx->net->embedding, x);
         for (int64_t i = 0; i < width; i += LANES)
             store(x + i, load(x + i) * (float)ctx->net->embedding_scale);
     }

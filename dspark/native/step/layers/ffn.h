@@ -15,6 +15,7 @@
 #include "../simd/simd.h"
 #include "../simd/vector_math.h"
 #include "../stages/context.h"
+#include "../stages/hadamard_rotation.h"
 #include "../stages/input_norm.h"
 #include "../stages/parallel_matmul.h"
 #include "../stages/run_stage.h"
@@ -29,7 +30,7 @@ static void ffn_gate_up(const thread_context *ctx)
 {
     const decoder_layer *layer = current_layer(ctx);
     const activations normed = normed_input(ctx, first_panel(ctx, &layer->gate, BLOCK));
-    const activations intermediate = INPUTS_FOR(&ctx->intermediate, &layer->down);
+    const activations intermediate = outputs_for(&ctx->intermediate, &layer->down);
     const int64_t uses_gelu = ctx->net->gelu;
     task_iterator tasks = MATMUL_TASKS(layer->gate.out_features, BLOCK, ctx->pass->rows, ctx->net->hidden_size);
     EACH_TILE(ctx, tasks, column, row, row_count) {

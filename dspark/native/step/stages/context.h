@@ -81,7 +81,7 @@ typedef void stage_fn(const thread_context *);
 typedef struct {
     const float *weight; /* the RMSNorm weight, or NULL to quantise the rows without a norm */
     int64_t row_count;
-    const matrix *consumers[5]; /* the matrices that will read the result, followed by NULL */
+    const matrix *consumers[5]; /* the matrices that will read the result, all rotated alike, and then NULL */
     const int32_t *row_indices; /* the rows to take, or NULL for the first `row_count` */
     float *float_output;        /* where to write the normed rows in fp32 too, or NULL */
 } norm_request;

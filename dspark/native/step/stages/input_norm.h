@@ -16,10 +16,11 @@
 #include "../simd/simd.h"
 #include "../simd/vector_math.h"
 #include "context.h"
+#include "hadamard_rotation.h"
 #include "run_stage.h"
 #include "tasks.h"
 
-/* Norm and quantise some rows into `out`, as `ctx->norm` asks. `float_output` may be NULL. */
+/* Norm and quantise some rows into `out`, as `ctx->norm` asks. `float_output` may be NULL, and is never rotated. */
 static void norm_rows(const thread_context *ctx, range rows, float *float_output, const activations *out)
 {
     const int64_t width = ctx->net->hidden_size;
@@ -30,7 +31,8 @@ static void norm_rows(const thread_context *ctx, range rows, float *float_output
             rms_norm(x, ctx->norm.weight, width, (float)ctx->net->epsilon, normed);
         else if (float_output)
             memcpy(normed, x, (size_t)width * sizeof(float));
-        quantize_row(out, r, /*first_input=*/0, ctx->norm.weight ? normed : x, width);
+        const float *input = rotate_row_for(ctx->norm.consumers[0], ctx->norm.weight ? normed : x, ctx->row_buffer);
+        quantize_row(out, r, /*first_input=*/0, input, width);
     }
     store_super_scales(out, rows.begin, rows.end);
 }
