@@ -15,6 +15,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from dspark import system
 from dspark.drafters.answers.folder import AnswerFile
@@ -28,11 +29,9 @@ from dspark.drafters.on_llama_cpp.kind import GraphSpec
 from dspark.drafters.register import kind_of
 from dspark.errors import UserError
 from dspark.models.engines.engine import Options
-from dspark.parallel.group import RankGroup
 from dspark.process import certificates, device_health, garbage, logs
 from dspark.process.refusals import ModelNames
 from dspark.startup import memory
-from dspark.startup.drafter_choice import default_drafter
 from dspark.startup.plan import Plan, make_plan
 from dspark.startup.request import AUTO, Auto, MemoryRequest, given_or
 from dspark.targets import token_table
@@ -47,6 +46,9 @@ from dspark_workers import activity
 from dspark_workers.health import Health, served
 from dspark_workers.idle_work import WorkAhead
 from dspark_workers.worker import Worker
+
+if TYPE_CHECKING:
+    from dspark.parallel.group import RankGroup
 
 logger = logging.getLogger(__name__)
 
@@ -107,6 +109,8 @@ def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, Kind, Drafter
     """Return the target, the drafter and how to load it. Raises ModelConfigError if they are incompatible."""
     target = open_outline(settings.target, settings.digest_whole_files, in_parts=True)
     if settings.drafter is None:
+        from dspark.startup.drafter_choice import default_drafter  # it imports pydantic, which a local worker can skip
+
         location = default_drafter(settings.target, "--drafter ORG/NAME", logger.info, outline=target)
     else:
         location = settings.drafter.as_posix()  # a name on the hub must keep its slash on Windows
