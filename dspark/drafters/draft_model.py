@@ -17,6 +17,7 @@ from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors
 from dspark.drafters.small_model.branches import MAX_TREE_TOKENS
 from dspark.drafters.small_model.contexts import LINE_STATES, Model, ModelContexts
 from dspark.drafters.small_model.drafter import GPU_SLICE, ModelDrafter
+from dspark.drafters.small_model.shortlist import Shortlists, SlotShortlists
 from dspark.drafters.translation.drafter import TranslatingDrafter
 from dspark.drafters.translation.frames import turns_of
 from dspark.drafters.translation.view import Translator
@@ -40,6 +41,7 @@ from dspark_proto import Compatibility, Dtype
 
 if TYPE_CHECKING:
     from dspark.models.engines.on_torch.target import TorchTarget
+    from dspark.models.engines.packed.target import PackedTarget
 
 METHOD = "draft_model"
 MAX_DEPTH = 16
@@ -53,6 +55,11 @@ STOP_BELOW = 0.4
 """A further draft takes a pass, which pays only while the chain so far is likely to be accepted."""
 TRANSLATED_STOP_BELOW = 0.55
 """The value of `STOP_BELOW` for another tokenizer, where a draft takes more passes and is accepted less often."""
+SHORTLIST = 65_536
+"""The default number of leading ids in a shortlist.
+
+It is larger than an MTP head's, since the LM head is a smaller share of a draft, and a missing token costs as much.
+"""
 _FILLER_PIECE = re.compile(rb"(\[PAD\d+\]|<unused\d+>)?")
 """How converters spell the ids that pad a vocabulary; control tokens have no bytes."""
 
@@ -200,13 +207,28 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
         pool=loading.pool,
         tree_capacity=_count_positions(engine, loading) if description.computes_trees else 0,
     )
+    shortlists = None
+    if takes_shortlist(engine):
+        shortlists = _shortlists(
+            cast("PackedTarget", model), description.vocab_size if translator else drafted, loading
+        )
     drafter = (
-        TranslatingDrafter(contexts, translator, stop_below)
+        TranslatingDrafter(contexts, translator, stop_below, shortlists)
         if translator
-        else ModelDrafter(contexts, description.vocab_size, drafted, stop_below, even_passes=description.even_passes)
+        else ModelDrafter(
+            contexts,
+            description.vocab_size,
+            drafted,
+            stop_below,
+            even_passes=description.even_passes,
+            shortlists=shortlists,
+        )
     )
     # A wrong guess is rolled back together with the previous round, which a recurrent state has already absorbed.
     drafter.works_ahead = description.rollback is None or description.window > 0
+    # Elsewhere a further token in a pass is not nearly free, or might not be rolled back.
+    is_memory_bound = takes_shortlist(engine) and description.even_passes
+    drafter.guesses_drafts = is_memory_bound and description.rollback is None
     if is_on_gpu:
         drafter.slice_tokens = GPU_SLICE
     return drafter
@@ -222,6 +244,20 @@ def follow(location: Path, target: TargetOutline, loading: LoadSettings) -> None
     assert loading.group is not None
     engine = _choose_engine(open_target(location.as_posix()), loading.options)
     ShardedModel(loading.group, _load_model(engine, loading), engine.description.vocab_size).follow()
+
+
+def takes_shortlist(engine: ModelEngine) -> bool:
+    """Return whether a draft model on this engine can compute a part of its logits."""
+    return engine.name == "packed" and engine.options.ranks == 1
+
+
+def _shortlists(model: PackedTarget, vocab_size: int, loading: LoadSettings) -> SlotShortlists | None:
+    """Return the model's shortlists, or None if each would be the whole vocabulary."""
+    leading_ids = SHORTLIST if loading.shortlist is None else loading.shortlist
+    if not 0 < leading_ids < vocab_size:
+        return None
+    shortlists = Shortlists(vocab_size, leading_ids, falls_back=True)
+    return SlotShortlists(shortlists, lambda shortlist: model.restrict_logits(shortlist.ids))
 
 
 def _translator(

@@ -381,7 +381,7 @@ class LoadSettings:
     engine_options: Options = field(default_factory=Options)
     """The engine options that have no field above."""
     shortlist: int | None = None
-    """The number of leading token ids for which an MTP head always computes logits: 0 for all, None for the default."""
+    """The number of leading token ids in every shortlist: 0 for all, None for the default."""
     pool: int | None = None
     """The size of the KV pool that all slots share, in tokens, if the drafter's footprint `has_kv_pool`."""
     beside: ColocatedTarget | None = None

@@ -18,7 +18,7 @@ from dspark.native import kernels
 from dspark.native.loader import VARIABLE, Library, Signatures
 from dspark.process import topology
 
-INTERFACE = 24
+INTERFACE = 25
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
 MAX_HEAD_DIM = 512
@@ -197,6 +197,7 @@ class Network(ctypes.Structure):
         ("hidden_size", _LONG),
         ("heads", _LONG),
         ("vocab_size", _LONG),
+        ("logit_ids", _POINTER),
         ("max_positions", _LONG),
         ("full_kv_heads", _LONG),
         ("full_kv_elements", _LONG),
@@ -412,7 +413,7 @@ _SIGNATURES: Signatures = {
     "dspark_step_instructions": ((), _INT),
     "dspark_step_matrix_bytes": ((_INT, _LONG, _LONG), _LONG),
     "dspark_step_pack": ((_INT, ctypes.POINTER(Matrix), _INT, _POINTER, _SIZE, _POINTER, _INT), None),
-    "dspark_step_quantize": ((_POINTER, _POINTER, _POINTER, _LONG, _INT), None),
+    "dspark_step_quantize": ((_POINTER, _POINTER, _POINTER, _LONG, _INT, _INT), None),
     "dspark_step_pass": ((_INT, *(ctypes.POINTER(s) for s in (Network, KvCache, PassArgs, TapInputs)), _INT), _SIZE),
     "dspark_step_matmul": ((_INT, ctypes.POINTER(MatmulArgs), _INT), _SIZE),
     "dspark_step_row_major_matmul": ((_INT, ctypes.POINTER(RowMajorMatmulArgs), ctypes.POINTER(OpenmpThreads)), None),

@@ -14,19 +14,12 @@ from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
 from dspark.targets.token_table import TokenTable
 from dspark_workers.server import WorkerSettings, build
-from tests.drafters.translation.vocabularies import TEXT, vocabulary
+from tests.drafters.translation.vocabularies import TEXT, copy_with_another_token, vocabulary
 
 
 @pytest.fixture(autouse=True)
 def empty_cache(tmp_path, monkeypatch):
     monkeypatch.setenv(derived_cache.FOLDER_VARIABLE, str(tmp_path / "derived"))
-
-
-def copy_with_another_token(model, folder):
-    """Copy a model's directory, and swap the ids of the tokens `x` and `q` in the copy."""
-    file = shutil.copytree(model, folder, dirs_exist_ok=True) / "tokenizer.json"
-    file.write_bytes(file.read_bytes().replace(b'"x":', b"\0").replace(b'"q":', b'"x":').replace(b"\0", b'"q":'))
-    return folder
 
 
 @pytest.mark.parametrize("kind", ["llama3", "smollm"])

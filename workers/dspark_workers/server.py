@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 from dspark import system
 from dspark.drafters.answers.folder import AnswerFile
 from dspark.drafters.answers.memory import AnswerMemory
-from dspark.drafters.draft_model import ModelSpec
+from dspark.drafters.draft_model import ModelSpec, takes_shortlist
 from dspark.drafters.draft_window import MIN_DRAFT_WINDOW, window_of, with_draft_window
 from dspark.drafters.kind import ColocatedTarget, DrafterSpec, Kind, LoadSettings, drafts_in_passes
 from dspark.drafters.mtp import kind as mtp
@@ -29,6 +29,7 @@ from dspark.drafters.on_llama_cpp.kind import GraphSpec
 from dspark.drafters.register import kind_of
 from dspark.errors import UserError
 from dspark.models.engines.engine import Options
+from dspark.models.engines.packed.quantize import FIVE_BITS
 from dspark.process import certificates, device_health, garbage, logs
 from dspark.process.refusals import ModelNames
 from dspark.startup import memory
@@ -45,6 +46,7 @@ from dspark_proto.transports.endpoint import scheme_of
 from dspark_workers import activity
 from dspark_workers.health import Health, served
 from dspark_workers.idle_work import WorkAhead
+from dspark_workers.precision import gains_from_five_bits
 from dspark_workers.worker import Worker
 
 if TYPE_CHECKING:
@@ -62,7 +64,10 @@ STEP_TOKENS = 256
 PORT_MAX = 65535
 
 AtExit = Callable[[Callable[[], None]], object]
-NO_SHORTLIST = "is no MTP head that dspark computes itself, and only those have one: leave it out"
+NO_SHORTLIST = (
+    "is no MTP head that dspark computes itself, nor a draft model on one rank of the engine packed, and only those "
+    "have one: leave it out"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,11 +132,16 @@ def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, Kind, Drafter
             f"--draft-reach {settings.draft_reach}: give at least {MIN_DRAFT_WINDOW}, or 0 for the whole text"
         )
     spec = with_draft_window(kind.read(location, target.config), settings.draft_reach)
-    if settings.draft_shortlist is not None and kind is not mtp:
-        raise UserError(f"--draft-shortlist: {spec.location} {NO_SHORTLIST}")
     if isinstance(spec, GraphSpec):
         spec.check_runs_in_worker()
-    return target, kind, spec, _loading(settings, spec)
+    loading = _loading(settings, spec)
+    if settings.draft_shortlist is not None and not _has_shortlist(kind, spec, loading):
+        raise UserError(f"--draft-shortlist: {spec.location} {NO_SHORTLIST}")
+    return target, kind, spec, loading
+
+
+def _has_shortlist(kind: Kind, spec: DrafterSpec, loading: LoadSettings) -> bool:
+    return takes_shortlist(spec.engine(loading.options)) if isinstance(spec, ModelSpec) else kind is mtp
 
 
 def _loading(settings: WorkerSettings, spec: DrafterSpec) -> LoadSettings:
@@ -216,12 +226,24 @@ def build(settings: WorkerSettings, at_exit: AtExit = lambda close: None) -> Wor
             loading, engine_options=replace(loading.engine_options, n_gpu_layers=plan.gpu_layers.offloaded)
         )
     spec.download()
+    loading = _choose_precision(settings, target, spec, loading)
     if settings.parent_pid is None:  # `serve` has said it
         read = str(context)
         if context.tokens == spec.draft_window:
             read = f"the draft context window is {spec.draft_window:,} tokens (--draft-reach)"
         logger.info("drafting for the target %s; %s", target.name, read.replace("the model", "the drafter"))
     return _worker(settings, target, kind, spec, loading, at_exit)
+
+
+def _choose_precision(
+    settings: WorkerSettings, target: TargetOutline, spec: DrafterSpec, loading: LoadSettings
+) -> LoadSettings:
+    """Give a server's own draft model 5 bits where that pays. A paired machine's host chooses its precision."""
+    is_paired = settings.draft_turns is not None
+    target_waits = settings.parent_pid is not None and not is_paired and not loading.work_ahead
+    if target_waits and isinstance(spec, ModelSpec) and gains_from_five_bits(spec.engine(loading.options), target):
+        return replace(loading, engine_options=replace(loading.engine_options, draft_quantization=FIVE_BITS))
+    return loading
 
 
 def build_beside(

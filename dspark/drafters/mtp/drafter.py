@@ -22,9 +22,9 @@ import numpy as np
 
 from dspark.drafters.kind import Chain, ContextError, DraftOutput
 from dspark.drafters.mtp.network import HeadRows, HeadSizes, Hidden, MtpNetwork, bf16_to_float32
-from dspark.drafters.mtp.shortlist import RECENT, Shortlist, Shortlists
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.small_model.drafter import ModelSlots, estimate_confidence_logit
+from dspark.drafters.small_model.shortlist import RECENT, Shortlist, Shortlists, SlotShortlists
 from dspark.models.segments import ForwardResult, Logits, Segment, Taps
 from dspark_proto import EMPTY_DIGEST, prefix_digest
 
@@ -42,7 +42,6 @@ class _Request:
     """The state of one slot. All positions except `start` count from the start of its context window."""
 
     scope: Hashable
-    shortlist: Shortlist
     start: int = 0
     """The position in the text where the window starts."""
     digest: bytes = EMPTY_DIGEST
@@ -162,13 +161,12 @@ class MtpDrafter(ModelSlots):
         self.draft_ids = np.arange(config.vocab_size, dtype=np.int32)
         self.stop_below = stop_below
         self.even_passes = config.experts is None
-        self._shortlists = Shortlists(config.vocab_size, shortlist)
+        self._shortlists = SlotShortlists(Shortlists(config.vocab_size, shortlist), self._restrict_logits)
         self._scratch = np.empty(config.vocab_size, "f4")
-        self._batch_shortlist = self._shortlists.minimal
 
     def open(self, slot: int, scope: Hashable) -> None:
         super().open(slot, scope)
-        self._requests[slot] = _Request(scope, self._shortlists.minimal)
+        self._requests[slot] = _Request(scope)
 
     def close(self, slot: int) -> None:
         super().close(slot)
@@ -216,13 +214,10 @@ class MtpDrafter(ModelSlots):
 
     def begin(self, chains: Sequence[Chain]) -> None:
         super().begin(chains)
-        for chain in chains:
-            request = self._requests[chain.slot]
-            recent = self._contexts.text(chain.slot)[-RECENT:] + chain.tokens
-            request.shortlist = self._shortlists.after(recent, request.shortlist)
-        # This is fixed for the whole round. Otherwise one request's passes would get shorter when another's chain ends.
-        self._batch_shortlist = self._shortlists.union([self._requests[chain.slot].shortlist for chain in chains])
-        self._adapter.ids = self._batch_shortlist.runs
+        self._shortlists.begin_round({one.slot: self._contexts.text(one.slot)[-RECENT:] + one.tokens for one in chains})
+
+    def _restrict_logits(self, shortlist: Shortlist) -> None:
+        self._adapter.ids = shortlist.runs
 
     def next_logits(self, chains: Sequence[Chain]) -> Iterator[DraftOutput | None]:
         tails = {one.slot: [one.tokens[0], *(~draft for draft in one.tokens[1:])] for one in chains if self._fits(one)}
@@ -240,8 +235,7 @@ class MtpDrafter(ModelSlots):
         return is_ready and request.token_count - 1 + len(chain.tokens) <= self._contexts.capacity
 
     def _predict(self, chain: Chain, batch_logits: Logits) -> DraftOutput:
-        shortlist = self._requests[chain.slot].shortlist
-        logits = batch_logits[self._shortlists.columns(shortlist, self._batch_shortlist)]
+        logits, ids = self._shortlists.select(chain.slot, batch_logits)
         return DraftOutput(
-            logits, estimate_confidence_logit(logits, chain.policy, self._scratch[: len(logits)]), ids=shortlist.ids
+            logits, estimate_confidence_logit(logits, chain.policy, self._scratch[: len(logits)]), ids=ids
         )

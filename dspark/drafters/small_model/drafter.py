@@ -18,6 +18,8 @@ import numpy as np
 from dspark.drafters.kind import Chain, DraftOutput, DraftPolicy
 from dspark.drafters.small_model.branches import MAX_TREE_TOKENS
 from dspark.drafters.small_model.contexts import ModelContexts
+from dspark.drafters.small_model.lookup import guess_continuation
+from dspark.drafters.small_model.shortlist import RECENT, SlotShortlists
 from dspark.models.segments import Logits, Taps
 
 ROUND_BACKLOG = 384
@@ -40,6 +42,8 @@ class ModelSlots:
     """The base of drafters that use `ModelContexts`. It schedules their prefill."""
 
     works_ahead = True
+    guesses_drafts = False
+    """Whether a pass for a single request also computes the tokens that `lookup` guesses."""
     slice_tokens = 32
     """The size of a prefill chunk: enough for the matmuls to run at full speed, but too small to hold up a STEP."""
 
@@ -91,17 +95,27 @@ class ModelSlots:
 class ModelDrafter(ModelSlots):
     """A draft model with the target's tokenizer.
 
-    `vocab_size` is the draft model's, and it drafts only the first `drafted` ids. `DrafterSlots` explains the rest.
+    `vocab_size` is the draft model's, and it drafts only the first `drafted` ids. Without `shortlists`, a pass
+    computes all logits. `DrafterSlots` explains the rest.
     """
 
     def __init__(
-        self, contexts: ModelContexts, vocab_size: int, drafted: int, stop_below: float, *, even_passes: bool = True
+        self,
+        contexts: ModelContexts,
+        vocab_size: int,
+        drafted: int,
+        stop_below: float,
+        *,
+        even_passes: bool = True,
+        shortlists: SlotShortlists | None = None,
     ) -> None:
         super().__init__(contexts)
         self.draft_ids = np.arange(drafted, dtype=np.int32)
         self.stop_below = stop_below
         self.even_passes = even_passes
         self._vocab_size = vocab_size
+        self._shortlists = shortlists
+        self._guessed_logits: dict[tuple[int, ...], Logits] = {}  # the rows of the last pass, by slot and chain
         self._scratch = np.empty(drafted, np.float32)
         self._dropped: dict[int, int] = {}  # by slot, the number of tokens dropped after the opening
 
@@ -119,10 +133,18 @@ class ModelDrafter(ModelSlots):
         self._dropped[slot] = start
         self._contexts.rewritten(slot)
 
+    def begin(self, chains: Sequence[Chain]) -> None:
+        super().begin(chains)
+        self._guessed_logits.clear()
+        if self._shortlists:
+            recent = {
+                one.slot: self._contexts.text(one.slot)[-RECENT:] + self._embeddable(one.tokens) for one in chains
+            }
+            self._shortlists.begin_round(recent)
+
     def next_logits(self, chains: Sequence[Chain]) -> Iterator[DraftOutput | None]:
         fitting = [chain for chain in chains if self._fits(chain)]
-        tails = [(chain.slot, self._embeddable(chain.tokens)) for chain in fitting]
-        rows = self._contexts.logits(tails).logits if tails else ()
+        rows = self._compute_logits(fitting) if fitting else ()
         logits_by_slot = {chain.slot: logits for chain, logits in zip(fitting, rows, strict=True)}
         for chain in chains:
             yield self._make_output(chain, logits_by_slot[chain.slot]) if chain.slot in logits_by_slot else None
@@ -130,13 +152,44 @@ class ModelDrafter(ModelSlots):
     def branch_logits(self, chains: Sequence[Chain]) -> Iterator[tuple[int, DraftOutput | None]]:
         slot = chains[0].slot
         paths = [(tuple(self._embeddable(chain.tokens)), 1) for chain in chains]
+        self._prepare_pass([slot])
         rows = [] if self._backlog(slot) else self._contexts.branch_logits(slot, paths, MAX_TREE_TOKENS)
         for index, chain in enumerate(chains):
             yield index, self._make_output(chain, rows[index][0]) if index < len(rows) else None
 
+    def _compute_logits(self, chains: Sequence[Chain]) -> Logits:
+        """Return one row of logits for each chain."""
+        # After a draw in `ratio` mode, a saved pass would reveal what was drawn.
+        if self.guesses_drafts and len(chains) == 1 and not chains[0].work_is_fixed:
+            return self._compute_with_guess(chains[0])[None]
+        self._prepare_pass([chain.slot for chain in chains])
+        return self._contexts.logits([(chain.slot, self._embeddable(chain.tokens)) for chain in chains]).logits
+
+    def _compute_with_guess(self, chain: Chain) -> Logits:
+        """Return the logits after a chain, from the last pass if that has guessed its tokens."""
+        tail = self._embeddable(chain.tokens)
+        key = (chain.slot, *tail)
+        if key not in self._guessed_logits:
+            text = self._contexts.text(chain.slot) + tail
+            max_guessed = max(0, min(chain.depth - len(tail), self._contexts.capacity - len(text)))
+            guess = guess_continuation(text)[:max_guessed]
+            self._prepare_pass([chain.slot])
+            rows = self._contexts.logits([(chain.slot, tail + guess)], [1 + len(guess)]).logits
+            self._guessed_logits = {(*key, *guess[:count]): row for count, row in enumerate(rows)}
+        return self._guessed_logits.pop(key)
+
+    def _prepare_pass(self, slots: Sequence[int]) -> None:
+        self._guessed_logits.clear()  # the pass overwrites them
+        if self._shortlists:
+            self._shortlists.prepare_pass(slots)
+
     def _make_output(self, chain: Chain, logits: Logits) -> DraftOutput:
+        ids = None
+        if self._shortlists:
+            logits, ids = self._shortlists.select(chain.slot, logits)
         logits = logits[: len(self.draft_ids)]
-        return DraftOutput(logits, estimate_confidence_logit(logits, chain.policy, self._scratch))
+        confidence_logit = estimate_confidence_logit(logits, chain.policy, self._scratch[: len(logits)])
+        return DraftOutput(logits, confidence_logit, ids=ids)
 
     def _fits(self, chain: Chain) -> bool:
         length = len(self._contexts.text(chain.slot)) + len(chain.tokens)

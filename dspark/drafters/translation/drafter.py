@@ -17,6 +17,8 @@ import numpy as np
 from dspark.drafters.kind import Chain, DraftOutput
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.small_model.drafter import MAX_LOG_ODDS, ROUND_BACKLOG, ModelSlots
+from dspark.drafters.small_model.lookup import guess_continuation
+from dspark.drafters.small_model.shortlist import RECENT, SlotShortlists
 from dspark.drafters.translation.next_token import (
     LOOK_AHEAD,
     Distribution,
@@ -66,8 +68,15 @@ class TranslatingDrafter(ModelSlots):
 
     even_passes = False
 
-    def __init__(self, contexts: ModelContexts, translator: Translator, stop_below: float) -> None:
+    def __init__(
+        self,
+        contexts: ModelContexts,
+        translator: Translator,
+        stop_below: float,
+        shortlists: SlotShortlists | None = None,
+    ) -> None:
         super().__init__(contexts)
+        self._shortlists = shortlists
         self._translator = translator
         self.stop_below = stop_below
         self.draft_ids = np.arange(len(translator.target.pieces), dtype=np.int32)
@@ -110,6 +119,21 @@ class TranslatingDrafter(ModelSlots):
             self._translate(chain.slot)
             self._distributions[chain.slot].move_to(self._contexts.text(chain.slot))
         super().begin(chains)
+        if self._shortlists:
+            self._choose_shortlists(self._shortlists, chains)
+
+    def _choose_shortlists(self, shortlists: SlotShortlists, chains: Sequence[Chain]) -> None:
+        """Choose them from the drafter's own tokens, and forget the distributions over a slot's previous shortlist."""
+        previous = {chain.slot: shortlists.of(chain.slot) for chain in chains}
+        recent = {}
+        for chain in chains:
+            view = self._views[chain.slot]
+            tail, _ = view.tail(chain.tokens)
+            recent[chain.slot] = [*view.draft_tokens[-RECENT:], *tail]
+        shortlists.begin_round(recent)
+        for slot, shortlist in previous.items():
+            if shortlists.of(slot) is not shortlist:
+                self._distributions[slot].by_tail.clear()
 
     def next_logits(self, chains: Sequence[Chain]) -> Iterator[DraftOutput | None]:
         """Advance one generator for each chain, and batch the forward passes that they ask for."""
@@ -159,6 +183,8 @@ class TranslatingDrafter(ModelSlots):
         after_text = [(tail, count) for tail, count in questions if count <= len(tail)]
         if self._contexts.backlog(slot) or questions[0] not in after_text:
             return bool(self._answer({slot: questions[0]}))
+        if self._shortlists:
+            self._shortlists.prepare_pass([slot])
         answers = self._contexts.branch_logits(slot, after_text, self.branches_per_pass)
         return bool(answers) and all(
             self._cache_distributions(slot, tail, logits)
@@ -189,6 +215,10 @@ class TranslatingDrafter(ModelSlots):
         """Answer all questions in one pass, and cache the distributions. Return the slots whose logits are finite."""
         if not questions:
             return []
+        if self._shortlists:
+            self._shortlists.prepare_pass(questions)
+        if self.guesses_drafts and len(questions) == 1:
+            questions = {slot: self._add_guess(slot, question) for slot, question in questions.items()}
         tails = [(slot, tail) for slot, (tail, _) in questions.items()]
         counts = [count for _, count in questions.values()]
         answers = np.split(self._contexts.logits(tails, counts).logits, np.cumsum(counts[:-1], dtype=int))
@@ -198,10 +228,18 @@ class TranslatingDrafter(ModelSlots):
             if self._cache_distributions(slot, tail, logits)
         ]
 
+    def _add_guess(self, slot: int, question: Question) -> Question:
+        """Extend a question by the tokens that are likely to be asked about next."""
+        tail, count = question
+        text = [*self._contexts.text(slot), *tail]
+        guess = guess_continuation(text)[: self._contexts.capacity - len(text)]
+        return (*tail, *guess), count + len(guess)
+
     def _cache_distributions(self, slot: int, tail: Tail, logits: Logits) -> bool:
         """Cache the distributions after the last tokens of `tail`, and return whether their logits were finite."""
         for length, row in enumerate(logits, start=len(tail) - len(logits) + 1):
-            distribution = top_probabilities(row, self._scratch)
+            selected, ids = self._shortlists.select(slot, row) if self._shortlists else (row, None)
+            distribution = top_probabilities(selected, ids, self._scratch[: len(selected)])
             if not distribution:
                 return False
             self._distributions[slot].by_tail[tail[:length]] = distribution

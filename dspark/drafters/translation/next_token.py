@@ -20,7 +20,7 @@ import numpy as np
 
 from dspark.drafters.translation.vocabulary import Vocabulary
 from dspark.models.segments import Logits
-from dspark.sampling.dyadic import top_indices
+from dspark.sampling.dyadic import Int32s, top_indices
 
 MAX_HEALED_TOKENS = 3
 """The maximum number of the drafter's last tokens that token healing may replace."""
@@ -41,14 +41,18 @@ Question: TypeAlias = tuple[Tail, int]
 """A request for a pass: a tail, and the number of its last tokens after which the distribution is needed."""
 
 
-def top_probabilities(logits: Logits, scratch: Logits) -> Distribution | None:
-    """Return the softmax probabilities of the top tokens, or None if the largest logit is not finite."""
+def top_probabilities(logits: Logits, ids: Int32s | None, scratch: Logits) -> Distribution | None:
+    """Return the softmax probabilities of the top tokens, or None if the largest logit is not finite.
+
+    `ids` holds the token of each logit, if they are those of a shortlist.
+    """
     if not np.isfinite(logits.max()):
         return None
     best = top_indices(logits, _TOP_K)
     best = best[np.argsort(-logits[best], kind="stable")]
     np.exp(np.subtract(logits, logits[best[0]], out=scratch), out=scratch)
-    return dict(zip(best.tolist(), (scratch[best] / scratch.sum()).tolist(), strict=True))
+    tokens = best if ids is None else ids[best]
+    return dict(zip(tokens.tolist(), (scratch[best] / scratch.sum()).tolist(), strict=True))
 
 
 class _Continuation(NamedTuple):

@@ -175,6 +175,9 @@ typedef struct {
     int64_t hidden_size;
     int64_t heads; /* the number of query heads */
     int64_t vocab_size;
+    /* The token of each logit, or NULL for the whole vocabulary. With it, `vocab_size` and the LM head's `out_features`
+     * count only these tokens, which come in aligned runs of BLOCK. */
+    const int32_t *logit_ids;
     int64_t max_positions;
     /* These are the sums of kv_heads, and of kv_heads * head_dim, over the layers that cache every position. */
     int64_t full_kv_heads, full_kv_elements;

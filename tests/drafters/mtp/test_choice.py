@@ -66,7 +66,7 @@ def test_a_worker_takes_the_same_and_the_whole_model_stays_a_draft_model(dense):
     with pytest.raises(UserError, match="is an MTP head, which has no block"):
         of_worker(dense, draft_block_size=4)
     with pytest.raises(UserError, match=r"--draft-shortlist: .* is no MTP head"):
-        of_worker(dense, dense, draft_shortlist=4)
+        of_worker(dense, dense, draft_shortlist=4, engine="torch")
 
 
 def test_a_launcher_finds_it_on_a_host(dense):

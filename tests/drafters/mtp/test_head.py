@@ -6,7 +6,7 @@ import torch
 
 from dspark.app.doctor.drafted_rounds import GREEDY, SPARSE
 from dspark.drafters.kind import Chain
-from dspark.drafters.mtp.shortlist import RECENT, Shortlists
+from dspark.drafters.small_model.shortlist import RECENT, Shortlists
 from dspark.lab.fake_cuda import FakeCuda
 from dspark.random_models import tiny_hybrid
 from dspark.sampling.philox import Keys

@@ -1,5 +1,6 @@
 """Tokenizers of the three usual kinds, trained on one text that has all that is hard to spell."""
 
+import shutil
 from functools import cache
 
 from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, processors, trainers
@@ -63,6 +64,13 @@ def vocabulary(kind):
 @cache
 def translator(target, own):
     return Translator(vocabulary(target), vocabulary(own))
+
+
+def copy_with_another_token(model, folder):
+    """Copy a model's directory, and swap the ids of the tokens `x` and `q` in the copy."""
+    file = shutil.copytree(model, folder, dirs_exist_ok=True) / "tokenizer.json"
+    file.write_bytes(file.read_bytes().replace(b'"x":', b"\0").replace(b'"q":', b'"x":').replace(b"\0", b'"q":'))
+    return folder
 
 
 PAIRS = [(target, own) for target in KINDS for own in KINDS if target != own]

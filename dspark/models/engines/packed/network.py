@@ -131,6 +131,18 @@ class PackedNetwork:
         self._assembly.forget_file()
         self.panels.forget_file()
 
+    def restrict_logits(self, ids: np.ndarray) -> None:
+        """Let later passes compute only the logits of these tokens, in this order. `best` then indexes `ids`.
+
+        They must come in aligned runs of `BLOCK`, because the kernels read whole panels. The last run may be shorter.
+        """
+        starts = ids[::BLOCK]
+        if (starts % BLOCK).any() or not 0 <= starts.min() <= starts.max() < self.config.vocab_size:
+            raise ValueError(f"logits can be restricted only to aligned runs of {BLOCK} tokens of the vocabulary")
+        self._logit_ids = np.ascontiguousarray(ids, np.int32)
+        self._network.logit_ids = kernels.address_of(self._logit_ids)
+        self._network.lm_head.out_features = self._network.vocab_size = len(ids)
+
     def run(
         self,
         cache: PackedCache,

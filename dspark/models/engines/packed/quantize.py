@@ -17,6 +17,8 @@ from dspark.models.files.stored_tensor import StoredTensor, as_floats, format_na
 from dspark.native import step_library
 
 NONE = "none"
+FIVE_BITS = "int5"
+"""A quantisation for draft models only, which covers embedding and LM head too."""
 _LAYERS = {"int8": Kind.Q8_0, "int4": Kind.Q4_1}
 _OUTSIDE_LAYERS = Kind.Q8_0
 """The format of embedding and LM head, which would lose the most in 4 bits."""
@@ -27,11 +29,14 @@ A rounded router would choose other experts, and the errors of the others would 
 residual streams.
 """
 _FLOATS = frozenset({Kind.F32, Kind.F16, Kind.BF16})
+_NATIVE_BITS: dict[int, int] = {Kind.Q8_0: 8, Kind.Q5_1: 5, Kind.Q4_1: 4}
+"""The formats that the compiled library makes from bf16, with the bits of their quants."""
 _CHUNK_WEIGHTS = 1 << 22
 
 
 def quantized(stored: Iterable[tuple[str, StoredTensor]], quantization: str) -> Iterator[tuple[str, StoredTensor]]:
-    """Yield the tensors, with each matrix marked for its new format. `quantization` is 'none', 'int8' or 'int4'.
+    """Yield the tensors, with each matrix marked for its new format. `quantization` is 'none', 'int8', 'int4' or
+    `FIVE_BITS`.
 
     Raises ModelConfigError for matrices that are quantised already: doing it twice would lose twice.
     """
@@ -44,8 +49,14 @@ def quantized(stored: Iterable[tuple[str, StoredTensor]], quantization: str) -> 
                 f"--quantization {quantization}: the target's file is quantised already ({format_name(tensor.kind)}): "
                 "leave the option out, or give a --target in bf16, fp16 or fp32"
             )
-        kind = _LAYERS[quantization] if name.startswith("model.layers.") else _OUTSIDE_LAYERS
-        yield name, replace(tensor, packed_kind=int(kind))
+        yield name, replace(tensor, packed_kind=int(_choose_format(name, quantization)))
+
+
+def _choose_format(name: str, quantization: str) -> Kind:
+    if quantization == FIVE_BITS:
+        # For its size, the value projection adds several times as much error as the other matrices.
+        return Kind.Q8_0 if name.endswith("v_proj.weight") else Kind.Q5_1
+    return _LAYERS[quantization] if name.startswith("model.layers.") else _OUTSIDE_LAYERS
 
 
 def expanded(stored: Iterable[tuple[str, StoredTensor]]) -> Iterator[tuple[str, StoredTensor]]:
@@ -70,14 +81,16 @@ def rows_in(tensor: StoredTensor, kind: int) -> np.ndarray:
     """The rows of a matrix in another format, as bytes."""
     rows, inputs = tensor.shape
     native = step_library.library()
-    if native and (tensor.kind, kind) == (Kind.BF16, Kind.Q8_0) and inputs % step_library.BLOCK == 0:
+    if native and tensor.kind == Kind.BF16 and kind in _NATIVE_BITS and inputs % step_library.BLOCK == 0:
         data = np.ascontiguousarray(tensor.data)
         count = data.size // 2 // step_library.BLOCK
-        blocks = np.empty((count, 2 + step_library.BLOCK), np.uint8)
-        scales = np.empty(count, np.float32)
+        _, block_bytes = gguf.GGML_QUANT_SIZES[Kind(kind)]
+        blocks = np.empty((count, block_bytes), np.uint8)
+        scales = np.empty((count, 1 if kind == Kind.Q8_0 else 2), np.float32)
         addresses = (array.ctypes.data for array in (data, blocks, scales))
-        native.dspark_step_quantize(*addresses, count, step_library.threads())
-        blocks.view(np.float16)[:, 0] = scales
+        native.dspark_step_quantize(*addresses, count, _NATIVE_BITS[kind], step_library.threads())
+        for field, values in enumerate(scales.T):
+            blocks.view(np.float16)[:, field] = values
         return blocks.reshape(rows, -1)
     # Some at a time: a head in fp32 can be as large as all layers in 4 bits.
     step = max(1, _CHUNK_WEIGHTS // inputs)

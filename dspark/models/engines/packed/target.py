@@ -119,6 +119,10 @@ class PackedTarget:
     def copy_kv(self, cache: PackedCache, source: int, slot: int, count: int, start: int = 0) -> None:
         cache.copy_rows(source, slot, count, start)
 
+    def restrict_logits(self, ids: np.ndarray) -> None:
+        """Compute only a shortlist's logits from now on, as `PackedNetwork.restrict_logits` describes."""
+        self._network.restrict_logits(ids)
+
     def saved_bytes(self, cache: PackedCache, count: int) -> int:
         return cache.saved_bytes(count)
 

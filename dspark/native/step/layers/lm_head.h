@@ -36,6 +36,7 @@ INLINE void update_argmax(argmax_candidate *best, float logit, int64_t token)
 static void lm_head(const thread_context *ctx)
 {
     const matrix *head = &ctx->net->lm_head;
+    const int32_t *logit_ids = ctx->net->logit_ids;
     const int64_t width = round_up(head->out_features, BLOCK);
     const float scale = (float)ctx->net->logit_scale;
     const float cap = (float)ctx->net->logit_cap;
@@ -44,7 +45,7 @@ static void lm_head(const thread_context *ctx)
     EACH_TILE(ctx, tasks, column, row, row_count) {
         output_tile y;
         prefetch_for_write(ctx->pass->logits + row * width + column, row_count, 4 * width);
-        matmul_tile(head, column, &normed, row, (int)row_count, y);
+        matmul_tile(head, logit_ids ? logit_ids[column] : column, &normed, row, (int)row_count, y);
         for (int r = 0; r < row_count; r++) {
             float *logits = ctx->pass->logits + (row + r) * width;
             argmax_candidate *best = ctx->argmax_candidates + ctx->thread_index * ctx->pass->logit_count + row + r;

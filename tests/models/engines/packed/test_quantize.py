@@ -111,9 +111,10 @@ def test_sizes_that_cannot_be_packed_are_refused(tmp_path: Path) -> None:
         load_for_serving(small, device="cpu", dtype=PACKED, quantization="int8")
 
 
-def test_bf16_becomes_the_bytes_that_the_gguf_library_makes() -> None:
+@pytest.mark.parametrize("name", ["Q8_0", "Q5_1", "Q4_1"])
+def test_bf16_becomes_the_bytes_that_the_gguf_library_makes(name) -> None:
     kinds, random = gguf.GGMLQuantizationType, np.random.default_rng(1)
     values = (random.normal(size=(300, 96)) * 10 ** random.uniform(-9, 3, (300, 1))).astype(np.float32)
     values[0], values[1], values[1, ::32] = 0, np.arange(96) - 47.5, 127  # nothing, and ties
     tensor = StoredTensor(int(kinds.BF16), gguf.quantize(values, kinds.BF16), values.shape)
-    assert np.array_equal(rows_in(tensor, kinds.Q8_0), gguf.quantize(as_floats(tensor), kinds.Q8_0))
+    assert np.array_equal(rows_in(tensor, kinds[name]), gguf.quantize(as_floats(tensor), kinds[name]))

@@ -1,0 +1,24 @@
+"""Prompt lookup for the draft model itself, which guesses its next drafts so that one pass can yield several.
+
+On a CPU a pass waits for its weights, so a few more tokens in it cost little. Whenever the draft model then chooses a
+guessed token, the logits after that token are already there. The drafts stay the same, and only take fewer passes.
+"""
+
+from __future__ import annotations
+
+from array import array
+
+MAX_MATCH_TOKENS = 3
+
+
+def guess_continuation(text: list[int]) -> list[int]:
+    """Return what followed the latest earlier occurrence of the text's end: one token for each that matches."""
+    tokens = array("i", text)
+    earlier = tokens[:-1].tobytes()
+    for length in range(MAX_MATCH_TOKENS, 0, -1):
+        # A match that is not aligned to tokens is rare, and only gives a wrong guess.
+        offset = earlier.rfind(tokens[-length:].tobytes())
+        if offset >= 0:
+            start = offset // tokens.itemsize + length
+            return text[start : start + length]
+    return []
