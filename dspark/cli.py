@@ -1,6 +1,7 @@
 """The entry point of the `dspark` command, and of `python -m dspark.cli`, through which child processes start."""
 
 import gc
+import os
 import signal
 
 
@@ -10,6 +11,8 @@ def main() -> None:
     handler = signal.getsignal(signal.SIGINT)
     if handler is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
+    # By default, importing numpy makes an OpenBLAS thread spin on every other core for 2**28 cycles.
+    os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "18")
     # Modules live until the process ends, so the garbage collector would scan them in vain, for a tenth of this time.
     gc.disable()
     from dspark.app import cli

@@ -43,7 +43,7 @@ from dspark.startup.speculative import (
     SpeculativeConfig,
     model_fingerprint,
 )
-from dspark.targets.identity import tokenizer_hash
+from dspark.targets import token_table
 from dspark.targets.outline import SourceOutline, TargetOutline, architecture_of, open_outline
 
 _DRAFTER_OPTION = "--drafter ORG/NAME (or --num-speculative-tokens 0 for none)"
@@ -292,7 +292,7 @@ def _read_draft_model(
     reporter.announce(f"the draft model {name} ({download})")
     try:
         spec = draft_model.read(name, target.config)
-        spec.has_tokens_of(target, tokenizer_hash(target.tokenizer()))
+        spec.has_tokens_of(target, token_table.of_target(target).digest)
     except ModelConfigError as error:
         raise DraftModelUnavailableError(str(error)) from None
     return name, spec
