@@ -42,8 +42,8 @@ class Description(TargetSizes):
 
     Otherwise it counts for every slot at full length.
     """
-    has_key_bias: bool = False
-    """Whether attention's keys have a bias. It can be so large that an 8-bit KV cache loses the other channels."""
+    has_uncentred_key_bias: bool = False
+    """Whether an 8-bit KV cache would hold the keys with a bias, which can be so large that other channels are lost."""
     eos_ids: tuple[int, ...] = ()
     """The tokens that end an answer, in addition to the tokenizer's."""
     suppressed_ids: tuple[int, ...] = ()
@@ -145,7 +145,6 @@ class Description(TargetSizes):
             saved_state_bytes=state_bytes + (padded_window + PANEL) * ring_position_bytes,
             cache_grows=compiled,
             has_kv_pool=compiled,
-            has_key_bias=config.qkv_bias,
             eos_ids=config.eos_ids,
             tap_layers=(*range(config.layers), FINAL_NORM),
             head_width=config.residual_width if config.hyper_connections else 0,

@@ -18,7 +18,7 @@ from dspark.native import kernels
 from dspark.native.loader import VARIABLE, Library, Signatures
 from dspark.process import topology
 
-INTERFACE = 25
+INTERFACE = 26
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
 MAX_HEAD_DIM = 512
@@ -141,6 +141,14 @@ class SparseSizes(ctypes.Structure):
     )
 
 
+class KvTransform(ctypes.Structure):
+    __slots__ = ()
+    _fields_ = (
+        ("channel_scales", _POINTER),
+        ("centres", _POINTER),
+    )
+
+
 class DecoderLayer(ctypes.Structure):
     __slots__ = ()
     _fields_ = (
@@ -180,6 +188,7 @@ class DecoderLayer(ctypes.Structure):
         ("attention_mixer", StreamMixer),
         ("ffn_mixer", StreamMixer),
         ("indexer", IndexerWeights),
+        ("kv_transforms", _POINTER),
     )
 
 

@@ -132,7 +132,7 @@ def _adapt_request(request: MemoryRequest, description: Description) -> MemoryRe
     has_ram_tier = caches_prefixes and (description.saves_prefixes or description.saves_states)
     if not has_ram_tier:
         request = replace(request, prefix_cache_gib=0.0)
-    if description.has_key_bias:
+    if description.has_uncentred_key_bias:
         request = replace(request, allows_int8_kv_cache=False)
     return request
 
@@ -148,7 +148,7 @@ def _list_warnings(pair: Pair, plan: Plan, request: MemoryRequest, free: Memory)
         yield _explain_uncached_chat(plan, request)
     if _has_experts_before_layers(plan, pair.engine.footprint()):
         yield "whole layers stay in RAM while experts take VRAM, which is slow: give a larger --n-cpu-moe"
-    if description.has_key_bias and pair.engine.options.kv_cache_dtype == "int8":
+    if description.has_uncentred_key_bias and pair.engine.options.kv_cache_dtype == "int8":
         yield (
             "--kv-cache-dtype int8 can make this model's answers clearly worse, because its keys have biases: "
             "leave it out unless you have checked the quality"

@@ -1,4 +1,4 @@
-"""The planner never quantises the KV cache of a model with key biases, and warns if the user does."""
+"""The planner never quantises llama.cpp's KV cache for a model with key biases, and warns if the user does."""
 
 import numpy as np
 import pytest
@@ -34,12 +34,11 @@ def plan_for_many_sizes(path, **options):
 
 @pytest.mark.parametrize("has_key_bias", [False, True])
 @pytest.mark.parametrize("engine", ["packed", pytest.param("llama.cpp", marks=pytest.mark.slow)])
-def test_eight_bits_are_chosen_only_without_key_biases(engine, has_key_bias, tmp_path, request):
+def test_eight_bits_are_avoided_only_for_key_biases_on_llama_cpp(engine, has_key_bias, tmp_path, request):
     if engine == "llama.cpp":
         request.getfixturevalue("with_llama_cpp")
     path = write_model(tmp_path, has_key_bias)
-    assert (
-        "8 bits to save memory, at some cost in quality" in plan_for_many_sizes(path, engine=engine)
-    ) != has_key_bias
+    is_harmful = has_key_bias and engine == "llama.cpp"
+    assert ("8 bits to save memory, at some cost in quality" in plan_for_many_sizes(path, engine=engine)) != is_harmful
     said = plan_for_many_sizes(path, engine=engine, kv_cache_dtype="int8")
-    assert ("warning: --kv-cache-dtype int8 can make" in said) == has_key_bias
+    assert ("warning: --kv-cache-dtype int8 can make" in said) == is_harmful

@@ -196,7 +196,7 @@ KvCacheDtype = Annotated[
         callback=_kv_cache_dtype,
         help="The type of the target's KV cache beside packed weights: 'f16', or 'int8' for half the memory at some "
         "cost in quality. The default is f16, or on x86 faster 16-bit integers. It is int8 only where memory is short, "
-        "and never for a model with key biases, such as Qwen2.5. Other weights have a cache in --dtype.",
+        "and on llama.cpp never for a model with key biases, such as Qwen2.5. Other weights have a cache in --dtype.",
     ),
 ]
 THREADS_OPTION = typer.Option(

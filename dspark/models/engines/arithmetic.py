@@ -19,5 +19,8 @@ That is the packed engine's attention over a KV cache of 8 bits, in models witho
 INT16_ATTENTION_VERSION = 1
 """The same for `attend_int16.h` and `kv_int16.h`, the default KV cache of that engine on x86."""
 
+KV_TRANSFORM_VERSION = 1
+"""The same for `kv_transform.h` and `kv_transforms.py`. It binds only the 8-bit caches that have such a transform."""
+
 LABEL = "dspark 0.5.0.dev0" if VERSION == 1 else f"arithmetic {VERSION}"
 """The version as `Description.layout` spells it. The first release with such files put its own version there."""

@@ -132,6 +132,12 @@ typedef struct {
     int64_t selected_blocks; /* the number of complete KV blocks that a row attends to */
 } sparse_sizes;
 
+/* What is done to one KV head before it is rounded to int8. See attention/kv_transform.h. */
+typedef struct {
+    const float *channel_scales; /* [head_dim], equal within each RoPE pair, or NULL if the head has no transform */
+    const float *centres;        /* [KV_SPLIT / BLOCK, head_dim], or NULL if the keys are not centred */
+} kv_transform;
+
 /* The weights and sizes of one decoder layer. Every `*_norm` is an RMSNorm weight, or NULL if the model has none there.
  * A layer without `k` reads the KV cache of an earlier layer. One with `k` but without `v` uses its keys as values. */
 typedef struct {
@@ -161,6 +167,7 @@ typedef struct {
     double output_scale;          /* a factor on the residual stream after this layer */
     stream_mixer attention_mixer, ffn_mixer; /* With several streams, these replace `input_norm` and `ffn_norm`. */
     indexer_weights indexer;
+    const kv_transform *kv_transforms; /* [kv_heads], or NULL, as it must be unless the KV cache is int8 */
 } decoder_layer;
 
 /* A whole model, or one rank's shard of it. */

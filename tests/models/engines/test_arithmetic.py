@@ -3,6 +3,7 @@
 If the known bits change, raise `arithmetic.VERSION`, and only then record them anew with
 `python -m tests.models.engines.test_arithmetic`. If only the bits with an 8-bit KV cache change, and not Qwen4's, raise
 `arithmetic.BYTE_ATTENTION_VERSION` instead, and if only those with the default KV cache, `INT16_ATTENTION_VERSION`.
+If only the 8-bit ones of the model with key biases change, raise `KV_TRANSFORM_VERSION`.
 """
 
 import hashlib
@@ -36,6 +37,7 @@ SIZES = {"head_dim": 32, "max_position_embeddings": 4096}
 CONFIGS = {
     "dense": hf_config(**SIZES),
     "window": hf_config("Qwen3ForCausalLM", use_sliding_window=True, sliding_window=64, max_window_layers=1, **SIZES),
+    "key biases": hf_config("Qwen2ForCausalLM", **SIZES),
     "recurrent MoE": {"architectures": ["Qwen3_5MoeForCausalLM"], **tiny_hybrid.text_config(experts=True)},
 }
 OPTIONS = [
@@ -49,14 +51,16 @@ FLOAT_CACHES = [{**options, "kv_cache_dtype": "f16"} for options in OPTIONS]
 BYTE_CACHE = {"kv_cache_dtype": "int8"}
 TOKENS = [n * n % 251 for n in range(544)]  # more than one of attention's spans
 
-KNOWN_VERSIONS = (1, 2, 1)
+KNOWN_VERSIONS = (1, 2, 1, 1)
 KNOWN_BITS = {
     ("plain", "dense"): ("0bf4af062261fcca", "6b1214f3c2279bf1", "eb442c1cd861f4b1"),
     ("plain", "window"): ("a4e9f0c6fdcfe2f2", "8ca89806890e8393", "baf6db816247ef82"),
+    ("plain", "key biases"): ("aa30b28e2131425b", "c48149b194ceaa2c", "f3f2529baca56581"),
     ("plain", "recurrent MoE"): ("c5c658a4af38b4bb", "91a7d38a7b98e61c", "dfefb283b49212b8"),
     ("plain", "Qwen4"): ("cb3383e1625c6d99", "d6bdfc35d896d8b3", "feb7329119e12b2e"),
     ("avx2", "dense"): ("09ef6e472a2dbe1a", "c243c79a31f5a45f", "49127b8de448dc88"),
     ("avx2", "window"): ("083d70b91232dd95", "1300be80bfed88c6", "d3b2563b8b7fee8b"),
+    ("avx2", "key biases"): ("6b365124c8d243d6", "dd297f5e5dccd01e", "c2c84f564db7a6cc"),
     ("avx2", "recurrent MoE"): ("d82f77d0ed73c04a", "59599f92befdfaed", "921cefead7d7cf95"),
     ("avx2", "Qwen4"): ("543569c9c340248a", "e5cbc8abd0b84139", "1cba0ba8bdcd9916"),
 }
@@ -72,6 +76,8 @@ def make_weights(name, shape):
         return np.full(shape, 2.0**-60, np.float32)
     integers = np.frombuffer(hashlib.shake_128(name.encode()).digest(2 * math.prod(shape)), "<i2")
     values = integers.reshape(shape).astype(np.float32) / 2**17
+    if name.endswith("k_proj.bias"):
+        return 64 * values  # large enough to be centred
     return 1 + values if "norm" in name else values
 
 
@@ -135,7 +141,12 @@ def test_this_version_of_the_arithmetic_has_known_bits(tmp_path, instructions, n
     if instructions not in usable_instructions():
         pytest.skip(f"needs {instructions}")
     found = all_digests(write_model(tmp_path, name), instructions)
-    versions = (arithmetic.VERSION, arithmetic.BYTE_ATTENTION_VERSION, arithmetic.INT16_ATTENTION_VERSION)
+    versions = (
+        arithmetic.VERSION,
+        arithmetic.BYTE_ATTENTION_VERSION,
+        arithmetic.INT16_ATTENTION_VERSION,
+        arithmetic.KV_TRANSFORM_VERSION,
+    )
     assert (versions, found) == (KNOWN_VERSIONS, KNOWN_BITS[instructions, name])
 
 
@@ -162,6 +173,13 @@ def test_only_the_default_on_x86_has_integers_and_their_version(tmp_path, monkey
         other = load_packed(path, **{"instructions": "avx2", **change})
         assert not other.int16_kv
         assert "16-bit attention" not in other.description.layout
+
+
+@pytest.mark.parametrize(("name", "addition"), [("dense", ""), ("key biases", ", KV transforms 1")])
+def test_only_a_model_with_kv_transforms_has_their_version(tmp_path, name, addition):
+    path = write_model(tmp_path, name)
+    assert f"panels of 8, 8-bit attention 2{addition};" in load_packed(path, **BYTE_CACHE).description.layout
+    assert "panels of 8;" in load_packed(path).description.layout
 
 
 def test_what_changes_no_bit_leaves_the_layout_as_it_was_released(tmp_path, monkeypatch):

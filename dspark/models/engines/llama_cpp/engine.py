@@ -219,7 +219,7 @@ class LlamaCppEngine(ModelEngine):
             saved_state_bytes=saved_state_bytes,
             spare_bytes=spare_sequences * slot_bytes,
             has_kv_pool=facts.moves_rows,
-            has_key_bias=any(name.endswith((".attn_k.bias", ".attn_qkv.bias")) for name in file.tensors),
+            has_uncentred_key_bias=any(name.endswith((".attn_k.bias", ".attn_qkv.bias")) for name in file.tensors),
             eos_ids=tuple(token for spelling, token in facts.ends.items() if spelling and spelling in template),
             tap_layers=_list_tap_layers(facts, architecture),
             head_width=gguf.file.head_width(),

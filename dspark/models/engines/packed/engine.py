@@ -64,6 +64,7 @@ class PackedEngine(DecoderEngine):
             self.layout += f", 16-bit attention {arithmetic.INT16_ATTENTION_VERSION}"
         if self._kv_bytes == 1 and not source.config.indexer:
             self.layout += f", 8-bit attention {arithmetic.BYTE_ATTENTION_VERSION}"
+        self._untransformed_layout = self.layout
 
     @staticmethod
     def check_machine() -> None:
@@ -113,4 +114,6 @@ class PackedEngine(DecoderEngine):
             model.use_thread_tuner(make_thread_tuner(step_library.threads()))
         if options.role == "verifier":
             step_library.share_threads_with_sampling(options.threads)
+        if model.has_kv_transforms:  # this depends on the weights, and so is not known earlier
+            self.layout = f"{self._untransformed_layout}, KV transforms {arithmetic.KV_TRANSFORM_VERSION}"
         return model

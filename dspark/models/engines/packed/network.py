@@ -17,6 +17,7 @@ from dspark.models.engines.packed import mixers
 from dspark.models.engines.packed.assembly import Assembly, Names
 from dspark.models.engines.packed.cache import PackedCache
 from dspark.models.engines.packed.image_inputs import ImageInputs, gather_image_inputs
+from dspark.models.engines.packed.kv_transforms import KvTransforms
 from dspark.models.engines.packed.quantize import is_quantized
 from dspark.models.engines.packed.thread_tuner import MIN_LARGE_BATCH_TOKENS, BatchShape, ThreadTuner
 from dspark.models.engines.packed.tree_inputs import TreeInputs
@@ -125,6 +126,11 @@ class PackedNetwork:
             self._work.group = ctypes.pointer(group)
         self._network = self._assembly.network(names, positions, rings)
         self._network.non_causal = whole_block
+
+    def add_kv_transforms(self) -> bool:
+        """Prepare the network for 8-bit KV caches, and for no others. Return whether any KV head needs a transform."""
+        self._kv_transforms = KvTransforms(self.config, self._network, self.panels, self._assembly.rotations)
+        return self._kv_transforms.head_count > 0
 
     def forget_file(self) -> None:
         """All weights are packed: nothing of the file is needed any more."""

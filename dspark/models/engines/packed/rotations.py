@@ -40,6 +40,15 @@ class Rotations:
                 sines[:, : width // 2] = np.stack([-sine, sine], axis=2)
             self._filled += _POSITIONS_PER_FILL
 
+    def frequencies(self, cosine_address: int | None, head_dim: int) -> np.ndarray:
+        """Return the angle per position of each pair of a head, given its layer's `cosine`. Without RoPE, it is 0."""
+        angles = np.zeros(head_dim // 2)
+        for _, table, width, theta, scaling in self._tables:
+            if table.ctypes.data == cosine_address:
+                cosine, sine = rotary.tables(width, theta, 2, scaling)
+                angles[: width // 2] = np.arctan2(sine[1], cosine[1])
+        return angles
+
     def gather(self, positions: np.ndarray) -> np.ndarray:
         """Return rows of the first table in which each frequency has its own position, as M-RoPE needs.
 

@@ -101,6 +101,7 @@ class PackedTarget:
             share=share,
             ngram_table=ngram_table,
         )
+        self.has_kv_transforms = kv_bytes == 1 and self._network.add_kv_transforms()
         self._network.forget_file()
         self._columns = PANEL_COLUMNS[self._network.panels.code]
 

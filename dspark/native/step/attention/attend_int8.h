@@ -22,6 +22,7 @@
 #include "../simd/vector_math.h"
 #include "../step.h"
 #include "kv_cache.h"
+#include "kv_transform.h"
 #include "query_tiles.h"
 #include "softmax.h"
 #include "tree_mask.h"
@@ -198,6 +199,9 @@ static void attend_int8(const kv_head_view *kv, const float *queries, int query_
             prefetch_next(prefetcher, /*bursts=*/4);
             for (int64_t i = 0; i < bytes_per_query; i += 64)
                 prefetch(values + query * bytes_per_query + i, /*bytes=*/64);
+            if (kv->transform && kv->transform->centres)
+                add_centre_scores(kv->layer, kv->transform, queries + query * head_dim, base, block_count,
+                                  scores + query * stride);
             apply_tree_mask(mask, query, visible[query], base, scores + query * stride);
             softmax_for_integers(scores + query * stride, visible_from_base, block_count * BLOCK, sinks[query],
                                  value_scales, out[query]);

@@ -44,6 +44,7 @@
 #include "../simd/vector_math.h"
 #include "../step.h"
 #include "kv_int16.h"
+#include "kv_transform.h"
 
 /* The number of consecutive int8 inputs that one lane of a dot product multiplies. */
 #define INT8_GROUP 4
@@ -55,6 +56,8 @@ typedef struct {
     int64_t capacity, head_dim;
     int format;    /* FORMAT_F32, FORMAT_F16, FORMAT_KV_INT16 or FORMAT_KV_INT8 */
     int row_major; /* whether keys and values are [capacity, head_dim] instead of panels */
+    const decoder_layer *layer;
+    const kv_transform *transform; /* NULL if the head has none */
 } kv_head_view;
 
 /* Locate a KV head in the cache. */
@@ -80,6 +83,8 @@ INLINE kv_head_view view_kv_head(const network *net, const kv_cache *cache, cons
         .head_dim = layer->head_dim,
         .format = cache->is_int16 ? FORMAT_KV_INT16 : format_by_size[cache->element_bytes],
         .row_major = net->sparse.layers > 0,
+        .layer = layer,
+        .transform = transform_of(layer, kv_head),
     };
 }
 

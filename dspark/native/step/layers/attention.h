@@ -16,6 +16,7 @@
 #include "../attention/attend_int16.h"
 #include "../attention/attend_int8.h"
 #include "../attention/kv_cache.h"
+#include "../attention/kv_transform.h"
 #include "../attention/query_tiles.h"
 #include "../attention/softmax.h"
 #include "../attention/tree_mask.h"
@@ -116,8 +117,8 @@ static range attend_split(const thread_context *ctx, const query_batch *batch, i
     return active;
 }
 
-/* Normalise a query's merged partial, apply the sigmoid gate if there is one, and pass it on to the output
- * projection. */
+/* Normalise a query's merged partial, undo any transform of the values, apply the sigmoid gate if there is one, and
+ * pass it on to the output projection. */
 static void finish_query(const thread_context *ctx, int64_t row, int64_t head, float sink, attention_partial *merged,
                          const activations *attention_output)
 {
@@ -126,6 +127,8 @@ static void finish_query(const thread_context *ctx, int64_t row, int64_t head, f
     const int64_t gate_width = layer->attention_gate.out_features;
     const float *gate = ctx->projected + row * gate_width + head * head_dim;
     normalize_partial(merged, sink, head_dim);
+    if (layer->kv_transforms && transform_of(layer, head * layer->kv_heads / ctx->net->heads))
+        mix_channels(merged->sums, head_dim);
     for (int64_t i = 0; gate_width && i < head_dim; i += LANES)
         store(merged->sums + i, load(merged->sums + i) / (vec_exp(-load(gate + i)) + 1.0f));
     emit_activations(ctx, attention_output, row, head * head_dim, merged->sums, head_dim);

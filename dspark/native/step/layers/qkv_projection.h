@@ -7,6 +7,7 @@
 #include <math.h>
 
 #include "../attention/kv_cache.h"
+#include "../attention/kv_transform.h"
 #include "../common.h"
 #include "../matmul/activations.h"
 #include "../matmul/gemm_float.h"
@@ -54,6 +55,8 @@ static void store_key_as_value(const thread_context *ctx, const decoder_layer *l
     }
     if (layer->v_norm)
         rms_norm(value, layer->v_norm, layer->head_dim, (float)ctx->net->epsilon, value);
+    if (kv.transform)
+        mix_channels(value, layer->head_dim);
     store_value(&kv, location.position, /*first_dim=*/0, value, layer->head_dim);
 }
 
@@ -91,6 +94,7 @@ static void qkv_projection(const thread_context *ctx)
         const int64_t dim = output % head_dim;
         /* This is the head's index for row 0 in `ctx->queries`, which is [KV heads, rows, heads_per_kv]. */
         const int64_t first_query = head / heads_per_kv * total_rows * heads_per_kv + head % heads_per_kv;
+        const kv_transform *transform = transform_of(layer, is_query ? head / heads_per_kv : head);
         _Alignas(64) float head_rows[TILE_ROWS][MAX_HEAD_DIM];
         if (is_query)
             prefetch_for_write(ctx->queries + (first_query + row * heads_per_kv) * head_dim + dim, row_count,
@@ -116,13 +120,19 @@ static void qkv_projection(const thread_context *ctx)
             if (is_query) {
                 float *query = ctx->queries + (first_query + (row + r) * heads_per_kv) * head_dim;
                 apply_rope(&angles, dim, head_rows[r], task_width, query_scale, query + dim);
+                if (transform)
+                    transform_query(transform, query, head_dim);
                 continue;
             }
             const kv_head_view kv = view_kv_head(net, ctx->cache, layer, location.slot, head);
             if (is_key) {
                 apply_rope(&angles, dim, head_rows[r], task_width, /*scale=*/1, head_rows[r]);
+                if (transform)
+                    transform_key(layer, transform, location.position, head_rows[r]);
                 store_key(&kv, location.position, dim, head_rows[r], task_width);
             } else {
+                if (transform)
+                    mix_channels(head_rows[r], head_dim);
                 store_value(&kv, location.position, dim, head_rows[r], task_width);
             }
         }

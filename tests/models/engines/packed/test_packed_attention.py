@@ -83,7 +83,7 @@ def test_products_of_integers_are_close_to_those_of_floats(instructions):
         assert not np.array_equal(found, in_fp16), "fp16 is within the tolerance too, and must not stand in"
 
 
-def test_outlier_channels_of_the_keys_spoil_only_the_8_bit_cache(instructions):
+def test_outlier_channels_of_the_keys_spoil_no_integer_cache(instructions):
     """Four channels, which no query reads, are a hundred times as large as the others, as with Qwen2.5's key biases."""
     outliers = [30, 31, 62, 63]
 
@@ -101,9 +101,7 @@ def test_outlier_channels_of_the_keys_spoil_only_the_8_bit_cache(instructions):
         for name, options in CACHE_FORMATS.items()
     }
     assert errors["int16"] < 0.01
-    assert errors["int8"] > TOLERANCES["int8"], (
-        "the planner avoids this cache for key biases, which may now be needless"
-    )
+    assert errors["int8"] < TOLERANCES["int8"]
 
 
 @pytest.mark.parametrize("cache_format", TOLERANCES)

@@ -1,0 +1,121 @@
+"""Finds the KV heads whose outlier channels would spoil an 8-bit KV cache, and builds a transform for each.
+
+`native/step/attention/kv_transform.h` explains and applies the transforms. A head's transform depends only on the
+weights of its own keys, so it is the same for every request, and on every rank that holds the head.
+
+Heads without a key bias or extreme outliers get none. The planner may choose 8 bits by itself, so an upgrade must keep
+their bits.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import hashlib
+
+import numpy as np
+
+from dspark.models.config import DecoderConfig
+from dspark.models.engines.packed.rotations import Rotations
+from dspark.models.engines.packed.weights import Panels
+from dspark.native.step_library import BLOCK, DecoderLayer, KvTransform, Matrix, Network
+
+_KV_SPLIT = 512
+"""KV_SPLIT of softmax.h."""
+_PROBE_COUNT = 32
+"""The number of inputs from which the size of a pair of channels is estimated, to about a tenth."""
+_OUTLIER_RATIO = 10
+"""A channel that is this many times as large as its head's median leaves the others under five of their eight bits.
+
+SmolLM2, SmolLM3 and Granite 3.1 reach ratios of 3 to 8.
+"""
+_CENTRING_RATIO = 2
+"""Centring slows attention, so it is only for a bias whose norm is this many times that of the rest of a key."""
+
+
+class KvTransforms:
+    """The transforms of a network. This object sets the layers' `kv_transforms`, and owns their memory."""
+
+    def __init__(self, config: DecoderConfig, network: Network, panels: Panels, rotations: Rotations) -> None:
+        self.head_count = 0
+        self._kept: list[object] = []
+        for index, layer in enumerate(network.layers[: config.layers]):
+            if not layer.k.out_features:
+                layer.kv_transforms = network.layers[config.layer(index).kv_source_layer].kv_transforms
+                continue
+            # Damaged weights are reported by the forward pass, whose logits are then not finite.
+            with np.errstate(all="ignore"):
+                variances, biases = _estimate_keys(layer, panels, config)
+                frequencies = rotations.frequencies(layer.cosine, layer.head_dim)
+                heads = [
+                    self._build(variance, bias, frequencies)
+                    if config.qkv_bias or _has_outliers(variance)
+                    else KvTransform()
+                    for variance, bias in zip(variances, biases, strict=True)
+                ]
+            transforms = (KvTransform * layer.kv_heads)(*heads)
+            self._kept.append(transforms)
+            layer.kv_transforms = ctypes.addressof(transforms)
+
+    def _build(self, variance: np.ndarray, bias: np.ndarray, frequencies: np.ndarray) -> KvTransform:
+        """Build one head's transform. Each argument has an element for each RoPE pair."""
+        self.head_count += 1
+        mean_square = variance + np.abs(bias) ** 2
+        if np.linalg.norm(bias) <= _CENTRING_RATIO * np.sqrt(variance.sum()):
+            return KvTransform(self._keep(_channel_scales(mean_square)))
+        rotated = bias * np.exp(1j * np.outer(np.arange(_KV_SPLIT), frequencies))
+        blocks = rotated.reshape(-1, BLOCK, len(bias))
+        # Where RoPE turns fast, much of the bias remains after centring.
+        scales = _channel_scales(variance + blocks[0].var(axis=0))
+        centres = blocks.mean(axis=1).view(np.float64)
+        return KvTransform(self._keep(scales), self._keep(centres / scales))
+
+    def _keep(self, values: np.ndarray) -> int:
+        kept = values.astype(np.float32)
+        self._kept.append(kept)
+        return int(kept.ctypes.data)
+
+
+def _estimate_keys(layer: DecoderLayer, panels: Panels, config: DecoderConfig) -> tuple[np.ndarray, np.ndarray]:
+    """Return the variance of a layer's keys on random inputs, and their bias, each as [KV heads, RoPE pairs].
+
+    A pair is one complex number. A bias that cannot be centred counts as variance: a norm makes it vary, and the
+    kernels of block-sparse attention know no centres.
+    """
+    inputs = _random_signs(layer.k.in_features)
+    if layer.input_norm:
+        inputs = inputs * _read_vector(layer.input_norm, layer.k.in_features)
+    projection = Matrix.from_buffer_copy(layer.k)
+    bias = np.zeros(projection.out_features)
+    if projection.bias and not layer.k_norm and not config.indexer:
+        bias = _read_vector(projection.bias, projection.out_features)
+        projection.bias = None
+    keys = panels.product(projection, inputs).astype(np.float64).reshape(_PROBE_COUNT, layer.kv_heads, -1)
+    if layer.k_norm:
+        keys /= np.sqrt(np.mean(keys**2, axis=2, keepdims=True) + config.rms_eps)
+        keys *= _read_vector(layer.k_norm, layer.head_dim)
+    variances = np.mean(keys**2, axis=0).reshape(layer.kv_heads, -1, 2).sum(axis=2)
+    return variances, bias.view(np.complex128).reshape(variances.shape)
+
+
+def _has_outliers(variance: np.ndarray) -> bool:
+    return bool(variance.max() > _OUTLIER_RATIO**2 * np.median(variance) > 0)
+
+
+def _channel_scales(mean_square: np.ndarray) -> np.ndarray:
+    """Return the divisors that shrink the larger pairs to the median. A pair has one, so that it commutes with RoPE.
+
+    Smaller pairs are not enlarged, because real inputs can make them much larger than random ones do.
+    """
+    median = np.median(mean_square)
+    ratios = mean_square / median if median > 0 else np.ones_like(mean_square)
+    return np.repeat(np.sqrt(np.maximum(ratios, 1)), 2)
+
+
+def _random_signs(width: int) -> np.ndarray:
+    """Return rows of 1 and -1. They come from a hash, because NumPy's generators may change between releases."""
+    bits = np.unpackbits(np.frombuffer(hashlib.shake_128().digest(_PROBE_COUNT * width // 8), np.uint8))
+    return 2.0 * bits.reshape(_PROBE_COUNT, width) - 1
+
+
+def _read_vector(address: int, size: int) -> np.ndarray:
+    return np.frombuffer(ctypes.string_at(address, 4 * size), np.float32).astype(np.float64)
