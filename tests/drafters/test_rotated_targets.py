@@ -4,12 +4,12 @@ The text would stay the same even if they drafted noise, so these tests compare 
 """
 
 from dataclasses import replace
-from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
 
+from dspark import LLM, SamplingParams
 from dspark.drafters.blocks.checkpoint_network import load_drafter
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.mtp import kind as mtp
@@ -18,15 +18,15 @@ from dspark.lab.bench import perplexity
 from dspark.models.engines.engine import Options
 from dspark.models.files.gguf_source import GgufFile, embedded_gguf
 from dspark.random_models.tiny_pair import drafter_config, drafter_weights
+from dspark.startup.speculative import shipped_drafter
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
 from dspark.training.export import write_checkpoint
-from tests.drafters.on_llama_cpp.served import agreement, conversation, letters, served, worker_of
-from tests.support.rotated_models import write_copy, write_hybrid
+from tests.drafters.on_llama_cpp.served import agreement, conversation, letters
+from tests.drafters.packed_serving import served_with_worker
+from tests.support.rotated_models import TERNARY_SIZES, write_copy, write_hybrid
 
 pytestmark = pytest.mark.system
-CACHE_TYPES = ("cache_type_k", "cache_type_v", "cache_type_k_draft", "cache_type_v_draft")
-PACKED = {"engine": "packed", "flash_attn": "auto"} | dict.fromkeys(CACHE_TYPES, "f16")
 QUESTIONS = ("Why is the sky blue?", "Write a Python function that tests for primes.", "Give me three tips for sleep.")
 
 
@@ -38,11 +38,6 @@ def original(tmp_path_factory):
 @pytest.fixture(scope="module")
 def rotated(original):
     return write_copy(original, original.with_name("rotated.gguf"))
-
-
-def served_with_worker(target, drafter, dtype="fp32", drafter_engine="packed"):
-    worker = worker_of(target, Path(drafter), **PACKED | {"dtype": dtype, "engine": drafter_engine})
-    return served(target, worker=worker, dtype=dtype, **PACKED)
 
 
 def forget_borrowed_rotation(monkeypatch, matrices):
@@ -112,10 +107,16 @@ def test_a_block_drafter_keeps_its_logits(dtype, tolerance, original, rotated, t
     assert (compute_logits(rotated) - expected).std() < tolerance * expected.std()
 
 
+@pytest.mark.slow
+def test_a_ternary_file_drafts_with_its_head_by_default(tmp_path):
+    path = write_copy(write_hybrid(tmp_path, **TERNARY_SIZES), tmp_path / "model-PTQ1_0-mtp.gguf", kind="PTQ1_0")
+    with LLM(path, max_context=256, fixed_depth=True, draft_deadline_ms=60_000) as llm:
+        (result,) = llm.generate([letters(1, 9)], SamplingParams(temperature=0, max_tokens=48, ignore_eos=True))
+    assert result.speculation["from_workers"]["accepted"] >= 3  # noise would give none
+
+
 def measure_acceptance(target):
     """Return the share of the shipped drafter's drafts that a SmolLM2 accepts."""
-    from dspark.startup.speculative import shipped_drafter
-
     tokenizer = open_target(str(target)).tokenizer()
     prompts = [tokenizer.encode(f"<|im_start|>user\n{text}<|im_end|>\n<|im_start|>assistant\n") for text in QUESTIONS]
     with served_with_worker(target, shipped_drafter(str(target), "--drafter"), "packed") as server:

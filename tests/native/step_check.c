@@ -98,6 +98,16 @@ static void make_qwen4(int instruction_set, const format *f, int int8_activation
                                        f->stored ? zeros : ones, ones};
 }
 
+/* Give a matrix a Hadamard rotation whose blocks span two heads. */
+static void add_rotation(matrix *weight)
+{
+    static float signs[WIDTH];
+    for (int i = 0; i < WIDTH; i++)
+        signs[i] = i % 3 ? 1 : -1;
+    weight->hadamard_block_size = 2 * HEAD;
+    weight->hadamard_signs = signs;
+}
+
 static int same_in_pieces(int instruction_set, const format *f, int int8_activations, float *logits)
 {
     static float ones[WIDTH], zeros[WIDTH], cosine[LENGTH * HEAD], sine[LENGTH * HEAD], scales[4 * LENGTH],
@@ -115,6 +125,13 @@ static int same_in_pieces(int instruction_set, const format *f, int int8_activat
     network n = {&layer, ones, .embedding = tied, .lm_head = tied, .layer_count = 1, WIDTH, 4, VOCABULARY,
                  LENGTH, 2,    2 * HEAD};
     n.epsilon = 1e-5, n.embedding_scale = n.residual_scale = n.logit_scale = 1;
+    /* Weights in PQ2_0 are rotated, as in Bonsai. */
+    if (f->stored == 142) {
+        for (int i = 0; i < 7; i++)
+            add_rotation(all[i]);
+        add_rotation(&n.embedding);
+        add_rotation(&n.lm_head);
+    }
     /* Weights in floats get the departures from a Llama; those in F32 also keys and values in floats. */
     const int element_bytes = int8_activations ? 1 : f->bytes == 4 ? 4 : 2;
     if (f->is_qwen4) {

@@ -35,6 +35,7 @@ from dspark_spark.drafting.choice.gain_meter import Reading
 from dspark_spark.drafting.choice.throughput import Estimate, Workload
 from dspark_workers.server import WorkerSettings, build
 from tests.drafters.mtp import qwen4_head
+from tests.drafters.packed_serving import served_with_worker
 from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
 from tests.models.hybrid_files import write_gguf
 from tests.pairing.conftest import until
@@ -223,15 +224,18 @@ def test_a_guest_gets_qwen4s_head_without_the_ngram_table(is_gguf, two, workers,
     assert 0.9 * tensors < sum(two.sent) < tensors + 100_000
 
 
-def test_a_guest_gets_the_hadamard_rotation_of_what_its_head_borrows(two, workers, tmp_path):
-    two.serve(rotated_models.write_copy(rotated_models.write_hybrid(tmp_path), tmp_path / "rotated.gguf"), {})
+def test_a_guests_head_drafts_for_a_ternary_target_with_a_hadamard_rotation(two, workers, tmp_path):
+    source = rotated_models.write_hybrid(tmp_path, **rotated_models.TERNARY_SIZES)
+    target = rotated_models.write_copy(source, tmp_path / "rotated.gguf", kind="legacy Q2_0")
+    two.serve(target, {})
     two.join()
     two.wait_for_phase("ready")
     assert_matches(two, workers[0])
-    on_guest = dict(open_outline(workers[0]["--target"]).stored())
-    on_host = dict(two.pair.outline.stored())
-    for name in ("model.embed_tokens.weight", "lm_head.weight"):
-        assert np.array_equal(on_guest[name].rotation.signs, on_host[name].rotation.signs)
+    with served_with_worker(target, workers[0]["--drafter"], "packed", workers_target=workers[0]["--target"]) as server:
+        answers = server.answers([1, 2, 3], [4], [5, 6])
+    assert (
+        sum(answer.last.stats.accepted for answer in answers) >= 8
+    )  # of 144 tokens, where noise would give hardly one
 
 
 def test_identities_of_whole_files_match_too(two, workers, packed_pair):

@@ -11,9 +11,12 @@ import numpy as np
 
 from dspark.models.files.gguf_source import GgufFile
 from dspark.random_models.gguf_writer import new_gguf
+from tests.support.ternary import PACKINGS, add_ternary
 
 EMBEDDING = "token_embd.weight"
 AS_IN_BONSAI = r"output|blk\.\d+\.(attn_(q|k|v|qkv|gate|output)|ffn_(gate|up|down)|ssm_out)"
+TERNARY_SIZES = {"intermediate_size": 256, "linear_key_head_dim": 64, "linear_value_head_dim": 64}
+"""The changes to `write_hybrid` with which all input widths are whole groups of 128 weights."""
 MISTAKES = (
     "no signs",
     "signs after the transform",
@@ -29,7 +32,7 @@ MISTAKES = (
 """Ways to misread the format. A file that is written so makes a correct engine fail as a mistaken one would."""
 
 
-def write_hybrid(folder):
+def write_hybrid(folder, **changed_sizes):
     """Write an unrotated Qwen3.5 with an MTP head that is often right, and with 2 groups of 3 value heads.
 
     Its three input widths differ, and that of the FFN is more than one task of the pass's rotation stage.
@@ -38,7 +41,7 @@ def write_hybrid(folder):
     from tests.models.gguf_files import vocabulary_with
     from tests.models.hybrid_files import write_gguf
 
-    sizes = {"hidden_size": 128, "intermediate_size": 320, "linear_num_value_heads": 6}
+    sizes = {"hidden_size": 128, "intermediate_size": 320, "linear_num_value_heads": 6} | changed_sizes
     directory = write_target_with_head(folder / "qwen", **sizes)
     head_dim = json.loads((directory / "config.json").read_text())["text_config"]["head_dim"]
     vocabulary = vocabulary_with([f"<|{number}|>" for number in range(31)], "qwen35", None, 256)
@@ -71,9 +74,19 @@ def write_copy(
             _rotate(writer, tensors, metadata, names, block_size, keys or {}, mistake)
         for name, values in tensors.items():
             is_large = re.fullmatch(rf"(token_embd|{AS_IN_BONSAI})\.weight", name)
-            stored_kind = gguf.GGMLQuantizationType[kind if is_large else "F32"]
-            writer.add_tensor(name, gguf.quantize(values, stored_kind), raw_dtype=stored_kind)
+            _add_tensor(writer, name, values, kind if is_large else "F32")
     return path
+
+
+def _add_tensor(writer, name, values, kind):
+    if kind in PACKINGS:
+        groups = values.reshape(len(values), -1, 128)
+        scales = 1.5 * np.abs(groups).mean(axis=-1)
+        quants = np.rint(groups / scales[..., None]).clip(-1, 1) + 1
+        add_ternary(writer, name, quants.reshape(values.shape).astype(np.uint8), scales.astype(np.float16), kind)
+    else:
+        stored_kind = gguf.GGMLQuantizationType[kind]
+        writer.add_tensor(name, gguf.quantize(values, stored_kind), raw_dtype=stored_kind)
 
 
 def _rotate(writer, tensors, metadata, names, block_size, changed_keys, mistake):

@@ -25,7 +25,7 @@ from dspark.models.engines.packed.cache import PackedCache
 from dspark.models.engines.packed.network import PackedNetwork
 from dspark.models.engines.packed.weights import Buffer
 from dspark.models.engines.shares import Share
-from dspark.models.files.stored_tensor import StoredTensor, as_floats
+from dspark.models.files.stored_tensor import TERNARY_FORMATS, StoredTensor, as_floats
 from dspark.models.segments import Segment
 from dspark.models.shapes import EMBED
 from dspark.native import step_library
@@ -258,6 +258,10 @@ class PackedContexts:
 
 
 def _mark_for_q8(name: str, tensor: StoredTensor) -> StoredTensor:
-    """Mark a matrix for quantisation to Q8_0. The target's embedding keeps its stored format."""
-    is_matrix = len(tensor.shape) == 2 and name != EMBED
-    return replace(tensor, packed_kind=int(gguf.GGMLQuantizationType.Q8_0)) if is_matrix else tensor
+    """Mark a matrix for quantisation to Q8_0.
+
+    The target's embedding keeps its stored format. So does a ternary LM head, which would grow fourfold.
+    """
+    if len(tensor.shape) != 2 or name == EMBED or tensor.kind in TERNARY_FORMATS:
+        return tensor
+    return replace(tensor, packed_kind=int(gguf.GGMLQuantizationType.Q8_0))

@@ -146,6 +146,7 @@ def read(file: GgufFile) -> Graph:
     container = file.container
     if (form := form_of(file)) is None:
         raise ModelConfigError(f"{file.path} is a GGUF of {architecture}, in which llama.cpp finds no drafter")
+    container.check_llama_cpp_formats()
 
     def read_int(key: str, default: int | None = None) -> int:
         key = f"{architecture}.{key}"

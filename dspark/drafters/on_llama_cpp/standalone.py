@@ -25,6 +25,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.files import hadamard
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.gguf_target import GgufSource
+from dspark.models.files.stored_tensor import NewerFormat
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.tensor_names import OUTSIDE_LAYERS
 from dspark.targets.outline import SourceOutline, TargetOutline, is_tied
@@ -82,17 +83,24 @@ def _read_tensor(container: GgufContainer, name: str) -> Tensor:
     return int(tensor.tensor_type), tuple(tensor.shape[::-1].tolist()), tensor.data
 
 
+def _needs_conversion(container: GgufContainer, name: str) -> bool:
+    """Return whether a target's matrix is rotated, or in a packing that llama.cpp does not read."""
+    if name not in container.tensors:
+        return False
+    kind = int(container.tensors[name].tensor_type)
+    return kind in (NewerFormat.PQ2_0, NewerFormat.PTQ1_0) or name in hadamard.read(container)
+
+
 def _read_from_target(name: str, target: TargetOutline) -> dict[str, Tensor]:
     """Read a borrowed tensor from the target, together with its scale if it has one."""
     source = source_of(name, target)
     if isinstance(target, SourceOutline) and target.gguf is not None:
         target.fetch((source.removesuffix("weight"),))
         container = target.gguf.container
-        if source in hadamard.read(container):
+        if _needs_conversion(container, source):
             matrix = dict(target.stored(frozenset({OUTSIDE_LAYERS[source]})))[OUTSIDE_LAYERS[source]]
-            return {
-                name: (gguf.GGMLQuantizationType.F16, matrix.shape, hadamard.as_unrotated_floats(matrix, np.float16))
-            }
+            values = hadamard.as_unrotated_floats(matrix, np.float16)
+            return {name: (gguf.GGMLQuantizationType.F16, matrix.shape, values)}
         pairs = ((name, source), (name.replace("weight", "scale"), source.replace("weight", "scale")))
         tensors = {new: _read_tensor(container, old) for new, old in pairs if old in container.tensors}
     else:

@@ -16,7 +16,8 @@ from dspark.models.files.gguf_source import GgufFile
 from dspark.models.segments import FINAL_NORM, ImageSpan, Segment
 from dspark.native import step_library
 from dspark.targets.source import open_target
-from tests.support.rotated_models import MISTAKES, write_copy, write_hybrid
+from tests.support.rotated_models import MISTAKES, TERNARY_SIZES, write_copy, write_hybrid
+from tests.support.ternary import PACKINGS
 
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="the native pass is not compiled")
 TOKENS = np.random.default_rng(1).integers(0, 288, 40).tolist()
@@ -72,12 +73,27 @@ def test_a_misread_format_would_fail_that_comparison(mistake, original, tmp_path
     assert logit_error(write_copy(original, tmp_path / "wrong.gguf", mistake=mistake), original) > 1000 * FP32_TOLERANCE
 
 
+def load_on_llama_cpp(path):
+    options = Options(engine="llama.cpp", threads=1, cache_type_k="f32", cache_type_v="f32", flash_attn="off")
+    return register.choose(open_target(str(path)), options).load(64)
+
+
 @pytest.mark.system
 @pytest.mark.usefixtures("with_llama_cpp")
 def test_the_logits_are_those_of_llama_cpp(rotated):
-    options = Options(engine="llama.cpp", threads=1, cache_type_k="f32", cache_type_v="f32", flash_attn="off")
-    peer = register.choose(open_target(str(rotated)), options).load(64)
-    assert relative_error(prefill(load(rotated)).logits, prefill(peer).logits) < 1e-3
+    peer = load_on_llama_cpp(rotated)
+    assert relative_error(prefill(load(rotated)).logits, prefill(peer).logits) < FP32_TOLERANCE
+
+
+@pytest.mark.system
+@pytest.mark.usefixtures("with_llama_cpp")
+def test_all_ternary_packings_have_the_same_logits_and_agree_with_llama_cpp(tmp_path):
+    source = write_hybrid(tmp_path, **TERNARY_SIZES)
+    paths = {kind: write_copy(source, tmp_path / f"{kind}.gguf", kind=kind, block_size=128) for kind in PACKINGS}
+    logits = {kind: prefill(load(path)).logits for kind, path in paths.items()}
+    assert all(np.array_equal(values, logits["Q2_0"]) for values in logits.values())
+    peer = load_on_llama_cpp(paths["Q2_0"])
+    assert relative_error(logits["Q2_0"], prefill(peer).logits) < 0.03  # both round their activations to 8 bits
 
 
 def test_image_embeddings_and_taps_are_not_rotated(original, rotated):
