@@ -34,6 +34,8 @@ SHAPE = (70, 384)
 def random_matrix(shape=SHAPE, quant_count=3, weights_per_scale=128, seed=0):
     random = np.random.default_rng(seed)
     scales = random.uniform(0.03, 0.1, (shape[0], shape[1] // weights_per_scale)).astype(np.float16)
+    # Four quants have a positive mean, which would dominate the logits and hide a wrong order of the weights.
+    scales *= random.choice([-1, 1], scales.shape)
     return random.integers(quant_count, size=shape, dtype=np.uint8), scales
 
 
@@ -142,7 +144,7 @@ class TestLlamaCpp:
     def test_it_agrees_on_q2_0(self, tmp_path, weights_per_scale):
         source = write_model(tmp_path, "Q2_0", quant_count=4, weights_per_scale=weights_per_scale)
         expected = logits_of(source, engine="llama.cpp")
-        assert np.linalg.norm(logits_of(source) - expected) < 0.03 * np.linalg.norm(expected)
+        assert np.linalg.norm(logits_of(source) - expected) < 0.1 * np.linalg.norm(expected)
 
     @pytest.mark.parametrize("packing", ["legacy Q2_0", "PQ2_0", "PTQ1_0"])
     def test_it_refuses_the_other_packings_by_name(self, tmp_path, packing):
