@@ -10,7 +10,6 @@ import random
 import statistics
 import time
 import zlib
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest.mock import patch
 
@@ -18,18 +17,17 @@ from dspark.models.engines.packed.weights import Panels
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.native import step_library
 
-POOL = ThreadPoolExecutor(step_library.threads())
-
 
 def copy_rows(_instructions, matrix, _kind, rows, row_bytes, _grid, threads):
     """Stand in for `dspark_step_pack`."""
     matrix.column_bytes = row_bytes
     share_bytes = matrix.out_features * row_bytes // threads
 
-    def copy_share(thread):
+    @ctypes.CFUNCTYPE(None, ctypes.c_void_p, ctypes.c_int, ctypes.c_int)
+    def copy_share(_context, thread, _thread_count):
         ctypes.memmove(matrix.panels + thread * share_bytes, rows + thread * share_bytes, share_bytes)
 
-    list(POOL.map(copy_share, range(threads)))
+    step_library.library().dspark_threadpool_run(copy_share, None, threads)
 
 
 def time_packing(tensors, packer, *, with_checksum=False):

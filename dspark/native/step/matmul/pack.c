@@ -8,6 +8,11 @@
  * This file is compiled once. It takes the panel width and the layout variants from the chosen `kernel_table`.
  * Parameters in capitals are constants after inlining, and INT8 says that the matrix will meet int8 activations.
  */
+#ifdef __linux__
+#include <sys/mman.h>
+#include <unistd.h>
+#endif
+
 #include "../common.h"
 #include "../step.h"
 #include "../threads/threadpool.h"
@@ -227,7 +232,6 @@ INLINE void unpack_column(const int GGUF_TYPE, const int bytes_per_256, const pa
                           int block_count, unpacked_block blocks[][MAX_PANEL_COLUMNS], int64_t column)
 {
     const uint64_t sign_flip = job->weight->int8_activations && job->q8_is_unsigned ? 128 * ONE_PER_BYTE : 0;
-    prefetch_for_next_panel(job, src, bytes_per_256);
     /* Unrolling turns the offsets and shifts that depend on the block's number into constants. */
     UNROLLED_BY(8) for (int b = 0; b < BLOCKS_AT_ONCE; b++) {
         if (b == block_count)
@@ -246,13 +250,17 @@ INLINE void pack_quantized_panel(const int GGUF_TYPE, const int bytes_per_256, c
     const int panel_columns = job->panel_columns;
     const int int8_activations = (int)job->weight->int8_activations;
     unpacked_block blocks[BLOCKS_AT_ONCE][MAX_PANEL_COLUMNS];
+    /* Prefetching is fastest in the order of memory, so this cursor runs through the rows one after the other. */
+    const uint8_t *prefetch_cursor = rows;
     /* The last panel is padded with columns of zeros. */
     if (row_count < panel_columns)
         memset(blocks, 0, sizeof blocks);
     for (int64_t input = 0; input < job->weight->in_features; input += SUPER_BLOCK, rows += bytes_per_256) {
         const int block_count = (int)min_i64(BLOCKS_AT_ONCE, (job->weight->in_features - input) / BLOCK);
-        for (int64_t column = 0; column < row_count; column++)
+        for (int64_t column = 0; column < row_count; column++, prefetch_cursor += bytes_per_256) {
+            prefetch_for_next_panel(job, prefetch_cursor, bytes_per_256);
             unpack_column(GGUF_TYPE, bytes_per_256, job, rows + column * job->row_bytes, block_count, blocks, column);
+        }
         for (int b = 0; b < block_count; b++, dst += block_bytes(LAYOUT) * panel_columns) {
             if (b % blocks_per_header(LAYOUT) == 0) {
                 pack_f16_fields(super_scale_bytes(LAYOUT) / 2, blocks[b], dst, panel_columns);
@@ -296,18 +304,32 @@ static const struct {
                [GGUF_BF16] = {pack_32_bit_fields, FORMAT_BF16},
                GGUF_QUANT_TYPES(LIST_PACKER)};
 
+/* Map a file's pages in one call. That saves page faults, and a prefetch of an unmapped page would be dropped. */
+static void prefault(const uint8_t *src, size_t bytes)
+{
+#ifdef __linux__
+    /* Older headers lack MADV_POPULATE_READ. Kernels before 5.14 refuse it, which does no harm. */
+    enum { POPULATE_READ = 22 };
+    const size_t offset_in_page = (uintptr_t)src % (size_t)sysconf(_SC_PAGESIZE);
+    madvise((void *)(src - offset_in_page), offset_in_page + bytes, POPULATE_READ);
+#endif
+    (void)src, (void)bytes;
+}
+
 /* Pack one thread's share of the panels. */
 static void pack_share(void *context, int thread_index, int thread_count)
 {
     const pack_job *job = context;
     const matrix *weight = job->weight;
     const int64_t panel_count = ceil_div(weight->out_features, job->panel_columns);
-    const int64_t end = panel_count * (thread_index + 1) / thread_count;
-    for (int64_t panel = panel_count * thread_index / thread_count; panel < end; panel++) {
-        const int64_t first_row = panel * job->panel_columns;
-        const int row_count = (int)min_i64(job->panel_columns, weight->out_features - first_row);
-        char *dst = (char *)weight->panels + first_row * weight->column_bytes;
-        packers[job->gguf_type].pack_panel(job, job->rows + (size_t)first_row * job->row_bytes, row_count, dst);
+    const int64_t begin = panel_count * thread_index / thread_count * job->panel_columns;
+    const int64_t end =
+        min_i64(panel_count * (thread_index + 1) / thread_count * job->panel_columns, weight->out_features);
+    prefault(job->rows + (size_t)begin * job->row_bytes, (size_t)(end - begin) * job->row_bytes);
+    for (int64_t row = begin; row < end; row += job->panel_columns) {
+        const int row_count = (int)min_i64(job->panel_columns, end - row);
+        char *panel = (char *)weight->panels + row * weight->column_bytes;
+        packers[job->gguf_type].pack_panel(job, job->rows + (size_t)row * job->row_bytes, row_count, panel);
     }
 }
 
