@@ -29,7 +29,9 @@ enum {
     FEATURES = 6,           /* inputs of the log-linear models below */
     SCAN_TOKENS = 64        /* positions that one vectorised step of the scan tests */
 };
+/* An "order" is an index into this table, and not the n of an n-gram: order 0 is unigrams. */
 static const int32_t MIN_MATCH_LENGTHS[ORDERS] = {1, 2, 3, 5};
+#define BIGRAM_ORDER 1
 #define MAX_CONFIDENCE_LOGIT 8.0
 
 /* Three log-linear models map the features in score_candidates() to a candidate's boost, mass and odds. They are
@@ -38,6 +40,14 @@ static const int32_t MIN_MATCH_LENGTHS[ORDERS] = {1, 2, 3, 5};
 static const float BOOST_WEIGHTS[FEATURES] = {-0.74f, 0.09f, 0.40f, 0.62f, 0.36f, 0.20f};
 static const float MASS_WEIGHTS[FEATURES] = {-2.26f, 0.76f, 1.05f, -0.04f, 0.94f, -0.40f};
 static const float ODDS_WEIGHTS[FEATURES] = {-0.32f, 0.72f, 0.51f, 0.19f, 0.68f, -0.39f};
+/* The next two constants shape a feature of those models, so changing either needs a new fit.
+ *
+ * A match's weight grows with its length only up to this many tokens. Further ones already count in equal_tokens, which
+ * is squared, so without a cap one long match would drown out many shorter ones that agree with each other. */
+#define MAX_WEIGHTED_MATCH_LENGTH 4
+/* Additive smoothing: the weight that is set aside for tokens which followed no match. Without it, a lone unigram match
+ * of weight 1 would give its token the whole share, just as a long match does. */
+#define UNSEEN_TOKENS_WEIGHT 4
 /* Added to the log of boost and mass unless the request is nearly greedy, because sampled answers repeat less. */
 #define SAMPLED_OFFSET (-1.0f)
 
@@ -119,8 +129,12 @@ static void record_match(Search *search, const int32_t *match_end)
     if (index == search->continuation_count)
         search->continuations[search->continuation_count++] = (Continuation){.token = match_end[1]};
     Continuation *next = search->continuations + index;
-    const float weight = (float)(equal_tokens * equal_tokens * (match_length < 4 ? match_length : 4));
-    next->bigram_matches += search->min_order <= 1 && match_length >= 2;
+    const int32_t capped_length = match_length < MAX_WEIGHTED_MATCH_LENGTH ? match_length : MAX_WEIGHTED_MATCH_LENGTH;
+    const float weight = (float)(equal_tokens * equal_tokens * capped_length);
+    /* Once the bigram order is full, only longer matches get here, and counting those would skew the bigram counts. */
+    const int is_collecting_bigrams = search->min_order <= BIGRAM_ORDER;
+    if (is_collecting_bigrams && match_length >= MIN_MATCH_LENGTHS[BIGRAM_ORDER])
+        next->bigram_matches++;
     next->match_length = match_length > next->match_length ? match_length : next->match_length;
     next->equal_tokens = equal_tokens > next->equal_tokens ? equal_tokens : next->equal_tokens;
     next->weight += weight;
@@ -142,8 +156,11 @@ static void scan_answers(const Recall *recall, Search *search)
     for (int64_t from = recall->answers_length - 1 - SCAN_TOKENS; from > -SCAN_TOKENS; from -= SCAN_TOKENS) {
         const int32_t distance = MIN_MATCH_LENGTHS[search->min_order < ORDERS ? search->min_order : ORDERS - 1] - 1;
         const int32_t *tokens = recall->answers + from;
-        if (!mark_matches(tokens, search->suffix, distance < since_start ? distance : since_start, marks) ||
-            search->min_order == ORDERS)
+        const int32_t prefilter_distance = distance < since_start ? distance : since_start;
+        const int32_t has_marks = mark_matches(tokens, search->suffix, prefilter_distance, marks);
+        /* When all orders are full, nothing more is recorded, but the scan still goes on to the oldest answer. A break
+         * would make a lookup faster after common tokens, and then dropping late replies would bias the output. */
+        if (!has_marks || search->min_order == ORDERS)
             continue;
         for (int i = SCAN_TOKENS - 1; i >= 0; i--)
             if (marks[i] && tokens[i + 1] >= 0 && tokens[i + 1] < recall->vocab_size)
@@ -175,7 +192,7 @@ static void score_candidates(Search *search, float offset, Candidates *candidate
             log1pf((float)next->bigram_matches),
             logf((float)next->match_length),
             logf((float)next->equal_tokens),
-            logf(next->weight / (search->total_weight + 4)),
+            logf(next->weight / (search->total_weight + UNSEEN_TOKENS_WEIGHT)),
             logf((float)search->continuation_count),
         };
         const float odds = log_linear(ODDS_WEIGHTS, features, 0);

@@ -34,6 +34,7 @@ from ..filters import (
     edit_fields,
     edit_reply_bytes,
     edit_rows,
+    has_type,
     on_message,
     reencode,
     replace_error_code,
@@ -55,7 +56,9 @@ def _redraft_on_retry(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Answer a repeated STEP with other drafts, although a retry must get the same reply."""
     frame = try_decode(raw)
     if frame is None or not isinstance(frame.message, Row):
-        # The empty edit only makes COMPLETION's checksum match the changed ROW.
+        # `edit_rows` below works through `edit_reply_bytes`, which leaves the changed reply in `peer.memory["block"]`.
+        # Given the COMPLETION that follows, that filter takes the reply out again and corrects the checksum. That is
+        # all that is wanted here, so the edit is empty.
         return edit_reply_bytes(lambda block, layout: None)(peer, raw) if "block" in peer.memory else [raw]
     seen = peer.memory.setdefault("seen", set())
     if frame.prefix.key not in seen:
@@ -97,7 +100,7 @@ def _split_reply_by_token(peer: FilteredPeer, frame: Frame) -> list[bytes] | Non
     assert isinstance(row, Row)
     if int.from_bytes(bytes(frame.bodies[0][:4]), "little") % 2 or row.depth < 2:
         return None
-    layout = ReplyLayout(row.depth, row.support, 1000)
+    layout = ReplyLayout(row.depth, row.support, VOCAB_SIZE)
     data = b"".join(bytes(body) for body in frame.bodies)
     frames = []
     for index in range(layout.depth):
@@ -113,10 +116,10 @@ def _split_reply_by_token(peer: FilteredPeer, frame: Frame) -> list[bytes] | Non
 
 def _send_completion_first(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     """Hold a ROW back until its COMPLETION has been sent."""
-    if raw[6] == MessageType.ROW:
+    if has_type(raw, MessageType.ROW):
         peer.memory["row"] = raw
         return []
-    if raw[6] == MessageType.COMPLETION and "row" in peer.memory:
+    if has_type(raw, MessageType.COMPLETION) and "row" in peer.memory:
         return [raw, peer.memory.pop("row")]
     return [raw]
 
@@ -141,6 +144,13 @@ def _remember_session(peer: FilteredPeer, raw: bytes) -> list[bytes]:
     return [raw]
 
 
+_SEEDED_ANCHOR_MODULUS = 899
+"""Brings the sum of a token and a 64-bit seed back into the vocabulary.
+
+Any number up to `VOCAB_SIZE` would do, as long as the seeds that a case compares leave different remainders.
+"""
+
+
 class _WrongSamplingDrafter(ReferenceDrafter):
     """A drafter whose sampling uses the wrong inputs, in the way that `bug` selects.
 
@@ -162,7 +172,9 @@ class _WrongSamplingDrafter(ReferenceDrafter):
         if self._bug == "round":
             return super()._row(replace(item, round=1), policy, index)
         if self._bug == "distribution":
-            return super()._row(replace(item, anchor_token=(item.anchor_token + policy.seed) % 899), policy, index)
+            # The reference drafter derives its distribution from the anchor token.
+            seeded_anchor = (item.anchor_token + policy.seed) % _SEEDED_ANCHOR_MODULUS
+            return super()._row(replace(item, anchor_token=seeded_anchor), policy, index)
         if self._bug == "one-hot":
             return super()._row(item, replace(policy, one_hot=False), index)
         return super()._row(item, policy, index)
@@ -185,7 +197,8 @@ class _PatchedDrafter(ReferenceDrafter):
         return super().expire(heard_ns + int((now_ns - heard_ns) * self._clock_speed))
 
 
-_SHARED: list[ReferenceDrafter] = []
+_AWAITING_SECOND_CONNECTION: list[ReferenceDrafter] = []
+"""The drafter that has been handed out only once so far, if there is one."""
 
 
 def _make_shared_drafter() -> ReferenceDrafter:
@@ -194,11 +207,13 @@ def _make_shared_drafter() -> ReferenceDrafter:
     A drafter is handed out a second time only if it has received nothing after time 0, where each case's clock starts.
     That keeps it from being carried into later cases.
     """
-    if not _SHARED or _SHARED[-1].connection._liveness.heard_ns != 0 or len(_SHARED) > 1:
-        _SHARED[:] = [_make_reference()]
-        return _SHARED[-1]
-    _SHARED.append(_SHARED[-1])
-    return _SHARED[-1]
+    if _AWAITING_SECOND_CONNECTION:
+        drafter = _AWAITING_SECOND_CONNECTION.pop()
+        if drafter.connection._liveness.heard_ns == 0:
+            return drafter
+    drafter = _make_reference()
+    _AWAITING_SECOND_CONNECTION.append(drafter)
+    return drafter
 
 
 _OUTGOING: tuple[tuple[str, str, Filter], ...] = (
