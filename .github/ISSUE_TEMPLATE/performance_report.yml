@@ -8,6 +8,7 @@ body:
       description: >-
         Run the command on an idle machine, and paste the file `dspark-report.md` that it writes. It measures for about
         five minutes. The file describes your hardware, and holds none of your prompts, paths or host names.
+        Add `--target MODEL` to check that your model runs correctly too.
     validations:
       required: true
   - type: textarea

@@ -1,6 +1,7 @@
 """`dspark bench report`: a one-page report on a machine's speed, for users to share. It runs on every system.
 
-The report holds nothing private: no path, no name of a host or of a model, and only dspark's own prompts.
+The report holds nothing private: no path, no name of a host or of a model, and only dspark's own prompts. This
+process runs no kernel and loads no model, so it outlives their crashes and can report them.
 """
 
 from __future__ import annotations
@@ -11,10 +12,11 @@ import subprocess
 import sys
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import count
+from dataclasses import dataclass, field
+from functools import partial
 from statistics import median
 from typing import Any
 
@@ -22,7 +24,11 @@ from dspark import __version__, native, system
 from dspark.app.options.settings import Http, ModelOptions
 from dspark.app.serving import cores, default_pair, model_setup, process_setup
 from dspark.errors import UserError
+from dspark.lab.bench import model_runs
+from dspark.lab.bench.isolation import CrashError, call_isolated
+from dspark.lab.bench.model_checks import Finding, Findings, Verdict, check_model, judge_drafts, report_error
 from dspark.lab.bench.perplexity import OWN_TEXT
+from dspark.lab.bench.report import Log, format_figures, repeat_for
 from dspark.lab.bench.serial_time import PassLogs, pass_logs
 from dspark.lab.bench.streamed_completions import Answer, ask, call
 from dspark.models.engines.engine import ModelEngine
@@ -37,33 +43,63 @@ from dspark.training.held_out import PROMPT_SETS, chat
 PROMPT_TOKENS = 128
 ANSWER_TOKENS = 96
 SERIAL_NOTE = "The serial time is the part of a step with drafts that lies outside the passes of both models."
-Log = Callable[[str], None]
+DRAFTS_QUESTION = "Do drafts leave the text unchanged?"
+Arms = dict[bool, list[Answer]]
+"""The answers to the same prompts, by whether they had drafts."""
 
 
-def page(target: str | None, seconds: float, log: Log) -> str:
-    """Return the report in Markdown.
+@dataclass(slots=True)
+class Report:
+    """The measurements as Markdown by their headings, and the findings of the checks."""
 
-    The gain of drafts is measured with `target`, or with the default model if that is None. Raises UserError.
+    sections: dict[str, str]
+    findings: Findings = field(default_factory=dict)
+
+    @property
+    def has_failed(self) -> bool:
+        return any(finding.verdict is Verdict.FAILED for finding in self.findings.values())
+
+    def as_page(self) -> str:
+        """Return the page in Markdown. The checks come last, where a terminal still shows them."""
+        sections = dict(self.sections)
+        if self.findings:
+            lines = [f"- {question} **{one.verdict}**: {one.reason}." for question, one in self.findings.items()]
+            counts = Counter(finding.verdict for finding in self.findings.values())
+            totals = ", ".join(f"{counts[verdict]} {verdict}" for verdict in Verdict if counts[verdict])
+            sections["Checks"] = "\n".join([*lines, "", f"In all: {totals}."])
+        body = "".join(f"\n## {heading}\n\n{text}\n" for heading, text in sections.items())
+        return f"# dspark {__version__} on one machine\n{body}"
+
+
+def run(target: str | None, seconds: float, log: Log) -> Report:
+    """Measure the machine, and check `target` if there is one. Raises UserError.
+
+    The gain of drafts is measured with `target`, or else with the default model. Child processes call `log` too, so it
+    must be picklable.
     """
-    usual, _ = default_pair.choose(ModelOptions(default_pair.TARGET), Http(), "{}", lambda name: False)
-    process_setup.prepare(usual)
-    engine = model_setup.open_engine(usual)
-    served = engine if target is None else model_setup.describe(ModelOptions(target)).engine
-    sections = {
-        "The machine": as_markdown(_machine()),
-        f"Speed by threads, with {_sizes(engine)}": as_markdown(_by_threads(engine, 0.3 * seconds, log)),
-    }
-    with pass_logs() as logs, _served(target, logs, log) as url:
-        facts = call(url, "/version")["engine"]
-        how = ", ".join(f"{key} {facts[key]}" for key in ("engine", "kernels", "dtype", "num_speculative_tokens"))
-        gains = as_markdown(_gains(url, logs, seconds, log))
-        sections[f"The gain of drafts, with {_sizes(served)}"] = f"{how}\n\n{gains}\n\n{SERIAL_NOTE}"
-    return f"# dspark {__version__} on one machine\n" + "".join(f"\n## {k}\n\n{v}\n" for k, v in sections.items())
-
-
-def _sizes(engine: ModelEngine) -> str:
-    model = engine.description
-    return f"{engine.weight_bytes() / 1e9:.2f} GB of weights in {model.layers} layers of width {model.hidden_size}"
+    model = None
+    if target is not None:
+        log("opening the model")
+        model = call_isolated(partial(model_runs.prepare, target, log))
+    report = Report({"The machine": as_markdown(_machine())})
+    try:
+        default_sizes, speeds = call_isolated(partial(_time_default_model, 0.3 * seconds, log))
+        report.sections[f"Speed by threads, with {default_sizes}"] = as_markdown(speeds)
+    except CrashError as error:
+        default_sizes = "the default model"
+        report.findings["Does the default model run?"] = report_error(error, "the packed engine", log)
+    try:
+        gains, drafts = _measure_drafts(model, seconds, log)
+        report.sections[f"The gain of drafts, with {model.sizes if model else default_sizes}"] = gains
+    except UserError as error:
+        report.findings["Does the server answer?"] = report_error(error, "`dspark serve`", log)
+        drafts = Finding(Verdict.NOT_CHECKED, "this needs the server")
+    if model:
+        findings, speeds = check_model(model, 0.01 * seconds, log)
+        report.sections[f"Speed by engine on the CPU, with {model.sizes}"] = as_markdown(speeds)
+        report.findings.update(findings)
+        report.findings[DRAFTS_QUESTION] = drafts
+    return report
 
 
 def _machine() -> Rows:
@@ -88,6 +124,14 @@ def thread_counts(chosen: int, physical: int, cpus: int) -> list[int]:
     return sorted({chosen, physical, cpus, *(1 << n for n in range(cpus.bit_length()))})
 
 
+def _time_default_model(seconds: float, log: Log) -> tuple[str, Rows]:
+    """Return the default model's sizes, and its speed by threads."""
+    options, _ = default_pair.choose(ModelOptions(default_pair.TARGET), Http(), "{}", lambda name: False)
+    process_setup.prepare(options)
+    engine = model_setup.open_engine(options)
+    return model_runs.describe_sizes(engine), _by_threads(engine, seconds, log)
+
+
 def _by_threads(engine: ModelEngine, seconds: float, log: Log) -> Rows:
     """Time prefill and decode for each thread count. The counts alternate, so that drift of the machine cancels."""
     text = engine.source.tokenizer().encode(OWN_TEXT.read_text("utf-8"))[: PROMPT_TOKENS + 6]
@@ -104,7 +148,7 @@ def _by_threads(engine: ModelEngine, seconds: float, log: Log) -> Rows:
     counts = thread_counts(step_library.threads(), len(topology.cores()), len(system.allowed_cpus()))
     log(f"timing passes on {', '.join(map(str, counts))} threads, for {seconds:.0f} s")
     timed: dict[int, list[list[float]]] = {threads: [] for threads in counts}
-    for _ in _repeat_for(seconds):
+    for _ in repeat_for(seconds):
         for threads in counts:
             model.use_threads(threads)
             timed[threads].append([_seconds(case) for case in cases])
@@ -113,30 +157,53 @@ def _by_threads(engine: ModelEngine, seconds: float, log: Log) -> Rows:
     ]
     for threads, repetitions in timed.items():
         prompt, one, six, reading = map(median, zip(*repetitions, strict=True))
-        rows.append([threads, round(PROMPT_TOKENS / prompt), *_rounded(1 / one, six / one, weights / 1e9 / reading)])
+        figures = format_figures(1 / one, six / one, weights / 1e9 / reading)
+        rows.append([threads, round(PROMPT_TOKENS / prompt), *figures])
     return rows
 
 
-def _gains(url: str, logs: PassLogs, seconds: float, log: Log) -> Rows:
-    """Measure the speedup by answering each prompt with and without drafts, in alternating order."""
+def _measure_drafts(model: model_runs.PreparedModel | None, seconds: float, log: Log) -> tuple[str, Finding]:
+    """Serve the model. Return the section on the gain of drafts, and whether they have left the text unchanged."""
+    is_chat = model is None or model.has_chat_template
+    with pass_logs() as logs, _served(model.target if model else None, logs, log) as url:
+        facts = call(url, "/version")["engine"]
+        answers = {temperature: _ask_both_ways(url, temperature, is_chat, 0.3 * seconds, log) for temperature in (0, 1)}
+        gains = as_markdown(_tabulate_gains(answers, logs))
+    how = ", ".join(f"{key} {facts[key]}" for key in ("engine", "kernels", "dtype", "num_speculative_tokens"))
+    greedy = answers[0]
+    finding = judge_drafts(greedy[False], greedy[True], facts["engine"], facts["dtype"])
+    return f"{how}\n\n{gains}\n\n{SERIAL_NOTE}", finding
+
+
+def _ask_both_ways(url: str, temperature: int, is_chat: bool, seconds: float, log: Log) -> Arms:
+    """Have each prompt answered with and without drafts, in alternating order."""
+
+    def answer(question: str, **fields: object) -> Answer:
+        body = chat(question) if is_chat else {"prompt": f"Question: {question}\nAnswer:"}
+        return ask(url, {**body, "temperature": temperature, **fields})
+
+    log(f"answering with and without drafts at temperature {temperature}, for {seconds:.0f} s")
     prompts = PROMPT_SETS["people"]
+    arms: Arms = {False: [], True: []}
+    answer("Say hello.", max_tokens=16)
+    for repetition in repeat_for(seconds):
+        prompt = prompts[repetition % len(prompts)]
+        for drafts in (repetition % 2 == 0, repetition % 2 == 1):
+            # With a salt of its own, an answer gets nothing from an earlier one.
+            salt = f"{temperature} {repetition} {drafts}"
+            arms[drafts].append(answer(prompt, max_tokens=ANSWER_TOKENS, dspark_speculate=drafts, cache_salt=salt))
+    return arms
+
+
+def _tabulate_gains(arms_by_temperature: dict[int, Arms], logs: PassLogs) -> Rows:
     rows: list[Sequence[object]] = [
         ["temperature", "prompts", "alone, tokens/s", "with drafts", "gain", "tokens per step", "serial ms per step"]
     ]
-    for temperature in (0, 1):
-        log(f"answering with and without drafts at temperature {temperature}, for {0.3 * seconds:.0f} s")
-        arms: dict[bool, list[Answer]] = {False: [], True: []}
-        ask(url, {**chat("Say hello."), "temperature": temperature, "max_tokens": 16})
-        for repetition in _repeat_for(0.3 * seconds):
-            for drafts in (repetition % 2 == 0, repetition % 2 == 1):
-                fields = {"temperature": temperature, "max_tokens": ANSWER_TOKENS, "dspark_speculate": drafts}
-                # With a salt of its own, an answer gets nothing from an earlier one.
-                salt = {"cache_salt": f"{temperature} {repetition} {drafts}"}
-                arms[drafts].append(ask(url, {**chat(prompts[repetition % len(prompts)]), **fields, **salt}))
+    for temperature, arms in arms_by_temperature.items():
         tokens = {drafts: sum(one.completion_tokens for one in arm) for drafts, arm in arms.items()}
         alone, drafted = (tokens[drafts] / sum(one.total_s for one in arm) for drafts, arm in arms.items())
         steps = tokens[True] - sum(one.speculation.get("accepted", 0) for one in arms[True])
-        figures = _rounded(alone, drafted, drafted / alone, tokens[True] / steps)
+        figures = format_figures(alone, drafted, drafted / alone, tokens[True] / steps)
         serial_ms = [ms for ms in logs.serial_ms_per_step(arms[True]) if ms is not None]
         rows.append([temperature, len(arms[True]), *figures, f"{median(serial_ms):.2f}" if serial_ms else "-"])
     return rows
@@ -178,20 +245,7 @@ def _served(target: str | None, logs: PassLogs, log: Log) -> Iterator[str]:
             server.wait()
 
 
-def _repeat_for(seconds: float) -> Iterator[int]:
-    """Yield the numbers of repetitions until `seconds` have passed, and at least one."""
-    end = time.monotonic() + seconds
-    for repetition in count():
-        yield repetition
-        if time.monotonic() >= end:
-            return
-
-
 def _seconds(work: Callable[[], object]) -> float:
     started = time.perf_counter()
     work()
     return time.perf_counter() - started
-
-
-def _rounded(*figures: float) -> list[str]:
-    return [f"{figure:.{2 if figure < 10 else 1}f}" for figure in figures]

@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Iterator, Sequence
+from itertools import count
+
+Log = Callable[[str], None]
 
 
 def three_quartiles(values: Sequence[float]) -> list[float]:
@@ -15,3 +19,16 @@ def three_quartiles(values: Sequence[float]) -> list[float]:
 def spread(values: Sequence[float]) -> list[float]:
     """First and third quartile."""
     return three_quartiles(values)[::2]
+
+
+def format_figures(*figures: float) -> list[str]:
+    return [f"{figure:.{2 if figure < 10 else 1}f}" for figure in figures]
+
+
+def repeat_for(seconds: float) -> Iterator[int]:
+    """Yield the numbers of repetitions until `seconds` have passed, and at least one."""
+    end = time.monotonic() + seconds
+    for repetition in count():
+        yield repetition
+        if time.monotonic() >= end:
+            return

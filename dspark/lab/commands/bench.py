@@ -221,7 +221,11 @@ def bench_spec(
 def bench_report(
     output: Annotated[Path, typer.Option(help="The page to write, in Markdown.")] = Path("dspark-report.md"),
     target: Annotated[
-        str | None, typer.Option(help="Measure the gain of drafts with this model, in place of the default one.")
+        str | None,
+        typer.Option(
+            help="Measure the gain of drafts with this model, in place of the default one. Also check that it runs "
+            "correctly on each engine and instruction set, which takes extra time. A failed check gives exit status 1."
+        ),
     ] = None,
     seconds: Annotated[float, typer.Option(min=1, max=3600, help="About how long to measure.")] = 300,
 ) -> None:
@@ -231,9 +235,12 @@ def bench_report(
     if not output.parent.is_dir() or output.is_dir() or not os.access(output.parent, os.W_OK):
         raise typer.BadParameter("name a file in a directory that can be written", param_hint="--output")
     with exit_on_signals():
-        page = machine_report.page(target, seconds, progress)
+        report = machine_report.run(target, seconds, progress)
+    page = report.as_page()
     output.write_text(page, "utf-8")
     typer.echo(f"{page}\nwrote {output}; nothing was sent")
+    if report.has_failed:
+        raise typer.Exit(1)
 
 
 _MAX_PASS_TOKENS = 4096

@@ -28,5 +28,10 @@ def test_the_page_has_its_figures_and_nothing_of_the_user(packed_pair, tmp_path)
     assert re.search(r"^\| 1 \| \d+ \| [\d.]+ \| [\d.]+ \| [\d.]+ \|$", page, re.MULTILINE)
     assert len(re.findall(r"^\| [01] \| \d+( \| [\d.]+){4} \| ([\d.]+|-) \|$", page, re.MULTILINE)) == 2
     assert "engine packed" in page
+    assert re.search(r"^\| packed \(plain\) \| [\d.]+ \| [\d.]+ \|$", page, re.MULTILINE)
+    assert "Is the perplexity sane? **inconclusive**" in page  # the weights are random
+    assert re.search(r"Does torch agree with .*\*\*passed", page)
+    assert re.search(r"Does llama.cpp agree with .*\*\*not checked", page)
+    assert "Do drafts leave the text unchanged?" in page
     words = set(re.findall(r"[\w.-]+", page))
     assert words.isdisjoint({"my-secret-model", "target", tmp_path.name, getpass.getuser(), socket.gethostname()})
