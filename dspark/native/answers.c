@@ -133,8 +133,7 @@ static void record_match(Search *search, const int32_t *match_end)
     const float weight = (float)(equal_tokens * equal_tokens * capped_length);
     /* Once the bigram order is full, only longer matches get here, and counting those would skew the bigram counts. */
     const int is_collecting_bigrams = search->min_order <= BIGRAM_ORDER;
-    if (is_collecting_bigrams && match_length >= MIN_MATCH_LENGTHS[BIGRAM_ORDER])
-        next->bigram_matches++;
+    next->bigram_matches += is_collecting_bigrams && match_length >= MIN_MATCH_LENGTHS[BIGRAM_ORDER] ? 1 : 0;
     next->match_length = match_length > next->match_length ? match_length : next->match_length;
     next->equal_tokens = equal_tokens > next->equal_tokens ? equal_tokens : next->equal_tokens;
     next->weight += weight;
