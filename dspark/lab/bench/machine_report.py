@@ -25,7 +25,7 @@ from dspark.app.options.settings import Http, ModelOptions
 from dspark.app.serving import cores, default_pair, model_setup, process_setup
 from dspark.errors import UserError
 from dspark.lab.bench import model_runs
-from dspark.lab.bench.isolation import CrashError, call_isolated
+from dspark.lab.bench.isolation import CrashError, call_isolated, log_from_child
 from dspark.lab.bench.model_checks import Finding, Findings, Verdict, check_model, judge_drafts, report_error
 from dspark.lab.bench.perplexity import OWN_TEXT
 from dspark.lab.bench.report import Log, format_figures, repeat_for
@@ -74,16 +74,15 @@ class Report:
 def run(target: str | None, seconds: float, log: Log) -> Report:
     """Measure the machine, and check `target` if there is one. Raises UserError.
 
-    The gain of drafts is measured with `target`, or else with the default model. Child processes call `log` too, so it
-    must be picklable.
+    The gain of drafts is measured with `target`, or else with the default model.
     """
     model = None
     if target is not None:
         log("opening the model")
-        model = call_isolated(partial(model_runs.prepare, target, log))
+        model = call_isolated(partial(model_runs.prepare, target))
     report = Report({"The machine": as_markdown(_machine())})
     try:
-        default_sizes, speeds = call_isolated(partial(_time_default_model, 0.3 * seconds, log))
+        default_sizes, speeds = call_isolated(partial(_time_default_model, 0.3 * seconds))
         report.sections[f"Speed by threads, with {default_sizes}"] = as_markdown(speeds)
     except CrashError as error:
         default_sizes = "the default model"
@@ -124,12 +123,12 @@ def thread_counts(chosen: int, physical: int, cpus: int) -> list[int]:
     return sorted({chosen, physical, cpus, *(1 << n for n in range(cpus.bit_length()))})
 
 
-def _time_default_model(seconds: float, log: Log) -> tuple[str, Rows]:
+def _time_default_model(seconds: float) -> tuple[str, Rows]:
     """Return the default model's sizes, and its speed by threads."""
     options, _ = default_pair.choose(ModelOptions(default_pair.TARGET), Http(), "{}", lambda name: False)
     process_setup.prepare(options)
     engine = model_setup.open_engine(options)
-    return model_runs.describe_sizes(engine), _by_threads(engine, seconds, log)
+    return model_runs.describe_sizes(engine), _by_threads(engine, seconds, log_from_child)
 
 
 def _by_threads(engine: ModelEngine, seconds: float, log: Log) -> Rows:

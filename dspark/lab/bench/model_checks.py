@@ -59,7 +59,7 @@ class Finding:
 Findings = dict[str, Finding]
 """Findings by the question that each answers."""
 Outcome = Measurement | Finding
-"""What a run has measured, or why it has not."""
+"""A run's measurement, or the reason why there is none."""
 
 
 def check_model(model: PreparedModel, timing_s: float, log: Log) -> tuple[Findings, Rows]:
@@ -179,8 +179,8 @@ def judge_agreement(reference: Measurement, other: Measurement) -> Finding:
     """Compare two backends by their mean KL divergence, which shows errors that cancel out in a perplexity."""
     token_count = len(other.distributions)
     smallest_probability = np.finfo(np.float64).tiny
-    p = reference.distributions[:token_count].clip(min=smallest_probability)
-    q = other.distributions.clip(min=smallest_probability)
+    p = np.maximum(reference.distributions[:token_count], smallest_probability)
+    q = np.maximum(other.distributions, smallest_probability)
     divergence = float((p * np.log(p / q)).sum(axis=1).mean())
     figures = f"KL divergence {divergence:.4f} nats over {token_count} tokens, limit {MAX_DIVERGENCE_NATS}"
     if token_count == len(reference.distributions):

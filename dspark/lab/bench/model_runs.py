@@ -14,13 +14,13 @@ from statistics import median
 from typing import Any, cast
 
 import numpy as np
-from numpy.typing import NDArray
 
 from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import cores, model_setup, process_setup
 from dspark.errors import UserError
+from dspark.lab.bench.isolation import log_from_child
 from dspark.lab.bench.perplexity import OWN_TEXT, predictions
-from dspark.lab.bench.report import Log, repeat_for
+from dspark.lab.bench.report import repeat_for
 from dspark.lab.bench.timed_passes import milliseconds
 from dspark.models.engines import register
 from dspark.models.engines.engine import LLAMA, ModelEngine
@@ -62,7 +62,7 @@ class PreparedModel:
     text_ids: Sequence[int]
     """The scored tokens, which follow the prompt."""
     obstacles: dict[str, str | None]
-    """For each engine, why it cannot run the model, in words that hold nothing private."""
+    """The reason why each engine cannot run the model, if there is one, in words that hold nothing private."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,12 +93,12 @@ class Speed:
 
 @dataclass(frozen=True, slots=True)
 class Measurement:
-    """How a backend predicted the text. `distributions` is [scored tokens, `TOKEN_BUCKETS`]."""
+    """A backend's predictions of the text. `distributions` is [scored tokens, `TOKEN_BUCKETS`]."""
 
     perplexity: float
     mean_log_rank: float
     """The mean logarithm of the right token's rank. Unlike the perplexity, it does not depend on confidence."""
-    distributions: NDArray[np.float64]
+    distributions: list[list[float]]
     speed: Speed | None = None
 
 
@@ -107,7 +107,7 @@ def describe_sizes(engine: ModelEngine) -> str:
     return f"{engine.weight_bytes() / 1e9:.2f} GB of weights in {model.layers} layers of width {model.hidden_size}"
 
 
-def prepare(target: str, log: Log) -> PreparedModel:
+def prepare(target: str) -> PreparedModel:
     """Download the model, tokenize the text, and ask each engine whether it can run. Raises UserError."""
     _configure_process(PLAIN)
     engine = model_setup.open_engine(ModelOptions(target))
@@ -122,7 +122,7 @@ def prepare(target: str, log: Log) -> PreparedModel:
         has_chat_template=tokenizer.has_chat_template,
         prompt_ids=prompt_ids,
         text_ids=tokenizer.encode(OWN_TEXT.read_text("utf-8"))[:scored_tokens],
-        obstacles={name: _find_obstacle(engine.source, name, log) for name in register.ENGINES},
+        obstacles={name: _find_obstacle(engine.source, name) for name in register.ENGINES},
     )
 
 
@@ -146,7 +146,7 @@ def encode_prompt(tokenizer: ChatTokenizer) -> list[int]:
     return tokenizer.encode(prompt)
 
 
-def _find_obstacle(source: TargetSource, engine_name: str, log: Log) -> str | None:
+def _find_obstacle(source: TargetSource, engine_name: str) -> str | None:
     if engine_name == "torch" and not packages.has("torch"):
         return "torch is not installed"
     if engine_name == LLAMA and source.path.is_dir():
@@ -156,7 +156,7 @@ def _find_obstacle(source: TargetSource, engine_name: str, log: Log) -> str | No
     try:
         weight_bytes = _choose_engine(source, engine_name).weight_bytes()
     except UserError as error:
-        log(str(error))
+        log_from_child(str(error))
         return "the engine refuses this model, for a reason that the terminal shows"
     if weight_bytes > _MAX_MEMORY_SHARE * free_bytes():
         return f"too little memory is free for {weight_bytes / 1e9:.1f} GB of weights"
@@ -180,9 +180,9 @@ def measure(
     for log_p, token in islice(predictions(loaded, ids, len(ids)), len(model.prompt_ids) - 1, None):
         losses.append(-log_p[token])
         ranks.append(1 + np.count_nonzero(log_p > log_p[token]))
-        distributions.append(np.bincount(buckets, weights=np.exp(log_p)))
+        distributions.append(np.bincount(buckets, weights=np.exp(log_p)).tolist())
     speed = _time_passes(loaded, model.text_ids, timing_s) if timing_s else None
-    return Measurement(float(np.exp(np.mean(losses))), float(np.log(ranks).mean()), np.array(distributions), speed)
+    return Measurement(float(np.exp(np.mean(losses))), float(np.log(ranks).mean()), distributions, speed)
 
 
 def _configure_process(instructions: str) -> None:

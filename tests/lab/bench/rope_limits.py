@@ -13,7 +13,7 @@ from dspark.native.step_library import usable_instructions
 
 
 def main(target, *factors):
-    model = call_isolated(partial(prepare, target, print))
+    model = call_isolated(partial(prepare, target))
     backend = Backend("packed", usable_instructions()[-1])
     healthy = call_isolated(partial(measure, model, backend))
     changes = [RopeChange(f"{factor} times the base", float(factor)) for factor in factors]

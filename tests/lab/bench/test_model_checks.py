@@ -4,7 +4,6 @@ import os
 import shutil
 import subprocess
 import sys
-import time
 from dataclasses import replace
 from functools import partial
 
@@ -24,7 +23,7 @@ from dspark.targets.source import open_target
 
 SANITY = "Is the perplexity sane?"
 ROPE = "Does the RoPE fit the weights?"
-HEALTHY = Measurement(20.0, 1.5, np.array([[0.9, 0.1, 0.0]]), Speed(100.0, 10.0))
+HEALTHY = Measurement(20.0, 1.5, [[0.9, 0.1, 0.0]], Speed(100.0, 10.0))
 WITHOUT_TORCH = """
 from dspark.models.engines import register
 del register.ENGINES["torch"]
@@ -70,7 +69,7 @@ def check_with_results(monkeypatch, results, obstacles=()):
     ("run", "result", "question", "verdict"),
     [
         ("packed (avx_vnni)", CrashError("crashed"), "Does packed (avx_vnni) agree with packed (avx2)?", "FAILED"),
-        ("packed (avx2)", replace(HEALTHY, distributions=np.array([[0.5, 0, 0.5]])), "Does packed (avx2)", "FAILED"),
+        ("packed (avx2)", replace(HEALTHY, distributions=[[0.5, 0, 0.5]]), "Does packed (avx2)", "FAILED"),
         ("packed (plain)", replace(HEALTHY, perplexity=np.nan), "Does packed (plain)", "FAILED"),
         ("llama.cpp", UserError("cannot read /home/secret"), "Does llama.cpp", "FAILED"),
         ("torch", subprocess.TimeoutExpired("/home/secret", 1), "Does torch", "not checked"),
@@ -108,11 +107,34 @@ def test_an_engine_does_not_pass_by_agreeing_with_itself(monkeypatch):
     assert {finding.verdict for finding in findings.values()} == {Verdict.NOT_CHECKED}
 
 
-def test_a_crash_and_a_hang_end_only_the_child():
+CHILD_FUNCTIONS = """
+import os, time
+from dspark.errors import UserError
+
+def act(action: str) -> float:
+    if action == "crash":
+        os.abort()
+    if action == "hang":
+        time.sleep(3600)
+    if action == "refuse":
+        raise UserError("refused")
+    return float(action)
+"""
+
+
+def test_every_ending_of_a_child_reaches_its_caller(tmp_path, monkeypatch):
+    (tmp_path / "child_functions.py").write_text(CHILD_FUNCTIONS)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    from child_functions import act
+
+    assert np.isnan(call_isolated(partial(act, "nan")))
+    with pytest.raises(UserError, match="refused"):
+        call_isolated(partial(act, "refuse"))
     with pytest.raises(CrashError, match="Abort"):
-        call_isolated(os.abort)
+        call_isolated(partial(act, "crash"))
     with pytest.raises(subprocess.TimeoutExpired):
-        call_isolated(partial(time.sleep, 3600), timeout_s=0.01)
+        call_isolated(partial(act, "hang"), timeout_s=0.01)
 
 
 @pytest.mark.parametrize(
