@@ -1,4 +1,4 @@
-"""What drafting needs to know of a tokenizer, in a form that loads a hundred times as fast as the tokenizer does.
+"""What drafting needs to know of a tokenizer, in a form that loads much faster than the tokenizer.
 
 Building a tokenizer takes seconds for a large vocabulary, mostly for its merges. Comparing two vocabularies needs none
 of those. So the bytes of all tokens are cached on disk, under the digest of the files that they come from.
@@ -74,16 +74,16 @@ class TokenTable(msgspec.Struct, dict=True):
         get other tokens than from the tokenizer, so use this only for drafts.
         """
         words = (text[start:end].encode() for start, end in self._word_splitter.encode(text).offsets)
-        return [self._ids[piece] for word in words for piece in self._merge(word) if piece in self._ids]
+        return [self.ids[piece] for word in words for piece in self._merge(word) if piece in self.ids]
 
     def _merge(self, word: bytes) -> list[bytes]:
         """Split a word into its bytes, and keep merging the neighbours that give the lowest id."""
-        if word in self._ids:
+        if word in self.ids:
             return [word]
         parts = [bytes([byte]) for byte in word]
         while len(parts) > 1:
             rank, index = min(
-                (self._ids.get(left + right, inf), at) for at, (left, right) in enumerate(pairwise(parts))
+                (self.ids.get(left + right, inf), at) for at, (left, right) in enumerate(pairwise(parts))
             )
             if rank == inf:
                 break
@@ -91,7 +91,8 @@ class TokenTable(msgspec.Struct, dict=True):
         return parts
 
     @cached_property
-    def _ids(self) -> dict[bytes, int]:
+    def ids(self) -> dict[bytes, int]:
+        """The token of each piece."""
         return {piece: token for token, piece in enumerate(self.pieces) if piece}
 
     @cached_property

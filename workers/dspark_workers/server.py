@@ -44,9 +44,9 @@ from dspark_proto.transports import Security, ServerTransport, TransportError, o
 from dspark_proto.transports.dialer import hides
 from dspark_proto.transports.endpoint import scheme_of
 from dspark_workers import activity
+from dspark_workers.draft_savings import gains_from_five_bits, gains_from_shortlist
 from dspark_workers.health import Health, served
 from dspark_workers.idle_work import WorkAhead
-from dspark_workers.precision import gains_from_five_bits
 from dspark_workers.worker import Worker
 
 if TYPE_CHECKING:
@@ -226,7 +226,8 @@ def build(settings: WorkerSettings, at_exit: AtExit = lambda close: None) -> Wor
             loading, engine_options=replace(loading.engine_options, n_gpu_layers=plan.gpu_layers.offloaded)
         )
     spec.download()
-    loading = _choose_precision(settings, target, spec, loading)
+    if isinstance(spec, ModelSpec):
+        loading = _choose_savings(settings, target, spec, loading)
     if settings.parent_pid is None:  # `serve` has said it
         read = str(context)
         if context.tokens == spec.draft_window:
@@ -235,13 +236,16 @@ def build(settings: WorkerSettings, at_exit: AtExit = lambda close: None) -> Wor
     return _worker(settings, target, kind, spec, loading, at_exit)
 
 
-def _choose_precision(
-    settings: WorkerSettings, target: TargetOutline, spec: DrafterSpec, loading: LoadSettings
+def _choose_savings(
+    settings: WorkerSettings, target: TargetOutline, spec: ModelSpec, loading: LoadSettings
 ) -> LoadSettings:
-    """Give a server's own draft model 5 bits where that pays. A paired machine's host chooses its precision."""
-    is_paired = settings.draft_turns is not None
+    """Return the settings with the shortlist and the precision that make this draft model's target fastest."""
+    engine = spec.engine(loading.options)
+    if loading.shortlist is None and not gains_from_shortlist(engine, target):
+        loading = replace(loading, shortlist=0)
+    is_paired = settings.draft_turns is not None  # then its host chooses the precision
     target_waits = settings.parent_pid is not None and not is_paired and not loading.work_ahead
-    if target_waits and isinstance(spec, ModelSpec) and gains_from_five_bits(spec.engine(loading.options), target):
+    if target_waits and gains_from_five_bits(spec, engine, target):
         return replace(loading, engine_options=replace(loading.engine_options, draft_quantization=FIVE_BITS))
     return loading
 

@@ -30,8 +30,11 @@ class Vocabulary:
         self.tokenizer = tokenizer
         self.pieces = tokenizer.pieces[:size] + [b""] * (size - len(tokenizer.pieces))
         self.controls = {token: text for token, text in tokenizer.special_texts.items() if token < size}
-        # Of two tokens with the same bytes the later is the usual one: SentencePiece's single bytes come first.
-        self.ids = {piece: token for token, piece in enumerate(self.pieces) if piece}
+        if isinstance(tokenizer, TokenTable) and len(tokenizer.pieces) <= size:
+            self.ids = tokenizer.ids
+        else:
+            # Of two tokens with the same bytes the later is the usual one: SentencePiece's single bytes come first.
+            self.ids = {piece: token for token, piece in enumerate(self.pieces) if piece}
         self._longest = max(map(len, self.ids))
         self.spell = lru_cache(REMEMBERED_WORDS)(self._spell)
         self.first = lru_cache(REMEMBERED_WORDS)(self._first)

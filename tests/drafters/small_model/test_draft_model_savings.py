@@ -16,7 +16,7 @@ from dspark.sampling.philox import Keys
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from dspark_proto import Lane
-from dspark_workers import precision, server
+from dspark_workers import draft_savings, server
 from dspark_workers.chain import ChainSampler, Draft
 from tests.drafters.translation.vocabularies import copy_with_another_token
 
@@ -156,7 +156,7 @@ def test_a_text_that_keeps_leaving_the_shortlist_gets_the_whole_vocabulary():
         assert len(ids) < 151_936 / 2
 
 
-def test_only_a_draft_model_that_a_small_target_waits_for_gets_five_bits(sibling, packed_pair, monkeypatch):
+def test_only_a_draft_model_that_a_small_target_waits_for_gets_five_bits(sibling, packed_pair, tmp_path, monkeypatch):
     def weight_bytes(drafter=sibling, **options):
         settings = server.WorkerSettings(
             "tcp://127.0.0.1:0", str(packed_pair.target), drafter, dtype="packed", **options
@@ -167,5 +167,19 @@ def test_only_a_draft_model_that_a_small_target_waits_for_gets_five_bits(sibling
     assert weight_bytes(parent_pid=1) < 0.75 * in_eight_bits
     for options in ({"work_ahead": "on"}, {"draft_turns": ()}, {"drafter": packed_pair.target}):
         assert weight_bytes(parent_pid=1, **options) == in_eight_bits
-    monkeypatch.setattr(precision, "MAX_SIZE_RATIO", 0.1)
+    assert weight_bytes(copy_with_another_token(sibling, tmp_path / "other"), parent_pid=1) == in_eight_bits
+    monkeypatch.setattr(draft_savings, "MAX_SIZE_RATIO", 0.1)
     assert weight_bytes(parent_pid=1) == in_eight_bits
+
+
+def test_a_shortlist_that_saves_too_little_is_used_only_on_request(sibling, packed_pair, monkeypatch):
+    def has_shortlist(**options):
+        settings = server.WorkerSettings("tcp://127.0.0.1:0", str(packed_pair.target), sibling, **options)
+        return server.build(settings)._chains.drafter._shortlists is not None
+
+    for module in (draft_model, draft_savings):
+        monkeypatch.setattr(module, "SHORTLIST", 32)
+    assert has_shortlist()
+    monkeypatch.setattr(draft_savings, "MIN_SKIPPED_SHARE", 1.0)
+    assert not has_shortlist()
+    assert has_shortlist(draft_shortlist=64)

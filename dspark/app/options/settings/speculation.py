@@ -147,9 +147,10 @@ class Drafting:
         int | None,
         Option(
             min=0,
-            show_default="32768 in a vocabulary of more than 65536",
-            help="An MTP head drafts from this many of the first token ids, the last ones, and those near the tokens "
-            "of the request's recent text. 0 takes the whole vocabulary.",
+            show_default="in a vocabulary of more than 65536: 32768 for an MTP head, and 65536 for a draft model "
+            "where that pays",
+            help="An MTP head or a draft model drafts from this many of the first token ids, the last ones, and those "
+            "near the tokens of the request's recent text. 0 takes the whole vocabulary.",
         ),
     ] = None
     draft_reach: Annotated[
