@@ -82,9 +82,7 @@ class TokenTable(msgspec.Struct, dict=True):
             return [word]
         parts = [bytes([byte]) for byte in word]
         while len(parts) > 1:
-            rank, index = min(
-                (self.ids.get(left + right, inf), at) for at, (left, right) in enumerate(pairwise(parts))
-            )
+            rank, index = min((self.ids.get(left + right, inf), at) for at, (left, right) in enumerate(pairwise(parts)))
             if rank == inf:
                 break
             parts[index : index + 2] = [parts[index] + parts[index + 1]]

@@ -29,7 +29,9 @@ def test_a_target_on_two_ranks_and_the_options_of_its_worker(sibling_pair):
         await_workers(client, 1)
         stats = drafted(client)
         (words,) = (one.cmdline() for one in workers() if one not in others and "worker" in one.cmdline())
-    assert stats["drafted"] + stats["accepted"] <= TOKENS  # one draft a round, where --fixed-depth alone gives eight
+    # --fixed-depth alone gives eight drafts a round. Here there is one, or a few after a hit of working ahead.
+    assert stats["drafted"] < 6 * stats["rounds"]
+    assert float(words[words.index("--stop-below") + 1]) == 1
     assert words[words.index("--work-ahead") + 1] == "on"
 
 
