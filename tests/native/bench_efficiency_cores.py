@@ -13,9 +13,8 @@ import subprocess
 import tempfile
 import threading
 from collections import defaultdict
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from statistics import median
 
 from dspark.lab.bench.report import three_quartiles
 from dspark.lab.bench.timed_passes import Pass, PassTimer, Setup
@@ -48,17 +47,16 @@ class Brake:
         finally:
             self._native.restore_speed()
 
-    def measure_speed(self, timer):
-        """Return the speed of a pass on one slowed thread, over that on one unhindered thread."""
+    def calibrate(self, timer, speed):
+        """Return the measured speed of a slowed thread, and move the stalls halfway towards giving `speed`.
+
+        The interrupts themselves take an unknown time, so the stalls cannot be calculated.
+        """
         with self.slowing(threading.get_native_id()):
             slowed_ms = timer.time_ms(PROBE)
-        return timer.time_ms(PROBE) / slowed_ms
-
-    def calibrate(self, timer, speed):
-        """Adjust the stalls until a thread has this speed. The interrupts themselves cost an unknown time."""
-        for _ in range(4):
-            measured = median(self.measure_speed(timer) for _ in range(3))
-            self.stall_us = max(0, round(self.stall_us + RUN_US * (1 / speed - 1 / measured)))
+        measured = timer.time_ms(PROBE) / slowed_ms
+        self.stall_us = max(0, round(self.stall_us + RUN_US * (1 / speed - 1 / measured) / 2))
+        return measured
 
 
 def find_second_thread():
@@ -75,14 +73,6 @@ def find_second_thread():
     return thread_ids[1]
 
 
-def time_request(timer, tuner, prompt_tokens):
-    """Return the milliseconds of a prompt, and of the decoding that follows it."""
-    timer.model.use_thread_tuner(tuner)
-    prefill_ms = timer.time_ms(Pass(0, prompt_tokens, is_prefill=True))
-    steps = [Pass(prompt_tokens + index, 1, is_prefill=False) for index in range(DECODED_TOKENS)]
-    return {"prefill": prefill_ms, "decoding": sum(map(timer.time_ms, steps))}
-
-
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("target")
@@ -93,22 +83,24 @@ def main():
 
     timer = PassTimer.load(Setup(options.target, "auto", "none", "auto", 1, options.prompt_tokens + DECODED_TOKENS))
     brake = Brake()
-    brake.calibrate(timer, options.speed)
+    for _ in range(4):
+        brake.calibrate(timer, options.speed)
     second_thread = find_second_thread()
     tuner = ThreadTuner(fast_threads=1, all_threads=2)
+    prompt = Pass(0, options.prompt_tokens, is_prefill=True)
+    steps = [Pass(options.prompt_tokens + index, 1, is_prefill=False) for index in range(DECODED_TOKENS)]
     shuffler = random.Random(0)
     times_ms = defaultdict(list)
     speeds = []
     for _ in range(options.repetitions):
-        speeds.append(brake.measure_speed(timer))
+        speeds.append(brake.calibrate(timer, options.speed))
         for is_tuned in shuffler.sample([False, True], 2):
-            if is_tuned:
-                with brake.slowing(second_thread):
-                    request_ms = time_request(timer, tuner, options.prompt_tokens)
-            else:
-                request_ms = time_request(timer, None, options.prompt_tokens)
-            for phase, phase_ms in request_ms.items():
-                times_ms[phase, is_tuned].append(phase_ms)
+            timer.model.use_thread_tuner(tuner if is_tuned else None)
+            with brake.slowing(second_thread) if is_tuned else nullcontext():
+                times_ms["prefill", is_tuned].append(timer.time_ms(prompt))
+            # The brake also wakes a sleeping thread, which a slow core would not do. So both arms bear that here.
+            with brake.slowing(second_thread):
+                times_ms["decoding", is_tuned].append(sum(map(timer.time_ms, steps)))
 
     print(f"the slow thread's speed, quartiles: {three_quartiles(speeds)}, with stalls of {brake.stall_us} us")
     print(f"threads chosen for large batches: {tuner.chosen_threads}")
