@@ -7,13 +7,13 @@ integers within blocks of 32, and keys and values are floats or integers. A toke
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
 
 from dspark.models.config import DecoderConfig
-from dspark.models.engines.packed import mixers
+from dspark.models.engines.packed import mixers, pass_costs
 from dspark.models.engines.packed.assembly import Assembly, Names
 from dspark.models.engines.packed.cache import PackedCache
 from dspark.models.engines.packed.image_inputs import ImageInputs, gather_image_inputs
@@ -29,9 +29,6 @@ from dspark.models.segments import ForwardResult, Segment
 from dspark.native import kernels, step_library
 from dspark.native.step_library import BLOCK, padded
 from dspark.system import MUST_COMMIT
-
-_ATTENTION_PRODUCT_COST = 2
-"""A product in attention takes about as long as this many products with weights, whose numbers are narrower."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,7 +207,7 @@ class PackedNetwork:
         work.logit_count = count
         work.argmax_tokens = first + 4 * given if best else None
         if self.thread_tuner is not None and rows >= MIN_LARGE_BATCH_TOKENS:
-            shape = BatchShape(rows, self._estimate_work(segments, count))
+            shape = BatchShape(rows, pass_costs.estimate_work(self.config, self._network, segments, count))
             self.thread_tuner.run(shape, lambda threads: self._compute(cache, segments, threads))
         else:
             self._compute(cache, segments, self.threads)
@@ -254,7 +251,7 @@ class PackedNetwork:
 
     def read_weights(self) -> int:
         """Read as many bytes of the panels as a pass of one token does, and compute nothing; returns how many."""
-        size = sum(outputs * matrix.column_bytes for matrix, outputs in self._matrices_per_token())
+        size = sum(outputs * matrix.column_bytes for matrix, outputs in pass_costs.matrices_per_token(self._network))
         self.read_bytes(size)
         return size
 
@@ -267,7 +264,7 @@ class PackedNetwork:
 
     def dense_weight_bytes(self) -> int:
         """Return the size of the matrices that every pass reads whole, which are all but the routed experts."""
-        return sum(matrix.out_features * matrix.column_bytes for matrix in self._dense_matrices())
+        return sum(matrix.out_features * matrix.column_bytes for matrix in pass_costs.dense_matrices(self._network))
 
     def count_expert_bytes(self, total: ctypes.c_int64 | None) -> None:
         """Let later passes add to `total` the bytes of the distinct experts that they read. None ends that."""
@@ -275,7 +272,9 @@ class PackedNetwork:
 
     def only_multiply(self, rows: int) -> int:
         """Do as many products of bytes as a pass of so many tokens does, and read nothing; returns how many."""
-        count = rows * sum(outputs * matrix.in_features for matrix, outputs in self._matrices_per_token())
+        count = rows * sum(
+            outputs * matrix.in_features for matrix, outputs in pass_costs.matrices_per_token(self._network)
+        )
         self.multiply(count, in_floats=False)
         return count
 
@@ -286,59 +285,6 @@ class PackedNetwork:
     def vector(self, name: str) -> int:
         """Address of a vector in fp32, which stays alive as long as this."""
         return self._assembly.vector(name)
-
-    def _estimate_work(self, segments: Sequence[Segment], logit_count: int) -> float:
-        """Return the arithmetic of a pass, in products with weights. It makes passes at other positions comparable."""
-        config = self.config
-        head_products = self._network.lm_head.out_features * self._network.lm_head.in_features
-        token_products = sum(outputs * matrix.in_features for matrix, outputs in self._matrices_per_token())
-        weight_products: int = self._work.rows * (token_products - head_products) + logit_count * head_products
-        attention_products = 0.0
-        for layer in map(config.layer, range(config.layers)):
-            if not layer.kv_heads:
-                continue
-            max_attended = config.indexer.budget_tokens if config.indexer else layer.window
-            for segment in segments:
-                mean_attended = min(segment.start + len(segment.tokens) / 2, max_attended or self.positions)
-                attention_products += 2 * config.heads * layer.head_dim * mean_attended * len(segment.tokens)
-        return weight_products + _ATTENTION_PRODUCT_COST * attention_products
-
-    def _matrices_per_token(self) -> Iterator[tuple[step_library.Matrix, int]]:
-        """Yield the matrices that one token is multiplied with, and the number of outputs that it uses of each."""
-        network = self._network
-        for layer in network.layers[: network.layer_count] if network.expert_count else ():
-            for matrix in (layer.experts.gate, layer.experts.up, layer.experts.down):
-                yield matrix, matrix.out_features // network.expert_count * network.active_experts
-        yield from ((matrix, matrix.out_features) for matrix in self._dense_matrices())
-
-    def _dense_matrices(self) -> list[step_library.Matrix]:
-        network = self._network
-        whole = [network.lm_head, network.per_layer_projection, network.mtp_projection]
-        whole += [network.last_mixer.down, network.last_mixer.up, network.ngrams.key, network.ngrams.value]
-        for layer in network.layers[: network.layer_count]:
-            whole += [
-                layer.q,
-                layer.k,
-                layer.v,
-                layer.out,
-                layer.gate,
-                layer.up,
-                layer.down,
-                layer.per_layer_gate,
-                layer.per_layer_out,
-            ]
-            whole += [
-                layer.experts.router,
-                layer.attention_gate,
-                layer.delta.qkv,
-                layer.delta.z,
-                layer.delta.b,
-                layer.delta.a,
-            ]
-            whole += [layer.indexer.q, layer.indexer.k]
-            for mixer in (layer.attention_mixer, layer.ffn_mixer):
-                whole += [mixer.down, mixer.up]
-        return whole
 
     def _place(self, cache: PackedCache, places: Sequence[tuple[int, int, int]]) -> None:
         """Say where the tokens go: (slot, start, count). Native code writes where it is told, so they must fit."""

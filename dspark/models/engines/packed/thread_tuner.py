@@ -30,7 +30,7 @@ KEPT_PASSES = 8
 TRIAL_BACKOFF = 4
 """The factor by which the interval between trials grows whenever one confirms the choice."""
 MAX_TRIAL_INTERVAL_PASSES = 64
-"""At this interval, trials that take twice as long as the other passes cost 1.5 % of the time."""
+"""The most passes between two trials. Trials that take twice as long as those then cost 1.5 % of the time."""
 MAX_SHAPE_RATIO = 1.3
 """Two batches are similar if neither their tokens nor their work per token differ by a larger factor."""
 
