@@ -3,6 +3,7 @@
 import gc
 import os
 import signal
+import sys
 
 
 def main() -> None:
@@ -15,7 +16,14 @@ def main() -> None:
     os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "18")
     # Modules live until the process ends, so the garbage collector would scan them in vain, for a tenth of this time.
     gc.disable()
+    from dspark.app.instances import head_start
+
+    if sys.argv[1:2] == ["run"]:
+        head_start.begin()
     from dspark.app import cli
+
+    if sys.argv[1:] == ["serve", head_start.ARGUMENTS_FOLLOW]:
+        sys.argv[2:] = head_start.receive_arguments()
 
     # Freezing and unfreezing moves all objects to the oldest generation without a scan.
     gc.freeze()

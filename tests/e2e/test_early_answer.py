@@ -1,11 +1,12 @@
 """The server of a single question answers while its drafter loads, and drafts once that is up."""
 
+import subprocess
 from contextlib import contextmanager
 
 import httpx
 import psutil
 
-from dspark.app.instances import children
+from dspark.app.instances import children, head_start
 from dspark.process import derived_cache
 from dspark_spark.monitoring import pool_view
 from tests.support.processes import wait_until
@@ -59,3 +60,9 @@ def test_a_repeated_start_does_not_wait_for_its_drafter(tmp_path, monkeypatch, c
         assert view_drafter(client).figures["accepted"]
     assert not workers[0].is_running()
     assert capfd.readouterr().err == ""
+
+
+def test_a_server_that_never_gets_its_arguments_exits_silently():
+    command = [*head_start.SERVE_COMMAND, head_start.ARGUMENTS_FOLLOW]
+    result = subprocess.run(command, input="", capture_output=True, text=True, timeout=120)
+    assert (result.returncode, result.stdout, result.stderr) == (1, "", "")

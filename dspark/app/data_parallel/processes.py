@@ -23,7 +23,7 @@ from typing import IO, Any
 from dspark import system
 from dspark.app import console
 from dspark.app.data_parallel.shares import Share, gpu_variable
-from dspark.app.instances import children
+from dspark.app.instances import children, head_start
 from dspark.app.router import control, program
 from dspark.app.serving.local_worker import RESTART_FIRST_S, RESTART_MAX_S, STABLE_AFTER_S
 from dspark.process import handover, logs
@@ -135,7 +135,7 @@ class Replica(Supervised):
         environment = os.environ | {"PYTHONIOENCODING": "utf-8"}
         if self._share.gpus:
             environment[gpu_variable()] = ",".join(self._share.gpus)
-        command = [*children.SERVE_COMMAND, *self._arguments]
+        command = [*head_start.SERVE_COMMAND, *self._arguments]
         with _pinned(self._share.cpus):
             return handover.start_child(command, self._files, env=environment, **_PIPED_OUTPUT)
 

@@ -9,6 +9,7 @@ import sys
 from dataclasses import replace
 
 from dspark import system
+from dspark.app.instances import head_start
 from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import default_pair, process_setup
 from dspark.errors import UserError
@@ -38,6 +39,7 @@ def offer_installation(options: ModelOptions) -> ModelOptions:
         return options
     from dspark.app.installing import llama, pytorch
 
+    head_start.cancel()  # that process would not see the add-on
     try:
         if addon == "llama":
             llama.install(build=bool(options.rpc))

@@ -7,7 +7,6 @@ import os
 import secrets
 import shutil
 import subprocess
-import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, wait
@@ -17,7 +16,7 @@ from typing import IO, NoReturn
 
 from dspark import system
 from dspark.app import console, interrupts
-from dspark.app.instances import registry
+from dspark.app.instances import head_start, registry
 from dspark.app.instances.log_view import POLL_S, LogView
 from dspark.errors import UserError
 from dspark.process import child_processes, handover, logs
@@ -25,7 +24,6 @@ from dspark.process.signals import exit_on_signals
 from dspark_proto.transports.settings_files import SettingsFile
 
 STOP_TIMEOUT_S = 10.0
-SERVE_COMMAND = (sys.executable, "-P", "-m", "dspark.cli", "serve")
 _ALWAYS_SHOWN = ("warning:", "this machine's GPU")
 """The beginnings of those start-up lines of a private server that even a script's user must see."""
 
@@ -52,7 +50,7 @@ def start_in_background(arguments: Sequence[str], files: Mapping[str, SettingsFi
         raise UserError(f"--detach: {error}: set XDG_STATE_HOME to a folder that you can write to") from None
     with open(descriptor, "ab") as output:
         server = handover.start_child(
-            [*SERVE_COMMAND, "--background-folder", str(folder), *arguments],
+            [*head_start.SERVE_COMMAND, "--background-folder", str(folder), *arguments],
             files,
             outlives_parent=True,
             env=os.environ | {"PYTHONIOENCODING": "utf-8"},
@@ -84,13 +82,13 @@ def private_server(
     `meanwhile` is called while it starts.
     """
     api_key = secrets.token_urlsafe()
-    command = [*SERVE_COMMAND, "--parent-pid", str(os.getpid()), "--port", "0", "--slots", "1", "--no-ui"]
-    command += ["--join-listen", "off"]  # a `dspark serve` that starts meanwhile needs that port
-    command += ["--api-key", f"sha256:{hashlib.sha256(api_key.encode()).hexdigest()}"]  # others can read the command
-    command += ["--log-level", "info" if verbose else "warning", *arguments]
+    options = ["--parent-pid", str(os.getpid()), "--port", "0", "--slots", "1", "--no-ui"]
+    options += ["--join-listen", "off"]  # a `dspark serve` that starts meanwhile needs that port
+    options += ["--api-key", f"sha256:{hashlib.sha256(api_key.encode()).hexdigest()}"]  # others can read the command
+    options += ["--log-level", "info" if verbose else "warning", *arguments]
     url: Future[str] = Future()
     with exit_on_signals():
-        server = system.Child(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True, errors="replace")
+        server = head_start.start_server(options)
         try:
             reader = threading.Thread(target=_read_output, args=(server.stdout, url, shows_progress), daemon=True)
             reader.start()

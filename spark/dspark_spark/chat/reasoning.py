@@ -179,11 +179,22 @@ class ReasoningParser(ABC):
         self.special_markers = {i: text.encode() for i, text in tokenizer.special_texts.items() if text in markers}
         """The markers that are special tokens, which the detokenizer would otherwise skip."""
         self._special_texts = {**(call_tokens or {}), **self.special_markers}
-        self._pieces = [self.piece(token) for token in range(tokenizer.vocab_size)]
-        self._is_text = np.array([bool(piece) for piece in self._pieces])
-        self._is_text[[token for token in (*self.ends, *self._special_texts) if token < tokenizer.vocab_size]] = False
-        self.closing = {token: piece for token, piece in enumerate(self._pieces) if ">" in piece or "]" in piece}
+
+    @cached_property
+    def _pieces(self) -> list[str]:
+        """The text of every token. Only masks need this and the next tables, so a start does not wait for them."""
+        return [self.piece(token) for token in range(self._tokenizer.vocab_size)]
+
+    @cached_property
+    def _is_text(self) -> NDArray[np.bool_]:
+        is_text = np.array([bool(piece) for piece in self._pieces])
+        is_text[[token for token in (*self.ends, *self._special_texts) if token < len(is_text)]] = False
+        return is_text
+
+    @cached_property
+    def closing(self) -> dict[int, str]:
         """The tokens that can end a marker."""
+        return {token: piece for token, piece in enumerate(self._pieces) if ">" in piece or "]" in piece}
 
     def piece(self, token: int) -> str:
         return (self._special_texts.get(token) or self._tokenizer.decode_bytes((token,))).decode("latin-1")
@@ -246,34 +257,50 @@ class MarkerReasoningParser(ReasoningParser):
         self._is_known_to_reason = is_known_to_reason
         self._markers = markers
         self.opening_marker = markers.opening
+        self._masks: dict[tuple[str, bool], NDArray[np.bool_]] = {}
+        self._cut = self._ids(_CUT)
+
+    @cached_property
+    def _close(self) -> tuple[int, ...]:
+        close = self._markers.close
+        return (self._pieces.index(close),) if close in self._pieces else self._ids(close)
+
+    @cached_property
+    def _close_suffixes(self) -> dict[str, tuple[int, ...]]:
+        """The rest of the closing marker after each prefix. A model that spells it may be within it at its budget."""
+        close = self._markers.close
+        if close in self._pieces:
+            return {}
+        suffixes = {close[:size]: self._ids(close[size:]) for size in range(1, len(close))}
+        return {pending: ids for pending, ids in suffixes.items() if pending + "".join(map(self.piece, ids)) == close}
+
+    @cached_property
+    def breaks(self) -> dict[int, str]:
+        """The tokens that begin with a line break."""
+        return {token: piece for token, piece in enumerate(self._pieces) if piece.startswith("\n")}
+
+    @cached_property
+    def opening(self) -> dict[str, list[int]]:
+        """The tokens that continue the opening marker, by the prefix of it that has been generated."""
         pieces = self._pieces
-        whole = markers.open
-        self.breaks = {token: piece for token, piece in enumerate(pieces) if piece.startswith("\n")}
+        whole = self._markers.open
         ending = {token: piece for token, piece in enumerate(pieces) if whole[-1] in piece}
         parts = {token: piece for token, piece in enumerate(pieces) if piece and piece in whole}
         # Where the model has a token for the marker, it need not be able to spell it.
-        unspelled = len(markers.opening) if markers.opening in pieces else 0
-        self.opening = {
+        unspelled = len(self._markers.opening) if self._markers.opening in pieces else 0
+        return {
             whole[:size]: [token for token, piece in ending.items() if piece.startswith(whole[size:])]
             + [i for i, piece in parts.items() if whole.startswith(piece, size) and size + len(piece) >= unspelled]
             for size in range(len(whole))
         }
-        """The tokens that continue the opening marker, by the prefix of it that has been generated."""
-        self.completing_opening = {
-            markers.opening[:size]: [
-                token for token, piece in self.closing.items() if markers.opening in markers.opening[:size] + piece
-            ]
-            for size in range(len(markers.opening))
-        }
+
+    @cached_property
+    def completing_opening(self) -> dict[str, list[int]]:
         """The tokens that complete the opening marker without its name, by the prefix of it that the text ends with."""
-        self._masks: dict[tuple[str, bool], NDArray[np.bool_]] = {}
-        close = markers.close
-        self._close = (pieces.index(close),) if close in pieces else self._ids(close)
-        self._cut = self._ids(_CUT)
-        # A model that spells the marker may be within it at the end of its budget.
-        suffixes = {close[:size]: self._ids(close[size:]) for size in range(1, len(close)) if close not in pieces}
-        self._close_suffixes = {
-            pending: ids for pending, ids in suffixes.items() if pending + "".join(map(self.piece, ids)) == close
+        marker = self._markers.opening
+        return {
+            marker[:size]: [token for token, piece in self.closing.items() if marker in marker[:size] + piece]
+            for size in range(len(marker))
         }
 
     def initial_state(

@@ -158,7 +158,8 @@ class AnswerFormat(NamedTuple):
 class StrictModel(BaseModel):
     """Strict types; unknown fields are kept apart."""
 
-    model_config = ConfigDict(strict=True, extra="allow", frozen=True, allow_inf_nan=False)
+    # A validator is built at its first use, since a server seldom gets requests of every API.
+    model_config = ConfigDict(strict=True, extra="allow", frozen=True, allow_inf_nan=False, defer_build=True)
     lenient_fields: ClassVar[frozenset[str]] = frozenset()
     """The fields for which the endpoint ignores a wrong value, as it ignores an unknown field."""
 
