@@ -52,6 +52,7 @@ _COMMAND_HINTS = {
 class Root(help_pages.Group):
     """The `dspark` group. It loads a command on demand, so that no process pays for importing all the others."""
 
+    _commands: dict[str, Any]
     _has_all_commands = False
 
     @property

@@ -13,9 +13,9 @@ from dspark.models.description import Description
 from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.engine import AUTO, Options
 from dspark.models.engines.on_torch.fp4_experts import stays_coded
+from dspark.models.engines.on_torch.support import check_unrotated
 from dspark.models.engines.packed.weights import best_instructions
 from dspark.models.engines.shares import Share
-from dspark.models.files import hadamard
 from dspark.models.files.stored_tensor import stored_bytes
 from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import Target
@@ -24,15 +24,6 @@ from dspark.native import step_library
 from dspark.process import packages
 
 logger = logging.getLogger(__name__)
-
-
-def check_unrotated(source: TargetSource) -> None:
-    """Raise ModelConfigError for a target with a Hadamard rotation."""
-    if source.config.hadamard_rotation:
-        raise ModelConfigError(
-            f"{source.name} has {hadamard.DESCRIPTION}, which torch does not compute: use the packed engine on a CPU, "
-            "or llama.cpp"
-        )
 
 
 class TorchEngine(DecoderEngine):

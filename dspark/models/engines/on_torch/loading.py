@@ -11,9 +11,9 @@ from torch import Tensor
 
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.on_torch.decoder import TargetModel
-from dspark.models.engines.on_torch.engine import check_unrotated
 from dspark.models.engines.on_torch.fp4_experts import stays_coded
 from dspark.models.engines.on_torch.placing import prepare_device
+from dspark.models.engines.on_torch.support import check_unrotated
 from dspark.models.engines.shares import Share
 from dspark.models.files import hadamard
 from dspark.models.files.stored_tensor import StoredTensor, as_floats

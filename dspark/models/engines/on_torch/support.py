@@ -1,0 +1,14 @@
+"""Refuses the targets that torch does not compute, without importing it."""
+
+from dspark.models.config import ModelConfigError
+from dspark.models.files import hadamard
+from dspark.models.files.target_source import TargetSource
+
+
+def check_unrotated(source: TargetSource) -> None:
+    """Raise ModelConfigError for a target with a Hadamard rotation."""
+    if source.config.hadamard_rotation:
+        raise ModelConfigError(
+            f"{source.name} has {hadamard.DESCRIPTION}, which torch does not compute: use the packed engine on a CPU, "
+            "or llama.cpp"
+        )
