@@ -154,6 +154,7 @@ class Description(TargetSizes):
             saves_states=bool(recurrent or window),
             window=window,
             cuts_anywhere=compiled,
+            computes_trees=compiled and rollback is None and config.indexer is None,
             takes_images=compiled,
             needs_whole_image_spans=config.image_attention != "causal",
             max_image_span_tokens=None if config.image_attention == "causal" else config.ring_spare_tokens,

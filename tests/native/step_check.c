@@ -122,8 +122,9 @@ static int same_in_pieces(int instruction_set, const format *f, int int8_activat
     for (int i = 0; i < 7; i++)
         *all[i] = random_matrix(instruction_set, f, int8_activations, i < 2 ? 2 * HEAD : WIDTH);
     const matrix tied = random_matrix(instruction_set, f, int8_activations, VOCABULARY);
-    network n = {&layer, ones, .embedding = tied, .lm_head = tied, .layer_count = 1, WIDTH, 4, VOCABULARY,
-                 LENGTH, 2,    2 * HEAD};
+    network n = {&layer,  ones, .embedding = tied, .lm_head = tied,         .layer_count = 1,
+                 WIDTH,   4,    VOCABULARY,        .max_positions = LENGTH, 2,
+                 2 * HEAD};
     n.epsilon = 1e-5, n.embedding_scale = n.residual_scale = n.logit_scale = 1;
     /* Weights in PQ2_0 are rotated, as in Bonsai. */
     if (f->stored == 142) {
@@ -220,7 +221,8 @@ static int long_same_in_pieces(int instruction_set, int cache_format, float *log
     both[1].window = WINDOW;
     both[1].in_ring = 1;
     const matrix tied = random_matrix(instruction_set, formats, 0, VOCABULARY);
-    network n = {both, ones, .embedding = tied, .lm_head = tied, .layer_count = 2, WIDTH, 4, VOCABULARY, LONG_LENGTH};
+    network n = {both, ones,       .embedding = tied,           .lm_head = tied, .layer_count = 2, WIDTH,
+                 4,    VOCABULARY, .max_positions = LONG_LENGTH};
     n.full_kv_heads = n.ring_kv_heads = 1;
     n.full_kv_elements = n.ring_kv_elements = HEAD;
     n.epsilon = 1e-5;

@@ -301,6 +301,7 @@ def ahead_distribution(
     depth of the second reply and its time.
     """
     hits: set[bool] = set()
+    unforeseen_token = 2
 
     def first(script: Script) -> tuple[_Worker, Draft]:
         worker = _Worker(script, 2, experts=experts, trees=trees)
@@ -310,6 +311,9 @@ def ahead_distribution(
 
     def second(committed: Prefix, script: Script) -> tuple[Proposal, Fraction]:
         worker, sent = first(script)
+        # With only three tokens, a drafter could foresee every outcome, and no round would be a miss.
+        for drafted in sent.history:
+            drafted.alternatives.pop(unforeseen_token, None)
         guesses = begin(worker.sampler, sent, CutRates())
         _work_ahead(guesses, slices)
 

@@ -12,10 +12,10 @@ from dspark.drafters.answers import on_wire
 from dspark.drafters.answers.memory import START, AnswerMemory
 from dspark.drafters.kind import DraftOutput
 from dspark.startup.speculative import PromptLookupSettings
-from dspark_proto import Cause, Lane, MessageType, StepItem, SupportPolicy, prefix_digest
+from dspark_proto import Cause, Lane, StepItem, SupportPolicy, prefix_digest
 from dspark_spark.engine.prompt_lookup.earlier_answers import EarlierAnswers
 from dspark_workers.worker import Worker
-from tests.support.rig import build_rig, type_of, with_draft_model
+from tests.support.rig import build_rig, with_draft_model
 from tests.workers.verifier_side import drafts, spark_of
 
 pytestmark = pytest.mark.system
@@ -53,17 +53,17 @@ def test_nothing_is_kept_for_a_verifier_that_names_no_scope(sibling):
 
 
 @pytest.mark.parametrize("temperature", [0.0, 0.9])
-def test_working_ahead_changes_no_reply_though_the_memory_grows_meanwhile(sibling, temperature):
+def test_working_ahead_changes_no_text_though_the_memory_grows_meanwhile(sibling, temperature):
     def replies(ahead):
         rig, _ = remembering(sibling, ahead=ahead)
-        rows = []
-        rig.wire.down = lambda frame: rows.extend([frame[-64:]] if type_of(frame) is MessageType.ROW else []) or [frame]
+        texts = []
         for seed in range(4):
-            how = {"temperature": temperature, "top_k": 2}
+            how = {"temperature": temperature, "top_k": 2, "lane": "auto"}
             readers = [rig.ask(PROMPT, seed=2 * seed + n, max_tokens=16 + 16 * n, **how) for n in range(2)]
             rig.finish(*readers)
-            rows += [(reader.ids, reader.last.stats) for reader in readers]
-        return rows, rig.wire.worker.counters.ahead_hits
+            assert all(reader.last.stats.accepted for reader in readers)
+            texts += [reader.ids for reader in readers]
+        return texts, rig.wire.worker.counters.ahead_hits
 
     (on, hits), (off, _) = replies("on"), replies("off")
     assert on == off

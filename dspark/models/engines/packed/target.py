@@ -83,10 +83,8 @@ class PackedTarget:
         self.int16_kv = int16_kv
         positions = min(config.max_context, max_positions or config.max_context)
         self.description = Description.of_decoder(config, kv_bytes, compiled=True, positions=positions)
-        if share is not None:  # the ranks' plans carry no embeddings
-            self.description = replace(self.description, takes_images=False)
-        elif self.description.rollback is None and config.indexer is None:
-            self.description = replace(self.description, computes_trees=True)
+        if share is not None:  # the ranks' plans carry neither embeddings nor trees
+            self.description = replace(self.description, takes_images=False, computes_trees=False)
         embedding = "model.embed_tokens.weight"
         head = embedding if config.tied_embeddings else "lm_head.weight"
         self._network = PackedNetwork(
