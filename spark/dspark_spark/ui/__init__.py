@@ -57,9 +57,14 @@ def routes(
 
     served = [Route("/trace", trace_file)]
     if page:
-        served += [Route(path, partial(_file, *entry)) for path, entry in FILES.items()]
+        served += file_routes()
         served += [Route("/ui/state", state), Route("/ui/token-lengths", lambda request: _json(lengths()))]
     return served
+
+
+def file_routes() -> list[Route]:
+    """Return the routes of the page's static files, which need no engine."""
+    return [Route(path, partial(_file, *entry)) for path, entry in FILES.items()]
 
 
 def _file(name: str, media_type: str, request: Request) -> Response:
