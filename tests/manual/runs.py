@@ -198,7 +198,8 @@ def joins(terminal, command):
 
 def chats(terminal, command):
     a_server(terminal)
-    output = terminal.run(command, f"{URL} --max-tokens 12" + ("" if "--prompt" in command else " --prompt hello"))
+    has_question = '"' in command
+    output = terminal.run(command, f"{URL} --max-tokens 12" + ("" if has_question else " --prompt hello"))
     assert "draft tokens accepted" in output
     assert ("The text is the same." in " ".join(output.split())) == ("--compare" in command)
 
