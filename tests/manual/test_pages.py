@@ -95,3 +95,18 @@ def test_the_index_links_to_every_page() -> None:
     linked_pages = {(index.parent / link).resolve() for link in links}
     assert {*DOCUMENTS, *FURTHER_DOCUMENTS} - linked_pages == {index}
     assert "(docs/index.md)" in (ROOT / "README.md").read_text("utf-8")
+
+
+def test_pages_that_the_source_names_exist() -> None:
+    """Error messages and docstrings send readers to pages and headings, which a move of a section would break."""
+    sources = [path for folder in ("dspark", "proto", "spark", "workers") for path in (ROOT / folder).rglob("*.py")]
+    text = "\n".join(source.read_text("utf-8") for source in sources)
+    references = re.findall(r"(docs/\w+/[\w-]+\.md)(?:#([\w-]+))?", text)
+    assert references
+    for page, anchor in references:
+        assert (ROOT / page).is_file()
+        assert not anchor or anchor in anchors_of(ROOT / page)
+
+
+def test_no_example_teaches_the_form_of_chat_for_old_scripts() -> None:
+    assert [command for command in printed() if re.search(r"dspark chat .*--prompt", command)] == []
