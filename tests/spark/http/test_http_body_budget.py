@@ -8,11 +8,13 @@ import socket
 import tracemalloc
 from contextlib import ExitStack, closing, contextmanager
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 from dspark.images.interface import EncoderError, ImageError, Tile
 from dspark_spark.http import EndpointSettings
+from dspark_spark.http.body_budget import BodyShare
 from tests.spark.chat import families
 from tests.spark.http.conftest import running_endpoint, wait_until
 from tests.support.image_files import as_base64
@@ -77,9 +79,15 @@ def has_room(server, size_bytes):
 
 @contextmanager
 def stalled_upload(server, size_bytes):
+    """Send all but the last byte of a body, and wait until the server has charged for all of them.
+
+    A request that overtook the rest of the upload could fill the budget, so that the upload is refused instead.
+    """
     with announce(server, size_bytes) as (client, is_admitted):
         assert is_admitted
-        client.sendall(bytes(size_bytes - 1))
+        with mock.patch.object(BodyShare, "resize", autospec=True, side_effect=BodyShare.resize) as resize:
+            client.sendall(bytes(size_bytes - 1))
+            wait_until(lambda: mock.call(mock.ANY, size_bytes - 1) in resize.call_args_list)
         yield
 
 
@@ -96,7 +104,7 @@ def stalled_upload(server, size_bytes):
 def test_a_body_beyond_the_budget_gets_503_until_there_is_room(server, send):
     body = body_of(15 * MIB)
     with stalled_upload(server, 4 * MIB):
-        assert wait_until(lambda: not has_room(server, 12 * MIB + 2))
+        assert not has_room(server, 12 * MIB + 2)
         answer = send(server, body)
     assert answer.status == 503
     assert answer.headers["retry-after"] == "1"
@@ -114,10 +122,10 @@ def test_uploads_that_send_nothing_hold_nothing(server):
 
 def test_stalled_uploads_do_not_starve_smaller_requests(server):
     with stalled_upload(server, 16 * MIB):
-        assert wait_until(lambda: not has_room(server, MIB + 1))
+        assert not has_room(server, MIB + 1)
         assert post(server, body_of(MIB // 2)).status == 200
         with stalled_upload(server, MIB):
-            assert wait_until(lambda: not has_room(server, MIB // 2))
+            assert not has_room(server, MIB // 2)
             assert post(server, body_of(MIB // 8)).status == 200
 
 
