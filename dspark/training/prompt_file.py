@@ -176,6 +176,8 @@ def _conversation(record: Any) -> tuple[str, list[Any]]:
     if isinstance(record, dict):
         name = next((name for name in _CONVERSATION_FIELDS if record.get(name) is not None), None)
         if name is None:
+            if null_fields := [name for name in _CONVERSATION_FIELDS if name in record]:
+                raise ValueError(f'"{null_fields[0]}" is null: fill it in, or delete this record')
             raise ValueError(f'it has the fields {list(record)[:8]}: give "messages", "conversations" or "prompt"')
         system = _text(record.get("system"))
         messages = record[name]

@@ -89,6 +89,11 @@ def test_records(tmp_path, record, turns):
         pytest.param("[" * 100_000, "line 1: no valid JSON", id="deep"),
         (b"a\ncaf\xe9", "line 2: .* save the text file as UTF-8"),
         ("a".encode("utf-16"), "UTF-16"),
+        ("ab".encode("utf-16-le"), "UTF-16"),
+        ("ab".encode("utf-16-be"), "UTF-16"),
+        (b"a\r\n\0b", "line 2: the file has a NUL byte"),
+        (b"a\nb\n\0\0\0\0", "line 3: the file has a NUL byte"),
+        ('{"prompt": "a"}\n{"id": 2, "prompt": null}', 'line 2: "prompt" is null'),
     ],
 )
 def test_errors_name_the_line(tmp_path, content, named):

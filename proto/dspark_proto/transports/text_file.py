@@ -20,6 +20,8 @@ COMMENT_ANYWHERE: Final = re.compile(r"#.*")
 
 _MARK: Final = "\ufeff"
 _UTF_16_MARKS: Final = (b"\xff\xfe", b"\xfe\xff")
+_WIDE_CHARACTERS: Final = re.compile(rb"\x00[^\x00]\x00")
+"""Without a byte order mark, UTF-16 shows in the zero bytes between its ASCII characters."""
 _CONTROLS: Final = re.compile(r"[\x00-\x08\x0e-\x1f\x7f]")
 
 
@@ -40,8 +42,11 @@ def decode(raw: bytes, path: Path, *, verbatim: bool = False) -> str:
 
     ``verbatim``: after the beginning, that character is text. Some vocabularies have it as a token.
     """
-    if raw.startswith(_UTF_16_MARKS) or b"\0" in raw:
+    if raw.startswith(_UTF_16_MARKS) or _WIDE_CHARACTERS.search(raw):
         raise TextFileError(f"{path}: it is no UTF-8 but looks like UTF-16: save it as UTF-8")
+    if (offset := raw.find(b"\0")) >= 0:
+        line = len(raw[: offset + 1].splitlines())
+        raise TextFileError(f"{path}: line {line}: the file has a NUL byte: remove that, and save it as UTF-8")
     try:
         # Files that were put together have marks inside too, and nobody sees them.
         return raw.decode("utf-8").removeprefix(_MARK) if verbatim else raw.decode("utf-8").replace(_MARK, "")
