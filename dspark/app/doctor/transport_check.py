@@ -12,7 +12,6 @@ import tempfile
 import time
 from pathlib import Path
 
-from dspark.process.packages import install_command
 from dspark_proto import encode_frame
 from dspark_proto.messages import Ping
 from dspark_proto.transports import (
@@ -96,7 +95,10 @@ def _curve_round_trip() -> str:
 def _ucx() -> str:
     """UCX works only with the transports that UCX_TLS names, so the answer names them."""
     if importlib.util.find_spec("ucxx") is None:
-        return f"ucxx is not installed: {install_command('ucxx-cu13>=0.52,<1')}"
+        return (
+            "ucxx is not installed: install dspark with its extra `ucx`, as in `pip install '.[ucx]'` or "
+            "`uv tool install './cpu[ucx]'`"
+        )
     try:
         from dspark_proto.transports.ucx_library import description
     except TransportError as error:
