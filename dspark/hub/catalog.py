@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import tomllib
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -14,6 +15,7 @@ class CatalogModel:
 
     name: str
     about: str
+    """What the model is good for."""
     download_bytes: int
     has_run: bool
     """Whether dspark has run the published files that the name stands for."""
@@ -22,12 +24,15 @@ class CatalogModel:
     """The fields of the model's `Footprint` that follow from its architecture."""
     expert_fraction: float = 0
     """The fraction of the weights that belongs to MoE experts."""
+    recommended_on: Literal["any", "GPU"] | None = None
+    """The hardware on which the model may be the recommendation. With "GPU", all of it must fit into VRAM."""
 
     @property
     def is_gguf(self) -> bool:
         return ":" in self.name
 
 
-def read() -> list[CatalogModel]:
+@cache
+def read() -> tuple[CatalogModel, ...]:
     entries = tomllib.loads(Path(__file__).with_suffix(".toml").read_text("utf-8"))["model"]
-    return [CatalogModel(**entry) for entry in entries]
+    return tuple(CatalogModel(**entry) for entry in entries)

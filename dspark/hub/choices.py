@@ -8,10 +8,12 @@ too, so theirs count as guesses until the hub has confirmed them.
 from __future__ import annotations
 
 from collections.abc import Collection
+from contextlib import suppress
 from pathlib import Path
 
 from dspark.hub import gguf_names, hub_cache, notes, versions
 from dspark.hub.hub_api import Listing
+from dspark.models.config import ModelConfigError
 from dspark.models.files.weight_files import INDEX, SINGLE
 
 
@@ -79,6 +81,25 @@ def find_outdated_choice(repository: str, tag: str, listed: Listing | None = Non
     if not published or name in published or _read_choice(repository, tag) or not gguf_names.pick([name], tag):
         return None
     return name if versions.find(repository, name) else None
+
+
+def list_tags(repository: str, name: str, known_names: list[str]) -> list[str]:
+    """Return the tags that stand for a GGUF and for no other known file, with the one that `ls` shows first."""
+
+    def is_tag(tag: str) -> bool:
+        if chosen := find_gguf(repository, tag):
+            return chosen == hub_cache.snapshot_of(repository, chosen) / name
+        with suppress(ModelConfigError):  # it is ambiguous
+            return gguf_names.pick(known_names, tag, is_whole_list=False) == name
+        return False
+
+    short_name = gguf_names.short_name(name)
+    file_tag = gguf_names.file_tag(name)
+    quantisations = [match[0] for match in gguf_names.QUANTISATION.finditer(short_name)]
+    namesakes = [other for other in gguf_names.models(known_names) if gguf_names.short_name(other) == short_name]
+    shown = [file_tag] if "/" in file_tag or len(namesakes) > 1 else [*quantisations, file_tag]
+    accepted = [*quantisations, short_name, name.rpartition("/")[2], name.removesuffix(".gguf")]
+    return [*filter(is_tag, shown), name, *filter(is_tag, accepted)]
 
 
 def _read_choice(repository: str, tag: str) -> str:

@@ -29,6 +29,7 @@ from dspark.hub import (
     lm_studio,
     local_paths,
     ollama,
+    short_names,
     versions,
     wrong_names,
 )
@@ -211,10 +212,13 @@ def on_disk(where: str) -> Path | None:
 
 
 def canonical_name(where: str) -> str:
-    """Return ORG/NAME[:TAG] for a pasted address of the hub, and any other name unchanged. Raises ModelConfigError.
+    """Return ORG/NAME[:TAG] for a short name or a pasted address of the hub, and any other name unchanged.
 
-    Ollama calls its downloads from the hub by their addresses. If it has this one, the name stays.
+    Ollama calls its downloads from the hub by their addresses. If it has this one, the name stays. Raises
+    ModelConfigError.
     """
+    if full_name := short_names.expand(where):
+        return full_name
     name = addresses.to_name(where)
     return name if name and not on_disk(where) else where
 

@@ -51,6 +51,13 @@ def test_other_names_in_a_config_file(tmp_path):
     assert parsed("serve", "--config", str(tmp_path / "c")) | {"config": None} == ours
 
 
+@pytest.mark.parametrize("name", ["serve", "spark"])
+def test_sampling_defaults_in_a_config_file_yield_to_the_command_line(tmp_path, name):
+    (tmp_path / "c").write_text("temp: 0.6\ntop_p: 0.9\nn-predict: 7")
+    options = parsed(name, "--config", str(tmp_path / "c"), "--temp", "0")
+    assert (options["temperature"], options["top_p"], options["max_tokens"]) == (0, 0.9, 7)
+
+
 def test_values_and_a_commands_own_short_options_are_left_alone():
     assert list(parsed("serve", "--served-model-name", "-m", "--min-priority", "-1")["served_model_name"]) == ["-m"]
     assert parsed("serve", "--", "-ngl")["model"] == "-ngl"
@@ -78,6 +85,10 @@ def test_the_words_for_the_models_own_context(word):
         ("ls --jinja", "No such option"),
         ("serve --hf-token=hush", "HF_TOKEN"),
         ("serve --speculative-config.method ngram", "one JSON object"),
+        ("serve --temp 3", "Invalid value for .--temperature"),
+        ("serve --top-p nan", "Invalid value for .--top-p"),
+        ("serve --dry-multiplier 0.8", "each request"),
+        ("worker --temp 1", "belongs to `dspark serve`"),
         ("serve -c 1.5", "8192 or 8K"),
         ("serve --listen a", "belongs to `dspark worker`"),
         ("worker --port 1", "--listen"),
@@ -104,6 +115,8 @@ def test_what_has_no_meaning_here_gets_a_sentence(words, said):
         "--dtype half",
         "--seed -1",
         "-np -1",
+        "-n -1",
+        "--n-predict -1",
         "-pp 1",
         "-O3",
         "-cc.mode 3",

@@ -42,6 +42,18 @@ def dspark(*words):
     return CliRunner().invoke(app, words, catch_exceptions=False).stdout
 
 
+def test_stop_takes_a_short_name_unless_a_cluster_has_it(monkeypatch):
+    stopped = []
+    monkeypatch.setattr(control, "stop", lambda instance: stopped.append(instance.record.port))
+    registry.publish(registry.create_folder(), replace(record(81), target="org/Qwen3.5-2B"))
+    server(82)
+    dspark("stop", "qwen3.5")
+    ended = SimpleNamespace(is_alive=lambda: False, stop=lambda: stopped.append("cluster"))
+    monkeypatch.setattr(cluster, "_control", lambda which: ended)
+    dspark("stop", "qwen3.5")
+    assert stopped == [81, "cluster"]
+
+
 def test_stop_never_guesses_among_servers_and_prefers_a_running_cluster(monkeypatch):
     stopped = []
     monkeypatch.setattr(control, "stop", stopped.append)

@@ -10,17 +10,33 @@ from dspark.app.cli import app
 from dspark.app.storage import suggestions
 from dspark.hub import catalog
 from dspark.models.engines import register
+from dspark.models.engines.device import Device
 from dspark.models.engines.engine import Options
 from dspark.models.engines.llama_cpp import llama_install, offload
 from dspark.process import host_memory, nvidia
 from dspark.random_models import published_sizes, random_gguf
 from dspark.startup.memory_use import GIB
 from dspark.targets.source import locate
+from tests.hub.other_programs import home  # noqa: F401 (a fixture)
 
 
 @pytest.mark.parametrize(("free_gib", "largest"), [(2, "360M"), (5, "Qwen3.5-4B"), (14, "gpt-oss"), (28, "35B")])
 def test_the_suggestions_follow_the_free_memory(free_gib, largest):
     assert largest in suggestions.suggest(suggestions.Machine(free_gib * GIB))[0].model.name
+
+
+@pytest.mark.usefixtures("home")
+@pytest.mark.parametrize(
+    ("ram_gib", "vram_gib", "expected"),
+    [(2, 0, []), (8, 0, ["qwen3.5:4b"]), (24, 0, ["qwen3.5:4b"]), (32, 0, ["qwen3.6:35b"]), (6, 11, ["gemma4:12b"])],
+)
+def test_one_model_that_is_fast_on_this_machine_is_recommended_first(ram_gib, vram_gib, expected):
+    gpus = [Device("CUDA0", "", "gpu", vram_gib * GIB, vram_gib * GIB, "CUDA")] if vram_gib else []
+    machine = suggestions.Machine(ram_gib * GIB, gpus)
+    fitting = suggestions.suggest(machine)
+    listed = suggestions.as_json(machine, fitting)["suggestions"]
+    assert [model["short_name"] for model in listed if model["recommended"]] == expected
+    assert re.findall(r"GOOD FOR\n\* (\S+)", suggestions.as_text(machine, fitting)) == expected
 
 
 def test_a_machine_without_memory_gets_a_remedy():

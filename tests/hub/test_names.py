@@ -51,7 +51,7 @@ def test_an_address_works_for_every_role(hub):
 
 WRONG_NAMES = {
     "llama3.2": "neither Ollama nor LM Studio has downloaded it. dspark downloads",
-    "qwen3.5:9b": "did you mean unsloth/Qwen3.5-9B-MTP-GGUF:Q4_K_M?",
+    "qwen35:9b": "did you mean unsloth/Qwen3.5-9B-MTP-GGUF:Q4_K_M?",
     "Cached-7B": "did you mean org/Cached-7B?",
     "org/Cahced-7B": "the hub has no such model: check the name (did you mean org/Cached-7B?)",
     "tiny": "did you mean tiny:1b?",

@@ -48,6 +48,12 @@ def test_check_refuses_with_the_line(checked, group, pool, said):
         checked(group, pool)
 
 
+def test_check_takes_short_names_but_prefers_a_folder_beside_the_file(checked, tmp_path, packed_pair):
+    assert "files that are not here: gpt-oss:20b" in checked("target: gpt-oss:20b").output
+    (tmp_path / "qwen3.5").symlink_to(packed_pair.drafter)  # as a short name, it would be ambiguous
+    assert checked("drafter: qwen3.5").exit_code == 0
+
+
 def test_the_drafter_that_ships_bounds_the_depth_too(tmp_path):
     (tmp_path / "c.yaml").write_text("model: embedded\ngroups: {g: {draft_max: 9}}\nworkers: {p: {}}")
     result = CliRunner().invoke(app, ["launch", str(tmp_path / "c.yaml"), "--check"])

@@ -74,6 +74,7 @@ def _replayer(path: Path) -> Callable[[Report, Security], None]:
 
 
 def _expected(target: str, drafter: str | None, digest_whole_files: bool) -> tuple[Compatibility, ModelNames]:
+    from dspark.hub import hub
     from dspark.process.refusals import ModelNames
     from dspark.startup.drafter_choice import default_drafter
     from dspark.startup.speculative import SpeculativeConfig, resolve
@@ -81,9 +82,8 @@ def _expected(target: str, drafter: str | None, digest_whole_files: bool) -> tup
     from dspark.targets.outline import open_outline
 
     source = open_outline(target, digest_whole_files)
-    found = resolve(
-        SpeculativeConfig(model=drafter or default_drafter(target, "--drafter ORG/NAME")), target, source.config
-    )
+    drafter = hub.canonical_name(drafter) if drafter else default_drafter(target, "--drafter ORG/NAME")
+    found = resolve(SpeculativeConfig(model=drafter), target, source.config)
     assert found is not None
     names = ModelNames(source.name, found.directory.as_posix())
     return found.config.compatibility(source, tokenizer_hash(source.tokenizer())), names

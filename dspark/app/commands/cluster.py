@@ -194,9 +194,14 @@ def _find_server(given: str | None, cluster: Control | None, command: str) -> re
 
 def _find_named_server(which: str | None, command: str) -> registry.Instance | None:
     """Return the server that `which` names, or None if a cluster is meant."""
+    from dspark.hub import short_names
+
     if which and not which.isdigit() and not (servers.matching(which) or registry.running()):
         return None  # if the name is wrong, the launcher lists the clusters
-    return _find_server(which, _find_cluster(which), command)
+    cluster = _find_cluster(which)
+    if cluster and which and short_names.is_short(which):
+        return None  # even the name of a cluster that has ended wins over a model's short name
+    return _find_server(which, cluster, command)
 
 
 def status(

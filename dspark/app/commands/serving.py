@@ -351,13 +351,16 @@ def worker(
 ) -> None:
     """Run a drafter for one or more verifiers (`dspark serve --worker`, or `dspark spark`).
 
-    Give it the same --target as the verifiers.
+    Give it the same --target as the verifiers. If you name none and `embedded` is not installed, it drafts for the
+    default model of `dspark serve`.
     """
     from dspark.hub import hub
 
     place = _place(ranks, parent_pid)
     logs.start(place.name("worker"))
     options = place.share_of(_read_model_options(context, parsed, model, is_worker=True))
+    if model is None and not binding.is_given(context, "target"):
+        options = default_pair.choose_for_worker(options)
     process_setup.prepare(options)
     if parent_pid is None and place.rank == 0:
         unused_gpu.mention(options)
@@ -524,7 +527,7 @@ def _read_sampling_defaults(model: ResolvedModel, http: Http) -> SamplingDefault
     target = model.pair.target
     ignored_keys = endpoints.ignored_by_tokenizer(target.outline)
     return endpoints.sampling_defaults(
-        target.located.on_disk, http.generation_config, http.override_generation_config, ignored_keys
+        target.located.on_disk, http.generation_config, endpoints.merge_sampling_options(http), ignored_keys
     )
 
 

@@ -33,7 +33,10 @@ def register(app: typer.Typer) -> None:
 
 def pull(
     model: Annotated[
-        str, typer.Argument(help="ORG/NAME or ORG/NAME:TAG on the Hugging Face hub, or the address of its page.")
+        str,
+        typer.Argument(
+            help="ORG/NAME or ORG/NAME:TAG on the Hugging Face hub, its short name, or the address of its page."
+        ),
     ] = default_pair.TARGET,
     update: Annotated[
         bool, typer.Option("--update", help="Fetch the newest version of a model that is already downloaded.")

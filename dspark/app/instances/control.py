@@ -23,14 +23,23 @@ def matching(given: str | None) -> list[Instance]:
     if given is None:
         return instances
     address = re.sub(r"^http://|(/v1)?/?$", "", given).replace("localhost", "127.0.0.1")
-    target = None if "://" in given else registry.canonical_name(given)
+    targets = [] if "://" in given else _find_targets(given, instances)
     return [
         instance
         for instance in instances
         if given == str(instance.record.port)
         or f"http://{address}" == instance.record.url
-        or target == instance.record.target
+        or instance.record.target in targets
     ]
+
+
+def _find_targets(model: str, instances: Sequence[Instance]) -> list[str]:
+    """Return the targets that a name may stand for. For a short name, models that no server has do not count."""
+    from dspark.hub import short_names
+
+    if short_names.is_short(model):
+        return [model, *short_names.select(model, [instance.record.target for instance in instances])]
+    return [registry.canonical_name(model)]
 
 
 def choose(candidates: Sequence[Instance], command: str) -> Instance:

@@ -129,6 +129,7 @@ class RoleOptions:
 
 
 def _check_speculative(text: str, value: Value, kind: str) -> None:
+    from dspark.hub import short_names
     from dspark.startup import speculative
 
     try:
@@ -146,6 +147,8 @@ def _check_speculative(text: str, value: Value, kind: str) -> None:
             plugin_fields = {name: fields[name] for name in PLUGIN_FIELDS if name in fields}
             options.parse({"workers_file": "the launcher's", **plugin_fields, **fields.pop("speculator_options", {})})
             fields.pop("draft_sample_method", None)
+        if isinstance(model := fields.get("model"), str) and short_names.is_short(model):
+            fields["model"] = f"./{model}"  # on its host it may be a folder, so this machine's models must not count
         speculative.parse(json.dumps(fields))
     except (ValueError, TypeError) as error:
         raise value.error(str(error).removeprefix("--speculative-config: ")) from None

@@ -55,6 +55,7 @@ OTHER_NAMES = {
     "--cache-type-k-draft": ("-ctkd", "--spec-draft-type-k"),
     "--cache-type-v-draft": ("-ctvd", "--spec-draft-type-v"),
     "--temperature": ("--temp",),
+    "--max-tokens": ("--n-predict", "--predict", "-n"),
     "--url": ("--base-url",),
 }
 """The aliases of each option. They work in every command that has the option, unless it uses the name itself."""
@@ -76,9 +77,8 @@ _INSTEAD = {
     "--download-dir": "downloads go where the variable HF_HUB_CACHE or HF_HOME says",
     "--hf-token -hft": "run `dspark hf auth login`, or set the variable HF_TOKEN",
     "-hff --hf-file": "name a repository's GGUF by its tag or its name, as in --target ORG/NAME:Q8_0",
-    "--temp --temperature --top-p --top-k --min-p -n --n-predict": (
-        """requests carry sampling parameters; --override-generation-config '{"temperature": 0.5}' sets defaults"""
-    ),
+    "--repeat-last-n --dry-multiplier --dry-base --dry-allowed-length --dry-penalty-last-n --xtc-probability "
+    "--xtc-threshold --top-n-sigma": "it has no default on the server: send it as a field of each request",
     "--speculative-algorithm --speculative-method --spec-type": (
         "--spec-method names a method, such as ngram; without one, it follows from --drafter"
     ),

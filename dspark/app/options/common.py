@@ -152,8 +152,9 @@ def json_text(given: str) -> str:
 Target = Annotated[
     str,
     typer.Option(
-        help="The target model: ORG/NAME on the Hugging Face hub (ORG/NAME:Q8_0 for a GGUF there), a model "
-        "directory, a GGUF file, the name of one in Ollama or LM Studio, or 'embedded' (SmolLM2-135M-Instruct)."
+        help="The target model: ORG/NAME on the Hugging Face hub (ORG/NAME:Q8_0 for a GGUF there), a short name "
+        "such as qwen3.5:4b, a model directory, a GGUF file, the name of one in Ollama or LM Studio, or 'embedded' "
+        "(SmolLM2-135M-Instruct)."
     ),
 ]
 Device = Annotated[

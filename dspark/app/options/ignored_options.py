@@ -138,7 +138,7 @@ GROUPS = (
     IgnoredOptions("that is the default", switches="--cache-prompt --no-slots", only_values="true"),
     IgnoredOptions("that is the default", with_value="-pp --pipeline-parallel-size", only_values="1"),
     IgnoredOptions("that is the default", with_value="--cpu-offload-gb -mg --main-gpu", only_values="0 0.0"),
-    IgnoredOptions("that is the default", with_value="-n --predict --n-predict --threads --slots", only_values="-1"),
+    IgnoredOptions("that is the default", with_value="--max-tokens --threads --slots", only_values="-1"),
     IgnoredOptions("that is the default", with_value="-sm --split-mode", only_values="layer"),
     IgnoredOptions("that is the default", with_value="--revision --tokenizer-revision", only_values="main"),
     IgnoredOptions("that is the default", with_value="-rea --reasoning", only_values="auto"),

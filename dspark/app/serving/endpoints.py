@@ -131,6 +131,22 @@ def parse_override_defaults(override: str) -> dict[str, object]:
     return typed
 
 
+def merge_sampling_options(http: Http) -> str:
+    """Return the --override-generation-config, overridden in turn by --temperature and its kin. Raises UserError."""
+    options = {
+        "temperature": http.temperature,
+        "top_p": http.top_p,
+        "top_k": http.top_k,
+        "min_p": http.min_p,
+        "presence_penalty": http.presence_penalty,
+        "frequency_penalty": http.frequency_penalty,
+        "repetition_penalty": http.repetition_penalty or http.repeat_penalty,
+        "max_tokens": http.max_tokens,
+    }
+    given = {name: value for name, value in options.items() if value is not None}
+    return json.dumps(parse_override_defaults(http.override_generation_config) | given)
+
+
 def read_sampling_defaults(
     target: str, generation_config: str, override: str
 ) -> tuple[SamplingDefaults, Mapping[str, object]]:
@@ -188,7 +204,10 @@ def endpoint_settings(http: Http, defaults: SamplingDefaults, engine_facts: Mapp
     target is split with another machine.
     """
     from dspark_spark.http import EndpointSettings, fingerprint
+    from dspark_spark.requests.llama_cpp_samplers import DEFAULT_REPEAT_LAST_N
 
+    if http.repeat_penalty is not None and http.repetition_penalty is None:
+        defaults = replace(defaults, repetition_window=DEFAULT_REPEAT_LAST_N)
     changed: dict[str, object] = dict(defaults.changed())
     if http.reasoning_budget != Http().reasoning_budget:
         changed["reasoning_budget"] = http.reasoning_budget
@@ -233,6 +252,7 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
 
     Raises SystemExit, with status 1, after the engine has died, and DeviceFailedError if its device has.
     """
+    from dspark.app.serving import chat_advice
     from dspark_spark import ui
     from dspark_spark.engine.async_engine import EngineBridge
     from dspark_spark.http import build_app
@@ -243,7 +263,8 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
             "if it is a chat model, name its template with --chat-template-file"
         )
     name = endpoint.http.served_model_name[0] if endpoint.http.served_model_name else spark.model_name
-    settings = endpoint_settings(endpoint.http, defaults, spark.facts)
+    advice = chat_advice.advise(spark.model_name, endpoint.http.generation_config, defaults)
+    settings = replace(endpoint_settings(endpoint.http, defaults, spark.facts), chat_advice=advice)
     bridge = EngineBridge(spark.engine, name, ChainMap(spark.group_facts, spark.facts))  # both follow the target
     app = build_app(bridge, spark.tokenizer, spark.metrics, settings, spark.image_encoder)
     for warning in app.state.warnings:
@@ -268,7 +289,7 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
                 say(*endpoint.last_lines())
                 endpoint.transport(app, bridge.is_alive, endpoint.on_signal)
             else:
-                _listen(app, endpoint, name, bridge.is_alive)
+                _listen(app, endpoint, name, bridge.is_alive, [advice.note] if advice.note else [])
     finally:
         with interrupts.ignored():
             if spark.watch is not None:
@@ -279,7 +300,9 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
         raise SystemExit(f"dspark: the engine failed, start it again: {spark.engine.failure!r}")
 
 
-def _listen(app: ASGIApp, endpoint: Endpoint, model: str, is_alive: Callable[[], bool]) -> None:
+def _listen(
+    app: ASGIApp, endpoint: Endpoint, model: str, is_alive: Callable[[], bool], notes: Sequence[str] = ()
+) -> None:
     from dspark_spark.http import serve
     from dspark_spark.http.connection import ConnectionLimits
 
@@ -293,7 +316,7 @@ def _listen(app: ASGIApp, endpoint: Endpoint, model: str, is_alive: Callable[[],
     def on_listening(port: int) -> None:
         http = replace(endpoint.http, port=port)
         bound_ips = [listener.getsockname()[0] for listener in endpoint.sockets]
-        announce(http, model, *network_lines(http, bound_ips), *endpoint.last_lines())
+        announce(http, model, *network_lines(http, bound_ips), *notes, *endpoint.last_lines())
         endpoint.on_ready()
 
     port = ports.number(endpoint.sockets)

@@ -210,7 +210,7 @@ def announce_loading(model: ResolvedModel) -> None:
         details.append(f"on {engine.options.device}")
     threads = engine.options.threads
     details.append("1 CPU thread" if threads == 1 else f"{threads} CPU threads")
-    say(f"loading the model {requested.target!r} ({', '.join(details)})")
+    say(f"loading the model {model.pair.target.located.name!r} ({', '.join(details)})")
 
     if requested.enable_prefix_caching and not engine.description.copies_prefixes:
         say(f"no prefix is cached, since the engine {engine.name} cannot copy this model's KV cache")

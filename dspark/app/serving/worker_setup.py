@@ -143,6 +143,7 @@ def worker_settings(
     """Return the settings of a worker. Raises UserError for keys or a device that cannot be used."""
     security = link_keys.link_security(link)
     check_device(options.device)
+    from dspark.hub import hub
     from dspark_workers.server import WorkerSettings
 
     runtime = process_setup.resolve_runtime(options)
@@ -151,7 +152,7 @@ def worker_settings(
         endpoint=listen,
         drafter=drafter,
         parent_pid=parent_pid,
-        target=options.target,
+        target=hub.canonical_name(options.target),
         device=options.device,
         dtype=runtime.dtype,
         threads=runtime.threads,

@@ -14,7 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from dspark.app.storage.items import Entries, Item, is_folder, real_path, scan
-from dspark.hub import choices, gguf_names, hub_cache, notes, versions
+from dspark.hub import choices, hub_cache, notes, versions
 from dspark.models.config import ModelConfigError
 from dspark.models.files.weight_files import for_text, gguf_files, listed_weights, visible_files
 
@@ -84,7 +84,7 @@ def _split_repository(whole: Item) -> Iterator[Item]:
     for name, paths in ggufs.items():
         entries = entries_of(paths)
         others -= entries.keys()
-        tags = _list_tags(whole.name, name, known_names)
+        tags = choices.list_tags(whole.name, name, known_names)
         in_use = versions.find(whole.name, name)
         yield replace(
             whole,
@@ -108,25 +108,6 @@ def _split_repository(whole: Item) -> Iterator[Item]:
 def _is_bookkeeping(file: Path, repository_folder: Path) -> bool:
     parts = file.relative_to(repository_folder).parts
     return not parts or parts[0] in _BOOKKEEPING or any(part.startswith(".") for part in parts)
-
-
-def _list_tags(repository: str, name: str, known_names: list[str]) -> list[str]:
-    """Return the tags that stand for a GGUF and for no other known file, with the one that `ls` shows first."""
-
-    def is_tag(tag: str) -> bool:
-        if chosen := choices.find_gguf(repository, tag):
-            return chosen == hub_cache.snapshot_of(repository, chosen) / name
-        with suppress(ModelConfigError):  # it is ambiguous
-            return gguf_names.pick(known_names, tag, is_whole_list=False) == name
-        return False
-
-    short_name = gguf_names.short_name(name)
-    file_tag = gguf_names.file_tag(name)
-    quantisations = [match[0] for match in gguf_names.QUANTISATION.finditer(short_name)]
-    namesakes = [other for other in gguf_names.models(known_names) if gguf_names.short_name(other) == short_name]
-    shown = [file_tag] if "/" in file_tag or len(namesakes) > 1 else [*quantisations, file_tag]
-    accepted = [*quantisations, short_name, name.rpartition("/")[2], name.removesuffix(".gguf")]
-    return [*filter(is_tag, shown), name, *filter(is_tag, accepted)]
 
 
 def list_other_paths() -> list[Path]:

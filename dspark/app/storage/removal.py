@@ -31,7 +31,7 @@ from dspark.app.storage.items import (
     size_bytes,
 )
 from dspark.errors import UserError
-from dspark.hub import addresses, gguf_names, wrong_names
+from dspark.hub import addresses, gguf_names, hub, short_names, wrong_names
 from dspark.models.files.weight_files import visible_files
 from dspark.reports import tables
 
@@ -128,8 +128,26 @@ def _select(name: str, stored: Sequence[Item]) -> list[Item]:
         owner = foreign[0].owner
         remedy = f"run `ollama rm {name}`" if owner == "Ollama" else f"delete it in {owner}"
         raise UserError(f"{name} belongs to {owner}, whose files dspark never deletes: {remedy}")
+    if full_name := _expand_short_name(name):
+        # Unlike ORG/NAME, a short name never stands for a whole repository.
+        return [item for item in removable if item.name == full_name] or _select(full_name, stored)
     hint = wrong_names.near_match(wanted, [item.name for item in stored])
     raise UserError(f"dspark has stored nothing named {name!r}{hint}: give a name that `dspark ls` shows")
+
+
+def _expand_short_name(name: str) -> str | None:
+    """Return the one downloaded model that a short name fits, or None if it fits none. Raise UserError in any doubt.
+
+    The size is required, or `dspark rm llama` could delete a Llama when the add-on of that name is not installed. The
+    model must also be the one that other commands mean by the name, which may be the catalog's.
+    """
+    downloaded = short_names.list_downloaded(name) if short_names.is_short(name) else []
+    if not downloaded:
+        return None
+    is_specific = ":" in name and len(downloaded) == 1
+    if is_specific and hub.find_cached(downloaded[0]) == hub.find_cached(hub.canonical_name(name)):
+        return downloaded[0]
+    raise UserError(f"{name} does not clearly name one model, so nothing was deleted: give {' or '.join(downloaded)}")
 
 
 def _has_tag(item: Item, tag: str, *, is_address: bool) -> bool:

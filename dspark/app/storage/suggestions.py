@@ -1,27 +1,18 @@
-"""Implements `dspark ls --suggest`: asks the memory planner which models of the catalog fit this machine.
-
-It needs no network. So a model's footprint is an estimate, in which all layers have the same size.
-"""
+"""Implements `dspark ls --suggest`: measures this machine, and prints the models of the catalog that fit it."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from dspark.app.storage.items import format_size
-from dspark.hub import catalog
-from dspark.hub.catalog import CatalogModel
+from dspark.hub import catalog, short_names
 from dspark.models.engines.device import Device
-from dspark.models.engines.footprint import Footprint, Offload, OffloadedPart
 from dspark.models.engines.llama_cpp import library, llama_install
 from dspark.process import host_memory, nvidia
 from dspark.reports import tables
-from dspark.startup.memory_use import Memory
-from dspark.startup.plan import Plan, make_plan
-from dspark.startup.request import MemoryRequest
-
-MIN_CONTEXT_TOKENS = 8192
-"""The shortest context with which a model is suggested."""
+from dspark.startup import catalog_fit
+from dspark.startup.catalog_fit import Suggestion
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,15 +23,6 @@ class Machine:
     gpus: Sequence[Device] = ()
     needs_llama: bool = False
     """Whether the machine has a GPU that stays unused until llama.cpp is installed for it."""
-
-
-@dataclass(frozen=True, slots=True)
-class Suggestion:
-    """A model that fits, and where it would run."""
-
-    model: CatalogModel
-    context_tokens: int
-    runs_on: str
 
 
 def measure_machine() -> Machine:
@@ -55,41 +37,19 @@ def measure_machine() -> Machine:
 
 def suggest(machine: Machine) -> list[Suggestion]:
     """Return the models that fit, the largest first."""
-    suggestions = []
-    for model in sorted(catalog.read(), key=lambda model: -model.download_bytes):
-        footprint = _estimate_footprint(model, machine.gpus)
-        plan = make_plan(footprint, Memory(machine.free_ram_bytes), MemoryRequest(allows_host_experts=True))
-        if plan.fits and plan.context.tokens >= MIN_CONTEXT_TOKENS:
-            suggestions.append(Suggestion(model, plan.context.tokens, _describe_placement(plan)))
-    return suggestions
-
-
-def _estimate_footprint(model: CatalogModel, gpus: Sequence[Device]) -> Footprint:
-    weight_bytes = model.download_bytes
-    footprint = Footprint(weight_bytes=weight_bytes, has_kv_pool=True, **model.footprint)
-    if not gpus or not model.is_gguf:
-        return replace(footprint, cache_grows=True)
-    fractions = [layers / model.layers for layers in range(model.layers + 1)]
-    parts = [OffloadedPart(weight_bytes * fraction, fraction) for fraction in fractions]
-    layer_expert_bytes = int(weight_bytes * model.expert_fraction / model.layers)
-    expert_bytes = [layer_expert_bytes] * model.layers if layer_expert_bytes else []
-    return replace(footprint, offload=Offload(gpus, parts, expert_bytes=expert_bytes))
-
-
-def _describe_placement(plan: Plan) -> str:
-    layers = plan.gpu_layers
-    if layers is None or not layers.offloaded:
-        return "CPU"
-    return "GPU" if layers.offloaded == layers.total and not layers.cpu_moe_layers else "GPU+CPU"
+    return list(catalog_fit.find_fitting(catalog.read(), machine.free_ram_bytes, machine.gpus))
 
 
 def as_json(machine: Machine, suggestions: Sequence[Suggestion]) -> dict[str, object]:
+    recommended = catalog_fit.recommend(machine.free_ram_bytes, machine.gpus)
     return {
         "free_ram_bytes": machine.free_ram_bytes,
         "free_vram_bytes": _free_vram_bytes(machine),
         "suggestions": [
             {
                 "name": suggestion.model.name,
+                "short_name": short_names.name_to_type(suggestion.model),
+                "recommended": suggestion.model == recommended,
                 "about": suggestion.model.about,
                 "download_bytes": suggestion.model.download_bytes,
                 "context_tokens": suggestion.context_tokens,
@@ -107,16 +67,25 @@ def as_text(machine: Machine, suggestions: Sequence[Suggestion]) -> str:
         memory += f" and {format_size(vram_bytes)} of free VRAM"
     if not suggestions:
         return f"No suggested model fits into {memory}. Close other programs, or try `dspark run embedded`."
-    rows = [["NAME", "SIZE", "CONTEXT", "ON", "TESTED", ""]]
-    for suggestion in suggestions:
+    recommended = catalog_fit.recommend(machine.free_ram_bytes, machine.gpus)
+    rows = [["  NAME", "SIZE", "CONTEXT", "ON", "TESTED", "GOOD FOR"]]
+    ordered = sorted(suggestions, key=lambda suggestion: suggestion.model != recommended)
+    for suggestion in ordered:
         model = suggestion.model
+        mark = "*" if model == recommended else " "
+        name = f"{mark} {short_names.name_to_type(model)}"
         context = f"{suggestion.context_tokens // 1024}K"
         tested = "yes" if model.has_run else "no"
-        rows.append([model.name, format_size(model.download_bytes), context, suggestion.runs_on, tested, model.about])
-    lines = [
-        f"These models fit into {memory}:\n",
-        tables.as_columns(rows, str.ljust),
-        "\nThe contexts are estimates. TESTED says whether dspark has ever run these published files.",
+        rows.append([name, format_size(model.download_bytes), context, suggestion.runs_on, tested, model.about])
+    heading, *table = tables.as_columns(rows, str.ljust).splitlines()
+    lines = [f"These models fit into {memory}:\n", heading]
+    for row, suggestion in zip(table, ordered, strict=True):
+        lines += [row, f"    {suggestion.model.name}"]
+    lines.append("")
+    if recommended:
+        lines.append(f"* Recommended for this machine: `dspark run {short_names.name_to_type(recommended)}`")
+    lines += [
+        "The contexts are estimates. TESTED says whether dspark has ever run these published files.",
         "`dspark run NAME` downloads a model and starts a chat. Smaller models are faster.",
     ]
     if machine.needs_llama:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 
 import msgspec
 from starlette.requests import Request
@@ -20,9 +20,10 @@ from dspark_spark.engine.api import AsyncEngine
 from dspark_spark.http.admission import checked_model, model_names, require_engine
 from dspark_spark.http.body import ignored_headers, read_model
 from dspark_spark.http.image_intake import ImageIntake
-from dspark_spark.http.settings import EndpointSettings
+from dspark_spark.http.settings import ChatAdvice, EndpointSettings
 from dspark_spark.monitoring import vllm_names
 from dspark_spark.monitoring.metrics import CONTENT_TYPE, Metrics
+from dspark_spark.requests.defaults import NAMES
 from dspark_spark.requests.errors import ApiError, bad_request, json_response
 from dspark_spark.requests.prompts import Ids, check_ids, text_prompt
 from dspark_spark.requests.schema import DetokenizeRequest, TokenizeRequest
@@ -106,6 +107,7 @@ class Properties(msgspec.Struct, kw_only=True):
     chat_template: str
     modalities: dict[str, bool]
     build_info: str
+    dspark_chat: ChatAdvice
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +160,7 @@ class ServiceRoutes:
 
     async def props(self, request: Request) -> Response:
         """Describe the context length, the sampling defaults and the chat template as llama.cpp's server does."""
-        defaults = asdict(self.settings.defaults)
+        defaults = {name: getattr(self.settings.defaults, name) for name in NAMES}
         defaults["repeat_penalty"] = defaults.pop("repetition_penalty")
         defaults["n_predict"] = defaults.pop("max_tokens") or -1
         properties = Properties(
@@ -168,6 +170,7 @@ class ServiceRoutes:
             chat_template=self.tokenizer.template_source,
             modalities={"vision": self.images.takes_images, "audio": False},
             build_info=f"dspark {self.settings.version}",
+            dspark_chat=self.settings.chat_advice,
         )
         return json_response(properties)
 

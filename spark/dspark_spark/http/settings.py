@@ -16,6 +16,16 @@ from dspark_spark.requests.defaults import SamplingDefaults
 
 
 @dataclass(frozen=True, slots=True)
+class ChatAdvice:
+    """What the server advises dspark's own chat clients."""
+
+    sampling: dict[str, float] = field(default_factory=dict)
+    """The request fields to send unless the client's user has chosen how to sample."""
+    note: str | None = None
+    """A line about the model, to be shown once."""
+
+
+@dataclass(frozen=True, slots=True)
 class EndpointSettings:
     """The limits and identity of one endpoint.
 
@@ -28,6 +38,7 @@ class EndpointSettings:
     """The value that is sent with every completion (see `fingerprint`). It is a function if it can change."""
     defaults: SamplingDefaults = field(default_factory=SamplingDefaults)
     """The sampling parameters of requests that leave them out."""
+    chat_advice: ChatAdvice = field(default_factory=ChatAdvice)
     model_aliases: tuple[str, ...] = ()
     """Further names that a request's `model` may have."""
     unlisted_model_names: tuple[str, ...] = ()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 
 from pydantic import ValidationError
 
@@ -29,17 +29,22 @@ class SamplingDefaults:
     max_tokens: int | None = None
     presence_penalty: float = 0.0
     frequency_penalty: float = 0.0
+    repetition_window: int | None = None
+    """How many last tokens the default `repetition_penalty` looks at, or None for all."""
+    is_sampling_chosen: bool = field(default=False, compare=False)
+    """Whether the operator or the model has set the temperature or a truncation, even to OpenAI's value."""
 
     def changed(self) -> dict[str, float]:
         """Return the defaults that differ from OpenAI's, by name."""
         return {
-            field.name: getattr(self, field.name)
-            for field in fields(self)
-            if getattr(self, field.name) != field.default
+            parameter.name: getattr(self, parameter.name)
+            for parameter in fields(self)
+            if parameter.compare and getattr(self, parameter.name) != parameter.default
         }
 
 
-NAMES = tuple(field.name for field in fields(SamplingDefaults))
+_SAMPLER_NAMES = ("temperature", "top_p", "top_k", "min_p")
+NAMES = (*_SAMPLER_NAMES, "repetition_penalty", "max_tokens", "presence_penalty", "frequency_penalty")
 OBEYED = (*NAMES, *_OTHER_NAMES, "do_sample")
 """The keys of a generation config that `read_defaults` reads."""
 
@@ -60,7 +65,8 @@ def read_defaults(
     except ValidationError as error:
         problem = error.errors(include_url=False)[0]
         raise UserError(f"{where}: {problem['loc'][0]} {problem['input']!r}: {problem['msg']}") from None
-    return SamplingDefaults(**known)  # type: ignore[arg-type]
+    is_chosen = any(name in known for name in _SAMPLER_NAMES)
+    return SamplingDefaults(**known, is_sampling_chosen=is_chosen)  # type: ignore[arg-type]
 
 
 def check_names(config: Mapping[str, object], where: str) -> None:

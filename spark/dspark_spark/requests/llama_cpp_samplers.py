@@ -21,7 +21,7 @@ logger = logging.getLogger(__name__)
 
 _DEFAULT_BREAKERS = ("\n", ":", '"', "*")
 _MAX_BREAKER_BYTES = 40
-_DEFAULT_REPEAT_LAST_N = 64
+DEFAULT_REPEAT_LAST_N = 64
 _NEARLY_GREEDY = 1e-6
 """The temperature that stands for 0 under XTC, whose coin makes a text random even then."""
 
@@ -52,7 +52,7 @@ def add_llama_cpp_samplers(
         params = replace(params, max_tokens=max(fields.n_predict, params.min_tokens))
     if fields.repeat_penalty is not None and fields.repetition_penalty is None:
         penalty = min(fields.repeat_penalty, 1e30)  # logits must stay finite in FP32
-        params = replace(params, repetition_penalty=penalty, repetition_window=_DEFAULT_REPEAT_LAST_N)
+        params = replace(params, repetition_penalty=penalty, repetition_window=DEFAULT_REPEAT_LAST_N)
     if fields.repeat_last_n is not None:
         params = replace(params, repetition_window=fields.repeat_last_n)
     if fields.dry_multiplier and fields.dry_penalty_last_n != 0:

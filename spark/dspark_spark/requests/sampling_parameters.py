@@ -53,6 +53,7 @@ def sampling_params(
         presence_penalty=_given(fields.presence_penalty, defaults.presence_penalty),
         frequency_penalty=_given(fields.frequency_penalty, defaults.frequency_penalty),
         repetition_penalty=_given(fields.repetition_penalty, defaults.repetition_penalty),
+        repetition_window=defaults.repetition_window if fields.repetition_penalty is None else None,
         min_tokens=fields.min_tokens or 0,
         bad_words=word_sequences(tokenizer, fields.bad_words or ()),
         allowed_token_ids=None if allowed is None else check_ids(tokenizer, allowed, "allowed_token_ids"),

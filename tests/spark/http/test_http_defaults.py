@@ -9,9 +9,11 @@ from typing import Any
 
 import pytest
 
-from dspark.app.serving import endpoints
+from dspark.app.options.settings import Http
+from dspark.app.serving import chat_advice, default_pair, endpoints
 from dspark.errors import UserError
 from dspark.random_models.gguf_writer import new_gguf
+from dspark.startup.speculative import DEFAULT_DRAFTER
 from dspark.targets.generation_config import generation_config
 from dspark_spark.http import EndpointSettings
 from dspark_spark.requests.defaults import SamplingDefaults, read_defaults
@@ -94,3 +96,51 @@ def test_whose_recommendations_are_taken(folder: str, tmp_path: Path) -> None:
 def test_a_wrong_value_is_named(folder: str, config: str, override: str, words: str) -> None:
     with pytest.raises(UserError, match=words):
         endpoints.sampling_defaults(folder, config, override)
+
+
+def test_single_options_win_over_the_json_and_the_model(folder, serve_with):
+    values = {"temperature": 0, "top_k": 0, "min_p": 0.1, "presence_penalty": 1.5, "frequency_penalty": -1}
+    http = Http(override_generation_config='{"temperature": 2, "top_p": 0.5}', max_tokens=5, repeat_penalty=2, **values)
+    defaults = endpoints.sampling_defaults(folder, "auto", endpoints.merge_sampling_options(http))
+    with serve_with(endpoints.endpoint_settings(http, defaults, {})) as endpoint:
+        endpoint.chat()
+        endpoint.chat(repetition_penalty=1.2)
+        plain, penalized = (request.params for request in endpoint.engine.requests)
+    expected = values | {"top_p": 0.5, "max_tokens": 5, "repetition_penalty": 2, "repetition_window": 64}
+    assert {name: getattr(plain, name) for name in expected} == expected
+    assert (penalized.repetition_penalty, penalized.repetition_window) == (1.2, None)
+
+
+def test_the_advice_for_chat_clients_leaves_the_defaults_of_the_api_alone(serve_with):
+    defaults = read_defaults({"max_new_tokens": 9, "top_p": None}, "model")
+    advice = chat_advice.advise("org/Model", "auto", defaults)
+    with serve_with(EndpointSettings(defaults=defaults, chat_advice=advice)) as endpoint:
+        published = endpoint.get("/props").json()["dspark_chat"]
+        endpoint.chat()
+        endpoint.chat(**published["sampling"])
+        plain, advised = (request.params for request in endpoint.engine.requests)
+    assert published["note"] is None
+    assert (plain.temperature, plain.top_k, plain.top_p, plain.min_p) == (1, 0, 1, 0)
+    assert (advised.temperature, advised.top_k, advised.top_p, advised.min_p) == (0.8, 40, 0.95, 0.05)
+
+
+@pytest.mark.parametrize(
+    ("source", "config", "typed"),
+    [
+        ("auto", {"top_k": 20}, {}),
+        ("auto", {"do_sample": False}, {}),
+        ("auto", {}, {"temperature": 1}),
+        ("vllm", {}, {}),
+    ],
+)
+def test_no_sampling_is_advised_against_a_choice(source, config, typed):
+    assert chat_advice.advise("org/Model", source, read_defaults(config, "model", typed)).sampling == {}
+
+
+@pytest.mark.parametrize(("free_gib", "expected"), [(8, "(2.8 GB)"), (1, "whether a better one fits")])
+def test_the_named_default_model_keeps_its_sampling_and_points_to_a_better_one(monkeypatch, free_gib, expected):
+    monkeypatch.setattr("dspark.process.host_memory.free_bytes", lambda: free_gib << 30)
+    advice = chat_advice.advise(default_pair.TARGET, "auto", SamplingDefaults())
+    unnamed = generation_config(str(DEFAULT_DRAFTER), default_pair.TARGET)
+    assert advice.sampling == {"temperature": unnamed["temperature"], "top_p": unnamed["top_p"]}
+    assert expected in advice.note

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 from typer import Option
 
@@ -12,6 +12,11 @@ from dspark.app.options import common
 
 SHUTDOWN_TIMEOUT_VARIABLE = "DSPARK_SHUTDOWN_TIMEOUT"
 """The launcher sets this variable instead of the option, which a host with an earlier release would refuse."""
+
+
+def _sampling_option(text: str, minimum: float, maximum: float | None) -> Any:
+    """Declare the default of a sampling parameter."""
+    return Option(help=text, min=minimum, max=maximum, rich_help_panel="Sampling defaults")
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,3 +139,21 @@ class Http:
             help="Sampling defaults that override --generation-config, as JSON: '{\"temperature\": 0.5}'.",
         ),
     ] = "{}"
+    temperature: Annotated[
+        float | None, _sampling_option("The temperature of requests that set none; 0 is greedy.", 0, 2)
+    ] = None
+    top_p: Annotated[float | None, _sampling_option("The default `top_p`; 1 turns it off.", 0, 1)] = None
+    top_k: Annotated[int | None, _sampling_option("The default `top_k`; 0 turns it off.", -1, None)] = None
+    min_p: Annotated[float | None, _sampling_option("The default `min_p`; 0 turns it off.", 0, 1)] = None
+    presence_penalty: Annotated[float | None, _sampling_option("The default `presence_penalty`.", -2, 2)] = None
+    frequency_penalty: Annotated[float | None, _sampling_option("The default `frequency_penalty`.", -2, 2)] = None
+    repetition_penalty: Annotated[
+        float | None, _sampling_option("The default `repetition_penalty`, on all tokens; 1 turns it off.", 0.01, 100)
+    ] = None
+    repeat_penalty: Annotated[
+        float | None,
+        _sampling_option("The same on the last 64 tokens, as in llama.cpp. --repetition-penalty wins.", 0.01, 100),
+    ] = None
+    max_tokens: Annotated[
+        int | None, _sampling_option("The default `max_tokens`. A request may ask for more.", 1, None)
+    ] = None

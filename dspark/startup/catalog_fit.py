@@ -1,0 +1,69 @@
+"""Asks the memory planner which models of the catalog fit a machine, and recommends one of them.
+
+It needs no network. So a model's footprint is an estimate, in which all layers have the same size.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+
+from dspark.hub import catalog
+from dspark.hub.catalog import CatalogModel
+from dspark.models.engines.device import Device
+from dspark.models.engines.footprint import Footprint, Offload, OffloadedPart
+from dspark.startup.memory_use import Memory
+from dspark.startup.plan import Plan, make_plan
+from dspark.startup.request import MemoryRequest
+
+MIN_CONTEXT_TOKENS = 8192
+"""The shortest context with which a model is suggested."""
+RECOMMENDED_RAM_FRACTION = 0.75
+"""The share of the free RAM that the recommended model may need. Its drafter and other programs need the rest."""
+
+
+@dataclass(frozen=True, slots=True)
+class Suggestion:
+    """A model that fits, and where it would run."""
+
+    model: CatalogModel
+    context_tokens: int
+    runs_on: str
+
+
+def find_fitting(models: Iterable[CatalogModel], free_ram_bytes: int, gpus: Sequence[Device]) -> Iterator[Suggestion]:
+    """Yield the models that fit, the largest first."""
+    for model in sorted(models, key=lambda model: -model.download_bytes):
+        footprint = _estimate_footprint(model, gpus)
+        plan = make_plan(footprint, Memory(free_ram_bytes), MemoryRequest(allows_host_experts=True))
+        if plan.fits and plan.context.tokens >= MIN_CONTEXT_TOKENS:
+            yield Suggestion(model, plan.context.tokens, _describe_placement(plan))
+
+
+def recommend(free_ram_bytes: int, gpus: Sequence[Device] = ()) -> CatalogModel | None:
+    """Return the largest model that fits, and that is fast enough for a chat where it would run."""
+    hardware = ("any", "GPU") if gpus else ("any",)
+    candidates = [model for model in catalog.read() if model.recommended_on in hardware]
+    for suggestion in find_fitting(candidates, int(free_ram_bytes * RECOMMENDED_RAM_FRACTION), gpus):
+        if suggestion.model.recommended_on in ("any", suggestion.runs_on):
+            return suggestion.model
+    return None
+
+
+def _estimate_footprint(model: CatalogModel, gpus: Sequence[Device]) -> Footprint:
+    weight_bytes = model.download_bytes
+    footprint = Footprint(weight_bytes=weight_bytes, has_kv_pool=True, **model.footprint)
+    if not gpus or not model.is_gguf:
+        return replace(footprint, cache_grows=True)
+    fractions = [layers / model.layers for layers in range(model.layers + 1)]
+    parts = [OffloadedPart(weight_bytes * fraction, fraction) for fraction in fractions]
+    layer_expert_bytes = int(weight_bytes * model.expert_fraction / model.layers)
+    expert_bytes = [layer_expert_bytes] * model.layers if layer_expert_bytes else []
+    return replace(footprint, offload=Offload(gpus, parts, expert_bytes=expert_bytes))
+
+
+def _describe_placement(plan: Plan) -> str:
+    layers = plan.gpu_layers
+    if layers is None or not layers.offloaded:
+        return "CPU"
+    return "GPU" if layers.offloaded == layers.total and not layers.cpu_moe_layers else "GPU+CPU"
