@@ -15,7 +15,7 @@ def test_a_model_without_a_chat_template_is_warned_of(tiny_pair, tmp_path, monke
     folder = shutil.copytree(tiny_pair.target, tmp_path / "mine")
     if not has_template:
         (folder / "tokenizer_config.json").unlink()
-    monkeypatch.setattr(endpoints, "_listen", lambda *_: None)
+    monkeypatch.setattr(endpoints, "listen", lambda *_: None)
     machine = ModelOptions(str(folder), dtype="fp32", threads=1, slots=1, max_context=32)
     spark = standalone.load_spark(machine, VerifierOptions(decoding=Decoding('{"num_speculative_tokens": 0}')))
     endpoints.serve_endpoint(spark, endpoints.Endpoint(Http(), []), SamplingDefaults())
@@ -25,7 +25,7 @@ def test_a_model_without_a_chat_template_is_warned_of(tiny_pair, tmp_path, monke
 def test_an_unknown_format_of_calls_is_warned_of(tiny_pair, tmp_path, monkeypatch, capsys):
     folder = shutil.copytree(tiny_pair.target, tmp_path / "mine")
     (folder / "chat_template.jinja").write_text("Call {{ tools }} in Morse code. {{ messages[-1].content }}")
-    monkeypatch.setattr(endpoints, "_listen", lambda *_: None)
+    monkeypatch.setattr(endpoints, "listen", lambda *_: None)
     machine = ModelOptions(str(folder), dtype="fp32", threads=1, slots=1, max_context=32)
     spark = standalone.load_spark(machine, VerifierOptions(decoding=Decoding('{"num_speculative_tokens": 0}')))
     endpoints.serve_endpoint(spark, endpoints.Endpoint(Http(), []), SamplingDefaults())

@@ -262,7 +262,7 @@ def _default_url() -> str:
 
 
 def _server_status(url: str, *, show_url: bool) -> Status:
-    from dspark.app.diagnostics import pool_table, replica_status
+    from dspark.app.diagnostics import model_table, pool_table, replica_status
 
     recorded = servers.matching(url)
     serving = next((one for one in recorded if one.is_running() and one.is_ready()), None)
@@ -277,6 +277,10 @@ def _server_status(url: str, *, show_url: bool) -> Status:
         if recorded and recorded[-1].is_running() and not recorded[-1].is_ready():
             return {"ready": False}, f"{recorded[-1].describe()} is starting", False
         raise
+    if "models" in facts:
+        view = model_table
+        if serving:
+            model_table.add_names(facts, serving.folder)
     lines = [view.render(facts)]
     if show_url:
         running = registry.running()

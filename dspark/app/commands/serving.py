@@ -9,6 +9,7 @@ import json
 import os
 from contextlib import nullcontext
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -18,6 +19,8 @@ from dspark import system
 from dspark.app import console, systems
 from dspark.app.installing import offer
 from dspark.app.instances import children, lifetime, loaded_model, registry
+from dspark.app.multi_model import gateway_link
+from dspark.app.multi_model.options import ModelSection, SeveralModels, read_sections
 from dspark.app.options import binding, common, file_options, help_pages, llama_options
 from dspark.app.options.settings import (
     Decoding,
@@ -133,6 +136,7 @@ def serve(
     link: Link,
     ranks: Ranks,
     logs: Logs,
+    several: SeveralModels,
     model: ModelName = None,
     workers: WorkerCount = 1,
     restart_worker: Annotated[bool, typer.Option(help="Start a worker again when it dies.")] = True,
@@ -144,24 +148,27 @@ def serve(
     background_folder: Annotated[Path | None, typer.Option(hidden=True)] = None,
     parent_pid: Annotated[int | None, typer.Option(hidden=True)] = None,
     single_answer: Annotated[bool, typer.Option("--single-answer", hidden=True)] = False,
+    gateway_model: Annotated[str | None, typer.Option(hidden=True, is_eager=True)] = None,
 ) -> None:
     """Serve a model over an OpenAI-compatible API, with its drafter on this machine or on another.
 
     If you name no model, the default one is served with `--quantization int8` on a CPU. A paired machine, or a
     --worker, takes over the drafting unless it measures clearly slower, and the local drafter is then stopped.
     """
-
-    def is_given(parameter: str) -> bool:
-        return binding.is_given(context, parameter)
+    is_given = partial(binding.is_given, context)
 
     # 1. Read the options. A rank above 0 only follows rank 0.
     speculative = shorthands.merge_into(decoding.speculative)
     place = _place(ranks, parent_pid)
     requested = _read_model_options(context, parsed, model)
     logs.start(place.name("spark"))
+    model_sections = read_sections(context, speculative, place)
     joining = _check_replicas(context, data_parallel_size, requested, joining, place)
     if detach and background_folder is None:
-        _detach(context, requested, place)
+        _detach(context, requested if model_sections is None else None, place)
+        return
+    if model_sections is not None:
+        _serve_several_models(context, several, model_sections, http, link, remembering, ranks, background_folder)
         return
     if place.rank > 0:
         requested, _ = default_pair.choose(requested, http, speculative, is_given)
@@ -170,12 +177,13 @@ def serve(
     if workers_file:
         _refuse_other_drafters(worker, workers if is_given("workers") else 0, joining)
         workers = 0
-    if not decoding.adaptive_depth and drafting.stop_below is None:
-        drafting = replace(drafting, stop_below=0.0)  # at a fixed depth the worker must not stop early either
+    drafting = _match_depth_policy(drafting, decoding)
 
     # 2. Read the keys and bind the ports, so that a mistake shows before any download.
     security = link_keys.link_security(link)
-    endpoint = endpoints.open_endpoint(http, transport=context.obj)
+    gateway = None if gateway_model is None else gateway_link.GatewayLink(http.client_timeout)
+    http = gateway_link.without_access_rules(http) if gateway else http
+    endpoint = endpoints.open_endpoint(http, transport=gateway.serve if gateway else context.obj)
     paired = _listen_for_paired_machines(context, joining)
     options = VerifierOptions(
         decoding=replace(decoding, speculative=speculative),
@@ -191,10 +199,10 @@ def serve(
     )
     has_remote_workers = options.names_workers or paired is not None
     _require_drafter(workers, has_remote_workers)
-    if place.size == 1:
-        requested = offer.offer_installation(requested)
+    requested = offer.offer_installation(requested) if place.size == 1 else requested
     endpoint = _tie_to_parent(context, endpoint, parent_pid, replica_ram_bytes)
-    requested, http = default_pair.choose(requested, http, speculative, is_given)
+    if gateway is None:
+        requested, http = default_pair.choose(requested, http, speculative, is_given)
     if parent_pid is None and endpoint.sockets:  # the servers of `dspark run` and of the Python API are private
         endpoint = _register(context, endpoint, requested.target, background_folder)
     endpoint = replace(endpoint, http=http, last_lines=paired.invitation_lines if paired else list)
@@ -222,6 +230,18 @@ def serve(
     endpoints.check_sampling_options(http.generation_config, http.override_generation_config)
 
     # 4. Choose the engine and the drafter, plan the memory, and download.
+    if gateway:
+        from dspark.app.multi_model.fitting import TrialPlanner
+
+        planner = TrialPlanner(
+            options=rank_options,
+            speculative=speculative,
+            place=place,
+            workers=workers,
+            names_workers=options.names_workers,
+            draft_shortlist=drafting.draft_shortlist,
+        )
+        gateway.wait_for_memory(planner)
     placed_options, target = _describe_target(rank_options, place, paired)
     unused_gpu.mention(placed_options, target.engine)
     resolved = model_setup.resolve(
@@ -405,12 +425,46 @@ def _read_model_options(
     return replace(options, target=model)
 
 
-def _detach(context: typer.Context, requested: ModelOptions, place: RankPlacement) -> None:
-    """Run this command again in the background."""
+def _match_depth_policy(drafting: Drafting, decoding: Decoding) -> Drafting:
+    """Return the worker's options. At a fixed depth, it must not stop early either."""
+    if not decoding.adaptive_depth and drafting.stop_below is None:
+        return replace(drafting, stop_below=0.0)
+    return drafting
+
+
+def _serve_several_models(
+    context: typer.Context,
+    several: SeveralModels,
+    sections: list[ModelSection],
+    http: Http,
+    link: Link,
+    remembering: Remembering,
+    ranks: Ranks,
+    background_folder: Path | None,
+) -> None:
+    """Run the gateway, which starts this command again for each model that is requested."""
+    from dspark.app.multi_model import gateway
+
+    link_keys.link_security(link)  # a wrong file is reported now, and not at the first request
+    if context.params["join_listen"] != Joining.OFF and _has_pairings():
+        console.say("warning: paired machines are not used by a server of several models")
+    gateway.serve(
+        several,
+        sections,
+        _register(context, endpoints.open_endpoint(http), None, background_folder),
+        arguments=context.meta[help_pages.ARGUMENTS],
+        files=file_options.collect_for_command(context.params),
+        answers_folder=remembering.answers_folder,
+        load_deadline_s=ranks.load_deadline_s,
+    )
+
+
+def _detach(context: typer.Context, requested: ModelOptions | None, place: RankPlacement) -> None:
+    """Run this command again in the background. `requested` is None for a server of several models."""
     if place.rank > 0:
         raise typer.BadParameter("only rank 0 has a server; `dspark launch -d` runs all ranks", param_hint="--detach")
     arguments = context.meta[help_pages.ARGUMENTS]
-    if place.size == 1:
+    if requested and place.size == 1:
         device = offer.offer_installation(requested).device  # the child has no terminal at which to ask
         if device != requested.device:
             arguments = ["--device", device, *arguments]
@@ -458,9 +512,12 @@ def _tie_to_parent(
 
 
 def _register(
-    context: typer.Context, endpoint: endpoints.Endpoint, target: str, background_folder: Path | None
+    context: typer.Context, endpoint: endpoints.Endpoint, target: str | None, background_folder: Path | None
 ) -> endpoints.Endpoint:
-    """Let `run`, `status`, `logs` and `stop` find this server, and return an endpoint that reports its readiness."""
+    """Let `run`, `status`, `logs` and `stop` find this server, and return an endpoint that reports its readiness.
+
+    `target` is None for a server of several models.
+    """
     http = endpoint.http
     port = ports.number(endpoint.sockets)
     key_file = endpoints.key_file_for_clients(http)
@@ -468,7 +525,8 @@ def _register(
         pid=os.getpid(),
         port=port,
         url=endpoints.local_url(http.host, port),
-        target=registry.canonical_name(target),
+        target=registry.SEVERAL_MODELS if target is None else registry.canonical_name(target),
+        has_several_models=target is None,
         api_key_file=str(key_file.absolute()) if key_file else None,
         process_identity=system.identify_process(os.getpid()),
         shutdown_timeout_s=http.shutdown_timeout,

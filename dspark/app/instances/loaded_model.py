@@ -45,16 +45,26 @@ def is_outdated(instance: registry.Instance) -> bool:
     return has_changed and any(current.values())
 
 
-def _stamp_files(target: str) -> dict[str, _Stamp | None]:
-    """Return a stamp for each file that the model has on disk, and None for each optional one that it lacks."""
+def find_path(target: str) -> Path | None:
+    """Return the file or folder of a model, or None if it is not on this machine. Raises ModelConfigError."""
     from dspark.hub import hub
-    from dspark.models.files.weight_files import gguf_files, visible_files
 
     path = hub.on_disk(target)
     if path is None and hub.NAME.fullmatch(target):
         path = hub.find_cached(target)
-    if path is None:
-        return {}
+    return path
+
+
+def _stamp_files(target: str) -> dict[str, _Stamp | None]:
+    path = find_path(target)
+    return stamp_path(path) if path else {}
+
+
+def stamp_path(path: Path) -> dict[str, _Stamp | None]:
+    """Return a stamp for each file that the model has on disk, and None for each optional one that it lacks."""
+    from dspark.hub import hub
+    from dspark.models.files.weight_files import gguf_files, visible_files
+
     if path.is_dir():
         names = [*hub.DESCRIPTIONS, *(file.name for file in visible_files(path, "*.safetensors"))]
         return {name: _stamp(path / name) for name in names}

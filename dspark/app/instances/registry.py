@@ -30,6 +30,7 @@ LOG_FILE = "server.log"
 RECORD_FILE = "server.json"
 READY_FILE = "ready"
 STOP_FILE = "stop"
+SEVERAL_MODELS = "several models"
 KEPT_LOGS = 5
 """The number of ended background servers whose logs are kept."""
 
@@ -47,6 +48,8 @@ class Record:
     """The server's `system.identify_process`, which release 0.6.0 did not record."""
     shutdown_timeout_s: int = 30
     """The server's --shutdown-timeout. The default is the fixed value of release 0.6.0."""
+    has_several_models: bool = False
+    """Whether it loads models on request. Its `target` is then `SEVERAL_MODELS`."""
 
 
 @dataclass(frozen=True, slots=True)

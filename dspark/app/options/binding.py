@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 PARSED_AUTO = "parsed_auto"
 """The key, in a field's metadata, of the value that its option's parser returns for `auto`, if that is not None."""
+MODEL_SECTIONS = "dspark.model_sections"
+"""The key, in a context's `meta`, of the sections under `models` in the --config of `dspark serve`."""
 
 
 def command(
@@ -87,17 +89,18 @@ def _check_field_names(names: Iterable[str], groups: Iterable[Any]) -> None:
         raise TypeError(f"these are not fields of the settings: {', '.join(sorted(unknown))}")
 
 
-def file_defaults(context: typer.Context, section: Value) -> dict[str, object]:
+def file_defaults(context: typer.Context, section: Value, *, without: Collection[str] = ()) -> dict[str, object]:
     """Return the values that a section of a file gives a command's options, each checked by the option's parser.
 
-    A key is any name of an option, with `-` or `_`. Raises UserError that names the line and the field.
+    A key is any name of an option, with `-` or `_`. The keys in `without` are skipped. Raises UserError that names the
+    line and the field.
     """
     options = {flag: one for flag, one in command_line.options_of(context.command).items() if not one.is_eager}
     values: dict[str, object] = {}
     lines: dict[str, int] = {}
     for key, value in section.fields().items():
         spelled = aliases.as_flag(key)
-        if command_line.ignore_harmless_key(context, spelled, value):
+        if key in without or command_line.ignore_harmless_key(context, spelled, value):
             continue
         if (flag := aliases.canonical_flag(spelled, options)) is None:
             keys = ", ".join(dict.fromkeys(one.opts[0][2:] for one in options.values() if not one.hidden))
@@ -121,10 +124,20 @@ def file_defaults(context: typer.Context, section: Value) -> dict[str, object]:
 
 
 def _read_config(context: typer.Context, path: Path | None) -> Path | None:
-    if path is not None:
-        from dspark.app.options import config_file
+    if path is None:
+        return None
+    from dspark.app.options import config_file
 
-        context.default_map = file_defaults(context, config_file.read(command_line.expand_home(path), "--config"))
+    file = config_file.read(command_line.expand_home(path), "--config")
+    models = file.fields().get("models") if "--all-models" in command_line.options_of(context.command) else None
+    defaults = file_defaults(context, file, without=["models"] if models else [])
+    if models:
+        if not models.fields():
+            raise models.error("it has no value: indent the models' names below it, or delete the line")
+        context.meta[MODEL_SECTIONS] = models.fields()
+        if section := models.fields().get(context.params.get("gateway_model", "")):  # this process serves that model
+            defaults |= file_defaults(context, section)
+    context.default_map = defaults
     return path
 
 

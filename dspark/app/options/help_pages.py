@@ -66,6 +66,7 @@ SHORT_PAGES = {
             "--host",
             "--port",
             "--api-key-file",
+            "--all-models",
             "--invite",
             "--detach",
             "--config",

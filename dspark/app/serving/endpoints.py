@@ -289,7 +289,7 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
                 say(*endpoint.last_lines())
                 endpoint.transport(app, bridge.is_alive, endpoint.on_signal)
             else:
-                _listen(app, endpoint, name, bridge.is_alive, [advice.note] if advice.note else [])
+                listen(app, endpoint, name, bridge.is_alive, [advice.note] if advice.note else [])
     finally:
         with interrupts.ignored():
             if spark.watch is not None:
@@ -300,9 +300,10 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
         raise SystemExit(f"dspark: the engine failed, start it again: {spark.engine.failure!r}")
 
 
-def _listen(
+def listen(
     app: ASGIApp, endpoint: Endpoint, model: str, is_alive: Callable[[], bool], notes: Sequence[str] = ()
 ) -> None:
+    """Print the ready lines, and serve `app` on the endpoint's sockets until a signal."""
     from dspark_spark.http import serve
     from dspark_spark.http.connection import ConnectionLimits
 

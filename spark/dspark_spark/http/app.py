@@ -68,14 +68,21 @@ def build_app(
     routes = _routes(completions, service)
     infill = Route("/infill", completions.infill, methods=["POST"])
     docs = ApiDocs([*routes, infill] if fim_tokens else routes, settings)
-    app = Starlette(
-        routes=[
-            *routes,
-            infill,
-            Route("/v1/embeddings", service.embeddings, methods=["POST"]),
-            Route("/openapi.json", docs.as_json),
-            Route("/docs", docs.as_page),
-        ],
+    undocumented = [
+        Route("/v1/embeddings", service.embeddings, methods=["POST"]),
+        Route("/openapi.json", docs.as_json),
+        Route("/docs", docs.as_page),
+    ]
+    app = guarded_app([*routes, infill, *undocumented], settings)
+    app.state.warnings = chat_format.warnings
+    app.state.takes_images = images.takes_images
+    return app
+
+
+def guarded_app(routes: list[Route], settings: EndpointSettings) -> Starlette:
+    """Return an application that serves `routes` behind the checks of hosts, origins, keys and limits."""
+    return Starlette(
+        routes=routes,
         middleware=_middleware(settings),
         exception_handlers={
             ApiError: answer_api_error,
@@ -85,9 +92,6 @@ def build_app(
             HTTPException: answer_http_exception,
         },
     )
-    app.state.warnings = chat_format.warnings
-    app.state.takes_images = images.takes_images
-    return app
 
 
 def _routes(completions: CompletionRoutes, service: ServiceRoutes) -> list[Route]:

@@ -81,6 +81,12 @@ async def read_model(
     media: Media = Media.NONE,
 ) -> Model:
     """Parse the body as `model`. Raises ApiError 400, 413, 415 or 503."""
+    _, fields = await read_json(request, max_bytes, media)
+    return _validate(model, without_refusals(fields, refusals or {}))
+
+
+async def read_json(request: Request, max_bytes: int, media: Media) -> tuple[memoryview, dict[str, object]]:
+    """Return the decompressed body, and its JSON object. Raises ApiError 400, 413, 415 or 503."""
     _require_json(request)
     read_limit_bytes = max_bytes * media.value
     body = await _read(request, read_limit_bytes)
@@ -95,7 +101,7 @@ async def read_model(
             files.release()
             body_share(request.scope).resize(max_bytes)
         body_share(request.scope).files = files
-    return _validate(model, without_refusals(fields, refusals or {}))
+    return body, fields
 
 
 def _validate(model: type[Model], fields: Mapping[str, object]) -> Model:

@@ -1,7 +1,7 @@
 """How many requests are served: in all (503), and for one caller at once and in a minute (429).
 
-A caller is an API key, or a client address where no keys are asked for. Only POST requests count, so that probes and
-scrapes get through to a server that is full.
+A caller is an API key, or a client address where no keys are asked for. Only requests that cause work count, so that
+probes and scrapes get through to a server that is full.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class RequestLimits:
         self._running: Counter[object] = Counter()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope.get("method") != "POST":
+        if scope.get("method") != "POST" and scope.get("path") not in self._settings.limited_get_paths:
             await self._app(scope, receive, send)
             return
         record = access_record(scope)

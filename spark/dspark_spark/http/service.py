@@ -174,7 +174,8 @@ class ServiceRoutes:
         )
         return json_response(properties)
 
-    async def embeddings(self, request: Request) -> Response:
+    @staticmethod
+    async def embeddings(request: Request) -> Response:
         """Refused by name. Not with 501, which clients would try again."""
         message = "/v1/embeddings is not supported: this server only generates text; use a server of embedding models"
         raise ApiError(404, message, code="unsupported_route")

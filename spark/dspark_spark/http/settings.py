@@ -59,6 +59,8 @@ class EndpointSettings:
     """How long a stream's headers wait for the engine to refuse, so that "busy" is a 503 and not a broken stream."""
     retry_after_s: int = 1
     """The value of the Retry-After header of a 503."""
+    limited_get_paths: tuple[str, ...] = ()
+    """The paths on which a GET counts against the limits as a POST does, because it can load a model."""
     is_loopback: bool = True
     """Whether the server listens only on a loopback address."""
     allowed_host: Sequence[str] | None = None

@@ -5,23 +5,28 @@ Otherwise their connections would just close, and many clients take a stream tha
 
 from __future__ import annotations
 
+from typing import Protocol
 from weakref import WeakSet
 
 from starlette.types import Scope
 
-from dspark_spark.http.generation import Generation
-
 SCOPE_KEY = "dspark.open_generations"
+
+
+class Interruptible(Protocol):
+    """A `Generation`, or the pool that runs the generations of a server of several models."""
+
+    def interrupt(self) -> None: ...
 
 
 class OpenGenerations:
     """The generations of one HTTP server. The server puts this object into each request's scope."""
 
     def __init__(self) -> None:
-        self._generations: WeakSet[Generation] = WeakSet()
+        self._generations: WeakSet[Interruptible] = WeakSet()
         self._is_interrupted = False
 
-    def add(self, generation: Generation) -> None:
+    def add(self, generation: Interruptible) -> None:
         """Include a generation for as long as it exists."""
         self._generations.add(generation)
         if self._is_interrupted:
@@ -34,7 +39,7 @@ class OpenGenerations:
             generation.interrupt()
 
 
-def interrupt_at_shutdown(scope: Scope, generation: Generation) -> None:
+def interrupt_at_shutdown(scope: Scope, generation: Interruptible) -> None:
     """Have the request's server interrupt this generation when its drain ends. The Python API has no such server."""
     if SCOPE_KEY in scope:
         scope[SCOPE_KEY].add(generation)

@@ -1,0 +1,56 @@
+"""The models of a server of several models, for `dspark status`.
+
+/ready needs no API key, so a server that has keys leaves out the models' names there. It lists them in its folder.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from dspark.app.diagnostics import pool_table
+from dspark.process import shared_files
+from dspark.reports.tables import as_columns
+from dspark_spark.monitoring.pool_view import printable
+
+NAMES_FILE = "models.json"
+
+
+def publish_names(folder: Path, names: Sequence[str]) -> None:
+    """Record the models' names, in the order of /ready."""
+    with suppress(OSError):  # a full disk must not fail a load
+        shared_files.replace_text(folder / NAMES_FILE, json.dumps(names))
+
+
+def add_names(facts: Mapping[str, Any], folder: Path) -> None:
+    """Complete a server's facts with the names in its folder."""
+    with suppress(OSError, ValueError):
+        for model, name in zip(facts["models"], json.loads((folder / NAMES_FILE).read_bytes()), strict=False):
+            model["name"] = name
+
+
+def is_healthy(facts: Mapping[str, Any]) -> bool:
+    """Return whether all loaded models are healthy. One that cannot be loaded does not harm the server."""
+    return all(pool_table.is_healthy(model["engine"]) for model in facts["models"] if model["engine"])
+
+
+def render(facts: Mapping[str, Any]) -> str:
+    """Return a table of the models that have been requested, and the workers and alarms of each loaded one."""
+    if not facts["models"]:
+        return "no model is loaded: a request loads the one that it names"
+    rows = [["MODEL", "STATE", "RUNNING", "WAITING", "LOADS"]]
+    details = []
+    for number, model in enumerate(facts["models"], 1):
+        name = printable(model["name"] or f"model {number}")
+        status = model["status"]
+        has_failed = status["failed"] and status["value"] == "unloaded"
+        state = "failed" if has_failed else status["value"]
+        rows.append([name, state, status["running"], status["waiting"], status["loads"]])
+        if has_failed:
+            details.append(f"{name} has failed: the server's log says why")
+        elif model["engine"]:
+            details.append(f"{name}\n{pool_table.render(model['engine'])}")
+    return "\n\n".join([as_columns(rows, str.ljust), *details])

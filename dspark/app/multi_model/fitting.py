@@ -1,0 +1,107 @@
+"""Asks the memory planner whether a model fits beside those that are loaded, before any weight is read."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from dspark.app.options.settings import ModelOptions
+from dspark.app.serving import model_setup, process_setup
+from dspark.app.serving.placement import RankPlacement
+from dspark.errors import UserError
+from dspark.process import host_memory
+from dspark.startup import admission, encoder_choice, memory, speculative, steps
+from dspark.startup.layout import PREFERRED_CONTEXT_TOKENS
+from dspark.startup.memory_use import GIB, Memory
+from dspark.startup.pair import Pair
+from dspark.startup.plan import ContextLimit, Plan
+from dspark.startup.request import AUTO
+
+
+class Fit(NamedTuple):
+    """The planner's verdict on the memory that is free now."""
+
+    is_sufficient: bool
+    peak_ram_bytes: int
+    """The RAM that the model will take once all its caches are full."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrialPlanner:
+    """Plans as `model_setup.resolve` will, but silently. The fields are that function's arguments."""
+
+    options: ModelOptions
+    speculative: str
+    place: RankPlacement
+    workers: int
+    names_workers: bool
+    draft_shortlist: int | None
+
+    def plan(self) -> Fit:
+        """Plan with the memory that is free now. Raises UserError for what no eviction could remedy."""
+        pair = self._choose_pair()  # anew each time, since an engine measures the free VRAM when it is chosen
+        device_count = self.place.device_count(self.options.device)
+        footprint = pair.engine.footprint()
+        installed = memory.memory_for([footprint], self.options.device, device_count, total=True)
+        try:
+            admission.admit(pair.target, installed)
+        except UserError:  # its message is about a download
+            size = f"{footprint.weight_bytes / 1e9:,.1f} GB"
+            raise UserError(f"its weights of {size} exceed this machine's memory: take a smaller file") from None
+
+        try:
+            fitted, plan = self._fit(pair, free=None)
+        except UserError:
+            _, plan = self._fit(pair, free=installed)  # this raises again unless memory was the cause
+            return Fit(False, _peak_ram_bytes(plan))
+        loses_images = type(fitted.encoder) is not type(pair.encoder)
+        # On a Mac the planner counts on Metal's whole working set, whatever other processes hold of it.
+        exceeds_ram = plan.peak_usage.host_bytes > host_memory.free_bytes()
+        is_sufficient = not (loses_images or exceeds_ram or is_compromise(plan, self.options))
+        return Fit(is_sufficient, _peak_ram_bytes(plan))
+
+    def _choose_pair(self) -> Pair:
+        target = model_setup.describe(self.options, self.place)
+        pair = steps.choose(
+            target,
+            speculative.parse(self.speculative),
+            _say_nothing,
+            has_workers=self.names_workers or None,
+            local_workers=self.workers if self.draft_shortlist is None else 0,
+        )
+        request = model_setup.image_request(self.options)
+        return replace(pair, encoder=encoder_choice.choose(target, request, _say_nothing, has_paired_rank=False))
+
+    def _fit(self, pair: Pair, free: Memory | None) -> tuple[Pair, Plan]:
+        return steps.fit(
+            pair,
+            model_setup.memory_request(self.options),
+            _say_nothing,
+            worker_options=process_setup.draft_engine_options(self.options),
+            worker_count=self.workers,
+            has_remote_workers=self.names_workers,
+            device_count=self.place.device_count(self.options.device),
+            free=free,
+        )
+
+
+def is_compromise(plan: Plan, options: ModelOptions) -> bool:
+    """Return whether the plan gives up more than spare cache capacity for lack of memory."""
+    has_short_context = (
+        plan.context.limited_by is ContextLimit.MEMORY and plan.context.tokens < PREFERRED_CONTEXT_TOKENS
+    )
+    lacks_second_slot = options.slots is AUTO and plan.slots == 1
+    if not plan.fits or plan.has_int8_kv_cache or plan.drafter_fallback or has_short_context or lacks_second_slot:
+        return True
+    layers = plan.gpu_layers
+    if layers is None or not layers.is_planned:
+        return False
+    return layers.offloaded < layers.total or (options.n_cpu_moe is AUTO and layers.cpu_moe_layers > 0)
+
+
+def _peak_ram_bytes(plan: Plan) -> int:
+    return int(plan.peak_usage.host_bytes + plan.prefix_cache_gib * GIB)
+
+
+def _say_nothing(line: str) -> None:
+    pass

@@ -1,0 +1,91 @@
+"""The model server's end of its link to the gateway.
+
+During the start they exchange lines of JSON over the model server's standard input and output:
+
+1. The gateway sends `{"free_ram_bytes"}`, and gets the fields of a `Fit`. It repeats this after each eviction.
+2. The gateway sends `{"secret"}`. The model server loads the weights, and answers `{"port"}`.
+
+Invariant: that port is on loopback, and answers no request without the secret, which only the two processes know.
+"""
+
+from __future__ import annotations
+
+import hmac
+import json
+import os
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from dspark.app.multi_model.options import ACCESS_OPTIONS
+from dspark.app.options.settings import Http
+from dspark.process import child_processes, host_memory
+
+if TYPE_CHECKING:
+    from starlette.types import ASGIApp, Receive, Scope, Send
+
+    from dspark.app.multi_model.fitting import TrialPlanner
+
+LOOPBACK = "127.0.0.1"
+SECRET_HEADER = b"x-dspark-gateway-secret"
+KEY_HEADER = b"x-dspark-gateway-key"
+"""The header with the id of the client's API key, which is the scope of its cached prefixes."""
+
+
+def without_access_rules(http: Http) -> Http:
+    """Return the options without the keys and limits that the gateway enforces."""
+    unset: dict[str, Any] = dict.fromkeys(ACCESS_OPTIONS)
+    return replace(http, **unset)
+
+
+class GatewayLink:
+    """Takes over standard input and output, so that everything else that is printed goes to the log."""
+
+    def __init__(self, client_timeout_s: float) -> None:
+        input_descriptor, self._output_descriptor = child_processes.take_over_pipes()
+        self._input = os.fdopen(input_descriptor, "rb")
+        self._client_timeout_s = client_timeout_s
+        self._secret = b""
+
+    def wait_for_memory(self, planner: TrialPlanner) -> None:
+        """Plan as often as the gateway asks, and return when it lets the model load."""
+        for line in self._input:
+            message = json.loads(line)
+            if "secret" in message:
+                self._secret = message["secret"].encode()
+                return
+            host_memory.assign_share(message["free_ram_bytes"])
+            self._send(planner.plan()._asdict())
+        raise SystemExit  # the gateway has ended, or no request wants the model any more
+
+    def serve(self, app: ASGIApp, is_alive: Callable[[], bool], on_signal: Callable[[], None]) -> None:
+        """Answer the gateway until a signal. This is the model server's `Transport`."""
+        # numpy must not be imported before its threads are set.
+        from dspark_spark.http import serve
+        from dspark_spark.http.connection import ConnectionLimits
+        from dspark_spark.http.middleware import access_record
+        from dspark_spark.requests.errors import ApiError
+
+        async def guarded_app(scope: Scope, receive: Receive, send: Send) -> None:
+            headers = dict(scope["headers"])
+            if not hmac.compare_digest(headers.get(SECRET_HEADER, b""), self._secret):
+                refusal = ApiError(401, "this port is private: use the URL that `dspark status` shows")
+                await refusal.response()(scope, receive, send)
+                return
+            if key_id := headers.get(KEY_HEADER):
+                access_record(scope)["key"] = key_id.decode()
+            await app(scope, receive, send)
+
+        serve(
+            guarded_app,
+            LOOPBACK,
+            0,
+            on_listening=lambda port: self._send({"port": port}),
+            drain_s=0,  # the gateway has drained before it sends the signal
+            is_alive=is_alive,
+            on_signal=on_signal,
+            limits=ConnectionLimits(self._client_timeout_s),
+        )
+
+    def _send(self, message: Mapping[str, object]) -> None:
+        os.write(self._output_descriptor, f"{json.dumps(message)}\n".encode())

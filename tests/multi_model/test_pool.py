@@ -1,0 +1,217 @@
+"""The pool's decisions, with model servers that exist only in the event loop."""
+
+import asyncio
+import random
+from pathlib import Path
+
+import pytest
+
+from dspark.app.multi_model.discovery import OfferedModel
+from dspark.app.multi_model.model_server import StartError
+from dspark.app.multi_model.options import SeveralModels
+from dspark.app.multi_model.pool import RETRY_DELAYS_S, ModelPool
+from dspark_spark.requests.errors import ApiError
+
+
+async def settle(steps=60):
+    for _ in range(steps):
+        await asyncio.sleep(0)
+
+
+class FakeServer:
+    """A model that takes as much memory as its name has letters. "p" fails to plan, and "l" fails to load."""
+
+    def __init__(self, machine, model):
+        self.machine = machine
+        self.model = model
+        self.ended = asyncio.get_running_loop().create_future()
+
+    async def fits_beside(self, others):
+        await settle(2)
+        if self.model.name == "p":
+            raise StartError("/home/my models/p has no /srv/private/tokenizer.json")
+        return sum(len(server.model.name) for server in [self, *others]) <= self.machine.memory
+
+    async def load(self):
+        self.machine.loads.append(self.model.name)
+        await settle(2)
+        await self.machine.may_load.wait()
+        if self.model.name == "l":
+            raise StartError("killed")
+
+    def stop(self):
+        asyncio.get_running_loop().call_soon(self.ended.set_result, "stopped")
+
+
+class Machine:
+    def __init__(self, memory=100, **options):
+        self.memory = memory
+        self.now_s = 0
+        self.loads = []
+        self.may_load = asyncio.Event()
+        self.may_load.set()
+        self.pool = ModelPool(SeveralModels(**options), lambda model: FakeServer(self, model), lambda: self.now_s)
+
+    @property
+    def loaded(self):
+        return {name for name, model in self.pool.models.items() if model.server}
+
+    def use(self, name, version=0):
+        return self.pool.use(OfferedModel(name, name, Path("/home/my models", name), version))
+
+    async def ask(self, *names, version=0):
+        for name in names:
+            async with self.use(name, version):
+                self.now_s += 1
+
+    async def begin(self, name, version=0):
+        """Start a request that lasts until its task is cancelled."""
+
+        async def hold():
+            async with self.use(name, version):
+                await asyncio.Event().wait()
+
+        task = asyncio.create_task(hold())
+        await settle()
+        return task
+
+    def count_running(self, name):
+        return len(self.pool.models[name].running)
+
+
+async def end(task):
+    task.cancel()
+    await settle()
+
+
+async def test_the_least_recently_used_idle_model_leaves():
+    machine = Machine(models_max=2)
+    await machine.ask("a", "b", "a", "c")
+    assert machine.loaded == {"a", "c"}
+    async with machine.use("a"):
+        await machine.ask("c", "b")
+    assert machine.loaded == {"a", "b"}
+
+
+async def test_as_many_models_leave_as_the_memory_requires():
+    machine = Machine(memory=3, models_max=0)
+    await machine.ask("a", "b", "c", "dd")
+    assert machine.loaded == {"c", "dd"}
+    await machine.ask("tight even alone")
+    assert machine.loaded == {"tight even alone"}
+
+
+async def test_a_busy_model_is_drained_and_comes_back_for_the_requests_that_it_held_back():
+    machine = Machine(models_max=1)
+    first = await machine.begin("a")
+    other = await machine.begin("b")
+    second = await machine.begin("a")
+    assert machine.count_running("a") == 1
+    await end(first)
+    assert machine.loads == ["a", "b"]
+    await end(other)
+    assert machine.loads == ["a", "b", "a"]
+    await end(second)
+
+
+@pytest.mark.parametrize(("leaving", "loaded"), [("b", {"a", "c"}), ("c", {"a", "b"})])
+async def test_a_drain_ends_when_another_model_falls_idle_or_the_client_leaves(leaving, loaded):
+    machine = Machine(models_max=2)
+    requests = {name: await machine.begin(name) for name in "abc"}
+    requests["held back"] = await machine.begin("a")
+    assert machine.count_running("a") == 1
+    await end(requests[leaving])
+    assert machine.count_running("a") == 2
+    assert machine.loaded == loaded
+
+
+async def test_a_load_goes_on_for_a_client_that_times_out_and_tries_again():
+    machine = Machine()
+    machine.may_load.clear()
+    await end(await machine.begin("a"))
+    await end(await machine.begin("never started"))
+    machine.may_load.set()
+    await machine.ask("a")
+    assert machine.loads == ["a"]
+
+
+async def test_a_model_that_cannot_plan_evicts_nothing_and_reveals_no_folder():
+    machine = Machine(models_max=1)
+    await machine.ask("a")
+    with pytest.raises(ApiError, match=r"has failed: p has no tokenizer\.json$"):
+        await machine.ask("p")
+    await machine.ask("a")
+    assert machine.loads == ["a"]
+
+
+async def test_a_model_that_fails_to_load_is_tried_ever_more_rarely_until_its_files_change():
+    machine = Machine(models_max=1)
+    while machine.now_s < sum(RETRY_DELAYS_S):
+        await machine.ask("a")
+        with pytest.raises(ApiError, match="killed"):
+            await machine.ask("l")
+    assert machine.loads.count("l") == len(RETRY_DELAYS_S)
+    with pytest.raises(ApiError, match="killed"):
+        await machine.ask("l", version=1)
+    assert machine.loads.count("l") == len(RETRY_DELAYS_S) + 1
+
+
+async def test_a_model_is_restarted_at_once_only_after_its_first_crash():
+    machine = Machine()
+    for _ in range(2):
+        async with machine.use("a") as server:
+            server.ended.set_result("crashed")
+        await settle()
+    with pytest.raises(ApiError, match="crashed; it can be tried again in 30 s"):
+        await machine.ask("a")
+
+
+async def test_changed_files_are_loaded_after_the_running_answers():
+    machine = Machine()
+    old = await machine.begin("a")
+    new = await machine.begin("a", version=1)
+    assert machine.loads == ["a"]
+    await end(old)
+    assert machine.pool.models["a"].ready_server.model.stamps == 1
+    await end(new)
+
+
+async def test_only_a_model_without_requests_is_unloaded_as_idle():
+    machine = Machine(sleep_idle_seconds=0)
+    async with machine.use("a"):
+        await machine.ask("a", "b")
+        await settle()
+        assert machine.loaded == {"a"}
+
+
+async def test_waiting_requests_learn_of_a_shutdown():
+    machine = Machine()
+    machine.may_load.clear()
+    requests = [await machine.begin(name) for name in "ab"]
+    machine.pool.interrupt()
+    await settle()
+    assert [request.exception().status for request in requests] == [503, 503]
+    assert not machine.loaded
+
+
+@pytest.mark.parametrize("seed", range(5))
+async def test_under_continuous_load_every_model_is_served_and_no_answer_is_cut(seed):
+    machine = Machine(models_max=2)
+    generator = random.Random(seed)
+    answers = dict.fromkeys("abcd", 0)
+
+    async def ask_for_ever(name):
+        while True:
+            async with machine.use(name) as server:
+                await settle(generator.randint(1, 20))
+                assert machine.pool.models[name].ready_server is server
+                assert len([model for model in machine.pool.models.values() if model.ready_server]) <= 2
+            answers[name] += 1
+
+    clients = [asyncio.create_task(ask_for_ever(name)) for name in "aaaabbbbcd"]
+    for _ in range(100):
+        impatient = asyncio.create_task(machine.ask(generator.choice("abcde")))
+        await settle(generator.randint(1, 40))
+        impatient.cancel()
+    assert not any(client.done() for client in clients)
+    assert min(answers.values()) >= 10
