@@ -20,6 +20,8 @@ MIN_CONTEXT_TOKENS = 8192
 """The shortest context with which a model is suggested."""
 RECOMMENDED_RAM_FRACTION = 0.75
 """The share of the free RAM that the recommended model may need. Its drafter and other programs need the rest."""
+_BEST_PLAN = MemoryRequest(allows_host_experts=True)
+_SMALLEST_PLAN = MemoryRequest(slots=1, max_context=MIN_CONTEXT_TOKENS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,11 +33,13 @@ class Suggestion:
     runs_on: str
 
 
-def find_fitting(models: Iterable[CatalogModel], free_ram_bytes: int, gpus: Sequence[Device]) -> Iterator[Suggestion]:
+def find_fitting(
+    models: Iterable[CatalogModel], free_ram_bytes: int, gpus: Sequence[Device], request: MemoryRequest = _BEST_PLAN
+) -> Iterator[Suggestion]:
     """Yield the models that fit, the largest first."""
     for model in sorted(models, key=lambda model: -model.download_bytes):
         footprint = _estimate_footprint(model, gpus)
-        plan = make_plan(footprint, Memory(free_ram_bytes), MemoryRequest(allows_host_experts=True))
+        plan = make_plan(footprint, Memory(free_ram_bytes), request)
         if plan.fits and plan.context.tokens >= MIN_CONTEXT_TOKENS:
             yield Suggestion(model, plan.context.tokens, _describe_placement(plan))
 
@@ -44,7 +48,9 @@ def recommend(free_ram_bytes: int, gpus: Sequence[Device] = ()) -> CatalogModel 
     """Return the largest model that fits, and that is fast enough for a chat where it would run."""
     hardware = ("any", "GPU") if gpus else ("any",)
     candidates = [model for model in catalog.read() if model.recommended_on in hardware]
-    for suggestion in find_fitting(candidates, int(free_ram_bytes * RECOMMENDED_RAM_FRACTION), gpus):
+    # A server's start waits for this. Without a GPU there is no placement to search for, which is ten times quicker.
+    request = _BEST_PLAN if gpus else _SMALLEST_PLAN
+    for suggestion in find_fitting(candidates, int(free_ram_bytes * RECOMMENDED_RAM_FRACTION), gpus, request):
         if suggestion.model.recommended_on in ("any", suggestion.runs_on):
             return suggestion.model
     return None

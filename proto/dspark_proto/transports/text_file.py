@@ -21,7 +21,7 @@ COMMENT_ANYWHERE: Final = re.compile(r"#.*")
 _MARK: Final = "\ufeff"
 _UTF_16_MARKS: Final = (b"\xff\xfe", b"\xfe\xff")
 _WIDE_CHARACTERS: Final = re.compile(rb"\x00[^\x00]\x00")
-"""Without a byte order mark, UTF-16 shows in the zero bytes between its ASCII characters."""
+"""The zero bytes around an ASCII character, which reveal UTF-16 that has no byte order mark."""
 _CONTROLS: Final = re.compile(r"[\x00-\x08\x0e-\x1f\x7f]")
 
 
