@@ -42,6 +42,8 @@ class RankInfo:
     facts: dict[str, str]
     deadline_s: float
     secret: bytes = field(default=b"", repr=False)
+    remedies: dict[str, str] = field(default_factory=dict)
+    """What users can do about a fact that differs, where its name and values do not tell them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,9 +185,9 @@ def _admit(connection: Connection, hello: _Hello, arrived: _Arrived, me: RankInf
         return  # a rank reads its answer only once it has both connections
     for name, value in me.facts.items():
         if hello.facts.get(name) != value:
+            remedy = me.remedies.get(name, "make them equal")
             raise UserError(
-                f"{name}: rank {hello.rank} on {hello.host} has {hello.facts.get(name)}, rank 0 has {value}: "
-                "make them equal"
+                f"{name}: rank {hello.rank} on {hello.host} has {hello.facts.get(name)}, rank 0 has {value}: {remedy}"
             )
 
 

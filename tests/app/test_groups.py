@@ -1,5 +1,6 @@
-"""The command line that starts a further rank must make it the same as rank 0."""
+"""The command line that starts a further rank makes it the same as rank 0, and the facts show any other."""
 
+import shutil
 from dataclasses import replace
 
 import pytest
@@ -8,6 +9,9 @@ from typer.testing import CliRunner
 
 from dspark.app import cli
 from dspark.app.serving import cores, groups
+from dspark.models.engines import arithmetic
+from dspark.models.engines.packed import engine as packed_engine
+from dspark.process import packages
 
 
 @pytest.fixture
@@ -39,7 +43,6 @@ def test_ranks_of_a_verifier_agree_on_a_cache_that_nobody_has_named(started, pac
     "options", [[], ["--kv-cache-dtype=f16"], ["--kv-cache-dtype=int8"], ["--dtype=packed16"], ["--quantization=int8"]]
 )
 def test_a_further_rank_gets_the_engine_options_of_rank_0(started, packed_pair, monkeypatch, options):
-    """The facts do not show every difference: they allow KV caches in fp16 beside those in 16-bit integers."""
     engines = []
     describe_rank = groups.verifier_process
 
@@ -67,3 +70,48 @@ def test_ranks_of_a_worker_have_the_same_reach(started, sibling_pair):
 def test_only_a_named_type_replaces_the_default_kv_cache(started, packed_pair, option, expected):
     command, _ = started("spark", str(packed_pair.target), "--port=0", "--num-speculative-tokens=0", option)
     assert command[command.index("--kv-cache-dtype") + 1] == expected
+
+
+@pytest.fixture
+def facts_of_node(started, packed_pair, monkeypatch):
+    """Return a function that gives the facts of a verifier's node with these instructions and options."""
+
+    def read_facts(instructions="avx2", *options, target=packed_pair.target):
+        monkeypatch.setattr(packed_engine, "best_instructions", lambda: instructions)
+        return started("spark", str(target), "--port=0", "--num-speculative-tokens=0", *options)[1]
+
+    return read_facts
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "may_meet"),
+    [
+        ("avx2", "avx2 --kv-cache-dtype=f16", False),
+        ("avx2", "avx2 --cache-type-k=f16", False),
+        ("avx2", "avx2 --kv-cache-dtype=int8", False),
+        ("avx2", "avx2 --quantization=int8", False),
+        ("avx2", "neon_dotprod", False),
+        ("avx2", "avx512 --threads=3", True),
+        ("avx2 --kv-cache-dtype=f16", "neon_dotprod", True),
+        ("avx2 --dtype=packed16", "avx2 --dtype=packed16 --kv-cache-dtype=f16", True),
+    ],
+)
+def test_nodes_compare_the_formats_that_their_options_resolve_to(facts_of_node, first, second, may_meet):
+    assert (facts_of_node(*first.split()) == facts_of_node(*second.split())) is may_meet
+
+
+def test_nodes_compare_the_suppressed_tokens(facts_of_node, packed_pair, tmp_path):
+    copy = shutil.copytree(packed_pair.target, tmp_path / "target")
+    assert facts_of_node(target=copy) == facts_of_node()
+    (copy / "generation_config.json").write_text('{"suppress_tokens": [200]}')
+    assert facts_of_node(target=copy) != facts_of_node()
+
+
+def test_nodes_compare_every_version_of_the_arithmetic(facts_of_node):
+    versions = [str(value) for name, value in vars(arithmetic).items() if name.endswith("VERSION")]
+    assert ".".join(versions) in facts_of_node().values()
+
+
+def test_nodes_compare_torch_if_it_replaces_the_packed_engine(facts_of_node, tiny_pair):
+    assert packages.torch_version() not in facts_of_node().values()
+    assert packages.torch_version() in facts_of_node(target=tiny_pair.target).values()

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import sys
 import time
@@ -13,6 +14,7 @@ import pytest
 
 from dspark.app.serving.local_worker import free_port
 from dspark.lab.chaos.processes import Child, process_tree
+from dspark.models.engines.packed.weights import best_instructions
 from dspark.random_models.tiny_pair import write_drafter, write_target, write_target_with_head
 from tests.conftest import TinyPair
 from tests.parallel.threads import needs_native
@@ -117,6 +119,15 @@ def test_nodes_that_are_all_told_to_stop_finish_their_stream(start):
             rank.signal(signal.SIGTERM)
     assert events[-1]["choices"][0]["finish_reason"] == "length"
     assert [rank.ended(120) for rank in ranks] == [0, 0]
+
+
+def test_nodes_with_different_kv_cache_formats_both_end_with_the_remedy(start):
+    group = (*ALONE, "--nnodes", 2, "--master-addr", "127.0.0.1", "--master-port", free_port())
+    other_format = "f16" if best_instructions().startswith("avx") else "int8"
+    for rank in (start("spark", *group), start("spark", *group, "--node-rank", 1, "--kv-cache-dtype", other_format)):
+        assert rank.ended(300) == 2
+        refusal = f"KV cache's format: rank 1 on .* has {other_format}, rank 0 .* give all nodes --kv-cache-dtype f16"
+        assert re.search(refusal, rank.with_last_lines("said"))
 
 
 def test_a_node_that_waits_for_the_others_tells_clients_when_to_retry(start):

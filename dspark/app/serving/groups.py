@@ -1,7 +1,8 @@
 """Runs a verifier or a worker as a tensor-parallel group of ranks, and restarts a verifier's group when it breaks.
 
 When ranks join, they compare *facts*: the settings and digests that must be equal on all of them. A difference is
-reported by its name, and no rank loads the model.
+reported by its name, and no rank loads the model. A fact holds what an option has resolved to, since defaults differ
+between machines. Instruction sets and threads may differ, and so may whatever changes only the last bits of drafts.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from dspark.app.serving import endpoints, model_setup, ports, process_setup, wor
 from dspark.app.serving.placement import RankPlacement
 from dspark.app.serving.verifier_setup import Verifier, free_unloaded_model
 from dspark.errors import GroupBrokenError, UserError
+from dspark.models.engines import arithmetic
 from dspark.process import device_health, logs, packages
 from dspark.startup.request import AUTO
 
@@ -37,6 +39,17 @@ MAX_RESTARTS = 5
 RESTART_WINDOW_S = 600
 LAST_ANSWERS_S = 1.0
 """The time for which rank 0 still answers 503 before it exits and leaves the restart to a supervisor."""
+
+_ARITHMETIC = "the version of dspark's arithmetic"
+_KV_CACHE_FORMAT = "the KV cache's format"
+_SUPPRESSED_TOKENS = "--target (digest of its suppressed tokens)"
+_TORCH_VERSION = "torch's version"
+_REMEDIES = {
+    _ARITHMETIC: "install the same commit on all nodes",
+    _KV_CACHE_FORMAT: "give all nodes --kv-cache-dtype f16, or all int8. The default is int16 only on x86 with AVX2, "
+    "and only without --cache-type-k and --cache-type-v",
+    _SUPPRESSED_TOKENS: "give all nodes the same files of the model, including generation_config.json",
+}
 
 
 def _rank_process(
@@ -66,8 +79,8 @@ def _rank_process(
     if options.device == "cpu" and dtype != "bf16":
         common["the compiled library"] = "none" if step_library.library() is None else "one"
     if not dtype.startswith("packed"):
-        common["torch's version"] = packages.torch_version() or "none"
-    return RankProcess(place, command, options.device, common | facts, secret)
+        common[_TORCH_VERSION] = packages.torch_version() or "none"
+    return RankProcess(place, command, options.device, common | facts, secret, _REMEDIES)
 
 
 def _digest(config: object) -> str:
@@ -133,12 +146,16 @@ def verifier_process(
     facts = {
         "--target (digest of its weights)": source.identity(),
         "--target (digest of its config)": _digest(source.config),
+        _SUPPRESSED_TOKENS: _digest(sorted(source.suppressed_ids())),  # each rank masks its own part of the logits
+        _ARITHMETIC: ".".join(map(str, arithmetic.ALL_VERSIONS)),
         "--engine": engine.name,
         "--quantization": options.quantization,
-        "--kv-cache-dtype": engine.options.cache_bits,
+        _KV_CACHE_FORMAT: engine.kv_cache_format,
         "--rank-exchange": place.options.rank_exchange.value,
         "--tp-sampler": place.options.tp_sampler.value,
     }
+    if engine.name == "torch":  # it also takes the models that the packed engine declines, whatever --dtype says
+        facts[_TORCH_VERSION] = packages.torch_version() or "none"
     omitted = set(ModelOptions.DRAFT_ONLY)
     if options.kv_cache_dtype == "auto":
         omitted.update(ModelOptions.KV_CACHE_TYPES)  # or the other ranks would get fp16 instead of rank 0's default

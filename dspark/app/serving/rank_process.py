@@ -45,6 +45,8 @@ class RankProcess:
     facts: dict[str, str]
     """The settings and digests on which all ranks must agree."""
     secret: bytes = field(repr=False)
+    remedies: dict[str, str] = field(default_factory=dict)
+    """The advice for a fact that differs, by its name."""
     is_quiet: bool = False
     """Whether rank 0 and its children leave standard output alone, for a command that prints its result there."""
 
@@ -109,7 +111,9 @@ class RankProcess:
 
         if not place.owns_group and not place.options.local_rank:
             console.say(f"rank {place.rank} of {place.size} waits for the others at {place.address} port {port}")
-        me = rendezvous.RankInfo(place.rank, place.size, self.facts, place.options.join_deadline_s, secret)
+        me = rendezvous.RankInfo(
+            place.rank, place.size, self.facts, place.options.join_deadline_s, secret, self.remedies
+        )
         return rendezvous.gather(listener, me, check) if listener else rendezvous.join(place.address, port, me)
 
     @contextmanager

@@ -22,5 +22,8 @@ INT16_ATTENTION_VERSION = 1
 KV_TRANSFORM_VERSION = 1
 """The same for `kv_transform.h` and `kv_transforms.py`. It binds only the 8-bit caches that have such a transform."""
 
+ALL_VERSIONS = (VERSION, BYTE_ATTENTION_VERSION, INT16_ATTENTION_VERSION, KV_TRANSFORM_VERSION)
+"""Ranks compare these, because all checkouts between two releases report the same version of dspark."""
+
 LABEL = "dspark 0.5.0.dev0" if VERSION == 1 else f"arithmetic {VERSION}"
 """The version as `Description.layout` spells it. The first release with such files put its own version there."""

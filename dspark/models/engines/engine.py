@@ -146,6 +146,8 @@ class ModelEngine(ABC):
     description: Description
     dtype: str
     """The dtype that the engine will compute in."""
+    kv_cache_format = ""
+    """The number format of the KV cache, on which ranks must agree. It may be empty if `dtype` decides it."""
     kernels: str
     """Everything else that decides the last bits of the logits, such as CPU features or a library's version."""
     layout = ""

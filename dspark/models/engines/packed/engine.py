@@ -20,6 +20,7 @@ from dspark.native import step_library
 
 _FAST_INT16_INSTRUCTIONS = ("avx2", "avx_vnni", "avx512", "avx512_vnni")
 """The instruction sets that multiply two pairs of 16-bit integers in each lane. NEON multiplies one, as for floats."""
+_KV_FORMATS_BY_BYTES = {1: "int8", 2: "f16", 4: "fp32"}
 
 
 def _prefers_int16_kv(config: DecoderConfig, options: Options, instructions: str) -> bool:
@@ -60,6 +61,7 @@ class PackedEngine(DecoderEngine):
         if source.config.hadamard_rotation:  # dspark 0.6.0 ignored it, so the prefixes that it has stored are wrong
             self.layout += ", Hadamard rotation"
         self._int16_kv = _prefers_int16_kv(source.config, options, self.kernels)
+        self.kv_cache_format = "int16" if self._int16_kv else _KV_FORMATS_BY_BYTES[self._kv_bytes]
         if self._int16_kv:
             self.layout += f", 16-bit attention {arithmetic.INT16_ATTENTION_VERSION}"
         if self._kv_bytes == 1 and not source.config.indexer:
