@@ -18,6 +18,7 @@ LEFT_OUT = {
     "a_download_ends_with_its_parent": "it signals a process group",
     "(wrong_bytes and True)": "Wine makes no symbolic links",
     "by_its_pointer": "the same",
+    "gits_sha256_format": "the same",
     "sigkill_in_mid_stream": "without fork it takes minutes",
 }
 IMPORT_ALL = """
