@@ -22,6 +22,8 @@ from rich.style import Style
 from rich.table import Column, Table
 from rich.text import Text
 
+from dspark.app.chat import formulas
+
 Line = list[Segment]
 
 DRAFT_STYLE = "green"
@@ -60,6 +62,7 @@ class _Parser(MarkdownIt):
         self.disable(["reference", "image", "autolink", "text_join"])
         self.block.ruler.before("table", "too_deep", self._too_deep)
         self.inline.ruler.before("emphasis", "no_emphasis", self._no_emphasis)
+        formulas.add_rules(self)
 
     @staticmethod
     def _no_emphasis(state: StateInline, silent: bool) -> bool:
@@ -113,7 +116,8 @@ class _Source:
     def styled(self, piece: str, style: str = "") -> Text:
         text = Text()
         for run in _RUNS.finditer(self.take(piece)):
-            text.append(sanitize(piece[run.start() : run.end()]), with_draft_style(style, bool(run[0][0])))
+            characters = piece[run.start() : run.end()].replace(formulas.MASKED_PIPE, "|")
+            text.append(sanitize(characters), with_draft_style(style, bool(run[0][0])))
         return text
 
     def inline(self, block: Token, base: str = "") -> Text:
@@ -166,6 +170,7 @@ class Layout:
     """
 
     def __init__(self, text: str, drafted: bytes, console: Console, width: int) -> None:
+        text = formulas.mask_pipes_in_tables(text)
         self.lines: list[Line] = []
         self.final_lines = 0
         self.done = (0, 0)

@@ -1,0 +1,150 @@
+"""Keeps LaTeX verbatim in Markdown, whose escapes, emphasis, lists and tables would otherwise consume parts of it.
+
+A formula counts from its opening delimiter on, so that it is also right while it streams. It gets no style of its own,
+so text that is mistaken for a formula loses no character. It ends before a backtick, which leaves code to Markdown.
+"""
+
+from __future__ import annotations
+
+import re
+
+from markdown_it import MarkdownIt
+from markdown_it.rules_block import StateBlock
+from markdown_it.rules_inline import StateInline
+
+MASKED_PIPE = "\x01"
+"""Stands for a `|` at which a table's row must not be split. Sanitised text has no such character."""
+
+_FORMULA = re.compile(
+    r"""
+    (?P<opener> (?P<round>\\\() | (?P<square>\\\[) | \\begin\{(?P<environment>[A-Za-z*]+)\} | \$\$? )
+    (?P<body> (?: \\[^`] | [^`] )*? )
+    (?:
+        (?P<closer> (?(round) \\\) | (?(square) \\\] | (?(environment) \\end\{(?P=environment)\} | (?P=opener) ))) )
+        | (?=`)
+        | \Z
+    )
+    """,
+    re.VERBOSE,
+)
+_LATEX_SYMBOL = re.compile(r"\\[,;:%{}\\]")
+"""Escapes that a model means as LaTeX even without delimiters, as in `\\boxed{3\\,000}`."""
+_SIGN_OF_LATEX = re.compile(r"\\[^$*_]|[_^][{*]")
+_SIGN_OF_PROSE = re.compile(r"(?<!\{)\*\*|(?<!\\)\\[(\[]")
+"""Bold text, or the start of another formula."""
+_DOLLAR_OR_ESCAPE = re.compile(r"\$|\\.")
+_DELIMITER_ROW = re.compile(r"[\s>|:]*-[\s|:-]*")
+_CELL_BORDER = re.compile(r"(?<!\\)\|")
+_CODE_INDENT = 4
+
+
+def add_rules(parser: MarkdownIt) -> None:
+    """Make `parser` pass formulas on as plain text."""
+    parser.inline.ruler.before("escape", "formula", _parse_inline)
+    parser.block.ruler.before("lheading", "formula", _parse_block, {"alt": ["paragraph"]})
+
+
+def mask_pipes_in_tables(text: str) -> str:
+    """Replace the `|` of formulas in tables by MASKED_PIPE. The parser splits a row before any inline rule sees it."""
+    lines = text.split("\n")
+    column_count = 0
+    for number, line in enumerate(lines):
+        if "|" not in line:
+            column_count = 0
+        elif column_count:
+            lines[number] = _mask_pipes(line, column_count)
+        elif number and _DELIMITER_ROW.fullmatch(line):
+            column_count = _count_cells(line)
+            lines[number - 1] = _mask_pipes(lines[number - 1], column_count)
+    return "\n".join(lines)
+
+
+def _count_cells(row: str) -> int:
+    return len(_CELL_BORDER.split(row.strip("> \t").removeprefix("|").removesuffix("|")))
+
+
+def _mask_pipes(row: str, column_count: int) -> str:
+    for formula in _find_formulas(row):
+        masked = formula[0].replace(r"\|", "\\" + MASKED_PIPE)
+        # In a row without surplus cells, such as `| Price ($) | Tax ($) |`, each bare pipe is a border.
+        if _count_cells(row) > column_count:
+            masked = masked.replace("|", MASKED_PIPE)
+        row = row[: formula.start()] + masked + row[formula.end() :]
+    return row
+
+
+def _is_price(candidate: re.Match[str]) -> bool:
+    """Return whether a match of `_FORMULA` begins with a dollar sign that opens no formula."""
+    body = candidate["body"]
+    if "$" not in candidate["opener"]:
+        return False
+    if _SIGN_OF_PROSE.search(body):
+        return True
+    if candidate["opener"] == "$$" or _SIGN_OF_LATEX.search(body):
+        return False
+    # This is Pandoc's rule: no space inside either dollar sign, and no digit after the second.
+    next_character = candidate.string[candidate.end() : candidate.end() + 1]
+    return not candidate["closer"] or body != body.strip() or next_character.isdigit()
+
+
+def _match_formula(text: str, start: int, end: int) -> re.Match[str] | None:
+    candidate = _FORMULA.match(text, start, end)
+    return None if candidate is None or _is_price(candidate) else candidate
+
+
+def _find_formulas(text: str) -> list[re.Match[str]]:
+    formulas = []
+    position = 0
+    while sign := _DOLLAR_OR_ESCAPE.search(text, position):
+        position = sign.end()
+        if formula := _match_formula(text, sign.start(), len(text)):
+            formulas.append(formula)
+            position = formula.end()
+    return formulas
+
+
+def _find_unclosed_opener(line: str) -> str | None:
+    """Return the opening delimiter of a display formula that goes on after `line`, or None."""
+    for formula in _find_formulas(line):
+        if formula.end() == len(line) and not formula["closer"] and formula["opener"] not in ("$", r"\("):
+            return formula["opener"]
+    return None
+
+
+def _parse_inline(state: StateInline, silent: bool) -> bool:
+    found = _match_formula(state.src, state.pos, state.posMax) or _LATEX_SYMBOL.match(
+        state.src, state.pos, state.posMax
+    )
+    if found:
+        state.pending += "" if silent else found[0]
+        state.pos = found.end()
+    return bool(found)
+
+
+def _parse_block(state: StateBlock, start: int, end: int, silent: bool) -> bool:
+    """Keep the lines of a display formula together, or a line such as `+ b` or `=` would make a list or a heading."""
+
+    def read_line(number: int) -> str:
+        return state.src[state.bMarks[number] + state.tShift[number] : state.eMarks[number]]
+
+    opener = _find_unclosed_opener(read_line(start))
+    if opener is None or state.sCount[start] - state.blkIndent >= _CODE_INDENT:
+        return False
+    if silent:
+        return True
+    # A delimiter that may be a stray one must not turn the rest of the answer into a formula.
+    may_have_blank_lines = opener != "$$" and read_line(start).startswith(opener)
+    state.line = start + 1
+    for number in range(start + 1, end):
+        line = read_line(number)
+        if not line and may_have_blank_lines:
+            continue
+        if opener is None or not line or line.startswith("```") or state.sCount[number] < state.blkIndent:
+            break
+        opener = _find_unclosed_opener(f"{opener} {line}")
+        state.line = number + 1
+    token = state.push("inline", "", 0)
+    token.content = state.getLines(start, state.line, state.blkIndent, False)
+    token.map = [start, state.line]
+    token.children = []
+    return True
