@@ -18,8 +18,11 @@ from rich.console import Console
 from typer.testing import CliRunner
 
 from dspark.app.chat import session
+from dspark.app.chat.answer import Answer, verdict
 from dspark.app.chat.client import Client
-from dspark.app.chat.session import Answer, ChatOptions, Conversation, verdict
+from dspark.app.chat.conversation import ChatOptions, Conversation
+from dspark.app.chat.history import History, Question, Turn
+from dspark.app.chat.slash_commands import handle_input
 from dspark.app.cli import app
 from dspark.app.options.settings import Http
 from dspark.app.serving.endpoints import ready_lines
@@ -40,7 +43,7 @@ def test_one_question_prints_the_answer_and_the_acceptance(
     answer, notes = capsys.readouterr()
     assert answer.strip()
     assert "tokens/s" not in answer
-    assert re.search(r"\d tokens/s\n\d+ of \d+ draft tokens accepted \(.* acceptance length \d", notes)
+    assert re.search(r"\d tokens/s, \d+ of \d+ draft tokens accepted", notes)
 
 
 def test_accepted_text_is_green_and_the_conversation_is_kept(tiny_endpoint: RunningEndpoint) -> None:
@@ -49,10 +52,10 @@ def test_accepted_text_is_green_and_the_conversation_is_kept(tiny_endpoint: Runn
     conversation.ask("hello")
     shown = console.file.getvalue()  # type: ignore[attr-defined]
     assert "\x1b[32m" in shown
-    assert [m["role"] for m in conversation.messages] == ["user", "assistant"]
-    assert conversation.messages[1]["content"]
+    assert [m["role"] for m in conversation.history.as_messages()] == ["user", "assistant"]
+    assert conversation.history.turns[0].answer
     conversation.ask("again")
-    assert len(conversation.messages) == 4
+    assert len(conversation.history.as_messages()) == 4
 
 
 def test_a_pipe_gets_the_text_as_it_was_written_but_for_control_characters(monkeypatch):
@@ -60,10 +63,10 @@ def test_a_pipe_gets_the_text_as_it_was_written_but_for_control_characters(monke
     events = ({"choices": [{"delta": {"content": piece}}]} for piece in re.findall(r"\s*\S{1,4}", text))
     monkeypatch.setattr(Client, "stream", lambda self, fields: events)
     console = Console(file=io.StringIO(), width=24)
-    conversation = Conversation(options("http://127.0.0.1:1"), console, console)
+    conversation = Conversation(options(""), console, console)
     conversation.ask("why?")
     assert console.file.getvalue().startswith(text.replace("\x1b", "␛") + "\n0 tokens")
-    assert conversation.messages[1]["content"] == text
+    assert conversation.history.turns[0].answer == text
 
 
 def test_reasoning_stands_apart_and_counts_in_a_comparison(monkeypatch):
@@ -75,29 +78,33 @@ def test_reasoning_stands_apart_and_counts_in_a_comparison(monkeypatch):
 
     monkeypatch.setattr(Client, "stream", stream)
     console = Console(file=io.StringIO(), width=200)
-    Conversation(options("http://127.0.0.1:1"), console, console).compare("why?")
+    Conversation(options(""), console, console).compare("why?")
     assert re.search("Hm, so\n\nYes.\n.*Other\n\nYes.\n.*the texts differ", console.file.getvalue(), re.DOTALL)
 
 
-def test_the_lines_under_an_answer() -> None:
-    assert Answer("", 30, 2.0).summary() == "30 tokens in 2.0 s, 15.0 tokens/s, no drafts"
-    drafted = Answer("", 30, 2.0, speculation={"verified": 20, "accepted": 9, "mean_tokens_per_step": 2.5})
-    assert "\n9 of 20 draft tokens accepted (45%), acceptance length 2.50" in drafted.summary()
+def test_an_answer_goes_on_past_the_end_of_a_real_servers_context(tiny_endpoint, capsys):
+    conversation = Conversation(options(tiny_endpoint.url, max_tokens=48), Console(), Console())
+    conversation.history = History(turns=(Turn(Question("x" * 220), "y"),))
+    conversation.ask("hi")
+    assert conversation.history.dropped_turns == 1
+    assert conversation.last_answer.tokens == 48
+    assert "cut off" not in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
-    ("workers", "copies", "said", "compared"),
+    ("lookup", "said", "compared"),
     [
-        ((0, 0), (15, 8), "All came from prompt lookup, and none from a worker.", "with prompt lookup alone"),
-        ((15, 8), (0, 0), "All came from workers.", "with them"),
-        ((5, 1), (10, 7), "1 of 5 came from workers, and 7 of 10 from prompt lookup.", "with them"),
+        ({"verified": 15, "accepted": 8}, " (8 by prompt lookup)", "with prompt lookup alone"),
+        ({"verified": 0, "accepted": 0}, "", "with them"),
+        ({"verified": 10, "accepted": 7}, " (7 by prompt lookup)", "with them"),
+        (None, "", "with them"),
     ],
 )
-def test_copies_are_not_passed_off_as_a_workers_drafts(workers, copies, said, compared):
-    sources = {"from_workers": workers, "from_copies": copies}
-    counts = {name: {"verified": verified, "accepted": accepted} for name, (verified, accepted) in sources.items()}
-    drafted = Answer("a", 9, 1.0, speculation={"verified": 15, "accepted": 8, **counts})
-    assert drafted.summary().splitlines()[2] == said
+def test_one_line_of_statistics_does_not_pass_prompt_lookup_off_as_a_workers_drafts(lookup, said, compared):
+    drafted = Answer("a", seconds=1.0)
+    speculation = {"verified": 15, "accepted": 8, "from_copies": lookup}
+    drafted.add_event({"choices": [], "usage": {"completion_tokens": 9}, "speculation": speculation})
+    assert drafted.summary() == f"9 tokens, 9.0 tokens/s, 8 of 15 draft tokens accepted{said}"
     assert f"1.0 s {compared}: 2.00 times as fast" in verdict(Answer("a", 9, 2.0), drafted)
 
 
@@ -119,7 +126,7 @@ def test_a_sampled_comparison_has_the_same_text(tiny_endpoint, capsys):
     ],
 )
 def test_a_verdict_claims_only_what_happened(text, seconds, verified, said):
-    assert said in verdict(Answer("a", 9, 2.0), Answer(text, 9, seconds, speculation={"verified": verified}))
+    assert said in verdict(Answer("a", 9, 2.0), Answer(text, 9, seconds, verified_drafts=verified))
 
 
 class Canned(BaseHTTPRequestHandler):
@@ -148,7 +155,7 @@ def canned() -> Iterator[HTTPServer]:
     server = HTTPServer(("127.0.0.1", 0), Canned)
     server.models = (200, b'{"data": [{"id": "m"}]}')  # type: ignore[attr-defined]
     server.asked, server.reply = [], (200, b"data: " + json.dumps(EVENT).encode() + b"\n\ndata: [DONE]\n\n")
-    threading.Thread(target=server.serve_forever, daemon=True).start()
+    threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
     yield server
     server.shutdown()
     server.server_close()
@@ -165,7 +172,7 @@ EVENT = {"choices": [{"delta": {"content": "half an ans"}}]}
         ((200, b'{"data": [{"id": "m"}]}'), (200, b"data: " + json.dumps(EVENT).encode()), "cut off"),
         ((500, b"\x1b[2J"), (200, b""), "500: ␛[2J"),
         ((200, b"<html>"), (200, b""), "does not answer like a dspark endpoint"),
-        ((200, b'{"data": []}'), (200, b""), "does not answer like a dspark endpoint"),
+        ((200, b'{"data": []}'), (200, b""), "has no model yet"),
         (
             (200, b'{"data": [{"id": "m"}]}'),
             (200, b"data: " + json.dumps(EVENT).encode() + b'\n\ndata: {"error": {"message": "engine failed"}}\n\n'),
@@ -381,25 +388,24 @@ def test_the_server_is_asked_before_the_user(canned, monkeypatch, capsys):
     assert "503: loading" in capsys.readouterr().err
 
 
-def test_an_interrupted_answer_says_nothing_about_drafts(monkeypatch, capsys):
+def test_an_interrupted_answer_says_nothing_about_drafts(canned, monkeypatch, capsys):
     def interrupted(*_):
         yield EVENT
         raise KeyboardInterrupt
 
     monkeypatch.setattr(Client, "stream", interrupted)
-    assert session.run(options("unused")) == 130
+    assert session.run(options(f"http://127.0.0.1:{canned.server_port}")) == 130
     assert capsys.readouterr() == ("half an ans\n", "[stopped]\n")
 
 
 def test_a_block_keeps_its_indentation_and_is_no_command(canned):
     conversation = Conversation(options(f"http://127.0.0.1:{canned.server_port}"), Console(), Console())
     for block in ("\n  a\n  b\n", "// a\nb", "/new\nb", "/compare a\nb"):
-        conversation.handle_input(block)
+        handle_input(conversation, block)
     assert [asked[-1] for asked in questions(canned)] == ["  a\n  b", "// a\nb", "/new\nb", "a\nb", "a\nb"]
 
 
-@pytest.mark.parametrize("end", ["\x04", "\x03"], ids=["Ctrl-D", "Ctrl-C"])
-def test_in_a_terminal_a_pasted_block_is_one_question(canned, end):
+def test_in_a_terminal_a_pasted_block_is_one_question_and_only_ctrl_d_ends_the_chat(canned):
     termios, block = pytest.importorskip("termios"), "Fix this:\ndef f(x):\n\treturn x +"
     pasted = block.replace("\n", "\r")
     ours, its = os.openpty()
@@ -419,7 +425,9 @@ def test_in_a_terminal_a_pasted_block_is_one_question(canned, end):
         for keys in (pasted, f"\x1b[200~{pasted}\x1b[201~", "a\x1b\rb", "\x1b[A", "typo\x03c"):
             os.write(ours, f"{keys}\r".encode())
             wait_for(b"no drafts.*>")
-        os.write(ours, end.encode())
+        os.write(ours, b"\x03")
+        wait_for(b"press Ctrl-D.*>")
+        os.write(ours, b"\x04")
         assert process.wait(60) == 0
         assert termios.tcgetattr(its)[3] & termios.ECHO
     finally:

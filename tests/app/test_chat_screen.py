@@ -1,6 +1,7 @@
 """What a terminal shows of an answer in Markdown, while it comes and afterwards."""
 
 import io
+import random
 import re
 from types import SimpleNamespace
 
@@ -10,8 +11,8 @@ from rich.console import Console
 
 from dspark.app.chat import screen
 from dspark.app.chat.client import Client
+from dspark.app.chat.conversation import ChatOptions, Conversation
 from dspark.app.chat.markdown import Layout
-from dspark.app.chat.session import ChatOptions, Conversation
 from tests.support.markdown_texts import BARE_CODE, DEEP, HOSTILE, TOUR, letters, random_text
 
 
@@ -75,9 +76,7 @@ def answered(terminal, deltas, monkeypatch):
         return {"choices": [{"delta": {"content": delta}, "dspark": {"from_draft": [delta.isupper()]}}]}
 
     monkeypatch.setattr(Client, "stream", lambda self, fields: (event(delta) for delta in deltas))
-    conversation = Conversation(
-        ChatOptions("unused", None, None, None, None), terminal.console, terminal.console, clock=lambda: 0
-    )
+    conversation = Conversation(ChatOptions("", None, None, None, None), terminal.console, terminal.console)
     conversation.ask("why?")
     return conversation
 
@@ -169,7 +168,7 @@ def test_words_are_not_cut_in_thought_or_text_and_code_stays_whole(monkeypatch):
     wrapped = ["The sky is blue because", "of Rayleigh scattering."]
     assert terminal.lines[:8] == [*wrapped, "", *wrapped, "─" * 23, code[:24].rstrip(), code[24:]]
     assert terminal.having(DIM).startswith("".join(wrapped) + "─")
-    assert conversation.messages[1]["content"] == f"{prose}\n```\n{code}\n```"
+    assert conversation.history.turns[0].answer == f"{prose}\n```\n{code}\n```"
 
 
 @pytest.mark.parametrize("environment", [{}, {"TERM": "dumb"}])
@@ -232,3 +231,57 @@ def test_finished_blocks_are_not_laid_out_again(shown, monkeypatch, piece):
     monkeypatch.setattr(screen, "Layout", lambda text, *rest: lengths.append(len(text)) or Layout(text, *rest))
     shown([piece] * 30)
     assert max(lengths) <= 3 * len(piece)
+
+
+FORMULAS = [
+    r"So \(S = \{1, 2\}, a *b* \# \|c\|\) holds.",
+    r"It is $3\,000 \& {x}_{1} + {y}_{2}$ or $ \#a *b* $.",
+    r"Pay $5 for $\|x\|$, \(\$6\) or \boxed{3\,000}.",
+    "So:\n\\[\n  a\n=\n- b \\\\[2pt]\n\n+ \\#c\n> d\n\\]\nholds.",
+    "So $$\na \\\\\n+ \\#b\n$$ and $$\n- c\n$$",
+    "\\begin{align*}\n1 &lt; 2 \\\\\n* \\_\n\\end{align*}",
+]
+
+
+@pytest.mark.parametrize("text", FORMULAS)
+def test_latex_is_verbatim_after_every_character(text):
+    terminal = Terminal()
+    view = screen.Rendered(terminal.console, is_reasoning=False)
+    for length, character in enumerate(text, 1):
+        view.add(character, is_drafted=False)
+        assert "\n".join(terminal.lines).rstrip() == text[:length].rstrip()
+    view.add("\n\n**end**", is_drafted=False)
+    assert terminal.having(BOLD) == "end"
+
+
+@pytest.mark.parametrize(
+    ("text", "lines"),
+    [
+        ("$5 for *one*, **$8** for two, or \\$9", ["$5 for one, $8 for two, or $9"]),
+        ("*$5*-*$10*", ["$5-$10"]),
+        ("5$ or *6* $", ["5$ or 6 $"]),
+        ("- Price: $$\n- *Good*: **$$$**", ["• Price: $$", "• Good: $$$"]),
+        ("`$$` and `\\[`\n- *a*", ["$$ and \\[", "• a"]),
+        ("**$a *b* c$**", ["$a *b* c$"]),
+        ("1. So\n   $$\n   + a\n   $$\n2. *b*", ["1. So", "   $$", "   + a", "   $$", "2. b"]),
+        ("> \\[\n> - a\n> \\]", ["│ \\[", "│ - a", "│ \\]"]),
+    ],
+)
+def test_prices_stay_text_and_markdown_works_around_formulas(shown, text, lines):
+    assert shown(text).lines == lines
+
+
+def test_a_formulas_bars_do_not_split_a_tables_cell(shown):
+    rows = [["Price ($)", "Tax ($)"], ["$|x|$", r"\(\|y\|\)"], ["$$", "$$$"], ["$5", "$P(A | B)$"]]
+    text = "\n".join(f"| {left} | {right} |" for left, right in [rows[0], "--", *rows[1:]])
+    assert [[cell.strip() for cell in line.split("│")[1:-1]] for line in shown([text]).lines if "│" in line] == rows
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_stray_delimiters_of_formulas_stream_as_the_whole_text_would(shown, seed):
+    draw = random.Random(seed)
+    delimiters = ["$", "$$", r"\(", r"\)", r"\[", r"\]", r"\,", "\n$$\n", "\n\\[\n", "\n\\]\n"]
+    text = re.sub(r"[<字_]|&#38;", lambda _: draw.choice(delimiters), random_text(seed))
+    streamed = shown(text, 36, 6).lines
+    assert streamed == shown([text], 36, 6).lines
+    assert sorted(letters("".join(streamed))) == sorted(letters(text))

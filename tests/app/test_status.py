@@ -10,7 +10,7 @@ from rich.console import Console
 from typer.testing import CliRunner
 
 from dspark.app.chat.client import Client
-from dspark.app.chat.session import ChatOptions, Conversation
+from dspark.app.chat.conversation import ChatOptions, Conversation
 from dspark.app.cli import app
 from dspark.app.diagnostics import pool_table, status_watch
 from dspark.app.launcher import control
@@ -76,7 +76,7 @@ def test_chat_says_once_that_a_worker_is_down_and_once_that_it_is_back(monkeypat
     monkeypatch.setattr(Client, "engine", lambda self: next(looks))
     monkeypatch.setattr(Client, "stream", lambda self, fields: (one for one in ()))
     said = []
-    conversation = Conversation(ChatOptions("unused", None, None, None, None), Console(), Console())
+    conversation = Conversation(ChatOptions("", None, None, None, None), Console(), Console())
     for _ in range(4):
         conversation.notes = Console(file=(shown := io.StringIO()))
         conversation.ask("hi")
@@ -89,7 +89,7 @@ def test_chat_warns_of_a_machine_that_fails_and_not_while_it_fetches(monkeypatch
     looks = iter((fetches, fetches | {"last_error": "x", "note": "It cannot draft: x."}))
     monkeypatch.setattr(Client, "engine", lambda self: {"workers": [next(looks)]})
     conversation = Conversation(
-        ChatOptions("unused", None, None, None, None), Console(), Console(file=(shown := io.StringIO()))
+        ChatOptions("", None, None, None, None), Console(), Console(file=(shown := io.StringIO()))
     )
     for _ in range(2):
         conversation.warn_of_workers()

@@ -1,14 +1,14 @@
-"""Reads the image files that the user attaches to a question, and builds the message that carries them."""
+"""Reads the images and text files that the user attaches to a question."""
 
 from __future__ import annotations
 
 import base64
 import os
-from collections.abc import Sequence
+import re
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
+from dspark.app.chat import piped_text
 from dspark.errors import UserError
 
 
@@ -18,6 +18,20 @@ class Image:
 
     path: str
     url: str = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class TextFile:
+    """An attached text file: its name without the folder, and its decoded content."""
+
+    name: str
+    text: str = field(repr=False)
+
+    def as_markdown(self) -> str:
+        """Return the file as the model gets it, in a code fence that no line of the text can close."""
+        longest_backticks = max(re.findall("``+", self.text), key=len, default="``")
+        fence = longest_backticks + "`"
+        return f"File: {self.name}\n{fence}\n{self.text}\n{fence}"
 
 
 def real_path(path: Path) -> str:
@@ -42,9 +56,16 @@ def read_image(path: Path) -> Image:
     return Image(real_path(path), f"data:{media_type};base64,{base64.b64encode(file).decode()}")
 
 
-def user_message(text: str, images: Sequence[Image]) -> dict[str, Any]:
-    """Build a user's message. Its images come first, so that several questions about them share a cached prefix."""
-    if not images:
-        return {"role": "user", "content": text}
-    parts = [{"type": "image_url", "image_url": {"url": image.url}} for image in images]
-    return {"role": "user", "content": [*parts, {"type": "text", "text": text}]}
+def read_text_file(path: Path, encoding: str | None) -> TextFile:
+    """Read a text file in `encoding`, or else in the one that is detected. Raises UserError."""
+    try:
+        with path.expanduser().open("rb") as opened:
+            raw = opened.read(piped_text.MAX_INPUT_BYTES + 1)
+    except OSError as error:
+        raise UserError(f"the file {path} cannot be read: {error.strerror}") from None
+    except (ValueError, RuntimeError) as error:  # a null character, or an unknown `~user`
+        raise UserError(f"the file {path} cannot be read: {error}") from None
+    text = piped_text.decode(raw, encoding, source=f"the file {path}")
+    if not text.strip():
+        raise UserError(f"the file {path} is empty")
+    return TextFile(path.name, text.rstrip("\n"))

@@ -10,7 +10,7 @@ from collections.abc import Generator, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
-from urllib.parse import SplitResult, urlsplit
+from urllib.parse import SplitResult, quote, urlsplit
 
 from dspark import system
 from dspark.process import host_names, http_client
@@ -20,7 +20,11 @@ _API_PATH = re.compile(r"(/v1(/chat/completions|/completions|/models)?)?/*$")
 
 
 class ChatError(RuntimeError):
-    """The endpoint refused or is not there; the text says which."""
+    """The endpoint refused or is not there; the text says which. `code` is that of the API's error."""
+
+    def __init__(self, message: str, code: str | None = None) -> None:
+        super().__init__(message)
+        self.code = code
 
 
 class _Response(http.client.HTTPResponse):
@@ -37,15 +41,52 @@ class Client:
 
     url: str
     api_key: str | None = field(default=None, repr=False)
+    chosen_model: str | None = None
+    """The model to ask. With None, it is the first that the server lists at the time of each request."""
 
     def model(self) -> str:
-        with self._response("GET", "/v1/models") as response:
-            name: str = json.loads(response.read())["data"][0]["id"]
-            return name
+        return self.chosen_model or str(self.model_card()["id"])
+
+    def model_card(self, preferred: str | None = None) -> dict[str, Any]:
+        """Return the chosen model's card. If none is chosen, take `preferred` if it is listed, or else the first."""
+        path = f"/v1/models/{quote(self.chosen_model, errors='replace')}" if self.chosen_model else "/v1/models"
+        with self._response("GET", path) as response:
+            body = json.loads(response.read())
+            cards = {card["id"]: card for card in ([body] if self.chosen_model else body["data"])}
+        if not cards:
+            raise ChatError(f"{self.url} has no model yet: download one there with `dspark pull MODEL`")
+        return dict(cards.get(preferred) or next(iter(cards.values())))
+
+    def is_model_loaded(self) -> bool:
+        """Return whether the model is loaded. Only a server of several models gives its cards a status."""
+        status = self.model_card().get("status")
+        return not isinstance(status, dict) or status.get("value") == "loaded"
+
+    def max_context(self) -> int | None:
+        """Return the model's context length, or None if the server does not say."""
+        return self.model_card().get("max_model_len")
+
+    def properties(self) -> dict[str, Any]:
+        """Return the model's /props, for which a server of several models loads it. A server may have none."""
+        try:
+            with self._response("GET", f"/props{self._model_query}") as response:
+                return dict(json.loads(response.read()))
+        except ChatError as error:
+            if error.code == "model_failed":
+                raise
+            return {}  # a proxy may pass on /v1 alone
+
+    def chat_hints(self) -> dict[str, Any]:
+        """Return the server's advice: the `sampling` to use if nobody has chosen any, and a `note` on the model."""
+        return self.properties().get("dspark_chat") or {}
+
+    @property
+    def _model_query(self) -> str:
+        return f"?model={quote(self.chosen_model, errors='replace')}" if self.chosen_model else ""
 
     def engine(self) -> dict[str, Any]:
-        """What the server says of its engine and its workers."""
-        with self._response("GET", "/ready") as response:
+        """Return what the server says of its engine and its workers."""
+        with self._response("GET", f"/ready{self._model_query}") as response:
             return dict(json.loads(response.read())["engine"])
 
     def stream(self, fields: Mapping[str, object]) -> Generator[dict[str, Any], None, None]:
@@ -76,7 +117,7 @@ class Client:
                 problem = "does not know this API key" if key else "asks for an API key"
                 raise ChatError(f"401: {self.url} {problem}: give one with --api-key-file, --api-key or DSPARK_API_KEY")
             if response.status != 200:
-                raise ChatError(_refusal(response.status, response.read()))
+                raise _refusal(response.status, response.read())
             yield response
         except OSError as error:
             raise ChatError(f"cannot reach {self.url}: {error}; start it with `dspark serve`") from None
@@ -114,8 +155,9 @@ def _events(response: http.client.HTTPResponse) -> Iterator[dict[str, Any]]:
     raise ChatError("the answer was cut off")
 
 
-def _refusal(status: int, body: bytes) -> str:
+def _refusal(status: int, body: bytes) -> ChatError:
     try:
-        return f"{status}: {json.loads(body)['error']['message']}"
+        error = json.loads(body)["error"]
+        return ChatError(f"{status}: {error['message']}", error.get("code"))
     except (ValueError, KeyError, TypeError):
-        return f"{status}: {body[:200].decode(errors='replace')}"
+        return ChatError(f"{status}: {body[:200].decode(errors='replace')}")

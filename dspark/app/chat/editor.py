@@ -11,6 +11,8 @@ from prompt_toolkit.filters import is_searching
 from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
 from prompt_toolkit.layout.processors import TabsProcessor
 
+from dspark.app import interrupts
+
 PASTE_GAP_S = 0.05
 """The time within which more text must follow an Enter for it to be part of a paste.
 
@@ -18,11 +20,15 @@ Not every terminal marks pastes.
 """
 
 
-def editor() -> PromptSession[str]:
-    """Return a line editor whose history is kept in memory only.
+def read_question(line_editor: PromptSession[str]) -> str:
+    """Return the user's next input. Raises EOFError for Ctrl-D, and KeyboardInterrupt for Ctrl-C on an empty line."""
+    # The running editor reads Ctrl-C as a key. While it starts or ends, the signal would leave it in a broken state.
+    with interrupts.ignored():
+        return line_editor.prompt(handle_sigint=False)
 
-    Its `prompt` raises EOFError and KeyboardInterrupt as `input` does, but Ctrl-C on a half-typed line only clears it.
-    """
+
+def editor() -> PromptSession[str]:
+    """Return a line editor whose history is kept in memory only. Ctrl-C clears a half-typed line."""
     keys = KeyBindings()
     waiting: list[asyncio.Task[None]] = []
 

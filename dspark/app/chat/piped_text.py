@@ -1,4 +1,4 @@
-"""Reads the text that is piped into `dspark run` or `dspark chat`, in whatever encoding it was saved.
+"""Reads the text that is piped into `dspark run` or `dspark chat`, and decodes it and attached text files.
 
 Unicode is recognised silently. Any other encoding is a guess, so a note names it and the option that overrides it.
 """
@@ -33,7 +33,7 @@ _COMMON_CODE_PAGES = [
     *("cp932", "euc_jp", "gb18030", "cp950", "cp949"),
 ]
 _BINARY_SIGNATURES = (b"%PDF-", b"\x89PNG", b"\xff\xd8\xff", b"PK\x03\x04", b"\x1f\x8b")
-_NOT_TEXT = "standard input is not text: name an image with --image FILE, and convert a PDF or Word file to text first"
+_NOT_TEXT = "is not text: attach an image with --image or /image, and convert a PDF or Word file to text first"
 
 
 def is_redirected() -> bool:
@@ -70,22 +70,22 @@ def read_lines(encoding: str | None) -> Iterator[str]:
         yield from decode(raw, encoding).removesuffix("\n").split("\n")
 
 
-def decode(raw: bytes, encoding: str | None = None) -> str:
-    """Return the text with plain line ends and without byte order marks. Raises UserError."""
+def decode(raw: bytes, encoding: str | None = None, source: str = "standard input") -> str:
+    """Return the text with plain line ends and without byte order marks. Raises UserError, which names `source`."""
     if len(raw) > MAX_INPUT_BYTES:
-        raise UserError(f"standard input has more than {MAX_INPUT_BYTES >> 20} MiB: pipe in a part of it")
+        raise UserError(f"{source} has more than {MAX_INPUT_BYTES >> 20} MiB: send a part of it")
     if raw.startswith(_BINARY_SIGNATURES):
-        raise UserError(_NOT_TEXT)
-    encoding = encoding or _wide_encoding(raw) or _narrow_encoding(raw)
+        raise UserError(f"{source} {_NOT_TEXT}")
+    encoding = encoding or _wide_encoding(raw) or _narrow_encoding(raw, source)
     try:
         text = raw.decode(encoding)
     except LookupError:
         raise UserError(f"--encoding {encoding}: give a name such as utf-8, utf-16, cp1252 or shift_jis") from None
     except UnicodeDecodeError as error:
-        note(f"warning: bytes that are not valid {encoding} were replaced, the first at offset {error.start}")
+        note(f"warning: {source}: bytes that are not valid {encoding} were replaced, the first at offset {error.start}")
         text = raw.decode(encoding, "replace")
     if "\0" in text:
-        raise UserError(_NOT_TEXT)
+        raise UserError(f"{source} {_NOT_TEXT}")
     # The lookbehind keeps the time linear in a long run of carriage returns.
     return re.sub(r"(?<!\r)\r+\n|\r", "\n", text.replace("\ufeff", ""))
 
@@ -102,9 +102,9 @@ def _wide_encoding(raw: bytes) -> str | None:
     return None
 
 
-def _narrow_encoding(raw: bytes) -> str:
+def _narrow_encoding(raw: bytes, source: str) -> str:
     if b"\0" in raw:
-        raise UserError(_NOT_TEXT)
+        raise UserError(f"{source} {_NOT_TEXT}")
     # UTF-8 may have a few invalid bytes, as in a log, or where `head -c` has cut a character.
     valid_text = raw.decode("utf-8", "ignore")
     invalid_bytes = len(raw) - len(valid_text.encode())
@@ -112,7 +112,7 @@ def _narrow_encoding(raw: bytes) -> str:
     if invalid_bytes <= multibyte_characters:
         return "utf-8"
     encoding = _guess_code_page(raw)
-    note(f"the text is not UTF-8, so it is read as {encoding}; --encoding names another encoding")
+    note(f"{source} is not UTF-8, so it is read as {encoding}; --encoding names another encoding")
     return encoding
 
 

@@ -31,6 +31,11 @@ def is_image_file(word: str) -> bool:
     return bool(_IMAGE_SUFFIX.fullmatch(os.path.splitext(word)[1])) and _is_local_file(word)
 
 
+def is_attachable_file(word: str) -> bool:
+    """Return whether a word of a command line is the path of an existing file that is not a model."""
+    return not word.lower().endswith(".gguf") and _is_local_file(word)
+
+
 def find_images(text: str) -> list[Path]:
     """Return the existing image files that a question names, up to `_MAX_IMAGES` from its end."""
     found = []

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from importlib import import_module
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 from typer import Argument, Option
@@ -14,12 +15,15 @@ from typer import Argument, Option
 from dspark.app import console
 from dspark.app.chat import attachments, piped_text, question, typed_paths
 from dspark.app.installing import offer
-from dspark.app.instances import children, loaded_model, registry
+from dspark.app.instances import children, loaded_model, registry, served_models
 from dspark.app.instances.log_view import POLL_S
 from dspark.app.options import help_pages
 from dspark.app.options.common import DEFAULT_URL, complete_model, known_device
 from dspark.process.api_keys import key_to_send
 from dspark_proto.transports import settings_files
+
+if TYPE_CHECKING:
+    from dspark.app.chat.saved import SavedChat
 
 ApiKey = Annotated[str | None, Option(envvar="DSPARK_API_KEY", help="The API key to send.")]
 ApiKeyFile = Annotated[Path | None, Option(help="A key file; its first key that is not a hash is sent.")]
@@ -30,7 +34,8 @@ Temperature = Annotated[
 MaxTokens = Annotated[int | None, Option(min=1, help="The maximum tokens of an answer. By default the server chooses.")]
 SystemPrompt = Annotated[str | None, Option(help="The system prompt.")]
 Encoding = Annotated[
-    str | None, Option(help="The encoding of piped text, such as cp1252 or shift_jis. By default it is detected.")
+    str | None,
+    Option(help="The encoding of piped text and text files, such as cp1252 or shift_jis. By default it is detected."),
 ]
 Images = Annotated[
     list[Path] | None,
@@ -44,26 +49,61 @@ Images = Annotated[
 ServerOption = Annotated[
     str | None, Option(help="As for `dspark serve`.", rich_help_panel="Options that always start a private server")
 ]
+Files = Annotated[
+    list[Path] | None,
+    Option(
+        "--file",
+        metavar="FILE",
+        help="A text file to send with the question, or with a chat's first. It can be repeated, or followed by "
+        "several files.",
+    ),
+]
+Think = Annotated[
+    bool | None,
+    Option("--think/--no-think", help="Turn the model's reasoning on or off. By default the server chooses."),
+]
+Resume = Annotated[
+    str | None, Option(metavar="NAME", help="Go on with a conversation that /save has saved, and save its new turns.")
+]
 
 
-class _CommandWithImages(help_pages.Command):
-    """A command whose --image also takes the image files that directly follow, to which a shell expands `*.png`."""
+def _list_chats_and_exit(context: typer.Context, is_given: bool) -> None:
+    if is_given and not context.resilient_parsing:
+        from dspark.app.chat import markdown, saved
+
+        print(markdown.sanitize(saved.describe_all()))
+        raise typer.Exit
+
+
+ListChats = Annotated[
+    bool, Option("--list-chats", callback=_list_chats_and_exit, help="List the saved conversations and exit.")
+]
+
+_TAKES_FURTHER_FILE = {"--image": typed_paths.is_image_file, "--file": typed_paths.is_attachable_file}
+_OLLAMA_SPELLINGS = {"--think=true": "--think", "--think=false": "--no-think"}
+
+
+class _ChatCommand(help_pages.Command):
+    """A command whose --image and --file also take the files that directly follow, to which a shell expands `*.png`."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         words: list[str] = []
-        follows_image = False
+        flag = ""  # the option of which the previous word was the value
         for word in args:
-            if follows_image and typed_paths.is_image_file(word):
-                words.append("--image")
-            follows_image = words[-1:] == ["--image"] or word.startswith("--image=")
-            words.append(word)
+            if flag in _TAKES_FURTHER_FILE and _TAKES_FURTHER_FILE[flag](word):
+                words.append(flag)
+            if words and words[-1] in _TAKES_FURTHER_FILE:
+                flag = words[-1]
+            else:
+                flag = word.partition("=")[0] if "=" in word else ""
+            words.append(_OLLAMA_SPELLINGS.get(word, word))
         return super().parse_args(ctx, words)
 
 
 def register(app: typer.Typer) -> None:
     """Add the commands."""
-    app.command(cls=_CommandWithImages)(run)
-    app.command(cls=_CommandWithImages)(chat)
+    app.command(cls=_ChatCommand)(run)
+    app.command(cls=_ChatCommand)(chat)
 
 
 def run(
@@ -86,6 +126,10 @@ def run(
         ),
     ] = None,
     images: Images = None,
+    files: Files = None,
+    think: Think = None,
+    resume: Resume = None,
+    list_chats: ListChats = False,
     system: SystemPrompt = None,
     temperature: Temperature = None,
     max_tokens: MaxTokens = None,
@@ -111,8 +155,12 @@ def run(
     cuts the answer off, and 130 after Ctrl-C.
     """
     model, question_words = question.split_model([] if model is None else [model, *(words or [])])
+    resumed = _load_saved_chat(resume)
+    if resumed and model is None:
+        model = resumed.record.target
     # Files come before the question, which would otherwise swallow a piped image or key.
-    attached = [attachments.read_image(path) for path in images or ()]
+    attached_images = [attachments.read_image(path) for path in images or ()]
+    attached_files = [attachments.read_text_file(path, encoding) for path in files or ()]
     if api_key_file and settings_files.is_transient(api_key_file):
         key_to_send(api_key_file)
     is_interactive = not question_words and sys.stdin.isatty()
@@ -127,15 +175,11 @@ def run(
     }
     arguments = [f"{flag}={value}" for flag, value in server_options.items() if value is not None]
 
-    instance = None if arguments else _find_server(model)
-    if instance:
+    running = None if arguments else _choose_running_model(model, api_key, api_key_file)
+    if running:
         if shows_progress and not is_interactive:
-            console.note(f"asking {instance.describe()}")
-        if not (api_key or api_key_file) and instance.record.api_key_file:
-            recorded_file = Path(instance.record.api_key_file)
-            # Release 0.6.0 also recorded /dev/stdin, which here holds the question.
-            api_key_file = None if settings_files.is_transient(recorded_file) else recorded_file
-        access = children.Access(instance.record.url, key_to_send(api_key_file) if api_key_file else api_key)
+            console.note(f"asking {running.instance.describe()}")
+        access = running.access
     else:
         if not (device or quantization):  # the child has no terminal at which to ask
             arguments += offer.offer_for_model(model)
@@ -156,28 +200,80 @@ def run(
                 console.note(f'{model!r} was taken as the model. A question is a sentence in quotes: "{model} ..."')
             raise
 
-    from dspark.app.chat import session
+    from dspark.app.chat import conversation, session
 
-    options = session.ChatOptions(
+    options = conversation.ChatOptions(
         access.url,
         temperature,
         max_tokens,
         system,
         prompt,
         access.api_key,
+        encoding=encoding,
         shows_statistics=shows_progress,
-        images=attached,
+        model=running.name if running else None,
+        target=_name_target(model, running),
+        images=attached_images,
+        files=attached_files,
+        think=think,
+        resumed=resumed,
     )
     raise typer.Exit(session.run(options))
 
 
+def _load_saved_chat(name: str | None) -> SavedChat | None:
+    if name is None:
+        return None
+    from dspark.app.chat import saved
+
+    return saved.load(name)
+
+
+class _RunningModel(NamedTuple):
+    """A model that a running server offers. `name` is set only for a server of several models."""
+
+    instance: registry.Instance
+    access: children.Access
+    name: str | None = None
+
+
+def _name_target(model: str | None, running: _RunningModel | None) -> str | None:
+    """Return the name by which a later `run` finds the same model, from any working directory."""
+    if model:
+        return os.path.abspath(model) if os.path.exists(model) else model
+    return (running.name or running.instance.record.target) if running else None
+
+
+def _choose_running_model(model: str | None, api_key: str | None, api_key_file: Path | None) -> _RunningModel | None:
+    """Find `model` on a running server. One of a single model is preferred, because it has nothing to load."""
+    if single := _find_server(model):
+        return _RunningModel(single, _read_access(single, api_key, api_key_file))
+    for instance in reversed(registry.running()):
+        if instance.record.has_several_models and _wait_until_ready(instance):
+            access = _read_access(instance, api_key, api_key_file)
+            if name := served_models.find_name(access, model):
+                return _RunningModel(instance, access, name)
+    return None
+
+
+def _read_access(instance: registry.Instance, api_key: str | None, api_key_file: Path | None) -> children.Access:
+    """Return a server's URL with the user's key, or else with one from the server's own key file."""
+    if not (api_key or api_key_file) and instance.record.api_key_file:
+        recorded_file = Path(instance.record.api_key_file)
+        # Release 0.6.0 also recorded /dev/stdin, which here holds the question.
+        api_key_file = None if settings_files.is_transient(recorded_file) else recorded_file
+    return children.Access(instance.record.url, key_to_send(api_key_file) if api_key_file else api_key)
+
+
 def _find_server(model: str | None) -> registry.Instance | None:
-    """Return the latest running server of `model`, or of any model for None.
+    """Return the latest running server of `model` alone, or of any single model for None.
 
     A server that has loaded older files than those that `model` now names is passed over.
     """
     target = model and registry.canonical_name(model)
     for instance in reversed(registry.running()):
+        if instance.record.has_several_models:
+            continue
         if target not in (None, instance.record.target) or not _wait_until_ready(instance):
             continue
         if not loaded_model.is_outdated(instance):
@@ -213,7 +309,14 @@ def chat(
         ),
     ] = None,
     images: Images = None,
+    files: Files = None,
+    think: Think = None,
+    resume: Resume = None,
+    list_chats: ListChats = False,
     url: Annotated[str, Option(help="The URL of a running server, with or without /v1.")] = DEFAULT_URL,
+    model: Annotated[
+        str | None, Option(help="The model to ask on a server of several. By default it is the most recently used.")
+    ] = None,
     api_key: ApiKey = None,
     api_key_file: ApiKeyFile = None,
     temperature: Temperature = None,
@@ -229,12 +332,14 @@ def chat(
 
     Without a question, each line of piped text is one turn of the chat.
     """
-    from dspark.app.chat import session
+    from dspark.app.chat import conversation, session
 
+    resumed = _load_saved_chat(resume)
     if words and prompt is not None:
         raise typer.BadParameter("put the whole question in quotes, and give it only once", param_hint="--prompt")
     # Files come before the question, which would otherwise swallow a piped image or key.
-    attached = [attachments.read_image(path) for path in images or ()]
+    attached_images = [attachments.read_image(path) for path in images or ()]
+    attached_files = [attachments.read_text_file(path, encoding) for path in files or ()]
     key = key_to_send(api_key_file) if api_key_file else api_key
     if words:
         prompt = question.compose(words, encoding)
@@ -243,7 +348,7 @@ def chat(
         console.note('warning: --prompt does not send piped text. To send it, leave the option out: dspark chat "..."')
     if compare and prompt is None:
         raise typer.BadParameter("give a question too, or type /compare in the chat", param_hint="--compare")
-    options = session.ChatOptions(
+    options = conversation.ChatOptions(
         url,
         temperature,
         max_tokens,
@@ -253,6 +358,10 @@ def chat(
         compare,
         encoding=encoding,
         fails_if_cut=bool(words),
-        images=attached,
+        model=model,
+        images=attached_images,
+        files=attached_files,
+        think=think,
+        resumed=resumed,
     )
     raise typer.Exit(session.run(options))

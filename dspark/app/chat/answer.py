@@ -1,0 +1,88 @@
+"""An answer as it is collected from a stream's events, with its line of statistics and the verdict of `/compare`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+_TIE_FACTOR = 1.05
+"""Times that differ by less than this factor count as equal."""
+
+
+class Piece(NamedTuple):
+    """A part of an answer or of its reasoning, as it arrives."""
+
+    text: str
+    is_reasoning: bool
+    is_drafted: bool
+
+
+@dataclass(slots=True)
+class Answer:
+    """One answer and its statistics, summed over its requests. `seconds` runs until the last event."""
+
+    text: str = ""
+    tokens: int = 0
+    seconds: float = 0.0
+    reasoning: str = ""
+    is_cut: bool = False
+    is_stopped: bool = False
+    context_tokens: int = 0
+    """The tokens of the last request's prompt and completion together."""
+    verified_drafts: int = 0
+    accepted_drafts: int = 0
+    verified_lookup_drafts: int = 0
+    accepted_lookup_drafts: int = 0
+
+    def add_event(self, event: Mapping[str, Any]) -> list[Piece]:
+        """Add the text and the counts of a stream's event, and return the pieces to show."""
+        if usage := event.get("usage"):
+            self._add_counts(usage, event.get("speculation") or {})
+        pieces = []
+        for choice in event["choices"]:
+            if reason := choice.get("finish_reason"):
+                self.is_cut = reason == "length"
+            flags = (choice.get("dspark") or {}).get("from_draft") or [False]
+            # Text of one step cannot be cut at token borders inside a character: the step's majority colours it.
+            is_drafted = sum(flags) * 2 >= len(flags)
+            if reasoning := choice["delta"].get("reasoning"):
+                self.reasoning += reasoning
+                pieces.append(Piece(reasoning, True, is_drafted))
+            if text := choice["delta"].get("content"):
+                self.text += text
+                pieces.append(Piece(text, False, is_drafted))
+        return pieces
+
+    def _add_counts(self, usage: Mapping[str, Any], speculation: Mapping[str, Any]) -> None:
+        self.tokens += usage["completion_tokens"]
+        self.context_tokens = usage.get("total_tokens", 0)
+        self.verified_drafts += speculation.get("verified", 0)
+        self.accepted_drafts += speculation.get("accepted", 0)
+        if lookup := speculation.get("from_copies"):  # servers of early releases do not say
+            self.verified_lookup_drafts += lookup["verified"]
+            self.accepted_lookup_drafts += lookup["accepted"]
+
+    def summary(self) -> str:
+        """Return the line of statistics, which usually fits into 80 columns."""
+        speed = f"{self.tokens} tokens, {self.tokens / max(self.seconds, 1e-6):.1f} tokens/s"
+        if not self.verified_drafts:
+            return f"{speed}, no drafts"
+        source = f" ({self.accepted_lookup_drafts} by prompt lookup)" if self.accepted_lookup_drafts else ""
+        return f"{speed}, {self.accepted_drafts} of {self.verified_drafts} draft tokens accepted{source}"
+
+
+def verdict(alone: Answer, drafted: Answer) -> str:
+    """Compare the answers to one request without and with drafts, in a sentence."""
+    times = f"{alone.seconds:.1f} s without drafts, {drafted.seconds:.1f} s with them"
+    if (alone.reasoning, alone.text) != (drafted.reasoning, drafted.text):
+        return f"{times}, but the texts differ: in bf16 and on GPUs a near-tie can fall the other way."
+    if not drafted.verified_drafts:
+        return "The text is the same, but no drafts were used: the server's log says why."
+    gain = alone.seconds / drafted.seconds
+    speed = (
+        f"{gain:.2f} times as fast" if gain > _TIE_FACTOR else "slower" if gain < 1 / _TIE_FACTOR else "about as fast"
+    )
+    if drafted.verified_lookup_drafts == drafted.verified_drafts:
+        times = times.replace("with them", "with prompt lookup alone")
+    return f"{times}: {speed}. The text is the same."

@@ -1,0 +1,256 @@
+"""A conversation with a running endpoint: it asks questions, shows the answers, and keeps the turns.
+
+Answers go to standard output. Reasoning, statistics, notes and errors go to standard error.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterable, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass, field, replace
+from itertools import groupby
+
+from rich.console import Console
+
+from dspark.app.chat import attachments, saved, typed_paths
+from dspark.app.chat.answer import Answer, Piece, verdict
+from dspark.app.chat.client import ChatError, Client
+from dspark.app.chat.exchange import Exchange
+from dspark.app.chat.history import History, Question, Turn
+from dspark.app.chat.markdown import sanitize
+from dspark.app.chat.screen import Plain, Rendered, can_redraw, without_echo
+from dspark_spark.monitoring import pool_view
+
+
+@dataclass(frozen=True, slots=True)
+class ChatOptions:
+    """What the command line asked for; None leaves a parameter to the server."""
+
+    url: str
+    temperature: float | None
+    max_tokens: int | None
+    system: str | None
+    prompt: str | None
+    api_key: str | None = field(default=None, repr=False)
+    compare: bool = False
+    encoding: str | None = None
+    shows_statistics: bool = True
+    fails_if_cut: bool = True
+    """Whether the exit status reports an answer that was cut off by a limit other than `max_tokens`."""
+    images: Sequence[attachments.Image] = ()
+    """The images of the first question."""
+    files: Sequence[attachments.TextFile] = ()
+    """The text files of the first question."""
+    think: bool | None = None
+    model: str | None = None
+    """The name to send, which chooses among a server's models."""
+    target: str | None = None
+    """The model as `dspark run` takes it, so that `--resume` can start it again."""
+    resumed: saved.SavedChat | None = None
+
+
+class Conversation:
+    """The turns so far and the endpoint that they go to. `console` shows the answers, and `notes` everything else.
+
+    `attached_images` and `attached_files` go with the next question. `saved_chat` is None until the user saves.
+    """
+
+    def __init__(self, options: ChatOptions, console: Console, notes: Console) -> None:
+        self.options = options
+        self.console = console
+        self.notes = notes
+        self.client = Client(options.url, options.api_key, options.model)
+        self.model_name = ""
+        self.history = History(options.system)
+        self.think = options.think
+        self.last_answer = Answer()
+        self.attached_images = list(options.images)
+        self.attached_files = list(options.files)
+        self.saved_chat: saved.SavedChat | None = None
+        self._warned: set[tuple[str, str, bool]] = set()
+
+    def connect(self) -> None:
+        """Choose the model, and take up the conversation of `--resume`. Raises ChatError."""
+        resumed = self.options.resumed
+        card = self.client.model_card(preferred=resumed.record.model if resumed else None)
+        self.model_name = card["id"]
+        # A server of several models reorders its list. Any other may restart with another model, and is then followed.
+        if "status" in card:
+            self.client = replace(self.client, chosen_model=self.model_name)
+        if resumed:
+            self.resume(resumed)
+
+    def wait_for_model(self) -> None:
+        """Have a server of several models load ours, and say so. Raises ChatError."""
+        if self.client.chosen_model and not self.client.is_model_loaded():
+            if self.options.shows_statistics:
+                self.note(f"loading {self.model_name}")
+            self.client.properties()
+
+    def ask(self, text: str) -> None:
+        """Add one turn. Raises ChatError, and then the conversation stays as it was."""
+        exchange = Exchange(self.client, self.history, self._build_question(text), self.options.max_tokens)
+        earlier_history = self.history
+        self._stream(exchange)
+        self._keep(exchange)  # before anything is printed, so that a late Ctrl-C cannot lose the turn
+        self._report(exchange.answer)
+        self._report_drop(earlier_history, self.history)
+        if not exchange.answer.is_stopped:
+            self.warn_of_workers()
+
+    def compare(self, text: str) -> None:
+        """Answer a question without and with drafts. Without `text`, repeat the last one, and add no turn."""
+        history = self.history
+        if text:
+            question = self._build_question(text)
+        elif history.turns:
+            question = history.turns[-1].question
+            history = replace(history, turns=history.turns[:-1])
+        else:
+            self.note("There is no question yet: write one after /compare.")
+            return
+        seed = secrets.randbits(31)
+        answers = []
+        for title, speculate in (("Without drafts:", False), ("With drafts:", True)):
+            self.console.print(title, style="bold")
+            exchange = Exchange(self.client, history, question, self.options.max_tokens, may_continue=False)
+            # One seed makes the texts equal. A salt for each keeps the second from finding its prompt in the cache.
+            self._stream(exchange, seed=seed, cache_salt=secrets.token_hex(8), dspark_speculate=speculate)
+            if text and speculate and not exchange.answer.is_stopped:
+                self._keep(exchange)
+            self._report(exchange.answer)
+            if exchange.answer.is_stopped:
+                return
+            self._report_drop(history, exchange.history)
+            history = exchange.history
+            answers.append(exchange.answer)
+        self.warn_of_workers()
+        self.console.print(verdict(*answers), style="bold", markup=False)
+
+    def resume(self, chat: saved.SavedChat) -> None:
+        """Go on with a saved conversation. The command line's options win over its settings."""
+        self.saved_chat = chat
+        self.history = chat.record.history
+        if self.options.system is not None:
+            self.history = replace(self.history, system=self.options.system)
+        if self.options.think is None:
+            self.think = chat.record.think
+        if chat.record.model != self.model_name:
+            self.warn(f"This conversation was held with {chat.record.model}, and goes on with {self.model_name}.")
+
+    def as_record(self) -> saved.Record:
+        """Return what there is to save. This asks nothing of the server, which may be gone."""
+        target = self.options.target
+        if self.saved_chat and self.saved_chat.record.model == self.model_name:
+            target = target or self.saved_chat.record.target
+        return saved.Record(model=self.model_name, target=target, think=self.think, history=self.history)
+
+    @property
+    def has_unsaved_turns(self) -> bool:
+        saved_turns = self.saved_chat.record.history.turns if self.saved_chat else ()
+        return self.history.turns != saved_turns
+
+    def save_new_turns(self) -> None:
+        """Bring the file of a saved conversation up to date. Raises UserError."""
+        if self.saved_chat and self.has_unsaved_turns:
+            name = self.saved_chat.name
+            self.saved_chat = saved.update(self.saved_chat, self.as_record())
+            if self.saved_chat.name != name:
+                self.warn(f"{name!r} was changed elsewhere, so this conversation is saved as {self.saved_chat.name!r}.")
+
+    def show_last_turn(self) -> None:
+        """Remind the user of where a resumed conversation has stopped."""
+        turns = self.history.turns
+        if turns:
+            self.note(f"The conversation goes on after turn {len(turns)}:\n> {turns[-1].question.text}")
+            self._show([Piece(turns[-1].answer, is_reasoning=False, is_drafted=False)], self.notes)
+            self._report_drop(History(), self.history)
+
+    def warn_of_workers(self) -> None:
+        """Say once why a worker does not draft, and when it does again. No answer shows that: its text is the same."""
+        with suppress(ChatError):  # a proxy may pass on /v1 alone
+            workers = pool_view.views(self.client.engine())
+            # The local drafter is idle by design whenever another machine drafts.
+            idle = [one for one in workers if one.is_down or not (one.is_drafting or one.is_own)]
+            before = self._warned
+            self._warned = {(one.name, one.state, one.is_down) for one in idle}
+            for worker in idle:
+                if (worker.name, worker.state, worker.is_down) not in before:
+                    style, head = ("yellow", "warning: ") if worker.is_down else ("dim", "")
+                    self.notes.print(head + worker.why, style=style, markup=False)
+            if before != self._warned and (drafting := [one.name for one in workers if one.is_drafting]):
+                self.note(f"Drafting now: {', '.join(drafting)}")
+
+    def note(self, text: str) -> None:
+        self.notes.print(sanitize(text), style="dim", markup=False, emoji=False)
+
+    def warn(self, text: str) -> None:
+        self.notes.print(sanitize(text), style="yellow", markup=False, emoji=False)
+
+    def is_cut_by_server(self, answer: Answer) -> bool:
+        """Return whether the answer ended at a limit that the user has not asked for."""
+        return answer.is_cut and answer.tokens != self.options.max_tokens
+
+    def _build_question(self, text: str) -> Question:
+        """Add the attachments to `text`, and warn of each image file that it only names."""
+        sent_images = [image for turn in self.history.sent_turns for image in turn.question.images]
+        visible_paths = {image.path for image in sent_images + self.attached_images}
+        remedy = "/image FILE" if self.options.prompt is None else "--image FILE"
+        for path in typed_paths.find_images(text):
+            if attachments.real_path(path) not in visible_paths:
+                self.warn(f"warning: the image {path} is not sent, so the model sees only its name. Use {remedy}.")
+        return Question(text, tuple(self.attached_images), tuple(self.attached_files))
+
+    def _stream(self, exchange: Exchange, **fields: object) -> None:
+        """Stream one answer to the console. Ctrl-C stops it, which cancels it at the server."""
+        self.last_answer = exchange.answer
+        fields["enable_thinking"] = self.think
+        try:
+            with without_echo(self.console):
+                self.wait_for_model()
+                if self.options.temperature is None:
+                    fields |= self.client.chat_hints().get("sampling") or {}
+                else:
+                    fields["temperature"] = self.options.temperature
+                with closing(exchange.stream(fields)) as pieces:
+                    self._show(pieces, self.console)
+        except KeyboardInterrupt:
+            exchange.answer.is_stopped = True
+
+    def _show(self, pieces: Iterable[Piece], answer_console: Console) -> None:
+        """Show all pieces that arrive, however the stream ends."""
+        for index, (is_reasoning, part) in enumerate(groupby(pieces, lambda piece: piece.is_reasoning)):
+            if index:
+                self.notes.print()
+            console = self.notes if is_reasoning else answer_console
+            view = (Rendered if can_redraw(console) else Plain)(console, is_reasoning)
+            with closing(view):
+                for piece in part:
+                    view.add(piece.text, piece.is_drafted)
+
+    def _keep(self, exchange: Exchange) -> None:
+        if exchange.answer.text:
+            turn = Turn(exchange.question, exchange.answer.text)
+            self.history = replace(exchange.history, turns=(*exchange.history.turns, turn))
+            self.attached_images = []
+            self.attached_files = []
+
+    def _report(self, answer: Answer) -> None:
+        if answer.is_stopped:
+            self.warn("[stopped]")
+            return
+        if self.options.shows_statistics:
+            self.note(answer.summary())
+        if self.is_cut_by_server(answer):
+            self.warn("warning: the answer was cut off by the server's limit: see --max-context and --max-tokens.")
+        elif answer.is_cut:
+            self.note("The answer reached its limit: --max-tokens allows more.")
+
+    def _report_drop(self, before: History, after: History) -> None:
+        if after.dropped_turns == before.dropped_turns:
+            return
+        if after.dropped_turns:
+            self.warn(after.describe_drop())
+        else:
+            self.note("The context is larger now, so the model sees all turns again.")

@@ -1,0 +1,85 @@
+"""Gets the answer to one question, in several requests if the context is full.
+
+Turns are dropped only once the server has refused the prompt or has run out of context, so the client needs no
+tokenizer. A refusal is cheap, because it comes before any forward pass. The chat page follows the same rules.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Generator, Iterator, Mapping
+from contextlib import closing
+from dataclasses import dataclass, field, replace
+
+from dspark.app.chat.answer import Answer, Piece
+from dspark.app.chat.client import ChatError, Client
+from dspark.app.chat.history import History, Question
+
+_TOO_LONG_CODES = ("context_length_exceeded", "body_too_large")
+_QUESTION_TOO_LONG = "This question is too long by itself. Shorten it, or start the model with a larger --max-context."
+_REASONING_RESTARTS = "\n\n[The context is full, so the reasoning begins again with fewer turns.]\n\n"
+
+
+@dataclass(slots=True)
+class Exchange:
+    """A question on its way to an answer. Afterwards, `history` says which turns had to be dropped for it.
+
+    With `may_continue`, an answer that reaches the end of the context goes on after a drop.
+    """
+
+    client: Client
+    history: History
+    question: Question
+    max_tokens: int | None
+    may_continue: bool = True
+    answer: Answer = field(default_factory=Answer)
+
+    def stream(self, fields: Mapping[str, object]) -> Generator[Piece, None, None]:
+        """Yield the answer's pieces, and collect them in `answer`. Every request gets `fields`. Raises ChatError."""
+        self._restore_turns_if_context_grew()
+        began_s = time.perf_counter()
+        while True:
+            try:
+                yield from self._request(fields, began_s)
+            except ChatError as error:
+                if error.code not in _TOO_LONG_CODES:
+                    raise
+                if not self.history.sent_turns:
+                    if self.answer.text:  # only its continuation was refused, so the answer stays cut off
+                        return
+                    raise ChatError(f"{error}\n{_QUESTION_TOO_LONG}") from None
+            else:
+                if not self._should_continue():
+                    return
+                # The context may have ended inside a character, which the model then writes again.
+                self.answer.text = self.answer.text.rstrip("\ufffd")
+                if self.answer.reasoning and not self.answer.text:  # chat templates cannot continue reasoning
+                    yield Piece(_REASONING_RESTARTS, is_reasoning=True, is_drafted=False)
+            self.history = self.history.drop_older_half(self.client.max_context())
+
+    def _restore_turns_if_context_grew(self) -> None:
+        earlier_context = self.history.max_context
+        if earlier_context and (self.client.max_context() or 0) > earlier_context:
+            self.history = replace(self.history, dropped_turns=0, max_context=None)
+
+    def _request(self, fields: Mapping[str, object], began_s: float) -> Iterator[Piece]:
+        messages = [*self.history.as_messages(), self.question.as_message()]
+        body = {**fields, "messages": messages}
+        if self.answer.text:
+            messages.append({"role": "assistant", "content": self.answer.text})
+            body["continue_final_message"] = True
+        if self.max_tokens:
+            body["max_tokens"] = self.max_tokens - self.answer.tokens
+        with closing(self.client.stream(body)) as events:
+            for event in events:
+                self.answer.seconds = time.perf_counter() - began_s
+                yield from self.answer.add_event(event)
+
+    def _should_continue(self) -> bool:
+        """Return whether the answer was cut off by the end of the context alone, and a drop can make room."""
+        if not (self.may_continue and self.answer.is_cut and self.history.sent_turns):
+            return False
+        if self.answer.tokens == self.max_tokens:
+            return False
+        max_context = self.client.max_context()
+        return max_context is not None and self.answer.context_tokens >= max_context

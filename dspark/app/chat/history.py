@@ -1,0 +1,90 @@
+"""The turns of a conversation, and which of them the model still sees.
+
+These classes are immutable, so a question that fails leaves the history as it was. Their fields are also the format of
+a saved conversation: see `saved.py` before you change one.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any
+
+from dspark.app.chat.attachments import Image, TextFile
+
+Message = dict[str, Any]
+
+_CHARACTERS_PER_IMAGE = 2000
+"""The length of a text that takes roughly as many tokens as an image."""
+
+
+@dataclass(frozen=True, slots=True)
+class Question:
+    """What the user has typed and attached."""
+
+    text: str
+    images: tuple[Image, ...] = ()
+    files: tuple[TextFile, ...] = ()
+
+    @property
+    def text_with_files(self) -> str:
+        return "\n\n".join([*(file.as_markdown() for file in self.files), self.text])
+
+    def as_message(self) -> Message:
+        """Build the user's message. Attachments come first, so that questions about them share a cached prefix."""
+        if not self.images:
+            return {"role": "user", "content": self.text_with_files}
+        parts = [{"type": "image_url", "image_url": {"url": image.url}} for image in self.images]
+        return {"role": "user", "content": [*parts, {"type": "text", "text": self.text_with_files}]}
+
+
+@dataclass(frozen=True, slots=True)
+class Turn:
+    """A question and its answer, without the reasoning."""
+
+    question: Question
+    answer: str
+
+    @property
+    def size_characters(self) -> int:
+        return len(self.question.text_with_files) + len(self.answer) + _CHARACTERS_PER_IMAGE * len(self.question.images)
+
+
+@dataclass(frozen=True, slots=True)
+class History:
+    """The system prompt and all turns so far.
+
+    The first `dropped_turns` are no longer sent, because they did not fit into a context of `max_context` tokens.
+    """
+
+    system: str | None = None
+    turns: tuple[Turn, ...] = ()
+    dropped_turns: int = 0
+    max_context: int | None = None
+
+    @property
+    def sent_turns(self) -> tuple[Turn, ...]:
+        return self.turns[self.dropped_turns :]
+
+    def as_messages(self) -> list[Message]:
+        """Build the messages that precede the next question."""
+        messages: list[Message] = [{"role": "system", "content": self.system}] if self.system else []
+        for turn in self.sent_turns:
+            messages += [turn.question.as_message(), {"role": "assistant", "content": turn.answer}]
+        return messages
+
+    def drop_older_half(self, max_context: int | None) -> History:
+        """Return the history without the older half of the sent turns, of which there must be at least one.
+
+        Every drop changes the start of the prompt, and so costs a prefill of all the rest. After a large drop, many
+        turns hit the prefix cache again. The newest turn goes last, because the next question usually refers to it.
+        """
+        sizes = [turn.size_characters for turn in self.sent_turns]
+        half_size = sum(sizes) / 2
+        count = 1
+        while count < len(sizes) - 1 and sum(sizes[count:]) > half_size:
+            count += 1
+        return replace(self, dropped_turns=self.dropped_turns + count, max_context=max_context)
+
+    def describe_drop(self) -> str:
+        turns = "turn" if self.dropped_turns == 1 else f"{self.dropped_turns} turns"
+        return f"The context is full, so the model no longer sees the first {turns} of this conversation."

@@ -1,0 +1,154 @@
+"""What the terminal chat sends: the turns that fit, text files, the reasoning switch, sampling and the model."""
+
+import sys
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from dspark.app.chat import session
+from dspark.app.chat.conversation import ChatOptions
+from dspark.app.cli import app
+from dspark.errors import UserError
+from tests.app.test_instances import publish
+from tests.support.chat_server import running_chat_server
+
+FOUR_TURNS = "q1\nq2\nq3\nq4\n"
+
+
+@pytest.fixture
+def server(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    with running_chat_server() as running:
+        yield running
+
+
+def test_a_full_context_drops_half_of_the_turns_at_once_and_keeps_the_system_prompt(server):
+    server.max_context = 10
+    notes = server.chat(FOUR_TURNS + "q5\nq6\n", "--system", "be brief").stderr
+    assert server.last_prompt[0] == "be brief"
+    assert [body["messages"][1]["content"] for body in server.accepted] == ["q1"] * 4 + ["q3"] * 2
+    assert notes.count("The context is full") == notes.count("the first 2 turns") == 1
+
+
+def test_a_question_that_cannot_fit_costs_no_turn(server):
+    notes = server.chat(f"q1\n{'word ' * 1000}\nq2\n", status=1).stderr
+    assert "too long by itself" in notes
+    assert "The context is full" not in notes
+    assert server.last_prompt == ["q1", "fine", "q2"]
+
+
+def test_a_long_newest_turn_is_dropped_last(server):
+    server.max_context = 14
+    server.chat("q1\nq2\na b c d e f g h i\nq4\n")
+    assert server.last_prompt == ["a b c d e f g h i", "fine", "q4"]
+
+
+@pytest.mark.parametrize(("options", "answer"), [((), "a b c d e "), (("--max-tokens", "4"), "a b c d ")])
+def test_an_answer_goes_on_past_the_end_of_the_context(server, options, answer):
+    server.max_context = 14
+    server.answer = "a b c d e"
+    result = server.chat("q1\nq2\nq3\n", *options)
+    assert server.accepted[-1]["continue_final_message"]
+    assert result.stdout.splitlines() == [answer] * 3
+    assert result.stderr.count(f"{len(answer.split())} tokens,") == 3
+    assert "no longer sees the first turn" in result.stderr
+    assert "cut off" not in result.stderr
+
+
+def test_reasoning_that_reaches_the_end_of_the_context_begins_again(server):
+    server.max_context = 9
+    server.reasoning = "let me see"
+    result = server.chat(FOUR_TURNS)
+    assert result.stdout == "fine \n" * 4
+    assert "reasoning begins again" in result.stderr
+    assert server.last_prompt == ["q3", "fine", "q4"]
+
+
+def test_an_answer_that_fills_the_context_alone_is_cut_and_the_chat_goes_on(server):
+    server.max_context = 4
+    server.answer = "a b c d e"
+    result = server.chat("q1\nq2\n")
+    assert result.stdout == "a b c \n" * 2
+    assert result.stderr.count("cut off") == 2
+
+
+def test_both_answers_of_a_comparison_get_the_same_shortened_prompt(server):
+    server.max_context = 8
+    assert server.chat(FOUR_TURNS + "/compare q5\n/compare\n").stderr.count("The context is full") == 1
+    assert [len(body["messages"]) for body in server.accepted[4:]] == [5] * 4
+
+
+@pytest.mark.parametrize(
+    ("words", "first"), [((), None), (["--think"], True), (["--no-think"], False), (["--think=false"], False)]
+)
+def test_reasoning_is_switched_by_option_and_by_command(server, words, first):
+    server.chat("/think\nq1\n/think off\nq2\n/think ON\n/think hard\nq3\n", *words, status=1)
+    assert [body.get("enable_thinking") for body in server.accepted] == [first, False, True]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+def test_a_text_file_goes_before_one_question_however_it_was_saved(server, encoding):
+    Path("my notes.md").write_bytes("Grüße aus Köln\r\n```\r\n".encode(encoding))
+    server.chat("/file my notes.md\n/file\n/file 'my notes.md'\nWhere?\nq2\n")
+    assert server.last_prompt == ["File: my notes.md\n````\nGrüße aus Köln\n```\n````\n\nWhere?", "fine", "q2"]
+
+
+def test_all_text_files_of_a_wildcard_are_sent(server):
+    Path("a.py").write_text("1")
+    Path("b.py").write_text("2")
+    server.chat("", "--file", "a.py", "b.py", "Why?")
+    assert server.last_prompt == ["File: a.py\n```\n1\n```\n\nFile: b.py\n```\n2\n```\n\nWhy?"]
+
+
+@pytest.mark.parametrize(
+    ("content", "problem"), [(None, "cannot be read"), (b"\r\n", "is empty"), (b"%PDF-1.7", "is not text")]
+)
+def test_a_bad_text_file_is_refused_by_name(server, content, problem):
+    if content:
+        Path("bad").write_bytes(content)
+    assert f"bad {problem}" in server.chat("/file bad\nq1\n", status=1).stderr
+    assert server.last_prompt == ["q1"]
+    with pytest.raises(UserError, match=problem):
+        CliRunner().invoke(app, ["run", "--file", "bad", "Why?"], catch_exceptions=False)
+
+
+def test_the_fallback_sampling_yields_to_the_users_temperature(server):
+    server.props = {"dspark_chat": {"sampling": {"temperature": 0.8, "top_k": 40}}}
+    server.chat("q1\n")
+    server.chat("q1\n", "--temperature", "0")
+    assert [(body["temperature"], body.get("top_k")) for body in server.accepted] == [(0.8, 40), (0, None)]
+
+
+@pytest.mark.parametrize("prompt", ["q1", None])
+@pytest.mark.parametrize(("is_terminal", "count"), [(True, 1), (False, 0)])
+def test_only_a_person_gets_the_demonstration_note_and_once(server, monkeypatch, capsys, prompt, is_terminal, count):
+    server.props = {"dspark_chat": {"note": "A demonstration."}}
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: is_terminal)
+    monkeypatch.setattr(session.piped_text, "read_lines", lambda _: ["q1", "/new", "q2"])
+    assert session.run(ChatOptions(server.url, None, None, None, prompt)) == 0
+    assert capsys.readouterr().err.count("A demonstration.") == count
+
+
+@pytest.fixture
+def several_models(server):
+    server.cards = [{"id": name, "status": {"value": "unloaded"}} for name in ("org/a", "org/b:Q8_0")]
+    return server
+
+
+@pytest.mark.parametrize(("words", "model"), [((), "org/a"), (("--model", "org/b:Q8_0"), "org/b:Q8_0")])
+def test_a_chat_keeps_its_model_while_the_servers_list_changes(several_models, words, model):
+    assert several_models.chat("q1\nq2\n", *words).stderr.count(f"loading {model}") == 1
+    assert [body["model"] for body in several_models.accepted] == [model] * 2
+
+
+def test_run_asks_a_server_of_several_models_and_resumes_with_the_same_one(several_models, monkeypatch, tmp_path):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    monkeypatch.setattr("dspark.app.instances.children.private_server", None)
+    publish(url=several_models.url, has_several_models=True)
+    several_models.chat("/save trip\n")
+    for words in (["org/b:Q8_0", "Why?"], ["How?"], ["When?"]):
+        assert CliRunner().invoke(app, ["run", "--resume", "trip", *words], catch_exceptions=False).stdout == "fine \n"
+    assert [body["model"] for body in several_models.accepted] == ["org/b:Q8_0"] * 3
+    assert several_models.last_prompt == ["Why?", "fine", "How?", "fine", "When?"]
