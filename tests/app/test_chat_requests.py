@@ -102,7 +102,13 @@ def test_all_text_files_of_a_wildcard_are_sent(server):
 
 
 @pytest.mark.parametrize(
-    ("content", "problem"), [(None, "cannot be read"), (b"\r\n", "is empty"), (b"%PDF-1.7", "is not text")]
+    ("content", "problem"),
+    [
+        (None, "cannot be read"),
+        (b"\r\n", "is empty"),
+        (b"%PDF-1.7", "is not text"),
+        (b"a line of text with one stray \0", "has a NUL"),
+    ],
 )
 def test_a_bad_text_file_is_refused_by_name(server, content, problem):
     if content:

@@ -97,8 +97,8 @@ def test_a_full_disk_leaves_the_file_whole_and_the_chat_running(server, monkeypa
     assert questions_in("trip") == ["old"]
 
 
-@pytest.mark.parametrize("name", ["../up", "a\\b", ".lock", "NUL", "x" * 300])
-def test_a_name_is_no_path(name):
+@pytest.mark.parametrize("name", ["../up", "a\\b", ".lock", "NUL", "x" * 300, "\ud800"])
+def test_a_name_that_no_file_can_have_is_refused(name):
     with pytest.raises(UserError, match="cannot name"):
         saved.create(record("q"), name)
 

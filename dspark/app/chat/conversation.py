@@ -165,7 +165,8 @@ class Conversation:
         if turns:
             self.note(f"The conversation goes on after turn {len(turns)}:\n> {turns[-1].question.text}")
             self._show([Piece(turns[-1].answer, is_reasoning=False, is_drafted=False)], self.notes)
-            self._report_drop(History(), self.history)
+        if self.history.dropped_turns:
+            self.note(f"When it was saved, the context held the last {len(self.history.sent_turns)} of these turns.")
 
     def warn_of_workers(self) -> None:
         """Say once why a worker does not draft, and when it does again. No answer shows that: its text is the same."""

@@ -34,6 +34,7 @@ _COMMON_CODE_PAGES = [
 ]
 _BINARY_SIGNATURES = (b"%PDF-", b"\x89PNG", b"\xff\xd8\xff", b"PK\x03\x04", b"\x1f\x8b")
 _NOT_TEXT = "is not text: attach an image with --image or /image, and convert a PDF or Word file to text first"
+_HAS_NUL = f"has a NUL byte, so it {_NOT_TEXT}"
 
 
 def is_redirected() -> bool:
@@ -85,7 +86,7 @@ def decode(raw: bytes, encoding: str | None = None, source: str = "standard inpu
         note(f"warning: {source}: bytes that are not valid {encoding} were replaced, the first at offset {error.start}")
         text = raw.decode(encoding, "replace")
     if "\0" in text:
-        raise UserError(f"{source} {_NOT_TEXT}")
+        raise UserError(f"{source} {_HAS_NUL}")
     # The lookbehind keeps the time linear in a long run of carriage returns.
     return re.sub(r"(?<!\r)\r+\n|\r", "\n", text.replace("\ufeff", ""))
 
@@ -104,7 +105,7 @@ def _wide_encoding(raw: bytes) -> str | None:
 
 def _narrow_encoding(raw: bytes, source: str) -> str:
     if b"\0" in raw:
-        raise UserError(f"{source} {_NOT_TEXT}")
+        raise UserError(f"{source} {_HAS_NUL}")
     # UTF-8 may have a few invalid bytes, as in a log, or where `head -c` has cut a character.
     valid_text = raw.decode("utf-8", "ignore")
     invalid_bytes = len(raw) - len(valid_text.encode())

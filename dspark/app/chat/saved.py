@@ -14,7 +14,6 @@ import json
 import os
 import re
 import time
-import unicodedata
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
@@ -115,16 +114,23 @@ def _describe(path: Path) -> str:
     return f"{date}  {len(turns):3} {'turn ' if len(turns) == 1 else 'turns'}  {title}"
 
 
+def _is_usable(name: str) -> bool:
+    try:
+        return len(os.fsencode(name)) <= _MAX_NAME_BYTES and not _UNUSABLE_NAME.search(name)
+    except UnicodeEncodeError:  # the locale lacks one of its characters
+        return False
+
+
 def _path_of(name: str) -> Path:
-    if _UNUSABLE_NAME.search(name) or len(name.encode(errors="replace")) > _MAX_NAME_BYTES:
-        raise UserError(f"{name!r} cannot name a conversation: give a short name without a path, such as trip-2")
-    return folder() / f"{unicodedata.normalize('NFC', name)}.json"
+    if not _is_usable(name):
+        raise UserError(f"{name!r} cannot name a conversation: give a short, plain name, such as trip-2")
+    return folder() / f"{name}.json"
 
 
 def _suggest_name(history: History) -> str:
     words = re.findall(r"\w+", history.turns[0].question.text.lower()) if history.turns else []
     name = "-".join(words[:_WORDS_IN_NAME])[:_TITLE_CHARACTERS]
-    return "chat" if _UNUSABLE_NAME.search(name) else name
+    return name if _is_usable(name) else "chat"
 
 
 def _find_free_path(name: str) -> Path:

@@ -178,7 +178,7 @@ def run(
     running = None if arguments else _choose_running_model(model, api_key, api_key_file)
     if running:
         if shows_progress and not is_interactive:
-            console.note(f"asking {running.instance.describe()}")
+            console.note(f"asking {running.describe()}")
         access = running.access
     else:
         if not (device or quantization):  # the child has no terminal at which to ask
@@ -235,6 +235,9 @@ class _RunningModel(NamedTuple):
     instance: registry.Instance
     access: children.Access
     name: str | None = None
+
+    def describe(self) -> str:
+        return f"{self.name} at {self.access.url}" if self.name else self.instance.describe()
 
 
 def _name_target(model: str | None, running: _RunningModel | None) -> str | None:
