@@ -1,5 +1,6 @@
 """What the terminal chat sends: the turns that fit, text files, the reasoning switch, sampling and the model."""
 
+import os
 import sys
 from pathlib import Path
 
@@ -9,8 +10,8 @@ from typer.testing import CliRunner
 from dspark.app.chat import session
 from dspark.app.chat.conversation import ChatOptions
 from dspark.app.cli import app
+from dspark.app.instances import registry
 from dspark.errors import UserError
-from tests.app.test_instances import publish
 from tests.support.chat_server import running_chat_server
 
 FOUR_TURNS = "q1\nq2\nq3\nq4\n"
@@ -152,7 +153,10 @@ def test_run_asks_a_server_of_several_models_and_resumes_with_the_same_one(sever
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
     monkeypatch.setattr("dspark.app.instances.children.private_server", None)
-    publish(url=several_models.url, has_several_models=True)
+    folder = registry.create_folder()
+    record = registry.Record(pid=os.getpid(), port=0, url=several_models.url, target="", has_several_models=True)
+    registry.publish(folder, record)
+    (folder / registry.READY_FILE).touch()
     several_models.chat("/save trip\n")
     for words in (["org/b:Q8_0", "Why?"], ["How?"], ["When?"]):
         assert CliRunner().invoke(app, ["run", "--resume", "trip", *words], catch_exceptions=False).stdout == "fine \n"

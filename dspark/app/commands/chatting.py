@@ -15,7 +15,7 @@ from typer import Argument, Option
 from dspark.app import console
 from dspark.app.chat import attachments, piped_text, question, typed_paths
 from dspark.app.installing import offer
-from dspark.app.instances import children, loaded_model, registry, served_models
+from dspark.app.instances import children, loaded_model, registry
 from dspark.app.instances.log_view import POLL_S
 from dspark.app.options import help_pages
 from dspark.app.options.common import DEFAULT_URL, complete_model, known_device
@@ -253,6 +253,8 @@ def _choose_running_model(model: str | None, api_key: str | None, api_key_file: 
         return _RunningModel(single, _read_access(single, api_key, api_key_file))
     for instance in reversed(registry.running()):
         if instance.record.has_several_models and _wait_until_ready(instance):
+            from dspark.app.instances import served_models  # its HTTP client would slow down every start
+
             access = _read_access(instance, api_key, api_key_file)
             if name := served_models.find_name(access, model):
                 return _RunningModel(instance, access, name)
