@@ -148,7 +148,7 @@ TESTS = [
     Tests("slow-plugin", "tests/plugin", 3),
     Tests("slow-bench", "tests/lab/bench", 4),
     Tests("slow-lab", "tests/lab", 8, is_isolated=True),
-    Tests("slow-page", "tests/operating/test_page.py", 2, BROWSER, is_isolated=True),
+    Tests("slow-page", "tests/page", 3, BROWSER, is_isolated=True),
     # This one takes every marked test that no other line names.
     Tests("slow-other", "tests", 4),
     Tests("published-weights", "tests/models/test_published_weights.py", 5),

@@ -21,16 +21,14 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from dspark.process import logs
 from dspark.process.api_keys import KeyFile, digest
+from dspark_spark import page_files
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.requests.errors import ANTHROPIC_PATH, ApiError, answer_any, clip
 
 logger = logging.getLogger("dspark_spark.http.access")
 
 REQUEST_ID_HEADER = "x-request-id"
-OPEN_PATHS = frozenset(
-    {"/health", "/ready", "/docs", "/openapi.json", "/", "/ui/page.js", "/ui/page.css"}
-    | {"/ui/answer.mjs", "/ui/attachments.mjs", "/ui/markdown.mjs", "/ui/markdown-it/markdown-it.esm.min.mjs"}
-)
+OPEN_PATHS = frozenset({"/health", "/ready", "/docs", "/openapi.json", *page_files.FILES})
 """Load balancers ask these without a key, and so do browsers for the docs and the static files of the page."""
 
 _PLAIN_ID = re.compile(r"[A-Za-z0-9._:-]{1,128}")

@@ -7,7 +7,6 @@ policy lets it load nothing from another origin, and make no HTML of a string.
 from __future__ import annotations
 
 from functools import cache, partial
-from importlib.resources import files
 
 import msgspec
 from starlette.requests import Request
@@ -18,18 +17,13 @@ from dspark.models.text.tokenizer import ChatTokenizer
 from dspark_spark.engine.api import AsyncEngine
 from dspark_spark.monitoring import pool_view
 from dspark_spark.monitoring.round_trace import RoundTrace
+from dspark_spark.page_files import FILES, FOLDER
 
-_SCRIPTS = ("page.js", "answer.mjs", "attachments.mjs", "markdown.mjs", "markdown-it/markdown-it.esm.min.mjs")
-FILES = {
-    "/": ("page.html", "text/html"),
-    "/ui/page.css": ("page.css", "text/css"),
-    **{f"/ui/{name}": (name, "text/javascript") for name in _SCRIPTS},
-}
 ROUNDS_SHOWN = 16
 _HEADERS = {
     "content-security-policy": (
         "default-src 'self'; img-src data:; frame-ancestors 'none'; form-action 'none'; base-uri 'none'; "
-        "require-trusted-types-for 'script'"
+        "require-trusted-types-for 'script'; trusted-types typeset-worker"
     ),
     "x-content-type-options": "nosniff",
     "cache-control": "no-cache",
@@ -68,7 +62,7 @@ def file_routes() -> list[Route]:
 
 
 def _file(name: str, media_type: str, request: Request) -> Response:
-    return Response(files(__name__).joinpath(name).read_bytes(), headers=_HEADERS, media_type=media_type)
+    return Response((FOLDER / name).read_bytes(), headers=_HEADERS, media_type=media_type)
 
 
 def _json(value: object, headers: dict[str, str] | None = None) -> Response:

@@ -1,12 +1,8 @@
 // A model's answer in the document, while it grows. Its text becomes text nodes only.
 
+import { $, element } from "./dom.mjs";
 import { parse } from "./markdown.mjs";
-
-export function element(tag, className, ...children) {
-  const made = Object.assign(document.createElement(tag), { className });
-  made.append(...children);
-  return made;
-}
+import { typeset } from "./typeset.mjs";
 
 const kinds = new WeakMap(); // the tag and the properties that an element was made with
 
@@ -22,7 +18,8 @@ function patch(parent, wanted, old = parent.firstChild) {
       else parent.append(made);
       old = made;
     }
-    if (!isText) patch(old, one.children);
+    if (one.job) typeset(old, one.job);
+    else if (!isText) patch(old, one.children);
     else if (!one.startsWith(old.data)) old.data = one;
     else if (one.length > old.length) old.appendData(one.slice(old.length));
     old = old.nextSibling;
@@ -34,22 +31,37 @@ function patch(parent, wanted, old = parent.firstChild) {
 // Only the blocks that may still change are parsed again.
 class Markdown {
   node = element("div", "markdown");
-  #open = "";
+  #text = "";
   #drafted = "";
+  #doneCharacters = 0;
   #lastDone = null;
 
   add(text, drafted) {
     const shown = text.replaceAll("\r", "").replaceAll("\0", "\ufffd");
-    this.#open += shown;
+    this.#text += shown;
     this.#drafted += (drafted ? "1" : "0").repeat(shown.length);
   }
 
   draw() {
-    const { blocks, done } = parse(this.#open, this.#drafted);
+    const start = this.#doneCharacters;
+    const highlightsCode = $("colours").value === "syntax";
+    const { blocks, done } = parse(this.#text.slice(start), this.#drafted.slice(start), highlightsCode);
     const next = () => (this.#lastDone ? this.#lastDone.nextSibling : this.node.firstChild);
     patch(this.node, blocks, next());
     for (let count = 0; count < done.blocks; count++) this.#lastDone = next();
-    [this.#open, this.#drafted] = [this.#open.slice(done.characters), this.#drafted.slice(done.characters)];
+    this.#doneCharacters += done.characters;
+  }
+
+  redraw() {
+    this.#doneCharacters = 0;
+    this.#lastDone = null;
+    this.draw();
+  }
+
+  clear() {
+    this.#text = "";
+    this.#drafted = "";
+    this.redraw();
   }
 }
 
@@ -88,23 +100,15 @@ export class Answer {
     if (this.thought && !this.#fold.parentNode) this.node.prepend(this.#fold);
     if (!this.#isFoldedByHand) this.#fold.open = !this.text;
   }
-}
 
-// Browsers offer `navigator.clipboard` only on HTTPS and on localhost.
-async function copy(text) {
-  if (navigator.clipboard) return navigator.clipboard.writeText(text);
-  const focused = document.activeElement;
-  const field = Object.assign(element("textarea", "unseen"), { value: text, readOnly: true });
-  document.body.append(field);
-  field.select();
-  const isCopied = document.execCommand("copy");
-  field.remove();
-  focused?.focus({ preventScroll: true });
-  if (!isCopied) throw new Error("The browser did not copy.");
-}
+  redraw() {
+    for (const view of Object.values(this.#views)) view.redraw();
+  }
 
-// The button says for a moment how it went.
-export async function copyWith(button, text) {
-  button.dataset.said = await copy(text).then(() => "Copied", () => "Not copied");
-  setTimeout(() => delete button.dataset.said, 1500);
+  clear() {
+    this.text = "";
+    this.thought = "";
+    this.pieces = [];
+    for (const view of Object.values(this.#views)) view.clear();
+  }
 }

@@ -1,67 +1,77 @@
-// The images of a message, as data URLs: the page loads none from elsewhere.
+// The images and text files of a message. Images are data URLs, since the page loads none from elsewhere.
 
-import { element } from "./answer.mjs";
+import { element } from "./dom.mjs";
+import { decodeTextFile } from "./text_files.mjs";
 
-const TYPES = ["image/png", "image/jpeg", "image/webp", "image/gif", "image/avif", "image/bmp", "image/tiff"];
-const MAX_FILE_MIB = 64;
+const IMAGE_TYPES = ["image/png", "image/jpeg", "image/webp", "image/gif", "image/avif", "image/bmp", "image/tiff"];
+const MAX_IMAGE_MIB = 64;
+const MAX_TEXT_MIB = 16;
 
-function readAsDataUrl(file) {
+function read(file, readerMethod, maxMib) {
   return new Promise((resolve, reject) => {
-    if (!TYPES.includes(file.type)) throw new Error("is not a PNG, JPEG, WebP, GIF, AVIF, BMP or TIFF image");
-    if (file.size > MAX_FILE_MIB * 2 ** 20) throw new Error(`is larger than ${MAX_FILE_MIB} MiB`);
+    if (file.size > maxMib * 2 ** 20) throw new Error(`is larger than ${maxMib} MiB`);
     const reader = new FileReader();
     reader.onload = () => resolve(reader.result);
     reader.onerror = () => reject(new Error("cannot be read"));
-    reader.readAsDataURL(file);
+    reader[readerMethod](file);
   });
 }
 
 export const thumbnail = (url) => Object.assign(element("img", "thumbnail"), { src: url, alt: "An attached image" });
 
-// Images come first, so that several questions about them share a cached prefix.
-export function userMessage(text, urls = []) {
-  if (!urls.length) return { role: "user", content: text };
-  const images = urls.map((url) => ({ type: "image_url", image_url: { url } }));
-  return { role: "user", content: [...images, { type: "text", text }] };
+export function fileLabel({ name, text }) {
+  return element("span", "file", name, element("span", "quiet", ` · ${text.length.toLocaleString("en")} characters`));
 }
 
-// The images that the next message will have. They are shown in `node`, each with a button that removes it.
+// What the next message will have. It is shown in `node`, each item with a button that removes it.
 export class Attachments {
-  #urls = [];
+  images = [];
+  files = [];
 
   constructor(node, onChange) {
     this.node = node;
     this.onChange = onChange;
   }
 
-  get urls() {
-    return this.#urls;
+  get isEmpty() {
+    return !this.images.length && !this.files.length;
   }
 
-  set urls(urls) {
-    this.#urls = urls;
-    this.node.replaceChildren(...urls.map((url, index) => this.#removable(url, index)));
-    this.onChange(urls);
+  set(images, files) {
+    this.images = images;
+    this.files = files;
+    this.node.replaceChildren(
+      ...images.map((url, index) => removable(thumbnail(url), () => this.set(images.toSpliced(index, 1), files))),
+      ...files.map((file, index) => removable(fileLabel(file), () => this.set(images, files.toSpliced(index, 1)))),
+    );
+    this.onChange();
   }
 
   async add(files) {
     const problems = [];
     for (const file of [...files]) {
-      try {
-        const url = await readAsDataUrl(file);
-        this.urls = [...this.urls, url];
-      } catch (error) {
-        problems.push(`${file.name} ${error.message}.`);
-      }
+      const problem = await this.#addOne(file).catch((error) => error.message);
+      if (problem) problems.push(`${file.name} ${problem}.`);
     }
     this.node.querySelector(".bad")?.remove();
     if (problems.length) this.node.append(Object.assign(element("p", "bad", problems.join(" ")), { role: "alert" }));
   }
 
-  #removable(url, index) {
-    const title = "Remove this image";
-    const remove = Object.assign(element("button", "", "×"), { type: "button", title, ariaLabel: title });
-    remove.onclick = () => (this.urls = this.urls.toSpliced(index, 1));
-    return element("span", "attachment", thumbnail(url), remove);
+  // Returns a warning, if there is one. Text is known by its bytes, since browsers take a `.ts` file for a video.
+  async #addOne(file) {
+    if (IMAGE_TYPES.includes(file.type)) {
+      const url = await read(file, "readAsDataURL", MAX_IMAGE_MIB);
+      this.set([...this.images, url], this.files);
+      return null;
+    }
+    const { text, warning } = decodeTextFile(new Uint8Array(await read(file, "readAsArrayBuffer", MAX_TEXT_MIB)));
+    this.set(this.images, [...this.files, { name: file.name, text }]);
+    return warning;
   }
+}
+
+function removable(preview, onclick) {
+  const title = "Remove this attachment";
+  const remove = Object.assign(element("button", "", "×"), { type: "button", title, ariaLabel: title, onclick });
+  return element("span", "attachment", preview, remove);
 }

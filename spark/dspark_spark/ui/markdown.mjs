@@ -1,6 +1,7 @@
 // Turns Markdown into a tree of a few harmless tags, with `mark` around accepted drafts. It makes no HTML, no link and
 // no picture. The terminal does the same in dspark/app/chat/markdown.py, with the same parser.
 
+import { formulas } from "./formulas.mjs";
 import MarkdownIt from "./markdown-it/markdown-it.esm.min.mjs";
 
 const DEEPEST = 12; // quotes and lists below this level stay as written; at its own limit the parser would drop them
@@ -9,7 +10,7 @@ const NO_EMPHASIS = /(?<=[A-Za-z0-9)\]])\*+(?=[A-Za-z0-9(])|__+/y; // in a model
 
 // Hides nothing: HTML, pictures and definitions of links stay text, and so does every address.
 // Without `text_join`, an entity or an escape keeps its spelling, by which it is found in the source.
-const parser = new MarkdownIt().disable(["reference", "image", "autolink", "text_join"]);
+const parser = new MarkdownIt().disable(["reference", "image", "autolink", "text_join"]).use(formulas);
 const paragraph = parser.block.ruler.getRules("").at(-1);
 parser.block.ruler.before("table", "deep", (state, ...lines) => state.level >= DEEPEST && paragraph(state, ...lines));
 parser.inline.ruler.before("emphasis", "no_emphasis", (state, silent) => {
@@ -23,6 +24,7 @@ parser.normalizeLink = (url) => url;
 parser.validateLink = () => true;
 
 // `own` has properties of the element. A child is a node or a string.
+// A node that also has a `job` is filled by typeset.mjs instead.
 const node = (tag, own = {}, children = []) => ({ tag, own, children });
 
 // Finds what the parser hands out, in its order, in the text: tokens know their lines, but not their columns.
@@ -68,10 +70,13 @@ class Source {
     let line = block.map?.[0]; // a table's cell has none, and no break either
     // The parser drops indentation, but small models write code without fences.
     const indents = block.content.split("\n").map((text) => text.match(/^[ \t]*/)[0]);
-    for (const token of block.children) {
+    for (const [index, token] of block.children.entries()) {
       const { type, content, markup } = token;
       if (type === "text") add(this.marked(content));
+      else if (type === "formula") add([this.formula(token)]);
       else if (type === "text_special") add(this.marked(content, this.take(markup).at(-1).repeat(content.length)));
+      // A display formula ends its line already.
+      else if (type.endsWith("break") && block.children[index - 1]?.meta?.isDisplay) this.take("\n");
       else if (type.endsWith("break")) {
         add(this.marked("\n"));
         while (this.starts[line + 1] <= this.#at) line++;
@@ -96,7 +101,13 @@ class Source {
     return open[0].children;
   }
 
-  code(token) {
+  formula({ content, meta }) {
+    this.take(content);
+    const own = { className: meta.isDisplay ? "formula display" : "formula", role: "math", ariaLabel: meta.latex };
+    return { ...node("span", own), job: { source: content, ...meta } };
+  }
+
+  code(token, isHighlighted) {
     const language = this.marked(token.info.trim());
     const first = token.map[0] + (token.type === "fence");
     const text = token.content.replace(/\n$/, "");
@@ -105,7 +116,10 @@ class Source {
       return this.take(line) + this.take("\n");
     });
     const head = [node("span", {}, language), node("button", { className: "copy", ariaLabel: "Copy the code" })];
-    const code = node("pre", {}, this.marked(text, flags.join("").slice(0, text.length)));
+    const job = { source: text, language: token.info.trim().match(/^[\w+#-]*/)[0] };
+    const code = isHighlighted
+      ? { ...node("pre", { className: "highlighted" }), job }
+      : node("pre", {}, this.marked(text, flags.join("").slice(0, text.length)));
     return node("figure", {}, [node("figcaption", {}, head), code]);
   }
 
@@ -119,7 +133,7 @@ class Source {
 
 // `drafted` has a "0" or a "1" for each code unit of the text, which must have no carriage return.
 // No further text can change the first `done.blocks` blocks, and the text after `done.characters` can be parsed alone.
-export function parse(text, drafted) {
+export function parse(text, drafted, highlightsCode = false) {
   const source = new Source(text, drafted);
   const open = [node("")];
   let done = { blocks: 0, characters: 0 };
@@ -131,7 +145,7 @@ export function parse(text, drafted) {
       done = { blocks: children.length, characters: source.starts[token.map[0]] };
     }
     if (token.type === "inline") open.at(-1).children = source.inline(token);
-    else if (token.tag === "code") children.push(source.code(token));
+    else if (token.tag === "code") children.push(source.code(token, highlightsCode));
     else if (token.nesting < 0) {
       if (token.tag === "tr") children.at(-1).children = children.at(-1).children.concat(source.surplus());
       open.pop();

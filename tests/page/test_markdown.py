@@ -1,23 +1,13 @@
-"""The page's Markdown without a browser: the tree that it makes, in Node, and the files that it needs."""
+"""The tree that the page makes of Markdown and LaTeX, in Node."""
 
-import json
-import re
-import shutil
-import subprocess
-import tomllib
-from pathlib import Path
+import random
 
-import pytest
-
-from dspark_spark import ui
-from dspark_spark.http.middleware import OPEN_PATHS
+from tests.page.node import run_script
 from tests.support.markdown_texts import BARE_CODE, DEEP, HOSTILE, TOUR, letters, random_text
 
-FOLDER = Path(ui.__file__).parent
 SCRIPT = """
-import { readFileSync } from "node:fs";
-const { parse } = await import(process.argv[1]);
-const trees = JSON.parse(readFileSync(0, "utf8")).map(([text, drafted, step]) => {
+import { parse } from "./markdown.mjs";
+const trees = cases.map(([text, drafted, step]) => {
   let [start, finished, open] = [0, [], []];
   for (let end = step; end < text.length + step; end += step) {
     const { blocks, done } = parse(text.slice(start, end), drafted.slice(start, end));
@@ -35,12 +25,7 @@ WHOLE = 10**6
 
 def trees(*cases):
     """A case is a text, its flags, and the number of characters that come at a time."""
-    if not shutil.which("node"):
-        pytest.skip("node is not installed")
-    command = ["node", "--input-type=module", "-e", SCRIPT, (FOLDER / "markdown.mjs").as_uri()]
-    done = subprocess.run(command, input=json.dumps(cases), capture_output=True, encoding="utf-8", timeout=120)
-    assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout)
+    return run_script(SCRIPT, cases)
 
 
 def case(text, step=WHOLE):
@@ -111,19 +96,50 @@ def test_hostile_text_stays_text_and_none_is_dropped():
         assert max(len(path) for _, path in texts(tree)) < 32
 
 
-def test_what_the_page_imports_is_served_without_a_key_and_ships():
-    imports = (re.findall(r'^import .* "\./(.*)";', path.read_text("utf-8"), re.M) for path in FOLDER.glob("*.*js"))
-    names = {name for found in imports for name in found}
-    assert len(names) >= 3
-    assert {f"/ui/{name}" for name in names} <= ui.FILES.keys() <= OPEN_PATHS
-    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text("utf-8"))
-    patterns = project["tool"]["setuptools"]["package-data"]["dspark_spark.ui"]
-    needed = {FOLDER / name for name, _ in ui.FILES.values()} | {FOLDER / "markdown-it" / "LICENSE"}
-    assert needed <= {path for pattern in patterns for path in FOLDER.glob(pattern)}
+def formulas_in(tree):
+    return [one["job"]["latex"].strip() for one in elements(tree) if "job" in one]
 
 
-def test_the_parsers_note_names_its_version():
-    note, script = (
-        (FOLDER / "markdown-it" / name).read_text("utf-8") for name in ("README.md", "markdown-it.esm.min.mjs")
-    )
-    assert note.split()[1:3] == script.split()[1:3]
+def test_formulas_keep_every_character():
+    matrix = "\\begin{pmatrix}\n1 & 2 \\\\[2pt]\n- 3 & 4\n\\end{pmatrix}"
+    expected = {
+        r"So \(S = \{1, 2\}\) and $3\,000$.": [r"S = \{1, 2\}", r"3\,000"],
+        r"**$a *b* c$**, $ x $, the $n$th, ($2x + 1$) and $5$": ["a *b* c", "x", "n", "2x + 1", "5"],
+        r"It costs $5, so $x = \$5$.": [r"x = \$5"],
+        "$ax + by + c$ on $ AB $": ["ax + by + c", "AB"],
+        "Thus $$\na\n=\nb\n+ c\n$$\n- item": ["a\n=\nb\n+ c"],
+        "1. Step\n   \\[\n   a\n   - b\n   \\]\n2. Next": ["a\n- b"],
+        "> $$\n> a\n> - b\n> $$": ["a\n- b"],
+        "| $a_1$ |\n|-|\n| 其中$b$是 |": ["a_1", "b"],
+        matrix: [matrix],
+        f"\\[\n{matrix}\n\\]": [matrix],
+        "`$a$` and `\\(b\\)`\n```\n$$c$$\n```": [],
+    }
+    made = trees(*(case(text, 1) for text in expected))
+    assert dict(zip(expected, map(formulas_in, made), strict=True)) == expected
+
+
+def test_prices_variables_and_unfinished_formulas_stay_as_written():
+    sources = [
+        "From $5 to $10, or $20,000-$30,000.",
+        "$5 + $3 = $8",
+        "5$ or 6$, and 5 $ + 6 $ = 11 $",
+        "$ 5 - $ 10",
+        "It is $5 (in US$).",
+        "Cheap ($), fair ($$) or dear ($$$), from $$ to $$.",
+        "$HOME/$USER and ${a}_${b} and $(a)$(b)",
+        r"About 3\,000, since \(S = \{1, \\",
+    ]
+    assert [text_in(tree) for tree in trees(*map(case, sources))] == sources
+    (prices,) = trees(case("- Luigi: $$\n- Wok: $$"))
+    assert len(prices["children"][0]["children"]) == 2
+
+
+def test_a_stream_with_formulas_ends_as_the_whole_text_would_and_loses_no_letter():
+    draw = random.Random(0)
+    pieces = ["$", "$$", "\\[", "\\]", "\\(", "\\)", "a", "B", " ", "\n", "\n", "\n- ", "\n> ", "\n=\n", "\n```\n"]
+    sources = ["".join(draw.choices(pieces, k=30)) for _ in range(200)]
+    made = trees(*(case(text, step) for step in (1, WHOLE) for text in sources))
+    for text, streamed, whole in zip(sources, made[:200], made[200:], strict=True):
+        assert streamed["children"] == whole["children"], text
+        assert sorted(letters(text_in(whole) + "".join(formulas_in(whole)))) == sorted(letters(text)), text

@@ -1,46 +1,20 @@
-"""The page in headless Chromium: needs `chromium` on PATH and the extra `browser`."""
+"""Chatting on the page, in Chromium."""
 
 import json
-import shutil
 
 import pytest
 
 from tests.operating.conftest import API_KEY
+from tests.page.browsing import answer_with, attach, discard_chat, reload, say
 from tests.support.image_files import data_url, plain_file
 from tests.support.markdown_texts import DEEP, HOSTILE, TOUR
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("chromium"), reason="no chromium here")]
+pytestmark = pytest.mark.slow
 
-OFFLINE = [
-    "--disable-background-networking",
-    "--disable-component-update",
-    "--disable-sync",
-    "--disable-quic",
-    "--disable-gpu",
-    "--no-proxy-server",
-    "--host-resolver-rules=MAP other.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
-]
 COPIED = "all => all.map(one => (getSelection().selectAllChildren(one), `${getSelection()}`.trimEnd()))"
 
 
-@pytest.fixture
-def page(deployment):
-    with pytest.importorskip("playwright.sync_api").sync_playwright() as driver:
-        page = driver.chromium.launch(executable_path=shutil.which("chromium"), args=OFFLINE).new_context().new_page()
-        page.set_default_timeout(120_000)
-        errors, asked = [], []
-        page.on("pageerror", lambda error: errors.append(error))
-        page.on("request", lambda request: asked.append(request.url))
-        origin = deployment.url.replace("127.0.0.1", "other.test")  # as from another machine: no secure context
-        page.goto(origin)
-        page.fill("#key", API_KEY)
-        yield page
-    assert errors == []
-    assert [url for url in asked if origin not in url or "fetched" in url] == []
-
-
 def send(page, text, max_tokens):
-    page.click("#clear")
     page.fill("#length", str(max_tokens))
     page.fill("#prompt", text)
     page.press("#prompt", "Enter")
@@ -58,16 +32,17 @@ def test_on_a_phone_nothing_covers_send_and_a_long_chat_scrolls(page, width, hei
     assert page.eval_on_selector("#send", is_on_top)
     chunk = {"choices": [{"delta": {"content": "word " * 900}}]}
     page.route("**/completions", lambda route: route.fulfill(body=f"data: {json.dumps(chunk)}\n\n"))
-    send(page, "hello", 5)
+    say(page, "hello", 1)
     assert page.eval_on_selector("#send", is_on_top)
-    assert 80 < page.locator("#messages").bounding_box()["height"] < height
+    min_height = 0.6 * height if height > width else 80
+    assert min_height < page.locator("#messages").bounding_box()["height"] < height
     assert page.evaluate("document.documentElement.scrollWidth") <= width
 
 
 def test_colours_follow_the_tokens_and_a_cut_stream_is_said(page):
     origins = {"token_ids": [0, 1, 2], "from_draft": [True, True, False]}
     chunk = {"choices": [{"delta": {"content": "né <b>x</b> end"}, "dspark": origins}]}
-    page.route("**/token-lengths", lambda route: route.fulfill(json=[3, 9, 4]))
+    page.route("**/token-lengths?*", lambda route: route.fulfill(json=[3, 9, 4]))
     page.route("**/completions", lambda route: route.fulfill(body=f"data: {json.dumps(chunk)}\n\n"))
     assert send(page, "hello", 5) == "The answer was cut off."
     assert page.text_content(".answer") == "né <b>x</b> end"
@@ -78,7 +53,7 @@ def test_a_thought_is_shown_apart_and_with_its_drafts(page):
     origins = {"token_ids": [0, 0], "from_draft": [True, False]}
     choices = [{"delta": {"reasoning": "ab"}, "dspark": origins}, {"delta": {"reasoning": "c", "content": "d"}}]
     events = "".join(f"data: {json.dumps({'choices': [choice]})}\n\n" for choice in choices)
-    page.route("**/token-lengths", lambda route: route.fulfill(json=[1]))
+    page.route("**/token-lengths?*", lambda route: route.fulfill(json=[1]))
     page.route("**/completions", lambda route: route.fulfill(body=events))
     send(page, "hello", 5)
     parts = (".answer > .markdown", ".thought p", ".thought mark")
@@ -86,22 +61,6 @@ def test_a_thought_is_shown_apart_and_with_its_drafts(page):
     assert not page.is_visible(".thought p")
     page.click("summary")
     assert page.is_visible(".thought p")
-
-
-def answer_with(page, *texts):
-    """Each request gets the next text, letter by letter; None refuses. Returns the list that their bodies go to."""
-    asked, rest = [], iter(texts)
-
-    def answer(route):
-        asked.append(route.request.post_data_json)
-        if (text := next(rest)) is None:
-            return route.fulfill(status=503)
-        chunks = [{"choices": [{"delta": {"content": letter}}]} for letter in text]
-        chunks.append({"choices": [], "usage": {"completion_tokens": 3}, "speculation": {"verified": 0}})
-        route.fulfill(body="".join(f"data: {json.dumps(chunk)}\n\n" for chunk in chunks) + "data: [DONE]\n\n")
-
-    page.route("**/completions", answer)
-    return asked
 
 
 def test_an_example_is_asked_with_the_servers_defaults_and_code_is_shown_as_code(page):
@@ -112,21 +71,14 @@ def test_an_example_is_asked_with_the_servers_defaults_and_code_is_shown_as_code
     page.click("#examples button >> nth=0")
     assert "tokens/s · 3 tokens in" in page.inner_text(".note:not(:empty)")
     assert not page.is_visible("#welcome")
-    assert {"temperature", "max_tokens"} & asked[0].keys() == set()
+    assert {"enable_thinking", "max_tokens"} & asked[0].keys() == set()
     assert page.locator(".answer pre").evaluate_all(COPIED) == ["if a ** b ** c:\n\n    `x`", "```\nopen"]
     assert page.locator(".answer code, .answer strong").all_inner_texts() == ["a<b", "now"]
     page.fill("#prompt", "more")
     page.press("#prompt", "Enter")
     page.wait_for_selector(".note:not(:empty) >> nth=1")
     assert [message["content"] for message in asked[1]["messages"]] == [example, text, "more"]
-    page.click("#clear")
-    assert page.is_visible("#welcome")
-
-
-def say(page, text, turns):
-    page.fill("#prompt", text)
-    page.press("#prompt", "Enter")
-    page.wait_for_selector(f".turn:nth-child({turns}) .note:not(:empty)")
+    discard_chat(page)
 
 
 def test_hostile_markdown_makes_no_link_no_picture_and_no_request(page):
@@ -168,7 +120,7 @@ def test_a_reload_keeps_the_chat_but_not_the_key_and_new_chat_erases_it(page):
     asked = answer_with(page, "two")
     say(page, "more", 3)
     assert [message["role"] for message in asked[0]["messages"]] == ["system", "user", "assistant", "user"]
-    page.click("#clear")
+    discard_chat(page)
     assert "hello" not in page.evaluate(stored)
 
 
@@ -231,6 +183,7 @@ def test_a_sampled_answer_is_the_same_without_and_with_drafts(page):
 
 def test_chat_rounds_trace_and_a_lost_worker(page, deployment):
     assert "256" in send(page, "long " * 500, 5)
+    discard_chat(page)
     assert "drafts accepted" in send(page, "hello", 60)
     for stage in ("drafter", "link", "verify"):
         page.wait_for_selector(f"#rounds i.{stage}", state="attached")
@@ -266,8 +219,7 @@ def test_images_are_pasted_dropped_attached_and_kept_with_their_message(page):
         page.wait_for_selector(f".turn:nth-child({count}) .regenerate")
 
     page.route("**/completions", answer)
-    page.route("**/ui/state", lambda route: route.fulfill(json=STATE_WITH_IMAGES))
-    page.route("**/token-lengths", lambda route: route.fulfill(json=[]))  # a reload forgets the API key
+    page.route("**/ui/state?*", lambda route: route.fulfill(json=STATE_WITH_IMAGES))
     red, green, blue = map(plain_file, ("red", "green", "blue"))
     page.evaluate(GIVE_FILE, ["paste", list(red), "image/png"])
     page.wait_for_selector(".attachment")
@@ -277,8 +229,8 @@ def test_images_are_pasted_dropped_attached_and_kept_with_their_message(page):
         page.click("#attach")
     chooser.value.set_files({"name": "blue.png", "mimeType": "image/png", "buffer": blue})
     page.wait_for_selector(".attachment:nth-child(3)")
-    page.evaluate(GIVE_FILE, ["drop", [1], "application/pdf"])
-    assert page.inner_text("#attachments .bad") == "<b>file</b> is not a PNG, JPEG, WebP, GIF, AVIF, BMP or TIFF image."
+    page.evaluate(GIVE_FILE, ["drop", list(b"%PDF-1.7"), "application/pdf"])
+    assert page.inner_text("#attachments .bad").startswith("<b>file</b> is neither text nor a PNG")
     page.click(".attachment:nth-child(2) button")
 
     page.click("#send")  # images alone are a message
@@ -287,8 +239,8 @@ def test_images_are_pasted_dropped_attached_and_kept_with_their_message(page):
     first = {"role": "user", "content": [*images, {"type": "text", "text": ""}]}
     assert sent == [[first]]
 
-    page.reload()
-    page.wait_for_selector(".images img:nth-child(2)")
+    reload(page)
+    page.wait_for_selector(".attached img:nth-child(2)")
     page.click(".regenerate")
     wait_for_answer(1)
     page.fill("#prompt", "Sure?")
@@ -307,7 +259,7 @@ def test_images_are_pasted_dropped_attached_and_kept_with_their_message(page):
 
 def test_a_server_without_images_says_why_and_the_message_is_not_lost(page):
     page.wait_for_selector("#model:not(:empty)")
-    assert page.is_hidden("#attach")
+    assert page.is_hidden("#models")
     page.evaluate(GIVE_FILE, ["paste", list(plain_file()), "image/png"])
     page.wait_for_selector(".attachment")
     page.fill("#prompt", "What is this?")
@@ -315,3 +267,51 @@ def test_a_server_without_images_says_why_and_the_message_is_not_lost(page):
     assert "it takes no images, because" in page.inner_text(".note:not(:empty)")
     assert page.input_value("#prompt") == "What is this?"
     assert page.locator(".attachment").count() == 1
+
+
+def test_a_text_file_is_sent_with_its_name_and_kept_with_its_message(page):
+    asked = answer_with(page, "A", "B")
+    attach(page, "notes.txt", "café\r\n```\r\n".encode("utf-16"))
+    say(page, "Why?", 1)
+    reload(page)
+    say(page, "Sure?", 2)
+    assert [body["messages"][0]["content"] for body in asked] == ["File: notes.txt\n````\ncafé\n```\n````\n\nWhy?"] * 2
+
+
+def test_a_phone_reaches_the_reasoning_switch(page):
+    asked = answer_with(page, "A", "B")
+    page.set_viewport_size({"width": 375, "height": 667})
+    page.click("#unfold")
+    for turn, choice in enumerate(["off", "on"], 1):
+        page.select_option("#reasoning", choice)
+        say(page, "hello", turn)
+    assert [body["enable_thinking"] for body in asked] == [False, True]
+
+
+def test_fallback_sampling_yields_to_the_user_and_the_note_comes_once(page):
+    defaults = {"sampling": {"temperature": 0.8, "top_k": 40}, "note": "<b>Small</b>: try `dspark ls`."}
+    page.route("**/props?*", lambda route: route.fulfill(json={"dspark_chat": defaults}))
+    asked = answer_with(page, "A", "B")
+    reload(page)
+    assert page.inner_text("#model-note:not(:empty)") == "<b>Small</b>: try dspark ls."
+    say(page, "a", 1)
+    reload(page)
+    page.fill("#temperature", "0")
+    say(page, "b", 2)
+    assert page.is_hidden("#model-note")
+    assert [(body["temperature"], body.get("top_k")) for body in asked] == [(0.8, 40), (0, None)]
+
+
+def test_a_chat_outlasts_the_real_context_and_says_what_it_dropped(page):
+    page.fill("#temperature", "0")
+    page.fill("#length", "8")
+    for turn in range(1, 17):
+        say(page, f"hello {turn}", turn)
+    assert page.locator(".note .bad").count() == 0
+    notices = page.locator(".turn .notice:visible").all_inner_texts()
+    assert 1 <= len(notices) <= 6
+    assert "no longer sees the first" in notices[0]
+    page.fill("#length", "")
+    with page.expect_response(lambda response: "continue_final_message" in (response.request.post_data or "")):
+        say(page, "go on", 17)
+    assert page.locator(".note .bad").count() == 0

@@ -1,0 +1,64 @@
+// Streams one chat completion into an `Answer`.
+
+import { call, chunksOf } from "./api.mjs";
+import { following } from "./dom.mjs";
+
+// After a drawing, the next waits for this many times its duration, so that a long answer cannot freeze the page.
+const DRAW_PAUSE_FACTOR = 10;
+
+// Cuts a chunk's text at its tokens, from the end: it may begin with bytes that the server had held back.
+function piecesOf(text, origins, tokenLengths) {
+  const characters = [...text];
+  const ids = origins?.token_ids ?? [];
+  const encoder = new TextEncoder();
+  const pieces = [];
+  let bytes = 0;
+  for (let index = ids.length - 1; index >= 0; index--) {
+    let piece = "";
+    bytes += tokenLengths[ids[index]];
+    while (bytes > 0 && characters.length) {
+      bytes -= encoder.encode(characters.at(-1)).length;
+      piece = characters.pop() + piece;
+    }
+    pieces.unshift([piece, origins.from_draft[index]]);
+  }
+  return [[characters.join(""), false], ...pieces];
+}
+
+// Returns the last chunk's counts, and the seconds from the request to it. `model` comes from `loadModel`.
+export async function stream(model, fields, answer, signal, onDraw) {
+  const streamed = { stream: true, stream_options: { include_usage: true }, dspark_token_origins: true };
+  const body = JSON.stringify({ model: model.name, ...streamed, ...fields });
+  const started = performance.now();
+  const result = { seconds: 0, isCut: false };
+  const add = (part, text, origins) => {
+    for (const piece of piecesOf(text ?? "", origins, model.tokenLengths)) answer.add(part, ...piece);
+  };
+  let timer = null;
+  let nextDrawMs = 0;
+  const draw = () => {
+    clearTimeout(timer);
+    const began = performance.now();
+    following(() => answer.draw());
+    onDraw(result.seconds);
+    timer = null;
+    nextDrawMs = performance.now() + DRAW_PAUSE_FACTOR * (performance.now() - began);
+  };
+  const response = await call("v1/chat/completions", { method: "POST", body, signal });
+  try {
+    for await (const chunk of chunksOf(response)) {
+      if (chunk.error) throw new Error(chunk.error.message);
+      result.seconds = (performance.now() - started) / 1000;
+      for (const { delta, dspark, finish_reason } of chunk.choices) {
+        add("thought", delta.reasoning, delta.content ? null : dspark);
+        add("text", delta.content, dspark);
+        result.isCut ||= finish_reason === "length";
+      }
+      if (chunk.usage) Object.assign(result, { usage: chunk.usage, speculation: chunk.speculation });
+      timer ??= setTimeout(draw, nextDrawMs - performance.now());
+    }
+  } finally {
+    draw();
+  }
+  return result;
+}

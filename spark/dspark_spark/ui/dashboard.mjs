@@ -1,0 +1,56 @@
+// The panels beside the chat: the alarms, workers and latest rounds of the chosen model.
+
+import { call, forModel } from "./api.mjs";
+import { $, download, element, fill } from "./dom.mjs";
+
+const MEANINGS = {
+  accepted: "Its accepted draft tokens, of those that the model has verified since the server started",
+  gain: "Its speedup over the local drafter",
+  share: "The part of the model that it computes",
+  decode: "The measured speed of a decode pass on both machines, over that on the server alone",
+  prefill: "The measured speed of a prefill on both machines, over that on the server alone",
+  freed: "The memory that stopping the local drafter has freed",
+};
+
+function workerRow({ name, state, is_down, is_drafting, figures, why }) {
+  const cells = Object.entries(figures).filter(([, value]) => value).map(([title, value]) => {
+    const cell = element("div", "", element("dt", "quiet", title), element("dd", "", value));
+    return Object.assign(cell, { title: MEANINGS[title] ?? "" });
+  });
+  const standing = element("b", is_down ? "bad" : is_drafting || state === "computing" ? "good" : "", state);
+  return element("div", "worker", name, standing, element("dl", "", ...cells), element("p", "quiet", why));
+}
+
+const milliseconds = (microseconds) => `${(microseconds / 1000).toFixed(1)} ms`;
+const lengthOf = (round) => round.spans.reduce((sum, [, , duration]) => sum + duration, 0);
+
+function roundRow(round, longest) {
+  const bar = element("div", "bar");
+  for (const [stage, , duration] of round.spans) {
+    const span = bar.appendChild(element("i", stage));
+    span.style.width = `${(100 * duration) / longest}%`;
+    span.title = `${stage}: ${milliseconds(duration)}`;
+  }
+  const { accepted, verified } = round.counts;
+  const drafts = element("span", "", verified ? `${accepted}/${verified}` : "–");
+  drafts.title = Object.entries(round.counts).map((entry) => entry.join(" ")).join(", ");
+  return element("div", "round quiet", bar, milliseconds(lengthOf(round)), drafts);
+}
+
+// `state` is the answer of `ui/state`, or null if the model is not loaded.
+export function showDashboard(state) {
+  const { engine = {}, workers = [], rounds = [] } = state ?? {};
+  const longest = Math.max(...rounds.map(lengthOf));
+  const alarms = Object.entries(engine.alarms ?? {});
+  fill("alarms", alarms.map(([name, reason]) => element("p", "", element("b", "bad", name), ` ${reason}`)));
+  $("raised").hidden = !alarms.length;
+  fill("workers", state ? workers.map(workerRow) : ["The model is not loaded."]);
+  fill("rounds", rounds.map((round) => roundRow(round, longest)));
+  $("trace").disabled = !state;
+}
+
+// A plain link could not carry the API key.
+export async function saveTrace(modelName) {
+  const response = await call(forModel("trace", modelName));
+  download("dspark-trace.json", await response.blob());
+}

@@ -1,0 +1,56 @@
+// Helpers for the document. Text reaches it as text nodes only.
+
+export const $ = (id) => document.getElementById(id);
+
+export function element(tag, className, ...children) {
+  const made = Object.assign(document.createElement(tag), { className });
+  made.append(...children);
+  return made;
+}
+
+// Returns a button. Its label is drawn by the style sheet, so that it is no part of a selected text.
+export function action(name, title, onclick) {
+  const button = Object.assign(element("button", name), { title, ariaLabel: title });
+  button.onclick = () => onclick(button);
+  return button;
+}
+
+// Leaves a panel alone while it is unchanged, so that selections and tooltips last.
+export function fill(id, rows) {
+  const panel = $(id).cloneNode();
+  panel.append(...rows);
+  if (!panel.isEqualNode($(id))) $(id).replaceWith(panel);
+}
+
+// Follows the end of the chat, unless the reader has scrolled away from it.
+export function following(change) {
+  const box = $("messages");
+  const follows = box.scrollHeight - box.scrollTop - box.clientHeight < 40;
+  change();
+  if (follows) box.scrollTop = box.scrollHeight;
+}
+
+export function download(name, blob) {
+  const href = URL.createObjectURL(blob);
+  Object.assign(element("a", ""), { href, download: name }).click();
+  setTimeout(() => URL.revokeObjectURL(href), 60_000);
+}
+
+// Browsers offer `navigator.clipboard` only on HTTPS and on localhost.
+async function copy(text) {
+  if (navigator.clipboard) return navigator.clipboard.writeText(text);
+  const focused = document.activeElement;
+  const field = Object.assign(element("textarea", "unseen"), { value: text, readOnly: true });
+  document.body.append(field);
+  field.select();
+  const isCopied = document.execCommand("copy");
+  field.remove();
+  focused?.focus({ preventScroll: true });
+  if (!isCopied) throw new Error("The browser did not copy.");
+}
+
+// The button says for a moment how it went.
+export async function copyWith(button, text) {
+  button.dataset.said = await copy(text).then(() => "Copied", () => "Not copied");
+  setTimeout(() => delete button.dataset.said, 1500);
+}

@@ -1,0 +1,91 @@
+// A markdown-it plugin that finds LaTeX before Markdown's escapes, emphasis and lists can change it.
+// It makes tokens of the type "formula". Dollar signs in prices and shell variables stay text.
+
+const ENVIRONMENT = String.raw`(?:equation|align|aligned|alignat|gather|gathered|cases|array|[pbBvV]?matrix)\*?`;
+// The lengths are bounded, so that many openings without an end take linear time.
+const FORMS = [
+  { pattern: /\\\(((?:\\[^()]|[^\\]){1,4000})\\\)/y, isDisplay: false },
+  { pattern: /\\\[((?:\\[^[\]]|[^\\]){1,4000})\\\]/y, isDisplay: true },
+  { pattern: new RegExp(String.raw`(\\begin\{(${ENVIRONMENT})\}[^]{1,4000}?\\end\{\2\})`, "y"), isDisplay: true },
+  { pattern: /(?<!\$)\$\$((?:\\[^]|[^\\$`]){1,4000})\$\$(?!\$)/y, isDisplay: true },
+  // No word touches the dollar signs from outside, as in `US$5`, `$5-$10` and `$HOME/$USER`, except in `$n$th`.
+  { pattern: /(?<![\w$])\$(?!\s)((?:\\.|[^\\$`\n]){1,4000})(?<![\s(])\$(?=th\b|[^\w${(]|$)/y, isDisplay: false },
+  // Qwen writes `$ x $`, while a price has a number beside its sign, as in `5 $` and `$ 5`.
+  { pattern: /(?<![\w$]|\d )\$ ((?:\\.|[^\\$`\n]){1,4000}) \$(?![\w${(]| \d)/y, isDisplay: false },
+];
+// Outside a formula too, a model means these as LaTeX, and not as Markdown's escapes.
+const LATEX_ESCAPE = /\\[,;:!{}()[\]\\]/y;
+// Code spans and other escapes are matched only to skip them.
+const DISPLAY_DELIMITERS = new RegExp(String.raw`\x60[^\x60]*\x60|\$+|\\(?:begin|end)\{${ENVIRONMENT}\}|\\.`, "g");
+
+function matchAt(pattern, state) {
+  pattern.lastIndex = state.pos;
+  const match = pattern.exec(state.src);
+  return match && pattern.lastIndex <= state.posMax ? match : null;
+}
+
+// Tells a formula from the words or punctuation between two prices.
+function looksLikeMaths(text) {
+  if (/[\\^_=<>]/.test(text)) return true;
+  const hasOperand = /[\p{L}\d+]/u.test(text);
+  // Letters side by side are a product in `ax + by`, but a word if they are many, or no operator follows them.
+  const hasWord = /\p{L}{2}\s+[^-+\s]|\p{L}{4}[\s:]|\s\p{L}{4}|\s(?:to|or|and)\s|\p{Script=Han}/u.test(text);
+  return hasOperand && !hasWord;
+}
+
+function readFormula(state, silent) {
+  for (const { pattern, isDisplay } of FORMS) {
+    const [source, latex] = matchAt(pattern, state) ?? [];
+    if (!source || (source.startsWith("$") && !looksLikeMaths(source.replaceAll("$", "")))) continue;
+    if (!silent) Object.assign(state.push("formula", "", 0), { content: source, meta: { latex, isDisplay } });
+    state.pos += source.length;
+    return true;
+  }
+  const [escape] = matchAt(LATEX_ESCAPE, state) ?? [];
+  if (!escape) return false;
+  if (!silent) state.pending += escape;
+  state.pos += escape.length;
+  return true;
+}
+
+// Returns the delimiter that a display formula still waits for after this line, or null.
+function closerAfter(line, closer) {
+  for (const [delimiter] of line.matchAll(DISPLAY_DELIMITERS)) {
+    if (delimiter === closer) closer = null;
+    else if (delimiter === "$$") closer ??= "$$";
+    else if (delimiter === "\\[") closer ??= "\\]";
+    else if (delimiter.startsWith("\\begin")) closer ??= delimiter.replace("begin", "end");
+  }
+  return closer;
+}
+
+// Reads a paragraph with a formula of several lines, in which `- x` starts no list and `=` underlines no heading.
+// An empty line or a code fence always ends it, so that a stray opening cannot swallow the answer.
+function readParagraph(state, firstLine, endLine) {
+  const interrupters = state.md.block.ruler.getRules("paragraph");
+  let closer = null;
+  let hasFormula = false;
+  let line = firstLine;
+  for (; line < endLine && !state.isEmpty(line); line++) {
+    const text = state.getLines(line, line + 1, 0, false).trim();
+    const leavesListItem = state.sCount[line] < Math.min(state.blkIndent, state.sCount[line - 1]);
+    const isInFormula = closer && !leavesListItem && !text.startsWith("```");
+    const startsBlock = () => /^(=+|-+)$/.test(text) || interrupters.some((rule) => rule(state, line, endLine, true));
+    if (line > firstLine && !isInFormula && startsBlock()) break;
+    closer = closerAfter(text, closer);
+    hasFormula ||= Boolean(closer);
+  }
+  if (!hasFormula) return false;
+  const map = [firstLine, line];
+  const content = state.getLines(firstLine, line, state.blkIndent, false).trim();
+  state.push("paragraph_open", "p", 1).map = map;
+  Object.assign(state.push("inline", "", 0), { content, map, children: [] });
+  state.push("paragraph_close", "p", -1);
+  state.line = line;
+  return true;
+}
+
+export function formulas(parser) {
+  parser.inline.ruler.before("escape", "formula", readFormula);
+  parser.block.ruler.before("lheading", "formula_paragraph", readParagraph);
+}

@@ -1,0 +1,114 @@
+// The model that the chat talks to, and the menu on a server of several models.
+// There, only sending a message loads a model: an open page must not evict the models of other users.
+
+import { forModel, getJson } from "./api.mjs";
+import { $, element, fill } from "./dom.mjs";
+import { readPreference, writePreference } from "./preferences.mjs";
+
+export let modelName = null;
+export let takesImages = false;
+let cards = []; // from /v1/models
+let noteAskedFor = null; // a model's name
+let vocabulary = {}; // the `tokenLengths` of the model `name`
+
+const hasSeveralModels = () => cards.every((card) => card.status);
+const cardOf = (name) => cards.find((card) => card.id === name);
+const statusOf = (name) => cardOf(name)?.status?.value ?? "loaded";
+
+// A name that the server no longer has stays in the menu, so that no other model answers unnoticed.
+export function chooseModel(name) {
+  if (!name || !hasSeveralModels()) return;
+  modelName = name;
+  fill("model-note", []);
+  showMenu();
+}
+
+// Leaves out the organisation where that is unambiguous, since a phone would have room for little else.
+function shortNameOf(name) {
+  const lastPartOf = (id) => id.split("/").at(-1);
+  const isAmbiguous = cards.some(({ id }) => id !== name && lastPartOf(id) === lastPartOf(name));
+  return isAmbiguous ? name : lastPartOf(name);
+}
+
+function labelOf(name) {
+  const status = cardOf(name)?.status;
+  if (!status) return `${name} (not on this server)`;
+  const shortName = shortNameOf(name);
+  if (status.value !== "unloaded") return `${shortName} (${status.value})`;
+  return status.failed ? `${shortName} (failed to load)` : shortName;
+}
+
+function showMenu() {
+  const menu = $("models");
+  menu.hidden = !cards.length || !hasSeveralModels();
+  if (menu.hidden) return;
+  const names = [...new Set([modelName, ...cards.map((card) => card.id)])];
+  names.sort((first, second) => shortNameOf(first).localeCompare(shortNameOf(second)));
+  const options = names.map((name) => new Option(labelOf(name), name));
+  // Any change would disturb a user who has the menu open.
+  const isSame = options.length === menu.length && options.every((option, index) => option.isEqualNode(menu[index]));
+  if (!isSame) menu.replaceChildren(...options);
+  if (menu.value !== modelName) menu.value = modelName;
+}
+
+async function refreshCards(signal) {
+  cards = (await getJson("v1/models", signal)).data;
+  if (!modelName || !hasSeveralModels()) modelName = cards[0]?.id;
+  showMenu();
+  if (!cards.length) throw new Error("The server has no model yet. Download one with `dspark pull MODEL`.");
+}
+
+// Returns the sampling fields that the server suggests for a chat, and shows its note on a demonstration model.
+async function fetchChatDefaults(name, signal) {
+  const { sampling = {}, note } = (await getJson(forModel("props", name), signal)).dspark_chat ?? {};
+  if (note && name === modelName && !readPreference("has seen the model note")) {
+    fill("model-note", note.split("`").map((text, index) => (index % 2 ? element("code", "", text) : text)));
+    writePreference("has seen the model note", true);
+  }
+  return sampling;
+}
+
+// Returns what a request needs to know about the chosen model. Calls `onLoading` if it must wait for the model.
+export async function loadModel(signal, onLoading) {
+  fill("model-note", []);
+  await refreshCards(signal);
+  const name = modelName;
+  const mustLoad = statusOf(name) !== "loaded";
+  if (mustLoad) onLoading(name);
+  const fallbackSampling = await fetchChatDefaults(name, signal).catch((error) => {
+    if (mustLoad) throw error;
+    return {}; // a proxy may not pass this route on
+  });
+  if (mustLoad) await refreshCards(signal); // only a loaded model's card has the context length
+  if (mustLoad || vocabulary.name !== name) {
+    vocabulary = { name, tokenLengths: await getJson(forModel("ui/token-lengths", name), signal) };
+  }
+  return { ...vocabulary, fallbackSampling, contextTokens: cardOf(name)?.max_model_len };
+}
+
+async function fetchState(signal) {
+  if (!cardOf(modelName) || statusOf(modelName) !== "loaded") return null;
+  try {
+    return await getJson(forModel("ui/state", modelName), signal);
+  } catch (error) {
+    if (error.code === "model_not_loaded") return null;
+    cards = []; // the server may come back with other models
+    throw error;
+  }
+}
+
+// Updates the header. Returns the chosen model's `ui/state`, or null if that model is not loaded.
+export async function refreshModel(signal) {
+  if (hasSeveralModels()) await refreshCards(signal);
+  const state = await fetchState(signal);
+  takesImages = Boolean(state?.takes_images);
+  const placement = state ? `${state.engine.dtype} on ${state.engine.device}` : "";
+  fill("model", [state && !hasSeveralModels() ? `${state.model} · ${placement}` : placement]);
+  if (!hasSeveralModels() && noteAskedFor !== modelName) {
+    noteAskedFor = modelName;
+    await fetchChatDefaults(modelName, signal).catch(() => {});
+  }
+  return state;
+}
+
+$("models").onchange = () => chooseModel($("models").value);

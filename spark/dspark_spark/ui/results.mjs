@@ -1,0 +1,47 @@
+// The counts and times of an answer, as the line below it shows them.
+
+import { element } from "./dom.mjs";
+
+export const inSeconds = (seconds) => `${seconds.toFixed(seconds < 10 ? 2 : 1)} s`;
+export const rateOf = ({ usage, seconds }) => `${(usage.completion_tokens / seconds).toFixed(1)} tokens/s`;
+
+export const usedOnlyLookup = (speculation) => speculation.from_workers?.verified === 0;
+
+// A chat that the browser has kept may be from an earlier release, which did not say.
+function sources(speculation) {
+  const { from_workers: workers, from_copies: lookup } = speculation;
+  if (!workers) return "";
+  if (usedOnlyLookup(speculation)) return ", all from prompt lookup";
+  if (!lookup.verified) return ", all from workers";
+  return ` (workers ${workers.accepted} of ${workers.verified}, prompt lookup ${lookup.accepted} of ${lookup.verified})`;
+}
+
+export function counts({ usage, speculation, seconds, isCut }) {
+  const parts = [`${usage.completion_tokens} tokens in ${inSeconds(seconds)}${isCut ? ", cut at the limit" : ""}`];
+  if (speculation?.verified) {
+    parts.push(`${speculation.accepted} of ${speculation.verified} drafts accepted${sources(speculation)}`);
+    parts.push(`acceptance length ${speculation.mean_tokens_per_step.toFixed(2)}`);
+  } else parts.push("no drafts");
+  return parts.join(" · ");
+}
+
+export const summary = (result) => [element("b", "", rateOf(result)), ` · ${counts(result)}`];
+
+function addDraftCounts(first, second) {
+  return { verified: first.verified + second.verified, accepted: first.accepted + second.accepted };
+}
+
+// Returns the result of an answer that took two requests.
+export function joinResults(first, second) {
+  const tokens = first.usage.completion_tokens + second.usage.completion_tokens;
+  const joined = { usage: { completion_tokens: tokens }, seconds: first.seconds + second.seconds, isCut: second.isCut };
+  if (!first.speculation || !second.speculation) return joined;
+  const stepsOf = ({ usage, speculation }) => usage.completion_tokens / (speculation.mean_tokens_per_step || 1);
+  joined.speculation = {
+    ...addDraftCounts(first.speculation, second.speculation),
+    from_workers: addDraftCounts(first.speculation.from_workers, second.speculation.from_workers),
+    from_copies: addDraftCounts(first.speculation.from_copies, second.speculation.from_copies),
+    mean_tokens_per_step: tokens / (stepsOf(first) + stepsOf(second)),
+  };
+  return joined;
+}

@@ -1,0 +1,46 @@
+"""The page in headless Chromium, which needs `chromium` on PATH and the extra `browser`."""
+
+import shutil
+
+import pytest
+
+from tests.operating.conftest import deployment  # noqa: F401
+from tests.page.browsing import open_tab
+
+OFFLINE = [
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-sync",
+    "--disable-quic",
+    "--disable-gpu",
+    "--no-proxy-server",
+    "--host-resolver-rules=MAP other.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+]
+
+
+@pytest.fixture(scope="module")
+def browser():
+    if not shutil.which("chromium"):
+        pytest.skip("no chromium here")
+    with pytest.importorskip("playwright.sync_api").sync_playwright() as driver:
+        yield driver.chromium.launch(executable_path=shutil.which("chromium"), args=OFFLINE)
+
+
+@pytest.fixture
+def server_url(deployment):  # noqa: F811
+    return deployment.url
+
+
+@pytest.fixture
+def page(browser, server_url):
+    """Open the page in a new profile. No tab may throw an error, or load anything foreign."""
+    errors = []
+    asked = []
+    origin = server_url.replace("127.0.0.1", "other.test")  # as from another machine: no secure context
+    with browser.new_context() as context:
+        context.set_default_timeout(120_000)
+        context.on("weberror", lambda event: errors.append(event.error))
+        context.on("request", lambda request: asked.append(request.url))
+        yield open_tab(context, origin)
+    assert errors == []
+    assert [url for url in asked if origin not in url or "fetched" in url] == []

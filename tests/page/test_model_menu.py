@@ -1,0 +1,37 @@
+"""The model menu in Chromium, on a real server that has two models and room for one."""
+
+import shutil
+
+import pytest
+
+from tests.operating.conftest import API_KEY
+from tests.page.browsing import reload, say
+from tests.support.processes import child
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def server_url(packed_pair, tmp_path):
+    for name in ("first", "second & last"):
+        shutil.copytree(packed_pair.target, tmp_path / name)
+    options = [f"--models-dir={tmp_path}", "--models-max=1", f"--api-key={API_KEY}", "--max-context=256"]
+    with child("serve", "--port=0", "--threads=1", "--join-listen=off", *options) as server:
+        yield server.wait_for(r"^ready: (\S+)")
+
+
+def test_a_message_loads_the_chosen_model_and_a_reload_keeps_the_choice(page):
+    options = page.locator("#models option")
+    page.select_option("#models", "second & last")
+    page.wait_for_selector("#workers:text('not loaded')")
+    assert options.all_text_contents() == ["first", "second & last"]
+    page.fill("#length", "5")
+    say(page, "hello", 1)
+    assert options.all_text_contents() == ["first", "second & last (loaded)"]
+    page.wait_for_selector("#rounds .round")
+
+    page.select_option("#models", "first")
+    reload(page)
+    say(page, "more", 2)
+    assert options.all_text_contents() == ["first (loaded)", "second & last"]
+    assert page.inner_text(".turn:last-child .note span").endswith(" · first")

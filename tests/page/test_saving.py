@@ -1,0 +1,130 @@
+"""Saving, listing and resuming chats, in Chromium."""
+
+import json
+import random
+
+import pytest
+
+from tests.page.browsing import answer_with, attach, open_tab, reload, say
+
+pytestmark = pytest.mark.slow
+
+SAVED = "#save:text-is('Saved')"
+
+
+def save_first_turn(page):
+    say(page, "first", 1)
+    page.click("#save")
+    page.wait_for_selector(SAVED)
+
+
+def saved_titles(page):
+    page.click("#list")
+    page.wait_for_selector("#library")
+    titles = page.locator(".resume span").all_inner_texts()
+    page.keyboard.press("Escape")
+    return titles
+
+
+def resume(page, index):
+    """Open a chat of the list, and return its answers."""
+    page.click("#list")
+    page.click(f".resume >> nth={index}")
+    page.wait_for_selector("#library", state="hidden")
+    return page.locator(".answer").all_inner_texts()
+
+
+def test_new_chat_asks_first_and_another_tab_resumes_the_saved_chat(page):
+    answer_with(page, "A")
+    page.fill("#system", "be brief")
+    say(page, "first", 1)
+    page.click("#clear")
+    page.keyboard.press("Escape")
+    assert saved_titles(page) == []
+    page.click("#clear")
+    page.click("#leave [value=save]")
+    page.wait_for_selector("#welcome")
+
+    other = open_tab(page.context, page.url)
+    asked = answer_with(other, "B")
+    resume(other, 0)
+    say(other, "second", 2)
+    assert [message["content"] for message in asked[0]["messages"]] == ["be brief", "first", "A", "second"]
+    other.wait_for_selector(SAVED)
+    assert resume(page, 0) == ["A", "B"]
+
+
+def test_every_chat_is_saved_on_request_and_a_deleted_one_stays_deleted(page):
+    page.click("#list")
+    page.check("#save-all")
+    reload(page)
+    page.route("**/completions", lambda route: None)
+    page.fill("#prompt", "unanswered")
+    page.click("#send")
+    page.click("#clear")
+    page.wait_for_selector("#welcome")
+    answer_with(page, "A")
+    say(page, "second", 1)
+    reload(page)
+    page.wait_for_selector(SAVED)
+    assert saved_titles(page) == ["second", "unanswered"]
+
+    page.on("dialog", lambda dialog: dialog.accept())
+    page.click("#list")
+    page.click(".delete >> nth=0")
+    page.wait_for_selector("#welcome")
+    reload(page)
+    assert saved_titles(page) == ["unanswered"]
+
+
+def test_two_tabs_that_continue_one_chat_keep_both_versions(page):
+    answer_with(page, "A", "B")
+    save_first_turn(page)
+    other = open_tab(page.context, page.url)
+    answer_with(other, "C")
+    resume(other, 0)
+    for tab in (page, other):
+        say(tab, "more", 2)
+        tab.wait_for_selector(SAVED)
+    assert "as a copy" in other.inner_text("#save-note")
+    assert saved_titles(page) == ["first", "first"]
+    assert [resume(page, index) for index in (0, 1)] == [["A", "C"], ["A", "B"]]
+
+
+def test_a_full_storage_keeps_the_earlier_version_and_offers_a_download(page):
+    quota = {"origin": page.url.rstrip("/"), "quotaSize": 100_000}
+    page.context.new_cdp_session(page).send("Storage.overrideQuotaForOrigin", quota)
+    answer_with(page, "A", "B")
+    save_first_turn(page)
+    incompressible = random.Random(0).randbytes(200_000).hex()
+    attach(page, "large.txt", incompressible.encode())
+    say(page, "second", 2)
+    assert "storage is full" in page.inner_text("#save-note .bad")
+    page.click("#clear")
+    with page.expect_download() as download:
+        page.click("#download")
+    transcript = download.value.path().read_text()
+    assert incompressible in transcript
+    assert transcript.endswith("\n\nB\n")
+    page.click("#leave [value=discard]")
+    page.wait_for_selector("#welcome")
+    assert resume(page, 0) == ["A"]
+
+
+def test_a_saved_chat_that_is_too_large_for_the_tab_survives_a_reload(page):
+    page.fill("#length", "1")
+    attach(page, "large.txt", b"word " * 1_200_000)
+    save_first_turn(page)
+    reload(page)
+    assert "6,000,000 characters" in page.inner_text(".turn .file")
+
+
+def test_a_tab_of_0_6_0_keeps_its_chat(page):
+    result = {"usage": {"completion_tokens": 1}, "seconds": 1, "isCut": False}
+    turn = {"question": "first", "images": [], "results": [result], "answers": [[["text", "A", True]]]}
+    stored = json.dumps({"turns": [turn], "fields": ["be brief", "0", "9", "unsent"]})
+    page.add_init_script(f"sessionStorage.setItem('dspark chat 1 /', {json.dumps(stored)})")
+    reload(page)
+    asked = answer_with(page, "B")
+    say(page, page.input_value("#prompt"), 2)
+    assert [message["content"] for message in asked[0]["messages"]] == ["be brief", "first", "A", "unsent"]
