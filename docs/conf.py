@@ -12,7 +12,7 @@ from docutils import nodes
 from pygments.lexers.special import TextLexer
 from sphinx.application import Sphinx
 
-UNLISTED_PAGES = ["dspark/checkpoints/*/README.md", "spark/dspark_spark/ui/markdown-it/README.md"]
+UNLISTED_PAGES = ["dspark/checkpoints/*/README.md", "spark/dspark_spark/ui/*/README.md"]
 """The pages that the manual links to, but that have no entry in the sidebar."""
 
 project = "dspark"
