@@ -148,8 +148,10 @@ def test_a_request_cannot_name_a_path_or_an_ambiguous_model(server):
     put(server.folder / "twin.gguf")
     put(server.folder / "twin" / "other.gguf")
     assert error_code(complete(server, "twin")) == "model_ambiguous"
-    with pytest.raises(UserError, match="several models"):
-        served_models.find_name(children.Access(server.url, "one"), "twin")
+    (server.folder / "link.gguf").symlink_to("twin/other.gguf")
+    for model in ("twin", str(server.folder / "twin" / "other.gguf")):
+        with pytest.raises(UserError, match="several models"):
+            served_models.find_name(children.Access(server.url, "one"), model)
 
 
 def test_run_finds_a_model_by_its_name_or_its_path(server, packed_pair):
@@ -159,6 +161,7 @@ def test_run_finds_a_model_by_its_name_or_its_path(server, packed_pair):
         assert served_models.find_name(access, model) == "first"
     assert served_models.find_name(access, str(packed_pair.target)) is None
     assert served_models.find_name(children.Access(server.url, None), "first") is None
+    assert dspark("run", "nickname", "Why?", "--api-key=one", "--max-tokens=4").exit_code == 0
 
 
 def test_a_model_that_appears_vanishes_and_crashes_leaves_the_other_alone(server, packed_pair):

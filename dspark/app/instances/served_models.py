@@ -39,9 +39,12 @@ def find_name(access: Access, model: str | None) -> str | None:
     if "id" in answer:
         return str(answer["id"])
     if path := loaded_model.find_path(registry.canonical_name(model)):
-        for card in _get(access, "/v1/models").get("data", []):
-            if card[PATH_DIGEST_FIELD] == digest_path(path):
-                return str(card["id"])
+        cards = _get(access, "/v1/models").get("data", [])
+        names = sorted(str(card["id"]) for card in cards if card[PATH_DIGEST_FIELD] == digest_path(path))
+        if len(names) > 1:  # they may have different settings
+            raise UserError(f"the server at {access.url} has several models of {model}: give {' or '.join(names)}")
+        if names:
+            return names[0]
     if answer.get("error", {}).get("code") == "model_ambiguous":
         raise UserError(answer["error"]["message"])
     return None

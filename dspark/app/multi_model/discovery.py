@@ -96,11 +96,17 @@ def _scan_stores() -> Iterator[OfferedModel]:
             file_name = f"{item.path.parent.name}/{item.path.name}"
             if gguf_names.models([file_name], is_whole_list=False):
                 yield OfferedModel(item.name, item.name, item.path)
-        elif hub.is_cached(item.name) and (snapshot := hub.find_cached(item.name)) and _is_servable(snapshot):
+        elif (snapshot := _find_checkpoint(item.name)) and _is_servable(snapshot):
             yield OfferedModel(item.name, item.name, snapshot)
     for name, files in (ollama.list_models() | lm_studio.list_models()).items():
         if all(map(os.path.isfile, files)):
             yield OfferedModel(name, name, files[0])
+
+
+def _find_checkpoint(repository: str) -> Path | None:
+    with suppress(UserError, OSError):  # a damaged repository must not hide the others
+        return hub.find_cached(repository) if hub.is_cached(repository) else None
+    return None
 
 
 def _scan_folder(folder: Path) -> Iterator[OfferedModel]:
