@@ -159,6 +159,13 @@ def test_a_server_of_the_model_is_named(hub, home, monkeypatch, is_by_path):
     assert f"a server is running {target}" in removal.plan(["org/G"], inventory.list_items()).describe()
 
 
+def test_a_server_of_several_models_is_named(hub, home, monkeypatch):
+    pull_ggufs(hub)
+    record = registry.Record(pid=7, port=8000, url="", target=registry.SEVERAL_MODELS, has_several_models=True)
+    monkeypatch.setattr(registry, "running", lambda: [registry.Instance(home, record)])
+    assert "a server is running several models" in removal.plan(["org/G"], inventory.list_items()).describe()
+
+
 def test_a_running_server_is_named_when_an_addon_is_removed(home, monkeypatch):
     monkeypatch.setattr(addons, "installed", lambda: {"llama": put(home / "llama" / "code").parent})
     record = registry.Record(pid=7, port=8000, url="http://127.0.0.1:8000", target="embedded")

@@ -63,6 +63,8 @@ class Removal:
             target = server.record.target  # a name, or a real path
             if target.partition(":")[0] in repositories or Path(target) in self.entries:
                 lines.append(f"warning: a server is running {server.describe()}")
+            if server.record.has_several_models and any(repositories):
+                lines.append(f"warning: a server is running {server.describe()}: `dspark status` shows which")
             if addons:  # its image encoder and restarted workers import them later
                 lines.append(f"warning: a server is running {server.describe()}, and may still need {addons}")
         return "\n".join(lines)
