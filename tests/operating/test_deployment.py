@@ -122,4 +122,6 @@ def test_a_short_soak_samples_both_roles_and_does_not_pass(deployment, tmp_path)
     assert (code, result["failed"]) == (1, 0)
     assert sum("too short" in problem for problem in result["problems"]) == 2
     assert min(result["lines"][f"MiB of {deployment.worker_url}"]) > 10
+    sample = json.loads((tmp_path / "samples.ndjson").read_text().splitlines()[0])
+    assert all(sample["memory_kib"][url] != resident_kib for url, resident_kib in sample["rss_kib"].items())
     assert json.loads((tmp_path / "result.json").read_text()) == result

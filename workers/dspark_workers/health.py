@@ -17,13 +17,14 @@ from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
 from typing import Any
 
-from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, ProcessCollector, generate_latest
+from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from dspark import __version__
 from dspark.errors import UserError
 from dspark.process import logs
 from dspark.process.alarms import Alarms
+from dspark.process.process_metrics import ProcessCollector
 from dspark_workers.worker import Worker
 
 logger = logging.getLogger(__name__)

@@ -19,7 +19,8 @@ from dspark.lab.chaos.programs import JOINED_ENDURANCE
 from dspark.lab.chaos.timeline import Moment, Timeline
 
 WARM_UP_S = 20 * 60.0
-BOUND_MIB = 8.0
+BOUND_MIB = 4.0
+"""Less than half of what a leak of 1 KiB for each request adds in the soak of the release check."""
 BOUND_SHARE = 0.02
 PARTS = 6
 """Workers must have drafts accepted in each of this many parts: prompt lookup alone would keep acceptance high."""

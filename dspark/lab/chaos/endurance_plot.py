@@ -27,7 +27,7 @@ _COLOURS = {
 }
 Summary = Callable[[Sequence[Held]], float]
 _PROCESS_PANELS: dict[str, Summary] = {
-    "resident, MiB": lambda usages: statistics.median(one.mib for one in usages),
+    "memory, MiB": lambda usages: statistics.median(one.mib for one in usages),
     "open files": lambda usages: usual_count([one.open_files for one in usages]),
     "threads": lambda usages: usual_count([one.threads for one in usages]),
 }

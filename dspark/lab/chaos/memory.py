@@ -1,4 +1,4 @@
-"""Whether processes keep their memory: resident sizes over time, and how much they grew after a warm-up.
+"""Whether processes keep their memory: their anonymous memory over time, and how much it grew after a warm-up.
 
 A process that was started again is another one. The warm-up is `WARM_UP_S`, or a third of a longer life: caches are
 paged in as requests reach into them. Growth is the slope of the least-squares line through the samples after

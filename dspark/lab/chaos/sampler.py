@@ -17,13 +17,15 @@ from dspark.lab.chaos.judge import GUESSES
 from dspark.lab.chaos.memory import MemoryTable
 from dspark.lab.chaos.pairs import DRAFT_MODEL
 from dspark.lab.chaos.processes import count_threads, open_files, process_state, process_tree, rss_kib
+from dspark.process.anonymous_memory import anonymous_kib
 
 EVERY_S = 1.0
 _READINGS: dict[str, Callable[[int], int]] = {
     "open_files": open_files,
     "threads": count_threads,
     "children": lambda pid: len(process_tree(pid)) - 1,
-    "rss_kib": rss_kib,  # last, so that a process that ends during a sample has no size, and is left out
+    "rss_kib": rss_kib,
+    "anonymous_kib": anonymous_kib,  # last, so that a process that ends during a sample has no size, and is left out
 }
 
 
@@ -61,7 +63,7 @@ class Sampler:
         pids = self._cluster.name_processes()
         usage = {key: {name: read(pid) for name, pid in pids.items()} for key, read in _READINGS.items()}
         for name, pid in pids.items():
-            self.memory.add(name, pid, at, usage["rss_kib"][name])
+            self.memory.add(name, pid, at, usage["anonymous_kib"][name])
         folder = self._cluster.prefix_folder
         for link in self._cluster.links if self._cluster.pair.method == DRAFT_MODEL else ():
             with suppress(OSError, ValueError):

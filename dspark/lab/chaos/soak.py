@@ -23,13 +23,14 @@ from dspark.lab.chaos.acceptance import Drafts
 from dspark.lab.chaos.catalogue import PROMPTS
 from dspark.lab.chaos.endpoint_view import Metrics
 from dspark.lab.chaos.soak_report import Sample, evaluate
-from dspark.process import http_client
+from dspark.process import anonymous_memory, http_client
 from dspark.process.output_folders import refuse_to_overwrite
 
 SAMPLES = 60
 SAMPLE_MAX_S = 60.0
 SILENCE_S = 120.0
 RETRY_S = 1.0
+_RESIDENT_METRIC = "process_resident_memory_bytes"
 _FAILURES = (OSError, HTTPException, ValueError, LookupError)
 
 
@@ -56,6 +57,11 @@ def _fetch(url: str, path: str, key: str | None, body: object = None) -> str:
             return response.read().decode()
     except OSError as error:
         raise OSError(f"{route_url}: {error}") from None
+
+
+def _read_memory_kib(metrics: Metrics) -> int:
+    """Return a process's anonymous memory, or the resident size of a release that exports nothing better."""
+    return int(metrics.total(anonymous_memory.METRIC) or metrics.total(_RESIDENT_METRIC)) // 1024
 
 
 class Soak:
@@ -103,7 +109,8 @@ class Soak:
             at_s=round(time.monotonic() - self._started, 1),
             requests=self._requests,
             **Drafts.of(server_metrics)._asdict(),
-            rss_kib={url: int(one.total("process_resident_memory_bytes")) // 1024 for url, one in read.items()},
+            rss_kib={url: int(one.total(_RESIDENT_METRIC)) // 1024 for url, one in read.items()},
+            memory_kib={url: _read_memory_kib(one) for url, one in read.items()},
             started={url: one.total("process_start_time_seconds") for url, one in read.items()},
             alarms=[
                 name.split('"')[1]
@@ -161,7 +168,7 @@ def run(plan: Plan, say: Callable[[str], None]) -> dict[str, Any]:
         for sample in soak.samples():
             samples.append(sample)
             print(json.dumps(asdict(sample)), file=file, flush=True)
-            sizes = " + ".join(f"{kib / 1024:.0f}" for kib in sample.rss_kib.values())
+            sizes = " + ".join(f"{kib / 1024:.0f}" for kib in sample.memory_kib.values())
             failed = sum(soak.failures.values())
             say(f"{min(1, sample.at_s / plan.seconds):4.0%}: {sample.requests} requests, {failed} failed, {sizes} MiB")
     signal.signal(signal.SIGTERM, before)

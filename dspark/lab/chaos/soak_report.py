@@ -19,7 +19,8 @@ _BARS = "▁▂▃▄▅▆▇█"
 class Sample:
     """The totals at one time.
 
-    `accepted` counts the proposals whose first draft was accepted. `rss_kib` and `started` are keyed by process.
+    `accepted` counts the proposals whose first draft was accepted. The sizes and `started` are keyed by process.
+    Only `memory_kib` is judged, because the resident size can hide a leak.
     """
 
     at_s: float
@@ -27,6 +28,7 @@ class Sample:
     proposals: float
     accepted: float
     rss_kib: dict[str, int]
+    memory_kib: dict[str, int]
     started: dict[str, float]
     alarms: list[str]
 
@@ -44,7 +46,7 @@ def evaluate(samples: Sequence[Sample], failures: Mapping[str, int]) -> dict[str
     problems += fading([sample.drafts for sample in samples], "run longer, or serve with --fixed-depth")
     marks = [samples[index] for index in sorted({step * (len(samples) - 1) // POINTS for step in range(POINTS + 1)})]
     lines = {"acceptance": [acceptance(start.drafts, end.drafts) for start, end in pairwise(marks)]}
-    lines |= {f"MiB of {url}": [mark.rss_kib[url] / 1024 for mark in marks[1:]] for url in samples[0].rss_kib}
+    lines |= {f"MiB of {url}": [mark.memory_kib[url] / 1024 for mark in marks[1:]] for url in samples[0].memory_kib}
     return {
         "ok": not problems,
         "hours": round(samples[-1].at_s / 3600, 3),
@@ -57,10 +59,10 @@ def evaluate(samples: Sequence[Sample], failures: Mapping[str, int]) -> dict[str
 
 
 def _memory_problems(samples: Sequence[Sample]) -> Iterator[str]:
-    for url in samples[0].rss_kib:
+    for url in samples[0].memory_kib:
         table = MemoryTable()
         for sample in samples:
-            table.add(url, 0, sample.at_s, sample.rss_kib[url])
+            table.add(url, 0, sample.at_s, sample.memory_kib[url])
         row = next(iter(table.rows()), None)
         if len({sample.started[url] for sample in samples}) > 1:
             yield f"{url} was restarted"

@@ -82,8 +82,9 @@ def read_timeline(history: Path) -> Timeline:
 
 def _moment(sample: dict[str, Any], at_s: float, calm: bool) -> Moment:
     """Parse a sample. Proxies are left out, since they belong to the test and not to the deployment."""
-    threads = sample.get("threads", {})  # earlier releases did not record these two
+    threads = sample.get("threads", {})  # earlier releases did not record these three
     children = sample.get("children", {})
+    memory_kib = sample.get("anonymous_kib", sample["rss_kib"])
     processes = {
         name: Held(
             sample["pids"][name],
@@ -92,7 +93,7 @@ def _moment(sample: dict[str, Any], at_s: float, calm: bool) -> Moment:
             int(threads.get(name, 0)),
             int(children.get(name, 0)),
         )
-        for name, kib in sample["rss_kib"].items()
+        for name, kib in memory_kib.items()
         if kib and not name.startswith("proxy")
     }
     metrics = Metrics(sample["drafts"])

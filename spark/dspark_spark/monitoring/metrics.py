@@ -20,7 +20,6 @@ from prometheus_client import (
     Gauge,
     Histogram,
     Metric,
-    ProcessCollector,
     disable_created_metrics,
     generate_latest,
 )
@@ -28,6 +27,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
 from dspark.process.alarms import Alarms
+from dspark.process.process_metrics import ProcessCollector
 from dspark_proto.transports.base import ProxyLostError
 from dspark_spark.drafting.leases import WorkerState, WorkerStatus
 from dspark_spark.monitoring.alarm import AlarmRules

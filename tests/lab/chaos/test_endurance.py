@@ -76,7 +76,8 @@ def write_joined_run(folder, **changes):
         pids["joined worker"] = 1000
         growth_mib = {"image encoder": now["encoder_mib"], "joined": now["joined_mib"]}
         sample["pids"] = pids
-        sample["rss_kib"] = {name: 1024 * (100 + growth_mib.get(name, 0)) for name in pids}
+        sample["rss_kib"] = dict.fromkeys(pids, 150_000 - sample["at"])  # the kernel reclaims idle pages
+        sample["anonymous_kib"] = {name: 1024 * (100 + growth_mib.get(name, 0)) for name in pids}
         sample["open_files"] = dict.fromkeys(pids, 9)
         sample["threads"] = dict.fromkeys(pids, 2) | {"joined": 2 + now["threads"]}
         sample["children"] = dict.fromkeys(pids, 0) | {"endpoint": 2 + now["children"]}
@@ -111,7 +112,7 @@ def test_a_flat_run_is_all_right(tmp_path, changes):
 @pytest.mark.parametrize(
     ("changes", "said"),
     [
-        ({"mib": lambda minute: minute / 10}, "MiB; the bound is 8"),
+        ({"mib": lambda minute: minute / 10}, "MiB; the bound is 4"),
         ({"worker_mib": lambda minute: 12 if minute > 70 else 0}, "worker 0 grew by 1"),
         ({"files": lambda minute: int(minute / 12)}, "open files; the bound is 3"),
         ({"worker_files": lambda minute: int(minute > 60)}, "worker 0 grew by 1 open files"),
