@@ -1,6 +1,7 @@
 """What this version makes of files and requests, as plain data: `record.py` stores it, and later tests compare it."""
 
 import dataclasses
+import fcntl
 import inspect
 import json
 import pkgutil
@@ -14,6 +15,7 @@ from typer.testing import CliRunner
 
 from dspark.app.cli import app
 from dspark.app.launcher import cluster_file
+from dspark.app.options import binding
 from dspark_spark.http.anthropic.request import MessageRequest
 from dspark_spark.http.infill.request import InfillRequest
 from dspark_spark.http.responses.request import ResponseRequest
@@ -80,8 +82,8 @@ def answer(client, route):
 
 def metrics(text):
     """`name type` of every metric in Prometheus text, and `name{label}` for each of its labels."""
-    names = re.findall(r"^# TYPE (dspark\S+ \w+)", text, re.M)
-    for name, labels in re.findall(r"^(dspark[\w:]+)\{(.*)\}", text, re.M):
+    names = re.findall(r"^# TYPE ((?:dspark|vllm)\S+ \w+)", text, re.M)
+    for name, labels in re.findall(r"^((?:dspark|vllm)[\w:]+)\{(.*)\}", text, re.M):
         names += [f"{name}{{{label}}}" for label in re.findall(r'(\w+)="', labels)]
     return sorted({name for name in names if "_created" not in name})
 
@@ -96,19 +98,24 @@ def cluster(path):
 
 
 def options(command, path):
-    """The value of each parameter that a `--config` file sets."""
+    """The value of each parameter that a `--config` file sets, and under `models` what it sets for each model."""
     context = typer.main.get_command(app).commands[command].make_context(command, ["--config", str(path)])
     given = [name for name in context.params if context.get_parameter_source(name).name == "DEFAULT_MAP"]
-    return plain({name: context.params[name] for name in given})
+    values = {name: context.params[name] for name in given}
+    if sections := context.meta.get(binding.MODEL_SECTIONS):
+        values["models"] = {name: binding.file_defaults(context, section) for name, section in sections.items()}
+    return plain(values)
 
 
 def launcher_view(state: Path):
-    """What `dspark status` and `dspark logs` show of the cluster whose folder lies below `state`."""
+    """What `dspark status` and `dspark logs` show of the cluster whose folder was copied to `state`."""
 
     def printed(*words):
         return CliRunner().invoke(app, words, env={"XDG_STATE_HOME": str(state)}, catch_exceptions=False).stdout
 
-    return {"status": json.loads(printed("status", "--json")), "logs": printed("logs", "pool").splitlines()}
+    with (state / "dspark" / "tiny" / "launcher.lock").open("a+b") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # as its launcher does while it lives
+        return {"status": json.loads(printed("status", "--json")), "logs": printed("logs", "pool").splitlines()}
 
 
 def weighted_sum(tensor):

@@ -1,10 +1,12 @@
-"""Records what this checkout offers and stores: `python -m tests.compatibility.record tests/compatibility/COMMIT`.
+"""Records what this checkout offers and stores: `python -m tests.compatibility.record [FOLDER]`.
 
 Run it at the commit of a release, and never edit what it wrote. Before that, add what the release has brought.
-It needs llama.cpp, from `make optional`.
+It writes `tests/compatibility/COMMIT`, and adds the commit to `releases.txt`. A FOLDER gets a trial instead.
+It needs llama.cpp from `make optional`, HAProxy, and root for the router's network namespace.
 No program writes cluster files and `--config` files: for these it records what the release read from them.
 """
 
+import argparse
 import json
 import os
 import re
@@ -32,9 +34,19 @@ from dspark.targets.source import open_target
 from dspark.training import phrase_fitting
 from dspark.training.run import TrainOptions, train
 from tests.app.offered import offered
-from tests.compatibility import everyday_state, meanings, real_prefixes, stored_prefixes, stored_state, surface
-from tests.compatibility.record_wire import ROOT, started
+from tests.compatibility import (
+    everyday_state,
+    meanings,
+    real_prefixes,
+    stored_prefixes,
+    stored_state,
+    surface,
+    user_data,
+)
+from tests.compatibility.record_wire import RELEASES_FILE, ROOT, started
 from tests.conftest import TinyPair
+from tests.release.results import Checkout
+from tests.router.routers import private_network
 from tests.support.drafts import compatibility
 
 HERE = ROOT / "tests" / "compatibility"
@@ -50,6 +62,12 @@ ROUTES = [
 HEAD_ROUTES = [route + form for route in (*APIS, "POST /infill") for form in ("", " streamed")]
 WORKER_ROUTES = ["GET /health", "GET /ready", "GET /metrics", "GET /version"]
 JOINED_ROUTES = ["POST /v1/completions", "GET /health", "GET /ready"]
+GATEWAY_ROUTES = [
+    *(f"GET /{path}?model=alias" for path in ("props", "tokenizer_info", "ready", "version", "metrics", "trace")),
+    *(f"GET /{path}" for path in ("v1/models", "v1/models/alias", "health", "ready", "metrics")),
+]
+"""The routes of a server of several models. The first one loads a model."""
+GATEWAY_CONFIG = "threads: 1\nmodels:\n  target: {served-model-name: [alias], max-context: 128}\n"
 MACHINE = "target: target\nthreads: 1\nslots: 4\nmax-context: 128\nlog_format: json\n"
 ENDPOINT = """\
 served-model-name: [mine, default]
@@ -72,6 +90,31 @@ rpc: 127.0.0.1:50052
 mmproj: mmproj.gguf
 image-max-tokens: 256
 max-num-batched-tokens: 128
+mmproj-offload: no
+image-min-tokens: 64
+spec-method: mtp
+shutdown-timeout: 300
+public-metrics: yes
+vllm-metrics: yes
+temp: 0.6
+top-p: 0.9
+top-k: 20
+min-p: 0.05
+repeat-penalty: 1.1
+presence-penalty: 0.5
+frequency-penalty: 0.25
+max-tokens: 512
+"""
+SERVE_ONLY = """\
+draft-shortlist: 64
+data-parallel-size: 2
+all-models: yes
+models-dir: models
+models-max: 2
+sleep-idle-seconds: 900
+models:
+  org/Tiny:Q4_K_M: {quantization: int8, served-model-name: [assistant], temp: 0.2}
+  coder: {target: coder.gguf, drafter: coder-small.gguf, max-context: 32768}
 """
 LLAMA_CPP = """\
 engine: llama.cpp
@@ -86,7 +129,7 @@ DRAFT_MODEL = "n-gpu-layers-draft: auto\ncpu-moe-draft: yes\ncache-type-k-draft:
 DRAFTING = "copy: off\nremember-answers: yes\nanswers-folder: answers\nkv-cache-tokens: 512\n"
 OTHER_MACHINES = "invite: yes\ncompute: always\nworkers: 0\nworker: [tcp://127.0.0.1:7777]\n"
 CONFIGS = {
-    "serve": MACHINE + ENDPOINT + LLAMA_CPP + DRAFT_MODEL + DRAFTING + OTHER_MACHINES + "draft-shortlist: 64\n",
+    "serve": MACHINE + ENDPOINT + LLAMA_CPP + DRAFT_MODEL + DRAFTING + OTHER_MACHINES + SERVE_ONLY,
     "join": LLAMA_CPP + "threads: 1\ncache-gib: 5\nlend: yes\nlend-cache-gib: 9\nsecret-file: link.secret\n",
     "spark": MACHINE + ENDPOINT + "worker: [tcp://127.0.0.1:7777, tcp://127.0.0.1:7778]\nsecret-file: link.secret\n",
     "worker": MACHINE
@@ -102,6 +145,7 @@ CLUSTER = {
     "max_context": 128,
     "deadlines": {"health_s": 120, "step_s": 120},
     "restart": {"attempts": 2, "within_s": 60},
+    "router": {"port": 8000},
     "groups": {"main": {"port": 0, "fixed_depth": True, "draft_deadline_ms": 60_000}},
     "workers": {"pool": {"http_port": 18473}},
 }
@@ -120,6 +164,11 @@ CLUSTER_WITH_LENDERS = {
     "lend_cache_gib": 9,
     "groups": {"main": {"lenders": 2, "master_port": 4000, "prefix_cache_dir": "prefixes", "reasoning_budget": 256}},
     "workers": {"pool": {"draft_reach": 1024, "remember_answers": True, "kv_cache_tokens": 4096}},
+}
+CLUSTER_WITH_ROUTER = {
+    "target": "model.gguf",
+    "router": {"port": 9000, "host": "127.0.0.1", "node": "local", "groups": ["main"]},
+    "groups": {"main": {"replicas": 2, "vllm_metrics": True, "top_p": 0.9}, "apart": {"port": 8001}},
 }
 PYTHON_API = [f"dspark.{name}" for name in EXPORTED_BY_DSPARK if name != "__version__"]
 SMALL_RUN = surface.TRAINING | {"tokens": 100, "rows": 2}
@@ -144,7 +193,10 @@ def write_files():
     Path("config").mkdir()
     for command, text in CONFIGS.items():
         Path(f"config/{command}.yaml").write_text(text)
-    shutil.copytree(ROOT / "deploy" / "examples", "clusters")
+    Path("config/gateway.yaml").write_text(GATEWAY_CONFIG)
+    # That folder holds manifests, and no cluster files.
+    shutil.copytree(ROOT / "deploy" / "examples", "clusters", ignore=shutil.ignore_patterns("kubernetes"))
+    Path("clusters/with-router.yaml").write_text(yaml.safe_dump(CLUSTER_WITH_ROUTER))
     Path("clusters/with-head.yaml").write_text(yaml.safe_dump(CLUSTER_WITH_HEAD))
     Path("clusters/with-lenders.yaml").write_text(yaml.safe_dump(CLUSTER_WITH_LENDERS))
     shutil.make_archive("vectors", "zip", ROOT / "proto" / "vectors")
@@ -193,6 +245,7 @@ def answered(address, routes):
         return {"routes": answers, "metrics": meanings.metrics(client.get("/metrics").text)}
 
 
+@private_network()
 def launched():
     """What the roles of a cluster answer. It leaves the launcher's folder as it is while the cluster runs."""
     found = {}
@@ -203,9 +256,9 @@ def launched():
         worker = f"http://127.0.0.1:{CLUSTER['workers']['pool']['http_port']}"
         for role, address, routes in (("spark", url, ROUTES), ("worker", worker, WORKER_ROUTES)):
             found[role] = answered(address, routes)
-        shutil.copytree("live", "state")
-        found["launcher"] = meanings.launcher_view(Path("live").absolute())
-        Path("state/dspark/tiny/run.json").write_text(Path("live/dspark/tiny/run.json").read_text())
+        # The router's configuration is large, and only HAProxy reads it.
+        shutil.copytree("live", "state", ignore=shutil.ignore_patterns("router.cfg", "router.sock", ".*.new"))
+        found["launcher"] = meanings.launcher_view(Path("state").absolute())
     finally:
         dspark("stop")
     shutil.rmtree("live")
@@ -239,8 +292,11 @@ def write_offered():
     exports += PYTHON_API
     checkpoint = Path("run/checkpoint")
     read_phrases = asdict(phrases.read(checkpoint, open_target("target").config.vocab_size))
-    with started(ROOT, "serve", Path("head").absolute(), "--port", "0", "--threads", "1", "--fixed-depth") as url:
+    head_options = ("--port", "0", "--threads", "1", "--fixed-depth", "--vllm-metrics")
+    with started(ROOT, "serve", Path("head").absolute(), *head_options) as url:
         with_head = answered(url, HEAD_ROUTES)
+    with user_data.serve_several_models(Path.cwd()) as url:
+        gateway = answered(url, GATEWAY_ROUTES)
     found = {
         "options": list(offered(app)),
         "exports": exports,
@@ -256,6 +312,8 @@ def write_offered():
         "phrases": {name: meanings.weighted_sum(one) for name, one in read_phrases.items()},
         "small_run": SMALL_RUN,
         "head": with_head,
+        "gateway": gateway,
+        **user_data.record(),
         "background_log": everyday_state.record(Path("target").absolute()),
         **write_stored_state(),
         **launched(),
@@ -289,7 +347,8 @@ def link_to_earlier_files():
 def record(output):
     """Record in a temporary folder and copy it to `output`, so that stored paths name nobody's checkout."""
     os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"  # or logs show that folder
-    with tempfile.TemporaryDirectory() as folder, chdir(folder):
+    with tempfile.TemporaryDirectory() as folder, chdir(folder), tempfile.TemporaryDirectory() as home:
+        os.environ.update(XDG_STATE_HOME=home, DSPARK_DERIVED_CACHE=home)  # the user's own servers stay apart
         for name, earlier in TARGETS.items():
             shutil.copytree(HERE / earlier, name)
         write_head()
@@ -300,5 +359,21 @@ def record(output):
         shutil.copytree(".", output, symlinks=True)
 
 
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("folder", nargs="?", type=Path, metavar="FOLDER")
+    trial_folder = parser.parse_args().folder
+    checkout = Checkout.read(ROOT)
+    if checkout.is_dirty and not trial_folder:
+        parser.error("the checkout has changes: commit them, or give a FOLDER for a trial")
+    output = trial_folder or HERE / str(checkout)
+    if output.exists():
+        parser.error(f"{output} exists already, and a recording is never replaced")
+    record(output.absolute())
+    if not trial_folder:
+        RELEASES_FILE.write_text(f"{RELEASES_FILE.read_text()}{checkout}\n")
+    print(f"recorded {output}")
+
+
 if __name__ == "__main__":
-    record(Path(sys.argv[1]).absolute())
+    main()

@@ -17,7 +17,13 @@ import httpx
 
 from tests.conftest import TinyPair
 
-RELEASES = ("83edc55", "4975fc1", "debe3e8", "df77da4", "09af47bd", "06ac9416")
+RELEASES_FILE = Path(__file__).with_name("releases.txt")
+RELEASES = RELEASES_FILE.read_text().split()
+"""The commits of the releases, the oldest first. From the second on, each names a folder beside this file."""
+TRIAL_VARIABLE = "DSPARK_TEST_RECORDING"
+"""It may hold the absolute path of a trial recording, which the tests then take for the latest release's folder."""
+if TRIAL_VARIABLE in os.environ:
+    RELEASES.append(os.environ[TRIAL_VARIABLE])
 ROOT = Path(__file__).parents[2]
 RELEASED = Path(__file__).parent / "0.1.0"
 PAIR = TinyPair(RELEASED / "target", RELEASED / "run" / "checkpoint")

@@ -1,6 +1,5 @@
 """The promise of docs/reference/compatibility.md, held against what releases since 4975fc1 wrote (`record.py`)."""
 
-import fcntl
 import json
 import os
 import pkgutil
@@ -20,9 +19,12 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from dspark.app.chat import saved
 from dspark.app.cli import app
+from dspark.app.instances import loaded_model, registry
 from dspark.drafters.blocks import drafter_config, phrases
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
+from dspark.hub.hub import locate
 from dspark.startup.speculative import DEFAULT_DRAFTER, SpeculativeConfig
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
@@ -31,10 +33,12 @@ from dspark_proto import Lane
 from dspark_proto.codec_pipe.runner import run_vectors
 from dspark_proto.conformance import facts_from_file, facts_to_json
 from tests.app.offered import offered
-from tests.compatibility import meanings, stored_prefixes, stored_state, surface
-from tests.compatibility.record_wire import RELEASES, ROOT, started
+from tests.compatibility import everyday_state, meanings, stored_prefixes, stored_state, surface, user_data
+from tests.compatibility.record_wire import RELEASES, ROOT, TRIAL_VARIABLE, started
 from tests.compatibility.resuming import check_resumes
 from tests.conftest import TinyPair
+from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
+from tests.router.routers import private_network
 from tests.support.drafts import compatibility
 
 
@@ -169,9 +173,7 @@ def test_a_finished_training_run_of_4975fc1_exports_the_same_checkpoint(tmp_path
 
 def test_status_and_logs_show_a_cluster_that_the_released_launcher_runs(release, tmp_path):
     copy = shutil.copytree(release.folder / "state", tmp_path / "state")
-    with (copy / "dspark" / "tiny" / "launcher.lock").open("a+b") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # as that launcher does while it lives
-        shown = meanings.launcher_view(copy)
+    shown = meanings.launcher_view(copy)
     assert shown["status"]["healthy"]
     assert known_part(shown, release.offered["launcher"]) == release.offered["launcher"]
 
@@ -218,10 +220,17 @@ def test_the_released_guide_to_the_drafting_client_holds(release, worker, tmp_pa
 
 @pytest.mark.slow
 def test_the_recorder_is_ready_for_the_next_release(tmp_path, with_llama_cpp):
-    subprocess.run([sys.executable, "-m", "tests.compatibility.record", tmp_path / "next"], cwd=ROOT, check=True)
+    trial = tmp_path / "trial_recording"
+    with private_network():
+        subprocess.run([sys.executable, "-m", "tests.compatibility.record", trial], cwd=ROOT, check=True)
     last = RECORDED[RELEASES[-1]]
-    assert json.loads((tmp_path / "next" / "offered.json").read_text()).keys() >= last.offered.keys()
-    assert set(os.listdir(last.folder)) - set(os.listdir(tmp_path / "next")) <= {"serving.dspcap"}  # `record_wire.py`
+    assert json.loads((trial / "offered.json").read_text()).keys() >= last.offered.keys()
+    assert set(os.listdir(last.folder)) - set(os.listdir(trial)) <= {"serving.dspcap"}  # `record_wire.py`
+
+    for name in ("0.1.0", *RECORDED):  # the trial links to their weights
+        (tmp_path / name).symlink_to(last.folder.with_name(name))
+    tests = [sys.executable, "-m", "pytest", "tests/compatibility", "-k", trial.name]
+    subprocess.run(tests, cwd=ROOT, env=os.environ | {TRIAL_VARIABLE: str(trial)}, check=True)
 
 
 @pytest.mark.parametrize("recorded", [RECORDED[commit] for commit in RELEASES[2:]], ids=RELEASES[2:])
@@ -264,9 +273,9 @@ class TestSinceDf77da4:
         assert facts.compatibility == surface.identities(head, f"mtp:{head}")
 
     def test_a_target_with_a_head_thinks_and_fills_in_with_the_same_fields(self, recorded):
-        drafting = ("--fixed-depth", "--draft-deadline-ms", "60000")
+        options = ("--fixed-depth", "--draft-deadline-ms", "60000", "--vllm-metrics")
         with (
-            started(ROOT, "serve", recorded.folder / "head", "--threads", "1", "--port", "0", *drafting) as url,
+            started(ROOT, "serve", recorded.folder / "head", "--threads", "1", "--port", "0", *options) as url,
             httpx.Client(base_url=url, timeout=120, trust_env=False) as client,
         ):
             check_answers(client, recorded.offered["head"])
@@ -325,3 +334,45 @@ class TestSince09af47bd:
         """The miss comes first, because the toy target accepts only KV entries that it has computed itself."""
         assert stored_prefixes.cached(stored / "empty") == 0
         assert stored_prefixes.cached(stored / "prefixes") == recorded.offered["cached_tokens"] > 0
+
+
+@pytest.mark.parametrize("recorded", [RECORDED[commit] for commit in RELEASES[6:]], ids=RELEASES[6:])
+class TestAfter06ac9416:
+    __test__ = bool(RELEASES[6:])  # without a recording, pytest would report these as skipped
+
+    @pytest.fixture(autouse=True)
+    def unpack(self, recorded, tmp_path, monkeypatch):
+        subprocess.run(["tar", "xzf", recorded.folder / user_data.ARCHIVE, "-C", tmp_path], check=True)
+        monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "data"))
+
+    def test_a_server_of_several_models_reads_its_config_and_keeps_its_fields(self, recorded):
+        with (
+            user_data.serve_several_models(recorded.folder) as url,
+            httpx.Client(base_url=url, timeout=120, trust_env=False) as client,
+        ):
+            check_answers(client, recorded.offered["gateway"])
+            assert client.get("/v1/models/alias").json()["max_model_len"] == 128
+
+    def test_a_saved_conversation_is_listed_and_read_whole(self, recorded):
+        released = recorded.offered["conversation"]
+        assert known_part(user_data.read_conversation(), released) == released
+        assert user_data.CONVERSATION_NAME in saved.describe_all()
+
+    def test_each_tag_keeps_its_file_and_its_version_without_asking_the_hub(self, recorded, hub):  # noqa: F811
+        for name, content in recorded.offered["tags"].items():
+            assert locate(name).download().read_bytes().hex() == content
+        assert hub.asked == []
+
+    def test_a_released_server_is_outdated_only_once_its_files_change(self, recorded, tmp_path):
+        subprocess.run(["tar", "xzf", recorded.folder / everyday_state.ARCHIVE, "-C", tmp_path, "./state"], check=True)
+        (folder,) = tmp_path.glob("state/dspark/_servers/*/")
+        target = shutil.copytree(recorded.pair.target, tmp_path / "target")
+        record = json.loads((folder / "server.json").read_text()) | {"target": str(target)}
+        server = registry.Instance(folder, registry.Record(**record))
+        stamps = json.loads((folder / "model-files.json").read_text())
+        for file in target.iterdir():
+            _, modified_ns = stamps[file.name]
+            os.utime(file, ns=(modified_ns, modified_ns))
+        assert not loaded_model.is_outdated(server)
+        os.utime(target / "model.safetensors", (1, 1))
+        assert loaded_model.is_outdated(server)
