@@ -11,7 +11,7 @@ import pytest
 from tests.release import __main__ as command_line
 from tests.release import checks, needs, pytest_output, runner, table
 from tests.release.checks import Check
-from tests.release.results import STATUS_PAGE, Status
+from tests.release.results import RESULTS_PAGE, Status
 from tests.support.installations import ROOT, call, commit_all
 from tests.support.processes import wait_until
 
@@ -26,8 +26,8 @@ class Project:
         self.trace = folder / "trace"
         self.checks = []
         self.capsys = capsys
-        (self.root / "docs").mkdir(parents=True)
-        (self.root / STATUS_PAGE).write_text(PAGE)
+        (self.root / RESULTS_PAGE).parent.mkdir(parents=True)
+        (self.root / RESULTS_PAGE).write_text(PAGE)
         (self.root / ".gitignore").write_text("/runs/\n")
         call("git", "init", "--quiet", cwd=self.root)
         self.commit()
@@ -98,16 +98,16 @@ def test_a_result_of_another_commit_is_shown_and_never_counted(project):
     assert project.read_row("good") == ("passed on other code", old_commit, "")
 
     project.run("--write-status", "fixed")
-    page = (project.root / STATUS_PAGE).read_text()
+    page = (project.root / RESULTS_PAGE).read_text()
     assert f"{new_commit}: 1 passed, 0 failed, 0 partly run, 0 not run, 1 passed on other code." in page
     assert page.startswith("# Status\n")
     assert page.endswith(f"|\n\n{table.END_MARKER}\n\nLimits\n")
     project.run("--write-status")
-    assert (project.root / STATUS_PAGE).read_text() == page
+    assert (project.root / RESULTS_PAGE).read_text() == page
     assert project.run() == (0, ["good"])
 
 
-def test_the_status_page_keeps_the_results_of_another_machine_without_counting_them(project, tmp_path):
+def test_the_page_keeps_the_results_of_another_machine_without_counting_them(project, tmp_path):
     project.add("good")
     project.add("bad", "exit 3")
     project.add("fixed", "test -e fix")
@@ -121,13 +121,13 @@ def test_the_status_page_keeps_the_results_of_another_machine_without_counting_t
 
     project.run("fixed")
     project.run("--write-status")
-    page = (project.root / STATUS_PAGE).read_text()
+    page = (project.root / RESULTS_PAGE).read_text()
     assert "1 passed, 0 failed, 0 partly run, 1 not run, 1 passed on other code, 1 failed on other code." in page
     assert f"| `good` | passed on other code | {old_commit} |" in page
     assert f"| `fixed` | passed | {new_commit} |" in page
     assert "| the exit code was 3 |" in page
     project.run("--write-status")
-    assert (project.root / STATUS_PAGE).read_text() == page
+    assert (project.root / RESULTS_PAGE).read_text() == page
     assert project.run("good") == (0, ["good"])
 
 
@@ -202,6 +202,11 @@ def test_the_skips_of_a_real_pytest_are_reported(project, monkeypatch):
     commit = project.commit()
     assert project.run()[0] == 1
     assert project.read_row("all") == ("partly run", commit, "1 passed, 1 skipped: needs a GPU (1)")
+
+
+def test_the_manual_has_a_place_for_the_table():
+    page = (ROOT / RESULTS_PAGE).read_text("utf-8")
+    assert page.index(table.BEGIN_MARKER) < page.index(table.END_MARKER)
 
 
 def test_every_test_file_belongs_to_exactly_one_check():

@@ -7,10 +7,10 @@ from dataclasses import asdict
 from pathlib import Path
 
 import pytest
-from dspark.app.chat.history import History, Question, Turn
 
 from dspark.app.chat import saved
 from dspark.app.chat.attachments import Image, TextFile
+from dspark.app.chat.history import History, Question, Turn
 from dspark.hub.hub import locate
 from tests.compatibility import meanings
 from tests.compatibility.record_wire import ROOT, started

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tests.release import table
 from tests.release.checks import CHECKS, Check
-from tests.release.results import STATUS_PAGE, Checkout, Result, ResultStore, Status
+from tests.release.results import RESULTS_PAGE, Checkout, Result, ResultStore, Status
 from tests.release.runner import Runner
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -28,7 +28,7 @@ def parse_options(arguments: list[str]) -> argparse.Namespace:
     )
     mode.add_argument("--list", action="store_true", help="run nothing, and show each check's command and needs")
     mode.add_argument("--table", action="store_true", help="run nothing, and show the results")
-    mode.add_argument("--write-status", action="store_true", help=f"run nothing, and put the table into {STATUS_PAGE}")
+    mode.add_argument("--write-status", action="store_true", help=f"run nothing, and put the table into {RESULTS_PAGE}")
     return parser.parse_args(arguments)
 
 
@@ -102,7 +102,7 @@ def main(arguments: list[str], all_checks: list[Check] = CHECKS, root: Path = RO
         print(table.render(checks, store, Checkout.read(root)), end="")
     elif options.write_status:
         # The page always gets all checks, so that it cannot leave a failure out.
-        table.write_into_page(root / STATUS_PAGE, all_checks, store, Checkout.read(root))
+        table.write_into_page(root / RESULTS_PAGE, all_checks, store, Checkout.read(root))
     else:
         return run_checks(checks, root, store, options)
     return 0

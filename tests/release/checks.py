@@ -118,6 +118,9 @@ HTTP_TESTS = " ".join(
     ]
 )
 """The tests of the APIs. They leave out the files about the server's own socket and limits."""
+PULL_THREE_MODELS = " && ".join(
+    f"{DSPARK} pull HuggingFaceTB/SmolLM2-{size}-Instruct" for size in ("135M", "360M", "1.7B")
+)
 EVERY_TEST = "slow or not slow"
 
 
@@ -129,7 +132,7 @@ def on_vllm(name: str, path: str, minutes: float) -> Tests:
 TESTS = [
     # Mixed versions work together, and what a release has offered or stored stays.
     Tests("compatibility-wire", "tests/compatibility/test_released_wire.py", 6, markers=EVERY_TEST),
-    Tests("compatibility-stored", "tests/compatibility", 3, (LLAMA_CPP,), markers=EVERY_TEST),
+    Tests("compatibility-stored", "tests/compatibility", 8, (LLAMA_CPP,), markers=EVERY_TEST),
     Tests("slow-cache", "tests/spark/engine/cache", 5),
     Tests("slow-verifier", "tests/spark", 3),
     Tests("slow-differential", "tests/differential", 8, (LLAMA_CPP,)),
@@ -145,10 +148,17 @@ TESTS = [
     Tests("slow-launcher", "tests/launcher", 4),
     Tests("slow-schedulers", "tests/launcher/test_schedulers.py", 3),
     Tests("slow-kubernetes", "tests/launcher/test_kubernetes.py", 5),
+    Tests("router", "tests/router", 2, ROUTER, markers=EVERY_TEST),
+    Tests("router-apply", "tests/launcher/test_service.py", 1, ROUTER, markers=EVERY_TEST),
+    Tests("router-data-parallel", "tests/data_parallel", 1, ROUTER, markers=EVERY_TEST),
+    Tests("several-models", "tests/multi_model", 1, markers=EVERY_TEST),
+    Tests("weights-ternary", "tests/models/engines/packed/test_ternary.py", 1, (GCC,), markers=EVERY_TEST),
+    Tests("weights-rotated", "tests/drafters/test_rotated_targets.py", 2, markers=EVERY_TEST),
     Tests("slow-plugin", "tests/plugin", 3),
     Tests("slow-bench", "tests/lab/bench", 4),
     Tests("slow-lab", "tests/lab", 8, is_isolated=True),
     Tests("slow-page", "tests/page", 3, BROWSER, is_isolated=True),
+    Tests("soak-planted-leak", "tests/lab/chaos/test_small_leak.py", 7, (LLAMA_CPP,), is_isolated=True),
     # This one takes every marked test that no other line names.
     Tests("slow-other", "tests", 4),
     Tests("published-weights", "tests/models/test_published_weights.py", 5),
@@ -195,10 +205,12 @@ CHECKS = [
     chaos("chaos-mixed", "--scenario mixed", 3),
     chaos("chaos-joined", "--scenario joined --pair tiny --concurrency 4 --fault-every 5", 2),
     chaos("chaos-compute", "--scenario compute --pair tiny --concurrency 4 --fault-every 5", 2),
+    # This one also upgrades and scales with `dspark apply`, under load.
     Check("chaos-cluster", f"{PYTHON} -m tests.router.scenario chaos", 10, ROUTER),
     Check(
         "http-through-router", f"{PYTHON} -m pytest -p tests.router.in_front {HTTP_TESTS}", 1, ROUTER, runs_pytest=True
     ),
+    Check("several-models-real", f"{PULL_THREE_MODELS} && {PYTHON} -m tests.multi_model.bench_switching mixed", 7),
     *split_tests(TESTS),
     Check("wheels", "make wheels", 12),
     Check("windows", "make test-windows", 10, (*EMULATED_SYSTEM, needs.network_namespaces), runs_pytest=True),

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from pathlib import Path
 
-STATUS_PAGE = "docs/status.md"
+RESULTS_PAGE = "docs/internals/release-checks.md"
 
 
 class Status(StrEnum):
@@ -34,8 +34,8 @@ class Checkout:
             command = ["git", "--no-optional-locks", *arguments]
             return subprocess.check_output(command, cwd=root, text=True, start_new_session=True).strip()
 
-        # The status page does not count, because the runner writes its table there.
-        changes = git("status", "--porcelain", "--untracked-files=normal", "--", f":(exclude){STATUS_PAGE}")
+        # The page of results does not count, because the runner writes its table there.
+        changes = git("status", "--porcelain", "--untracked-files=normal", "--", f":(exclude){RESULTS_PAGE}")
         return cls(git("rev-parse", "HEAD"), is_dirty=bool(changes))
 
     def __str__(self) -> str:

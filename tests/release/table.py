@@ -1,4 +1,4 @@
-"""The results as a Markdown table, and its place on the status page."""
+"""The results as a Markdown table, and its place in the manual."""
 
 import re
 from collections import Counter
