@@ -139,7 +139,7 @@ def test_every_file_option_of_serve_is_handed_over_or_known_to_need_a_path():
     options = serve.params
     path_flags = {option.opts[0] for option in options if "Path" in str(serve.callback.__annotations__[option.name])}
     json_flags = {option.opts[0] for option in options if getattr(option.callback, "__name__", "") == "json_text"}
-    folders = {"--prefix-cache-dir", "--answers-folder", "--background-folder"}
+    folders = {"--prefix-cache-dir", "--answers-folder", "--background-folder", "--models-dir"}
     opened_by_libraries = {"--mmproj", "--tls-ca", "--tls-certificate", "--tls-key"}
     handed_over = {*file_options.FIXED_FILE_OPTIONS, *file_options.WATCHED_FILE_OPTIONS}
     assert path_flags - folders - opened_by_libraries == handed_over
