@@ -205,7 +205,9 @@ default = siblings.Sibling({default!r}, download_mb=0)
 siblings.sibling_of = lambda target: default
 larger_drafters.LARGER_MODELS[default.name] = (larger_drafters.LargerModel(siblings.Sibling({larger!r}, 0), 3),)
 precision = model_prediction.FOUR_BITS
-model_choice.choose_candidate = lambda models, *_, **__: model_prediction.Candidate(models[0], precision)
+def choose_once_the_wait_is_measured(models, speed, workload, round_trip_s):
+    return model_prediction.Candidate(models[0], precision) if workload.drafter_s > 0 else None
+model_choice.choose_candidate = choose_once_the_wait_is_measured
 model_choice.ModelChoice._find_loss = lambda *_: None
 """
 

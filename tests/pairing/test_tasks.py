@@ -48,7 +48,7 @@ SPEED = DraftSpeed(
     pass_us=5000, batch_pass_us=6000, weight_bytes=100, free_bytes=400, works_ahead=True, can_quantize=True
 )
 """A guest that is fast enough for a larger model, and has memory for it only in four bits."""
-SLOW_TARGET = Workload(requests=1, batch_tokens=4, target_s=1.0, batch_token_s=0.01, rejection_rate=0.3)
+SLOW_TARGET = Workload(requests=1, batch_tokens=4, target_s=1.0, drafter_s=0.004, rejection_rate=0.3)
 
 
 class Two:
@@ -464,7 +464,7 @@ def report_until(two, guests, report, condition):
     two.until(is_met)
 
 
-@pytest.mark.parametrize("loss", ["slower", "set aside", "rejected", "crash"])
+@pytest.mark.parametrize("loss", ["slower", "slightly slower", "unmeasured", "set aside", "rejected", "crash"])
 def test_a_larger_model_arrives_while_the_smaller_drafts_and_goes_for_good_if_it_loses(
     two, workers, offer_larger, sibling_pair, loss, caplog
 ):
@@ -483,9 +483,16 @@ def test_a_larger_model_arrives_while_the_smaller_drafts_and_goes_for_good_if_it
 
     reading = Reading(guests()[0].model, SLOW_TARGET, over_default_model=Estimate(0.98, 0.04))
     guests()[0].on_report(MachineReport(reading))
-    assert guests()[0].drafter, "a loss within the noise is none"
+    assert guests()[0].drafter, "during the trial, a loss within the noise is none"
+    winning = reading._replace(over_default_model=Estimate(1.02, 0.04), steps=256)
+    guests()[0].on_report(MachineReport(winning))
+    assert guests()[0].drafter
     if loss == "slower":
         reading = reading._replace(over_default_model=Estimate(0.9, 0.04))
+    elif loss == "slightly slower":
+        reading = reading._replace(steps=256)
+    elif loss == "unmeasured":
+        reading = reading._replace(over_default_model=None, steps=256)
     elif loss == "rejected":
         reading = reading._replace(workload=SLOW_TARGET._replace(rejection_rate=0.9))
     elif loss == "crash":

@@ -38,7 +38,13 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 LOSS_STANDARD_ERRORS = 1.5
-"""The number of standard errors by which the larger model must be slower to be taken back."""
+"""The number of standard errors by which the larger model must be slower to be taken back during its trial."""
+TRIAL_STEPS = 192
+"""The number of steps after which the larger model loses the benefit of the doubt, and has to be the faster one.
+
+The default model may have drafted for only 64 steps. The error of the comparison then stays too large for a loss of
+10 % ever to become significant.
+"""
 MAX_ADDED_REJECTION_RATE = 0.35
 """The rise of the rejection rate that is blamed on the larger model. A smaller one may be due to harder texts."""
 
@@ -142,8 +148,12 @@ class ModelChoice:
         if reading.model != larger.quality:
             return None
         speedup = reading.over_default_model
-        if report.is_set_aside or (speedup is not None and speedup.bound(LOSS_STANDARD_ERRORS) < 1):
+        is_on_trial = reading.steps < TRIAL_STEPS
+        standard_errors = LOSS_STANDARD_ERRORS if is_on_trial else 0.0
+        if report.is_set_aside or (speedup is not None and speedup.bound(standard_errors) < 1):
             return f"answers were slower with {name}"
+        if speedup is None and not is_on_trial:
+            return f"{name} has shown no gain at the present number of requests"
         assert self._default_workload is not None
         max_rejection_rate = self._default_workload.rejection_rate + MAX_ADDED_REJECTION_RATE
         if reading.workload is not None and reading.workload.rejection_rate > max_rejection_rate:

@@ -2,6 +2,9 @@
 
 A larger model is rejected less often. But fewer of its passes fit into a verification, so it has fewer replies ready
 (*hits*), and the target waits longer after a miss. The prediction is rough: it only decides what is worth a trial.
+
+It keeps the depth that the planner has chosen for the default model. Deeper chains would favour the larger model, but
+their cost cannot be extrapolated: on a CPU, the first rows of a batch are nearly free and the later ones are not.
 """
 
 from __future__ import annotations
@@ -16,12 +19,11 @@ from dspark_proto.join.messages import SPEED_BATCH_TOKENS, DraftSpeed
 from dspark_proto.join.task import Quantization
 from dspark_spark.drafting.choice.throughput import ModelQuality, Workload
 
-MIN_PREDICTED_SPEEDUP = 1.03
-"""The speedup over the default model that is worth a download."""
+MIN_PREDICTED_SPEEDUP = 1.05
+"""The speedup over the default model that is worth a download, and the slow answers while the guest changes models."""
 FULL_HIT_RATE = 0.75
 """The share of rounds that are hits, if a verification leaves time for `FULL_HIT_PASSES` batched passes."""
 FULL_HIT_PASSES = 4
-MAX_DEPTH = 6
 TRANSLATED_PASSES_PER_DRAFT = 1.3
 PASS_TIME_EXPONENT = 0.9
 """The power of a model's size with which the time of its pass grows. Larger matrices are more efficient."""
@@ -72,18 +74,32 @@ def choose_candidate(
 
     `speed` and `workload` were measured with the default model.
     """
-    passes_per_draft = TRANSLATED_PASSES_PER_DRAFT if any(model.is_translated for model in models) else 1.0
     best = None
-    best_tokens_per_s = MIN_PREDICTED_SPEEDUP * _predict_tokens_per_s(speed, passes_per_draft, workload, round_trip_s)
+    best_speedup = MIN_PREDICTED_SPEEDUP
     for candidate in _list_fitting(models, speed):
-        improved = workload._replace(rejection_rate=workload.rejection_rate * candidate.quality.rejection_ratio)
-        tokens_per_s = _predict_tokens_per_s(
-            speed, passes_per_draft * candidate.pass_time_ratio, improved, round_trip_s
-        )
-        if tokens_per_s > best_tokens_per_s:
+        speedup = predict_speedup(candidate, speed, workload, round_trip_s)
+        if speedup > best_speedup:
             best = candidate
-            best_tokens_per_s = tokens_per_s
+            best_speedup = speedup
     return best
+
+
+def predict_speedup(candidate: Candidate, speed: DraftSpeed, workload: Workload, round_trip_s: float) -> float:
+    """Return the speed of answers with `candidate` over their speed with the default model, at the same depth."""
+    if workload.depth <= 0:
+        return 1.0
+    draft_cost = TRANSLATED_PASSES_PER_DRAFT if candidate.model.is_translated else 1.0
+    default_wait_s = _predict_wait_s(speed, draft_cost, workload, round_trip_s)
+    larger_wait_s = _predict_wait_s(speed, draft_cost * candidate.pass_time_ratio, workload, round_trip_s)
+    # The guest reports its fastest pass, in an empty context and without sampling. In service it can take twice that.
+    slowness = max(1.0, workload.drafter_s / default_wait_s)
+    default_step_s = workload.target_s + round_trip_s + slowness * default_wait_s
+    larger_step_s = workload.target_s + round_trip_s + slowness * larger_wait_s
+
+    default_tokens = _predict_acceptance_length(workload.rejection_rate, workload.depth)
+    larger_rejection_rate = workload.rejection_rate * candidate.quality.rejection_ratio
+    larger_tokens = _predict_acceptance_length(larger_rejection_rate, workload.depth)
+    return (larger_tokens / larger_step_s) / (default_tokens / default_step_s)
 
 
 def _list_fitting(models: Sequence[LargerModel], speed: DraftSpeed) -> Iterator[Candidate]:
@@ -93,32 +109,21 @@ def _list_fitting(models: Sequence[LargerModel], speed: DraftSpeed) -> Iterator[
             yield Candidate(model, precision)
 
 
-def _predict_tokens_per_s(speed: DraftSpeed, draft_cost: float, workload: Workload, round_trip_s: float) -> float:
-    """Return a request's speed at the best depths. A draft takes as long as `draft_cost` of the measured passes."""
+def _predict_wait_s(speed: DraftSpeed, draft_cost: float, workload: Workload, round_trip_s: float) -> float:
+    """Return a step's mean wait for the drafter, if a draft takes as long as `draft_cost` of the reported passes."""
     miss_draft_s = draft_cost * _pass_s(speed, workload.requests)
     ahead_draft_s = draft_cost * _pass_s(speed, SPEED_BATCH_TOKENS * workload.requests)
     # The first pass of a verification only catches up with the drafts that were sent.
     ahead_passes = (workload.target_s + round_trip_s) / ahead_draft_s - 1 if speed.works_ahead else 0.0
     hit_rate = FULL_HIT_RATE * min(1.0, max(0.0, ahead_passes) / FULL_HIT_PASSES)
-    depths = range(1, MAX_DEPTH + 1)
-    hit_depths = {min(depth, max(1.0, ahead_passes)) for depth in depths}  # a fraction is a mean over the rounds
+    any_miss_rate: float = 1 - hit_rate**workload.requests
+    return any_miss_rate * workload.depth * miss_draft_s
 
-    def acceptance_length(depth: float) -> float:
-        if not workload.rejection_rate:
-            return depth + 1
-        return float(1 - (1 - workload.rejection_rate) ** (depth + 1)) / workload.rejection_rate
 
-    def verification_s(depth: float) -> float:
-        added_tokens = workload.requests * (depth + 1) - workload.batch_tokens
-        return round_trip_s + workload.target_s + workload.batch_token_s * added_tokens
-
-    def tokens_per_s(hit_depth: float, miss_depth: int) -> float:
-        tokens = hit_rate * acceptance_length(hit_depth) + (1 - hit_rate) * acceptance_length(miss_depth)
-        target_s = hit_rate * verification_s(hit_depth) + (1 - hit_rate) * verification_s(miss_depth)
-        any_miss_rate: float = 1 - hit_rate**workload.requests
-        return tokens / (target_s + any_miss_rate * miss_depth * miss_draft_s)
-
-    return max(tokens_per_s(hit_depth, miss_depth) for hit_depth in hit_depths for miss_depth in depths)
+def _predict_acceptance_length(rejection_rate: float, depth: float) -> float:
+    if not rejection_rate:
+        return depth + 1
+    return float(1 - (1 - rejection_rate) ** (depth + 1)) / rejection_rate
 
 
 def _pass_s(speed: DraftSpeed, tokens: float) -> float:

@@ -120,11 +120,9 @@ class Step:
         if leases and not target_only["worker_down"]:
             # A drafter also answers for the steps in which it was not ready, or not worth asking.
             depends_on_drafter = self.asked or target_only["no_lease"] or target_only["adaptive_depth"]
-            choice.record_step(
-                leases, self._make_sample(sum(laps.values()), target_s, is_neutral=not depends_on_drafter)
-            )
+            choice.record_step(leases, self._make_sample(laps, target_s, is_neutral=not depends_on_drafter))
 
-    def _make_sample(self, step_s: float, target_s: float, *, is_neutral: bool) -> StepSample:
+    def _make_sample(self, laps: Mapping[str, float], target_s: float, *, is_neutral: bool) -> StepSample:
         judged_drafts = 0
         rejections = 0
         expected_rejections = 0.0
@@ -137,7 +135,7 @@ class Step:
             rejections += judged - outcome.accepted
             expected_rejections += sum(1 - confidence for confidence in proposal.confidences[:judged])
         return StepSample(
-            step_s=step_s,
+            step_s=sum(laps.values()),
             target_s=target_s,
             requests=len(self.batch.decoding),
             batch_tokens=self.batch.decode_rows(),
@@ -147,6 +145,7 @@ class Step:
             expected_rejections=expected_rejections,
             is_neutral=is_neutral,
             context_tokens=sum(len(sequence.tokens) for sequence, _ in self.batch.decoding) // len(self.batch.decoding),
+            drafter_s=laps.get("drafter", 0.0),
         )
 
     def decide(self, method: RejectionMethod) -> None:

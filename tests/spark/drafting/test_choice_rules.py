@@ -7,7 +7,7 @@ import pytest
 
 from dspark_spark.drafting.choice import rules
 from dspark_spark.drafting.choice.rules import LOCAL, Rules
-from dspark_spark.drafting.choice.throughput import ModelQuality, StepSample
+from dspark_spark.drafting.choice.throughput import Estimate, ModelQuality, StepSample
 
 PASS_S, DRAFT_S, LOADING_S = 0.35, 0.015, 4.0
 
@@ -203,6 +203,15 @@ def test_a_slowdown_of_the_target_counts_if_it_comes_with_the_machine_and_not_if
     server.target_slowness["far"] *= 1.5
     server.rounds(1100)
     assert meter.reading.gain == pytest.approx(1, abs=0.07)
+
+
+@pytest.mark.parametrize(("gain", "verdict"), [(0.86, "aside"), (0.93, "kept")])
+def test_a_machine_is_set_aside_if_its_announced_gain_is_too_low_even_within_the_error(gain, verdict):
+    server = Server().kept().rounds(1000)
+    meter = server.rules.standings["far"].meter
+    assert meter.reading.steps > 700
+    meter.reading = meter.reading._replace(over_local=Estimate(gain, 0.035), gain=gain)
+    assert server.rounds(1).rules.standings["far"].verdict == verdict
 
 
 def test_a_machine_with_short_waits_but_few_drafts_is_set_aside():

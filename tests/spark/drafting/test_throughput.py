@@ -19,9 +19,8 @@ def simulate(count, rejection_rate, *, works_ahead, seed=0, slowness=1.0, reques
         judged = min(depth, accepted + 1)
         target_s = slowness * (1 + 0.1 * depth) * rng.uniform(0.9, 1.1)
         wait_s = 0 if is_hit else slowness * 0.1 * depth
-        steps.append(
-            StepSample(target_s + wait_s, target_s, requests, depth + 1, accepted + 1, judged, judged - accepted)
-        )
+        step = StepSample(target_s + wait_s, target_s, requests, depth + 1, accepted + 1, judged, judged - accepted)
+        steps.append(step._replace(drafter_s=wait_s))
     return steps
 
 
@@ -75,4 +74,4 @@ def test_neither_a_busy_moment_nor_a_longer_context_counts_as_a_slowdown_by_the_
 def test_the_workload_is_that_of_the_latest_steps():
     steps = simulate(700, 0.6, works_ahead=True, slowness=3) + simulate(1024, 0.3, works_ahead=True)
     workload = summarize(log_of(steps))
-    assert (workload.target_s, workload.batch_token_s, workload.rejection_rate) == pytest.approx((1.37, 0.1, 0.3), 0.1)
+    assert (workload.target_s, workload.drafter_s, workload.rejection_rate) == pytest.approx((1.37, 0.045, 0.3), 0.1)

@@ -32,6 +32,8 @@ class Reading(NamedTuple):
     """Its speedup over the same machine with the local drafter's model, if it runs another."""
     gain: float | None = None
     """The value of `over_local`, if that is precise enough to show."""
+    steps: int = 0
+    """The number of steps that it has drafted with this model."""
 
 
 class GainMeter:
@@ -73,7 +75,8 @@ class GainMeter:
         if over_local is not None and over_local.relative_error <= max_error:
             gain = round(over_local.value, 3)
             self._announce(name, gain)
-        self.reading = Reading(model, throughput.summarize(self._steps), over_local, over_default_model, gain)
+        workload = throughput.summarize(self._steps)
+        self.reading = Reading(model, workload, over_local, over_default_model, gain, self._steps.count)
 
     def _announce(self, name: str, gain: float) -> None:
         if abs(gain - self._announced_gain) > CORRECTED_CHANGE and self._steps.count >= 2 * self._announced_at_step:

@@ -318,9 +318,13 @@ class Rules:
         """Set a kept machine aside if answers are clearly slower with it, although its waits are short."""
         record = self.standings[name]
         gain = record.meter.reading.over_local
+        shown_gain = record.meter.reading.gain
         if gain is not None and gain.bound(ERRORS) < self._min_kept_gain(name):
             why = f"with it answers were at most {gain.bound(ERRORS):.2f} times as fast"
             _set_aside(name, record, why, now_s, round_trip_ms)
+        elif shown_gain is not None and shown_gain < MIN_KEPT_GAIN:
+            # The baseline is measured once, so more steps would never remove the remaining doubt.
+            _set_aside(name, record, f"with it answers were {shown_gain:.2f} times as fast", now_s, round_trip_ms)
 
     def _review_kept(self, name: str, first: int) -> None:
         """Schedule a new trial for a kept machine if its waits from index `first` on are too long."""

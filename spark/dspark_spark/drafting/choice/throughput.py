@@ -57,6 +57,8 @@ class StepSample(NamedTuple):
     """Whether the step would have been the same with any drafter, as one with only prompt lookup is."""
     context_tokens: int = 0
     """The mean length of the requests' texts."""
+    drafter_s: float = 0.0
+    """The part of `step_s` in which the target waited for the drafter's passes, without the link."""
 
 
 class ModelQuality(NamedTuple):
@@ -90,9 +92,14 @@ class Workload(NamedTuple):
     requests: float
     batch_tokens: float
     target_s: float
-    batch_token_s: float
-    """The time that one more batch token adds to `target_s`."""
+    drafter_s: float
+    """The mean wait for the drafter's passes. Rounds whose reply was prepared ahead count too."""
     rejection_rate: float
+
+    @property
+    def depth(self) -> float:
+        """The mean number of drafts that are verified for a request."""
+        return self.batch_tokens / self.requests - 1
 
 
 class StepLog:
@@ -138,15 +145,13 @@ def summarize(log: StepLog) -> Workload | None:
     if steps is None or steps["judged_drafts"].sum() < MIN_STEPS:
         return None
     steps = steps[steps["is_neutral"] == 0]
-    # Differences between neighbouring steps are free of drift, and their median is free of stalls.
-    added_tokens = np.diff(steps["batch_tokens"])
-    has_changed = added_tokens != 0
-    slopes = np.diff(steps["target_s"])[has_changed] / added_tokens[has_changed]
-    batch_tokens = float(np.median(steps["batch_tokens"]))
-    target_s = float(np.median(steps["target_s"]))
-    batch_token_s = float(np.clip(np.median(slopes), 0, target_s / batch_tokens)) if slopes.size else 0.0
-    rejection_rate = float(_rejection_rates(steps)[0])
-    return Workload(float(steps["requests"].mean()), batch_tokens, target_s, batch_token_s, rejection_rate)
+    return Workload(
+        requests=float(steps["requests"].mean()),
+        batch_tokens=float(steps["batch_tokens"].mean()),
+        target_s=float(np.median(steps["target_s"])),  # the median is free of stalls
+        drafter_s=float(steps["drafter_s"].mean()),
+        rejection_rate=float(_rejection_rates(steps)[0]),
+    )
 
 
 def _remove_drift(first: Steps, second: Steps) -> tuple[Steps, Steps]:
