@@ -10,11 +10,11 @@ LEAKED = []
 prepare = MtmdEncoder.prepare
 
 
-def prepare_and_leak(encoder, file):
+def prepare_and_leak(*arguments, **options):
     LEAKED.append(os.urandom(2 << 20))
     os.open(os.devnull, os.O_RDONLY)
     threading.Thread(target=threading.Event().wait, daemon=True).start()
-    return prepare(encoder, file)
+    return prepare(*arguments, **options)
 
 
 if __name__ == "__main__":
