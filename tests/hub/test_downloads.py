@@ -1,5 +1,6 @@
 """Downloads by the real client, in the caller's thread and in a process; the hub is the one on loopback."""
 
+import fnmatch
 import hashlib
 import json
 import os
@@ -8,6 +9,7 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import MagicMock
 
@@ -55,7 +57,12 @@ def shown(monkeypatch):
 
 
 def partial_files(hub):
-    return list(hub.cache.rglob("*.incomplete"))
+    return find_files(hub, "*.incomplete")
+
+
+def find_files(hub, pattern):
+    """Search the cache, also during a download. `Path.rglob` fails if one of its temporary folders vanishes."""
+    return [Path(folder, name) for folder, _, names in os.walk(hub.cache) for name in fnmatch.filter(names, pattern)]
 
 
 def is_sound(hub):
@@ -112,7 +119,7 @@ def test_a_download_ends_with_its_parent_and_is_resumed(sharded, stop, monkeypat
     )
     with subprocess.Popen([sys.executable, "-c", program], stderr=subprocess.PIPE, start_new_session=True) as parent:
         try:
-            until(lambda: any(sharded.cache.rglob("1.safetensors")))
+            until(lambda: find_files(sharded, "1.safetensors"))
             until(lambda: any(file.stat().st_size for file in partial_files(sharded)))
             (child,) = psutil.Process(parent.pid).children()
             os.killpg(parent.pid, signal.SIGINT) if stop == "Ctrl-C" else parent.kill()
