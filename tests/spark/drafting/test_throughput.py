@@ -4,6 +4,7 @@ from random import Random
 
 import pytest
 
+from dspark_spark.drafting.choice.gain_meter import UPDATE_STEPS, GainMeter
 from dspark_spark.drafting.choice.interference import estimate_slowdown
 from dspark_spark.drafting.choice.throughput import ModelQuality, StepLog, StepSample, estimate_speedup, summarize
 
@@ -69,6 +70,24 @@ def test_neither_a_busy_moment_nor_a_longer_context_counts_as_a_slowdown_by_the_
     remote += [step._replace(context_tokens=4000) for step in simulate(500, 0.3, works_ahead=True, slowness=2)]
     assert estimate_slowdown(log_of(remote), log_of(local)).value == pytest.approx(1.1, abs=0.03)
     assert estimate_slowdown(log_of(remote), StepLog()).value == 1
+
+
+@pytest.mark.parametrize("gets_new_trial", [False, True])
+def test_the_transfer_of_a_larger_model_does_not_count_against_the_default_one(gets_new_trial):
+    meter = GainMeter()
+
+    def record(steps):
+        for step in steps:
+            meter.record("far", step, StepLog())
+
+    usual = simulate(UPDATE_STEPS, 0.3, works_ahead=True)
+    record(usual)
+    if gets_new_trial:
+        meter.restart(meter.reading.model)
+    record(step._replace(step_s=step.step_s + 2) for step in usual)
+    meter.restart(meter.reading.model._replace(name="larger, and no better"))
+    record(usual)
+    assert meter.reading.over_default_model.value == pytest.approx(1, abs=0.02)
 
 
 def test_the_workload_is_that_of_the_latest_steps():

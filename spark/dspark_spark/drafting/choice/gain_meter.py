@@ -43,14 +43,13 @@ class GainMeter:
         self.reading = Reading()
         self._steps = StepLog()
         self._default_model_steps = StepLog()
+        self._has_reported_workload = False
         self._slowdown = interference.NO_SLOWDOWN
         self._announced_gain = 0.0
         self._announced_at_step = 0
 
     def restart(self, model: ModelQuality) -> None:
         """Begin a new measurement, in which the machine runs `model`."""
-        if self.reading.model == SAME_MODEL:
-            self._default_model_steps = self._steps
         self.reading = Reading(model)
         self._steps = StepLog()
         self._announced_gain = 0.0
@@ -59,6 +58,10 @@ class GainMeter:
     def record(self, name: str, sample: StepSample, local_steps: StepLog) -> None:
         """Record a step of the machine `name`, and renew the `reading` if that is due."""
         self._steps.append(sample)
+        # Only the steps up to the first workload are sure to precede the transfer of a larger model. That transfer
+        # takes the link and the guest's processor, and would make the default model look slow.
+        if self.reading.model == SAME_MODEL and not self._has_reported_workload:
+            self._default_model_steps.append(sample)
         if self._steps.count % UPDATE_STEPS:
             return
         if self._steps.count <= throughput.WINDOW_STEPS:  # later steps are too far from the baseline
@@ -76,6 +79,8 @@ class GainMeter:
             gain = round(over_local.value, 3)
             self._announce(name, gain)
         workload = throughput.summarize(self._steps)
+        if workload is not None:
+            self._has_reported_workload = True
         self.reading = Reading(model, workload, over_local, over_default_model, gain, self._steps.count)
 
     def _announce(self, name: str, gain: float) -> None:
