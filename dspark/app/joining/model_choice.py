@@ -43,7 +43,7 @@ TRIAL_STEPS = 192
 """The number of steps after which the larger model loses the benefit of the doubt, and has to be the faster one.
 
 The default model is usually measured for only 64 steps. The error of the comparison then stays too large for a loss
-of 10 % ever to become significant.
+of 5 % ever to become significant.
 """
 MAX_ADDED_REJECTION_RATE = 0.35
 """The rise of the rejection rate that is blamed on the larger model. A smaller one may be due to harder texts."""
