@@ -12,5 +12,6 @@ open port. A link comes about in three steps:
 On the host, `ports` opens and announces the ports, and `incoming` authenticates connections. A guest makes them in
 `dialing`.
 
-This package does the I/O for the protocol in `dspark_proto.join`. It does not know what the streams carry.
+This package does the I/O for the protocol in `dspark_proto.join`. It does not read what the streams carry, but `pacing`
+keeps file transfers from delaying drafts.
 """

@@ -17,9 +17,10 @@ from collections.abc import Callable, Mapping
 from typing import cast
 
 from dspark import __version__
+from dspark.pairing.pacing import TransferPacer
 from dspark_proto.buffers import Buffer
 from dspark_proto.join.fields import JoinError, Part
-from dspark_proto.join.messages import DATA_BYTES_MAX, Bye, Close, Credit, Data, Open
+from dspark_proto.join.messages import DATA_BYTES_MAX, PIECE, Bye, Close, Credit, Data, Open
 from dspark_proto.join.session import PING_S, STREAMS_MAX, ByeError, Session
 
 logger = logging.getLogger(__name__)
@@ -129,7 +130,7 @@ class Link:
                 if pipe.uncredited_bytes:
                     self._check_backlog()
             case Credit():
-                self._pipes[message.stream].on_credit()
+                self._pipes[message.stream].resume_sending()
             case Close():
                 self._pipes[message.stream].close()
                 self._limit_closed_pipes()
@@ -144,6 +145,12 @@ class Link:
                     )
             case Part():
                 self._on_message(message)
+            case None:  # the session has handled the frame, which may have been a PONG
+                self._update_pacing()
+
+    def _update_pacing(self) -> None:
+        for pipe in self._pipes.values():
+            pipe.update_pacing()
 
     def _check_backlog(self) -> None:
         if sum(pipe.uncredited_bytes for pipe in self._pipes.values()) > MAX_BACKLOG_BYTES:
@@ -170,6 +177,7 @@ class _Pipe(asyncio.BufferedProtocol):
         self._session = session
         self._stream = stream
         self._pipes = pipes
+        self._pacer = TransferPacer(session) if service == PIECE else None
         self._read_buffer = memoryview(bytearray(DATA_BYTES_MAX))
         self._transport: asyncio.Transport | None = None
         self._backlog = bytearray()
@@ -195,16 +203,28 @@ class _Pipe(asyncio.BufferedProtocol):
         if not self.is_open:
             self._transport.close()
 
+    @property
+    def _sendable_bytes(self) -> int:
+        credit_bytes = self._session.room(self._stream)
+        return min(credit_bytes, self._pacer.allowed_bytes) if self._pacer else credit_bytes
+
     def get_buffer(self, sizehint: int) -> memoryview:
-        return self._read_buffer[: self._session.room(self._stream)]
+        return self._read_buffer[: self._sendable_bytes]
 
     def buffer_updated(self, nbytes: int) -> None:
         self._session.send(self._stream, self._read_buffer[:nbytes])
-        if self._transport is not None and not self._session.room(self._stream):
+        if self._pacer:
+            self._pacer.record_sent(nbytes, time.monotonic())
+        if self._transport is not None and not self._sendable_bytes:
             self._transport.pause_reading()
 
-    def on_credit(self) -> None:
-        if self._transport is not None and self._session.room(self._stream):
+    def update_pacing(self) -> None:
+        if self._pacer and self.is_open:
+            self._pacer.update(time.monotonic())
+            self.resume_sending()
+
+    def resume_sending(self) -> None:
+        if self._transport is not None and self._sendable_bytes:
             self._transport.resume_reading()
 
     def on_data(self, payload: Buffer) -> None:

@@ -3,8 +3,10 @@
 import hashlib
 import random
 import socket
+import statistics
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
@@ -88,7 +90,8 @@ def test_a_failing_service_ends_that_link_and_the_next_one_is_told_everything_ag
 class Tap:
     """A relay that keeps what passes, and spoils the next long frame on demand."""
 
-    def __init__(self, to):
+    def __init__(self, to, bytes_per_s=None):
+        self.bytes_per_s = bytes_per_s
         self.seen, self.spoils, self.listener = bytearray(), None, socket.create_server(("127.0.0.1", 0))
         threading.Thread(target=self.accept, args=(to,), daemon=True).start()
 
@@ -106,22 +109,49 @@ class Tap:
                     data, self.spoils = self.spoils(data), None
                 self.seen += data
                 sink.sendall(data)
+                if self.bytes_per_s:
+                    time.sleep(len(data) / self.bytes_per_s)
             sink.shutdown(socket.SHUT_RDWR)
+
+
+def pair_through(tap, machines, host_services=None):
+    """Return a host and its guest, which echoes rounds and is connected through `tap`."""
+    first, joiner = machines.paired(host_services)
+    joiner.guest.close()
+    until(lambda: not first.guests[0].address)
+    known = machines.second.pairings()[0]
+    machines.second.update(known.model_copy(update={"reached": None}))
+    joiner = machines.join(place=HostAddress(*tap.listener.getsockname()), services={DRAFTS: echo})
+    joiner.next(Connected)
+    until(lambda: first.guests[0].address)
+    return first, joiner
+
+
+def test_rounds_do_not_queue_behind_a_transfer_on_a_slow_link(machines):
+    content = random.Random(1).randbytes(WINDOW_BYTES)
+    tap = Tap(machines.place, bytes_per_s=4e6)
+    bytes_per_round = []
+    with tap.listener, ThreadPoolExecutor() as pool:
+        first, joiner = pair_through(tap, machines, {PIECE: sender(content)})
+        with dial(first) as rounds:
+            assert says_back(rounds)
+            transfer = pool.submit(read_all, joiner.guest.open(PIECE))
+            until(lambda: len(tap.seen) > len(content) // 8)
+            while not bytes_per_round or len(tap.seen) < len(content):
+                relayed_bytes = len(tap.seen)
+                assert says_back(rounds)
+                bytes_per_round.append(len(tap.seen) - relayed_bytes)
+            assert transfer.result() == content
+    assert statistics.median(bytes_per_round) < len(content) // 2
 
 
 @pytest.mark.parametrize(
     "spoils", [lambda data: data[:400] + bytes([data[400] ^ 1]) + data[401:], lambda data: b""], ids=["bit", "frame"]
 )
 def test_a_relay_reads_nothing_and_a_changed_bit_or_a_removed_frame_ends_the_link(machines, spoils):
-    first, joiner = machines.paired()
-    joiner.guest.close()
-    until(lambda: not first.guests[0].address)
-    known = machines.second.pairings()[0]
-    machines.second.update(known.model_copy(update={"reached": None}))
     tap = Tap(machines.place)
     with tap.listener:
-        joiner = machines.join(place=HostAddress(*tap.listener.getsockname()), services={DRAFTS: echo})
-        joiner.next(Connected)
+        first, joiner = pair_through(tap, machines)
         with dial(first) as rounds:
             assert says_back(rounds, b"a user's text" * 50)
             assert len(tap.seen) > 1300

@@ -99,6 +99,8 @@ class Session:
     ) -> None:
         self.peer: Hello | None = None
         self.round_trip_s: float | None = None
+        self.last_answered_ping = 0
+        """The number in the latest PONG. The peer has received every frame before the PING of that number."""
         self._send = send
         self._services = tuple(services)
         self._is_host = is_host
@@ -107,7 +109,8 @@ class Session:
         """The least id that has not been used, of this end (True) and of the peer. The host's are odd."""
         self._heard_s = now_s
         self._pinged_s = now_s - PING_S
-        self._ping = 0
+        self._pings_sent = 0
+        self._timed_ping = 0
         self._is_answered = True
         self._frames_sent = self._frames_received = 0
         self.tell(Hello(version=VERSION, services=self._services, release=release, allowed=allowed))
@@ -171,10 +174,15 @@ class Session:
         if self.peer is not None and now_s - self._pinged_s >= PING_S:
             # Ping even if the last PING is unanswered. The peer's PONG may be queued after its bulk data, and meanwhile
             # only our PINGs tell it that this end is alive.
-            self._ping = self._ping + 1
             self._pinged_s = now_s
             self._is_answered = False
-            self.tell(Ping(number=self._ping))
+            self._timed_ping = self.send_ping()
+
+    def send_ping(self) -> int:
+        """Send a PING, and return its number."""
+        self._pings_sent += 1
+        self.tell(Ping(number=self._pings_sent))
+        return self._pings_sent
 
     def open(self, service: str, digest: bytes | None = None, offset: int = 0) -> int | None:
         """The new stream's id. None if the peer has no such service, or too many are open."""
@@ -217,7 +225,8 @@ class Session:
         return message
 
     def _answered(self, message: Pong, now_s: float) -> None:
-        if message.number == self._ping and not self._is_answered:
+        self.last_answered_ping = message.number
+        if message.number == self._timed_ping and not self._is_answered:
             self.round_trip_s = now_s - self._pinged_s
             self._is_answered = True
 
