@@ -472,17 +472,18 @@ def test_text_under_the_key_of_a_file_counts_as_text(server, value):
 
 def test_text_is_served_while_images_wait_and_a_client_that_leaves_ends_the_work(server):
     body = {"messages": [user(image("chat/completions"), image("chat/completions", TALL))]}
+    client_count = 40  # more than asyncio has threads
+    open_requests = server.server.server_state.tasks
 
     ENCODER.may_work.clear()
     try:
         with ExitStack() as clients:
-            for _ in range(40):  # more than asyncio has threads
+            for _ in range(client_count):
                 client = clients.enter_context(closing(http.client.HTTPConnection(server.url.removeprefix("http://"))))
                 client.request("POST", "/v1/chat/completions", json.dumps(body), {"content-type": "application/json"})
-            assert wait_until(lambda: ENCODER.files)
+            assert wait_until(lambda: ENCODER.files and len(open_requests) == client_count)
             assert ask(server, "chat/completions", user("hi")).status_code == 200
-        # By the end of a further request, the server has seen the others leave.
-        assert ask(server, "chat/completions", user("hi")).status_code == 200
+        assert wait_until(lambda: not open_requests)
     finally:
         ENCODER.may_work.set()
     assert ask(server, "messages", user(image("messages", TALL))).status_code == 200
