@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+import tempfile
 from pathlib import Path
 
 from tests.support.processes import ROOT
@@ -67,7 +68,7 @@ def _archive(image, folder, names):
     subprocess.run(["cpio", "--quiet", "-o", "-H", "newc"], input=listed, stdout=image, cwd=folder, check=True)
 
 
-def _write_image(folder, job, extra):
+def _write_image(folder, run_folder, job, extra):
     release = next((folder / "kernel/lib/modules").iterdir()).name
     loading = _output("modprobe", "-d", folder / "kernel", "-S", release, "--show-depends", "-a", *MODULES)
     modules = list(dict.fromkeys(re.findall(r"^insmod (\S+)", loading, re.MULTILINE)))
@@ -81,22 +82,28 @@ def _write_image(folder, job, extra):
         _with_parents_and_links(file, found)
     own = {"init": Path(__file__).with_name("init.sh").read_text(), "job.sh": job, "modules.order": "\n".join(modules)}
     for name, text in own.items():
-        (folder / name).write_text(text + "\n")
-        (folder / name).chmod(0o755)
-    with (folder / "image").open("wb") as image:
+        (run_folder / name).write_text(text + "\n")
+        (run_folder / name).chmod(0o755)
+    with (run_folder / "image").open("wb") as image:
         _archive(image, "/", dict.fromkeys(f".{real}" for real, _ in found.values() if os.path.lexists(real)))
-        _archive(image, folder, own)
+        _archive(image, run_folder, own)
     return release
 
 
 def boot(folder, job, extra=()):
     """Run a shell script in the guest, and give its status. `folder` is install.sh's; `extra` are further folders."""
-    release = _write_image(folder, job, extra)
+    # Runs at the same time share `folder`, and must not boot each other's job.
+    with tempfile.TemporaryDirectory(dir=folder) as run_folder:
+        release = _write_image(folder, Path(run_folder), job, extra)
+        return _run_qemu(folder / f"kernel/boot/vmlinuz-{release}", Path(run_folder, "image"))
+
+
+def _run_qemu(kernel, image):
     # For speed: emulated `rep movsb` goes byte by byte, and random addresses make QEMU translate each process anew.
     command = "qemu-system-x86_64 -accel tcg -cpu max,erms=off,fsrm=off -smp 1 -m 3G -icount shift=0,sleep=off"
     command += " -rtc clock=vm -nodefaults -nic none -display none -serial stdio -no-reboot"
     options = "console=ttyS0 loglevel=3 panic=-1 mitigations=off init_on_alloc=0 norandmaps"
-    files = ["-kernel", folder / f"kernel/boot/vmlinuz-{release}", "-initrd", folder / "image", "-append", options]
+    files = ["-kernel", kernel, "-initrd", image, "-append", options]
     status = 125
     with subprocess.Popen([*command.split(), *files], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as guest:
         for raw in guest.stdout:
@@ -104,5 +111,4 @@ def boot(folder, job, extra=()):
             print(line, flush=True)
             if line.startswith(STATUS):
                 status = int(line.removeprefix(STATUS))
-    (folder / "image").unlink()
     return status
