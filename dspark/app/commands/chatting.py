@@ -189,10 +189,7 @@ def run(
         if not is_interactive:
             arguments.append("--single-answer")
         server = children.private_server(
-            arguments,
-            shows_progress=shows_progress,
-            verbose=verbose,
-            meanwhile=lambda: import_module("dspark.app.chat.session"),
+            arguments, shows_progress=shows_progress, verbose=verbose, meanwhile=_import_chat
         )
         try:
             access = context.with_resource(server)
@@ -220,6 +217,12 @@ def run(
         names_model=names_model,
     )
     raise typer.Exit(session.run(options))
+
+
+def _import_chat() -> None:
+    """Import what the chat needs before its first question, so that this overlaps with the server's start."""
+    import_module("dspark.app.chat.session")
+    import_module("dspark.hub.model_names")
 
 
 def _explain_choice_of_model(model: str | None, resumed: SavedChat | None) -> None:
