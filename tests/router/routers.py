@@ -1,23 +1,42 @@
-"""Runs routers for tests, always in a network namespace that has nothing but loopback."""
+"""Runs routers for tests, always in a network namespace that has nothing but loopback.
 
+The environment variable DSPARK_TEST_HAPROXY chooses another HAProxy than the installed one, by the path of its program.
+"""
+
+import os
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
 
 import httpx
 import pytest
 
 from dspark.app.router import program
+from dspark.app.router.settings import DEFAULT_SETTINGS
 from dspark.errors import UserError
 from dspark.lab.two_hosts import Machine
+
+
+@contextmanager
+def chosen_haproxy():
+    """Put the HAProxy that DSPARK_TEST_HAPROXY names first on the PATH for the block."""
+    with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
+        if chosen := os.environ.get("DSPARK_TEST_HAPROXY"):
+            assert os.access(chosen, os.X_OK), f"DSPARK_TEST_HAPROXY: {chosen} is no program"
+            Path(folder, "haproxy").symlink_to(Path(chosen).absolute())
+            patch.setenv("PATH", folder, prepend=os.pathsep)
+        yield
 
 
 @contextmanager
 def private_network():
     """Move this thread, and the threads and processes that it starts, into a new namespace for the block."""
     with ExitStack() as stack:
+        stack.enter_context(chosen_haproxy())
         try:
             program.find()
             machine = Machine("127.0.0.1", stack)
@@ -33,16 +52,17 @@ def free_port():
         return listener.getsockname()[1]
 
 
-def haproxy_command(folder, port, urls):
-    return [sys.executable, "-m", *program.arguments(str(folder), "127.0.0.1", port, dict(enumerate(urls)))]
+def haproxy_command(folder, port, urls, settings=DEFAULT_SETTINGS):
+    arguments = program.arguments(str(folder), "127.0.0.1", port, dict(enumerate(urls)), settings=settings)
+    return [sys.executable, "-m", *arguments]
 
 
 @contextmanager
-def running_router(command, port, ready_route="/health", host="127.0.0.1"):
+def running_router(command, port, ready_route="/health", host="127.0.0.1", stdout=None):
     """Run a router's command, and yield its URL once `ready_route` answers."""
     url = f"http://{host}:{port}"
     deadline = time.monotonic() + 30
-    with subprocess.Popen(command) as router, httpx.Client(trust_env=False) as client:
+    with subprocess.Popen(command, stdout=stdout) as router, httpx.Client(trust_env=False) as client:
         try:
             while True:
                 assert router.poll() is None, "the router has ended"

@@ -3,83 +3,19 @@
 import json
 import stat
 import sys
-import threading
 from collections import Counter
-from contextlib import ExitStack, suppress
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from contextlib import ExitStack
 
 import httpx
 import pytest
 
-from dspark.app.router import config, control, program
+from dspark.app.router import config, program
 from dspark.errors import UserError
 from tests.launcher.conftest import until
-from tests.router.routers import free_port, haproxy_command, private_network, running_router
+from tests.router.fleet import CHAT, SYSTEM, Fleet, chat, turns
+from tests.router.routers import free_port, running_router
 
 pytestmark = pytest.mark.system
-
-SYSTEM = {"role": "system", "content": "You are a careful assistant. " * 200}
-CHAT = "/v1/chat/completions"
-
-
-class Replica(BaseHTTPRequestHandler):
-    """Answers with its number in a header. The body of a request with `X-Hold` waits for the test."""
-
-    def do_GET(self):
-        self.answer(200)
-
-    def do_POST(self):
-        self.server.received = (self.headers, self.rfile.read(int(self.headers["Content-Length"])))
-        if self.server.status is not None:  # otherwise it dies before its first byte
-            self.answer(self.server.status)
-
-    def answer(self, status):
-        with suppress(OSError):
-            self.send_response(status)
-            self.send_header("X-Replica", self.server.number)
-            self.send_header("Content-Length", 2)
-            self.end_headers()
-            if "X-Hold" in self.headers:
-                self.server.released.wait()
-            self.wfile.write(b"ok")
-
-    def log_message(self, *_):
-        pass
-
-
-class Fleet:
-    """Three replicas, of which the router starts with the first two."""
-
-    def __init__(self, folder, stack):
-        self.folder = folder
-        self.stack = stack
-        self.machine = stack.enter_context(private_network())
-        self.released = threading.Event()
-        self.replicas = [self.start_replica(number) for number in range(3)]
-        self.urls = [f"http://127.0.0.1:{replica.server_port}" for replica in self.replicas]
-        port = free_port()
-        self.url = stack.enter_context(running_router(haproxy_command(folder, port, self.urls[:2]), port))
-        self.client = stack.enter_context(httpx.Client(base_url=self.url, timeout=60, trust_env=False))
-        stack.callback(self.released.set)
-
-    def start_replica(self, number):
-        replica = self.stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Replica))
-        replica.number = number
-        replica.status = 200
-        replica.released = self.released
-        threading.Thread(target=replica.serve_forever, args=(0.01,), daemon=True).start()
-        self.stack.callback(replica.shutdown)
-        return replica
-
-    def route(self, path, body, headers=None):
-        content = json.dumps(body).replace("/", "\\/")  # with all the escapes that clients use
-        return int(self.client.post(path, content=content, headers=headers).raise_for_status().headers["X-Replica"])
-
-    def hold(self, body):
-        return self.stack.enter_context(self.client.stream("POST", CHAT, json=body, headers={"X-Hold": "1"}))
-
-    def use(self, *numbers):
-        return control.set_replicas(str(self.folder), [(number, self.urls[number]) for number in numbers])
 
 
 @pytest.fixture
@@ -88,15 +24,6 @@ def fleet(tmp_path):
     folder.mkdir()
     with ExitStack() as stack:
         yield Fleet(folder, stack)
-
-
-def turns(opening, turn):
-    later = [{"role": "assistant", "content": "An answer."}, {"role": "user", "content": "Go on."}]
-    return [{"content": opening, "role": "user"}, *later * turn]
-
-
-def chat(question, turn):
-    return CHAT, {"messages": [SYSTEM, *turns(question, turn)]}
 
 
 def anthropic_agent(question, turn):
@@ -121,26 +48,42 @@ def large_image(question, turn):
     return chat([image, {"type": "text", "text": "What is this?"}], turn)
 
 
-def test_conversations_are_spread_evenly_and_stay_on_their_replicas(fleet):
-    for request in (chat, anthropic_agent, responses, responses_agent, large_image):
-        # With an odd number of conversations, round robin would move each of them at every turn.
-        questions = [f'{request.__name__} {number}: is "é" 😀 or 字/C:\\users?\n' for number in range(5)]
-        first, *later = ([fleet.route(*request(question, turn)) for question in questions] for turn in range(4))
-        assert sorted(Counter(first).values()) == [2, 3], request.__name__
-        assert later == [first] * 3, request.__name__
+def after_many_tools(question, turn):
+    tools = [{"name": f"tool{number}", "description": "It does a thing. " * 60} for number in range(150)]
+    return CHAT, {"tools": tools} | chat(question, turn)[1]
+
+
+def route_beside(fleet, busy_number, *request):
+    with fleet.busy(busy_number):
+        number = fleet.route(*request)
+    until(lambda: not any(seat["open_requests"] for seat in fleet.use(0, 1)), 20)
+    return number
+
+
+@pytest.mark.parametrize(
+    "kinds", [(chat, anthropic_agent, responses, responses_agent), (large_image, after_many_tools)]
+)
+def test_conversations_begin_on_the_idle_replica_and_stay_there(fleet, kinds):
+    for request in kinds:
+        questions = [f'{request.__name__} {number}: is "é" 😀 or 字/C:\\users?\n' for number in range(2)]
+        for turn in range(3):
+            for home, question in enumerate(questions):
+                busy_number = home if turn else 1 - home
+                assert route_beside(fleet, busy_number, *request(question, turn)) == home, (request.__name__, turn)
 
 
 def test_equal_openings_of_different_keys_are_different_conversations(fleet):
-    keys = [{"Authorization": "Bearer a"}, {"Authorization": "Bearer b"}, {"x-api-key": "c"}]
-    first, second = ([fleet.route(*chat("Hi", turn), key) for key in keys] for turn in range(2))
-    assert set(first) == {0, 1}
-    assert second == first
+    homes = [({"Authorization": "Bearer a"}, 0), ({"Authorization": "Bearer b"}, 1), ({"x-api-key": "c"}, 0)]
+    for key, home in homes:
+        assert route_beside(fleet, 1 - home, *chat("Hi", 0), key) == home
+    for key, home in homes:
+        assert route_beside(fleet, home, *chat("Hi", 1), key) == home
 
 
 def test_a_session_header_keeps_plain_completions_together(fleet):
-    body = {"prompt": "a"}
-    assert len({fleet.route("/v1/completions", body) for _ in range(4)}) == 2
-    assert len({fleet.route("/v1/completions", body, {"X-Session-Id": "mine"}) for _ in range(4)}) == 1
+    request = ("/v1/completions", {"prompt": "a"})
+    assert [route_beside(fleet, busy, *request) for busy in (0, 1)] == [1, 0]
+    assert [route_beside(fleet, busy, *request, {"X-Session-Id": "mine"}) for busy in (0, 1)] == [1, 1]
 
 
 @pytest.mark.parametrize(("turn", "max_share"), [(0, 10), (1, 14)], ids=["first turns", "few-shot examples"])
@@ -168,6 +111,25 @@ def test_a_request_without_a_byte_of_its_answer_moves_to_another_replica(fleet, 
         faulty.shutdown()
         faulty.server_close()
     assert fleet.route(*chat("Hi", 1)) == 1 - faulty.number
+
+
+def test_a_deadly_request_ends_only_two_replicas(fleet):
+    fleet.use_all()
+    for replica in fleet.replicas:
+        replica.status = None
+    answer = httpx.post(fleet.url + CHAT, json=chat("Hi", 1)[1], trust_env=False)
+    assert (answer.status_code, answer.json()["error"]["code"]) == (502, "replica_lost")
+    assert sum(replica.posts for replica in fleet.replicas) == 2
+
+
+def test_refused_connections_do_not_use_up_the_one_resend(fleet):
+    fleet.use_all()
+    fleet.replicas[0].status = None
+    with fleet.busy(3):
+        for replica in fleet.replicas[1:3]:
+            replica.shutdown()
+            replica.server_close()
+        assert fleet.route(*chat("Hi", 0)) == 3
 
 
 def test_without_a_replica_the_error_is_json(fleet):

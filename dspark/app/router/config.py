@@ -4,25 +4,51 @@
 - Its later turns follow it there, because that replica has its KV entries in the prefix cache.
 - A conversation moves only if its replica is gone, or has far more than its share of the open requests.
 
-The APIs carry no conversation id. So a conversation is recognised by what every turn repeats: the API key, and the text
-of the user messages before the first answer. Confusing two conversations can cost a cache miss, and nothing else.
+A request passes HAProxy twice, because a backend has only one count for all kinds of retries:
+
+    endpoint -> requests ----------> private -> replicas
+             -> streams -> relay -->
+
+`replicas` tries several replicas while none has begun the work. `requests` resends a request only once after its
+replica has died, since the request may be what killed it. The relay does the same for streams, by its own rules.
 """
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterator, Mapping, Sequence
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from dspark.app.router import limits
+from dspark.app.router.conversations import conversation_rules
+from dspark.app.router.rules import error_reply, set_variable
+from dspark.app.router.settings import RouterSettings
 
 BACKEND = "replicas"
 SEATS = 256
 """The largest number of replicas behind one router."""
 CONTROL_SOCKET = "router.sock"
-"""The name of the control socket, in the router's working directory."""
+"""The name of the control socket. Like the following files, it is in the router's working directory."""
+PROCESS_SOCKET = "router-{pid}.sock"
+"""A control socket that reaches one process, also while two share the other sockets in a takeover."""
+REPLICAS_SOCKET = "replicas.sock"
+"""The socket of the private frontend, which routes a request to a replica and changes nothing in it."""
+RESEND_SOCKET = "resend.sock"
+"""The same after a delay of `RESEND_DELAY_MS`. A dying replica closes its connections a moment before its port."""
+RESEND_DELAY_MS = 100
+CERTIFICATE_LINK = "router-tls.pem"
+KEY_LINK = f"{CERTIFICATE_LINK}.key"
+"""HAProxy finds a separate key only under this name."""
+RELAY_HEADER = "x-dspark-relay"
+"""Marks the relay's requests. No header that begins like this passes the endpoint, in either direction."""
+JOURNAL_HEADER = f"{RELAY_HEADER}-journal-bytes"
+SEAT_HEADER = f"{RELAY_HEADER}-seat"
+"""In an answer of the private frontend, the `seat_name` of the replica that gave it."""
+STREAMING_PATHS = ("/v1/chat/completions", "/v1/completions", "/v1/messages", "/v1/responses", "/infill")
+RETIRING_ACL_ID = 1000
+"""The ACL to which the control socket adds the value 1 to end keep-alive."""
 BUFFER_BYTES = 1 << 20
-"""How much of a request the router holds. It looks no further for the opening, and cannot resend a longer request."""
-OPENING_MESSAGES = 6
-OPENING_PARTS = 6
-"""The router reads this many content parts in each of the first `OPENING_MESSAGES` messages."""
+"""How much of a request the router holds. It cannot resend a longer one."""
 OVERLOAD_PERCENT = 125
 OVERLOAD_MARGIN_REQUESTS = 2
 """A replica is overloaded above `OVERLOAD_PERCENT` of the average number of open requests, plus this margin."""
@@ -30,9 +56,11 @@ OVERLOAD_MARGIN_REQUESTS = 2
 _TEMPLATE = """\
 global
     stats socket unix@{control_socket} mode 600 level admin
+    stats socket unix@{process_socket} mode 600 level admin expose-fd listeners
     # A second router on this port must fail, and not silently take half of the clients.
     noreuseport
-    maxconn 4096
+    # Well above the endpoint's limit, so that clients cannot starve the private frontend.
+    maxconn {all_connections}
     no strict-limits
     nbthread 1
     # Even a free seat has a timer for its health check. In step, they wake the router far less often.
@@ -42,26 +70,23 @@ global
 defaults
     mode http
     timeout connect 3s
-    timeout http-request 60s
+    timeout http-request {request_timeout_s}s
     # As long as a replica keeps an idle connection, which is longer than common clients do.
     timeout http-keep-alive 620s
     timeout client 620s
     # An answer that is not streamed is silent until its end. Health checks notice a replica that hangs.
     timeout server 24h
-    timeout check 8s
     # A client that leaves cancels its request.
     option abortonclose
     option http-no-delay
-    option http-buffer-request
-    retries 3
-    retry-on conn-failure empty-response 503
     option redispatch 1
-    http-error status 502 {lost_reply}
-    http-error status 503 {unavailable_reply} hdr Retry-After 1
+{error_rules}
 
 frontend endpoint
     bind {bind}
-    default_backend {backend}
+    # A connection on which nothing was sent is closed without an error.
+    option http-ignore-probes
+    http-request del-header {relay_header} -m beg
     # Replicas limit requests by the client's address, so a remote client must not choose it.
     acl is_local src 127.0.0.0/8 ::1
     http-request set-header X-Forwarded-For %[src] if !is_local
@@ -71,14 +96,74 @@ frontend endpoint
     http-request del-header x-forwarded- -m beg if is_local names_this_port !names_loopback
     http-request del-header forwarded if is_local names_this_port !names_loopback
     http-request del-header x-real-ip if is_local names_this_port !names_loopback
+    http-response set-var(txn.seat) res.hdr({seat_header})
+    http-response del-header {relay_header} -m beg
+    acl is_retiring int(1) -u {retiring_acl_id} -m int 0
+    http-after-response set-header Connection close if is_retiring
+{endpoint_rules}
+    default_backend requests
+
+backend requests
+    balance first
+    retries 1
+    retry-on conn-failure empty-response 502
+    server send unix@{replicas_socket}
+    server resend unix@{resend_socket}
+
+frontend private
+    bind unix@{replicas_socket} mode 600
+    bind unix@{resend_socket} mode 600 name resend
+    tcp-request inspect-delay {resend_delay_ms}ms
+    tcp-request content accept if !{{ so_name -m str resend }} || WAIT_END
+    option http-buffer-request
+    default_backend {backend}
 
 backend {backend}
     balance leastconn
     stick-table type integer size 200k expire 24h
+    retries 3
+    retry-on conn-failure 503
+    http-request disable-l7-retry if {{ req.fhdr({relay_header}) -m found }}
+    http-response set-header {seat_header} %s
     option httpchk GET /health
+    # Two failed checks take a frozen replica out within 13 s. Its streams stay, since it may only be draining.
+    timeout check 6s
     default-server check inter 500ms fall 2 rise 1 observe layer4 error-limit 1 on-error mark-down
-{rules}
+{replica_rules}
+
 """
+
+_STREAMS = """
+backend streams
+    # The second server gets a request only after the relay has failed it.
+    balance first
+    retries 1
+    retry-on conn-failure empty-response
+    option httpchk GET /health
+    # Marking the relay down cuts its streams, so a busy one has this long to answer, twice.
+    timeout check 4s
+    server relay unix@{relay_socket} check inter 500ms fall 2 rise 1 on-marked-down shutdown-sessions
+    server bypass unix@{replicas_socket}
+"""
+
+_METRICS = """
+frontend metrics
+    bind {bind}
+    maxconn 16
+    option httpclose
+    timeout http-request 5s
+    timeout client 10s
+    http-request return {not_found} if !{{ path /metrics }}
+    # Free seats are in maintenance.
+    http-request set-query no-maint&%[query]
+    http-request use-service prometheus-exporter
+"""
+
+_LOG_FORMAT = (
+    "time=%[date,utime(%Y-%m-%dT%H:%M:%SZ)] client=%ci method=%HM path=%{+Q}HPO status=%ST bytes=%B headers_ms=%Tr "
+    "total_ms=%Ta via=%b/%s seat=%[var(txn.seat),field(2,t),add(-1)] resent=%rc end=%ts"
+)
+"""The query is left out, since it may hold a key. HAProxy escapes the bytes of a path that are not printable ASCII."""
 
 _RESOLVERS = """
 resolvers dns
@@ -94,99 +179,117 @@ resolvers dns
 """
 
 
+@dataclass(frozen=True)
+class Process:
+    """What the configuration must know of the HAProxy process that will read it."""
+
+    pid: int
+    version: tuple[int, int]
+    max_connections: int
+
+
 def seat_name(seat: int) -> str:
     """Return the name of a seat's server. Seats count from 0, and HAProxy's server ids from 1."""
     return f"seat{seat + 1}"
 
 
-def render(host: str, port: int, replicas: Mapping[int, str], dns_names: Sequence[str] = ()) -> str:
+def render(
+    host: str,
+    port: int,
+    replicas: Mapping[int, str],
+    dns_names: Sequence[str],
+    settings: RouterSettings,
+    process: Process,
+) -> str:
     """Return the configuration of a router on `host` and `port`. `replicas` has the HOST:PORT in each taken seat.
 
     With `dns_names`, each a NAME:PORT, the router instead finds its replicas itself: one at each address of a name.
     """
     servers = _discovered_servers(dns_names, "ipv6" if ":" in host else "ipv4") if dns_names else _servers(replicas)
-    rules = [*_conversation_rules(), *_overload_rules(), *_metrics_rules(), *_affinity_rules(), *servers]
-    template = _TEMPLATE + _RESOLVERS if dns_names else _TEMPLATE
-    return template.format(
+    replica_rules = [
+        *_lost_host_rules(),
+        *conversation_rules(JOURNAL_HEADER),
+        *_overload_rules(),
+        *_metrics_rules(),
+        *_affinity_rules(),
+        *servers,
+    ]
+    # The limits count connections, so a connection must not carry many requests at once, as it does with HTTP/2.
+    tls = f" ssl crt {CERTIFICATE_LINK} ssl-min-ver TLSv1.2 alpn http/1.1" if settings.tls_certificate else ""
+    text = _TEMPLATE.format(
         control_socket=CONTROL_SOCKET,
+        process_socket=PROCESS_SOCKET.format(pid=process.pid),
+        replicas_socket=REPLICAS_SOCKET,
+        resend_socket=RESEND_SOCKET,
+        resend_delay_ms=RESEND_DELAY_MS,
+        all_connections=3 * process.max_connections,
         buffer_bytes=BUFFER_BYTES,
-        bind=f"{host}:{port} v6only" if ":" in host else f"{host}:{port}",  # as a single server binds it
+        request_timeout_s=limits.REQUEST_TIMEOUT_S,
+        bind=_address(host, port) + tls,
         port=port,
         backend=BACKEND,
-        lost_reply=_error_reply("replica_lost", "the replica was lost before it answered; send the request again"),
-        unavailable_reply=_error_reply("no_replica", "no replica is ready; try again later, or see `dspark status`"),
-        rules="\n".join(f"    {rule}" for rule in rules),
+        relay_header=RELAY_HEADER,
+        seat_header=SEAT_HEADER,
+        retiring_acl_id=RETIRING_ACL_ID,
+        error_rules=_indent(limits.error_rules(process.version)),
+        endpoint_rules=_indent(_endpoint_rules(settings, process.max_connections)),
+        replica_rules=_indent(replica_rules),
     )
+    text += limits.COUNTER_SECTIONS
+    if settings.relay_socket:
+        text += _STREAMS.format(relay_socket=settings.relay_socket, replicas_socket=REPLICAS_SOCKET)
+    if settings.metrics_port:
+        not_found = error_reply(404, "not_found", "this port serves only /metrics")
+        text += _METRICS.format(bind=_address(host, settings.metrics_port), not_found=not_found)
+    return text + _RESOLVERS if dns_names else text
 
 
-def _error_reply(code: str, message: str) -> str:
-    """Return the arguments of an error reply, in a form that OpenAI's and Anthropic's clients both read."""
-    body = {"type": "error", "error": {"type": "api_error", "code": code, "param": None, "message": message}}
-    return f"content-type application/json string '{json.dumps(body)}'"
+def _address(host: str, port: int) -> str:
+    return f"{host}:{port} v6only" if ":" in host else f"{host}:{port}"  # as a single server binds it
 
 
-def _set(variable: str, expression: str, condition: str = "") -> str:
-    """Return a rule that sets a variable of the request. An expression without a result leaves it as it is."""
-    rule = f"http-request set-var(txn.{variable}) {expression}"
-    return f"{rule} if {condition}" if condition else rule
+def _indent(rules: Iterable[str]) -> str:
+    return "\n".join(f"    {rule}" for rule in rules)
 
 
-def _json_field(path: str) -> str:
-    """Return the expression for a field of the body. Only a string, a number or a boolean gives a result."""
-    return f"var(txn.body),json_query('$.{path}')"
+def _endpoint_rules(settings: RouterSettings, max_connections: int) -> Iterator[str]:
+    """Yield the rules that admit a client's request, and choose its way to the replicas."""
+    if settings.access_log:
+        yield "log stdout len 2048 format raw local0"
+        yield f"log-format '{_LOG_FORMAT}'"
+    yield from limits.connection_rules(max_connections)
+    if settings.tls_certificate:
+        yield "http-request set-header X-Forwarded-Proto https"
+    yield from limits.body_rules(BUFFER_BYTES)
+    # A router that stops has closed its private frontend.
+    yield f"use_backend {BACKEND} if {{ stopping }} || is_partial !is_awaited"
+    if settings.relay_socket:
+        yield f"acl can_stream path {' '.join(STREAMING_PATHS)}"
+        # Searching is far cheaper than parsing. A nested field of that name only costs the way through the relay.
+        yield """acl may_stream req.body -m reg '"stream"[[:space:]]*:[[:space:]]*true'"""
+        yield "acl may_stream req.hdr(content-encoding) -m found"
+        yield "acl may_stream var(txn.is_partial) -m bool"
+        yield "use_backend streams if METH_POST can_stream { srv_is_up(streams/relay) } may_stream"
+    yield f"use_backend {BACKEND} if is_partial"  # it could not be resent anyway
 
 
-def _add_to_conversation(expression: str, condition: str) -> str:
-    return _set("conversation", f"{expression},crc32,xor(txn.conversation),crc32", condition)
-
-
-def _conversation_rules() -> Iterator[str]:
-    """Yield the rules that compute the conversation's hash, and notice whether the request is a later turn."""
-    yield "acl has_messages path_end /chat/completions /messages"
-    yield "acl has_input path_end /responses"
-    yield "acl is_later_turn var(txn.is_later_turn) -m bool"
-    yield "acl has_conversation var(txn.conversation) -m int gt 0"
-    yield _set("conversation", "int(0)")
-    # HAProxy cannot decode the escapes \uXXXX and \/. Any other escape in their place is as good for a hash.
-    yield _set("body", r"""'req.body,regsub("\x5c[u/]","\x5ct",g)'""", "has_messages || has_input")
-    yield _add_to_conversation(_json_field("input"), "has_input")  # a first turn may be a bare string
-    for field in ("messages", "input"):
-        for index in range(OPENING_MESSAGES):
-            yield from _message_rules(f"{field}[{index}]", f"has_{field} !is_later_turn")
-    yield "http-request unset-var(txn.body)"
-
-    # A large image hides the rest of the body, so that request may well be a later turn.
-    yield f"acl exceeds_buffer req.hdr_val(content-length) gt {BUFFER_BYTES}"
-    yield _set("is_later_turn", "bool(true)", "exceeds_buffer")
-    yield _add_to_conversation("req.body,bytes(0,65536)", "exceeds_buffer !has_conversation")
-
-    yield "acl names_session req.fhdr(x-session-id) -m found"
-    yield _set("conversation", "req.fhdr(x-session-id),crc32", "names_session")
-    yield _set("is_later_turn", "bool(true)", "names_session")
-    for header in ("authorization", "x-api-key"):
-        yield _add_to_conversation(f"req.fhdr({header})", "has_conversation")
-
-
-def _message_rules(message: str, is_opening: str) -> Iterator[str]:
-    """Yield the rules for one message. They read only its text, since clients move markers such as `cache_control`."""
-    yield _set("kind", "str(none)")
-    yield _set("kind", _json_field(f"{message}.role"), is_opening)
-    # In the Responses API, the model's reasoning and calls have a type instead of a role.
-    yield _set("kind", _json_field(f"{message}.type"), f"{is_opening} has_input {{ var(txn.kind) -m str none }}")
-    yield _set("is_later_turn", "bool(true)", "{ var(txn.kind) -m reg ^(assistant|reasoning|.*_call)$ }")
-    is_user = "{ var(txn.kind) -m str user }"
-    yield _add_to_conversation(_json_field(f"{message}.content"), is_user)
-    for part in range(OPENING_PARTS):
-        yield _add_to_conversation(_json_field(f"{message}.content[{part}].text"), is_user)
+def _lost_host_rules() -> Iterator[str]:
+    """Yield the rules that end the connections to a host without power, which sends no reset."""
+    yield "option srvtcpka"
+    if sys.platform == "linux":  # elsewhere, HAProxy lacks some of these keywords
+        yield "srvtcpka-idle 5s"
+        yield "srvtcpka-intvl 2s"
+        yield "srvtcpka-cnt 5"
+        yield "default-server tcp-ut 15s"  # the kernel sends no probes while it has unacknowledged data
 
 
 def _overload_rules() -> Iterator[str]:
     """Yield the rules that notice an overloaded replica, such as the one that got a popular few-shot prompt."""
-    yield _set("server_id", "var(txn.conversation),table_server_id", "is_later_turn")
+    yield set_variable("server_id", "var(txn.conversation),table_server_id", "is_later_turn")
     for seat in range(SEATS):  # HAProxy before 2.9 cannot look a server up by a variable
-        yield _set("load", f"srv_conn({seat_name(seat)})", f"{{ var(txn.server_id) -m int {seat + 1} }}")
-    yield _set("replicas", "nbsrv")
-    yield _set(
+        yield set_variable("load", f"srv_conn({seat_name(seat)})", f"{{ var(txn.server_id) -m int {seat + 1} }}")
+    yield set_variable("replicas", "nbsrv")
+    yield set_variable(
         "max_load", f"be_conn,mul({OVERLOAD_PERCENT}),div(txn.replicas),div(100),add({OVERLOAD_MARGIN_REQUESTS})"
     )
     yield "acl is_overloaded var(txn.load),sub(txn.max_load) -m int ge 0"
@@ -197,16 +300,18 @@ def _metrics_rules() -> Iterator[str]:
     yield "acl is_metrics path /metrics /metrics/"
     for seat in range(SEATS):
         is_meant = f"is_metrics {{ url_param(replica) -m str {seat} }} {{ srv_is_up({seat_name(seat)}) }}"
-        yield _set("scraped", f"str({seat_name(seat)})", is_meant)
+        yield set_variable("scraped", f"str({seat_name(seat)})", is_meant)
     message = "each replica has its own metrics: ask for /metrics?replica=N, with the number of a ready replica, from 0"
-    reply = _error_reply("unknown_replica", message)
-    yield f"http-request return status 404 {reply} if is_metrics !{{ var(txn.scraped) -m found }}"
+    reply = error_reply(404, "unknown_replica", message)
+    yield f"http-request return {reply} if is_metrics !{{ var(txn.scraped) -m found }}"
     yield "http-request disable-l7-retry if is_metrics"
     yield "use-server %[var(txn.scraped)] if is_metrics"
 
 
 def _affinity_rules() -> Iterator[str]:
-    yield "stick match var(txn.conversation) if has_conversation is_later_turn !is_overloaded"
+    # A stream is resumed because its conversation's replica has failed.
+    yield f"acl is_resumed req.fhdr({JOURNAL_HEADER}) -m found"
+    yield "stick match var(txn.conversation) if has_conversation is_later_turn !is_overloaded !is_resumed"
     yield "stick store-request var(txn.conversation) if has_conversation"
 
 

@@ -37,7 +37,7 @@ def set_replicas(folder: str, replicas: Iterable[tuple[int, str]]) -> list[SeatS
     servers = _read_servers(folder)
     commands = [command for seat, server in servers.items() for command in _reconcile(server, wanted.get(seat))]
     if commands:
-        _ask(folder, ";".join(commands))
+        ask(folder, ";".join(commands))
         servers = _read_servers(folder)
     return [
         SeatStatus(seat=seat, is_up=server["status"] == "UP", open_requests=int(server["scur"]))
@@ -62,16 +62,17 @@ def _reconcile(server: dict[str, str], url: str | None) -> list[str]:
 
 def _read_servers(folder: str) -> dict[int, dict[str, str]]:
     """Return HAProxy's statistics of each seat."""
-    table = _ask(folder, "show stat")
+    table = ask(folder, "show stat")
     if not table.endswith("\n\n"):
         raise ConnectionError("the router has ended in the middle of its answer")
     by_name = {row["svname"]: row for row in csv.DictReader(table.splitlines())}
     return {seat: by_name[seat_name(seat)] for seat in range(SEATS)}
 
 
-def _ask(folder: str, command: str) -> str:
+def ask(folder: str, command: str, socket_name: str = CONTROL_SOCKET) -> str:
+    """Send a line of commands to a control socket in the router's folder, and return the answer. Raises OSError."""
     with socket.socket(socket.AF_UNIX) as connection, ExitStack() as stack:
-        path = Path(folder, CONTROL_SOCKET).absolute()
+        path = Path(folder, socket_name).absolute()
         if len(bytes(path)) > _MAX_SOCKET_PATH_BYTES:
             link = Path(stack.enter_context(tempfile.TemporaryDirectory()), CONTROL_SOCKET)
             link.symlink_to(path)

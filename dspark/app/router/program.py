@@ -7,11 +7,13 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from dspark.app.router import config
+from dspark.app.router import config, limits, takeover, tls
+from dspark.app.router.settings import DEFAULT_SETTINGS, RouterSettings
 from dspark.errors import UserError
 
 MODULE = "dspark.app.router.program"
@@ -41,8 +43,29 @@ def find() -> tuple[str, str]:
     return os.path.abspath(path), version[1]
 
 
+def check(settings: RouterSettings) -> None:
+    """Raise UserError unless this machine's HAProxy and files allow a router with these settings."""
+    path, _ = find()
+    if settings.tls_certificate and settings.tls_key:
+        _require_feature(path, "+OPENSSL", "TLS")
+        tls.check_pair(settings.tls_certificate, settings.tls_key)
+    if settings.metrics_port:
+        _require_feature(path, "prometheus-exporter", "the Prometheus exporter")
+
+
+def _require_feature(path: str, marker: str, feature: str) -> None:
+    build = subprocess.run([path, "-vv"], capture_output=True, text=True, errors="replace").stdout
+    if marker not in build:
+        raise UserError(f"{path} was built without {feature}: install a build that has it, such as Debian's package")
+
+
 def arguments(
-    folder: str, host: str, port: int, replicas: Mapping[int, str], services: Sequence[str] = ()
+    folder: str,
+    host: str,
+    port: int,
+    replicas: Mapping[int, str],
+    services: Sequence[str] = (),
+    settings: RouterSettings = DEFAULT_SETTINGS,
 ) -> list[str]:
     """Return what follows `python -m` in the command of a router. `replicas` has the URL in each taken seat.
 
@@ -50,7 +73,7 @@ def arguments(
     """
     seats = [f"--replica={seat}={url}" for seat, url in replicas.items()]
     seats += [f"--service={service}" for service in services]
-    return [MODULE, "--folder", folder, "--host", host, "--port", str(port), *seats]
+    return [MODULE, "--folder", folder, "--host", host, "--port", str(port), *seats, *settings.to_arguments()]
 
 
 def _qualify(service: str) -> str:
@@ -58,6 +81,43 @@ def _qualify(service: str) -> str:
     listed = re.search(r"^search\b.*?[ \t](svc\.\S+)", Path("/etc/resolv.conf").read_text("utf-8"), re.MULTILINE)
     domain = listed[1].rstrip(".") if listed else "svc.cluster.local"
     return service.replace(":", f".{domain}:")
+
+
+def _max_open_files() -> int | None:
+    """Return the hard limit on open files, up to which HAProxy raises its own."""
+    if sys.platform == "win32":
+        return None
+    import resource
+
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return None if hard_limit == resource.RLIM_INFINITY else hard_limit
+
+
+def _prepare(given: argparse.Namespace, settings: RouterSettings) -> list[str]:
+    """Enter the router's folder, write its files, and return HAProxy's command. Raises UserError or OSError."""
+    path, version = find()
+    check(settings)
+    if settings.metrics_port == given.port:
+        raise UserError(f"the router's metrics need another port than its endpoint, which has {given.port}")
+    command = [path, "-db", "-f", CONFIG_FILE]
+    if settings.take_over:
+        old_pid = takeover.running_pid(str(given.folder))
+        if old_pid is None:
+            raise UserError("no running router offers its sockets: stop the old router first, and then start the new")
+        command += ["-x", config.PROCESS_SOCKET.format(pid=old_pid)]
+    if settings.tls_certificate and settings.tls_key:
+        tls.link_pair(given.folder, settings.tls_certificate, settings.tls_key)
+
+    os.chdir(given.folder)
+    takeover.remove_stale_sockets(".")
+    replicas = {int(seat): urlsplit(url).netloc for seat, url in (word.split("=", 1) for word in given.replica)}
+    dns_names = [_qualify(service) for service in given.service]
+    major, minor = version.split(".")[:2]
+    process = config.Process(os.getpid(), (int(major), int(minor)), limits.connections_for(_max_open_files()))
+    Path(CONFIG_FILE).write_text(config.render(given.host, given.port, replicas, dns_names, settings, process), "utf-8")
+    if dns_names:  # for the pod's preStop hook
+        Path(PID_FILE).write_text(f"{os.getpid()}\n", "utf-8")
+    return command
 
 
 def main() -> None:
@@ -68,18 +128,14 @@ def main() -> None:
     parser.add_argument("--port", type=int, required=True)
     parser.add_argument("--replica", action="append", default=[], metavar="SEAT=URL")
     parser.add_argument("--service", action="append", default=[], metavar="SERVICE.NAMESPACE:PORT")
+    RouterSettings.add_options(parser)
     given = parser.parse_args()
-    replicas = {int(seat): urlsplit(url).netloc for seat, url in (word.split("=", 1) for word in given.replica)}
     try:
-        path, _ = find()
-        os.chdir(given.folder)
-        dns_names = [_qualify(service) for service in given.service]
-        Path(CONFIG_FILE).write_text(config.render(given.host, given.port, replicas, dns_names), "utf-8")
-        if dns_names:  # for the pod's preStop hook
-            Path(PID_FILE).write_text(f"{os.getpid()}\n", "utf-8")
+        settings = RouterSettings.from_options(given)
+        command = _prepare(given, settings)
     except (UserError, OSError) as error:
         raise SystemExit(f"dspark: {error}") from None
-    os.execve(path, [path, "-db", "-f", CONFIG_FILE], _ALLOCATOR_SETTINGS | dict(os.environ))
+    os.execve(command[0], command, _ALLOCATOR_SETTINGS | dict(os.environ))
 
 
 if __name__ == "__main__":

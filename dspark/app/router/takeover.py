@@ -1,0 +1,84 @@
+"""Replaces a running router without closing its port.
+
+1. `running_pid` names the old process. If it gives None, stop the old router before starting the new one.
+2. Start the new router in the same folder with the setting `take_over`. Both then accept on the same sockets.
+3. Call `hand_over` until it returns True. If the new process ends instead, the old one goes on as before.
+4. Send SIGUSR1 to the old process, which finishes its streams and ends.
+
+Between steps 2 and 4, either process may answer on the control socket, so leave the seats alone.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from dspark.app.router.config import BACKEND, PROCESS_SOCKET, RETIRING_ACL_ID
+from dspark.app.router.control import ask
+
+KEEP_ALIVE_DRAIN_S = 1.0
+"""SIGUSR1 closes idle connections, on which a busy client may just be sending. It has this long to be told to leave."""
+_CONVERSATIONS_PER_LINE = 1000
+
+
+def running_pid(folder: str) -> int | None:
+    """Return the id of the HAProxy process that offers its sockets in `folder`. That of dspark 0.7.0 offers none."""
+    return next(_answering_pids(folder), None)
+
+
+def hand_over(folder: str, old_pid: int) -> bool:
+    """Return False while no other router than `old_pid` answers. Otherwise, prepare the old one for SIGUSR1.
+
+    That gives its conversations to the new router, and moves its busy clients there. It takes about a second.
+    """
+    new_pid = next((pid for pid in _answering_pids(folder) if pid != old_pid), None)
+    if new_pid is None:
+        return False
+    with suppress(OSError):  # an old router that has died has nothing to hand over
+        _copy_conversations(folder, old_pid, new_pid)
+        _ask_process(folder, old_pid, f"add acl #{RETIRING_ACL_ID} 1")
+        time.sleep(KEEP_ALIVE_DRAIN_S)
+    return new_pid in _answering_pids(folder)
+
+
+def remove_stale_sockets(folder: str) -> None:
+    """Remove the sockets of earlier processes, which HAProxy leaves behind."""
+    for pid in _listed_pids(folder):
+        try:
+            _ask_process(folder, pid, "show info")
+        except ConnectionRefusedError:
+            Path(folder, PROCESS_SOCKET.format(pid=pid)).unlink(missing_ok=True)
+        except OSError:
+            continue  # it may only be frozen
+
+
+def _copy_conversations(folder: str, old_pid: int, new_pid: int) -> None:
+    table = _ask_process(folder, old_pid, f"show table {BACKEND}")
+    commands = [
+        f"set table {BACKEND} key {conversation} data.server_id {server_id}"
+        for conversation, server_id in re.findall(r" key=(\d+) .* server_id=(\d+)", table)
+    ]
+    for start in range(0, len(commands), _CONVERSATIONS_PER_LINE):
+        _ask_process(folder, new_pid, ";".join(commands[start : start + _CONVERSATIONS_PER_LINE]))
+
+
+def _answering_pids(folder: str) -> Iterator[int]:
+    """Yield the routers that accept connections. One that is finishing its streams has closed its control sockets."""
+    for pid in _listed_pids(folder):
+        with suppress(OSError):
+            if f"\nPid: {pid}\n" in _ask_process(folder, pid, "show info"):
+                yield pid
+
+
+def _listed_pids(folder: str) -> list[int]:
+    prefix, suffix = PROCESS_SOCKET.split("{pid}")
+    sockets = [path for path in Path(folder).glob(f"{prefix}*{suffix}") if path.is_socket()]
+    numbers = [path.name.removeprefix(prefix).removesuffix(suffix) for path in sockets]
+    return [int(number) for number in numbers if number.isdecimal()]
+
+
+def _ask_process(folder: str, pid: int, command: str) -> str:
+    return ask(folder, command, PROCESS_SOCKET.format(pid=pid))

@@ -1,0 +1,102 @@
+"""The real HAProxy in front of mock replicas that answer with their number."""
+
+import json
+import threading
+from contextlib import suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import httpx
+
+from dspark.app.router import control
+from dspark.app.router.settings import DEFAULT_SETTINGS
+from tests.launcher.conftest import until
+from tests.router.routers import free_port, haproxy_command, private_network, running_router
+
+SYSTEM = {"role": "system", "content": "You are a careful assistant. " * 200}
+CHAT = "/v1/chat/completions"
+
+
+class Replica(BaseHTTPRequestHandler):
+    """Answers with its number in a header. The body of a request with `X-Hold` waits for the test."""
+
+    def do_GET(self):
+        self.answer(200)
+
+    def do_POST(self):
+        self.server.received = (self.headers, self.rfile.read(int(self.headers["Content-Length"])))
+        self.server.posts += 1
+        if self.server.status is None:  # it dies before its first byte
+            self.server.shutdown()
+            self.server.server_close()
+        else:
+            self.answer(self.server.status)
+
+    def answer(self, status):
+        with suppress(OSError):
+            self.send_response(status)
+            self.send_header("X-Replica", self.server.number)
+            self.send_header("Content-Length", 2)
+            self.end_headers()
+            if "X-Hold" in self.headers:
+                self.server.released.wait()
+            self.wfile.write(b"ok")
+
+    def log_message(self, *_):
+        pass
+
+
+class ReplicaServer(ThreadingHTTPServer):
+    request_queue_size = 256
+
+
+class Fleet:
+    """Four replicas, of which the router starts with the first two."""
+
+    def __init__(self, folder, stack, settings=DEFAULT_SETTINGS, stdout=None):
+        self.folder = folder
+        self.stack = stack
+        self.machine = stack.enter_context(private_network())
+        self.released = threading.Event()
+        self.replicas = [self.start_replica(number) for number in range(4)]
+        self.urls = [f"http://127.0.0.1:{replica.server_port}" for replica in self.replicas]
+        self.port = free_port()
+        command = haproxy_command(folder, self.port, self.urls[:2], settings)
+        self.url = stack.enter_context(running_router(command, self.port, stdout=stdout))
+        self.client = stack.enter_context(httpx.Client(base_url=self.url, timeout=60, trust_env=False))
+        stack.callback(self.released.set)
+
+    def start_replica(self, number):
+        replica = self.stack.enter_context(ReplicaServer(("127.0.0.1", 0), Replica))
+        replica.number = number
+        replica.status = 200
+        replica.posts = 0
+        replica.released = self.released
+        threading.Thread(target=replica.serve_forever, args=(0.01,), daemon=True).start()
+        self.stack.callback(replica.shutdown)
+        return replica
+
+    def route(self, path, body, headers=None):
+        content = json.dumps(body).replace("/", "\\/")  # with all the escapes that clients use
+        return int(self.client.post(path, content=content, headers=headers).raise_for_status().headers["X-Replica"])
+
+    def hold(self, body):
+        return self.stack.enter_context(self.client.stream("POST", CHAT, json=body, headers={"X-Hold": "1"}))
+
+    def use(self, *numbers):
+        return control.set_replicas(str(self.folder), [(number, self.urls[number]) for number in numbers])
+
+    def use_all(self):
+        until(lambda: all(seat["is_up"] for seat in self.use(0, 1, 2, 3)), 20)
+
+    def busy(self, number):
+        """Give a replica one open request for the block, so that a request without affinity goes to another."""
+        return self.client.stream("GET", f"/metrics?replica={number}", headers={"X-Hold": "1"})
+
+
+def turns(opening, turn):
+    later = [{"role": "assistant", "content": "An answer."}, {"role": "user", "content": "Go on."}]
+    return [{"content": opening, "role": "user"}, *later * turn]
+
+
+def chat(question, turn):
+    return CHAT, {"messages": [SYSTEM, *turns(question, turn)]}
