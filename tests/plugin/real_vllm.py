@@ -22,6 +22,7 @@ from tests.support.processes import wait_until
 
 RIG = os.environ.get("DSPARK_VLLM_RIG")
 NEEDS_RIG = [pytest.mark.slow, pytest.mark.skipif(not RIG, reason="needs DSPARK_VLLM_RIG: see docs/guides/vllm.md")]
+ROOT = Path(__file__).parents[2]
 
 PROMPTS = [random.Random(i).choices(range(256), k=5 + 9 * i) for i in range(10)]
 """The longest take two chunks."""
@@ -62,8 +63,8 @@ class Server:
         assert reply.is_success, reply.text
         return [choice["token_ids"] for choice in reply.json()["choices"]]
 
-    def stream(self, prompt, tokens):
-        with self.http.stream("POST", "/v1/completions", json=self.body(prompt, tokens, stream=True)) as reply:
+    def stream(self, prompt, tokens, **more):
+        with self.http.stream("POST", "/v1/completions", json=self.body(prompt, tokens, stream=True, **more)) as reply:
             for line in reply.iter_lines():
                 if line.startswith("data: {"):
                     yield json.loads(line[6:])["choices"][0]["token_ids"]
@@ -81,9 +82,15 @@ def vllm(target, *options, speculative=None, worker=None):
     return in_rig(["vllm", "serve", target, *address, *SMALL, *options, *config], port, worker)
 
 
+def rig_command(*command):
+    """Return a command line that runs in the rig with this checkout's code, whichever checkout has made the rig."""
+    import_path = os.pathsep.join(str(ROOT / folder) for folder in ("", "proto", "spark", "workers"))
+    return ["env", f"PYTHONPATH={import_path}", "sh", "-c", '. "$0/env.sh" && exec "$@"', RIG, *map(str, command)]
+
+
 @contextmanager
 def in_rig(command, port, worker=None):
-    process = subprocess.Popen(["sh", "-c", '. "$0/env.sh" && exec "$@"', RIG, *map(str, command)], process_group=0)
+    process = subprocess.Popen(rig_command(*command), process_group=0)
 
     def answers():
         assert process.poll() is None, "vLLM has ended"
@@ -148,6 +155,6 @@ def check_greedy(pair, prompts, answers, tokens=12):
 
 def in_python(script, *arguments):
     """What a script of this folder prints in the rig as its line of JSON."""
-    command = ["sh", "-c", '. "$0/env.sh" && exec python "$@"', RIG, Path(__file__).with_name(script), *arguments]
+    command = rig_command("python", Path(__file__).parent / script, *arguments)
     printed = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
     return json.loads(next(line for line in printed.splitlines() if line.startswith('{"')))
