@@ -15,6 +15,7 @@ from dspark_proto.transports.text_file import TextFileError, entries
 
 logger = logging.getLogger(__name__)
 
+KEY_VARIABLE = "VLLM_API_KEY"
 _HASHED = "sha256:"
 
 
@@ -62,17 +63,12 @@ def check_api_key(key: str, where: str = "--api-key") -> None:
         raise UserError(f"{where}: write 64 hex digits after {_HASHED}, and nothing else")
 
 
-def explain_ignored_variable(*, has_key: bool) -> list[str]:
-    """Return the warning for a server without a key whose user has set vLLM's variable for one, or no line.
-
-    The variable is not enforced, because that would lock out the clients of earlier releases.
-    """
-    if has_key or not os.environ.get("VLLM_API_KEY"):
-        return []
-    return [
-        "warning: dspark ignores VLLM_API_KEY, so this server needs no key: "
-        'give it one with --api-key-file FILE or --api-key "$VLLM_API_KEY"'
-    ]
+def read_key_variable() -> str | None:
+    """Return the key in vLLM's variable, which guards a server whose options give none. Raises UserError."""
+    key = os.environ.get(KEY_VARIABLE, "").strip()
+    if key:
+        check_api_key(key, KEY_VARIABLE)
+    return key or None
 
 
 def digest(key: bytes) -> bytes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import http.client
 import json
 import socket
@@ -10,7 +11,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from dspark.errors import UserError
-from dspark.process import http_client
+from dspark.process import api_keys, http_client
 
 CONNECT_TIMEOUT_S = 5.0
 
@@ -31,10 +32,47 @@ def http_get(url: str, route: str, timeout_s: float) -> tuple[int, Any]:
 
 def clear_key(file: str) -> str | None:
     """The file's first API key that is not a hash."""
-    from dspark.process.api_keys import read_api_keys
-
-    keys = read_api_keys(Path(file).expanduser(), "file")
+    keys = api_keys.read_api_keys(Path(file).expanduser(), "file")
     return next((key for key in keys if not key.startswith("sha256:")), None)
+
+
+def fingerprint_keys(key_file: str | None, salt: str) -> str:
+    """Return a text that is equal on hosts whose roles accept the same API keys, in any order and hashed or not.
+
+    It is read from the file that the roles follow, so no route of theirs has to tell anything about their keys.
+    """
+    try:
+        if key_file:
+            digests = api_keys.read_key_digests(Path(key_file).expanduser())
+        else:
+            digests = api_keys.key_digests(filter(None, [api_keys.read_key_variable()]))
+    except api_keys.NoKeyError:
+        digests = ()
+    except UserError:
+        return "unreadable"  # the roles keep the keys that they had
+    # 16 bits tell two sets of keys apart, and are too few to confirm a guess.
+    return hashlib.sha256(salt.encode() + b"".join(sorted(set(digests)))).hexdigest()[:4]
+
+
+def list_model_names(url: str, key_file: str | None, allowed_host: str | None, timeout_s: float) -> list[str] | None:
+    """Return the names that a server lists, or None if it does not tell."""
+    if (headers := _make_headers(key_file, allowed_host)) is None:
+        return None
+    status, answer = _request(url, "/v1/models", timeout_s, headers)
+    return [card["id"] for card in answer["data"]] if status == 200 else None
+
+
+def _make_headers(key_file: str | None, allowed_host: str | None) -> dict[str, str] | None:
+    """Return the headers with which a role admits a request, or None if only hashes of its keys are known."""
+    headers = {}
+    if allowed_host:
+        headers["Host"] = allowed_host  # a pattern with * or ? fits itself
+    key = clear_key(key_file) if key_file else api_keys.read_key_variable()
+    if (key_file and not key) or (key and key.startswith("sha256:")):
+        return None
+    if key:
+        headers["Authorization"] = f"Bearer {key}"
+    return headers
 
 
 def request_token(url: str, key_file: str | None, allowed_host: str | None, timeout_s: float) -> bool:
@@ -42,13 +80,8 @@ def request_token(url: str, key_file: str | None, allowed_host: str | None, time
 
     Return False if it is too busy with clients, and raise UserError if it fails.
     """
-    headers = {}
-    if allowed_host:
-        headers["Host"] = allowed_host  # a pattern with * or ? fits itself
-    if key_file:
-        if (key := clear_key(key_file)) is None:
-            return True  # preflight has warned of that
-        headers["Authorization"] = f"Bearer {key}"
+    if (headers := _make_headers(key_file, allowed_host)) is None:
+        return True  # preflight has warned of that
     status, answer = _request(url, "/v1/models", timeout_s, headers)
     if status == 200:
         body = {"model": answer["data"][0]["id"], "prompt": "Hi", "max_tokens": 1, "temperature": 0}

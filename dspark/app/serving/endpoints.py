@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import ipaddress
 import json
+import os
 import re
 import shutil
 import socket
@@ -24,7 +25,7 @@ from dspark.app.options.settings import Http
 from dspark.app.serving import default_pair, ports
 from dspark.errors import HungError, UserError
 from dspark.process import certificates, device_health, garbage, logs, packages, progress
-from dspark.process.api_keys import check_api_key, explain_ignored_variable, read_api_keys
+from dspark.process.api_keys import KEY_VARIABLE, check_api_key, read_api_keys, read_key_variable
 from dspark.process.children import link
 from dspark.process.origins import origin_pattern
 from dspark_proto.transports import settings_files
@@ -92,6 +93,9 @@ def open_endpoint(http: Http, transport: Transport | None = None) -> Endpoint:
 
     Raises UserError for a port that cannot be had, and for keys, origins and a template that cannot be used.
     """
+    # A transport has no port to guard: its only client is this process's parent.
+    if not (transport or http.api_key or http.api_key_file) and (variable_key := read_key_variable()):
+        http = replace(http, api_key=[variable_key])
     if http.api_key_file is not None:
         read_api_keys(http.api_key_file, "--api-key-file")
     for key in http.api_key or ():
@@ -391,8 +395,10 @@ def announce(http: Http, model: str, *last_lines: str) -> None:
             f"--host {host}: on this machine the name is a loopback address, and no other machine can connect: "
             "give the address of a network interface, or 0.0.0.0 for all of them"
         )
-    key_warning = explain_ignored_variable(has_key=bool(http.api_key or http.api_key_file))
-    say(*ready_lines(http, model), *key_warning, *last_lines)
+    lines = ready_lines(http, model)
+    if http.api_key == [os.environ.get(KEY_VARIABLE, "").strip()]:
+        lines.append(f"  the API key:     the value of {KEY_VARIABLE}")
+    say(*lines, *last_lines)
 
 
 def network_lines(http: Http, bound_ips: Sequence[str]) -> list[str]:
