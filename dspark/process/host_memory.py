@@ -16,8 +16,11 @@ MACOS_COMPRESSION_SAVING = 0.5
 _share_bytes: int | None = None
 
 
-def assign_share(size_bytes: int) -> None:
-    """Make `free_bytes` report this share of the RAM, so that a replica's plan does not depend on who loaded first."""
+def assign_share(size_bytes: int | None) -> None:
+    """Make `free_bytes` report this share of the RAM, so that a replica's plan does not depend on who loaded first.
+
+    None makes it measure again.
+    """
     global _share_bytes
     _share_bytes = size_bytes
 

@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 from dspark.app.chat.client import Client
 from dspark.app.chat.conversation import ChatOptions, Conversation
 from dspark.app.cli import app
-from dspark.app.diagnostics import pool_table, status_watch
+from dspark.app.diagnostics import pool_table, replica_status, status_watch
 from dspark.app.launcher import control
 from dspark.app.options.common import DEFAULT_URL
 from dspark.errors import UserError
@@ -146,3 +146,13 @@ def test_watching_prints_each_change_and_outlasts_a_restart(monkeypatch):
 def test_top_points_to_it():
     with pytest.raises(UserError, match="dspark status --watch"):
         CliRunner().invoke(app, ["top"], catch_exceptions=False)
+
+
+def test_replicas_of_one_server_with_different_weights_are_not_healthy():
+    def facts(*digests):
+        replicas = [{"ready": True, "url": "http://replica", "target_identity": digest} for digest in digests]
+        return {"ready": True, "url": "http://endpoint", "replicas": replicas}
+
+    assert replica_status.is_healthy(facts("first", "first"))
+    assert not replica_status.is_healthy(facts("first", "second"))
+    assert "different weights" in replica_status.render(facts("first", "second"))

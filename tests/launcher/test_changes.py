@@ -144,3 +144,59 @@ def test_apply_asks_neither_a_namesake_nor_a_launcher_that_would_stop(user):
 def test_the_cluster_file_of_the_manual_has_replicas_behind_a_router(page, tmp_path):
     (tmp_path / "cluster.yaml").write_text(re.search(r"```yaml\n(.*?)```", (ROOT / page).read_text("utf-8"), re.S)[1])
     assert len(read(tmp_path / "cluster.yaml").routed_replicas) > 1
+
+
+@pytest.mark.parametrize(
+    ("groups", "said"),
+    [
+        ({"one": {"port": 9001}, "two": {"port": 9000}}, "would swap their ports"),
+        ({"one": {"port": 9000}, "new": {"port": 9001}}, "new needs a port of two"),
+    ],
+)
+def test_a_port_that_cannot_be_vacated_first_is_refused(user, groups, said):
+    with pytest.raises(UserError, match=said):
+        plan(user, {"groups": {"one": {"port": 9000}, "two": {"port": 9001}}}, groups=groups)
+
+
+def test_the_plan_says_when_running_replicas_keep_too_large_a_part_of_their_host(user):
+    before = {"groups": {"main": {"replicas": 2}}}
+    (line,) = plan(user, before, groups={"main": {"replicas": 3}}).describe_larger_shares()
+    assert "`dspark restart main`" in line
+    assert not plan(user, before, groups={"main": {"replicas": 1}}).describe_larger_shares()
+    assert not plan(user, before, groups={"main": {"replicas": 3, "slots": 2}}).describe_larger_shares()
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"router": {"host": "127.0.0.1\n  bind :9"}},
+        {"router": {"host": "a b"}},
+        {"router": {}, "host": "$(HOST)"},
+        {"groups": {"main": {"host": "localhost\n"}}},
+        {"directory": "/srv\nUser=root"},
+    ],
+)
+def test_a_name_that_would_become_a_further_setting_is_refused(user, fields):
+    with pytest.raises(UserError, match=r"no host to listen on|line break"):
+        user.run("launch", user.write(**fields), "--check")
+
+
+@pytest.mark.parametrize("host", ["0.0.0.0", "::", "fe80::1%eth0", "gpu-1.example.org"])
+def test_a_router_listens_on_an_address_or_a_name(user, host):
+    assert read(user.write(router={"host": host})).router.option("--host") == host
+
+
+def test_units_can_reach_a_gpu_after_a_reboot(user):
+    files = {path.rpartition("/")[2]: text for path, text in systemd.files(read(user.write(router={}))).items()}
+    assert "\nExecStartPre=-+nvidia-modprobe -c 0 -u\n" in files["dspark-test-main.service"]
+    assert "nvidia" not in files["dspark-test-router.service"]
+    assert {"m dspark render", "m dspark video"} <= set(files["dspark.conf"].splitlines())
+
+
+def test_a_launcher_that_would_stop_is_not_asked_to_abort(user):
+    folder = state.Folder("test")
+    with folder.claim():
+        starting.begin_record(read(user.write()), folder, state="running", verbs=["restart", "apply", "plan"])
+        with pytest.raises(UserError, match="too old"):
+            user.run("stop", "--rollout")
+    assert folder.take_requests() == []

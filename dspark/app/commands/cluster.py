@@ -344,10 +344,19 @@ def stop(
     api_key: Annotated[
         str | None, Option(envvar="DSPARK_API_KEY", help="The API key with which to unload a model.")
     ] = None,
+    rollout: Annotated[
+        bool,
+        Option("--rollout", help="Only end the `apply` or `restart` that is changing a cluster, which keeps running."),
+    ] = False,
 ) -> None:
     """Let the requests of a server, a cluster or one model finish, and end all its processes."""
     from dspark.app.instances import unloading
 
+    if rollout:
+        if model is not None:
+            raise typer.BadParameter("give only one of --rollout and --model")
+        _control(which or cluster).abort_rollout()
+        return
     if model is not None:
         if cluster:
             raise typer.BadParameter("a cluster's models stay loaded: leave out --cluster", param_hint="--model")

@@ -101,6 +101,8 @@ class Agent:
             "reach": probes.try_connect,
             "look": probes.http_get,
             "token": probes.request_token,
+            "names": probes.list_model_names,
+            "keys": probes.fingerprint_keys,
             "route": set_replicas,
         }
 

@@ -11,8 +11,9 @@ import itertools
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from graphlib import CycleError, TopologicalSorter
 
-from dspark.app.launcher.cluster import ROUTER, SPARK, Cluster, Replica
+from dspark.app.launcher.cluster import ROUTER, SPARK, VLLM, Cluster, Replica
 from dspark.app.launcher.replica_runner import ReplicaRunner
 from dspark.app.launcher.role_commands import Layout
 from dspark.errors import UserError
@@ -40,6 +41,14 @@ class Changes:
     def replaced(self) -> list[Match]:
         return [match for match in self.matches if match.differences]
 
+    @property
+    def starting(self) -> list[Replica]:
+        return [*self.added, *(match.replica for match in self.replaced)]
+
+    @property
+    def _runners(self) -> list[ReplicaRunner]:
+        return [*self.removed, *(match.runner for match in self.matches)]
+
     def describe(self) -> list[str]:
         """Return a line for each change."""
         lines = [f"add {replica.name} (on {', '.join(replica.ranks)})" for replica in self.added]
@@ -49,6 +58,27 @@ class Changes:
             if not match.differences and (updates := self._updates_in_place(match)):
                 lines.append(f"update {match.runner.name} while it runs ({', '.join(updates)})")
         return lines
+
+    def find_port_holders(self, replica: Replica) -> list[ReplicaRunner]:
+        """Return the other running replicas that listen on a port which the file gives to `replica`."""
+        others = [*self.removed, *(match.runner for match in self.matches if match.replica != replica)]
+        wanted = _fixed_ports(self.cluster, replica)
+        return [runner for runner in others if wanted & _held_ports(self.cluster, runner)]
+
+    def describe_larger_shares(self) -> list[str]:
+        """Return a line for each service with replicas that keep running on too large a part of their host."""
+        lines = {}
+        for match in self.matches:
+            service = match.runner.replica.service
+            for host in () if match.differences or service.kind == VLLM else match.replica.ranks:
+                before = match.runner.layout.cluster.count_sharing(service, host)
+                after = self.cluster.count_sharing(match.replica.service, host)
+                if after > before:
+                    lines[service.name] = (
+                        f"{after} replicas will share {host}, and the running ones of {service.name} keep their "
+                        f"larger part of its cores and RAM: `dspark restart {service.name}` divides them anew"
+                    )
+        return list(lines.values())
 
     def _updates_in_place(self, match: Match) -> list[str]:
         runner = match.runner
@@ -67,9 +97,15 @@ class Changes:
     def inherit_layout(self) -> Layout:
         """Return the layout of `cluster`, with the addresses, ports and GPUs that its replicas have already."""
         layout = Layout(self.cluster)
-        for runner in (*self.removed, *(match.runner for match in self.matches)):
+        for runner in self._runners:
             layout.sites |= {host: runner.layout.sites[host] for host in runner.replica.ranks}
-        layout.ports = {match.replica.name: usable_ports(match.replica, match.runner) for match in self.matches}
+        layout.ports = {one.replica.name: usable_ports(self.cluster, one.replica, one.runner) for one in self.matches}
+        # Preflight cannot reserve a port on which a role of ours still listens. Its agent holds it already.
+        held = {port for runner in self._runners for port in _held_ports(self.cluster, runner)}
+        for replica in self.cluster.replicas:
+            for key, port in replica.ports.items():
+                if (_machine(self.cluster, replica), port) in held:
+                    layout.ports.setdefault(replica.name, {})[key] = port
         layout.gpu_indices = self._assign_gpus()
         return layout
 
@@ -110,13 +146,48 @@ def plan(runners: Sequence[ReplicaRunner], cluster: Cluster) -> Changes:
         else:
             changes.added.append(replica)
     changes.removed = [runner for candidates in unmatched.values() for runner in candidates]
+    _check_port_handovers(changes)
     return changes
 
 
-def usable_ports(replica: Replica, runner: ReplicaRunner) -> dict[str, int]:
-    """Return those ports of a running replica that the file still allows it."""
+def usable_ports(cluster: Cluster, replica: Replica, runner: ReplicaRunner) -> dict[str, int]:
+    """Return those ports of a running replica that the file still allows it, and gives to no other role."""
     ports = runner.layout.ports.get(runner.replica.name, {})
-    return {key: port for key, port in ports.items() if replica.ports.get(key) in (0, port)}
+    machine = _machine(cluster, replica)
+    neighbours = [other for other in cluster.replicas if _machine(cluster, other) == machine]
+    fixed = {port for other in neighbours if any(other.service.ports.values()) for port in other.ports.values()}
+    return {key: port for key, port in ports.items() if replica.ports.get(key) == (port if port in fixed else 0)}
+
+
+def _machine(cluster: Cluster, replica: Replica) -> str:
+    """Return a name for the machine that has a replica's ports. The hosts of the local backend are all the same one."""
+    return "" if cluster.backend == "local" else replica.ranks[0]
+
+
+def _fixed_ports(cluster: Cluster, replica: Replica) -> set[tuple[str, int]]:
+    return {(_machine(cluster, replica), port) for port in replica.ports.values() if port}
+
+
+def _held_ports(cluster: Cluster, runner: ReplicaRunner) -> set[tuple[str, int]]:
+    ports = runner.layout.ports.get(runner.replica.name, {})
+    return {(_machine(cluster, runner.replica), port) for port in ports.values()}
+
+
+def _check_port_handovers(changes: Changes) -> None:
+    """Raise UserError unless each port that goes to another role can be vacated first, without losing a replica."""
+    file = changes.cluster.file
+    remedy = "apply the file with another port or `port: 0` first"
+    for replica in changes.starting:
+        for holder in changes.find_port_holders(replica):
+            if holder in changes.removed and holder.replica.service.kind != ROUTER:
+                problem = f"{replica.name} needs a port of {holder.name}, which is removed only after that has started"
+                raise UserError(f"{file}: {problem}: {remedy}")
+    order = TopologicalSorter({match.runner: changes.find_port_holders(match.replica) for match in changes.replaced})
+    try:
+        order.prepare()
+    except CycleError as error:
+        names = " and ".join(runner.name for runner in error.args[1][1:])
+        raise UserError(f"{file}: {names} would swap their ports: {remedy}") from None
 
 
 def _identity(replica: Replica) -> tuple[object, ...]:
@@ -151,7 +222,7 @@ def _differences(cluster: Cluster, replica: Replica, runner: ReplicaRunner) -> l
     before = _settings(runner.layout.cluster, runner.replica)
     after = _settings(cluster, replica)
     differences = [key for key in before | after if before.get(key) != after.get(key)]
-    differences += [key for key in replica.ports if key not in usable_ports(replica, runner)]
+    differences += [key for key in replica.ports if key not in usable_ports(cluster, replica, runner)]
     if runner.state in ("failed", "stopped"):
         differences.append(f"it has {runner.state}")
     return differences

@@ -199,8 +199,11 @@ class Deadlines:
 
 @dataclass(frozen=True, slots=True)
 class Restart:
+    """The limit on a replica's restarts. It holds only if the file gives it, which `is_limited` says."""
+
     attempts: int = 5
     within_s: int = 600
+    is_limited: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -258,6 +261,16 @@ class Cluster:
         """Return the ranks that compute on a host, which the router does not."""
         computing = [replica for replica in self.replicas if replica.service.kind != ROUTER]
         return [(one, rank) for one in computing for rank, where in enumerate(one.ranks) if where == host]
+
+    def count_sharing(self, service: Service, host: str) -> int:
+        """Return the number of replicas among which one of `service` divides a host.
+
+        Groups are counted apart from workers, because a verifier and its worker take turns to compute.
+        """
+        if self.backend == "kubernetes" or service.kind in (LENDER, ROUTER):  # a pod has limits of its own
+            return 1
+        rivals = [one for one in self.services.values() if (one.is_group if service.is_group else one.kind == WORKER)]
+        return len([ranks for one in rivals for ranks in one.placements if self.backend == "local" or host in ranks])
 
     def gpus_on(self, host: str) -> int:
         return sum(replica.service.on_gpu for replica, _ in self.ranks_on(host))

@@ -15,7 +15,7 @@ from typing import Any
 
 import typer
 
-from dspark.app.launcher import packing, role_options, router_section, start_checks
+from dspark.app.launcher import offers, packing, role_options, router_section, start_checks
 from dspark.app.launcher.cluster import (
     BACKENDS,
     KEY_FILES,
@@ -32,7 +32,7 @@ from dspark.app.launcher.cluster import (
     Restart,
     Service,
 )
-from dspark.app.launcher.file_section import Section, checked_name, written
+from dspark.app.launcher.file_section import Section, checked_listen_host, checked_name, written
 from dspark.app.launcher.role_options import RoleOptions
 from dspark.app.options import config_file
 from dspark.errors import UserError
@@ -130,7 +130,7 @@ class _Reader:
         kubernetes = self._kubernetes()
         deadlines = top.section("deadlines").fill(Deadlines())
         ray = top.section("ray").fill(Ray())
-        restart = top.section("restart").fill(Restart(), low=0)
+        restart = self._restart()
         top.finish([key for kind in (SPARK, WORKER, LENDER) for key in self._options[kind].by_key], role_options.hint)
         if not self._groups and not self._pools:
             raise top.error("groups", "nothing to start: add one, as in `groups: {main: {ranks: 1}}`")
@@ -167,14 +167,24 @@ class _Reader:
         for service in (one for one in services.values() if one.kind not in (LENDER, ROUTER)):
             with self.at_its_line(service):
                 start_checks.check_options(service)
-        return cluster
+        return offers.with_one_model_name(cluster)
+
+    def _restart(self) -> Restart:
+        section = self._top.section("restart")
+        restart = Restart(
+            is_limited=bool(section.rest),
+            attempts=section.number("attempts", Restart().attempts, low=0),
+            within_s=section.number("within_s", Restart().within_s, low=0),
+        )
+        section.finish()
+        return restart
 
     def _router_service(self, section: Section, services: dict[str, Service]) -> Service:
         if ROUTER in services:
             raise (self._groups | self._pools)[ROUTER].value.error("the router has this name: choose another")
         self._pods[ROUTER] = json.loads(written(section.section("pod").value))
         groups = [services[name] for name in self._routed_groups]
-        listen = written(self._top.rest["host"]) if "host" in self._top.rest else None
+        listen = checked_listen_host(self._top.rest["host"]) if "host" in self._top.rest else None
         return router_section.read_service(section, groups, self._host_sections, listen, self._env)
 
     def _network(self) -> str | None:

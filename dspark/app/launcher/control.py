@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -76,7 +78,8 @@ class Control:
         replicas = record.setdefault("replicas", {}).values()
         well = all(one["state"] == "running" and pool_table.is_healthy(one["engine"]) for one in replicas)
         are_routed = all(seat["is_up"] for replica in replicas for seat in replica.get("seats", ()))
-        return record | {"healthy": record["state"] == "running" and well and are_routed}
+        are_alike = not record.get("differences") and not any(replica.get("objection") for replica in replicas)
+        return record | {"healthy": record["state"] == "running" and well and are_routed and are_alike}
 
     def logs(self, role: str | None, follow: bool, last: int | None, previous: bool) -> None:
         roles: dict[str, list[str]] = self.folder.record()["roles"] | {state.LAUNCHER: []}
@@ -101,11 +104,34 @@ class Control:
             view = self.view()
             until = time.monotonic() + record["longest_stop_s"]
             self.folder.ask("stop")
-            view.follow(until=lambda: not self.is_alive() or time.monotonic() > until)
+            with _explain_interrupt(f"{self.folder.name} goes on stopping, and its requests keep their time"):
+                view.follow(until=lambda: not self.is_alive() or time.monotonic() > until)
             if self.is_alive():
                 raise SystemExit(f"dspark: the launcher (process {record['pid']}) does not answer: kill it")
             if self.folder.record()["state"] != "stopped":
                 raise SystemExit(1)
+
+    def abort_rollout(self) -> None:
+        """End the rollout that is in progress, and return when it has ended. Raises UserError."""
+        record = self.folder.record()
+        if record["backend"] == "kubernetes":
+            raise UserError("on Kubernetes a rollout ends with its command: press Ctrl-C there")
+        if not self.is_alive() or record["state"] != "running":
+            raise UserError(f"{self.folder.name} does not run: see `dspark status`")
+        # The launchers of earlier releases take a request that they do not know for a request to stop.
+        if "abort" not in record.get("verbs", ()):
+            raise UserError(f"the launcher of {self.folder.name} is too old to abort a rollout: let it finish")
+        if not record["rollout"]:
+            print(f"{self.folder.name} has no rollout in progress")
+            return
+        view = self.view()
+        answer = self.folder.ask("abort")
+        with _explain_interrupt("the rollout is aborted all the same"):
+            view.follow(
+                until=lambda: not self.is_alive() or (answer.exists() and not self.folder.record().get("rollout"))
+            )
+        answer.unlink(missing_ok=True)
+        print("the rollout has ended: replicas that it has finished keep their new settings until the next apply")
 
     def restart(self, role: str) -> None:
         self._roll_out("restart", role)
@@ -125,7 +151,9 @@ class Control:
             raise UserError(f"{self.folder.name} does not run: see `dspark status`")
         view = self.view()
         answer = self.folder.ask(verb, argument)
-        view.follow(until=lambda: answer.exists() or not self.is_alive())
+        consequence = f"the rollout goes on: `dspark stop --rollout {self.folder.name}` ends it"
+        with _explain_interrupt("nothing was changed" if verb == "plan" else consequence):
+            view.follow(until=lambda: answer.exists() or not self.is_alive())
         trouble = answer.read_text("utf-8") if answer.exists() else "the cluster ended meanwhile"
         answer.unlink(missing_ok=True)
         if trouble:
@@ -133,6 +161,16 @@ class Control:
 
     def view(self, last: int | None = 0) -> LogView:
         return LogView({self.folder.log(state.LAUNCHER): ""}, last)
+
+
+@contextmanager
+def _explain_interrupt(consequence: str) -> Iterator[None]:
+    """Say what the launcher does if Ctrl-C ends this command during the block."""
+    try:
+        yield
+    except KeyboardInterrupt:
+        print(f"interrupted: {consequence}", flush=True)
+        raise
 
 
 def status_text(status: dict[str, Any]) -> str:
@@ -144,11 +182,13 @@ def status_text(status: dict[str, Any]) -> str:
     if status.get("endpoint") and status["state"] not in ENDED:
         head += f"\nendpoint: {status['endpoint']}"
     rows: list[tuple[object, ...]] = []
-    notes = []
+    notes = _describe_changes(status) if status["state"] == "running" else []
     for name, replica in status["replicas"].items():
         for rank, (role, where) in enumerate(replica["roles"].items()):
             address = replica["address"] if rank == 0 else ""
             rows.append((role, where["host"], where["pid"] or "-", replica["state"], replica["restarts"], address))
+        if replica.get("objection"):
+            notes.append(f"warning: {name} gets no requests, because {replica['objection']}")
         if replica["why"]:
             what, *output = replica["why"].splitlines()
             shown = [line for line in output if replica["state"] == "failed" or "dspark: " in line]
@@ -157,6 +197,16 @@ def status_text(status: dict[str, Any]) -> str:
             notes.append(f"as {name} sees its pool:\n{pool_table.render(replica['engine'])}")
     roles = [as_columns([("ROLE", "HOST", "PID", "STATE", "RESTARTS", "ADDRESS"), *rows], str.ljust)] if rows else []
     return "\n\n".join(filter(None, [head, *roles, _load_table(status["replicas"]), *notes]))
+
+
+def _describe_changes(status: dict[str, Any]) -> list[str]:
+    """Return a line for each difference between the replicas, and one for a rollout that runs or has failed."""
+    lines = [f"warning: {difference}" for difference in status.get("differences", ())]
+    if status.get("rollout"):
+        lines.append(f"a rollout is in progress: {status['rollout']}")
+    elif status.get("rollout_error"):
+        lines.append(f"the last rollout did not finish: {status['rollout_error']}")
+    return lines
 
 
 def _load_table(replicas: dict[str, dict[str, Any]]) -> str:

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 Fields = TypeVar("Fields", bound="DataclassInstance")
 
 NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
+_LISTEN_HOST = re.compile(r"(?!-)[\w.:%\[\]-]*")
+_CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f]")
 _SECRET_VARIABLE = re.compile(r"(^|_)(TOKEN|SECRET|PASSWORD|API_KEY|ACCESS_KEY)$", re.IGNORECASE)
 _EXAMPLES = {
     "router": "port: 8000",
@@ -43,6 +45,21 @@ def checked_name(name: str, where: Value) -> str:
     if not NAME.fullmatch(name):
         raise where.error(f"{name!r} cannot be a name: use up to 40 lower-case letters, digits and inner hyphens")
     return name
+
+
+def checked_listen_host(value: Value) -> str:
+    """Return the value of a key `host`, which goes into commands and the router's configuration. Raises UserError."""
+    host = written(value)
+    if not _LISTEN_HOST.fullmatch(host):
+        raise value.error(f"{host!r} is no host to listen on: give an IP address or a host name, such as 0.0.0.0")
+    return host
+
+
+def _single_line(value: Value) -> str:
+    text = written(value)
+    if _CONTROL_CHARACTER.search(text):
+        raise value.error(f"{text!r} has a line break or another control character: give plain text on one line")
+    return text
 
 
 def _example(section: Value) -> str:
@@ -79,7 +96,7 @@ class Section:
 
     def text(self, key: str) -> str | None:
         value = self.take(key)
-        return None if value is None else written(value)
+        return None if value is None else _single_line(value)
 
     def texts(self, key: str) -> tuple[str, ...] | None:
         value = self.take(key)
@@ -114,10 +131,10 @@ class Section:
                 raise field.error("a secret's value would show in manifests: name a file, as HF_TOKEN_PATH does")
         return {name: written(field) for name, field in fields.items()}
 
-    def fill(self, defaults: Fields, low: int = 1) -> Fields:
+    def fill(self, defaults: Fields) -> Fields:
         """A dataclass of numbers and texts, from the whole section."""
         values = {
-            key: self.number(key, default, low) if isinstance(default, int) else self.text(key) or default
+            key: self.number(key, default) if isinstance(default, int) else self.text(key) or default
             for key, default in dataclasses.asdict(defaults).items()
         }
         self.finish()

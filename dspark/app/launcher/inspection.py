@@ -175,6 +175,7 @@ def _target(name: str, kind: str, ranks: int, whole: bool, demands: Facts | None
     weight_bytes = _weight_bytes(lambda options: register.choose(source, options).footprint(), demands)
     return {
         "digest": source.identity(),
+        "name": source.name,
         **weight_bytes,
         **_sharding_error(source, ranks // options.pipeline_stages, "ranks"),
     }

@@ -11,7 +11,7 @@ import time
 from collections.abc import Collection
 
 from dspark.app.launcher.cluster import SPARK
-from dspark.app.launcher.replica_runner import ReplicaRunner, Shared
+from dspark.app.launcher.replica_runner import ReplicaRunner, Shared, admit
 from dspark.app.launcher.router_runner import find_router
 from dspark.app.launcher.state import POLL_S
 from dspark.errors import UserError
@@ -23,11 +23,17 @@ IN_FLIGHT_S = 0.5
 _RELEASES_WITH_FIXED_DRAIN = tuple(f"0.{minor}." for minor in range(7))
 
 
-async def enter_service(shared: Shared, runner: ReplicaRunner, outdated: Collection[ReplicaRunner] = ()) -> None:
+async def enter_service(
+    shared: Shared, runner: ReplicaRunner, outdated: Collection[ReplicaRunner] = (), *, may_differ: bool = False
+) -> None:
     """Offer work to a replica that is ready, and return when it is in use. Raises UserError.
 
     The groups in `outdated` are about to be replaced, perhaps with another target. So they need not accept a worker.
+    A group's replica must be like the others behind the router, unless it `may_differ`.
     """
+    admit(shared, runner, outdated, despite_objection=may_differ)
+    if runner.objection:
+        raise UserError(runner.objection)
     runner.listed = True
     if runner.seat is not None and (router := find_router(shared)):
         await router.wait_until_used(runner)
@@ -39,9 +45,10 @@ async def leave_service(shared: Shared, runner: ReplicaRunner, outdated: Collect
     runner.listed = False
     await _tell_groups(shared, runner, outdated)
     stop_s = runner.layout.cluster.deadlines.stop_s
-    began = time.monotonic()
+    began = runner.withdrawn_s = runner.withdrawn_s or time.monotonic()  # a stop may have interrupted a rollout's drain
     if runner.seat is not None and (router := find_router(shared)):
-        await router.wait_until_idle(runner, IN_FLIGHT_S if _drains_by_itself(runner) else stop_s)
+        left_s = stop_s - (time.monotonic() - began)
+        await router.wait_until_idle(runner, IN_FLIGHT_S if _drains_by_itself(runner) else left_s)
     await runner.stop(drained_s=time.monotonic() - began)
     if runner.replica.service.is_group and time.monotonic() - began > stop_s:
         shared.say(f"warning: {runner.name} has cut the requests that took more than {stop_s} s (deadlines.stop_s)")

@@ -7,11 +7,11 @@ import ipaddress
 import secrets
 import time
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
 from typing import Any
 
-from dspark.app.launcher import resources
+from dspark.app.launcher import offers, resources
 from dspark.app.launcher.cluster import KEY_FILES, LENDER, ROUTER, SPARK, VLLM, WORKER, Cluster, Replica, Service
 from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.resources import FAIL, OK, WARN
@@ -19,6 +19,7 @@ from dspark.app.launcher.role_commands import Layout, Site
 from dspark.app.launcher.start_checks import Demands
 from dspark.errors import UserError
 from dspark.process import nvidia
+from dspark.process.streams import escape_line
 from dspark.reports.tables import as_columns
 
 CLOCK_WARN_S = 1.0
@@ -35,6 +36,7 @@ class Preflight:
         self._rows: dict[tuple[str, str, str], dict[str, None]] = {}
         self._facts: dict[str, dict[str, Any]] = {}
         self._salt = secrets.token_hex(16)
+        self._key_fingerprints: dict[str, str] = {}
 
     @property
     def failed(self) -> bool:
@@ -53,13 +55,31 @@ class Preflight:
             f"{host}: {text}" for (host, _, verdict), texts in self._rows.items() if verdict == WARN for text in texts
         ]
 
-    async def run(self, hints: Mapping[str, list[str]], hosts: Collection[str] | None = None) -> None:
+    def find_offer(self, replica: Replica) -> offers.Offer | None:
+        """Return what a group's replica will offer, or None if neither the file nor its host names the model."""
+        offer = offers.Offer.of(self._cluster, replica)
+        if offers.given_names(replica.service):
+            return offer
+        name = self._target_facts(replica.service, replica.ranks[0]).get("name")
+        return replace(offer, names=(name,)) if name else None
+
+    def _target_facts(self, service: Service, host: str) -> dict[str, Any]:
+        return dict(self._facts.get(host, {}).get("services", {}).get(service.name, {}).get("target", {}))
+
+    async def run(
+        self,
+        hints: Mapping[str, list[str]],
+        hosts: Collection[str] | None = None,
+        starting: Collection[Replica] | None = None,
+    ) -> None:
         """Check `hosts`, by default all, and complete the layout.
 
-        For a running cluster, first put the sites and ports that it already has into `layout`.
+        For a running cluster, first put the sites and ports that it already has into `layout`, and name the replicas
+        that are `starting`.
         """
         running = list(self.layout.ports)
         await self._check_files(self._cluster.hosts if hosts is None else hosts)
+        self._compare_routed(self._cluster.replicas if starting is None else starting)
         for host in self._facts:
             with self._checking(host, "interface"):
                 self._place(host, hints.get(host, []))
@@ -136,6 +156,51 @@ class Preflight:
                 self._note(name, "versions", f"{host.python} has no vLLM: install it beside dspark", FAIL)
             if cluster.router and name in cluster.router.placements[0]:
                 self._check_router(name, facts)
+            await self._fingerprint_keys(name)
+
+    async def _fingerprint_keys(self, host: str) -> None:
+        leader = next((one for one in self._cluster.routed_replicas if one.ranks[0] == host), None)
+        if leader is not None:  # all groups behind the router name the same file
+            with suppress(UserError):  # its agent is of an earlier release
+                key_file = leader.service.option("--api-key-file")
+                self._key_fingerprints[host] = await self._links[host].call("keys", key_file=key_file, salt=self._salt)
+
+    def _compare_routed(self, starting: Collection[Replica]) -> None:
+        """Check that the replicas behind the router will be alike.
+
+        Those that start together must be. Otherwise it is a warning, so that hosts can be upgraded one by one.
+        """
+        inspected = [replica for replica in self._cluster.routed_replicas if replica.ranks[0] in self._facts]
+        starting_names = {replica.name for replica in starting}
+        self._compare_replicas([replica for replica in inspected if replica.name in starting_names], FAIL)
+        if not self.failed:
+            self._compare_replicas(inspected, WARN)
+        if len(targets := dict.fromkeys(offer.target for offer in offers.routed_offers(self._cluster))) > 1:
+            text = f"one request gets different answers, since the groups serve {' and '.join(targets)}"
+            self._note(self._cluster.routed_replicas[0].ranks[0], "router", text, WARN)
+
+    def _compare_replicas(self, replicas: list[Replica], verdict: str) -> None:
+        names = []
+        digests: dict[object, list[tuple[str, str]]] = {}
+        for replica in replicas:
+            host = replica.ranks[0]
+            if found_offer := self.find_offer(replica):
+                names.append((host, escape_line(" ".join(found_offer.names))))
+            if "digest" in (facts := self._target_facts(replica.service, host)):
+                offer = offers.Offer.of(self._cluster, replica)
+                model = (replica.service.original or offer.target, offer.digests_whole_files)
+                digests.setdefault(model, []).append((host, facts["digest"][-12:]))
+        self._agree("router", "the model's name", names, "give the groups one `served_model_name`", verdict)
+        for found in digests.values():
+            self._agree("weights", "the digest of target", found, "copy one over the other", verdict)
+        hosts = list(dict.fromkeys(replica.ranks[0] for replica in replicas))
+        known_hosts = [host for host in hosts if host in self._key_fingerprints]
+        for host in hosts if len(hosts) > 1 else ():
+            if host not in known_hosts:
+                self._note(host, "secrets", "its dspark is too old to compare its API keys with other hosts'", WARN)
+            elif self._key_fingerprints[host] != self._key_fingerprints[known_hosts[0]]:
+                text = f"its API keys differ from those on {known_hosts[0]}: give both the same api_key_file"
+                self._note(host, "secrets", text, verdict)
 
     def _check_router(self, host: str, facts: dict[str, Any]) -> None:
         found = facts.get("router", {"error": "its dspark is too old to run the router: install the launcher's there"})

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import secrets
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Collection, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
 from dspark.app.launcher.cluster import EXIT_S, LENDER, VLLM, WORKER, Replica
 from dspark.app.launcher.host_link import HostLink, Process
+from dspark.app.launcher.likeness import Profile, find_objection
+from dspark.app.launcher.offers import Offer
 from dspark.app.launcher.role_commands import Command, Layout
 from dspark.app.launcher.state import POLL_S, Folder
 from dspark.errors import GroupBrokenError, UserError
@@ -23,19 +27,29 @@ FAREWELL_S = 2.0
 """How long the other ranks of a broken group have to tell their clients and end by themselves."""
 BUSY_TRIES = 10
 """A group that is too busy for the first token this often is serving clients, and counts as ready."""
+WEIGHTS_FACT = "target_identity"
+"""The field of a verifier's /ready with the digest of its weights, which it also sends in HELLO."""
 GROUP_BROKE = GroupBrokenError.EXIT_STATUS
 """Exit code of a rank that ends because of another."""
 
 
 @dataclass(slots=True)
 class Shared:
-    """What all runners of a cluster have in common. `log` takes a role's name and a line of its output."""
+    """What all runners of a cluster have in common.
+
+    Attributes:
+        log: takes a role's name and a line of its output.
+        seats_changed: wakes the router's runner when a replica has been admitted or has ended.
+        salt: makes the fingerprints of API keys useless outside this launch.
+    """
 
     links: dict[str, HostLink]
     folder: Folder
     say: Callable[[str], None]
     log: Callable[[str, str], None]
     runners: list[ReplicaRunner] = field(default_factory=list)
+    seats_changed: asyncio.Event = field(default_factory=asyncio.Event)
+    salt: str = field(default_factory=secrets.token_hex)
 
 
 class ReplicaRunner:
@@ -48,6 +62,8 @@ class ReplicaRunner:
         pools: the pools that this group uses now.
         listed: whether it is offered new work: a worker by the groups' workers files, and a group by the router.
         seat: this group's seat at the router, or None if it is not behind one.
+        is_admitted: whether its present processes may use that seat. If `likeness` objects, `objection` says why.
+        withdrawn_s: the monotonic time since which its requests have been draining, if they are.
         engine: what a group reported about itself and its workers at the last health check.
     """
 
@@ -57,6 +73,9 @@ class ReplicaRunner:
         self.name = replica.name
         self.pools = replica.service.pools
         self.seat: int | None = None
+        self.is_admitted = False
+        self.objection = ""
+        self.withdrawn_s: float | None = None
         self.state = "starting"
         self.why = ""
         self.restarts = 0
@@ -66,6 +85,9 @@ class ReplicaRunner:
         self._leader = shared.links[replica.ranks[0]]
         self._processes: list[Process] = []
         self._keeper: asyncio.Task[None] | None = None
+        self._ending: asyncio.Future[Any] | None = None
+        self._model_names: tuple[str, ...] | None = None
+        self._keys_fingerprint: str | None = None
 
     @property
     def roles(self) -> dict[str, str]:
@@ -79,6 +101,25 @@ class ReplicaRunner:
     @property
     def is_serving(self) -> bool:
         return self.state in ("running", "not ready")
+
+    @property
+    def is_routed(self) -> bool:
+        """Whether the router is to send it new requests."""
+        return self.seat is not None and self.listed and self.is_admitted
+
+    @property
+    def profile(self) -> Profile:
+        offer = Offer.of(self.layout.cluster, self.replica)
+        return Profile(self.name, offer, self._model_names, self.engine.get(WEIGHTS_FACT), self._keys_fingerprint)
+
+    async def read_keys(self) -> None:
+        """Renew the fingerprint of a group's API keys, whose file may change at any time."""
+        key_file = self.replica.service.option("--api-key-file")
+        try:
+            async with asyncio.timeout(self.layout.cluster.deadlines.health_s):
+                self._keys_fingerprint = await self._leader.call("keys", key_file=key_file, salt=self._shared.salt)
+        except (UserError, TimeoutError):  # the host is lost, or its agent is of an earlier release
+            self._keys_fingerprint = None
 
     def rename(self, name: str) -> None:
         self.name = name
@@ -96,6 +137,7 @@ class ReplicaRunner:
             "url": self.layout.url(self.replica),
             "engine": self.engine,
             "seat": self.seat,
+            "objection": self.objection,
             "roles": {role: {"host": host, "pid": pids.get(role)} for role, host in self.roles.items()},
         }
 
@@ -114,19 +156,31 @@ class ReplicaRunner:
             raise
         self._keeper = asyncio.create_task(self._keep_running())
 
+    def keep_trying(self) -> None:
+        """Restart the replica as after any other failure, because its failed `start` had settings that once worked."""
+        self.state = "restarting"
+        self._keeper = asyncio.create_task(self._keep_running(has_failed=True))
+
     async def stop(self, drained_s: float = 0) -> None:
         """End its processes, and return when they are gone. Raises UserError where that is not certain.
 
-        `drained_s` is the part of `stop_s` that its requests have already had.
+        `drained_s` is the part of `stop_s` that its requests have already had. Cancelling the call does not disturb
+        the drain, and another call waits for the same one: a second signal would cut the requests.
         """
         if self._keeper is not None:
             self._keeper.cancel()
             await asyncio.wait([self._keeper])
-        if self.state != "failed":
+        if self.state == "failed":
+            return
+        if self._ending is None:
             grace_s = max(EXIT_S, self.layout.cluster.deadlines.kill_s - drained_s) if self.is_serving else 0
             self.state = "stopping"
-            await self._end(grace_s)
-            self.state = "stopped"
+            self._ending = asyncio.gather(self._end(grace_s), return_exceptions=True)
+        (error,) = await asyncio.shield(self._ending)
+        self._ending = None
+        if error:
+            raise error
+        self.state = "stopped"
 
     async def write_workers(self) -> None:
         group = self.replica
@@ -138,6 +192,7 @@ class ReplicaRunner:
         replica = self.replica
         shared = self._shared
         self.state = "starting"
+        self.withdrawn_s = None
         began = time.monotonic()
         if replica.service.is_group:
             await self.write_workers()
@@ -184,20 +239,25 @@ class ReplicaRunner:
     async def _become_ready(self) -> None:
         service = self.replica.service
         deadlines = self.layout.cluster.deadlines
+        access = {
+            "url": self.layout.url(self.replica),
+            "key_file": service.option("--api-key-file"),
+            "allowed_host": service.option("--allowed-host"),
+        }
         try:
             async with asyncio.timeout(deadlines.load_s):
                 while not await self._probe("/health" if service.kind == VLLM else "/ready", deadlines.health_s):
                     await asyncio.sleep(POLL_S)
                 for _ in range(0 if service.kind == WORKER else BUSY_TRIES):
-                    if await self._leader.call(
-                        "token",
-                        url=self.layout.url(self.replica),
-                        key_file=service.option("--api-key-file"),
-                        allowed_host=service.option("--allowed-host"),
-                        timeout_s=deadlines.load_s,
-                    ):
+                    if await self._leader.call("token", **access, timeout_s=deadlines.load_s):
                         break
                     await asyncio.sleep(PROBE_INTERVAL_S)
+                if service.is_group:
+                    self._model_names = None
+                    with suppress(UserError):  # its agent is of an earlier release
+                        names = await self._leader.call("names", **access, timeout_s=deadlines.health_s)
+                        self._model_names = names and tuple(names)
+                    await self.read_keys()
         except TimeoutError:
             raise UserError(f"was not ready after {deadlines.load_s} s (deadlines.load_s)") from None
 
@@ -221,14 +281,25 @@ class ReplicaRunner:
                     raise UserError(f"has not been healthy for {health_s} s (deadlines.health_s)")
                 healthy = await self._probe(routes[-1], left)
 
-    async def _keep_running(self) -> None:
+    @property
+    def _restart_policy(self) -> RestartPolicy:
+        limit = self.layout.cluster.restart
+        max_restarts = limit.attempts if limit.is_limited else math.inf
+        return RestartPolicy(delays_s=RESTART_DELAYS_S, window_s=limit.within_s, max_restarts=max_restarts)
+
+    async def _keep_running(self, *, has_failed: bool = False) -> None:
         say = self._shared.say
         failures = FailureHistory()
-        is_down = False
+        is_down = has_failed
+        weights_digest = None
         while True:
             try:
                 if is_down:
                     await self._attempt()
+                    admit(self._shared, self)
+                if weights_digest not in (None, self.engine.get(WEIGHTS_FACT)):
+                    say(f"warning: {self.name} has loaded other weights than before, since their files have changed")
+                weights_digest = self.engine.get(WEIGHTS_FACT)
                 await self._while_alive(self._watch())
             except UserError as error:
                 self.state = "restarting"
@@ -236,10 +307,9 @@ class ReplicaRunner:
             say(self.why)
             await self._clear_away()
             is_down = True
-            limit = self.layout.cluster.restart
-            policy = RestartPolicy(delays_s=RESTART_DELAYS_S, window_s=limit.within_s, max_restarts=limit.attempts)
-            delay_s = failures.record(policy, time.monotonic())
+            delay_s = failures.record(self._restart_policy, time.monotonic())
             if delay_s is None:
+                limit = self.layout.cluster.restart
                 self.state = "failed"
                 say(f"{self.name} stays down after {limit.attempts} restarts within {limit.within_s} s")
                 return
@@ -273,6 +343,9 @@ class ReplicaRunner:
                     await asyncio.sleep(RECONNECT_S)
 
     async def _end(self, grace_s: float) -> None:
+        self.is_admitted = False  # the next processes may find other files
+        self.objection = ""
+        self._shared.seats_changed.set()
         alive = [process for process in self._processes if not process.ended.done()]
         calls = (self._stop_process(process, grace_s) for process in alive)
         results = await asyncio.gather(*calls, return_exceptions=True)
@@ -280,6 +353,28 @@ class ReplicaRunner:
         for process, error in zip(alive, results, strict=True):
             if error:
                 raise UserError(f"{process.role} (process {process.pid} on {process.link.host.name}) may live: {error}")
+
+
+def admit(
+    shared: Shared, runner: ReplicaRunner, outdated: Collection[ReplicaRunner] = (), *, despite_objection: bool = False
+) -> None:
+    """Let a ready replica use its seat if it is like those that serve, leaving aside the `outdated` ones."""
+    if runner.seat is None or runner.is_admitted or not runner.is_serving:
+        return
+    peers = [one for one in shared.runners if one.is_routed and one.state == "running" and one not in outdated]
+    objection = find_objection(runner.profile, [peer.profile for peer in peers])
+    if objection and not despite_objection:
+        if not runner.objection:
+            shared.say(f"warning: {runner.name} gets no requests, because {objection}")
+        runner.objection = objection
+        return
+    if objection:
+        shared.say(f"warning: {runner.name} gets requests, although {objection}")
+    elif runner.objection:
+        shared.say(f"{runner.name} gets requests now")
+    runner.objection = ""
+    runner.is_admitted = True
+    shared.seats_changed.set()
 
 
 def _with_last_lines(process: Process, what: str) -> UserError:

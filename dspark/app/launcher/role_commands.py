@@ -23,6 +23,7 @@ from dspark.app.launcher.cluster import (
 )
 from dspark.app.options.settings.endpoint import SHUTDOWN_TIMEOUT_VARIABLE
 from dspark.app.router import program
+from dspark.app.serving import host_share
 from dspark.errors import UserError
 from dspark.process import nvidia
 from dspark.startup.capacity import WORKER_SLOTS
@@ -128,6 +129,8 @@ class Layout:
             given = {flag: tuple(map(site.expanded, values)) for flag, values in service.options.items()}
             words = [self._join_place(self.cluster.borrower(service)), "--lend", "--lender-number", str(replica.index)]
             return Command([*python, "dspark.cli", LENDER, *words, *_words(given)], {**env, **service.env, **host.env})
+        if service.kind != VLLM and (replica_count := self.cluster.count_sharing(service, host.name)) > 1:
+            env[host_share.VARIABLE] = str(replica_count)
         assigned = self._listening(replica) | self._ranks(replica, rank) | self._share(replica, rank)
         assigned |= {flag: value for flag, value in (instead or {}).items() if flag in assigned}
         assigned["--target"] = self.cluster.target(service, host.name)
@@ -192,7 +195,8 @@ class Layout:
     def _share(self, replica: Replica, rank: int) -> dict[str, object]:
         """Return the flags that give a rank its share of a host.
 
-        The ranks of a replica compute at the same time, so they split the cores. GPUs are assigned round-robin.
+        The ranks of a replica compute at the same time, so they split its part of the cores. A replica with one rank
+        on the host finds that part itself. GPUs are assigned round-robin.
         """
         service = replica.service
         host = replica.ranks[rank]
@@ -202,7 +206,9 @@ class Layout:
         if service.kind == VLLM:
             return flags
         if site.cores and ranks_on_host > 1 and "--threads" not in service.options:
-            flags["--threads"] = max(1, site.cores // ranks_on_host)
+            has_own_threads = "OMP_NUM_THREADS" in {**service.env, **self.cluster.hosts[host].env}
+            replica_count = 1 if has_own_threads else self.cluster.count_sharing(service, host)
+            flags["--threads"] = max(1, site.cores // (replica_count * ranks_on_host))
         visible = self.cluster.visible_gpus(service, host)
         count = site.gpus if visible is None else len(nvidia.names_in(visible))
         if site.gpus and count > 1 and service.option("--device") == "cuda":

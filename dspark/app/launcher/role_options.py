@@ -10,7 +10,7 @@ from typing import Any
 import typer
 
 from dspark.app.launcher.cluster import KEY_FILES, LENDER, PLUGIN_FIELDS, SPARK, VLLM, WORKER, is_prompt_lookup
-from dspark.app.launcher.file_section import written
+from dspark.app.launcher.file_section import checked_listen_host, written
 from dspark.app.options import aliases, command_line
 from dspark.app.options.config_file import Value
 from dspark.app.options.file_options import FIXED_FILE_OPTIONS, JSON_OPTIONS
@@ -110,6 +110,8 @@ class RoleOptions:
     def _parsed(self, key: str, value: Value) -> Options:
         flag, option = self.by_key[key]
         texts = [written(item) for item in (value.items() if option.multiple else [value])]
+        if flag == "--host":
+            checked_listen_host(value)
         if flag in (*JSON_OPTIONS, *FIXED_FILE_OPTIONS) and settings_files.is_transient(Path(texts[0])):
             raise value.error("roles read it at every start, so it cannot be a pipe: give a regular file")
         try:

@@ -5,59 +5,102 @@ Invariants:
 - Nothing changes before the file is valid, and the hosts have passed their preflight.
 - Capacity is added before any is taken away, and only one replica is replaced at a time.
 - A replica that does not come up gets its old settings back, or is removed if it is new. The rollout stops there.
+- An abort treats the replica in hand in the same way. It never shortens a drain.
+- No serving replica is stopped while another one of its endpoint or pool has gone down since the rollout began.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
+import time
+from collections.abc import AsyncIterator, Coroutine, Sequence
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
+from enum import Enum, auto
+from typing import Any
 
-from dspark.app.launcher import membership
+from dspark.app.launcher import membership, offers
 from dspark.app.launcher.backends import Backend
 from dspark.app.launcher.changes import Match, plan, usable_ports
-from dspark.app.launcher.cluster import Cluster, Replica
+from dspark.app.launcher.cluster import ROUTER, WORKER, Cluster, Replica
 from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.preflight import Preflight
 from dspark.app.launcher.replica_runner import ReplicaRunner, Shared
 from dspark.app.launcher.role_commands import Layout
 from dspark.app.launcher.router_runner import add_runner, update_seat
+from dspark.app.launcher.state import POLL_S
 from dspark.errors import UserError
+
+ABORTED = "the rollout was aborted"
+
+
+class _Stage(Enum):
+    """The steps of a rollout, in their order. A new group needs its workers, its lenders and the router."""
+
+    HELPERS = auto()
+    ROUTER = auto()
+    GROUPS = auto()
+
+    @classmethod
+    def of(cls, replica: Replica) -> _Stage:
+        if replica.service.is_group:
+            return cls.GROUPS
+        return cls.ROUTER if replica.service.kind == ROUTER else cls.HELPERS
 
 
 class Rollout:
-    """One change of the running cluster, towards `cluster`. The constructor and all methods raise UserError."""
+    """One change of the running cluster, towards `cluster`. The constructor and all methods raise UserError.
 
-    def __init__(self, shared: Shared, backend: Backend, cluster: Cluster) -> None:
+    Setting `abort` ends it early.
+    """
+
+    def __init__(self, shared: Shared, backend: Backend, cluster: Cluster, abort: asyncio.Event) -> None:
+        self._abort = abort
         self._shared = shared
         self._backend = backend
         self._cluster = cluster
         self._changes = plan(shared.runners, cluster)
         self._layout = self._changes.inherit_layout()
         self._outdated: list[ReplicaRunner] = []
+        self._replaced: set[ReplicaRunner] = set()
+        self._expected_up = {runner for runner in shared.runners if runner.is_serving}
 
     def describe(self) -> None:
         """Say what `apply` would change."""
-        for line in self._changes.describe() or ["nothing to change"]:
+        changes = self._changes
+        warnings = self._describe_for_clients()
+        for line in changes.describe() or ["nothing to change"]:
             self._shared.say(f"plan: {line}")
-        self._warn_of_outage(self._changes.replaced)
+        for replica in changes.starting:
+            warnings += [
+                f"new requests to {holder.address} fail while that port goes from {holder.name} to {replica.name}"
+                for holder in changes.find_port_holders(replica)
+                if holder.replica.service.kind != WORKER
+            ]
+        for warning in (*warnings, *changes.describe_larger_shares()):
+            self._shared.say(f"warning: {warning}")
+        self._warn_of_outage(changes.replaced)
 
     async def apply(self) -> None:
         """Add, replace and remove replicas until the cluster matches its file."""
         changes = self._changes
         self.describe()
         self._outdated = [*changes.removed, *(match.runner for match in changes.replaced)]
-        starting = [*changes.added, *(match.replica for match in changes.replaced)]
-        async with self._prepared_hosts(starting, "nothing was changed"):
+        async with self._prepared_hosts(changes.starting, "nothing was changed"):
             self._rename_runners()
-            for groups in (False, True):  # a new group needs its workers, its lenders and the router
-                await self._add([replica for replica in changes.added if replica.service.is_group == groups])
-                await self._replace([one for one in changes.replaced if one.replica.service.is_group == groups])
+            for stage in _Stage:
+                added = [replica for replica in changes.added if _Stage.of(replica) == stage]
+                await self._add(added)
+                await self._replace([match for match in changes.replaced if _Stage.of(match.replica) == stage])
+                if stage == _Stage.ROUTER and added:  # it must not wait for replicas until all have been replaced
+                    for match in changes.matches:
+                        await self._update_seat(match)
             for match in changes.matches:
                 await self._update_in_place(match)
             for groups in (True, False):  # a group's last requests still need them too
                 leaving = [runner for runner in changes.removed if runner.replica.service.is_group == groups]
+                for runner in leaving:
+                    await self._wait_for_peers(runner)
                 _raise_first_error(await asyncio.gather(*map(self._remove, leaving), return_exceptions=True))
         self._shared.say(f"{self._cluster.name} matches {self._cluster.file}")
 
@@ -65,7 +108,8 @@ class Rollout:
         """Replace a service or a replica. If `role` names a rank, its whole replica restarts."""
         changes = self._changes
         keeps_ports = all(
-            usable_ports(one.replica, one.runner).keys() == one.replica.ports.keys() for one in changes.matches
+            usable_ports(self._cluster, one.replica, one.runner).keys() == one.replica.ports.keys()
+            for one in changes.matches
         )
         if changes.added or changes.removed or not keeps_ports:
             file = self._cluster.file
@@ -76,9 +120,16 @@ class Rollout:
         if not chosen:
             names = dict.fromkeys([*self._cluster.services, *(runner.name for runner in self._shared.runners)])
             raise UserError(f"no role is named {role}: use {', '.join(names)}")
+        if any(match.runner.seat is not None for match in chosen):
+            for warning in self._describe_for_clients():
+                self._shared.say(f"warning: {warning}")
         self._warn_of_outage(chosen)
         async with self._prepared_hosts([match.replica for match in chosen], "nothing was restarted"):
             await self._replace(chosen)
+
+    def _describe_for_clients(self) -> list[str]:
+        running_offers = [runner.profile.offer for runner in self._shared.runners if runner.seat is not None]
+        return offers.describe_change(running_offers, offers.routed_offers(self._cluster))
 
     def _warn_of_outage(self, replaced: Sequence[Match]) -> None:
         routed = self._cluster.routed_replicas
@@ -100,15 +151,27 @@ class Rollout:
                     links[name] = HostLink(host, self._backend)
             preflight = Preflight(self._cluster, links)
             preflight.layout = self._layout
-            await preflight.run(self._backend.hints, self._hosts_to_check(starting))
+            await preflight.run(self._backend.hints, self._hosts_to_check(starting), starting)
             await asyncio.gather(*(link.call("hand_over") for link in links.values()), return_exceptions=True)
             if preflight.failed:
                 raise UserError(f"{refusal}:\n{preflight.text()}")
             for warning in preflight.warnings():
                 self._shared.say(f"warning: {warning}")
+            self._check_found_names(preflight, starting)
+            if self._abort.is_set():
+                raise UserError(f"{refusal}, because {ABORTED}")
             yield
         finally:
             await self._release_unused()
+
+    def _check_found_names(self, preflight: Preflight, starting: Sequence[Replica]) -> None:
+        """Refuse a rename that the plan could not see, as when a symbolic link leads to another model now."""
+        profiles = [runner.profile for runner in self._shared.runners if runner.is_routed]
+        routed = self._cluster.routed_replicas
+        offers.check_rename(
+            [replace(profile.offer, names=profile.names) for profile in profiles if profile.names],
+            [offer for replica in starting if replica in routed and (offer := preflight.find_offer(replica))],
+        )
 
     def _hosts_to_check(self, starting: Sequence[Replica]) -> set[str]:
         """Return the hosts of these replicas and of their live partners. Another host may be down without harm."""
@@ -142,7 +205,17 @@ class Rollout:
         for match in self._changes.matches:
             match.runner.rename(match.replica.name)
 
+    async def _vacate_ports(self, replica: Replica) -> None:
+        """Move or remove the roles that listen on the ports of a replica which is about to start."""
+        for holder in self._changes.find_port_holders(replica):
+            if holder in self._changes.removed:
+                await self._remove(holder)
+            else:
+                await self._replace([match for match in self._changes.matches if match.runner is holder])
+
     async def _add(self, replicas: Sequence[Replica]) -> None:
+        for replica in replicas:
+            await self._vacate_ports(replica)
         _raise_first_error(await asyncio.gather(*map(self._add_one, replicas), return_exceptions=True))
 
     async def _add_one(self, replica: Replica) -> None:
@@ -150,28 +223,60 @@ class Rollout:
         runner = add_runner(replica, self._layout, self._shared)
         runner.listed = False
         try:
-            await runner.start()
+            await _run_unless_set(self._abort, runner.start())
             await membership.enter_service(self._shared, runner, self._outdated)
+            self._expected_up.add(runner)
         except UserError as error:
             await self._remove(runner)
             raise UserError(f"the rollout has stopped without {replica.name}, because {error}") from None
 
     async def _remove(self, runner: ReplicaRunner) -> None:
-        self._shared.say(f"removing {runner.name}")
-        await membership.leave_service(self._shared, runner)
-        self._shared.runners.remove(runner)
+        if runner in self._shared.runners:  # a router may have gone early, for the sake of its port
+            self._shared.say(f"removing {runner.name}")
+            await membership.leave_service(self._shared, runner)
+            self._shared.runners.remove(runner)
+
+    async def _wait_for_peers(self, runner: ReplicaRunner) -> None:
+        """Return when a replica may be stopped, because those that must take over its work are up."""
+        timeout_s = self._cluster.deadlines.load_s
+        deadline = time.monotonic() + timeout_s
+        peers = [one for one in self._shared.runners if one in self._expected_up and _takes_over(one, runner)]
+        peers = [peer for peer in peers if peer not in self._changes.removed]
+        has_said = False
+        while not self._abort.is_set():
+            down = [peer for peer in peers if peer.state != "running"]
+            if not down or not runner.is_serving:
+                return
+            names = ", ".join(peer.name for peer in down)
+            if time.monotonic() > deadline or any(peer.state == "failed" for peer in down):
+                raise UserError(f"the rollout has stopped before {runner.name}, because {names} has gone down")
+            if not has_said:
+                self._shared.say(f"waiting up to {timeout_s} s for {names} to come back, before {runner.name} stops")
+                has_said = True
+            await asyncio.sleep(POLL_S)
+        raise UserError(f"{ABORTED} before {runner.name}")
 
     async def _replace(self, matches: Sequence[Match]) -> None:
-        # Those that are down come first, so that the last healthy replica is not stopped before they are back.
-        for match in sorted(matches, key=lambda match: match.runner.is_serving):
+        # Those without requests come first, so that the last healthy replica is not stopped before they are back.
+        for match in sorted(matches, key=lambda match: match.runner.is_serving and not match.runner.objection):
             runner = match.runner
+            if runner in self._replaced:  # it had to vacate a port
+                continue
+            self._replaced.add(runner)
+            await self._vacate_ports(match.replica)
+            await self._wait_for_peers(runner)
             old_settings = (runner.replica, runner.layout, runner.pools)
             self._shared.say(f"replacing {runner.name}")
             try:
-                await self._restart_with(runner, match.replica, self._layout, match.replica.service.pools)
+                await self._restart_with(runner, match.replica, self._layout, match.replica.service.pools, self._abort)
             except UserError as error:
                 self._shared.say(f"{runner.name} did not come up: going back to its old settings")
-                await self._restart_with(runner, *old_settings)
+                try:
+                    await self._restart_with(runner, *old_settings, abort=asyncio.Event())
+                except UserError:
+                    if runner.state == "failed":
+                        runner.keep_trying()
+                    raise
                 raise UserError(f"{runner.name} runs with its old settings again, because {error}") from None
             finally:
                 if not runner.listed:  # a host was lost midway: the other groups must not lose the worker for that
@@ -180,14 +285,16 @@ class Rollout:
                     await asyncio.gather(*(group.write_workers() for group in groups), return_exceptions=True)
 
     async def _restart_with(
-        self, runner: ReplicaRunner, replica: Replica, layout: Layout, pools: tuple[str, ...]
+        self, runner: ReplicaRunner, replica: Replica, layout: Layout, pools: tuple[str, ...], abort: asyncio.Event
     ) -> None:
         await membership.leave_service(self._shared, runner, self._outdated)
         runner.replica = replica
         runner.layout = layout
         runner.pools = pools
-        await runner.start()
-        await membership.enter_service(self._shared, runner, self._outdated)
+        await _run_unless_set(abort, runner.start())
+        # A replacement is how the operator brings in other weights, and the first to get them is unlike the rest.
+        await membership.enter_service(self._shared, runner, self._outdated, may_differ=True)
+        self._expected_up.add(runner)
 
     async def _update_in_place(self, match: Match) -> None:
         """Give a replica the settings that need no restart."""
@@ -198,10 +305,40 @@ class Rollout:
             runner.pools = match.replica.service.pools
             with suppress(UserError):  # a group whose host is lost writes the file when it starts again
                 await runner.write_workers()
+        await self._update_seat(match)
+
+    async def _update_seat(self, match: Match) -> None:
+        runner = match.runner
         was_routed = runner.seat is not None
         update_seat(runner, self._cluster, self._shared)
         if runner.seat is not None and not was_routed and runner.is_serving:
-            await membership.enter_service(self._shared, runner)
+            # One that is about to be replaced gets its seat then, if it is unlike the others now.
+            with suppress(UserError) if match.differences else nullcontext():
+                await membership.enter_service(self._shared, runner)
+
+
+def _takes_over(peer: ReplicaRunner, runner: ReplicaRunner) -> bool:
+    """Return whether `peer` gets some of the work of `runner` while that is down."""
+    share_router = peer.seat is not None and runner.seat is not None
+    return peer is not runner and (share_router or peer.replica.service.name == runner.replica.service.name)
+
+
+async def _run_unless_set(abort: asyncio.Event, work: Coroutine[Any, Any, None]) -> None:
+    """Await `work`. Cancel it and raise UserError as soon as `abort` is set."""
+    if abort.is_set():
+        work.close()
+        raise UserError(ABORTED)
+    task = asyncio.create_task(work)
+    waiting = asyncio.create_task(abort.wait())
+    try:
+        await asyncio.wait([task, waiting], return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        waiting.cancel()
+        task.cancel()
+    await asyncio.wait([task])
+    if task.cancelled():
+        raise UserError(ABORTED)
+    task.result()
 
 
 def _raise_first_error(results: Sequence[BaseException | None]) -> None:

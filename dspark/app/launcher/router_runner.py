@@ -14,10 +14,14 @@ from dspark.app.launcher.state import POLL_S
 from dspark.app.router.config import SEATS
 from dspark.app.router.control import SeatStatus
 from dspark.errors import UserError
+from dspark.process.children.restart import RestartPolicy
+
+ROUTER_RESTARTS = RestartPolicy(delays_s=(0, 0, 1, 2, 4), window_s=60)
+"""The router is never given up, and never waits long: no client is served without it, and its start costs little."""
 
 
 class RouterRunner(ReplicaRunner):
-    """Runs the router. It uses every group that has a `seat` and is `listed`, also after its own restart."""
+    """Runs the router. It uses every group that `is_routed`, also after its own restart."""
 
     def __init__(self, replica: Replica, layout: Layout, shared: Shared) -> None:
         super().__init__(replica, layout, shared)
@@ -30,7 +34,7 @@ class RouterRunner(ReplicaRunner):
     async def wait_until_used(self, group: ReplicaRunner) -> None:
         """Return when the router sends requests to a listed group, and finds it healthy. Raises UserError."""
         deadline = time.monotonic() + self.layout.cluster.deadlines.join_s
-        while not (await self._try_to_update() and self._seats[group.seat]["is_up"]):
+        while not (await self._try_to_update() and self._is_using(group)):
             if time.monotonic() > deadline:
                 raise UserError(f"the router does not reach {group.name} at {group.address}: see `dspark logs router`")
             await asyncio.sleep(POLL_S)
@@ -42,8 +46,15 @@ class RouterRunner(ReplicaRunner):
         while await self._try_to_update() and group.seat in self._seats and time.monotonic() < deadline:
             await asyncio.sleep(2 * POLL_S)
 
+    def _is_using(self, group: ReplicaRunner) -> bool:
+        return group.seat in self._seats and self._seats[group.seat]["is_up"]
+
     def _wanted_seats(self) -> dict[int, str]:
-        return {one.seat: one.address for one in self._shared.runners if one.seat is not None and one.listed}
+        return {one.seat: one.address for one in self._shared.runners if one.seat is not None and one.is_routed}
+
+    @property
+    def _restart_policy(self) -> RestartPolicy:
+        return ROUTER_RESTARTS
 
     async def _try_to_update(self) -> bool:
         """Send the current replicas to the router, read its statistics, and return whether it has answered."""
@@ -74,7 +85,10 @@ class RouterRunner(ReplicaRunner):
 
     async def _watch(self) -> None:
         while True:
-            await asyncio.sleep(2 * PROBE_INTERVAL_S)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(2 * PROBE_INTERVAL_S):
+                    await self._shared.seats_changed.wait()
+            self._shared.seats_changed.clear()
             await self._wait_for_answer(self.layout.cluster.deadlines.health_s, "health_s")
 
 
@@ -96,6 +110,8 @@ def update_seat(runner: ReplicaRunner, cluster: Cluster, shared: Shared) -> None
     """Give a replica a seat if `cluster` puts it behind the router, and take its seat away if not."""
     if cluster.router is None or runner.replica.service.name not in cluster.router.routes_to:
         runner.seat = None
+        runner.is_admitted = False
+        runner.objection = ""
     elif runner.seat is None:
         free_seats = set(range(SEATS)) - {other.seat for other in shared.runners}
         if not free_seats:

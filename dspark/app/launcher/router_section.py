@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from dspark.app.launcher.cluster import ROUTER, Service
-from dspark.app.launcher.file_section import Section, checked_name
+from dspark.app.launcher.file_section import Section, checked_listen_host, checked_name
+from dspark.app.launcher.offers import given_names
 from dspark.app.router.config import SEATS
 
 
@@ -32,7 +33,8 @@ def read_service(
         checked_name(node, section.value)
         if hosts and node not in hosts:
             raise section.error("node", f"no host is named {node}: use {', '.join(hosts)}")
-    listen = section.text("host") or default_listen
+    given_host = section.take("host")
+    listen = (given_host and checked_listen_host(given_host)) or default_listen
     port = section.number("port", 8000, low=0, high=65535)
     section.finish()
     return Service(
@@ -59,4 +61,4 @@ def _check_interchangeable(section: Section, groups: list[Service]) -> None:
 
 
 def _model_names(group: Service) -> tuple[str, ...]:
-    return group.options.get("--served-model-name") or group.options["--target"]
+    return given_names(group) or group.options["--target"]

@@ -8,14 +8,15 @@ import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 
-from dspark.app.launcher import membership, state
+from dspark.app.launcher import likeness, membership, offers, state
 from dspark.app.launcher.backends import Backend
 from dspark.app.launcher.cluster import Cluster
 from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.preflight import Preflight
-from dspark.app.launcher.replica_runner import ReplicaRunner, Shared
+from dspark.app.launcher.replica_runner import ReplicaRunner, Shared, admit
 from dspark.app.launcher.rolling import Rollout
 from dspark.app.launcher.router_runner import add_runner, find_router
 from dspark.errors import UserError
@@ -23,7 +24,23 @@ from dspark.errors import UserError
 FAILED = 1
 PREFLIGHT_FAILED = 3
 ROLLOUT_VERBS = ["restart", "apply", "plan"]
-"""The requests that a supervisor takes besides `stop`."""
+"""The requests that a supervisor carries out one at a time. It also takes `ABORT` and `stop`."""
+ABORT = "abort"
+COMPARE_INTERVAL_S = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class _Request:
+    """A request for a rollout. The `argument` of a restart is a role, and that of the others is a cluster file."""
+
+    verb: str
+    argument: str
+    answer: Path
+    abort: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def describe(self) -> str:
+        command = "apply --dry-run" if self.verb == "plan" else self.verb
+        return f"dspark {command} {self.argument}"
 
 
 async def check_hosts(backend: Backend) -> Preflight:
@@ -51,7 +68,9 @@ class Supervisor:
         self._read_file = read_file
         self._links = {name: HostLink(host, backend) for name, host in self._cluster.hosts.items()}
         self._shared = Shared(self._links, folder, self._say, folder.append)
-        self._rollouts: asyncio.Queue[tuple[str, str, Path]] = asyncio.Queue()
+        self._rollout: _Request | None = None
+        self._rollout_error = ""
+        self._differences: list[str] = []
         self._state = "starting"
         self._why = ""
         self._code = 0
@@ -62,6 +81,7 @@ class Supervisor:
     async def run(self) -> int:
         """Run the cluster, and return the exit code. The first signal ends the serving, and a second one the drain."""
         polling = asyncio.create_task(self._poll_requests())
+        comparing = asyncio.create_task(self._keep_comparing())
         try:
             for phase in (self._work, self._stop):
                 self._phase = asyncio.create_task(phase())
@@ -78,6 +98,9 @@ class Supervisor:
         finally:
             await asyncio.gather(*(link.close() for link in self._links.values()))
             polling.cancel()
+            comparing.cancel()
+        self._rollout = None
+        self._differences = []
         self._state = "failed" if self._code else "stopped"
         self._say(f"{self._cluster.name} has {self._state}")
         self._write_record()
@@ -113,7 +136,8 @@ class Supervisor:
         if router := find_router(self._shared):
             endpoints.insert(0, router)
             for runner in runners:
-                if runner.seat is not None:
+                admit(self._shared, runner)
+                if runner.is_routed:
                     await router.wait_until_used(runner)
         self._folder.append(state.LAUNCHER, "ready: " + " ".join(runner.address for runner in endpoints))
         await self._serve()
@@ -127,29 +151,30 @@ class Supervisor:
         self._state = "running"
         self._write_record()
         while any(runner.state != "failed" for runner in self._serving_runners()):
-            if self._rollouts.empty():
+            if (request := self._rollout) is None:
                 await asyncio.sleep(state.POLL_S)
                 continue
-            verb, argument, answer = self._rollouts.get_nowait()
             trouble = ""
             try:
-                await self._roll_out(verb, argument)
+                await self._roll_out(request)
             except UserError as error:
                 trouble = str(error)
             except Exception:  # even a bug in a rollout must not end the replicas that serve
                 trouble = traceback.format_exc()
+            if request.verb != "plan":
+                self._rollout_error = trouble  # its command may be gone, so `status` shows this too
+            self._rollout = None
             self._write_record()
             with suppress(OSError):
-                state.write_whole(answer, trouble)
+                state.write_whole(request.answer, trouble)
         raise UserError("nothing is left that serves")
 
-    async def _roll_out(self, verb: str, argument: str) -> None:
-        """Carry out a request. The `argument` of a restart is a role, and that of the others is a cluster file."""
-        cluster = self._read_file(self._cluster.file if verb == "restart" else Path(argument))
-        rollout = Rollout(self._shared, self._backend, cluster)
-        if verb == "restart":
-            await rollout.restart(argument)
-        elif verb == "plan":
+    async def _roll_out(self, request: _Request) -> None:
+        cluster = self._read_file(self._cluster.file if request.verb == "restart" else Path(request.argument))
+        rollout = Rollout(self._shared, self._backend, cluster, request.abort)
+        if request.verb == "restart":
+            await rollout.restart(request.argument)
+        elif request.verb == "plan":
             rollout.describe()
         else:
             await rollout.apply()
@@ -175,9 +200,44 @@ class Supervisor:
             with suppress(OSError):
                 for verb, argument, answer in self._folder.take_requests():
                     if verb in ROLLOUT_VERBS:
-                        self._rollouts.put_nowait((verb, argument, answer))
+                        self._accept(_Request(verb, argument, answer))
+                    elif verb == ABORT:
+                        self._abort_rollout()
+                        state.write_whole(answer, "")
                     elif self._state != "stopping":
                         self._phase.cancel()
+
+    def _accept(self, request: _Request) -> None:
+        """Take a request, or refuse it during another. In a queue, it would outlive a command that was interrupted."""
+        if self._rollout is None:
+            self._rollout = request
+            return
+        remedy = f"wait for it, or end it with `dspark stop --rollout {self._cluster.name}`"
+        state.write_whole(request.answer, f"`{self._rollout.describe()}` is changing {self._cluster.name}: {remedy}")
+
+    def _abort_rollout(self) -> None:
+        if self._rollout is not None and not self._rollout.abort.is_set():
+            self._say("aborting the rollout: a replica that drains finishes its requests, and keeps its old settings")
+            self._rollout.abort.set()
+
+    async def _keep_comparing(self) -> None:
+        """Follow the replicas' keys, admit those that have become like the others, and report how they differ."""
+        while True:
+            await asyncio.sleep(COMPARE_INTERVAL_S)
+            seated = [runner for runner in self._shared.runners if runner.seat is not None and runner.is_serving]
+            await asyncio.gather(*(runner.read_keys() for runner in seated))
+            for runner in seated:
+                if runner.listed:
+                    admit(self._shared, runner)
+            profiles = [runner.profile for runner in seated if runner.is_routed]
+            differences = likeness.describe_differences(profiles, offers.routed_offers(self._cluster))
+            if self._rollout is None:  # the plan of a rollout has said what will differ
+                for difference in differences:
+                    if difference not in self._differences:
+                        self._say(f"warning: {difference}")
+                if self._differences and not differences:
+                    self._say("the replicas no longer differ")
+                self._differences = differences
 
     def _write_record(self) -> None:
         runners = self._shared.runners
@@ -190,7 +250,10 @@ class Supervisor:
         all_deadlines = [self._cluster.deadlines, *(runner.layout.cluster.deadlines for runner in runners)]
         record = self._initial_record | {
             "file": str(self._cluster.file),
-            "verbs": ROLLOUT_VERBS,
+            "verbs": [*ROLLOUT_VERBS, ABORT],
+            "rollout": self._rollout.describe() if self._rollout else None,
+            "rollout_error": self._rollout_error,
+            "differences": self._differences,
             "roles": self._roles,
             "longest_stop_s": max(deadlines.longest_stop_s for deadlines in all_deadlines),
             "endpoint": router.address if router else None,

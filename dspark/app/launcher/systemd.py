@@ -41,6 +41,13 @@ LimitNOFILE=65536
 NoNewPrivileges=yes
 ProtectSystem=full
 """
+_PREPARE_GPU = "ExecStartPre=-+nvidia-modprobe -c 0 -u"
+"""CUDA makes its devices at first use through this setuid program, which NoNewPrivileges disables.
+
+`+` runs it as root, and `-` lets it fail or be missing. Roles without `device: cuda` have it too, for llama.cpp.
+"""
+_USERS = f'u dspark - "dspark" {HOME}\nm dspark render\nm dspark video\n'
+"""The two groups own the devices of AMD's and Intel's GPUs. systemd-sysusers creates a group that is missing."""
 _TARGET = "[Unit]\nDescription=dspark {name}\nWants={units}\n\n[Install]\nWantedBy=multi-user.target\n"
 
 
@@ -64,7 +71,7 @@ def files(cluster: Cluster) -> dict[str, str]:
             found[replica.ranks[0] + layout.workers_file(replica)] = workers
     for host, names in units.items():
         found[f"{host}/{UNITS}/dspark-{cluster.name}.target"] = _TARGET.format(name=cluster.name, units=" ".join(names))
-        found[f"{host}/etc/sysusers.d/dspark.conf"] = f'u dspark - "dspark" {HOME}\n'
+        found[f"{host}/etc/sysusers.d/dspark.conf"] = _USERS
     return found
 
 
@@ -89,6 +96,8 @@ def _lines(layout: Layout, replica: Replica, rank: int, site: Site, unit: str) -
             options[flag] = (f"/run/{unit}/{name}",)
     if replica.service.kind == ROUTER:
         lines.append("KillSignal=SIGUSR1")  # SIGTERM would cut its streams
+    else:
+        lines.append(_PREPARE_GPU)
     with_copied_keys = Replica(replace(replica.service, options=options), replica.index)
     command = layout.command(with_copied_keys, rank, {"--folder": f"/run/{unit}"})
     lines += [f"Environment={_quoted(f'{name}={value}')}" for name, value in command.env.items()]

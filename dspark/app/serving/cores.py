@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dspark import system
+from dspark.app.serving import host_share
 from dspark.native import step_library
 from dspark.process import topology
 
@@ -50,9 +51,14 @@ _prepared: Placement | None = None
 
 
 def choose(threads: int | None = None, environment: Mapping[str, str] = os.environ) -> Placement:
-    """Choose the number of threads: `threads`, else the user's OMP_NUM_THREADS, else `topology.default_threads`."""
+    """Choose the number of threads: `threads`, else the user's OMP_NUM_THREADS, else `topology.default_threads`.
+
+    The replicas of a cluster that share this host divide the last.
+    """
     wished = environment.get("OMP_NUM_THREADS", "")
     requested = threads or (int(wished) if wished.isdigit() else 0)
+    if not requested and (replica_count := host_share.count_replicas(environment)) > 1:
+        requested = max(1, topology.default_threads() // replica_count)
     return Placement(requested or topology.default_threads(), tuple(system.allowed_cpus()), is_default=not requested)
 
 

@@ -6,12 +6,13 @@ Every function here raises UserError for a request that cannot be met.
 from __future__ import annotations
 
 from dataclasses import dataclass, field, fields, replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from dspark.app.console import say
 from dspark.app.options import conflicts
 from dspark.app.options.settings import ModelOptions
-from dspark.app.serving import pinned_names, process_setup
+from dspark.app.serving import host_share, pinned_names, process_setup
 from dspark.errors import UserError
 from dspark.images.interface import ImageEncoder, NoImageEncoder
 from dspark.models.engines.engine import ModelEngine
@@ -137,7 +138,8 @@ def fit(
     """Plan the memory for a pair and its local `workers`."""
     from dspark.startup import steps
 
-    fitted_pair, plan = steps.fit(
+    make_plan = partial(
+        steps.fit,
         pair,
         memory_request(options),
         say,
@@ -147,6 +149,7 @@ def fit(
         device_count=place.device_count(options.device) if place else 1,
         free=free,
     )
+    fitted_pair, plan = host_share.plan_within_share(make_plan, pair.engine)
     return ResolvedModel(
         requested=options,
         pair=fitted_pair,

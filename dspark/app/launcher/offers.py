@@ -1,0 +1,138 @@
+"""What a cluster file offers the clients of an endpoint, and how another file changes that. Nothing here does I/O."""
+
+from __future__ import annotations
+
+import itertools
+import posixpath
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+
+from dspark.app.launcher.cluster import VLLM, Cluster, Replica, Service
+from dspark.errors import UserError
+
+_NAMES_OPTION = "--served-model-name"
+
+
+@dataclass(frozen=True, slots=True)
+class Offer:
+    """What a file says of one replica of a group.
+
+    Attributes:
+        names: the model names that its clients may use, with the main one first.
+        target: its group's `target`. A host's own `target` is only another path of that model.
+        digests_whole_files: whether it has --digest-whole-files, which gives the same weights another digest.
+    """
+
+    names: tuple[str, ...]
+    target: str
+    key_file: str | None
+    digests_whole_files: bool = False
+
+    @classmethod
+    def of(cls, cluster: Cluster, replica: Replica) -> Offer:
+        group = replica.service
+        target = cluster.target(group, replica.ranks[0])
+        default_name = target if group.kind == VLLM else _derive_model_name(target)
+        return cls(
+            names=given_names(group) or (default_name,),
+            target=group.options["--target"][0],
+            key_file=group.option("--api-key-file"),
+            digests_whole_files="--digest-whole-files" in group.options,
+        )
+
+
+def routed_offers(cluster: Cluster) -> list[Offer]:
+    """Return the offer of each replica behind the router."""
+    return [Offer.of(cluster, replica) for replica in cluster.routed_replicas]
+
+
+def given_names(group: Service) -> tuple[str, ...]:
+    """Return the model names that the file gives a group, which for vLLM may stand among its `args`."""
+    for position, word in enumerate(group.args):
+        option, _, value = word.partition("=")
+        if option.replace("_", "-") == _NAMES_OPTION:
+            following = itertools.takewhile(lambda word: not word.startswith("-"), group.args[position + 1 :])
+            return (value,) if value else tuple(following)
+    return group.options.get(_NAMES_OPTION, ())
+
+
+def with_one_model_name(cluster: Cluster) -> Cluster:
+    """Name the model after the file's `target` if the replicas behind the router would name it differently.
+
+    That happens when a host keeps it at another path, and when vLLM serves beside dspark.
+    """
+    offers = routed_offers(cluster)
+    groups = [cluster.services[name] for name in (cluster.router.routes_to if cluster.router else ())]
+    if len({offer.names for offer in offers}) <= 1 or any(map(given_names, groups)):
+        return cluster
+    target = offers[0].target
+    # ORG/NAME may also be a relative path, whose model clients have known by its last part.
+    names = tuple(dict.fromkeys((_derive_model_name(target), _name_after_path(target))))
+    if target == "embedded":
+        names = names[:1]
+    named = {group.name: replace(group, options={**group.options, _NAMES_OPTION: names}) for group in groups}
+    return replace(cluster, services={**cluster.services, **named})
+
+
+def describe_change(before: Sequence[Offer], after: Sequence[Offer]) -> list[str]:
+    """Return what clients will notice while the replicas of one endpoint are replaced one at a time.
+
+    Each argument has an offer for each replica. Raises UserError as `check_rename` does.
+    """
+    if not before or not after:
+        return []
+    check_rename(before, after)
+    lines = []
+    old_names = _unique(name for offer in before for name in offer.names)
+    new_names = _unique(name for offer in after for name in offer.names)
+    if added := [name for name in new_names if not all(_accepts(offer, name) for offer in before)]:
+        lines.append(f"requests for the model {', '.join(added)} can get 404 until the rollout has ended")
+    if dropped := [name for name in old_names if not all(_accepts(offer, name) for offer in after)]:
+        lines.append(f"requests for the model {', '.join(dropped)} get 404 from each replica that has been replaced")
+    old_targets = _unique(offer.target for offer in before)
+    new_targets = _unique(offer.target for offer in after)
+    if set(old_targets) != set(new_targets):
+        lines.append(f"answers come from {' or '.join(_unique([*old_targets, *new_targets]))} during the rollout")
+    if {offer.key_file for offer in before} != {offer.key_file for offer in after}:
+        lines.append("`api_key_file` changes: a request that only some replicas accept can get 401 during the rollout")
+    return lines
+
+
+def check_rename(before: Sequence[Offer], after: Sequence[Offer]) -> None:
+    """Raise UserError if an endpoint would have old and new replicas without any model name in common."""
+    if not before or not after or len(before) == len(after) == 1:  # a single replica is never old and new at once
+        return
+    if any(all(_accepts(offer, name) for offer in (*before, *after)) for name in after[0].names):
+        return
+    old_name = before[0].names[0]
+    new_name = after[0].names[0]
+    raise UserError(
+        f"the model's name would change from {old_name} to {new_name}, so requests for either would get 404 during the "
+        f"rollout: keep the old name with `served_model_name: [{old_name}, {new_name}]`, and drop it in a later apply"
+    )
+
+
+def _accepts(offer: Offer, name: str) -> bool:
+    return name.casefold() in map(str.casefold, offer.names)
+
+
+def _unique(texts: Iterable[str]) -> list[str]:
+    return list(dict.fromkeys(texts))
+
+
+def _derive_model_name(target: str) -> str:
+    """Return the name under which dspark serves a target, as far as that shows without its files.
+
+    Only the host can follow a symbolic link, or tell a relative path from a name on the hub. Preflight asks it.
+    """
+    if target == "embedded":
+        return "smollm2-135m-instruct"
+    is_path = target.startswith(("/", "~", ".")) or target.endswith("/") or target.count("/") != 1
+    is_file = target.lower().endswith(".gguf")
+    return _name_after_path(target) if (is_path or is_file) and ":" not in target else target
+
+
+def _name_after_path(target: str) -> str:
+    from dspark.models.files.weight_files import GGUF_PART
+
+    return GGUF_PART.sub("", posixpath.basename(posixpath.normpath(target))).lower().removesuffix(".gguf")

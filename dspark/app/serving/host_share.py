@@ -1,0 +1,64 @@
+"""Divides a host's cores and RAM among the replicas that a cluster file puts on it.
+
+The rule is that of --data-parallel-size: equal parts, unless the user has chosen otherwise. The launcher only counts
+the replicas, and each computes its own part, because nobody has looked at the host when a systemd unit is written.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, TypeVar
+
+from dspark.app.console import say
+from dspark.errors import UserError
+from dspark.process import host_memory
+
+if TYPE_CHECKING:
+    from dspark.models.engines.engine import ModelEngine
+
+VARIABLE = "DSPARK_REPLICAS_ON_HOST"
+"""This is a variable and no option, because a host with an earlier release would refuse an option."""
+
+Plan = TypeVar("Plan")
+
+
+def count_replicas(environment: Mapping[str, str] = os.environ) -> int:
+    """Return the number of replicas that share this host, including this one."""
+    text = environment.get(VARIABLE, "")
+    return max(1, int(text)) if text.isdecimal() else 1
+
+
+def compute_ram_share_bytes(replica_count: int, weight_bytes: float) -> int:
+    """Return the RAM of a replica that keeps `weight_bytes` there.
+
+    It is a part of the installed RAM, because the free RAM depends on which replica has loaded first.
+    """
+    installed_bytes = host_memory.free_bytes(steady=True)
+    share_bytes = installed_bytes / replica_count
+    if weight_bytes > share_bytes:  # the host's other models must be smaller, or share the pages of one mapped file
+        share_bytes = weight_bytes + max(installed_bytes - weight_bytes, 0) / replica_count
+    return int(min(share_bytes, host_memory.free_bytes()))
+
+
+def plan_within_share(make_plan: Callable[[], Plan], engine: ModelEngine) -> Plan:
+    """Plan for this replica's part of the RAM, or for all of it if the user's settings need more. Raises UserError."""
+    replica_count = count_replicas()
+    if replica_count == 1:
+        return make_plan()
+    footprint = engine.footprint()
+    weight_bytes = 0 if footprint.on_gpu else footprint.weight_bytes
+    share_bytes = compute_ram_share_bytes(replica_count, weight_bytes)
+    host_memory.assign_share(share_bytes)
+    try:
+        return make_plan()
+    except UserError:
+        pass
+    finally:
+        host_memory.assign_share(None)
+    plan = make_plan()
+    say(
+        f"warning: this replica's settings need more than its {share_bytes / 2**30:.1f} GiB of RAM, so the "
+        f"{replica_count} replicas of this host may run out of memory together"
+    )
+    return plan

@@ -1,0 +1,228 @@
+"""What the launcher does when replicas differ, keep failing, or a rollout is disturbed. The hosts are simulated."""
+
+import asyncio
+import functools
+import hashlib
+
+import pytest
+
+from dspark.app.launcher import replica_runner, router_runner, state, supervisor
+from dspark.process.children.restart import RestartPolicy
+from tests.launcher.conftest import PATIENT
+from tests.launcher.simulation import TWO_HOSTS, Simulation
+
+THREE_GROUPS = TWO_HOSTS["groups"] | {"three": {"ranks": ["c"]}}
+
+
+@pytest.fixture
+def cluster(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setattr(supervisor, "COMPARE_INTERVAL_S", 0.02)
+    monkeypatch.setattr(state, "POLL_S", 0.01)
+    monkeypatch.setattr(replica_runner, "RESTART_DELAYS_S", (0,))
+    monkeypatch.setattr(router_runner, "ROUTER_RESTARTS", RestartPolicy(delays_s=(0,)))
+    simulation = Simulation(tmp_path)
+    with simulation.folder.claim():
+        yield simulation
+
+
+def simulated(test):
+    @functools.wraps(test)
+    def run(*arguments, **fixtures):
+        asyncio.run(test(*arguments, **fixtures))
+
+    return run
+
+
+@simulated
+async def test_preflight_refuses_groups_with_other_weights_names_or_keys(cluster):
+    cluster.b.weights = "second"
+    cluster.b.model_name = "behind-a-link"
+    cluster.b.write_keys("current-key", "revoked-key")
+    await cluster.launch()
+    assert await cluster.supervising == supervisor.PREFLIGHT_FAILED
+    for said in ("digest of target is second", "name is behind-a-link", "API keys differ from those on a"):
+        assert said in cluster.log
+    assert "-key" not in cluster.log
+    assert not cluster.a.roles
+
+
+@simulated
+async def test_groups_may_have_other_targets_on_purpose_and_keys_in_another_form(cluster):
+    cluster.b.weights = "second"
+    cluster.a.write_keys("current-key", "next-key")
+    cluster.b.write_keys("next-key # for the new team", f"sha256:{hashlib.sha256(b'current-key').hexdigest()}")
+    groups = {"one": {"ranks": ["a"]}, "two": {"ranks": ["b"], "target": "./quantised"}}
+    await cluster.launch(groups=groups, served_model_name="model")
+    assert "one request gets different answers" in cluster.log
+    assert cluster.routed == ["a", "b"]
+    assert cluster.is_healthy
+
+
+@simulated
+async def test_a_host_of_an_earlier_release_is_not_compared(cluster):
+    cluster.b.unknown_calls = {"keys", "names"}
+    await cluster.launch()
+    assert "too old to compare" in cluster.log
+    assert cluster.routed == ["a", "b"]
+
+
+@simulated
+async def test_keys_that_are_rotated_host_by_host_show_in_status_and_cost_no_seat(cluster):
+    await cluster.launch()
+    cluster.a.write_keys("next-key")
+    await cluster.until(lambda: "the API keys differ between one and two" in cluster.status_text)
+    assert not cluster.is_healthy
+    assert cluster.routed == ["a", "b"]
+    cluster.b.write_keys("next-key")
+    await cluster.until(lambda: cluster.is_healthy)
+
+
+@simulated
+async def test_a_replica_that_comes_back_with_a_revoked_key_waits_for_the_new_file(cluster):
+    await cluster.launch()
+    cluster.a.write_keys("next-key")
+    await cluster.until(lambda: not cluster.is_healthy)
+    cluster.b.group.end()
+    await cluster.until(lambda: "two gets no requests, because its API keys differ" in cluster.status_text)
+    assert cluster.routed == ["a"]
+    cluster.b.write_keys("next-key")
+    await cluster.until(lambda: cluster.routed == ["a", "b"])
+
+
+@simulated
+async def test_a_replica_that_restarts_with_replaced_weights_serves_only_when_no_other_does(cluster):
+    await cluster.launch()
+    cluster.a.weights = cluster.b.weights = "second"
+    cluster.b.group.end()
+    await cluster.until(lambda: "two gets no requests, because its weights differ" in cluster.status_text)
+    assert cluster.routed == ["a"]
+    assert "two has loaded other weights than before" in cluster.log
+    cluster.a.loaded.clear()
+    cluster.a.group.end()
+    await cluster.until(lambda: cluster.routed == ["b"])
+    cluster.a.loaded.set()
+    await cluster.until(lambda: cluster.routed == ["a", "b"] and cluster.is_healthy)
+
+
+@simulated
+async def test_the_operator_may_replace_the_weights_host_by_host(cluster):
+    await cluster.launch()
+    cluster.b.weights = "second"
+    assert await cluster.begin("restart", "two") == ""
+    await cluster.until(lambda: "weights differ between one (first) and two (second)" in cluster.status_text)
+    assert cluster.routed == ["a", "b"]
+    cluster.a.weights = "second"
+    assert await cluster.begin("restart", "one") == ""
+    await cluster.until(lambda: cluster.is_healthy)
+
+
+@simulated
+async def test_a_new_host_with_other_keys_is_not_added(cluster):
+    await cluster.launch()
+    cluster.c.write_keys("revoked-key")
+    assert "without three, because its API keys differ" in await cluster.apply(groups=THREE_GROUPS)
+    assert cluster.routed == ["a", "b"]
+
+
+@simulated
+async def test_a_rename_is_refused_unless_the_old_name_stays(cluster):
+    await cluster.launch()
+    assert "served_model_name: [model, summer]" in await cluster.apply(target="./summer")
+    cluster.a.model_name = cluster.b.model_name = "behind-a-link"
+    cluster.write()
+    assert "from model to behind-a-link" in await cluster.begin("restart", "one")
+    assert "replacing" not in cluster.log
+    assert await cluster.apply(target="./summer", served_model_name=["model", "summer"]) == ""
+    assert "warning: requests for the model summer can get 404 until the rollout has ended" in cluster.log
+    assert "warning: answers come from ./model or ./summer" in cluster.log
+
+
+@pytest.mark.parametrize(("restart", "port"), [({}, 20000), ({"attempts": 1}, 8000)], ids=["group", "router"])
+@simulated
+async def test_restarts_do_not_run_out(cluster, restart, port):
+    await cluster.launch(groups={"one": {"ranks": ["a"]}}, restart=restart)
+    for _ in range(7):
+        cluster.a.role_at(port).end()
+        await cluster.until(lambda: cluster.a.role_at(port))
+    await cluster.until(lambda: cluster.is_healthy)
+
+
+@simulated
+async def test_a_limit_in_the_file_ends_the_cluster(cluster):
+    await cluster.launch(groups={"one": {"ranks": ["a"]}}, restart={"attempts": 0})
+    cluster.a.group.end()
+    assert await cluster.supervising == supervisor.FAILED
+
+
+@simulated
+async def test_a_stop_during_a_rollout_leaves_the_drain_its_time(cluster):
+    await cluster.launch(deadlines=PATIENT | {"stop_s": 600})
+    cluster.a.drained.clear()
+    cluster.folder.ask("restart", "one")
+    await cluster.until(lambda: cluster.a.group.stop_graces_s)
+    cluster.folder.ask("stop")
+    await cluster.until(lambda: not cluster.b.group.is_alive)
+    assert cluster.a.group.is_alive
+    cluster.a.drained.set()
+    assert await cluster.supervising == 0
+    (grace_s,) = cluster.a.group.stop_graces_s  # a second signal would cut its streams
+    assert grace_s > 500
+
+
+@simulated
+async def test_a_second_command_is_refused_and_an_abort_lets_the_drain_end(cluster):
+    await cluster.launch()
+    draining = cluster.a.group
+    cluster.a.drained.clear()
+    first = cluster.apply(slots=5)
+    await cluster.until(lambda: draining.stop_graces_s and "a rollout is in progress" in cluster.status_text)
+    assert "dspark stop --rollout test" in await cluster.apply(groups={"one": {"ranks": ["a"]}})
+    aborting = asyncio.create_task(asyncio.to_thread(cluster.control.abort_rollout))
+    await cluster.until(lambda: "aborting" in cluster.log)
+    assert draining.is_alive
+    cluster.a.drained.set()
+    assert "one runs with its old settings again, because the rollout was aborted" in await first
+    await aborting
+    assert cluster.routed == ["a", "b"]
+    assert not any(role.values("--slots") for role in (*cluster.a.roles, *cluster.b.roles))
+
+
+@simulated
+async def test_an_abort_does_not_wait_for_a_replica_that_loads(cluster):
+    await cluster.launch()
+    cluster.c.loaded.clear()
+    applying = cluster.apply(groups=THREE_GROUPS)
+    await cluster.until(lambda: cluster.c.roles)
+    await cluster.begin("abort")
+    assert "without three, because the rollout was aborted" in await applying
+    assert not cluster.c.group.is_alive
+
+
+@simulated
+async def test_no_replica_is_stopped_while_another_has_gone_down(cluster):
+    await cluster.launch(groups=THREE_GROUPS)
+    cluster.a.drained.clear()
+    applying = cluster.apply(groups=THREE_GROUPS, slots=5)
+    await cluster.until(lambda: cluster.a.group.stop_graces_s)
+    cluster.b.loaded.clear()  # sorted by their names, `three` comes before `two`
+    cluster.b.group.end()
+    cluster.a.drained.set()
+    await cluster.until(lambda: "for two to come back, before three stops" in cluster.log)
+    assert not cluster.c.group.stop_graces_s
+    cluster.b.loaded.set()
+    assert await applying == ""
+
+
+@simulated
+async def test_a_router_takes_the_port_of_a_replica_and_gives_it_back(cluster):
+    groups = {"main": {"ranks": ["a"], "replicas": 2}}
+    await cluster.launch(groups=groups, router=None)
+    second = cluster.a.role_at(8001)
+    assert await cluster.apply(groups=groups) == ""
+    assert "fail while that port goes from main-0 to router" in cluster.log
+    assert "spark" not in cluster.a.role_at(8000).words
+    assert len(cluster.a.seats) == 2
+    assert await cluster.apply(groups=groups, router=None) == ""
+    assert "spark" in cluster.a.role_at(8000).words
+    assert second.is_alive
