@@ -1,6 +1,7 @@
 """The real HAProxy in front of mock replicas that answer with their number."""
 
 import json
+import socket
 import threading
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -13,6 +14,7 @@ from tests.launcher.conftest import until
 from tests.router.routers import free_port, haproxy_command, private_network, running_router
 
 SYSTEM = {"role": "system", "content": "You are a careful assistant. " * 200}
+SILENT = "never answers"
 CHAT = "/v1/chat/completions"
 
 
@@ -23,13 +25,25 @@ class Replica(BaseHTTPRequestHandler):
         self.answer(200)
 
     def do_POST(self):
-        self.server.received = (self.headers, self.rfile.read(int(self.headers["Content-Length"])))
+        self.server.has_request = True
+        self.server.received = (self.headers, self.read_body())
         self.server.posts += 1
         if self.server.status is None:  # it dies before its first byte
             self.server.shutdown()
             self.server.server_close()
+        elif self.server.status == SILENT:
+            self.server.released.wait()
         else:
             self.answer(self.server.status)
+
+    def read_body(self):
+        if "Content-Length" in self.headers:
+            return self.rfile.read(int(self.headers["Content-Length"]))
+        body = b""
+        while size := int(self.rfile.readline(), 16):
+            body += self.rfile.read(size + 2)[:size]
+        self.rfile.readline()
+        return body
 
     def answer(self, status):
         with suppress(OSError):
@@ -65,11 +79,12 @@ class Fleet:
         self.client = stack.enter_context(httpx.Client(base_url=self.url, timeout=60, trust_env=False))
         stack.callback(self.released.set)
 
-    def start_replica(self, number):
-        replica = self.stack.enter_context(ReplicaServer(("127.0.0.1", 0), Replica))
+    def start_replica(self, number, host="127.0.0.1"):
+        replica = self.stack.enter_context(ReplicaServer((host, 0), Replica))
         replica.number = number
         replica.status = 200
         replica.posts = 0
+        replica.has_request = False
         replica.released = self.released
         threading.Thread(target=replica.serve_forever, args=(0.01,), daemon=True).start()
         self.stack.callback(replica.shutdown)
@@ -78,6 +93,12 @@ class Fleet:
     def route(self, path, body, headers=None):
         content = json.dumps(body).replace("/", "\\/")  # with all the escapes that clients use
         return int(self.client.post(path, content=content, headers=headers).raise_for_status().headers["X-Replica"])
+
+    def send(self, data):
+        """Send bytes on a new connection, and return that."""
+        connection = self.stack.enter_context(socket.create_connection(("127.0.0.1", self.port), timeout=90))
+        connection.sendall(data)
+        return connection
 
     def hold(self, body):
         return self.stack.enter_context(self.client.stream("POST", CHAT, json=body, headers={"X-Hold": "1"}))

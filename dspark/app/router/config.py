@@ -19,9 +19,9 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from dspark.app.router import limits
+from dspark.app.router import errors, limits
 from dspark.app.router.conversations import conversation_rules
-from dspark.app.router.rules import error_reply, set_variable
+from dspark.app.router.rules import set_variable
 from dspark.app.router.settings import RouterSettings
 
 BACKEND = "replicas"
@@ -80,12 +80,13 @@ defaults
     option abortonclose
     option http-no-delay
     option redispatch 1
+    # A connection on which nothing was sent is closed without an error.
+    option http-ignore-probes
 {error_rules}
 
 frontend endpoint
     bind {bind}
-    # A connection on which nothing was sent is closed without an error.
-    option http-ignore-probes
+{connection_rules}
     http-request del-header {relay_header} -m beg
     # Replicas limit requests by the client's address, so a remote client must not choose it.
     acl is_local src 127.0.0.0/8 ::1
@@ -107,8 +108,9 @@ backend requests
     balance first
     retries 1
     retry-on conn-failure empty-response 502
-    server send unix@{replicas_socket}
-    server resend unix@{resend_socket}
+    # The check notices that a cleaner of temporary files has removed the socket.
+    server send unix@{replicas_socket} pool-max-conn {idle_hops} check inter 500ms fall 1 rise 1
+    server resend unix@{resend_socket} pool-max-conn 0
 
 frontend private
     bind unix@{replicas_socket} mode 600
@@ -143,7 +145,7 @@ backend streams
     # Marking the relay down cuts its streams, so a busy one has this long to answer, twice.
     timeout check 4s
     server relay unix@{relay_socket} check inter 500ms fall 2 rise 1 on-marked-down shutdown-sessions
-    server bypass unix@{replicas_socket}
+    server bypass unix@{replicas_socket} pool-max-conn 0
 """
 
 _METRICS = """
@@ -216,13 +218,15 @@ def render(
     ]
     # The limits count connections, so a connection must not carry many requests at once, as it does with HTTP/2.
     tls = f" ssl crt {CERTIFICATE_LINK} ssl-min-ver TLSv1.2 alpn http/1.1" if settings.tls_certificate else ""
+    idle_hops = process.max_connections // 16  # they count as connections of the private frontend
     text = _TEMPLATE.format(
         control_socket=CONTROL_SOCKET,
         process_socket=PROCESS_SOCKET.format(pid=process.pid),
         replicas_socket=REPLICAS_SOCKET,
         resend_socket=RESEND_SOCKET,
         resend_delay_ms=RESEND_DELAY_MS,
-        all_connections=3 * process.max_connections,
+        all_connections=limits.with_private_connections(process.max_connections),
+        idle_hops=idle_hops,
         buffer_bytes=BUFFER_BYTES,
         request_timeout_s=limits.REQUEST_TIMEOUT_S,
         bind=_address(host, port) + tls,
@@ -231,15 +235,16 @@ def render(
         relay_header=RELAY_HEADER,
         seat_header=SEAT_HEADER,
         retiring_acl_id=RETIRING_ACL_ID,
-        error_rules=_indent(limits.error_rules(process.version)),
-        endpoint_rules=_indent(_endpoint_rules(settings, process.max_connections)),
+        error_rules=_indent(f"errorfile {one.status} {one.file_name}" for one in errors.replacements(process.version)),
+        connection_rules=_indent(limits.connection_rules(process.max_connections)),
+        endpoint_rules=_indent(_endpoint_rules(settings)),
         replica_rules=_indent(replica_rules),
     )
     text += limits.COUNTER_SECTIONS
     if settings.relay_socket:
         text += _STREAMS.format(relay_socket=settings.relay_socket, replicas_socket=REPLICAS_SOCKET)
     if settings.metrics_port:
-        not_found = error_reply(404, "not_found", "this port serves only /metrics")
+        not_found = errors.ONLY_METRICS.as_reply()
         text += _METRICS.format(bind=_address(host, settings.metrics_port), not_found=not_found)
     return text + _RESOLVERS if dns_names else text
 
@@ -252,17 +257,17 @@ def _indent(rules: Iterable[str]) -> str:
     return "\n".join(f"    {rule}" for rule in rules)
 
 
-def _endpoint_rules(settings: RouterSettings, max_connections: int) -> Iterator[str]:
+def _endpoint_rules(settings: RouterSettings) -> Iterator[str]:
     """Yield the rules that admit a client's request, and choose its way to the replicas."""
     if settings.access_log:
         yield "log stdout len 2048 format raw local0"
         yield f"log-format '{_LOG_FORMAT}'"
-    yield from limits.connection_rules(max_connections)
+    yield from limits.head_rules()
     if settings.tls_certificate:
         yield "http-request set-header X-Forwarded-Proto https"
     yield from limits.body_rules(BUFFER_BYTES)
     # A router that stops has closed its private frontend.
-    yield f"use_backend {BACKEND} if {{ stopping }} || is_partial !is_awaited"
+    yield f"use_backend {BACKEND} if {{ stopping }} || !{{ srv_is_up(requests/send) }} || is_partial !is_awaited"
     if settings.relay_socket:
         yield f"acl can_stream path {' '.join(STREAMING_PATHS)}"
         # Searching is far cheaper than parsing. A nested field of that name only costs the way through the relay.
@@ -301,9 +306,7 @@ def _metrics_rules() -> Iterator[str]:
     for seat in range(SEATS):
         is_meant = f"is_metrics {{ url_param(replica) -m str {seat} }} {{ srv_is_up({seat_name(seat)}) }}"
         yield set_variable("scraped", f"str({seat_name(seat)})", is_meant)
-    message = "each replica has its own metrics: ask for /metrics?replica=N, with the number of a ready replica, from 0"
-    reply = error_reply(404, "unknown_replica", message)
-    yield f"http-request return {reply} if is_metrics !{{ var(txn.scraped) -m found }}"
+    yield f"http-request return {errors.UNKNOWN_REPLICA.as_reply()} if is_metrics !{{ var(txn.scraped) -m found }}"
     yield "http-request disable-l7-retry if is_metrics"
     yield "use-server %[var(txn.scraped)] if is_metrics"
 

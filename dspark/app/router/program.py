@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from dspark.app.router import config, limits, takeover, tls
+from dspark.app.router import config, errors, limits, takeover, tls
 from dspark.app.router.settings import DEFAULT_SETTINGS, RouterSettings
 from dspark.errors import UserError
 
@@ -100,8 +100,10 @@ def _prepare(given: argparse.Namespace, settings: RouterSettings) -> list[str]:
     if settings.metrics_port == given.port:
         raise UserError(f"the router's metrics need another port than its endpoint, which has {given.port}")
     command = [path, "-db", "-f", CONFIG_FILE]
+    old_pid = takeover.running_pid(str(given.folder))
+    if old_pid is not None and not settings.take_over:  # even a failed start would replace its Unix sockets
+        raise UserError(f"a router already runs in {given.folder}, as process {old_pid}: stop it first")
     if settings.take_over:
-        old_pid = takeover.running_pid(str(given.folder))
         if old_pid is None:
             raise UserError("no running router offers its sockets: stop the old router first, and then start the new")
         command += ["-x", config.PROCESS_SOCKET.format(pid=old_pid)]
@@ -115,6 +117,8 @@ def _prepare(given: argparse.Namespace, settings: RouterSettings) -> list[str]:
     major, minor = version.split(".")[:2]
     process = config.Process(os.getpid(), (int(major), int(minor)), limits.connections_for(_max_open_files()))
     Path(CONFIG_FILE).write_text(config.render(given.host, given.port, replicas, dns_names, settings, process), "utf-8")
+    for error in errors.replacements(process.version):
+        Path(error.file_name).write_bytes(error.as_file())
     if dns_names:  # for the pod's preStop hook
         Path(PID_FILE).write_text(f"{os.getpid()}\n", "utf-8")
     return command
