@@ -4,9 +4,9 @@ Both read hidden states of the target (taps), and draft a block of tokens in one
 anchor) and mask tokens. `drafter_layouts` first converts each trainer's format to the fields of the published
 `Qwen3DSparkModel` checkpoints, which are the native layout.
 
-Trainers copy the target's whole config and override some fields, so fields that are not named here are ignored. A wrong
-guess about a convention does not crash a drafter, but halves its acceptance rate. So anything ambiguous is refused with
-the field's name.
+A wrong guess about a convention does not crash a drafter, but halves its acceptance rate. So anything ambiguous is
+refused with the field's name. Trainers copy the target's whole config and override some fields, so a field that
+`known_fields` does not list only gets a warning.
 """
 
 from __future__ import annotations
@@ -16,7 +16,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from dspark.drafters import ignored
 from dspark.drafters.blocks.drafter_layouts import ARCHITECTURE, DFLASH, DFLASH2, GEMMA4, native_fields
+from dspark.drafters.blocks.known_fields import ignored_fields
 from dspark.drafters.draft_window import MIN_DRAFT_WINDOW
 from dspark.models import rotary
 from dspark.models.config import (
@@ -277,6 +279,8 @@ _SUPPORTED = {
     "add_swa_attention_sink_bias": False,
     "attention_value_scale": 1,
     "use_aux_hidden_state": True,
+    "log_snr_conditioning": False,
+    "enable_qwen35_gated_q_proj": False,
 }
 """The only supported value of each field that would change the arithmetic."""
 _SUPPORTED_IN_GEMMA = {
@@ -388,7 +392,7 @@ def _with_rope(c: DrafterConfig, raw: Mapping[str, Any]) -> DrafterConfig:
 
 
 def read(directory: Path) -> DrafterConfig:
-    """Read the config.json in a drafter's directory. Raises ModelConfigError."""
+    """Read the config.json in a drafter's directory, and warn of unknown fields. Raises ModelConfigError."""
     file = directory / "config.json"
     if not file.is_file():
         raise ModelConfigError(f"{directory} has no config.json: give a drafter directory written by `dspark train`")
@@ -397,4 +401,7 @@ def read(directory: Path) -> DrafterConfig:
             f"{directory} has a {MASK_EMBEDDING}, a pickle, which is never loaded: use another drafter"
         )
     with add_path_to_errors(file):
-        return from_json(read_json(file))
+        raw = read_json(file)
+        config = from_json(raw)
+    ignored.warn_of_fields(file, ignored_fields(raw, checked=_SUPPORTED | _SUPPORTED_IN_GEMMA))
+    return config

@@ -27,6 +27,7 @@ def native_fields(raw: Fields) -> Fields:
 
     Raises ModelConfigError for an unknown layout, and KeyError for a missing field.
     """
+    raw = _with_query_causality(raw)
     for marker, translate in LAYOUTS.items():
         if marker in raw:
             return translate(raw)
@@ -46,6 +47,22 @@ def is_dflash(raw: Fields) -> bool:
     if "speculators_model_type" in raw:
         return raw["speculators_model_type"] in ("dflash", "dflash2")
     return fields.get("markov_rank") == 0 or (_architecture(raw) in (DFLASH, DFLASH2) and "markov_rank" not in fields)
+
+
+def _with_query_causality(raw: Fields) -> Fields:
+    """Convert `dflash_query_causal`, which is NVIDIA's name for `is_causal`. Refuse a config that says both ways."""
+    sections = [raw, raw.get("dflash_config") or {}, raw.get("transformer_layer_config") or {}]
+    if all(section.get("dflash_query_causal") is None for section in sections):
+        return raw
+    names = ("dflash_query_causal", "is_causal", "causal")
+    stated = [(name, section[name]) for name in names for section in sections if section.get(name) is not None]
+    (_, is_causal), *others = stated
+    if not isinstance(is_causal, bool):
+        raise ModelConfigError(f"dflash_query_causal must be true or false, it is {is_causal!r}")
+    for name, value in others:
+        if value != is_causal:
+            raise ModelConfigError(f"dflash_query_causal is {is_causal}, and {name} is {value!r}: remove the wrong one")
+    return {**raw, "is_causal": is_causal}
 
 
 def _convert_speculators(raw: Fields) -> Fields:
@@ -93,7 +110,7 @@ def _convert_specforge(raw: Fields) -> Fields:
     fields = {**_DEFAULTS, "is_causal": nested.get("causal"), **raw, **nested}
     if _architecture(raw) == DFLASH and not {"projector_type", "sample_from_anchor"} & fields.keys():
         raise ModelConfigError("sample_from_anchor is missing, and DFlash and DSpark differ: add it to config.json")
-    return fields
+    return _with_nested_windows(fields, nested)
 
 
 def _convert_generic(raw: Fields) -> Fields:
@@ -117,11 +134,16 @@ def _convert_dflash(raw: Fields) -> Fields:
         fields["target_layer_ids"] = _default_tap_layers(
             integer(raw, "num_target_layers"), integer(raw, "num_hidden_layers")
         )
-    if nested.get("use_swa") and "sliding_attention" not in (raw.get("layer_types") or ()):
-        fields["layer_types"] = ["sliding_attention"] * integer(raw, "num_hidden_layers")
-        fields["is_causal"] = bool(fields["is_causal"])
-    fields["sliding_window"] = nested.get("swa_window_size", fields.get("sliding_window"))
-    return fields
+    return _with_nested_windows(fields, nested)
+
+
+def _with_nested_windows(fields: Fields, nested: Fields) -> Fields:
+    """Convert `use_swa` and `swa_window_size` of the `dflash_config` in `nested`."""
+    converted = {**fields, "sliding_window": nested.get("swa_window_size", fields.get("sliding_window"))}
+    if nested.get("use_swa") and "sliding_attention" not in (fields.get("layer_types") or ()):
+        converted["layer_types"] = ["sliding_attention"] * integer(fields, "num_hidden_layers")
+        converted["is_causal"] = bool(fields["is_causal"])
+    return converted
 
 
 def _default_tap_layers(target_layers: int, taps: int) -> list[int]:

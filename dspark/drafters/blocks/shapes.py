@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 import numpy as np
 
@@ -12,7 +12,9 @@ from dspark.models.shapes import EMBED, REMEDY, Shaped
 
 MARKOV_MIXERS = {"gated": "markov_head.gate_proj", "rnn": "markov_head.joint_proj"}
 _STRICT_PREFIXES = ("layers.", "markov_head.", "fc.", "candidate_selector.")
-"""The prefixes under which an unexpected tensor is an error, because the network would silently ignore it."""
+"""The prefixes under which an unexpected tensor is an error, because it belongs to a part of the network."""
+_TRAINING_PREFIXES = ("verifier_lm_head.", "verifier_norm.")
+"""The prefixes of Speculators' copies of the target's tensors, which only its loss reads."""
 
 
 def _draft_layer_shapes(c: DrafterConfig) -> dict[str, tuple[int, ...]]:
@@ -89,6 +91,13 @@ def check_drafter(config: DrafterConfig, weights: Mapping[str, Shaped], *, embed
     for name in weights:
         if name.startswith(_STRICT_PREFIXES) and name not in shapes and "rotary_emb" not in name:
             raise ModelConfigError(f"the drafter checkpoint has the tensor {name}, which config.json does not imply")
+
+
+def unused_tensors(config: DrafterConfig, names: Iterable[str]) -> list[str]:
+    """Return the tensors that the network does not use, but that `check_drafter` lets pass and that may matter."""
+    used = {EMBED, *drafter_shapes(config), *_confidence_shapes(config)}
+    unused = (name for name in names if name not in used and "rotary_emb" not in name)
+    return [name for name in unused if not name.startswith(_STRICT_PREFIXES + _TRAINING_PREFIXES)]
 
 
 def draft_ids(config: DrafterConfig, offsets: np.ndarray | None) -> np.ndarray:

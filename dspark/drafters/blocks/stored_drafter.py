@@ -5,9 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+from dspark.drafters import ignored
 from dspark.drafters.blocks import drafter_config
 from dspark.drafters.blocks.drafter_config import DrafterConfig
-from dspark.drafters.blocks.shapes import draft_ids
+from dspark.drafters.blocks.shapes import draft_ids, unused_tensors
 from dspark.models.config import ModelConfigError, TargetSizes, add_path_to_errors
 from dspark.models.files import safetensors_file
 from dspark.models.files.stored_tensor import StoredTensor
@@ -37,12 +38,14 @@ class StoredDrafter:
             self.draft_ids = draft_ids(self.config, next((offsets for offsets in maps if offsets is not None), None))
 
     def tensors(self) -> dict[str, StoredTensor]:
-        """Return the tensors that the checkpoint itself contains."""
-        return {
+        """Return the tensors that the checkpoint itself contains, and warn of those that the network does not use."""
+        tensors = {
             name.replace("_codebook.weight", "_codebook"): tensor  # published without the ending, saved with it
             for file in self.files
             for name, tensor in safetensors_file.stored(file, frozenset(safetensors_file.names(file)) - _TOKEN_MAPS)
         }
+        ignored.warn_of_tensors(self.directory, unused_tensors(self.config, tensors))
+        return tensors
 
     def config_beside(self, source: TargetOutline) -> DrafterConfig:
         """Return the config for this target.

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from dspark.drafters.ignored import BOOKKEEPING_FIELDS, unknown_fields
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, check_sizes, fields_of, integer, positive
 from dspark.models.files.weight_files import V4_DRAFTER_MARK
 
@@ -60,6 +61,21 @@ _NUMBERS = {
 """The field of config.json for each field of `V4Config`. `_COUNTS` has the integers, and `_NUMBERS` the floats."""
 _COUNTS_OF_V41 = _COUNTS | {"experts": "dspark_n_routed_experts", "chosen_experts": "dspark_num_experts_per_tok"}
 """The same for V4.1, where the MoE fields without the prefix `dspark_` describe the target."""
+_READ_APART = (V4_DRAFTER_MARK, "dspark_noise_token_id", "dspark_round_keys", "quantization_config", "text_config")
+_OF_TARGET = (
+    "expert_dtype",
+    "kv_source_layer_ids",
+    "layer_types",
+    "mlp_bias",
+    "mlp_layer_types",
+    "num_hash_layers",
+    "num_nextn_predict_layers",
+    "partial_rotary_factor",
+    "rope_parameters",
+    "rope_scaling",
+)
+"""The fields that concern only the target's layers, or that repeat what the drafter's tensors show."""
+_PREFIXES_OF_TARGET = ("candidate_", "compress_", "engram_", "image_", "index_", "vision_")
 
 
 class Design(NamedTuple):
@@ -218,6 +234,13 @@ def from_json(raw: Mapping[str, Any], stages: int) -> V4Config:
         if design.taps_inputs:
             taps = tuple(layer - 1 for layer in taps)
         return V4Config(design, stages, taps, integer(raw, "dspark_noise_token_id"), rounds_keys, **sizes)
+
+
+def ignored_fields(raw: Mapping[str, Any]) -> list[str]:
+    """Return the fields that `from_json` neither obeys nor knows to be without effect on the drafter."""
+    read = (*_SUPPORTED, *_COUNTS.values(), *_COUNTS_OF_V41.values(), *_NUMBERS.values(), *_READ_APART)
+    fields = {**raw, **(raw.get("text_config") or {})}
+    return unknown_fields(fields, BOOKKEEPING_FIELDS.union(read, _OF_TARGET), _PREFIXES_OF_TARGET)
 
 
 def _read_size(raw: Mapping[str, Any], field: str) -> int:

@@ -14,11 +14,12 @@ from typing import NoReturn
 
 import numpy as np
 
+from dspark.drafters import ignored
 from dspark.drafters.draft_window import MIN_DRAFT_WINDOW, limit_to_window
 from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors
 from dspark.drafters.mtp import companion
 from dspark.drafters.mtp import kind as mtp
-from dspark.drafters.on_llama_cpp import finding, graph, loading, standalone
+from dspark.drafters.on_llama_cpp import finding, graph, known_keys, loading, standalone
 from dspark.drafters.on_llama_cpp.finding import DrafterFile
 from dspark.drafters.on_llama_cpp.graph import Form, Graph
 from dspark.models import families
@@ -251,5 +252,6 @@ def _require_library(spec: GraphSpec) -> None:
 def _build_spec(where: str, found: DrafterFile, target: DecoderConfig | TargetSizes) -> GraphSpec:
     drafter = graph.read(found.file)
     drafter.check_target(target)
+    ignored.warn_of_fields(found.file.path, known_keys.ignored_keys(drafter))
     draft_window = MIN_DRAFT_WINDOW if drafter.form is Form.ASSISTANT else None  # it reads one tap
     return GraphSpec(Path(where), found, drafter, 2 * target.vocab_size * target.hidden_size, draft_window)

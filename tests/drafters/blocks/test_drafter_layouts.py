@@ -1,14 +1,15 @@
 """Published layouts, loaded as a worker loads them, against a plain implementation. `-s` prints the differences."""
 
 import json
+from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
-from safetensors.torch import save_file
+from safetensors.torch import load_file, save_file
 
 from dspark.drafters.blocks.checkpoint_network import load_drafter
-from dspark.drafters.blocks.drafter_config import from_json
+from dspark.drafters.blocks.drafter_config import from_json, read
 from dspark.drafters.blocks.packed_drafter import PackedDrafter
 from dspark.drafters.blocks.stored_drafter import StoredDrafter, target_embedding, target_head
 from dspark.errors import UserError
@@ -18,6 +19,7 @@ from dspark.random_models.tiny_pair import draft_ids, drafter_weights, write_tar
 from dspark.targets.source import open_target
 from dspark.training import portable
 from tests.drafters.blocks.drafter_rounds import TAPS, difference, rounds
+from tests.drafters.blocks.outside_drafters import DFlash, Gemma4
 from tests.drafters.blocks.plain_drafter import plain_draft
 from tests.support.drafts import compatibility
 
@@ -74,6 +76,7 @@ CASES = {
     "gated": (NATIVE | {"markov_head_type": "gated"}, {"head": "gated"}),
     "rnn": (NATIVE | {"markov_head_type": "rnn"}, {"head": "rnn"}),
     "is_causal": (NATIVE | {"is_causal": True}, {"causal": (0, 1)}),
+    "dflash_query_causal": (NATIVE | {"dflash_query_causal": True}, {"causal": (0, 1)}),
     "rope scaling": (NATIVE | {"rope_scaling": {"rope_type": "linear", "factor": 3}}, {"slower": 3}),
     "narrow": (NARROW, {}),
     "one window": (
@@ -87,6 +90,7 @@ CASES = {
     "speculators open windows": (speculators(7, SLIDING, sliding_window_non_causal=True), {"windows": (6, 6)}),
     "specforge": (specforge(), {}),
     "specforge causal": (specforge(causal=True), {"causal": (0, 1)}),
+    "specforge use_swa": (specforge(use_swa=True, swa_window_size=6), {"windows": (6, 6)}),
 }
 
 
@@ -117,7 +121,7 @@ def publish(directory, raw, source):
 
 @pytest.mark.parametrize("dtype", ["fp32", "packed"])
 @pytest.mark.parametrize("case", CASES)
-def test_a_layout_drafts_like_the_plain_implementation(case, dtype, source, tmp_path):
+def test_a_layout_drafts_like_the_plain_implementation(case, dtype, source, tmp_path, caplog):
     raw, meaning = CASES[case]
     weights, stored = publish(tmp_path, raw, source), StoredDrafter(tmp_path)
     stored.config.check_target(source.config)
@@ -133,6 +137,7 @@ def test_a_layout_drafts_like_the_plain_implementation(case, dtype, source, tmp_
         assert confidences == pytest.approx(confidence_logits, abs=min(5 * bound, 0.25))
     print(f"{case}, {type(drafter).__name__}: {worst:.1e}")
     assert worst < bound
+    assert "that dspark does not" not in caplog.text
 
 
 def test_the_flat_name_is_refused_beside_other_layers_than_qwen3s():
@@ -145,6 +150,100 @@ def test_what_a_speculators_config_leaves_open_is_refused(source):
         from_json(speculators(3))
     with pytest.raises(UserError, match="the last layer"):
         from_json(speculators(7) | {"aux_hidden_state_layer_ids": [1, 4]}).check_target(source.config)
+
+
+DFLASH = LAYERS | {
+    "architectures": ["DFlashDraftModel"],
+    "dflash_config": {"mask_token_id": 11, "target_layer_ids": [0, 2]},
+}
+LAYOUTS = {"native": NATIVE, "speculators": speculators(7), "specforge": specforge(), "dflash": DFLASH}
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_every_layout_obeys_dflash_query_causal_and_refuses_log_snr_conditioning(layout):
+    raw = LAYOUTS[layout]
+    assert from_json(raw | {"dflash_query_causal": True}).causal == (0, 1)
+    assert from_json(raw | SLIDING | {"dflash_query_causal": False}).causal == ()
+    with pytest.raises(UserError, match="log_snr_conditioning"):
+        from_json(raw | {"log_snr_conditioning": True})
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_unknown_fields_and_unused_tensors_are_named_once(layout, source, tmp_path, caplog):
+    raw = LAYOUTS[layout] | {"enable_correction_head": True, "absent": None}
+    nested = {"speculators": "transformer_layer_config", "native": "rope_parameters"}.get(layout, "dflash_config")
+    publish(tmp_path, raw | {nested: raw[nested] | {"causal_head": True}}, source)
+    file = tmp_path / "model-0.safetensors"
+    extra = ("log_snr_embed.fc1.weight", "rotary_emb.inv_freq", "verifier_norm.weight")
+    save_file(load_file(file) | {name: torch.ones(4) for name in extra}, file.with_name("new"))
+    file.with_name("new").replace(file)
+    for _ in range(2):
+        load_drafter(StoredDrafter(tmp_path), source, device="cpu", dtype="fp32")
+    of_fields, of_tensors = caplog.messages
+    names = ", ".join(sorted([f"{nested}.causal_head", "enable_correction_head"]))
+    assert f"config.json has fields that dspark does not know: {names}. " in of_fields
+    assert "has tensors that dspark does not use: log_snr_embed.fc1.weight. " in of_tensors
+
+
+@pytest.mark.parametrize("field", ["causal", "use_swa", "sliding_window_non_causal", "use_sliding_window"])
+def test_a_field_that_only_another_layout_obeys_is_named(field, tmp_path, caplog):
+    (tmp_path / "config.json").write_text(json.dumps(NATIVE | {field: True}))
+    read(tmp_path)
+    assert f"does not know: {field}. " in caplog.text
+
+
+OF_TRANSFORMERS = {
+    "attention_bias": False,
+    "attention_dropout": 0.0,
+    "bos_token_id": 1,
+    "dtype": "bfloat16",
+    "eos_token_id": 2,
+    "hidden_act": "silu",
+    "initializer_range": 0.02,
+    "layer_types": ["full_attention"] * 2,
+    "max_window_layers": 36,
+    "pad_token_id": None,
+    "sliding_window": None,
+    "tie_word_embeddings": False,
+    "transformers_version": "5.10.2",
+    "use_cache": True,
+    "use_sliding_window": False,
+}
+PUBLISHED = {
+    "DeepSpec": NATIVE | OF_TRANSFORMERS | {"num_anchors": 512},
+    "Red Hat": speculators(7, OF_TRANSFORMERS | SLIDING | {"use_sliding_window": True}, sliding_window_non_causal=False)
+    | {"auto_map": {"": "config.DSparkSpeculatorConfig"}, "max_anchors": 3072, "speculators_version": "0.6.0"},
+    "SpecForge": specforge(attention_mode="gqa", confidence_head_alpha=1.0) | OF_TRANSFORMERS,
+    "Z Lab": DFLASH | OF_TRANSFORMERS | {"auto_map": {"AutoModel": "dflash.DFlashDraftModel"}, "block_size": 16},
+    "NVIDIA": DFLASH
+    | {"dflash_query_causal": False, "eagle_aux_hidden_state_layer_ids": [1, 3], "num_aux_layers": 2, "pard_token": 11}
+    | {"has_embed_tokens": True, "has_lm_head": False, "train_embed_tokens": False},
+}
+"""The fields that each publisher's configs have, with small sizes."""
+
+
+@pytest.mark.parametrize("publisher", PUBLISHED)
+def test_a_published_config_gets_no_warning(publisher, tmp_path, caplog):
+    (tmp_path / "config.json").write_text(json.dumps(PUBLISHED[publisher]))
+    read(tmp_path)
+    assert caplog.messages == []
+
+
+def test_no_shipped_or_earlier_checkpoint_gets_a_warning(tmp_path, caplog):
+    root = Path(__file__).parents[3]
+    folders = [*root.glob("dspark/checkpoints/smollm2-*"), *root.glob("tests/compatibility/*/*run/checkpoint")]
+    assert len(folders) > 5
+    for number, folder in enumerate(folders):
+        link = tmp_path / str(number)  # a path gets its warning only once in a process
+        link.symlink_to(folder)
+        StoredDrafter(link).tensors()
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize("drafter", [DFlash, Gemma4])
+def test_what_other_code_has_saved_gets_no_warning(drafter, source, tmp_path, caplog):
+    StoredDrafter(drafter(source.path).save(tmp_path)).tensors()
+    assert "that dspark does not" not in caplog.text
 
 
 def test_a_gate_that_the_config_does_not_name_is_refused(source, tmp_path):

@@ -250,6 +250,14 @@ def test_a_config_that_asks_for_other_arithmetic_is_refused_by_name(tmp_path, fi
         plugins_pair(write_model(tmp_path, fields))
 
 
+@pytest.mark.parametrize("layout", [dict, as_v41])
+def test_only_an_unknown_field_gets_a_warning(tmp_path, caplog, layout):
+    of_target = {"num_hash_layers": 3, "index_topk": 512, "engram_layer_ids": [1], "compress_rope_theta": 160_000}
+    directory = write_model(tmp_path, layout(KNOWN | of_target | {"dspark_causal": True}))
+    deepseek_v4.read(str(directory), open_outline(str(directory)).config)
+    assert "config.json has fields that dspark does not know: dspark_causal. " in caplog.text
+
+
 def test_the_drafter_of_another_model_is_refused(model, tiny_pair):
     with pytest.raises(UserError, match="whose hidden_size is 160, the target's is 64"):
         hello(tiny_pair.target, drafter=model)

@@ -1,0 +1,58 @@
+"""Finds the metadata of a drafter's GGUF that llama.cpp is not known to obey.
+
+llama.cpp skips an unknown key without a word, such as one that a fork has added. It refuses an unused tensor itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import gguf
+
+from dspark.drafters.ignored import unknown_fields
+from dspark.drafters.on_llama_cpp.graph import DRAFTER_ARCHITECTURES, Graph
+
+_OF_ARCHITECTURE = "{arch}."
+_NEWER_KEYS = (
+    "attention.compress_ratios",
+    "attention.compress_rope_freq_base",
+    "attention.output_group_count",
+    "attention.output_lora_rank",
+    "attention.rope_pattern",
+    "attention.value_scale",
+    "block_size",
+    "conv_group_size",
+    "conv_kernel_size",
+    "has_confidence_head",
+    "hash_layer_count",
+    "hidden_activation",
+    "norm_before_fc",
+    "norm_before_residual",
+    "rope.scale_linear",
+    "rope.section_order",
+    "sample_from_anchor",
+    "selector_rank",
+    "selector_top_k",
+    "target_hidden_size",
+    "target_layers",
+)
+"""The keys that llama.cpp reads of a drafter, and that the package `gguf` does not list yet."""
+_NEWER_PREFIXES = ("hyper_connection.",)
+
+
+def ignored_keys(graph: Graph) -> list[str]:
+    """Return the unknown keys of the drafter's architecture. Those of an MTP head describe its target, and pass."""
+    if graph.architecture not in DRAFTER_ARCHITECTURES:
+        return []
+    prefix = f"{graph.architecture}."
+    known = {*_listed_keys(gguf.Keys), *_NEWER_KEYS}
+    return [prefix + key for key in unknown_fields(graph.file.container.under(prefix), known, _NEWER_PREFIXES)]
+
+
+def _listed_keys(group: type) -> Iterator[str]:
+    """Yield the keys for any architecture in one of the nested classes of `gguf.Keys`, without their prefix."""
+    for member in vars(group).values():
+        if isinstance(member, type):
+            yield from _listed_keys(member)
+        elif isinstance(member, str) and member.startswith(_OF_ARCHITECTURE):
+            yield member.removeprefix(_OF_ARCHITECTURE)
