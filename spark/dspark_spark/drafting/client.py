@@ -52,10 +52,10 @@ class Pending:
 class DraftClient:
     """The client through which an engine gets drafts from its workers.
 
-    `window` is the longest context that a worker takes for a request. `audit_rate` is the fraction of draws that are
-    repeated to check them. `store` is None for a drafter without taps, and so is the attribute `taps`. `skips_unread`
-    is passed to `KeptContexts`. The attribute `reads_tokens` says that the drafter gets every token, instead of taps or
-    in addition to them, and may end a chain early.
+    `audit_rate` is the fraction of draws that are repeated to check them. `store` is None for a drafter without taps,
+    and so is the attribute `taps`. `window` and `skips_unread` are passed to `KeptContexts`. The attribute
+    `reads_tokens` says that the drafter gets every token, instead of taps or in addition to them, and may end a chain
+    early.
     """
 
     def __init__(

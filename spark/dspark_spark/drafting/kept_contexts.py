@@ -47,9 +47,12 @@ class KeptContexts:
 
     The store needs at least two blocks per running request, plus those for the opening of the draft context window.
 
-    `window` is the longest context that a worker takes for a request, or None for no limit. `tail` and `draft_window`
-    describe which positions the drafter reads. Earlier ones are neither held nor sent. With `skips_unread` those of a
-    prompt are not cached either, which suits an engine that recomputes whatever `cached` does not report.
+    `tail` and `draft_window` describe which positions the drafter reads. Earlier ones are neither held nor sent. With
+    `skips_unread` those of a prompt are not cached either, which suits an engine that recomputes whatever `cached` does
+    not report.
+
+    `window` is the longest context that a worker gets for a request, or None for no limit. A drafter with a `tail` or a
+    `draft_window` bounds its context itself, so `window` then applies only to a worker that cannot take a longer text.
 
     With `scoped`, the digests on the wire start from a scope, which wire 2.0 lacks. The keys of the store's blocks
     never do, since requests of two scopes can have the same taps.
@@ -232,6 +235,8 @@ class KeptContexts:
 
     def _move_window(self, kept: _Kept) -> None:
         """Slide the window if it is full, by half its length, since the worker has to prefill the rest again."""
+        if (self._tail or self._draft_window) and not kept.lease.is_length_limited:
+            return
         length = len(kept.lease.tokens)
         if self._window is not None and length - kept.floor > self._window:
             kept.floor = (length - self._window // 2) // BLOCK * BLOCK

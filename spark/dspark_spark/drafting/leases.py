@@ -93,6 +93,8 @@ class DraftLease:
     """The position of the last anchor that got drafts."""
     open: bool = False
     """Whether the worker holds the slot."""
+    is_length_limited: bool = False
+    """Whether its worker fails at the end of its context, as those up to 0.4.0 do. Later ones slide a window."""
     lost: bool = False
     """Whether the slot's generation has died. A reset is then due at `retry_ns`."""
     losses: int = 0

@@ -134,6 +134,8 @@ class SlotTable:
         lease.wire = wire
         self.by_wire[wire] = lease
         lease.open = True
+        terms = self._channel.connection.negotiated
+        lease.is_length_limited = terms is not None and not terms.bare_tokens
         if self._resumes(lease):
             lease.resumed = self._credit.kept.take(lease, free_slots=self.capacity - len(self.by_wire))
         if self._channel.send([frame]):
