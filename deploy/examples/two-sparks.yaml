@@ -17,7 +17,8 @@ secrets:
 groups:
   main:
     engine: vllm
-    args: [--kv-cache-dtype, fp8, --block-size, 256, --max-model-len, 65536, --max-num-seqs, 16]
+    # A Spark's GPU shares the host's memory, of which vLLM would otherwise leave about 1 GiB.
+    args: [--kv-cache-dtype, fp8, --block-size, 256, --max-model-len, 65536, --max-num-seqs, 16, --gpu-memory-utilization, 0.85]
     ranks: [spark-a, spark-b]
     speculative_config: {num_speculative_tokens: 5}   # for 7, also give the pool `draft_block_size: 7`
     env:

@@ -105,11 +105,13 @@ class FakeCuda:
     """A context in which the machine has `devices` GPUs, which share `capacity` bytes of VRAM.
 
     `counts`, and `memory` and `peak` in bytes, cover all threads. `hooks` are called with each `Call` after it ran.
+    With `is_integrated`, the cards claim to share the host's RAM, as a DGX Spark's does.
     """
 
-    def __init__(self, devices: int = 1, capacity: int = 80 << 30) -> None:
+    def __init__(self, devices: int = 1, capacity: int = 80 << 30, *, is_integrated: bool = False) -> None:
         self.devices = devices
         self.capacity = capacity
+        self.is_integrated = is_integrated
         self.counts = Counts()
         self.memory = 0
         self.peak = 0
@@ -431,7 +433,7 @@ def _cuda_functions(gpu: FakeCuda) -> dict[str, Any]:
 
         wait_event = wait_stream
 
-    card = SimpleNamespace(name=NAME, total_memory=gpu.capacity, major=9, minor=0, is_integrated=False)
+    card = SimpleNamespace(name=NAME, total_memory=gpu.capacity, major=9, minor=0, is_integrated=gpu.is_integrated)
     return {
         "Event": Event,
         "Stream": Stream,

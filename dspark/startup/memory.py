@@ -20,7 +20,7 @@ def memory_for(models: Iterable[Footprint], device: str, device_count: int = 1, 
     if not any(model.on_gpu for model in models):  # asking torch would take VRAM from a GPU that only llama.cpp uses
         return Memory(host_bytes * device_count)
     gpu_bytes = free_memory(device, total=total) * device_count
-    if _has_unified_memory(device):  # such a machine has one GPU, so each GPU comes with a host of its own
+    if has_unified_memory(device):  # such a machine has one GPU, so each GPU comes with a host of its own
         return Memory(host_bytes * device_count, gpu_bytes, is_unified=True)
     return Memory(host_bytes, gpu_bytes)
 
@@ -35,13 +35,13 @@ def free_memory(device: str, *, total: bool = False) -> int:
     free_vram_bytes, total_vram_bytes = torch.cuda.mem_get_info(torch.device(device))
     if total:
         return total_vram_bytes
-    if _has_unified_memory(device):
+    if has_unified_memory(device):
         # CUDA counts the page cache as taken, though Linux drops it on demand. A model's download fills that cache.
         return max(free_vram_bytes, min(free_bytes(), total_vram_bytes))
     return free_vram_bytes
 
 
-def _has_unified_memory(device: str) -> bool:
+def has_unified_memory(device: str) -> bool:
     """Return whether the GPU allocates from the host's RAM, as a DGX Spark's does.
 
     AMD's integrated GPUs do not count, because they may have a part of the RAM that the host does not see.

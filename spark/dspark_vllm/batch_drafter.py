@@ -92,9 +92,13 @@ class BatchDrafter:
     def finish(self, ids: Collection[str]) -> None:
         """These requests have ended or were aborted."""
         with self._lock, self._contained():
-            for slot in [slot for slot, request in self._requests.items() if request.id in ids]:
+            for slot in self.slots_of(ids):
                 self._remove(slot)
         self.publish()
+
+    def slots_of(self, ids: Collection[str]) -> set[int]:
+        """Return the slots that these requests have."""
+        return {slot for slot, request in self._requests.items() if request.id in ids}
 
     def pauses_for(self, requests: int) -> bool:
         """Return whether speculation pauses at this batch size. A pause ends all contexts, which cannot have gaps."""
@@ -107,8 +111,8 @@ class BatchDrafter:
                 self._end_lease(request)
         return True
 
-    def step(self, computed: Computed, depth: int) -> Answers:
-        """Take in what the target has computed, and wait for the next drafts."""
+    def step(self, computed: Computed, depth: int, left_out: Collection[int] = ()) -> Answers:
+        """Take in what the target has computed, except for the slots `left_out`, and wait for the next drafts."""
         with self._lock:
             started = time.perf_counter()
             client = self._client
@@ -116,7 +120,7 @@ class BatchDrafter:
             self._remove_preempted()
             link.pace(None if client.taps is None else TAPS_BEFORE_ROUND)
             link.pump()
-            asks, chunks = self._asks(computed, depth)
+            asks, chunks = self._asks(computed, depth, left_out)
             pending = client.ask(asks)
             sent = time.perf_counter()
             answers = client.collect(pending, rows=False, tables=self._rows)
@@ -143,6 +147,10 @@ class BatchDrafter:
     def confidences(self, answers: Answers, slot: int) -> list[float]:
         """Return the confidences that vLLM gets for a proposal of the last step."""
         return handed_over(answers.confidences[slot], self._requests[slot].seeded)
+
+    def record_host_time(self, seconds: float) -> None:
+        """Note how long vLLM took from the plugin's last drafts to its next call."""
+        self._metrics.record_stages({"vllm_host": seconds})
 
     def publish(self) -> None:
         """Bring the metrics up to date. Steps only take notes, since every microsecond of theirs idles the GPUs."""
@@ -190,7 +198,9 @@ class BatchDrafter:
             thread.join()
             self._tell_up(True)  # the next engine of this process begins without an outage
 
-    def _asks(self, computed: Computed, depth: int) -> tuple[list[Ask], list[tuple[DraftLease, int]]]:
+    def _asks(
+        self, computed: Computed, depth: int, left_out: Collection[int]
+    ) -> tuple[list[Ask], list[tuple[DraftLease, int]]]:
         """What to ask for, and the leases that are in the middle of a prompt, each with the length of its chunk."""
         asks = []
         chunks = []
@@ -200,7 +210,7 @@ class BatchDrafter:
         for first, slot, start, end, ended, failed in sorted(
             zip(firsts, slots, starts, starts[1:], sampled, rejected, strict=False)
         ):
-            if (request := self._requests.get(slot)) is None:
+            if slot in left_out or (request := self._requests.get(slot)) is None:
                 continue
             end -= failed
             kept = ids[start:end]

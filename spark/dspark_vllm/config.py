@@ -37,6 +37,7 @@ class RemoteConfig(SpeculatorConfig):
     def configure(cls, spec: Any) -> None:
         """Runs in the front end, before the model loads and before the other processes start."""
         versions.check(vllm.__version__)
+        versions.check_target(vllm.__version__, spec.target_model_config.architectures)
         super().configure(spec)
         if spec.target_parallel_config.pipeline_parallel_size > 1:
             spec.method = METHOD  # vLLM clears a plugin's, and then asserts that there is one to pass taps on
@@ -70,5 +71,6 @@ class RecordConfig(DSparkSpeculatorConfig):
     @classmethod
     def configure(cls, spec: Any) -> None:
         versions.check(vllm.__version__)
+        versions.check_target(vllm.__version__, spec.target_model_config.architectures)
         file_of(spec.speculator_options)
         super().configure(spec)

@@ -8,11 +8,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from dspark.models.engines.on_torch.staging import Staging, aligned_bytes
+from dspark.models.engines.on_torch.staging import ALIGNMENT, Staging, aligned_bytes
+from dspark_proto.limits import DEPTH_MAX
 from dspark_vllm.requests import Computed
 
 TAILS_BYTES = 16 << 20
-"""Pinned at the start where only the ends of prompts travel. A step in which many of them end takes more."""
+"""What a discrete GPU pins at the start if only the ends of prompts travel. A step that ends many takes more."""
 
 
 class Download:
@@ -23,13 +24,24 @@ class Download:
 
     Only the last `draft_window` positions of a prompt bring taps, or all if it is None. `uneven` says that vLLM
     verifies adaptively. Only the device then knows where the tokens of each request with drafts begin.
+
+    With `unified_memory`, host and GPU share their RAM, of which vLLM leaves none after its start. So the dummy run
+    pins enough for the largest step.
     """
 
-    def __init__(self, device: torch.device, draft_window: int | None = None, *, uneven: bool = False) -> None:
+    def __init__(
+        self,
+        device: torch.device,
+        draft_window: int | None = None,
+        *,
+        uneven: bool = False,
+        unified_memory: bool = False,
+    ) -> None:
         self.copies = device.type != "cpu"
         self.under_way = False
         self._draft_window = draft_window
         self._uneven = uneven
+        self._unified_memory = unified_memory
         self._staging = Staging(device)
         self._size = 0
         self._dummy_run_tokens = 0
@@ -45,10 +57,16 @@ class Download:
         """Take the memory that a step with these taps will take: on the device, only that for a conversion to bf16."""
         if self.copies and taps and len(taps[0]) > self._dummy_run_tokens and not self.under_way:
             self._dummy_run_tokens = rows = len(taps[0])
-            size = aligned_bytes(
-                *[tap.nbytes for tap in [tap.bfloat16() for tap in taps]], *[8 * max(rows, slots + 1)] * 6
-            )
-            self._reserve(size if self._draft_window is None else min(size, TAILS_BYTES))
+            converted = [tap.bfloat16() for tap in taps]
+            row_bytes = sum(tap.nbytes for tap in converted) // rows
+            number_bytes = aligned_bytes(*[8 * max(rows, slots + 1)] * 6)
+            if self._draft_window is None:
+                self._reserve(number_bytes + aligned_bytes(*[tap.nbytes for tap in converted]))
+                return
+            # A request brings the end of its prompt, or a round's rows. Each run of rows is aligned on its own.
+            tapped_rows = min(rows, slots * max(self._draft_window, DEPTH_MAX + 1))
+            largest_bytes = number_bytes + tapped_rows * row_bytes + (slots + 1) * len(taps) * ALIGNMENT
+            self._reserve(largest_bytes if self._unified_memory else min(largest_bytes, TAILS_BYTES))
 
     def start(self, batch: Any, taps: Sequence[Tensor], sampled: Tensor, rejected: Tensor, anchors: Tensor) -> None:
         """Start copying the results for vLLM's `InputBatch`. `anchors` holds the last sampled token of every slot."""
@@ -66,6 +84,11 @@ class Download:
         self._numbers = parts[: len(numbers)]
         self._taps = parts[len(numbers) :]
         self.under_way = True
+
+    @property
+    def pending_slots(self) -> Sequence[int]:
+        """The slots of the step that is under way, if there is one."""
+        return self._slots if self.under_way else ()
 
     def finish(self) -> Computed:
         """Wait for the device. The result holds until the next `start`."""

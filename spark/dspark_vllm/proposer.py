@@ -3,13 +3,17 @@
 A missing draft is replaced by a filler: token 0, with a draft distribution q that is certain of it. vLLM verifies it
 like any draft, so the output distribution is unchanged. Rank 0 reaches the broadcast whatever fails, because the other
 ranks wait there.
+
+Once the host has waited for a step, the GPUs idle until vLLM launches the next one. So whatever no draft depends on is
+deferred to the next call of `propose`, which comes after that launch.
 """
 
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Callable, Collection, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -18,16 +22,25 @@ from torch import Tensor
 from dspark_spark.drafting.reply_reader import Answers
 from dspark_vllm.batch_drafter import BatchDrafter
 from dspark_vllm.download import Download
+from dspark_vllm.requests import Computed
 
 _ONE = int(np.float32(1).view(np.int32))
+
+
+class _DeferredChunks(NamedTuple):
+    """A downloaded step whose `rounds` have been taken in, and whose prefill `chunks` have not. Both hold slots."""
+
+    computed: Computed
+    rounds: set[int]
+    chunks: set[int]
 
 
 class Proposer:
     """Produces the draft tensors of one rank. `drafter` is set only on rank 0.
 
     `logits` is vLLM's buffer for q, of shape [slots, depth, vocabulary] and filled with -inf, or None if vLLM takes
-    only tokens. `support` is the number of entries per distribution. `draft_window` is passed to `Download`. With
-    `adaptive`, vLLM chooses the drafts to verify by `confidences`, which are 0 for fillers.
+    only tokens. `support` is the number of entries per distribution. `draft_window` and `unified_memory` are passed to
+    `Download`. With `adaptive`, vLLM chooses the drafts to verify by `confidences`, which are 0 for fillers.
 
     For each draft, the broadcast message holds its token, the ids and the float bits of its q, and the bits of its
     confidence.
@@ -44,6 +57,7 @@ class Proposer:
         *,
         draft_window: int | None = None,
         adaptive: bool = False,
+        unified_memory: bool = False,
     ) -> None:
         self.drafter: BatchDrafter | None = None
         self._depth = depth
@@ -51,7 +65,10 @@ class Proposer:
         self._broadcast = broadcast
         self._q = None if logits is None else SparseLogits(logits, support)
         self._support = support = 0 if logits is None else support
-        self._download = Download(device, draft_window, uneven=adaptive)
+        self._download = Download(device, draft_window, uneven=adaptive, unified_memory=unified_memory)
+        self._deferred: _DeferredChunks | None = None
+        self._drafted_slots: set[int] = set()  # of the last step, if the host waited for it
+        self._returned_s = 0.0
         self.confidences = torch.zeros(slots, depth, dtype=torch.float32, device=device) if adaptive else None
         filler_words = [0] * (1 + support) + [_ONE] * support
         if adaptive:
@@ -67,12 +84,13 @@ class Proposer:
 
     def add(self, slot: int, data: Any) -> None:
         if self.drafter is not None:
-            self._catch_up(self.drafter)
+            self._catch_up_on(self.drafter, {slot})
+            self._drafted_slots.discard(slot)
             self.drafter.add(slot, data)
 
     def finish(self, ids: Collection[str]) -> None:
         if self.drafter is not None:
-            self._catch_up(self.drafter)
+            self._catch_up_on(self.drafter, self.drafter.slots_of(ids))
             self.drafter.finish(ids)
 
     def dummy_run(self, taps: Sequence[Tensor]) -> None:
@@ -94,30 +112,47 @@ class Proposer:
     ) -> Tensor:
         """Return drafts [requests, depth] for vLLM's `InputBatch`. `last_sampled` and `temperature` are by slot.
 
-        The host waits for the device only in a step that asks for drafts. Any other is taken in during the next one.
+        The host waits for the device only if a request can get drafts. Any other step is taken in during the next one.
         """
         count = batch.num_reqs
         drafter = self.drafter
         download = self._download
         depth = self._depth if depth is None else depth
-        message = self._message[:count]
         drafted = False
         if drafter is not None:
-            self._catch_up(drafter)
             try:
+                self._record_host_time(drafter, batch)
+                self._catch_up(drafter)
                 if not drafter.pauses_for(count):
                     download.start(batch, taps, sampled, rejected, last_sampled)
-                    if not download.copies or (depth and drafter.up):
-                        computed = download.finish()
-                        self._write(computed.slots, drafter, drafter.step(computed, depth))
+                    if not download.copies or (depth and drafter.up and not _has_only_chunks(batch)):
+                        self._draft(drafter, batch, depth)
                         drafted = True
             except Exception:
                 drafter.failed()
         if not depth:  # all ranks know it, and vLLM reads neither these drafts nor their q
             return self.fillers(count)
-        if drafter is not None and not drafted:
+        drafts = self._share_drafts(batch, temperature, drafted)
+        self._returned_s = time.perf_counter()
+        return drafts
+
+    def _draft(self, drafter: BatchDrafter, batch: Any, depth: int) -> None:
+        """Wait for the step, and write its drafts into the outgoing message."""
+        computed = self._download.finish()
+        chunks = _deferrable_chunks(batch, computed) if self._download.copies else set()
+        if chunks:
+            self._deferred = _DeferredChunks(computed, set(computed.slots) - chunks, chunks)
+        self._write(computed.slots, drafter, drafter.step(computed, depth, left_out=chunks))
+        if depth:
+            self._drafted_slots = {slot for slot, count in zip(computed.slots, computed.sampled, strict=False) if count}
+
+    def _share_drafts(self, batch: Any, temperature: Tensor, drafted: bool) -> Tensor:
+        """Broadcast rank 0's drafts, or fillers unless it has `drafted`, and return them in vLLM's form."""
+        count = batch.num_reqs
+        message = self._message[:count]
+        if self.drafter is not None and not drafted:
             message.copy_(self._filler_on_device)
-        elif drafted and download.copies:
+        elif drafted and self._download.copies:
             message.copy_(self._outgoing[:count], non_blocking=True)
         self._broadcast(message)
         if self.confidences is not None:
@@ -129,12 +164,30 @@ class Proposer:
         self._q.replace(batch.idx_mapping.long(), ids, q.view(torch.float32), temperature)
         return tokens.squeeze(2).long()
 
+    def _record_host_time(self, drafter: BatchDrafter, batch: Any) -> None:
+        """Record the time since the last call, if a request goes on from there. Otherwise vLLM may have been idle."""
+        drafted_slots = self._drafted_slots
+        self._drafted_slots = set()
+        if drafted_slots and not drafted_slots.isdisjoint(batch.idx_mapping_np.tolist()):
+            drafter.record_host_time(time.perf_counter() - self._returned_s)
+
+    def _catch_up_on(self, drafter: BatchDrafter, slots: set[int]) -> None:
+        """Catch up only if these slots have deferred work, because vLLM has not launched its next step yet."""
+        pending_slots = self._deferred.chunks if self._deferred else self._download.pending_slots
+        if not slots.isdisjoint(pending_slots):
+            self._catch_up(drafter)
+
     def _catch_up(self, drafter: BatchDrafter) -> None:
-        if self._download.under_way:
-            try:
+        """Take in what the last step has deferred. That frees the download's buffer for the next step."""
+        deferred = self._deferred
+        self._deferred = None
+        try:
+            if deferred is not None:
+                drafter.step(deferred.computed, 0, left_out=deferred.rounds)
+            elif self._download.under_way:
                 drafter.step(self._download.finish(), 0)
-            except Exception:
-                drafter.failed()
+        except Exception:
+            drafter.failed()
 
     def _write(self, slots: Sequence[int], drafter: BatchDrafter, answers: Answers) -> None:
         depth = self._depth
@@ -162,6 +215,27 @@ class Proposer:
                 places += range(firsts[slot], firsts[slot] + drafts)
             ids, q = table.widened(support)
             rows[places, 1 : 1 + 2 * support] = np.concatenate([ids, q.view(np.int32)], axis=1).take(source, axis=0)
+
+
+def _has_only_chunks(batch: Any) -> bool:
+    """Return whether no request of the step decodes or ends its prompt. vLLM asks for drafts even then."""
+    if not batch.has_prefill:
+        return False
+    scheduled_tokens = np.diff(batch.query_start_loc_np[: batch.num_reqs + 1])
+    return bool((batch.num_computed_prefill_tokens_np + scheduled_tokens < batch.prefill_len_np).all())
+
+
+def _deferrable_chunks(batch: Any, computed: Computed) -> set[int]:
+    """Return the slots of the prefill chunks whose taps no draft of this step depends on.
+
+    There are none if a request ends its prompt, because it may have hit a prefix that one of the chunks computes.
+    """
+    if not batch.has_prefill:
+        return set()
+    prefilling = np.flatnonzero(batch.num_computed_prefill_tokens_np < batch.prefill_len_np).tolist()
+    if any(computed.sampled[index] for index in prefilling):
+        return set()
+    return {computed.slots[index] for index in prefilling}
 
 
 class SparseLogits:

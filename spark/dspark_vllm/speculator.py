@@ -12,7 +12,9 @@ from vllm.distributed import get_tp_group
 from vllm.v1.worker.gpu.spec_decode.draft_logits import DraftLogitsCache
 from vllm.v1.worker.gpu.spec_decode.speculator import BaseSpeculator
 
-from dspark_spark.drafting.connect import connect, tap_positions
+from dspark.startup.memory import has_unified_memory
+from dspark_spark.drafting.connect import connect, new_tap_store
+from dspark_spark.drafting.tap_store import TapStore
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_vllm import load, metrics_relay, versions
 from dspark_vllm.batch_drafter import BatchDrafter
@@ -21,7 +23,7 @@ from dspark_vllm.outage import Outage
 from dspark_vllm.pair import find_pair
 from dspark_vllm.proposer import Proposer
 from dspark_vllm.requests import shortest_shared_hit
-from dspark_vllm.tap_plan import USUAL_GIB, TapPlan, plan_taps, replayed_window
+from dspark_vllm.tap_plan import plan_taps, replayed_window, reserve_unified_memory
 
 logger = logging.getLogger(__name__)
 
@@ -30,7 +32,7 @@ FIRST_WORKER_S = 5.0
 
 class RemoteSpeculator(BaseSpeculator):
     def __init__(self, vllm_config: Any, device: torch.device, req_states: Any) -> None:
-        """Runs before the model loads, so that a wrong option costs no minutes."""
+        """Runs before the model loads, so that a wrong option costs no minutes, and before vLLM measures memory."""
         versions.check_pipeline(
             vllm_config.parallel_config.pipeline_parallel_size, vllm_config.scheduler_config.async_scheduling
         )
@@ -45,7 +47,9 @@ class RemoteSpeculator(BaseSpeculator):
         self._config = vllm_config
         self._opened = ExitStack()
         self._pair = find_pair(spec) if group.rank_in_group == 0 else None
-        self._taps = TapPlan(None, USUAL_GIB, caches=False)
+        self._store: TapStore | None = None
+        draft_window = None
+        is_unified = device.type == "cuda" and has_unified_memory(str(device))
         if self._pair is not None:
             options = self._pair.options
             drafter = self._pair.drafter
@@ -53,9 +57,12 @@ class RemoteSpeculator(BaseSpeculator):
             if drafter.config.tap_width:
                 versions.check_taps(vllm_config.cache_config.kv_sharing_fast_prefill)
                 replayed = replayed_window(vllm_config)
-                self._taps = plan_taps(drafter.config, self._slots, replayed, options.tap_memory_gib)
+                plan = plan_taps(drafter.config, self._slots, replayed, options.tap_memory_gib)
+                draft_window = plan.draft_window
                 with field_names():
-                    tap_positions(self._taps.gib, drafter, self._slots)
+                    self._store = new_tap_store(plan.gib, drafter, self._slots, plan.caches)
+                    if is_unified:
+                        reserve_unified_memory(self._store)
         logits = None
         if spec.draft_sample_method == "probabilistic":
             vocab = vllm_config.model_config.get_vocab_size()
@@ -72,8 +79,9 @@ class RemoteSpeculator(BaseSpeculator):
             group.broadcast,
             logits,
             support,
-            draft_window=self._taps.draft_window,
+            draft_window=draft_window,
             adaptive=adaptive,
+            unified_memory=is_unified,
         )
         self.draft_token_confidence_probs = self._proposer.confidences
 
@@ -93,8 +101,7 @@ class RemoteSpeculator(BaseSpeculator):
                     security=options.security,
                     deadline_ms=options.draft_deadline_ms,
                     worker_context=options.worker_context,
-                    tap_memory_gib=self._taps.gib,
-                    cache_taps=self._taps.caches,
+                    store=self._store,
                     audit_rate=options.audit_rate,
                 )
             )

@@ -5,12 +5,17 @@ Where host and GPU share their memory, as on a DGX Spark, every byte here is tak
 
 from __future__ import annotations
 
+import logging
 from typing import Any, NamedTuple
 
 from dspark.drafters.draft_window import positions_read
 from dspark.drafters.kind import DrafterSpec
+from dspark.errors import UserError
+from dspark.process import host_memory
 from dspark_spark.drafting.connect import GIB
-from dspark_spark.drafting.tap_store import BLOCK
+from dspark_spark.drafting.tap_store import BLOCK, TapStore
+
+logger = logging.getLogger(__name__)
 
 USUAL_GIB = 4.0
 TAIL_CACHE_GIB = 0.5
@@ -40,6 +45,19 @@ def plan_taps(drafter: DrafterSpec, slots: int, replayed: int, gib: float | None
     if tail <= replayed:
         return TapPlan(tail, gib or running, False)
     return TapPlan(tail + HIT_MARGIN_TOKENS, gib or min(USUAL_GIB, running + TAIL_CACHE_GIB), True)
+
+
+def reserve_unified_memory(store: TapStore) -> None:
+    """Take the store's memory now, or vLLM would count it as free and give it to the KV cache. Raises UserError."""
+    store_gib = store.rows.nbytes / GIB
+    free_gib = host_memory.free_bytes() / GIB
+    if store_gib > free_gib:
+        raise UserError(f"tap_memory_gib {store_gib:.3g} is more than the {free_gib:.3g} GiB that are free: give less")
+    store.make_resident()
+    logger.info(
+        'host and GPU share their memory, so %.3g GiB for taps are taken from the KV cache: "tap_memory_gib" sets that',
+        store_gib,
+    )
 
 
 def replayed_window(vllm_config: Any) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
+from collections.abc import Sequence
 
 from dspark.errors import UserError
 
@@ -11,12 +12,13 @@ logger = logging.getLogger(__name__)
 
 TESTED = ((0, 35), (0, 36))
 TESTED_NAME = " or ".join(f"{major}.{minor}" for major, minor in TESTED)
+_OWN_METHODS_ONLY = ("Qwen4ExpForCausalLM", "Qwen4ExpForConditionalGeneration", "Qwen4MoeForConditionalGeneration")
+"""The architectures of Qwen4 and Qwen3.8-Flash-Next, for which the tested releases allow only `mtp` and n-grams."""
 
 
 def check(version: str) -> None:
     """Refuse older releases, which do not tell a speculator a request's tokens; warn of all others but the tested."""
-    match = re.match(r"(\d+)\.(\d+)", version)
-    release = (int(match[1]), int(match[2])) if match else None
+    release = _release_of(version)
     # A build from a checkout without tags calls itself 0.1.devN, whatever its age.
     if release is not None and release < min(TESTED) and "dev" not in version:
         raise UserError(f"dspark_remote needs vLLM {TESTED_NAME}, and this is {version}: upgrade vLLM")
@@ -27,6 +29,16 @@ def check(version: str) -> None:
             TESTED_NAME,
             version,
             TESTED_NAME,
+        )
+
+
+def check_target(version: str, architectures: Sequence[str]) -> None:
+    """Refuse a target for which vLLM would refuse the plugin without naming it. A later release may allow it."""
+    refused = [name for name in architectures if name in _OWN_METHODS_ONLY]
+    if refused and _release_of(version) in TESTED:
+        raise UserError(
+            f"vLLM {version} allows no drafter of dspark for {refused[0]} (Qwen4, Qwen3.8-Flash-Next): "
+            'use vLLM\'s own "method": "mtp", or serve the model with `dspark serve`, whose workers run its MTP head'
         )
 
 
@@ -46,3 +58,8 @@ def check_pipeline(stages: int, async_scheduling: bool) -> None:
             f"dspark_remote with --pipeline-parallel-size {stages} needs asynchronous scheduling, or vLLM hangs: "
             "pass --async-scheduling (vLLM ignores it on a CPU), or use --tensor-parallel-size instead"
         )
+
+
+def _release_of(version: str) -> tuple[int, int] | None:
+    match = re.match(r"(\d+)\.(\d+)", version)
+    return (int(match[1]), int(match[2])) if match else None

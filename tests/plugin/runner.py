@@ -43,6 +43,9 @@ class Runner:
         draft_window=None,
         cached=1024,
         adaptive=False,
+        unified_memory=False,
+        stored=1024,
+        worker_context=None,
         **hello,
     ):
         self.dtype, self.adaptive, self.prompts, self.told = dtype, adaptive, {}, []
@@ -52,13 +55,15 @@ class Runner:
         while not self.link.up:
             self.link.pump()
         config, self.pair = parts.drafter.config, Pair(None, None, parts.drafter)
-        self.client = DraftClient(parts.drafter, self.link, TapStore(1024, 128, cached) if config.tap_width else None)
+        store = TapStore(stored, 128, cached) if config.tap_width else None
+        self.client = DraftClient(parts.drafter, self.link, store, window=worker_context)
         self.running, self.texts, self.computed, self.drafts, self.messages = {}, {}, {}, {}, []
         self.temperature, self.last = torch.zeros(SLOTS), torch.zeros(SLOTS, 1, dtype=torch.int64)
         self.q = [torch.full((SLOTS, DEPTH, VOCAB), -math.inf, device=device) if rows else None for _ in range(2)]
         casts = (self.messages.append, lambda message: message.copy_(self.messages.pop()))
+        options = {"draft_window": draft_window, "adaptive": adaptive, "unified_memory": unified_memory}
         self.ranks = [
-            Proposer(SLOTS, DEPTH, torch.device(device), cast, q, SUPPORT, draft_window=draft_window, adaptive=adaptive)
+            Proposer(SLOTS, DEPTH, torch.device(device), cast, q, SUPPORT, **options)
             for cast, q in zip(casts, self.q, strict=True)
         ]
         metrics = Metrics(DEPTH)
@@ -112,7 +117,7 @@ class Runner:
             self.computed[name] += number + decodes
             counts.append((number + 1, len(drafts) - number) if decodes else (int(first + number == len(text)), 0))
             if counts[-1][0]:
-                text += [*(drafts or [])[:number], 100 + self.computed[name]]
+                text += [*(drafts or [])[:number], 100 + self.computed[name] % (VOCAB - 100)]
                 self.last[self.running[name]] = text[-1]
         batch = input_batch(scheduled)
         whole = taps_of(batch.input_ids, batch.positions).to(self.dtype)
@@ -141,7 +146,7 @@ class Runner:
 
     def check(self):
         """Every lease holds the committed text and its taps, and ending all requests frees everything."""
-        self.finish()
+        self.ranks[0]._catch_up(self.drafter)
         for name, slot in self.running.items():
             lease, text = self.link._slots.leases[slot], self.texts[name]
             assert (lease.tokens[:], lease.known) == (text, self.computed[name])

@@ -3,6 +3,7 @@
 import math
 import re
 from contextlib import contextmanager
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -10,7 +11,7 @@ import torch
 from dspark.lab.fake_cuda import Counts, FakeCuda
 from dspark_proto import MessageType
 from dspark_spark.drafting.leases import WorkerStatus
-from dspark_vllm import batch_drafter, load
+from dspark_vllm import batch_drafter, load, proposer
 from dspark_vllm.options import parse
 from tests.plugin.runner import DEPTH, FILLERS, PROMPT, Runner
 
@@ -191,3 +192,72 @@ def test_a_chunk_inside_a_prompt_goes_out_whole(parts, monkeypatch):
     runner.add("a", 0, PROMPT * 2)
     runner.step(depth=0, a=70)
     assert runner.wire.worker.counters.context_rows == 70
+
+
+def stored_positions(runner, slot):
+    lease = runner.link._slots.leases.get(slot)
+    return lease.known if lease else 0
+
+
+@pytest.mark.parametrize("rows", [False, True])
+def test_a_chunk_inside_a_prompt_does_not_wait_for_its_own_download(parts, gpu, rows):
+    runner, steady = Runner(parts, rows, "cuda"), Runner(parts, rows)
+    steps = counted(gpu, runner)
+    for one in (runner, steady):
+        one.add("a", 0, PROMPT * 2)
+    for chunk in range(2):
+        assert runner.step(a=30) == steady.step(a=30) == [FILLERS]
+        assert stored_positions(runner, 0) == 30 * chunk
+    assert [counts.blocking for counts, _ in steps] == [0, 1]  # the second step waits for the first
+    assert runner.step(a=20) == steady.step(a=20) != [FILLERS]
+    runner.check()
+
+
+def test_a_round_does_not_wait_for_the_taps_of_a_chunk_beside_it(parts, gpu):
+    runner, steady = started(Runner(parts, device="cuda"), "a"), started(Runner(parts), "a")
+    for one in (runner, steady):
+        one.add("b", 1, PROMPT * 2)
+    for chunk in range(2):
+        drafts = runner.step(a=2, b=30)
+        assert drafts == steady.step(a=2, b=30)
+        assert (drafts[0] != FILLERS, stored_positions(runner, 1)) == (True, 30 * chunk)
+    assert runner.step(a=1, b=20) == steady.step(a=1, b=20)
+    runner.check()
+
+
+def test_a_prompt_that_ends_finds_the_prefix_that_a_chunk_of_the_same_step_computes(parts, gpu):
+    runner = Runner(parts, device="cuda")
+    runner.add("a", 0, PROMPT * 2)
+    runner.add("b", 1, PROMPT, computed=32)
+    assert runner.step(a=40, b=8)[1] != FILLERS
+    assert [runner.count("tap_positions_total", result) for result in ("restored", "missed")] == [32, 0]
+    runner.check()
+
+
+@pytest.mark.parametrize("beside", [{}, {"a": 1}])
+def test_only_its_own_end_makes_a_deferred_chunk_delay_the_next_step(parts, gpu, beside):
+    runner = started(Runner(parts, device="cuda"), "a")
+    runner.add("b", 1, PROMPT * 2)
+    runner.step(**beside, b=32)
+    runner.add("c", 2)
+    runner.finish("a")
+    assert stored_positions(runner, 1) == 0
+    runner.finish("b", "c")
+    assert runner.client.taps.cached(PROMPT, salt=(None, None)) == 32
+    runner.check()
+
+
+def test_vllms_time_between_two_rounds_is_exported_and_its_idle_time_is_not(parts, gpu, monkeypatch):
+    clock = SimpleNamespace(seconds=0.0)
+    monkeypatch.setattr(proposer, "time", SimpleNamespace(perf_counter=lambda: clock.seconds))
+    runner = started(Runner(parts, device="cuda"), "a")
+    for seconds in (0.002, 0.004):
+        clock.seconds += seconds
+        runner.step(a=1)
+    runner.finish("a")
+    runner.add("b", 0)
+    for _ in range(2):  # after an idle minute, and after a chunk for which the host did not wait
+        clock.seconds += 60
+        runner.step(b=20)
+    assert runner.count("round_stage_seconds_count", "vllm_host") == 2
+    assert runner.count("round_stage_seconds_sum", "vllm_host") == pytest.approx(0.006)

@@ -11,6 +11,7 @@ import pytest
 import torch
 
 from dspark.lab.fake_cuda import FakeCuda
+from dspark_proto import MessageType
 from dspark_spark.drafting.connect import GIB
 from dspark_vllm import download
 from dspark_vllm.tap_plan import declare_tail, plan_taps, replayed_window
@@ -22,11 +23,54 @@ TEXT = random.Random(0).choices(range(100), k=150)
 V41 = SimpleNamespace(tail=128, draft_window=None, max_depth=7, tap_width=15_360)
 
 
+def with_tail(parts, tail):
+    spec = parts.drafter.config
+    windowed = replace(spec, network=replace(spec.network, windows=(tail, tail)))
+    return replace(parts, drafter=replace(parts.drafter, config=windowed))
+
+
 @pytest.fixture
 def tailed(parts):
-    spec = parts.drafter.config
-    windowed = replace(spec, network=replace(spec.network, windows=(TAIL, TAIL)))
-    return replace(parts, drafter=replace(parts.drafter, config=windowed))
+    return with_tail(parts, TAIL)
+
+
+def decode(runner, prompt_tokens, tokens):
+    """Prefill a prompt, and accept all drafts. Return each step's context length, and the steps that got fillers."""
+    runner.add("a", 0, random.Random(1).choices(range(100), k=prompt_tokens))
+    lengths, fillers = [], []
+    runner.step(a=prompt_tokens)
+    while runner.computed["a"] < prompt_tokens + tokens:
+        lease = runner.link._slots.leases[0]
+        if runner.drafts["a"] == FILLERS:
+            fillers.append(len(lengths))
+        lengths.append(lease.known - lease.start)
+        runner.step(a=len(FILLERS))
+    return lengths, fillers
+
+
+@pytest.mark.system
+def test_a_window_as_long_as_worker_context_stays_whole_and_is_sent_once(parts):
+    """These are the sizes of Red Hat's drafter for Qwen3.6, and the plugin's default."""
+    runner = Runner(with_tail(parts, 2048), stored=4096, worker_context=2048)
+    lengths, fillers = decode(runner, prompt_tokens=2500, tokens=3000)
+    assert min(lengths) >= 2048
+    assert fillers == [0, 1, 2]  # while the prompt's taps travel
+    assert MessageType.RESET not in runner.wire.sent[runner.wire.sent.index(MessageType.CONTEXT) :]
+    runner.check()
+
+
+def test_a_draft_context_window_above_worker_context_is_not_cut(parts):
+    reaching = replace(parts, drafter=replace(parts.drafter, config=replace(parts.drafter.config, draft_window=256)))
+    runner = Runner(reaching, worker_context=64)
+    lengths, fillers = decode(runner, prompt_tokens=150, tokens=80)
+    assert (lengths, fillers) == (list(range(150, 230, 5)), [])
+
+
+def test_an_old_worker_gets_no_more_than_worker_context(parts):
+    runner = Runner(with_tail(parts, 64), worker_context=64, bare_tokens=False)
+    lengths, fillers = decode(runner, prompt_tokens=150, tokens=80)
+    assert (max(lengths) < 64, fillers) == (True, [])
+    assert MessageType.RESET in runner.wire.sent[runner.wire.sent.index(MessageType.CONTEXT) :]
 
 
 def test_a_worker_gets_the_tail_of_each_prompt_and_no_row_before_it(tailed, device, monkeypatch):
@@ -75,10 +119,13 @@ def test_a_hit_finds_its_tail_within_the_reach(tailed):
     runner.check()
 
 
-def test_pinned_memory_grows_only_when_many_prompts_end_together(tailed, monkeypatch):
+@pytest.mark.parametrize(("unified_memory", "expected"), [(False, [0, 1]), (True, [0, 0])])
+def test_pinned_memory_grows_only_on_a_discrete_gpu_when_many_prompts_end(
+    tailed, monkeypatch, unified_memory, expected
+):
     monkeypatch.setattr(download, "TAILS_BYTES", 16_384)
     with FakeCuda() as gpu:
-        runner = Runner(tailed, device="cuda", draft_window=TAIL)
+        runner = Runner(tailed, device="cuda", draft_window=TAIL, unified_memory=unified_memory)
         runner.ranks[0].dummy_run([torch.zeros(200, 64, device="cuda")] * 2)
         pinned = []
         for names in ("a", "bcd"):
@@ -88,7 +135,7 @@ def test_pinned_memory_grows_only_when_many_prompts_end_together(tailed, monkeyp
             assert FILLERS not in runner.step(**dict.fromkeys(names, 50))
             pinned.append(gpu.counts.pinned_allocations)
         runner.check()
-    assert pinned == [0, 1]
+    assert pinned == expected
 
 
 @pytest.mark.parametrize(

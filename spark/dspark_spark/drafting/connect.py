@@ -44,13 +44,16 @@ def connect(
     tap_memory_gib: float = 4.0,
     cache_taps: bool = True,
     audit_rate: float = 1.0,
+    store: TapStore | None = None,
 ) -> Iterator[DraftClient]:
     """Open a client for up to `slots` running requests, without waiting for a worker. Raises UserError.
 
     `workers` lists addresses, or is a workers file that is watched for changes. `worker_context` is the workers'
     `--max-context`. With `cache_taps`, taps are kept for hits in the engine's prefix cache, within `tap_memory_gib`.
+    An engine that must take this memory earlier passes a `store` from `new_tap_store` in place of those two.
     """
-    store = _tap_store(tap_memory_gib, drafter, slots, cache_taps) if drafter.config.tap_width else None
+    if store is None and drafter.config.tap_width:
+        store = new_tap_store(tap_memory_gib, drafter, slots, cache_taps)
     maker = MemberMaker(target, target.tokenizer(), drafter, security, min(slots, SLOTS_MAX), deadline_ms, False)
     link, watch = open_links(maker, workers)
     try:
@@ -64,7 +67,8 @@ def connect(
         link.close()
 
 
-def _tap_store(gib: float, drafter: ResolvedDrafter, slots: int, caches: bool) -> TapStore:
+def new_tap_store(gib: float, drafter: ResolvedDrafter, slots: int, caches: bool) -> TapStore:
+    """Return a store of `gib` for the taps of `slots` requests. Raises UserError if that is too little or too much."""
     positions = tap_positions(gib, drafter, slots)
     try:
         return TapStore(positions, drafter.config.tap_width, positions if caches else 0)

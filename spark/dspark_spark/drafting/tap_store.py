@@ -2,7 +2,7 @@
 
 A full block is named by the digest of all tokens up to its end. Requests with the same prefix share it, and it stays
 cached after they end: a hit in an engine's prefix cache computes no taps. All blocks lie in one mapping, whose size is
-the budget; the system supplies its pages as they are first written.
+the budget; the system supplies its pages as they are first written, or all at once in `make_resident`.
 """
 
 from __future__ import annotations
@@ -40,6 +40,10 @@ class TapStore:
     @property
     def held_bytes(self) -> int:
         return (self.blocks - len(self._free) - len(self._idle)) * self.rows[:BLOCK].nbytes
+
+    def make_resident(self) -> None:
+        """Write to every page, so that the store's memory no longer counts as free. Call this before any other use."""
+        self.rows.fill(0)
 
     def take(self) -> int | None:
         """A block to write to; None when running requests hold them all."""
