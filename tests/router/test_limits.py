@@ -42,7 +42,7 @@ def read_error(connection):
 
 def replaces_parser_errors():
     _, version = program.find()
-    return tuple(map(int, version.split(".")[:2])) >= (3, 4)
+    return tuple(map(int, version.split(".")[:2])) >= (3, 3)
 
 
 def upload_head(length):

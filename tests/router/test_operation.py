@@ -112,6 +112,8 @@ def test_a_failed_takeover_leaves_the_old_router_as_it_was(fleet):
     taken_port = fleet.replicas[0].server_port
     assert start_router(fleet, RouterSettings(take_over=True, metrics_port=taken_port)).wait(60) != 0
     assert not takeover.hand_over(str(fleet.folder), old_pid)
+    if program.find()[1].startswith("2.4."):
+        pytest.xfail("HAProxy 2.4.0 binds its Unix sockets anew, so even a failed start replaces them")
     assert [seat["is_up"] for seat in fleet.use(0, 1)] == [True, True]
     assert fleet.client.post(CHAT, json={}).raise_for_status().headers.get("Connection") != "close"
 

@@ -135,6 +135,9 @@ backend {backend}
 
 """
 
+_UNACKNOWLEDGED_DATA_LIMIT = " tcp-ut 15s" if sys.platform == "linux" else ""
+"""The kernel sends no keepalive probe while it has such data. HAProxy 2.6 ignores this option in `default-server`."""
+
 _STREAMS = """
 backend streams
     # The second server gets a request only after the relay has failed it.
@@ -214,7 +217,7 @@ def render(
         *_overload_rules(),
         *_metrics_rules(),
         *_affinity_rules(),
-        *servers,
+        *(server + _UNACKNOWLEDGED_DATA_LIMIT for server in servers),
     ]
     # The limits count connections, so a connection must not carry many requests at once, as it does with HTTP/2.
     tls = f" ssl crt {CERTIFICATE_LINK} ssl-min-ver TLSv1.2 alpn http/1.1" if settings.tls_certificate else ""
@@ -285,7 +288,6 @@ def _lost_host_rules() -> Iterator[str]:
         yield "srvtcpka-idle 5s"
         yield "srvtcpka-intvl 2s"
         yield "srvtcpka-cnt 5"
-        yield "default-server tcp-ut 15s"  # the kernel sends no probes while it has unacknowledged data
 
 
 def _overload_rules() -> Iterator[str]:

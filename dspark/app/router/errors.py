@@ -24,7 +24,7 @@ class RouterError:
         return f"status {self.status} content-type application/json string '{self._body()}'"
 
     def as_file(self) -> bytes:
-        """Return the whole response. For a request that it cannot parse, HAProxy uses only an error from a file."""
+        """Return the whole response. For an invalid request, HAProxy takes only a file, and only from 3.3 on."""
         body = self._body()
         head = [
             f"HTTP/1.1 {self.status} {HTTPStatus(self.status).phrase}",
