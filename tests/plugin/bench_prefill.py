@@ -109,6 +109,12 @@ def vllm_config(target, drafter, address, depth=DEPTH, **options):
     )
 
 
+def uncopied_taps():
+    """Keep the mock from copying the taps, which are one constant row. Its copies would count as growth."""
+    clone = torch.Tensor.clone
+    return mock.patch.object(torch.Tensor, "clone", lambda tensor: tensor if 0 in tensor.stride() else clone(tensor))
+
+
 class Stopwatch:
     """Wall time and this thread's CPU time in ms, without the time that the mock spends on copies."""
 
@@ -172,7 +178,7 @@ class Engine:
             self.times["chunk_beside_a_round" if rounds else "chunk_alone"].append(
                 (returned - started, started - called)
             )
-        self._gpu.wait()  # the mock keeps a copy of each download until then
+        self._gpu.wait()  # the GPU ends the step
         self.drafts |= {
             slot: row for (slot, _, _), row, end in zip(scheduled, drafts.tolist(), ended, strict=True) if end
         }
@@ -203,6 +209,7 @@ def measure(window, prompt_tokens, without_torch):
         gpu = stack.enter_context(FakeCuda())
         torch.cuda.get_device_properties().is_integrated = True  # earlier mocks have no parameter for that
         stack.enter_context(plugin_memory._resident_pins())
+        stack.enter_context(uncopied_taps())
         plugin_memory._trim()
         empty_bytes = plugin_memory._private_bytes()
         states = SimpleNamespace(req_id_to_index={"0": 0, "1": 1})
