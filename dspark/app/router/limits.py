@@ -21,7 +21,7 @@ _ACCEPTED_PER_CLIENT = 2.25
 """A client's connection has a counterpart on the private frontend, which also keeps some idle ones."""
 _FILES_PER_ACCEPTED = 2
 _RESERVED_FILES = 384
-"""For health checks, listeners and the control socket."""
+"""The open files that health checks, listeners and the control sockets need."""
 
 COUNTER_SECTIONS = """\
 backend addresses
