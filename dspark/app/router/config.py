@@ -43,7 +43,7 @@ RELAY_HEADER = "x-dspark-relay"
 """Marks the relay's requests. No header that begins like this passes the endpoint, in either direction."""
 JOURNAL_HEADER = f"{RELAY_HEADER}-journal-bytes"
 SEAT_HEADER = f"{RELAY_HEADER}-seat"
-"""A socket of the same frontend that delays each request, as a dying replica closes its port after its connections."""
+"""Names the replica that gave an answer of the private frontend, by its `seat_name`."""
 STREAMING_PATHS = ("/v1/chat/completions", "/v1/completions", "/v1/messages", "/v1/responses", "/infill")
 RETIRING_ACL_ID = 1000
 """The ACL to which the control socket adds the value 1 to end keep-alive."""
