@@ -53,6 +53,7 @@ NAME = model_names.HUB_NAME
 DESCRIPTIONS = [
     "config.json",
     "generation_config.json",
+    "hf_quant_config.json",
     "tokenizer.json",
     "tekken.json",
     "tokenizer_config.json",

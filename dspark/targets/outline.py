@@ -23,7 +23,7 @@ from dspark.hub.partial_model import PartialModel
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, add_path_to_errors, integer, read_json
 from dspark.models.engines.register import read_tokenizer
-from dspark.models.files import safetensors_file
+from dspark.models.files import quantized_tensors, safetensors_file
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.safetensors_file import RawTensor
@@ -149,11 +149,28 @@ class DirectoryOutline:
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
         """Embedding, head and last norm, under Llama's names."""
+        for name, stored_name, located in self._locate(only or _TENSORS):
+            # A drafter may hand on a matrix of floats as it is, so an FP8 matrix must not depend on factors.
+            yield name, quantized_tensors.read_all(located, with_factors=False)[stored_name]
+
+    def _locate(self, names: Collection[str]) -> Iterator[tuple[str, str, quantized_tensors.Located]]:
+        """Fetch those of these tensors that the model has, each with its scales.
+
+        Yield each one's name, its name in the files, and the tensors that it is stored in.
+        """
         places = self.files.tensors()
-        for name in sorted(_TENSORS.keys() & (only or _TENSORS)):
-            if (found := _stored_as(name, places)) is not None:
-                (file,) = self.files.holding([found]) if self.files.parts else [self.files.path(places[found])]
-                yield name, dict(safetensors_file.stored(file, frozenset({found})))[found]
+        for name in sorted(_TENSORS.keys() & names):
+            if (stored_name := _stored_as(name, places)) is None:
+                continue
+            parts = quantized_tensors.tensors_of(stored_name, places)
+            if self.files.parts:
+                self.files.holding(parts)
+            files = {part: self.files.path(places[part]) for part in parts}
+            contents = {file: safetensors_file.raw(file) for file in set(files.values())}
+            for part, file in files.items():
+                if part not in contents[file]:
+                    raise ModelConfigError(f"{file} lacks the tensor {part}: download it again")
+            yield name, stored_name, {part: (file, contents[file][part]) for part, file in files.items()}
 
     def identity(self) -> str:
         return weights_identity(self.files, self.digest_whole_files)
@@ -169,12 +186,16 @@ class DirectoryOutline:
         may_draft = has_drafter(stated) or families.has_mtp(families.architecture_of(stated))
         drafter = self.files.drafter_weights() if may_draft else []
         record = identity_record(self.files, self.digest_whole_files, has_drafter=bool(drafter))
-        tensors: dict[str, StoredTensor | RawTensor] = {}
+        tensors: dict[str, RawTensor] = {}
         for path in self.files.fetch(drafter):
             tensors |= {
                 name: raw for name, raw in safetensors_file.raw(path).items() if name.startswith(DRAFTER_PREFIX)
             }
-        tensors |= self.stored(frozenset(_TENSORS) - ({_HEAD} if is_tied(self) else set()))
+        for name, _, located in self._locate(_TENSORS.keys() - ({_HEAD} if is_tied(self) else set())):
+            quantized_tensors.read_all(located)  # refuses here what a worker could not read
+            tensors |= {
+                name.removesuffix("weight") + part.rpartition(".")[2]: raw for part, (_, raw) in located.items()
+            }
         directory.mkdir(parents=True, exist_ok=True)
         (directory / IDENTITY).write_bytes(record)
         safetensors_file.write(directory / SINGLE, tensors)
@@ -218,7 +239,8 @@ def tensor_filter(target: TargetOutline, names: Collection[str]) -> Callable[[st
     if isinstance(target, SourceOutline) and target.gguf is not None:
         return lambda tensor: tensor.startswith(_in_gguf(names))
     places = ModelFiles(path_of(target)).tensors()
-    return {_stored_as(name, places) for name in names}.__contains__
+    stored_names = filter(None, (_stored_as(name, places) for name in names))
+    return {part for name in stored_names for part in quantized_tensors.tensors_of(name, places)}.__contains__
 
 
 def path_of(target: TargetOutline) -> Path:
@@ -234,9 +256,9 @@ def _in_gguf(only: Collection[str] | None) -> tuple[str, ...]:
 
 
 def _stored_as(name: str, places: Mapping[str, str]) -> str | None:
-    """Return the name under which a tensor is stored, or None.
+    """Return the name that a tensor has in the files, or None. For a quantised one, that is `MODULE.weight`.
 
-    Many families tie their embeddings without saying so. A quantised head has tensors of other names.
+    Many families tie their embeddings without saying so. A head in AWQ or GPTQ has tensors of other names.
     """
     found = _find(name, places)
     if found is None and name == _HEAD and not any("lm_head" in other for other in places):
@@ -246,7 +268,9 @@ def _stored_as(name: str, places: Mapping[str, str]) -> str | None:
 
 def _find(name: str, places: Mapping[str, str]) -> str | None:
     pattern = re.compile(rf"{_TEXT_MODEL}({_TENSORS[name]})\.weight")
-    return name if name in places else min(filter(pattern.fullmatch, places), default=None)
+    if quantized_tensors.tensors_of(name, places):
+        return name
+    return min(filter(pattern.fullmatch, map(quantized_tensors.weight_name, places)), default=None)
 
 
 def open_outline(

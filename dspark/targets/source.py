@@ -27,7 +27,7 @@ from dspark.models.config import (
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.families.family import Family, Fields
-from dspark.models.files import checkpoint_tensors, ngram_table, safetensors_file, tensor_names
+from dspark.models.files import checkpoint_tensors, ngram_table, quantized_tensors, safetensors_file, tensor_names
 from dspark.models.files.gguf_source import embedded_gguf
 from dspark.models.files.gguf_target import GgufSource as GgufSource
 from dspark.models.files.ngram_table import NgramTable
@@ -63,8 +63,11 @@ class DirectorySource:
     def config(self) -> DecoderConfig:
         with add_path_to_errors(self.path):
             config = replace(families.from_hf(self._stated), eos_ids=self._eos_ids())
+            families.check_modelopt_file(self.path, self._stated)
+            if not self._wrapped:
+                return config
             # A wrapper and its text model each say whether they are tied, and published ones contradict each other.
-            return replace(config, tied_embeddings=HEAD not in self._raw()) if self._wrapped else config
+            return replace(config, tied_embeddings=not quantized_tensors.tensors_of(HEAD, self._raw()))
 
     def tokenizer(self) -> ChatTokenizer:
         return tokenizers.from_directory(self.path, self._eos_ids())
@@ -96,7 +99,7 @@ class DirectorySource:
     def _wrapped(self) -> bool:
         return families.is_wrapper(self._stated)
 
-    def _raw(self) -> checkpoint_tensors.Located:
+    def _raw(self) -> quantized_tensors.Located:
         """The text model's tensors. One that was taken out of its wrapper may have kept the names that it had there."""
         found = {}
         wrapped = self._wrapped

@@ -7,20 +7,18 @@ from gguf import GGMLQuantizationType as Kind
 
 from dspark.drafters.mtp import mtp_tensors
 from dspark.models.config import ModelConfigError
-from dspark.models.engines import register
-from dspark.models.engines.engine import LLAMA, Options
+from dspark.models.engines.engine import LLAMA
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.stored_tensor import as_floats
-from dspark.models.segments import Segment
 from dspark.native import step_library
 from dspark.random_models import tiny_hybrid
 from dspark.random_models.gguf_writer import new_gguf
 from dspark.targets.source import open_target
 from tests.models import gguf_files, hybrid_files
+from tests.models.comparisons import error, logits
 from tests.models.family_cases import CASES, random_model
 
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="the native pass is not compiled")
-TOKENS = [(37 * n * n + 11) % 256 for n in range(20)]
 STAY = ("ffn_gate_inp", "conv1d")
 
 
@@ -76,16 +74,6 @@ def write_qwen(folder, experts, joined=False):
     return hybrid_files.write_gguf(
         directory, folder / "m.gguf", joined=joined, metadata=metadata, vocabulary=vocabulary
     )
-
-
-def logits(source, **options):
-    model = register.choose(source, Options(threads=1, **options)).load(32)
-    return model.forward(model.new_cache(1, 32), [Segment(0, 0, TOKENS)]).logits.copy()
-
-
-def error(found, wanted):
-    """Return the median token's error relative to the largest logit, since rounding may change a token's experts."""
-    return np.median(np.abs(found - wanted).max(1)) / np.abs(wanted).max()
 
 
 @pytest.mark.parametrize("experts", [False, True])

@@ -28,10 +28,11 @@ _JOIN = "model.join.weight"
 _JOIN_HALVES = ("model.fc_embedding.weight", "model.fc_hidden.weight")
 """The two matrices that Qwen4's checkpoints have in place of `_JOIN`, in the order of its columns."""
 _IN_CHECKPOINT = {
-    "fc.weight": _JOIN,
-    "pre_fc_norm_embedding.weight": "model.join_embedding_norm.weight",
-    "pre_fc_norm_hidden.weight": "model.join_hidden_norm.weight",
+    "fc": "join",
+    "pre_fc_norm_embedding": "join_embedding_norm",
+    "pre_fc_norm_hidden": "join_hidden_norm",
 }
+"""The modules that are renamed, each with its weights and scales."""
 _IN_GGUF = {
     "nextn.eh_proj.weight": _JOIN,
     "nextn.enorm.weight": "model.join_embedding_norm.weight",
@@ -58,7 +59,8 @@ def in_checkpoint(target_config_json: Fields, files: Iterable[Path]) -> dict[str
         for name, tensor in safetensors_file.raw(file).items():
             before, found, suffix = name.partition(DRAFTER_PREFIX)
             if found and before in ("", "model."):
-                raw[_IN_CHECKPOINT.get(suffix, f"model.{suffix}")] = file, tensor
+                module, dot, part = suffix.rpartition(".")
+                raw[f"model.{_IN_CHECKPOINT.get(module, module)}{dot}{part}"] = file, tensor
     config = head_config(families.from_hf(target_config_json))
     tensors = dict(checkpoint_tensors.converted(family, config, raw))
     square = (config.hidden_size, config.hidden_size)

@@ -12,8 +12,11 @@ from dspark.drafters.mtp import companion, mtp_tensors
 from dspark.hub.model_files import CONFIGS, ModelFiles
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, add_path_to_errors, read_json
+from dspark.models.families import quantization_config
+from dspark.models.files import quantized_tensors
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import GgufFile
+from dspark.models.files.safetensors_file import UnsupportedFormatError
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.weight_digests import file_digest
 from dspark.models.files.weight_files import DRAFTER_PREFIX
@@ -139,13 +142,29 @@ def _shared_matrices(
                 break
         else:
             raise ModelConfigError(
-                f"the MTP head needs {wanted} {list(shape)} in floats or in a GGUF's format, which {target.name} "
-                "lacks: name the model that it was made from, as in --drafter mtp:ORG/NAME"
+                f"the MTP head needs {wanted} {list(shape)} in floats, NVFP4, FP8 or a GGUF's format, which "
+                f"{target.name} lacks: name the model that it was made from, as in --drafter mtp:ORG/NAME"
             )
 
 
 def _matrix(model: TargetOutline, name: str, shape: tuple[int, int]) -> StoredTensor | None:
-    return next((tensor for _, tensor in model.stored(frozenset({name})) if tensor.shape == shape), None)
+    """Return a model's matrix, or None if it has none of this shape in a format that dspark reads."""
+    try:
+        return next((tensor for _, tensor in model.stored(frozenset({name})) if tensor.shape == shape), None)
+    except UnsupportedFormatError:
+        return None
+
+
+def _find_unreadable(files: ModelFiles, names: Collection[str]) -> str | None:
+    """Return a tensor of the head whose quantisation dspark does not read, judging by names and descriptions alone."""
+    quantised = list(filter(_QUANTISED.search, names))
+    if not quantised:
+        return None
+    try:
+        quantization_config.schemes_of_checkpoint(files.directory)
+    except ModelConfigError:
+        return quantised[0]
+    return next((name for name in quantised if not quantized_tensors.is_known_part(name)), None)
 
 
 def _in_checkpoint(model: TargetOutline, files: ModelFiles) -> CheckpointHead:
@@ -161,16 +180,24 @@ def _in_checkpoint(model: TargetOutline, files: ModelFiles) -> CheckpointHead:
             f"{model.name} has no MTP head, since its files lack the tensors {DRAFTER_PREFIX}*: name the model that "
             "it was made from, as in --drafter mtp:ORG/NAME"
         )
-    if quantised := next(filter(_QUANTISED.search, names), None):
+    if quantised := _find_unreadable(files, names):
         raise ModelConfigError(
-            f"the MTP head of {model.name} is quantised ({quantised}): name the model in bf16 that it was made from, "
-            "as in --drafter mtp:ORG/NAME"
+            f"the MTP head of {model.name} is quantised in a format that dspark does not read ({quantised}): name the "
+            "model in bf16 that it was made from, as in --drafter mtp:ORG/NAME"
         )
     if any(name.startswith(f"{DRAFTER_PREFIX}layers.1.") for name in names):
         raise ModelConfigError(f"the MTP head of {model.name} has several layers, and dspark runs heads of one")
-    config_json = {**config_json, "quantization_config": None}  # it speaks of the target's layers
+    config_json = _without_quantization(config_json)
     with add_path_to_errors(file):
         return CheckpointHead(model, files, config_json, mtp_tensors.head_config(families.from_hf(config_json)))
+
+
+def _without_quantization(config_json: Mapping[str, Any]) -> dict[str, Any]:
+    """Drop what a config.json says about the target's layers, which may be in a format that only vLLM reads."""
+    kept = {key: value for key, value in config_json.items() if key != quantization_config.FIELD}
+    if isinstance(kept.get("text_config"), dict):
+        kept["text_config"] = _without_quantization(kept["text_config"])
+    return kept
 
 
 def _in_gguf(model: SourceOutline, model_file: GgufFile) -> GgufHead:

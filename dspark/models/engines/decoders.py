@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from dspark.models import families
@@ -11,6 +12,8 @@ from dspark.models.config import ModelConfigError, add_path_to_errors
 from dspark.models.engines.engine import ModelEngine, Options
 from dspark.models.engines.layer_ranges import holds_tensor
 from dspark.models.engines.shares import Share, check_ranks
+from dspark.models.families import quantization_config
+from dspark.models.families.quantization_config import Scheme
 from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.ngram_table import GGUF_TABLE
 from dspark.models.files.stored_tensor import TERNARY_FORMATS, check_format, format_name
@@ -68,7 +71,23 @@ class DecoderEngine(ModelEngine):
     def load(self, positions: int | None = None, share: Share | None = None) -> Target:
         with add_path_to_errors(self.source.path):
             self._warn_of_zeroed_tensors()
+            self._log_quantization()
             return super().load(positions, share)
+
+    def _log_quantization(self) -> None:
+        """Say how a checkpoint in NVFP4 or FP8 is computed, which differs from what a GPU's engine does."""
+        if schemes := self._find_schemes():
+            logger.info(
+                "%s is in %s: its scales for activations and for the KV cache are ignored",
+                self.source.name,
+                " and ".join(scheme.value for scheme in Scheme if scheme in schemes),
+            )
+
+    def _find_schemes(self) -> set[Scheme]:
+        if self.source.path.is_dir():
+            with suppress(ModelConfigError):  # a family's own format, such as gpt-oss's MXFP4
+                return quantization_config.schemes_of_checkpoint(self.source.path)
+        return set()
 
     def _warn_of_zeroed_tensors(self, layers: range | None = None) -> None:
         source = self.source

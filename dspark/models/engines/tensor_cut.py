@@ -95,5 +95,6 @@ def _cut_columns(whole: StoredTensor, spans: Sequence[range]) -> StoredTensor:
     if keeps_blocks:
         return part
     # Q8_0 has small blocks, and loses little beside any format that has large ones.
-    packed_kind = int(Kind.Q8_0) if whole.packed_kind is None else whole.packed_kind
+    default_kind = Kind.F32 if whole.forbids_rounding else Kind.Q8_0
+    packed_kind = int(default_kind) if whole.packed_kind is None else whole.packed_kind
     return replace(part, kind=int(Kind.F32), packed_kind=packed_kind, factors=None)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from importlib import import_module
+from pathlib import Path
 from typing import Any
 
 from dspark.models.config import DecoderConfig, ModelConfigError
-from dspark.models.families import gguf_advice
+from dspark.models.families import gguf_advice, quantization_config
 from dspark.models.families.family import Family
 
 _MODULES = (
@@ -53,15 +55,15 @@ def of_directory(raw: Mapping[str, Any]) -> Family:
     return _IN_DIRECTORIES[architecture]
 
 
-def _gguf_advice(raw: Mapping[str, Any]) -> str:
+def _gguf_advice(raw: Mapping[str, Any], *, is_only_quantized: bool = False) -> str:
     """Say whether a GGUF of a refused checkpoint would run. The converter also reads a wrapper's text model."""
     configs = [part for part in (raw, raw.get("text_config")) if isinstance(part, Mapping)]
     family = _IN_DIRECTORIES.get(architecture_of(raw))
     is_convertible = any(gguf_advice.is_convertible(architecture_of(config)) for config in configs)
     is_own_family = bool(family and family.gguf_architectures)
     # A family's GGUF needs llama.cpp too if the refused field changes its arithmetic, and not just its storage.
-    is_only_quantized = is_own_family and "quantization_config" in raw
-    return gguf_advice.advice(has_gguf=is_convertible or is_own_family, needs_llama=not is_only_quantized)
+    needs_llama = not (is_own_family and is_only_quantized)
+    return gguf_advice.advice(has_gguf=is_convertible or is_own_family, needs_llama=needs_llama)
 
 
 def defaults_of(raw: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -96,12 +98,26 @@ def has_mtp(architecture: str) -> bool:
 def from_hf(raw: Mapping[str, Any]) -> DecoderConfig:
     """Read a config.json. Raises ModelConfigError naming a field that is missing or asks for what is not computed."""
     family = of_directory(raw)
-    try:
+    with _advising_a_gguf(raw):
         return _read(family, raw)
+
+
+def check_modelopt_file(directory: Path, raw: Mapping[str, Any]) -> None:
+    """Refuse a quantisation that only ModelOpt's own file states, as `from_hf` does for that in config.json, `raw`."""
+    with _advising_a_gguf(raw):
+        quantization_config.schemes_of_modelopt_file(directory)
+
+
+@contextmanager
+def _advising_a_gguf(raw: Mapping[str, Any]) -> Iterator[None]:
+    """Add to the refusal of a checkpoint whether a GGUF of it would run."""
+    try:
+        yield
     except ModelConfigError as error:
         if "not supported" not in str(error):  # a damaged file needs no other format
             raise
-        raise ModelConfigError(f"{error}; {_gguf_advice(raw)}") from None
+        is_only_quantized = str(error).startswith((quantization_config.FIELD, quantization_config.MODELOPT_FILE))
+        raise ModelConfigError(f"{error}; {_gguf_advice(raw, is_only_quantized=is_only_quantized)}") from None
 
 
 def _read(family: Family, raw: Mapping[str, Any]) -> DecoderConfig:

@@ -12,6 +12,7 @@ from typing import Any
 
 from dspark.models import rotary
 from dspark.models.config import DecoderConfig, Experts, ModelConfigError, fields_of, integer, merged_ids, number
+from dspark.models.families import quantization_config
 
 Fields = Mapping[str, Any]
 
@@ -25,8 +26,6 @@ _WIDEST_WINDOW = 1 << 62
 _REFUSED = {
     "attention_bias": "use a checkpoint without biases",
     "mlp_bias": "use a checkpoint without biases",
-    # Its tensors would convert to a float dtype without their scales and load as noise.
-    "quantization_config": "use a bf16, fp16 or fp32 checkpoint",
     "attn_logit_softcapping": "use a model without it",
     "final_logit_softcapping": "use a model without it",
     "use_bidirectional_attention": "use a model that generates text",
@@ -78,6 +77,8 @@ class Family:
         for name, remedy in _REFUSED.items():
             if raw.get(name) and name not in self.handled_fields:
                 raise ModelConfigError(f"{name} is not supported: {remedy}")
+        if quantization_config.FIELD not in self.handled_fields:
+            quantization_config.schemes_in(raw.get(quantization_config.FIELD))
         name, computed = self.activation
         if raw.get(name, computed) != computed:
             raise ModelConfigError(f"{name} {raw[name]!r} is not supported: only {computed} is")

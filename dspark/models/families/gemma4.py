@@ -122,6 +122,8 @@ FAMILY = Family(
         "router.scale": "router_norm",
         "router.per_expert_scale": "mlp.expert_scales",
         "experts.gate_up_proj": "mlp.experts.gate_up_proj",
+        "experts.gate_proj": "mlp.experts.gate_proj",  # quantisers store each expert's three matrices apart
+        "experts.up_proj": "mlp.experts.up_proj",
         "experts.down_proj": "mlp.experts.down_proj",
         "pre_feedforward_layernorm_2": "experts_input_norm",
         "post_feedforward_layernorm_1": "shared_output_norm",

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from pathlib import Path
+from collections.abc import Iterator
 
 from dspark.models.config import DecoderConfig
 from dspark.models.families.family import Family
-from dspark.models.files import expert_tensors, ngram_table, safetensors_file, tensor_names
-from dspark.models.files.safetensors_file import RawTensor
+from dspark.models.files import expert_tensors, ngram_table, quantized_tensors, tensor_names
+from dspark.models.files.quantized_tensors import Located
 from dspark.models.files.stored_tensor import StoredTensor, as_floats, from_floats
 
-Located = Mapping[str, tuple[Path, RawTensor]]
-"""Each tensor with its file, by the name that the text model gives it."""
 _GATED_NORM = "linear_attn.norm.weight"
 """The norm that scales by its weights as they are, even in a family whose other norms add 1 to theirs."""
 
@@ -40,7 +37,7 @@ def _stacked(family: Family, located: Located) -> dict[str, StoredTensor]:
     for stem in [name.removesuffix("_blocks") for name in raw if name.endswith("_blocks")]:
         if f"{stem}_scales" in raw:
             tensors[stem] = expert_tensors.from_mxfp4(stem, [raw.pop(stem + end)[1] for end in ("_blocks", "_scales")])
-    tensors |= dict(safetensors_file.as_stored(file, name, tensor) for name, (file, tensor) in raw.items())
+    tensors |= quantized_tensors.read_all(raw)
     if family.inputs_first:
         tensors = {name: expert_tensors.outputs_first(tensor) for name, tensor in tensors.items()}
     return expert_tensors.stacked(tensors)

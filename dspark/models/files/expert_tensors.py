@@ -18,6 +18,7 @@ from gguf import GGMLQuantizationType as Kind
 from dspark.models.config import ModelConfigError
 from dspark.models.files.mapped_pages import read_once
 from dspark.models.files.safetensors_file import RawTensor
+from dspark.models.files.small_floats import interleave_nibbles
 from dspark.models.files.stored_tensor import Stack, StoredTensor, as_floats, from_floats
 
 _ONE_EXPERT = re.compile(r"(.+\.experts)\.(\d{1,9})\.(\w+\.weight)")
@@ -42,6 +43,8 @@ def joined(tensor: StoredTensor, count: int, outputs: slice = slice(None)) -> St
     rows = len(range(tensor.shape[1])[outputs])
     shape = (count * rows, tensor.shape[2])
     matrix = _matrices(tensor)
+    if tensor.factors is not None:
+        tensor = replace(tensor, factors=tensor.factors.reshape(count, -1)[:, outputs].reshape(-1))
     if rows == tensor.shape[1] and not isinstance(tensor.storage, Stack):
         return replace(tensor, storage=tensor.storage.reshape(shape[0], -1), shape=shape)
     return replace(tensor, storage=Stack(count, rows, lambda index: matrix(index)[outputs]), shape=shape)
@@ -83,12 +86,17 @@ def _stack(name: str, experts: Mapping[int, StoredTensor]) -> StoredTensor:
             or first is None
             or len(expert.shape) != 2
             or (expert.kind, expert.shape) != (first.kind, first.shape)
+            or (expert.factors is None) != (first.factors is None)
         ):
             raise ModelConfigError(f"{name} of expert {index} is missing or unlike the others: fetch the weights again")
     count = len(experts)
     outputs, inputs = experts[0].shape
-    return StoredTensor(
-        experts[0].kind, Stack(count, outputs, lambda index: experts[index].data), (count, outputs, inputs)
+    factors = [factors for index in range(count) if (factors := experts[index].factors) is not None]
+    return replace(
+        experts[0],
+        storage=Stack(count, outputs, lambda index: experts[index].data),
+        shape=(count, outputs, inputs),
+        factors=np.concatenate(factors) if factors else None,
     )
 
 
@@ -110,16 +118,10 @@ def from_mxfp4(name: str, parts: Sequence[RawTensor]) -> StoredTensor:
 
 
 def mxfp4_rows(codes: np.ndarray, scales: np.ndarray) -> np.ndarray:
-    """Return GGUF's MXFP4 blocks, as bytes [blocks, 17].
-
-    Byte i of a block in `codes` holds the values 2i and 2i + 1. In a GGUF it holds the values i and i + 16.
-    """
-    low = np.uint64(0x0F0F0F0F0F0F0F0F)
+    """Return GGUF's MXFP4 blocks, as bytes [blocks, 17]."""
     out = np.empty((scales.size, 17), np.uint8)
     with read_once(codes, scales):
         first, second = codes.view("<u8").reshape(-1, 2).T
-        even = (first & low) | (second & low) << 4
-        odd = (first >> 4 & low) | (second & ~low)
+        interleave_nibbles(first, second, out[:, 1:])
         out[:, 0] = scales.reshape(-1)
-    out[:, 1::2], out[:, 2::2] = even.view(np.uint8).reshape(-1, 8), odd.view(np.uint8).reshape(-1, 8)
     return out

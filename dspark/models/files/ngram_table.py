@@ -20,6 +20,7 @@ from dspark.models.files import safetensors_file
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.safetensors_file import RawTensor
 from dspark.models.files.scattered_rows import ScatteredRows
+from dspark.models.files.small_floats import FP8_VALUES
 from dspark.models.files.stored_tensor import NewerFormat, StoredTensor, as_floats, check_format
 from dspark.models.shapes import REMEDY
 
@@ -69,21 +70,10 @@ class NgramTable:
         """
         data = self._rows.gather(self.row_indices(windows).reshape(-1))
         if self._kind == NewerFormat.F8_E4M3:
-            values = _FP8_VALUES[data]
+            values = FP8_VALUES[data]
         else:
             values = as_floats(StoredTensor(self._kind, data, (len(data), self._ngrams.head_dim)))
         return (values * self._scale).reshape(len(windows), self._ngrams.width)
-
-
-def _fp8_values() -> NDArray[np.float32]:
-    """Return the value of each byte in the format E4M3: a sign, 4 bits of exponent with bias 7, and 3 of mantissa."""
-    exponents, mantissas = np.divmod(np.arange(128), 8)
-    magnitudes = np.where(exponents, (8 + mantissas) * 2.0 ** (exponents - 10), mantissas * 2.0**-9)
-    magnitudes[-1] = np.nan
-    return np.concatenate([magnitudes, -magnitudes]).astype(np.float32)
-
-
-_FP8_VALUES = _fp8_values()
 
 
 def _check(ngrams: Ngrams, constants: NgramHash, shards: Sequence[StoredTensor]) -> None:

@@ -37,6 +37,10 @@ _ITEM_BYTES = {
 _MAX_DIMENSIONS = 16
 
 
+class UnsupportedFormatError(ModelConfigError):
+    """A tensor is intact, but in a format that dspark does not read."""
+
+
 class RawTensor(NamedTuple):
     """A tensor as safetensors stores it. `dtype` is that format's name, and `data` is uint8 [rows, bytes of a row]."""
 
@@ -52,6 +56,16 @@ class RawTensor(NamedTuple):
     def floats(self) -> StoredTensor:
         """Convert to a `StoredTensor`. The dtype must be one of `FLOATS`."""
         return StoredTensor(int(_KINDS[self.dtype]), self.data, self.shape)
+
+    def flat_floats(self) -> np.ndarray:
+        """Return a flat copy in fp32. The dtype must be one of `FLOATS`.
+
+        Unlike `as_floats`, this is quick for a single number, of which a quantised MoE model has 30,000.
+        """
+        data = self.data.reshape(-1)
+        if self.dtype == "BF16":
+            return (data.view("<u2").astype(np.uint32) << 16).view(np.float32)
+        return data.view("<f4" if self.dtype == "F32" else "<f2").astype(np.float32)
 
     def rows(self, rows: range) -> RawTensor:
         """Return a view of some rows."""
@@ -94,7 +108,7 @@ def as_stored(file: Path, name: str, tensor: RawTensor) -> tuple[str, StoredTens
     if tensor.dtype == "F64":
         return name, RawTensor("F32", tensor.shape, tensor.data.view("<f8").astype("<f4").view(np.uint8)).floats()
     if tensor.dtype not in FLOATS:
-        raise ModelConfigError(f"{file}: {name} is stored as {tensor.dtype}: convert the weights to bf16")
+        raise UnsupportedFormatError(f"{file}: {name} is stored as {tensor.dtype}: convert the weights to bf16")
     return name, tensor.floats()
 
 

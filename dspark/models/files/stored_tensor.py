@@ -40,6 +40,8 @@ _BLOCKS: dict[int, tuple[int, int]] = {
 }
 _BLOCKS |= {int(kind): sizes for kind, sizes in gguf.GGML_QUANT_SIZES.items()}
 """The numbers and the bytes of a block, by format."""
+_MAX_PIECE_ROWS = 256
+"""The most rows that a lazy matrix reads at a time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +55,16 @@ class Stack:
     count: int
     rows: int
     matrix: Callable[[int], np.ndarray]
+
+    @classmethod
+    def of_rows(cls, row_count: int, read_rows: Callable[[slice], np.ndarray]) -> Stack:
+        """Make one lazy matrix, which calls `read_rows` for a few of its rows at a time."""
+        piece_rows = next(size for size in range(_MAX_PIECE_ROWS, 0, -1) if row_count % size == 0)
+
+        def read_piece(index: int) -> np.ndarray:
+            return read_rows(slice(index * piece_rows, (index + 1) * piece_rows))
+
+        return cls(row_count // piece_rows, piece_rows, read_piece)
 
     def __getitem__(self, wanted: slice) -> np.ndarray:
         begin, end, _ = wanted.indices(self.count * self.rows)
@@ -82,9 +94,14 @@ class StoredTensor:
     packed_kind: int | None = None
     """The format to convert the matrix to when it is packed, if that is another one."""
     factors: np.ndarray | None = None
-    """The scale factor of each row of an NVFP4 matrix."""
+    """The scale factor of each row of a matrix in NVFP4, or of one in FP8 that is widened to fp16.
+
+    It is the same for all rows of one matrix of the file, so it changes only from one expert to the next.
+    """
     rotation: HadamardRotation | None = None
     """The rotation that is folded into the matrix's rows. `as_floats` does not undo it."""
+    forbids_rounding: bool = False
+    """Whether a rank whose share divides the matrix's blocks must keep it in fp32, instead of in Q8_0."""
 
     def __post_init__(self) -> None:
         if isinstance(data := self.storage, Stack):  # what is read of it is checked as a tensor of its own
@@ -107,6 +124,16 @@ class StoredTensor:
         data = self.storage[rows]
         factors = None if self.factors is None else self.factors[rows]
         return replace(self, storage=data, shape=(len(data), self.shape[1]), factors=factors)
+
+    def lazy_rows(self, rows: slice) -> StoredTensor:
+        """Return consecutive rows as `rows` does, but without reading those of a stack yet."""
+        stack = self.storage
+        if not isinstance(stack, Stack) or len(self.shape) != 2 or rows == slice(None):
+            return self.rows(rows)
+        kept = range(self.shape[0])[rows]
+        storage = Stack.of_rows(len(kept), lambda part: stack[kept.start + part.start : kept.start + part.stop])
+        factors = None if self.factors is None else self.factors[rows]
+        return replace(self, storage=storage, shape=(len(kept), self.shape[1]), factors=factors)
 
 
 def format_name(kind: int) -> str:

@@ -123,15 +123,22 @@ def _of_queries(config: DecoderConfig, rows: slice) -> dict[str, Part]:
     size = config.head_dim
 
     def half(which: int, whole: StoredTensor) -> StoredTensor:
-        both = whole.rows(rows)
+        both = whole.lazy_rows(rows)
         if len(both.shape) != 2 or both.shape[0] != 2 * heads * size:
             # Rows for the queries alone would pass as queries and as gate.
             raise ModelConfigError(
                 f"q_proj has shape {both.shape}, the config implies {2 * heads * size} rows for queries and gate: "
                 "fetch config and weights again"
             )
-        by_head = both.data.reshape(heads, 2, size, -1)[:, which]
-        return replace(both, storage=Stack(heads, size, by_head.__getitem__), shape=(heads * size, both.shape[1]))
+
+        def read_head(head: int) -> np.ndarray:
+            first_row = (2 * head + which) * size
+            return both.storage[first_row : first_row + size]
+
+        factors = None if both.factors is None else both.factors.reshape(heads, 2, size)[:, which].reshape(-1)
+        return replace(
+            both, storage=Stack(heads, size, read_head), shape=(heads * size, both.shape[1]), factors=factors
+        )
 
     return {"self_attn.q_proj": partial(half, 0), "self_attn.gate_proj": partial(half, 1)}
 
@@ -176,4 +183,4 @@ def _decay(logarithms: StoredTensor) -> StoredTensor:
 
 
 def _rows(rows: slice) -> Part:
-    return lambda tensor: tensor.rows(rows)
+    return lambda tensor: tensor.lazy_rows(rows)

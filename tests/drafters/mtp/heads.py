@@ -17,6 +17,7 @@ from dspark.targets.identity import tokenizer_hash
 from dspark.targets.loading import load_for_serving
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
+from dspark_workers import server
 from tests.support.rig import Parts
 
 MISTAKES = ("shift", "order of the concatenation", "norms without 1 + w")
@@ -68,3 +69,8 @@ def with_mistake(mistake, target, directory, monkeypatch):
         weights |= {name: one - 1 for name, one in weights.items() if name.startswith("mtp.pre_fc_norm")}
     save_file(weights, directory / "model.safetensors")
     return directory
+
+
+def of_worker(target, drafter=None, **settings):
+    drafter = None if drafter is None else Path(drafter)
+    return server.find_drafter(server.WorkerSettings("tcp://127.0.0.1:0", str(target), drafter, **settings))

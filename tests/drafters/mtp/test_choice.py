@@ -1,7 +1,6 @@
 """Where an MTP head is found, what is downloaded of its model, and what is refused."""
 
 import json
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -18,7 +17,7 @@ from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.mtp.stored import head_of, with_shared_matrices
 from dspark.drafters.register import kind_of
 from dspark.errors import UserError
-from dspark.hub import header_only_model, hub_api, partial_model
+from dspark.hub import hub_api
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
 from dspark.random_models import tiny_hybrid
@@ -26,7 +25,7 @@ from dspark.startup import drafter_choice, steps
 from dspark.startup.speculative import SpeculativeConfig, parse, resolve
 from dspark.targets.outline import SourceOutline, open_outline
 from dspark.targets.source import open_target
-from dspark_workers import server
+from tests.drafters.mtp.heads import of_worker
 from tests.hub.local_hub import COMMIT, hub  # noqa: F401
 from tests.models.hybrid_files import write_gguf
 
@@ -37,11 +36,6 @@ def chosen(target, config="{}", **how):
     said = []
     wanted, spec = drafter_choice.choose(parse(config), str(target), said.append, **how)
     return resolve(wanted, str(target), open_outline(str(target)).config, spec=spec), "\n".join(said)
-
-
-def of_worker(target, drafter=None, **settings):
-    drafter = None if drafter is None else Path(drafter)
-    return server.find_drafter(server.WorkerSettings("tcp://127.0.0.1:0", str(target), drafter, **settings))
 
 
 def changed(directory, tensors):
@@ -195,19 +189,6 @@ def assert_same(found, wanted):
     assert ours.keys() == theirs.keys()
     assert all(np.array_equal(ours[name].data, theirs[name].data) for name in theirs)
     assert found.identity() == wanted.identity()
-
-
-@pytest.fixture
-def ranges(monkeypatch):
-    """The bytes of each request for a part. The tiny files are as large, beside these bounds, as real ones."""
-    asked, part_of = [], hub_api.part_of
-    monkeypatch.setattr(hub_api, "part_of", lambda *words, **how: asked.append(words[4]) or part_of(*words, **how))
-    monkeypatch.setattr(header_only_model, "FIRST_BYTES", 4096)
-    monkeypatch.setattr("dspark.models.files.weight_digests.END_BYTES", 4096)
-    monkeypatch.setattr(header_only_model, "END_BYTES", 4096)
-    for name, value in {"GAP_BYTES": 64, "PIECE_BYTES": 50_000}.items():
-        monkeypatch.setattr(partial_model, name, value)
-    return asked
 
 
 @pytest.mark.system

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from dataclasses import replace
 from typing import Any, cast
@@ -18,9 +19,12 @@ from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.engines.packed.thread_tuner import make_thread_tuner
 from dspark.models.engines.packed.weights import best_instructions, packed_bytes, packed_kind
 from dspark.models.engines.shares import Share, in_blocks
+from dspark.models.families.quantization_config import Scheme
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.target_source import TargetSource
 from dspark.native import step_library
+
+logger = logging.getLogger(__name__)
 
 _FAST_INT16_INSTRUCTIONS = ("avx2", "avx_vnni", "avx512", "avx512_vnni")
 """The instruction sets that multiply two pairs of 16-bit integers in each lane. NEON multiplies one, as for floats."""
@@ -126,11 +130,21 @@ class PackedEngine(DecoderEngine):
         layer_ranges.check_stages(config, stage_count=2)
         with add_path_to_errors(self.source.path):
             self._warn_of_zeroed_tensors(layers)
+            self._log_quantization()
             has_ngrams = config.ngrams is not None and config.ngrams.layer in layers
             stage = PackedStage(config, self._tensors(), layers, **self._list_arguments(positions, has_ngrams))
             self._configure(stage, tunes_threads=True)
             suppressed = self.source.suppressed_ids() if stage.is_last else ()
             return cast(PackedStage, self._finish_load(stage, suppressed))
+
+    def _log_quantization(self) -> None:
+        super()._log_quantization()
+        if Scheme.FP8_PER_ROW in self._find_schemes() and self._quantization() == quantize.NONE:
+            logger.warning(
+                "%s has FP8 matrices with a scale per row, which fit exactly only in fp32, at 4 bytes per weight: "
+                "a GGUF of it in Q8_0 takes a quarter of that memory, and is faster",
+                self.source.name,
+            )
 
     def _tensors(self) -> dict[str, StoredTensor]:
         """Return the tensors, each marked with the format that it gets when it is loaded."""

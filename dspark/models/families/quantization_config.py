@@ -1,0 +1,138 @@
+"""Checks how a checkpoint says that it is quantised, in the terms of NVIDIA's ModelOpt or of compressed-tensors.
+
+This refuses a checkpoint by name before its weights are downloaded. How each matrix is stored is read from its own
+tensors (`files.quantized_tensors`), so the lists of quantised and ignored modules need not be matched here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Enum
+from pathlib import Path
+from typing import Any
+
+from dspark.models.config import ModelConfigError, read_json
+
+FIELD = "quantization_config"
+MODELOPT_FILE = "hf_quant_config.json"
+"""ModelOpt's own description. Its older releases state nothing in config.json."""
+_SUPPORTED = "dspark reads NVFP4, and FP8 with scales per tensor or per row, from ModelOpt and compressed-tensors"
+
+
+class Scheme(Enum):
+    """A way to store a matrix that dspark reads. The value is its name in messages."""
+
+    NVFP4 = "NVFP4"
+    FP8 = "FP8"
+    FP8_PER_ROW = "FP8 with a scale per row"
+
+
+_MODELOPT_ALGORITHMS = {
+    "NVFP4": Scheme.NVFP4,
+    "W4A16_NVFP4": Scheme.NVFP4,
+    "FP8": Scheme.FP8,
+    "FP8_PER_CHANNEL_PER_TOKEN": Scheme.FP8_PER_ROW,
+}
+_OUTSIDE_TEXT_MODEL = ("mtp.", "model.mtp.", "model.visual.")
+"""The prefixes of modules that a target runs without, so their format must not get it refused."""
+_COMPRESSED_FORMATS = ("nvfp4-pack-quantized", "float-quantized", "naive-quantized", "mixed-precision", "dense")
+
+
+def schemes_in(stated: object, field: str = FIELD) -> set[Scheme]:
+    """Return the schemes that a `quantization_config` names. Raises ModelConfigError that names anything else."""
+    if not stated:
+        return set()
+    stated = _as_object(stated, field)
+    method = stated.get("quant_method")
+    if method == "compressed-tensors":
+        return _of_compressed_tensors(stated, field)
+    if str(method).startswith("modelopt") or (method is None and stated.keys() & {"quant_algo", "quantization"}):
+        return _of_modelopt(stated, field)
+    if method is None:
+        raise ModelConfigError(f"{field} without a quant_method, as MLX writes it, is not supported: {_SUPPORTED}")
+    raise _refusal(f"{field}.quant_method", method)
+
+
+def schemes_of_modelopt_file(directory: Path) -> set[Scheme]:
+    """Return the schemes that a checkpoint's `MODELOPT_FILE` names, if it has one. Raises ModelConfigError."""
+    file = directory / MODELOPT_FILE
+    return _of_modelopt(read_json(file), MODELOPT_FILE) if file.is_file() else set()
+
+
+def schemes_of_checkpoint(directory: Path) -> set[Scheme]:
+    """Return the schemes that any of a checkpoint's descriptions names. Raises ModelConfigError."""
+    config_json = read_json(directory / "config.json")
+    text_config = config_json.get("text_config")
+    stated = config_json.get(FIELD) or (isinstance(text_config, Mapping) and text_config.get(FIELD))
+    return schemes_in(stated) | schemes_of_modelopt_file(directory)
+
+
+def _of_modelopt(stated: Mapping[str, Any], field: str) -> set[Scheme]:
+    if "quantization" in stated:
+        field = f"{field}: quantization"
+        stated = _as_object(stated["quantization"], field)
+    if stated.get("quant_algo") is None:  # only the KV cache is quantised
+        return set()
+    if stated["quant_algo"] != "MIXED_PRECISION":
+        return {_of_modelopt_module(stated, field)}
+    modules = _as_object(stated.get("quantized_layers", {}), f"{field}.quantized_layers")
+    return {
+        _of_modelopt_module(module, f"{field}.quantized_layers[{name!r}]")
+        for name, module in modules.items()
+        if not name.startswith(_OUTSIDE_TEXT_MODEL)
+    }
+
+
+def _of_modelopt_module(stated: object, field: str) -> Scheme:
+    stated = _as_object(stated, field)
+    algorithm = stated.get("quant_algo")
+    if (scheme := _MODELOPT_ALGORITHMS.get(str(algorithm))) is None:
+        raise _refusal(f"{field}.quant_algo", algorithm)
+    if scheme is Scheme.NVFP4 and stated.get("group_size") not in (None, 16):
+        raise _refusal(f"{field}.group_size", stated["group_size"])
+    return scheme
+
+
+def _of_compressed_tensors(stated: Mapping[str, Any], field: str) -> set[Scheme]:
+    if stated.get("transform_config"):  # its rotations are folded into the weights, and some must be undone at run time
+        raise ModelConfigError(f"{field}.transform_config is not supported: dspark applies none of its rotations")
+    sparsity = _as_object(stated.get("sparsity_config") or {}, f"{field}.sparsity_config")
+    if sparsity.get("format", "dense") != "dense":
+        raise _refusal(f"{field}.sparsity_config.format", sparsity["format"])
+    _check_format(stated, field)
+    schemes = set()
+    for name, group in _as_object(stated.get("config_groups") or {}, f"{field}.config_groups").items():
+        group_field = f"{field}.config_groups[{name!r}]"
+        _check_format(_as_object(group, group_field), group_field)
+        if group.get("weights"):
+            schemes.add(_of_compressed_weights(group["weights"], f"{group_field}.weights"))
+    return schemes
+
+
+def _check_format(stated: Mapping[str, Any], field: str) -> None:
+    if stated.get("format") not in (None, *_COMPRESSED_FORMATS):
+        raise _refusal(f"{field}.format", stated["format"])
+
+
+def _of_compressed_weights(stated: object, field: str) -> Scheme:
+    match _as_object(stated, field):
+        case {"symmetric": False}:
+            raise _refusal(f"{field}.symmetric", value=False)
+        case {"type": "float", "num_bits": 4, "strategy": "tensor_group", "group_size": 16}:
+            return Scheme.NVFP4
+        case {"type": "float", "num_bits": 8, "strategy": "tensor"}:
+            return Scheme.FP8
+        case {"type": "float", "num_bits": 8, "strategy": "channel"}:
+            return Scheme.FP8_PER_ROW
+        case other:
+            raise _refusal(field, {key: other.get(key) for key in ("type", "num_bits", "strategy", "group_size")})
+
+
+def _as_object(value: object, field: str) -> Mapping[str, Any]:
+    if not isinstance(value, Mapping):
+        raise ModelConfigError(f"{field} must be a JSON object: fetch the file again")
+    return value
+
+
+def _refusal(field: str, value: object) -> ModelConfigError:
+    return ModelConfigError(f"{field} {value!r} is not supported: {_SUPPORTED}")

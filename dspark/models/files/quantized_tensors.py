@@ -1,0 +1,233 @@
+"""Reads the NVFP4 and FP8 matrices of a checkpoint in the layouts of ModelOpt and compressed-tensors.
+
+Such a matrix is several tensors of one module: its codes, and one or two kinds of scales. They become one
+`StoredTensor` with the same values, in a format that the packed engine has.
+
+Rows are converted and checked only when they are read. So no second copy of a model is held, and a file that so far
+has only its header, with zeros for all data, still gives the formats and shapes that a memory plan needs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+from gguf import GGMLQuantizationType as Kind
+
+from dspark.models.config import ModelConfigError
+from dspark.models.files import safetensors_file, small_floats
+from dspark.models.files.mapped_pages import read_once
+from dspark.models.files.safetensors_file import RawTensor, UnsupportedFormatError
+from dspark.models.files.small_floats import FP8_NAN, NVFP4_BLOCK_WEIGHTS, NVFP4_GROUP_WEIGHTS
+from dspark.models.files.stored_tensor import Stack, StoredTensor, from_floats
+
+Located = Mapping[str, tuple[Path, RawTensor]]
+"""Each tensor with its file, by name."""
+
+_FP8 = "F8_E4M3"
+_PACKED = "weight_packed"
+"""The name of NVFP4's codes in compressed-tensors. ModelOpt calls them `weight`."""
+_SCALE = "weight_scale"
+_MULTIPLIER = "weight_scale_2"
+_DIVISOR = "weight_global_scale"
+"""ModelOpt multiplies an NVFP4 matrix by its tensor scale, and compressed-tensors divides by it."""
+_ZERO_POINT = "weight_zero_point"
+_REFUSED_PARTS = {
+    "weight_scale_inv": "FP8 with scales for blocks",
+    "weight_g_idx": "GPTQ's reordering of groups",
+    "pre_quant_scale": "the input scaling of AWQ or SmoothQuant",
+}
+_QUANTIZED_PARTS = frozenset({_PACKED, _SCALE, _MULTIPLIER, _DIVISOR, _ZERO_POINT, *_REFUSED_PARTS})
+_IGNORED_PARTS = frozenset(
+    {f"{what}_{part}" for what in ("input", "output", "q", "k", "v") for part in ("scale", "zero_point")}
+    | {"input_global_scale", "kv_scale", "prob_scale", "k_bias", "v_bias"}
+)
+"""The constants for quantising activations and the KV cache, for which dspark has its own formats."""
+_DAMAGED = "download it again"
+_OTHER_FILE = "name the model in bf16 that it was made from, or a GGUF of it, as in ORG/NAME-GGUF:Q4_K_M"
+
+
+def read_all(located: Located, *, with_factors: bool = True) -> dict[str, StoredTensor]:
+    """Convert a checkpoint's tensors. A quantised module's become one, `MODULE.weight`. Raises ModelConfigError.
+
+    Without `with_factors`, an FP8 matrix always comes in fp32, with its scale applied.
+    """
+    quantized_modules = {
+        name.rpartition(".")[0] for name, (_, tensor) in located.items() if _is_quantized(name, tensor)
+    }
+    tensors: dict[str, StoredTensor] = {}
+    parts_by_module: dict[str, dict[str, tuple[Path, RawTensor]]] = {}
+    for name, (file, tensor) in located.items():
+        module, _, part = name.rpartition(".")
+        if module in quantized_modules and (part == "weight" or part in _QUANTIZED_PARTS):
+            parts_by_module.setdefault(module, {})[part] = file, tensor
+        elif part not in _IGNORED_PARTS:
+            tensors.update([safetensors_file.as_stored(file, name, tensor)])
+    for module, parts in parts_by_module.items():
+        tensors[f"{module}.weight"] = _Module(module, parts).convert(with_factors=with_factors)
+    return tensors
+
+
+def _is_quantized(name: str, tensor: RawTensor) -> bool:
+    part = name.rpartition(".")[2]
+    return part in _QUANTIZED_PARTS or (part == "weight" and tensor.dtype in ("U8", _FP8))
+
+
+def weight_name(name: str) -> str:
+    """Return the name that `read_all` gives a matrix whose codes are stored under `name`."""
+    return name.removesuffix("_packed") if name.endswith(f".{_PACKED}") else name
+
+
+def tensors_of(weight: str, names: Container[str]) -> list[str]:
+    """Return those of a checkpoint's `names` that `read_all` needs for the tensor `MODULE.weight`."""
+    module = weight.removesuffix("weight")
+    return [module + part for part in ("weight", *sorted(_QUANTIZED_PARTS)) if module + part in names]
+
+
+def is_known_part(name: str) -> bool:
+    """Return whether a name is that of codes or scales which `read_all` reads or ignores."""
+    part = name.rpartition(".")[2]
+    return part in _IGNORED_PARTS or (part in _QUANTIZED_PARTS and part not in _REFUSED_PARTS)
+
+
+@dataclass(frozen=True, slots=True)
+class _Module:
+    """The tensors of one quantised matrix, each with its file, by the last part of their names."""
+
+    name: str
+    parts: Located
+
+    def convert(self, *, with_factors: bool) -> StoredTensor:
+        for part, meaning in _REFUSED_PARTS.items():
+            if part in self.parts:
+                raise self._unsupported(part, f"stands for {meaning}")
+        if _ZERO_POINT in self.parts and self._get(_ZERO_POINT).data.any():
+            raise self._unsupported(_ZERO_POINT, "stands for asymmetric quantisation")
+        codes_part = _PACKED if _PACKED in self.parts else "weight"
+        codes = self._get(codes_part)
+        if codes.dtype in safetensors_file.FLOATS:
+            raise self._unsupported(codes_part, f"has scales although it is stored as {codes.dtype}")
+        if codes.dtype not in ("U8", _FP8):
+            raise self._unsupported(codes_part, f"is stored as {codes.dtype}")
+        if not codes.data.size:
+            raise self._damaged(codes_part, "is empty")
+        is_convolution = codes.dtype == _FP8 and codes.shape[1:-1] == (1,)
+        if len(codes.shape) != 2 and not is_convolution:
+            raise self._unsupported(codes_part, f"is quantised as one tensor {list(codes.shape)}")
+        if codes.dtype == "U8":
+            return self._convert_nvfp4(codes_part)
+        # The packed engine's lookup of an embedding applies no factors to floats.
+        return self._convert_fp8(codes_part, with_factors=with_factors and "embed" not in self.name)
+
+    def _convert_nvfp4(self, codes_part: str) -> StoredTensor:
+        """Interleave codes and group scales as a GGUF does. The tensor scale becomes the rows' factor."""
+        codes = self._get(codes_part)
+        scales = self._get(_SCALE)
+        rows = codes.shape[0]
+        inputs = 2 * codes.shape[1]
+        if scales.dtype != _FP8:
+            raise self._unsupported(
+                _SCALE, f"is stored as {scales.dtype}, so the matrix is in another format than NVFP4"
+            )
+        if scales.shape != (rows, inputs / NVFP4_GROUP_WEIGHTS):
+            raise self._damaged(
+                _SCALE, f"has shape {list(scales.shape)}, not one scale for every 16 of {rows} x {inputs} weights"
+            )
+        if inputs % NVFP4_BLOCK_WEIGHTS:
+            raise self._unsupported(codes_part, f"is NVFP4 with {inputs} inputs, no multiple of {NVFP4_BLOCK_WEIGHTS}")
+        tensor_scale_part = _DIVISOR if codes_part == _PACKED else _MULTIPLIER
+        self._refuse_other_parts(codes_part, tensor_scale_part)
+        factor = self._read_scales(tensor_scale_part)
+        if factor.size != 1:
+            raise self._damaged(tensor_scale_part, f"has {factor.size} numbers, not one")
+        if tensor_scale_part == _DIVISOR and factor[0]:  # a zero is refused when rows are read
+            factor = 1 / factor
+
+        def read_rows(wanted: slice) -> np.ndarray:
+            with read_once(scales.data[wanted], codes.data[wanted]):
+                if scales.data[wanted].max() >= FP8_NAN:
+                    raise self._damaged(_SCALE, "has a scale that is negative or NaN")
+                self._check_zero_scales(tensor_scale_part, factor, codes.data[wanted])
+                return small_floats.nvfp4_rows(codes.data[wanted], scales.data[wanted])
+
+        storage = Stack.of_rows(rows, read_rows)
+        factors = np.broadcast_to(factor, rows)
+        return StoredTensor(int(Kind.NVFP4), storage, (rows, inputs), factors=factors, forbids_rounding=True)
+
+    def _convert_fp8(self, codes_part: str, *, with_factors: bool) -> StoredTensor:
+        """Widen the codes to fp16, which holds all of them, and make a tensor scale the rows' factor.
+
+        The packed engine has one factor for every 32 rows, so scales per row must be multiplied in. That needs fp32:
+        the product of a code and even a bf16 scale has 12 significant bits, and fp16 has 11.
+        """
+        codes = self._get(codes_part)
+        rows = codes.shape[0]
+        self._refuse_other_parts(codes_part)
+        scales = self._read_scales(_SCALE)
+        scale_shape = self._get(_SCALE).shape
+        is_per_tensor = scales.size == 1
+        if not is_per_tensor and (scale_shape[:1] != (rows,) or scales.size != rows):
+            if len(scale_shape) > 1 and scales.size > max(scale_shape):
+                raise self._unsupported(_SCALE, f"has shape {list(scale_shape)}, as in FP8 with scales for blocks")
+            raise self._damaged(
+                _SCALE, f"has shape {list(scale_shape)}, neither one scale nor one for {rows} rows each"
+            )
+        row_scales = np.broadcast_to(scales, rows)
+        keeps_factors = with_factors and is_per_tensor
+
+        def widen(wanted: slice, table: np.ndarray) -> np.ndarray:
+            if (codes.data[wanted] & FP8_NAN).max() == FP8_NAN:
+                raise self._damaged(codes_part, "has a weight that is NaN")
+            return table.take(codes.data[wanted])
+
+        def read_rows(wanted: slice) -> np.ndarray:
+            with read_once(codes.data[wanted]):
+                self._check_zero_scales(_SCALE, row_scales[wanted], codes.data[wanted])
+                if keeps_factors:
+                    return widen(wanted, small_floats.FP8_VALUES_IN_F16).view(np.uint8)
+                products: np.ndarray = widen(wanted, small_floats.FP8_VALUES) * row_scales[wanted, None]
+                return products.view(np.uint8)
+
+        if len(codes.shape) != 2:  # a convolution's small kernel
+            return from_floats((widen(slice(None), small_floats.FP8_VALUES) * row_scales[:, None]).reshape(codes.shape))
+        storage = Stack.of_rows(rows, read_rows)
+        if keeps_factors:
+            return StoredTensor(int(Kind.F16), storage, codes.shape, factors=row_scales)
+        return StoredTensor(int(Kind.F32), storage, codes.shape)
+
+    def _read_scales(self, part: str) -> np.ndarray:
+        """Return scales that are stored as ordinary floats, flat and in fp32."""
+        tensor = self._get(part)
+        if tensor.dtype not in safetensors_file.FLOATS:
+            raise self._unsupported(part, f"is stored as {tensor.dtype}")
+        scales = tensor.flat_floats()
+        if not ((scales >= 0) & (scales < np.inf)).all():
+            raise self._damaged(part, "has a scale that is negative, infinite or NaN")
+        return scales
+
+    def _check_zero_scales(self, part: str, scales: np.ndarray, codes: np.ndarray) -> None:
+        """Refuse a zero scale for rows that have weights, as an interrupted copy leaves it."""
+        if not scales.all() and (codes.any(axis=1) & (scales == 0)).any():
+            raise self._damaged(part, "has a scale of zero for weights that are not zero")
+
+    def _refuse_other_parts(self, *used_parts: str) -> None:
+        if others := sorted(self.parts.keys() - {_SCALE, _ZERO_POINT, *used_parts}):
+            raise self._damaged(others[0], f"does not belong to the layout of {self.name}.{used_parts[0]}")
+
+    def _get(self, part: str) -> RawTensor:
+        if part not in self.parts:
+            present_part, (file, present) = next(iter(self.parts.items()))
+            raise ModelConfigError(
+                f"{file}: {self.name}.{present_part} is stored as {present.dtype}, and the checkpoint lacks "
+                f"{self.name}.{part}, which belongs to it: {_DAMAGED}"
+            )
+        return self.parts[part][1]
+
+    def _damaged(self, part: str, fault: str) -> ModelConfigError:
+        return ModelConfigError(f"{self.parts[part][0]}: {self.name}.{part} {fault}: {_DAMAGED}")
+
+    def _unsupported(self, part: str, fact: str) -> UnsupportedFormatError:
+        file = self.parts[part][0]
+        return UnsupportedFormatError(f"{file}: {self.name}.{part} {fact}, which is not supported: {_OTHER_FILE}")
