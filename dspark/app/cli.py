@@ -177,8 +177,13 @@ def doctor(
         ),
     ] = None,
     as_json: Json = False,
+    check_folder: Annotated[Path | None, typer.Option(hidden=True)] = None,
 ) -> None:
     """Show what this machine has, what dspark will choose on it, and what will not work."""
+    if check_folder is not None:  # this process is the child that runs one check of a GPU
+        from dspark.app.doctor import check_process
+
+        check_process.answer_call(check_folder)
     from dspark.app.doctor import machine as checks
 
     if memory is not None or gpu_memory is not None:

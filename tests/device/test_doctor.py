@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from dspark.app.doctor import device_check
+from dspark.app.doctor import check_process, device_check
 from dspark.app.doctor import machine as doctor
 from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
 from dspark.models.engines.on_torch.batched_attention import BatchedAttention
@@ -12,7 +12,8 @@ from dspark.sampling import device_rows
 
 @pytest.fixture
 def findings(monkeypatch):
-    """Of the device alone."""
+    """Of the device alone. Its checks run in this process, which has the mock and the planted faults."""
+    monkeypatch.setattr(check_process, "run_check", lambda check: check_process._call(check.function, check.arguments))
     monkeypatch.setattr(doctor, "_check_transports", lambda report: None)
     monkeypatch.setattr(doctor.cores, "prepare", lambda placement: None)
     return lambda: doctor.examine("cuda")
@@ -38,7 +39,7 @@ def test_a_machine_without_a_card_is_told_so(findings):
 def test_arithmetic_in_fp32_fails_the_rows_and_the_other_checks_still_run(gpu, findings, monkeypatch):
     monkeypatch.setattr(device_rows, "_exponentials", lambda values: values.float().exp().double())
     for check in "attention", "experts", "recurrent_layers", "rounds":
-        monkeypatch.setattr(device_check, check, lambda *_: 1 / 0)
+        monkeypatch.setattr(device_check, check, lambda *_, **__: 1 / 0)
     report = findings()
     assert not report.usable
     assert report.device["rows and draws"].startswith("FAILED: a row of")

@@ -1,4 +1,4 @@
-"""Short checks of a GPU against the CPU, with tiny random models: what `dspark doctor --device` runs.
+"""Short checks of a GPU against the CPU, with tiny random models: the functions of `checks.list_torch_checks`.
 
 A check answers with what it saw, or raises `MismatchError`. Models compute in fp32, where two devices agree closely
 enough for the same tokens, and once more in bf16, as they are served.
@@ -9,14 +9,16 @@ from __future__ import annotations
 import itertools
 import tempfile
 from collections.abc import Callable, Iterator
-from functools import partial
+from contextlib import contextmanager
 from pathlib import Path
 
 import numpy as np
 import torch
 
+from dspark.app.doctor.checks import MismatchError
 from dspark.app.doctor.drafted_rounds import DraftedRounds, distance
 from dspark.drafters.kind import LoadSettings
+from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.register import kind_of
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.on_torch.attention import lay_out
@@ -26,7 +28,7 @@ from dspark.models.engines.on_torch.ragged_attention import RaggedAttention
 from dspark.models.engines.on_torch.staging import Staging
 from dspark.models.segments import Segment
 from dspark.random_models import random_v4, tiny_experts
-from dspark.random_models.tiny_pair import write_drafter, write_sibling, write_target
+from dspark.random_models.tiny_pair import write_drafter, write_sibling, write_target, write_target_with_head
 from dspark.sampling import device_rows
 from dspark.sampling.dyadic import MASS, draw, sparse_row
 from dspark.targets.loading import load_for_serving
@@ -50,33 +52,43 @@ PASSES = (
 )
 
 
-class MismatchError(Exception):
-    """The device has computed something else than the CPU."""
+def check_greedy_text(device: str) -> str:
+    with _tiny_target() as target:
+        return greedy_text(target, device)
 
 
-def run(device: str) -> Iterator[tuple[str, bool, str]]:
-    """Each check's name, whether it passed, and what it saw."""
-    with tempfile.TemporaryDirectory(prefix="dspark-doctor-") as name:
-        folder = Path(name)
-        target = write_target(folder / "target")
+def check_dspark_drafter(device: str) -> str:
+    with _tiny_target() as target:
+        return rounds(target, write_drafter(target.with_name("dspark"), target), device)
+
+
+def check_draft_model(device: str) -> str:
+    with _tiny_target() as target:
+        return rounds(target, write_sibling(target.with_name("sibling"), target), device)
+
+
+def check_mtp_head(device: str) -> str:
+    with _tiny_target(write_target_with_head) as target:
+        return rounds(target, Path(mtp.name_of(str(target))), device)
+
+
+def check_deepseek_drafter(device: str) -> str:
+    def write(folder: Path) -> None:
         # Rounding its keys to FP8 would turn a last bit into a visible step.
-        random_v4.write(v4 := folder / "v4", {**random_v4.SMALL, "dspark_round_keys": False}, log=lambda line: None)
-        checks: dict[str, Callable[[str], str]] = {
-            "rows and draws": rows,
-            "attention": attention,
-            "experts": experts,
-            "recurrent layers": recurrent_layers,
-            "greedy text": partial(greedy_text, target),
-            "rounds of a DSpark drafter": partial(rounds, target, write_drafter(folder / "dspark", target)),
-            "rounds of a draft model": partial(rounds, target, write_sibling(folder / "sibling", target)),
-            "rounds of DeepSeek-V4's drafter": partial(rounds, v4, v4),
-        }
-        for title, check in checks.items():
-            try:
-                yield title, True, check(device)
-            except Exception as error:  # whatever a GPU does is a finding, and the next check may say more
-                kind = "" if isinstance(error, MismatchError) else f"{type(error).__name__}: "
-                yield title, False, kind + str(error).partition("\n")[0]
+        random_v4.write(folder, {**random_v4.SMALL, "dspark_round_keys": False}, log=lambda line: None)
+
+    with _tiny_target(write) as target:
+        return rounds(target, target, device)
+
+
+@contextmanager
+def _tiny_target(write: Callable[[Path], object] = write_target) -> Iterator[Path]:
+    """Provide a random target in a temporary folder, where a drafter may be written beside it."""
+    # Windows cannot delete a file that is still mapped.
+    with tempfile.TemporaryDirectory(prefix="dspark-doctor-", ignore_cleanup_errors=True) as folder:
+        target = Path(folder, "target")
+        write(target)
+        yield target
 
 
 def rows(device: str) -> str:
@@ -213,12 +225,19 @@ def rounds(target: Path, drafter: Path, device: str) -> str:
         loading = LoadSettings(place, dtype, slots=5, length=64, stop_below=0.0)
         drafting = DraftedRounds(kind.load(drafter, outline, loading), spec, loading)
         made.append(drafting.mixed(min(spec.max_depth, DEPTH), 6))
-        if isinstance(drafting.sampler, DeviceSampler):
-            because = drafting.sampler.eager_because
-            graphs.add(f"no CUDA graphs, because {because}" if because else "in CUDA graphs")
+        if place != "cpu":
+            graphs.add(describe_graphs(drafting))
     error = max(distance(on_host, on_device) for on_host, on_device in zip(made[0], made[1], strict=True))
     if not error < FP32_TOLERANCE:
         raise MismatchError(
             "other tokens than the CPU's" if error == 1 else f"draft distributions differ from the CPU's by {error:.1e}"
         )
     return f"{len(made[0])} chains are the CPU's, distributions within {error:.0e}; {'; '.join(sorted(graphs))}"
+
+
+def describe_graphs(drafting: DraftedRounds) -> str:
+    """Say whether a drafter's rounds on a GPU run in CUDA graphs."""
+    if not isinstance(drafting.sampler, DeviceSampler):
+        return "the host draws the tokens"
+    because = drafting.sampler.eager_because
+    return f"no CUDA graphs, because {because}" if because else "in CUDA graphs"

@@ -1,4 +1,4 @@
-"""Checks llama.cpp's results with a tiny random MoE model in K-quants, for `dspark doctor` and `dspark install`."""
+"""Checks llama.cpp's results with a tiny random MoE model in K-quants, for `doctor`, `install` and `bench report`."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
+from dspark.app.doctor.checks import MismatchError
 from dspark.models.engines import register
 from dspark.models.engines.engine import ALL_LAYERS, LLAMA, Options
 from dspark.models.segments import Segment
@@ -69,6 +70,15 @@ def run(gpu: int | None) -> Iterator[tuple[str, bool, str]]:
             logits <= TOLERANCE and taps <= TOLERANCE,
             f"logits differ by {logits:.1%} of their norm, taps by {taps:.1%}",
         )
+
+
+def check_gpu(gpu: int) -> str:
+    """Run all comparisons of a GPU as one `Check`. Raises MismatchError."""
+    results = list(run(gpu))
+    seen = "; ".join(f"for {name}, {differences}" for name, _, differences in results)
+    if not all(passed for _, passed, _ in results):
+        raise MismatchError(f"the limit of {TOLERANCE:.0%} is exceeded: {seen}")
+    return seen
 
 
 def _distance(found: Rows, wanted: Rows) -> float:

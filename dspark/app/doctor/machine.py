@@ -9,11 +9,12 @@ import platform
 import shutil
 import sys
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 
 import psutil
 
 from dspark import __version__, native, system
+from dspark.app.doctor import check_process, checks
 from dspark.app.instances import registry
 from dspark.app.serving import cores, ports
 from dspark.errors import UserError
@@ -22,6 +23,7 @@ from dspark.models.engines.engine import AUTO, AUTO_LAYERS, Options
 from dspark.models.engines.llama_cpp import llama_install
 from dspark.native import step_library
 from dspark.process import packages
+from dspark.process.signals import exit_on_signals
 from dspark_proto.native import codec
 
 _PACKAGES = {
@@ -31,6 +33,8 @@ _PACKAGES = {
     "matplotlib": f"the training report and `bench plot`: `{packages.install_remedy('plots')}`",
 }
 NO_GPU = "llama.cpp finds no GPU"
+_CHECK_LIMIT_S = 600.0
+"""The time after which a check of a GPU counts as hung. It is long, because `doctor` has no option to raise it."""
 _REQUIRED = ("zmq", "uvicorn")
 _LABELS = {
     "memory_gib": "RAM in GiB",
@@ -61,7 +65,7 @@ class Report:
 
 
 def examine(device: str = "cpu", engine: str = AUTO) -> Report:
-    """Look at the machine; takes a second or two, loads no model. A GPU is checked with tiny ones, within a minute."""
+    """Look at the machine, in a second or two. A GPU is checked with tiny models, each in a process of its own."""
     chosen = cores.choose()
     cores.prepare(chosen)
     report = Report()
@@ -183,12 +187,16 @@ def _check_device(report: Report, device: str) -> None:
         report.findings.append(str(error))
         report.usable = False
         return
-    from dspark.app.doctor import device_check
-
-    print(f"checking --device {device} against the CPU ...", file=sys.stderr)
-    for name, passed, seen in device_check.run(device):
-        report.device[name] = seen if passed else f"FAILED: {seen}"
-        if not passed:
+    print(f"checking --device {device} against the CPU ...", file=sys.stderr, flush=True)
+    for check in checks.list_torch_checks(device):
+        name = check.title
+        with exit_on_signals():
+            outcome = check_process.run_check(replace(check, limit_s=_CHECK_LIMIT_S))
+        print(f"  {name}: {outcome.verdict}", file=sys.stderr, flush=True)
+        if outcome.verdict is checks.Verdict.PASSED:
+            report.device[name] = outcome.summary
+        else:
+            report.device[name] = f"FAILED: {outcome.summary}"
             report.findings.append(f"--device {device} fails the check of {name}: do not serve on it, and report this")
             report.usable = False
 
