@@ -8,44 +8,37 @@ from __future__ import annotations
 
 import os
 import platform
-import subprocess
-import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from statistics import median
 
 from dspark import __version__, native, system
-from dspark.app.instances import children
+from dspark.app.doctor.checks import Verdict
 from dspark.app.options.settings import Http, ModelOptions
 from dspark.app.serving import cores, default_pair, model_setup, process_setup
 from dspark.errors import UserError
 from dspark.lab.bench import model_runs
 from dspark.lab.bench.isolation import CrashError, call_isolated, log_from_child
-from dspark.lab.bench.model_checks import Finding, Findings, Verdict, check_model, judge_drafts, report_error
+from dspark.lab.bench.model_checks import Finding, Findings, check_model, judge_drafts, report_error
 from dspark.lab.bench.perplexity import OWN_TEXT
 from dspark.lab.bench.report import Log, format_figures, repeat_for
-from dspark.lab.bench.serial_time import PassLogs, pass_logs
-from dspark.lab.bench.streamed_completions import Answer, ask, call
+from dspark.lab.bench.serial_time import pass_logs
+from dspark.lab.bench.served_drafts import ask_both_ways, serve, tabulate_gains
+from dspark.lab.bench.streamed_completions import call
 from dspark.models.engines.engine import ModelEngine
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.segments import Segment
 from dspark.native import step_library
 from dspark.process import topology
-from dspark.process.children.child import Child
 from dspark.process.host_memory import free_bytes
 from dspark.reports.tables import Rows, as_markdown
-from dspark.training.held_out import PROMPT_SETS, chat
 
 PROMPT_TOKENS = 128
-ANSWER_TOKENS = 96
 SERIAL_NOTE = "The serial time is the part of a step with drafts that lies outside the passes of both models."
 DRAFTS_QUESTION = "Do drafts leave the text unchanged?"
-Arms = dict[bool, list[Answer]]
-"""The answers to the same prompts, by whether they had drafts."""
 
 
 @dataclass(slots=True)
@@ -80,7 +73,7 @@ def run(target: str | None, seconds: float, log: Log) -> Report:
     if target is not None:
         log("opening the model")
         model = call_isolated(partial(model_runs.prepare, target))
-    report = Report({"The machine": as_markdown(_machine())})
+    report = Report({"The machine": as_markdown(describe_machine())})
     try:
         default_sizes, speeds = call_isolated(partial(_time_default_model, 0.3 * seconds))
         report.sections[f"Speed by threads, with {default_sizes}"] = as_markdown(speeds)
@@ -101,7 +94,7 @@ def run(target: str | None, seconds: float, log: Log) -> Report:
     return report
 
 
-def _machine() -> Rows:
+def describe_machine() -> Rows:
     all_cores = topology.cores()
     return [
         ["", "this machine"],
@@ -164,80 +157,15 @@ def _by_threads(engine: ModelEngine, seconds: float, log: Log) -> Rows:
 def _measure_drafts(model: model_runs.PreparedModel | None, seconds: float, log: Log) -> tuple[str, Finding]:
     """Serve the model. Return the section on the gain of drafts, and whether they have left the text unchanged."""
     is_chat = model is None or model.has_chat_template
-    with pass_logs() as logs, _served(model.target if model else None, logs, log) as url:
+    arguments = ["--target", model.target] if model else []
+    with pass_logs() as logs, serve(arguments, log, logs.add_to(os.environ)) as url:
         facts = call(url, "/version")["engine"]
-        answers = {temperature: _ask_both_ways(url, temperature, is_chat, 0.3 * seconds, log) for temperature in (0, 1)}
-        gains = as_markdown(_tabulate_gains(answers, logs))
+        answers = {temperature: ask_both_ways(url, temperature, is_chat, 0.3 * seconds, log) for temperature in (0, 1)}
+        gains = as_markdown(tabulate_gains(answers, logs))
     how = ", ".join(f"{key} {facts[key]}" for key in ("engine", "kernels", "dtype", "num_speculative_tokens"))
     greedy = answers[0]
     finding = judge_drafts(greedy[False], greedy[True], facts["engine"], facts["dtype"])
     return f"{how}\n\n{gains}\n\n{SERIAL_NOTE}", finding
-
-
-def _ask_both_ways(url: str, temperature: int, is_chat: bool, seconds: float, log: Log) -> Arms:
-    """Have each prompt answered with and without drafts, in alternating order."""
-
-    def answer(question: str, **fields: object) -> Answer:
-        body = chat(question) if is_chat else {"prompt": f"Question: {question}\nAnswer:"}
-        return ask(url, {**body, "temperature": temperature, **fields})
-
-    log(f"answering with and without drafts at temperature {temperature}, for {seconds:.0f} s")
-    prompts = PROMPT_SETS["people"]
-    arms: Arms = {False: [], True: []}
-    answer("Say hello.", max_tokens=16)
-    for repetition in repeat_for(seconds):
-        prompt = prompts[repetition % len(prompts)]
-        for drafts in (repetition % 2 == 0, repetition % 2 == 1):
-            # With a salt of its own, an answer gets nothing from an earlier one.
-            salt = f"{temperature} {repetition} {drafts}"
-            arms[drafts].append(answer(prompt, max_tokens=ANSWER_TOKENS, dspark_speculate=drafts, cache_salt=salt))
-    return arms
-
-
-def _tabulate_gains(arms_by_temperature: dict[int, Arms], logs: PassLogs) -> Rows:
-    rows: list[Sequence[object]] = [
-        ["temperature", "prompts", "alone, tokens/s", "with drafts", "gain", "tokens per step", "serial ms per step"]
-    ]
-    for temperature, arms in arms_by_temperature.items():
-        tokens = {drafts: sum(one.completion_tokens for one in arm) for drafts, arm in arms.items()}
-        alone, drafted = (tokens[drafts] / sum(one.total_s for one in arm) for drafts, arm in arms.items())
-        steps = tokens[True] - sum(one.speculation.get("accepted", 0) for one in arms[True])
-        figures = format_figures(alone, drafted, drafted / alone, tokens[True] / steps)
-        serial_ms = [ms for ms in logs.serial_ms_per_step(arms[True]) if ms is not None]
-        rows.append([temperature, len(arms[True]), *figures, f"{median(serial_ms):.2f}" if serial_ms else "-"])
-    return rows
-
-
-@contextmanager
-def _served(target: str | None, logs: PassLogs, log: Log) -> Iterator[str]:
-    """`dspark serve` as the user would start it, and its URL."""
-    command = [
-        sys.executable,
-        "-P",
-        "-m",
-        "dspark.cli",
-        "serve",
-        "--join-listen=off",
-        "--port",
-        "0",
-        *(["--target", target] if target else []),
-    ]
-    is_starting = True
-
-    def show_start(line: str) -> None:
-        if is_starting:
-            log(line)
-
-    environment = logs.add_to(os.environ)
-    server = Child(command, on_output=show_start, stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT, env=environment)
-    try:
-        ready = server.wait_ready()
-        if ready is None:
-            raise UserError(f"`dspark serve` has ended with status {server.process.returncode}: see the lines above")
-        is_starting = False
-        yield ready["url"]
-    finally:
-        children.stop(server)
 
 
 def _seconds(work: Callable[[], object]) -> float:

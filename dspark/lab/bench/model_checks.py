@@ -13,11 +13,11 @@ import math
 import subprocess
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from enum import StrEnum
 from functools import partial
 
 import numpy as np
 
+from dspark.app.doctor.checks import Verdict
 from dspark.errors import UserError
 from dspark.lab.bench.isolation import CrashError, call_isolated
 from dspark.lab.bench.model_runs import PLAIN, Backend, Measurement, PreparedModel, RopeChange, measure
@@ -41,13 +41,6 @@ ROPE_CHANGES = (
 )
 _PLAIN_SCORED_TOKENS = 32
 _RUN_TIMEOUT_S = 1800
-
-
-class Verdict(StrEnum):
-    PASSED = "passed"
-    FAILED = "FAILED"
-    INCONCLUSIVE = "inconclusive"
-    NOT_CHECKED = "not checked"
 
 
 @dataclass(frozen=True, slots=True)
