@@ -24,7 +24,7 @@ jobs:
       # --shm-size is for tensor-parallel ranks, which exchange tensors through shared memory.
       options: --privileged --init --shm-size 2g
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - name: Prepare the container
@@ -35,7 +35,7 @@ jobs:
           apt-get update -qq
           apt-get install -y -qq --no-install-recommends iproute2
       - name: Cache pip's downloads, the wheel of llama.cpp and mypy's results
-        uses: actions/cache@v4
+        uses: actions/cache@v5
         with:
           path: |
             ~/.cache/pip
