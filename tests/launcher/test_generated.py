@@ -111,11 +111,12 @@ def pods(user, settings=None, **fields):
 def test_the_grace_period_covers_the_delay_and_the_drain(user):
     groups = {"routed": {}, "direct": {}, "vllm": {"engine": "vllm"}}
     _, found = pods(user, groups=groups, workers={"pool": {}}, router={"groups": ["routed"]}, deadlines={"stop_s": 600})
-    for name, delay_s, grace_s in (("routed", 35, 640), ("direct", 10, 615), ("vllm", 610, 615)):
+    for name, delay_s, grace_s in (("routed", 35, 640), ("direct", 10, 615)):
         pod = found[f"test-{name}"]
         assert pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"] == ["sleep", str(delay_s)]
         assert pod["terminationGracePeriodSeconds"] == grace_s
     assert found["test-pool"]["terminationGracePeriodSeconds"] == 605
+    assert found["test-vllm"]["terminationGracePeriodSeconds"] == 615
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,6 @@ from typing import Any
 import yaml
 
 from dspark.app.launcher.cluster import (
-    EXIT_S,
     FOLLOWED_FILES,
     KEY_FILES,
     ROUTER,
@@ -25,6 +24,7 @@ from dspark.app.launcher.cluster import (
     Service,
 )
 from dspark.app.launcher.role_commands import Layout, Site, fixed_ports, worker_line
+from dspark.app.launcher.vllm_role import DRAIN_MARKER_VARIABLE, DRAIN_VARIABLE
 from dspark.app.router import program
 from dspark.app.router.config import SEATS
 from dspark.errors import UserError
@@ -36,11 +36,15 @@ COMPONENT = "app.kubernetes.io/component"
 MANAGED_BY = "app.kubernetes.io/managed-by"
 POD_INDEX = "apps.kubernetes.io/pod-index"
 WORKER_INDEX = "leaderworkerset.sigs.k8s.io/worker-index"
+GROUP_INDEX = "leaderworkerset.sigs.k8s.io/group-index"
 SECRET = "/run/dspark/secret"
 KEYS = "/run/dspark/keys"
 WORKERS = "/run/dspark/workers"
 MODELS = "/models"
 ROUTER_FOLDER = "/run/dspark/router"
+ROUTER_REQUESTS = {"cpu": "100m", "memory": "256Mi"}
+"""Without requests, the router would be among the first pods that a node under pressure evicts."""
+DRAIN_MARKER = "/dev/shm/dspark-vllm-drains"
 ENDPOINT_DELAY_S = 10
 """How long a deleted pod goes on accepting requests, until every node has removed it from its Service."""
 DNS_DELAY_S = 35
@@ -56,7 +60,11 @@ Its pods get a label of the name and a hash, which must fit into 63 characters.
 """
 GROUP = 1000
 """Owns the volume of the models; any number would do, for every container of a pod gets it."""
-_SITE = Site("$(POD_IP)", WORKERS, directory=MODELS)
+_OWN_DOLLAR = "\0"
+"""Stands for the `$` of dspark's own references until `_escaped` has run. No argument or variable can contain it."""
+_SITE = Site(f"{_OWN_DOLLAR}(POD_IP)", WORKERS, directory=MODELS)
+_OWN_ANSWERS_FOLDER = '[ "$DSPARK_REPLICA" = 0 ] || set -- "$@" --answers-folder "$0-$DSPARK_REPLICA"; exec "$@"'
+"""A script that runs its arguments, and appends the replica's number to the folder in $0 unless that number is 0."""
 
 
 def in_pods(cluster: Cluster) -> Cluster:
@@ -97,7 +105,7 @@ def objects(cluster: Cluster) -> list[Object]:
 
 
 def name_of(manifest: Object) -> str:
-    """Return an object's KIND/NAME, by which kubectl and the cluster's record know it."""
+    """Return an object's KIND/NAME, by which kubectl knows it."""
     return f"{manifest['kind']}/{manifest['metadata']['name']}"
 
 
@@ -171,16 +179,22 @@ class _Router(_Component):
         return {
             "name": "dspark",
             "image": self._settings.image,
-            "command": ["python3", "-P", "-m", *arguments],
+            "command": [_escaped(word) for word in ("python3", "-P", "-m", *arguments)],
+            "resources": {"requests": self._default_requests()},
             "ports": [{"name": "http", "containerPort": self._ports["port"]}],
             "volumeMounts": [{"name": "router", "mountPath": ROUTER_FOLDER}],
-            "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
+            "securityContext": _restrictions(),
             "terminationMessagePolicy": "FallbackToLogsOnError",
             "lifecycle": {"preStop": {"exec": {"command": ["sh", "-c", soft_stop]}}},
             # A replica answers /health, so a new router takes over only when it has found one.
             "startupProbe": {"httpGet": {"path": "/health", "port": "http"}} | _probe_timing(deadlines.load_s),
             "livenessProbe": {"tcpSocket": {"port": "http"}} | _probe_timing(deadlines.health_s),
         }
+
+    def _default_requests(self) -> dict[str, str]:
+        """Return the requests for resources that the file does not limit. Kubernetes requests a limit by itself."""
+        limited = _standard_resources(self._cluster.pods[ROUTER]).get("limits", {})
+        return {name: amount for name, amount in ROUTER_REQUESTS.items() if name not in limited}
 
 
 class _Service(_Component):
@@ -205,9 +219,11 @@ class _Service(_Component):
         found = [self._object("v1", "Service", self._name, spec=peers)]
         leaders = {}
         if self._size == 1:
-            found.append(self._stateful_set(self._name, count))
+            found.append(self._stateful_set(self._name, count, self._first))
         elif self._in_sets:
-            found += [self._stateful_set(f"{self._name}-{index}", self._size) for index in range(count)]
+            found += [
+                self._stateful_set(f"{self._name}-{one.index}", self._size, one) for one in self._service.replicas
+            ]
             leaders = {POD_INDEX: "0"}
         else:
             found = [self._leader_worker_set(count)]  # it makes that Service itself
@@ -246,7 +262,7 @@ class _Service(_Component):
         }
         return self._object("policy/v1", "PodDisruptionBudget", self._name, spec=spec)
 
-    def _stateful_set(self, name: str, pods: int) -> Object:
+    def _stateful_set(self, name: str, pods: int, replica: Replica) -> Object:
         labels = self._labels | {"app.kubernetes.io/name": name}
         spec = {
             "serviceName": self._name,
@@ -254,30 +270,31 @@ class _Service(_Component):
             "podManagementPolicy": "Parallel",  # rank 0 becomes ready only with the others
             "updateStrategy": ROLLING_UPDATE,
             "selector": {"matchLabels": labels},
-            "template": self._pod(labels, POD_INDEX, f"{name}-0.{self._name}", probed=True),
+            "template": self._pod(labels, replica, f"{name}-0.{self._name}", probed=True),
         }
         return self._object("apps/v1", "StatefulSet", name, spec=spec)
 
     def _leader_worker_set(self, count: int) -> Object:
+        leader = f"{_OWN_DOLLAR}(LWS_LEADER_ADDRESS)"
         template = {
             "size": self._size,
             "restartPolicy": "RecreateGroupOnPodRestart",
-            "leaderTemplate": self._pod(self._labels, WORKER_INDEX, "$(LWS_LEADER_ADDRESS)", probed=True),
-            "workerTemplate": self._pod(self._labels, WORKER_INDEX, "$(LWS_LEADER_ADDRESS)", probed=False),
+            "leaderTemplate": self._pod(self._labels, self._first, leader, probed=True),
+            "workerTemplate": self._pod(self._labels, self._first, leader, probed=False),
         }
         spec = {"replicas": count, "startupPolicy": "LeaderCreated", "leaderWorkerTemplate": template}
         return self._object("leaderworkerset.x-k8s.io/v1", "LeaderWorkerSet", self._name, spec=spec)
 
-    def _pod(self, labels: dict[str, str], rank_label: str, master: str, probed: bool) -> Object:
+    def _pod(self, labels: dict[str, str], replica: Replica, master: str, probed: bool) -> Object:
+        """Return the pod template of `replica`, and of any further replicas in its workload."""
         volumes = self._volumes()
         overrides = self._cluster.pods[self._service.name]
-        container = self._container(rank_label, master) | (self._probes() if probed else {})
+        container = self._container(replica, master) | (self._probes() if probed else {})
         container["volumeMounts"] = [{"name": one["name"], "mountPath": path} for path, one in volumes.items()]
-        delay_s, drain_s = self._stop_times_s()
-        if delay_s:
-            container["lifecycle"] = {"preStop": {"exec": {"command": ["sleep", str(delay_s)]}}}
+        if self._stop_delay_s:
+            container["lifecycle"] = {"preStop": {"exec": {"command": self._pre_stop_command()}}}
         spec: Object = {
-            "terminationGracePeriodSeconds": delay_s + drain_s,
+            "terminationGracePeriodSeconds": self._stop_delay_s + self._cluster.deadlines.kill_s,
             "automountServiceAccountToken": False,
             "enableServiceLinks": False,
             "containers": [container],
@@ -293,24 +310,39 @@ class _Service(_Component):
             spec["volumes"].append({"name": "secret", "secret": secret})
             mounts = [{"name": "secret", "mountPath": SECRET}, {"name": "keys", "mountPath": KEYS}]
             container["volumeMounts"].append(mounts[0])
-            copy = ["install", "-m", "600", *(f"{SECRET}/{name}" for name in names), KEYS]
-            # In the role's own image, and so by its user: nobody else may read the copies.
-            image = overrides.get("image", container["image"])
-            spec["initContainers"] = [{"name": "keys", "image": image, "command": copy, "volumeMounts": mounts}]
+            spec["initContainers"] = [self._key_copier(names, overrides) | {"volumeMounts": mounts}]
         if rights := self._security_context(overrides.get("securityContext") or {}):
             spec["securityContext"] = rights
         _override(spec, overrides)
         return {"metadata": {"labels": labels}, "spec": spec}
 
-    def _stop_times_s(self) -> tuple[int, int]:
-        """Return the time from a pod's deletion to its SIGTERM, and from there to its SIGKILL."""
-        deadlines = self._cluster.deadlines
+    def _key_copier(self, names: list[str], overrides: Mapping[str, Any]) -> Object:
+        """Return the init container that copies the keys. A namespace's policies and quotas apply to it too."""
+        copy = ["install", "-m", "600", *(f"{SECRET}/{name}" for name in names), KEYS]
+        return {
+            "name": "keys",
+            # In the role's own image, and so by its user: nobody else may read the copies.
+            "image": overrides.get("image", self._settings.image),
+            "command": list(map(_escaped, copy)),
+            # It ends before the role starts, so the pod needs no more for it.
+            "resources": _standard_resources(overrides),
+            "securityContext": _restrictions(),
+            "terminationMessagePolicy": "FallbackToLogsOnError",
+        }
+
+    @property
+    def _stop_delay_s(self) -> int:
+        """How long a deleted pod goes on accepting requests."""
         if self._service.kind == WORKER:  # it tells its verifiers itself that it leaves
-            return 0, deadlines.kill_s
-        delay_s = DNS_DELAY_S if self._is_routed else ENDPOINT_DELAY_S
-        if self._service.kind == VLLM:  # dspark does not control how it drains, so streams must end before the signal
-            return delay_s + deadlines.stop_s, EXIT_S
-        return delay_s, deadlines.kill_s
+            return 0
+        return DNS_DELAY_S if self._is_routed else ENDPOINT_DELAY_S
+
+    def _pre_stop_command(self) -> list[str]:
+        if self._service.kind != VLLM:
+            return ["sleep", str(self._stop_delay_s)]
+        # Only the pod knows whether its image can drain. If it cannot, streams must end before the signal.
+        script = f"sleep {self._stop_delay_s}; [ -e {DRAIN_MARKER} ] || sleep {self._cluster.deadlines.stop_s}"
+        return ["sh", "-c", script]
 
     def _security_context(self, given: Object) -> Object:
         """Return what dspark adds to the pod's securityContext. `given` is the one in the cluster file."""
@@ -331,34 +363,43 @@ class _Service(_Component):
             volumes[MODELS] = {"name": "models", "persistentVolumeClaim": {"claimName": self._settings.models_claim}}
         return volumes
 
-    def _container(self, rank_label: str, master: str) -> Object:
+    def _container(self, replica: Replica, master: str) -> Object:
         service = self._service
         settings = self._settings
         anywhere, bracketed = ("::", "[::]") if self._is_ipv6 else ("0.0.0.0",) * 2
         instead = {
-            "--node-rank": "$(DSPARK_RANK)",
+            "--node-rank": f"{_OWN_DOLLAR}(DSPARK_RANK)",
             "--master-addr": master,
             "--host": anywhere,
             "--http-host": anywhere,
             "--listen": f"{service.transport}://{bracketed}:{self._ports['port']}",
             "--workers-file": f"{WORKERS}/workers",
         }
-        layout = Layout(self._cluster, dict.fromkeys(self._first.ranks, _SITE), {self._first.name: self._ports})
-        command = layout.command(self._first, 0, instead)
+        layout = Layout(self._cluster, dict.fromkeys(replica.ranks, _SITE), {replica.name: self._ports})
+        command = layout.command(replica, 0, instead)
+        words = ["python3", *command.words[1:]]
+        in_leader_worker_set = self._size > 1 and not self._in_sets
+        rank_label = WORKER_INDEX if in_leader_worker_set else POD_INDEX
         fields = {"POD_IP": "status.podIP", "DSPARK_RANK": f"metadata.labels['{rank_label}']"}
+        if service.option("--answers-folder") and not self._in_sets:
+            fields["DSPARK_REPLICA"] = f"metadata.labels['{GROUP_INDEX if in_leader_worker_set else POD_INDEX}']"
+            words = _with_own_answers_folder(words, replica)
+        variables = command.env
+        if service.kind == VLLM:
+            drain = {DRAIN_VARIABLE: str(self._cluster.deadlines.stop_s), DRAIN_MARKER_VARIABLE: DRAIN_MARKER}
+            variables = drain | variables
         env = [{"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}} for name, path in fields.items()]
         limits = {"nvidia.com/gpu": len(self._first.ranks) // self._size} if service.on_gpu else {}
         names = {"port": "drafts" if service.kind == WORKER else "http", "http_port": "http", "master_port": "ranks"}
-        capabilities = {"drop": ["ALL"]} | ({"add": ["IPC_LOCK"]} if settings.rdma else {})
         return {
             "name": "dspark",
             "image": settings.image,
-            "command": ["python3", *command.words[1:]],
+            "command": list(map(_escaped, words)),
             "workingDir": MODELS,
-            "env": [*env, *({"name": name, "value": value} for name, value in command.env.items())],
+            "env": [*env, *({"name": name, "value": _escaped(value)} for name, value in variables.items())],
             "ports": [{"name": names[key], "containerPort": port} for key, port in self._ports.items()],
             "resources": {"limits": limits | ({settings.rdma: 1} if settings.rdma else {})},
-            "securityContext": {"allowPrivilegeEscalation": False, "capabilities": capabilities},
+            "securityContext": _restrictions(locks_memory=bool(settings.rdma)),
             "terminationMessagePolicy": "FallbackToLogsOnError",
         }
 
@@ -377,6 +418,40 @@ class _Service(_Component):
             url = f"http://localhost:{self._ports.get('http_port', self._ports['port'])}{route}"
             how = {"exec": {"command": ["sh", "-c", f'[ "$DSPARK_RANK" != 0 ] || curl -fs --noproxy "*" {url}']}}
         return how | _probe_timing(within_s)
+
+
+def _escaped(text: str) -> str:
+    """Return an argument or a variable's value so that Kubernetes expands only dspark's own references in it."""
+    return text.replace("$", "$$").replace(_OWN_DOLLAR, "$")
+
+
+def _with_own_answers_folder(words: list[str], first: Replica) -> list[str]:
+    """Turn the command of the first replica into one with which each replica has its own folder of answers."""
+    position = words.index("--answers-folder") + 1
+    folder = words[position]
+    if first.name == first.service.name:
+        # A group's only replica has no number in its folder's name, but an autoscaler may add further replicas.
+        return ["sh", "-c", _OWN_ANSWERS_FOLDER, folder, *words]
+    numbered = folder.removesuffix("0") + f"{_OWN_DOLLAR}(DSPARK_REPLICA)"
+    return [*words[:position], numbered, *words[position + 1 :]]
+
+
+def _standard_resources(overrides: Mapping[str, Any]) -> Object:
+    """Return the requests and limits of a `pod` key, without devices. The API server reports a malformed key."""
+    resources = overrides.get("resources")
+    if not isinstance(resources, dict):
+        return {}
+    return {
+        bound: {name: amounts[name] for name in ("cpu", "memory", "ephemeral-storage") if name in amounts}
+        for bound, amounts in resources.items()
+        if isinstance(amounts, dict)
+    }
+
+
+def _restrictions(locks_memory: bool = False) -> Object:
+    """Return a container's securityContext."""
+    capabilities = {"drop": ["ALL"]} | ({"add": ["IPC_LOCK"]} if locks_memory else {})
+    return {"allowPrivilegeEscalation": False, "capabilities": capabilities}
 
 
 def _probe_timing(within_s: int) -> Object:

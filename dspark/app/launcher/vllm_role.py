@@ -3,10 +3,19 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
+from importlib import metadata
+from pathlib import Path
 
 from dspark.app.launcher import gpus
 from dspark.app.launcher.probes import clear_key
+
+DRAIN_VARIABLE = "DSPARK_VLLM_DRAIN_S"
+"""How long vLLM should finish its requests after SIGTERM. By default, it aborts them."""
+DRAIN_MARKER_VARIABLE = "DSPARK_VLLM_DRAIN_MARKER"
+"""A file to create if vLLM will drain, so that a pod's preStop hook need not wait for the requests."""
+FIRST_DRAINING_RELEASE = (0, 18)
 
 
 def main(words: list[str]) -> None:
@@ -22,7 +31,28 @@ def main(words: list[str]) -> None:
     serve = [sys.executable, "-P", "-m", "vllm.entrypoints.cli.main", "serve"]
     if headless:
         words.append("--headless")
+    else:
+        words += _prepare_drain(words)
     os.execv(sys.executable, [*serve, *words])
+
+
+def _prepare_drain(words: list[str]) -> list[str]:
+    """Return the option that makes vLLM drain, if that is wanted and possible, and then create the marker."""
+    drain_s = os.environ.get(DRAIN_VARIABLE)
+    is_given = any(word.replace("_", "-").startswith("--shutdown-timeout") for word in words)
+    if not drain_s or is_given or _vllm_release() < FIRST_DRAINING_RELEASE:
+        return []
+    if marker := os.environ.get(DRAIN_MARKER_VARIABLE):
+        Path(marker).touch()
+    return ["--shutdown-timeout", drain_s]
+
+
+def _vllm_release() -> tuple[int, ...]:
+    """Return vLLM's major and minor version, or nothing if it runs from a source tree."""
+    try:
+        return tuple(map(int, re.findall(r"\d+", metadata.version("vllm"))[:2]))
+    except metadata.PackageNotFoundError:
+        return ()
 
 
 if __name__ == "__main__":
