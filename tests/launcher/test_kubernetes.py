@@ -8,12 +8,13 @@ import json
 import os
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import pytest
 import yaml
 
-from dspark.app.launcher import kubernetes_rollout
+from dspark.app.launcher import kubernetes, kubernetes_lease, kubernetes_rollout
+from dspark.app.launcher.kubectl import Kubectl
 from dspark.errors import UserError
 from tests.launcher import control_plane
 from tests.launcher.conftest import EXAMPLES, until
@@ -23,7 +24,7 @@ from tests.support.processes import ROOT
 
 pytestmark = pytest.mark.slow
 
-KINDS = "statefulsets,deployments,services,configmaps,poddisruptionbudgets,pods"
+KINDS = "statefulsets,deployments,services,configmaps,poddisruptionbudgets,leases,pods"
 RELEASE_0_6_0 = "06ac9416"
 
 
@@ -55,6 +56,12 @@ class Operator:
     def apply(self, *options):
         return self.run("apply", self.write(), *options)
 
+    @contextmanager
+    def in_another_home(self, name):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("XDG_STATE_HOME", str(self.user.home / name))
+            yield
+
     def get(self, what):
         return json.loads(self.host.sh(f"kubectl get {what} --output=json"))["items"]
 
@@ -85,6 +92,7 @@ def host(tmp_path_factory):
         patch.setenv("KUBECONFIG", str(home / "kubeconfig"))
         patch.setenv("KUBECACHEDIR", str(home / "cache"))
         patch.setattr(kubernetes_rollout, "POLL_S", 0.5)
+        patch.setattr(kubernetes, "POLL_S", 0.5)
         host = network.add("a")
         control_plane.start(host)
         host.sh("kubectl create secret generic chat")
@@ -187,6 +195,132 @@ def test_the_users_own_budgets_and_router_are_left_alone(operator):
         operator.host.sh("kubectl delete pdb/chat-main pdb/theirs service/chat-router")
 
 
+def test_an_operator_with_another_home_changes_the_cluster_by_a_rollout(operator):
+    operator.groups["spare"] = {}
+    operator.launch()
+    file = operator.write()
+    with operator.in_another_home("colleague"):
+        assert "3 of 3 pods ready" in operator.run("status", file)
+        with pytest.raises(UserError, match="no group or pool is named absent: use main, spare"):
+            operator.run("logs", "absent", "--cluster", file)
+        operator.run("restart", "spare", "--cluster", file)
+        with pytest.raises(UserError, match="no server or cluster runs here"):
+            operator.run("stop")  # looking at a cluster must not make it the default
+        del operator.groups["spare"]
+        assert "remove StatefulSet/chat-spare" in operator.apply()
+    assert "2 of 2 pods ready\n" in operator.run("status")
+
+    with operator.in_another_home("job"):
+        operator.settings["image"] = "v2"
+        operator.run("launch", operator.write(), "--detach")
+    assert operator.images() == {"chat-main-0": "v2", "chat-main-1": "v2"}
+    assert operator.max_replicas_down("main-0", "main-1") == 1
+
+    operator.host.sh("kubectl delete configmap chat-main")
+    with operator.in_another_home("third"):
+        assert "restores the missing ConfigMap/chat-main" in operator.run("status", file, status=1)
+        (file.parent / "elsewhere").mkdir()
+        namesake = file.parent / "elsewhere" / file.name
+        namesake.write_text(file.read_text())
+        for command in ("apply", "launch", "stop"):
+            with pytest.raises(UserError, match="add `name: chat`"):
+                operator.run(command, namesake)
+        operator.run("stop", file)
+    assert not operator.get(KINDS)
+    assert "stopped" in operator.run("status", status=1)
+
+
+def test_a_foreign_object_is_neither_taken_over_nor_deleted(operator):
+    def foreign_specs():
+        found = operator.get("configmap/chat-main service/public")
+        return {one["metadata"]["uid"]: one.get("spec") or one["data"] for one in found}
+
+    create = "kubectl create configmap chat-main --from-literal=settings=precious"
+    operator.groups["main"]["replicas"] = 1
+    operator.host.sh(create)
+    try:
+        with pytest.raises(UserError, match="ConfigMap/chat-main exists, and dspark has not made it"):
+            operator.launch()
+        assert len(operator.get(KINDS)) == 1
+        operator.host.sh("kubectl delete configmap chat-main")
+        operator.launch()
+        operator.host.sh("kubectl expose service chat-main-api --name=public")  # it copies the labels
+        assert "nothing to change" in operator.apply()
+        operator.host.sh(f"kubectl delete configmap chat-main; {create}")
+        before = foreign_specs()
+        with pytest.raises(UserError, match="ConfigMap/chat-main exists"):
+            operator.apply()
+        operator.run("stop")
+        assert operator.specs() == before
+    finally:
+        operator.host.sh("kubectl delete --ignore-not-found configmap/chat-main service/public")
+
+
+def test_a_lease_keeps_others_out_until_its_holder_dies(operator, monkeypatch):
+    operator.groups["main"]["replicas"] = 1
+    operator.launch("--detach")
+    kubectl = Kubectl(["kubectl", "--context", "admin", "--namespace", "serving"])
+    monkeypatch.setattr(kubernetes_lease, "RENEWAL_S", 1)
+
+    def compete_with_a_live_holder():
+        with kubernetes_lease.Lease(kubectl, "chat", "restart").held():
+            for command in ("apply", "stop"):
+                with pytest.raises(UserError, match=r"`dspark restart` of \S+ on .* has been changing chat since"):
+                    operator.run(command, operator.write())
+
+    def outlive_a_suspended_holder():
+        suspended = kubernetes_lease.Lease(kubectl, "chat", "restart")
+        with suspended.held():
+            assert "taking over from `dspark restart`" in operator.apply()
+            with pytest.raises(UserError, match="has lost its lock on chat"):
+                suspended.confirm()
+
+    operator.host.submit(compete_with_a_live_holder).result()
+    assert not operator.get("leases")
+    monkeypatch.setattr(kubernetes_lease, "RENEWAL_S", 3600)
+    monkeypatch.setattr(kubernetes_lease, "DURATION_S", 2)
+    operator.host.submit(outlive_a_suspended_holder).result()
+
+
+def test_a_restricted_namespace_admits_the_pods_or_the_launch_says_why_not(operator):
+    operator.groups["main"]["replicas"] = 1
+    operator.fields |= {"router": {"port": 8000}, "workers": {"pool": {}}}
+    operator.host.sh("kubectl label namespace serving pod-security.kubernetes.io/enforce=restricted")
+    try:
+        with pytest.raises(UserError, match=r"(main|pool): its pod violates PodSecurity.*runAsNonRoot"):
+            operator.launch("--preflight")
+        pod = {"securityContext": {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}}}
+        for section in (operator.groups["main"], operator.fields["workers"]["pool"], operator.fields["router"]):
+            section["pod"] = pod
+        operator.launch()
+        classes = {pod["metadata"]["name"][:11]: pod["status"]["qosClass"] for pod in operator.get("pods")}
+        assert classes == {"chat-main-0": "BestEffort", "chat-pool-0": "BestEffort", "chat-router": "Burstable"}
+        assert sum("initContainers" in pod["spec"] for pod in operator.get("pods")) == 2
+    finally:
+        operator.host.sh("kubectl label namespace serving pod-security.kubernetes.io/enforce-")
+
+
+def test_pods_that_cannot_be_created_are_reported(operator, monkeypatch):
+    monkeypatch.setattr(kubernetes_rollout, "REFUSAL_S", 2)
+    refused = {"priorityClassName": "absent"}
+    operator.groups["main"] = {"pod": refused}
+    operator.fields["router"] = {"port": 8000, "pod": refused}
+    assert "cannot create a pod" in operator.run("launch", operator.write(), status=1)
+    status = operator.run("status", status=1)
+    for workload in ("StatefulSet/chat-main", "Deployment/chat-router"):
+        assert f"{workload} cannot create a pod" in status
+    assert "no PriorityClass with name absent" in status
+
+    monkeypatch.setattr(kubernetes_rollout, "REFUSAL_S", 10)
+    operator.groups["main"] = {}
+    del operator.fields["router"]
+    operator.apply()
+    assert "cannot create" not in operator.run("status")
+    operator.groups["main"] = {"pod": refused}
+    with pytest.raises(UserError, match=r"runs with its old settings again.*no PriorityClass"):
+        operator.apply()
+
+
 def test_a_failed_rollout_is_rolled_back_and_leaves_the_service_up(operator):
     operator.groups["wide"] = {"ranks": 2}
     operator.launch()
@@ -273,7 +407,12 @@ def test_a_cluster_of_the_previous_release_is_upgraded(operator, tmp_path):
     assert not operator.get("poddisruptionbudgets")
     operator.forget_history()
     operator.fields["router"] = {"port": 8000}
-    operator.apply()
+    with operator.in_another_home("colleague"):
+        with pytest.raises(UserError, match="add `name: chat`"):
+            operator.apply()
+        file = operator.write()
+        file.write_text(f"name: chat\n{file.read_text()}")
+        operator.run("apply", file)
     assert all("lifecycle" in pod["spec"]["containers"][0] for pod in operator.get("pods"))
     assert operator.max_replicas_down("main-0", "main-1", "wide-0-0 wide-0-1") == 1
     assert "endpoint: http://chat-router" in operator.run("status")
@@ -285,7 +424,9 @@ def test_the_permissions_of_the_previous_release_suffice(operator):
         "kubectl create rolebinding limited --role=limited --user=limited"
     )
     operator.settings["context"] = "limited"
-    assert "may not list and create PodDisruptionBudgets" in operator.launch()
+    output = operator.launch()
+    assert "may not list and create PodDisruptionBudgets" in output
+    assert "ask for the verbs get, create, patch, delete on leases" in output
     operator.settings["image"] = "v2"
     assert "may not list HorizontalPodAutoscalers" in operator.launch()
     assert list(operator.images().values()) == ["v2"] * 2
@@ -310,7 +451,7 @@ def test_leader_worker_sets(operator):
     assert not before & operator.pod_ids()
     assert "nothing to change" in operator.apply()
     operator.settings["image"] = "broken"
-    with pytest.raises(UserError, match="LeaderWorkerSet/chat-main runs with its old settings again"):
+    with pytest.raises(UserError, match=r"(?s)Set/chat-main runs with its old settings again.*3 times.*out of memory"):
         operator.apply()
     assert list(operator.images().values()) == ["v1"] * 4
 

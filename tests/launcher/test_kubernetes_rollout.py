@@ -1,8 +1,14 @@
 """The decisions of a rollout in Kubernetes, without an API server. test_kubernetes.py runs whole rollouts."""
 
+import copy
+from dataclasses import replace
+from types import SimpleNamespace
+
 import pytest
 
 from dspark.app.launcher import kubernetes_rollout, manifests, workloads
+from dspark.app.launcher.kubernetes_events import find_refusals
+from dspark.app.launcher.kubernetes_objects import is_owned
 from dspark.app.launcher.kubernetes_rollout import NotReadyError, Progress, next_to_replace
 from tests.launcher.conftest import EXAMPLES, read
 
@@ -66,3 +72,63 @@ def test_only_failures_during_the_rollout_end_it(group):
         progress.check(group, replicas(group, "old ready", "new crashing", restarts=10))
     with pytest.raises(NotReadyError, match="ImagePullBackOff"):
         Progress().check(group, replicas(group, "new ImagePullBackOff"))
+
+
+@pytest.fixture(scope="module")
+def fleet():
+    return read(EXAMPLES / "sixteen-groups.yaml")
+
+
+@pytest.fixture
+def leader_worker_set(fleet):
+    return next(one for one in workloads.among(manifests.objects(fleet)) if one.kind == "LeaderWorkerSet")
+
+
+def ranks(leader_worker_set, generation, *container_statuses):
+    """Return the first replica of a set, whose pods have been created for the `generation`-th time."""
+    pods = []
+    for rank, container in enumerate(container_statuses):
+        pod = copy.deepcopy(leader_worker_set.leader_template)
+        pod["metadata"] |= {"name": f"rank-{rank}", "uid": f"{generation}-{rank}"}
+        pod["metadata"]["labels"] |= {manifests.GROUP_INDEX: "0", manifests.WORKER_INDEX: str(rank)}
+        pods.append(pod | {"status": {"containerStatuses": [{"restartCount": 0} | container]}})
+    return leader_worker_set.replicas(pods)
+
+
+@pytest.mark.parametrize(
+    ("end", "cause"),
+    [({"message": "dspark: out of memory"}, "out of memory"), ({"reason": "OOMKilled"}, "OOMKilled, exit code 137")],
+)
+def test_recreated_pods_count_as_restarts_and_their_error_is_kept(leader_worker_set, end, cause):
+    crashed = {"restartCount": 1, "lastState": {"terminated": {"exitCode": 137} | end}}
+    stopped = {"state": {"terminated": {"exitCode": 143, "message": "stopping"}}}
+    progress = Progress()
+    for generation in range(3):
+        for containers in (({}, {}), (stopped, crashed), (stopped,)):
+            progress.check(leader_worker_set, ranks(leader_worker_set, generation, *containers))
+    with pytest.raises(NotReadyError, match=f"recreated 3 times: .*{cause}"):
+        progress.check(leader_worker_set, ranks(leader_worker_set, 3, {}, {}))
+
+
+def test_only_the_events_of_a_leader_worker_sets_own_stateful_sets_count(leader_worker_set):
+    def refusals(name, time):
+        subject = {"kind": "StatefulSet", "name": name, "uid": "other"}
+        event = {"involvedObject": subject, "lastTimestamp": f"2027-01-01T{time}:00Z", "message": "exceeded\nquota"}
+        return find_refusals(SimpleNamespace(get=lambda *words: {"event": event}), [leader_worker_set], [])
+
+    leader_worker_set.body["metadata"] |= {"uid": "own", "creationTimestamp": "2027-01-01T12:00:00Z"}
+    expected = ["LeaderWorkerSet/fleet-main cannot create a pod: exceeded quota"]
+    assert refusals("fleet-main", "12:01") == refusals("fleet-main-3", "12:01") == expected
+    assert refusals("fleet-main", "11:59") == refusals("fleet-main-spare", "12:01") == []
+
+
+@pytest.mark.parametrize("example", ["sixteen-groups.yaml", "autoscaled.yaml"])
+@pytest.mark.parametrize("kind", ["LeaderWorkerSet", "StatefulSet"])
+def test_a_cluster_owns_all_its_manifests_but_no_copy_of_them(example, kind):
+    cluster = read(EXAMPLES / example)
+    for one in manifests.objects(replace(cluster, kubernetes=replace(cluster.kubernetes, kind=kind))):
+        assert is_owned(one, cluster.name), manifests.name_of(one)
+        assert not is_owned(one, "other")
+        name = one["metadata"]["name"]
+        for change in ({"name": f"{name}-public"}, {"labels": {}}, {"ownerReferences": [{"controller": True}]}):
+            assert not is_owned(one | {"metadata": one["metadata"] | change}, cluster.name)

@@ -104,10 +104,14 @@ def apply(
     Replicas are added first, then replaced one at a time, and then drained and removed. All others keep running. If a
     replica does not become ready, it gets its old settings back, the rollout stops, and the exit code is not 0.
     """
-    from dspark.app.launcher import cluster_file
+    from dspark.app.launcher import cluster_file, kubernetes
 
     if file.exists() and not file.is_file():
         raise UserError(f"{file}: the launcher reads the cluster file itself, and again later: give a regular file")
+    if in_kubernetes := kubernetes.control_for_file(file):
+        cluster, _ = cluster_file.check(context, file)
+        in_kubernetes.apply(cluster, dry_run)
+        return
     given_name = cluster_file.read_name(file)
     name = given_name or cluster_file.default_name(file)
     control = _find_cluster(name)
@@ -157,6 +161,8 @@ def _control(which: str | None) -> Control:
     systems.need_posix("the launcher, which knows clusters by name,")
     from dspark.app.launcher import control, kubernetes
 
+    if which and (in_kubernetes := kubernetes.control_for_file(Path(which))):
+        return in_kubernetes
     folder = control.find(which)
     return (kubernetes.KubernetesControl if folder.record()["backend"] == "kubernetes" else control.Control)(folder)
 

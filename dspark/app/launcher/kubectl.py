@@ -10,6 +10,8 @@ from dspark.app.launcher import tools
 from dspark.app.launcher.cluster import Kubernetes
 from dspark.app.launcher.manifests import INSTANCE, MANAGED_BY, Object, name_of
 
+REQUEST_TIMEOUT_S = 60
+
 
 @dataclass(frozen=True, slots=True)
 class Kubectl:
@@ -26,35 +28,50 @@ class Kubectl:
     def option(self, flag: str) -> str:
         return self.words[self.words.index(flag) + 1]
 
-    def run(self, *words: str, stdin: str = "", show: bool = False) -> str:
-        return tools.run(*self.words, *words, stdin=stdin, show=show)
+    def run(self, *words: str, stdin: str = "") -> str:
+        return tools.run(*self.words, *words, f"--request-timeout={REQUEST_TIMEOUT_S}s", stdin=stdin)
 
-    def is_allowed(self, verb: str, group: str, resource: str) -> bool:
-        """Return whether the user has a permission. `auth can-i` gives a refusal and a failure the same exit code."""
-        attributes = {"namespace": self.option("--namespace"), "verb": verb, "group": group, "resource": resource}
-        review = {
-            "apiVersion": "authorization.k8s.io/v1",
-            "kind": "SelfSubjectAccessReview",
-            "spec": {"resourceAttributes": attributes},
-        }
-        answer = self.run("create", "--filename=-", "--validate=false", "--output=json", stdin=json.dumps(review))
-        return bool(json.loads(answer)["status"]["allowed"])
+    def stream(self, *words: str) -> None:
+        """Run a command that may take long, with its output on the terminal."""
+        tools.run(*self.words, *words, show=True)
+
+    def is_allowed(self, verbs: Collection[str], group: str, resource: str) -> bool:
+        """Return whether the user has all these permissions.
+
+        `kubectl auth can-i` would give a refusal and a failure the same exit code.
+        """
+        target = {"namespace": self.option("--namespace"), "group": group, "resource": resource}
+        review = {"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview"}
+        reviews = [review | {"spec": {"resourceAttributes": target | {"verb": verb}}} for verb in verbs]
+        return all(answer["status"]["allowed"] for answer in self.create(reviews))
+
+    def create(self, manifests: Collection[Object], *options: str) -> list[Object]:
+        """Create objects that must not exist yet, and return them."""
+        text = "\n".join(map(json.dumps, manifests))
+        output = self.run("create", "--filename=-", "--validate=false", "--output=json", *options, stdin=text)
+        created = []
+        while output := output.lstrip():  # unlike `apply`, it prints one document after the other
+            document, end = json.JSONDecoder().raw_decode(output)
+            created.append(document)
+            output = output[end:]
+        return created
 
     def get(self, *words: str) -> dict[str, Object]:
         """Return those of the objects that exist, by name."""
         return _by_name(self.run("get", *words, "--ignore-not-found", "--output=json"))
-
-    def pods(self, cluster_name: str) -> list[Object]:
-        return list(self.get("pods", selector(cluster_name)).values())
 
     def apply(self, manifests: Collection[Object], *options: str) -> dict[str, Object]:
         """Apply manifests, and return the resulting objects by name."""
         text = "\n".join(map(json.dumps, manifests))
         return _by_name(self.run("apply", "--filename=-", "--output=json", *options, stdin=text))
 
-    def patch(self, name: str, fields: Object) -> None:
-        """Replace some fields of an object in one step. The keys of `fields` are JSON pointers."""
-        operations = [{"op": "add", "path": pointer, "value": value} for pointer, value in fields.items()]
+    def patch(self, name: str, fields: Object, expected: Object) -> None:
+        """Replace some fields of an object in one step, or fail if others lack their `expected` values.
+
+        The keys of both are JSON pointers.
+        """
+        operations = [{"op": "test", "path": pointer, "value": value} for pointer, value in expected.items()]
+        operations += [{"op": "add", "path": pointer, "value": value} for pointer, value in fields.items()]
         self.run("patch", name, "--type=json", "--patch", json.dumps(operations))
 
 

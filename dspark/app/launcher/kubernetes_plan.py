@@ -5,15 +5,20 @@ The comparison uses a server-side dry run. So defaults do not count as differenc
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+import re
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from dspark.app.launcher import manifests, workloads
 from dspark.app.launcher.cluster import ROUTER, WORKER, Cluster
 from dspark.app.launcher.kubectl import Kubectl
+from dspark.app.launcher.kubernetes_objects import ClusterObjects, foreign_error, is_owned
 from dspark.app.launcher.manifests import Object, name_of, service_of
 from dspark.app.launcher.workloads import Workload
 from dspark.errors import UserError
+
+_LEADER_WORKER_SET_NAME = "leaderworkerset.sigs.k8s.io/name"
+"""The label on whatever the controller of a LeaderWorkerSet makes for it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,22 +56,29 @@ class Plan:
     obstacles: list[str]
     steps_by_service: list[list[Step]] = field(default_factory=list)
 
+    @property
+    def names(self) -> list[str]:
+        return list(map(name_of, self.manifests))
+
     def describe(self) -> list[str]:
         """Return a line for each change."""
         lines = [line for steps in self.steps_by_service for step in steps for line in step.descriptions]
         return [*lines, *(f"remove {name}" for name in self.removed)]
 
 
-def make(kubectl: Kubectl, cluster: Cluster, launched: Collection[str]) -> Plan:
-    """Return the plan from the `launched` objects to `cluster`, and print any warnings.
+def make(objects: ClusterObjects, cluster: Cluster, live: dict[str, Object]) -> Plan:
+    """Return the plan from the cluster's `live` objects to `cluster`, and print any warnings.
 
-    Raises UserError unless the API server accepts every object, and what they mount exists.
+    Raises UserError unless every name is free or the cluster's own, the API server accepts every object, and what they
+    mount exists.
     """
+    kubectl = objects.kubectl
     wanted = _wanted_manifests(kubectl, cluster)
-    if cluster.router:
-        _refuse_foreign_router(kubectl, wanted)
-    _check(kubectl, cluster, wanted)
-    live = kubectl.get(*dict.fromkeys([*wanted, *launched]))
+    namesakes = _fetch_namesakes(kubectl, cluster, wanted)
+    live = live | {name: one for name, one in namesakes.items() if is_owned(one, cluster.name)}
+    _refuse_conflicts(cluster, namesakes, live)
+    # What a LeaderWorkerSet has made will go with it. A dry run would take its successor for an invalid update.
+    _check(kubectl, cluster, {name: one for name, one in wanted.items() if name in live or name not in namesakes})
     autoscaled = _find_autoscaled(kubectl) if live else set()
     for running in workloads.among(live[name] for name in wanted if name in live):
         workload = Workload(wanted[running.name]).with_stamp(running.stamp)
@@ -74,13 +86,13 @@ def make(kubectl: Kubectl, cluster: Cluster, launched: Collection[str]) -> Plan:
             print(f"{running.name} has an autoscaler, so the file's `replicas` does not apply", flush=True)
             workload = workload.with_spec(replicas=running.spec["replicas"])
         wanted[running.name] = workload.body
-    removed = [name for name, existing in live.items() if name not in wanted and not _is_foreign(existing)]
+    removed = [name for name in live if name not in wanted]
     plan = Plan(list(wanted.values()), removed, list(dict.fromkeys(_obstacles(wanted, live))))
-    if not launched or plan.obstacles:
+    if not live or plan.obstacles:
         return plan
 
     results = kubectl.apply(plan.manifests, "--dry-run=server")
-    pods = kubectl.pods(cluster.name)
+    pods = objects.pods()
     steps = [_step(one, live.get(name), results[name], pods, name in autoscaled) for name, one in wanted.items()]
     for service in cluster.services:
         if ordered := _order_steps([step for step in steps if service_of(step.manifest) == service], pods):
@@ -98,10 +110,11 @@ def make(kubectl: Kubectl, cluster: Cluster, launched: Collection[str]) -> Plan:
 def _wanted_manifests(kubectl: Kubectl, cluster: Cluster) -> dict[str, Object]:
     """Return the manifests by name, without the disruption budgets that the user has already or may not create."""
     wanted = {name_of(one): one for one in manifests.objects(cluster)}
-    if not all(kubectl.is_allowed(verb, "policy", "poddisruptionbudgets") for verb in ("create", "list")):
+    if not kubectl.is_allowed(("create", "list"), "policy", "poddisruptionbudgets"):
         print("you may not list and create PodDisruptionBudgets, so dspark makes none", flush=True)
         return {name: one for name, one in wanted.items() if one["kind"] != "PodDisruptionBudget"}
-    for budget in filter(_is_foreign, kubectl.get("poddisruptionbudgets").values()):
+    budgets = kubectl.get("poddisruptionbudgets").values()
+    for budget in (one for one in budgets if not is_owned(one, cluster.name)):
         for workload in workloads.among(wanted.values()):
             service = service_of(workload.body)
             name = f"PodDisruptionBudget/{cluster.name}-{service}"
@@ -120,20 +133,40 @@ def _covers(budget: Object, workload: Workload) -> bool:
     return bool(selector.get("matchLabels", {}).items() <= workload.leader_template["metadata"]["labels"].items())
 
 
-def _is_foreign(existing: Object) -> bool:
-    """Return whether somebody else has made an object. Their copy of dspark's labels cannot be told apart."""
-    return bool(existing["metadata"].get("labels", {}).get(manifests.MANAGED_BY) != "dspark")
+def _fetch_namesakes(kubectl: Kubectl, cluster: Cluster, wanted: dict[str, Object]) -> dict[str, Object]:
+    """Return the existing objects that applying `wanted` would change, whoever has made them."""
+    names = list(wanted)
+    for workload in workloads.among(wanted.values()):
+        if workload.kind == "LeaderWorkerSet":  # its controller would take these over
+            name = workload.body["metadata"]["name"]
+            names += [f"Service/{name}", f"StatefulSet/{name}"]
+            names += [f"StatefulSet/{name}-{index}" for index in range(workload.replica_count)]
+    try:
+        return kubectl.get(*dict.fromkeys(names))
+    except UserError as error:
+        if 'resource type "leaderworkerset' not in str(error).lower():
+            raise
+        remedy = "install its controller, or use `kubernetes: {kind: StatefulSet}`"
+        raise UserError(f"{cluster.file}: this Kubernetes cluster does not know LeaderWorkerSet: {remedy}") from None
+
+
+def _refuse_conflicts(cluster: Cluster, namesakes: dict[str, Object], live: dict[str, Object]) -> None:
+    """Refuse to take over somebody else's object, and to update one that is about to vanish."""
+    for name in sorted(namesakes.keys() - live.keys()):
+        maker = namesakes[name]["metadata"].get("labels", {}).get(_LEADER_WORKER_SET_NAME)
+        if f"LeaderWorkerSet/{maker}" not in live:
+            raise foreign_error(name, cluster.name)
+    for name in sorted(namesakes.keys() & live.keys()):
+        if workloads.is_terminating(live[name]):
+            raise UserError(f"{name} is being deleted: try again when its pods have drained")
 
 
 def _check(kubectl: Kubectl, cluster: Cluster, wanted: dict[str, Object]) -> None:
     settings = cluster.kubernetes
     for line in manifests.advice(cluster):
         print(line, flush=True)
-    try:
-        kubectl.apply(wanted.values(), "--dry-run=server")
-    except UserError as error:
-        hint = "\nor use `kubernetes: {kind: StatefulSet}`" if "no matches for kind" in str(error) else ""
-        raise UserError(f"{error}{hint}") from None
+    kubectl.apply(wanted.values(), "--dry-run=server")
+    _check_pod_security(kubectl, workloads.among(wanted.values()))
     volumes = [one for each in workloads.among(wanted.values()) for one in each.leader_template["spec"]["volumes"]]
     if any(volume["name"] == "secret" for volume in volumes):
         kubectl.run("get", "secret", settings.secret or cluster.name, "--output=name")
@@ -141,17 +174,25 @@ def _check(kubectl: Kubectl, cluster: Cluster, wanted: dict[str, Object]) -> Non
         kubectl.run("get", "persistentvolumeclaim", settings.models_claim, "--output=name")
 
 
-def _refuse_foreign_router(kubectl: Kubectl, wanted: dict[str, Object]) -> None:
-    """Refuse to overwrite, and later delete, a router that the user has made."""
-    names = [name for name, one in wanted.items() if service_of(one) == ROUTER]
-    for name, existing in kubectl.get(*names).items():
-        if _is_foreign(existing):
-            raise UserError(f"{name} exists, and dspark has not made it: delete it, or remove `router` from the file")
+def _check_pod_security(kubectl: Kubectl, wanted: list[Workload]) -> None:
+    """Refuse pods that the namespace's Pod Security level forbids. The API server would accept their workloads."""
+    specs = {service_of(workload.body): workload.leader_template["spec"] for workload in wanted}
+    pods = [
+        {"apiVersion": "v1", "kind": "Pod", "metadata": {"generateName": f"{service}-"}, "spec": spec}
+        for service, spec in specs.items()
+    ]
+    try:
+        kubectl.create(pods, "--dry-run=server")
+    except UserError as error:
+        # Other refusals prove nothing: the account need not create pods, and the old pods may fill a quota.
+        if violation := re.search(r'pods "(\S+)-\w+" is forbidden: (violates PodSecurity.*)', str(error)):
+            remedy = "set those fields in its `pod: {securityContext: ...}`, or use another namespace"
+            raise UserError(f"{violation[1]}: its pod {violation[2]}: {remedy}") from None
 
 
 def _find_autoscaled(kubectl: Kubectl) -> set[str]:
     """Return the names of the workloads that a HorizontalPodAutoscaler scales. KEDA works through those too."""
-    if not kubectl.is_allowed("list", "autoscaling", "horizontalpodautoscalers"):
+    if not kubectl.is_allowed(["list"], "autoscaling", "horizontalpodautoscalers"):
         print("you may not list HorizontalPodAutoscalers, so the file's `replicas` overrides them", flush=True)
         return set()
     targets = [one["spec"]["scaleTargetRef"] for one in kubectl.get("horizontalpodautoscalers").values()]

@@ -7,20 +7,24 @@ controllers of LeaderWorkerSets and Deployments keep the right order themselves,
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections import defaultdict
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from time import monotonic, sleep
 
-from dspark.app.launcher import state, workloads
-from dspark.app.launcher.kubectl import Kubectl
+from dspark.app.launcher import workloads
+from dspark.app.launcher.kubernetes_events import find_refusals
+from dspark.app.launcher.kubernetes_objects import ClusterObjects
 from dspark.app.launcher.kubernetes_plan import Plan, Step
-from dspark.app.launcher.manifests import ROLLING_UPDATE, Object, name_of
+from dspark.app.launcher.manifests import ROLLING_UPDATE, Object
 from dspark.app.launcher.workloads import PodReplica, Workload
 from dspark.errors import UserError
 
 POLL_S = 2.0
 MAX_RESTARTS = 3
 """A new pod has failed when it has restarted this often. Ranks may need a second attempt to meet."""
+REFUSAL_S = 30
+"""How long Kubernetes may refuse to create a pod before a command gives up. A webhook may be restarting."""
 _FAILED_STATES = ("ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull", "CreateContainerConfigError")
 _ON_DELETE = {"type": "OnDelete", "rollingUpdate": None}
 
@@ -30,17 +34,15 @@ class NotReadyError(UserError):
 
 
 class Rollout:
-    """Changes the objects of a cluster. Its record lists each object before that exists, so `stop` misses none."""
+    """Changes the objects of a cluster, whose lock the caller holds."""
 
-    def __init__(self, kubectl: Kubectl, folder: state.Folder) -> None:
-        self._kubectl = kubectl
-        self._folder = folder
+    def __init__(self, objects: ClusterObjects) -> None:
+        self._objects = objects
 
     def apply(self, plan: Plan) -> None:
-        """Carry out a plan. Raises UserError."""
+        """Carry out the steps of a plan, which leaves only its removals. Raises UserError."""
         for steps in plan.steps_by_service:
             self._apply_service(steps)
-        self._remove(plan.removed)
 
     def restart(self, name: str) -> None:
         """Replace every replica of a workload. Raises UserError."""
@@ -56,9 +58,8 @@ class Rollout:
         # The steps of Services and the like, for as long as no new pod depends on them.
         revocable: list[Step] = []
         for step in steps:
-            self._folder.update(objects=list(dict.fromkeys([*self._folder.record()["objects"], step.name])))
             if not step.is_workload:
-                self._kubectl.apply([step.manifest])
+                self._objects.apply([step.manifest])
                 revocable.append(step)
                 continue
             try:
@@ -75,7 +76,7 @@ class Rollout:
     def _apply_workload(self, step: Step) -> None:
         wanted = Workload(step.manifest)
         if step.before is None:
-            self._kubectl.apply([wanted.body])
+            self._objects.apply([wanted.body])
             self._converge(step.name)
             return
         current_count = self._fetch(step.name).replica_count
@@ -85,10 +86,10 @@ class Rollout:
             interim = interim.with_spec(replicas=current_count)
         if wanted.kind == "StatefulSet":
             interim = interim.with_spec(updateStrategy=_ON_DELETE)
-        self._kubectl.apply([interim.body])
+        self._objects.apply([interim.body])
         if shrinks:  # the surplus replicas serve while the others are replaced
             self._converge(step.name, kept_count=wanted.replica_count)
-            self._kubectl.patch(step.name, {"/spec/replicas": wanted.replica_count})
+            self._objects.patch(step.name, {"/spec/replicas": wanted.replica_count})
         self._converge(step.name)
         self._restore_strategy(wanted)
 
@@ -97,7 +98,7 @@ class Rollout:
         print(f"rolling back {before.name}", flush=True)
         self._set_template(before, restores_count)
         if before.kind == "LeaderWorkerSet":  # its controller would wait for the failed replica
-            for replica in before.replicas(self._kubectl.pods(self._folder.name)):
+            for replica in before.replicas(self._objects.pods()):
                 if not replica.is_ready:
                     self._delete_outdated_pods(replica)
         try:
@@ -115,30 +116,21 @@ class Rollout:
             fields["/spec/replicas"] = workload.spec["replicas"]
         if workload.kind == "StatefulSet":
             fields["/spec/updateStrategy"] = _ON_DELETE
-        self._kubectl.patch(workload.name, fields)
+        self._objects.patch(workload.name, fields)
 
     def _restore_strategy(self, workload: Workload) -> None:
         if workload.kind == "StatefulSet":
-            self._kubectl.patch(workload.name, {"/spec/updateStrategy": ROLLING_UPDATE})
+            self._objects.patch(workload.name, {"/spec/updateStrategy": ROLLING_UPDATE})
 
     def _undo(self, step: Step) -> None:
         if step.before is None:
-            self._remove([step.name])
+            self._objects.delete([step.name])
         else:
             fields = {f"/{key}": step.before[key] for key in ("spec", "data") if key in step.before}
-            self._kubectl.patch(step.name, fields | _restorable_annotations(step.before))
-
-    def _remove(self, names: Collection[str]) -> None:
-        """Delete objects, and wait until their pods have drained."""
-        if names:
-            self._kubectl.run("delete", "--ignore-not-found", "--cascade=foreground", *names, show=True)
-            self._folder.update(objects=[name for name in self._folder.record()["objects"] if name not in names])
+            self._objects.patch(step.name, fields | _restorable_annotations(step.before))
 
     def _fetch(self, name: str) -> Workload:
-        found = self._kubectl.get(name)
-        if name not in found:
-            raise UserError(f"{name} has been deleted: `dspark apply` creates it again")
-        return Workload(found[name])
+        return Workload(self._objects.fetch(name))
 
     def _converge(self, name: str, kept_count: int | None = None) -> None:
         """Replace a workload's outdated replicas, and wait until all are ready. Raises NotReadyError.
@@ -148,12 +140,14 @@ class Rollout:
         progress = Progress()
         while True:
             workload = self._fetch(name)  # each time, because an autoscaler may change its count
-            all_replicas = workload.replicas(self._kubectl.pods(self._folder.name))
+            pods = self._objects.pods()
+            all_replicas = workload.replicas(pods)
             count = workload.replica_count if kept_count is None else kept_count
             kept = [replica for replica in all_replicas if replica.index < count]
             awaited = all_replicas if kept_count is None else kept
             if len(awaited) == count and all(one.is_ready and not one.outdated_pods for one in awaited):
                 return
+            progress.check_refusals(find_refusals(self._objects.kubectl, [workload], pods), pods)
             if workload.kind != "StatefulSet":
                 progress.check(workload, all_replicas)
             else:
@@ -165,9 +159,9 @@ class Rollout:
             sleep(POLL_S)
 
     def _delete_outdated_pods(self, replica: PodReplica) -> None:
-        if names := [name_of(pod) for pod in replica.outdated_pods if not workloads.is_terminating(pod)]:
+        if pods := [pod for pod in replica.outdated_pods if not workloads.is_terminating(pod)]:
             print(f"draining and replacing {replica.name}", flush=True)
-            self._kubectl.run("delete", "--ignore-not-found", "--wait=false", *names)
+            self._objects.delete_pods(pods)
 
 
 def next_to_replace(replicas: list[PodReplica], count: int) -> list[PodReplica]:
@@ -186,6 +180,18 @@ class Progress:
         self._advanced_at = monotonic()
         self._grace_s = 0
         self._excused_restarts: dict[str, int] = {}
+        self._uids_by_pod_name: defaultdict[str, set[str]] = defaultdict(set)
+        self._failures: dict[str, str] = {}  # by replica, because the output vanishes with the pod
+        self._refused_since: float | None = None
+
+    def check_refusals(self, refusals: Sequence[str], pods: list[Object]) -> None:
+        """Raise NotReadyError if Kubernetes keeps refusing to create a pod."""
+        if not refusals or any(map(workloads.is_terminating, pods)):  # a draining pod still counts against a quota
+            self._refused_since = None
+        elif self._refused_since is None:
+            self._refused_since = monotonic()
+        elif monotonic() - self._refused_since > REFUSAL_S:
+            raise NotReadyError(refusals[0])
 
     def check(self, workload: Workload, replicas: list[PodReplica]) -> None:
         """Raise NotReadyError if a new pod has failed, or if no further replica has become ready in time."""
@@ -194,6 +200,7 @@ class Progress:
                 continue
             if not replica.is_ready:
                 self._check_new_pods(replica)
+                self._check_recreations(replica)
             elif replica.name not in self._finished:
                 self._finished.add(replica.name)
                 self._advanced_at = monotonic()
@@ -203,6 +210,10 @@ class Progress:
         if monotonic() - self._advanced_at > timeout_s:
             unready = (_describe(pod) for pod in pods if not workloads.is_ready(pod))
             reason = next(unready, f"see `kubectl describe {workload.name}`")
+            failures = [
+                f"{name} last failed with: {text}" for name, text in self._failures.items() if text not in reason
+            ]
+            reason = "\n".join([reason, *failures])
             raise NotReadyError(f"no further replica became ready within {timeout_s} s: {reason}")
 
     def _check_new_pods(self, replica: PodReplica) -> None:
@@ -212,6 +223,23 @@ class Progress:
             pod_state, _ = workloads.pod_state(pod)
             if pod_state in _FAILED_STATES or restarts - excused >= MAX_RESTARTS:
                 raise NotReadyError(f"a pod does not start: {_describe(pod)}")
+
+    def _check_recreations(self, replica: PodReplica) -> None:
+        """Count new pods as restarts. A LeaderWorkerSet replaces all pods of a replica at the first restart of one."""
+        stamped = list(filter(workloads.has_stamp, replica.pods))
+        if not stamped:  # the remaining ranks may be those of the old replica
+            return
+        restarted = [pod for pod in replica.pods if workloads.restart_count(pod)]
+        failure = workloads.last_failure(restarted or replica.pods)
+        # Ranks that were only stopped along with the one that crashed must not hide the cause.
+        if failure and (restarted or replica.name not in self._failures):
+            self._failures[replica.name] = failure
+        for pod in stamped:
+            uids = self._uids_by_pod_name[pod["metadata"]["name"]]
+            uids.add(pod["metadata"]["uid"])
+            if len(uids) > MAX_RESTARTS:
+                cause = self._failures.get(replica.name, "its pods left no message: see `kubectl get events`")
+                raise NotReadyError(f"{replica.name} does not start, and was recreated {MAX_RESTARTS} times: {cause}")
 
 
 def _describe(pod: Object) -> str:

@@ -11,11 +11,10 @@ from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from dspark.app.launcher.manifests import WORKER_INDEX, Object, name_of, service_of
+from dspark.app.launcher.manifests import GROUP_INDEX, WORKER_INDEX, Object, name_of, service_of
 
 KINDS = ("StatefulSet", "LeaderWorkerSet", "Deployment")
 STAMP = "kubectl.kubernetes.io/restartedAt"
-GROUP_INDEX = "leaderworkerset.sigs.k8s.io/group-index"
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +86,11 @@ class Workload:
         probe = self.container["startupProbe"]
         return int(probe["periodSeconds"] * probe["failureThreshold"])
 
+    @property
+    def grace_s(self) -> int:
+        """The time that its pods get to drain."""
+        return int(self.leader_template["spec"]["terminationGracePeriodSeconds"])
+
     def with_spec(self, **fields: object) -> Workload:
         return Workload(self.body | {"spec": self.spec | fields})
 
@@ -103,9 +107,7 @@ class Workload:
             grouped[self._locate(pod)].append(pod)
         replicas = []
         for (index, name), pods in sorted(grouped.items()):
-            # A LeaderWorkerSet replaces the other ranks together with their leader, so only that has a stamp.
-            stamped = [pod for pod in pods if pod["metadata"]["labels"].get(WORKER_INDEX, "0") == "0"]
-            outdated = [pod for pod in stamped if _stamp_of(pod) != self.stamp]
+            outdated = [pod for pod in pods if has_stamp(pod) and _stamp_of(pod) != self.stamp]
             are_ready = len(pods) == self.pods_per_replica and all(map(is_ready, pods))
             replicas.append(PodReplica(name, index, pods, outdated, are_ready))
         return replicas
@@ -113,12 +115,16 @@ class Workload:
     def is_ready(self, cluster_pods: Iterable[Object]) -> bool:
         return sum(replica.is_ready for replica in self.replicas(cluster_pods)) >= self.replica_count
 
+    def lacks_pods(self, cluster_pods: Iterable[Object]) -> bool:
+        """Return whether any of its pods does not even exist."""
+        return sum(map(self._owns, cluster_pods)) < self.replica_count * self.pods_per_replica
+
     def _owns(self, pod: Object) -> bool:
         labels = pod["metadata"]["labels"]
-        if pod["status"].get("phase") in ("Failed", "Succeeded"):  # a Deployment keeps its evicted pods
-            return False
         if self.kind == "LeaderWorkerSet":
             return GROUP_INDEX in labels and service_of(pod) == service_of(self.body)
+        if pod["status"].get("phase") in ("Failed", "Succeeded"):  # a Deployment keeps its evicted pods
+            return False
         return bool(self.spec["selector"]["matchLabels"].items() <= labels.items())
 
     def _locate(self, pod: Object) -> tuple[int, str]:
@@ -138,6 +144,11 @@ def among(objects: Iterable[Object]) -> list[Workload]:
     return [Workload(one) for one in objects if one["kind"] in KINDS]
 
 
+def has_stamp(pod: Object) -> bool:
+    """Return whether rollouts stamp a pod. A LeaderWorkerSet replaces its other ranks together with their leader."""
+    return bool(pod["metadata"]["labels"].get(WORKER_INDEX, "0") == "0")
+
+
 def is_terminating(pod: Object) -> bool:
     return "deletionTimestamp" in pod["metadata"]
 
@@ -154,16 +165,30 @@ def restart_count(pod: Object) -> int:
 def pod_state(pod: Object) -> tuple[str, str]:
     """Return a pod's state, and Kubernetes' explanation if there is one."""
     if is_terminating(pod):
-        return "draining", ""
+        return "draining", last_failure([pod])  # a LeaderWorkerSet deletes a pod as soon as it has crashed
     if is_ready(pod):
         return "running", ""
+    failure = last_failure([pod])
     for container in _container_statuses(pod):
-        waiting = container.get("state", {}).get("waiting", {})
-        last_output = container.get("lastState", {}).get("terminated", {}).get("message", "")
-        if waiting or last_output:
-            return waiting.get("reason", "not ready"), f"{waiting.get('message', '')}\n{last_output}".strip()
+        if waiting := container.get("state", {}).get("waiting"):
+            return waiting.get("reason", "not ready"), f"{waiting.get('message', '')}\n{failure}".strip()
+    if failure:
+        return "not ready", failure
     scheduling = _condition(pod, "PodScheduled")
     return scheduling.get("reason", "not ready"), scheduling.get("message", "")
+
+
+def last_failure(pods: Iterable[Object]) -> str:
+    """Return the last output of the container that has failed first, or "" if none has. The others only followed it."""
+    containers = [container for pod in pods for container in _container_statuses(pod)]
+    # A container that has restarted comes first, because one that has only ended may have been stopped by a deletion.
+    for key in ("lastState", "state"):
+        ends = [container.get(key, {}).get("terminated") for container in containers]
+        if failures := [end for end in ends if end and end.get("exitCode") != 0]:
+            first = min(failures, key=lambda end: end.get("finishedAt") or "")
+            summary = f"{first.get('reason', 'Error')}, exit code {first.get('exitCode')}"
+            return str(first.get("message") or summary).strip()
+    return ""
 
 
 def _container_statuses(pod: Object) -> list[Object]:

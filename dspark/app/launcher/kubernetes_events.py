@@ -1,0 +1,60 @@
+"""Finds out why Kubernetes refuses to create a workload's pods. No pod exists then that could say so."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+from dspark.app.launcher.kubectl import Kubectl
+from dspark.app.launcher.manifests import Object
+from dspark.app.launcher.workloads import Workload
+from dspark.errors import UserError
+
+FAILED_CREATE = "FailedCreate"
+
+
+def find_refusals(kubectl: Kubectl, running: Iterable[Workload], pods: list[Object]) -> list[str]:
+    """Return a line for each workload whose controller reports that it cannot create a pod that it lacks."""
+    events: list[Object] | None = None
+    refusals = []
+    for workload in running:
+        if workload.kind == "Deployment":  # it repeats the events of its ReplicaSets in a condition
+            conditions = workload.body.get("status", {}).get("conditions", ())
+            reports = [one for one in conditions if one.get("reason") == FAILED_CREATE]
+        elif workload.lacks_pods(pods):  # events outlast their cause by an hour
+            if events is None:
+                events = _fetch_events(kubectl)
+            reports = [event for event in events if _concerns(event, workload)]
+        else:
+            continue
+        if reports:
+            message = " ".join(reports[-1].get("message", "").split())
+            refusals.append(f"{workload.name} cannot create a pod: {message}")
+    return refusals
+
+
+def _fetch_events(kubectl: Kubectl) -> list[Object]:
+    """Return the namespace's FailedCreate events, the latest last. An account that may not list them gets none."""
+    try:
+        events = kubectl.get("events", f"--field-selector=reason={FAILED_CREATE}")
+    except UserError as error:
+        if "cannot list resource" not in str(error):
+            raise
+        return []
+    return sorted(events.values(), key=_time_of)
+
+
+def _concerns(event: Object, workload: Workload) -> bool:
+    metadata = workload.body["metadata"]
+    subject = event["involvedObject"]
+    if subject.get("uid") == metadata["uid"]:
+        return True
+    if workload.kind != "LeaderWorkerSet" or subject.get("kind") != "StatefulSet":
+        return False
+    # Its pods are created by one StatefulSet for the leaders, and by one for the other ranks of each replica.
+    has_its_name = re.fullmatch(re.escape(metadata["name"]) + r"(-\d+)?", subject["name"]) is not None
+    return has_its_name and _time_of(event) >= metadata["creationTimestamp"]
+
+
+def _time_of(event: Object) -> str:
+    return str(event.get("lastTimestamp") or event["metadata"]["creationTimestamp"])

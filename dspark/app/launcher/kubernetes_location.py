@@ -1,0 +1,51 @@
+"""Reads from a cluster file only where its cluster runs, so that `status` and `stop` also work while it is invalid."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from dspark.app.launcher import cluster_file
+from dspark.app.launcher.cluster import BACKENDS, Kubernetes
+from dspark.app.launcher.file_section import Section
+from dspark.app.launcher.kubectl import Kubectl
+from dspark.app.options import config_file
+from dspark.errors import UserError
+
+MAX_FILE_BYTES = 1 << 20
+"""`dspark stop` also takes the path of a model, which must not be parsed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Location:
+    """A cluster's name, and the settings that hold its context and namespace."""
+
+    name: str
+    settings: Kubernetes
+
+    def is_reached_by(self, kubectl: Kubectl) -> bool:
+        is_in_context = self.settings.context in ("", kubectl.option("--context"))
+        return is_in_context and self.settings.namespace == kubectl.option("--namespace")
+
+
+def read(file: Path) -> Location | None:
+    """Return the location that a file gives, or None unless it is a cluster file with `backend: kubernetes`.
+
+    Raises UserError if its `name` or its `kubernetes` section is wrong. A misspelt `namespace` must not mean `default`.
+    """
+    if not os.path.isfile(file) or file.stat().st_size > MAX_FILE_BYTES:
+        return None
+    try:
+        top = Section(config_file.read(file, "cluster file"))
+        if top.choice("backend", BACKENDS) != "kubernetes":
+            return None
+    except UserError:
+        return None
+    name = cluster_file.read_name(file) or cluster_file.default_name(file)
+    return Location(name, top.section("kubernetes").fill(Kubernetes()))
+
+
+def has_name(file: Path) -> bool:
+    """Return whether a file names its cluster. A pipe cannot be read a second time, and so is trusted."""
+    return not file.is_file() or cluster_file.read_name(file) is not None

@@ -1,0 +1,172 @@
+"""Finds the objects of one cluster in Kubernetes, and changes no others.
+
+The objects themselves say what belongs to a cluster, through the labels and names that every release has given them.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
+
+from dspark.app.launcher import workloads
+from dspark.app.launcher.cluster import ROUTER
+from dspark.app.launcher.kubectl import Kubectl, selector
+from dspark.app.launcher.kubernetes_lease import Lease
+from dspark.app.launcher.manifests import INSTANCE, MANAGED_BY, Object, name_of, service_of
+from dspark.errors import UserError
+
+OWNED_KINDS = ("StatefulSet", "LeaderWorkerSet", "Deployment", "Service", "ConfigMap", "PodDisruptionBudget")
+"""Every kind that `manifests` makes. An object of any other kind would be neither found nor deleted."""
+_ESSENTIAL_KINDS = ("StatefulSet", "Service", "ConfigMap")
+"""An account that may not list these cannot tell whether a cluster runs. The other kinds are optional."""
+_NAME_SUFFIXES = {"StatefulSet": r"(-\d+)?", "Service": "(-api|-ready)?"}
+"""What may follow CLUSTER-GROUP in an object's name. The router's objects are all named CLUSTER-router."""
+OBJECTS_NOTE = "dspark/objects"
+FILE_NOTE = "dspark/file"
+"""Annotations of a cluster's Services: the names of all its objects, and the path of the file that was applied last."""
+DELETION_MARGIN_S = 120
+"""How much longer than its pods' grace period the deletion of an object may take."""
+_UNLISTABLE = re.compile(r'(?:have a resource type|cannot list resource) "(\w+)"')
+
+
+def is_owned(existing: Object, cluster_name: str) -> bool:
+    """Return whether dspark has made an object for this cluster.
+
+    Labels alone do not show that, since `kubectl expose` copies them, and so does the controller of LeaderWorkerSets.
+    """
+    metadata = existing["metadata"]
+    labels = metadata.get("labels", {})
+    if labels.get(MANAGED_BY) != "dspark" or labels.get(INSTANCE) != cluster_name:
+        return False
+    if existing["kind"] not in OWNED_KINDS or _has_controller(existing):
+        return False
+    service = service_of(existing)
+    suffix = "" if service == ROUTER else _NAME_SUFFIXES.get(existing["kind"], "")
+    return re.fullmatch(re.escape(f"{cluster_name}-{service}") + suffix, metadata["name"]) is not None
+
+
+def _has_controller(existing: Object) -> bool:
+    return any(owner.get("controller") for owner in existing["metadata"].get("ownerReferences", ()))
+
+
+def foreign_error(name: str, cluster_name: str) -> UserError:
+    remedy = "give the cluster or that group another name, or delete the object yourself"
+    return UserError(f"{name} exists, and dspark has not made it for {cluster_name}: {remedy}")
+
+
+def read_note(live: Mapping[str, Object], key: str) -> str | None:
+    """Return OBJECTS_NOTE or FILE_NOTE. A cluster that an earlier release has launched has neither."""
+    notes = (one["metadata"].get("annotations", {}).get(key) for one in live.values())
+    return next(filter(None, notes), None)
+
+
+class ClusterObjects:
+    """The objects of one cluster.
+
+    A rollout takes long, so each change first confirms the lock, and that the object is still the cluster's own.
+    """
+
+    def __init__(self, kubectl: Kubectl, cluster_name: str) -> None:
+        self.kubectl = kubectl
+        self.cluster_name = cluster_name
+        self._listable_kinds = list(OWNED_KINDS)
+        self._lease: Lease | None = None
+
+    @contextmanager
+    def locked(self, command: str) -> Iterator[None]:
+        """Keep other commands from changing the cluster during the block. Raises UserError."""
+        self._lease = Lease(self.kubectl, self.cluster_name, command)
+        with self._lease.held():
+            yield
+
+    def find(self) -> dict[str, Object]:
+        """Return the cluster's objects by name, except those of kinds that the account may not list."""
+        while True:
+            kinds = {f"{kind.lower()}s": kind for kind in self._listable_kinds}
+            try:
+                return self._owned_among(self.kubectl.get(",".join(kinds), selector(self.cluster_name)))
+            except UserError as error:
+                unlistable = {kinds[plural] for plural in _UNLISTABLE.findall(str(error)) if plural in kinds}
+                if not unlistable or unlistable.intersection(_ESSENTIAL_KINDS):
+                    raise
+                self._listable_kinds = [kind for kind in self._listable_kinds if kind not in unlistable]
+
+    def can_find(self, name: str) -> bool:
+        """Return whether the last `find` has looked for objects of this one's kind."""
+        return name.partition("/")[0] in self._listable_kinds
+
+    def fetch(self, name: str) -> Object:
+        """Return one object. Raises UserError if it is gone, or is no longer the cluster's."""
+        found = self.kubectl.get(name).get(name)
+        if found is None:
+            raise UserError(f"{name} has been deleted: `dspark apply` creates it again")
+        if not is_owned(found, self.cluster_name):
+            raise foreign_error(name, self.cluster_name)
+        return found
+
+    def pods(self) -> list[Object]:
+        return list(self.kubectl.get("pods", selector(self.cluster_name)).values())
+
+    def apply(self, manifests: Collection[Object]) -> None:
+        """Create or update objects. Raises UserError, and changes none, if one of them is somebody else's."""
+        self._confirm_lock()
+        for name, existing in self.kubectl.get(*map(name_of, manifests)).items():
+            if not is_owned(existing, self.cluster_name):
+                raise foreign_error(name, self.cluster_name)
+        self.kubectl.apply(manifests)
+
+    def patch(self, name: str, fields: Object) -> None:
+        """Replace some fields of an object, as `Kubectl.patch` does."""
+        self._confirm_lock()
+        self.kubectl.patch(name, fields, expected={"/metadata/uid": self.fetch(name)["metadata"]["uid"]})
+
+    def write_notes(self, names: Collection[str], file: str) -> None:
+        """Note which objects the cluster should have, so that any operator's `status` can tell if one is missing."""
+        self._confirm_lock()
+        if services := self._fetch_owned([name for name in names if name.startswith("Service/")]):
+            notes = [f"{OBJECTS_NOTE}={' '.join(names)}", f"{FILE_NOTE}={file}"]
+            self.kubectl.run("annotate", "--overwrite", *services, *notes)
+
+    def delete(self, names: Collection[str]) -> None:
+        """Delete those of the objects that are the cluster's own, and wait until their pods have drained."""
+        self._confirm_lock()
+        if not (owned := self._fetch_owned(names)):
+            return
+        grace_s = max((workload.grace_s for workload in workloads.among(owned.values())), default=0)
+        # Twice, because a LeaderWorkerSet's other ranks may be deleted only after their leader.
+        timeout_s = 2 * grace_s + DELETION_MARGIN_S
+        options = ["--ignore-not-found", "--cascade=foreground", f"--timeout={timeout_s}s"]
+        try:
+            self.kubectl.stream("delete", *options, *owned)
+        except UserError as error:
+            if "timed out" not in str(error):
+                raise
+            remedy = "`dspark status` shows the pods that remain, whose node may be down"
+            raise UserError(f"the deletion has not finished within {timeout_s} s: {remedy}") from None
+
+    def delete_pods(self, pods: Collection[Object]) -> None:
+        """Let pods drain, without waiting for them."""
+        self._confirm_lock()
+        self.kubectl.run("delete", "--ignore-not-found", "--wait=false", *map(name_of, pods))
+
+    def delete_orphaned_pods(self) -> None:
+        """Delete the pods of groups and pools that have outlived their workload, as after `--cascade=orphan`."""
+        orphans = [
+            pod
+            for pod in self.pods()
+            if not _has_controller(pod)
+            and re.fullmatch(rf"{self.cluster_name}-{re.escape(service_of(pod))}(-\d+)+", pod["metadata"]["name"])
+        ]
+        if orphans:
+            self.delete_pods(orphans)
+
+    def _confirm_lock(self) -> None:
+        assert self._lease is not None, "objects change only within `locked`"
+        self._lease.confirm()
+
+    def _fetch_owned(self, names: Collection[str]) -> dict[str, Object]:
+        return self._owned_among(self.kubectl.get(*names)) if names else {}
+
+    def _owned_among(self, found: Mapping[str, Object]) -> dict[str, Object]:
+        return {name: one for name, one in found.items() if is_owned(one, self.cluster_name)}
