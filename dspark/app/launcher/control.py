@@ -114,8 +114,6 @@ class Control:
     def abort_rollout(self) -> None:
         """End the rollout that is in progress, and return when it has ended. Raises UserError."""
         record = self.folder.record()
-        if record["backend"] == "kubernetes":
-            raise UserError("on Kubernetes a rollout ends with its command: press Ctrl-C there")
         if not self.is_alive() or record["state"] != "running":
             raise UserError(f"{self.folder.name} does not run: see `dspark status`")
         # The launchers of earlier releases take a request that they do not know for a request to stop.

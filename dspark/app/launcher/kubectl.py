@@ -28,6 +28,11 @@ class Kubectl:
     def option(self, flag: str) -> str:
         return self.words[self.words.index(flag) + 1]
 
+    @property
+    def place(self) -> str:
+        """Where it works, as messages name it."""
+        return f"the namespace {self.option('--namespace')} of {self.option('--context')}"
+
     def run(self, *words: str, stdin: str = "") -> str:
         return tools.run(*self.words, *words, f"--request-timeout={REQUEST_TIMEOUT_S}s", stdin=stdin)
 

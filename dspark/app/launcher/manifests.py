@@ -43,7 +43,7 @@ WORKERS = "/run/dspark/workers"
 MODELS = "/models"
 ROUTER_FOLDER = "/run/dspark/router"
 ROUTER_REQUESTS = {"cpu": "100m", "memory": "256Mi"}
-"""Without requests, the router would be among the first pods that a node under pressure evicts."""
+"""The router's default requests. Without any, it would be among the first pods that a node under pressure evicts."""
 DRAIN_MARKER = "/dev/shm/dspark-vllm-drains"
 ENDPOINT_DELAY_S = 10
 """How long a deleted pod goes on accepting requests, until every node has removed it from its Service."""

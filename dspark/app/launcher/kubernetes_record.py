@@ -1,0 +1,87 @@
+"""What a user's home remembers of a cluster in Kubernetes: where it runs, so that commands need not get its file."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from dspark.app.launcher import control, kubernetes_location, manifests, starting, state
+from dspark.app.launcher.cluster import Cluster
+from dspark.app.launcher.control import Control
+from dspark.app.launcher.kubectl import Kubectl
+from dspark.app.launcher.kubernetes_objects import FILE_NOTE, OBJECTS_NOTE, read_note
+from dspark.app.launcher.kubernetes_plan import Plan
+from dspark.app.launcher.manifests import Object
+from dspark.errors import UserError
+
+
+class LocalRecord:
+    """The record of the cluster that `kubectl` reaches.
+
+    A home has one folder for each name. If that belongs to a namesake in another place, it is left alone.
+    """
+
+    def __init__(self, folder: state.Folder, kubectl: Kubectl) -> None:
+        self._folder = folder
+        self._kubectl = kubectl
+        self._is_claimed = False
+
+    @contextmanager
+    def claimed(self) -> Iterator[None]:
+        """Hold the folder's lock, which also keeps out earlier releases and accounts that may not use Leases."""
+        if self.has_namesake():
+            yield
+            return
+        self.refuse_during_change()
+        with self._folder.claim():
+            self._is_claimed = True
+            try:
+                yield
+            finally:
+                self._is_claimed = False
+
+    def read(self) -> dict[str, Any]:
+        """Return the local record if it is about this cluster, or else nothing."""
+        record = self._folder.record()
+        return record if record.get("kubectl") == self._kubectl.words else {}
+
+    def has_namesake(self) -> bool:
+        """Return whether the folder of this name belongs to a running cluster in another place."""
+        if self.read() or self._folder.record().get("state", "stopped") in control.ENDED:
+            return False
+        return Control(self._folder).is_alive()
+
+    def expected_names(self, live: dict[str, Object]) -> list[str]:
+        """Return the names of the objects that were last applied. Earlier releases noted them only in the record."""
+        note = read_note(live, OBJECTS_NOTE)
+        return note.split() if note else list(self.read().get("objects", ()))
+
+    def write(self, cluster: Cluster, plan: Plan) -> None:
+        if self._is_claimed:
+            in_pods = manifests.in_pods(cluster)
+            starting.begin_record(in_pods, self._folder, kubectl=self._kubectl.words, objects=plan.names)
+
+    def mark_stopped(self) -> None:
+        if self.read().get("state", "stopped") != "stopped":
+            self._folder.update(state="stopped")
+
+    def refuse_during_change(self) -> None:
+        if state.is_locked(self._folder.lock_file) and not self.has_namesake():
+            raise UserError(f"another command is changing {self._folder.name}: wait for it, or end it with Ctrl-C")
+
+    def refuse_other_file(self, file: Path, live: dict[str, Object]) -> None:
+        """Refuse a file without a `name` that the cluster did not come from. Many files are called cluster.yaml."""
+        record = self.read()
+        origins = [read_note(live, FILE_NOTE), record.get("file") if record.get("state") != "stopped" else None]
+        known = [origin for origin in origins if origin]
+        if kubernetes_location.has_name(file) or any(is_same_file(file, origin) for origin in known):
+            return
+        name = self._folder.name
+        origin = known[0] if known else "another home"
+        raise UserError(f"{name} was launched from {origin}: if {file} means that cluster, add `name: {name}`")
+
+
+def is_same_file(file: Path, recorded_path: str) -> bool:
+    return file.resolve() == Path(recorded_path).resolve()

@@ -1,0 +1,55 @@
+"""Turns the objects and pods of a cluster in Kubernetes into the fields of `dspark status`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dspark.app.launcher import workloads
+from dspark.app.launcher.cluster import ROUTER
+from dspark.app.launcher.kubernetes_events import find_refusals
+from dspark.app.launcher.kubernetes_objects import ClusterObjects
+from dspark.app.launcher.manifests import Object, name_of
+
+
+def describe(
+    objects: ClusterObjects, live: dict[str, Object], pods: list[Object], expected: list[str]
+) -> dict[str, Any]:
+    """Return the fields of the status that say how a cluster is doing. It should have the `expected` objects."""
+    running = workloads.among(live.values())
+    # The counts come from Kubernetes and not from the file, because an autoscaler may have changed them.
+    wanted_pods = sum(workload.replica_count * workload.pods_per_replica for workload in running)
+    missing = [name for name in expected if name not in live and objects.can_find(name)]
+    is_ready = bool(running) and not missing and all(workload.is_ready(pods) for workload in running)
+    refusals = find_refusals(objects.kubectl, running, pods)
+    reasons = [f"{sum(map(workloads.is_ready, pods))} of {wanted_pods} pods ready", *refusals]
+    if missing:
+        reasons.append(f"`dspark apply` restores the missing {', '.join(missing)}")
+    return {
+        "state": "running" if is_ready else "not ready",
+        "why": "; ".join(reasons),
+        "endpoint": _endpoint(objects.cluster_name, live),
+        "objects": list(dict.fromkeys([*expected, *live])),
+        "refusals": refusals,
+    }
+
+
+def describe_pod(pod: Object) -> dict[str, Any]:
+    pod_state, why = workloads.pod_state(pod)
+    return {
+        "state": pod_state,
+        "why": why,
+        "restarts": workloads.restart_count(pod),
+        "address": pod["status"].get("podIP", ""),
+        "engine": {},
+        "roles": {pod["metadata"]["name"]: {"host": pod["spec"].get("nodeName", "-"), "pid": None}},
+    }
+
+
+def _endpoint(cluster_name: str, live: dict[str, Object]) -> str:
+    """Return the URL of the router, or else of the only group. Several groups without a router have none."""
+    services = [one for one in live.values() if one["kind"] == "Service" and one["spec"]["clusterIP"] != "None"]
+    candidates = [one for one in services if name_of(one) == f"Service/{cluster_name}-{ROUTER}"] or services
+    if len(candidates) != 1:
+        return ""
+    metadata = candidates[0]["metadata"]
+    return f"http://{metadata['name']}.{metadata['namespace']}.svc:{candidates[0]['spec']['ports'][0]['port']}"
