@@ -67,7 +67,7 @@ async def test_a_local_shortage_is_not_blamed_on_the_model(monkeypatch, number, 
     async def fail(*address):
         raise OSError(number, "the cause")
 
-    monkeypatch.setattr(asyncio, "open_connection", fail)
+    monkeypatch.setattr(forwarding, "open_exchange", fail)
     with pytest.raises(ApiError) as refusal:
         await forwarding.forward(forwarding.Address(0, ""), new_scope(), None)
     assert refusal.value.status == status

@@ -20,6 +20,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from dspark.app.forwarding.exchange import LOOPBACK
 from dspark.app.multi_model.options import ACCESS_OPTIONS
 from dspark.app.options.settings import Http
 from dspark.process import child_processes, host_memory
@@ -30,7 +31,6 @@ if TYPE_CHECKING:
 
     from dspark.app.multi_model.fitting import Fit
 
-LOOPBACK = "127.0.0.1"
 SECRET_HEADER = b"x-dspark-gateway-secret"
 KEY_HEADER = b"x-dspark-gateway-key"
 """The header with the id of the client's API key, which is the scope of its cached prefixes."""

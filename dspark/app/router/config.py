@@ -23,6 +23,7 @@ from dspark.app.router import errors, limits
 from dspark.app.router.conversations import conversation_rules
 from dspark.app.router.rules import set_variable
 from dspark.app.router.settings import RouterSettings
+from dspark_spark.requests import relay_protocol
 
 BACKEND = "replicas"
 SEATS = 256
@@ -39,9 +40,9 @@ RESEND_DELAY_MS = 100
 CERTIFICATE_LINK = "router-tls.pem"
 KEY_LINK = f"{CERTIFICATE_LINK}.key"
 """HAProxy finds a separate key only under this name."""
-RELAY_HEADER = "x-dspark-relay"
+RELAY_HEADER = relay_protocol.HEADER_PREFIX.decode()
 """Marks the relay's requests. No header that begins like this passes the endpoint, in either direction."""
-JOURNAL_HEADER = f"{RELAY_HEADER}-journal-bytes"
+JOURNAL_HEADER = relay_protocol.JOURNAL_BYTES_HEADER.decode()
 SEAT_HEADER = f"{RELAY_HEADER}-seat"
 """Names the replica that gave an answer of the private frontend, by its `seat_name`."""
 STREAMING_PATHS = ("/v1/chat/completions", "/v1/completions", "/v1/messages", "/v1/responses", "/infill")

@@ -9,10 +9,12 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
 from dspark.app.router import config, errors, limits, takeover, tls
+from dspark.app.router.relay import keeper
 from dspark.app.router.settings import DEFAULT_SETTINGS, RouterSettings
 from dspark.errors import UserError
 
@@ -136,7 +138,11 @@ def main() -> None:
     given = parser.parse_args()
     try:
         settings = RouterSettings.from_options(given)
-        command = _prepare(given, settings)
+        starts_relay = settings.has_relay and settings.relay_socket is None
+        relay_socket = keeper.SOCKET.format(pid=os.getpid())
+        command = _prepare(given, replace(settings, relay_socket=relay_socket) if starts_relay else settings)
+        if starts_relay:
+            keeper.start(relay_socket)
     except (UserError, OSError) as error:
         raise SystemExit(f"dspark: {error}") from None
     os.execve(command[0], command, _ALLOCATOR_SETTINGS | dict(os.environ))

@@ -15,8 +15,10 @@ _RELATIVE_SOCKET_PATH = re.compile(r"\w[\w./-]{0,89}", re.ASCII)
 class RouterSettings:
     """What a router does besides routing. Each field is an option of `python -m dspark.app.router.program`."""
 
+    has_relay: bool = True
+    """Whether streams pass the relay, which moves them to another replica when theirs is lost."""
     relay_socket: str | None = None
-    """The Unix socket of the relay that carries streams, relative to the router's folder."""
+    """The Unix socket of a relay that runs already, relative to the router's folder. By default it starts its own."""
     tls_certificate: str | None = None
     """A PEM file with the endpoint's certificate, followed by any intermediate ones."""
     tls_key: str | None = None
@@ -38,17 +40,18 @@ class RouterSettings:
 
     def to_arguments(self) -> list[str]:
         """Return the options for the fields that are set."""
-        arguments = []
+        arguments = [] if self.has_relay else ["--no-relay"]
         for field in fields(self):
             option = "--" + field.name.replace("_", "-")
             value = getattr(self, field.name)
-            if value != field.default:
+            if value != field.default and field.name != "has_relay":
                 arguments.append(option if value is True else f"{option}={value}")
         return arguments
 
     @staticmethod
     def add_options(parser: argparse.ArgumentParser) -> None:
         """Add an option for each field to `parser`."""
+        parser.add_argument("--no-relay", dest="has_relay", action="store_false")
         parser.add_argument("--relay-socket", metavar="PATH")
         parser.add_argument("--tls-certificate", metavar="FILE")
         parser.add_argument("--tls-key", metavar="FILE")

@@ -223,6 +223,7 @@ def endpoint_settings(http: Http, defaults: SamplingDefaults, engine_facts: Mapp
     target is split with another machine.
     """
     from dspark_spark.http import EndpointSettings, fingerprint
+    from dspark_spark.requests import relay_protocol
     from dspark_spark.requests.llama_cpp_samplers import DEFAULT_REPEAT_LAST_N
 
     if http.repeat_penalty is not None and http.repetition_penalty is None:
@@ -252,6 +253,7 @@ def endpoint_settings(http: Http, defaults: SamplingDefaults, engine_facts: Mapp
         api_key=http.api_key,
         api_key_file=http.api_key_file,
         is_loopback=is_local(f"tcp://[{http.host}]" if ":" in http.host else f"tcp://{http.host}"),
+        relay_secret=os.environ.get(relay_protocol.SECRET_VARIABLE),
         allowed_host=http.allowed_host,
         allowed_origins=http.allowed_origins,
         max_requests=http.max_requests,

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import uuid
 from collections.abc import Callable, Mapping
+from contextvars import ContextVar
 from datetime import datetime
 from functools import cached_property
 from typing import Any
@@ -23,6 +24,9 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 from dspark.errors import UserError
 
 _AROUND_RESULTS = (("<tool_response>",), ("</tool_response>",))
+
+fixed_time: ContextVar[datetime | None] = ContextVar("fixed_time", default=None)
+"""The time that templates see in place of the clock's. A stream that moves to another replica must keep its prompt."""
 
 
 class ChatTemplateError(UserError):
@@ -110,7 +114,7 @@ def _environment(uncover: Callable[[str], str]) -> _Sandbox:
     environment.uncover = uncover
     environment.filters["tojson"] = _to_json
     environment.globals["raise_exception"] = _refuse
-    environment.globals["strftime_now"] = lambda pattern: datetime.now().strftime(pattern)
+    environment.globals["strftime_now"] = lambda pattern: (fixed_time.get() or datetime.now()).strftime(pattern)
     return environment
 
 

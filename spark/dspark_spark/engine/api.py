@@ -123,6 +123,8 @@ class GenerateRequest:
     """The tokens that the client expects much of the answer to consist of."""
     images: tuple[PromptImage, ...] = ()
     """The images of the prompt, in ascending order."""
+    resumed_ids: tuple[int, ...] = ()
+    """The tokens that another replica has generated for this request. The deltas begin after them."""
 
 
 @dataclass(frozen=True, slots=True)

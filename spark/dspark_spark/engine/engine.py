@@ -325,9 +325,9 @@ class Engine:
         if batch.prefilling:
             for sequence, _ in batch.prefilling:
                 if sequence.cached_tokens is None:  # only now is its hit certain
-                    sequence.cached_tokens = sequence.computed
+                    sequence.cached_tokens = min(sequence.computed, sequence.prompt_length)  # it may be resumed
                     self._tally.prefix_queries += sequence.prompt_length
-                    self._tally.prefix_hits += sequence.computed
+                    self._tally.prefix_hits += sequence.cached_tokens
             self.rounds.prepare([sequence for sequence, _ in batch.prefilling], running, self.contexts)
         return Stage.WAIT
 

@@ -225,11 +225,7 @@ class Sequence:
         pushed = None if self.text.try_defer(run) else self.text.push(run)
         if pushed is not None:
             del run[pushed.kept_count :]
-        self.tokens += run
-        if self.text_tokens is not None:
-            self.text_tokens += run
-        for committed in run if self.token_forcer is not None else ():
-            self.token_forcer = self.token_forcer and self.token_forcer.after(committed)
+        self._append(run)
         self.catching_up = len(run) > accepted + 1
         if self.catching_up:
             self.counters.forced += len(run) - accepted - 1
@@ -237,6 +233,24 @@ class Sequence:
         if pushed is None:
             return lambda: self._build_delta(Pushed(len(run), self.text.decode_deferred()), run, accepted, logprobs)
         return self._build_delta(pushed, run, accepted, logprobs)
+
+    def resume(self, token_ids: list[int]) -> None:
+        """Take the tokens that another replica has committed, as if this request had been preempted after them.
+
+        Raises ValueError if they end the text.
+        """
+        if self.text.push(token_ids).finish_reason is not None:
+            raise ValueError("the resumed tokens end the text: this replica's context may be shorter")
+        self._append(token_ids)
+        self.prefill_end = len(self.tokens)
+        self.round = len(token_ids)  # each earlier round has committed a token, so none of their keys is used again
+
+    def _append(self, run: list[int]) -> None:
+        self.tokens += run
+        if self.text_tokens is not None:
+            self.text_tokens += run
+        for committed in run if self.token_forcer is not None else ():
+            self.token_forcer = self.token_forcer and self.token_forcer.after(committed)
 
     def _build_delta(self, pushed: Pushed, kept: list[int], accepted: int, logprobs: tuple[TokenLogprob, ...]) -> Delta:
         scores = tuple(self.prompt_logprobs)
@@ -304,6 +318,10 @@ def new_sequence(
         sequence.prediction = Prediction(predicted, text_tokens, len(text_tokens))
     if request.speculate and lookup_settings is not None and (lookup_settings.searches_request_text or predicted):
         sequence.lookup = LookupProposer(lookup_settings, text_tokens, len(text_tokens), sequence.prediction)
+    if resumed := request.resumed_ids:
+        if not 0 <= min(resumed) <= max(resumed) < vocab:
+            raise ValueError(f"a resumed token id is outside the vocabulary of {vocab}")
+        sequence.resume(list(resumed))
     sequence.keys()  # a seed outside its range is refused here, not in the middle of a batch
     return sequence
 

@@ -26,6 +26,7 @@ from dspark_spark.http.cross_origin import OriginHeaders, Preflights
 from dspark_spark.http.hosts import HostGuard, RebindingGuard
 from dspark_spark.http.image_intake import ImageIntake
 from dspark_spark.http.infill.fim_tokens import find_fim_tokens
+from dspark_spark.http.journal import JournalIntake
 from dspark_spark.http.limits import RequestLimits
 from dspark_spark.http.middleware import ApiKeyGuard, RequestEnvelope, paths_without_key
 from dspark_spark.http.openapi import ApiDocs
@@ -127,6 +128,8 @@ def _middleware(settings: EndpointSettings) -> list[Middleware]:
         file = KeyFile(settings.api_key_file) if settings.api_key_file else None
         keys = key_digests(settings.api_key or ())
         stack.append(Middleware(ApiKeyGuard, file=file, keys=keys, open_paths=paths_without_key(settings)))
+    if settings.relay_secret:
+        stack.append(Middleware(JournalIntake, secret=settings.relay_secret))
     return [
         *stack,
         Middleware(LingeringClose),

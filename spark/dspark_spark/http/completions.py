@@ -9,12 +9,14 @@ from __future__ import annotations
 import asyncio
 import time
 import uuid
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
+from datetime import datetime
 
 from starlette.requests import Request
 from starlette.responses import Response
 
+from dspark.models.text import chat_template
 from dspark_spark.chat.channels import ChannelReasoningParser, message_grammar
 from dspark_spark.chat.conversation import Conversation, chat_conversation
 from dspark_spark.chat.output_parser import OutputSpec
@@ -23,8 +25,8 @@ from dspark_spark.chat.reasoning_budget import EFFORT_TOKENS, make_reasoning_bud
 from dspark_spark.chat.tools.grammar import call_grammar, parameter_kinds
 from dspark_spark.chat.tools.selection import ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
-from dspark_spark.engine.api import AsyncEngine, Grammar, SamplingParams
-from dspark_spark.http import refusals
+from dspark_spark.engine.api import AsyncEngine, GenerateRequest, Grammar, SamplingParams
+from dspark_spark.http import journaled_stream, refusals
 from dspark_spark.http.admission import checked_model, require_engine
 from dspark_spark.http.anthropic.reply import MessageReply, TokenCount
 from dspark_spark.http.anthropic.request import CountRequest, MessageRequest
@@ -36,6 +38,7 @@ from dspark_spark.http.infill.fim_tokens import NO_FIM_TOKENS, FimTokens, fim_pr
 from dspark_spark.http.infill.reply import InfillReply
 from dspark_spark.http.infill.request import InfillRequest
 from dspark_spark.http.infill.suffix import fim_prompts
+from dspark_spark.http.journal import DeltaEntry, Origin, digest_job, find_journal, resume_requests
 from dspark_spark.http.logprobs import LogprobShapes
 from dspark_spark.http.middleware import access_record, cache_scope
 from dspark_spark.http.own_chats import BASE_MODEL_DEFAULT_TOKENS, OwnChat, encode_for_base_model
@@ -93,7 +96,7 @@ class CompletionRoutes:
         fields = await read_model(
             request, ChatRequest, self.settings.max_body_bytes, refusals.CHAT, media=self.images.media
         )
-        head = self._head("chatcmpl-", fields)
+        head = self._head(request, "chatcmpl-", fields)
         conversation = chat_conversation(fields, fields.messages, self.images.refusal)
         own_chat = None
         if fields.dspark_chat:
@@ -115,7 +118,7 @@ class CompletionRoutes:
         fields = await read_model(
             request, ResponseRequest, self.settings.max_body_bytes, refusals.RESPONSE, media=self.images.media
         )
-        head = self._head("resp_", fields)
+        head = self._head(request, "resp_", fields)
         try:
             job = await self._chat_job(request, fields, fields.as_conversation(self.images.refusal))
             return await self._answer(
@@ -133,7 +136,7 @@ class CompletionRoutes:
         fields = await read_model(
             request, MessageRequest, self.settings.max_body_bytes, refusals.MESSAGES, media=self.images.media
         )
-        head = self._head("msg_", fields)
+        head = self._head(request, "msg_", fields)
         conversation = fields.as_conversation(self.reasoning_parser is not None, self.images.refusal)
         job = await self._chat_job(request, fields, conversation)
         return await self._answer(request, fields, head, MessageReply(head, bool(fields.stream), job.output_spec), job)
@@ -152,7 +155,7 @@ class CompletionRoutes:
     async def text(self, request: Request) -> Response:
         """Continue one or several prompts."""
         fields = await read_model(request, CompletionRequest, self.settings.max_body_bytes, refusals.COMPLETION)
-        head = self._head("cmpl-", fields)
+        head = self._head(request, "cmpl-", fields)
         params = await self._params(fields, COMPLETION_DEFAULT_TOKENS)
         limits = self.settings.max_prompts, self.engine.max_context
         if not fields.suffix:
@@ -171,7 +174,7 @@ class CompletionRoutes:
             raise ApiError(404, f"/infill: {NO_FIM_TOKENS}", code="unsupported_route")
         fields = await read_model(request, InfillRequest, self.settings.max_body_bytes, refusals.INFILL)
         fields = fields.normalized()
-        head = self._head("infill-", fields)
+        head = self._head(request, "infill-", fields)
         context = self.engine.max_context
         params = replace(
             self.fim_tokens.ending(await self._params(fields, context)),
@@ -196,7 +199,7 @@ class CompletionRoutes:
         prompt = await asyncio.to_thread(encode_for_base_model, conversation, self.tokenizer, self.engine.max_context)
         return await self._raw_job(fields, [prompt], params)
 
-    def _head(self, prefix: str, fields: GenerationFields) -> ReplyHead:
+    def _head(self, request: Request, prefix: str, fields: GenerationFields) -> ReplyHead:
         """Checks that need no prompt, then the identity of the answer."""
         fields.check_together()
         lowest = self.settings.min_priority
@@ -204,10 +207,14 @@ class CompletionRoutes:
             raise bad_request(f"priority: this server allows {lowest} or more", "priority")
         model = checked_model(self.engine, self.settings, fields.model)
         require_engine(self.engine, self.settings)
+        origin = Origin(id=prefix + uuid.uuid4().hex, created=int(time.time()), model=model, local_time=datetime.now())
+        if journal := find_journal(request.scope):
+            origin = journal.begin(origin)
+            chat_template.fixed_time.set(origin.local_time)  # each request's task has a context of its own
         return ReplyHead(
-            id=f"{prefix}{uuid.uuid4().hex}",
-            created=int(time.time()),
-            model=model,
+            id=origin.id,
+            created=origin.created,
+            model=origin.model,
             get_fingerprint=self.settings.current_fingerprint,
             depth=self.depth,
             shapes=LogprobShapes(self.tokenizer, bool(fields.return_tokens_as_token_ids)),
@@ -323,8 +330,7 @@ class CompletionRoutes:
     async def _answer(
         self, request: Request, fields: GenerationFields, head: ReplyHead, reply: Reply, job: _Job
     ) -> Response:
-        record = access_record(request.scope)
-        record["answer_id"] = head.id
+        access_record(request.scope)["answer_id"] = head.id
         scope = cache_scope(request, fields.cache_salt)
         requests = engine_requests(fields, job.prompts, job.params, self.engine.max_context, head.id, scope)
         headers = ignored_headers(fields, job.ignored_fields) | capped_headers(fields, requests)
@@ -333,22 +339,47 @@ class CompletionRoutes:
             requests = await asyncio.to_thread(with_prediction, requests, fields.prediction, self.tokenizer, context)
         if request.scope.get(VALIDATE_ONLY):
             return json_response({})
-        generation = Generation(
-            self.engine, self.metrics, requests, self.settings.retry_after_s, record, job.output_spec.reasoning
-        )
-        interrupt_at_shutdown(request.scope, generation)
         if fields.stream:
-            return await self._stream(generation, reply, headers)
+            return await self._stream(request, requests, job, reply, headers)
+        generation = self._generate(request, requests, job)
         return await until_disconnect(request.receive, _collect(generation, reply, headers))
 
-    async def _stream(self, generation: Generation, reply: Reply, headers: dict[str, str]) -> Response:
-        """Give the engine a moment to refuse, while a status code can still say so; then let the headers go."""
+    def _generate(
+        self, request: Request, requests: Sequence[GenerateRequest], job: _Job, finished_indexes: Collection[int] = ()
+    ) -> Generation:
+        record = access_record(request.scope)
+        retry_after_s = self.settings.retry_after_s
+        reasoning = job.output_spec.reasoning
+        generation = Generation(self.engine, self.metrics, requests, retry_after_s, record, reasoning, finished_indexes)
+        interrupt_at_shutdown(request.scope, generation)
+        return generation
+
+    async def _stream(
+        self, request: Request, requests: Sequence[GenerateRequest], job: _Job, reply: Reply, headers: dict[str, str]
+    ) -> Response:
+        """Start or resume a stream. The engine gets a moment to refuse, while a status code can still say so."""
+        settings = self.settings
+        entries: list[DeltaEntry | None] = []
+        if journal := find_journal(request.scope):
+            reply_options = (settings.reasoning_parser, settings.reasoning_budget)
+            journal.check_job(digest_job(self.engine.describe(), requests, reply_options))
+            if journal.is_resumed:
+                entries = await asyncio.to_thread(journal.take_entries, len(requests))
+                requests = resume_requests(requests, entries)
+                access_record(request.scope)["resumed_tokens"] = sum(len(one.resumed_ids) for one in requests)
+        finished_indexes = {entry.choice_index for entry in entries if entry and entry.finish_reason}
+        generation = self._generate(request, requests, job, finished_indexes)
         try:
-            first = await generation.next(self.settings.admission_grace_s)
+            if journal and journal.is_resumed:
+                await journaled_stream.replay(generation, reply, entries)
+            first = None if generation.finished else await generation.next(settings.admission_grace_s)
         except BaseException:
             await generation.aclose()
             raise
-        return EventStream(frames(generation, reply, first, self.settings.keepalive_s), generation, headers)
+        if journal is None:
+            return EventStream(frames(generation, reply, first, settings.keepalive_s), generation, headers)
+        events = journaled_stream.frames(generation, reply, first, settings.keepalive_s, journal)
+        return EventStream(events, generation, headers | journaled_stream.HEADERS)
 
 
 async def _collect(generation: Generation, reply: Reply, headers: dict[str, str]) -> Response:

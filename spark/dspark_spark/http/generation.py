@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Sequence
 
 from dspark_spark.chat.reasoning import ReasoningTokenCounter, RequestReasoning
 from dspark_spark.engine.api import (
@@ -64,7 +64,8 @@ class ChoiceState:
         self.from_draft += delta.from_draft
         self.logprobs += delta.logprobs
         self.prompt_logprobs += delta.prompt_logprobs
-        self.cached_tokens = delta.cached_tokens
+        if not self.delta_count:  # a stream that has moved keeps the count that its client has been told
+            self.cached_tokens = delta.cached_tokens
         self.last_at = time.monotonic()
         self.first_at = self.first_at or self.last_at
         self.delta_count += 1
@@ -101,7 +102,10 @@ Arrival = tuple[ChoiceState, Delta]
 
 
 class Generation:
-    """Engine requests under way. Needs a running event loop; `aclose` must be called, and fills the access `record`."""
+    """Engine requests under way. Needs a running event loop; `aclose` must be called, and fills the access `record`.
+
+    `finished_indexes` are the choices that have ended on another replica. The engine does not get those.
+    """
 
     def __init__(
         self,
@@ -111,6 +115,7 @@ class Generation:
         retry_after_s: int,
         record: dict[str, object],
         reasoning: RequestReasoning | None = None,
+        finished_indexes: Collection[int] = (),
     ) -> None:
         self.choices = [ChoiceState(index, request, reasoning) for index, request in enumerate(requests)]
         self._record = record
@@ -120,6 +125,7 @@ class Generation:
         self._readers = [
             asyncio.create_task(self._read(choice, metered_deltas(engine, metrics, request)))
             for choice, request in zip(self.choices, requests, strict=True)
+            if choice.index not in finished_indexes
         ]
 
     @property

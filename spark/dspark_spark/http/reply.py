@@ -7,6 +7,7 @@ a stream adds up to the whole answer.
 
 from __future__ import annotations
 
+import hashlib
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -42,6 +43,14 @@ class ReplyHead:
     get_fingerprint: Callable[[], str]
     depth: int
     shapes: LogprobShapes
+
+    def derive_item_id(self, prefix: str, *position: int) -> str:
+        """Return the id of a part of the answer. It follows from the answer's, so every replica gives the same."""
+        return f"{prefix}_{hashlib.sha256(f'{self.id} {prefix} {position}'.encode()).hexdigest()[:32]}"
+
+    def derive_call_id(self, call: Call, choice_index: int = 0) -> str:
+        """Return the id of a tool call, which is as long as OpenAI's."""
+        return self.derive_item_id("call", choice_index, call.index)[: len("call_") + 24]
 
 
 class ChoicesReply(ABC):
@@ -186,7 +195,7 @@ class ChatReply(ChoicesReply):
         reasoning, text, pieces = parser.read(delta)
         if is_first:
             text = self._echo + text
-        calls: list[chunks.ToolCall] | UnsetType = self._calls(pieces, parser.calls.calls[-1:], is_last) or UNSET
+        calls: list[chunks.ToolCall] | UnsetType = self._calls(state.index, pieces, is_last) or UNSET
         choice: chunks.ChatChunkChoice | chunks.ChatChoice
         if self.fields.stream:
             new: chunks.ChatDelta | chunks.ChatMessage
@@ -216,9 +225,10 @@ class ChatReply(ChoicesReply):
         is_known = parser.phase is Phase.ANSWER or delta.finish_reason is not None
         return logprobs.take(parser.answer_start) if is_known else ()
 
-    def _calls(self, pieces: list[ToolCallDelta], latest: list[Call], is_last: bool) -> list[chunks.ToolCall]:
+    def _calls(self, choice_index: int, pieces: list[ToolCallDelta], is_last: bool) -> list[chunks.ToolCall]:
         """A custom tool's text is known when its call is complete, or cut off."""
         if is_last and not pieces:
+            latest = self._parsers[choice_index].calls.calls[-1:]
             pieces = [ToolCallDelta(call, "", False) for call in latest if not call.complete]
         calls = []
         for piece in pieces:
@@ -227,12 +237,12 @@ class ChatReply(ChoicesReply):
             if not self._output_spec.tool(made.name).custom:
                 call.function = chunks.FunctionCall(arguments=piece.arguments)
                 if piece.is_first:
-                    call.id = made.id
+                    call.id = self.head.derive_call_id(made, choice_index)
                     call.type = "function"
                     call.function.name = made.name
                 calls.append(call)
             elif made.complete or is_last:
-                call.id = made.id
+                call.id = self.head.derive_call_id(made, choice_index)
                 call.type = "custom"
                 call.custom = chunks.CustomCall(made.name, custom_input(made.arguments))
                 calls.append(call)

@@ -7,9 +7,8 @@ begin the next. A grammar has already constrained the calls, so nothing is repai
 from __future__ import annotations
 
 import re
-import uuid
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from dspark_spark.chat.markers import split_at_marker
 from dspark_spark.chat.tools.arguments import ArgumentReader, GemmaReader, JsonReader, XmlReader
@@ -25,7 +24,6 @@ class Call:
     name: str
     arguments: str = ""
     complete: bool = False
-    id: str = field(default_factory=lambda: f"call_{uuid.uuid4().hex[:24]}")
 
 
 @dataclass(frozen=True, slots=True)

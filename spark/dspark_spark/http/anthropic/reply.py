@@ -98,7 +98,8 @@ class MessageReply:
                 setattr(content[-1], name, getattr(content[-1], name) + new)
                 events += self._block_event("delta", delta={"type": f"{name}_delta", name: new})
         for piece in pieces:
-            events += self._begin(ToolUseBlock(piece.call.id, piece.call.name)) if piece.is_first else b""
+            if piece.is_first:
+                events += self._begin(ToolUseBlock(self._head.derive_call_id(piece.call), piece.call.name))
             events += self._block_event("delta", delta={"type": "input_json_delta", "partial_json": piece.arguments})
         return events
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import math
-import uuid
 from collections.abc import Sequence
 
 from msgspec import UNSET
@@ -139,7 +138,7 @@ class ResponseReply:
     def _add_reasoning(self, text: str) -> bytes:
         events = b""
         if not self._response.output:
-            item = OutputReasoning(f"rs_{uuid.uuid4().hex}")
+            item = OutputReasoning(self._derive_item_id("rs"))
             events = self._begin_item(item) + self._item_event(
                 "content_part.added", content_index=0, part=self._reasoning
             )
@@ -151,7 +150,7 @@ class ResponseReply:
         events = b""
         output = self._response.output
         if not (output and isinstance(output[-1], OutputMessage)):
-            message = OutputMessage(f"msg_{uuid.uuid4().hex}")
+            message = OutputMessage(self._derive_item_id("msg"))
             events = self._begin_item(message) + self._item_event(
                 "content_part.added", content_index=0, part=self._text
             )
@@ -166,9 +165,8 @@ class ResponseReply:
         if piece.is_first:
             tool = self._output_spec.tool(piece.call.name)
             kind, prefix = (OutputCustomCall, "ctc") if tool.custom else (OutputCall, "fc")
-            call = kind(
-                f"{prefix}_{uuid.uuid4().hex}", piece.call.id, tool.client_name, namespace=tool.namespace or UNSET
-            )
+            call_id = self._head.derive_call_id(piece.call)
+            call = kind(self._derive_item_id(prefix), call_id, tool.client_name, namespace=tool.namespace or UNSET)
             events = self._begin_item(call)
         item = self._response.output[-1]
         self._arguments = piece.call.arguments
@@ -178,6 +176,9 @@ class ResponseReply:
         elif isinstance(item, OutputCustomCall) and piece.call.complete:
             item.input = custom_input(self._arguments)
         return events
+
+    def _derive_item_id(self, prefix: str) -> str:
+        return self._head.derive_item_id(prefix, len(self._response.output))
 
     def _begin_item(self, item: OutputItem) -> bytes:
         output = self._response.output

@@ -1,0 +1,52 @@
+"""Passes another server's answer on to the client, and ends a stream that breaks off with its API's error event."""
+
+from __future__ import annotations
+
+import msgspec
+from starlette.types import Send
+
+from dspark.app.forwarding.exchange import Exchange
+from dspark_spark.requests.errors import ANTHROPIC_PATH, ApiError
+
+_END_OF_EVENT = b"\n\n"
+
+
+async def pass_on_head(exchange: Exchange, send: Send) -> None:
+    """Send the client the status and the headers of an answer."""
+    await send({"type": "http.response.start", "status": exchange.status, "headers": list(exchange.headers.items())})
+
+
+async def pass_on(exchange: Exchange, send: Send, path: str, error: ApiError) -> None:
+    """Send the client an answer that has begun. If it breaks off, end it with `error`, in the form of `path`'s API.
+
+    Only whole events are sent, since the error could not be read after a part of one.
+    """
+    await pass_on_head(exchange, send)
+    unsent = bytearray()
+    try:
+        while not exchange.is_complete:
+            searched_bytes = max(0, len(unsent) - 1)
+            unsent += await exchange.read()
+            if not exchange.is_complete and (found := unsent.rfind(_END_OF_EVENT, searched_bytes)) >= 0:
+                end = found + len(_END_OF_EVENT)
+                await send({"type": "http.response.body", "body": bytes(unsent[:end]), "more_body": True})
+                del unsent[:end]
+    except OSError:
+        unsent[:] = format_error_event(path, error)
+    await send({"type": "http.response.body", "body": bytes(unsent)})
+
+
+def format_error_event(path: str, error: ApiError) -> bytes:
+    """Return the end of a failed stream, without which many clients would take the answer for complete."""
+    fields = error.body.error
+    route = path.rstrip("/")
+    if route.endswith(ANTHROPIC_PATH):
+        return b"event: error\n" + _format_data(error.anthropic_body)
+    if route.endswith("/responses"):  # the API documents the flat fields, while OpenAI's client looks for `error`
+        body = {"type": "error", "code": fields.code, "message": fields.message, "param": None, "error": fields}
+        return b"event: error\n" + _format_data(body)
+    return _format_data(error.body) + (b"" if route.endswith("/infill") else b"data: [DONE]" + _END_OF_EVENT)
+
+
+def _format_data(body: object) -> bytes:
+    return b"data: " + msgspec.json.encode(body) + _END_OF_EVENT

@@ -1,0 +1,166 @@
+"""One HTTP request and its answer, on a connection of their own, whose closing tells the server that the client left.
+
+This runs for every token on the cores that compute the next one, so it drives uvicorn's parser directly instead of an
+HTTP client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Iterable
+from typing import cast
+
+import httptools
+
+LOOPBACK = "127.0.0.1"
+HOP_HEADERS = frozenset({b"connection", b"keep-alive", b"transfer-encoding", b"upgrade", b"expect", b"te"})
+"""The headers that concern only one connection, and are not passed on."""
+
+_PIECE_BYTES = 256 * 1024
+
+Headers = Iterable[tuple[bytes, bytes]]
+
+
+class Exchange(asyncio.Protocol):
+    """A request that is being sent, and its answer. The parser calls the methods whose names begin with `on_`.
+
+    A stream of events is read in parts. Any other answer is collected whole, so that its failure can still be answered
+    with a status code.
+    """
+
+    def __init__(self) -> None:
+        self.status = 0
+        self.headers: dict[bytes, bytes] = {}
+        self.is_stream = False
+        self.max_silence_s = math.inf
+        """The time after which `read` stops waiting."""
+        self._loop = asyncio.get_running_loop()
+        self._parser: httptools.HttpResponseParser | None = httptools.HttpResponseParser(self)
+        self._pieces: list[bytes] = []
+        self._unread_bytes = 0
+        self._has_arrived = False
+        self._is_closed = False
+        self._is_paused = False
+        self._arrival: asyncio.Future[None] | None = None
+        self._waiting_since_s = 0.0
+        self._silence_timer: asyncio.TimerHandle | None = None
+        self._can_write = asyncio.Event()
+        self._can_write.set()
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the whole answer has been read."""
+        return self._has_arrived and not self._pieces
+
+    async def write(self, body: bytes | memoryview) -> None:
+        """Send more of the request. Nothing is sent to a server that has hung up, whose answer may still say why."""
+        for start in range(0, len(body), _PIECE_BYTES):  # in pieces, so that a body with images is not copied whole
+            await self._can_write.wait()
+            if self._transport.is_closing():
+                return
+            self._transport.write(bytes(body[start : start + _PIECE_BYTES]))
+
+    async def wait_for_answer(self) -> None:
+        """Wait for the head of a stream, or for all of any other answer. Raises OSError."""
+        while not (self._has_arrived or self.is_stream):
+            await self._expect_arrival()
+
+    async def read(self) -> bytes:
+        """Return what has arrived of the body, or b"" at its end. Raises OSError if the answer breaks off.
+
+        After a TimeoutError for `max_silence_s`, it may be called again.
+        """
+        while not (self._pieces or self._has_arrived):
+            await self._expect_arrival()
+        part = b"".join(self._pieces)
+        self._pieces.clear()
+        self._unread_bytes = 0
+        if self._is_paused and not self._transport.is_closing():
+            self._is_paused = False
+            self._transport.resume_reading()
+        return part
+
+    def close(self) -> None:
+        self._transport.abort()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._is_closed = True
+        self._parser = None  # it refers to this object, which would have to wait for the garbage collector
+        if self._silence_timer is not None:
+            self._silence_timer.cancel()
+        self._can_write.set()
+        self._wake()
+
+    def data_received(self, data: bytes) -> None:
+        assert self._parser is not None
+        try:
+            self._parser.feed_data(data)
+        except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+            self.close()
+        if self.is_stream and self._unread_bytes > _PIECE_BYTES and not self._is_paused:  # the client reads slowly
+            self._is_paused = True
+            self._transport.pause_reading()
+        self._wake()
+
+    def pause_writing(self) -> None:
+        self._can_write.clear()
+
+    def resume_writing(self) -> None:
+        self._can_write.set()
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        name = name.lower()
+        if name not in HOP_HEADERS and name != b"date":
+            self.headers[name] = value
+
+    def on_headers_complete(self) -> None:
+        assert self._parser is not None
+        self.status = self._parser.get_status_code()
+        self.is_stream = self.headers.get(b"content-type", b"").startswith(b"text/event-stream")
+
+    def on_body(self, body: bytes) -> None:
+        self._pieces.append(body)
+        self._unread_bytes += len(body)
+
+    def on_message_complete(self) -> None:
+        self._has_arrived = True
+
+    def _expect_arrival(self) -> asyncio.Future[None]:
+        if self._is_closed:
+            raise ConnectionError("the server has closed the connection")
+        self._arrival = self._loop.create_future()
+        self._waiting_since_s = self._loop.time()
+        if self._silence_timer is None and self.max_silence_s < math.inf:
+            self._silence_timer = self._loop.call_later(self.max_silence_s, self._check_silence)
+        return self._arrival
+
+    def _wake(self) -> None:
+        if self._arrival is not None and not self._arrival.done():
+            self._arrival.set_result(None)
+
+    def _check_silence(self) -> None:
+        """End a wait that has lasted too long. One timer serves many waits, since a timer for each token is slow."""
+        self._silence_timer = None
+        if self._arrival is None or self._arrival.done():
+            return
+        remaining_s = self._waiting_since_s + self.max_silence_s - self._loop.time()
+        if remaining_s > 0:
+            self._silence_timer = self._loop.call_later(remaining_s, self._check_silence)
+        else:
+            self._arrival.set_exception(TimeoutError(f"the server has been silent for {self.max_silence_s:g} s"))
+
+
+async def open_exchange(address: int | str, method: str, target: bytes, headers: Headers) -> Exchange:
+    """Connect to a loopback port or to the path of a Unix socket, and send a request's head. Raises OSError."""
+    loop = asyncio.get_running_loop()
+    if isinstance(address, int):
+        transport, exchange = await loop.create_connection(Exchange, LOOPBACK, address)
+    else:
+        transport, exchange = await loop.create_unix_connection(Exchange, address)
+    request_line = b"%s %s HTTP/1.1" % (method.encode(), target)
+    transport.write(b"\r\n".join([request_line, *(b"%s: %s" % header for header in headers), b"", b""]))
+    return exchange

@@ -1,0 +1,225 @@
+"""A replica's side of a stream's journal: it writes the entries, and replays those of another replica.
+
+`dspark_spark.requests.relay_protocol` describes how entries travel. The first one is the `Origin`. Each later one is a
+delta of the engine, or a heartbeat. A reply's frames are a function of these, so a replay rebuilds its parsers' state.
+
+Invariants:
+
+- Without the relay's secret, a request neither gets a journal nor is resumed from one. A journal's tokens pass no
+  grammar and no ban.
+- A stream continues only with the weights, the prompt and the sampling parameters that it began with.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from datetime import datetime
+
+import msgspec
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from dspark_spark.engine.api import NO_STATS, Delta, GenerateRequest, SpeculationStats, TokenLogprob
+from dspark_spark.requests import relay_protocol
+from dspark_spark.requests.errors import ApiError
+
+HEARTBEAT = b"heartbeat"
+"""The entry of a heartbeat event, which takes a sequence number in the Responses API."""
+
+_SCOPE_KEY = "dspark.journal"
+_TARGET_FACTS = ("target_identity", "engine", "dtype", "quantization", "kv_cache_dtype", "suppress_tokens")
+"""The facts of an engine that say which logits it computes."""
+_DEFAULTED_PARAMETERS = (
+    "temperature",
+    "top_p",
+    "top_k",
+    "min_p",
+    "top_n_sigma",
+    "xtc_probability",
+    "xtc_threshold",
+    "presence_penalty",
+    "frequency_penalty",
+    "repetition_penalty",
+    "repetition_window",
+)
+"""The sampling parameters for which two replicas may have different defaults."""
+
+
+class Origin(msgspec.Struct, kw_only=True):
+    """The first entry: what the first replica has chosen for the answer, and another one must not choose anew."""
+
+    id: str
+    created: int
+    model: str
+    local_time: datetime
+    """The time that the chat template has seen."""
+    digest: str = ""
+    """The result of `digest_job`."""
+
+
+class DeltaEntry(msgspec.Struct, array_like=True, omit_defaults=True):
+    """The entry of one `Delta`. The fields that most deltas leave empty come last, where they are omitted."""
+
+    choice_index: int
+    text: str
+    token_ids: tuple[int, ...]
+    from_draft: tuple[bool, ...]
+    cached_tokens: int = 0
+    logprobs: tuple[TokenLogprob, ...] = ()
+    prompt_logprobs: tuple[TokenLogprob, ...] = ()
+    finish_reason: str | None = None
+    stop_reason: str | int | None = None
+    stats: SpeculationStats | None = None
+
+    def as_delta(self) -> Delta:
+        return Delta(
+            self.text,
+            self.token_ids,
+            self.from_draft,
+            self.finish_reason,
+            self.stop_reason,
+            stats=self.stats or NO_STATS,
+            logprobs=self.logprobs,
+            prompt_logprobs=self.prompt_logprobs,
+            cached_tokens=self.cached_tokens,
+        )
+
+
+def encode_delta(choice_index: int, delta: Delta) -> bytes:
+    """Return the entry of a delta."""
+    entry = DeltaEntry(choice_index, delta.text, delta.token_ids, delta.from_draft, delta.cached_tokens)
+    if delta.logprobs or delta.prompt_logprobs:
+        entry.logprobs = delta.logprobs
+        entry.prompt_logprobs = delta.prompt_logprobs
+    if delta.finish_reason is not None:
+        entry.finish_reason = delta.finish_reason
+        entry.stop_reason = delta.stop_reason
+        entry.stats = delta.stats
+    return msgspec.json.encode(entry)
+
+
+def digest_job(facts: Mapping[str, object], requests: Sequence[GenerateRequest], reply_options: object) -> str:
+    """Return a digest of all that must be equal on two replicas for one to continue the other's answer.
+
+    `reply_options` are the server's settings that decide how the text is parsed.
+    """
+    target = [facts.get(name) for name in _TARGET_FACTS]
+    parameters = [getattr(requests[0].params, name) for name in _DEFAULTED_PARAMETERS]
+    prompts = [request.prompt_ids for request in requests if request.choice == 0]
+    return hashlib.sha256(msgspec.json.encode([target, parameters, prompts, reply_options])).hexdigest()[:32]
+
+
+class Journal:
+    """The journal of a request from the relay. Unless `is_resumed`, the answer is new, and the journal still empty."""
+
+    def __init__(self, is_resumed: bool) -> None:
+        self.is_resumed = is_resumed
+        self.received = bytearray()
+        """The lines of the entries. They are complete once the request's body has been read."""
+        self.origin: Origin | None = None
+
+    def begin(self, new: Origin) -> Origin:
+        """Return the answer's origin, which is `new` unless the answer is resumed. Raises ApiError."""
+        self.origin = new
+        if self.is_resumed:
+            try:
+                self.origin = msgspec.json.decode(self.received[: self.received.find(b"\n")], type=Origin)
+            except msgspec.DecodeError:
+                raise _refusal("its journal is unreadable") from None
+        return self.origin
+
+    def check_job(self, digest: str) -> None:
+        """Record the `digest_job` of a new answer, or raise ApiError if a resumed one had another."""
+        assert self.origin is not None
+        if not self.is_resumed:
+            self.origin.digest = digest
+        elif self.origin.digest != digest:
+            raise _refusal("this replica has other weights, another chat template, or other defaults")
+
+    def take_entries(self, choice_count: int) -> list[DeltaEntry | None]:
+        """Return the entries after the origin, with None for a heartbeat, and free their lines. Raises ApiError."""
+        lines = self.received.split(b"\n")[1:-1]
+        self.received = bytearray()
+        decode = msgspec.json.Decoder(DeltaEntry).decode
+        try:
+            entries = [None if line == HEARTBEAT else decode(line) for line in lines]
+        except msgspec.DecodeError:
+            raise _refusal("its journal is unreadable") from None
+        if not all(0 <= entry.choice_index < choice_count for entry in entries if entry is not None):
+            raise _refusal("its journal has other choices")
+        return entries
+
+
+def resume_requests(
+    requests: Sequence[GenerateRequest], entries: Sequence[DeltaEntry | None]
+) -> Sequence[GenerateRequest]:
+    """Return the requests with the tokens that each has already generated."""
+    token_ids: list[list[int]] = [[] for _ in requests]
+    for entry in entries:
+        if entry is not None:
+            token_ids[entry.choice_index] += entry.token_ids
+    return [replace(request, resumed_ids=tuple(ids)) for request, ids in zip(requests, token_ids, strict=True)]
+
+
+def _refusal(reason: str) -> ApiError:
+    return ApiError(409, f"the stream cannot continue here: {reason}", code="stream_not_resumable")
+
+
+def find_journal(scope: Scope) -> Journal | None:
+    """Return the journal of a request that comes from the relay."""
+    journal: Journal | None = scope.get(_SCOPE_KEY)
+    return journal
+
+
+class JournalIntake:
+    """Middleware that recognises the relay by its `secret`, and takes any journal off the end of the body."""
+
+    def __init__(self, app: ASGIApp, secret: str) -> None:
+        self._app = app
+        self._secret = secret.encode()
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        headers = dict(scope.get("headers", ()))
+        if hmac.compare_digest(headers.get(relay_protocol.SECRET_HEADER, b""), self._secret):
+            journal = Journal(is_resumed=relay_protocol.JOURNAL_BYTES_HEADER in headers)
+            scope[_SCOPE_KEY] = journal
+            if journal.is_resumed:
+                body_bytes = _find_body_bytes(headers)
+                if body_bytes is None:
+                    await _refusal("the size of its journal is wrong").response()(scope, receive, send)
+                    return
+                others = [(name, value) for name, value in scope["headers"] if name != b"content-length"]
+                scope["headers"] = [*others, (b"content-length", b"%d" % body_bytes)]
+                receive = _divert_after(body_bytes, receive, journal.received)
+        await self._app(scope, receive, send)
+
+
+def _find_body_bytes(headers: Mapping[bytes, bytes]) -> int | None:
+    """Return the size of the body before the journal, or None if the headers contradict each other."""
+    try:
+        journal_bytes = int(headers[relay_protocol.JOURNAL_BYTES_HEADER])
+        total_bytes = int(headers.get(b"content-length", b""))
+    except ValueError:
+        return None
+    is_valid = 0 < journal_bytes <= min(total_bytes, relay_protocol.MAX_JOURNAL_BYTES)
+    return total_bytes - journal_bytes if is_valid else None
+
+
+def _divert_after(body_bytes: int, receive: Receive, rest: bytearray) -> Receive:
+    """Return a `receive` that gives the first `body_bytes`, and appends all later ones to `rest`."""
+    remaining_bytes = body_bytes
+
+    async def receive_body() -> Message:
+        nonlocal remaining_bytes
+        message = await receive()
+        if message["type"] != "http.request":
+            return message
+        piece = message.get("body", b"")
+        body = piece[:remaining_bytes]
+        rest.extend(piece[remaining_bytes:])
+        remaining_bytes -= len(body)
+        return {**message, "body": body}
+
+    return receive_body
