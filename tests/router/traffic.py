@@ -20,6 +20,8 @@ class Outcome:
     headers_at: float | None = None
     first_text_at: float | None = None
     ended_at: float = 0.0
+    longest_pause_s: float = 0.0
+    """The longest wait for an event."""
     text: str = ""
     is_complete: bool = False
     """Whether the stream ended with its API's closing event."""
@@ -57,8 +59,11 @@ def stream_chat(client, url, api, messages, max_tokens, system="Be brief."):
         with client.stream("POST", f"{url}/v1/{api}", json=_body(api, system, messages, max_tokens)) as answer:
             answer.raise_for_status()
             outcome.headers_at = time.monotonic()
+            last_event_at = outcome.sent_at
             for line in answer.iter_lines():
                 if line.startswith("data: {"):
+                    outcome.longest_pause_s = max(outcome.longest_pause_s, time.monotonic() - last_event_at)
+                    last_event_at = time.monotonic()
                     _read_event(json.loads(line.removeprefix("data: ")), outcome)
     except httpx.HTTPError:
         outcome.is_complete = False

@@ -234,6 +234,19 @@ def test_a_preempted_request_encodes_again_what_it_has_lost(rollback):
     assert len(server.encoder.started) == 2
 
 
+@pytest.mark.parametrize("rollback", [None, 24], ids=["dense", "recurrent"])
+def test_a_request_with_an_image_resumes_after_the_tokens_of_another_replica(rollback):
+    server = ImageServer(rollback=rollback, prefill_chunk=32)
+    prompt = [*words(9), server.encoder.image("a", (9, 9)), *words(5)]
+    expected = ImageServer(rollback=rollback).answer(prompt, max_tokens=60).ids
+    for count in (40, 1, 59):  # the later ones find their tokens in the prefix cache
+        reader = server.ask(prompt, max_tokens=60, resumed_ids=tuple(expected[:count]))
+        reader.prompt += expected[:count]
+        server.finish(reader)
+        assert reader.ids == expected[count:]
+        assert reader.last.cached_tokens <= len(reader.prompt) - count
+
+
 def test_a_span_is_computed_whole_also_if_it_exceeds_the_chunk():
     server = ImageServer(needs_whole_spans=True, rollback=None, prefill_chunk=32)
     server.answer([*words(39), server.encoder.image("a", (10, 10), (3, 3)), *words(40)], max_tokens=1)

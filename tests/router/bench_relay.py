@@ -1,0 +1,188 @@
+"""Measures what the relay saves and what it costs: `python -m tests.router.bench_relay [PART ...]`.
+
+Each part runs real processes behind the real router in private network namespaces, and prints its rows of the table.
+
+- `losses` kills, freezes and cuts off replicas under load. It fails if a stream fails, is cut or is altered.
+- `cost` times a router with the relay against one without, in front of the same replicas. It needs an idle machine.
+- `capacity` sends streams of mock replicas through one relay, and reads that process's CPU time.
+"""
+
+import argparse
+import asyncio
+import os
+import random
+import statistics
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import uvloop
+
+from dspark import system
+from dspark_spark.requests.relay_protocol import END, JOURNAL_HEADER, format_entry
+from tests.launcher.conftest import until
+from tests.router.real_replicas import RealReplicas, find_relay
+from tests.router.routers import chosen_haproxy
+from tests.router.scenario import STREAMS, TOPICS, report, time_first_token, user_message
+from tests.router.traffic import APIS, repeating, stream_chat
+
+FAULTS = ("killed",) * 14 + ("frozen", "cut off") * 3
+CLIENTS = 8
+MIN_STREAMS = 1000
+FROZEN_S = 16
+"""The time until a frozen replica is killed. A supervisor takes 60 s, for which a request without headers waits."""
+MOCK_TOKENS_PER_S = 20
+MOCK_S = 10
+MOCK_FRAME = b'data: {"id":"chatcmpl-%s","choices":[{"index":0,"delta":{"content":" word"}}]}\n\n' % (b"0" * 170)
+
+
+def losses(cluster, options, rng):
+    url, _ = cluster.start_router()
+    chats = [[user_message(f"Write about {topic}.")] for topic in TOPICS]
+    references = [(chat, stream_chat(cluster.client, url, APIS[0], chat, 24).text) for chat in chats]
+
+    def send():
+        chat, expected = rng.choice(references)
+        outcome = stream_chat(cluster.client, url, rng.choice(APIS), chat, 24)
+        outcome.is_wrong = outcome.text != expected
+        return outcome
+
+    pauses_s = {fault: [] for fault in FAULTS}
+    with repeating([send] * CLIENTS) as outcomes:
+        for fault in rng.sample(FAULTS, len(FAULTS)):
+            number = 1 if fault == "cut off" else rng.randrange(2)
+            cluster.await_both()
+            count = len(outcomes)
+            until(lambda: len(outcomes) >= count + CLIENTS and cluster.read_seats()[number]["open_requests"])  # noqa: B023
+            fault_at = time.monotonic()
+            disturb(cluster, number, fault)
+            # Every client has ended the stream that it had, and another one.
+            until(lambda: sum(one.sent_at > fault_at for one in outcomes) >= CLIENTS)  # noqa: B023
+            cluster.await_both()
+            pauses_s[fault].append(
+                max(one.longest_pause_s for one in outcomes if one.sent_at < fault_at < one.ended_at)
+            )
+        until(lambda: len(outcomes) >= MIN_STREAMS, 1800)
+    bad = [one for one in outcomes if one.is_wrong or not one.is_complete]
+    report(f"failed, cut or altered streams in {len(FAULTS)} faults", f"{len(bad)} of {len(outcomes)}")
+    report("streams that moved", cluster.count_moves())
+    for fault, values in pauses_s.items():
+        summary = f"median {statistics.median(values):.2f}, at most {max(values):.2f}"
+        report(f"the longest pause of a stream whose replica is {fault}, with its prefill, s", summary)
+    assert bad == []
+
+
+def disturb(cluster, number, fault):
+    """Take a replica away, and bring it back once the router has no request on it any more."""
+    if fault == "cut off":
+        cluster.hosts.set_plugged(False)
+        until(lambda: not cluster.read_seats()[number]["open_requests"])
+        cluster.hosts.set_plugged(True)
+        return
+    if fault == "frozen":
+        cluster.replicas[number].suspend()
+        time.sleep(FROZEN_S)
+    cluster.kill_replica(number)
+    cluster.start_replica(number)
+
+
+def cost(cluster, options, rng):
+    urls = {has_relay: cluster.start_router(f"router-{has_relay}", has_relay)[0] for has_relay in (True, False)}
+    for replica, core in zip(cluster.replicas.values(), sorted(os.sched_getaffinity(0)), strict=False):
+        for thread in replica.threads():
+            os.sched_setaffinity(thread.id, {core})
+
+    def time_streams(url, chats):
+        began = time.monotonic()
+        with ThreadPoolExecutor(STREAMS) as clients:
+            outcomes = list(clients.map(lambda chat: stream_chat(cluster.client, url, APIS[0], chat, 32), chats))
+        assert all(outcome.is_complete for outcome in outcomes)
+        return time.monotonic() - began
+
+    ratios = []
+    for _ in range(options.rounds + 1):
+        topics = rng.choices(TOPICS, k=STREAMS)
+        seconds = {}
+        for has_relay in rng.sample(list(urls), 2):  # the numbers keep the prompts out of the prefix cache
+            chats = [[user_message(f"{rng.randrange(100, 1000)} facts on {topic}?")] for topic in topics]
+            seconds[has_relay] = time_streams(urls[has_relay], chats)
+        ratios.append(seconds[False] / seconds[True])
+    report(f"throughput at {STREAMS} streams with the relay, over without", describe_mean(ratios[1:]))
+
+    urls = {one: cluster.start_router(f"single-{one}", one, cluster.urls[:1])[0] for one in (True, False)}
+    added_ms = []
+    for _ in range(200):
+        seconds = {one: time_first_token(cluster.client, urls[one]) for one in rng.sample(list(urls), 2)}
+        added_ms.append(1000 * (seconds[True] - seconds[False]))
+    low, median, high = statistics.quantiles(added_ms)
+    report("TTFT that the relay adds, ms", f"{median:.2f} (quartiles {low:.2f} and {high:.2f})")
+
+
+def describe_mean(values):
+    return f"{statistics.mean(values):.3f} ± {statistics.stdev(values) / len(values) ** 0.5:.3f}"
+
+
+async def answer_as_mock(reader, writer):
+    with suppress(OSError, asyncio.IncompleteReadError):
+        is_stream = (await reader.readuntil(b"\r\n\r\n")).startswith(b"POST")
+        head = b"HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-type: text/event-stream\r\n%s: 1\r\n" % JOURNAL_HEADER
+        writer.write(head + b"transfer-encoding: chunked\r\n\r\n")
+        began = time.monotonic()
+        record = MOCK_FRAME + format_entry(b'[0," word",[1234],[false]]')
+        for count in range(MOCK_S * MOCK_TOKENS_PER_S if is_stream else 0):
+            await asyncio.sleep(began + count / MOCK_TOKENS_PER_S - time.monotonic())
+            writer.write(b"%x\r\n%s\r\n" % (len(record), record))
+        writer.write(b"%x\r\n%s\r\n0\r\n\r\n" % (len(format_entry(END)), format_entry(END)))
+        await reader.read()
+    writer.close()
+
+
+async def read_mock_stream(port, delay_s):
+    """Return the seconds by which a stream has ended late."""
+    await asyncio.sleep(delay_s)
+    began = time.monotonic()
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    body = b'{"stream": true}'
+    writer.write(b"POST /v1/completions HTTP/1.0\r\ncontent-length: %d\r\n\r\n%s" % (len(body), body))
+    assert (await reader.read()).count(MOCK_FRAME) == MOCK_S * MOCK_TOKENS_PER_S
+    writer.close()
+    return time.monotonic() - began - MOCK_S
+
+
+def capacity(cluster, options, rng):
+    async def run():
+        async with await asyncio.start_server(answer_as_mock, "127.0.0.1", 8001, backlog=4096):
+            url, router = await asyncio.to_thread(cluster.start_router, "mock", True, ["http://127.0.0.1:8001"])
+            relay = find_relay(router)
+            cpu_s = -sum(relay.cpu_times()[:2])
+            streams = [read_mock_stream(urlsplit(url).port, 2 * rng.random()) for _ in range(options.mock_streams)]
+            return max(await asyncio.gather(*streams)), cpu_s + sum(relay.cpu_times()[:2])
+
+    system.raise_max_open_files(8 * options.mock_streams)
+    late_s, cpu_s = uvloop.run(run())
+    figures = f"{cpu_s / MOCK_S:.0%} of a core; the last ended {late_s:.2f} s late"
+    report(f"{options.mock_streams} streams of {MOCK_TOKENS_PER_S} tokens/s through one relay", figures)
+
+
+def main():
+    parts = {part.__name__: part for part in (losses, cost, capacity)}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("parts", nargs="*", default=list(parts), metavar="PART")
+    parser.add_argument("--target", default="embedded", help="a model that is on this machine already")
+    parser.add_argument("--rounds", type=int, default=30)
+    parser.add_argument("--mock-streams", type=int, default=1000)
+    options = parser.parse_args()
+    if unknown := set(options.parts) - set(parts):
+        parser.error(f"no part is named {unknown.pop()}")
+    os.environ["HF_HUB_OFFLINE"] = "1"
+    for name in options.parts:
+        with tempfile.TemporaryDirectory() as folder, chosen_haproxy(), ExitStack() as stack:
+            arguments = [options.target, "--drafter", "ngram", "--slots", "16", "--max-context", "1024"]
+            parts[name](RealReplicas(Path(folder), stack, arguments), options, random.Random(0))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,63 @@
+"""What the relay keeps of a stream, and what it passes on."""
+
+import random
+
+import pytest
+
+from dspark.app.router.relay import held_stream
+from dspark.app.router.relay.held_stream import Budget, HeldStream
+from dspark_spark.requests import relay_protocol
+from dspark_spark.requests.relay_protocol import END, FAILURE, PING, format_entry
+
+RECORDS = [
+    (b"event: a\ndata: {}\n\nevent: b\ndata: {}\n\n", b'{"id":"x"}'),
+    (b"", PING),
+    (b'data: {"text":"\\n: not an entry"}\n\n', b'[0,"a",[1],[false]]'),
+    (b"", b'[0,"",[2],[false]]'),
+    (b"data: {}\n\n", b"heartbeat"),
+]
+ANSWER = b"".join(frame + format_entry(entry) for frame, entry in RECORDS)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_the_journal_describes_exactly_the_frames_that_were_passed_on(seed):
+    rng = random.Random(seed)
+    for size_bytes in range(len(ANSWER) + 1):
+        held = HeldStream(Budget())
+        cuts = sorted(rng.choices(range(size_bytes + 1), k=rng.choice((0, 3, 40))))
+        frames = b"".join(held.take(ANSWER[a:b]) for a, b in zip([0, *cuts], [*cuts, size_bytes], strict=True))
+        arrived = RECORDS[: sum(line.startswith(b":") for line in ANSWER[:size_bytes].split(b"\n")[:-1])]
+        assert frames == b"".join(frame for frame, _ in arrived)
+        assert held.journal == b"".join(entry + b"\n" for _, entry in arrived if entry)
+        held.change_replica()
+        assert held.take(b"last\n\n" + format_entry(END)) == b"last\n\n"
+        assert held.has_ended
+
+
+def test_a_replicas_failure_is_held_back():
+    held = HeldStream(Budget())
+    assert held.take(b"one\n\n:[0]\nerror\n\n" + format_entry(FAILURE)) == b"one\n\n"
+    assert held.failure == b"error\n\n"
+
+
+def test_streams_beyond_the_budget_go_on_but_are_not_held(monkeypatch):
+    monkeypatch.setattr(held_stream, "SMALL_STREAM_BYTES", 30)
+    budget = Budget(limit_bytes=100)
+    large, too_large, small, too_many = (HeldStream(budget) for _ in range(4))
+    large.add_body(bytes(50))
+    too_large.add_body(bytes(31))
+    small.add_body(bytes(30))
+    too_many.add_body(bytes(19))
+    assert too_many.take(b"text\n\n:[0]\n") == b"text\n\n"
+    assert [one.is_held for one in (large, too_large, small, too_many)] == [True, False, True, False]
+    assert budget.used_bytes == 80
+    for one in (large, too_large, small, too_many):
+        one.release()
+    assert budget.used_bytes == 0
+
+
+def test_a_journal_has_a_limit_of_its_own(monkeypatch):
+    monkeypatch.setattr(relay_protocol, "MAX_JOURNAL_BYTES", 10)
+    held = HeldStream(Budget())
+    assert held.take(b"text\n\n:[0]\n" * 3) == b"text\n\n" * 3
+    assert not held.is_held

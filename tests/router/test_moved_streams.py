@@ -1,0 +1,312 @@
+"""The relay in front of real engines on a tiny model. A stand-in for the router chooses replicas, and breaks them."""
+
+import asyncio
+import json
+import re
+import socket
+import threading
+from collections import deque
+from contextlib import ExitStack
+from dataclasses import dataclass
+from datetime import datetime
+from itertools import count
+
+import httpx
+import pytest
+
+from dspark.app.options.settings import ModelOptions
+from dspark.app.router.relay import server as relay_server
+from dspark.app.router.relay.relayed_request import Relay
+from dspark.app.serving import standalone
+from dspark.models.text import chat_template
+from dspark_spark.engine.async_engine import EngineBridge
+from dspark_spark.http import EndpointSettings, build_app, completions
+from dspark_spark.requests.defaults import SamplingDefaults
+from dspark_spark.requests.errors import unavailable
+from tests.spark.http.conftest import serve_in_thread
+from tests.support.processes import wait_until
+
+pytestmark = pytest.mark.system
+
+SECRET = "the relay's secret"
+CHAT = "/v1/chat/completions"
+MESSAGES = [{"role": "user", "content": "abc abc abc"}]
+SCHEMA = {
+    "type": "object",
+    "properties": {"colours": {"type": "array", "items": {"enum": ["red", "green"]}, "minItems": 3, "maxItems": 4}},
+    "required": ["colours"],
+    "additionalProperties": False,
+}
+TOOL = {"name": "paint", "parameters": SCHEMA}
+SEEDED = {"temperature": 0.9, "seed": 7}
+PLAIN = {"messages": MESSAGES, "max_tokens": 30, "temperature": 0, "ignore_eos": True}
+REQUESTS = {
+    "greedy": (CHAT, PLAIN | {"stream_options": {"include_usage": True}}),
+    "penalties": (CHAT, PLAIN | SEEDED | {"frequency_penalty": 1, "repetition_penalty": 1.3, "logprobs": True}),
+    "schema": (
+        CHAT,
+        {
+            "messages": MESSAGES,
+            "response_format": {"type": "json_schema", "json_schema": {"name": "x", "schema": SCHEMA}},
+        }
+        | SEEDED,
+    ),
+    "choices": (
+        "/v1/completions",
+        {"prompt": ["abc", "de"], "n": 2, "max_tokens": 5, "echo": True, "logprobs": 2} | SEEDED,
+    ),
+    "tool": (
+        CHAT,
+        {"messages": MESSAGES, "tools": [{"type": "function", "function": TOOL}], "tool_choice": "required"}
+        | {"parallel_tool_calls": False, "chat_template_kwargs": {"enable_thinking": False}}
+        | SEEDED,
+    ),
+    "reasoning and tool in Responses": (
+        "/v1/responses",
+        {"input": "abc", "tools": [{"type": "function", **TOOL}], "tool_choice": "required", "temperature": 0}
+        | {"parallel_tool_calls": False},
+    ),
+    "reasoning and tool in Messages": (
+        "/v1/messages",
+        {"messages": MESSAGES, "tools": [{"name": "paint", "input_schema": SCHEMA}], "max_tokens": 200}
+        | {"tool_choice": {"type": "any", "disable_parallel_tool_use": True}, "temperature": 0},
+    ),
+}
+TEMPLATE = (
+    "{{ strftime_now('%S.%f') }}{% for message in messages %}{{ message.role }}: {{ message.content }}\n{% endfor %}"
+    "{% if add_generation_prompt %}assistant: <think>{% if enable_thinking is false %}</think>{% endif %}{% endif %}"
+)
+"""It shows the time, so a replica that reads its own clock computes another prompt."""
+NOW = datetime(2027, 1, 1, 12, 0, 1)
+
+
+@dataclass
+class Turn:
+    """What happens to one request: it goes to `app`, and after `writes` its replica dies, freezes or fails."""
+
+    app: object
+    writes: int | None = None
+    fault: str = "dies"
+
+
+class Rig:
+    """A client, the relay, and the stand-in for the router, which plays one `Turn` for each request."""
+
+    def __init__(self, spark, stack):
+        self.spark = spark
+        self.app = self.build_app()
+        self.turns = deque()
+        self.request_count = 0
+        self.open_count = 0
+        port, _ = stack.enter_context(serve_in_thread(self.route))
+        self.direct = stack.enter_context(httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=60))
+        self.relay = Relay(port, port, SECRET.encode(), max_silence_s=5, move_timeout_s=2, retry_interval_s=0.01)
+        server = relay_server.make_server(self.relay)
+        listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        self.client = stack.enter_context(httpx.Client(base_url=url, timeout=60))
+        thread = threading.Thread(target=lambda: asyncio.run(server.serve([listener])), daemon=True)
+        thread.start()
+        stack.callback(thread.join, 10)
+        stack.callback(setattr, server, "should_exit", True)
+
+    def build_app(self, facts=None, **settings):
+        bridge = EngineBridge(self.spark.engine, "tiny", self.spark.facts | (facts or {}))
+        settings = {"relay_secret": SECRET, "reasoning_parser": "deepseek_r1", "reasoning_budget": 6} | settings
+        return build_app(
+            bridge, self.spark.tokenizer.with_template(TEMPLATE), self.spark.metrics, EndpointSettings(**settings)
+        )
+
+    async def route(self, scope, receive, send):
+        self.request_count += 1
+        turn = self.turns.popleft() if self.turns else Turn(self.app)
+        writes = count()
+        has_broken = asyncio.Event()
+
+        async def send_until_fault(message):
+            if message["type"] == "http.response.body" and next(writes) == turn.writes:
+                if turn.fault == "fails":
+                    scope["dspark.open_generations"]._generations.copy().pop().interrupt()
+                else:
+                    await send(message | {"body": message["body"][:-2], "more_body": True})
+                    has_broken.set()
+                    await asyncio.Future()
+            await send(message)
+
+        self.open_count += 1
+        answering = asyncio.create_task(turn.app(scope, receive, send_until_fault))
+        breaking = asyncio.create_task(has_broken.wait())
+        await asyncio.wait((answering, breaking), return_when=asyncio.FIRST_COMPLETED)
+        if turn.fault == "freezes":
+            await answering  # until the relay hangs up
+        answering.cancel()
+        breaking.cancel()
+        await asyncio.gather(answering, breaking, return_exceptions=True)
+        self.open_count -= 1
+
+    def stream(self, path, body, *turns, **options):
+        self.turns = deque(turns)
+        self.request_count = 0
+        return self.client.post(path, json=body | {"stream": True}, **options).raise_for_status()
+
+
+@pytest.fixture(scope="module")
+def rig(packed_pair):
+    options = ModelOptions(str(packed_pair.target), "cpu", "fp32", 1, 4, 2048)
+    spark = standalone.build_spark(options, '{"method": "ngram"}', None, 60_000)
+    spark.engine.start()
+    with ExitStack() as stack:
+        stack.callback(spark.engine.stop)
+        yield Rig(spark, stack)
+
+
+@pytest.fixture(autouse=True)
+def only_the_first_replica_has_the_same_time(monkeypatch, rig):
+    class Clock(datetime):
+        @staticmethod
+        def now():
+            return NOW if rig.request_count == 1 else datetime.now()
+
+    monkeypatch.setattr(completions, "datetime", Clock)
+    monkeypatch.setattr(chat_template, "datetime", Clock)
+    yield
+    wait_until(lambda: rig.open_count == 0 and rig.relay.budget.used_bytes == 0)
+
+
+def read_events(answer):
+    assert not re.search(r"^:", answer.text, re.MULTILINE), "the client has seen the journal"
+    assert not any(name.startswith("x-dspark-relay") for name in answer.headers)
+    return [json.loads(data) for data in re.findall(r"^data: (\{.*)", answer.text, re.MULTILINE)]
+
+
+def assemble(answer):
+    """Return all that a client makes of a stream, however its tokens were grouped. Ids are numbered by appearance."""
+    events = read_events(answer)
+    numbers = [event["sequence_number"] for event in events if "sequence_number" in event]
+    assert numbers == list(range(len(numbers)))
+    assert len({event.get("created") for event in events}) == 1
+    parts = {}
+
+    def add(path, value):
+        if isinstance(value, dict):
+            path += f"{value.get('type', '')}{value.get('index', '')}"
+            for name, inner in value.items():
+                add(f"{path}.{name}", inner)
+        elif isinstance(value, list):
+            for inner in value:
+                add(path, inner)
+        elif value is not None and re.search(KEPT_FIELDS, path):
+            parts[path] = parts.get(path, "") + str(value)
+
+    add("", events)
+    return parts, len(set(re.findall(r'"\w*id":"([^"]+)"', answer.text)))
+
+
+KEPT_FIELDS = (
+    r"\.(text|content|reasoning|thinking|delta|arguments|partial_json|name|role|finish_reason|stop_reason|message"
+    r"|token|logprob|token_logprobs|text_offset|prompt_tokens|completion_tokens|output_tokens)$"
+)
+
+
+@pytest.mark.parametrize("name", REQUESTS)
+def test_a_moved_stream_is_the_same_wherever_it_was_cut(rig, name):
+    path, body = REQUESTS[name]
+    undisturbed = rig.stream(path, body)
+    expected = assemble(undisturbed)
+    assert "error" not in undisturbed.text.replace('"error":null', "")
+    assert ("paint" in str(expected)) == ("tool" in name)
+    for writes in count():
+        moved = rig.stream(path, body, Turn(rig.app, writes))
+        assert assemble(moved) == expected, f"cut after {writes} writes"
+        if rig.request_count == 1:
+            break
+    assert writes > 3
+
+
+def test_a_heartbeat_keeps_its_sequence_number(rig):
+    app = rig.build_app(keepalive_s=1e-6, admission_grace_s=1e-6)
+    moved = rig.stream("/v1/responses", {"input": "abc " * 100, "max_output_tokens": 9}, Turn(app, 3), Turn(app))
+    assert moved.text.count("event: response.in_progress") > 1
+    assert assemble(moved)
+    assert rig.request_count == 2
+
+
+@pytest.mark.parametrize("fault", ["freezes", "fails"])
+def test_a_stream_leaves_a_replica_that_freezes_or_gives_up(rig, fault):
+    body = PLAIN | {"max_tokens": 600, "dspark_speculate": False}
+    assert assemble(rig.stream(CHAT, body, Turn(rig.app, 2, fault))) == assemble(rig.stream(CHAT, body))
+
+
+def test_a_stream_moves_at_most_twice_and_not_twice_without_a_token(rig):
+    body = PLAIN | {"dspark_speculate": False}
+    dies = Turn(rig.app, 3)
+    assert assemble(rig.stream(CHAT, body, dies, dies)) == assemble(rig.stream(CHAT, body))
+    for turns in ([dies] * 3, [dies, Turn(rig.app, 0)]):
+        assert read_events(rig.stream(CHAT, body, *turns))[-1]["error"]["code"] == "replica_lost"
+        assert rig.request_count == len(turns)
+
+
+def test_a_stream_waits_for_a_replica_that_has_room(rig):
+    busy = Turn(unavailable("busy", "no_replica", 1).response())
+    assert assemble(rig.stream(CHAT, PLAIN, Turn(rig.app, 2), *[busy] * 9)) == assemble(rig.stream(CHAT, PLAIN))
+    assert "error" in read_events(rig.stream(CHAT, PLAIN, Turn(rig.app, 2), *[busy] * 1000))[-1]
+
+
+@pytest.mark.parametrize(
+    "difference",
+    [
+        {"facts": {"target_identity": "other weights"}},
+        {"defaults": SamplingDefaults(top_k=3)},
+        {"relay_secret": "another secret"},
+        {"relay_secret": None},
+    ],
+    ids=str,
+)
+def test_a_replica_that_differs_does_not_continue_the_stream(rig, difference):
+    other = Turn(rig.build_app(**difference))
+    body = PLAIN | SEEDED
+    assert "error" in read_events(rig.stream(CHAT, body, Turn(rig.app, 2), *[other] * 4))[-1]
+    assert assemble(rig.stream(CHAT, body, Turn(rig.app, 2), other)) == assemble(rig.stream(CHAT, body))
+
+
+@pytest.mark.parametrize("name", ["greedy", "reasoning and tool in Responses", "reasoning and tool in Messages"])
+def test_a_stream_without_a_journal_ends_with_an_error_after_its_last_whole_event(rig, name):
+    answer = rig.stream(*REQUESTS[name], Turn(rig.build_app(relay_secret=None), 2))
+    assert read_events(answer)[-1]["error"]["code"] == "replica_lost"
+    assert rig.request_count == 1
+
+
+def test_a_client_can_neither_see_a_journal_nor_supply_one(rig):
+    body = json.dumps(PLAIN | {"stream": True}).encode()
+    journal = rig.direct.post(
+        CHAT, content=body, headers={"content-type": "application/json", "x-dspark-relay": SECRET}
+    )
+    entries = b"".join(re.findall(rb"^:(.+\n)", journal.content, re.MULTILINE)[:3])
+    for client, secret in ((rig.direct, "a guess"), (rig.direct, "-"), (rig.client, SECRET)):
+        headers = {"content-type": "application/json", "x-dspark-relay": secret}
+        assert read_events(client.post(CHAT, content=body, headers=headers))
+        headers["x-dspark-relay-journal-bytes"] = str(len(entries))
+        assert client.post(CHAT, content=body + entries, headers=headers).status_code == 400
+
+
+def test_a_body_that_arrives_in_chunks_is_resent_whole(rig):
+    body = json.dumps(PLAIN | {"stream": True, "user": "x" * 600_000}).encode()
+    rig.turns = deque([Turn(rig.app, 2)])
+    rig.request_count = 0
+    moved = rig.client.post(CHAT, content=iter([body[:9], body[9:]]), headers={"content-type": "application/json"})
+    assert assemble(moved) == assemble(rig.stream(CHAT, PLAIN))
+
+
+def test_a_client_that_leaves_frees_its_replica(rig):
+    rig.turns = deque([Turn(rig.app, 2, "freezes")])
+    rig.request_count = 0
+    with rig.client.stream("POST", CHAT, json=PLAIN | {"stream": True}) as answer:
+        assert next(answer.iter_lines())
+    wait_until(lambda: rig.open_count == 0)
+    assert rig.request_count == 1
+
+
+def test_a_refusal_and_an_answer_that_is_no_stream_pass_unchanged(rig):
+    rig.turns.clear()
+    assert rig.client.post(CHAT, json={"stream": True}).json() == rig.direct.post(CHAT, json={"stream": True}).json()
+    assert rig.client.post(CHAT, json=PLAIN).json()["usage"]["completion_tokens"] == 30
