@@ -117,7 +117,9 @@ class BatchDrafter:
             started = time.perf_counter()
             client = self._client
             link = self._client.link
-            self._remove_preempted()
+            if preempted_slots := self._find_preempted():
+                self._cache_last_taps(computed, preempted_slots.difference(left_out))
+                self._remove_preempted()
             link.pace(None if client.taps is None else TAPS_BEFORE_ROUND)
             link.pump()
             asks, chunks = self._asks(computed, depth, left_out)
@@ -291,9 +293,27 @@ class BatchDrafter:
         )
         return request.lease
 
+    def _find_preempted(self) -> set[int]:
+        """Return the slots whose requests vLLM has preempted, of which it does not tell."""
+        return {slot for slot, request in self._requests.items() if self._running.get(request.id) != slot}
+
+    def _cache_last_taps(self, computed: Computed, preempted_slots: set[int]) -> None:
+        """Store the taps of a deferred step for the requests that have been preempted since.
+
+        vLLM's prefix cache has that step, so a request that resumes without its taps would lose its whole context.
+        """
+        if self._client.taps is None:
+            return
+        stored_slots = {
+            slot
+            for slot, start in zip(computed.slots, computed.starts, strict=False)
+            # After a pause, the missing tokens would have to come from a slot that may be another request's by now.
+            if slot in preempted_slots and computed.positions[start] <= len(self._requests[slot].tokens.ids)
+        }
+        self._asks(computed, 0, left_out=set(computed.slots) - stored_slots)
+
     def _remove_preempted(self) -> None:
-        """vLLM does not tell of a preemption."""
-        for slot in [slot for slot, request in self._requests.items() if self._running.get(request.id) != slot]:
+        for slot in self._find_preempted():
             self._remove(slot)
 
     def _remove(self, slot: int) -> None:

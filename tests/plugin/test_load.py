@@ -261,3 +261,20 @@ def test_vllms_time_between_two_rounds_is_exported_and_its_idle_time_is_not(part
         runner.step(b=20)
     assert runner.count("round_stage_seconds_count", "vllm_host") == 2
     assert runner.count("round_stage_seconds_sum", "vllm_host") == pytest.approx(0.006)
+
+
+@pytest.mark.parametrize("beside", [{}, {"a": 1}])
+@pytest.mark.parametrize("is_slot_reused", [False, True])
+def test_a_request_that_is_preempted_after_a_deferred_chunk_finds_its_taps_again(parts, gpu, beside, is_slot_reused):
+    runner = started(Runner(parts, device="cuda"), "a")
+    runner.add("b", 1, PROMPT * 2)
+    runner.step(**beside, b=32)
+    del runner.running["b"]
+    if is_slot_reused:
+        runner.add("c", 1, PROMPT[::-1])
+        runner.step(c=len(PROMPT))
+    runner.step(a=1)
+    runner.add("b", 2, PROMPT * 2, computed=32)
+    runner.step(b=48)
+    assert [runner.count("tap_positions_total", result) for result in ("restored", "missed")] == [32, 0]
+    runner.check()
