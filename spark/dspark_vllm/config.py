@@ -38,6 +38,7 @@ class RemoteConfig(SpeculatorConfig):
         """Runs in the front end, before the model loads and before the other processes start."""
         versions.check(vllm.__version__)
         versions.check_target(vllm.__version__, spec.target_model_config.architectures)
+        versions.warn_of_lossy_sampler(spec.rejection_sample_method)
         super().configure(spec)
         if spec.target_parallel_config.pipeline_parallel_size > 1:
             spec.method = METHOD  # vLLM clears a plugin's, and then asserts that there is one to pass taps on
@@ -72,5 +73,6 @@ class RecordConfig(DSparkSpeculatorConfig):
     def configure(cls, spec: Any) -> None:
         versions.check(vllm.__version__)
         versions.check_target(vllm.__version__, spec.target_model_config.architectures)
+        versions.warn_of_lossy_sampler(spec.rejection_sample_method)
         file_of(spec.speculator_options)
         super().configure(spec)

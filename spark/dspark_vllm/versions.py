@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Sequence
+from functools import cache
 
 from dspark.errors import UserError
 
@@ -14,6 +15,7 @@ TESTED = ((0, 35), (0, 36))
 TESTED_NAME = " or ".join(f"{major}.{minor}" for major, minor in TESTED)
 _OWN_METHODS_ONLY = ("Qwen4ExpForCausalLM", "Qwen4ExpForConditionalGeneration", "Qwen4MoeForConditionalGeneration")
 """The architectures of Qwen4 and Qwen3.8-Flash-Next, for which the tested releases allow only `mtp` and n-grams."""
+_LOSSY_SAMPLERS = ("synthetic", "fly")
 
 
 def check(version: str) -> None:
@@ -39,6 +41,17 @@ def check_target(version: str, architectures: Sequence[str]) -> None:
         raise UserError(
             f"vLLM {version} allows no drafter of dspark for {refused[0]} (Qwen4, Qwen3.8-Flash-Next): "
             'use vLLM\'s own "method": "mtp", or serve the model with `dspark serve`, whose workers run its MTP head'
+        )
+
+
+@cache  # vLLM may configure a method more than once
+def warn_of_lossy_sampler(method: str) -> None:
+    """Warn if vLLM's `rejection_sample_method` accepts drafts that exact verification would reject."""
+    if method in _LOSSY_SAMPLERS:
+        logger.warning(
+            "rejection_sample_method %r is lossy: answers no longer have the target's distribution, and depend on the "
+            "drafter. Leave the field out to keep them exact",
+            method,
         )
 
 

@@ -137,3 +137,11 @@ def test_the_entry_point_imports_nothing_heavy_and_survives_a_vllm_without_the_h
 def test_the_guide_has_every_option():
     guide = (ROOT / "docs/guides/vllm.md").read_text("utf-8")
     assert [name for name in Options.model_fields if f"`{name}`" not in guide] == []
+
+
+@pytest.mark.parametrize(("method", "warnings"), [("standard", 0), ("block", 0), ("synthetic", 1), ("fly", 1)])
+def test_a_lossy_rejection_sampler_gets_one_warning(method, warnings, caplog):
+    versions.warn_of_lossy_sampler.cache_clear()
+    for _ in range(2):
+        versions.warn_of_lossy_sampler(method)
+    assert caplog.text.count(f"rejection_sample_method {method!r} is lossy") == warnings
