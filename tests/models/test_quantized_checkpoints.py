@@ -12,6 +12,7 @@ import torch
 from gguf import GGMLQuantizationType as Kind
 from safetensors.torch import load_file
 
+from dspark.app.doctor import model_doctor
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
@@ -210,6 +211,8 @@ def modelopt(algorithm, **fields):
         ({"group_size": 64, "bits": 4}, "as MLX writes it"),
         (modelopt("NVFP4_AWQ"), "quant_algo 'NVFP4_AWQ'"),
         (modelopt("NVFP4", group_size=32), "group_size 32"),
+        (modelopt("NVFP4", weight_scale_encoding="csf"), "weight_scale_encoding 'csf'"),
+        (modelopt("MIXED_PRECISION", quantization={"weight_scale_encoding": "csf"}), "weight_scale_encoding 'csf'"),
         (modelopt("MIXED_PRECISION", quantized_layers={"lm_head": {"quant_algo": "MXFP8"}}), "lm_head.*'MXFP8'"),
         (compressed(format="pack-quantized"), "format 'pack-quantized'"),
         (compressed({"type": "int"}), "'type': 'int'"),
@@ -252,3 +255,23 @@ def test_modelopts_own_file_is_enough_and_is_checked(original, mixed, tmp_path):
     (directory / "hf_quant_config.json").write_text(json.dumps({"quantization": {"quant_algo": "W4A16_AWQ"}}))
     with pytest.raises(ModelConfigError, match=r"hf_quant_config\.json.*'W4A16_AWQ' is not supported.*GGUF:Q4_K_M"):
         logits(open_target(str(directory)))
+
+
+@pytest.mark.parametrize("algorithm", ["W8A16_FP8", "fp8", "nvfp4"])
+def test_modelopts_other_names_for_these_formats_are_accepted(algorithm):
+    mixed_precision = modelopt("mixed_precision", quantized_layers={"lm_head": {"quant_algo": algorithm}})
+    for stated in (modelopt(algorithm), mixed_precision):
+        assert from_hf(hf_config(quantization_config=stated)) == from_hf(hf_config())
+
+
+def test_doctor_takes_neither_zero_points_nor_a_switched_off_layer_for_damage(original, tmp_path):
+    directory, _ = quantize(original, tmp_path / "coded", AS_NVIDIAS_QWEN, COMPRESSED_TENSORS)
+    down = NVFP4.replace("up_proj", "down_proj")
+    zeros = dict.fromkeys([f"{down}.weight_packed", f"{down}.weight_scale"], torch.zeros_like)
+    zeros[f"{FP8}.weight_zero_point"] = torch.zeros(64, 1)
+    zeros[FP8.replace("q_proj", "k_proj.k_bias")] = torch.zeros(2, 1, 32)
+    file = change_tensors(directory, zeros) / "model.safetensors"
+    assert np.isfinite(logits(open_target(str(directory)))).all()
+    assert model_doctor._problem(file) is None
+    change_tensors(directory, {f"{NVFP4}.weight_scale": torch.zeros_like})
+    assert model_doctor._problem(file) == f"{NVFP4}.weight_scale is all zeros"

@@ -31,6 +31,7 @@ _MODELOPT_ALGORITHMS = {
     "NVFP4": Scheme.NVFP4,
     "W4A16_NVFP4": Scheme.NVFP4,
     "FP8": Scheme.FP8,
+    "W8A16_FP8": Scheme.FP8,
     "FP8_PER_CHANNEL_PER_TOKEN": Scheme.FP8_PER_ROW,
 }
 _OUTSIDE_TEXT_MODEL = ("mtp.", "model.mtp.", "model.visual.")
@@ -68,12 +69,14 @@ def schemes_of_checkpoint(directory: Path) -> set[Scheme]:
 
 
 def _of_modelopt(stated: Mapping[str, Any], field: str) -> set[Scheme]:
+    if encoding := stated.get("weight_scale_encoding"):  # the scales are compressed, in tensors of other names
+        raise _refusal(f"{field}.weight_scale_encoding", encoding)
     if "quantization" in stated:
         field = f"{field}: quantization"
-        stated = _as_object(stated["quantization"], field)
+        return _of_modelopt(_as_object(stated["quantization"], field), field)
     if stated.get("quant_algo") is None:  # only the KV cache is quantised
         return set()
-    if stated["quant_algo"] != "MIXED_PRECISION":
+    if str(stated["quant_algo"]).upper() != "MIXED_PRECISION":
         return {_of_modelopt_module(stated, field)}
     modules = _as_object(stated.get("quantized_layers", {}), f"{field}.quantized_layers")
     return {
@@ -86,7 +89,7 @@ def _of_modelopt(stated: Mapping[str, Any], field: str) -> set[Scheme]:
 def _of_modelopt_module(stated: object, field: str) -> Scheme:
     stated = _as_object(stated, field)
     algorithm = stated.get("quant_algo")
-    if (scheme := _MODELOPT_ALGORITHMS.get(str(algorithm))) is None:
+    if (scheme := _MODELOPT_ALGORITHMS.get(str(algorithm).upper())) is None:  # vLLM also takes either case
         raise _refusal(f"{field}.quant_algo", algorithm)
     if scheme is Scheme.NVFP4 and stated.get("group_size") not in (None, 16):
         raise _refusal(f"{field}.group_size", stated["group_size"])
