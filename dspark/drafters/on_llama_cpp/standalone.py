@@ -25,7 +25,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.files import hadamard
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.gguf_target import GgufSource
-from dspark.models.files.stored_tensor import NewerFormat
+from dspark.models.files.stored_tensor import NewerFormat, StoredTensor
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.tensor_names import OUTSIDE_LAYERS
 from dspark.targets.outline import SourceOutline, TargetOutline, is_tied
@@ -91,6 +91,11 @@ def _needs_conversion(container: GgufContainer, name: str) -> bool:
     return kind in (NewerFormat.PQ2_0, NewerFormat.PTQ1_0) or name in hadamard.read(container)
 
 
+def _as_fp16(matrix: StoredTensor) -> Tensor:
+    """Convert a matrix to fp16, with its scale applied and its rotation undone."""
+    return gguf.GGMLQuantizationType.F16, matrix.shape, hadamard.as_unrotated_floats(matrix, np.float16)
+
+
 def _read_from_target(name: str, target: TargetOutline) -> dict[str, Tensor]:
     """Read a borrowed tensor from the target, together with its scale if it has one."""
     source = source_of(name, target)
@@ -99,12 +104,13 @@ def _read_from_target(name: str, target: TargetOutline) -> dict[str, Tensor]:
         container = target.gguf.container
         if _needs_conversion(container, source):
             matrix = dict(target.stored(frozenset({OUTSIDE_LAYERS[source]})))[OUTSIDE_LAYERS[source]]
-            values = hadamard.as_unrotated_floats(matrix, np.float16)
-            return {name: (gguf.GGMLQuantizationType.F16, matrix.shape, values)}
+            return {name: _as_fp16(matrix)}
         pairs = ((name, source), (name.replace("weight", "scale"), source.replace("weight", "scale")))
         tensors = {new: _read_tensor(container, old) for new, old in pairs if old in container.tensors}
     else:
         stored = dict(target.stored(frozenset({OUTSIDE_LAYERS[source]}))).get(OUTSIDE_LAYERS[source])
+        if stored and stored.factors is not None:  # its blocks alone lack the tensor's scale
+            return {name: _as_fp16(stored)}
         tensors = {name: (stored.kind, stored.shape, stored.data)} if stored else {}
     if name not in tensors:
         raise ModelConfigError(

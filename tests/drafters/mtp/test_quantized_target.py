@@ -9,9 +9,10 @@ import torch
 
 from dspark.drafters.blocks.stored_drafter import target_embedding, target_head
 from dspark.drafters.mtp.stored import head_of, needs_of, with_shared_matrices
+from dspark.drafters.on_llama_cpp import standalone
 from dspark.hub import hub_api
 from dspark.models.config import ModelConfigError
-from dspark.models.files.stored_tensor import as_floats
+from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.random_models.tiny_pair import write_drafter
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
@@ -63,6 +64,15 @@ def test_a_worker_and_an_outline_have_the_quantised_embedding_lm_head_and_mtp_he
         borrowed = {"lm_head.weight": target_head(outline), "model.embed_tokens.weight": target_embedding(outline)}
         assert_same_values(borrowed, {name: wanted[name] for name in borrowed})
         assert outline.identity() == open_target(str(coded)).identity()
+
+
+@pytest.mark.parametrize("kind", ["nvfp4", "fp8"])
+@pytest.mark.parametrize(("name", "read"), [("output.weight", target_head), ("token_embd.weight", target_embedding)])
+def test_a_drafter_on_llama_cpp_borrows_matrices_with_their_scales(original, tmp_path, kind, name, read):
+    coded, twin = quantize(original, tmp_path / "coded", {"lm_head|embed_tokens": kind})
+    ggml_type, shape, data = standalone._read_from_target(name, open_outline(str(coded)))[name]
+    borrowed = as_floats(StoredTensor(ggml_type, data.view(np.uint8), shape))
+    assert np.allclose(borrowed, as_floats(read(open_outline(str(twin)))), rtol=1e-3, atol=1e-6)
 
 
 @pytest.mark.parametrize("formats", [AS_NVIDIAS_QWEN, {"lm_head|embed_tokens|_proj": "fp8"}], ids=["mixed", "fp8"])
