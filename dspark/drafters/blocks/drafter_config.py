@@ -403,5 +403,9 @@ def read(directory: Path) -> DrafterConfig:
     with add_path_to_errors(file):
         raw = read_json(file)
         config = from_json(raw)
-    ignored.warn_of_fields(file, ignored_fields(raw, checked=_SUPPORTED | _SUPPORTED_IN_GEMMA))
+    checked = {*_SUPPORTED, *_SUPPORTED_IN_GEMMA}
+    # Gemma's other fields show in the tensors, which are checked for every architecture.
+    if not config.gemma and native_fields(raw).get("hidden_activation") != _SUPPORTED["hidden_act"]:
+        checked.remove("hidden_activation")
+    ignored.warn_of_fields(file, ignored_fields(raw, checked))
     return config

@@ -192,6 +192,13 @@ def test_a_field_that_only_another_layout_obeys_is_named(field, tmp_path, caplog
     assert f"does not know: {field}. " in caplog.text
 
 
+@pytest.mark.parametrize(("activation", "is_named"), [("gelu_pytorch_tanh", True), ("silu", False)])
+def test_gemmas_activation_is_named_in_a_drafter_that_computes_another(activation, is_named, tmp_path, caplog):
+    (tmp_path / "config.json").write_text(json.dumps(DFLASH | {"hidden_activation": activation}))
+    read(tmp_path)
+    assert ("does not know: hidden_activation. " in caplog.text) == is_named
+
+
 OF_TRANSFORMERS = {
     "attention_bias": False,
     "attention_dropout": 0.0,
