@@ -32,6 +32,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode  # where torch's manual, "Extending torch", has it
 
 from dspark.lab.fake_graphs import graph_functions
+from dspark.process.children import link
 
 CPU = torch.device("cpu")
 NAME = "stand-in for CUDA"
@@ -462,6 +463,7 @@ def _cuda_functions(gpu: FakeCuda) -> dict[str, Any]:
 
 def main() -> None:
     """Runs the dspark command of `sys.argv` on a machine with eight cards."""
+    link.connect()  # as `dspark.cli` does, or a parent would never learn that this process is ready
     from dspark.app import cli
     from dspark.app.serving import cores
 

@@ -82,10 +82,6 @@ def pose_as_vulkan():
 
 
 if __name__ == "sitecustomize":
-    if "dspark.lab.fake_cuda" in sys.orig_argv:
-        from dspark.process.children import link
-
-        link.connect()  # a server on the mock must tell its parent that it is ready
     if "--check-folder" in sys.orig_argv:
         plant_in_check()
     elif "report" in sys.orig_argv:
