@@ -33,6 +33,7 @@ _PATTERNS = [
         (r"(?<!\w)(['\"`])[^'\"`\n]*[/\\][^\n]*?\1(?!\w)", r"\1[path]\1"),
         # A path may hold spaces, so without quotes it is taken to go on until the next punctuation.
         (r"[^\s'\"`(=]*[/\\](?:[^\n:,;)]|[:,;)](?=[^\s:,;)]))*", "[path]"),
+        (r"(?i)[\w.+-]+\.gguf\b", "[model]"),
         (r"[\w.+-]+@[\w.-]+", "[address]"),
         (r"(?i)\b(host(?:name)?=)\S+", r"\1[host]"),
         (r"(?i)(resolve )'[^']+'", r"\1[host]"),
@@ -62,8 +63,8 @@ class Redactor:
         self._folders = _longest_first(
             path for path in (*_list_folders(), *models) if re.search(r"[/\\].", path) and re.search(r"[\s'(,;]", path)
         )
-        model_names = [name for model in models for name in (Path(model).name, Path(model).stem)]
-        names = {"[model]": model_names, "[host]": _list_host_names(), "[user]": _list_user_names()}
+        self._model_names = _longest_first(name for model in models for name in _list_model_names(model))
+        names = {"[host]": _list_host_names(), "[user]": _list_user_names()}
         self._names = {name: label for label, group in names.items() for name in group}
 
     def redact(self, text: str) -> str:
@@ -76,6 +77,11 @@ class Redactor:
         text = _HARMLESS_SLASHES.sub(lambda match: match[0].replace("/", _SLASH_STAND_IN), text)
         for pattern, replacement in _PATTERNS:
             text = pattern.sub(replacement, text)
+        for name in self._model_names:
+            # A GGUF's metadata spells its name in another case, and with spaces.
+            spellings = "[-_ ]".join(map(re.escape, re.split("[-_ ]", name)))
+            text = re.sub(rf"(?i)(?<![^\W_])(?<!\[){spellings}(?![^\W_])", "[model]", text)
+            text = text.replace(f"[{name}]", "[model]")
         for name in _longest_first(self._names):
             text = re.sub(rf"(?<![^\W_])(?<!\[){re.escape(name)}(?![^\W_])", self._names[name], text)
             text = text.replace(f"[{name}]", self._names[name])
@@ -85,6 +91,14 @@ class Redactor:
 def _longest_first(texts: Iterable[str]) -> list[str]:
     """Sort the texts that are not empty so that none is replaced inside a longer one."""
     return sorted(set(filter(None, texts)), key=len, reverse=True)
+
+
+def _list_model_names(model: str) -> list[str]:
+    """Return a model's name with and without its tag and its format."""
+    path = Path(model)
+    untagged = path.name.partition(":")[0]
+    names = [path.name, path.stem, untagged, re.sub(r"(?i)(-\d+-of-\d+)?[-_.]gguf$", "", untagged)]
+    return [name for name in names if any(map(str.isalnum, name))]
 
 
 def _list_folders() -> list[str]:

@@ -14,6 +14,7 @@ from dspark.lab.bench.report import Log, format_figures, repeat_for
 from dspark.lab.bench.serial_time import PassLogs
 from dspark.lab.bench.streamed_completions import Answer, ask
 from dspark.process import child_processes
+from dspark.process.api_keys import KEY_VARIABLE
 from dspark.process.children.child import Child
 from dspark.process.children.link import Event, Message
 from dspark.reports.tables import Rows
@@ -70,6 +71,8 @@ def serve(
     """
     options = ["--join-listen=off", "--port", "0", "--parent-pid", str(os.getpid()), *arguments]
     command = child_processes.module_command("dspark.cli", "serve", *options)
+    # The key of the user's own servers would make this one refuse the benchmark's requests.
+    environment = {name: value for name, value in environment.items() if name != KEY_VARIABLE}
     is_starting = True
 
     def show(line: str) -> None:

@@ -16,6 +16,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from dspark.errors import UserError
+from dspark.process.api_keys import KEY_VARIABLE
 from dspark.process.children import child
 from dspark.system import termination_signals
 
@@ -45,7 +46,9 @@ class Child:
         self._prefix = ready_prefix
         self._log = log
         self._on_line = on_line
-        self.environment = {**os.environ, **(environment or {})}
+        # The key of the user's own servers would make this one refuse a benchmark's requests.
+        inherited = {variable: value for variable, value in os.environ.items() if variable != KEY_VARIABLE}
+        self.environment = {**inherited, **(environment or {})}
         self._ready = threading.Event()
         self._ready_text = ""
         self._child: child.Child | None = None

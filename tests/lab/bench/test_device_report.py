@@ -15,9 +15,11 @@ import pytest
 
 from dspark.app.doctor.checks import MismatchError, Outcome, Verdict
 from dspark.errors import UserError
-from dspark.lab.bench import device_plan, device_report, greedy_answers, nccl_check
+from dspark.lab.bench import device_plan, device_report, greedy_answers, nccl_check, served_drafts
 from dspark.lab.bench.greedy_answers import GreedyAnswer
+from dspark.lab.bench.peer_servers import dspark_child
 from dspark.lab.bench.redaction import Redactor
+from dspark.process.children.child import Child
 from tests.lab.bench import planted_device_faults
 from tests.support.processes import wait_until
 
@@ -121,6 +123,33 @@ def test_private_words_are_removed(redact, text):
     assert not re.search(r"(?i)ada\b|lovelace|acme|babbage|sesame|merger|10\.?1|fe80|db8", redact(text)), redact(text)
 
 
+@pytest.mark.parametrize(
+    ("target", "text"),
+    [
+        ("acme/Merger-Bot-GGUF:Q4_K_M", "downloading merger-bot-q4_k_m.gguf of Merger-Bot-GGUF"),
+        ("acme/Merger-Bot-GGUF", "Merger Bot has no chat template"),
+        ("merger:8b", "merger is loading"),
+        ("/models/merger_bot-00001-of-00002.gguf", "merger_bot-00002-of-00002.gguf is missing"),
+        ("acme/x", "Merger.Q8_0.gguf is damaged"),
+    ],
+)
+def test_a_models_name_is_removed_in_its_other_spellings_too(target, text):
+    redacted = Redactor([target]).redact(text)
+    assert not re.search(r"(?i)merger|acme|bot", redacted), redacted
+
+
+@pytest.mark.slow
+def test_the_api_key_of_the_users_own_servers_does_not_fail_a_check(tiny_pair, monkeypatch):
+    monkeypatch.setenv("VLLM_API_KEY", KEY)
+    with served_drafts.serve(["--target", str(tiny_pair.target), "--drafter", str(tiny_pair.drafter)], print) as url:
+        assert len(greedy_answers.ask_greedily(url)[0].token_ids) == greedy_answers.ANSWER_TOKENS
+
+
+def test_the_servers_of_other_benchmarks_do_not_inherit_that_key_either(monkeypatch):
+    monkeypatch.setenv("VLLM_API_KEY", KEY)
+    assert "VLLM_API_KEY" not in dspark_child("server", ["serve"], "ready: ").environment
+
+
 def test_what_explains_an_error_is_kept(redact):
     error = "CUDA error: an illegal memory access in c10::cuda::check at 12:30:05, 4.5 tokens/s, driver 580.65.06"
     assert redact(error) == error
@@ -150,6 +179,16 @@ def test_two_ranks_exchange_tensors_and_a_wrong_sum_fails(monkeypatch):
     monkeypatch.setattr(nccl_check.TorchBackend, "sum", lambda self, values: honest(self, values).add_(1))
     with pytest.raises(MismatchError, match="rank 0 gets a wrong sum"):
         nccl_check.exchange("gloo", "cpu", "cpu")
+
+
+@pytest.mark.slow
+def test_a_process_on_the_mock_reports_to_its_parent(tmp_path):
+    server = Child([sys.executable, "-m", "dspark.lab.fake_cuda", "serve", "--target", str(tmp_path), "--port", "0"])
+    try:
+        assert server.wait(120)
+    finally:
+        server.kill()
+    assert "config.json" in server.failure
 
 
 def start_report(folder, module, *options, **planted):
