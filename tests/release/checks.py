@@ -102,6 +102,11 @@ LLAMA_PEER = (
 TEMPLATES = needs.variable("DSPARK_TEST_TEMPLATES", "a folder of chat templates")
 VLLM_RIG = needs.variable("DSPARK_VLLM_RIG", "the folder that `tests/plugin/vllm-cpu-rig.sh` has made")
 ROUTER = (needs.programs("haproxy"), needs.network_namespaces)
+HAPROXY_3 = needs.variable("DSPARK_TEST_HAPROXY_3", "the program of a HAProxy 3")
+QUANTISERS = (
+    needs.package("compressed_tensors", "pip install compressed-tensors"),
+    needs.package("modelopt", "pip install nvidia-modelopt"),
+)
 HTTP_TESTS = " ".join(
     f"tests/spark/http/test_http_{topic}.py"
     for topic in [
@@ -149,21 +154,22 @@ TESTS = [
     Tests("child-servers", "tests/children", 12, ROUTER, markers=EVERY_TEST),
     Tests("slow-launcher", "tests/launcher", 4),
     Tests("slow-schedulers", "tests/launcher/test_schedulers.py", 3),
-    Tests("slow-kubernetes", "tests/launcher/test_kubernetes.py", 5),
-    Tests("router", "tests/router", 2, ROUTER, markers=EVERY_TEST),
+    Tests("slow-kubernetes", "tests/launcher/test_kubernetes.py", 10),
+    Tests("router", "tests/router", 6, ROUTER, markers=EVERY_TEST),
     Tests("router-apply", "tests/launcher/test_service.py", 1, ROUTER, markers=EVERY_TEST),
     Tests("router-data-parallel", "tests/data_parallel", 1, ROUTER, markers=EVERY_TEST),
     Tests("several-models", "tests/multi_model", 1, markers=EVERY_TEST),
     Tests("weights-ternary", "tests/models/engines/packed/test_ternary.py", 1, (GCC,), markers=EVERY_TEST),
     Tests("weights-rotated", "tests/drafters/test_rotated_targets.py", 2, markers=EVERY_TEST),
     Tests("slow-plugin", "tests/plugin", 3),
-    Tests("slow-bench", "tests/lab/bench", 4),
+    Tests("slow-bench", "tests/lab/bench", 10),
     Tests("slow-lab", "tests/lab", 8, is_isolated=True),
     Tests("slow-page", "tests/page", 3, BROWSER, is_isolated=True),
     Tests("soak-planted-leak", "tests/lab/chaos/test_small_leak.py", 7, (LLAMA_CPP,), is_isolated=True),
     # This one takes every marked test that no other line names.
     Tests("slow-other", "tests", 4),
     Tests("published-weights", "tests/models/test_published_weights.py", 5),
+    Tests("quantised-checkpoints", "tests/models/test_makers_libraries.py", 5, QUANTISERS),
     Tests("published-models", "tests/e2e/test_published_models.py", 6),
     Tests("published-templates", "tests/spark/chat/test_published_templates.py", 1, (TEMPLATES,)),
     Tests("peer-families", "tests/models/test_beside_llama_cpp.py", 5, LLAMA_PEER),
@@ -174,6 +180,9 @@ TESTS = [
     on_vllm("vllm-serving", "tests/plugin/test_in_vllm.py", 15),
     on_vllm("vllm-proxy", "tests/plugin/test_proxy_in_vllm.py", 3),
     on_vllm("vllm-sparing", "tests/plugin/test_sparing_vllm.py", 5),
+    on_vllm("vllm-sampler", "tests/plugin/test_vllm_sampler.py", 4),
+    on_vllm("vllm-sampled-drafts", "tests/plugin/test_sampled_drafts_in_vllm.py", 2),
+    on_vllm("vllm-report", "tests/lab/bench/test_vllm_check.py", 4),
     # One test runs the newest wheel for ARM in dist/, which must be of this commit.
     Tests(
         "emulated-processors",
@@ -210,6 +219,14 @@ CHECKS = [
     chaos("chaos-stages", "--scenario stages --pair tiny --concurrency 4 --fault-every 5", 3),
     # This one also upgrades and scales with `dspark apply`, under load.
     Check("chaos-cluster", f"{PYTHON} -m tests.router.scenario chaos", 10, ROUTER),
+    Check("chaos-streams", f"{PYTHON} -m tests.router.bench_relay losses", 6, ROUTER),
+    Check(
+        "router-haproxy-3",
+        f'DSPARK_TEST_HAPROXY="$DSPARK_TEST_HAPROXY_3" {PYTHON} -m pytest -ra -m "{EVERY_TEST}" tests/router',
+        6,
+        (*ROUTER, HAPROXY_3),
+        runs_pytest=True,
+    ),
     Check(
         "http-through-router", f"{PYTHON} -m pytest -p tests.router.in_front {HTTP_TESTS}", 1, ROUTER, runs_pytest=True
     ),
