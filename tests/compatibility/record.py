@@ -257,7 +257,7 @@ def launched():
         for role, address, routes in (("spark", url, ROUTES), ("worker", worker, WORKER_ROUTES)):
             found[role] = answered(address, routes)
         # The router's configuration is large, and only HAProxy reads it.
-        shutil.copytree("live", "state", ignore=shutil.ignore_patterns("router.cfg", "router.sock", ".*.new"))
+        shutil.copytree("live", "state", ignore=shutil.ignore_patterns("router.cfg", "*.sock", "router-*", ".*.new"))
         found["launcher"] = meanings.launcher_view(Path("state").absolute())
     finally:
         dspark("stop")

@@ -15,7 +15,8 @@ import yaml
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
-from dspark.app.launcher import cluster_file, state
+from dspark.app.launcher import cluster_file, replica_runner, router_runner, state, supervisor
+from dspark.process.children.restart import RestartPolicy
 from dspark.random_models.tiny_pair import write_drafter, write_target
 from tests.conftest import TinyPair
 from tests.support.processes import wait_until
@@ -130,3 +131,18 @@ def network(tmp_path):
     network = Network(tmp_path)
     yield network
     network.close()
+
+
+@pytest.fixture
+def cluster(tmp_path, monkeypatch):
+    """A cluster on simulated hosts."""
+    from tests.launcher.simulation import Simulation
+
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setattr(supervisor, "COMPARE_INTERVAL_S", 0.02)
+    monkeypatch.setattr(state, "POLL_S", 0.01)
+    monkeypatch.setattr(replica_runner, "RESTART_DELAYS_S", (0,))
+    monkeypatch.setattr(router_runner, "ROUTER_RESTARTS", RestartPolicy(delays_s=(0,)))
+    simulation = Simulation(tmp_path)
+    with simulation.folder.claim():
+        yield simulation

@@ -1,6 +1,7 @@
 """The real supervisor on simulated hosts, whose agents answer at once and start no process."""
 
 import asyncio
+import functools
 import itertools
 import json
 from dataclasses import dataclass, field
@@ -24,6 +25,14 @@ TWO_HOSTS = {
 }
 
 
+def simulated(test):
+    @functools.wraps(test)
+    def run(*arguments, **fixtures):
+        asyncio.run(test(*arguments, **fixtures))
+
+    return run
+
+
 def set_event():
     event = asyncio.Event()
     event.set()
@@ -37,7 +46,9 @@ class Role:
     words: list
     weights: str
     model_name: str
+    env: dict
     is_alive: bool = True
+    is_listening: bool = True
     stop_graces_s: list = field(default_factory=list)
 
     def values(self, flag):
@@ -54,7 +65,10 @@ class Role:
 
 
 class Host:
-    """An agent and its channel. While `drained` or `loaded` is clear, its groups do not end or do not become ready."""
+    """An agent and its channel. While `drained` or `loaded` is clear, its groups do not end or do not become ready.
+
+    While `router_drained` is clear, a router that has closed its port does not end.
+    """
 
     def __init__(self, folder, number):
         self.folder = folder
@@ -66,6 +80,8 @@ class Host:
         self.seats = {}
         self.drained = set_event()
         self.loaded = set_event()
+        self.router_drained = set_event()
+        self.fails_takeovers = False
         self._ports = itertools.count(20000)
         self._outbox = asyncio.Queue()
         self._answering = set()
@@ -76,11 +92,15 @@ class Host:
         (self.folder / "keys").write_text("\n".join(keys))
 
     def role_at(self, port):
-        return next((role for role in self.roles if role.is_alive and role.port == port), None)
+        return next((role for role in self.roles if role.is_alive and role.is_listening and role.port == port), None)
 
     @property
     def group(self):
         return [role for role in self.roles if "spark" in role.words][-1]
+
+    @property
+    def routers(self):
+        return [role for role in self.roles if "dspark.app.router.program" in role.words]
 
     def send(self, **message):
         self._outbox.put_nowait(json.dumps({"agent": PROTOCOL, **message}).encode())
@@ -97,8 +117,19 @@ class Host:
     async def _answer(self, call):
         if call["call"] in self.unknown_calls:
             self.send(id=call["id"], error=repr(call["call"]))
+        elif call["call"] == "reach" and self._refuses(**call["with"]):
+            self.send(id=call["id"], error="Connection refused")
         else:
             self.send(id=call["id"], result=await getattr(self, f"_{call['call']}", self._accept)(**call["with"]))
+
+    def _refuses(self, address, port):
+        return address == self.address and not self.role_at(port)
+
+    async def _find_router(self, folder):
+        return next((1000 + role.number for role in self.routers if role.is_alive and role.is_listening), None)
+
+    async def _hand_over_router(self, folder, old_pid):
+        return self.routers[-1].is_alive
 
     async def _accept(self, **arguments):
         return "yes"
@@ -125,10 +156,10 @@ class Host:
         }
 
     async def _start(self, number, words, env):
-        role = Role(self, number, words, self.weights, self.model_name)
-        is_port_taken = self.role_at(role.port)
+        role = Role(self, number, words, self.weights, self.model_name, env)
+        fails = self.fails_takeovers if "--take-over" in words else self.role_at(role.port)
         self.roles.append(role)
-        if is_port_taken:
+        if fails:
             role.end()
         return 1000 + number
 
@@ -137,6 +168,9 @@ class Host:
         role.stop_graces_s.append(grace_s)
         if grace_s and "spark" in role.words:
             await self.drained.wait()
+        if signal_name == "SIGUSR1":
+            role.is_listening = False
+            await self.router_drained.wait()
         role.end()
 
     async def _look(self, url, route, timeout_s):

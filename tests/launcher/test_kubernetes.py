@@ -230,6 +230,31 @@ def test_an_operator_with_another_home_changes_the_cluster_by_a_rollout(operator
     assert "stopped" in operator.run("status", status=1)
 
 
+def test_routers_scale_and_roll_out_and_their_secret_is_made_once(operator):
+    def secret():
+        return operator.host.sh("kubectl get secret chat-router --ignore-not-found --output=jsonpath={.data}")
+
+    def routers(names):
+        return [name for name in names if "router" in name]
+
+    operator.fields["router"] = {"port": 8000, "replicas": 3}
+    assert "created Secret/chat-router" in operator.launch()
+    first_secret = secret()
+    assert "relay-secret" in first_secret
+    assert "nothing to change" in operator.apply()
+    operator.fields["router"] |= {"replicas": 2, "access_log": True}
+    operator.apply()
+    assert len(routers(operator.images())) == 2
+    assert min(len(routers(serving)) for serving in list(operator.kubelet.history)) >= 2
+    assert "chat-router" in [budget["metadata"]["name"] for budget in operator.get("poddisruptionbudgets")]
+    assert secret() == first_secret
+    operator.groups["main"]["served_model_name"] = "another"
+    with pytest.raises(UserError, match="the model's name would change"):
+        operator.apply()
+    operator.run("stop")
+    assert not secret()
+
+
 def test_a_foreign_object_is_neither_taken_over_nor_deleted(operator):
     def foreign_specs():
         found = operator.get("configmap/chat-main service/public")

@@ -37,6 +37,8 @@ def start(workload, replica_index=0):
     }
     variables = {"LWS_LEADER_ADDRESS": "leader"}
     for one in workload.container["env"]:
+        if "secretKeyRef" in one.get("valueFrom", ()):
+            continue
         is_text = "value" in one
         value = expand(one["value"], variables) if is_text else fields[one["valueFrom"]["fieldRef"]["fieldPath"]]
         variables[one["name"]] = value
@@ -104,8 +106,8 @@ def test_vllm_drains_if_it_can_and_its_pod_waits_otherwise(user, monkeypatch, re
 @pytest.mark.parametrize(
     ("resources", "requests"),
     [
-        ({}, {"cpu": "100m", "memory": "256Mi"}),
-        ({"requests": {"cpu": 2}}, {"cpu": 2, "memory": "256Mi"}),
+        ({}, {"cpu": "100m", "memory": "384Mi"}),
+        ({"requests": {"cpu": 2}}, {"cpu": 2, "memory": "384Mi"}),
         ({"limits": {"memory": "128Mi"}}, {"cpu": "100m"}),  # a request above its limit would be invalid
     ],
 )

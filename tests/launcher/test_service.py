@@ -14,6 +14,7 @@ import pytest
 from dspark.errors import UserError
 from tests.launcher.conftest import PATIENT, SECRET, complete, gone, until
 from tests.router.routers import private_network
+from tests.router.traffic import repeating
 
 URL = "http://127.0.0.1:8000"
 MESSAGES = [{"role": "user", "content": "A question that fills several blocks of the prefix cache. " * 2}]
@@ -119,6 +120,30 @@ def test_one_url_serves_through_scaling_upgrades_and_failures(user):
     launcher.send_signal(signal.SIGINT)
     assert launcher.wait(120) == 0
     assert gone(processes)
+
+
+@pytest.mark.slow
+def test_the_router_is_replaced_under_load_without_a_failed_request(user):
+    def launched_fields(**router):
+        return {"router": {"port": 8000} | router, "max_context": 8192, "deadlines": PATIENT | {"stop_s": 600}}
+
+    user.launch(**launched_fields())
+    first = user.process("router")
+    endless = {"prompt": "abc", "n": 4, "max_tokens": 8000, "ignore_eos": True, "stream": True}
+    with (
+        httpx.Client(base_url=URL, timeout=120, trust_env=False) as client,
+        repeating([lambda: client.get("/v1/models").status_code, lambda: 200 if complete(URL, 2) else 0]) as statuses,
+    ):
+        with client.stream("POST", "/v1/completions", json=endless) as stream:
+            assert "has taken over" in user.run("restart", "router").stdout
+            changed = user.write(**launched_fields(access_log=True, metrics_port=9100))
+            assert "has taken over" in user.run("apply", changed).stdout
+            assert stream.read().endswith(b"data: [DONE]\n\n")
+        assert "haproxy_" in client.get("http://127.0.0.1:9100/metrics").text
+        until(lambda: gone([first]), 60)
+    assert set(statuses) == {200}
+    assert 'path="/v1/models"' in user.run("logs", "router").stdout
+    assert user.run("stop").exit_code == 0
 
 
 def test_a_stream_that_outlasts_stop_s_gets_an_error_and_the_operator_a_warning(user):

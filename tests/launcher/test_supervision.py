@@ -1,37 +1,15 @@
 """What the launcher does when replicas differ, keep failing, or a rollout is disturbed. The hosts are simulated."""
 
 import asyncio
-import functools
 import hashlib
 
 import pytest
 
-from dspark.app.launcher import replica_runner, router_runner, state, supervisor
-from dspark.process.children.restart import RestartPolicy
+from dspark.app.launcher import supervisor
 from tests.launcher.conftest import PATIENT
-from tests.launcher.simulation import TWO_HOSTS, Simulation
+from tests.launcher.simulation import TWO_HOSTS, simulated
 
 THREE_GROUPS = TWO_HOSTS["groups"] | {"three": {"ranks": ["c"]}}
-
-
-@pytest.fixture
-def cluster(tmp_path, monkeypatch):
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    monkeypatch.setattr(supervisor, "COMPARE_INTERVAL_S", 0.02)
-    monkeypatch.setattr(state, "POLL_S", 0.01)
-    monkeypatch.setattr(replica_runner, "RESTART_DELAYS_S", (0,))
-    monkeypatch.setattr(router_runner, "ROUTER_RESTARTS", RestartPolicy(delays_s=(0,)))
-    simulation = Simulation(tmp_path)
-    with simulation.folder.claim():
-        yield simulation
-
-
-def simulated(test):
-    @functools.wraps(test)
-    def run(*arguments, **fixtures):
-        asyncio.run(test(*arguments, **fixtures))
-
-    return run
 
 
 @simulated

@@ -128,12 +128,13 @@ def apply(
 def _write_units(cluster: Cluster, folder: Path) -> None:
     from dspark.app.launcher import systemd
 
-    for name, text in systemd.files(cluster).items():
-        try:
+    try:
+        for name, text in systemd.files(cluster).items():
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             (folder / name).write_text(text, "utf-8")
-        except OSError as error:
-            raise UserError(f"--systemd {folder}: {error.strerror}") from None
+        systemd.write_relay_secret(cluster, folder)
+    except OSError as error:
+        raise UserError(f"--systemd {folder}: {error.strerror}") from None
     typer.echo(
         f"on each host, copy {folder}/HOST/etc to /etc, then run: "
         f"systemd-sysusers && systemctl enable --now dspark-{cluster.name}.target"

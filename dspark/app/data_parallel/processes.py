@@ -16,8 +16,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from dspark.app import console
+from dspark.app.data_parallel.seating import Seating
 from dspark.app.data_parallel.shares import Share, gpu_variable
 from dspark.app.instances import children, head_start
+from dspark.app.launcher import relay_secret
 from dspark.app.router import control, program
 from dspark.process import child_processes, handover, logs
 from dspark.process.children.child import Child
@@ -28,6 +30,8 @@ from dspark_proto.transports.settings_files import SettingsFile
 
 logger = logging.getLogger(__name__)
 
+_RELAY_VARIABLES = {relay_secret.VARIABLE: relay_secret.generate()}
+"""One secret for all children that this server will ever start."""
 _RUN_UNTIL_END_OF_INPUT = 'trap "" TERM; exec 3<&0; (read line <&3; kill -s KILL 0) >/dev/null 2>&1 & exec "$@"'
 """A script that becomes its arguments, and kills their process group when the pipe on standard input closes.
 
@@ -94,7 +98,7 @@ class Replica(Member):
         return child.ready_message["url"] if child and child.ready_message and child.is_serving else None
 
     def _spawn(self) -> Child:
-        environment = os.environ | {"PYTHONIOENCODING": "utf-8"}
+        environment = os.environ | _RELAY_VARIABLES | {"PYTHONIOENCODING": "utf-8"}
         if self._share.gpus:
             environment[gpu_variable()] = ",".join(self._share.gpus)
         with _pinned(self._share.cpus):
@@ -124,13 +128,15 @@ class Router(Member):
         self._ip = ip
         self._port = port
         self._replicas = replicas
+        self._seating = Seating()
 
     def update_seats(self) -> bool:
         """Tell the router of the ready replicas, and return whether it uses them all. Its answer is its heartbeat."""
         child = self.supervisor.child
         assert child is not None
+        self._seating.update(self._ready_urls())
         try:
-            seats = control.set_replicas(self._folder, self._wanted_seats().items())
+            seats = control.set_replicas(self._folder, self._seating.seats.items())
         except FileNotFoundError:  # it is starting, or a cleaner of temporary files has removed its socket
             if child.ready_message:
                 child.note_answer()  # nothing shows a freeze then, and it still serves
@@ -138,7 +144,7 @@ class Router(Member):
         except OSError:  # it is starting, or has died or hung
             return False
         child.note_answer()
-        return all(seat["is_up"] for seat in seats)
+        return self._seating.is_settled and all(seat["is_up"] for seat in seats)
 
     def drain(self) -> Child | None:
         """Make a running HAProxy close its port and finish its streams, and return its process."""
@@ -149,15 +155,29 @@ class Router(Member):
         child.process.send_signal(signal.SIGUSR1)
         return child
 
-    def _wanted_seats(self) -> dict[int, str]:
-        return {seat: url for seat, replica in enumerate(self._replicas) if (url := replica.url)}
+    def start(self) -> None:
+        self._seating.update(self._ready_urls())  # so that its first client finds replicas
+        super().start()
+
+    def _ready_urls(self) -> dict[tuple[int, int], str]:
+        """Return the URL of each ready replica, by its number and its process id."""
+        return {
+            (number, child.process.pid): url
+            for number, replica in enumerate(self._replicas)
+            if (url := replica.url) and (child := replica.supervisor.child)
+        }
 
     def _spawn(self) -> Child:
         Path(self._folder).mkdir(0o700, parents=True, exist_ok=True)
-        arguments = program.arguments(self._folder, self._ip, self._port, self._wanted_seats())
+        arguments = program.arguments(self._folder, self._ip, self._port, self._seating.seats)
         command = ["/bin/sh", "-c", _RUN_UNTIL_END_OF_INPUT, "sh", *child_processes.module_command(*arguments)]
         child = Child(
-            command, stdin=subprocess.PIPE, on_output=self._relay_output, on_log=self._relay_log, has_link=False
+            command,
+            env=os.environ | _RELAY_VARIABLES,
+            stdin=subprocess.PIPE,
+            on_output=self._relay_output,
+            on_log=self._relay_log,
+            has_link=False,
         )
         child.expects_heartbeats = True
         return child

@@ -42,11 +42,14 @@ def _fetch_facts(url: str | None) -> dict[str, Any]:
 
 def is_healthy(facts: Mapping[str, Any]) -> bool:
     """Return whether the endpoint and all its replicas are healthy."""
-    return all(map(pool_table.is_healthy, [facts, *facts["replicas"]])) and not _have_different_weights(facts)
+    return all(map(pool_table.is_healthy, [facts, *facts["replicas"]])) and not have_different_weights(
+        facts["replicas"]
+    )
 
 
-def _have_different_weights(facts: Mapping[str, Any]) -> bool:
-    return len({replica["target_identity"] for replica in facts["replicas"] if "target_identity" in replica}) > 1
+def have_different_weights(replicas: Sequence[Mapping[str, Any]]) -> bool:
+    """Return whether the facts of these replicas show more than one digest of weights."""
+    return len({replica["target_identity"] for replica in replicas if "target_identity" in replica}) > 1
 
 
 def render(facts: Mapping[str, Any]) -> str:
@@ -56,8 +59,9 @@ def render(facts: Mapping[str, Any]) -> str:
     heading = f"endpoint: {facts['url']} ({ready_count} of {len(replicas)} replicas are ready)"
     if not facts["ready"]:
         heading += "\nthe endpoint takes no requests now"
-    if _have_different_weights(facts):
+    if have_different_weights(replicas):
         heading += "\nwarning: the replicas have different weights, since the model's files have changed: restart it"
+        heading += "\nuntil then, a replica that has loaded the new files gets no requests while the others serve"
     loads = [load_table.ReplicaLoad(str(number), replica.get("load"), None) for number, replica in enumerate(replicas)]
     sections = [heading, load_table.render(loads)]
     for number, replica in enumerate(replicas):

@@ -22,6 +22,7 @@ from typing import IO, Any
 from dspark import __version__
 from dspark.app.launcher import probes, state
 from dspark.app.launcher.held_ports import HeldPorts
+from dspark.app.router import takeover
 from dspark.app.router.control import set_replicas
 from dspark.errors import UserError
 
@@ -92,6 +93,7 @@ class Agent:
             "ping": time.time,
             "start": self._start,
             "write": _write,
+            "make_folder": _make_folder,
             "hold": ports.hold,
             "hand_over": ports.hand_over,
         }
@@ -104,6 +106,8 @@ class Agent:
             "names": probes.list_model_names,
             "keys": probes.fingerprint_keys,
             "route": set_replicas,
+            "find_router": takeover.running_pid,
+            "hand_over_router": takeover.hand_over,
         }
 
     def run(self) -> None:
@@ -181,6 +185,10 @@ class Agent:
 
 def _write(path: str, text: str) -> None:
     state.write_whole(Path(path), text)
+
+
+def _make_folder(path: str) -> None:
+    Path(path).mkdir(mode=0o700, exist_ok=True)
 
 
 def _in_thread(function: Callable[..., object], *arguments: object) -> threading.Thread:

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from graphlib import CycleError, TopologicalSorter
 
-from dspark.app.launcher.cluster import ROUTER, SPARK, VLLM, Cluster, Replica
+from dspark.app.launcher.cluster import NO_RELAY, ROUTER, SPARK, VLLM, Cluster, Replica
 from dspark.app.launcher.replica_runner import ReplicaRunner
 from dspark.app.launcher.role_commands import Layout
 from dspark.errors import UserError
@@ -133,7 +133,7 @@ class Changes:
 def plan(runners: Sequence[ReplicaRunner], cluster: Cluster) -> Changes:
     """Return the changes from `runners` to `cluster`. Raises UserError for one that needs a new launch."""
     for runner in runners:
-        if fixed := _changed_fixed_setting(runner, cluster):
+        if fixed := _changed_fixed_setting(runner, cluster) or _moved_endpoint(runners, cluster):
             raise UserError(f"{cluster.file}: {fixed} cannot change while the cluster runs: stop and launch again")
     changes = Changes(cluster)
     unmatched = defaultdict(list)
@@ -208,12 +208,14 @@ def _changed_fixed_setting(runner: ReplicaRunner, cluster: Cluster) -> str | Non
         is_loopback = ipaddress.ip_address(runner.layout.sites[host].address).is_loopback
         if is_loopback and len(cluster.hosts) > 1 and cluster.backend != "local":
             return f"the address of {host}, which is loopback because it was launched alone and without a `network`,"
-    if (
-        runner.replica.service.kind == ROUTER
-        and cluster.router
-        and runner.replica.ranks not in cluster.router.placements
-    ):
-        return f"the router's host (`router: {{node: {runner.replica.ranks[0]}}}` keeps it)"
+    return None
+
+
+def _moved_endpoint(runners: Sequence[ReplicaRunner], cluster: Cluster) -> str | None:
+    """Return the name of the router's host if `cluster` keeps none of the running routers, whose URLs clients have."""
+    running = [runner.replica.ranks for runner in runners if runner.replica.service.kind == ROUTER]
+    if running and cluster.router and not set(running) & set(cluster.router.placements):
+        return f"the router's host (`router: {{node: {running[0][0]}}}` keeps it, and `nodes` adds others)"
     return None
 
 
@@ -223,6 +225,9 @@ def _differences(cluster: Cluster, replica: Replica, runner: ReplicaRunner) -> l
     after = _settings(cluster, replica)
     differences = [key for key in before | after if before.get(key) != after.get(key)]
     differences += [key for key in replica.ports if key not in usable_ports(cluster, replica, runner)]
+    differences += [key for key in runner.replica.ports if key == "metrics_port" and key not in replica.ports]
+    if replica.service.kind == SPARK and cluster.uses_relay(replica.service) and not runner.layout.cluster.allows_relay:
+        differences.append("move_streams")  # it was started without the relay's secret
     if runner.state in ("failed", "stopped"):
         differences.append(f"it has {runner.state}")
     return differences
@@ -233,7 +238,8 @@ def _settings(cluster: Cluster, replica: Replica) -> dict[str, object]:
     service = replica.service
     settings: dict[str, object] = {flag[2:].replace("-", "_"): values for flag, values in service.options.items()}
     if service.kind == ROUTER:
-        return settings  # HAProxy depends on nothing else, and replacing it interrupts the service
+        settings.pop("no_relay", None)
+        return settings | {"move_streams": NO_RELAY not in service.options}  # HAProxy depends on nothing else
     hosts = [cluster.hosts[host] for host in replica.ranks]
     settings |= {
         "engine": (service.kind, service.option("--engine")),

@@ -27,6 +27,8 @@ PRIVATE_FILES = ("--secret-file", "--api-key-file", "--curve-secret-key", "--tls
 PLUGIN_FIELDS = ("draft_temperature", "draft_support", "draft_reach")
 """The fields of a speculative config that vLLM does not know. They reach the plugin as its options."""
 KEY_FILES = (*PRIVATE_FILES, "--curve-server-key", "--curve-clients", "--tls-ca", "--tls-certificate")
+NO_RELAY = "--no-relay"
+"""The router's option for `move_streams: false`."""
 FOLLOWED_FILES = ("--api-key-file", "--curve-clients")
 """Roles read these again when they change. A copy would keep a revoked key alive."""
 
@@ -172,6 +174,8 @@ class Replica:
         keys = {WORKER: ["port", "http_port"], LENDER: []}.get(self.service.kind, ["port"])
         if len(self.roles) > 1 or self.service.lenders > 0:
             keys.append("master_port")
+        if "metrics_port" in self.service.ports:
+            keys.append("metrics_port")
         offset = sum(ranks[0] == self.ranks[0] for ranks in self.service.placements[: self.index])
         first_ports = {key: self.service.ports.get(key, 0) for key in keys}
         return {key: port + offset if port else 0 for key, port in first_ports.items()}
@@ -250,6 +254,17 @@ class Cluster:
     @property
     def router(self) -> Service | None:
         return next((service for service in self.services.values() if service.kind == ROUTER), None)
+
+    @property
+    def allows_relay(self) -> bool:
+        """Whether streams may move between replicas. That holds without a router too, since one may be added."""
+        return self.router is None or NO_RELAY not in self.router.options
+
+    def uses_relay(self, service: Service) -> bool:
+        """Whether a service is a router with a relay, or a group of dspark's own verifiers behind one."""
+        if self.router is None or not self.allows_relay:
+            return False
+        return service.kind == ROUTER or (service.kind == SPARK and service.name in self.router.routes_to)
 
     @property
     def routed_replicas(self) -> list[Replica]:

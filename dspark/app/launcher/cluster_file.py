@@ -185,7 +185,7 @@ class _Reader:
         self._pods[ROUTER] = json.loads(written(section.section("pod").value))
         groups = [services[name] for name in self._routed_groups]
         listen = checked_listen_host(self._top.rest["host"]) if "host" in self._top.rest else None
-        return router_section.read_service(section, groups, self._host_sections, listen, self._env)
+        return router_section.read_service(section, groups, self._host_sections, listen, self._env, self._backend)
 
     def _network(self) -> str | None:
         text = self._top.text("network")

@@ -178,7 +178,8 @@ def status_text(status: dict[str, Any]) -> str:
     if why:
         head += f": {why}"
     if status.get("endpoint") and status["state"] not in ENDED:
-        head += f"\nendpoint: {status['endpoint']}"
+        for url in status.get("endpoints") or [status["endpoint"]]:
+            head += f"\nendpoint: {url}"
     rows: list[tuple[object, ...]] = []
     notes = _describe_changes(status) if status["state"] == "running" else []
     for name, replica in status["replicas"].items():
@@ -208,8 +209,12 @@ def _describe_changes(status: dict[str, Any]) -> list[str]:
 
 
 def _load_table(replicas: dict[str, dict[str, Any]]) -> str:
-    seats = {seat["seat"]: seat for replica in replicas.values() for seat in replica.get("seats", ())}
+    seats: dict[int, dict[str, Any]] = {}
+    for seat in (seat for router in replicas.values() for seat in router.get("seats", ())):
+        total = seats.setdefault(seat["seat"], {"is_up": True, "open_requests": 0})
+        total["is_up"] = total["is_up"] and seat["is_up"]
+        total["open_requests"] += seat["open_requests"]
     return load_table.render(
-        load_table.ReplicaLoad(name, replica["engine"].get("load"), seats.get(replica.get("seat")))
+        load_table.ReplicaLoad(name, replica["engine"].get("load"), seats.get(replica.get("seat", -1)))
         for name, replica in replicas.items()
     )

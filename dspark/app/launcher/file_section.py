@@ -109,6 +109,14 @@ class Section:
             raise self.error(key, f"use {' or '.join(choices)}")
         return found
 
+    def switch(self, key: str, *, default: bool) -> bool:
+        """Return the value of a key that is true or false, in any of YAML's spellings."""
+        text = self.text(key)
+        value = default if text is None else yaml.SafeLoader.bool_values.get(text.lower())
+        if value is None:
+            raise self.error(key, "use true or false")
+        return bool(value)
+
     def number(self, key: str, default: int, low: int = 1, high: int = 86400) -> int:
         text = self.text(key) or str(default)
         if not text.isdecimal() or not low <= int(text) <= high:

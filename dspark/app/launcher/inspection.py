@@ -24,6 +24,7 @@ from dspark.app.launcher.cluster import LENDER, PRIVATE_FILES, SPARK, VLLM, WORK
 from dspark.app.launcher.probes import clear_key
 from dspark.app.launcher.start_checks import NO_SUCH_FILE, Demands, check_generation_config, check_key_files
 from dspark.app.router import program
+from dspark.app.router.settings import RouterSettings
 from dspark.app.serving import cores
 from dspark.drafters import draft_model
 from dspark.drafters.blocks import drafter_config
@@ -60,12 +61,12 @@ Facts = dict[str, Any]
 _Inspector = Callable[[str, Facts], tuple[DrafterSpec, Facts]]
 
 
-def inspect(services: dict[str, Facts], salt: str, gpus: bool) -> Facts:
+def inspect(services: dict[str, Facts], salt: str, gpus: bool, router: Facts | None = None) -> Facts:
     visible = nvidia.visible() if gpus else []
     lockable = memlock.limit_bytes()
     return {
         "versions": _versions(),
-        "router": _facts_or_error(_router),
+        "router": _facts_or_error(_router, router or {}),
         "interfaces": _interfaces(),
         "reached_at": os.environ.get("SSH_CONNECTION", "").split()[2:3],
         "memory": free_bytes(),
@@ -96,7 +97,9 @@ def _service(wanted: Facts, salt: str) -> Facts:
     return facts
 
 
-def _router() -> Facts:
+def _router(settings: Facts) -> Facts:
+    known: Facts = {field.name: settings[field.name] for field in fields(RouterSettings) if field.name in settings}
+    program.check(RouterSettings(**known))
     _, version = program.find()
     return {"version": version}
 

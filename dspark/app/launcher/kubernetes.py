@@ -112,6 +112,7 @@ class KubernetesControl(Control):
                 print(f"changing all objects at once, because {'; '.join(plan.obstacles)}", flush=True)
             self.record.write(cluster, plan)
             self._objects.delete(plan.removed)
+            _provide_relay_secret(self._objects, cluster)
             self._objects.apply(plan.manifests)
             self._objects.write_notes(plan.names, str(cluster.file))
             print("\n".join(f"applied {name}" for name in plan.names), flush=True)
@@ -220,14 +221,31 @@ class KubernetesControl(Control):
 
 def _roll_out(objects: ClusterObjects, record: LocalRecord, cluster: Cluster, plan: Plan) -> None:
     _print_plan(plan)
+    _provide_relay_secret(objects, cluster)
     Rollout(objects).apply(plan)
     objects.write_notes(plan.names, str(cluster.file))
     objects.delete(plan.removed)
     record.write(cluster, plan)
 
 
+def _provide_relay_secret(objects: ClusterObjects, cluster: Cluster) -> None:
+    """Create the relay's Secret if it is missing. A new value would set new pods apart from those that run."""
+    if cluster.router is None or not cluster.allows_relay:
+        return
+    secret = manifests.new_relay_secret(cluster)
+    try:
+        if objects.create_if_missing(secret):
+            print(f"created {name_of(secret)}, which pods read when they start", flush=True)
+    except UserError as error:
+        if "forbidden" not in str(error).lower():
+            raise
+        print(f"warning: you may not create {name_of(secret)}: unless it exists, streams cannot move", flush=True)
+
+
 def _print_plan(plan: Plan) -> None:
     print("\n".join(plan.describe()) or "nothing to change", flush=True)
+    for warning in plan.warnings:
+        print(f"warning: {warning}", flush=True)
 
 
 def _await_ready(launched: KubernetesControl, timeout_s: int) -> dict[str, Any]:

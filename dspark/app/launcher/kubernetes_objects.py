@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from dspark.app.launcher import workloads
 from dspark.app.launcher.cluster import ROUTER
@@ -16,7 +16,7 @@ from dspark.app.launcher.kubernetes_lease import Lease
 from dspark.app.launcher.manifests import INSTANCE, MANAGED_BY, Object, name_of, service_of
 from dspark.errors import UserError
 
-OWNED_KINDS = ("StatefulSet", "LeaderWorkerSet", "Deployment", "Service", "ConfigMap", "PodDisruptionBudget")
+OWNED_KINDS = ("StatefulSet", "LeaderWorkerSet", "Deployment", "Service", "ConfigMap", "PodDisruptionBudget", "Secret")
 """Every kind that `manifests` makes. An object of any other kind would be neither found nor deleted."""
 _ESSENTIAL_KINDS = ("StatefulSet", "Service", "ConfigMap")
 """An account that may not list these cannot tell whether a cluster runs. The other kinds are optional."""
@@ -115,6 +115,20 @@ class ClusterObjects:
             if not is_owned(existing, self.cluster_name):
                 raise foreign_error(name, self.cluster_name)
         self.kubectl.apply(manifests)
+
+    def create_if_missing(self, manifest: Object) -> bool:
+        """Create an object unless one has its name, whoever owns that. Return whether it is new. Raises UserError."""
+        self._confirm_lock()
+        with suppress(UserError):  # an account may have the right to create Secrets, and none to read them
+            if self.kubectl.run("get", name_of(manifest), "--ignore-not-found", "--output=name").strip():
+                return False
+        try:
+            self.kubectl.create([manifest])
+        except UserError as error:
+            if "already exists" not in str(error):
+                raise
+            return False
+        return True
 
     def patch(self, name: str, fields: Object) -> None:
         """Replace some fields of an object, as `Kubectl.patch` does."""

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from dspark.app.launcher import manifests, workloads
+from dspark.app.launcher import manifests, offers, workloads
 from dspark.app.launcher.cluster import ROUTER, WORKER, Cluster
 from dspark.app.launcher.kubectl import Kubectl
 from dspark.app.launcher.kubernetes_objects import ClusterObjects, foreign_error, is_owned
@@ -49,12 +49,14 @@ class Plan:
         steps_by_service: the steps of each service that changes, all in the order of the rollout.
         removed: the names of the objects to delete after that.
         obstacles: the changes that cannot be made one replica at a time.
+        warnings: what clients will notice during the rollout.
     """
 
     manifests: list[Object]
     removed: list[str]
     obstacles: list[str]
     steps_by_service: list[list[Step]] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
 
     @property
     def names(self) -> list[str]:
@@ -86,11 +88,13 @@ def make(objects: ClusterObjects, cluster: Cluster, live: dict[str, Object]) -> 
             print(f"{running.name} has an autoscaler, so the file's `replicas` does not apply", flush=True)
             workload = workload.with_spec(replicas=running.spec["replicas"])
         wanted[running.name] = workload.body
-    removed = [name for name in live if name not in wanted]
+    # The relay's Secret is never among the manifests, and stays until the cluster is stopped.
+    removed = [name for name, one in live.items() if name not in wanted and one["kind"] != "Secret"]
     plan = Plan(list(wanted.values()), removed, list(dict.fromkeys(_obstacles(wanted, live))))
     if not live or plan.obstacles:
         return plan
 
+    plan.warnings = offers.describe_change(routed_offers(live), routed_offers(wanted))
     results = kubectl.apply(plan.manifests, "--dry-run=server")
     pods = objects.pods()
     steps = [_step(one, live.get(name), results[name], pods, name in autoscaled) for name, one in wanted.items()]
@@ -105,6 +109,21 @@ def make(objects: ClusterObjects, cluster: Cluster, live: dict[str, Object]) -> 
 
     plan.steps_by_service.sort(key=rollout_order)
     return plan
+
+
+def routed_offers(objects: dict[str, Object]) -> list[offers.Offer]:
+    """Return the offer of each replica behind the router.
+
+    It is read from the pods' commands, because the file that was applied last may be another operator's.
+    """
+    services = [one for one in objects.values() if one["kind"] == "Service"]
+    routed = {service_of(one) for one in services if name_of(one).endswith(f"-{service_of(one)}-ready")}
+    found = []
+    for workload in workloads.among(objects.values()):
+        if service_of(workload.body) in routed:
+            words = [word.replace("$$", "$") for word in workload.container["command"]]
+            found += [offers.Offer.from_command(words)] * workload.replica_count
+    return found
 
 
 def _wanted_manifests(kubectl: Kubectl, cluster: Cluster) -> dict[str, Object]:

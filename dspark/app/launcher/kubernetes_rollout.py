@@ -80,7 +80,8 @@ class Rollout:
             self._converge(step.name)
             return
         current_count = self._fetch(step.name).replica_count
-        shrinks = wanted.replica_count < current_count and not step.is_autoscaled
+        # A Deployment chooses its surplus pods itself, and keeps enough of them ready.
+        shrinks = wanted.replica_count < current_count and not step.is_autoscaled and wanted.kind != "Deployment"
         interim = wanted.with_stamp(_new_stamp()) if step.replaces_pods else wanted
         if shrinks or (step.is_autoscaled and not wanted.is_one_replica):
             interim = interim.with_spec(replicas=current_count)

@@ -52,4 +52,6 @@ def _endpoint(cluster_name: str, live: dict[str, Object]) -> str:
     if len(candidates) != 1:
         return ""
     metadata = candidates[0]["metadata"]
-    return f"http://{metadata['name']}.{metadata['namespace']}.svc:{candidates[0]['spec']['ports'][0]['port']}"
+    port = candidates[0]["spec"]["ports"][0]
+    scheme = "https" if port.get("appProtocol") == "https" else "http"
+    return f"{scheme}://{metadata['name']}.{metadata['namespace']}.svc:{port['port']}"

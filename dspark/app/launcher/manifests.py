@@ -13,6 +13,7 @@ from typing import Any
 
 import yaml
 
+from dspark.app.launcher import relay_secret
 from dspark.app.launcher.cluster import (
     FOLLOWED_FILES,
     KEY_FILES,
@@ -23,7 +24,7 @@ from dspark.app.launcher.cluster import (
     Replica,
     Service,
 )
-from dspark.app.launcher.role_commands import Layout, Site, fixed_ports, worker_line
+from dspark.app.launcher.role_commands import Layout, Site, fixed_ports, router_settings, worker_line
 from dspark.app.launcher.vllm_role import DRAIN_MARKER_VARIABLE, DRAIN_VARIABLE
 from dspark.app.router import program
 from dspark.app.router.config import SEATS
@@ -44,6 +45,9 @@ MODELS = "/models"
 ROUTER_FOLDER = "/run/dspark/router"
 ROUTER_REQUESTS = {"cpu": "100m", "memory": "256Mi"}
 """The router's default requests. Without any, it would be among the first pods that a node under pressure evicts."""
+ROUTER_MEMORY_WITH_RELAY = "384Mi"
+RELAY_SECRET_KEY = "relay-secret"
+"""The key of the relay's secret in the Secret NAME-router."""
 DRAIN_MARKER = "/dev/shm/dspark-vllm-drains"
 ENDPOINT_DELAY_S = 10
 """How long a deleted pod goes on accepting requests, until every node has removed it from its Service."""
@@ -104,6 +108,12 @@ def objects(cluster: Cluster) -> list[Object]:
     return found
 
 
+def new_relay_secret(cluster: Cluster) -> Object:
+    """Return a Secret with a new value for the relay. It is not among the `objects`, which are printed and compared."""
+    assert cluster.router is not None
+    return _Router(cluster, cluster.router).relay_secret()
+
+
 def name_of(manifest: Object) -> str:
     """Return an object's KIND/NAME, by which kubectl knows it."""
     return f"{manifest['kind']}/{manifest['metadata']['name']}"
@@ -136,31 +146,73 @@ class _Component:
         metadata = {"name": name, "namespace": self._settings.namespace, "labels": self._labels}
         return {"apiVersion": version, "kind": kind, "metadata": metadata, **body}
 
+    def _disruption_budget(self) -> Object:
+        spec = {
+            # It covers every rank, because the loss of any one stops a whole replica.
+            "selector": {"matchLabels": self._labels},
+            "maxUnavailable": 1,
+            "unhealthyPodEvictionPolicy": "AlwaysAllow",  # a pod that serves nobody must not block a node's drain
+        }
+        return self._object("policy/v1", "PodDisruptionBudget", self._name, spec=spec)
+
+    def _key_volume(self, names: list[str]) -> Object:
+        """Return the volume with these files of the user's Secret."""
+        items = [{"key": name, "path": name} for name in names]
+        return {"name": "secret", "secret": {"secretName": self._settings.secret or self._cluster.name, "items": items}}
+
+    def _relay_variables(self) -> list[Object]:
+        """Return the variable with the relay's secret, if the service needs it. Pods also start without that Secret."""
+        if not self._cluster.uses_relay(self._service):
+            return []
+        reference = {"name": f"{self._cluster.name}-{ROUTER}", "key": RELAY_SECRET_KEY, "optional": True}
+        return [{"name": relay_secret.VARIABLE, "valueFrom": {"secretKeyRef": reference}}]
+
     def _http_service(self, name: str, selector: dict[str, str], **spec: object) -> Object:
         port = {"name": "http", "port": self._ports["port"], "targetPort": "http"}
         return self._object("v1", "Service", name, spec={"selector": selector, "ports": [port], **spec})
 
 
 class _Router(_Component):
-    """Builds the router's objects. It has one pod, since a second would not know where the first has sent a chat."""
+    """Builds the router's objects. Its pods are independent of each other, and share one Service."""
 
     def objects(self) -> list[Object]:
-        pod = {
+        same_node = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": self._labels}}
+        spreading = {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": same_node}]}
+        pod: Object = {
+            "affinity": {"podAntiAffinity": spreading},
             "terminationGracePeriodSeconds": ENDPOINT_DELAY_S + self._cluster.deadlines.kill_s,
             "automountServiceAccountToken": False,
             "enableServiceLinks": False,
             "containers": [self._container()],
             "volumes": [{"name": "router", "emptyDir": {"medium": "Memory"}}],
         }
+        service = self._http_service(self._name, self._labels)
+        if tls_names := self._tls_file_names():
+            pod["volumes"].append(self._key_volume(tls_names))
+            container = pod["containers"][0]
+            container["volumeMounts"].append({"name": "secret", "mountPath": SECRET})
+            container["startupProbe"]["httpGet"]["scheme"] = "HTTPS"
+            service["spec"]["ports"][0]["appProtocol"] = "https"
         _override(pod, self._cluster.pods[ROUTER])
+        replica_count = len(self._service.placements)
         spec = {
-            "replicas": 1,
+            "replicas": replica_count,
             "strategy": {"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}},
             "selector": {"matchLabels": self._labels},
             "template": {"metadata": {"labels": self._labels}, "spec": pod},
         }
         deployment = self._object("apps/v1", "Deployment", self._name, spec=spec)
-        return [deployment, self._http_service(self._name, self._labels)]
+        return [deployment, service, *([self._disruption_budget()] if replica_count > 1 else [])]
+
+    def relay_secret(self) -> Object:
+        return self._object("v1", "Secret", self._name, stringData={RELAY_SECRET_KEY: relay_secret.generate()})
+
+    def _tls_file_names(self) -> list[str]:
+        paths = {path for flag in KEY_FILES if (path := self._service.option(flag))}
+        names = sorted({posixpath.basename(path) for path in paths})
+        if len(names) < len(paths):
+            raise UserError("router: give `tls_certificate` and `tls_key` different file names, as keys of one Secret")
+        return names
 
     def _container(self) -> Object:
         groups = [self._cluster.services[name] for name in self._service.routes_to]
@@ -169,7 +221,9 @@ class _Router(_Component):
             raise UserError(f"router: each of its {len(groups)} groups can have at most {max_replicas} replicas")
         services = [_Service(self._cluster, group).discovery_address() for group in groups]
         host = "::" if self._is_ipv6 else "0.0.0.0"
-        arguments = program.arguments(ROUTER_FOLDER, host, self._ports["port"], {}, services)
+        settings = router_settings(self._service, lambda path: f"{SECRET}/{posixpath.basename(path)}")
+        arguments = program.arguments(ROUTER_FOLDER, host, self._ports["port"], {}, services, settings)
+        port_names = {"port": "http", "metrics_port": "metrics"}
         # SIGUSR1 lets HAProxy finish its streams. The hook waits for that, since the SIGTERM after it would cut them.
         soft_stop = (
             f"sleep {ENDPOINT_DELAY_S}; read pid < {ROUTER_FOLDER}/{program.PID_FILE}; "
@@ -181,7 +235,8 @@ class _Router(_Component):
             "image": self._settings.image,
             "command": [_escaped(word) for word in ("python3", "-P", "-m", *arguments)],
             "resources": {"requests": self._default_requests()},
-            "ports": [{"name": "http", "containerPort": self._ports["port"]}],
+            "env": self._relay_variables(),
+            "ports": [{"name": port_names[key], "containerPort": port} for key, port in self._ports.items()],
             "volumeMounts": [{"name": "router", "mountPath": ROUTER_FOLDER}],
             "securityContext": _restrictions(),
             "terminationMessagePolicy": "FallbackToLogsOnError",
@@ -194,7 +249,8 @@ class _Router(_Component):
     def _default_requests(self) -> dict[str, str]:
         """Return the requests for resources that the file does not limit. Kubernetes requests a limit by itself."""
         limited = _standard_resources(self._cluster.pods[ROUTER]).get("limits", {})
-        return {name: amount for name, amount in ROUTER_REQUESTS.items() if name not in limited}
+        requests = ROUTER_REQUESTS | ({"memory": ROUTER_MEMORY_WITH_RELAY} if self._cluster.allows_relay else {})
+        return {name: amount for name, amount in requests.items() if name not in limited}
 
 
 class _Service(_Component):
@@ -253,15 +309,6 @@ class _Service(_Component):
         address = f"{self._service.transport}://{pod}.{self._name}:{self._ports['port']}"
         return worker_line(address, self._service, _SITE, configured)
 
-    def _disruption_budget(self) -> Object:
-        spec = {
-            # It covers every rank, because the loss of any one stops a whole replica.
-            "selector": {"matchLabels": self._labels},
-            "maxUnavailable": 1,
-            "unhealthyPodEvictionPolicy": "AlwaysAllow",  # a pod that serves nobody must not block a node's drain
-        }
-        return self._object("policy/v1", "PodDisruptionBudget", self._name, spec=spec)
-
     def _stateful_set(self, name: str, pods: int, replica: Replica) -> Object:
         labels = self._labels | {"app.kubernetes.io/name": name}
         spec = {
@@ -303,11 +350,7 @@ class _Service(_Component):
         if self._keys:
             # A mounted Secret is root's or the group's to read; dspark wants keys that only their owner can read.
             names = sorted(set(self._keys.values()))
-            secret = {
-                "secretName": self._settings.secret or self._cluster.name,
-                "items": [{"key": name, "path": name} for name in names],
-            }
-            spec["volumes"].append({"name": "secret", "secret": secret})
+            spec["volumes"].append(self._key_volume(names))
             mounts = [{"name": "secret", "mountPath": SECRET}, {"name": "keys", "mountPath": KEYS}]
             container["volumeMounts"].append(mounts[0])
             spec["initContainers"] = [self._key_copier(names, overrides) | {"volumeMounts": mounts}]
@@ -389,6 +432,7 @@ class _Service(_Component):
             drain = {DRAIN_VARIABLE: str(self._cluster.deadlines.stop_s), DRAIN_MARKER_VARIABLE: DRAIN_MARKER}
             variables = drain | variables
         env = [{"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}} for name, path in fields.items()]
+        env += self._relay_variables()
         limits = {"nvidia.com/gpu": len(self._first.ranks) // self._size} if service.on_gpu else {}
         names = {"port": "drafts" if service.kind == WORKER else "http", "http_port": "http", "master_port": "ranks"}
         return {

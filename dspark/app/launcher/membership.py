@@ -12,7 +12,7 @@ from collections.abc import Collection
 
 from dspark.app.launcher.cluster import SPARK
 from dspark.app.launcher.replica_runner import ReplicaRunner, Shared, admit
-from dspark.app.launcher.router_runner import find_router
+from dspark.app.launcher.router_runner import find_routers
 from dspark.app.launcher.state import POLL_S
 from dspark.errors import UserError
 
@@ -35,8 +35,9 @@ async def enter_service(
     if runner.objection:
         raise UserError(runner.objection)
     runner.listed = True
-    if runner.seat is not None and (router := find_router(shared)):
-        await router.wait_until_used(runner)
+    if runner.seat is not None:
+        for router in find_routers(shared):
+            await router.wait_until_used(runner)
     await _tell_groups(shared, runner, outdated)
 
 
@@ -46,9 +47,9 @@ async def leave_service(shared: Shared, runner: ReplicaRunner, outdated: Collect
     await _tell_groups(shared, runner, outdated)
     stop_s = runner.layout.cluster.deadlines.stop_s
     began = runner.withdrawn_s = runner.withdrawn_s or time.monotonic()  # a stop may have interrupted a rollout's drain
-    if runner.seat is not None and (router := find_router(shared)):
-        left_s = stop_s - (time.monotonic() - began)
-        await router.wait_until_idle(runner, IN_FLIGHT_S if _drains_by_itself(runner) else left_s)
+    if runner.seat is not None:
+        timeout_s = IN_FLIGHT_S if _drains_by_itself(runner) else stop_s - (time.monotonic() - began)
+        await asyncio.gather(*(router.wait_until_idle(runner, timeout_s) for router in find_routers(shared)))
     await runner.stop(drained_s=time.monotonic() - began)
     if runner.replica.service.is_group and time.monotonic() - began > stop_s:
         shared.say(f"warning: {runner.name} has cut the requests that took more than {stop_s} s (deadlines.stop_s)")

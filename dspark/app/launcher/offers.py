@@ -11,6 +11,7 @@ from dspark.app.launcher.cluster import VLLM, Cluster, Replica, Service
 from dspark.errors import UserError
 
 _NAMES_OPTION = "--served-model-name"
+_VLLM_MODULE = "dspark.app.launcher.vllm_role"
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +41,21 @@ class Offer:
             digests_whole_files="--digest-whole-files" in group.options,
         )
 
+    @classmethod
+    def from_command(cls, words: Sequence[str]) -> Offer:
+        """Return the offer of the replica that `Layout.command` starts with these words."""
+
+        def values(flag: str) -> tuple[str, ...]:
+            return tuple(value for word, value in itertools.pairwise(words) if word == flag)
+
+        if vllm_targets := values(_VLLM_MODULE):
+            target = vllm_targets[0]
+            names = _names_among_vllm_arguments(words) or (target,)
+        else:
+            target = next(iter(values("--target")), "")
+            names = values(_NAMES_OPTION) or (_derive_model_name(target),)
+        return cls(names, target, next(iter(values("--api-key-file")), None), "--digest-whole-files" in words)
+
 
 def routed_offers(cluster: Cluster) -> list[Offer]:
     """Return the offer of each replica behind the router."""
@@ -48,12 +64,16 @@ def routed_offers(cluster: Cluster) -> list[Offer]:
 
 def given_names(group: Service) -> tuple[str, ...]:
     """Return the model names that the file gives a group, which for vLLM may stand among its `args`."""
-    for position, word in enumerate(group.args):
+    return _names_among_vllm_arguments(group.args) or group.options.get(_NAMES_OPTION, ())
+
+
+def _names_among_vllm_arguments(words: Sequence[str]) -> tuple[str, ...]:
+    for position, word in enumerate(words):
         option, _, value = word.partition("=")
         if option.replace("_", "-") == _NAMES_OPTION:
-            following = itertools.takewhile(lambda word: not word.startswith("-"), group.args[position + 1 :])
+            following = itertools.takewhile(lambda word: not word.startswith("-"), words[position + 1 :])
             return (value,) if value else tuple(following)
-    return group.options.get(_NAMES_OPTION, ())
+    return ()
 
 
 def with_one_model_name(cluster: Cluster) -> Cluster:

@@ -15,8 +15,9 @@ from dspark.app.launcher import offers, resources
 from dspark.app.launcher.cluster import KEY_FILES, LENDER, ROUTER, SPARK, VLLM, WORKER, Cluster, Replica, Service
 from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.resources import FAIL, OK, WARN
-from dspark.app.launcher.role_commands import Layout, Site
+from dspark.app.launcher.role_commands import Layout, Site, router_settings
 from dspark.app.launcher.start_checks import Demands
+from dspark.app.router.settings import DEFAULT_SETTINGS
 from dspark.errors import UserError
 from dspark.process import nvidia
 from dspark.process.streams import escape_line
@@ -146,7 +147,15 @@ class Preflight:
             env.pop(nvidia.VISIBLE, None)  # one service's choice says nothing of the host
             wanted = {service.name: self._questions(service, name) for service in services.values()}
             questions = {"services": wanted, "salt": self._salt, "gpus": cluster.gpus_on(name) > 0}
-            facts = await link.call("inspect", python=host.python, env={**env, **host.env}, questions=questions)
+            questions |= self._router_questions(name)
+            try:
+                facts = await link.call("inspect", python=host.python, env={**env, **host.env}, questions=questions)
+            except UserError as error:
+                if "unexpected keyword argument 'router'" not in str(error):
+                    raise
+                text = "its dspark is too old for these keys of `router`: install the launcher's there"
+                self._note(name, "router", text, FAIL)
+                return
             self._facts[name] = facts
             self._note(name, "versions", ", ".join(" ".join(item) for item in facts["versions"].items()))
             for service, found in facts["services"].items():
@@ -154,7 +163,7 @@ class Preflight:
                     self._note(name, "options", f"{service}: {refusal}", FAIL)
             if VLLM not in facts["versions"] and any(service.kind == VLLM for service in services.values()):
                 self._note(name, "versions", f"{host.python} has no vLLM: install it beside dspark", FAIL)
-            if cluster.router and name in cluster.router.placements[0]:
+            if cluster.router and (name,) in cluster.router.placements:
                 self._check_router(name, facts)
             await self._fingerprint_keys(name)
 
@@ -201,6 +210,15 @@ class Preflight:
             elif self._key_fingerprints[host] != self._key_fingerprints[known_hosts[0]]:
                 text = f"its API keys differ from those on {known_hosts[0]}: give both the same api_key_file"
                 self._note(host, "secrets", text, verdict)
+
+    def _router_questions(self, host: str) -> dict[str, object]:
+        """Return the settings to check on a router's host, unless they are all that release 0.7.0 can do."""
+        router = self._cluster.router
+        if router is None or (host,) not in router.placements:
+            return {}
+        site = Site("", "", home=self._links[host].hello["home"])
+        settings = router_settings(router, site.expanded)
+        return {} if settings == DEFAULT_SETTINGS and len(router.placements) == 1 else {"router": asdict(settings)}
 
     def _check_router(self, host: str, facts: dict[str, Any]) -> None:
         found = facts.get("router", {"error": "its dspark is too old to run the router: install the launcher's there"})
@@ -285,7 +303,9 @@ class Preflight:
     async def _hold(self, replica: Replica, key: str) -> None:
         service = replica.service
         host = replica.ranks[0]
-        address = (service.option("--host") if key == "port" else None) or self.layout.sites[host].address
+        address = (service.option("--host") if key in ("port", "metrics_port") else None) or self.layout.sites[
+            host
+        ].address
         with self._checking(host, "ports", f"{replica.name}: {{}}"):
             port = await self._links[host].hold(address, replica.ports[key], service.transport != "ucx")
             self.layout.ports.setdefault(replica.name, {})[key] = port

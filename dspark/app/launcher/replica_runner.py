@@ -11,7 +11,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from dspark.app.launcher.cluster import EXIT_S, LENDER, VLLM, WORKER, Replica
+from dspark.app.launcher import relay_secret
+from dspark.app.launcher.cluster import EXIT_S, LENDER, ROUTER, SPARK, VLLM, WORKER, Replica
 from dspark.app.launcher.host_link import HostLink, Process
 from dspark.app.launcher.likeness import Profile, find_objection
 from dspark.app.launcher.offers import Offer
@@ -39,8 +40,9 @@ class Shared:
 
     Attributes:
         log: takes a role's name and a line of its output.
-        seats_changed: wakes the router's runner when a replica has been admitted or has ended.
+        seat_watchers: an event for each router's runner, which it clears itself.
         salt: makes the fingerprints of API keys useless outside this launch.
+        relay_secret: the secret of this launch's routers and verifiers.
     """
 
     links: dict[str, HostLink]
@@ -48,8 +50,20 @@ class Shared:
     say: Callable[[str], None]
     log: Callable[[str, str], None]
     runners: list[ReplicaRunner] = field(default_factory=list)
-    seats_changed: asyncio.Event = field(default_factory=asyncio.Event)
+    seat_watchers: set[asyncio.Event] = field(default_factory=set)
     salt: str = field(default_factory=secrets.token_hex)
+    relay_secret: str = field(default_factory=relay_secret.generate, repr=False)
+
+    def wake_routers(self) -> None:
+        """Tell the routers' runners that a replica has been admitted or has ended."""
+        for watcher in self.seat_watchers:
+            watcher.set()
+
+    def with_relay_secret(self, command: Command, replica: Replica, layout: Layout) -> Command:
+        """Add the secret to the environment of a router or a verifier, even of one that has no router yet."""
+        if replica.service.kind not in (SPARK, ROUTER) or not layout.cluster.allows_relay:
+            return command
+        return Command(command.words, command.env | {relay_secret.VARIABLE: self.relay_secret})
 
 
 class ReplicaRunner:
@@ -210,7 +224,7 @@ class ReplicaRunner:
         shared.say(f"{self.name} {what} (on {hosts})")
 
     def _command(self, rank: int) -> Command:
-        return self.layout.command(self.replica, rank)
+        return self._shared.with_relay_secret(self.layout.command(self.replica, rank), self.replica, self.layout)
 
     async def _stop_process(self, process: Process, grace_s: float) -> None:
         await process.link.call("stop", number=process.number, grace_s=grace_s)
@@ -345,7 +359,7 @@ class ReplicaRunner:
     async def _end(self, grace_s: float) -> None:
         self.is_admitted = False  # the next processes may find other files
         self.objection = ""
-        self._shared.seats_changed.set()
+        self._shared.wake_routers()
         alive = [process for process in self._processes if not process.ended.done()]
         calls = (self._stop_process(process, grace_s) for process in alive)
         results = await asyncio.gather(*calls, return_exceptions=True)
@@ -374,7 +388,7 @@ def admit(
         shared.say(f"{runner.name} gets requests now")
     runner.objection = ""
     runner.is_admitted = True
-    shared.seats_changed.set()
+    shared.wake_routers()
 
 
 def _with_last_lines(process: Process, what: str) -> UserError:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import math
 import posixpath
-from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field, replace
 
 from dspark.app.launcher import gpus
 from dspark.app.launcher.cluster import (
     KEY_FILES,
     LENDER,
+    NO_RELAY,
     PLUGIN_FIELDS,
     ROUTER,
     SPARK,
@@ -23,6 +24,7 @@ from dspark.app.launcher.cluster import (
 )
 from dspark.app.options.settings.endpoint import SHUTDOWN_TIMEOUT_VARIABLE
 from dspark.app.router import program
+from dspark.app.router.settings import RouterSettings
 from dspark.app.serving import host_share
 from dspark.errors import UserError
 from dspark.process import nvidia
@@ -95,7 +97,9 @@ class Layout:
         if host in ("", "0.0.0.0", "::"):
             host = self.sites[replica.ranks[0]].address
         ports = self.ports[replica.name]
-        return str(Address("http", host, ports.get("http_port", ports["port"])))
+        url = str(Address("http", host, ports.get("http_port", ports["port"])))
+        has_tls = replica.service.kind == ROUTER and "--tls-certificate" in replica.service.options
+        return url.replace("http", "https", 1) if has_tls else url
 
     def workers_file(self, group: Replica) -> str:
         return f"{self.sites[group.ranks[0]].state}/{group.name}.workers"
@@ -106,12 +110,22 @@ class Layout:
         configured = self.cluster.drafters(group.service)[:1]
         return "".join(worker_line(address, pool, site, configured) for address, pool in workers.items())
 
-    def router_command(self, router: Replica, seats: Mapping[int, str], folder: str | None = None) -> Command:
+    def router_folder(self, router: Replica) -> str:
+        """Return the folder of a router's files and sockets. Several hosts may share one state folder."""
+        host = router.ranks[0]
+        state = self.sites[host].state
+        return state if len(router.service.placements) == 1 else f"{state}/router-on-{host}"
+
+    def router_command(
+        self, router: Replica, seats: Mapping[int, str], folder: str | None = None, *, take_over: bool = False
+    ) -> Command:
         """Return the command of a router that starts with these replicas' URLs. It writes into `folder`."""
         host = self.cluster.hosts[router.ranks[0]]
         site = self.sites[host.name]
         listen = router.service.option("--host") or site.address
-        words = program.arguments(folder or site.state, listen, self.ports[router.name]["port"], seats)
+        port = self.ports[router.name]["port"]
+        settings = replace(router_settings(router.service, site.expanded), take_over=take_over)
+        words = program.arguments(folder or self.router_folder(router), listen, port, seats, settings=settings)
         return Command([site.expanded(host.python), "-P", "-m", *words], {**router.service.env, **host.env})
 
     def command(self, replica: Replica, rank: int, instead: Mapping[str, str] | None = None) -> Command:
@@ -161,7 +175,7 @@ class Layout:
         router = self.cluster.router
         if router and service.name in router.routes_to and self.cluster.backend != "kubernetes":
             # uvicorn takes a client's address from X-Forwarded-For only if one of these has sent it.
-            variables["FORWARDED_ALLOW_IPS"] = self.sites[router.placements[0][0]].address
+            variables["FORWARDED_ALLOW_IPS"] = ",".join(self.sites[host].address for (host,) in router.placements)
         return variables
 
     def _listening(self, replica: Replica) -> dict[str, object]:
@@ -261,6 +275,19 @@ class Layout:
             options["--speculative-config"] = (json.dumps(config),)
         names = options.pop("--served-model-name", ())
         return [target, *_words(options), *(("--served-model-name", *names) if names else ())]
+
+
+def router_settings(router: Service, locate: Callable[[str], str] = str) -> RouterSettings:
+    """Return the optional features of a router. `locate` turns a path of the file into the one that it will open."""
+    certificate = router.option("--tls-certificate")
+    key = router.option("--tls-key")
+    return RouterSettings(
+        tls_certificate=certificate and locate(certificate),
+        tls_key=key and locate(key),
+        metrics_port=router.ports.get("metrics_port"),
+        access_log="--access-log" in router.options,
+        has_relay=NO_RELAY not in router.options,
+    )
 
 
 def worker_line(address: str, pool: Service, reader: Site, configured: Collection[str]) -> str:

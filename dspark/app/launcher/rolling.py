@@ -27,7 +27,7 @@ from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.preflight import Preflight
 from dspark.app.launcher.replica_runner import ReplicaRunner, Shared
 from dspark.app.launcher.role_commands import Layout
-from dspark.app.launcher.router_runner import add_runner, update_seat
+from dspark.app.launcher.router_runner import RouterRunner, add_runner, update_seat
 from dspark.app.launcher.state import POLL_S
 from dspark.errors import UserError
 
@@ -134,8 +134,7 @@ class Rollout:
     def _warn_of_outage(self, replaced: Sequence[Match]) -> None:
         routed = self._cluster.routed_replicas
         for match in replaced:
-            is_only_one = routed == [match.replica] or match.replica.service is self._cluster.router
-            if is_only_one and match.runner.is_serving:
+            if routed == [match.replica] and match.runner.is_serving:
                 self._shared.say(
                     f"warning: new requests fail while {match.runner.name} restarts, since it is the only one"
                 )
@@ -267,6 +266,8 @@ class Rollout:
             await self._wait_for_peers(runner)
             old_settings = (runner.replica, runner.layout, runner.pools)
             self._shared.say(f"replacing {runner.name}")
+            if isinstance(runner, RouterRunner) and await self._take_over(runner, match.replica):
+                continue
             try:
                 await self._restart_with(runner, match.replica, self._layout, match.replica.service.pools, self._abort)
             except UserError as error:
@@ -284,10 +285,20 @@ class Rollout:
                     groups = membership.groups_of(self._shared, runner.replica.service.name)
                     await asyncio.gather(*(group.write_workers() for group in groups), return_exceptions=True)
 
+    async def _take_over(self, router: RouterRunner, replica: Replica) -> bool:
+        """Replace a router without closing its port, and return False if it needs an ordinary restart."""
+        try:
+            return await router.take_over(replica, self._layout)
+        except UserError as error:
+            raise UserError(f"{router.name} goes on with its old process and settings, because {error}") from None
+
     async def _restart_with(
         self, runner: ReplicaRunner, replica: Replica, layout: Layout, pools: tuple[str, ...], abort: asyncio.Event
     ) -> None:
-        await membership.leave_service(self._shared, runner, self._outdated)
+        if isinstance(runner, RouterRunner):
+            await runner.close_port()
+        else:
+            await membership.leave_service(self._shared, runner, self._outdated)
         runner.replica = replica
         runner.layout = layout
         runner.pools = pools

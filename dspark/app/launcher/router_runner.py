@@ -1,10 +1,11 @@
-"""Keeps the router running, and keeps it informed of the replicas that take requests."""
+"""Keeps a router running and informed of the replicas that take requests, and replaces it without an outage."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from contextlib import suppress
+from urllib.parse import urlsplit
 
 from dspark.app.launcher.cluster import ROUTER, Cluster, Replica
 from dspark.app.launcher.host_link import Process
@@ -21,12 +22,94 @@ ROUTER_RESTARTS = RestartPolicy(delays_s=(0, 0, 1, 2, 4), window_s=60)
 
 
 class RouterRunner(ReplicaRunner):
-    """Runs the router. It uses every group that `is_routed`, also after its own restart."""
+    """Runs one router. It uses every group that `is_routed`, also after its own restart."""
 
     def __init__(self, replica: Replica, layout: Layout, shared: Shared) -> None:
         super().__init__(replica, layout, shared)
         self._seats: dict[int | None, SeatStatus] = {}
         self._updating = asyncio.Lock()
+        self._folder = layout.router_folder(replica)  # it stays, since a successor finds the sockets there
+        self._retiring: set[asyncio.Task[None]] = set()
+
+    async def stop(self, drained_s: float = 0) -> None:
+        await super().stop(drained_s)
+        if self._retiring:
+            await asyncio.wait(self._retiring)
+
+    async def take_over(self, replica: Replica, layout: Layout) -> bool:
+        """Replace the process by one with these settings, which inherits its port. Return False if that cannot be.
+
+        Raises UserError if the new process fails. The old one then serves as before.
+        """
+        old_pid = None
+        if self.is_serving and _listening_place(replica, layout) == _listening_place(self.replica, self.layout):
+            with suppress(UserError):  # its agent is of an earlier release
+                old_pid = await self._leader.call("find_router", folder=self._folder)
+        if old_pid is None or not self.is_serving:
+            return False
+        await self._stop_watching()
+        (old,) = self._processes
+        new = Process(old.role, self._leader, self._shared.log)
+        self._processes = [new]
+        try:
+            async with self._updating:  # either process could answer on the control socket
+                command = layout.router_command(replica, self._wanted_seats(), self._folder, take_over=True)
+                await self._leader.start(new, self._shared.with_relay_secret(command, replica, layout))
+                await self._while_alive(self._hand_over(old_pid, layout.cluster.deadlines.load_s))
+                self._retire(old)
+                self.replica = replica
+                self.layout = layout
+        except BaseException:
+            self._processes = [old]
+            self._retire(new)
+            raise
+        finally:
+            self._keeper = asyncio.create_task(self._keep_running())
+        self._shared.say(f"{self.name} has taken over at {self.address}, and the old process finishes its streams")
+        return True
+
+    async def close_port(self) -> None:
+        """Let the process finish its streams in the background, and return as soon as another can have its port."""
+        if not self.is_serving:
+            await super().stop()
+            return
+        await self._stop_watching()
+        (old,) = self._processes
+        self._processes = []
+        self.state = "stopped"
+        retiring = self._retire(old)
+        endpoint = urlsplit(self.address)
+        with suppress(UserError):  # the port refuses connections
+            while not retiring.done():
+                await self._leader.call("reach", address=endpoint.hostname, port=endpoint.port)
+                await asyncio.sleep(POLL_S / 10)
+
+    async def _stop_watching(self) -> None:
+        if self._keeper is not None:
+            self._keeper.cancel()
+            await asyncio.wait([self._keeper])
+
+    async def _hand_over(self, old_pid: int, timeout_s: int) -> None:
+        deadline = time.monotonic() + timeout_s
+        while not await self._leader.call("hand_over_router", folder=self._folder, old_pid=old_pid):
+            if time.monotonic() > deadline:
+                raise UserError(f"has not answered for {timeout_s} s (deadlines.load_s)")
+            await asyncio.sleep(POLL_S)
+
+    def _retire(self, process: Process) -> asyncio.Task[None]:
+        """Stop a process in the background, within the deadline with which it was started."""
+        grace_s = self.layout.cluster.deadlines.kill_s
+
+        async def drain() -> None:
+            try:
+                await self._stop_process(process, grace_s)
+            except UserError as error:
+                self._shared.say(f"warning: an earlier {self.name} (process {process.pid}) may live: {error}")
+
+        task = asyncio.create_task(drain())
+        self._retiring.add(task)
+        task.add_done_callback(self._retiring.discard)
+        return task
 
     def record(self) -> dict[str, object]:
         return super().record() | {"seats": list(self._seats.values()) if self.is_serving else []}
@@ -35,8 +118,10 @@ class RouterRunner(ReplicaRunner):
         """Return when the router sends requests to a listed group, and finds it healthy. Raises UserError."""
         deadline = time.monotonic() + self.layout.cluster.deadlines.join_s
         while not (await self._try_to_update() and self._is_using(group)):
+            if not self.is_serving and any(other.is_serving for other in find_routers(self._shared)):
+                return  # it gets all seats when it starts again, and must not hold up the others
             if time.monotonic() > deadline:
-                raise UserError(f"the router does not reach {group.name} at {group.address}: see `dspark logs router`")
+                raise UserError(f"{self.name} does not reach {group.name} at {group.address}: see `dspark logs router`")
             await asyncio.sleep(POLL_S)
 
     async def wait_until_idle(self, group: ReplicaRunner, timeout_s: float) -> None:
@@ -45,6 +130,8 @@ class RouterRunner(ReplicaRunner):
         # A router that is down has no open requests, and starts again without this group.
         while await self._try_to_update() and group.seat in self._seats and time.monotonic() < deadline:
             await asyncio.sleep(2 * POLL_S)
+        if self._retiring:  # a replaced process no longer tells where its streams come from
+            await asyncio.wait(self._retiring, timeout=max(0, deadline - time.monotonic()))
 
     def _is_using(self, group: ReplicaRunner) -> bool:
         return group.seat in self._seats and self._seats[group.seat]["is_up"]
@@ -58,16 +145,22 @@ class RouterRunner(ReplicaRunner):
 
     async def _try_to_update(self) -> bool:
         """Send the current replicas to the router, read its statistics, and return whether it has answered."""
-        folder = self.layout.sites[self.replica.ranks[0]].state
         async with self._updating:  # or an outdated list could arrive last
             with suppress(UserError):
-                seats = await self._leader.call("route", folder=folder, replicas=list(self._wanted_seats().items()))
+                replicas = list(self._wanted_seats().items())
+                seats = await self._leader.call("route", folder=self._folder, replicas=replicas)
                 self._seats = {status["seat"]: status for status in seats}
                 return True
         return False
 
+    async def _attempt(self) -> None:
+        if self._folder != self.layout.sites[self.replica.ranks[0]].state:
+            await self._leader.call("make_folder", path=self._folder)
+        await super()._attempt()
+
     def _command(self, rank: int) -> Command:
-        return self.layout.router_command(self.replica, self._wanted_seats())
+        command = self.layout.router_command(self.replica, self._wanted_seats(), self._folder)
+        return self._shared.with_relay_secret(command, self.replica, self.layout)
 
     async def _stop_process(self, process: Process, grace_s: float) -> None:
         # HAProxy finishes its streams after SIGUSR1, and cuts them after SIGTERM.
@@ -84,17 +177,26 @@ class RouterRunner(ReplicaRunner):
         await self._wait_for_answer(self.layout.cluster.deadlines.load_s, "load_s")
 
     async def _watch(self) -> None:
-        while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(2 * PROBE_INTERVAL_S):
-                    await self._shared.seats_changed.wait()
-            self._shared.seats_changed.clear()
-            await self._wait_for_answer(self.layout.cluster.deadlines.health_s, "health_s")
+        seats_changed = asyncio.Event()
+        self._shared.seat_watchers.add(seats_changed)
+        try:
+            while True:
+                await self._wait_for_answer(self.layout.cluster.deadlines.health_s, "health_s")
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(2 * PROBE_INTERVAL_S):
+                        await seats_changed.wait()
+                seats_changed.clear()
+        finally:
+            self._shared.seat_watchers.remove(seats_changed)
 
 
-def find_router(shared: Shared) -> RouterRunner | None:
-    """Return the runner of the cluster's router, if it has one."""
-    return next((runner for runner in shared.runners if isinstance(runner, RouterRunner)), None)
+def _listening_place(router: Replica, layout: Layout) -> tuple[str | None, int]:
+    return router.service.option("--host"), layout.ports[router.name]["port"]
+
+
+def find_routers(shared: Shared) -> list[RouterRunner]:
+    """Return the runners of the cluster's routers."""
+    return [runner for runner in shared.runners if isinstance(runner, RouterRunner)]
 
 
 def add_runner(replica: Replica, layout: Layout, shared: Shared) -> ReplicaRunner:

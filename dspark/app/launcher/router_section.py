@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from dspark.app.launcher.cluster import ROUTER, Service
+from dspark.app.launcher.cluster import NO_RELAY, ROUTER, Service
 from dspark.app.launcher.file_section import Section, checked_listen_host, checked_name
 from dspark.app.launcher.offers import given_names
 from dspark.app.router.config import SEATS
+
+MAX_ROUTERS = 64
 
 
 def read_groups(section: Section, all_groups: Collection[str]) -> tuple[str, ...]:
@@ -23,29 +25,80 @@ def read_groups(section: Section, all_groups: Collection[str]) -> tuple[str, ...
 
 
 def read_service(
-    section: Section, groups: list[Service], hosts: Collection[str], default_listen: str | None, env: Mapping[str, str]
+    section: Section,
+    groups: list[Service],
+    hosts: Collection[str],
+    default_listen: str | None,
+    env: Mapping[str, str],
+    backend: str,
 ) -> Service:
     """Return the router in front of `groups`. `hosts` are those that the file lists, if any. Raises UserError."""
     _check_interchangeable(section, groups)
     if sum(len(group.placements) for group in groups) > SEATS:
         raise section.error("groups", f"a router serves at most {SEATS} replicas")
-    if node := section.text("node"):
-        checked_name(node, section.value)
-        if hosts and node not in hosts:
-            raise section.error("node", f"no host is named {node}: use {', '.join(hosts)}")
+    nodes = _read_nodes(section, hosts) or (groups[0].placements[0][0],)
+    replica_count = section.number("replicas", len(nodes), high=MAX_ROUTERS)
+    if backend == "kubernetes":
+        nodes = nodes[:1] * replica_count
+    elif replica_count != len(nodes):
+        raise section.error("replicas", "outside Kubernetes, name a host for each router, as in `nodes: [a, b]`")
     given_host = section.take("host")
     listen = (given_host and checked_listen_host(given_host)) or default_listen
-    port = section.number("port", 8000, low=0, high=65535)
+    options: dict[str, tuple[str, ...]] = {"--host": (listen,)} if listen else {}
+    options |= _read_tls_files(section)
+    if section.switch("access_log", default=False):
+        options["--access-log"] = ()
+    if not section.switch("move_streams", default=True):
+        options[NO_RELAY] = ()
+    ports = _read_ports(section)
     section.finish()
     return Service(
         name=ROUTER,
         kind=ROUTER,
-        placements=((node or groups[0].placements[0][0],),),
-        options={"--host": (listen,)} if listen else {},
-        ports={"port": port},
+        placements=tuple((node,) for node in nodes),
+        options=options,
+        ports=ports,
         env=env,
         routes_to=tuple(group.name for group in groups),
     )
+
+
+def _read_nodes(section: Section, hosts: Collection[str]) -> tuple[str, ...]:
+    """Return the hosts that `node` or `nodes` names, if any."""
+    node = section.text("node")
+    listed = section.texts("nodes")
+    if node and listed is not None:
+        raise section.error("nodes", "give either `node` or `nodes`")
+    if listed is not None and (not listed or len(set(listed)) < len(listed)):
+        raise section.error("nodes", "name at least one host, and each only once")
+    nodes = (node,) if node else listed or ()
+    for name in nodes:
+        checked_name(name, section.value)
+        if hosts and name not in hosts:
+            raise section.error("node" if node else "nodes", f"no host is named {name}: use {', '.join(hosts)}")
+    return nodes
+
+
+def _read_tls_files(section: Section) -> dict[str, tuple[str, ...]]:
+    certificate = section.text("tls_certificate")
+    key = section.text("tls_key")
+    if certificate and key:
+        return {"--tls-certificate": (certificate,), "--tls-key": (key,)}
+    if certificate is not None or key is not None:
+        given = "tls_key" if certificate is None else "tls_certificate"
+        raise section.error(given, "TLS needs both `tls_certificate` and `tls_key`")
+    return {}
+
+
+def _read_ports(section: Section) -> dict[str, int]:
+    ports = {"port": section.number("port", 8000, low=0, high=65535)}
+    has_metrics = "metrics_port" in section.rest
+    metrics_port = section.number("metrics_port", 1, high=65535)
+    if has_metrics:
+        if metrics_port == ports["port"]:
+            raise section.error("metrics_port", f"the endpoint has {metrics_port}: give another port")
+        ports["metrics_port"] = metrics_port
+    return ports
 
 
 def _check_interchangeable(section: Section, groups: list[Service]) -> None:

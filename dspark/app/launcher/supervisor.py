@@ -18,7 +18,7 @@ from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.preflight import Preflight
 from dspark.app.launcher.replica_runner import ReplicaRunner, Shared, admit
 from dspark.app.launcher.rolling import Rollout
-from dspark.app.launcher.router_runner import add_runner, find_router
+from dspark.app.launcher.router_runner import add_runner, find_routers
 from dspark.errors import UserError
 
 FAILED = 1
@@ -132,13 +132,12 @@ class Supervisor:
         finally:
             for start in starts:
                 start.cancel()
-        endpoints = [runner for runner in self._serving_runners() if runner.seat is None]
-        if router := find_router(self._shared):
-            endpoints.insert(0, router)
-            for runner in runners:
-                admit(self._shared, runner)
-                if runner.is_routed:
-                    await router.wait_until_used(runner)
+        routers = find_routers(self._shared)
+        endpoints = [*routers, *(runner for runner in self._serving_runners() if runner.seat is None)]
+        for runner in runners:
+            admit(self._shared, runner)
+            for router in routers if runner.is_routed else ():
+                await router.wait_until_used(runner)
         self._folder.append(state.LAUNCHER, "ready: " + " ".join(runner.address for runner in endpoints))
         await self._serve()
 
@@ -242,7 +241,7 @@ class Supervisor:
     def _write_record(self) -> None:
         runners = self._shared.runners
         replicas = {runner.name: runner.record() for runner in runners}
-        router = find_router(self._shared)
+        endpoints = [router.address for router in find_routers(self._shared)]
         # Roles that were removed stay in the record, so that `dspark logs` still finds them.
         self._roles = self._roles | {
             role: [one.name, one.replica.service.name] for one in runners for role in one.roles
@@ -256,7 +255,8 @@ class Supervisor:
             "differences": self._differences,
             "roles": self._roles,
             "longest_stop_s": max(deadlines.longest_stop_s for deadlines in all_deadlines),
-            "endpoint": router.address if router else None,
+            "endpoint": endpoints[0] if endpoints else None,
+            "endpoints": endpoints,
             "state": self._state,
             "why": self._why,
             "code": self._code,

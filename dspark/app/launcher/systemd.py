@@ -5,11 +5,13 @@ The ranks of a broken group all end by themselves, so restarting each unit on it
 
 from __future__ import annotations
 
+import os
 import posixpath
 import re
 from dataclasses import replace
+from pathlib import Path
 
-from dspark.app.launcher import gpus
+from dspark.app.launcher import gpus, relay_secret
 from dspark.app.launcher.cluster import FOLLOWED_FILES, KEY_FILES, ROUTER, VLLM, Cluster, Host, Replica
 from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
 from dspark.errors import UserError
@@ -75,6 +77,27 @@ def files(cluster: Cluster) -> dict[str, str]:
     return found
 
 
+def write_relay_secret(cluster: Cluster, folder: Path) -> None:
+    """Write the relay's secret for each host that needs it, beside the `files` in `folder`. Raises OSError.
+
+    A secret that is there already is kept, so that hosts agree while they get new units one after the other.
+    """
+    replicas = [replica for replica in cluster.replicas if cluster.uses_relay(replica.service)]
+    relative_path = _relay_secret_file(cluster).removeprefix("/")
+    earlier_texts = (file.read_text("utf-8") for file in sorted(folder.glob(f"*/{relative_path}")))
+    text = next(filter(None, earlier_texts), f"{relay_secret.VARIABLE}={relay_secret.generate()}\n")
+    for host in {host for replica in replicas for host in replica.ranks}:
+        file = folder / host / relative_path
+        file.parent.mkdir(parents=True, exist_ok=True)
+        with open(file, "w", encoding="utf-8", opener=lambda path, flags: os.open(path, flags, 0o600)) as output:
+            os.fchmod(output.fileno(), 0o600)  # it may have existed
+            output.write(text)
+
+
+def _relay_secret_file(cluster: Cluster) -> str:
+    return f"/etc/dspark/{cluster.name}/relay.env"
+
+
 def _site(cluster: Cluster, host: Host) -> Site:
     if host.address is None and len(cluster.hosts) > 1:
         raise UserError(f"--systemd: hosts.{host.name}: give its `address`, because no preflight will find it")
@@ -98,6 +121,8 @@ def _lines(layout: Layout, replica: Replica, rank: int, site: Site, unit: str) -
         lines.append("KillSignal=SIGUSR1")  # SIGTERM would cut its streams
     else:
         lines.append(_PREPARE_GPU)
+    if layout.cluster.uses_relay(replica.service):
+        lines.append(f"EnvironmentFile=-{_relay_secret_file(layout.cluster)}")  # systemd reads it as root
     with_copied_keys = Replica(replace(replica.service, options=options), replica.index)
     command = layout.command(with_copied_keys, rank, {"--folder": f"/run/{unit}"})
     lines += [f"Environment={_quoted(f'{name}={value}')}" for name, value in command.env.items()]

@@ -1,0 +1,77 @@
+"""Decides which ready replicas get requests.
+
+A replica that restarts loads whatever the model's files hold by then. If those are other weights than the serving
+replicas have, one request would get two different answers. So it waits until none of those serves any more.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from dspark.app.diagnostics import pool_table, replica_status
+from dspark.errors import UserError
+
+logger = logging.getLogger(__name__)
+
+MAX_FETCH_ATTEMPTS = 3
+"""A replica that fails to report its weights this often is seated without a comparison."""
+
+
+@dataclass(slots=True)
+class _Candidate:
+    """One process of a replica. `facts` are those of its /ready route, once it has answered."""
+
+    url: str
+    facts: Mapping[str, Any] | None = None
+    failed_fetches: int = 0
+    is_seated: bool = False
+    is_reported: bool = False
+
+
+class Seating:
+    """The router's seats. A replica's seat is its number."""
+
+    def __init__(self) -> None:
+        self._candidates: dict[tuple[int, int], _Candidate] = {}
+
+    @property
+    def seats(self) -> dict[int, str]:
+        """The URL in each taken seat."""
+        return {seat: one.url for (seat, _), one in self._candidates.items() if one.is_seated}
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether every ready replica has been compared."""
+        return all(one.facts is not None for one in self._candidates.values())
+
+    def update(self, ready_urls: Mapping[tuple[int, int], str]) -> None:
+        """Seat the replicas that may serve. `ready_urls` has each ready one, by its number and its process id."""
+        self._candidates = {key: self._candidates.get(key) or _Candidate(url) for key, url in ready_urls.items()}
+        for (number, _), candidate in self._candidates.items():
+            if candidate.facts is None:
+                _fetch_facts(candidate)
+            if candidate.facts is None or candidate.is_seated:
+                continue
+            serving = [one.facts or {} for one in self._candidates.values() if one.is_seated]
+            candidate.is_seated = not replica_status.have_different_weights([candidate.facts, *serving])
+            if candidate.is_seated and candidate.is_reported:
+                logger.warning("replica %d gets requests now, since no replica with the old weights is left", number)
+            elif not candidate.is_seated and not candidate.is_reported:
+                candidate.is_reported = True
+                logger.warning(
+                    "replica %d gets no requests, because its weights differ from those of the serving replicas: "
+                    "restart the server",
+                    number,
+                )
+
+
+def _fetch_facts(candidate: _Candidate) -> None:
+    try:
+        candidate.facts = pool_table.fetch(candidate.url)
+    except UserError:
+        candidate.failed_fetches += 1
+        if candidate.failed_fetches >= MAX_FETCH_ATTEMPTS:
+            candidate.facts = {}
