@@ -129,7 +129,7 @@ def test_the_router_is_replaced_under_load_without_a_failed_request(user):
 
     user.launch(**launched_fields())
     first = user.process("router")
-    endless = {"prompt": "abc", "n": 4, "max_tokens": 8000, "ignore_eos": True, "stream": True}
+    endless = {"prompt": ["abc"] * 4, "max_tokens": 8000, "ignore_eos": True, "stream": True}
     with (
         httpx.Client(base_url=URL, timeout=120, trust_env=False) as client,
         repeating([lambda: client.get("/v1/models").status_code, lambda: 200 if complete(URL, 2) else 0]) as statuses,
@@ -138,7 +138,9 @@ def test_the_router_is_replaced_under_load_without_a_failed_request(user):
             assert "has taken over" in user.run("restart", "router").stdout
             changed = user.write(**launched_fields(access_log=True, metrics_port=9100))
             assert "has taken over" in user.run("apply", changed).stdout
-            assert stream.read().endswith(b"data: [DONE]\n\n")
+            assert stream.status_code == 200
+            assert not gone([first])
+            assert "client left" not in user.run("logs", "main").stdout, "the first router must keep its stream"
         assert "haproxy_" in client.get("http://127.0.0.1:9100/metrics").text
         until(lambda: gone([first]), 60)
     assert set(statuses) == {200}

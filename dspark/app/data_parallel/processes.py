@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import os
+import secrets
 import signal
 import subprocess
 import sys
@@ -19,7 +20,6 @@ from dspark.app import console
 from dspark.app.data_parallel.seating import Seating
 from dspark.app.data_parallel.shares import Share, gpu_variable
 from dspark.app.instances import children, head_start
-from dspark.app.launcher import relay_secret
 from dspark.app.router import control, program
 from dspark.process import child_processes, handover, logs
 from dspark.process.children.child import Child
@@ -27,10 +27,11 @@ from dspark.process.children.link import Event, Message
 from dspark.process.children.restart import QUICK_RESTARTS
 from dspark.process.children.supervisor import Supervisor
 from dspark_proto.transports.settings_files import SettingsFile
+from dspark_spark.requests import relay_protocol
 
 logger = logging.getLogger(__name__)
 
-_RELAY_VARIABLES = {relay_secret.VARIABLE: relay_secret.generate()}
+_RELAY_VARIABLES = {relay_protocol.SECRET_VARIABLE: secrets.token_hex(32)}
 """One secret for all children that this server will ever start."""
 _RUN_UNTIL_END_OF_INPUT = 'trap "" TERM; exec 3<&0; (read line <&3; kill -s KILL 0) >/dev/null 2>&1 & exec "$@"'
 """A script that becomes its arguments, and kills their process group when the pipe on standard input closes.

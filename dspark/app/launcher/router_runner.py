@@ -8,7 +8,7 @@ from contextlib import suppress
 from urllib.parse import urlsplit
 
 from dspark.app.launcher.cluster import ROUTER, Cluster, Replica
-from dspark.app.launcher.host_link import Process
+from dspark.app.launcher.host_link import HostLink, Process
 from dspark.app.launcher.replica_runner import PROBE_INTERVAL_S, ReplicaRunner, Shared
 from dspark.app.launcher.role_commands import Command, Layout
 from dspark.app.launcher.state import POLL_S
@@ -21,20 +21,77 @@ ROUTER_RESTARTS = RestartPolicy(delays_s=(0, 0, 1, 2, 4), window_s=60)
 """The router is never given up, and never waits long: no client is served without it, and its start costs little."""
 
 
+class _Seats:
+    """The seats of the router in `folder`.
+
+    Attributes:
+        statuses: what it has last said of each seat in use.
+        updating: held while its seats must not be changed by anybody else.
+    """
+
+    def __init__(self, link: HostLink, folder: str, shared: Shared) -> None:
+        self.statuses: dict[int | None, SeatStatus] = {}
+        self.updating = asyncio.Lock()
+        self._link = link
+        self._folder = folder
+        self._shared = shared
+
+    @property
+    def wanted(self) -> dict[int, str]:
+        """The URL that each taken seat should have."""
+        return {one.seat: one.address for one in self._shared.runners if one.seat is not None and one.is_routed}
+
+    def is_up(self, group: ReplicaRunner) -> bool:
+        return group.seat in self.statuses and self.statuses[group.seat]["is_up"]
+
+    async def try_to_update(self) -> bool:
+        """Send the current replicas to the router, read its statistics, and return whether it has answered."""
+        async with self.updating:  # or an outdated list could arrive last
+            with suppress(UserError):
+                seats = await self._link.call("route", folder=self._folder, replicas=list(self.wanted.items()))
+                self.statuses = {status["seat"]: status for status in seats}
+                return True
+        return False
+
+
+class _Retirees:
+    """The replaced processes of a router, which finish their streams in the background."""
+
+    def __init__(self, shared: Shared) -> None:
+        self._shared = shared
+        self._drains: set[asyncio.Task[None]] = set()
+
+    def add(self, process: Process, grace_s: float) -> asyncio.Task[None]:
+        """Begin to stop a process, and return the task that ends with it."""
+        drain = asyncio.create_task(self._drain(process, grace_s))
+        self._drains.add(drain)
+        drain.add_done_callback(self._drains.discard)
+        return drain
+
+    async def wait(self, timeout_s: float | None = None) -> None:
+        """Wait until all have ended, which each does within its own grace period."""
+        if self._drains:
+            await asyncio.wait(self._drains, timeout=timeout_s)
+
+    async def _drain(self, process: Process, grace_s: float) -> None:
+        try:
+            await _stop_softly(process, grace_s)
+        except UserError as error:
+            self._shared.say(f"warning: an earlier {process.role} (process {process.pid}) may live: {error}")
+
+
 class RouterRunner(ReplicaRunner):
     """Runs one router. It uses every group that `is_routed`, also after its own restart."""
 
     def __init__(self, replica: Replica, layout: Layout, shared: Shared) -> None:
         super().__init__(replica, layout, shared)
-        self._seats: dict[int | None, SeatStatus] = {}
-        self._updating = asyncio.Lock()
         self._folder = layout.router_folder(replica)  # it stays, since a successor finds the sockets there
-        self._retiring: set[asyncio.Task[None]] = set()
+        self._seats = _Seats(self._leader, self._folder, shared)
+        self._retirees = _Retirees(shared)
 
     async def stop(self, drained_s: float = 0) -> None:
         await super().stop(drained_s)
-        if self._retiring:
-            await asyncio.wait(self._retiring)
+        await self._retirees.wait()
 
     async def take_over(self, replica: Replica, layout: Layout) -> bool:
         """Replace the process by one with these settings, which inherits its port. Return False if that cannot be.
@@ -52,16 +109,18 @@ class RouterRunner(ReplicaRunner):
         new = Process(old.role, self._leader, self._shared.log)
         self._processes = [new]
         try:
-            async with self._updating:  # either process could answer on the control socket
-                command = layout.router_command(replica, self._wanted_seats(), self._folder, take_over=True)
+            async with self._seats.updating:  # either process could answer on the control socket
+                command = layout.router_command(replica, self._seats.wanted, self._folder, take_over=True)
                 await self._leader.start(new, self._shared.with_relay_secret(command, replica, layout))
-                await self._while_alive(self._hand_over(old_pid, layout.cluster.deadlines.load_s))
-                self._retire(old)
+                await self._while_alive(
+                    _hand_over(self._leader, self._folder, old_pid, layout.cluster.deadlines.load_s)
+                )
+                self._retirees.add(old, self.layout.cluster.deadlines.kill_s)
                 self.replica = replica
                 self.layout = layout
         except BaseException:
             self._processes = [old]
-            self._retire(new)
+            self._retirees.add(new, self.layout.cluster.deadlines.kill_s)
             raise
         finally:
             self._keeper = asyncio.create_task(self._keep_running())
@@ -77,7 +136,7 @@ class RouterRunner(ReplicaRunner):
         (old,) = self._processes
         self._processes = []
         self.state = "stopped"
-        retiring = self._retire(old)
+        retiring = self._retirees.add(old, self.layout.cluster.deadlines.kill_s)
         endpoint = urlsplit(self.address)
         with suppress(UserError):  # the port refuses connections
             while not retiring.done():
@@ -89,35 +148,13 @@ class RouterRunner(ReplicaRunner):
             self._keeper.cancel()
             await asyncio.wait([self._keeper])
 
-    async def _hand_over(self, old_pid: int, timeout_s: int) -> None:
-        deadline = time.monotonic() + timeout_s
-        while not await self._leader.call("hand_over_router", folder=self._folder, old_pid=old_pid):
-            if time.monotonic() > deadline:
-                raise UserError(f"has not answered for {timeout_s} s (deadlines.load_s)")
-            await asyncio.sleep(POLL_S)
-
-    def _retire(self, process: Process) -> asyncio.Task[None]:
-        """Stop a process in the background, within the deadline with which it was started."""
-        grace_s = self.layout.cluster.deadlines.kill_s
-
-        async def drain() -> None:
-            try:
-                await self._stop_process(process, grace_s)
-            except UserError as error:
-                self._shared.say(f"warning: an earlier {self.name} (process {process.pid}) may live: {error}")
-
-        task = asyncio.create_task(drain())
-        self._retiring.add(task)
-        task.add_done_callback(self._retiring.discard)
-        return task
-
     def record(self) -> dict[str, object]:
-        return super().record() | {"seats": list(self._seats.values()) if self.is_serving else []}
+        return super().record() | {"seats": list(self._seats.statuses.values()) if self.is_serving else []}
 
     async def wait_until_used(self, group: ReplicaRunner) -> None:
         """Return when the router sends requests to a listed group, and finds it healthy. Raises UserError."""
         deadline = time.monotonic() + self.layout.cluster.deadlines.join_s
-        while not (await self._try_to_update() and self._is_using(group)):
+        while not (await self._seats.try_to_update() and self._seats.is_up(group)):
             if not self.is_serving and any(other.is_serving for other in find_routers(self._shared)):
                 return  # it gets all seats when it starts again, and must not hold up the others
             if time.monotonic() > deadline:
@@ -128,30 +165,14 @@ class RouterRunner(ReplicaRunner):
         """Take an unlisted group out of the router, and wait at most `timeout_s` for its open requests to end."""
         deadline = time.monotonic() + timeout_s
         # A router that is down has no open requests, and starts again without this group.
-        while await self._try_to_update() and group.seat in self._seats and time.monotonic() < deadline:
+        while await self._seats.try_to_update() and group.seat in self._seats.statuses and time.monotonic() < deadline:
             await asyncio.sleep(2 * POLL_S)
-        if self._retiring:  # a replaced process no longer tells where its streams come from
-            await asyncio.wait(self._retiring, timeout=max(0, deadline - time.monotonic()))
-
-    def _is_using(self, group: ReplicaRunner) -> bool:
-        return group.seat in self._seats and self._seats[group.seat]["is_up"]
-
-    def _wanted_seats(self) -> dict[int, str]:
-        return {one.seat: one.address for one in self._shared.runners if one.seat is not None and one.is_routed}
+        # A replaced process no longer tells where its streams come from.
+        await self._retirees.wait(max(0, deadline - time.monotonic()))
 
     @property
     def _restart_policy(self) -> RestartPolicy:
         return ROUTER_RESTARTS
-
-    async def _try_to_update(self) -> bool:
-        """Send the current replicas to the router, read its statistics, and return whether it has answered."""
-        async with self._updating:  # or an outdated list could arrive last
-            with suppress(UserError):
-                replicas = list(self._wanted_seats().items())
-                seats = await self._leader.call("route", folder=self._folder, replicas=replicas)
-                self._seats = {status["seat"]: status for status in seats}
-                return True
-        return False
 
     async def _attempt(self) -> None:
         if self._folder != self.layout.sites[self.replica.ranks[0]].state:
@@ -159,16 +180,15 @@ class RouterRunner(ReplicaRunner):
         await super()._attempt()
 
     def _command(self, rank: int) -> Command:
-        command = self.layout.router_command(self.replica, self._wanted_seats(), self._folder)
+        command = self.layout.router_command(self.replica, self._seats.wanted, self._folder)
         return self._shared.with_relay_secret(command, self.replica, self.layout)
 
     async def _stop_process(self, process: Process, grace_s: float) -> None:
-        # HAProxy finishes its streams after SIGUSR1, and cuts them after SIGTERM.
-        await process.link.call("stop", number=process.number, grace_s=grace_s, signal_name="SIGUSR1")
+        await _stop_softly(process, grace_s)
 
     async def _wait_for_answer(self, timeout_s: int, deadline_name: str) -> None:
         deadline = time.monotonic() + timeout_s
-        while not await self._try_to_update():
+        while not await self._seats.try_to_update():
             if time.monotonic() > deadline:
                 raise UserError(f"has not answered for {timeout_s} s (deadlines.{deadline_name})")
             await asyncio.sleep(POLL_S)
@@ -188,6 +208,20 @@ class RouterRunner(ReplicaRunner):
                 seats_changed.clear()
         finally:
             self._shared.seat_watchers.remove(seats_changed)
+
+
+async def _stop_softly(process: Process, grace_s: float) -> None:
+    # HAProxy finishes its streams after SIGUSR1, and cuts them after SIGTERM.
+    await process.link.call("stop", number=process.number, grace_s=grace_s, signal_name="SIGUSR1")
+
+
+async def _hand_over(link: HostLink, folder: str, old_pid: int, timeout_s: int) -> None:
+    """Return when a new router serves in `folder`, and the old one is ready to stop. Raises UserError."""
+    deadline = time.monotonic() + timeout_s
+    while not await link.call("hand_over_router", folder=folder, old_pid=old_pid):
+        if time.monotonic() > deadline:
+            raise UserError(f"has not answered for {timeout_s} s (deadlines.load_s)")
+        await asyncio.sleep(POLL_S)
 
 
 def _listening_place(router: Replica, layout: Layout) -> tuple[str | None, int]:
