@@ -2,6 +2,9 @@
 
 import re
 import signal
+import ssl
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -14,6 +17,7 @@ import pytest
 from dspark.errors import UserError
 from tests.launcher.conftest import PATIENT, SECRET, complete, gone, until
 from tests.router.routers import private_network
+from tests.router.test_operation import write_pair
 from tests.router.traffic import repeating
 
 URL = "http://127.0.0.1:8000"
@@ -145,6 +149,21 @@ def test_the_router_is_replaced_under_load_without_a_failed_request(user):
         until(lambda: gone([first]), 60)
     assert set(statuses) == {200}
     assert 'path="/v1/models"' in user.run("logs", "router").stdout
+    assert user.run("stop").exit_code == 0
+
+
+@pytest.mark.slow
+def test_two_routers_with_tls_share_a_state_folder_and_restart(user, monkeypatch):
+    certificate, key = write_pair(user.home / "tls")
+    monkeypatch.setenv("SSL_CERT_FILE", certificate)
+    user.launch(router={"nodes": ["a", "b"], "port": 0, "tls_certificate": certificate, "tls_key": key})
+    urls = user.record()["endpoints"]
+    assert [url.partition(":")[0] for url in set(urls)] == ["https", "https"]
+    assert user.run("restart", "router").stdout.count("has taken over") == 2
+    for url in urls:
+        assert httpx.get(f"{url}/v1/models", verify=ssl.create_default_context(), trust_env=False).is_success
+    status = subprocess.run([sys.executable, "-m", "dspark.cli", "status", urls[1]], capture_output=True, text=True)
+    assert status.returncode == 0, status.stderr
     assert user.run("stop").exit_code == 0
 
 
