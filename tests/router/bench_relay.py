@@ -55,13 +55,13 @@ def losses(cluster, options, rng):
         for fault in rng.sample(FAULTS, len(FAULTS)):
             number = 1 if fault == "cut off" else rng.randrange(2)
             cluster.await_both()
-            count = len(outcomes)
-            until(lambda: len(outcomes) >= count + CLIENTS and cluster.read_seats()[number]["open_requests"])  # noqa: B023
-            fault_at = time.monotonic()
-            disturb(cluster, number, fault)
-            # Every client has ended the stream that it had, and another one.
-            until(lambda: sum(one.sent_at > fault_at for one in outcomes) >= CLIENTS)  # noqa: B023
+            await_new_streams(outcomes, time.monotonic())
+            fault_at = disturb(cluster, number, fault)
+            await_new_streams(outcomes, fault_at)
             cluster.await_both()
+            for one in outcomes:
+                if one.ended_at > fault_at and (one.is_wrong or not one.is_complete):
+                    print(f"replica {number} was {fault} at {fault_at}: {one}", flush=True)
             pauses_s[fault].append(
                 max(one.longest_pause_s for one in outcomes if one.sent_at < fault_at < one.ended_at)
             )
@@ -72,21 +72,29 @@ def losses(cluster, options, rng):
     for fault, values in pauses_s.items():
         summary = f"median {statistics.median(values):.2f}, at most {max(values):.2f}"
         report(f"the longest pause of a stream whose replica is {fault}, with its prefill, s", summary)
-    assert bad == []
+    assert bad == [], (cluster.folder / "router.log").read_text()
+
+
+def await_new_streams(outcomes, since):
+    """Wait until as many streams as there are clients have begun after this time, and have ended."""
+    until(lambda: sum(one.sent_at > since for one in outcomes) >= CLIENTS)
 
 
 def disturb(cluster, number, fault):
-    """Take a replica away, and bring it back once the router has no request on it any more."""
+    """Take a busy replica away, bring it back once it has no request any more, and return the time of the fault."""
+    until(lambda: cluster.read_seats()[number]["open_requests"])
+    fault_at = time.monotonic()
     if fault == "cut off":
         cluster.hosts.set_plugged(False)
         until(lambda: not cluster.read_seats()[number]["open_requests"])
         cluster.hosts.set_plugged(True)
-        return
+        return fault_at
     if fault == "frozen":
         cluster.replicas[number].suspend()
         time.sleep(FROZEN_S)
     cluster.kill_replica(number)
     cluster.start_replica(number)
+    return fault_at
 
 
 def cost(cluster, options, rng):

@@ -26,6 +26,8 @@ class Outcome:
     is_complete: bool = False
     """Whether the stream ended with its API's closing event."""
     is_wrong: bool = False
+    last_words: str = ""
+    """The last event or the HTTP error, which tells why a request has failed."""
 
 
 def _body(api, system, messages, max_tokens):
@@ -64,8 +66,10 @@ def stream_chat(client, url, api, messages, max_tokens, system="Be brief."):
                 if line.startswith("data: {"):
                     outcome.longest_pause_s = max(outcome.longest_pause_s, time.monotonic() - last_event_at)
                     last_event_at = time.monotonic()
+                    outcome.last_words = line
                     _read_event(json.loads(line.removeprefix("data: ")), outcome)
-    except httpx.HTTPError:
+    except httpx.HTTPError as error:
+        outcome.last_words = repr(error)
         outcome.is_complete = False
     outcome.ended_at = time.monotonic()
     return outcome
