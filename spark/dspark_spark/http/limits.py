@@ -1,7 +1,8 @@
 """How many requests are served: in all (503), and for one caller at once and in a minute (429).
 
 A caller is an API key, or a client address where no keys are asked for. Only requests that cause work count, so that
-probes and scrapes get through to a server that is full.
+probes and scrapes get through to a server that is full. A stream that moves here from another replica has passed its
+caller's limits there.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from collections.abc import Callable
 
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from dspark_spark.http.journal import find_journal
 from dspark_spark.http.middleware import access_record
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.requests.errors import ApiError, unavailable
@@ -59,7 +61,8 @@ class RequestLimits:
             return
         record = access_record(scope)
         caller = record.get("key") or record["client"]
-        if refusal := self._refusal(caller):
+        journal = find_journal(scope)
+        if refusal := self._refusal(caller, is_resumed=journal is not None and journal.is_resumed):
             await refusal.response()(scope, receive, send)
             return
         self._running[caller] += 1
@@ -70,13 +73,13 @@ class RequestLimits:
             if not self._running[caller]:
                 del self._running[caller]
 
-    def _refusal(self, caller: object) -> ApiError | None:
+    def _refusal(self, caller: object, is_resumed: bool) -> ApiError | None:
         limits = self._settings
-        if limits.max_requests_per_key and self._running[caller] >= limits.max_requests_per_key:
+        if not is_resumed and limits.max_requests_per_key and self._running[caller] >= limits.max_requests_per_key:
             return _too_many(f"{limits.max_requests_per_key} requests at once", limits.retry_after_s)
         if self._running.total() >= limits.max_requests:
             return unavailable("the server is busy; try again later", "server_busy", limits.retry_after_s)
-        if self._rate is not None and (wait_s := self._rate.take(caller)):
+        if not is_resumed and self._rate is not None and (wait_s := self._rate.take(caller)):
             return _too_many(f"{limits.requests_per_minute} requests a minute", math.ceil(wait_s))
         return None
 
