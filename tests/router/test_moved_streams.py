@@ -1,6 +1,7 @@
 """The relay in front of real engines on a tiny model. A stand-in for the router chooses replicas, and breaks them."""
 
 import asyncio
+import gzip
 import json
 import re
 import socket
@@ -22,7 +23,7 @@ from dspark.models.text import chat_template
 from dspark_spark.engine.async_engine import EngineBridge
 from dspark_spark.http import EndpointSettings, build_app, completions
 from dspark_spark.requests.defaults import SamplingDefaults
-from dspark_spark.requests.errors import unavailable
+from dspark_spark.requests.errors import ApiError, unavailable
 from tests.spark.http.conftest import serve_in_thread
 from tests.support.processes import wait_until
 
@@ -92,7 +93,7 @@ class Turn:
 class Rig:
     """A client, the relay, and the stand-in for the router, which plays one `Turn` for each request."""
 
-    def __init__(self, spark, stack):
+    def __init__(self, spark, stack, max_silence_s=5):
         self.spark = spark
         self.app = self.build_app()
         self.turns = deque()
@@ -100,7 +101,9 @@ class Rig:
         self.open_count = 0
         port, _ = stack.enter_context(serve_in_thread(self.route))
         self.direct = stack.enter_context(httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=60))
-        self.relay = Relay(port, port, SECRET.encode(), max_silence_s=5, move_timeout_s=2, retry_interval_s=0.01)
+        self.relay = Relay(
+            port, port, SECRET.encode(), max_silence_s=max_silence_s, move_timeout_s=2, retry_interval_s=0.01
+        )
         server = relay_server.make_server(self.relay)
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
@@ -252,6 +255,36 @@ def test_a_stream_waits_for_a_replica_that_has_room(rig):
     assert "error" in read_events(rig.stream(CHAT, PLAIN, Turn(rig.app, 2), *[busy] * 1000))[-1]
 
 
+@pytest.mark.parametrize("limit", ["requests_per_minute", "max_requests_per_key"])
+def test_a_move_does_not_count_against_the_limits_of_its_caller(rig, limit):
+    limited = rig.build_app(**{limit: 1})
+    rig.turns = deque([Turn(limited, 2, "freezes")])
+    with rig.direct.stream("POST", CHAT, json=PLAIN | {"stream": True}):
+        rig.turns = deque([Turn(limited)])
+        assert rig.direct.post(CHAT, json=PLAIN).status_code == 429
+        moved = rig.stream(CHAT, PLAIN, Turn(rig.app, 2), *[Turn(limited)] * 1000)
+    assert assemble(moved) == assemble(rig.stream(CHAT, PLAIN))
+
+
+def test_a_request_that_silences_one_replica_and_ends_the_next_is_not_resent_again(rig):
+    async def pause_and_finish(scope, receive, send):
+        writes = count()
+
+        async def send_late(message):
+            if next(writes) == 3:
+                await asyncio.sleep(4 * hasty.relay.max_silence_s)
+            await send(message)
+
+        await hasty.app(scope, receive, send_late)
+
+    with ExitStack() as stack:
+        hasty = Rig(rig.spark, stack, max_silence_s=0.5)
+        dies = Turn(ApiError(502, "the replica was lost").response())
+        answer = hasty.stream(CHAT, PLAIN, Turn(pause_and_finish), *[dies] * 9)
+        assert hasty.request_count == 2
+    assert "error" not in read_events(answer)[-1]
+
+
 @pytest.mark.parametrize(
     "difference",
     [
@@ -276,6 +309,12 @@ def test_a_stream_without_a_journal_ends_with_an_error_after_its_last_whole_even
     assert rig.request_count == 1
 
 
+def test_the_error_event_has_the_form_of_its_api_also_for_a_path_with_further_slashes(rig):
+    _, body = REQUESTS["reasoning and tool in Messages"]
+    answer = rig.stream("/v1//messages/", body, Turn(rig.build_app(relay_secret=None), 2))
+    assert answer.text.rstrip().splitlines()[-2] == "event: error"
+
+
 def test_a_client_can_neither_see_a_journal_nor_supply_one(rig):
     body = json.dumps(PLAIN | {"stream": True}).encode()
     journal = rig.direct.post(
@@ -294,6 +333,16 @@ def test_a_body_that_arrives_in_chunks_is_resent_whole(rig):
     rig.turns = deque([Turn(rig.app, 2)])
     rig.request_count = 0
     moved = rig.client.post(CHAT, content=iter([body[:9], body[9:]]), headers={"content-type": "application/json"})
+    assert assemble(moved) == assemble(rig.stream(CHAT, PLAIN))
+
+
+def test_a_compressed_body_moves(rig):
+    body = gzip.compress(json.dumps(PLAIN | {"stream": True}).encode())
+    rig.turns = deque([Turn(rig.app, 2)])
+    rig.request_count = 0
+    moved = rig.client.post(
+        CHAT, content=body, headers={"content-type": "application/json", "content-encoding": "gzip"}
+    )
     assert assemble(moved) == assemble(rig.stream(CHAT, PLAIN))
 
 

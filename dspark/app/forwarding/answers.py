@@ -7,6 +7,7 @@ from starlette.types import Send
 
 from dspark.app.forwarding.exchange import Exchange
 from dspark_spark.requests.errors import ANTHROPIC_PATH, ApiError
+from dspark_spark.requests.paths import plain_path
 
 _END_OF_EVENT = b"\n\n"
 
@@ -39,7 +40,7 @@ async def pass_on(exchange: Exchange, send: Send, path: str, error: ApiError) ->
 def format_error_event(path: str, error: ApiError) -> bytes:
     """Return the end of a failed stream, without which many clients would take the answer for complete."""
     fields = error.body.error
-    route = path.rstrip("/")
+    route = plain_path(path)
     if route.endswith(ANTHROPIC_PATH):
         return b"event: error\n" + _format_data(error.anthropic_body)
     if route.endswith("/responses"):  # the API documents the flat fields, while OpenAI's client looks for `error`

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 
 from dspark.app.router import errors, limits
 from dspark.app.router.conversations import conversation_rules
-from dspark.app.router.rules import set_variable
+from dspark.app.router.rules import PLAIN_PATH, set_variable
 from dspark.app.router.settings import RouterSettings
 from dspark_spark.requests import relay_protocol
 
@@ -45,6 +45,8 @@ RELAY_HEADER = relay_protocol.HEADER_PREFIX.decode()
 JOURNAL_HEADER = relay_protocol.JOURNAL_BYTES_HEADER.decode()
 SEAT_HEADER = f"{RELAY_HEADER}-seat"
 """Names the replica that gave an answer of the private frontend, by its `seat_name`."""
+AVOID_HEADER = f"{RELAY_HEADER}-avoid"
+"""Lists the seats that have failed or refused a request which the relay sends again."""
 STREAMING_PATHS = ("/v1/chat/completions", "/v1/completions", "/v1/messages", "/v1/responses", "/infill")
 RETIRING_ACL_ID = 1000
 """The ACL to which the control socket adds the value 1 to end keep-alive."""
@@ -146,8 +148,8 @@ backend streams
     retries 1
     retry-on conn-failure empty-response
     option httpchk GET /health
-    # Marking the relay down cuts its streams, so a busy one has this long to answer, twice.
-    timeout check 4s
+    # Marking the relay down drops even the requests that it has not read. So its keeper gets the time to kill it first.
+    timeout check 5s
     server relay unix@{relay_socket} check inter 500ms fall 2 rise 1 on-marked-down shutdown-sessions
     server bypass unix@{replicas_socket} pool-max-conn 0
 """
@@ -216,6 +218,7 @@ def render(
         *_lost_host_rules(),
         *conversation_rules(JOURNAL_HEADER),
         *_overload_rules(),
+        *_avoidance_rules(),
         *_metrics_rules(),
         *_affinity_rules(),
         *(server + _UNACKNOWLEDGED_DATA_LIMIT for server in servers),
@@ -273,7 +276,7 @@ def _endpoint_rules(settings: RouterSettings) -> Iterator[str]:
     # A router that stops has closed its private frontend.
     yield f"use_backend {BACKEND} if {{ stopping }} || !{{ srv_is_up(requests/send) }} || is_partial !is_awaited"
     if settings.relay_socket:
-        yield f"acl can_stream path {' '.join(STREAMING_PATHS)}"
+        yield f"acl can_stream {PLAIN_PATH} -m str {' '.join(STREAMING_PATHS)}"
         # Searching is far cheaper than parsing. A nested field of that name only costs the way through the relay.
         yield """acl may_stream req.body -m reg '"stream"[[:space:]]*:[[:space:]]*true'"""
         yield "acl may_stream req.hdr(content-encoding) -m found"
@@ -305,7 +308,8 @@ def _overload_rules() -> Iterator[str]:
 
 def _metrics_rules() -> Iterator[str]:
     """Yield the rules of `/metrics?replica=SEAT`. Counters from another replica at each scrape would be nonsense."""
-    yield "acl is_metrics path /metrics /metrics/"
+    yield set_variable("is_metrics", "bool(true)", f"{{ {PLAIN_PATH} -m str /metrics }}")
+    yield "acl is_metrics var(txn.is_metrics) -m bool"
     for seat in range(SEATS):
         is_meant = f"is_metrics {{ url_param(replica) -m str {seat} }} {{ srv_is_up({seat_name(seat)}) }}"
         yield set_variable("scraped", f"str({seat_name(seat)})", is_meant)
@@ -314,7 +318,28 @@ def _metrics_rules() -> Iterator[str]:
     yield "use-server %[var(txn.scraped)] if is_metrics"
 
 
+def _avoidance_rules() -> Iterator[str]:
+    """Yield the rules that set `txn.alternative_id` to the least loaded replica outside `AVOID_HEADER`, if any.
+
+    HAProxy's balancing can leave no server out. So each seat gets a rank, with its load in the high digits and its
+    server id in the low ones, and the lowest rank wins.
+    """
+    id_range = SEATS + 1
+    no_rank = 1 << 40
+    yield set_variable("avoids", "bool(true)", f"{{ req.fhdr({AVOID_HEADER}) -m found }}")
+    yield "acl avoids var(txn.avoids) -m bool"
+    yield set_variable("best_rank", f"int({no_rank})")
+    for seat in range(SEATS):
+        name = seat_name(seat)
+        rank = f"srv_conn({name}),mul({id_range}),add({seat + 1})"
+        is_candidate = f"avoids {{ srv_is_up({name}) }} !{{ req.hdr({AVOID_HEADER}) -m str {name} }}"
+        yield set_variable("best_rank", rank, f"{is_candidate} {{ {rank},sub(txn.best_rank) -m int lt 0 }}")
+    has_candidate = f"{{ var(txn.best_rank) -m int lt {no_rank} }}"
+    yield set_variable("alternative_id", f"var(txn.best_rank),mod({id_range})", has_candidate)
+
+
 def _affinity_rules() -> Iterator[str]:
+    yield "use-server seat%[var(txn.alternative_id)] if { var(txn.alternative_id) -m found }"
     # A stream is resumed because its conversation's replica has failed.
     yield f"acl is_resumed req.fhdr({JOURNAL_HEADER}) -m found"
     yield "stick match var(txn.conversation) if has_conversation is_later_turn !is_overloaded !is_resumed"

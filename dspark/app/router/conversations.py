@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from dspark.app.router.rules import set_variable
+from dspark.app.router.rules import PLAIN_PATH, set_variable
 
 INSPECTED_BYTES = 256 << 10
 """How far the router looks for the opening. Coding agents put it after some 100 kB of tools and instructions."""
@@ -37,8 +37,9 @@ def conversation_rules(journal_header: str) -> Iterator[str]:
 
     `journal_header` counts the bytes that the relay has appended to the JSON. They do not change the result.
     """
-    yield "acl has_messages path_end /chat/completions /messages"
-    yield "acl has_input path_end /responses"
+    yield set_variable("path", PLAIN_PATH)
+    yield "acl has_messages var(txn.path) -m end /chat/completions /messages"
+    yield "acl has_input var(txn.path) -m end /responses"
     yield "acl names_session req.fhdr(x-session-id) -m found"
     yield "acl is_later_turn var(txn.is_later_turn) -m bool"
     yield "acl has_conversation var(txn.conversation) -m int gt 0"

@@ -1,6 +1,9 @@
-"""Writes the kind of HAProxy rule that several parts of the configuration use."""
+"""The pieces of HAProxy rules that several parts of the configuration use."""
 
 from __future__ import annotations
+
+PLAIN_PATH = "path,regsub(/+,/,g),rtrim(/)"
+"""The expression for the path as a replica reads it. A base URL that ends with a slash gives it further ones."""
 
 
 def set_variable(variable: str, expression: str, condition: str = "") -> str:

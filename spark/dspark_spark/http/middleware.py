@@ -24,6 +24,7 @@ from dspark.process.api_keys import KeyFile, digest
 from dspark_spark import page_files
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.requests.errors import ANTHROPIC_PATH, ApiError, answer_any, clip
+from dspark_spark.requests.paths import plain_path
 
 logger = logging.getLogger("dspark_spark.http.access")
 
@@ -58,7 +59,7 @@ class RequestEnvelope:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        scope["path"] = _plain_path(scope["path"])
+        scope["path"] = plain_path(scope["path"])
         request_id = _request_id(Headers(scope=scope).get(REQUEST_ID_HEADER))
         started = time.monotonic()
         status = 0
@@ -86,14 +87,6 @@ class RequestEnvelope:
             # As JSON values: a path may hold a line break.
             line = " ".join(f"{name}={json.dumps(value)}" for name, value in record.items())
             logger.info("%s", line, extra=logs.event("access", **record))
-
-
-def _plain_path(path: str) -> str:
-    """The path without doubled slashes and without one at its end, as base addresses that end in one make them.
-
-    A redirect would not do: many clients do not send a body twice.
-    """
-    return re.sub("/+", "/", path).rstrip("/") or "/"
 
 
 def _request_id(given: str | None) -> str:

@@ -21,6 +21,7 @@ from starlette.types import Receive, Scope, Send
 
 from dspark.app.forwarding.answers import format_error_event, pass_on, pass_on_head
 from dspark.app.forwarding.exchange import HOP_HEADERS, Exchange, open_exchange
+from dspark.app.router.relay.avoided_seats import AvoidedSeats
 from dspark.app.router.relay.held_stream import Budget, HeldStream
 from dspark_spark.requests import relay_protocol
 from dspark_spark.requests.errors import ApiError, unavailable
@@ -29,7 +30,7 @@ logger = logging.getLogger(__name__)
 
 MAX_MOVES = 2
 MAX_REFUSALS = 3
-"""The number of times that a request is resent after a replica has refused it, since another one may take it."""
+"""How often a new request is resent to a replica with room, and how often a stream is offered to an unfit one again."""
 
 _LOST_STATUSES = (502, 504)
 _BUSY_STATUSES = (429, 503)
@@ -122,6 +123,7 @@ class RelayedRequest:
 
     async def _await_first_answer(self) -> bool:
         """Wait for an answer, and resend the request as the router does others. Return False if none has come."""
+        avoided = AvoidedSeats()
         refusal_count = 0
         while True:
             has_answer = False
@@ -131,12 +133,13 @@ class RelayedRequest:
             if not has_answer or self._exchange.status in _LOST_STATUSES:
                 may_resend = self._count_loss()
             else:
+                avoided.add_busy(self._exchange)
                 refusal_count += 1
                 may_resend = self._exchange.status == 503 and refusal_count <= MAX_REFUSALS
             if not (may_resend and self._is_uploaded and self._held.is_held):
                 return has_answer
             try:
-                self._replace_exchange(await self._resend())
+                self._replace_exchange(await self._resend(avoided))
             except OSError:
                 return has_answer
 
@@ -154,7 +157,7 @@ class RelayedRequest:
                         await self._send({"type": "http.response.body", "body": frames, "more_body": True})
             except TimeoutError:
                 # A replica that is only slow, or the only one, may still finish. Its supervisor ends it if it hangs.
-                if self._loss_count < MAX_MOVES and await self._move("is silent"):
+                if self._may_lose_another() and await self._move("is silent"):
                     self._count_loss()
                 continue
             except OSError:
@@ -163,24 +166,31 @@ class RelayedRequest:
                 logger.warning("%s ends with an error: its replica is lost, and it cannot move", self._name)
                 return held.failure or format_error_event(self._scope["path"], _describe_loss("during the answer"))
 
+    def _may_lose_another(self) -> bool:
+        """Return whether the request could still be resent if it lost its replica now."""
+        has_progressed = self._held.delta_count != self._delta_count_at_loss
+        return has_progressed and self._loss_count < MAX_MOVES
+
     def _count_loss(self) -> bool:
         """Count a replica that this request has lost, and return whether it may be sent to another."""
-        has_progressed = self._held.delta_count != self._delta_count_at_loss
+        may_resend = self._may_lose_another()
         self._delta_count_at_loss = self._held.delta_count
-        self._loss_count += 1
-        if not has_progressed:
-            self._loss_count = max(self._loss_count, MAX_MOVES + 1)
-        return self._loss_count <= MAX_MOVES
+        self._loss_count = self._loss_count + 1 if may_resend else MAX_MOVES
+        return may_resend
 
     async def _move(self, reason: str) -> bool:
         """Continue on whichever replica the router chooses, and return False if none takes the stream in time."""
         relay = self._relay
         deadline_s = time.monotonic() + relay.move_timeout_s
-        refusal_count = 0
-        while self._held.is_held and time.monotonic() < deadline_s and refusal_count <= MAX_REFUSALS:
+        avoided = AvoidedSeats()
+        avoided.add_unfit(self._exchange)
+        while self._held.is_held and time.monotonic() < deadline_s and avoided.futile_count < MAX_REFUSALS:
             try:
-                exchange = await self._offer_stream()
+                exchange = await self._offer_stream(avoided)
             except TimeoutError:  # that replica has frozen too
+                self._loss_count += 1
+                if self._loss_count > MAX_MOVES:
+                    return False
                 continue
             except OSError:  # the router is stopping, or this replica has died too
                 return False
@@ -191,18 +201,21 @@ class RelayedRequest:
                 return True
             exchange.close()
             if exchange.status in _LOST_STATUSES:
+                self._loss_count = MAX_MOVES  # a second loss without a token, also if the first replica is only silent
                 return False
-            if exchange.status not in _BUSY_STATUSES:
-                refusal_count += 1
+            if exchange.status in _BUSY_STATUSES:
+                avoided.add_busy(exchange)
+            else:
+                avoided.add_unfit(exchange)
                 refusal = b"" if exchange.is_stream else await exchange.read()
                 logger.info("%s is refused by a replica: %d %r", self._name, exchange.status, refusal[:300])
             await asyncio.sleep(relay.retry_interval_s)
         return False
 
-    async def _offer_stream(self) -> Exchange:
+    async def _offer_stream(self, avoided: AvoidedSeats) -> Exchange:
         """Send the request with its journal, and return the exchange once it has an answer. Raises OSError."""
         async with asyncio.timeout(self._relay.max_silence_s):
-            exchange = await self._resend()
+            exchange = await self._resend(avoided)
             try:
                 await exchange.wait_for_answer()
             except BaseException:
@@ -210,11 +223,11 @@ class RelayedRequest:
                 raise
         return exchange
 
-    async def _resend(self) -> Exchange:
+    async def _resend(self, avoided: AvoidedSeats) -> Exchange:
         """Send the whole request again, with as much of a journal as there is. Raises OSError."""
         journal = bytes(self._held.journal)
         pieces = [*self._held.body, journal]
-        headers = {b"content-length": b"%d" % sum(map(len, pieces))}
+        headers = {b"content-length": b"%d" % sum(map(len, pieces))} | avoided.as_headers()
         if journal:
             headers[relay_protocol.JOURNAL_BYTES_HEADER] = b"%d" % len(journal)
         exchange = await self._open(self._relay.resend_address, headers)

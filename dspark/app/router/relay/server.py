@@ -19,12 +19,14 @@ from starlette.types import Receive, Scope, Send
 from dspark import system
 from dspark.app.router import config, limits
 from dspark.app.router.relay.relayed_request import Relay, RelayedRequest
-from dspark.process import event_loop_watch, garbage, logs
+from dspark.process import event_loop_watch, garbage, logs, progress
 from dspark.process.children import link
 from dspark_spark.requests import relay_protocol
 
 _WANTED_OPEN_FILES = 4 * limits.MAX_CONNECTIONS
 """A stream takes two file descriptors, and a third while it moves."""
+_PROGRESS_DEADLINE_S = 6.0
+"""The time after which a frozen relay is killed. The router then sends its unanswered requests to the replicas."""
 _KEEP_ALIVE_S = 24 * 3600
 """The router closes its idle connections itself. A request would be lost on one that the relay is just closing."""
 
@@ -84,6 +86,7 @@ def _exit_after(wait: Callable[[], object]) -> None:
 
 def main() -> None:
     """Serve until standard input closes, which it does when HAProxy has ended. No stream is left then."""
+    progress.set_deadline(_PROGRESS_DEADLINE_S)
     link.connect()
     logs.configure("info", "text", "relay")
     system.raise_max_open_files(_WANTED_OPEN_FILES)
