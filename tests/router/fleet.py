@@ -1,21 +1,25 @@
 """The real HAProxy in front of mock replicas that answer with their number."""
 
 import json
+import os
+import signal
 import socket
+import subprocess
 import threading
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import httpx
 
-from dspark.app.router import control
-from dspark.app.router.settings import DEFAULT_SETTINGS
+from dspark.app.router import control, takeover
+from dspark.app.router.settings import DEFAULT_SETTINGS, RouterSettings
 from tests.launcher.conftest import until
 from tests.router.routers import free_port, haproxy_command, private_network, running_router
 
 SYSTEM = {"role": "system", "content": "You are a careful assistant. " * 200}
 SILENT = "never answers"
 CHAT = "/v1/chat/completions"
+TAKE_OVER = RouterSettings(take_over=True)
 
 
 class Replica(BaseHTTPRequestHandler):
@@ -112,6 +116,25 @@ class Fleet:
     def busy(self, number):
         """Give a replica one open request for the block, so that a request without affinity goes to another."""
         return self.client.stream("GET", f"/metrics?replica={number}", headers={"X-Hold": "1"})
+
+
+def start_router(fleet, settings):
+    """Start another router in the fleet's folder and on its port."""
+    router = subprocess.Popen(haproxy_command(fleet.folder, fleet.port, fleet.urls[:2], settings))
+    fleet.stack.enter_context(router)
+    fleet.stack.callback(router.kill)
+    return router
+
+
+def replace_router(fleet, settings=TAKE_OVER):
+    folder = str(fleet.folder)
+    old_pid = takeover.running_pid(folder)
+    new = start_router(fleet, settings)
+    until(lambda: new.poll() is not None or takeover.hand_over(folder, old_pid), 60)
+    assert new.poll() is None
+    os.kill(old_pid, signal.SIGUSR1)
+    until(lambda: takeover.running_pid(folder) == new.pid, 20)
+    return new
 
 
 def turns(opening, turn):

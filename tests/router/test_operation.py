@@ -1,8 +1,6 @@
 """TLS, the router's own metrics, its access log, and its replacement by a new process."""
 
-import os
 import re
-import signal
 import ssl
 import subprocess
 from contextlib import ExitStack
@@ -14,13 +12,11 @@ from dspark.app.router import config, program, takeover
 from dspark.app.router.settings import RouterSettings
 from dspark.errors import UserError
 from tests.launcher.conftest import until
-from tests.router.fleet import CHAT, Fleet, chat
+from tests.router.fleet import CHAT, TAKE_OVER, Fleet, chat, replace_router, start_router
 from tests.router.routers import haproxy_command
 from tests.router.traffic import repeating
 
 pytestmark = pytest.mark.system
-
-TAKE_OVER = RouterSettings(take_over=True)
 
 
 @pytest.fixture
@@ -36,25 +32,6 @@ def write_pair(folder):
     files = ["-out", certificate, "-keyout", key]
     subprocess.run([*command.split(), "subjectAltName=IP:127.0.0.1", *files], check=True, capture_output=True)
     return certificate, key
-
-
-def start_router(fleet, settings):
-    """Start another router in the fleet's folder and on its port."""
-    router = subprocess.Popen(haproxy_command(fleet.folder, fleet.port, fleet.urls[:2], settings))
-    fleet.stack.enter_context(router)
-    fleet.stack.callback(router.kill)
-    return router
-
-
-def replace_router(fleet, settings=TAKE_OVER):
-    folder = str(fleet.folder)
-    old_pid = takeover.running_pid(folder)
-    new = start_router(fleet, settings)
-    until(lambda: new.poll() is not None or takeover.hand_over(folder, old_pid), 60)
-    assert new.poll() is None
-    os.kill(old_pid, signal.SIGUSR1)
-    until(lambda: takeover.running_pid(folder) == new.pid, 20)
-    return new
 
 
 def skip_unless_built_for(settings):

@@ -8,9 +8,8 @@ import pytest
 
 from dspark.app.router import config, takeover
 from dspark_spark.requests.relay_protocol import END, JOURNAL_HEADER, format_entry
-from tests.router.fleet import CHAT, Fleet, Replica, chat
+from tests.router.fleet import CHAT, Fleet, Replica, chat, replace_router
 from tests.router.real_replicas import find_relay
-from tests.router.test_operation import replace_router
 
 pytestmark = pytest.mark.system
 
