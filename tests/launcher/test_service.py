@@ -16,8 +16,7 @@ import pytest
 
 from dspark.errors import UserError
 from tests.launcher.conftest import PATIENT, SECRET, complete, gone, until
-from tests.router.routers import private_network
-from tests.router.test_operation import write_pair
+from tests.router.routers import private_network, write_pair
 from tests.router.traffic import repeating
 
 URL = "http://127.0.0.1:8000"

@@ -74,3 +74,12 @@ def running_router(command, port, ready_route="/health", host="127.0.0.1", stdou
             yield url
         finally:
             router.kill()
+
+
+def write_pair(folder):
+    folder.mkdir()
+    certificate, key = str(folder / "my cert's $HOME.pem"), str(folder / "key.pem")
+    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test -addext"
+    files = ["-out", certificate, "-keyout", key]
+    subprocess.run([*command.split(), "subjectAltName=IP:127.0.0.1", *files], check=True, capture_output=True)
+    return certificate, key

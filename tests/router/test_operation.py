@@ -13,7 +13,7 @@ from dspark.app.router.settings import RouterSettings
 from dspark.errors import UserError
 from tests.launcher.conftest import until
 from tests.router.fleet import CHAT, TAKE_OVER, Fleet, chat, replace_router, start_router
-from tests.router.routers import haproxy_command
+from tests.router.routers import haproxy_command, write_pair
 from tests.router.traffic import repeating
 
 pytestmark = pytest.mark.system
@@ -23,15 +23,6 @@ pytestmark = pytest.mark.system
 def fleet(tmp_path):
     with ExitStack() as stack:
         yield Fleet(tmp_path, stack)
-
-
-def write_pair(folder):
-    folder.mkdir()
-    certificate, key = str(folder / "my cert's $HOME.pem"), str(folder / "key.pem")
-    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test -addext"
-    files = ["-out", certificate, "-keyout", key]
-    subprocess.run([*command.split(), "subjectAltName=IP:127.0.0.1", *files], check=True, capture_output=True)
-    return certificate, key
 
 
 def skip_unless_built_for(settings):
