@@ -152,6 +152,7 @@ def _build_spec(where: str, head: StoredHead, target: DecoderConfig | TargetSize
                 f"the MTP head of {head.model.name} has {size} {of_head}, and the target {of_target}: "
                 "a head drafts only for its own model and for fine-tunes of that"
             )
+    head.warn_of_fields()
     digest = head.identity(False)
     sizes = replace(config, tied_embeddings=target.tied_embeddings)
     spec = MtpSpec(Path(where), head.place, config.vocab_size, tap_width, config.max_context, digest, sizes)

@@ -7,8 +7,9 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from dspark.drafters import ignored
 from dspark.drafters.kind import RequiredTensors
-from dspark.drafters.mtp import companion, mtp_tensors
+from dspark.drafters.mtp import companion, known_fields, mtp_tensors
 from dspark.hub.model_files import CONFIGS, ModelFiles
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, add_path_to_errors, read_json
@@ -61,6 +62,10 @@ class CheckpointHead:
     def prefixes(self) -> tuple[str, ...]:
         return (DRAFTER_PREFIX,)
 
+    def warn_of_fields(self) -> None:
+        names = known_fields.ignored_fields(self.config_json, self.config.rope_theta)
+        ignored.warn_of_fields(self.files.first_of(CONFIGS), names)
+
     def tensors(self) -> dict[str, StoredTensor]:
         names = [name for name in self.files.tensors() if name.startswith(DRAFTER_PREFIX)]
         with add_path_to_errors(self.files.directory):
@@ -82,6 +87,9 @@ class GgufHead:
     @property
     def prefixes(self) -> tuple[str, ...]:
         return "output_norm.", f"blk.{self.file.sizes().layers}."
+
+    def warn_of_fields(self) -> None:
+        ignored.warn_of_fields(self.file.path, known_fields.ignored_keys(self.file.container))
 
     def tensors(self) -> dict[str, StoredTensor]:
         if self.file is self.model.gguf:

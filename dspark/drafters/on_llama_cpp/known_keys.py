@@ -10,6 +10,7 @@ from collections.abc import Iterator
 import gguf
 
 from dspark.drafters.ignored import unknown_fields
+from dspark.drafters.mtp import known_fields
 from dspark.drafters.on_llama_cpp.graph import DRAFTER_ARCHITECTURES, Graph
 
 _OF_ARCHITECTURE = "{arch}."
@@ -41,9 +42,9 @@ _NEWER_PREFIXES = ("hyper_connection.",)
 
 
 def ignored_keys(graph: Graph) -> list[str]:
-    """Return the unknown keys of the drafter's architecture. Those of an MTP head describe its target, and pass."""
+    """Return the unknown keys of the drafter's architecture. An MTP head's file also has its target's, which pass."""
     if graph.architecture not in DRAFTER_ARCHITECTURES:
-        return []
+        return known_fields.ignored_keys(graph.file.container)
     prefix = f"{graph.architecture}."
     known = {*_listed_keys(gguf.Keys), *_NEWER_KEYS}
     return [prefix + key for key in unknown_fields(graph.file.container.under(prefix), known, _NEWER_PREFIXES)]
