@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from dspark.app.doctor.checks import MismatchError
+from dspark.app.doctor.checks import MismatchError, Outcome, Verdict
 from dspark.models.engines import register
 from dspark.models.engines.engine import ALL_LAYERS, LLAMA, Options
 from dspark.models.segments import Segment
@@ -70,6 +70,14 @@ def run(gpu: int | None) -> Iterator[tuple[str, bool, str]]:
             logits <= TOLERANCE and taps <= TOLERANCE,
             f"logits differ by {logits:.1%} of their norm, taps by {taps:.1%}",
         )
+
+
+def tabulate_comparisons(gpu: int | None) -> Outcome:
+    """Run all comparisons as one `Check`, whose table has a row for each."""
+    results = list(run(gpu))
+    rows = [[name, seen if passed else f"FAILED: {seen}"] for name, passed, seen in results]
+    verdict = Verdict.PASSED if all(passed for _, passed, _ in results) else Verdict.FAILED
+    return Outcome(verdict, f"{len(rows)} passes were compared", table=[["pass", "what it saw"], *rows])
 
 
 def check_gpu(gpu: int) -> str:

@@ -190,15 +190,21 @@ def _check_device(report: Report, device: str) -> None:
     print(f"checking --device {device} against the CPU ...", file=sys.stderr, flush=True)
     for check in checks.list_torch_checks(device):
         name = check.title
-        with exit_on_signals():
-            outcome = check_process.run_check(replace(check, limit_s=_CHECK_LIMIT_S))
-        print(f"  {name}: {outcome.verdict}", file=sys.stderr, flush=True)
+        outcome = _run_check(check)
         if outcome.verdict is checks.Verdict.PASSED:
             report.device[name] = outcome.summary
         else:
             report.device[name] = f"FAILED: {outcome.summary}"
             report.findings.append(f"--device {device} fails the check of {name}: do not serve on it, and report this")
             report.usable = False
+
+
+def _run_check(check: checks.Check) -> checks.Outcome:
+    """Run a check in a process of its own, and show its verdict at once."""
+    with exit_on_signals():
+        outcome = check_process.run_check(replace(check, limit_s=_CHECK_LIMIT_S))
+    print(f"  {check.title}: {outcome.verdict}", file=sys.stderr, flush=True)
+    return outcome
 
 
 def _check_llama(report: Report, gpu: int) -> None:
@@ -234,17 +240,13 @@ def _check_llama(report: Report, gpu: int) -> None:
 
 def _compare_results(report: Report, gpu: int | None, name: str) -> None:
     """Compare a GPU of llama.cpp with its CPU or, if `gpu` is None, its CPU with dspark's own engine."""
-    from dspark.app.doctor import llama_check
-
     reference = "dspark's own engine" if gpu is None else "the CPU"
     remedy = "use another build" if gpu is None else "update its driver, or give --device cpu"
     print(f"checking llama.cpp's {name} against {reference} ...", file=sys.stderr, flush=True)
-    try:
-        results = list(llama_check.run(gpu))
-    except Exception as error:  # whatever a GPU does is a finding
-        results = [("a tiny model", False, str(error).partition("\n")[0])]
-    report.llama_cpp |= {f"{name}, {what}": seen if passed else f"FAILED: {seen}" for what, passed, seen in results}
-    if not all(passed for _, passed, _ in results):
+    outcome = _run_check(checks.Check(name, "dspark.app.doctor.llama_check:tabulate_comparisons", {"gpu": gpu}))
+    rows = outcome.table[1:] or [["a tiny model", f"FAILED: {outcome.summary}"]]
+    report.llama_cpp |= {f"{name}, {what}": seen for what, seen in rows}
+    if outcome.verdict is not checks.Verdict.PASSED:
         report.findings.append(f"llama.cpp's {name} fails against {reference}: {remedy}")
         report.usable = False
 

@@ -2,12 +2,14 @@
 
 import math
 import re
+import shutil
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 
+from dspark.app.doctor import check_process
 from dspark.app.doctor import machine as doctor
 from dspark.app.options import llama_options
 from dspark.app.options.settings import Drafting, Link, ModelOptions, WorkerHttp
@@ -27,6 +29,7 @@ from dspark.startup.request import MemoryRequest
 from dspark.targets.source import open_target
 from dspark_spark.engine.pacing.pass_times import MAX_PROFILED_TOKENS
 from dspark_workers import server
+from tests.lab.bench import planted_device_faults
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 GIB = 1 << 30
@@ -269,6 +272,8 @@ def test_the_cache_of_an_integrated_gpu_takes_the_hosts_memory(plug_in, tiny, ki
 @pytest.mark.parametrize("fault", [1, pytest.param(1.3, marks=pytest.mark.slow)])
 def test_doctor_lists_the_devices_and_checks_one_against_the_cpu(plug_in, monkeypatch, fault):
     plug_in("Vulkan", 8 * GIB)
+    # Only this process has the made-up GPU and the planted fault.
+    monkeypatch.setattr(check_process, "run_check", lambda check: check_process._call(check.function, check.arguments))
     right = library.Context.logits
     monkeypatch.setattr(
         library.Context, "logits", lambda self, n: right(self, n) * (fault if self._model.setup.gpu_layers else 1)
@@ -278,3 +283,15 @@ def test_doctor_lists_the_devices_and_checks_one_against_the_cpu(plug_in, monkey
     assert "GiB free" in report.llama_cpp["CPU"]
     assert ["FAILED" in seen for name, seen in report.llama_cpp.items() if "Vulkan0" in name] == [fault != 1] * 3
     assert report.usable == (fault == 1)
+
+
+def test_doctor_outlives_a_gpu_that_crashes_llama_cpp(plug_in, monkeypatch, tmp_path):
+    plug_in("Vulkan", 8 * GIB)
+    shutil.copy(planted_device_faults.__file__, tmp_path / "sitecustomize.py")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setenv("PLANTED_CRASH", "tabulate_comparisons")
+    monkeypatch.setenv("HF_TOKEN", "quoted by the planted crash")
+    doctor._check_llama(report := doctor.Report(), 0)
+    assert "GiB free" in report.llama_cpp["CPU"]
+    assert report.llama_cpp["Vulkan0, a tiny model"].startswith("FAILED: its process crashed")
+    assert not report.usable
