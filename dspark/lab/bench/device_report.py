@@ -58,24 +58,36 @@ class DeviceReport:
 
     @property
     def has_passed(self) -> bool:
-        """Whether no check has failed, and at least one has passed."""
+        """Whether the report has reached its end, no check has failed, and at least one has passed."""
         counts = self._count_verdicts()
-        return counts[Verdict.PASSED] > 0 and counts[Verdict.FAILED] == 0
+        return counts[Verdict.PASSED] > 0 and counts[Verdict.FAILED] == 0 and not self._is_cut_short
+
+    @property
+    def _is_cut_short(self) -> bool:
+        return any(outcome == _NOT_REACHED or _is_out_of_time(outcome) for outcome in self._outcomes.values())
 
     def run(self, output: Path, log: Log) -> None:
-        """Run all checks. After each, log its result, and write the page so far to `output`."""
+        """Run all checks. After each, log its result, and write the page so far to `output`.
+
+        A pipe or a terminal gets only the last page, because it cannot take an earlier one back.
+        """
+        is_stream = output.exists() and not output.is_file()
         self._list(device_plan.LIST_DRIVERS, log)
         for group in self._groups:
             self._list(group.list_gpus, log)
-        self._save(output)
+        if not is_stream:
+            self._save(output)
         for group in self._groups:
             for step in group.steps:
                 title = _title(group, step)
                 started_s = time.monotonic()
                 outcome = self._run_step(group, step, log)
                 self._outcomes[title] = outcome
-                self._save(output)
+                if not is_stream:
+                    self._save(output)
                 log(f"{title}: {outcome.verdict} ({time.monotonic() - started_s:.0f} s): {outcome.summary}")
+        if is_stream:
+            self._save(output)
 
     def _list(self, check: Check, log: Log) -> None:
         if check.title not in self._listings:
@@ -93,6 +105,8 @@ class DeviceReport:
         if step.download:
             log(f"{_title(group, step)}: downloading the model, unless it is here")
             download = self._run_in_time(step.download)
+            if download.verdict is Verdict.NOT_CHECKED:
+                return download
             if download.verdict is not Verdict.PASSED:
                 remedy = "get it with `dspark pull`, and run the report again"
                 return Outcome(Verdict.NOT_CHECKED, f"the model is not here ({download.summary}): {remedy}")
@@ -131,7 +145,7 @@ class DeviceReport:
             verdict = "**FAILED.** Do not rely on this GPU for what has failed, and please report this page."
         elif not counts[Verdict.PASSED]:
             verdict = "**No verdict,** because no check could run."
-        elif _NOT_REACHED in self._outcomes.values() or any(map(_is_out_of_time, self._outcomes.values())):
+        elif self._is_cut_short:
             verdict = "**Incomplete.** Nothing has failed, but the report ended before its last check."
         else:
             verdict = "**Passed,** as far as the checks could run." if counts[Verdict.NOT_CHECKED] else "**Passed.**"

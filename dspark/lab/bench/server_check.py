@@ -10,11 +10,13 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from dspark.app.doctor.checks import CannotCheckError, MismatchError, Outcome, Verdict
-from dspark.hub import hub
+from dspark.errors import UserError
 from dspark.lab.bench import greedy_answers, served_drafts
 from dspark.lab.bench.drafter_round import write_qwen_with_head
 from dspark.lab.bench.streamed_completions import call
-from dspark.models.engines.engine import LLAMA
+from dspark.models.engines import register
+from dspark.models.engines.engine import AUTO, LLAMA, Options
+from dspark.targets.source import open_target
 
 _TINY_QWEN = {
     "embedding_length": 256,
@@ -29,10 +31,18 @@ _SERVER_OPTIONS = ("--slots", "2", "--max-context", "1024", "--fixed-depth", "--
 """The options of every server. The last two make each step verify drafts, even where they do not pay."""
 
 
-def download(target: str) -> str:
-    """Download a model unless it is here, so that a slow link does not look like a server that hangs."""
-    if target != "embedded":
-        hub.locate(target).download()
+def download(target: str, engine: str = AUTO) -> str:
+    """Download a model unless it is here. Raises CannotCheckError if `engine` could not serve it on any device.
+
+    This is a step of its own, so that neither a slow link nor the wrong kind of model looks like a fault of the GPU.
+    """
+    source = open_target(target)
+    options = Options(engine, dtype="fp32") if engine == "torch" else Options(engine)  # torch has no packed dtype
+    try:
+        register.choose(source, options)
+        register.read_tokenizer(source)
+    except UserError as error:
+        raise CannotCheckError(f"the model cannot be served ({error}): name another --target") from None
     return "the model is here"
 
 

@@ -237,8 +237,8 @@ def bench_report(
         str,
         typer.Option(
             help="Check a GPU instead of measuring the CPU: 'auto', 'cuda', 'metal', 'rocm' or 'vulkan', or one GPU "
-            "such as 'cuda:1'. --target is then the model that is served. The exit status is 1 if a check fails, or "
-            "if none passes."
+            "such as 'cuda:1'. --target is then the model that is served. The exit status is 1 if a check fails, if "
+            "none passes, or if the time runs out."
         ),
     ] = "cpu",
 ) -> None:

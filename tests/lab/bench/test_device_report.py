@@ -13,9 +13,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from dspark.app.doctor.checks import MismatchError, Outcome, Verdict
+from dspark.app.doctor.checks import CannotCheckError, MismatchError, Outcome, Verdict
 from dspark.errors import UserError
-from dspark.lab.bench import device_plan, device_report, greedy_answers, nccl_check, served_drafts
+from dspark.lab.bench import device_plan, device_report, greedy_answers, nccl_check, served_drafts, server_check
 from dspark.lab.bench.greedy_answers import GreedyAnswer
 from dspark.lab.bench.peer_servers import dspark_child
 from dspark.lab.bench.redaction import Redactor
@@ -65,10 +65,36 @@ def test_a_failed_download_is_no_fault_of_the_gpu(report_with):
     assert "In all: 3 passed, 1 not checked." in report.as_page()
 
 
+def test_a_mistyped_model_is_refused_before_any_check(tmp_path):
+    with pytest.raises(UserError, match="there is no file or folder"):
+        device_plan.plan("metal", str(tmp_path / "mistyped"))
+
+
+@pytest.mark.usefixtures("with_llama_cpp")
+def test_a_model_that_the_engine_cannot_read_is_no_fault_of_the_gpu(report_with, tiny_pair):
+    (download,) = (step.download for step in device_plan.plan("metal", str(tiny_pair.target))[0].steps if step.download)
+    with pytest.raises(CannotCheckError, match="reads only GGUF") as refusal:
+        server_check.download(**download.arguments)
+    assert server_check.download(str(tiny_pair.target), "torch") == "the model is here"
+    page = report_with(download=Outcome(Verdict.NOT_CHECKED, str(refusal.value))).as_page()
+    assert "| **not checked** | the model cannot be served (" in page
+
+
+@pytest.mark.skipif(not hasattr(os, "mkfifo"), reason="this system has no named pipes")
+def test_a_pipe_gets_the_page_once(monkeypatch, tmp_path):
+    monkeypatch.setattr(device_report, "run_check", lambda check: PASSED)
+    os.mkfifo(pipe := tmp_path / "pipe")
+    with open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), encoding="utf-8") as reader:
+        report = device_report.DeviceReport("vulkan", None, 600)
+        report.run(pipe, lambda line: None)
+        assert reader.read() == report.as_page()
+
+
 @pytest.mark.parametrize(("limit_s", "verdict"), [(600, "**FAILED.**"), (100, "**Incomplete.**")])
 def test_only_a_check_that_had_its_whole_limit_has_hung(report_with, limit_s, verdict):
     report = report_with(limit_s, check_gpu=Outcome(Verdict.FAILED, "it hangs", has_timed_out=True))
     assert verdict in report.as_page()
+    assert not report.has_passed
 
 
 def test_ctrl_c_leaves_a_page_with_the_earlier_results(report_with, tmp_path):
