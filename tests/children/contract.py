@@ -20,7 +20,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.children.parents import PARENTS, START_TIMEOUT_S, Background, LocalWorkers
+from tests.children.parents import PARENTS, START_TIMEOUT_S, Background, LocalWorkers, Replicas
 from tests.conftest import write_pair
 from tests.multi_model.families import list_survivors
 from tests.router.routers import private_network
@@ -99,15 +99,15 @@ class Trial:
         hurt_at_s = time.monotonic()
         hurt(child)
         has_ended = holds_within(lambda: not list_survivors([child]), self.patience_s)
-        is_answer_possible = isinstance(parent, LocalWorkers)
+        is_answer_possible = isinstance(parent, LocalWorkers | Replicas)
         if not is_answer_possible and not holds_within(lambda: parent.outcome, self.patience_s if has_ended else 0):
             return "hang"
+        outcome = self._finish_request()
         times_s = [hurt_at_s, *(time_s for time_s in parent.list_event_times_s() if time_s > hurt_at_s)]
         if is_answer_possible:
             self.silence_s = max((later - earlier for earlier, later in pairwise(times_s)), default=0)
         else:  # a stream's keep-alives are events too
             self.silence_s = times_s[-1] - hurt_at_s
-        outcome = self._finish_request()
 
         def is_replaced():
             # The request comes first, since the gateway starts a model only for one.

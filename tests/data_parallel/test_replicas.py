@@ -1,6 +1,7 @@
 """`dspark serve --data-parallel-size 2`, with real replicas behind the real router."""
 
 import json
+import os
 import shutil
 import signal
 import socket
@@ -17,6 +18,7 @@ from typer.testing import CliRunner
 from dspark.app.cli import app
 from dspark.app.instances import registry
 from dspark.process import topology
+from tests.children.parents import HOOKS
 from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
 from tests.router.routers import private_network
 from tests.support.processes import child, wait_until
@@ -156,3 +158,37 @@ def test_the_router_outlasts_the_removal_of_its_folder_and_can_restart(packed_pa
         wait_until(lambda: not survivors([router]))
         wait_until(lambda: not is_refused(httpx.URL(url).port))
         assert httpx.get(f"{url}/v1/models", trust_env=False, timeout=60).is_success
+
+
+def read_stream(url, body, after_tenth_event=lambda: None):
+    """Return the events of a streamed completion, which must be complete and hold no comment of the journal."""
+    events = []
+    with httpx.stream("POST", f"{url}/v1/completions", json=body, trust_env=False, timeout=120) as stream:
+        for line in filter(None, stream.iter_lines()):
+            events.append(line.removeprefix("data: "))
+            if len(events) == 10:
+                after_tenth_event()
+    assert events.pop() == "[DONE]"
+    return [json.loads(event) for event in events]
+
+
+@pytest.mark.slow
+def test_a_stream_outlives_its_replica_with_the_same_text_and_id(packed_pair, tmp_path, monkeypatch):
+    monkeypatch.setenv("CONTRACT_FOLDER", str(tmp_path))
+    monkeypatch.setenv("PYTHONPATH", str(HOOKS), prepend=os.pathsep)
+    body = {"prompt": "a", "max_tokens": 300, "ignore_eos": True, "stream": True, "seed": 7, "presence_penalty": 0.5}
+
+    def kill_its_replica():
+        (busy_file,) = tmp_path.glob("busy-*")
+        psutil.Process(int(busy_file.name.removeprefix("busy-"))).kill()
+        (tmp_path / "slow").unlink()
+
+    with child(*SERVE, str(packed_pair.target), NO_DRAFTER) as server:
+        url = server.wait_for(r"^ready: (\S+)")
+        undisturbed = read_stream(url, body)
+        (tmp_path / "slow").touch()
+        moved = read_stream(url, body, kill_its_replica)
+    assert not (tmp_path / "slow").exists()
+    assert len({event["id"] for event in moved}) == 1
+    texts = ["".join(event["choices"][0]["text"] for event in events) for events in (undisturbed, moved)]
+    assert texts[0] == texts[1]
