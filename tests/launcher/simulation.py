@@ -68,6 +68,7 @@ class Host:
     """An agent and its channel. While `drained` or `loaded` is clear, its groups do not end or do not become ready.
 
     While `router_drained` is clear, a router that has closed its port does not end.
+    The `stalled_call` never succeeds, as when preflight downloads a model or a new router hangs.
     """
 
     def __init__(self, folder, number):
@@ -76,6 +77,8 @@ class Host:
         self.weights = "first"
         self.model_name = "model"
         self.unknown_calls = set()
+        self.stalled_call = None
+        self.has_stalled = False
         self.roles = []
         self.seats = {}
         self.drained = set_event()
@@ -117,6 +120,10 @@ class Host:
     async def _answer(self, call):
         if call["call"] in self.unknown_calls:
             self.send(id=call["id"], error=repr(call["call"]))
+        elif call["call"] == self.stalled_call:
+            self.has_stalled = True
+            if self.stalled_call == "hand_over_router":  # it is polled
+                self.send(id=call["id"], result=False)
         elif call["call"] == "reach" and self._refuses(**call["with"]):
             self.send(id=call["id"], error="Connection refused")
         else:

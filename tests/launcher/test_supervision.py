@@ -204,3 +204,54 @@ async def test_a_router_takes_the_port_of_a_replica_and_gives_it_back(cluster):
     assert await cluster.apply(groups=groups, router=None) == ""
     assert "spark" in cluster.a.role_at(8000).words
     assert second.is_alive
+
+
+@simulated
+async def test_the_last_serving_replica_waits_for_one_that_was_down_before_the_rollout(cluster):
+    await cluster.launch()
+    cluster.b.loaded.clear()
+    cluster.b.group.end()
+    await cluster.until(lambda: len(cluster.b.roles) == 2)
+    restarting = cluster.begin("restart", "one")
+    await cluster.until(lambda: cluster.a.group.stop_graces_s or "for two to come back" in cluster.log)
+    assert not cluster.a.group.stop_graces_s
+    cluster.b.loaded.set()
+    assert await restarting == ""
+
+
+@simulated
+async def test_the_last_serving_replica_is_not_stopped_in_favour_of_one_that_differs(cluster):
+    await cluster.launch()
+    cluster.a.weights = cluster.b.weights = "second"
+    cluster.b.group.end()
+    await cluster.until(lambda: "two gets no requests" in cluster.status_text)
+    assert "run `dspark restart two` first" in await cluster.begin("restart", "one")
+    assert not cluster.a.group.stop_graces_s
+    assert await cluster.begin("restart", "two") == ""
+    assert await cluster.begin("restart", "one") == ""
+
+
+@simulated
+async def test_a_rollout_warns_if_the_other_replica_will_not_come_back(cluster):
+    await cluster.launch(restart={"attempts": 0})
+    cluster.b.group.end()
+    await cluster.until(lambda: "two stays down" in cluster.log)
+    assert await cluster.begin("restart", "one") == ""
+    assert "warning: new requests fail once one stops, since no other replica serves" in cluster.log
+
+
+@pytest.mark.parametrize(
+    ("call", "fields"),
+    [("inspect", {"slots": 5}), ("hand_over_router", {"router": {"access_log": True}})],
+    ids=["preflight", "takeover"],
+)
+@simulated
+async def test_an_abort_does_not_wait_for_a_download_or_a_router_that_hangs(cluster, call, fields):
+    await cluster.launch()
+    serving = [*cluster.a.roles, *cluster.b.roles]
+    cluster.a.stalled_call = call
+    applying = cluster.apply(**fields)
+    await cluster.until(lambda: cluster.a.has_stalled)
+    await cluster.begin("abort")
+    assert "the rollout was aborted" in await applying
+    await cluster.until(lambda: [role for role in (*cluster.a.roles, *cluster.b.roles) if role.is_alive] == serving)

@@ -7,6 +7,7 @@ Invariants:
 - A replica that does not come up gets its old settings back, or is removed if it is new. The rollout stops there.
 - An abort treats the replica in hand in the same way. It never shortens a drain.
 - No serving replica is stopped while another one of its endpoint or pool has gone down since the rollout began.
+- The last replica that the router uses is not stopped while another one is coming back, or is held back as unlike.
 """
 
 from __future__ import annotations
@@ -27,11 +28,9 @@ from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.preflight import Preflight
 from dspark.app.launcher.replica_runner import ReplicaRunner, Shared
 from dspark.app.launcher.role_commands import Layout
-from dspark.app.launcher.router_runner import RouterRunner, add_runner, update_seat
+from dspark.app.launcher.router_runner import ABORTED, RouterRunner, add_runner, update_seat
 from dspark.app.launcher.state import POLL_S
 from dspark.errors import UserError
-
-ABORTED = "the rollout was aborted"
 
 
 class _Stage(Enum):
@@ -150,8 +149,13 @@ class Rollout:
                     links[name] = HostLink(host, self._backend)
             preflight = Preflight(self._cluster, links)
             preflight.layout = self._layout
-            await preflight.run(self._backend.hints, self._hosts_to_check(starting), starting)
-            await asyncio.gather(*(link.call("hand_over") for link in links.values()), return_exceptions=True)
+            checking = preflight.run(self._backend.hints, self._hosts_to_check(starting), starting)
+            try:
+                await _run_unless_set(self._abort, checking)  # a host may download a model for hours
+            except UserError as error:
+                raise UserError(f"{refusal}, because {error}") from None
+            finally:
+                await asyncio.gather(*(link.call("hand_over") for link in links.values()), return_exceptions=True)
             if preflight.failed:
                 raise UserError(f"{refusal}:\n{preflight.text()}")
             for warning in preflight.warnings():
@@ -223,7 +227,7 @@ class Rollout:
         runner.listed = False
         try:
             await _run_unless_set(self._abort, runner.start())
-            await membership.enter_service(self._shared, runner, self._outdated)
+            await _run_unless_set(self._abort, membership.enter_service(self._shared, runner, self._outdated))
             self._expected_up.add(runner)
         except UserError as error:
             await self._remove(runner)
@@ -239,12 +243,21 @@ class Rollout:
         """Return when a replica may be stopped, because those that must take over its work are up."""
         timeout_s = self._cluster.deadlines.load_s
         deadline = time.monotonic() + timeout_s
-        peers = [one for one in self._shared.runners if one in self._expected_up and _takes_over(one, runner)]
-        peers = [peer for peer in peers if peer not in self._changes.removed]
+        peers = [one for one in self._shared.runners if _takes_over(one, runner) and one not in self._changes.removed]
         has_said = False
         while not self._abort.is_set():
-            down = [peer for peer in peers if peer.state != "running"]
-            if not down or not runner.is_serving:
+            if not runner.is_serving:
+                return
+            down = [peer for peer in peers if peer in self._expected_up and peer.state != "running"]
+            if not down and _is_last_routed(runner, peers):
+                seated = [peer for peer in peers if peer.seat is not None]
+                _refuse_held_back(runner, seated)
+                down = [peer for peer in seated if peer.state not in ("failed", "stopped", "waiting")]
+                if seated and not down:
+                    self._shared.say(
+                        f"warning: new requests fail once {runner.name} stops, since no other replica serves"
+                    )
+            if not down:
                 return
             names = ", ".join(peer.name for peer in down)
             if time.monotonic() > deadline or any(peer.state == "failed" for peer in down):
@@ -288,7 +301,7 @@ class Rollout:
     async def _take_over(self, router: RouterRunner, replica: Replica) -> bool:
         """Replace a router without closing its port, and return False if it needs an ordinary restart."""
         try:
-            return await router.take_over(replica, self._layout)
+            return await router.take_over(replica, self._layout, self._abort)
         except UserError as error:
             raise UserError(f"{router.name} goes on with its old process and settings, because {error}") from None
 
@@ -304,7 +317,7 @@ class Rollout:
         runner.pools = pools
         await _run_unless_set(abort, runner.start())
         # A replacement is how the operator brings in other weights, and the first to get them is unlike the rest.
-        await membership.enter_service(self._shared, runner, self._outdated, may_differ=True)
+        await _run_unless_set(abort, membership.enter_service(self._shared, runner, self._outdated, may_differ=True))
         self._expected_up.add(runner)
 
     async def _update_in_place(self, match: Match) -> None:
@@ -332,6 +345,21 @@ def _takes_over(peer: ReplicaRunner, runner: ReplicaRunner) -> bool:
     """Return whether `peer` gets some of the work of `runner` while that is down."""
     share_router = peer.seat is not None and runner.seat is not None
     return peer is not runner and (share_router or peer.replica.service.name == runner.replica.service.name)
+
+
+def _is_last_routed(runner: ReplicaRunner, peers: Sequence[ReplicaRunner]) -> bool:
+    """Return whether the router sends requests to `runner`, and to none of its peers."""
+    return runner.is_routed and not any(peer.is_routed and peer.state == "running" for peer in peers)
+
+
+def _refuse_held_back(runner: ReplicaRunner, peers: Sequence[ReplicaRunner]) -> None:
+    """Raise UserError if stopping `runner` would leave the endpoint to a replica that is unlike it."""
+    for peer in peers:
+        if peer.objection:
+            raise UserError(
+                f"the rollout has stopped before {runner.name}, the only replica that gets requests. {peer.name} gets "
+                f"none, because {peer.objection}. If it is right as it is, run `dspark restart {peer.name}` first"
+            )
 
 
 async def _run_unless_set(abort: asyncio.Event, work: Coroutine[Any, Any, None]) -> None:

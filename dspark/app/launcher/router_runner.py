@@ -17,6 +17,7 @@ from dspark.app.router.control import SeatStatus
 from dspark.errors import UserError
 from dspark.process.children.restart import RestartPolicy
 
+ABORTED = "the rollout was aborted"
 ROUTER_RESTARTS = RestartPolicy(delays_s=(0, 0, 1, 2, 4), window_s=60)
 """The router is never given up, and never waits long: no client is served without it, and its start costs little."""
 
@@ -93,10 +94,10 @@ class RouterRunner(ReplicaRunner):
         await super().stop(drained_s)
         await self._retirees.wait()
 
-    async def take_over(self, replica: Replica, layout: Layout) -> bool:
+    async def take_over(self, replica: Replica, layout: Layout, abort: asyncio.Event) -> bool:
         """Replace the process by one with these settings, which inherits its port. Return False if that cannot be.
 
-        Raises UserError if the new process fails. The old one then serves as before.
+        Raises UserError if the new process fails, or `abort` is set before it answers. The old one then goes on.
         """
         old_pid = None
         if self.is_serving and _listening_place(replica, layout) == _listening_place(self.replica, self.layout):
@@ -113,7 +114,7 @@ class RouterRunner(ReplicaRunner):
                 command = layout.router_command(replica, self._seats.wanted, self._folder, take_over=True)
                 await self._leader.start(new, self._shared.with_relay_secret(command, replica, layout))
                 await self._while_alive(
-                    _hand_over(self._leader, self._folder, old_pid, layout.cluster.deadlines.load_s)
+                    _hand_over(self._leader, self._folder, old_pid, layout.cluster.deadlines.load_s, abort)
                 )
                 self._retirees.add(old, self.layout.cluster.deadlines.kill_s)
                 self.replica = replica
@@ -215,10 +216,12 @@ async def _stop_softly(process: Process, grace_s: float) -> None:
     await process.link.call("stop", number=process.number, grace_s=grace_s, signal_name="SIGUSR1")
 
 
-async def _hand_over(link: HostLink, folder: str, old_pid: int, timeout_s: int) -> None:
+async def _hand_over(link: HostLink, folder: str, old_pid: int, timeout_s: int, abort: asyncio.Event) -> None:
     """Return when a new router serves in `folder`, and the old one is ready to stop. Raises UserError."""
     deadline = time.monotonic() + timeout_s
     while not await link.call("hand_over_router", folder=folder, old_pid=old_pid):
+        if abort.is_set():  # only between calls, since a call that succeeds makes the old router send clients away
+            raise UserError(ABORTED)
         if time.monotonic() > deadline:
             raise UserError(f"has not answered for {timeout_s} s (deadlines.load_s)")
         await asyncio.sleep(POLL_S)
