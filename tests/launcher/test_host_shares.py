@@ -41,6 +41,14 @@ def test_units_divide_their_host_too(user):
     assert sum(f"Environment={host_share.VARIABLE}=6\n" in text for text in files.values()) == 6
 
 
+def test_units_count_only_their_own_host_whatever_the_files_backend(user):
+    hosts = {"a": {"address": "10.0.0.1"}, "b": {"address": "10.0.0.2"}}
+    groups = {"x": {"ranks": ["a"], "replicas": 2}, "y": {"ranks": ["b"], "port": 8100}}
+    files = systemd.files(read(user.write(backend="local", hosts=hosts, groups=groups)))
+    shares = [(path[0], line) for path, text in files.items() for line in text.split() if host_share.VARIABLE in line]
+    assert shares == [("a", f"Environment={host_share.VARIABLE}=2")] * 2
+
+
 def test_the_users_threads_are_not_divided(monkeypatch):
     monkeypatch.setattr(topology, "default_threads", lambda: 12)
     shared = {host_share.VARIABLE: "5"}

@@ -55,6 +55,8 @@ _TARGET = "[Unit]\nDescription=dspark {name}\nWants={units}\n\n[Install]\nWanted
 
 def files(cluster: Cluster) -> dict[str, str]:
     """Texts by HOST/PATH, where PATH is the place below the host's root. Raises UserError."""
+    if cluster.backend == "local":  # the default backend puts all hosts on one machine, but their units run apart
+        cluster = replace(cluster, backend="ssh")
     sites = {name: _site(cluster, host) for name, host in cluster.hosts.items()}
     layout = Layout(cluster, sites, fixed_ports(cluster.replicas))
     found = {}
