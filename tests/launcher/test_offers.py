@@ -71,3 +71,8 @@ def test_the_plan_says_what_clients_will_see(before, after, said):
 def test_replicas_without_a_common_name_are_refused(count):
     with pytest.raises(UserError, match=r"served_model_name: \[old, new\]"):
         offers.describe_change(replicas("old", count=count), replicas("new"))
+
+
+def test_replicas_that_have_no_common_name_yet_may_get_one():
+    before = [*replicas("target"), *replicas("/models/target")]  # dspark and vLLM, as release 0.7.0 named them
+    assert "model /models/target get 404" in offers.describe_change(before, replicas("target", count=4))[-1]

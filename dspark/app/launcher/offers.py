@@ -122,7 +122,8 @@ def check_rename(before: Sequence[Offer], after: Sequence[Offer]) -> None:
     """Raise UserError if an endpoint would have old and new replicas without any model name in common."""
     if not before or not after or len(before) == len(after) == 1:  # a single replica is never old and new at once
         return
-    if any(all(_accepts(offer, name) for offer in (*before, *after)) for name in after[0].names):
+    # If the running replicas have no name in common, a rollout is the only way to give them one.
+    if _have_common_name([*before, *after]) or not _have_common_name(before):
         return
     old_name = before[0].names[0]
     new_name = after[0].names[0]
@@ -130,6 +131,10 @@ def check_rename(before: Sequence[Offer], after: Sequence[Offer]) -> None:
         f"the model's name would change from {old_name} to {new_name}, so requests for either would get 404 during the "
         f"rollout: keep the old name with `served_model_name: [{old_name}, {new_name}]`, and drop it in a later apply"
     )
+
+
+def _have_common_name(offers: Sequence[Offer]) -> bool:
+    return any(all(_accepts(offer, name) for offer in offers) for name in offers[0].names)
 
 
 def _accepts(offer: Offer, name: str) -> bool:
