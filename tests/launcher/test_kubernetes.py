@@ -483,3 +483,22 @@ def test_leader_worker_sets(operator):
     operator.settings |= {"image": "v1", "kind": "StatefulSet"}
     assert "changing all objects at once" in operator.launch("--detach")
     assert not operator.get("leaderworkersets")
+
+
+def test_a_namesake_file_or_secret_is_noticed_in_the_launching_home_too(operator):
+    operator.groups["main"]["replicas"] = 1
+    operator.fields["router"] = {"port": 8000}
+    operator.host.sh("kubectl create secret generic chat-router --from-literal=tls.crt=theirs")
+    try:
+        assert "Secret/chat-router has no key relay-secret" in operator.run("launch", operator.write(), "--detach")
+        namesake = operator.user.home / "elsewhere" / "chat.yaml"
+        namesake.parent.mkdir()
+        namesake.write_text(operator.write().read_text())
+        with pytest.raises(UserError, match="add `name: chat`"):
+            operator.run("launch", namesake, "--detach")
+        # As if a colleague had stopped the cluster, and launched their own file. This home's record is then outdated.
+        operator.host.sh(f"kubectl annotate --overwrite services --all dspark/file={namesake}")
+        with pytest.raises(UserError, match="add `name: chat`"):
+            operator.run("stop", operator.write())
+    finally:
+        operator.host.sh("kubectl delete secret chat-router")

@@ -102,7 +102,7 @@ class KubernetesControl(Control):
         """Create or change the objects, and return the plan. Raises UserError."""
         with self._claim("launch", "`dspark apply` finishes the change"):
             live = self._objects.find()
-            if read_note(live, FILE_NOTE) and self.record.read().get("state", "stopped") == "stopped":
+            if read_note(live, FILE_NOTE):
                 self.record.refuse_other_file(cluster.file, live)
             plan = kubernetes_plan.make(self._objects, cluster, live)
             if workloads.among(live.values()) and not plan.obstacles:
@@ -236,10 +236,22 @@ def _provide_relay_secret(objects: ClusterObjects, cluster: Cluster) -> None:
     try:
         if objects.create_if_missing(secret):
             print(f"created {name_of(secret)}, which pods read when they start", flush=True)
+        else:
+            _warn_of_missing_relay_key(objects, name_of(secret))
     except UserError as error:
         if "forbidden" not in str(error).lower():
             raise
         print(f"warning: you may not create {name_of(secret)}: unless it exists, streams cannot move", flush=True)
+
+
+def _warn_of_missing_relay_key(objects: ClusterObjects, secret_name: str) -> None:
+    """Warn if the user has a Secret of that name for another purpose, such as the router's certificate."""
+    key = manifests.RELAY_SECRET_KEY
+    with suppress(UserError):  # an account need not be allowed to read Secrets
+        for existing in objects.kubectl.get(secret_name).values():
+            if not existing.get("data", {}).get(key):
+                remedy = "add that key with a random value, or set `router: {move_streams: false}`"
+                print(f"warning: {secret_name} has no key {key}, so streams cannot move: {remedy}", flush=True)
 
 
 def _print_plan(plan: Plan) -> None:

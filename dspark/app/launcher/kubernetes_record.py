@@ -74,13 +74,13 @@ class LocalRecord:
     def refuse_other_file(self, file: Path, live: dict[str, Object]) -> None:
         """Refuse a file without a `name` that the cluster did not come from. Many files are called cluster.yaml."""
         record = self.read()
-        origins = [read_note(live, FILE_NOTE), record.get("file") if record.get("state") != "stopped" else None]
-        known = [origin for origin in origins if origin]
-        if kubernetes_location.has_name(file) or any(is_same_file(file, origin) for origin in known):
+        # The note comes first, since the record may be of an earlier cluster that another operator has stopped.
+        origin = read_note(live, FILE_NOTE) or (record.get("file") if record.get("state") != "stopped" else None)
+        if kubernetes_location.has_name(file) or (origin and is_same_file(file, origin)):
             return
         name = self._folder.name
-        origin = known[0] if known else "another home"
-        raise UserError(f"{name} was launched from {origin}: if {file} means that cluster, add `name: {name}`")
+        problem = f"{name} was launched from {origin or 'another home'}"
+        raise UserError(f"{problem}: if {file} means that cluster, add `name: {name}`")
 
 
 def is_same_file(file: Path, recorded_path: str) -> bool:
