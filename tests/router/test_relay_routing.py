@@ -1,7 +1,7 @@
 """Where the real router sends what the real relay resends. The replicas are mocks that write a journal."""
 
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import psutil
 import pytest
@@ -44,6 +44,23 @@ class JournalingReplica(Replica):
         self.wfile.write(b"%x\r\n%s\r\n" % (len(data), data))
 
 
+class DyingReplica(Replica):
+    """Closes its connections without an answer, as a killed process does before its port closes."""
+
+    def do_POST(self):
+        self.read_body()
+
+
+class EarlyRefusingReplica(Replica):
+    """Is busy before it has read a body, and releases the test when the router has hung up."""
+
+    def do_POST(self):
+        self.answer(503)
+        with suppress(OSError):
+            self.rfile.read()
+        self.server.released.set()
+
+
 @pytest.fixture
 def fleet(tmp_path_factory):
     with ExitStack() as stack:
@@ -61,6 +78,33 @@ def test_a_stream_that_its_conversations_replica_refuses_goes_to_the_least_loade
     fleet.replicas[home].status = 200
     with fleet.busy(idle):
         assert fleet.route(*chat("Hi", 2)) == idle
+
+
+def test_a_stream_is_not_resent_to_a_dying_replica_whose_port_is_still_open(fleet):
+    home = fleet.route(*chat("Hi", 0))
+    fleet.replicas[home].RequestHandlerClass = DyingReplica
+    assert fleet.route(CHAT, chat("Hi", 1)[1] | STREAM) == 1 - home
+
+    fleet.replicas[1 - home].RequestHandlerClass = DyingReplica
+    for body in (STREAM, {}):
+        answer = fleet.client.post(CHAT, json=body)
+        assert answer.status_code == 502
+        assert config.SEAT_HEADER not in answer.headers
+
+
+def test_a_large_stream_that_is_refused_during_its_upload_goes_to_another_replica(fleet):
+    session = {"X-Session-Id": "images"}
+    home = fleet.route(*chat("Hi", 0), session)
+    fleet.replicas[home].RequestHandlerClass = EarlyRefusingReplica
+    pieces = [b'{"stream": true, "image": "' + b"a" * 3 * config.BUFFER_BYTES, b'"}']
+
+    def upload():
+        yield pieces[0]
+        assert fleet.released.wait(20)
+        yield pieces[1]
+
+    assert fleet.client.post(CHAT, content=upload(), headers=session).status_code == 200
+    assert fleet.replicas[1 - home].received[1] == b"".join(pieces)
 
 
 @pytest.mark.parametrize("status", [409, 503])

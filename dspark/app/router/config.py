@@ -128,8 +128,12 @@ backend {backend}
     stick-table type integer size 200k expire 24h
     retries 3
     retry-on conn-failure 503
-    http-request disable-l7-retry if {{ req.fhdr({relay_header}) -m found }}
+    http-request set-var(txn.is_relayed) bool(true) if {{ req.fhdr({relay_header}) -m found }}
+    acl is_relayed var(txn.is_relayed) -m bool
+    http-request disable-l7-retry if is_relayed
     http-response set-header {seat_header} %s
+    # The router's own errors pass no `http-response` rule, and the relay must know which replica it has lost.
+    http-after-response set-header {seat_header} %s if is_relayed {{ status 502 504 }}
     option httpchk GET /health
     # Two failed checks take a frozen replica out within 13 s. Its streams stay, since it may only be draining.
     timeout check 6s

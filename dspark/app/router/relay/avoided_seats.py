@@ -41,5 +41,5 @@ class AvoidedSeats:
             self._busy.add(seat)
 
     def as_headers(self) -> dict[bytes, bytes]:
-        seats = (self._unfit | self._busy) - {b""}  # the router's own answers name no seat
+        seats = (self._unfit | self._busy) - {b""}  # the router's own refusals name no seat
         return {_AVOID_HEADER: b",".join(seats)} if seats else {}

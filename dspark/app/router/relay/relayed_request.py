@@ -50,7 +50,7 @@ class Relay:
     max_silence_s: float = 14.0
     """The time without an entry after which a replica counts as lost. The router has marked it down by then."""
     move_timeout_s: float = 20.0
-    """The time for which a stream waits for a replica that is ready and has room."""
+    """The time for which a stream waits for a replica that is ready and has room, or for the rest of its body."""
     retry_interval_s: float = 0.1
 
 
@@ -69,7 +69,8 @@ class RelayedRequest:
             if name not in HOP_HEADERS and not name.startswith(relay_protocol.HEADER_PREFIX)
         }
         self._headers[relay_protocol.SECRET_HEADER] = relay.secret
-        self._is_uploaded = False
+        self._is_body_settled = asyncio.Event()
+        """Set when the body has arrived whole, or has turned out too large to hold."""
         self._loss_count = 0
         self._delta_count_at_loss: int | None = None
         self._exchange: Exchange
@@ -101,10 +102,12 @@ class RelayedRequest:
         while (message := await self._receive())["type"] == "http.request":
             if piece := message.get("body", b""):
                 self._held.add_body(piece)
-            self._is_uploaded = not message.get("more_body", False)
+            is_last = not message.get("more_body", False)
+            if is_last or not self._held.is_held:
+                self._is_body_settled.set()
             if is_chunked:
                 piece = b"%x\r\n%s\r\n" % (len(piece), piece) if piece else b""
-                piece += b"0\r\n\r\n" if self._is_uploaded else b""
+                piece += b"0\r\n\r\n" if is_last else b""
             await exchange.write(piece)
 
     async def _answer(self) -> None:
@@ -131,17 +134,26 @@ class RelayedRequest:
                 await self._exchange.wait_for_answer()
                 has_answer = True
             if not has_answer or self._exchange.status in _LOST_STATUSES:
+                avoided.add_unfit(self._exchange)
                 may_resend = self._count_loss()
             else:
                 avoided.add_busy(self._exchange)
                 refusal_count += 1
                 may_resend = self._exchange.status == 503 and refusal_count <= MAX_REFUSALS
-            if not (may_resend and self._is_uploaded and self._held.is_held):
+            if not (may_resend and await self._await_whole_body()):
                 return has_answer
             try:
                 self._replace_exchange(await self._resend(avoided))
             except OSError:
                 return has_answer
+
+    async def _await_whole_body(self) -> bool:
+        """Wait for the rest of a body whose replica has already refused or failed it. Return whether all is held."""
+        if not self._is_body_settled.is_set():
+            self._exchange.close()  # a replica that reads no more would block the upload
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._is_body_settled.wait(), self._relay.move_timeout_s)
+        return self._is_body_settled.is_set() and self._held.is_held
 
     async def _pass_on_frames(self) -> bytes:
         """Send the client the frames of one replica after another, and return the last ones or an error event."""
