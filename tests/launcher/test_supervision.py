@@ -57,6 +57,19 @@ async def test_keys_that_are_rotated_host_by_host_show_in_status_and_cost_no_sea
 
 
 @simulated
+async def test_status_warns_of_a_key_file_that_is_unusable_on_every_host(cluster):
+    await cluster.launch()
+    cluster.a.write_keys("next-key", "sha256:12")
+    (cluster.b.folder / "keys").unlink()
+    await cluster.until(lambda: "`api_key_file` of one, two is missing, unreadable" in cluster.status_text)
+    assert not cluster.is_healthy
+    assert cluster.routed == ["a", "b"]
+    cluster.a.write_keys("next-key")
+    cluster.b.write_keys("next-key")
+    await cluster.until(lambda: cluster.is_healthy)
+
+
+@simulated
 async def test_a_replica_that_comes_back_with_a_revoked_key_waits_for_the_new_file(cluster):
     await cluster.launch()
     cluster.a.write_keys("next-key")

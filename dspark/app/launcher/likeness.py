@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from dspark.app.launcher.offers import Offer
+from dspark.app.launcher.probes import UNREADABLE_KEYS
 from dspark.process.streams import escape_line
 
 
@@ -76,13 +77,21 @@ def find_objection(newcomer: Profile, serving: Sequence[Profile]) -> str:
 
 
 def describe_differences(profiles: Sequence[Profile], wanted: Sequence[Offer]) -> list[str]:
-    """Return a line for each respect in which the replicas differ, except as the file with the `wanted` offers asks."""
+    """Return a line for each respect in which the replicas differ, except as the file with the `wanted` offers asks.
+
+    An unusable key file gets a line even if all replicas have it, because they then accept keys that it has revoked.
+    """
     lines: list[str] = []
     for aspect in _ASPECTS:
         by_setting = defaultdict(list)
         for profile in profiles:
             by_setting[aspect.setting(profile)].append(profile)
         lines += filter(None, (_describe_variants(aspect, alike) for alike in by_setting.values()))
+    if with_old_keys := [profile for profile in profiles if profile.keys_fingerprint == UNREADABLE_KEYS]:
+        lines.append(
+            f"the `api_key_file` of {_list_replicas(with_old_keys)} is missing, unreadable or malformed, so the "
+            "earlier keys still work, revoked ones too: fix the file, which needs no restart"
+        )
     strays = [profile for profile in profiles if profile.offer not in wanted]
     if strays and len({profile.offer for profile in profiles}) > 1:
         lines.append(

@@ -14,6 +14,8 @@ from dspark.errors import UserError
 from dspark.process import api_keys, http_client
 
 CONNECT_TIMEOUT_S = 5.0
+UNREADABLE_KEYS = "unreadable"
+"""The fingerprint of a key file that is missing, malformed or forbidden."""
 
 
 def try_connect(address: str, port: int) -> str:
@@ -49,7 +51,7 @@ def fingerprint_keys(key_file: str | None, salt: str) -> str:
     except api_keys.NoKeyError:
         digests = ()
     except UserError:
-        return "unreadable"  # the roles keep the keys that they had
+        return UNREADABLE_KEYS  # the roles keep the keys that they had
     # 16 bits tell two sets of keys apart, and are too few to confirm a guess.
     return hashlib.sha256(salt.encode() + b"".join(sorted(set(digests)))).hexdigest()[:4]
 
