@@ -133,8 +133,8 @@ ci: lint optional $(VENV)/.docs
 	$(MAKE) test-all SLOWEST=25 ALREADY_RUN="$(LAYOUT_TESTS) $(CORE_TESTS)" USUAL_TESTS="$(USUAL_TESTS) and not expensive"
 	EXPENSIVE_TESTS_DEADLINE=$(CI_DEADLINE) $(MAKE) test-expensive
 
-# A slow machine skips the expensive tests that would begin later than 26 minutes after the start of `make ci`.
-CI_DEADLINE := $(shell expr $$(date +%s) + 1560)
+# A slow machine skips the expensive tests that would begin later than 24 minutes after the start of `make ci`.
+CI_DEADLINE := $(shell expr $$(date +%s) + 1440)
 test-expensive: JOBS ?= 3
 test-expensive: setup
 	$(PYTEST) -m "$(USUAL_TESTS) and expensive" $(sort $(shell sed -n 's/::.*//p' tests/expensive.txt))
