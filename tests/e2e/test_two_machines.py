@@ -23,8 +23,8 @@ from tests.manual.blocks import commands_in
 from tests.pairing.relays import spoil_pairing
 from tests.support.processes import ROOT, Child, wait_until
 
-PAGE = (ROOT / "docs/guides/two-machines.md").read_text("utf-8")
-SERVE, JOIN, CHAT, STATUS, PAIRINGS, REVOKE = commands_in(PAGE)
+PAGE = (ROOT / "docs/guides/machines-at-home.md").read_text("utf-8")
+SERVE, JOIN, CHAT, STATUS, *_, PAIRINGS, REVOKE = commands_in(PAGE)
 CODE = JOIN.split()[-1]
 UNHURRIED = """
 from dspark.pairing import dialing
@@ -149,7 +149,7 @@ def nobody_else_pairs(machines, code):
 
 def test_from_the_code_to_revoking(machines, sibling_pair, stranger_pair):
     desktop, laptop = machines.desktop, machines.laptop
-    invites, paired, ready = re.findall(r"^(?:On the|paired with|ready to).*", PAGE, re.M)
+    invites, paired, ready = re.findall(r"^(?:On the other machine|paired with|ready to).*", PAGE, re.M)
     server = machines.serve(SERVE, sibling_pair)
     code = server.wait_for(invites.replace(CODE, r"(\S+)$"))
     nobody_else_pairs(machines, code)
