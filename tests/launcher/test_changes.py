@@ -140,9 +140,10 @@ def test_apply_asks_neither_a_namesake_nor_a_launcher_that_would_stop(user):
     assert folder.take_requests() == []
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/guides/router.md"])
+@pytest.mark.parametrize("page", ["README.md", "docs/guides/clusters.md"])
 def test_the_cluster_file_of_the_manual_has_replicas_behind_a_router(page, tmp_path):
-    (tmp_path / "cluster.yaml").write_text(re.search(r"```yaml\n(.*?)```", (ROOT / page).read_text("utf-8"), re.S)[1])
+    examples = re.findall(r"```yaml\n(.*?)```", (ROOT / page).read_text("utf-8"), re.S)
+    (tmp_path / "cluster.yaml").write_text(next(example for example in examples if "router:" in example))
     assert len(read(tmp_path / "cluster.yaml").routed_replicas) > 1
 
 
