@@ -1,4 +1,4 @@
-# Two DGX Sparks share DeepSeek-V4-Flash, and a workstation runs the drafter from its checkpoint: docs/guides/deepseek-v4.md.
+# Two DGX Sparks share DeepSeek-V4-Flash, and a workstation runs the drafter from its checkpoint: docs/guides/vllm.md.
 # Launch it from a machine that stays on. Run `hf download` of the target on both Sparks first; the workstation fetches its 13 GB.
 # Every host needs the link's secret: (umask 077; openssl rand -base64 32 > link.secret)
 name: pair

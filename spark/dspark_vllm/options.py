@@ -26,7 +26,7 @@ Address = Annotated[str, AfterValidator(completed)]
 
 
 class Options(BaseModel):
-    """The plugin's options, which docs/guides/vllm.md describes."""
+    """The plugin's options, which docs/reference/vllm-plugin.md describes."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, allow_inf_nan=False)
 

@@ -134,9 +134,9 @@ def test_the_entry_point_imports_nothing_heavy_and_survives_a_vllm_without_the_h
     assert "install vLLM 0.35 or 0.36" in done.stderr
 
 
-def test_the_guide_has_every_option():
-    guide = (ROOT / "docs/guides/vllm.md").read_text("utf-8")
-    assert [name for name in Options.model_fields if f"`{name}`" not in guide] == []
+def test_the_reference_has_every_option():
+    page = (ROOT / "docs/reference/vllm-plugin.md").read_text("utf-8")
+    assert [name for name in Options.model_fields if f"`{name}`" not in page] == []
 
 
 @pytest.mark.parametrize(("method", "warnings"), [("standard", 0), ("block", 0), ("synthetic", 1), ("fly", 1)])

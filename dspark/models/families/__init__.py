@@ -48,7 +48,7 @@ def of_directory(raw: Mapping[str, Any]) -> Family:
     if architecture == "DeepseekV4ForCausalLM":
         raise ModelConfigError(
             f"architectures {architecture!r} is not computed by dspark's own engine: let vLLM serve it, with "
-            f"`dspark worker` as its drafter (docs/guides/deepseek-v4.md); {_gguf_advice(raw)}"
+            f"`dspark worker` as its drafter (docs/guides/vllm.md); {_gguf_advice(raw)}"
         )
     if architecture not in _IN_DIRECTORIES:
         raise ModelConfigError(f"architectures {architecture!r} is not supported in safetensors; {_gguf_advice(raw)}")
