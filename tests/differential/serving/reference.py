@@ -1,6 +1,6 @@
 """What the manual promises about names, versions, evictions and saved conversations.
 
-Invariant: nothing here imports dspark. The meanings of the names are tables, written from `docs/guides/downloads.md`
+Invariant: nothing here imports dspark. The meanings of the names are tables, written from `docs/reference/models.md`
 and `docs/guides/several-models.md`.
 """
 
