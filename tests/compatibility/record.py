@@ -201,7 +201,7 @@ def write_files():
     Path("clusters/with-lenders.yaml").write_text(yaml.safe_dump(CLUSTER_WITH_LENDERS))
     shutil.make_archive("vectors", "zip", ROOT / "proto" / "vectors")
     Path("tiny.yaml").write_text(yaml.safe_dump(CLUSTER))
-    shutil.copy(ROOT / "docs" / "guides" / "drafting-client.md", "drafting-client.txt")
+    shutil.copy(ROOT / "docs" / "reference" / "drafting-client.md", "drafting-client.txt")
     write_runs()
     dspark("outline", "target", "outline", "--digest-whole-files")
     Path("facts.json").write_text(dspark("conformance", "facts", "--target", "target", "--drafter", "run/checkpoint"))

@@ -7,7 +7,7 @@ CommonMark also expects a space beside emphasis that ends with punctuation, whic
 have. These rules expect none, and instead name the neighbours that make a sign a part of code.
 
 The page has the same rules in `dspark_spark/ui/verbatim.mjs`. `tests/support/markdown_examples.toml` binds both.
-`docs/reference/markdown.md` states them for users, with the texts that remain ambiguous.
+`docs/reference/chats.md` states them for users, with the texts that remain ambiguous.
 """
 
 from __future__ import annotations

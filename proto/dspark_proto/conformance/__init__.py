@@ -1,7 +1,7 @@
 """Wire conformance: cases that hold a drafter, a verifier or a codec of any make to SPEC.md.
 
 ``run`` drives one testee, ``run_self`` the reference peers on every transport, ``run_selftest`` the harness itself
-against a gallery of faulty peers. docs/guides/conformance.md shows how to run it on your own implementation; the
+against a gallery of faulty peers. docs/reference/conformance.md shows how to run it on your own implementation; the
 command line is ``dspark conformance``. Nothing here needs torch.
 """
 

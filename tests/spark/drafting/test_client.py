@@ -142,7 +142,7 @@ def test_every_request_keeps_its_own_taps_whatever_is_shared_and_evicted(parts, 
 
 def test_the_guides_example_writes_the_greedy_text_in_fewer_passes(packed_pair, tiny_worker, tmp_path):
     parts = load_parts(packed_pair.target, packed_pair.drafter)
-    guide = (Path(__file__).parents[3] / "docs/guides/drafting-client.md").read_text("utf-8")
+    guide = (Path(__file__).parents[3] / "docs/reference/drafting-client.md").read_text("utf-8")
     (tmp_path / "example.py").write_text(guide.split("```")[1].removeprefix("python"))
     example, cache, passes = runpy.run_path(str(tmp_path / "example.py")), parts.model.new_cache(1, 128), []
 
