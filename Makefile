@@ -100,7 +100,7 @@ format: setup
 
 # After a change to a command or an option.
 reference: setup
-	$(BIN)/python -m dspark.app.reference docs/reference/commands.md
+	$(BIN)/python -m dspark.app.reference docs
 
 $(VENV)/.docs: pyproject.toml | $(READY)
 	$(call PRINT_EXTRA,docs) > $(VENV)/docs.txt

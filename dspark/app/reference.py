@@ -1,4 +1,4 @@
-"""Writes docs/reference/commands.md from the declarations of the commands: `make reference`."""
+"""Writes the manual's two pages of commands from the declarations of the commands: `make reference`."""
 
 from __future__ import annotations
 
@@ -20,13 +20,22 @@ from dspark.app.options import aliases, command_line, conflicts, help_pages
 _HEAD = """\
 # Commands and options
 
-This page lists every command of `dspark` with its options. `dspark COMMAND --help-all` prints the same text.
+This page lists the commands of `dspark` with their options. `dspark COMMAND --help-all` prints the same text.
+The commands that test dspark itself have [a page of their own](../internals/testing-commands.md).
 `make reference` writes the page from the declarations in `dspark/app/`, so make changes there.
 
 An option that several commands take is explained once, under [shared options](#shared-options). Each command lists
 which of those it takes. The names after "Also" are mostly those of vLLM, SGLang and llama.cpp, and they work in files
 too. In a `--config` file, a key is an option's name without the leading dashes. Some settings come from
 [environment variables](#environment-variables)."""
+_DEVELOPERS_HEAD = """\
+# Commands that test dspark
+
+These commands test and measure dspark itself. `dspark --help-all` and `dspark bench --help-all` list them, and
+[Commands and options](../reference/commands.md) has all others. `make reference` writes this page from the
+declarations in `dspark/lab/commands/`, so make changes there.
+
+An option that several of them take is explained once, under [shared options](#shared-options)."""
 VARIABLES = {
     "DSPARK_API_KEY": "`dspark run` and `dspark chat` send this API key if no option names one.",
     "DSPARK_SHUTDOWN_TIMEOUT": "This is the default of `--shutdown-timeout`. The launcher sets it to `stop_s`.",
@@ -82,18 +91,33 @@ class Entry:
 
 
 def page(root: Any) -> str:
-    """Return the page's Markdown. `root` is the `dspark` command as typer has built it."""
-    topics = {
-        topic: {path: command for name in names for path, command in _leaves(root.commands[name], f"dspark {name}")}
-        for topic, names in help_pages.TOPICS.items()
-    }
+    """Return the Markdown of the users' page. `root` is the `dspark` command as typer has built it."""
+    parts = [_HEAD, *_describe_commands(root, for_developers=False)]
+    parts += ["## Options that exclude each other", _CONFLICTS_HEAD, _table(_CONFLICT_COLUMNS, _list_conflicts())]
+    variables = [(", ".join(f"`{name}`" for name in names.split(", ")), text) for names, text in VARIABLES.items()]
+    return "\n\n".join([*parts, "## Environment variables", _table(("variable", "meaning"), variables)]) + "\n"
+
+
+def developers_page(root: Any) -> str:
+    """Return the Markdown of the page of the commands that test dspark itself."""
+    return "\n\n".join([_DEVELOPERS_HEAD, *_describe_commands(root, for_developers=True)]) + "\n"
+
+
+def _describe_commands(root: Any, *, for_developers: bool) -> list[str]:
+    """Return the paragraphs on one page's commands: their index, their sections and their shared options."""
+    topics: dict[str, dict[str, Any]] = defaultdict(dict)
+    for topic, names in help_pages.TOPICS.items():
+        for name in names:
+            for path, command in _leaves(root.commands[name], f"dspark {name}"):
+                if help_pages.is_for_developers(path.split()[1:]) == for_developers:
+                    topics[topic][path] = command
     entries = {path: list(_entries(command)) for commands in topics.values() for path, command in commands.items()}
     shared = _shared(entries.values())
     index = [
         (topic, ", ".join(_link(path.removeprefix("dspark "), path) for path in commands))
         for topic, commands in topics.items()
     ]
-    parts = [_HEAD, _table(("topic", "commands"), index)]
+    parts = [_table(("topic", "commands"), index)]
     for topic, commands in topics.items():
         parts.append(f"## {topic}")
         for path, command in commands.items():
@@ -101,9 +125,7 @@ def page(root: Any) -> str:
     parts.append("## Shared options")
     for heading, members in _by_heading(shared.values()).items():
         parts += [f"### {heading}", _options(members)]
-    parts += ["## Options that exclude each other", _CONFLICTS_HEAD, _table(_CONFLICT_COLUMNS, _list_conflicts())]
-    variables = [(", ".join(f"`{name}`" for name in names.split(", ")), text) for names, text in VARIABLES.items()]
-    return "\n\n".join([*parts, "## Environment variables", _table(("variable", "meaning"), variables)]) + "\n"
+    return parts
 
 
 def _list_conflicts() -> list[tuple[str, str, str]]:
@@ -246,4 +268,7 @@ def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 if __name__ == "__main__":
-    Path(sys.argv[1]).write_text(page(typer.main.get_command(cli.app)), "utf-8")
+    docs_folder = Path(sys.argv[1])
+    root_command = typer.main.get_command(cli.app)
+    (docs_folder / "reference" / "commands.md").write_text(page(root_command), "utf-8")
+    (docs_folder / "internals" / "testing-commands.md").write_text(developers_page(root_command), "utf-8")

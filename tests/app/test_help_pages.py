@@ -35,9 +35,21 @@ def test_the_printed_examples_parse(name):
         ROOT.commands[name].make_context(name, shlex.split(example), typer.Context(ROOT))
 
 
-@pytest.mark.parametrize("path", [(), ("worker",), ("bench",), ("conformance", "facts")])
+@pytest.mark.parametrize("path", [("worker",), ("conformance",), ("conformance", "facts")])
 def test_without_a_short_page_help_shows_everything(path):
     assert output_of(*path, "--help") == output_of(*path, "--help-all")
+
+
+def commands_listed_by(*words):
+    return set(re.findall(r"^  ([a-z][\w-]*)  ", output_of(*words), re.M))
+
+
+def test_only_help_all_lists_the_commands_that_test_dspark():
+    assert commands_listed_by("--help-all") == set(ROOT.commands)
+    hidden = set(ROOT.commands) - commands_listed_by("--help")
+    assert hidden == {"prove", "soak", "conformance", "fuzz", "sim", "chaos"}
+    assert commands_listed_by("bench", "--help-all") == set(ROOT.commands["bench"].commands)
+    assert commands_listed_by("bench", "--help") == {"report", "spec"}
 
 
 def test_help_all_wins_over_other_options():

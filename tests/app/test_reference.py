@@ -11,16 +11,19 @@ from tests.app.offered import walk
 ROOT = Path(__file__).parents[2]
 COMMANDS = typer.main.get_command(cli.app)
 PAGE = reference.page(COMMANDS)
+DEVELOPERS_PAGE = reference.developers_page(COMMANDS)
 
 
-def test_the_page_is_up_to_date():
+def test_the_pages_are_up_to_date():
     assert (ROOT / "docs/reference/commands.md").read_text("utf-8") == PAGE, "run `make reference`"
+    assert (ROOT / "docs/internals/testing-commands.md").read_text("utf-8") == DEVELOPERS_PAGE, "run `make reference`"
 
 
 def test_every_command_names_each_of_its_options_and_no_hidden_one():
     for path, command in walk(COMMANDS):
         if not hasattr(command, "commands"):
-            section = PAGE.split(f"### dspark {' '.join(path)}\n")[1].split("\n#")[0]
+            _, from_heading = (PAGE + DEVELOPERS_PAGE).split(f"### dspark {' '.join(path)}\n")
+            section = from_heading.split("\n#")[0]
             for option in command.params:
                 if option.param_type_name == "option":
                     assert bool(re.search(rf"`{option.opts[0]}[ `]", section)) != option.hidden, (path, option.name)
@@ -56,6 +59,7 @@ def test_every_variable_of_ours_is_listed():
 def test_links_use_the_anchors_that_github_makes():
     assert reference.github_anchor("The engine llama.cpp") == "the-engine-llamacpp"
     assert reference.github_anchor("A worker's `--draft_x`, too") == "a-workers---draft_x-too"
-    anchors = [reference.github_anchor(heading) for heading in re.findall(r"^#+ (.*)", PAGE, re.M)]
-    for link in re.findall(r"\]\(#(.*?)\)", PAGE):
-        assert anchors.count(link) == 1, link
+    for page in (PAGE, DEVELOPERS_PAGE):
+        anchors = [reference.github_anchor(heading) for heading in re.findall(r"^#+ (.*)", page, re.M)]
+        for link in re.findall(r"\]\(#(.*?)\)", page):
+            assert anchors.count(link) == 1, link

@@ -1,7 +1,8 @@
 """The pages of `--help` and `--help-all`.
 
 `--help-all` lists every option of a command. `--help` does the same, unless the command has so many options that
-`SHORT_PAGES` selects the everyday ones. Both take their texts from the options' declarations.
+`SHORT_PAGES` selects the everyday ones. Both take their texts from the options' declarations. In a list of commands,
+only `--help-all` has those that test dspark itself.
 
 The pages are plain text under headings, because typer's tables truncate long option names and give every flag a value.
 """
@@ -9,7 +10,7 @@ The pages are plain text under headings, because typer's tables truncate long op
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -22,19 +23,32 @@ from dspark.process import logs
 
 HELP_ALL = "--help-all"
 HELP_FLAGS = ["--help", "-h", HELP_ALL]
-"""The names of the parser's help option. `Command.parse_args` notes which page was asked for."""
+"""The names of the parser's help option. `parse_args` notes which page was asked for."""
 ARGUMENTS = "dspark.arguments"
 """The key in a context's `meta` of the words that follow the command's name."""
 
+_TESTING_TOOLS = ("prove", "soak", "conformance", "fuzz", "sim", "chaos")
+_USER_BENCHMARKS = ("report", "spec")
 TOPICS = {
     "Everyday commands": ("run", "serve", "chat", "install", "doctor", "status", "logs", "stop", "join", "pairings"),
     "Models and disk space": ("pull", "ls", "rm", "hf"),
     "Remote workers": ("worker", "spark", "check", "keys", "outline", "plan"),
     "Clusters": ("launch", "apply", "restart"),
     "Training a drafter": ("train", "export"),
-    "Tools that measure and test dspark": ("bench", "prove", "soak", "conformance", "fuzz", "sim", "chaos"),
+    "Benchmarks": ("bench",),
+    "Tools that test dspark": _TESTING_TOOLS,
 }
-"""The headings of `dspark --help`, and their commands."""
+"""The headings of `dspark --help-all`, and their commands."""
+
+
+def is_for_developers(path: Sequence[str]) -> bool:
+    """Return whether a command only tests or measures dspark itself. `path` has the words after `dspark`."""
+    match path:
+        case ["bench", benchmark]:
+            return benchmark not in _USER_BENCHMARKS
+        case [name, *_]:
+            return name in _TESTING_TOOLS
+    return False
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,12 +129,28 @@ class Command(TyperCommand):
 class Group(TyperGroup):
     """A group of commands with a plain help page. The root lists its commands by topic."""
 
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        ctx.meta[HELP_ALL] = HELP_ALL in args
+        return super().parse_args(ctx, args)
+
     def format_help(self, ctx: Any, formatter: Any) -> None:
         self.format_usage(ctx, formatter)
         self.format_help_text(ctx, formatter)
         topics = TOPICS if ctx.parent is None else {"Commands": tuple(self.commands)}
-        commands = {topic: [(name, self._summary(name)) for name in names] for topic, names in topics.items()}
-        _write_sections(formatter, commands | _list_all_options(ctx))
+        hidden = self._list_hidden_commands(ctx)
+        sections: _Sections = {}
+        for topic, names in topics.items():
+            if entries := [(name, self._summary(name)) for name in names if name not in hidden]:
+                sections[topic] = entries
+        if hidden:
+            sections["More commands"] = [(HELP_ALL, "Also list the commands that test dspark itself.")]
+        _write_sections(formatter, sections | _list_all_options(ctx))
+
+    def _list_hidden_commands(self, ctx: Any) -> list[str]:
+        path = [] if ctx.parent is None else [ctx.info_name]
+        if ctx.meta.get(HELP_ALL) or is_for_developers(path):
+            return []
+        return [name for name in self.commands if is_for_developers([*path, name])]
 
     def _summary(self, name: str) -> str:
         return inspect.cleandoc(self.commands[name].help or "").partition("\n\n")[0]
