@@ -8,6 +8,9 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Literal
 
+TESTED_ALTERNATIVE = "The tested choice is `dspark run HuggingFaceTB/SmolLM2-1.7B-Instruct` (3.4 GB)."
+"""The sentence that follows the recommendation of a model whose published files dspark has never run."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CatalogModel:

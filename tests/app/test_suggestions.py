@@ -2,11 +2,13 @@
 
 import json
 import re
+from dataclasses import replace
 
 import pytest
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
+from dspark.app.serving import chat_advice, default_pair
 from dspark.app.storage import suggestions
 from dspark.hub import catalog
 from dspark.models.engines import register
@@ -17,6 +19,7 @@ from dspark.process import host_memory, nvidia
 from dspark.random_models import published_sizes, random_gguf
 from dspark.startup.memory_use import GIB
 from dspark.targets.source import locate
+from dspark_spark.requests.defaults import SamplingDefaults
 from tests.hub.other_programs import home  # noqa: F401 (a fixture)
 
 
@@ -37,6 +40,18 @@ def test_one_model_that_is_fast_on_this_machine_is_recommended_first(ram_gib, vr
     listed = suggestions.as_json(machine, fitting)["suggestions"]
     assert [model["short_name"] for model in listed if model["recommended"]] == expected
     assert re.findall(r"GOOD FOR\n\* (\S+)", suggestions.as_text(machine, fitting)) == expected
+
+
+@pytest.mark.parametrize("has_run", [False, True])
+def test_a_tested_model_is_named_beside_an_untested_recommendation(monkeypatch, has_run):
+    models = tuple(replace(model, has_run=has_run) for model in catalog.read())
+    monkeypatch.setattr(catalog, "read", lambda: models)
+    monkeypatch.setattr(host_memory, "free_bytes", lambda: 8 * GIB)
+    machine = suggestions.Machine(8 * GIB)
+    listing = suggestions.as_text(machine, suggestions.suggest(machine))
+    note = chat_advice.advise(default_pair.TARGET, "auto", SamplingDefaults()).note
+    for text in (listing, note):
+        assert ("SmolLM2-1.7B-Instruct" in text) != has_run
 
 
 def test_a_machine_without_memory_gets_a_remedy():

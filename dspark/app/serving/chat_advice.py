@@ -6,7 +6,7 @@ The advice changes no answer of the API. A client that follows it sends the samp
 from __future__ import annotations
 
 from dspark.app.serving import default_pair
-from dspark.hub import short_names
+from dspark.hub import catalog, short_names
 from dspark.process import host_memory
 from dspark.startup import catalog_fit
 from dspark.targets.generation_config import AUTO
@@ -33,7 +33,10 @@ def _write_demonstration_note() -> str:
     better = catalog_fit.recommend(host_memory.free_bytes())
     if better is None:
         return "This model is a small demonstration. `dspark ls --suggest` shows whether a better one fits."
-    return (
+    note = (
         f"This model is a small demonstration. For better answers, try `dspark run {short_names.name_to_type(better)}` "
         f"({better.download_bytes / 1e9:.1f} GB), or see `dspark ls --suggest`."
     )
+    if not better.has_run:
+        note += f" That model is untested. {catalog.TESTED_ALTERNATIVE}"
+    return note

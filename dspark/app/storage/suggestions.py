@@ -84,6 +84,8 @@ def as_text(machine: Machine, suggestions: Sequence[Suggestion]) -> str:
     lines.append("")
     if recommended:
         lines.append(f"* Recommended for this machine: `dspark run {short_names.name_to_type(recommended)}`")
+        if not recommended.has_run:
+            lines.append(f"  That model is untested. {catalog.TESTED_ALTERNATIVE}")
     lines += [
         "The contexts are estimates. TESTED says whether dspark has ever run these published files.",
         "`dspark run NAME` downloads a model and starts a chat. Smaller models are faster.",
