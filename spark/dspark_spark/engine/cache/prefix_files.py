@@ -258,8 +258,9 @@ class PrefixFiles:
             raise ValueError("it belongs to another text or folder")
         except MemoryError:
             logger.warning("no memory is left to read a stored prefix, so it is computed again")
-        except FileNotFoundError:  # it has been evicted
-            self._remove([name])
+        except FileNotFoundError:  # it has been evicted, and a file of that name by now is a new one
+            with suppress(OSError):
+                self._scan()
         except (OSError, ValueError) as error:
             logger.warning("a prefix is computed again, since %s cannot be used: %s", self.path / name[:32], error)
             self._remove([name, *dependents])

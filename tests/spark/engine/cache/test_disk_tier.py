@@ -431,3 +431,17 @@ def test_options_that_it_cannot_go_with_are_refused_before_anything_is_read(tmp_
     machine = ModelOptions("no such model", enable_prefix_caching=False, prefix_cache_dir=tmp_path)
     with pytest.raises(UserError, match=r"^--prefix-cache-dir does not work with --no-enable"):
         model_setup.describe(machine)
+
+
+def test_a_read_that_missed_a_file_does_not_remove_its_successor(tmp_path, monkeypatch):
+    hit(tmp_path)
+    last_file = stored(tmp_path)[-1]
+
+    def miss(*arguments):
+        raise FileNotFoundError
+
+    with serving(tmp_path) as server, monkeypatch.context() as patch:
+        files = server.engine.core.disk_tier._files
+        patch.setattr(prefix_files, "decode", miss)
+        assert files.read(last_file.name, b"").result() is None
+    assert last_file.exists()
