@@ -19,7 +19,7 @@ from starlette.types import Receive, Scope, Send
 from dspark import system
 from dspark.app.router import config, limits
 from dspark.app.router.relay.relayed_request import Relay, RelayedRequest
-from dspark.process import event_loop_watch, garbage, logs, progress
+from dspark.process import event_loop_watch, garbage, logs, progress, streams
 from dspark.process.children import link
 from dspark_spark.requests import relay_protocol
 
@@ -86,6 +86,7 @@ def _exit_after(wait: Callable[[], object]) -> None:
 
 def main() -> None:
     """Serve until standard input closes, which it does when HAProxy has ended. No stream is left then."""
+    streams.prepare()
     progress.set_deadline(_PROGRESS_DEADLINE_S)
     link.connect()
     logs.configure("info", "text", "relay")
