@@ -50,6 +50,10 @@ class ModelConfigError(UserError):
     """A model directory or file describes something that cannot be served; the text names the field and the remedy."""
 
 
+class EmbeddingModelError(ModelConfigError):
+    """A GGUF that was to generate text is an embedding model. A command that can serve those catches this."""
+
+
 class BrokenConversionError(ModelConfigError):
     """A GGUF was written wrongly by its converter, so that no engine may take it."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from http.client import HTTPResponse
-from typing import cast
+from typing import Any, cast
 from urllib.error import HTTPError, URLError
 from urllib.request import ProxyHandler, Request, build_opener
 
@@ -48,3 +48,9 @@ def read_event_data(lines: Iterable[bytes]) -> Iterator[bytes]:
     for line in lines:
         if line.startswith(b"data:"):
             yield line.removeprefix(b"data:").strip()
+
+
+def is_embedding_card(card: Mapping[str, Any]) -> bool:
+    """Return whether a card of /v1/models is that of an embedding model, which generates no text."""
+    architecture = card.get("architecture")
+    return isinstance(architecture, dict) and architecture.get("output_modalities") == ["embeddings"]

@@ -22,6 +22,9 @@ from dspark.models.engines import register
 from dspark.models.files import gguf_container, gguf_purpose
 from dspark.models.text.tokenizer_files import chat_template, tokenizer_config
 
+DEFAULT_EMBEDDING_CONTEXT_TOKENS = 8192
+"""The longest input of an embedding model without --max-context. An encoder's memory grows with the square of it."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModelSummary:
@@ -35,6 +38,8 @@ class ModelSummary:
     """Whether it is refused because its header is unreadable, as it is while the file is being copied."""
     is_for_chat: bool = True
     """Whether it suits a chat. A checkpoint without a chat template does not, nor does one for embeddings."""
+    is_embedding_model: bool = False
+    """Whether it is served on /v1/embeddings, and generates no text."""
     max_context_tokens: int | None = None
 
 
@@ -79,6 +84,9 @@ def _summarize_gguf(file: Path) -> ModelSummary:
         return _DRAFTER
     if purpose := gguf_purpose.describe_other_purpose(metadata.get):
         return ModelSummary(refusal=f"it is {purpose}")
+    is_embedding_model = gguf_purpose.read_pooling(metadata.get) is not None
+    if is_embedding_model and (obstacle := register.describe_embedding_obstacle()):
+        return ModelSummary(refusal=f"it is {obstacle}")
     # Only Ollama's files lack the suffix. Its own layout shows in the tensors' names, at the end of the header.
     container = None if file.suffix == ".gguf" else gguf_container.GgufContainer(file)
     try:
@@ -89,4 +97,8 @@ def _summarize_gguf(file: Path) -> ModelSummary:
     except ModelConfigError as error:
         return ModelSummary(refusal=str(error))
     context_tokens = metadata.get(f"{architecture}.context_length")
-    return ModelSummary(max_context_tokens=context_tokens if isinstance(context_tokens, int) else None)
+    return ModelSummary(
+        is_for_chat=not is_embedding_model,
+        is_embedding_model=is_embedding_model,
+        max_context_tokens=context_tokens if isinstance(context_tokens, int) else None,
+    )

@@ -53,15 +53,20 @@ class Client:
             return self.list_cards()[0]
         with self._response("GET", f"/v1/models/{quote(self.chosen_model, errors='replace')}") as response:
             card = json.loads(response.read())
-            return {**card, "id": str(card["id"])}
+            card = {**card, "id": str(card["id"])}
+        if http_client.is_embedding_card(card):
+            raise ChatError(f"{card['id']} is an embedding model, which cannot chat: name a language model")
+        return card
 
     def list_cards(self) -> list[dict[str, Any]]:
-        """Return the cards of the server's models, of which there is at least one."""
+        """Return the cards of the server's language models, of which there is at least one."""
         with self._response("GET", "/v1/models") as response:
             cards = [{**card, "id": str(card["id"])} for card in json.loads(response.read())["data"]]
         if not cards:
             raise ChatError(f"{self.url} has no model yet: download one there with `dspark pull MODEL`")
-        return cards
+        if all(map(http_client.is_embedding_card, cards)):
+            raise ChatError(f"{self.url} has only embedding models, which cannot chat: serve a language model")
+        return [card for card in cards if not http_client.is_embedding_card(card)]
 
     def is_model_loaded(self) -> bool:
         """Return whether the model is loaded. Only a server of several models gives its cards a status."""

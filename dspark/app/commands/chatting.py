@@ -348,7 +348,7 @@ def _read_access(instance: registry.Instance, api_key: str | None, api_key_file:
 
 
 def _find_server(model: str | None) -> registry.Instance | None:
-    """Return the latest running server of `model` alone, or of any single model for None.
+    """Return the latest running server of `model` alone, or of any single language model for None.
 
     A server that has loaded older files than those that `model` now names is passed over.
     """
@@ -356,6 +356,8 @@ def _find_server(model: str | None) -> registry.Instance | None:
         if instance.record.has_several_models:
             continue
         if (model and not instance.serves(model)) or not _wait_until_ready(instance):
+            continue
+        if not model and instance.serves_embeddings():
             continue
         if not loaded_model.is_outdated(instance):
             return instance

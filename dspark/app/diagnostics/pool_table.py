@@ -52,12 +52,21 @@ def render(facts: Mapping[str, Any]) -> str:
     lines = [escape_line(line) for line in lines]
     if workers:
         lines.insert(0, _table(workers))
+    elif facts.get("task") == "embed":
+        lines.insert(0, escape_line(_describe_embedding_model(facts)))
     elif facts.get("ready", True):  # the placeholder of a model that is down knows nothing of its workers
         alone = "drafts come from prompt lookup" if facts.get("num_speculative_tokens") else "the target runs alone"
         lines.insert(0, f"no workers: {alone}")
     if stages := pool_view.stage_views(facts):
         lines.append(_tabulate_stages(stages))
     return "\n".join(lines)
+
+
+def _describe_embedding_model(facts: Mapping[str, Any]) -> str:
+    return (
+        f"an embedding model on {facts['device']}: {facts['dimensions']} dimensions, {facts['pooling']} pooling, "
+        f"inputs of up to {facts['max_context']} tokens"
+    )
 
 
 def _tabulate_stages(stages: Sequence[pool_view.StageView]) -> str:

@@ -15,16 +15,17 @@ from dspark.hub.stores import Store
 from dspark.models.config import add_path_to_errors, read_json
 from dspark.models.engines import register
 from dspark.models.engines.decoders import DecoderEngine
-from dspark.models.engines.engine import AUTO, Options
+from dspark.models.engines.engine import AUTO, LLAMA, Options
 from dspark.models.files import safetensors_file
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.gguf_source import GgufFile
+from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_files import NO_SAFETENSORS, PHRASES, gguf_files, is_gguf, listed_weights, visible_files
 from dspark.models.files.zeroed import zeroed
 from dspark.models.shapes import check_target
 from dspark.models.text.tokenizer_files import chat_template, stored_tokenizer, tokenizer_config, tokenizer_file
-from dspark.startup.model_summary import summarize
-from dspark.targets.source import open_target
+from dspark.startup.model_summary import DEFAULT_EMBEDDING_CONTEXT_TOKENS, summarize
+from dspark.targets.source import GgufSource, open_target
 from dspark_proto.limits import VOCAB_MAX
 
 _LOCAL_FILE_REMEDY = "copy or download it again"
@@ -81,7 +82,11 @@ def _ask_engines(report: Report, path: Path, options: Options) -> None:
         found = gguf_names.models(sorted(map(str, path.rglob("*.gguf"))))  # a snapshot of a repository of GGUFs
         path = Path(found[0]) if found else path
     try:
-        engine = register.choose(open_target(str(path)), options)
+        source = open_target(str(path))
+        if register.is_embedding_model(source) and not register.describe_embedding_obstacle():
+            report.choices |= _describe_embedding_model(source, options)
+            return
+        engine = register.choose(source, options)
     except UserError as error:
         if options.engine == AUTO and _is_drafter(path):
             report.choices["engine"] = "none serves it as a target, since it is a drafter"
@@ -104,6 +109,17 @@ def _ask_engines(report: Report, path: Path, options: Options) -> None:
         except UserError as error:
             report.findings.append(str(error))
             report.usable = False
+
+
+def _describe_embedding_model(source: TargetSource, options: Options) -> dict[str, str]:
+    """Return the report's choices for an embedding model. Raises UserError if its sizes or tokenizer are unusable."""
+    from dspark.models.engines.llama_cpp.embedding_model import EmbeddingModel
+
+    assert isinstance(source, GgufSource)
+    model = EmbeddingModel(source, options, DEFAULT_EMBEDDING_CONTEXT_TOKENS)
+    model.read_tokenizer()
+    purpose = f"/v1/embeddings, with {model.pooling} pooling and inputs of up to {model.max_context:,} tokens"
+    return {"engine": LLAMA, "purpose": purpose}
 
 
 def _is_drafter(path: Path) -> bool:

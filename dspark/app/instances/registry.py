@@ -30,6 +30,7 @@ LOG_FILE = "server.log"
 RECORD_FILE = "server.json"
 READY_FILE = "ready"
 STOP_FILE = "stop"
+EMBEDDINGS_FILE = "embeddings"
 SEVERAL_MODELS = "several models"
 KEPT_LOGS = 5
 """The number of ended background servers whose logs are kept."""
@@ -81,6 +82,10 @@ class Instance:
     def is_ready(self) -> bool:
         """Return whether the server has finished starting."""
         return (self.folder / READY_FILE).exists()
+
+    def serves_embeddings(self) -> bool:
+        """Return whether the only model of a ready server is an embedding model."""
+        return (self.folder / EMBEDDINGS_FILE).exists()
 
     def is_running(self) -> bool:
         """Return whether the server runs on this machine. In a shared home, another machine may hold the lock."""
@@ -148,6 +153,13 @@ def running() -> list[Instance]:
 def find_this_server() -> Instance | None:
     """Return the server that this process is, or None if it has no record."""
     return next((instance for instance in running() if instance.record.pid == os.getpid()), None)
+
+
+def mark_embedding_server() -> None:
+    """Note that this process's only model is an embedding model, which shows only after its record is written."""
+    if instance := find_this_server():
+        with suppress(OSError):  # a chat then gets the server's own refusal
+            (instance.folder / EMBEDDINGS_FILE).touch()
 
 
 def create_folder() -> Path:

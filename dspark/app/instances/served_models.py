@@ -32,10 +32,10 @@ def digest_path(path: Path) -> str:
 def find_name(access: Access, model: str | None) -> str | None:
     """Return the name to send for `model`, or None if the server lacks it or refuses the key.
 
-    For None, that is the server's most recently used model. Raises UserError as `find_card` does.
+    For None, that is the server's most recently used language model. Raises UserError as `find_card` does.
     """
     if model is None:
-        cards = _get(access, "/v1/models").get("data", [])
+        cards = [card for card in _get(access, "/v1/models").get("data", []) if not http_client.is_embedding_card(card)]
         return next((card["id"] for card in cards if card["status"]["loads"] and not card["status"]["failed"]), None)
     card = find_card(access, model)
     return str(card["id"]) if card else None

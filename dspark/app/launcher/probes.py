@@ -78,14 +78,19 @@ def _make_headers(key_file: str | None, allowed_host: str | None) -> dict[str, s
 
 
 def request_token(url: str, key_file: str | None, allowed_host: str | None, timeout_s: float) -> bool:
-    """Have the server generate one token, which exercises every rank.
+    """Have the server generate one token, which exercises every rank, or else compute one embedding.
 
     Return False if it is too busy with clients, and raise UserError if it fails.
     """
     if (headers := _make_headers(key_file, allowed_host)) is None:
         return True  # preflight has warned of that
     status, answer = _request(url, "/v1/models", timeout_s, headers)
-    if status == 200:
+    if status == 200 and http_client.is_embedding_card(answer["data"][0]):
+        body: dict[str, object] = {"model": answer["data"][0]["id"], "input": "Hi"}
+        status, answer = _request(url, "/v1/embeddings", timeout_s, headers, body)
+        if status == 200:
+            return True
+    elif status == 200:
         body = {"model": answer["data"][0]["id"], "prompt": "Hi", "max_tokens": 1, "temperature": 0}
         status, answer = _request(url, "/v1/completions", timeout_s, headers, body)
     if status in (429, 503):

@@ -33,11 +33,15 @@ def announce(discovery: Discovery, models: Sequence[OfferedModel]) -> None:
             f"{discovery.folder.skipped_folder} on are not listed: give a folder that holds only models"
         )
     if offered:
-        say("these models are loaded on request:", *sorted({f"  {model.name}" for model in offered}))
+        say("these models are loaded on request:", *sorted(set(map(_describe, offered))))
     elif discovery.options.models_dir:
         say(f"warning: there is no model yet: put GGUFs or model folders into {discovery.options.models_dir}")
     else:
         say("warning: there is no model yet: `dspark pull MODEL` downloads one, and `dspark ls --suggest` names some")
+
+
+def _describe(model: OfferedModel) -> str:
+    return f"  {model.name} (embeddings)" if model.summary.is_embedding_model else f"  {model.name}"
 
 
 def _check_section(section: ModelSection, models: Sequence[OfferedModel]) -> None:

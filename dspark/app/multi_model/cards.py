@@ -19,6 +19,8 @@ from dspark.app.multi_model.offered_model import OfferedModel
 from dspark.app.multi_model.pool import ModelPool, PooledModel
 from dspark.app.options import binding, common
 from dspark.startup.layout import PREFERRED_CONTEXT_TOKENS
+from dspark.startup.model_summary import DEFAULT_EMBEDDING_CONTEXT_TOKENS
+from dspark_spark.http.service import EMBEDDING_ARCHITECTURE
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,9 +116,12 @@ class Cards:
             return last_load.card
         # Left to itself, the planner has other models unloaded to get this length, and may then grant a longer one.
         supported_tokens = model.summary.max_context_tokens or 0
-        tokens = self._fixed_contexts.find_tokens(model) or min(supported_tokens, PREFERRED_CONTEXT_TOKENS)
+        is_embedding_model = model.summary.is_embedding_model
+        default_tokens = DEFAULT_EMBEDDING_CONTEXT_TOKENS if is_embedding_model else PREFERRED_CONTEXT_TOKENS
+        tokens = self._fixed_contexts.find_tokens(model) or min(supported_tokens, default_tokens)
         tokens = min(tokens, supported_tokens or tokens)
-        return {"max_model_len": tokens, "context_length": tokens, "meta": {"n_ctx": tokens}} if tokens else {}
+        lengths = {"max_model_len": tokens, "context_length": tokens, "meta": {"n_ctx": tokens}} if tokens else {}
+        return {**lengths, "architecture": EMBEDDING_ARCHITECTURE} if is_embedding_model else lengths
 
 
 def describe_status(model: PooledModel) -> dict[str, object]:

@@ -49,7 +49,10 @@ class Catalog:
         """The name of the model that each requested name last stood for, the most recent request last."""
 
     async def list_models(self) -> list[OfferedModel]:
-        """Return the models that can be served, the most recently used first. Raises ApiError 503."""
+        """Return the models that can be served, the most recently used first, and embedding models last.
+
+        Raises ApiError 503.
+        """
         oldest_s = time.monotonic() - LIST_MAX_AGE_S
         async with self._scan_lock:
             if self._scanned_at_s <= oldest_s:
@@ -59,7 +62,9 @@ class Catalog:
         requested |= {name: self._listed[name] for name in pooled_models if name in self._listed}
         used = [name for name in requested if pooled_models[name].load_count]
         used.sort(key=lambda name: -pooled_models[name].last_used_s)
-        return list(({name: requested[name] for name in used} | self._listed).values())
+        models = {name: requested[name] for name in used} | self._listed
+        # Many clients chat with the first model.
+        return sorted(models.values(), key=lambda model: model.summary.is_embedding_model)
 
     async def look_up(self, name: str) -> OfferedModel:
         """Return the model that a client has named, as it is on disk now. Raises ApiError 400, 404 or 503."""

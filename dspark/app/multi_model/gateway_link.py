@@ -50,17 +50,28 @@ class GatewayLink:
         self._input = os.fdopen(input_descriptor, "rb")
         self._http = http
         self._secret = b""
+        self._owes_plan = False
 
     def wait_for_memory(self, plan: Callable[[], Fit]) -> None:
-        """Call `plan` as often as the gateway asks, and return when it lets the model load."""
+        """Call `plan` as often as the gateway asks, and return when it lets the model load.
+
+        If `plan` raises, the next call gives the answer that the gateway is still waiting for.
+        """
+        if self._owes_plan:
+            self._answer_with(plan)
         for line in self._input:
             message = json.loads(line)
             if "secret" in message:
                 self._secret = message["secret"].encode()
                 return
             host_memory.assign_share(message["free_ram_bytes"])
-            self._send(plan()._asdict())
+            self._answer_with(plan)
         raise SystemExit  # the gateway has ended, or no request wants the model any more
+
+    def _answer_with(self, plan: Callable[[], Fit]) -> None:
+        self._owes_plan = True
+        self._send(plan()._asdict())
+        self._owes_plan = False
 
     def serve(self, app: ASGIApp, is_alive: Callable[[], bool], on_signal: Callable[[], None]) -> None:
         """Answer the gateway until a signal. This is the model server's `Transport`."""

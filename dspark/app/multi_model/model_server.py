@@ -121,6 +121,8 @@ class ModelServer:
         reply = await self._ask({"secret": self.address.secret})
         self.address = self.address._replace(port=reply["port"])
         self.card = json.loads(await forwarding.fetch(self.address, "/v1/models", self._deadline_s))["data"][0]
+        if self.model.summary.is_embedding_model:  # it has none of those routes
+            return
         with suppress(OSError):  # the first request explains a failed server
             for path in DESCRIBING_PATHS:
                 self.descriptions[path] = await forwarding.fetch(self.address, path, _DESCRIBING_TIMEOUT_S)

@@ -1,7 +1,8 @@
 """Decides which models are loaded, and holds each request until its model is.
 
 Each requested model starts in a task of its own: it checks its files, plans, waits for a *place*, and loads.
-A place is the model's share of the memory, and one of the --models-max.
+A place is the model's share of the memory, and one of the --models-max. Language models and embedding models
+each have that many, so that neither kind evicts the other unless memory is short.
 
 Invariants:
 
@@ -339,16 +340,18 @@ class ModelPool:
             is_planning = model.plan is None or model.plan.places_version != self._places_version
             if is_planning or newcomer.offered.name in model.overtaken_by:
                 return False
-        claimed_places = len(self._list_placed()) + len(older)
-        if claimed_places == 0:  # no eviction could give it more
+        claimants = [*self._list_placed(), *older]
+        if not claimants:  # no eviction could give it more
             return True
         has_memory = newcomer.plan is not None and newcomer.plan.has_memory and not self._awaits_vram(newcomer)
-        return has_memory and claimed_places < (self._options.models_max or math.inf)
+        return has_memory and len(_select_same_kind(claimants, newcomer)) < (self._options.models_max or math.inf)
 
     def _evict_for(self, newcomer: PooledModel) -> None:
         """Take the next step to free a place: end a stalled load, unload an idle model, or drain a busy one."""
         reason = f"{newcomer.offered.name} needs its place"
         placed = self._list_placed()
+        if newcomer.plan and newcomer.plan.has_memory:  # only --models-max is in its way
+            placed = _select_same_kind(placed, newcomer)
         stalled = [model.server for model in placed if model.server and model.server.is_stalled]
         loaded = [model for model in placed if model.state is State.LOADED]
         idle = [model for model in loaded if not model.running]
@@ -411,6 +414,12 @@ class ModelPool:
         if wait_s > REFUSAL_DELAY_S:
             message += f"; it can be tried again in {wait_s} s"
         return ApiError(500, message, type="server_error", param="model", code="model_failed")
+
+
+def _select_same_kind(models: list[PooledModel], other: PooledModel) -> list[PooledModel]:
+    """Return the models that count against the same --models-max as `other`."""
+    is_embedding_model = other.offered.summary.is_embedding_model
+    return [model for model in models if model.offered.summary.is_embedding_model == is_embedding_model]
 
 
 def _raise_if_ended(server: ModelServer) -> None:

@@ -24,13 +24,13 @@ from dspark.app.multi_model.model_server import DESCRIBING_PATHS
 from dspark.app.multi_model.offered_model import OfferedModel
 from dspark.app.multi_model.pool import ModelPool
 from dspark_spark import ui
+from dspark_spark.http import admission
 from dspark_spark.http.app import guarded_app
 from dspark_spark.http.body import Media, read_json
 from dspark_spark.http.cross_origin import may_come_from_other_site
 from dspark_spark.http.disconnect import until_disconnect
 from dspark_spark.http.middleware import access_record
 from dspark_spark.http.openapi import ApiDocs
-from dspark_spark.http.service import ServiceRoutes
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.shutdown import interrupt_at_shutdown
 from dspark_spark.monitoring.metrics import CONTENT_TYPE
@@ -41,8 +41,9 @@ PROBE_TIMEOUT_S = 1.0
 SCRAPE_TIMEOUT_S = 5.0
 
 _GENERATING_PATHS = ("/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/messages", "/infill")
+_COMPUTING_PATHS = (*_GENERATING_PATHS, admission.EMBEDDINGS_PATH)
 """The routes whose requests may take long. The others must not wait behind those for a descriptor."""
-_POST_PATHS = (*_GENERATING_PATHS, "/v1/messages/count_tokens", "/tokenize", "/detokenize")
+_POST_PATHS = (*_COMPUTING_PATHS, "/v1/messages/count_tokens", "/tokenize", "/detokenize")
 _TOKEN_LENGTHS_PATH = "/ui/token-lengths"
 _COLLAPSED_SCHEME = re.compile(r"^(https?|hf):/(?!/)")
 """The start of a model's address in a path, which has lost a slash since surplus ones are ignored."""
@@ -71,7 +72,6 @@ def build_app(
     docs = ApiDocs(documented, settings)
     routes = [
         *documented,
-        Route("/v1/embeddings", ServiceRoutes.embeddings, methods=["POST"]),
         Route("/openapi.json", docs.as_json),
         Route("/docs", docs.as_page),
         Route("/trace", gateway.forward_if_loaded),
@@ -120,6 +120,7 @@ class _GatewayRoutes:
         name = _require_name(request, fields.get("model"))
         del fields  # a long prompt would be held twice during the lookup
         model = await self.catalog.look_up_for_request(name)
+        _check_route(request, model)
         return self._load_and_forward(request, model, body)
 
     async def forward_get(self, request: Request) -> Response:
@@ -127,6 +128,7 @@ class _GatewayRoutes:
         name = _require_name(request)
         autoload = _read_autoload(request)
         model = await self.catalog.look_up_for_request(name)
+        _check_route(request, model)
         may_load = autoload is not False and not may_come_from_other_site(request.headers)
         server = self.catalog.find_server(model)
         if server and (server.model == model or not may_load):
@@ -209,8 +211,8 @@ class _GatewayRoutes:
     def _load_and_forward(self, request: Request, model: OfferedModel, body: memoryview | None) -> Response:
         access_record(request.scope)["model"] = model.name
         interrupt_at_shutdown(request.scope, self.pool)
-        is_generation = request.scope["path"] in _GENERATING_PATHS
-        queue_name = model.name if is_generation else f"{model.name}, without generation"
+        may_take_long = request.scope["path"] in _COMPUTING_PATHS
+        queue_name = model.name if may_take_long else f"{model.name}, without generation"
 
         async def answer(send: Send) -> None:
             # Nothing may be awaited between this check and `use`, or an unload could begin in between.
@@ -234,6 +236,16 @@ class _GatewayRoutes:
         fetches = [forwarding.fetch(server.address, path, timeout_s) for server in servers.values()]
         answers = await asyncio.gather(*fetches, return_exceptions=True)
         return {name: answer for name, answer in zip(servers, answers, strict=True) if isinstance(answer, bytes)}
+
+
+def _check_route(request: Request, model: OfferedModel) -> None:
+    """Refuse a route of the other kind of model, before anything is loaded or evicted for it."""
+    if model.summary.is_damaged_gguf:  # its kind is unknown, and its server says what is wrong
+        return
+    path = request.scope["path"]
+    refused_paths = admission.LANGUAGE_MODEL_PATHS if model.summary.is_embedding_model else [admission.EMBEDDINGS_PATH]
+    if path in refused_paths:
+        raise admission.explain_wrong_route(path, model.name)
 
 
 def _read_autoload(request: Request) -> bool | None:

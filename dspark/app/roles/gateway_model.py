@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 
 from dspark.app.multi_model import gateway_link
@@ -9,6 +10,8 @@ from dspark.app.multi_model.fitting import Fit, TrialPlanner
 from dspark.app.roles import single
 from dspark.app.roles.request import ServeRequest
 from dspark.app.serving import model_setup, start_checks
+from dspark.models.config import EmbeddingModelError
+from dspark.process import host_memory
 from dspark.startup.described_target import DescribedTarget
 
 
@@ -17,7 +20,27 @@ def run(request: ServeRequest) -> None:
     start = single.Start(request, gateway_link.without_access_rules(request.options.http), transport=gateway.serve)
     start.endpoint = replace(start.endpoint, checks_model_names=False)
     start.configure_process()
-    start.serve(_wait_for_memory(start, gateway))
+    with suppress(EmbeddingModelError):
+        start.serve(_wait_for_memory(start, gateway))
+        return
+    _serve_embeddings(start, gateway)
+
+
+def _serve_embeddings(start: single.Start, gateway: gateway_link.GatewayLink) -> None:
+    """Serve an embedding model. It never has another model evicted for VRAM, since it can run on the CPU."""
+    from dspark.app.serving.embedding_server import PROCESS_BYTES
+
+    server = start.open_embedding_server()
+    model = None
+
+    def plan() -> Fit:
+        nonlocal model
+        model = server.plan()
+        peak_ram_bytes = PROCESS_BYTES + model.ram_bytes
+        return Fit(peak_ram_bytes <= host_memory.free_bytes(), peak_ram_bytes, uses_vram=bool(model.gpus))
+
+    gateway.wait_for_memory(plan)
+    server.serve(start.endpoint, model)
 
 
 def _wait_for_memory(start: single.Start, gateway: gateway_link.GatewayLink) -> DescribedTarget:

@@ -20,4 +20,4 @@ def run(request: ServeRequest) -> None:
         start.endpoint = replace(start.endpoint, prints_ready_lines=False, interruption=interruption)
     start.choose_model()
     start.configure_process()
-    start.serve()
+    start.serve_any_kind()

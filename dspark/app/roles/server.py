@@ -11,4 +11,4 @@ def run(request: ServeRequest) -> None:
     start.choose_model()
     start.endpoint = public.register(request, start.endpoint, start.model.target)
     start.configure_process()
-    start.serve()
+    start.serve_any_kind()

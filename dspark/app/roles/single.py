@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -28,10 +28,12 @@ from dspark.app.serving.local_worker import QUICKEST_SCHEME
 from dspark.app.serving.model_setup import ResolvedModel
 from dspark.app.serving.placement import RankPlacement
 from dspark.app.serving.verifier_setup import Verifier, VerifierOptions
+from dspark.models.config import EmbeddingModelError
 from dspark_proto.transports.endpoint import completed
 
 if TYPE_CHECKING:
     from dspark.app.joining.paired_machines import PairedMachines
+    from dspark.app.serving.embedding_server import EmbeddingServer
     from dspark.startup.described_target import DescribedTarget
     from dspark_spark.requests.defaults import SamplingDefaults
 
@@ -59,7 +61,8 @@ class Start:
             request.context.with_resource(lifetime.tie_to_parent(options.parent_pid))
         security = link_keys.link_security(options.link)
         self.endpoint = endpoints.open_endpoint(http, transport=transport)
-        self._paired = _listen_for_paired_machines(request) if lets_machines_join else None
+        self._join_port = request.context.with_resource(ExitStack())
+        self._paired = _listen_for_paired_machines(request, self._join_port) if lets_machines_join else None
         if self._paired:
             self.endpoint = replace(self.endpoint, last_lines=self._paired.invitation_lines)
         self.verifier_options = VerifierOptions(
@@ -120,6 +123,26 @@ class Start:
             verifier = Verifier(resolved, options, sampling_defaults, local_workers, list_paired_machines)
             run_verifier(verifier, request.place, self.endpoint, paired)
 
+    def serve_any_kind(self) -> None:
+        """Serve the model as `serve` does, or on /v1/embeddings if it turns out to be an embedding model."""
+        with suppress(EmbeddingModelError):
+            self.serve()
+            return
+        self.open_embedding_server().serve(replace(self.endpoint, last_lines=list))
+
+    def open_embedding_server(self) -> EmbeddingServer:
+        """Download and check an embedding model."""
+        from dspark.app.serving.embedding_server import EmbeddingServer
+
+        self._join_port.close()  # paired machines can then work for a server of a language model
+        joining = self.request.options.joining
+        helpers = {
+            "--invite": joining.invite,
+            "--lenders": joining.lenders,
+            "workers": self.verifier_options.names_workers,
+        }
+        return EmbeddingServer(self.rank_options, self.request.place, next(filter(helpers.get, helpers), None))
+
     def _resolve(self, target: DescribedTarget | None) -> ResolvedModel:
         """Choose the engine and the drafter, plan the memory, and download."""
         place = self.request.place
@@ -143,15 +166,15 @@ class Start:
         )
 
 
-def _listen_for_paired_machines(request: ServeRequest) -> PairedMachines | None:
-    """Listen until the command ends, or return None if no other machine can connect."""
+def _listen_for_paired_machines(request: ServeRequest, resources: ExitStack) -> PairedMachines | None:
+    """Listen until `resources` are closed, or return None if no other machine can connect."""
     joining = request.options.joining
     has_default_options = joining == Joining()
     if joining == Joining(join_listen=Joining.OFF) or (has_default_options and not public.has_pairings()):
         return None
     from dspark.app.joining import paired_machines
 
-    return request.context.with_resource(paired_machines.listen(joining))
+    return resources.enter_context(paired_machines.listen(joining))
 
 
 def _match_depth_policy(drafting: Drafting, decoding: Decoding) -> Drafting:

@@ -72,6 +72,7 @@ class Endpoint:
     """The event by which a parent ends the drain, in place of a second signal."""
     checks_model_names: bool = True
     """Whether a request must name the served model. Behind a gateway, the name has been resolved already."""
+    serves_embeddings: bool = False
 
     def duplicate(self, on_signal: Callable[[], None]) -> Endpoint:
         """Return an endpoint on duplicates of the sockets, so that the port stays bound when its server closes them."""
@@ -297,7 +298,7 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
     )
     device = str(spark.facts["device"])
     spark.engine.on_idle = device_health.DeviceWatch(device).poll
-    spark.engine.on_hang.append(_prepare_exit)
+    spark.engine.on_hang.append(prepare_exit)
     try:
         spark.engine.start(progress.read_deadline_s())
         if spark.watch is not None:
@@ -326,7 +327,7 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
         raise SystemExit(f"dspark: the engine failed, start it again: {spark.engine.failure!r}")
 
 
-def _prepare_exit(error: HungError) -> None:
+def prepare_exit(error: HungError) -> None:
     """Tell the parent of a hang, and bound the clean-up, which may wait for a lock that the engine's thread holds."""
     link.report_stopping()
     timer = threading.Timer(HUNG_CLEAN_UP_S, logs.exit_at_once, (str(error), error.EXIT_STATUS))
@@ -352,7 +353,8 @@ def listen(
         http = replace(endpoint.http, port=port)
         bound_ips = [listener.getsockname()[0] for listener in endpoint.sockets]
         if endpoint.prints_ready_lines:
-            announce(http, model, *network_lines(http, bound_ips), *notes, *endpoint.last_lines())
+            last_lines = [*network_lines(http, bound_ips), *notes, *endpoint.last_lines()]
+            announce(http, model, *last_lines, serves_embeddings=endpoint.serves_embeddings)
         report_ready(endpoint, port, model)
 
     port = ports.number(endpoint.sockets)
@@ -385,7 +387,7 @@ def report_ready(endpoint: Endpoint, port: int, model: str) -> None:
     link.send(link.Event.READY, url=local_url(endpoint.http.host, port), model=model)
 
 
-def announce(http: Http, model: str, *last_lines: str) -> None:
+def announce(http: Http, model: str, *last_lines: str, serves_embeddings: bool = False) -> None:
     """Print where the endpoint listens, with a warning if the --host name resolves to a loopback address."""
     from dspark_proto.transports.dialer import hides
     from dspark_proto.transports.endpoint import PLAIN_TCP, Address
@@ -397,7 +399,7 @@ def announce(http: Http, model: str, *last_lines: str) -> None:
             f"--host {host}: on this machine the name is a loopback address, and no other machine can connect: "
             "give the address of a network interface, or 0.0.0.0 for all of them"
         )
-    lines = ready_lines(http, model)
+    lines = _embedding_ready_lines(http, model) if serves_embeddings else ready_lines(http, model)
     if http.api_key == [os.environ.get(KEY_VARIABLE, "").strip()]:
         lines.append(f"  the API key:     the value of {KEY_VARIABLE}")
     say(*lines, *last_lines)
@@ -446,6 +448,11 @@ def ready_lines(http: Http, model: str) -> list[str]:
         f"  OpenAI clients:  {url}/v1",
         f"  the model:       {model}",
     ]
+
+
+def _embedding_ready_lines(http: Http, model: str) -> list[str]:
+    url = local_url(http.host, http.port)
+    return [f"ready: {url}", f"  OpenAI clients:  {url}/v1 (only for embeddings)", f"  the model:       {model}"]
 
 
 def _shorten_path(path: Path) -> str:

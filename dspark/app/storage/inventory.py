@@ -102,6 +102,8 @@ def as_text(items: Sequence[Item], summaries: Mapping[Item, ModelSummary]) -> st
         summary = summaries.get(item)
         if summary and summary.is_drafter:
             notes.append("a drafter")
+        elif summary and summary.is_embedding_model:
+            notes.append("an embedding model")
         elif summary and summary.refusal:
             notes.append("cannot be served")
             refusals[item.name] = summary.refusal

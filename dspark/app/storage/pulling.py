@@ -16,7 +16,7 @@ from dspark.app.storage import updating
 from dspark.errors import UserError
 from dspark.hub import hub, hub_cache, model_names
 from dspark.images import mmproj
-from dspark.models.config import ModelConfigError
+from dspark.models.config import EmbeddingModelError, ModelConfigError
 from dspark.startup import steps
 from dspark.startup.described_target import DescribedTarget
 from dspark.startup.speculative import SpeculativeConfig
@@ -29,28 +29,30 @@ def pull(name: str, *, updates: bool, checks: bool, with_drafter: bool, with_mmp
     With `checks`, a model that could not be served here is refused by its headers. Only then is a drafter chosen.
     """
     if model_names.resolve(name).store is not model_names.Store.HUB:
-        return _download(_describe(source.locate(name)), with_drafter)
+        located = source.locate(name)
+        return _download(located, _check(located), with_drafter)
     with hub_cache.mark_downloading(name.partition(":")[0]):
         if updates and hub.locate(name).is_whole:
             check = partial(_check_update, name) if checks else None
             updating.update(name, check, with_drafter=with_drafter, with_mmproj=with_mmproj)
         if not checks:
-            located = hub.locate(name)
+            files = hub.locate(name)
             if with_mmproj:
-                _pull_mmproj(located)
-            return located.download()
+                _pull_mmproj(files)
+            return files.download()
         with _add_remedy(f"`dspark pull --no-check {name}` downloads it anyway"):
-            target = _describe(source.locate(name))
-        if with_mmproj:
-            _pull_mmproj(target.located.files)
-        return _download(target, with_drafter)
+            located = source.locate(name)
+            target = _check(located)
+        if with_mmproj and target:
+            _pull_mmproj(located.files)
+        return _download(located, target, with_drafter)
 
 
 def _check_update(name: str, newest: hub.Located) -> None:
     """Raise UserError if this machine could not serve the newest version of a model."""
     with _add_remedy(f"The cached version stays in use; `dspark pull --update --no-check {name}` replaces it anyway"):
-        target = _describe(source.LocatedTarget(name, newest, digest_whole_files=False))
-        target.outline.tokenizer()  # from a mirror without byte ranges, it has not been read yet
+        if target := _check(source.LocatedTarget(name, newest, digest_whole_files=False)):
+            target.outline.tokenizer()  # from a mirror without byte ranges, it has not been read yet
 
 
 @contextmanager
@@ -64,10 +66,12 @@ def _add_remedy(remedy: str) -> Iterator[None]:
         raise UserError(f"{error}. {remedy}") from None
 
 
-def _download(target: DescribedTarget, with_drafter: bool) -> Path:
-    if with_drafter:
+def _download(located: source.LocatedTarget, target: DescribedTarget | None, with_drafter: bool) -> Path:
+    if target is None:
+        _say(f"{located.name} is an embedding model: `dspark serve` offers it on /v1/embeddings")
+    elif with_drafter:
         steps.download(steps.choose(target, SpeculativeConfig(), _say, local_workers=1), _say)
-    return target.located.download().path
+    return located.download().path
 
 
 def _pull_mmproj(model: hub.Located) -> None:
@@ -82,9 +86,13 @@ def _pull_mmproj(model: hub.Located) -> None:
         file.download()
 
 
-def _describe(located: source.LocatedTarget) -> DescribedTarget:
+def _check(located: source.LocatedTarget) -> DescribedTarget | None:
+    """Describe a model, or raise UserError if it cannot be served. An embedding model has no such description."""
     options = llama_options.apply_defaults(ModelOptions(located.name), device_is_given=False)
-    target = steps.describe(located, replace(process_setup.engine_options(options), role="verifier"))
+    try:
+        target = steps.describe(located, replace(process_setup.engine_options(options), role="verifier"))
+    except EmbeddingModelError:
+        return None
     steps.admit(target)
     return target
 

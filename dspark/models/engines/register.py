@@ -13,7 +13,7 @@ from functools import cache
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from dspark.models.config import ModelConfigError
+from dspark.models.config import EmbeddingModelError, ModelConfigError
 from dspark.models.engines.engine import AUTO, LLAMA, ModelEngine, Options, OutOfScopeError
 
 if TYPE_CHECKING:
@@ -37,6 +37,8 @@ def choose(source: TargetSource, options: Options) -> ModelEngine:
     """Return the first engine that accepts these files and options. Raises ModelConfigError with all reasons."""
     if refusal := _explain_other_purpose(source):
         raise ModelConfigError(refusal)
+    if is_embedding_model(source):
+        raise _refuse_embedding_model(source, options)
     if options.role == "draft model" and source.path.is_dir():  # such as the sibling that dspark has chosen
         options = _without_llama(options, source.name)
     names = candidates(options)
@@ -158,7 +160,7 @@ def _advise_on_refusal(reason: str, source: TargetSource, options: Options) -> s
 
 
 def _explain_other_purpose(source: TargetSource) -> str | None:
-    """Return the refusal of a GGUF that generates no text, or None for any other source."""
+    """Return the refusal of a GGUF that is no language model and no embedding model, or None for any other source."""
     from dspark.models.files import gguf_purpose
     from dspark.models.files.gguf_target import GgufSource
 
@@ -167,6 +169,37 @@ def _explain_other_purpose(source: TargetSource) -> str | None:
             purpose = gguf_purpose.describe_other_purpose(source.file.container.optional)
             return purpose and f"{source.path} is {purpose}"
     return None
+
+
+def is_embedding_model(source: TargetSource) -> bool:
+    """Return whether a source is the GGUF of an embedding model, which `choose` refuses."""
+    from dspark.models.files import gguf_purpose
+    from dspark.models.files.gguf_target import GgufSource
+
+    with suppress(ModelConfigError):  # the engines explain an unreadable file
+        return isinstance(source, GgufSource) and bool(gguf_purpose.read_pooling(source.file.container.optional))
+    return False
+
+
+def _refuse_embedding_model(source: TargetSource, options: Options) -> ModelConfigError:
+    """Return an EmbeddingModelError if it is a server's target that could be served, and else a plain refusal."""
+    if options.role == "draft model":
+        return ModelConfigError(f"{source.path} is an embedding model, which cannot draft: name a language model")
+    if obstacle := describe_embedding_obstacle():
+        return ModelConfigError(f"{source.path} is {obstacle}")
+    error_type = EmbeddingModelError if options.role == "verifier" else ModelConfigError
+    return error_type(
+        f"{source.path} is an embedding model, which generates no text: name a language model, or start this one "
+        "with `dspark serve`, and ask its /v1/embeddings"
+    )
+
+
+def describe_embedding_obstacle() -> str | None:
+    """Return what to say of an embedding model if none can be served here, with the remedy."""
+    from dspark.models.engines.llama_cpp import llama_install
+
+    reason = llama_install.obstacle()
+    return reason and f"an embedding model, which needs the engine {LLAMA}, but {reason}"
 
 
 def _explain_need_for_llama(architecture: str) -> str:

@@ -1,22 +1,44 @@
-"""Recognises the GGUFs that generate no text, by their metadata."""
+"""Recognises the GGUFs that generate no text, by their metadata. Of those, dspark serves the embedding models."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
 
+ReadValue = Callable[[str, Any], Any]
+"""A function that takes a key of the metadata and its default."""
 
-def describe_other_purpose(read_value: Callable[[str, Any], Any]) -> str | None:
-    """Return what a GGUF is and what to do instead, or None if it may be a language model.
+_POOLING_NAMES = {1: "mean", 2: "CLS", 3: "last"}
+"""The values of `llama_pooling_type` that give one vector for a text."""
+_RANK_POOLING = 4
 
-    `read_value` takes a key of the metadata and its default.
+
+def read_pooling(read_value: ReadValue) -> str | None:
+    """Return how an embedding model pools its tokens' states, or None for any other GGUF.
+
+    An embedding model may have the architecture of a language model, so only this key tells the two apart.
     """
+    return _POOLING_NAMES.get(_read_pooling_type(read_value))
+
+
+def describe_other_purpose(read_value: ReadValue) -> str | None:
+    """Return what a GGUF is and what to do instead, or None if it may be a language model or an embedding model."""
+    if read_pooling(read_value):
+        return None
     architecture = str(read_value("general.architecture", ""))
     if architecture == "clip":
         return "an image encoder (mmproj), not a language model: name the model's own GGUF"
-    # An embedding model may have the architecture of a language model. Its pooling then tells it apart.
-    pooling_type = read_value(f"{architecture}.pooling_type", 0)
-    is_pooled = isinstance(pooling_type, int) and pooling_type > 0
-    if is_pooled or "bert" in architecture or architecture == "t5encoder":
-        return "an embedding model or a reranker, and dspark only generates text: name a language model"
+    pooling_type = _read_pooling_type(read_value)
+    if pooling_type == _RANK_POOLING:
+        return "a reranker, and dspark has no reranking: name a language model or an embedding model"
+    if pooling_type > 0 or "bert" in architecture or "embed" in architecture or architecture == "t5encoder":
+        return (
+            f"a reranker, or an embedding model without mean, CLS or last pooling in {architecture}.pooling_type: "
+            "take a GGUF that was converted from an embedding model of sentence-transformers"
+        )
     return None
+
+
+def _read_pooling_type(read_value: ReadValue) -> int:
+    pooling_type = read_value(f"{read_value('general.architecture', '')}.pooling_type", 0)
+    return pooling_type if isinstance(pooling_type, int) else 0

@@ -187,11 +187,23 @@ class OutageError(EngineBusyError):
     """The target waits for another machine. The text says which, and is meant for the client."""
 
 
-class AsyncEngine(Protocol):
-    """What the endpoint needs from an engine."""
+class EngineStatus(Protocol):
+    """What the endpoint needs from any engine, whether it generates text or embeddings."""
 
     model_name: str
     max_context: int
+
+    def is_alive(self) -> bool:
+        """Return False once the engine's thread has died."""
+        ...
+
+    def describe(self) -> dict[str, object]:
+        """Return facts for /version and /ready: the dtype, and the states of speculation and of the workers."""
+        ...
+
+
+class AsyncEngine(EngineStatus, Protocol):
+    """What the endpoint needs from an engine that generates text."""
 
     def generate(self, request: GenerateRequest) -> AsyncIterator[Delta]:
         """Yield deltas until one has a finish_reason. Raises EngineBusyError before the first delta.
@@ -202,12 +214,4 @@ class AsyncEngine(Protocol):
 
     async def compile_grammar(self, spec: GrammarSpec) -> CompiledGrammar:
         """Compile a value for `SamplingParams.grammar`, which all choices of a call share. Raises GrammarError."""
-        ...
-
-    def is_alive(self) -> bool:
-        """Return False once the engine's thread has died."""
-        ...
-
-    def describe(self) -> dict[str, object]:
-        """Return facts for /version and /ready: the dtype, and the states of speculation and of the workers."""
         ...

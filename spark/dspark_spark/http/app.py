@@ -30,7 +30,7 @@ from dspark_spark.http.journal import JournalIntake
 from dspark_spark.http.limits import RequestLimits
 from dspark_spark.http.middleware import ApiKeyGuard, RequestEnvelope, paths_without_key
 from dspark_spark.http.openapi import ApiDocs
-from dspark_spark.http.service import ServiceRoutes
+from dspark_spark.http.service import ServiceRoutes, StatusRoutes
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.requests.errors import (
@@ -102,12 +102,19 @@ def _routes(completions: CompletionRoutes, service: ServiceRoutes) -> list[Route
         Route("/v1/responses", completions.respond, methods=["POST"]),
         Route("/v1/messages", completions.message, methods=["POST"]),
         Route("/v1/messages/count_tokens", completions.count_tokens, methods=["POST"]),
-        Route("/v1/models", service.models, methods=["GET"]),
-        Route("/v1/models/{model_id:path}", service.model, methods=["GET"]),
         Route("/tokenize", service.tokenize, methods=["POST"]),
         Route("/detokenize", service.detokenize, methods=["POST"]),
         Route("/tokenizer_info", service.tokenizer_info, methods=["GET"]),
         Route("/props", service.props, methods=["GET"]),
+        *status_routes(service),
+    ]
+
+
+def status_routes(service: StatusRoutes) -> list[Route]:
+    """Return the routes that a server has for any kind of model."""
+    return [
+        Route("/v1/models", service.models, methods=["GET"]),
+        Route("/v1/models/{model_id:path}", service.model, methods=["GET"]),
         Route("/health", service.health, methods=["GET"]),
         Route("/ready", service.ready, methods=["GET"]),
         Route("/metrics", service.render_metrics, methods=["GET"]),

@@ -253,3 +253,27 @@ class Answer(msgspec.Struct, Generic[ChoiceKind], kw_only=True):
     dspark_chat: ChatFacts | UnsetType = UNSET
     prompt_token_ids: tuple[int, ...] | UnsetType = UNSET
     prompt_logprobs: PromptLogprobs | UnsetType = UNSET
+
+
+class Embedding(msgspec.Struct, kw_only=True):
+    """The vector of one input. In base64, it consists of little-endian 32-bit floats."""
+
+    object: str = "embedding"
+    index: int
+    embedding: list[float] | str
+
+
+class EmbeddingUsage(msgspec.Struct):
+    """The tokens of all inputs, including their special tokens."""
+
+    prompt_tokens: int
+    total_tokens: int
+
+
+class EmbeddingList(msgspec.Struct, kw_only=True):
+    """The answer of /v1/embeddings."""
+
+    object: str = "list"
+    data: list[Embedding]
+    model: str
+    usage: EmbeddingUsage

@@ -23,6 +23,7 @@ from dspark_spark.engine.api import (
     TokenLogprob,
 )
 from dspark_spark.http.meter import RequestMeter
+from dspark_spark.http.shutdown import explain_shutdown
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.requests.errors import ApiError, bad_request, engine_error, unavailable
@@ -154,8 +155,7 @@ class Generation:
 
     def interrupt(self) -> None:
         """Make `next` raise the error of a server that shuts down, after the deltas that have already arrived."""
-        message = "the server shut down before the answer was complete; send the request again"
-        self._arrivals.put_nowait((self.choices[0], unavailable(message, "server_shutdown", self._retry_after_s)))
+        self._arrivals.put_nowait((self.choices[0], explain_shutdown(self._retry_after_s)))
 
     async def aclose(self) -> None:
         """Cancel what still runs and wait until the engine has been told."""

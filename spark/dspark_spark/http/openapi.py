@@ -72,6 +72,7 @@ _SHAPES = {
     "/infill": _Shapes(
         Infill, InfillRequest, {"input_prefix": "1 2", "input_suffix": " 5", "n_predict": 8}, refusals.INFILL
     ),
+    "/v1/embeddings": _Shapes(chunks.EmbeddingList, schema.EmbeddingRequest, {"input": _QUESTION}),
     "/tokenizer_info": _Shapes(service.TokenizerInfo),
     "/props": _Shapes(service.Properties),
     "/v1/models": _Shapes(service.ModelList),

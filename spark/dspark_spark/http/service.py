@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
 
 import msgspec
@@ -16,8 +17,8 @@ from starlette.responses import Response
 
 from dspark_spark.chat.conversation import chat_conversation
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
-from dspark_spark.engine.api import AsyncEngine
-from dspark_spark.http.admission import checked_model, model_names, require_engine
+from dspark_spark.engine.api import AsyncEngine, EngineStatus
+from dspark_spark.http.admission import EMBEDDINGS_PATH, checked_model, explain_wrong_route, model_names, require_engine
 from dspark_spark.http.body import ignored_headers, read_model
 from dspark_spark.http.image_intake import ImageIntake
 from dspark_spark.http.settings import ChatAdvice, EndpointSettings
@@ -27,7 +28,7 @@ from dspark_spark.requests.defaults import NAMES
 from dspark_spark.requests.errors import ApiError, bad_request, json_response, unavailable
 from dspark_spark.requests.prompts import Ids, check_ids, text_prompt
 from dspark_spark.requests.schema import DetokenizeRequest, TokenizeRequest
-from dspark_spark.requests.tokenizer import ChatTokenizer, spelled
+from dspark_spark.requests.tokenizer import ChatTokenizer, TextTokenizer, spelled
 
 
 class ModelMeta(msgspec.Struct):
@@ -42,6 +43,9 @@ class Architecture(msgspec.Struct):
 
     input_modalities: list[str]
     output_modalities: list[str]
+
+
+EMBEDDING_ARCHITECTURE = Architecture(["text"], ["embeddings"])
 
 
 class ModelCard(msgspec.Struct, kw_only=True):
@@ -111,16 +115,14 @@ class Properties(msgspec.Struct, kw_only=True):
 
 
 @dataclass(frozen=True, slots=True)
-class ServiceRoutes:
-    """All routes that do not generate."""
+class StatusRoutes(ABC):
+    """The routes that a server has for any kind of model."""
 
-    engine: AsyncEngine
-    tokenizer: ChatTokenizer
+    engine: EngineStatus
+    tokenizer: TextTokenizer
     metrics: Metrics
     settings: EndpointSettings
-    adapter: TemplateAdapter
-    images: ImageIntake
-    started: int = field(default_factory=lambda: int(time.time()))
+    started: int = field(default_factory=lambda: int(time.time()), kw_only=True)
 
     async def models(self, request: Request) -> Response:
         """The model and its aliases."""
@@ -130,6 +132,71 @@ class ServiceRoutes:
     async def model(self, request: Request) -> Response:
         """One of the model's names."""
         return json_response(self._model(checked_model(self.engine, self.settings, request.path_params["model_id"])))
+
+    async def health(self, request: Request) -> Response:
+        """200 while the engine makes progress."""
+        require_engine(self.engine, self.settings)
+        return json_response({"status": "ok"})
+
+    async def ready(self, request: Request) -> Response:
+        """200 when a request would be served now; both answers describe the engine."""
+        facts = self.engine.describe()
+        try:
+            require_engine(self.engine, self.settings)
+            if outage := facts.get("outage"):
+                raise unavailable(str(outage), "group_down", self.settings.retry_after_s)
+        except ApiError as error:
+            body = {"error": msgspec.to_builtins(error.body.error), "engine": facts}
+            return json_response(body, error.status, error.headers)
+        return json_response({"status": "ready", "engine": facts})
+
+    async def render_metrics(self, request: Request) -> Response:
+        """Counters and histograms in Prometheus's text format."""
+        text = self.metrics.render()
+        if self.settings.vllm_metrics:
+            text += vllm_names.render(self.metrics, self.engine.model_name)
+        return Response(text, headers={"content-type": CONTENT_TYPE})
+
+    async def version(self, request: Request) -> Response:
+        """Version, fingerprint, any format of tool calls, and facts of the engine."""
+        return json_response(
+            {
+                "version": self.settings.version,
+                "system_fingerprint": self.settings.current_fingerprint(),
+                **self._describe_formats(),
+                "engine": self.engine.describe(),
+            }
+        )
+
+    def _model(self, name: str) -> ModelCard:
+        engine = self.engine
+        return ModelCard(
+            id=name,
+            created=self.started,
+            root=engine.model_name,
+            max_model_len=engine.max_context,
+            context_length=engine.max_context,
+            meta=ModelMeta(engine.max_context, self.tokenizer.vocab_size),
+            architecture=self._describe_architecture(),
+        )
+
+    @abstractmethod
+    def _describe_architecture(self) -> Architecture:
+        """Return what the model reads and writes."""
+
+    def _describe_formats(self) -> dict[str, object]:
+        """Return the further fields of /version."""
+        return {}
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceRoutes(StatusRoutes):
+    """All routes of a language model that do not generate."""
+
+    engine: AsyncEngine
+    tokenizer: ChatTokenizer
+    adapter: TemplateAdapter
+    images: ImageIntake
 
     async def tokenize(self, request: Request) -> Response:
         """The token ids of a text or a conversation."""
@@ -174,58 +241,15 @@ class ServiceRoutes:
         )
         return json_response(properties)
 
-    @staticmethod
-    async def embeddings(request: Request) -> Response:
-        """Refused by name. Not with 501, which clients would try again."""
-        message = "/v1/embeddings is not supported: this server only generates text; use a server of embedding models"
-        raise ApiError(404, message, code="unsupported_route")
+    async def embeddings(self, request: Request) -> Response:
+        """Refuse the route of embedding models."""
+        raise explain_wrong_route(EMBEDDINGS_PATH, self.engine.model_name)
 
-    async def health(self, request: Request) -> Response:
-        """200 while the engine makes progress."""
-        require_engine(self.engine, self.settings)
-        return json_response({"status": "ok"})
+    def _describe_architecture(self) -> Architecture:
+        return Architecture(["text", "image"] if self.images.takes_images else ["text"], ["text"])
 
-    async def ready(self, request: Request) -> Response:
-        """200 when a request would be served now; both answers describe the engine."""
-        facts = self.engine.describe()
-        try:
-            require_engine(self.engine, self.settings)
-            if outage := facts.get("outage"):
-                raise unavailable(str(outage), "group_down", self.settings.retry_after_s)
-        except ApiError as error:
-            body = {"error": msgspec.to_builtins(error.body.error), "engine": facts}
-            return json_response(body, error.status, error.headers)
-        return json_response({"status": "ready", "engine": facts})
-
-    async def render_metrics(self, request: Request) -> Response:
-        """Counters and histograms in Prometheus's text format."""
-        text = self.metrics.render()
-        if self.settings.vllm_metrics:
-            text += vllm_names.render(self.metrics, self.engine.model_name)
-        return Response(text, headers={"content-type": CONTENT_TYPE})
-
-    async def version(self, request: Request) -> Response:
-        """Version, fingerprint, the format of tool calls, and facts of the engine."""
-        return json_response(
-            {
-                "version": self.settings.version,
-                "system_fingerprint": self.settings.current_fingerprint(),
-                "tool_calls": {"format": self.adapter.call_format.name, "from_template": self.adapter.lists_tools},
-                "engine": self.engine.describe(),
-            }
-        )
-
-    def _model(self, name: str) -> ModelCard:
-        engine = self.engine
-        return ModelCard(
-            id=name,
-            created=self.started,
-            root=engine.model_name,
-            max_model_len=engine.max_context,
-            context_length=engine.max_context,
-            meta=ModelMeta(engine.max_context, self.tokenizer.vocab_size),
-            architecture=Architecture(["text", "image"] if self.images.takes_images else ["text"], ["text"]),
-        )
+    def _describe_formats(self) -> dict[str, object]:
+        return {"tool_calls": {"format": self.adapter.call_format.name, "from_template": self.adapter.lists_tools}}
 
     def _text(self, tokens: list[int]) -> str:
         ids = check_ids(self.tokenizer, tokens, "tokens")

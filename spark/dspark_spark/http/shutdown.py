@@ -10,6 +10,8 @@ from weakref import WeakSet
 
 from starlette.types import Scope
 
+from dspark_spark.requests.errors import ApiError, unavailable
+
 SCOPE_KEY = "dspark.open_generations"
 
 
@@ -43,3 +45,9 @@ def interrupt_at_shutdown(scope: Scope, generation: Interruptible) -> None:
     """Have the request's server interrupt this generation when its drain ends. The Python API has no such server."""
     if SCOPE_KEY in scope:
         scope[SCOPE_KEY].add(generation)
+
+
+def explain_shutdown(retry_after_s: int) -> ApiError:
+    """Return the error of a request that has been interrupted."""
+    message = "the server shut down before the answer was complete; send the request again"
+    return unavailable(message, "server_shutdown", retry_after_s)

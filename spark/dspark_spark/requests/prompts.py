@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from dspark.images.interface import PreparedImage, PromptImage, Tile
 from dspark_spark.requests.errors import ContextOverflowError, bad_request
 from dspark_spark.requests.schema import CompletionRequest
-from dspark_spark.requests.tokenizer import ChatTokenizer
+from dspark_spark.requests.tokenizer import ChatTokenizer, TextTokenizer
 
 Ids = tuple[int, ...]
 
@@ -58,7 +58,7 @@ def splice_images(ids: Sequence[int], image_by_id: Mapping[int, PreparedImage]) 
     return Prompt(tuple(spliced), tuple(images))
 
 
-def max_prompt_bytes(tokenizer: ChatTokenizer, max_context: int) -> int:
+def max_prompt_bytes(tokenizer: TextTokenizer, max_context: int) -> int:
     """The longest text that could fit the context."""
     return max_context * tokenizer.max_token_bytes
 
@@ -89,7 +89,7 @@ def completion_prompts(
     """Ids of each prompt of a /v1/completions body. Raises ApiError 400 with the path of the offending
     element."""
     prompt: object = fields.prompt
-    if isinstance(prompt, str) or (isinstance(prompt, list) and _all_ints(prompt)):
+    if isinstance(prompt, str) or (isinstance(prompt, list) and all_ints(prompt)):
         return [_one_prompt(tokenizer, fields, prompt, max_context, "prompt")]
     if not isinstance(prompt, list):
         raise bad_request("prompt: give a string, a list of strings, a list of token ids or lists of them", "prompt")
@@ -98,7 +98,7 @@ def completion_prompts(
     return [_one_prompt(tokenizer, fields, item, max_context, f"prompt[{index}]") for index, item in enumerate(prompt)]
 
 
-def check_ids(tokenizer: ChatTokenizer, ids: Sequence[int], path: str) -> Ids:
+def check_ids(tokenizer: TextTokenizer, ids: Sequence[int], path: str) -> Ids:
     """The ids, if all are in the vocabulary."""
     for index, token_id in enumerate(ids):
         if not 0 <= token_id < tokenizer.vocab_size:
@@ -113,12 +113,12 @@ def _one_prompt(tokenizer: ChatTokenizer, fields: CompletionRequest, item: objec
     if isinstance(item, str):
         text = text_end(item, max_prompt_bytes(tokenizer, max_context)) if fields.truncate_prompt_tokens else item
         return not_empty(text_prompt(tokenizer, text, max_context, fields.add_special_tokens is not False, path), path)
-    if isinstance(item, list) and item and _all_ints(item):
+    if isinstance(item, list) and item and all_ints(item):
         return check_ids(tokenizer, item, path)
     raise bad_request(f"{path}: give a text or a non-empty list of token ids", path)
 
 
-def _all_ints(items: Sequence[object]) -> bool:
+def all_ints(items: Sequence[object]) -> bool:
     return all(type(item) is int for item in items)
 
 

@@ -589,3 +589,17 @@ class DetokenizeRequest(StrictModel):
 
     model: ModelName | None = optional(MODEL)
     tokens: Annotated[list[TokenId], Field(max_length=MAX_IDS, description=f"a list of at most {MAX_IDS} token ids")]
+
+
+class EmbeddingRequest(StrictModel):
+    """Body of POST /v1/embeddings. `user` is accepted without effect."""
+
+    model: ModelName | None = optional(MODEL)
+    # `http/embeddings/inputs.py` checks it, and names the element that is wrong.
+    input: Annotated[
+        SkipValidation[str | list[int] | list[str | list[int]]],
+        Field(description="a string, a list of strings, or token ids"),
+    ]
+    encoding_format: Literal["float", "base64"] | None = optional('"float" or "base64"')
+    dimensions: Annotated[_Positive, _WHOLE] | None = optional("a positive integer, at most the model's own size")
+    user: Text = None

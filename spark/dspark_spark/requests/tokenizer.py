@@ -12,9 +12,8 @@ APPENDED = "appended"
 """The key of a message for what follows its content: texts, and ids of control tokens that the template leaves out."""
 
 
-class ChatTokenizer(Protocol):
-    """Text to ids and back. `encode` and `encode_chat` run in worker threads, must be thread-safe and should let
-    go of the interpreter's lock."""
+class TextTokenizer(Protocol):
+    """Text to ids. `encode` runs in worker threads, must be thread-safe and should let go of the interpreter's lock."""
 
     @property
     def vocab_size(self) -> int:
@@ -25,6 +24,14 @@ class ChatTokenizer(Protocol):
     def max_token_bytes(self) -> int:
         """The most bytes of text that one token can stand for; longer texts are refused unread."""
         ...
+
+    def encode(self, text: str, add_special: bool) -> list[int]:
+        """Return the text's token ids. `add_special` adds BOS and the like, as the tokenizer is configured."""
+        ...
+
+
+class ChatTokenizer(TextTokenizer, Protocol):
+    """Text and chats to ids, and back. `encode_chat` runs in worker threads too."""
 
     @property
     def eos_ids(self) -> tuple[int, ...]:
@@ -48,10 +55,6 @@ class ChatTokenizer(Protocol):
 
     def __hash__(self) -> int:
         """Return a hash, by which searches of the vocabulary are cached. That of `object` will do."""
-        ...
-
-    def encode(self, text: str, add_special: bool) -> list[int]:
-        """Return the text's token ids. `add_special` adds BOS and the like, as the tokenizer is configured."""
         ...
 
     def encode_after(self, mark: str, text: str) -> list[int]:

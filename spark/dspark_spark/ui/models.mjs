@@ -13,6 +13,7 @@ let cards = []; // from /v1/models
 let noteAskedFor = null; // a model's name
 
 const hasSeveralModels = () => cards.every((card) => card.status);
+const generatesText = (card) => !card.architecture?.output_modalities?.includes("embeddings");
 const cardOf = (name) => cards.find((card) => card.id === name);
 const statusOf = (name) => cardOf(name)?.status?.value ?? "loaded";
 
@@ -53,7 +54,7 @@ function showMenu() {
 }
 
 async function refreshCards(signal) {
-  cards = (await getJson("v1/models", signal)).data;
+  cards = (await getJson("v1/models", signal)).data.filter(generatesText);
   if (!modelName || !hasSeveralModels()) modelName = cards[0]?.id;
   showMenu();
   modelEvents.dispatchEvent(new Event("refresh"));

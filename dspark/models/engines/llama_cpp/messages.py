@@ -23,6 +23,7 @@ _HARMLESS = (
     "model has unused tensor",  # an MTP head that does not draft here
     "to match the shared source cache",  # an assistant's KV cache is its target's
     ": sharing with layer",
+    "special_eos_id is not in special_eog_ids",  # it adds the token itself, and an embedding model generates none
     "dummy tokens",  # a worker's copy of a drafter has no tokenizer
     "tensor overrides to CPU are used with mmap",  # experts on the host; it recommends an option that dspark lacks
 )

@@ -1,0 +1,158 @@
+"""Plans, loads and serves an embedding model. It has no drafter, no ranks and no page.
+
+A start comes here after `EmbeddingModelError`, so a language model's start imports none of this.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+
+from dspark.app import interrupts
+from dspark.app.console import say
+from dspark.app.instances import loaded_model, registry
+from dspark.app.options.settings import ModelOptions
+from dspark.app.serving import endpoints, process_setup
+from dspark.app.serving.placement import RankPlacement
+from dspark.errors import DeviceFailedError, HungError, UserError
+from dspark.models.engines.engine import AUTO as AUTO_ENGINE
+from dspark.models.engines.engine import LLAMA
+from dspark.models.engines.llama_cpp import library
+from dspark.models.engines.llama_cpp.embedding_model import MAX_PASS_INPUTS, EmbeddingModel
+from dspark.process import garbage, host_memory, logs
+from dspark.startup.model_summary import DEFAULT_EMBEDDING_CONTEXT_TOKENS
+from dspark.startup.request import given_or
+from dspark.targets.source import GgufSource, locate
+from dspark_spark.engine.embedding_engine import Embedder, EmbeddingEngine
+from dspark_spark.http.embeddings.routes import build_app
+from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.requests.defaults import SamplingDefaults
+
+PROCESS_BYTES = 192 << 20
+"""An estimate of the RAM for the interpreter, the libraries and the tokenizer."""
+LAST_PASS_S = 2.0
+"""The time that the end of the process waits for a pass whose requests have already ended."""
+
+
+class EmbeddingServer:
+    """An embedding model that is starting. The constructor downloads it, and makes all checks that need no weights.
+
+    `other_machines` is an option by which the user has asked for the help of other machines. Every method raises
+    UserError.
+    """
+
+    def __init__(self, options: ModelOptions, place: RankPlacement, other_machines: str | None = None) -> None:
+        self._options = options
+        self._located = locate(options.target, options.digest_whole_files)
+        obstacle = "ranks or pipeline stages" if place.size > 1 else "--rpc" if options.rpc else other_machines
+        if obstacle:
+            raise UserError(
+                f"{options.target} is an embedding model, which runs in one process: serve it without {obstacle}"
+            )
+        with self._located.files.named():
+            ram_bytes = self.plan().ram_bytes
+        if ram_bytes > host_memory.free_bytes(steady=True):
+            raise UserError(
+                f"{options.target} needs about {ram_bytes / 1e9:,.1f} GB, which exceeds this machine's memory: "
+                "take a smaller file, or a smaller --max-context"
+            )
+        self._located.download()
+        self._tokenizer = self.plan().read_tokenizer()
+
+    def plan(self) -> EmbeddingModel:
+        """Size the model, and place it by the VRAM that is free now."""
+        source = self._located.source
+        if not isinstance(source, GgufSource):
+            raise UserError(f"{self._options.target} has been replaced during the start: start the server again")
+        max_context = given_or(self._options.max_context, DEFAULT_EMBEDDING_CONTEXT_TOKENS)
+        return EmbeddingModel(source, process_setup.engine_options(self._options), max_context)
+
+    def serve(self, endpoint: endpoints.Endpoint, model: EmbeddingModel | None = None) -> None:
+        """Load the model, by an earlier plan if one is given, and serve it until a signal.
+
+        Raises HungError or DeviceFailedError after the engine has failed.
+        """
+        model = model or self.plan()
+        registry.mark_embedding_server()
+        loaded_model.record_for_this_server()
+        self._announce(model)
+        embedder = _load(model)
+        facts = _describe(model, embedder)
+        name = endpoint.http.served_model_name[0] if endpoint.http.served_model_name else model.source.name
+        model.source.close()
+        metrics = Metrics(num_speculative_tokens=0)
+        engine = EmbeddingEngine(embedder, name, facts, metrics)
+        engine.on_hang = endpoints.prepare_exit
+        settings = endpoints.endpoint_settings(endpoint.http, SamplingDefaults(), facts)
+        settings = replace(settings, checks_model_names=endpoint.checks_model_names)
+        app = build_app(engine, self._tokenizer, metrics, settings)
+        engine.start()
+        try:
+            with garbage.freeze_existing_objects():
+                if endpoint.transport:
+                    endpoint.transport(app, engine.is_alive, endpoint.begin_drain)
+                else:
+                    endpoints.listen(app, replace(endpoint, serves_embeddings=True), name, engine.is_alive)
+        finally:
+            with interrupts.ignored():
+                _stop(engine)
+
+    def _announce(self, model: EmbeddingModel) -> None:
+        options = self._options
+        if options.engine not in (AUTO_ENGINE, LLAMA) or options.quantization != "none":
+            say(f"warning: --engine and --quantization are ignored, since {LLAMA} runs an embedding model as it is")
+        threads = process_setup.resolve_runtime(options).threads
+        place = " and ".join(gpu.name for gpu in model.gpus) or f"{threads} CPU thread{'' if threads == 1 else 's'}"
+        say(f"loading the embedding model {self._located.name!r} ({LLAMA} engine, {model.pooling} pooling, {place})")
+        limit = f"an input may have {model.max_context:,} tokens"
+        if model.max_context < model.trained_context:
+            limit += f", and --max-context allows up to {model.trained_context:,}"
+        say(limit)
+
+
+def _load(model: EmbeddingModel) -> Embedder:
+    """Load the weights and run a first pass, so that a file that llama.cpp cannot compute fails during the start."""
+    context = model.load()
+    try:
+        (vector,) = context.embed([[0]])
+    except (MemoryError, DeviceFailedError) as error:
+        raise UserError(f"{model.source.path} gives no embeddings ({error}): take another GGUF") from None
+    if not np.isfinite(vector).all():
+        raise UserError(f"{model.source.path} gives vectors that are not finite: fetch it again")
+    return Embedder(
+        embed=context.embed,
+        dimensions=len(vector),
+        max_context=model.max_context,
+        pass_tokens=model.pass_tokens,
+        max_pass_inputs=MAX_PASS_INPUTS,
+        weight_bytes=model.weight_bytes,
+    )
+
+
+def _describe(model: EmbeddingModel, embedder: Embedder) -> dict[str, object]:
+    """Return the engine's facts for /ready and /version."""
+    return {
+        "task": "embed",
+        "engine": LLAMA,
+        "kernels": f"{library.version()}; {library.cpu_features()}",
+        "device": ", ".join(gpu.name for gpu in model.gpus) or "cpu",
+        "target_identity": model.source.identity(),
+        "pooling": model.pooling,
+        "dimensions": embedder.dimensions,
+        "max_context": model.max_context,
+    }
+
+
+def _stop(engine: EmbeddingEngine) -> None:
+    """End the engine, and raise its failure if it has had one."""
+    has_stopped = engine.stop(LAST_PASS_S)
+    failure = engine.failure
+    if not has_stopped:  # the interpreter's clean-up would free the weights under the running pass
+        if isinstance(failure, HungError):
+            logs.exit_at_once(f"{failure}: start the server again", HungError.EXIT_STATUS)
+        logs.exit_at_once("stopped in the middle of a long input", 0)
+    if isinstance(failure, HungError | DeviceFailedError):
+        raise failure
+    if failure is not None:
+        raise SystemExit(f"dspark: the engine failed, start it again: {failure!r}")

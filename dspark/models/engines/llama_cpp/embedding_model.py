@@ -1,0 +1,126 @@
+"""Sizes an embedding model from its GGUF's header, and loads it into llama.cpp."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from dspark.models.config import ModelConfigError
+from dspark.models.engines.device import Device
+from dspark.models.engines.engine import AUTO_LAYERS, Options
+from dspark.models.engines.llama_cpp import library
+from dspark.models.engines.llama_cpp.engine import LlamaCppEngine, select_gpus
+from dspark.models.engines.llama_cpp.library.embedding_context import EmbeddingContext
+from dspark.models.engines.llama_cpp.setup import Setup
+from dspark.models.engines.llama_cpp.word_piece import WordPieceTokenizer
+from dspark.models.files import gguf_purpose
+from dspark.models.files.gguf_container import gguf_paths
+from dspark.models.files.gguf_target import GgufSource
+from dspark.models.text.tokenizer import ChatTokenizer
+
+MAX_PASS_INPUTS = 32
+CPU_PASS_TOKENS = 256
+"""The default size of a pass on a CPU. Attention spans the whole pass under a mask, so larger ones are slower."""
+VRAM_MARGIN_BYTES = 512 << 20
+"""The VRAM that must remain for the GPU's runtime, and for the growth of the models that are there already."""
+_FP32_BYTES = 4
+_FP16_BYTES = 2
+
+
+class EmbeddingModel:
+    """An embedding model whose weights are not loaded. The constructor raises ModelConfigError.
+
+    `max_context` limits the tokens of one input. The file's own limit applies if that is lower.
+    """
+
+    def __init__(self, source: GgufSource, options: Options, max_context: int) -> None:
+        self.source = source
+        self._options = options
+        self._setup = Setup.of(options)
+        self._file = source.file.container
+        self._file.check_llama_cpp_formats()
+        self.pooling = gguf_purpose.read_pooling(self._file.optional)
+        self.trained_context = self._read_size("context_length")
+        self.max_context = min(max_context, self.trained_context)
+        self.weight_bytes = sum(path.stat().st_size for path in gguf_paths(source.path))
+        architecture = self._file.required("general.architecture")
+        is_encoder = "bert" in architecture or "embed" in architecture
+        self._is_causal = not is_encoder and bool(self._file.optional(f"{architecture}.attention.causal", True))
+        self._has_kv_cache = not is_encoder
+        self.gpus = self._choose_gpus()
+
+    @property
+    def pass_tokens(self) -> int:
+        """The tokens up to which a pass is filled with several inputs. A longer input has a pass of its own."""
+        given = self._options.max_num_batched_tokens or self._options.ubatch_size
+        return given or (self._setup.micro_batch_tokens if self.gpus else CPU_PASS_TOKENS)
+
+    @property
+    def ram_bytes(self) -> int:
+        """An estimate of the RAM that the weights and the longest pass take."""
+        has_vram = any(not gpu.shares_memory for gpu in self.gpus) and self._setup.gpu_layers < 0
+        return self._count_mask_bytes() if has_vram else self._count_device_bytes()
+
+    def read_tokenizer(self) -> WordPieceTokenizer | ChatTokenizer:
+        """Load the model's tokenizer. Raises ModelConfigError."""
+        if self._file.required("tokenizer.ggml.model") == "bert":
+            return WordPieceTokenizer(self._file)
+        return LlamaCppEngine.tokenizer(self.source)
+
+    def load(self) -> EmbeddingContext:
+        """Load the weights. Raises ModelConfigError."""
+        path = gguf_paths(self.source.path)[0]
+        setup = self._setup if self.gpus else replace(self._setup, gpu_layers=0)
+        model = library.Model(path, setup, self.gpus)
+        try:
+            return EmbeddingContext(
+                model, MAX_PASS_INPUTS, max_tokens=self._max_pass_tokens, micro_batch_tokens=self._micro_batch_tokens
+            )
+        except ModelConfigError as error:
+            raise ModelConfigError(f"llama.cpp cannot run {path} ({error}): try a smaller --max-context") from None
+
+    @property
+    def _max_pass_tokens(self) -> int:
+        given = self._options.max_num_batched_tokens or self._options.ubatch_size or 0
+        return max(self.max_context, given, self._setup.micro_batch_tokens)
+
+    @property
+    def _micro_batch_tokens(self) -> int:
+        """The most tokens that are computed at once. llama.cpp pools within one micro-batch, and attends ahead too."""
+        can_split_input = self._is_causal and self.pooling == "last"
+        return self._setup.micro_batch_tokens if can_split_input else self._max_pass_tokens
+
+    def _choose_gpus(self) -> list[Device]:
+        """Return the GPUs to use. Unless the user has asked for them, a model that does not fit runs on the CPU."""
+        gpus = select_gpus(self._options)
+        is_requested = self._options.n_gpu_layers not in (None, AUTO_LAYERS) or self._options.device != "cpu"
+        fits = self._count_device_bytes() <= sum(max(gpu.free - VRAM_MARGIN_BYTES, 0) for gpu in gpus)
+        return gpus if is_requested or fits else []
+
+    def _count_device_bytes(self) -> int:
+        """Estimate the weights, the KV cache and the buffers of the longest pass."""
+        hidden_size = self._read_size("embedding_length")
+        heads = self._read_size("attention.head_count", 1)
+        feed_forward_size = self._read_size("feed_forward_length", 4 * hidden_size)
+        # Layers reuse each other's buffers. The second term holds the outputs.
+        activations = self._micro_batch_tokens * (6 * hidden_size + 3 * feed_forward_size)
+        activations += self._max_pass_tokens * hidden_size
+        if self._setup.flash_attention == "off":
+            activations += self._micro_batch_tokens * self._max_pass_tokens * heads
+        kv_values = 0
+        if self._has_kv_cache:
+            head_size = self._read_size("attention.key_length", hidden_size // heads)
+            kv_width = 2 * self._read_size("attention.head_count_kv", heads) * head_size
+            kv_values = self._max_pass_tokens * self._read_size("block_count") * kv_width
+        return self.weight_bytes + activations * _FP32_BYTES + kv_values * _FP16_BYTES + self._count_mask_bytes()
+
+    def _count_mask_bytes(self) -> int:
+        return self._micro_batch_tokens * self._max_pass_tokens * (_FP32_BYTES + _FP16_BYTES)
+
+    def _read_size(self, name: str, default: int | None = None) -> int:
+        """Return one of the architecture's sizes, or the largest if each layer has its own."""
+        key = f"{self._file.required('general.architecture')}.{name}"
+        value = self._file.required(key) if default is None else self._file.optional(key, default)
+        size = max(value, default=0) if isinstance(value, list) else value
+        if not isinstance(size, int) or size <= 0:
+            raise ModelConfigError(f"{self.source.path}: {key} is no positive integer: fetch the file again")
+        return size

@@ -1,0 +1,213 @@
+"""Schedules the inputs of embedding requests into forward passes, which one thread computes.
+
+Invariants:
+
+- Requests take turns input by input, so a small one waits for one input of each other request, and not for all.
+- No pass begins an input whose request has been cancelled. A pass that has begun runs to its end.
+- Only the event loop changes the queue. The thread sees nothing but the inputs of its current pass.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import queue
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from typing import TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dspark.errors import HungError
+from dspark.process import progress
+from dspark_spark.engine.api import EngineBusyError
+from dspark_spark.monitoring.metrics import Metrics
+
+logger = logging.getLogger(__name__)
+
+MAX_QUEUED_INPUTS = 16_384
+"""The most inputs that all requests may have together. It bounds the memory of their vectors."""
+SMALL_REQUEST_INPUTS = 16
+"""The size up to which a request is admitted even then, so that indexing cannot lock a search out."""
+_FIRST_PASS_S_PER_TOKEN_AND_GB = 0.05
+
+TokenIds: TypeAlias = NDArray[np.int32]
+Vectors: TypeAlias = NDArray[np.float32]
+
+
+class EmbeddingError(RuntimeError):
+    """The engine has failed on a request. The text is meant for the client."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Embedder:
+    """A loaded embedding model."""
+
+    embed: Callable[[Sequence[Sequence[int]]], Vectors]
+    """A function that runs one pass, and returns a vector for each of its inputs."""
+    dimensions: int
+    max_context: int
+    pass_tokens: int
+    """The tokens up to which a pass is filled. A longer input has a pass of its own."""
+    max_pass_inputs: int
+    weight_bytes: int
+
+
+@dataclass(slots=True, eq=False)
+class _Job:
+    """The inputs of one request, and their vectors so far."""
+
+    inputs: Sequence[TokenIds]
+    result: asyncio.Future[Vectors]
+    vectors: list[Vectors] = field(default_factory=list)
+    scheduled_count: int = 0
+
+
+class EmbeddingEngine:
+    """The engine of an embedding server. `facts` describe it in /ready and /version."""
+
+    def __init__(self, embedder: Embedder, model_name: str, facts: Mapping[str, object], metrics: Metrics) -> None:
+        self.model_name = model_name
+        self.max_context = embedder.max_context
+        self.dimensions = embedder.dimensions
+        self.failure: Exception | None = None
+        """Why the engine can compute no further pass."""
+        self.on_hang: Callable[[HungError], None] = lambda error: None
+        self._embedder = embedder
+        self._facts = facts
+        self._metrics = metrics
+        self._jobs: set[_Job] = set()
+        self._turns: deque[_Job] = deque()
+        """The jobs that have unscheduled inputs, in the order of their next turns."""
+        self._scheduler: asyncio.Task[None] | None = None
+        self._passes: queue.SimpleQueue[tuple[list[TokenIds], Future[Vectors]] | None] = queue.SimpleQueue()
+        self._watchdog = progress.Watchdog("the engine", self._report_hang)
+        self._thread = threading.Thread(target=self._compute_passes, name="dspark-engine", daemon=True)
+        self._seconds_per_token = _FIRST_PASS_S_PER_TOKEN_AND_GB * embedder.weight_bytes / 1e9
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def stop(self, timeout_s: float) -> bool:
+        """End the thread, and return whether its last pass has ended in time."""
+        self._passes.put(None)
+        self._thread.join(timeout_s)
+        return not self._thread.is_alive()
+
+    def is_alive(self) -> bool:
+        return self.failure is None
+
+    def describe(self) -> dict[str, object]:
+        return {**self._facts, "load": self._metrics.describe_load()}
+
+    async def embed(self, inputs: Sequence[TokenIds]) -> Vectors:
+        """Return a pooled vector for each input. Raises EngineBusyError or EmbeddingError.
+
+        Cancelling the call drops the inputs that no pass has begun.
+        """
+        queued_count = sum(len(job.inputs) for job in self._jobs)
+        if len(inputs) > SMALL_REQUEST_INPUTS and queued_count + len(inputs) > MAX_QUEUED_INPUTS:
+            raise EngineBusyError
+        job = _Job(inputs, asyncio.get_running_loop().create_future())
+        self._jobs.add(job)
+        self._turns.append(job)
+        self._report_load()
+        if self._scheduler is None or self._scheduler.done():
+            self._scheduler = asyncio.create_task(self._schedule_passes())
+        try:
+            return await job.result
+        finally:
+            self._jobs.remove(job)
+            self._report_load()
+
+    async def _schedule_passes(self) -> None:
+        while turns := self._take_turns():
+            self._report_load()
+            try:
+                vectors = await self._run_pass([ids for _, ids in turns])
+            except Exception as error:  # whatever it is, the requests need an answer
+                self._fail_pass([job for job, _ in turns], error)
+                continue
+            self._metrics.record_prompt(sum(len(ids) for _, ids in turns))
+            for (job, _), vector in zip(turns, vectors, strict=True):
+                job.vectors.append(vector)
+                if len(job.vectors) == len(job.inputs) and not job.result.done():
+                    job.result.set_result(np.stack(job.vectors))
+
+    def _take_turns(self) -> list[tuple[_Job, TokenIds]]:
+        """Choose the inputs of the next pass."""
+        turns: list[tuple[_Job, TokenIds]] = []
+        token_count = 0
+        while self._turns and len(turns) < self._embedder.max_pass_inputs:
+            job = self._turns[0]
+            if job.result.done():  # it has been cancelled, or has failed
+                self._turns.popleft()
+                continue
+            ids = job.inputs[job.scheduled_count]
+            token_count += len(ids)
+            if turns and token_count > self._embedder.pass_tokens:
+                break
+            turns.append((job, ids))
+            job.scheduled_count += 1
+            self._turns.popleft()
+            if job.scheduled_count < len(job.inputs):
+                self._turns.append(job)
+        return turns
+
+    async def _run_pass(self, inputs: list[TokenIds]) -> Vectors:
+        computed: Future[Vectors] = Future()
+        self._passes.put((inputs, computed))
+        awaited = asyncio.wrap_future(computed)
+        while self.failure is None:  # a thread that hangs gives no result
+            await asyncio.wait([awaited], timeout=progress.TICK_S)
+            if awaited.done():
+                return awaited.result()
+        raise self.failure
+
+    def _fail_pass(self, jobs: Sequence[_Job], error: Exception) -> None:
+        """End the requests of a pass that has run out of memory. After any other error, end the engine too."""
+        if isinstance(error, MemoryError):
+            logger.error("a pass has failed: %s", error)
+            message = "the engine is out of memory; send shorter inputs, or try again later"
+        else:
+            self.failure = error
+            jobs = list(self._jobs)
+            message = "the engine has failed; see the server's log"
+        for job in jobs:
+            if not job.result.done():
+                job.result.set_exception(EmbeddingError(message))
+
+    def _report_load(self) -> None:
+        waiting_count = sum(1 for job in self._jobs if job.scheduled_count == 0)
+        self._metrics.set_load(running=len(self._jobs) - waiting_count, waiting=waiting_count)
+
+    def _report_hang(self, error: HungError) -> None:
+        self.failure = error
+        self.on_hang(error)
+
+    def _compute_passes(self) -> None:
+        with self._watchdog.watching(progress.read_deadline_s()):
+            while True:
+                with self._watchdog.expecting(float("inf")):  # an idle engine is not hung
+                    work = self._passes.get()
+                if work is None:
+                    return
+                inputs, computed = work
+                try:
+                    computed.set_result(self._compute(inputs))
+                except Exception as error:  # the scheduler decides what follows from it
+                    computed.set_exception(error)
+
+    def _compute(self, inputs: list[TokenIds]) -> Vectors:
+        token_count = sum(map(len, inputs))
+        started_s = time.monotonic()
+        with self._watchdog.expecting(token_count * self._seconds_per_token):
+            vectors = self._embedder.embed([ids.tolist() for ids in inputs])
+            duration_s = min(time.monotonic() - started_s, self._watchdog.max_counted_s)
+        self._seconds_per_token = duration_s / token_count
+        return vectors

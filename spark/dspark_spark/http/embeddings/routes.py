@@ -1,0 +1,134 @@
+"""The HTTP application of an embedding model. It has the same guards and status routes as any other server."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import dataclass
+
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from dspark_spark.engine.api import EngineBusyError
+from dspark_spark.engine.embedding_engine import EmbeddingEngine, EmbeddingError, TokenIds, Vectors
+from dspark_spark.http import admission
+from dspark_spark.http.app import guarded_app, status_routes
+from dspark_spark.http.body import ignored_headers, read_model
+from dspark_spark.http.disconnect import until_disconnect
+from dspark_spark.http.embeddings.answer import build_answer
+from dspark_spark.http.embeddings.inputs import tokenize_inputs, tokenize_text
+from dspark_spark.http.middleware import access_record
+from dspark_spark.http.openapi import ApiDocs
+from dspark_spark.http.service import EMBEDDING_ARCHITECTURE, Architecture, StatusRoutes, Tokenized
+from dspark_spark.http.settings import EndpointSettings
+from dspark_spark.http.shutdown import explain_shutdown, interrupt_at_shutdown
+from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR, FINISH_STOP
+from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.requests.errors import bad_request, engine_error, json_response, unavailable
+from dspark_spark.requests.schema import EmbeddingRequest, TokenizeRequest
+from dspark_spark.requests.tokenizer import TextTokenizer
+
+_REFUSALS = {"truncate_prompt_tokens": ()}
+"""vLLM's field for cutting an input, which must not seem to have been honoured."""
+
+
+def build_app(
+    engine: EmbeddingEngine, tokenizer: TextTokenizer, metrics: Metrics, settings: EndpointSettings
+) -> Starlette:
+    """Build the application. Raises UserError for settings that cannot be used."""
+    service = EmbeddingRoutes(engine, tokenizer, metrics, settings)
+    documented = [
+        Route(admission.EMBEDDINGS_PATH, service.embeddings, methods=["POST"]),
+        Route("/tokenize", service.tokenize, methods=["POST"]),
+        *status_routes(service),
+    ]
+    docs = ApiDocs(documented, settings)
+    refused = [Route(path, service.refuse, methods=["GET", "POST"]) for path in admission.LANGUAGE_MODEL_PATHS]
+    routes = [*documented, *refused, Route("/openapi.json", docs.as_json), Route("/docs", docs.as_page)]
+    return guarded_app(routes, settings)
+
+
+class _Interruption:
+    """Cancels a request's work when the server's drain ends."""
+
+    def __init__(self, work: asyncio.Task[Response]) -> None:
+        self.has_happened = False
+        self._work = work
+
+    def interrupt(self) -> None:
+        self.has_happened = True
+        self._work.cancel()
+
+
+@dataclass(frozen=True, slots=True)
+class EmbeddingRoutes(StatusRoutes):
+    """The routes of an embedding model."""
+
+    engine: EmbeddingEngine
+
+    async def embeddings(self, request: Request) -> Response:
+        """Compute a vector for each input."""
+        fields = await read_model(request, EmbeddingRequest, self.settings.max_body_bytes, _REFUSALS)
+        model = admission.checked_model(self.engine, self.settings, fields.model)
+        admission.require_engine(self.engine, self.settings)
+        if (fields.dimensions or 0) > self.engine.dimensions:
+            message = f"dimensions: give at most {self.engine.dimensions}, which is the size of this model's vectors"
+            raise bad_request(message, "dimensions")
+        return await until_disconnect(request.receive, self._answer_until_shutdown(request, fields, model))
+
+    async def tokenize(self, request: Request) -> Response:
+        """Return the token ids of a text, by which a client can keep its inputs within the limit."""
+        fields = await read_model(request, TokenizeRequest, self.settings.max_body_bytes)
+        admission.checked_model(self.engine, self.settings, fields.model)
+        if fields.prompt is None or fields.messages is not None:
+            raise bad_request("prompt: give a text, since an embedding model takes no messages", "prompt")
+        max_context = self.engine.max_context
+        add_special = fields.add_special_tokens is not False
+        ids = await asyncio.to_thread(tokenize_text, self.tokenizer, fields.prompt, max_context, "prompt", add_special)
+        return json_response(Tokenized(len(ids), max_context, tuple(ids)), headers=ignored_headers(fields))
+
+    async def refuse(self, request: Request) -> Response:
+        """Refuse a route that only a language model has."""
+        raise admission.explain_wrong_route(request.scope["path"], self.engine.model_name)
+
+    def _describe_architecture(self) -> Architecture:
+        return EMBEDDING_ARCHITECTURE
+
+    async def _answer_until_shutdown(self, request: Request, fields: EmbeddingRequest, model: str) -> Response:
+        work = asyncio.create_task(self._answer(request, fields, model))
+        interruption = _Interruption(work)
+        interrupt_at_shutdown(request.scope, interruption)
+        try:
+            return await work
+        except asyncio.CancelledError:
+            if interruption.has_happened:
+                raise explain_shutdown(self.settings.retry_after_s) from None
+            raise
+
+    async def _answer(self, request: Request, fields: EmbeddingRequest, model: str) -> Response:
+        inputs = await tokenize_inputs(self.tokenizer, fields.input, self.settings.max_prompts, self.engine.max_context)
+        token_count = sum(map(len, inputs))
+        access_record(request.scope).update(inputs=len(inputs), prompt_tokens=token_count)
+        vectors = await self._embed(inputs)
+        answer = await asyncio.to_thread(build_answer, vectors, fields, model, token_count)
+        return json_response(answer, headers=ignored_headers(fields))
+
+    async def _embed(self, inputs: list[TokenIds]) -> Vectors:
+        """Have the engine compute the vectors, and count how the request has ended. Raises ApiError 500 or 503."""
+        started_s = time.monotonic()
+        try:
+            vectors = await self.engine.embed(inputs)
+        except EngineBusyError:
+            raise unavailable(
+                "the server is busy; try again later", "server_busy", self.settings.retry_after_s
+            ) from None
+        except EmbeddingError as error:
+            self.metrics.record_finish(FINISH_ERROR, time.monotonic() - started_s)
+            raise engine_error(str(error)) from None
+        except asyncio.CancelledError:
+            self.metrics.record_finish(FINISH_ABORT, time.monotonic() - started_s)
+            raise
+        self.metrics.record_finish(FINISH_STOP, time.monotonic() - started_s)
+        return vectors
