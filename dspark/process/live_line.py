@@ -100,3 +100,14 @@ def show(text: Callable[[], str]) -> Iterator[None]:
         stack.callback(line.draw, "")
         stack.enter_context(repeated(lambda: line.draw(text())))
         yield
+
+
+@contextmanager
+def show_on_stderr(text: Callable[[], str]) -> Iterator[None]:
+    """Keep `text()` on standard error, which must be a terminal, during a block that prints nothing itself."""
+    line = Line(streams.unescaped(sys.stderr))
+    try:
+        with repeated(lambda: line.draw(text())):
+            yield
+    finally:
+        line.draw("")

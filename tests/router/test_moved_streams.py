@@ -43,6 +43,11 @@ SEEDED = {"temperature": 0.9, "seed": 7}
 PLAIN = {"messages": MESSAGES, "max_tokens": 30, "temperature": 0, "ignore_eos": True}
 REQUESTS = {
     "greedy": (CHAT, PLAIN | {"stream_options": {"include_usage": True}}),
+    "progress": (
+        CHAT,
+        PLAIN
+        | {"messages": [{"role": "user", "content": "abc " * 150}], "n": 2, "max_tokens": 3, "return_progress": True},
+    ),
     "penalties": (CHAT, PLAIN | SEEDED | {"frequency_penalty": 1, "repetition_penalty": 1.3, "logprobs": True}),
     "schema": (
         CHAT,
@@ -231,6 +236,20 @@ def test_a_heartbeat_keeps_its_sequence_number(rig):
     moved = rig.stream("/v1/responses", {"input": "abc " * 100, "max_output_tokens": 9}, Turn(app, 3), Turn(app))
     assert moved.text.count("event: response.in_progress") > 1
     assert assemble(moved)
+    assert rig.request_count == 2
+
+
+def test_progress_passes_the_relay_and_is_no_token(rig):
+    app = rig.build_app(admission_grace_s=1e-6)
+    prompt = {"messages": [{"role": "user", "content": "abc " * 400}], "return_progress": True}
+    moved = rig.stream(CHAT, PLAIN | prompt | {"cache_salt": "one move"}, Turn(app, 2), Turn(app))
+    reports = [event["prompt_progress"] for event in read_events(moved) if "prompt_progress" in event]
+    assert reports[0]["processed"] == 0
+    assert reports[-1]["processed"] == reports[-1]["total"]
+    assert moved.text.count('"role"') == 1
+
+    lost = rig.stream(CHAT, PLAIN | prompt | {"cache_salt": "two losses"}, Turn(app, 2), Turn(app, 2))
+    assert read_events(lost)[-1]["error"]["code"] == "replica_lost"
     assert rig.request_count == 2
 
 

@@ -258,7 +258,7 @@ class Rig:
         values: dict[str, object] = {"temperature": 0.0, "max_tokens": 24, "ignore_eos": True, **params}
         reader = Reader()
         lane = lane or ("ratio" if values["temperature"] else "auto")
-        request_fields = ("choice", "priority", "cache_salt", "prediction", "images", "resumed_ids")
+        request_fields = ("choice", "priority", "cache_salt", "prediction", "images", "resumed_ids", "reports_progress")
         own = {key: values.pop(key) for key in request_fields if key in values}
         request = GenerateRequest(
             name or f"r{self.count}", tuple(prompt), SamplingParams(**values), speculate, lane, **own

@@ -11,6 +11,7 @@ from collections.abc import Generator, Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 
+from dspark.app.chat import prefill_line
 from dspark.app.chat.answer import Answer, Piece
 from dspark.app.chat.client import ChatError, Client
 from dspark.app.chat.history import History, Question, Turn
@@ -84,8 +85,11 @@ class Exchange:
             body["continue_final_message"] = True
         if self.max_tokens:
             body["max_tokens"] = self.max_tokens - self.answer.tokens
-        with closing(self.client.stream(body)) as events:
+        if prefill_line.can_draw(is_within_answer=bool(self.answer.text)):
+            body["return_progress"] = True  # a server before 0.8 ignores it
+        with closing(self.client.stream(body)) as events, closing(prefill_line.PrefillLine()) as line:
             for event in events:
+                line.follow(event)
                 self.answer.seconds = time.perf_counter() - began_s
                 yield from self.answer.add_event(event)
 

@@ -12,6 +12,7 @@ from dspark.process import http_client
 from dspark.process.streams import escape_line
 from dspark.reports.tables import as_columns
 from dspark_spark.monitoring import pool_view
+from dspark_spark.monitoring.prefill_progress import PrefillProgress
 
 
 def fetch(url: str, timeout_s: float = 2.0) -> dict[str, Any]:
@@ -37,7 +38,7 @@ def is_healthy(facts: Mapping[str, Any]) -> bool:
 
 
 def render(facts: Mapping[str, Any]) -> str:
-    """One row for each worker, why those that do not draft do not, and a line for each alarm."""
+    """One row for each worker, why those that do not draft do not, and a line for each alarm and long prefill."""
     workers = pool_view.views(facts)
     lines = [worker.why for worker in workers if worker.why]
     if facts.get("worker_error") not in (None, *(worker["last_error"] for worker in facts.get("workers", ()))):
@@ -59,7 +60,12 @@ def render(facts: Mapping[str, Any]) -> str:
         lines.insert(0, f"no workers: {alone}")
     if stages := pool_view.stage_views(facts):
         lines.append(_tabulate_stages(stages))
-    return "\n".join(lines)
+    return "\n".join([*lines, *describe_prefills(facts)])
+
+
+def describe_prefills(facts: Mapping[str, Any]) -> list[str]:
+    """Return a line for each long prefill that is under way. /ready rounds their counts."""
+    return [f"prefill: about {PrefillProgress.from_json(fields).describe()}" for fields in facts.get("prefills", ())]
 
 
 def _describe_embedding_model(facts: Mapping[str, Any]) -> str:

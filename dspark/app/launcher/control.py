@@ -194,6 +194,8 @@ def status_text(status: dict[str, Any]) -> str:
             notes.append("\n".join([f"last failure of {name}: {what}", *shown]))
         if replica["engine"].get("workers"):
             notes.append(f"as {name} sees its pool:\n{pool_table.render(replica['engine'])}")
+        else:
+            notes += [f"{name}: {line}" for line in pool_table.describe_prefills(replica["engine"])]
     roles = [as_columns([("ROLE", "HOST", "PID", "STATE", "RESTARTS", "ADDRESS"), *rows], str.ljust)] if rows else []
     return "\n\n".join(filter(None, [head, *roles, _load_table(status["replicas"]), *notes]))
 

@@ -29,6 +29,7 @@ from dspark.sampling.schemas.notations import GEMMA_WORD as GEMMA_WORD
 from dspark.sampling.schemas.source import Notation as Notation
 from dspark.sampling.schemas.source import Schema as Schema
 from dspark.sampling.schemas.source import schema_text as schema_text
+from dspark_spark.monitoring.prefill_progress import PrefillProgress
 
 StopScope = Callable[[str, bool], Iterable[tuple[str, bool]]]
 """A function that tells where stop strings count. It takes further text of one choice, and whether that is the last. It
@@ -125,6 +126,8 @@ class GenerateRequest:
     """The images of the prompt, in ascending order."""
     resumed_ids: tuple[int, ...] = ()
     """The tokens that another replica has generated for this request. The deltas begin after them."""
+    reports_progress: bool = False
+    """Whether deltas with `progress` precede the first token."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,6 +180,8 @@ class Delta:
     """One entry for each prompt token but the first. They come with the first delta."""
     cached_tokens: int = 0
     """The number of prompt tokens that the prefix cache had. It is the same in every delta."""
+    progress: PrefillProgress | None = None
+    """The progress of the prefill, if requested. A delta that has it has nothing else, and is no part of the answer."""
 
 
 class EngineBusyError(RuntimeError):

@@ -98,6 +98,8 @@ class EngineBridge:
             state["alarms"] = self._engine.metrics.alarms.raised
         if (outage := self._engine.outage) is not None:
             state["outage"] = outage
+        if prefills := self._engine.slow_prefills:
+            state["prefills"] = [asdict(progress.coarsen()) for progress in prefills]  # /ready needs no API key
         return {**self._facts, **state, "load": self._engine.metrics.describe_load()}
 
 

@@ -61,6 +61,7 @@ from dspark_spark.engine.pacing.early_stop import cut_proposals, drop_useless_dr
 from dspark_spark.engine.pacing.group_choice import GroupChoice
 from dspark_spark.engine.pacing.pass_times import PROFILED_TEXT, make_forward_timer
 from dspark_spark.engine.prefill import PrefillPlanner
+from dspark_spark.engine.prefill_tracker import PrefillTracker
 from dspark_spark.engine.prompt_lookup.earlier_answers import EarlierAnswers
 from dspark_spark.engine.scheduler import Scheduler
 from dspark_spark.engine.scoring import score
@@ -148,6 +149,7 @@ class Engine:
         """A limit on the RAM tier from the next target on, whose machines may have less memory than was planned."""
         self._earlier_counts = PrefixCounts()
         self.scheduler = Scheduler(self._on_start, self._on_stop)
+        self.prefills = PrefillTracker(self.scheduler.running)
         self.embeddings = ImageEmbeddings(
             settings.embedding_budget_bytes,
             settings.prefill_chunk,
@@ -269,6 +271,7 @@ class Engine:
         output = self._output
         scheduler = self.scheduler
         for sequence in scheduler.sequences():
+            self.prefills.remove_request(sequence)
             self.rounds.leave(sequence, self._tally)
             if self.disk_tier is not None:
                 self.disk_tier.stop_loading(sequence)
@@ -328,6 +331,7 @@ class Engine:
                     sequence.cached_tokens = min(sequence.computed, sequence.prompt_length)  # it may be resumed
                     self._tally.prefix_queries += sequence.prompt_length
                     self._tally.prefix_hits += sequence.cached_tokens
+                self._output.outbox += self.prefills.begin_chunk(sequence, self.stopwatch.now_s())
             self.rounds.prepare([sequence for sequence, _ in batch.prefilling], running, self.contexts)
         return Stage.WAIT
 
@@ -469,6 +473,7 @@ class Engine:
         """End the drafting, loading and encoding of a request that is about to lose its slot."""
         if preempted:
             self._tally.preemptions += 1
+        self.prefills.remove_request(sequence)
         if self.disk_tier is not None:
             self.disk_tier.stop_loading(sequence)
         if sequence.images:
@@ -490,6 +495,7 @@ class Engine:
                 taps = step.result.taps[row : row + chunk]
                 self.contexts.extend(sequence, taps, send=sends_ahead and chunk < sequence.to_prefill)
             sequence.computed += chunk
+            self._output.outbox += self.prefills.commit_chunk(sequence, self.stopwatch.now_s())
             if sequence.checkpoints:
                 self.cache.save_checkpoints(sequence)
             row += chunk

@@ -35,6 +35,7 @@ from dspark_spark.engine.target_tasks import (
 )
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
 from dspark_spark.monitoring.metrics import Metrics, RoundRecord
+from dspark_spark.monitoring.prefill_progress import PrefillProgress
 from dspark_spark.monitoring.round_trace import RoundTrace
 from dspark_spark.monitoring.tally import LinkReporter
 
@@ -129,6 +130,11 @@ class EngineRunner:
     def is_busy(self) -> bool:
         """Whether any request is running or waiting."""
         return self.core.busy or len(self._inbox) > 0
+
+    @property
+    def slow_prefills(self) -> list[PrefillProgress]:
+        """The progress of each prefill that has been running for a noticeable time."""
+        return self.core.prefills.list_slow(time.perf_counter_ns() / 1e9)
 
     def replace_target(self, load: TargetLoader) -> Future[None]:
         """Replace the target between two steps. Requests wait meanwhile, and continue from their committed tokens.

@@ -258,7 +258,7 @@ class Sequence:
         from_draft = ((True,) * accepted + (False,) * len(kept))[: len(kept)]
         end = (pushed.finish_reason, pushed.stop_reason, None, False, NO_STATS)
         return _make_delta(
-            pushed.text, tuple(kept), from_draft, *end, logprobs[: len(kept)], scores, self.cached_tokens or 0
+            pushed.text, tuple(kept), from_draft, *end, logprobs[: len(kept)], scores, self.cached_tokens or 0, None
         )
 
     def _take_forced_tokens(self, run: list[int], max_grammar_drafts: int) -> list[int]:

@@ -12,6 +12,8 @@ from typing import Generic, TypeVar
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from dspark_spark.monitoring.prefill_progress import PrefillProgress
+
 
 class PromptDetails(msgspec.Struct, kw_only=True):
     """`cached_tokens` came from the prefix cache; they are part of `prompt_tokens`."""
@@ -250,6 +252,7 @@ class Answer(msgspec.Struct, Generic[ChoiceKind], kw_only=True):
     speculation: Speculation | UnsetType = UNSET
     metrics: RequestMetrics | UnsetType = UNSET
     timings: Timings | UnsetType = UNSET
+    prompt_progress: PrefillProgress | UnsetType = UNSET
     dspark_chat: ChatFacts | UnsetType = UNSET
     prompt_token_ids: tuple[int, ...] | UnsetType = UNSET
     prompt_logprobs: PromptLogprobs | UnsetType = UNSET

@@ -49,6 +49,7 @@ from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.shutdown import interrupt_at_shutdown
 from dspark_spark.http.stream import EventStream, Reply, failed_stream, frames
+from dspark_spark.http.tool_share import ToolShareWarning
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.requests.errors import ApiError, ContextOverflowError, bad_request, json_response
 from dspark_spark.requests.prompts import Ids, Prompt, completion_prompts
@@ -90,6 +91,7 @@ class CompletionRoutes:
     reasoning_parser: ReasoningParser | None
     fim_tokens: FimTokens | None
     images: ImageIntake
+    tool_share_warning: ToolShareWarning = field(default_factory=ToolShareWarning)
 
     async def chat(self, request: Request) -> Response:
         """Answer a conversation."""
@@ -310,7 +312,13 @@ class CompletionRoutes:
         context = self.engine.max_context
         if conversation.drops_oldest:
             conversation = conversation.truncate_history(self.tokenizer, self.adapter, context, params)
-        return conversation.render(self.tokenizer, self.adapter, context, fields.truncate_prompt_tokens is not None)
+
+        def render(rendered: Conversation) -> Prompt:
+            return rendered.render(self.tokenizer, self.adapter, context, fields.truncate_prompt_tokens is not None)
+
+        prompt = render(conversation)
+        self.tool_share_warning.check(conversation, len(prompt.ids), context, render)
+        return prompt
 
     def _reasoning_start(self, conversation: Conversation, prompt: Ids, constrained: bool) -> RequestReasoning | None:
         if self.reasoning_parser is None:
@@ -372,7 +380,7 @@ class CompletionRoutes:
         try:
             if journal and journal.is_resumed:
                 await journaled_stream.replay(generation, reply, entries)
-            first = None if generation.finished else await generation.next(settings.admission_grace_s)
+            first = await generation.await_first_token(settings.admission_grace_s)
         except BaseException:
             await generation.aclose()
             raise

@@ -150,8 +150,20 @@ class Generation:
             raise bad_request(item.error or "", None) if item.refused else engine_error(item.error)
         if item.finish_reason == FINISH_ABORT:
             raise unavailable("the server ended this request", "request_aborted", self._retry_after_s)
-        choice.add(item)
+        if item.progress is None:
+            choice.add(item)
         return choice, item
+
+    async def await_first_token(self, timeout_s: float) -> list[Arrival]:
+        """Return what arrives within `timeout_s`, up to the first delta that is no progress. Raises ApiError."""
+        deadline_s = time.monotonic() + timeout_s
+        arrivals = []
+        while not self.finished and (arrival := await self.next(max(0.0, deadline_s - time.monotonic()))):
+            arrivals.append(arrival)
+            _, delta = arrival
+            if delta.progress is None:
+                break
+        return arrivals
 
     def interrupt(self) -> None:
         """Make `next` raise the error of a server that shuts down, after the deltas that have already arrived."""

@@ -26,7 +26,7 @@ from dspark_spark.requests import relay_protocol
 from dspark_spark.requests.errors import ApiError
 
 HEARTBEAT = b"heartbeat"
-"""The entry of a heartbeat event, which takes a sequence number in the Responses API."""
+"""The entry of a heartbeat event, which takes a sequence number in the Responses API, or of a prefill's progress."""
 
 _SCOPE_KEY = "dspark.journal"
 _TARGET_FACTS = ("target_identity", "engine", "dtype", "quantization", "kv_cache_dtype", "suppress_tokens")

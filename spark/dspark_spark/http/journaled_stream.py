@@ -36,12 +36,13 @@ async def replay(generation: Generation, reply: Reply, entries: Sequence[DeltaEn
 
 
 async def frames(
-    generation: Generation, reply: Reply, first: Arrival | None, keepalive_s: float, journal: Journal
+    generation: Generation, reply: Reply, first: Sequence[Arrival], keepalive_s: float, journal: Journal
 ) -> AsyncIterator[bytes]:
     """Yield the frames of `stream.frames` with their entries, and a ping whenever nothing else is to be sent."""
     try:
         opening = b"" if journal.is_resumed else reply.opening() + format_entry(msgspec.json.encode(journal.origin))
-        yield opening + (format_entry(PING) if first is None else _add_entry(reply.events(*first), first))
+        first_frames = b"".join(_add_entry(reply.events(*arrival), arrival) for arrival in first)
+        yield opening + (first_frames or format_entry(PING))
         heartbeat_at_s = time.monotonic() + keepalive_s
         while not generation.finished:
             arrival = await generation.next(max(0.0, min(PING_INTERVAL_S, heartbeat_at_s - time.monotonic())))
@@ -62,4 +63,7 @@ async def frames(
 
 def _add_entry(frame: bytes, arrival: Arrival) -> bytes:
     choice, delta = arrival
+    if delta.progress is not None:
+        # The relay must not count it as a token. Like a heartbeat, it can only give a chat's first choice its role.
+        return frame + format_entry(HEARTBEAT)
     return frame + format_entry(encode_delta(choice.index, delta))

@@ -73,6 +73,8 @@ class ChoicesReply(ABC):
         return b""
 
     def events(self, state: ChoiceState, delta: Delta) -> bytes:
+        if delta.progress is not None:
+            return self._empty_chunk(state, delta)
         is_first = state.delta_count == 1
         choice, has_text = self._choice(state, delta, is_first)
         if not (has_text or is_first or delta.finish_reason or (self._shows_tokens and delta.token_ids)):
@@ -82,8 +84,7 @@ class ChoicesReply(ABC):
     def heartbeat(self, choices: Sequence[ChoiceState]) -> bytes:
         """A choice without text. Many clients take the first choice of every chunk, so there must be one."""
         state = next(one for one in choices if one.finish_reason is None)
-        nothing = Delta()
-        return self._chunk(self._choice(state, nothing, False)[0], state, nothing, False)
+        return self._empty_chunk(state, Delta())
 
     def closing(self, choices: Sequence[ChoiceState]) -> bytes:
         return (event(self._counted(self.chunk_object, choices)) if self._with_usage else b"") + DONE
@@ -104,9 +105,15 @@ class ChoicesReply(ABC):
     def _choice(self, state: ChoiceState, delta: Delta, is_first: bool) -> tuple[Choice, bool]:
         """Build the route-specific part of a choice, and return it with whether it has any text."""
 
+    def _empty_chunk(self, state: ChoiceState, delta: Delta) -> bytes:
+        choice, _ = self._choice(state, delta, False)
+        return self._chunk(choice, state, delta, False)
+
     def _chunk(self, choice: Choice, state: ChoiceState, delta: Delta, is_first: bool) -> bytes:
         answer = self._answer(self.chunk_object)
         self._add(answer, choice, state, delta, is_first)
+        if delta.progress is not None:
+            answer.prompt_progress = delta.progress
         if self._with_usage:
             answer.usage = usage_of([state]) if self._running_usage else None
         elif delta.finish_reason is not None:  # no chunk of totals follows

@@ -33,7 +33,7 @@ class Reply(Protocol):
     def opening(self) -> bytes: ...
 
     def events(self, state: ChoiceState, delta: Delta) -> bytes:
-        """Return the events for a delta that has already been added to `state`."""
+        """Return the events for a delta that has already been added to `state`, or that only has progress."""
         ...
 
     def heartbeat(self, choices: Sequence[ChoiceState]) -> bytes:
@@ -53,13 +53,13 @@ def event(body: object) -> bytes:
 
 
 async def frames(
-    generation: Generation, reply: Reply, first: Arrival | None, keepalive_s: float
+    generation: Generation, reply: Reply, first: Sequence[Arrival], keepalive_s: float
 ) -> AsyncIterator[bytes]:
     """Frames of the answer. `first` is what was received before the headers went out, if anything; a heartbeat
     follows whenever nothing was sent for `keepalive_s` seconds."""
     try:
         sent_at = time.monotonic()
-        if frame := reply.opening() + (b"" if first is None else reply.events(*first)):
+        if frame := reply.opening() + b"".join(reply.events(*arrival) for arrival in first):
             yield frame
         while not generation.finished:
             arrival = await generation.next(max(0.0, sent_at + keepalive_s - time.monotonic()))

@@ -124,6 +124,7 @@ def engine_requests(
             choice=choice,
             priority=fields.priority or 0,
             cache_salt=scope,
+            reports_progress=choice == 0 and fields.wants_progress(),  # a prompt's choices share its prefill
         )
         for index, prompt in enumerate(kept)
         for choice in range(best_of)

@@ -310,6 +310,10 @@ class GenerationFields(LlamaCppFields):
         """Return how many choices per prompt are returned (`n`) and how many are generated (`best_of`)."""
         return 1, 1
 
+    def wants_progress(self) -> bool:
+        """Return whether the answer is a stream that shows the progress of its prefill."""
+        return False
+
     def top_count(self) -> int | None:
         """How many of the likeliest tokens are shown beside each generated one; None without logprobs."""
         return None
@@ -328,11 +332,14 @@ class GenerationFields(LlamaCppFields):
 class ChoiceFields(GenerationFields):
     """What the two routes accept whose answers have `choices`."""
 
+    lenient_fields = GenerationFields.lenient_fields | {"return_progress"}
+
     n: ChoiceCount = None
     best_of: ChoiceCount = None
     echo: Switch = None
     prompt_logprobs: TopCount = None
     return_token_ids: Switch = None
+    return_progress: Switch = None
     dspark_token_origins: Switch = None
 
     def check_together(self) -> None:
@@ -348,6 +355,9 @@ class ChoiceFields(GenerationFields):
 
     def choice_counts(self) -> tuple[int, int]:
         return self.n or 1, self.best_of or self.n or 1
+
+    def wants_progress(self) -> bool:
+        return bool(self.stream and self.return_progress)
 
     def prompt_top_count(self) -> int | None:
         return self.prompt_logprobs

@@ -2,12 +2,14 @@
 
 import { call, chunksOf } from "./api.mjs";
 import { following } from "./dom.mjs";
+import { PrefillBar } from "./prefill.mjs";
 
 // After a drawing, the next waits for this many times its duration, so that a long answer cannot freeze the page.
 const DRAW_PAUSE_FACTOR = 10;
 const COMMON_FIELDS = {
   stream: true,
   stream_options: { include_usage: true },
+  return_progress: true,
   dspark_token_origins: true,
   dspark_chat: true,
 };
@@ -50,11 +52,15 @@ export async function stream(modelName, fields, answer, signal, onDraw) {
     nextDrawMs = performance.now() + DRAW_PAUSE_FACTOR * (performance.now() - began);
   };
   const response = await call("v1/chat/completions", { method: "POST", body, signal });
+  const prefillBar = new PrefillBar(answer.node);
   try {
     for await (const chunk of chunksOf(response)) {
       if (chunk.error) throw new Error(chunk.error.message);
       result.seconds = (performance.now() - started) / 1000;
+      if (chunk.prompt_progress) prefillBar.update(chunk.prompt_progress);
       for (const { delta, dspark, finish_reason } of chunk.choices) {
+        // The stream may have moved to a replica of a release that reports no progress.
+        if (delta.content || delta.reasoning) prefillBar.remove();
         add("thought", delta.reasoning, delta.content ? null : dspark);
         add("text", delta.content, dspark);
         result.isCut ||= finish_reason === "length";
@@ -64,6 +70,7 @@ export async function stream(modelName, fields, answer, signal, onDraw) {
       timer ??= setTimeout(draw, nextDrawMs - performance.now());
     }
   } finally {
+    prefillBar.remove();
     draw();
   }
   return result;

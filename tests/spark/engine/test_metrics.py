@@ -164,6 +164,7 @@ def test_version_names_every_worker() -> None:
     engine = SimpleNamespace(link=DraftPool([]), settings=SimpleNamespace(max_context=8), on_delivered=[])
     engine.on_hang = []
     engine.outage = None
+    engine.slow_prefills = []
     engine.link.shown = (WorkerStatus("tcp://a:1", "up", 3, None), WorkerStatus("tcp://b:2", "late", 1, "slow"))
     engine.metrics = Metrics(1)
     engine.metrics.alarms.set("pool_degraded", "why")

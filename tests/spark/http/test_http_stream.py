@@ -159,7 +159,7 @@ def test_silence_is_counted_from_the_last_byte_that_was_sent(monkeypatch: pytest
 
     async def run() -> list[tuple[float, bytes]]:
         generation = ManualGeneration([14.0, 10.0, 10.0, 5.0], clock)
-        sent = stream.frames(generation, reply, None, 15.0)  # type: ignore[arg-type]
+        sent = stream.frames(generation, reply, [], 15.0)  # type: ignore[arg-type]
         return [(clock.now, frame) async for frame in sent]
 
     assert asyncio.run(run()) == [(14, b"a"), (29, b"beat"), (39, b"b"), (39, stream.DONE)]

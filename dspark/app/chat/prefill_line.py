@@ -1,0 +1,53 @@
+"""Shows the progress of a long prefill in one line on standard error, which is erased before the answer begins."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from contextlib import ExitStack
+from typing import Any
+
+from dspark.process import live_line
+from dspark_spark.monitoring.prefill_progress import PrefillProgress
+
+
+def can_draw(is_within_answer: bool) -> bool:
+    """Return whether there is a terminal for the line.
+
+    A piped answer may reach the same terminal, as through `tee`, and the line would overwrite its last words.
+    """
+    return sys.stderr.isatty() and (sys.stdout.isatty() or not is_within_answer)
+
+
+class PrefillLine:
+    """The line of one request. A thread draws it once a second, so a shorter prefill shows nothing."""
+
+    def __init__(self) -> None:
+        self._text = ""
+        self._drawing = ExitStack()
+
+    def follow(self, event: Mapping[str, Any]) -> None:
+        """Take the next event of the stream, before any of its text is shown."""
+        if fields := event.get("prompt_progress"):
+            progress = PrefillProgress.from_json(fields)
+            if progress.is_complete:
+                self.close()
+            else:
+                self._show(f"prefill: {progress.describe()}")
+        elif self._text and any(_has_text(choice["delta"]) for choice in event["choices"]):
+            self.close()  # the stream has moved to a replica of a release that reports no progress
+
+    def close(self) -> None:
+        """Erase the line."""
+        self._drawing.close()
+        self._text = ""
+
+    def _show(self, text: str) -> None:
+        is_new = not self._text
+        self._text = text
+        if is_new:
+            self._drawing.enter_context(live_line.show_on_stderr(lambda: self._text))
+
+
+def _has_text(delta: Mapping[str, Any]) -> bool:
+    return bool(delta.get("content") or delta.get("reasoning"))
