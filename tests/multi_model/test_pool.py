@@ -10,6 +10,7 @@ from dspark.app.multi_model.discovery import OfferedModel
 from dspark.app.multi_model.model_server import StartError
 from dspark.app.multi_model.options import SeveralModels
 from dspark.app.multi_model.pool import MAX_STARTING_MODELS, RESTART_POLICY, ModelPool
+from dspark.startup.model_summary import ModelSummary
 from dspark_spark.requests.errors import ApiError
 
 
@@ -74,7 +75,8 @@ class Machine:
         return {name for name, model in self.pool.models.items() if model.server}
 
     def use(self, name, version=0):
-        return self.pool.use(OfferedModel(name, name, Path("/home/my models", name), version))
+        summary = ModelSummary(is_embedding_model=name.startswith("embed"))
+        return self.pool.use(OfferedModel(name, name, Path("/home/my models", name), version, summary=summary))
 
     async def ask(self, *names, version=0):
         for name in names:
@@ -340,3 +342,19 @@ async def test_under_continuous_load_every_model_is_served_and_no_answer_is_cut(
         impatient.cancel()
     assert not any(client.done() for client in clients)
     assert min(answers.values()) >= 10
+
+
+async def test_each_kind_of_model_has_its_own_limit():
+    machine = Machine(models_max=1)
+    await machine.ask("a", "embed1")
+    assert machine.loaded == {"a", "embed1"}
+    await machine.ask("embed2")
+    assert machine.loaded == {"a", "embed2"}
+    await machine.ask("a", "b")
+    assert machine.loaded == {"b", "embed2"}
+
+
+async def test_an_embedding_model_evicts_a_language_model_if_memory_is_short():
+    machine = Machine(memory=6)
+    await machine.ask("a", "embed1")
+    assert machine.loaded == {"embed1"}

@@ -48,6 +48,7 @@ from dspark.app.serving import (
     worker_setup,
 )
 from dspark.app.serving.verifier_setup import Verifier, VerifierOptions
+from dspark.models.config import EmbeddingModelError
 from dspark.process import progress
 from dspark.process.children.link import end_with_parent
 from dspark_proto.transports.endpoint import completed
@@ -108,7 +109,14 @@ def spark(
     rank_options = place.share_of(requested)
     process_setup.prepare(rank_options)
     has_workers = bool(worker or workers_file)
-    target = None if has_workers else model_setup.describe(rank_options, place)
+    try:
+        target = None if has_workers else model_setup.describe(rank_options, place)
+    except EmbeddingModelError:
+        from dspark.app.serving.embedding_server import EmbeddingServer
+
+        endpoint = endpoints.open_endpoint(http)
+        EmbeddingServer(rank_options, place, "--lenders" if joining.lenders else None).serve(endpoint)
+        return
     if target and _needs_worker(target, speculative):
         remedy = "give the drafter's address (repeat it for several), or a --workers-file FILE"
         raise typer.BadParameter(remedy, param_hint="--worker")

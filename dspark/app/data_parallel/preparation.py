@@ -18,12 +18,13 @@ from pydantic import TypeAdapter
 
 from dspark import system
 from dspark.app.console import say
-from dspark.app.data_parallel.shares import Share, divide_cores, divide_gpus
+from dspark.app.data_parallel.shares import Share, divide_cores, divide_gpus, divide_llama_gpus
 from dspark.app.instances import children, lifetime
 from dspark.app.options.settings import Logs, ModelOptions
 from dspark.app.serving import model_setup, process_setup
 from dspark.app.serving.placement import RankPlacement
 from dspark.errors import UserError
+from dspark.models.config import EmbeddingModelError
 from dspark.models.engines.engine import LLAMA, ModelEngine
 from dspark.process import child_processes, host_memory, packages, progress, streams, topology
 from dspark.process.children import link
@@ -53,8 +54,16 @@ class Deployment:
         return TypeAdapter(Deployment).validate_python(json.loads(text))
 
 
-def prepare(deployment: Deployment) -> list[Share]:
-    """Download what the replicas will load, and return their shares. Raises UserError."""
+@dataclass(frozen=True, slots=True)
+class Prepared:
+    """The replicas' shares of the machine, and the kind of their model."""
+
+    shares: list[Share]
+    serves_embeddings: bool = False
+
+
+def prepare(deployment: Deployment) -> Prepared:
+    """Download what the replicas will load, and divide the machine. Raises UserError."""
     with exit_on_signals():
         # The child keeps the terminal, for its progress bar.
         command = child_processes.module_command(__name__, str(os.getpid()))
@@ -69,18 +78,20 @@ def prepare(deployment: Deployment) -> list[Share]:
             children.stop(child)
     if "error" in result:
         raise UserError(result["error"])
-    return [Share(**fields) for fields in result["shares"]]
+    return Prepared([Share(**fields) for fields in result["shares"]], result.get("serves_embeddings", False))
 
 
-def _divide_and_download(deployment: Deployment) -> list[Share]:
+def _divide_and_download(deployment: Deployment) -> Prepared:
     place = deployment.place
     threads = choose_threads(deployment)  # before `process_setup.prepare` sets OMP_NUM_THREADS
     options = place.share_of(deployment.model)
     process_setup.prepare(options)
-    target = model_setup.describe(options, place)
+    try:
+        target = model_setup.describe(options, place)
+    except EmbeddingModelError:
+        return _prepare_embedding_model(deployment, options, threads)
     shares = divide_machine(target.engine, deployment.replica_count, threads)
-    for number, share in enumerate(shares):
-        say(f"replica {number} gets {share.describe()}")
+    _announce(shares)
     host_memory.assign_share(shares[0].ram_bytes)
     with redirect_stdout(io.StringIO()):  # each replica reports its drafter and its plan itself
         model_setup.resolve(
@@ -93,7 +104,21 @@ def _divide_and_download(deployment: Deployment) -> list[Share]:
             has_remote_workers=deployment.names_workers,
             draft_shortlist=deployment.draft_shortlist,
         )
-    return shares
+    return Prepared(shares)
+
+
+def _prepare_embedding_model(deployment: Deployment, options: ModelOptions, threads: int) -> Prepared:
+    from dspark.app.serving.embedding_server import EmbeddingServer
+
+    model = EmbeddingServer(options, deployment.place, "workers" if deployment.names_workers else None).plan()
+    shares = _divide_cores_and_ram(divide_llama_gpus(model.gpus, deployment.replica_count), threads, ranks=1)
+    _announce(shares)
+    return Prepared(shares, serves_embeddings=True)
+
+
+def _announce(shares: list[Share]) -> None:
+    for number, share in enumerate(shares):
+        say(f"replica {number} gets {share.describe()}")
 
 
 def choose_threads(deployment: Deployment) -> int:
@@ -107,12 +132,17 @@ def choose_threads(deployment: Deployment) -> int:
 def divide_machine(engine: ModelEngine, replica_count: int, threads: int) -> list[Share]:
     """Return the share of each replica that runs `engine` with `threads` for each rank. Raises UserError."""
     gpus = divide_gpus(engine, replica_count)
-    is_on_cpu = not gpus[0]
-    if is_on_cpu and engine.name != LLAMA:  # llama.cpp can map the file, and then replicas share its pages
+    if not gpus[0] and engine.name != LLAMA:  # llama.cpp can map the file, and then replicas share its pages
         _check_weights_fit(engine, replica_count)
+    return _divide_cores_and_ram(gpus, threads, engine.options.ranks)
 
+
+def _divide_cores_and_ram(gpus: list[list[str]], threads: int, ranks: int) -> list[Share]:
+    """Complete the share of each replica, whose GPUs are given."""
+    replica_count = len(gpus)
+    is_on_cpu = not gpus[0]
     cores = topology.fastest(topology.cores())
-    total_threads = threads * engine.options.ranks * replica_count
+    total_threads = threads * ranks * replica_count
     has_enough_cores = total_threads <= len(cores)
     if is_on_cpu and not has_enough_cores:
         say(
@@ -149,7 +179,7 @@ def main() -> None:
         result: dict[str, object]
         try:
             with packages.explain_missing_torch("this command, as it is given,"):
-                result = {"shares": [asdict(share) for share in _divide_and_download(deployment)]}
+                result = asdict(_divide_and_download(deployment))
         except UserError as error:
             result = {"error": str(error)}
         if link.is_connected():

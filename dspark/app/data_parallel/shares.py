@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dspark.errors import UserError
+from dspark.models.engines.device import Device
 from dspark.models.engines.engine import ModelEngine
 from dspark.process import nvidia, topology
 
@@ -66,22 +67,29 @@ def divide_gpus(engine: ModelEngine, replica_count: int) -> list[list[str]]:
 
     Replicas share no GPU, because the one that loads first would plan for all of its VRAM.
     """
-    option = f"--data-parallel-size {replica_count}"
-    if engine.gpus:
-        backend = engine.gpus[0].backend
-        if backend not in _DIVISIBLE_BACKENDS:
-            remedy = "leave it out and raise --slots, or give --device cpu"
-            raise UserError(f"{option} divides only the GPUs of CUDA and ROCm, not those of {backend}: {remedy}")
-        indices = [int(gpu.name.removeprefix(backend)) for gpu in engine.gpus if gpu.backend == backend]
-        gpus_per_replica = max(1, len(indices) // replica_count)  # llama.cpp spreads the layers over all that it sees
-    elif engine.footprint().on_gpu:
-        import torch
+    if engine.gpus or not engine.footprint().on_gpu:
+        return divide_llama_gpus(engine.gpus, replica_count)
+    import torch
 
-        indices = list(range(torch.cuda.device_count()))
-        gpus_per_replica = engine.options.ranks
-    else:
+    return _assign_gpus(range(torch.cuda.device_count()), engine.options.ranks, replica_count)
+
+
+def divide_llama_gpus(gpus: Sequence[Device], replica_count: int) -> list[list[str]]:
+    """Return the same as `divide_gpus`, for the GPUs that llama.cpp would use."""
+    if not gpus:
         return [[] for _ in range(replica_count)]
+    backend = gpus[0].backend
+    if backend not in _DIVISIBLE_BACKENDS:
+        option = f"--data-parallel-size {replica_count}"
+        remedy = "leave it out and raise --slots, or give --device cpu"
+        raise UserError(f"{option} divides only the GPUs of CUDA and ROCm, not those of {backend}: {remedy}")
+    indices = [int(gpu.name.removeprefix(backend)) for gpu in gpus if gpu.backend == backend]
+    gpus_per_replica = max(1, len(indices) // replica_count)  # llama.cpp spreads the layers over all that it sees
+    return _assign_gpus(indices, gpus_per_replica, replica_count)
 
+
+def _assign_gpus(indices: Sequence[int], gpus_per_replica: int, replica_count: int) -> list[list[str]]:
+    option = f"--data-parallel-size {replica_count}"
     needed = replica_count * gpus_per_replica
     if needed > len(indices):
         remedy = "lower it, and raise --slots for more requests on each GPU"

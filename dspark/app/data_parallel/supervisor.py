@@ -51,8 +51,12 @@ def serve(
     if answers_folder:  # as the parent of another replica's folder, it would be created readable by all
         with suppress(OSError):  # replica 0 explains the failure
             answers_folder.mkdir(0o700, parents=True)
+    prepared = prepare(deployment)
+    if prepared.serves_embeddings:
+        registry.mark_embedding_server()
+        endpoint = replace(endpoint, serves_embeddings=True)
     replicas = []
-    for number, share in enumerate(prepare(deployment)):
+    for number, share in enumerate(prepared.shares):
         replica_arguments = options.replica_arguments(arguments, number, share, deployment.model, answers_folder)
         replicas.append(Replica(number, share, replica_arguments, files, deployment.place.options.load_deadline_s))
     loaded_model.record_for_this_server()
@@ -102,7 +106,8 @@ class ReplicaServer:
         self._router.start()
         self._wait_for_start(self._router.update_seats)
         model_name = self._replicas[0].model_name
-        endpoints.announce(self._http, model_name, *endpoints.network_lines(self._http, [self._ip]))
+        network_lines = endpoints.network_lines(self._http, [self._ip])
+        endpoints.announce(self._http, model_name, *network_lines, serves_embeddings=self._endpoint.serves_embeddings)
         endpoints.report_ready(self._endpoint, self._http.port, model_name)
 
     def _wait_for_start(self, is_router_ready: Callable[[], bool]) -> None:

@@ -83,7 +83,7 @@ def _ask_engines(report: Report, path: Path, options: Options) -> None:
         path = Path(found[0]) if found else path
     try:
         source = open_target(str(path))
-        if register.is_embedding_model(source) and not register.describe_embedding_obstacle():
+        if register.is_servable_embedding_model(source):
             report.choices |= _describe_embedding_model(source, options)
             return
         engine = register.choose(source, options)

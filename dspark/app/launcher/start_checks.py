@@ -138,9 +138,14 @@ class Demands:
         from dspark.startup.plan import check_context
         from dspark.targets.source import open_target
 
-        if self.kind == SPARK:
-            description = register.choose(open_target(target), self.engine_options()).description
+        if self.kind != SPARK:
+            return
+        source = open_target(target)
+        if not register.is_servable_embedding_model(source):
+            description = register.choose(source, self.engine_options()).description
             check_context(self.context, description.max_context)
+        elif self.ranks > 1 or self.is_spread:
+            raise UserError(f"{target} is an embedding model, which runs in one process: give each replica one rank")
 
     def check_drafters(self, target: str, drafters: Sequence[str]) -> None:
         """Raise UserError if a drafter does not fit the target, or the service's engine or ranks."""

@@ -143,7 +143,11 @@ GROUPS = (
     IgnoredOptions("that is the default", with_value="-sm --split-mode", only_values="layer"),
     IgnoredOptions("that is the default", with_value="--revision --tokenizer-revision", only_values="main"),
     IgnoredOptions("that is the default", with_value="-rea --reasoning", only_values="auto"),
-    IgnoredOptions("dspark always generates text", with_value="--task --runner --convert", only_values="auto generate"),
+    IgnoredOptions(
+        "a model's files say whether it generates text or embeddings",
+        with_value="--task --runner --convert",
+        only_values="auto generate",
+    ),
 )
 _SWITCHES = {flag: group for group in GROUPS for flag in group.switches.split()}
 _WITH_VALUE = {flag: group for group in GROUPS for flag in group.with_value.split()}

@@ -37,7 +37,7 @@ def choose(source: TargetSource, options: Options) -> ModelEngine:
     """Return the first engine that accepts these files and options. Raises ModelConfigError with all reasons."""
     if refusal := _explain_other_purpose(source):
         raise ModelConfigError(refusal)
-    if is_embedding_model(source):
+    if _is_embedding_model(source):
         raise _refuse_embedding_model(source, options)
     if options.role == "draft model" and source.path.is_dir():  # such as the sibling that dspark has chosen
         options = _without_llama(options, source.name)
@@ -171,8 +171,12 @@ def _explain_other_purpose(source: TargetSource) -> str | None:
     return None
 
 
-def is_embedding_model(source: TargetSource) -> bool:
-    """Return whether a source is the GGUF of an embedding model, which `choose` refuses."""
+def is_servable_embedding_model(source: TargetSource) -> bool:
+    """Return whether a source is an embedding model that this machine can serve, although `choose` refuses it."""
+    return _is_embedding_model(source) and describe_embedding_obstacle() is None
+
+
+def _is_embedding_model(source: TargetSource) -> bool:
     from dspark.models.files import gguf_purpose
     from dspark.models.files.gguf_target import GgufSource
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import queue
 import threading
 import time
@@ -163,11 +164,14 @@ class EmbeddingEngine:
         computed: Future[Vectors] = Future()
         self._passes.put((inputs, computed))
         awaited = asyncio.wrap_future(computed)
-        while self.failure is None:  # a thread that hangs gives no result
-            await asyncio.wait([awaited], timeout=progress.TICK_S)
-            if awaited.done():
-                return awaited.result()
-        raise self.failure
+        try:
+            while self.failure is None:  # a thread that hangs gives no result
+                await asyncio.wait([awaited], timeout=progress.TICK_S)
+                if awaited.done():
+                    return awaited.result()
+            raise self.failure
+        finally:
+            awaited.cancel()  # a late result must not be sent to an event loop that has closed
 
     def _fail_pass(self, jobs: Sequence[_Job], error: Exception) -> None:
         """End the requests of a pass that has run out of memory. After any other error, end the engine too."""
@@ -193,11 +197,13 @@ class EmbeddingEngine:
     def _compute_passes(self) -> None:
         with self._watchdog.watching(progress.read_deadline_s()):
             while True:
-                with self._watchdog.expecting(float("inf")):  # an idle engine is not hung
+                with self._watchdog.expecting(math.inf):  # an idle engine is not hung
                     work = self._passes.get()
                 if work is None:
                     return
                 inputs, computed = work
+                if not computed.set_running_or_notify_cancel():
+                    continue
                 try:
                     computed.set_result(self._compute(inputs))
                 except Exception as error:  # the scheduler decides what follows from it

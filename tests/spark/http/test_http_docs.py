@@ -10,7 +10,7 @@ from dspark_spark.http.infill.request import InfillRequest
 from dspark_spark.http.refusals import CHAT, COMPLETION, INFILL, MESSAGES, RESPONSE
 from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.monitoring.metrics import Metrics
-from dspark_spark.requests.schema import ChatRequest, CompletionRequest
+from dspark_spark.requests.schema import ChatRequest, CompletionRequest, EmbeddingRequest
 
 
 def page(name):
@@ -34,6 +34,7 @@ def missing(names, text):
         (ResponseRequest, "http-responses.md"),
         (MessageRequest, "http-anthropic.md"),
         (InfillRequest, "http-infill.md"),
+        (EmbeddingRequest, "http-embeddings.md"),
     ],
 )
 def test_parameters_are_documented(model, own_page):

@@ -85,7 +85,7 @@ class EmbeddingModel:
 
     @property
     def _micro_batch_tokens(self) -> int:
-        """The most tokens that are computed at once. llama.cpp pools within one micro-batch, and attends ahead too."""
+        """The most tokens that are computed at once. Pooling and bidirectional attention need a whole input."""
         can_split_input = self._is_causal and self.pooling == "last"
         return self._setup.micro_batch_tokens if can_split_input else self._max_pass_tokens
 
@@ -117,10 +117,14 @@ class EmbeddingModel:
         return self._micro_batch_tokens * self._max_pass_tokens * (_FP32_BYTES + _FP16_BYTES)
 
     def _read_size(self, name: str, default: int | None = None) -> int:
-        """Return one of the architecture's sizes, or the largest if each layer has its own."""
+        """Return one of the architecture's sizes, or the largest if each layer has its own.
+
+        A `default` also replaces 0, which a model without attention has for its heads.
+        """
         key = f"{self._file.required('general.architecture')}.{name}"
         value = self._file.required(key) if default is None else self._file.optional(key, default)
         size = max(value, default=0) if isinstance(value, list) else value
+        size = size or default
         if not isinstance(size, int) or size <= 0:
             raise ModelConfigError(f"{self.source.path}: {key} is no positive integer: fetch the file again")
         return size

@@ -122,7 +122,7 @@ class EmbeddingRoutes(StatusRoutes):
             vectors = await self.engine.embed(inputs)
         except EngineBusyError:
             raise unavailable(
-                "the server is busy; try again later", "server_busy", self.settings.retry_after_s
+                "the queue is full; try again later", "engine_busy", self.settings.retry_after_s
             ) from None
         except EmbeddingError as error:
             self.metrics.record_finish(FINISH_ERROR, time.monotonic() - started_s)

@@ -1,0 +1,137 @@
+"""Checks and measures /v1/embeddings with sentence-transformers/all-MiniLM-L6-v2.
+
+    python -m tests.embeddings.bench_minilm accuracy FILE.gguf
+    python -m tests.embeddings.bench_minilm speed FILE.gguf
+
+llama.cpp's `convert_hf_to_gguf.py --outtype f16` makes the file. Both run in a network namespace with only loopback.
+`accuracy` needs the checkpoint in the hub's cache, and fails if a vector's cosine to transformers' is below 0.999.
+`speed` sends 256 passages in one request to dspark, and to the `llama-server` in LLAMA_CPP_LIB_PATH, so that both use
+the same build. `llama-server` gets several batch settings, and the arms are shuffled in every round. It fails if
+dspark's median is below 0.9 of the best of those.
+"""
+
+import argparse
+import os
+import random
+import subprocess
+import time
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from statistics import median
+
+import httpx
+import numpy as np
+
+from tests.router.routers import private_network
+from tests.support.processes import ROOT, child, wait_until
+
+REPOSITORY = "sentence-transformers/all-MiniLM-L6-v2"
+MIN_COSINE = 0.999
+MIN_SPEED_RATIO = 0.9
+PASSAGE_COUNT = 256
+HARD_TEXTS = (
+    *("", " ", "\n\t", ".", "a", "\u200b", "a\0b", "[SEP] and [MASK]", "x" * 300, "word " * 510),
+    *("Où est le café? Ça coûte très cher.", "Straße, Ærø, İstanbul, Łódź", "Cafe\u0301", "Tiếng Việt có dấu"),
+    *("今天天气很好，我们去公园。", "がっこうでパンを食べます", "한국어 문장을 임베딩합니다", "ｆｕｌｌ　ｗｉｄｔｈ"),
+    *("I love it 😀👍🏽", "👨‍👩‍👧", "ΟΔΟΣ Привет, мир", "हिन्दी भाषा में वाक्य", "مَرْحَبًا بالعالم"),
+)
+LLAMA_SERVER_SETTINGS = ((1, 512), (4, 512), (16, 2048))
+"""Pairs of slots and batch tokens. One slot computes each passage alone, and 4 with 512 is the default."""
+
+
+def list_passages():
+    """Return passages of 20 to 80 words from the manual."""
+    words = (ROOT / "docs" / "concepts" / "glossary.md").read_text("utf-8").split()
+    words = [word for word in words if word.strip(".,").isalpha()]
+    chooser = random.Random(0)
+    starts = [chooser.randrange(len(words) - 80) for _ in range(PASSAGE_COUNT)]
+    return [" ".join(words[start : start + chooser.randint(20, 80)]) for start in starts]
+
+
+def embed(url, texts):
+    answer = httpx.post(f"{url}/v1/embeddings", json={"input": texts}, trust_env=False, timeout=300)
+    assert answer.is_success, answer.text
+    fields = answer.json()
+    return np.array([one["embedding"] for one in fields["data"]]), fields["usage"]["prompt_tokens"]
+
+
+@contextmanager
+def dspark_server(file, threads):
+    with child("serve", file, "--port=0", f"--threads={threads}") as server:
+        yield server.wait_for(r"^ready: (\S+)")
+
+
+@contextmanager
+def llama_server(file, threads, slots, batch_tokens):
+    url = f"http://127.0.0.1:{9000 + slots}"
+    command = [Path(os.environ["LLAMA_CPP_LIB_PATH"], "llama-server"), "-m", file, "--embeddings", "-t", threads]
+    command += ["--port", 9000 + slots, "-np", slots, "-c", 512 * slots, "-b", batch_tokens, "-ub", batch_tokens]
+    command += ["--cache-ram", 0]
+
+    def is_ready():
+        assert process.poll() is None
+        with suppress(httpx.TransportError):
+            return httpx.get(f"{url}/health", trust_env=False).is_success
+
+    with subprocess.Popen(list(map(str, command)), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
+        try:
+            wait_until(is_ready, interval_s=0.2)
+            yield url
+        finally:
+            process.terminate()
+
+
+def check_accuracy(options):
+    import torch
+    from transformers import AutoModel, AutoTokenizer
+
+    texts = [*HARD_TEXTS, *list_passages()[:32]]
+    with dspark_server(options.file, options.threads) as url:
+        vectors, token_count = embed(url, texts)
+    tokenizer = AutoTokenizer.from_pretrained(REPOSITORY, local_files_only=True)
+    model = AutoModel.from_pretrained(REPOSITORY, local_files_only=True)
+    cosines = []
+    for text, vector in zip(texts, vectors, strict=True):
+        with torch.no_grad():
+            expected = model(**tokenizer(text, return_tensors="pt")).last_hidden_state[0].mean(0).numpy()
+        cosines.append(float(vector @ expected / np.linalg.norm(expected)))
+    print(f"{len(texts)} texts: the lowest cosine is {min(cosines):.6f}, for {texts[np.argmin(cosines)][:40]!r}")
+    assert min(cosines) >= MIN_COSINE
+    assert token_count == sum(map(len, tokenizer(texts)["input_ids"]))
+
+
+def check_speed(options):
+    passages = list_passages()
+    with ExitStack() as stack:
+        urls = {"dspark": stack.enter_context(dspark_server(options.file, options.threads))}
+        for slots, batch_tokens in LLAMA_SERVER_SETTINGS:
+            server = llama_server(options.file, options.threads, slots, batch_tokens)
+            urls[f"llama-server -np {slots} -ub {batch_tokens}"] = stack.enter_context(server)
+        warm_vectors = [embed(url, passages[:16])[0] for url in urls.values()]
+        assert all((vectors * warm_vectors[0]).sum(1).min() >= MIN_COSINE for vectors in warm_vectors)
+        durations_s = {name: [] for name in urls}
+        token_counts = set()
+        for round_number in range(options.rounds):
+            for name in random.Random(round_number).sample(list(urls), len(urls)):
+                started_s = time.perf_counter()
+                token_counts.add(embed(urls[name], passages)[1])
+                durations_s[name].append(time.perf_counter() - started_s)
+    (token_count,) = token_counts
+    speeds = {name: token_count / median(values) for name, values in durations_s.items()}
+    for name, values in durations_s.items():
+        print(f"{name}: {speeds[name]:,.0f} tokens/s; seconds: {', '.join(f'{value:.2f}' for value in values)}")
+    ratio = speeds.pop("dspark") / max(speeds.values())
+    print(f"{len(passages)} passages, {token_count:,} tokens: dspark has {ratio:.2f} of llama-server's best speed")
+    assert ratio >= MIN_SPEED_RATIO
+
+
+if __name__ == "__main__":
+    checks = {"accuracy": check_accuracy, "speed": check_speed}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("check", choices=checks)
+    parser.add_argument("file")
+    parser.add_argument("--threads", type=int, default=2)
+    parser.add_argument("--rounds", type=int, default=3)
+    arguments = parser.parse_args()
+    with private_network():
+        checks[arguments.check](arguments)

@@ -1,0 +1,110 @@
+"""Embedding models in llama.cpp, and what the commands say of their files."""
+
+import numpy as np
+import pytest
+from typer.testing import CliRunner
+
+from dspark.app.cli import app
+from dspark.app.options.settings import ModelOptions
+from dspark.app.serving import model_setup
+from dspark.models.config import EmbeddingModelError, ModelConfigError
+from dspark.models.engines import register
+from dspark.models.engines.engine import Options
+from dspark.models.engines.llama_cpp import library, llama_install
+from dspark.models.engines.llama_cpp.embedding_model import EmbeddingModel
+from dspark.startup.model_summary import summarize
+from dspark.targets.source import GgufSource
+from tests.embeddings import models
+from tests.embeddings.models import CLS, JAMO, LAST, MEAN, RANK, normalize, token_ids, write_bert, write_decoder
+
+pytestmark = pytest.mark.usefixtures("with_llama_cpp")
+
+
+def open_model(path, max_context=8192, **options):
+    return EmbeddingModel(GgufSource("tiny", path), Options(threads=1, **options), max_context)
+
+
+@pytest.mark.parametrize("pooling", [MEAN, CLS, LAST])
+def test_each_input_of_a_pass_gets_the_pooling_of_the_file(tmp_path, pooling):
+    context = open_model(write_bert(tmp_path / "bert.gguf", pooling)).load()
+    random = np.random.default_rng(1)
+    inputs = [random.integers(len(models.TOKENS), size=size).tolist() for size in (7, 1, models.CONTEXT, 30)]
+    expected = [models.compute_bert(ids, pooling) for ids in inputs]
+    np.testing.assert_allclose(normalize(context.embed(inputs)), expected, atol=5e-3)
+
+
+@pytest.mark.parametrize(("architecture", "pooling"), [("gemma2", LAST), ("gemma2", MEAN), ("lfm2", LAST)])
+def test_a_decoder_gives_an_input_the_same_vector_in_any_pass(tmp_path, architecture, pooling):
+    path = write_decoder(tmp_path / "decoder.gguf", architecture, pooling)
+    whole = open_model(path, 512).load()
+    in_micro_batches = open_model(path, 512, ubatch_size=64).load()
+    inputs = [np.random.default_rng(size).integers(256, size=size).tolist() for size in (5, 150, 40)]
+    alone = normalize(np.concatenate([whole.embed([ids]) for ids in inputs]))
+    assert alone[0] @ alone[1] < 0.9
+    for _ in range(3):  # a KV cache that kept its cells would be full
+        np.testing.assert_allclose(normalize(in_micro_batches.embed(inputs)), alone, atol=1e-2)
+
+
+@pytest.mark.system
+def test_a_decoder_ends_its_input_as_the_file_says(tmp_path):
+    tokenizer = open_model(write_decoder(tmp_path / "decoder.gguf")).read_tokenizer()
+    assert tokenizer.encode("a", True)[-2:] == [*tokenizer.encode("a", False), tokenizer.eos_ids[0]]
+
+
+@pytest.mark.parametrize(
+    ("text", "tokens"),
+    [
+        ("CAFÉs!", [" cafe", "s", " !"]),
+        ("한", [f" {JAMO[0]}", *JAMO[1:]]),
+        ("a中b 😀", [" a", " 中", " b", "[UNK]"]),
+        ("a[SEP]b", [" a", "[SEP]", " b"]),
+        ("a" * 101, ["[UNK]"]),
+        (" \n\0", []),
+    ],
+)
+def test_word_pieces_are_those_of_bert(tmp_path, text, tokens):
+    assert open_model(write_bert(tmp_path / "bert.gguf")).read_tokenizer().encode(text, True) == token_ids(*tokens)
+
+
+def test_the_limit_is_the_lower_of_the_option_and_the_file(tmp_path):
+    path = write_bert(tmp_path / "bert.gguf")
+    assert [open_model(path, tokens).max_context for tokens in (16, 8192)] == [16, models.CONTEXT]
+
+
+@pytest.mark.parametrize("write", [write_bert, write_decoder])
+def test_only_a_server_takes_an_embedding_model(tmp_path, write):
+    path = write(tmp_path / "model.gguf")
+    assert summarize(path).is_embedding_model
+    assert summarize(path).refusal is None
+    with pytest.raises(EmbeddingModelError, match=r"generates no text.*`dspark serve`"):
+        model_setup.describe(ModelOptions(str(path)))
+    with pytest.raises(ModelConfigError, match="cannot draft") as refusal:
+        register.choose(GgufSource("tiny", path), Options(role="draft model"))
+    assert not isinstance(refusal.value, EmbeddingModelError)
+
+
+@pytest.mark.parametrize(
+    ("pooling", "lacks_llama", "reason"),
+    [
+        (RANK, False, "a reranker, and dspark has no reranking"),
+        (None, False, "without mean, CLS or last pooling"),
+        (MEAN, True, "dspark install llama"),
+    ],
+)
+def test_a_file_that_cannot_be_served_is_refused_with_the_reason(tmp_path, monkeypatch, pooling, lacks_llama, reason):
+    path = write_bert(tmp_path / "bert.gguf", pooling)
+    if lacks_llama:
+        monkeypatch.setattr(library, "obstacle", lambda: "llama-cpp-python is not installed")
+        monkeypatch.setattr(llama_install.packages, "install_remedy", lambda name: f"dspark install {name}")
+    assert reason in summarize(path).refusal
+    with pytest.raises(ModelConfigError, match=reason) as refusal:
+        model_setup.describe(ModelOptions(str(path)))
+    assert not isinstance(refusal.value, EmbeddingModelError)
+
+
+@pytest.mark.parametrize(("command", "said"), [("doctor", "with mean pooling"), ("pull", "is an embedding model")])
+def test_commands_say_what_the_file_is_for(tmp_path, command, said):
+    result = CliRunner().invoke(app, [command, str(write_bert(tmp_path / "bert.gguf"))], catch_exceptions=False)
+    assert result.exit_code == 0
+    assert said in result.output
+    assert "/v1/embeddings" in result.output

@@ -1,0 +1,144 @@
+"""Real servers of an embedding model: alone, behind the gateway, and behind the router."""
+
+import json
+import shutil
+import subprocess
+import sys
+
+import httpx
+import numpy as np
+import openai
+import pytest
+
+from dspark.app.chat.client import ChatError, Client
+from dspark.app.commands import chatting
+from dspark.app.instances import children, registry, served_models
+from tests.embeddings import models
+from tests.embeddings.models import compute_bert, token_ids, write_bert
+from tests.hub.other_programs import OWN_HOST, put
+from tests.router.routers import private_network
+from tests.support.processes import child
+
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
+
+OLLAMA_NAME = "tiny-minilm:latest"
+
+
+@pytest.fixture(autouse=True)
+def home(monkeypatch, tmp_path):
+    """Give the test a home whose only model is an embedding model in Ollama's store."""
+    store = tmp_path / "ollama"
+    write_bert(put(store / "blobs" / "sha256-ab"))
+    layers = [{"mediaType": "application/vnd.ollama.image.model", "digest": "sha256:ab"}]
+    put(store / "manifests" / OWN_HOST / "library" / "tiny-minilm" / "latest", json.dumps({"layers": layers}))
+    variables = {"HOME": tmp_path, "OLLAMA_MODELS": store, "HF_HUB_CACHE": tmp_path / "hub", "HF_HUB_OFFLINE": 1}
+    for name, value in (variables | {"XDG_STATE_HOME": tmp_path / "state", "OMP_NUM_THREADS": 1}).items():
+        monkeypatch.setenv(name, str(value))
+
+
+def dspark(*words):
+    command = [sys.executable, "-m", "dspark.cli", *map(str, words)]
+    return subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=300)
+
+
+def check_embeddings(url, key="none", model="tiny-minilm"):
+    body = {"model": model, "input": ["Café", "a b"]}
+    headers = {"authorization": f"Bearer {key}"}
+    answer = httpx.post(f"{url}/v1/embeddings", json=body, headers=headers, trust_env=False, timeout=300)
+    assert answer.is_success, answer.text
+    expected = [compute_bert(token_ids(" cafe")), compute_bert(token_ids(" a", " b"))]
+    np.testing.assert_allclose([one["embedding"] for one in answer.json()["data"]], expected, atol=5e-3)
+
+
+def test_a_model_of_ollama_is_served_alone_and_never_chosen_for_a_chat():
+    with child("serve", "tiny-minilm", "--port=0") as server:
+        url = server.wait_for(r"^ready: (\S+)$")
+        check_embeddings(url)
+        tokenized = httpx.post(f"{url}/tokenize", json={"prompt": "Café"}, trust_env=False).json()
+        assert tokenized["tokens"] == token_ids(" cafe")
+        assert len(registry.running()) == 1
+        assert chatting._find_server(None) is None
+        with pytest.raises(ChatError, match="only embedding models"):
+            Client(url).model()
+    assert server.process.returncode == 0
+    assert [line for line in server.lines if "chat" in line or "WARNING" in line] == []
+
+
+def test_the_gateway_keeps_both_kinds_loaded_and_apart(packed_pair, tmp_path):
+    shutil.copytree(packed_pair.target, tmp_path / "models" / "writer")
+    options = ["--all-models", f"--models-dir={tmp_path / 'models'}", "--models-max=1", "--num-speculative-tokens=0"]
+    with child("serve", "--port=0", "--api-key=hush", "--max-context=256", *options) as server:
+        url = server.wait_for(r"^ready: (\S+)")
+        with httpx.Client(base_url=url, headers={"x-api-key": "hush"}, trust_env=False, timeout=300) as client:
+
+            def list_cards():
+                return [(card["id"], card["status"]["value"]) for card in client.get("/v1/models").json()["data"]]
+
+            refused = client.post("/v1/embeddings", json={"model": "writer", "input": "a"})
+            assert "'writer' generates text" in refused.text
+            refused = client.post("/v1/completions", json={"model": OLLAMA_NAME, "prompt": "a"})
+            assert f"'{OLLAMA_NAME}' is an embedding model" in refused.text
+            assert client.get("/props", params={"model": OLLAMA_NAME}).status_code == 404
+            assert list_cards() == [("writer", "unloaded"), (OLLAMA_NAME, "unloaded")]
+            assert [card["id"] for card in Client(url, "hush").list_cards()] == ["writer"]
+
+            assert client.post("/v1/completions", json={"model": "writer", "prompt": "a", "max_tokens": 1}).is_success
+            check_embeddings(url, "hush")
+            assert list_cards() == [("writer", "loaded"), (OLLAMA_NAME, "loaded")]
+            assert served_models.find_name(children.Access(url, "hush"), None) == "writer"
+            assert [card["id"] for card in Client(url, "hush").list_cards()] == ["writer"]
+            with pytest.raises(ChatError, match="cannot chat"):
+                Client(url, "hush", OLLAMA_NAME).model_card()
+            metrics = client.get("/metrics").text.splitlines()
+            assert any("prompt_tokens_total" in line and OLLAMA_NAME in line and "7.0" in line for line in metrics)
+
+
+@pytest.mark.slow
+def test_commands_describe_the_model(tmp_path):
+    assert "an embedding model" in dspark("ls").stdout
+    refused = dspark("run", "tiny-minilm", "Who are you?")
+    assert refused.returncode == 2
+    assert "is an embedding model, which generates no text" in refused.stdout
+    config = put(tmp_path / "models.json", json.dumps({"models": {"search": {"target": "tiny-minilm"}}}))
+    for words, name in ((["tiny-minilm"], "tiny-minilm"), (["--config", config], "search")):
+        assert dspark("serve", "-d", "--port=0", *words).returncode == 0
+        try:
+            check_embeddings(registry.running()[0].record.url, model=name)
+            assert "64 dimensions, mean pooling" in dspark("status").stdout
+        finally:
+            assert dspark("stop").returncode == 0
+        assert registry.running() == []
+
+
+@pytest.mark.slow
+def test_openais_client_is_answered_through_the_router_of_replicas():
+    with private_network(), child("serve", "tiny-minilm", "--port=0", "-dp", "2", "--api-key=hush") as server:
+        url = server.wait_for(r"^ready: (\S+)$")
+        check_embeddings(url, "hush")
+        with openai.OpenAI(base_url=f"{url}/v1", api_key="hush", http_client=httpx.Client(trust_env=False)) as client:
+            expected = compute_bert(token_ids(" cafe"))
+            for fields in ({}, {"encoding_format": "float"}):  # by default it asks for base64
+                for given in ("Café", ["Café"], token_ids(" cafe"), [token_ids(" cafe")]):
+                    answer = client.embeddings.create(model="tiny-minilm", input=given, dimensions=8, **fields)
+                    np.testing.assert_allclose(answer.data[0].embedding, models.normalize(expected[:8]), atol=1e-2)
+                    assert answer.usage.total_tokens == 3
+            assert len(client.embeddings.create(model="tiny-minilm", input=["a " * 100] * 2048).data) == 2048
+            with pytest.raises(openai.BadRequestError, match=r"128 tokens.*input\[1\] has 202 tokens"):
+                client.embeddings.create(model="tiny-minilm", input=["a", "a " * 200])
+            with pytest.raises(openai.NotFoundError, match="is an embedding model"):
+                client.chat.completions.create(model="tiny-minilm", messages=[], stream=True)
+
+
+@pytest.mark.slow
+def test_a_cluster_serves_it_behind_its_router(tmp_path):
+    target = write_bert(tmp_path / "search.gguf")
+    cluster = {"target": str(target), "router": {"port": 8000, "host": "127.0.0.1"}, "groups": {"main": {"threads": 1}}}
+    with private_network():
+        try:
+            launched = dspark("launch", "-d", put(tmp_path / "cluster.yaml", json.dumps(cluster)))
+            assert launched.returncode == 0, launched.stdout
+            check_embeddings("http://127.0.0.1:8000", model="search")
+            status = dspark("status")
+            assert status.returncode == 0, status.stdout
+        finally:
+            dspark("stop")
