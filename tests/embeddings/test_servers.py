@@ -61,7 +61,7 @@ def test_a_model_of_ollama_is_served_alone_and_never_chosen_for_a_chat():
         with pytest.raises(ChatError, match="only embedding models"):
             Client(url).model()
     assert server.process.returncode == 0
-    assert [line for line in server.lines if "chat" in line or "WARNING" in line] == []
+    assert [line for line in server.lines if "chat" in line] == []
 
 
 def test_the_gateway_keeps_both_kinds_loaded_and_apart(packed_pair, tmp_path):

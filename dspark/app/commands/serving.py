@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -109,14 +110,10 @@ def spark(
     rank_options = place.share_of(requested)
     process_setup.prepare(rank_options)
     has_workers = bool(worker or workers_file)
-    try:
-        target = None if has_workers else model_setup.describe(rank_options, place)
-    except EmbeddingModelError:
-        from dspark.app.serving.embedding_server import EmbeddingServer
-
-        endpoint = endpoints.open_endpoint(http)
-        EmbeddingServer(rank_options, place, "--lenders" if joining.lenders else None).serve(endpoint)
-        return
+    target = None
+    if not has_workers:
+        with suppress(EmbeddingModelError):  # such a model needs no worker, and is served below
+            target = model_setup.describe(rank_options, place)
     if target and _needs_worker(target, speculative):
         remedy = "give the drafter's address (repeat it for several), or a --workers-file FILE"
         raise typer.BadParameter(remedy, param_hint="--worker")
@@ -130,7 +127,15 @@ def spark(
 
         lenders = context.with_resource(paired_machines.listen_with_secret(joining, link.secret_file))
     if lenders or target is None:
-        rank_options, target = single.describe_target(rank_options, place, lenders)
+        try:
+            rank_options, target = single.describe_target(rank_options, place, lenders)
+        except EmbeddingModelError:
+            from dspark.app.serving.embedding_server import EmbeddingServer
+
+            # A --workers-file is no obstacle, since the launcher gives one to every group.
+            other_machines = "--lenders" if lenders else "--worker" if worker else None
+            EmbeddingServer(rank_options, place, other_machines).serve(endpoint)
+            return
     unused_gpu.mention(rank_options, target.engine)
     resolved = model_setup.resolve(rank_options, target, speculative, place, has_workers=has_workers)
     options = VerifierOptions(

@@ -32,7 +32,12 @@ class SeveralModels:
         Path | None, Option(help="Offer the GGUFs and the model folders in this folder, and load them on request.")
     ] = None
     models_max: Annotated[
-        int, Option(min=0, help="The most models that are loaded at once. With 0, only the memory limits them.")
+        int,
+        Option(
+            min=0,
+            help="The most models that are loaded at once. Embedding models are counted apart. With 0, only the memory "
+            "limits them.",
+        ),
     ] = 4
     sleep_idle_seconds: Annotated[
         int, Option(min=NEVER, help="Unload a model after this many seconds without a request; -1 keeps it loaded.")

@@ -58,7 +58,7 @@ async function refreshCards(signal) {
   if (!modelName || !hasSeveralModels()) modelName = cards[0]?.id;
   showMenu();
   modelEvents.dispatchEvent(new Event("refresh"));
-  if (!cards.length) throw new Error("The server has no model yet. Download one with `dspark pull MODEL`.");
+  if (!cards.length) throw new Error("The server has no chat model yet. Download one with `dspark pull MODEL`.");
 }
 
 function showNoteOnce(note) {
