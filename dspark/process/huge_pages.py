@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Iterable
+import threading
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 from dspark import system
@@ -11,6 +13,7 @@ from dspark import system
 SIZE = 2 << 20
 SETTING = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 _MADV_HUGEPAGE = 14
+_MADV_POPULATE_WRITE = 23
 _MADV_COLLAPSE = 25
 
 
@@ -30,6 +33,48 @@ def collapse(addresses: Iterable[int]) -> None:
 def prefer(mappings: Iterable[range]) -> None:
     """Request huge pages for the parts of `mappings` that have not been written yet."""
     _advise(mappings, _MADV_HUGEPAGE)
+
+
+class Populator:
+    """Faults in new memory from front to back, ahead of those who write to it. It changes no byte.
+
+    The kernel clears a huge page at its first write, which can take longer than filling it. Threads that write side by
+    side would meet in one page, and each clear it or wait for it. Here every thread takes the next unclaimed page.
+
+    `addresses` are whole huge pages of `memory`. Before Linux 5.14 this has no effect.
+    """
+
+    def __init__(self, memory: system.Memory, addresses: range, thread_count: int) -> None:
+        self._memory = memory  # it must stay mapped while the threads run
+        self._unclaimed_pages = iter(addresses[::SIZE])
+        self._claimed_end = addresses.start
+        self._is_stopped = False
+        self._threads: list[threading.Thread] = []
+        with suppress(RuntimeError):  # no further thread can be started
+            for _ in range(thread_count):
+                thread = threading.Thread(
+                    target=self.populate_until, args=(addresses.stop,), name="dspark-populate", daemon=True
+                )
+                thread.start()
+                self._threads.append(thread)
+
+    def populate_until(self, address: int) -> None:
+        """Fault in pages on the calling thread too, until all before `address` are claimed."""
+        _advise(self._claim_until(address), _MADV_POPULATE_WRITE)
+
+    def stop(self) -> None:
+        """Fault in no further page, and wait for the threads."""
+        self._is_stopped = True
+        for thread in self._threads:
+            thread.join()
+
+    def _claim_until(self, address: int) -> Iterator[range]:
+        while not self._is_stopped and self._claimed_end < address:
+            page = next(self._unclaimed_pages, None)
+            if page is None:
+                return
+            self._claimed_end = page + SIZE
+            yield range(page, page + SIZE)
 
 
 def large_allocations() -> set[range]:

@@ -20,12 +20,15 @@ from dspark.models.files.mapped_pages import read_once
 from dspark.models.files.stored_tensor import NewerFormat, StoredTensor, block_sizes, format_name
 from dspark.native import numa, step_library
 from dspark.native.step_library import padded
-from dspark.system import address_of, anonymous_memory
+from dspark.process import huge_pages
+from dspark.system import address_of, anonymous_memory, decommit
 
-_HUGE_PAGE = 1 << 21
+_HUGE_PAGE = huge_pages.SIZE
 _LINE = 64
 _PIECE = 1 << 23
 """About so many bytes of a matrix are packed at a time. Only those are in memory twice."""
+_MAX_POPULATING_THREADS = 3
+"""The threads that fault in memory beside the packer's caller. Together they cover the huge pages of one piece."""
 _Q2_0_MERGED = 255
 """The packer's number for Q2_0 of which it keeps only one scale for every 128 weights."""
 
@@ -92,10 +95,24 @@ class Panels:
         self.base = address_of(self.memory)
         numa.spread(native, self.base, size + _HUGE_PAGE)
         self.base += -self.base % _HUGE_PAGE
+        self._populator = self._start_populator(size)
+
+    def _start_populator(self, size_bytes: int) -> huge_pages.Populator | None:
+        """Start to fault in the memory, unless the packer would do that as quickly by itself."""
+        thread_count = min(step_library.threads() - 1, _MAX_POPULATING_THREADS)
+        if size_bytes <= _PIECE or thread_count == 0 or not huge_pages.are_offered():
+            return None
+        whole_pages = range(self.base, self.base + size_bytes - size_bytes % _HUGE_PAGE)
+        return huge_pages.Populator(self.memory, whole_pages, thread_count)
 
     def forget_file(self) -> None:
         """Every matrix is packed: the file's own bytes are not needed any more."""
         self._stored = {}
+        if self._populator is not None:
+            self._populator.stop()
+            # It may have run into the end that Q2_0 leaves unused.
+            unused_offset = self.base - address_of(self.memory) + self.size + -self.size % _HUGE_PAGE
+            decommit(self.memory, unused_offset, len(self.memory) - unused_offset)
 
     def matrix(self, name: str, heads: int = 0, narrow: bool = False, rotated: int = 0) -> step_library.Matrix:
         """Pack one matrix.
@@ -147,6 +164,9 @@ class Panels:
         matrix.panels += packed_rows * matrix.column_bytes
         matrix.out_features = len(rows)
         threads = step_library.threads()
+        if self._populator is not None:
+            end = matrix.panels + self.native.dspark_step_matrix_bytes(packer, len(rows), matrix.in_features)
+            self._populator.populate_until(end + _PIECE)  # the pages that were claimed last are not ready yet
         self.native.dspark_step_pack(self.code, matrix, packer, rows.ctypes.data, rows.shape[1], grid, threads)
         matrix.panels = start
         matrix.out_features += packed_rows

@@ -1,0 +1,52 @@
+"""Memory is faulted in ahead of the packer, without a change to its bytes."""
+
+import ctypes
+import mmap
+
+import numpy as np
+import pytest
+
+from dspark import system
+from dspark.models.engines.packed.weights import Panels
+from dspark.models.files.stored_tensor import from_floats
+from dspark.process import huge_pages
+
+pytestmark = pytest.mark.skipif(not huge_pages.are_offered(), reason="this system has no huge pages")
+
+
+def count_resident_bytes(addresses):
+    flags = np.zeros(len(addresses) // mmap.PAGESIZE, np.uint8)
+    arguments = ctypes.c_void_p(addresses.start), ctypes.c_size_t(len(addresses)), ctypes.c_void_p(flags.ctypes.data)
+    assert system.c_library().mincore(*arguments) == 0
+    return np.count_nonzero(flags & 1) * mmap.PAGESIZE
+
+
+def test_pages_are_populated_up_to_an_address_and_keep_their_bytes():
+    memory = system.anonymous_memory(5 * huge_pages.SIZE, huge=True)
+    offset = -system.address_of(memory) % huge_pages.SIZE
+    start = system.address_of(memory) + offset
+    addresses = range(start, start + 4 * huge_pages.SIZE)
+    memory[offset] = 7
+
+    populator = huge_pages.Populator(memory, addresses, thread_count=0)
+    populator.populate_until(start + 2 * huge_pages.SIZE + 1)
+    assert count_resident_bytes(addresses) == 3 * huge_pages.SIZE
+    assert memory[offset] == 7
+
+    populator.stop()
+    populator.populate_until(addresses.stop)
+    assert count_resident_bytes(addresses) == 3 * huge_pages.SIZE
+
+
+def test_panels_have_the_same_bytes_and_give_back_what_they_have_not_used(monkeypatch):
+    matrix = from_floats(np.random.default_rng(0).random((3072, 1024), np.float32))
+    packed_bytes = {}
+    for threads in ("1", "2"):  # one thread packs without a populator
+        monkeypatch.setenv("OMP_NUM_THREADS", threads)
+        panels = Panels({"used": matrix, "unused": matrix})
+        panels.matrix("used")
+        panels.forget_file()
+        packed_bytes[threads] = ctypes.string_at(panels.base, panels.size)
+        resident_bytes = count_resident_bytes(range(panels.base, panels.base + 2 * panels.size))
+        assert panels.size <= resident_bytes < panels.size + huge_pages.SIZE
+    assert packed_bytes["1"] == packed_bytes["2"]
