@@ -11,12 +11,14 @@ import re
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import unquote
 
 from dspark.models.config import ModelConfigError, fields_of, read_json
-from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.weight_files import visible_files
+
+if TYPE_CHECKING:
+    from dspark.models.files.gguf_container import GgufContainer
 
 _MANIFEST_FOLDERS = ("manifests-v2", "manifests")
 """The folders of the current layout and of the older one, in the order in which Ollama searches them."""

@@ -35,9 +35,10 @@ _GGUF_KEYS = {
 """The request field for each GGUF sampling key that has one. The other keys keep their whole names."""
 
 
-def generation_config(choice: str, target: str) -> Mapping[str, Any]:
+def generation_config(choice: str, target: str, gguf: GgufContainer | None = None) -> Mapping[str, Any]:
     """The recommendations that `--generation-config` names: `auto` (the target's own), `vllm` (none), or a folder.
 
+    `gguf` is the target's file if that is open already, which saves reading its large header again.
     Empty where a target comes without. Raises UserError for a folder without the file, and for one that is no JSON.
     """
     if choice == NOTHING:
@@ -46,7 +47,7 @@ def generation_config(choice: str, target: str) -> Mapping[str, Any]:
         return EMBEDDED_SAMPLING
     path = hub.locate(target).download() if choice == AUTO else Path(choice).expanduser()
     if choice == AUTO and is_gguf(path):
-        return _of_gguf(GgufContainer(path))
+        return _of_gguf(gguf or GgufContainer(path))
     if (file := path / FILE).is_file():
         return read_json(file)
     if choice == AUTO:

@@ -42,66 +42,11 @@ legal moves are tables in ``states``. Both sides apply the same rules from ``slo
 ``messages``, ``frame`` and ``rows`` turn values into bytes and back.
 """
 
+# ruff: noqa: F405
+
 from __future__ import annotations
 
-from .auth import Authentication
-from .buffers import Buffer
-from .canonical import decode_canonical, encode_canonical
-from .checksums import body_checksum, crc32c
-from .digest import DIGEST_BYTES, EMPTY_DIGEST, extend_digest, prefix_digest
-from .drafter import DrafterConnection
-from .errors import LocalProtocolError, ProtocolError, RemoteProtocolError
-from .events import (
-    Accepted,
-    ContextArrived,
-    CreditGranted,
-    DrafterEvent,
-    Draining,
-    HelloReceived,
-    PeerError,
-    PeerSilent,
-    PongReceived,
-    ProposalReady,
-    Rejected,
-    SlotCancelled,
-    SlotClosed,
-    SlotCommitted,
-    SlotFailed,
-    SlotOpened,
-    SlotReset,
-    StatsReceived,
-    StepArrived,
-    StepFailed,
-    StepTimedOut,
-    VerifierEvent,
-)
-from .frame import Frame, decode_frame, encode_frame, encode_frame_into
-from .hello import Compatibility
-from .limits import CONFIDENCE_MAX, FINAL_NORM, NO_COMMIT, SLOT_NONE
-from .messages import StepItem
-from .negotiation import HelloParameters, Mismatch, Negotiated, spoken_versions
-from .prefix import MAJOR, MINOR, WIRE_VERSION, Key, Prefix, read_prefix
-from .registry import (
-    Capability,
-    Cause,
-    Checksum,
-    DraftLayout,
-    Dtype,
-    ErrorCode,
-    Lane,
-    MessageType,
-    Precision,
-    RngAbi,
-    Scope,
-    SemanticId,
-    SupportPolicy,
-    VerifierId,
-    WireVersion,
-)
-from .rows import ReplyLayout
-from .staging import Lease, LeaseState, Staging
-from .states import DrafterState, SlotState, VerifierState
-from .verifier import ContextSend, VerifierConnection
+from typing import TYPE_CHECKING
 
 __all__ = (
     "CONFIDENCE_MAX",
@@ -185,3 +130,18 @@ __all__ = (
     "read_prefix",
     "spoken_versions",
 )
+
+# Every process of dspark begins by importing a subpackage, and would otherwise wait for the whole protocol.
+if TYPE_CHECKING:
+    from ._exports import *  # noqa: F403
+else:
+
+    def __getattr__(name: str) -> object:
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from . import _exports
+
+        return getattr(_exports, name)
+
+    def __dir__() -> list[str]:
+        return [*globals(), *__all__]

@@ -72,6 +72,11 @@ def test_public_names_exist_and_are_sorted() -> None:
     assert len(set(dspark_proto.__all__)) == len(dspark_proto.__all__)
 
 
+def test_names_that_are_imported_on_demand_behave_like_others() -> None:
+    assert set(dspark_proto.__all__) <= set(dir(dspark_proto))
+    assert not hasattr(dspark_proto, "NoSuchName")
+
+
 def test_little_endian_views_are_native_here() -> None:
     """Consumers may view q rows without a byte swap on every supported machine."""
     assert sys.byteorder == "little"

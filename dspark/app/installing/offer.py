@@ -1,6 +1,7 @@
 """Offers to install llama.cpp or torch before a model is downloaded, if this machine's GPU would stay unused.
 
-Nothing is asked or installed unless a person is at the terminal.
+Nothing is asked or installed unless a person is at the terminal. `dspark run` comes through here before it can
+start its server, so the engines are imported only once there is somebody to ask.
 """
 
 from __future__ import annotations
@@ -10,17 +11,16 @@ from dataclasses import replace
 
 from dspark import system
 from dspark.app.instances import head_start
+from dspark.app.options.common import DEFAULT_TARGET
 from dspark.app.options.settings import ModelOptions
-from dspark.app.serving import default_pair, process_setup
 from dspark.errors import UserError
 from dspark.models.engines.engine import AUTO, AUTO_LAYERS, LLAMA
-from dspark.models.engines.llama_cpp import llama_install
 from dspark.process import nvidia, packages
 
 
 def offer_for_model(model: str | None) -> list[str]:
     """Make the offer for a server that will run in another process, and return further arguments for that server."""
-    options = offer_installation(ModelOptions(model or default_pair.TARGET, n_gpu_layers=AUTO_LAYERS))
+    options = offer_installation(ModelOptions(model or DEFAULT_TARGET, n_gpu_layers=AUTO_LAYERS))
     return [] if options.device == "cpu" else ["--device", options.device]
 
 
@@ -29,7 +29,11 @@ def offer_installation(options: ModelOptions) -> ModelOptions:
 
     If the installation fails, the start goes on as it would have without the offer.
     """
-    if not _is_interactive() or llama_install.detect_backend() is llama_install.CPU:
+    if not _is_interactive():
+        return options
+    from dspark.models.engines.llama_cpp import llama_install
+
+    if llama_install.detect_backend() is llama_install.CPU:
         return options
     try:
         addon = _find_missing_addon(options)
@@ -61,6 +65,8 @@ def _is_interactive() -> bool:
 
 def _find_missing_addon(options: ModelOptions) -> str | None:
     """Return the add-on that would run the model on the GPU with these options, or None. Only headers are read."""
+    from dspark.app.serving import process_setup
+    from dspark.models.engines.llama_cpp import llama_install
     from dspark.targets.source import GgufSource, locate
 
     lacks_torch = not packages.has("torch") and nvidia.has_visible_gpu()
@@ -81,6 +87,8 @@ def _find_missing_addon(options: ModelOptions) -> str | None:
 
 def _ask(addon: str) -> bool:
     """Ask whether to install `addon`. The end of input counts as no."""
+    from dspark.models.engines.llama_cpp import llama_install
+
     if addon == "llama":
         what = f"llama.cpp for {llama_install.detect_backend().name}, which is compiled if no prebuilt wheel works"
     else:

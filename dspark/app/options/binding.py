@@ -171,10 +171,16 @@ def _unbundle(parameter: inspect.Parameter) -> list[inspect.Parameter]:
     """Return one parameter for each field of a bundle, or else the parameter itself."""
     if not _is_bundle(parameter.annotation):
         return [parameter]
-    hints = get_type_hints(parameter.annotation, include_extras=True)
+    hints = _read_hints(parameter.annotation)
     return [
         _keyword(field.name, hints[field.name], field.default) for field in dataclasses.fields(parameter.annotation)
     ]
+
+
+@functools.cache
+def _read_hints(group: type) -> Mapping[str, Any]:
+    """Return the annotations of a dataclass. Evaluating them is slow, and several commands share each group."""
+    return get_type_hints(group, include_extras=True)
 
 
 def _keyword(name: str, annotation: object, default: object) -> inspect.Parameter:
@@ -183,7 +189,7 @@ def _keyword(name: str, annotation: object, default: object) -> inspect.Paramete
 
 def _parameters(group: Any, defaults: Mapping[str, object], without: Collection[str]) -> Iterator[inspect.Parameter]:
     """Yield one parameter per field. `--help` shows them under the group's title."""
-    hints = get_type_hints(group, include_extras=True)
+    hints = _read_hints(group)
     for field in dataclasses.fields(group):
         if field.name not in without:
             kind, shared = get_args(hints[field.name])

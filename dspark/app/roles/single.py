@@ -197,8 +197,9 @@ def read_sampling_defaults(model: ResolvedModel, http: Http) -> SamplingDefaults
     """Read and print the defaults of a request's sampling parameters."""
     target = model.pair.target
     ignored_keys = endpoints.ignored_by_tokenizer(target.outline)
+    gguf = target.outline.gguf.container if target.outline.gguf else None
     return endpoints.sampling_defaults(
-        target.located.on_disk, http.generation_config, endpoints.merge_sampling_options(http), ignored_keys
+        target.located.on_disk, http.generation_config, endpoints.merge_sampling_options(http), ignored_keys, gguf
     )
 
 

@@ -35,6 +35,7 @@ from dspark_proto.transports.text_file import TextFileError, decode
 if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
+    from dspark.models.files.gguf_container import GgufContainer
     from dspark.targets.outline import SourceOutline
     from dspark_proto.transports import TlsFiles
     from dspark_spark.build import Spark
@@ -168,14 +169,14 @@ def merge_sampling_options(http: Http) -> str:
 
 
 def read_sampling_defaults(
-    target: str, generation_config: str, override: str
+    target: str, generation_config: str, override: str, gguf: GgufContainer | None = None
 ) -> tuple[SamplingDefaults, Mapping[str, object]]:
     """Return the default sampling parameters, and the generation config that they come from. Raises UserError."""
     from dspark.targets.generation_config import generation_config as recommended
     from dspark_spark.requests import defaults
 
     typed = parse_override_defaults(override)
-    config = recommended(generation_config, target)
+    config = recommended(generation_config, target, gguf)
     return defaults.read_defaults(config, f"--generation-config {generation_config}", typed), config
 
 
@@ -186,16 +187,16 @@ def check_sampling_options(generation_config: str, override: str) -> None:
 
 
 def sampling_defaults(
-    target: str, generation_config: str, override: str, ignored: Sequence[str] = ()
+    target: str, generation_config: str, override: str, ignored: Sequence[str] = (), gguf: GgufContainer | None = None
 ) -> SamplingDefaults:
     """Read and print the sampling defaults. Warn of the model's settings that have no effect, including `ignored`."""
     from dspark.targets import generation_config as configs
     from dspark.targets import ignored_keys
     from dspark_spark.requests.defaults import OBEYED
 
-    chosen, config = read_sampling_defaults(target, generation_config, override)
+    chosen, config = read_sampling_defaults(target, generation_config, override, gguf)
     is_targets = generation_config in (configs.AUTO, configs.NOTHING)
-    target_config = config if is_targets else configs.generation_config(configs.AUTO, target)
+    target_config = config if is_targets else configs.generation_config(configs.AUTO, target, gguf)
     if keys := [*ignored_keys.of_sampling(config, OBEYED, target_config), *ignored]:
         say(f"warning: these settings of the model's files are ignored: {', '.join(keys)}")
     changed = ", ".join(f"{name} {value}" for name, value in chosen.changed().items())

@@ -100,6 +100,10 @@ class GgufFile:
                 yield name, self.with_factors(gguf_name, self.read_tensor(gguf_name))
 
     def config(self) -> DecoderConfig:
+        return self._config
+
+    @cached_property
+    def _config(self) -> DecoderConfig:
         hadamard.check_packed_support(self._architecture, self._rotations, self.container.tensors)
         prefix = f"{self._architecture}."
         config = gguf_config.read(self.family, prefix, self.container.under(prefix), self.container.tensors)

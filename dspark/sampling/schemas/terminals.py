@@ -7,9 +7,10 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from decimal import Decimal
 from functools import cache, lru_cache
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from llguidance import LLMatcher, LLParserLimits, LLTokenizer, regex_to_lark
+if TYPE_CHECKING:  # every server imports this module, but only a request with a schema needs the library
+    from llguidance import LLTokenizer
 
 MAX_DIGITS = 20
 """The maximum number of digits on each side of the decimal point, which is enough for a 64-bit integer.
@@ -44,6 +45,8 @@ def one_of(values: Iterable[object]) -> str:
 
 
 def regex(pattern: str) -> str:
+    from llguidance import regex_to_lark
+
     return f"/{regex_to_lark(pattern, 'dw')}/"
 
 
@@ -59,12 +62,16 @@ def inline_schema(kind: str, conditions: Iterable[Mapping[str, Any]]) -> str:
 
 @cache
 def _bytes() -> LLTokenizer:
+    from llguidance import LLTokenizer
+
     return LLTokenizer("byte")
 
 
 @lru_cache(maxsize=4096)
 def problem(body: str) -> str:
     """Return why a terminal or inline schema is unusable: `IMPOSSIBLE` or llguidance's error. Return "" if it works."""
+    from llguidance import LLMatcher, LLParserLimits
+
     source = f"start: {body}" if body.startswith("%json") else f"start: T\nT: {body}"
     matcher = LLMatcher(_bytes(), source, log_level=0, limits=LLParserLimits(verbose_errors=False))
     for _ in range(3):  # past the opening quote

@@ -12,10 +12,9 @@ import secrets
 import stat
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from .. import system
-from ..auth import Authentication
 from ..errors import LocalProtocolError
 from ..limits import AUTH_NONCE_BYTES, AUTH_SECRET_BYTES_MIN
 from ..registry import ErrorCode
@@ -23,6 +22,9 @@ from . import settings_files
 from .base import TransportError
 from .endpoint import PLAIN_TCP, TLS_TCP, UCX, ZEROMQ_TCP, is_local, scheme_of
 from .text_file import plain_bytes
+
+if TYPE_CHECKING:
+    from ..auth import Authentication
 
 SECRET_BYTES_MAX: Final = 4096
 _FILE_BYTES_MAX: Final = 2**16
@@ -78,6 +80,8 @@ class Security:
         secret = self.psk()
         if secret is None:
             return None
+        from ..auth import Authentication  # it needs the whole codec, which a command that opens no link does not
+
         return Authentication(secret, lambda: secrets.token_bytes(AUTH_NONCE_BYTES), scheme_of(endpoint).encode())
 
 

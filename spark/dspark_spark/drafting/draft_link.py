@@ -31,7 +31,6 @@ from dspark_proto import (
 )
 from dspark_proto.limits import NANOSECONDS_PER_MS
 from dspark_proto.transports.base import ClientTransport, ProxyLostError
-from dspark_proto.transports.zmq import ZmqClient
 from dspark_spark.drafting.leases import NS, DraftLease, DraftRequest, DraftRound, WorkerState, WorkerStatus
 from dspark_spark.drafting.link.channel import Channel
 from dspark_spark.drafting.link.credit import ContextCredit
@@ -48,6 +47,7 @@ logger = logging.getLogger(__name__)
 
 READS_MAX = 64
 """The limit on transport reads per step. A large reply takes several, and must not time out once it has arrived."""
+WAIT_UP_POLL_S = 0.005
 
 
 class DraftLink:
@@ -81,7 +81,7 @@ class DraftLink:
         self.proxy_restarts = counts.proxy_restarts
         self.respeculations = counts.respeculations
         self._connection = VerifierConnection(parameters)
-        connect = connect or (lambda: client or ZmqClient(endpoint))
+        connect = connect or (lambda: client or _open_zeromq(endpoint))
         self._channel = channel = Channel(
             endpoint,
             self._connection,
@@ -164,7 +164,7 @@ class DraftLink:
         """Wait, from another thread than the engine's, until the worker has accepted."""
         until = time.monotonic() + timeout_s
         while not self._channel.up and time.monotonic() < until:
-            time.sleep(0.02)
+            time.sleep(WAIT_UP_POLL_S)
         return self._channel.up
 
     def pump(self) -> None:
@@ -355,3 +355,9 @@ class DraftLink:
     def distrusts(self, lease: DraftLease) -> bool:
         """Whether the worker process that the lease's last STEP went to has been quarantined since."""
         return self._rounds.asked_epochs[lease.slot] in self._handshake.quarantine
+
+
+def _open_zeromq(endpoint: str) -> ClientTransport:
+    from dspark_proto.transports.zmq import ZmqClient  # a server whose worker is local never needs the library
+
+    return ZmqClient(endpoint)

@@ -38,7 +38,7 @@ from dataclasses import replace
 from dspark.sampling.philox import Keys
 from dspark_proto import ProposalReady
 from dspark_spark.drafting.choice.drafter_choice import DrafterChoice
-from dspark_spark.drafting.draft_link import DraftLink
+from dspark_spark.drafting.draft_link import WAIT_UP_POLL_S, DraftLink
 from dspark_spark.drafting.leases import NS, DraftLease, DraftRequest, DraftRound, WorkerStatus
 from dspark_spark.drafting.link.liveness import PROBE_MS
 from dspark_spark.drafting.link.records import LinkCounts
@@ -109,7 +109,7 @@ class DraftPool:
         """Wait, from another thread than the engine's, until a worker has accepted."""
         until = time.monotonic() + timeout_s
         while not self.up and time.monotonic() < until:
-            time.sleep(0.02)
+            time.sleep(WAIT_UP_POLL_S)
         return self.up
 
     # -- what it is like ---------------------------------------------------------------------------------------

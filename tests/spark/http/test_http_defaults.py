@@ -6,12 +6,14 @@ import json
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from dspark.app.options.settings import Http
 from dspark.app.serving import chat_advice, default_pair, endpoints
 from dspark.errors import UserError
+from dspark.models.files.gguf_container import GgufContainer
 from dspark.random_models.gguf_writer import new_gguf
 from dspark.startup.speculative import DEFAULT_DRAFTER
 from dspark.targets.generation_config import generation_config
@@ -68,6 +70,10 @@ def test_a_gguf_has_the_defaults_of_its_directory(folder: str, tmp_path: Path) -
     expected = endpoints.sampling_defaults(folder, "auto", '{"min_p": 0.05, "max_new_tokens": null}')
     assert endpoints.sampling_defaults(str(tmp_path / "model.gguf"), "auto", "{}") == expected
     assert generation_config("vllm", str(tmp_path / "model.gguf")) == {}
+
+    opened = GgufContainer(tmp_path / "model.gguf")
+    with patch("dspark.targets.generation_config.GgufContainer", side_effect=AssertionError("it is read again")):
+        assert endpoints.sampling_defaults(str(opened.path), "auto", "{}", gguf=opened) == expected
 
 
 def test_whose_recommendations_are_taken(folder: str, tmp_path: Path) -> None:
