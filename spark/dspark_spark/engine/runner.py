@@ -18,6 +18,7 @@ from dspark.errors import DeviceFailedError, GroupBrokenError, HungError
 from dspark.models.segments import Target
 from dspark.process.children import link as parent_link
 from dspark.process.progress import Watchdog
+from dspark_spark.drafting.source import DraftSource
 from dspark_spark.engine.api import Delta, GenerateRequest, OutageError
 from dspark_spark.engine.batch import Batch
 from dspark_spark.engine.engine import Engine
@@ -41,6 +42,8 @@ from dspark_spark.monitoring.tally import LinkReporter
 
 IDLE_WAIT_S = 0.05
 DISK_WAIT_S = 0.001
+HANDSHAKE_POLL_S = 0.001
+HANDSHAKE_POLLS = 50
 METRICS_EVERY_S = 0.1
 """The interval at which metrics are written while requests run. Each pass evicts that code from the CPU's caches, so
 writing several steps costs little more than one. And a local worker needs the core that it runs on."""
@@ -225,6 +228,9 @@ class EngineRunner:
             if planner is not None:
                 with self._watchdog.expecting(self._expected_times.profile_s):
                     planner.profile()
+            if self.link is not None:
+                _connect_to_workers(self.link, self._is_idle)
+                self._publish()
             while not self._stop.is_set():
                 if self.failure is not None:
                     raise self.failure
@@ -346,6 +352,15 @@ class EngineRunner:
             sink(delta)
         for notify in self.on_delivered:
             notify()
+
+
+def _connect_to_workers(link: DraftSource, is_idle: Callable[[], bool]) -> None:
+    """Shake hands with a worker that listens already. Idle steps would take `IDLE_WAIT_S` for each message."""
+    for _ in range(HANDSHAKE_POLLS):
+        if link.up or not is_idle():
+            return
+        link.pump()
+        time.sleep(HANDSHAKE_POLL_S)
 
 
 def _find_peer_wait_s(core: Engine, expected_times: ExpectedTimes) -> float:

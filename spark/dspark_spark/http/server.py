@@ -36,6 +36,8 @@ LAST_EVENT_S = 1.0
 """How long interrupted requests may take to send their errors, before their connections are closed."""
 HANG_UP_S = 2.0
 """How long requests that have lost their client may take to end; what still runs then is cancelled."""
+IDLE_POLL_S = 0.001
+IDLE_POLLS = 10
 
 
 def always() -> bool:
@@ -88,11 +90,11 @@ class EndpointServer(uvicorn.Server):
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         """Let requests finish until the drain is over or a second signal comes, then end those that are left."""
-        if not (self.server_state.tasks or self.server_state.connections):  # uvicorn would wait even then
-            for server in self.servers:
-                server.close()
-            for listener in sockets or ():
-                listener.close()
+        for server in self.servers:
+            server.close()
+        for listener in sockets or ():
+            listener.close()
+        if await self._becomes_idle():  # uvicorn would wait 0.1 s even then
             return
         if self.server_state.tasks and not self.force_exit:
             running = len(self.server_state.tasks)
@@ -103,6 +105,14 @@ class EndpointServer(uvicorn.Server):
         drain.cancel()
         self._end_drain()
         await hanging_up
+
+    async def _becomes_idle(self) -> bool:
+        """Return whether no connection is left after a moment. `dspark run` signals just after closing its own."""
+        for _ in range(IDLE_POLLS):
+            if not (self.server_state.tasks or self.server_state.connections):
+                return True
+            await asyncio.sleep(IDLE_POLL_S)
+        return False
 
     def _end_drain(self) -> None:
         self.force_exit = True

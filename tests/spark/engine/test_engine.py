@@ -430,6 +430,16 @@ def test_when_the_engine_dies_everybody_hears_of_it(rig: Rig, monkeypatch: pytes
     rig.engine.cancel("r1")  # harmless
 
 
+def test_a_listening_worker_is_greeted_before_the_first_idle_wait(rig: Rig, monkeypatch) -> None:
+    monkeypatch.setattr("dspark_spark.engine.runner.IDLE_WAIT_S", 600)
+    assert not rig.link.up
+    rig.engine.start()
+    try:
+        assert rig.link.wait_up(60)
+    finally:
+        rig.engine.stop()
+
+
 def test_stop_aborts_what_runs_and_what_waits(rig: Rig) -> None:
     started = threading.Event()
     request = GenerateRequest("first", tuple(PROMPT), SamplingParams(max_tokens=240, ignore_eos=True))
