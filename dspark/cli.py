@@ -24,8 +24,12 @@ def main() -> None:
         head_start.begin()
     from dspark.app import cli
 
-    if sys.argv[1:] == ["serve", head_start.ARGUMENTS_FOLLOW]:
-        sys.argv[2:] = head_start.receive_arguments()
+    if head_start.is_waiting_child(sys.argv[1:]):
+        sys.argv[2:] = head_start.receive_arguments(sys.argv[1])
+        if sys.argv[1] == "serve":
+            from dspark.app.serving import worker_setup
+
+            worker_setup.give_worker_head_start()
 
     # Freezing and unfreezing moves all objects to the oldest generation without a scan.
     gc.freeze()

@@ -1,7 +1,8 @@
-"""Starts the process of `dspark run`'s private server early, so that both processes import their modules at once.
+"""Starts the processes of `dspark run` early, so that each imports its modules while its parent is still busy.
 
-`run` knows the server's arguments only after its own imports. So the child begins as a bare `dspark serve`, and reads
-them from its standard input after its imports. It has no effect until then, and exits if that pipe closes instead.
+`run` knows its private server's arguments only after its own imports, and the server knows its drafter worker's only
+after it has planned the memory. So each child begins as a bare `dspark serve` or `dspark worker`, and reads them from
+its standard input after its imports. It has no effect until then, and exits if that pipe closes instead.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import atexit
 import json
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from importlib import import_module
 
@@ -20,53 +21,101 @@ from dspark.process.children.child import Child
 from dspark.process.children.link import Message
 
 SERVE_COMMAND = (sys.executable, "-P", "-m", "dspark.cli", "serve")
+WORKER_COMMAND = (sys.executable, "-P", "-m", "dspark.cli", "worker")
 ARGUMENTS_FOLLOW = "--arguments-follow"
+_MODULES_BY_COMMAND = {
+    "serve": ("dspark.app.commands.serving", "dspark.app.roles.private"),
+    "worker": ("dspark.app.commands.serving", "dspark_workers.server"),
+}
+"""What each kind of child imports before it waits for its arguments."""
 _waiting_servers: list[Child] = []
+_waiting_workers: list[tuple[Child, Mapping[str, str]]] = []
+"""The waiting worker, if there is one, with its environment."""
 
 
 def begin() -> None:
-    """Start the child, unless a running server may answer instead.
+    """Start the server, unless a running one may answer instead.
 
     On Windows, a child may start only after `system.prepare_process`, which comes too late for this.
     """
     with suppress(OSError):
         if system.IS_POSIX and not registry.running():
-            _waiting_servers.append(_spawn([ARGUMENTS_FOLLOW], subprocess.PIPE, lambda message: None))
+            _waiting_servers.append(_spawn_server([ARGUMENTS_FOLLOW], subprocess.PIPE, lambda message: None))
             atexit.register(cancel)
+
+
+def begin_worker(environment: Mapping[str, str]) -> None:
+    """Start a worker with this environment, for `take_worker`."""
+    with suppress(OSError):
+        worker = Child(
+            [*WORKER_COMMAND, ARGUMENTS_FOLLOW],
+            on_output=lambda line: None,
+            stdin=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            env=environment,
+        )
+        _waiting_workers.append((worker, environment))
+        atexit.register(cancel)
 
 
 def cancel() -> None:
     """End the waiting child, if there is one."""
     while _waiting_servers:
-        server = _waiting_servers.pop()
-        server.process.kill()  # it has no children yet
-        server.close_input()
-        server.wait()
+        _end(_waiting_servers.pop())
+    while _waiting_workers:
+        worker, _ = _waiting_workers.pop()
+        _end(worker)
 
 
 def start_server(arguments: Sequence[str], on_message: Callable[[Message], None]) -> Child:
     """Return a `dspark serve` with these arguments: the waiting child, or else a new one."""
     if not _waiting_servers:
-        return _spawn(arguments, subprocess.DEVNULL, on_message)
+        return _spawn_server(arguments, subprocess.DEVNULL, on_message)
     server = _waiting_servers.pop()
     server.on_message = on_message
-    assert server.process.stdin is not None
-    # If the child has already ended, the caller learns that from its exit status.
-    with suppress(OSError), server.process.stdin as pipe:
-        pipe.write(json.dumps(list(arguments)).encode())
+    send_arguments(server, arguments)
     return server
 
 
-def receive_arguments() -> list[str]:
-    """Import the server's command in the child, and then wait for its arguments."""
-    import_module("dspark.app.commands.serving")
-    import_module("dspark.app.roles.private")
+def take_worker(environment: Mapping[str, str]) -> Child | None:
+    """Return the waiting worker, to which the caller must `send_arguments`, or None if none has this environment."""
+    if _waiting_workers:
+        worker, its_environment = _waiting_workers[0]
+        if worker.is_available and its_environment == environment:
+            _waiting_workers.clear()
+            return worker
+        cancel()
+    return None
+
+
+def send_arguments(child: Child, arguments: Sequence[str]) -> None:
+    """Let a waiting child go on. If it has already ended, the caller learns that from its exit status."""
+    assert child.process.stdin is not None
+    with suppress(OSError), child.process.stdin as pipe:
+        pipe.write(json.dumps(list(arguments)).encode())
+
+
+def is_waiting_child(words: Sequence[str]) -> bool:
+    """Return whether this command line, without the program's name, is that of a child whose arguments follow."""
+    return any(list(words) == [command, ARGUMENTS_FOLLOW] for command in _MODULES_BY_COMMAND)
+
+
+def receive_arguments(command: str) -> list[str]:
+    """Import a command in the child, and then wait for its arguments."""
+    for module in _MODULES_BY_COMMAND[command]:
+        import_module(module)
     try:
         return list(json.load(sys.stdin))
     except ValueError:  # the parent was killed
         raise SystemExit(1) from None
 
 
-def _spawn(arguments: Sequence[str], stdin: int, on_message: Callable[[Message], None]) -> Child:
+def _end(child: Child) -> None:
+    child.process.kill()  # it has no children yet
+    child.close_input()
+    child.wait()
+
+
+def _spawn_server(arguments: Sequence[str], stdin: int, on_message: Callable[[Message], None]) -> Child:
     # It sends its start-up lines as messages. Whatever a library prints must not get into the answer.
     return Child([*SERVE_COMMAND, *arguments], on_message=on_message, stdin=stdin, stdout=subprocess.DEVNULL)

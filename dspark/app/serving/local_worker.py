@@ -17,8 +17,9 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
 from dspark import system
+from dspark.app.instances import head_start
 from dspark.errors import UserError
-from dspark.process import child_processes, logs, progress
+from dspark.process import logs, progress
 from dspark.process.children.child import Child
 from dspark.process.children.link import Event, Message
 from dspark.process.children.restart import QUICK_RESTARTS
@@ -229,18 +230,28 @@ class LocalWorker:
         return WorkerStartError(f"the drafter worker {problem}")
 
     def _spawn(self) -> Child:
-        arguments = ["worker", "--listen", self.endpoint, "--parent-pid", str(os.getpid()), *self._arguments]
-        child = Child(
-            child_processes.module_command("dspark.cli", *arguments),
-            on_output=lambda line: self._log(logs.relayed(self._name, line)),
-            on_message=self._receive,
-            on_end=self._note_end,
-            stderr=subprocess.STDOUT,
-            env={**progress.make_child_environment(), **self._environment},
-        )
+        arguments = ["--listen", self.endpoint, "--parent-pid", str(os.getpid()), *self._arguments]
+        environment = {**progress.make_child_environment(), **self._environment}
+        if child := head_start.take_worker(environment):
+            child.on_output = self._relay_line
+            child.on_message = self._receive
+            child.on_end = self._note_end
+            head_start.send_arguments(child, arguments)
+        else:
+            child = Child(
+                [*head_start.WORKER_COMMAND, *arguments],
+                on_output=self._relay_line,
+                on_message=self._receive,
+                on_end=self._note_end,
+                stderr=subprocess.STDOUT,
+                env=environment,
+            )
         if self._low_priority:
             system.lower_priority(child.pid)
         return child
+
+    def _relay_line(self, line: str) -> None:
+        self._log(logs.relayed(self._name, line))
 
     def _receive(self, message: Message) -> None:
         if message["event"] == Event.READY:

@@ -63,6 +63,8 @@ class Child:
         load_deadline_s: float = math.inf,
         **options: Any,
     ) -> None:
+        self.on_output = on_output or (lambda line: None)
+        self.on_log = on_log or (lambda line: None)
         self.on_message = on_message
         self.on_end = on_end
         self.expects_heartbeats = has_link
@@ -99,9 +101,12 @@ class Child:
         else:
             self.process = system.Child(command, **options)
         self.pid = self.process.pid
-        for pipe, on_line in ((self.process.stdout, on_output), (self.process.stderr, on_log)):
-            if on_line:
-                self._readers.append(_start_thread(self._relay_lines, pipe, on_line))
+        if on_output:
+            self._readers.append(
+                _start_thread(self._relay_lines, self.process.stdout, lambda line: self.on_output(line))
+            )
+        if on_log:
+            self._readers.append(_start_thread(self._relay_lines, self.process.stderr, lambda line: self.on_log(line)))
         _start_thread(self._wait_for_exit)
         self._watcher = _start_thread(self._watch)
 
