@@ -56,6 +56,16 @@ def test_a_changed_gguf_gets_a_new_table(tmp_path):
     )
 
 
+def test_a_gguf_s_tokenizer_decodes_no_list_the_second_time(tmp_path, monkeypatch):
+    write_gguf(tmp_path / "model.gguf", pre="gpt-2")
+    first = open_target(str(tmp_path / "model.gguf")).tokenizer()
+    source = open_target(str(tmp_path / "model.gguf"))
+    monkeypatch.delattr("dspark.models.files.gguf_container._strings")
+    monkeypatch.delattr(ChatTokenizer, "_piece")
+    second = source.tokenizer()
+    assert (second.pieces, second.eos_ids, second.encode(TEXT)) == (first.pieces, first.eos_ids, first.encode(TEXT))
+
+
 @pytest.mark.parametrize(("drafter", "tokenizers"), [("dspark", 0), ("sibling", 0), ("translated", 1)])
 def test_a_second_start_of_a_worker_builds_only_a_translated_drafters_tokenizer(
     packed_pair, tmp_path, monkeypatch, drafter, tokenizers

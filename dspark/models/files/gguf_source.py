@@ -128,12 +128,16 @@ class GgufFile:
         named = self._token_ids({"eot": "end of turn", "eom": "end of message"})
         return (*named.values(), *self.container.optional("tokenizer.ggml.eos_token_ids", ()))
 
-    def tokenizer(self) -> GgufTokenizer:
-        """Tokenizer metadata."""
+    def tokenizer(self, tokens: list[str] | None = None, merges: list[str] | None = None) -> GgufTokenizer:
+        """Return the tokenizer's metadata. `tokens` and `merges` are this file's, if they have been decoded before."""
         model = str(self.container.required("tokenizer.ggml.model"))
+        if tokens is None:
+            tokens = list(self.container.required("tokenizer.ggml.tokens"))
+        if merges is None:
+            merges = list(self.container.required("tokenizer.ggml.merges")) if model in ("gpt2", "gemma4") else []
         return GgufTokenizer(
-            tokens=list(self.container.required("tokenizer.ggml.tokens")),
-            merges=list(self.container.required("tokenizer.ggml.merges")) if model in ("gpt2", "gemma4") else [],
+            tokens=tokens,
+            merges=merges,
             scores=list(self.container.required("tokenizer.ggml.scores")) if model == "llama" else [],
             token_types=list(self.container.required("tokenizer.ggml.token_type")),
             pre=str(self.container.optional("tokenizer.ggml.pre", "default")),

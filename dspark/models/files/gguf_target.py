@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
+
+import msgspec
 
 from dspark.models.config import DecoderConfig, add_path_to_errors
 from dspark.models.files import ngram_table
@@ -16,6 +19,24 @@ from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.weight_digests import file_digest
 from dspark.models.text import tokenizer as tokenizers
 from dspark.models.text.tokenizer import ChatTokenizer
+from dspark.process import derived_cache
+
+_VOCABULARY_CACHE_KIND = "gguf-vocabulary"
+
+
+class _Vocabulary(msgspec.Struct):
+    """The long lists of a GGUF's tokenizer. `pieces` are the bytes of each token."""
+
+    tokens: list[str]
+    merges: list[str]
+    pieces: list[bytes]
+
+
+def _load_vocabulary(key: bytes) -> _Vocabulary | None:
+    with suppress(msgspec.DecodeError):
+        if data := derived_cache.load(_VOCABULARY_CACHE_KIND, key):
+            return msgspec.msgpack.decode(data, type=_Vocabulary)
+    return None
 
 
 @dataclass
@@ -36,8 +57,16 @@ class GgufSource:
             return self.file.config()
 
     def tokenizer(self) -> ChatTokenizer:
+        """Build the tokenizer. Its lists are cached, since decoding them token by token is slow."""
         with add_path_to_errors(self.path):
-            return tokenizers.from_gguf(self.file.tokenizer())
+            key = self.file.container.header_digest()
+            if cached := _load_vocabulary(key):
+                return tokenizers.from_gguf(self.file.tokenizer(cached.tokens, cached.merges), cached.pieces)
+            metadata = self.file.tokenizer()
+            tokenizer = tokenizers.from_gguf(metadata)
+        vocabulary = _Vocabulary(metadata.tokens, metadata.merges, tokenizer.pieces)
+        derived_cache.store(_VOCABULARY_CACHE_KIND, key, msgspec.msgpack.encode(vocabulary))
+        return tokenizer
 
     def suppressed_ids(self) -> tuple[int, ...]:
         return tuple(self.file.container.optional("tokenizer.ggml.suppress_tokens", ()))

@@ -48,7 +48,8 @@ _BYTES = _byte_alphabet()
 class ChatTokenizer:
     """A byte-level BPE or SentencePiece tokenizer with a chat template. Immutable; safe to share between threads.
 
-    `file_digest` stands for the vocabulary in HELLO where peers know that only by its file.
+    `file_digest` stands for the vocabulary in HELLO where peers know that only by its file. `pieces` are those of an
+    earlier tokenizer of the same vocabulary, which need not be computed again.
     """
 
     def __init__(
@@ -59,6 +60,7 @@ class ChatTokenizer:
         special_tokens: Mapping[str, Any],
         eos_ids: Sequence[int],
         file_digest: bytes | None = None,
+        pieces: list[bytes] | None = None,
     ) -> None:
         self._tokenizer = tokenizer
         self.file_digest = file_digest
@@ -69,7 +71,7 @@ class ChatTokenizer:
         model = tokenizer.model
         has_spaces = model.token_to_id(gguf_vocabulary.SPACE) is not None
         self._sentencepiece = isinstance(model, models.BPE) and model.byte_fallback and has_spaces
-        self.pieces = [self._piece(token, model.id_to_token(token)) for token in range(self.vocab_size)]
+        self.pieces = pieces or [self._piece(token, model.id_to_token(token)) for token in range(self.vocab_size)]
         self.max_token_bytes = self._longest_token()
         self.named_tokens = dict(special_tokens)
         self.template_source = template
@@ -256,7 +258,7 @@ def _turn_ends(tokenizer: Tokenizer, template: str, *named: str) -> list[int]:
     return [token for token in map(tokenizer.token_to_id, texts) if token is not None]
 
 
-def from_gguf(meta: GgufTokenizer) -> ChatTokenizer:
+def from_gguf(meta: GgufTokenizer, pieces: list[bytes] | None = None) -> ChatTokenizer:
     """Build a tokenizer from GGUF metadata. Raises ModelConfigError for an unsupported kind of vocabulary."""
     named = {"bos_token": meta.bos_id, "eos_token": meta.eos_id, **meta.other_tokens}
     return ChatTokenizer(
@@ -264,6 +266,7 @@ def from_gguf(meta: GgufTokenizer) -> ChatTokenizer:
         meta.chat_template,
         special_tokens={name: meta.tokens[token] for name, token in named.items() if token is not None},
         eos_ids=gguf_vocabulary.end_ids(meta),
+        pieces=pieces,
     )
 
 
