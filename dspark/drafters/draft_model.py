@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -10,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 import numpy as np
+from numpy.typing import NDArray
 
 from dspark.drafters.blocks.drafter_layouts import LAYOUTS
 from dspark.drafters.draft_window import limit_to_window
@@ -17,6 +19,7 @@ from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors
 from dspark.drafters.small_model.branches import MAX_TREE_TOKENS
 from dspark.drafters.small_model.contexts import LINE_STATES, Model, ModelContexts
 from dspark.drafters.small_model.drafter import GPU_SLICE, ModelDrafter
+from dspark.drafters.small_model.ngram_guesses import NgramGuesser
 from dspark.drafters.small_model.shortlist import Shortlists, SlotShortlists
 from dspark.drafters.translation.drafter import TranslatingDrafter
 from dspark.drafters.translation.frames import turns_of
@@ -43,6 +46,8 @@ if TYPE_CHECKING:
     from dspark.models.engines.on_torch.target import TorchTarget
     from dspark.models.engines.packed.target import PackedTarget
 
+logger = logging.getLogger(__name__)
+
 METHOD = "draft_model"
 MAX_DEPTH = 16
 DEFAULT_DRAFT_WINDOW = 768
@@ -53,6 +58,8 @@ round goes without drafts.
 """
 STOP_BELOW = 0.4
 """A further draft takes a pass, which pays only while the chain so far is likely to be accepted."""
+NGRAM_STOP_BELOW = 0.3
+"""The value of `STOP_BELOW` where n-gram guesses save about a quarter of the passes."""
 TRANSLATED_STOP_BELOW = 0.55
 """The value of `STOP_BELOW` for another tokenizer, where a draft takes more passes and is accepted less often."""
 SHORTLIST = 65_536
@@ -60,6 +67,10 @@ SHORTLIST = 65_536
 
 It is larger than an MTP head's, since the LM head is a smaller share of a draft, and a missing token costs as much.
 """
+PHRASES_FOLDER = Path(__file__).parents[1] / "checkpoints" / "smollm2-360m-instruct"
+"""The shipped drafter whose phrases are the corpus for n-gram guesses."""
+PHRASES_TOKENIZER_HASH = bytes.fromhex("c064be545cb64b07d98971126fb7199fe7b55c348bd0769e37e7eacc1b517f2a")
+"""The vocabulary of those phrases, which all sizes of SmolLM2 share."""
 _FILLER_PIECE = re.compile(rb"(\[PAD\d+\]|<unused\d+>)?")
 """How converters spell the ids that pad a vocabulary; control tokens have no bytes."""
 
@@ -212,6 +223,10 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
         shortlists = _shortlists(
             cast("PackedTarget", model), description.vocab_size if translator else drafted, loading
         )
+    # Elsewhere a further token in a pass is not nearly free, or might not be rolled back.
+    is_memory_bound = takes_shortlist(engine) and description.even_passes
+    guesses_drafts = is_memory_bound and description.rollback is None
+    has_corpus = guesses_drafts and draft_table.digest == PHRASES_TOKENIZER_HASH
     drafter = (
         TranslatingDrafter(contexts, translator, stop_below, shortlists)
         if translator
@@ -222,13 +237,14 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
             stop_below,
             even_passes=description.even_passes,
             shortlists=shortlists,
+            ngram_stop_below=NGRAM_STOP_BELOW if has_corpus and loading.stop_below is None else None,
         )
     )
     # A wrong guess is rolled back together with the previous round, which a recurrent state has already absorbed.
     drafter.works_ahead = description.rollback is None or description.window > 0
-    # Elsewhere a further token in a pass is not nearly free, or might not be rolled back.
-    is_memory_bound = takes_shortlist(engine) and description.even_passes
-    drafter.guesses_drafts = is_memory_bound and description.rollback is None
+    drafter.guesses_drafts = guesses_drafts
+    if has_corpus:
+        drafter.ngram_guesser = NgramGuesser(lambda: _read_corpus(description.vocab_size))
     if is_on_gpu:
         drafter.slice_tokens = GPU_SLICE
     return drafter
@@ -258,6 +274,18 @@ def _shortlists(model: PackedTarget, vocab_size: int, loading: LoadSettings) -> 
         return None
     shortlists = Shortlists(vocab_size, leading_ids, falls_back=True)
     return SlotShortlists(shortlists, lambda shortlist: model.restrict_logits(shortlist.ids))
+
+
+def _read_corpus(vocab_size: int) -> NDArray[np.int32]:
+    """Return the tokens of the shipped phrases, or none if their file is missing or damaged."""
+    from dspark.drafters.blocks import phrases  # only the first guess needs it
+
+    try:
+        found = phrases.read(PHRASES_FOLDER, vocab_size)
+    except ModelConfigError as error:
+        logger.warning("drafting will be slower: %s", error)
+        found = None
+    return found.corpus if found else np.empty(0, np.int32)
 
 
 def _translator(

@@ -82,6 +82,7 @@ def load_arms(model, target, threads):
         loading = LoadSettings("cpu", "packed", 1, 768, threads, shortlist=shortlist, engine_options=options)
         drafter = draft_model.load(Path(model), target, loading)
         drafter.guesses_drafts = guesses_drafts
+        drafter.ngram_guesser = None  # it would lengthen the chains; `bench_guesses` measures it
         return ChainSampler(drafter, target.config.vocab_size)
 
     return {

@@ -19,6 +19,7 @@ from dspark.drafters.kind import Chain, DraftOutput, DraftPolicy
 from dspark.drafters.small_model.branches import MAX_TREE_TOKENS
 from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.small_model.lookup import guess_continuation
+from dspark.drafters.small_model.ngram_guesses import NgramGuesser
 from dspark.drafters.small_model.shortlist import RECENT, SlotShortlists
 from dspark.models.segments import Logits, Taps
 
@@ -44,6 +45,8 @@ class ModelSlots:
     works_ahead = True
     guesses_drafts = False
     """Whether a pass for a single request also computes the tokens that `lookup` guesses."""
+    ngram_guesser: NgramGuesser | None = None
+    """A better source of those guesses, if dspark has a corpus in the draft model's vocabulary."""
     slice_tokens = 32
     """The size of a prefill chunk: enough for the matmuls to run at full speed, but too small to hold up a STEP."""
 
@@ -96,7 +99,8 @@ class ModelDrafter(ModelSlots):
     """A draft model with the target's tokenizer.
 
     `vocab_size` is the draft model's, and it drafts only the first `drafted` ids. Without `shortlists`, a pass
-    computes all logits. `DrafterSlots` explains the rest.
+    computes all logits. `ngram_stop_below` replaces `stop_below` in a round whose drafts the `ngram_guesser` makes
+    cheaper. `DrafterSlots` explains the rest.
     """
 
     def __init__(
@@ -108,10 +112,13 @@ class ModelDrafter(ModelSlots):
         *,
         even_passes: bool = True,
         shortlists: SlotShortlists | None = None,
+        ngram_stop_below: float | None = None,
     ) -> None:
         super().__init__(contexts)
         self.draft_ids = np.arange(drafted, dtype=np.int32)
         self.stop_below = stop_below
+        self._usual_stop_below = stop_below
+        self._ngram_stop_below = ngram_stop_below
         self.even_passes = even_passes
         self._vocab_size = vocab_size
         self._shortlists = shortlists
@@ -136,6 +143,10 @@ class ModelDrafter(ModelSlots):
     def begin(self, chains: Sequence[Chain]) -> None:
         super().begin(chains)
         self._guessed_logits.clear()
+        if self.ngram_guesser and self._ngram_stop_below is not None:
+            # Working ahead has its own rule for the drafts beyond `stop_below`.
+            is_cheap = len(chains) == 1 and chains[0].policy.ids_only and not chains[0].remember
+            self.stop_below = self._ngram_stop_below if is_cheap else self._usual_stop_below
         if self._shortlists:
             recent = {
                 one.slot: self._contexts.text(one.slot)[-RECENT:] + self._embeddable(one.tokens) for one in chains
@@ -172,7 +183,9 @@ class ModelDrafter(ModelSlots):
         if key not in self._guessed_logits:
             text = self._contexts.text(chain.slot) + tail
             max_guessed = max(0, min(chain.depth - len(tail), self._contexts.capacity - len(text)))
-            guess = guess_continuation(text)[:max_guessed]
+            # In `ratio` mode most rounds draw at once, so further guesses would be wasted.
+            guesser = self.ngram_guesser if chain.policy.ids_only else None
+            guess = (guesser.guess_continuation(text) if guesser else guess_continuation(text))[:max_guessed]
             self._prepare_pass([chain.slot])
             rows = self._contexts.logits([(chain.slot, tail + guess)], [1 + len(guess)]).logits
             self._guessed_logits = {(*key, *guess[:count]): row for count, row in enumerate(rows)}

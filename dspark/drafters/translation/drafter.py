@@ -232,7 +232,8 @@ class TranslatingDrafter(ModelSlots):
         """Extend a question by the tokens that are likely to be asked about next."""
         tail, count = question
         text = [*self._contexts.text(slot), *tail]
-        guess = guess_continuation(text)[: self._contexts.capacity - len(text)]
+        guess = self.ngram_guesser.guess_continuation(text) if self.ngram_guesser else guess_continuation(text)
+        del guess[self._contexts.capacity - len(text) :]
         return (*tail, *guess), count + len(guess)
 
     def _cache_distributions(self, slot: int, tail: Tail, logits: Logits) -> bool:

@@ -7,12 +7,14 @@ import pytest
 from safetensors.torch import load_file, save_file
 
 from dspark.drafters import draft_model
+from dspark.drafters.blocks import phrases
 from dspark.drafters.kind import Chain, DraftPolicy, LoadSettings
 from dspark.drafters.small_model.lookup import guess_continuation
 from dspark.drafters.small_model.shortlist import FALLBACK_PAGES, FALLBACK_TOKENS, Shortlists
 from dspark.models.segments import Segment
 from dspark.native import step_library
 from dspark.sampling.philox import Keys
+from dspark.targets import token_table
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from dspark_proto import Lane
@@ -23,6 +25,7 @@ from tests.drafters.translation.vocabularies import copy_with_another_token
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
 GREEDY = DraftPolicy(0, 1, Lane.GREEDY)
 SAMPLED = DraftPolicy(1.0, 2, Lane.RATIO)
+SEEDED = DraftPolicy(0.01, 64, Lane.MATCH)
 TEXTS = ([1, 2, 40, 5], [1, 2, 3, 70])
 """The text of each slot with its anchor. Pages have 32 tokens, so only the first has page 1, and the second page 2."""
 
@@ -42,8 +45,8 @@ def model(request, sibling, tmp_path):
     return sibling if request.param == "sibling" else copy_with_another_token(sibling, tmp_path / "other")
 
 
-def load(model, pair, shortlist):
-    loading = LoadSettings("cpu", "packed", 2, 128, 1, stop_below=0.0, shortlist=shortlist)
+def load(model, pair, shortlist, stop_below=0.0):
+    loading = LoadSettings("cpu", "packed", 2, 128, 1, stop_below=stop_below, shortlist=shortlist)
     drafter = draft_model.load(model, open_target(str(pair.target)), loading)
     for slot, text in enumerate(TEXTS):
         drafter.open(slot, slot)
@@ -144,6 +147,53 @@ def test_drawing_the_guessed_token_saves_no_pass(packed_pair, monkeypatch):
 )
 def test_a_guess_follows_the_longest_and_then_the_latest_match(text, guess):
     assert guess_continuation(text) == guess
+
+
+def ship_corpus(monkeypatch, model, text):
+    """Pretend that dspark ships a corpus that repeats `text` in the model's vocabulary. Return a list of its reads."""
+    reads = []
+
+    def read_corpus(vocab_size):
+        reads.append(vocab_size)
+        return np.array([*text, phrases.BREAK] * 20, np.int32)
+
+    digest = token_table.of_draft_model(open_target(str(model))).digest
+    monkeypatch.setattr(draft_model, "PHRASES_TOKENIZER_HASH", digest)
+    monkeypatch.setattr(draft_model, "_read_corpus", read_corpus)
+    return reads
+
+
+@pytest.mark.parametrize("policy", [GREEDY, SEEDED])
+def test_a_corpus_that_has_the_drafts_saves_passes_and_changes_none(model, packed_pair, monkeypatch, policy):
+    plain, plain_passes = run_round(load(model, packed_pair, None), policy)
+    reads = ship_corpus(monkeypatch, model, TEXTS[0] + plain.tokens)
+    drafter = load(model, packed_pair, None)
+    assert not reads
+    proposal, passes = run_round(drafter, policy)
+    assert (proposal.tokens, proposal.confidences) == (plain.tokens, plain.confidences)
+    assert len(passes) < len(plain_passes)
+    assert len(reads) == 1
+
+
+def test_the_ratio_mode_runs_the_same_passes_with_a_corpus(sibling, packed_pair, monkeypatch):
+    plain, plain_passes = run_round(load(sibling, packed_pair, None), SAMPLED)
+    ship_corpus(monkeypatch, sibling, TEXTS[0] + plain.tokens)
+    proposal, passes = run_round(load(sibling, packed_pair, None), SAMPLED)
+    assert (proposal.tokens, passes) == (plain.tokens, plain_passes)
+
+
+def test_only_rounds_with_cheaper_drafts_get_the_lower_default_of_stop_below(sibling, packed_pair, monkeypatch):
+    def stop_below_in_round(drafter, policy, slots=(0,), remember=False):
+        drafter.begin([Chain(slot, 4, policy, TEXTS[slot][-1:], remember) for slot in slots])
+        return drafter.stop_below
+
+    assert stop_below_in_round(load(sibling, packed_pair, None, stop_below=None), GREEDY) == draft_model.STOP_BELOW
+    ship_corpus(monkeypatch, sibling, [])
+    assert stop_below_in_round(load(sibling, packed_pair, None, stop_below=0.6), GREEDY) == 0.6
+    drafter = load(sibling, packed_pair, None, stop_below=None)
+    for other_round in ({"policy": SAMPLED}, {"policy": GREEDY, "slots": (0, 1)}, {"policy": GREEDY, "remember": True}):
+        assert stop_below_in_round(drafter, GREEDY) == draft_model.NGRAM_STOP_BELOW
+        assert stop_below_in_round(drafter, **other_round) == draft_model.STOP_BELOW
 
 
 def test_a_text_that_keeps_leaving_the_shortlist_gets_the_whole_vocabulary():
