@@ -103,11 +103,15 @@ static void sort_choices_by_expert(thread_context *ctx)
             routing->sorted_choices[routing->expert_ends[routing->experts[choice]]++] = choice;
 }
 
+/* Return the most tasks that a thread claims at once. In decoding all tasks are short, and claims should be rare. In a
+ * larger pass, a popular expert's tasks take many times as long as another's. */
+INLINE int64_t expert_claim_limit(const thread_context *ctx) { return ctx->pass->rows <= TILE_ROWS ? 32 : 4; }
+
 /* The parallel loop over all expert batches, and over an expert's `width` output features in steps of BLOCK. It
  * declares the batch's index, and the task's first column within the expert. The inner loop runs once. */
 #define EACH_EXPERT_TASK(ctx, batch_index, first_column, width)                                                        \
     for (task_iterator tasks_ = {(ctx)->routing.batch_count * (width), BLOCK, .total_rows = 1, .rows_per_chunk = 1,    \
-                                 .max_claim = 4, .over_experts = 1};                                                   \
+                                 .max_claim = expert_claim_limit(ctx), .over_experts = 1};                             \
          next_task(ctx, &tasks_);)                                                                                     \
         for (int64_t batch_index = tasks_.column / (width), first_column = tasks_.column % (width), once_ = 1; once_;  \
              once_ = 0)

@@ -30,6 +30,12 @@
 
 #if INTERLEAVE_K_QUANTS
 
+/* AVX-512 has 32 vector registers, and AVX2 only 16. */
+#define HAS_32_REGISTERS (LANES == 16)
+
+/* Return whether the sums of a whole super-block fit into registers, beside the int16 accumulators. */
+INLINE int super_acc_fits_registers(const int ROWS) { return HAS_32_REGISTERS && ROWS <= 6; }
+
 /* Load the two sub-block scales, or mins, of each column in vector `v`, as the two int16 of its lane. */
 INLINE vec_u16 load_sub_scales(const char *block, int v) { return load_i8_as_i16(block + 2 * v * LANES); }
 
@@ -40,8 +46,9 @@ INLINE vec_i32 load_interleaved_group(const int LAYOUT, const char *block, int g
         __attribute__((aligned(64))) = {{[0 ... 15] = 0x0f0f0f0f}, {[0 ... 15] = LOW_SIX_BITS}};
     const char *words = block + scale_bytes(LAYOUT) * PANEL_COLUMNS + v * 4 * LANES;
     const int32_t *mask = masks[LAYOUT == FORMAT_Q6_K];
-    /* Hiding the pointer makes the mask a memory operand. Otherwise it would take a register, and none is free. */
-    __asm__("" : "+r"(mask));
+    /* Hiding the pointer makes the mask a memory operand, because AVX2 has no free register for it. */
+    if (!HAS_32_REGISTERS)
+        __asm__("" : "+r"(mask));
     vec_u32 quants;
     if (LAYOUT == FORMAT_Q4_K) {
         quants = (vec_u32)load(words + group / 2 * 4 * PANEL_COLUMNS) >> group % 2 * 4;
@@ -83,8 +90,8 @@ INLINE void accumulate_q6_k(const int ROWS, const char *super_block, const char 
     EACH_ROW(r, ROWS)
         EACH_VECTOR(v)
             super_acc[r][v] = (vec_f32){0};
-    /* The int16 accumulators in `acc` need the registers. */
-    FORCE_TO_MEMORY(super_acc);
+    if (!super_acc_fits_registers(ROWS))
+        FORCE_TO_MEMORY(super_acc);
     NOT_UNROLLED for (int b = 0; b < 8; b++, block += block_bytes(FORMAT_Q6_K) * PANEL_COLUMNS) {
         const activation_block *x_block = int8_block_at(x_tile, b);
         vec_i32 acc[TILE_ROWS][2];
@@ -104,9 +111,11 @@ INLINE void accumulate_q6_k(const int ROWS, const char *super_block, const char 
             COMPILER_BARRIER();
         }
     }
-    EACH_ROW(r, ROWS)
-        EACH_VECTOR(v)
-            y[r][v] = fmadd(super_acc[r][v], load_f16(super_block + 2 * v * LANES), y[r][v]);
+    EACH_VECTOR(v) {
+        const vec_f32 scale = load_f16(super_block + 2 * v * LANES);
+        EACH_ROW(r, ROWS)
+            y[r][v] = fmadd(super_acc[r][v], scale, y[r][v]);
+    }
 }
 
 INLINE vec_i32 broadcast_lane(const vec_i32 *lanes, int r) { return broadcast_word((const char *)lanes + 4 * r); }
@@ -124,8 +133,8 @@ INLINE void accumulate_q4_k(const int ROWS, const char *super_block, const char 
     EACH_ROW(r, ROWS)
         EACH_VECTOR(v)
             super_acc[r][v] = (vec_i32){0};
-    /* The int16 accumulators in `acc` need the registers. */
-    FORCE_TO_MEMORY(super_acc);
+    if (!super_acc_fits_registers(ROWS))
+        FORCE_TO_MEMORY(super_acc);
     NOT_UNROLLED for (int b = 0; b < 8; b += 2) {
         /* Sum quant * activation over this pair of blocks, and then apply the integer scales of both sides. */
         EACH_ROW(r, ROWS)

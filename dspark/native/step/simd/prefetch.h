@@ -11,6 +11,9 @@ INLINE void prefetch(const char *src, const int bytes)
         __builtin_prefetch(src + i);
 }
 
+/* Prefetch one cache line that is needed later, without displacing anything from the L1 cache. */
+INLINE void prefetch_to_l2(const char *src) { __builtin_prefetch(src, /*for_write=*/0, /*locality=*/2); }
+
 /* Prefetch `count` cache lines for writing. A matmul's output lines are in memory or in another core's cache, and
  * arrive while it computes. On x86 this is PREFETCHW, which every CPU with AVX2 either has or ignores. */
 INLINE void prefetch_for_write(const void *dst, int64_t count, int64_t stride_bytes)
@@ -39,7 +42,7 @@ INLINE void prefetch_next(weight_prefetcher *prefetcher, const int bursts)
         return;
     UNROLLED for (int burst = 0; burst < bursts; burst++, prefetcher->next += PREFETCH_STRIDE_BYTES) {
         UNROLLED for (int i = 0; i < PREFETCH_BURST_BYTES; i += CACHE_LINE_BYTES)
-            __builtin_prefetch(prefetcher->next + i, /*for_write=*/0, /*locality=*/2);
+            prefetch_to_l2(prefetcher->next + i);
     }
 }
 

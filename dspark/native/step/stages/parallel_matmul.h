@@ -29,7 +29,7 @@ INLINE void prefetch_next_matmul(const thread_context *ctx, const matrix *next, 
 {
     const char *src = first_panel(ctx, next, task_width);
     for (int i = 0; i < PREFETCH_DISTANCE; i += CACHE_LINE_BYTES)
-        __builtin_prefetch(src + i, /*for_write=*/0, /*locality=*/2);
+        prefetch_to_l2(src + i);
 }
 
 /* Return a view of `x` for multiplying the rows [row, end_row) with `weight`.
