@@ -46,6 +46,8 @@ legal moves are tables in ``states``. Both sides apply the same rules from ``slo
 
 from __future__ import annotations
 
+from importlib import import_module
+from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 __all__ = (
@@ -137,11 +139,13 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        if name not in __all__:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from . import _exports
-
-        return getattr(_exports, name)
+        """Import a public name, or a submodule such as `messages`, at its first use."""
+        if name in __all__:
+            globals()[name] = getattr(import_module("._exports", __name__), name)
+            return globals()[name]
+        if name.isidentifier() and not name.startswith("_") and find_spec(f".{name}", __name__):
+            return import_module(f".{name}", __name__)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
     def __dir__() -> list[str]:
         return [*globals(), *__all__]

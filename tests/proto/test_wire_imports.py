@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+import subprocess
 import sys
 from pathlib import Path
 
@@ -26,6 +27,10 @@ ALLOWED = {
     "typing",
     "xxhash",
 }
+ALSO_ALLOWED = {
+    "native.py": {"os"},  # for one environment variable
+    "__init__.py": {"importlib"},  # for imports on demand
+}
 CORE = sorted(room + path.name for room in ("", "drafter/", "verifier/") for path in PACKAGE.glob(f"{room}*.py"))
 CORE.remove("facts_file.py")  # it reads files; no module of the core may import it
 
@@ -43,8 +48,7 @@ def imported_roots(path: Path) -> set[str]:
 
 @pytest.mark.parametrize("module", CORE)
 def test_core_module_imports_only_what_is_allowed(module: str) -> None:
-    one_variable_of_the_environment = {"os"} if module == "native.py" else set()
-    assert imported_roots(PACKAGE / module) <= ALLOWED | one_variable_of_the_environment
+    assert imported_roots(PACKAGE / module) <= ALLOWED | ALSO_ALLOWED.get(module, set())
 
 
 def test_core_does_not_import_its_transports() -> None:
@@ -75,6 +79,11 @@ def test_public_names_exist_and_are_sorted() -> None:
 def test_names_that_are_imported_on_demand_behave_like_others() -> None:
     assert set(dspark_proto.__all__) <= set(dir(dspark_proto))
     assert not hasattr(dspark_proto, "NoSuchName")
+
+
+def test_a_submodule_is_an_attribute_of_the_freshly_imported_package():
+    program = "import dspark_proto; print(dspark_proto.messages.StepItem is dspark_proto.StepItem)"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True).strip() == "True"
 
 
 def test_little_endian_views_are_native_here() -> None:

@@ -130,7 +130,8 @@ class Drafting:
         Option(
             min=0,
             max=1,
-            show_default="0.4; 0.55 with another tokenizer, 0.3 for an MTP head, 0 with --fixed-depth",
+            show_default="0.4; 0.55 with another tokenizer, 0.3 for an MTP head or with n-gram guesses, "
+            "0 with --fixed-depth",
             help="A draft model or an MTP head stops drafting once the probability that all its drafts are "
             "accepted is below this.",
         ),
