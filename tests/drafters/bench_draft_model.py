@@ -2,12 +2,13 @@
 
     python -m tests.drafters.bench_draft_model pass
     python -m tests.drafters.bench_draft_model replay --target FILE --answers answers.json
-    python -m tests.drafters.bench_draft_model coverage --target FILE --answers answers.json
+    python -m tests.drafters.bench_draft_model coverage --target FILE --answers languages.json
 
 `pass` times one draft of a random model with Qwen3-0.6B's sizes. `replay` lets SmolLM2-135M draft the target's greedy
 answers round by round. Those are generated once, and kept in the file of `--answers`. The arm `plain` drafts as dspark
-0.6.0 does. `coverage` counts the tokens of those answers that a sibling's shortlist would lack. That bounds its loss of
-acceptance for a large vocabulary, which may also be that of another GGUF, named by `--vocabulary`.
+0.6.0 does. `coverage` has questions of its own, in more languages. It counts the tokens of their answers that the
+shortlist of an MTP head or a draft model would lack, which bounds the loss of acceptance, and the ids of the mean list,
+which decide a draft's time. The vocabulary may also be that of another GGUF, named by `--vocabulary`.
 """
 
 import argparse
@@ -18,6 +19,7 @@ import shutil
 import tempfile
 import time
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 from statistics import median, quantiles
 
@@ -26,6 +28,8 @@ import numpy as np
 
 from dspark.drafters import draft_model
 from dspark.drafters.kind import Chain, DraftPolicy, LoadSettings
+from dspark.drafters.mtp.kind import DEFAULT_DEPTH
+from dspark.drafters.mtp.round_cost import estimate_logit_cost
 from dspark.drafters.small_model.shortlist import RECENT, Shortlists
 from dspark.models import families
 from dspark.models.engines.engine import Options
@@ -56,6 +60,31 @@ PROMPTS = {
     ),
     "Chinese": PROMPT_SETS["foreign"][:4:2],
 }
+COVERAGE_ANSWER_TOKENS = 176
+COVERAGE_PROMPTS = {
+    "English": PROMPT_SETS["people"][5:13],
+    "code": PROMPT_SETS["code"][:3],
+    "German": (
+        *PROMPTS["German"],
+        "Was waren die Ursachen der Französischen Revolution?",
+        "Wie funktioniert eine Wärmepumpe?",
+        "Plane eine dreitägige Reise ans Meer für eine Familie.",
+        "Was sollte ich bedenken, bevor ich einen Hund aufnehme?",
+        "Explain in German how vaccines train the immune system.",
+    ),
+    "Chinese": (
+        *PROMPT_SETS["foreign"][::2],
+        "什么是通货膨胀。它对普通人有什么影响。",
+        "讲一个关于灯塔看守人的小故事。",
+        "给第一次参加面试的人五条建议。",
+        "比较一下坐火车和坐飞机旅行的优缺点。",
+        "学习第二门语言有哪些好处。",
+        "详细介绍一下印刷术的历史。",
+        "Explain in Chinese how a search engine finds web pages.",
+    ),
+    "Russian": ("Почему осенью листья меняют цвет?", "Как научиться планировать семейный бюджет?"),
+    "Hindi": PROMPT_SETS["foreign"][1:4:2],
+}
 QWEN3_0_6B = {
     "architectures": ["Qwen3ForCausalLM"],
     "model_type": "qwen3",
@@ -72,6 +101,12 @@ QWEN3_0_6B = {
     "tie_word_embeddings": True,
     "eos_token_id": 0,
 }
+_QWEN3_5_ATTENTION = {"head_dim": 256, "num_key_value_heads": 4}
+MTP_MODELS = {
+    "4B": (32, _QWEN3_5_ATTENTION | {"hidden_size": 2560, "intermediate_size": 9216}),
+    "27B": (64, _QWEN3_5_ATTENTION | {"hidden_size": 5120, "intermediate_size": 17_408, "num_attention_heads": 24}),
+}
+"""The number of layers of two Qwen3.5 models, and their sizes."""
 
 
 def load_arms(model, target, threads):
@@ -141,24 +176,30 @@ def measure_pass(options):
         print(f"{name:8}{median(times):6.1f} ms; quartiles of its ratio to plain:", *(f"{one:.3f}" for one in ratios))
 
 
-def generate_answers(target, threads):
+def generate_answers(target, threads, prompts, max_tokens):
     """Return the tokens of each prompt and of its greedy answer, by the kind of text."""
     source = open_target(target)
     tokenizer = source.tokenizer()
     model, _ = load_for_serving(source, device="cpu", dtype="packed", max_positions=512, threads=threads)
     chats = {}
-    for kind, questions in PROMPTS.items():
+    for kind, questions in prompts.items():
         messages = [{"role": "user", "content": question} for question in questions]
         chats[kind] = [(tokenizer.encode_chat([message], enable_thinking=False), []) for message in messages]
     running = dict(enumerate(chat for of_kind in chats.values() for chat in of_kind))
     cache = model.new_cache(len(running), 512)
+    columns = zip(*(prompt for prompt, _ in running.values()), strict=False)
+    template_tokens = next(index for index, tokens in enumerate(columns) if len(set(tokens)) > 1)
+    model.forward(cache, [Segment(0, 0, running[0][0][:template_tokens])], logit_rows=())
     for slot, (prompt, answer) in running.items():
-        answer.extend(model.forward(cache, [Segment(slot, 0, prompt)], logit_rows=[len(prompt) - 1]).best)
+        if slot:
+            model.copy_kv(cache, 0, slot, template_tokens)
+        question = Segment(slot, template_tokens, prompt[template_tokens:])
+        answer.extend(model.forward(cache, [question], logit_rows=[len(question.tokens) - 1]).best)
     while running:
         steps = [Segment(slot, len(prompt + answer) - 1, answer[-1:]) for slot, (prompt, answer) in running.items()]
         for (slot, (_, answer)), token in zip(list(running.items()), model.forward(cache, steps).best, strict=True):
             answer.append(token)
-            if token in tokenizer.eos_ids or len(answer) >= ANSWER_TOKENS:
+            if token in tokenizer.eos_ids or len(answer) >= max_tokens:
                 del running[slot]
     return chats
 
@@ -178,38 +219,51 @@ def replay(sampler, prompt, answer):
     return totals
 
 
-def load_answers(options):
+def load_answers(options, prompts, max_tokens):
     if not options.answers.exists():
-        options.answers.write_text(json.dumps(generate_answers(options.target, options.threads)))
+        options.answers.write_text(json.dumps(generate_answers(options.target, options.threads, prompts, max_tokens)))
     return json.loads(options.answers.read_text())
+
+
+def make_shortlists(vocab_size):
+    """Return the shortlists to compare, by name. Those of MTP heads depend on the model's sizes."""
+    arms = {"used pages only": Shortlists(vocab_size, None)}
+    for name, (layers, sizes) in MTP_MODELS.items():
+        head = replace(families.from_hf(QWEN3_0_6B | sizes), layers=1, vocab_size=vocab_size, attention_gate=True)
+        logit_cost = estimate_logit_cost(head, layers, DEFAULT_DEPTH)
+        arms[f"MTP head, {name}"] = Shortlists(vocab_size, None, logit_cost=logit_cost)
+    return arms | {"draft model": Shortlists(vocab_size, draft_model.SHORTLIST, falls_back=True)}
+
+
+def print_coverage(chats_by_kind, vocab_size):
+    print("text     shortlist         tokens  missing  mean ids")
+    for kind, chats in chats_by_kind.items():
+        for name, lists in make_shortlists(vocab_size).items():
+            missing = []
+            sizes = []
+            for prompt, answer in chats:
+                # The first token comes from the prefill, and a shortlist holds for a whole round.
+                for start in range(1, len(answer), DEFAULT_DEPTH):
+                    ids = lists.after((prompt + answer[:start])[-RECENT:], lists.minimal).ids
+                    missing += [token not in ids for token in answer[start : start + DEFAULT_DEPTH]]
+                    sizes.append(len(ids))
+            print(f"{kind:9}{name:18}{len(missing):6}{np.mean(missing):9.1%}{np.mean(sizes):10,.0f}")
 
 
 def measure_coverage(options):
     written_with = open_target(options.target).tokenizer()
     tokenizer = GgufSource("", options.vocabulary).tokenizer() if options.vocabulary else written_with
-    arms = {
-        "MTP head": Shortlists(tokenizer.vocab_size, None),
-        "draft model": Shortlists(tokenizer.vocab_size, draft_model.SHORTLIST, falls_back=True),
+    chats_by_kind = {
+        kind: [[tokenizer.encode(written_with.decode(tokens)) for tokens in chat] for chat in chats]
+        for kind, chats in load_answers(options, COVERAGE_PROMPTS, COVERAGE_ANSWER_TOKENS).items()
     }
-    print("text     shortlist    tokens  missing  share of the vocabulary")
-    for kind, chats in load_answers(options).items():
-        encoded = [[tokenizer.encode(written_with.decode(tokens)) for tokens in chat] for chat in chats]
-        for name, lists in arms.items():
-            missing = []
-            shares = []
-            for prompt, answer in encoded:
-                for index, token in enumerate(answer):
-                    anchor_index = index - index % 3  # a shortlist holds for a whole round
-                    ids = lists.after((prompt + answer[:anchor_index])[-RECENT:], lists.minimal).ids
-                    missing.append(token not in ids)
-                    shares.append(len(ids) / tokenizer.vocab_size)
-            print(f"{kind:9}{name:13}{len(missing):6}{np.mean(missing):9.1%}{np.mean(shares):25.0%}")
+    print_coverage(chats_by_kind, tokenizer.vocab_size)
 
 
 def measure_replay(options):
     arms = load_arms("HuggingFaceTB/SmolLM2-135M-Instruct", open_outline(options.target), options.threads)
     print("text     arm      tokens  acceptance length  drafts a round  drafting a round, ms")
-    for kind, chats in load_answers(options).items():
+    for kind, chats in load_answers(options, PROMPTS, ANSWER_TOKENS).items():
         totals = {name: Counter() for name in arms}
         for prompt, answer in chats:
             for name in random.sample(list(arms), len(arms)):

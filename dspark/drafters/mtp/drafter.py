@@ -138,7 +138,7 @@ class _Contexts(ModelContexts):
 class MtpDrafter(ModelSlots):
     """A `HostDrafter` with `slots` contexts, each of at most `capacity` positions including its drafts.
 
-    `shortlist` is the number of leading token ids that always get logits, as in `Shortlists`.
+    `shortlist` is the number of leading token ids that always get logits. `Shortlists` explains it and `logit_cost`.
     """
 
     works_ahead = False
@@ -153,6 +153,7 @@ class MtpDrafter(ModelSlots):
         stop_below: float,
         shortlist: int | None,
         pool: int | None = None,
+        logit_cost: float | None = None,
     ) -> None:
         self._requests: dict[int, _Request] = {}
         self._tap_width = config.residual_width
@@ -161,7 +162,8 @@ class MtpDrafter(ModelSlots):
         self.draft_ids = np.arange(config.vocab_size, dtype=np.int32)
         self.stop_below = stop_below
         self.even_passes = config.experts is None
-        self._shortlists = SlotShortlists(Shortlists(config.vocab_size, shortlist), self._restrict_logits)
+        shortlists = Shortlists(config.vocab_size, shortlist, logit_cost=logit_cost)
+        self._shortlists = SlotShortlists(shortlists, self._restrict_logits)
         self._scratch = np.empty(config.vocab_size, "f4")
 
     def open(self, slot: int, scope: Hashable) -> None:

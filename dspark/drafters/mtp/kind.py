@@ -15,6 +15,7 @@ from dspark.drafters.draft_window import limit_to_window
 from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors, final_tap_width
 from dspark.drafters.mtp import companion, network
 from dspark.drafters.mtp.drafter import MtpDrafter
+from dspark.drafters.mtp.round_cost import estimate_logit_cost
 from dspark.drafters.mtp.stored import KNOWN, GgufHead, StoredHead, head_of, needs_of, with_shared_matrices
 from dspark.hub import hub
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
@@ -34,6 +35,7 @@ SPELLINGS = ("qwen3_5_mtp", "qwen3_next_mtp")
 """vLLM's names for this method."""
 OTHER_LAYOUT = f"{KNOWN}: for all of them use {METHOD}"
 MAX_DEPTH = 16
+DEFAULT_DEPTH = 3
 STOP_BELOW = 0.3
 """The default of `stop_below`. It is lower than a draft model's, since a pass of one layer costs less."""
 ONE_RANK = "an MTP head is one layer, and runs on one rank: give its worker --tensor-parallel-size 1"
@@ -56,7 +58,7 @@ class MtpSpec:
     sizes: DecoderConfig
     target_layer_ids: tuple[int, ...] = (FINAL_NORM,)
     max_depth: int = MAX_DEPTH
-    default_depth: int = 3
+    default_depth: int = DEFAULT_DEPTH
     default_support: None = None
     tail: None = None
     draft_window: int | None = None
@@ -118,7 +120,10 @@ def load(location: Path, target: TargetOutline, loading: LoadSettings) -> Drafte
     capacity = min(loading.length + MAX_DEPTH, head.config.max_context)
     loaded = network.load(head.config, with_shared_matrices(head, target), loading.options, capacity)
     stop_below = STOP_BELOW if loading.stop_below is None else loading.stop_below
-    return MtpDrafter(loaded, head.config, loading.slots, capacity, stop_below, loading.shortlist, loading.pool)
+    logit_cost = estimate_logit_cost(head.config, target.config.layers, DEFAULT_DEPTH)
+    return MtpDrafter(
+        loaded, head.config, loading.slots, capacity, stop_below, loading.shortlist, loading.pool, logit_cost
+    )
 
 
 def sizes(location: Path) -> DecoderConfig:

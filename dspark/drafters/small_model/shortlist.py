@@ -4,10 +4,12 @@ The LM head for all 248,320 tokens of Qwen3.5 would cost five times as much as t
 quarter of Qwen3-0.6B, and two thirds of Gemma 3 270M.
 
 A BPE vocabulary lists its tokens by frequency, language by language, and its control tokens last. So a request gets the
-first ids, the last ones, and each page of neighbouring ids that its own recent text has used. A Chinese text thus gets
-the pages of Chinese, with the words that it has not said yet.
+first ids, the last ones, and each page of neighbouring ids that its own recent text has used. That serves English and
+code. Other languages spread over too many pages to be learned one page at a time, so a text in one of them gets more:
+from a draft model the whole vocabulary, and from an MTP head the gaps between its pages that are worth their cost.
 
-The list depends on the request's committed text alone: neither on other requests, nor on what a round draws.
+The list depends on the request's committed text and on the models' sizes alone. It depends neither on time, nor on
+other requests, nor on what a round draws.
 """
 
 from __future__ import annotations
@@ -27,6 +29,25 @@ RECENT = 512
 FALLBACK_TOKENS = 64
 FALLBACK_PAGES = 5
 """A text whose last `FALLBACK_TOKENS` need this many further pages will soon need others, as most languages do."""
+LANGUAGE_TOKENS = 128
+"""The number of a text's last tokens that tell its language."""
+_COMMON_IDS = range(256, 1024)
+"""The first merges of a byte-level BPE vocabulary, which are mostly English function words and pieces of code."""
+_COMMON_WEIGHT = 0.5
+_MIN_FOREIGN_SCORE = 3.5
+"""English and code have three to six common tokens for each rare one, and other languages at most one.
+
+So a passage counts as foreign if its distinct rare tokens, less `_COMMON_WEIGHT` for each common one, reach this score.
+"""
+_GAP_EVIDENCE_TOKENS = 8
+"""A gap stays out only if the passage would have had this many tokens in it, were the gap just worth its cost.
+
+That errs towards longer lists, since a text's tokens come in clusters, and a gap near break-even costs little.
+"""
+_PRIOR_TOKENS = 32
+"""Tokens that are added to a passage's length, so that its first few words do not fill every gap."""
+_MARGIN_PAGES = 8
+"""The pages after a used one that always join a foreign text's list. They hold the rarer words of its language."""
 _MAX_PAGES = 256
 _MIN_PAGE_SIZE = 32
 
@@ -44,10 +65,16 @@ class Shortlists:
 
     Every list includes the `first` leading ids, where 0 means the whole vocabulary and None means `USUAL`. With
     `falls_back`, a text that those cover badly gets the whole vocabulary.
+
+    With `logit_cost`, a foreign text gets the further pages that pay. That is the share of a round's time that one more
+    id in the list costs.
     """
 
-    def __init__(self, vocab_size: int, first: int | None, *, falls_back: bool = False) -> None:
+    def __init__(
+        self, vocab_size: int, first: int | None, *, falls_back: bool = False, logit_cost: float | None = None
+    ) -> None:
         self._falls_back = falls_back
+        self._logit_cost = logit_cost
         self._vocab_size = vocab_size
         self._page_size = max(_MIN_PAGE_SIZE, 1 << ((vocab_size - 1) // _MAX_PAGES).bit_length())
         if first is None:
@@ -59,12 +86,44 @@ class Shortlists:
     def after(self, recent: Sequence[int], last: Shortlist) -> Shortlist:
         """Return the shortlist for the token after `recent`. This is the object `last` if nothing has changed."""
         pages = self.minimal.pages.copy()
-        used = np.array(recent, np.int64) // self._page_size
+        tokens = np.array(recent, np.int64)
+        used = tokens // self._page_size
         pages[used[-FALLBACK_TOKENS:]] = True
         if self._falls_back and np.count_nonzero(pages != self.minimal.pages) >= FALLBACK_PAGES:
             pages[:] = True
         pages[used] = True
+        if self._logit_cost is not None and (length := self._measure_foreign_passage(tokens)):
+            pages |= self._fill_gaps(used[-length:], self._logit_cost)
         return last if np.array_equal(pages, last.pages) else self._from_pages(pages)
+
+    def _measure_foreign_passage(self, tokens: NDArray[np.int64]) -> int:
+        """Return how many of the last tokens are neither English nor code: the suffix with the best score, or none."""
+        newest_first = tokens[::-1][:LANGUAGE_TOKENS]
+        is_common = (newest_first >= _COMMON_IDS.start) & (newest_first < _COMMON_IDS.stop)
+        scores = np.where(is_common, -_COMMON_WEIGHT, 0.0)
+        # A rare token counts once, since English and code repeat their names.
+        distinct, indices = np.unique(newest_first, return_index=True)
+        is_rare = (distinct >= USUAL) & ~self.minimal.pages[distinct // self._page_size]
+        scores[indices[is_rare]] = 1.0
+        suffix_scores = scores.cumsum()
+        return int(suffix_scores.argmax()) + 1 if suffix_scores.max(initial=0) >= _MIN_FOREIGN_SCORE else 0
+
+    def _fill_gaps(self, passage_pages: NDArray[np.int64], logit_cost: float) -> NDArray[np.bool_]:
+        """Return the mask of pages for a foreign passage, given the page of each of its tokens.
+
+        If 1 % of a text's tokens cannot be drafted, a round yields about 1 % fewer tokens. So pages pay if their share
+        of the text exceeds their share of a round's time. The passage has no token in a gap between its pages, but that
+        proves little unless the gap is wide or the passage is long.
+        """
+        pages = self.minimal.pages.copy()
+        pages[passage_pages] = True
+        break_even_tokens_per_page = (len(passage_pages) + _PRIOR_TOKENS) * self._page_size * logit_cost
+        max_gap_pages = _GAP_EVIDENCE_TOKENS / break_even_tokens_per_page
+        gaps = np.flatnonzero(np.diff(~pages, prepend=False, append=False)).reshape(-1, 2)
+        for start, stop in gaps.tolist():
+            is_narrow = stop - start <= max_gap_pages
+            pages[start : stop if is_narrow else min(stop, start + _MARGIN_PAGES)] = True
+        return pages
 
     def union(self, lists: list[Shortlist]) -> Shortlist:
         pages = np.logical_or.reduce([one.pages for one in lists])
