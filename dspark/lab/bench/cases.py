@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cache
 
 from dspark.errors import UserError
+from dspark.lab.bench import agent_turn
 from dspark.lab.bench.history import Messages, history, question_about
 from dspark.lab.bench.json_prompts import SCHEMA_BY_QUESTION, SCHEMAS
 from dspark.training.held_out import PREDICTIONS, PROMPT_SETS, chat
@@ -22,7 +23,8 @@ MAX_TEMPERATURE = 2.0
 JSON_SET = "json"
 """The set of prompts whose answers must fit a JSON schema."""
 _CASE_SETS = {**PROMPT_SETS, JSON_SET: tuple(SCHEMA_BY_QUESTION)}
-_ANSWERS = re.compile(rf"(?:({'|'.join(_CASE_SETS)})_)?(?:([1-9][0-9]{{0,2}})_)?t([0-9](?:\.[0-9]+)?)")
+_ANSWERS = re.compile(rf"(?:({'|'.join(_CASE_SETS)})_)?(?:([1-9][0-9]{{0,2}})_)?(?:t([0-9](?:\.[0-9]+)?)|(chat))")
+_AGENT = re.compile(r"agent_([1-9][0-9]{0,5})_([2-9]|[1-9][0-9]{1,4})")
 _PREFILL = re.compile(r"(prefill|after)_([1-9][0-9]{0,5})")
 _HISTORY = re.compile(r"(?:behind|(about)(?!_0))_(0|[1-9][0-9]{0,5})")
 QUESTION_TOKENS = 128
@@ -43,6 +45,10 @@ class Case:
 
     `history` is the length in tokens of a chat that each prompt continues, and that servers keep in their prefix cache.
     With `about`, the prompts ask about that chat.
+
+    With `uses_chat_sampling`, requests sample as dspark's own chats do with this model, whatever `temperature` is.
+    A nonzero `source_tokens` makes it an agent's turn, which reads a source file in a prompt of that length and writes
+    `answer_tokens`.
     """
 
     name: str
@@ -56,11 +62,18 @@ class Case:
     answered: bool = False
     history: int | None = None
     about: bool = False
+    uses_chat_sampling: bool = False
+    source_tokens: int = 0
+    answer_tokens: int = 0
+
+    @property
+    def is_sampled(self) -> bool:
+        return bool(self.temperature) or self.uses_chat_sampling
 
     @property
     def one_by_one(self) -> bool:
         """Whether each repetition sends a single prompt of a set."""
-        return self.streams == 1 and not self.prefill
+        return self.streams == 1 and not self.prefill and not self.source_tokens
 
     @property
     def allows_drafts(self) -> bool:
@@ -69,19 +82,22 @@ class Case:
 
 
 def named_case(name: str) -> Case:
-    """`[SET_][REQUESTS_]tTEMPERATURE`, or `prefill_`, `after_`, `behind_` or `about_` and TOKENS. Raises UserError."""
+    """Return the case with this name, in one of the forms that the error lists. Raises UserError."""
+    if found := _AGENT.fullmatch(name):
+        return Case(name, 1, source_tokens=int(found[1]), answer_tokens=int(found[2]))
     if found := _HISTORY.fullmatch(name):
         return Case(name, 1, history=int(found[2]), about=bool(found[1]))
     if found := _PREFILL.fullmatch(name):
         return Case(name, 1, prefill=int(found[2]), alone=found[1] == "after", answered=found[1] == "after")
     found = _ANSWERS.fullmatch(name)
-    if not found or int(found[2] or 1) > MAX_STREAMS or float(found[3]) > MAX_TEMPERATURE:
+    if not found or int(found[2] or 1) > MAX_STREAMS or float(found[3] or 0) > MAX_TEMPERATURE:
         raise UserError(
             f"--case {name}: write [SET_][REQUESTS_]tTEMPERATURE, such as t0, code_t0.7 or people_16_t0, or "
+            "[SET_][REQUESTS_]chat, agent_TOKENS_TOKENS, "
             f"prefill_TOKENS, after_TOKENS, behind_TOKENS or about_TOKENS; the sets are {', '.join(_CASE_SETS)}, "
             f"with at most {MAX_STREAMS} requests and a temperature of at most {MAX_TEMPERATURE:g}"
         )
-    return Case(name, int(found[2] or 1), float(found[3]), prompt_set=found[1])
+    return Case(name, int(found[2] or 1), float(found[3] or 0), prompt_set=found[1], uses_chat_sampling=bool(found[4]))
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +105,7 @@ class Request:
     """One request of a benchmark.
 
     Every server gets the same prompt `tokens`, which were made from the text `question`. Requests with `cached` share a
-    prefix cache. The answer must fit `schema`, if there is one.
+    prefix cache. The answer must fit `schema`, if there is one. The parameters in `sampling` override all others.
     """
 
     tokens: Sequence[int]
@@ -100,6 +116,7 @@ class Request:
     seed: int | None = None
     cached: bool = False
     schema: Mapping[str, object] | None = None
+    sampling: Mapping[str, float] = field(default_factory=dict)
 
     def body(self, predicted: bool = False) -> dict[str, object]:
         """Return the body of a completion, or with `predicted` of a chat, since only chats take a prediction."""
@@ -112,7 +129,8 @@ class Request:
         if self.schema is not None:
             prompt["structured_outputs"] = {"json": self.schema}
         sampling = {"max_tokens": self.max_tokens, "temperature": self.temperature, "ignore_eos": self.ignore_eos}
-        return {**prompt, **sampling, **UNTRUNCATED_SAMPLING, **({} if self.seed is None else {"seed": self.seed})}
+        seed = {} if self.seed is None else {"seed": self.seed}
+        return {**prompt, **sampling, **UNTRUNCATED_SAMPLING, **self.sampling, **seed}
 
 
 class Prompts:
@@ -127,11 +145,13 @@ class Prompts:
         ignore_eos: bool,
         after_prefill: int = 1,
         tokenize_chat: Callable[[Messages], list[int]] | None = None,
+        chat_sampling: Mapping[str, float] | None = None,
     ) -> None:
         """Prepare requests from `texts`, which serve the cases that name no prompt set.
 
         `tokenize` turns a question into the tokens of a chat, and `tokenize_chat` does so for cases with a history. A
-        prompt whose prefill is measured gets an answer of `after_prefill` tokens.
+        prompt whose prefill is measured gets an answer of `after_prefill` tokens. `chat_sampling` has the
+        parameters for the cases that use it.
         """
         self._texts = texts
         self._max_tokens = max_tokens
@@ -139,6 +159,7 @@ class Prompts:
         self._after_prefill = after_prefill
         self._tokens = cache(tokenize)
         self._tokenize_chat = tokenize_chat
+        self._chat_sampling = chat_sampling
         self._histories: dict[int, Messages] = {}
 
     def tokenize_all(self, cases: Sequence[Case]) -> None:
@@ -146,16 +167,22 @@ class Prompts:
         for texts in (PROMPT_SETS["people"], *map(self.texts, cases)):
             for text in texts:
                 self._tokens(text)
+        for case in cases:
+            for repetition in range(len(agent_turn.TURNS) if case.source_tokens else 0):
+                self._agent_request(case, repetition)
 
     def texts(self, case: Case) -> Sequence[str]:
         return _CASE_SETS[case.prompt_set] if case.prompt_set else self._texts
 
     def have_predictions(self, case: Case) -> bool:
-        return not case.prefill and case.history is None and all(text in PREDICTIONS for text in self.texts(case))
+        asks_its_set = not case.prefill and not case.source_tokens and case.history is None
+        return asks_its_set and all(text in PREDICTIONS for text in self.texts(case))
 
     def requests(self, case: Case, repetition: int) -> list[Request]:
         """Return the requests of one repetition. No two repetitions begin alike, as long as the prompts last."""
         texts = self.texts(case)
+        if case.source_tokens:
+            return [self._agent_request(case, repetition)]
         if case.history is not None:
             earlier = self._history(case.history)
             question = (
@@ -174,7 +201,18 @@ class Prompts:
             Request(self._tokens(text), self._max_tokens, case.temperature, self._ignore_eos, text, seed)
             for text in chosen
         ]
-        return [replace(request, schema=SCHEMA_BY_QUESTION.get(request.question)) for request in requests]
+        sampling = self._sampling(case)
+        return [replace(one, schema=SCHEMA_BY_QUESTION.get(one.question), sampling=sampling) for one in requests]
+
+    def _sampling(self, case: Case) -> Mapping[str, float]:
+        if not case.uses_chat_sampling:
+            return {}
+        assert self._chat_sampling is not None
+        return self._chat_sampling
+
+    def _agent_request(self, case: Case, repetition: int) -> Request:
+        question = agent_turn.write_question(repetition, case.source_tokens, lambda text: len(self._tokens(text)))
+        return Request(self._tokens(question), case.answer_tokens, case.temperature, ignore_eos=True, question=question)
 
     def schema_warm_up(self, case: Case) -> list[Request]:
         """Return the requests that make a server compile the case's schemas, so that no arm pays for that."""
@@ -204,4 +242,4 @@ class Prompts:
         texts = PROMPT_SETS["people"]
         tokens = min(WARM_UP_TOKENS, self._max_tokens)
         ends = [self._tokens(texts[-1 - number % len(texts)])[-WARM_UP_TOKENS:] for number in range(case.streams)]
-        return [Request(end, tokens, case.temperature, ignore_eos=True) for end in ends]
+        return [Request(end, tokens, case.temperature, ignore_eos=True, sampling=self._sampling(case)) for end in ends]

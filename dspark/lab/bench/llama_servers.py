@@ -31,6 +31,13 @@ _HUGE_PAGES_ENVIRONMENT = {
 That is faster than a mapped file. A model that fits into memory only once also needs it, because llama.cpp's repacked
 weights would evict its mapped ones.
 """
+_LOADING_OPTIONS = frozenset({"--load-mode", "--no-mmap", "--run-time-repack"})
+"""The options with which a user makes a peer read its weights into its own memory."""
+_SAMPLERS_OFF = {"top_k": 0, "temperature": None, "min_p": 0, "top_p": 1}
+"""The samplers in an order that gives dspark's distribution, each with the value that turns it off.
+
+Top-k commutes with the two after it, and is first because it leaves them the least work.
+"""
 NGRAM_MODES = ("ngram-simple", "ngram-mod")
 """The ways to speculate that need no draft model. Both peers have the same names for them."""
 _MODES_WITH_DRAFT_FILE = ("draft", "dflash", "dspark")
@@ -115,11 +122,17 @@ class Peer:
         return Peer(kind, program, words, peer_modes(kind, modes, draft_model), draft_model)
 
     def servers(self, model: Path, threads: int, capacity: Capacity, *, in_huge_pages: bool) -> list[LlamaServer]:
-        """Return a server for each setting, without drafts and in each mode."""
+        """Return a server for each setting, without drafts and in each mode.
+
+        Of settings that `arguments` make equal, only the last gets servers. Weights that `arguments` bring into the
+        peer's own memory lie in huge pages. So a user can name the settings that `--tune` has found, and get only them.
+        """
+        by_options = {frozenset((*options, *self.arguments)): name for name, options in self.kind.settings.items()}
+        in_huge_pages = in_huge_pages or not _LOADING_OPTIONS.isdisjoint(self.arguments)
         return [
             LlamaServer(self, model, threads, capacity, setting, mode, in_huge_pages=in_huge_pages)
             for mode in ("", *self.modes)
-            for setting in self.kind.settings
+            for setting in by_options.values()
         ]
 
 
@@ -208,5 +221,6 @@ class LlamaServer(ChildServer):
 
         The prompt cache is off, unless the request names a cache to share with earlier ones.
         """
-        chain = {"samplers": ["temperature"]} if body["temperature"] else {"samplers": ["top_k"], "top_k": 1}
+        samplers = [name for name, off in _SAMPLERS_OFF.items() if body.get(name, off) != off]
+        chain = {"samplers": samplers} if body["temperature"] else {"samplers": ["top_k"], "top_k": 1}
         return {**body, **chain, "cache_prompt": "cache_salt" in body}

@@ -77,6 +77,13 @@ class Server:
     def tokenize_chat(self, messages: Sequence[Mapping[str, str]]) -> list[int]:
         return list(call(self.url, "/tokenize", {**chat(""), "messages": messages})["tokens"])
 
+    def chat_sampling(self) -> dict[str, float]:
+        """Return the temperature and the truncations with which dspark's own chats sample from this server's model."""
+        properties = call(self.url, "/props")
+        defaults = properties["default_generation_settings"]["params"]
+        chosen = defaults | (properties.get("dspark_chat", {}).get("sampling") or {})
+        return {name: chosen[name] for name in ("temperature", "top_k", "top_p", "min_p")}
+
     def wait_until_idle(self) -> None:
         """Wait for the end of any work that a start leaves behind."""
 

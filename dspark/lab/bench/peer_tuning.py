@@ -71,7 +71,7 @@ def _variants(peer: Peer, mode: str, case: Case) -> list[str]:
     if peer.kind is IK:
         return [f"{mode}:n_max={depth},p_min={probability}" for depth, probability in DRAFT_LIMITS]
     # By default llama.cpp drafts the likeliest token, which a sampled request accepts less often.
-    sampling = " --spec-draft-sampling probabilistic" if case.temperature else ""
+    sampling = " --spec-draft-sampling probabilistic" if case.is_sampled else ""
     return [
         f"{mode} --spec-draft-n-max {depth} --spec-draft-p-min {probability}{sampling}"
         for depth, probability in DRAFT_LIMITS

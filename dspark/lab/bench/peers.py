@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Any
 
 from dspark import __version__
 from dspark.app.serving import cores
@@ -109,6 +110,9 @@ class PeersOptions:
             raise UserError(f"--rpc-server is llama.cpp's, which {IK.engine} cannot use: leave out {IK.option}")
         if self.tune and (self.starts or self.spreading):
             raise UserError("--tune compares servers side by side on this machine: leave out --starts and --rpc-server")
+        for case in self.cases:
+            if (tokens := case.source_tokens + case.answer_tokens) > self.capacity.context:
+                raise UserError(f"--case {case.name} needs a longer context: give --max-context {tokens}")
         if self.starts > self.repetitions:
             raise UserError(
                 f"--starts {self.starts}: each start needs a repetition: give at most --turns, {self.repetitions}"
@@ -137,8 +141,8 @@ def run(options: PeersOptions, log: Callable[[str], None]) -> dict[str, object]:
     peers = [peer for peer in peers if _cases_of(peer, plan)]
     with BenchRunner(log) as runner:
         runner.start(*([] if options.starts else peers), first)
-        dtype = first.facts()["dtype"]
-        prompts = Prompts(first.tokenize, options.prompts, options.max_tokens, ignore_eos=True)
+        served = _ask_served_facts(first, options.cases)
+        prompts = _make_prompts(first, served, options.prompts, options.max_tokens)
         prompts.tokenize_all(options.cases)
         if options.starts:
             runner.measure_one_at_a_time(plan, prompts, options.repetitions, options.starts)
@@ -151,7 +155,7 @@ def run(options: PeersOptions, log: Callable[[str], None]) -> dict[str, object]:
                     runner.stop(server)
             for other in (*peers, *lent):
                 runner.stop(other)
-    return _result(options, peers, dtype, runner.record)
+    return _result(options, peers, served, runner.record)
 
 
 def _run_with_tuning(
@@ -168,15 +172,16 @@ def _run_with_tuning(
             server = own[case.alone]
             runner.start(server)
             server.wait_until_idle()
-            dtype = server.facts()["dtype"]
-            prompts = Prompts(server.tokenize, options.prompts, options.max_tokens, ignore_eos=True)
+            served = _ask_served_facts(server, options.cases)
+            prompts = _make_prompts(server, served, options.prompts, options.max_tokens)
             # The search takes its prompts from the end of the set, and the comparison from its beginning.
             search_tokens = min(options.max_tokens, peer_tuning.MAX_TOKENS)
-            search_prompts = Prompts(server.tokenize, prompts.texts(case)[::-1], search_tokens, ignore_eos=True)
+            search_prompts = _make_prompts(server, served, prompts.texts(case)[::-1], search_tokens)
+            search_case = replace(case, prompt_set=None, answer_tokens=min(case.answer_tokens, peer_tuning.MAX_TOKENS))
             tuned = []
             for peer, model in peer_models:
                 tuner = peer_tuning.PeerTuner(peer, model, threads, options.capacity, log)
-                winner = tuner.find_fastest(replace(case, prompt_set=None), search_prompts)
+                winner = tuner.find_fastest(search_case, search_prompts)
                 tuned.append(tuner.server_for(winner, TUNED))
                 tuning.setdefault(case.name, {})[tuned[-1].name] = {"chosen": str(winner), "heats": tuner.heats}
             runner.start(*defaults, *tuned)
@@ -184,15 +189,29 @@ def _run_with_tuning(
             for finished in (server, *defaults, *tuned):
                 runner.stop(finished)
             peers += tuned
-    return _result(options, peers, dtype, runner.record) | {"tuning": tuning}
+    return _result(options, peers, served, runner.record) | {"tuning": tuning}
 
 
-def _result(options: PeersOptions, peers: Sequence[LlamaServer], dtype: str, record: Record) -> dict[str, object]:
+def _ask_served_facts(server: DsparkServer, cases: Sequence[Case]) -> dict[str, Any]:
+    """Return the keys of the result that only the running server knows."""
+    facts = {"dtype": server.facts()["dtype"]}
+    if any(case.uses_chat_sampling for case in cases):
+        facts["chat_sampling"] = server.chat_sampling()
+    return facts
+
+
+def _make_prompts(server: Server, served: Mapping[str, Any], texts: Sequence[str], max_tokens: int) -> Prompts:
+    return Prompts(server.tokenize, texts, max_tokens, ignore_eos=True, chat_sampling=served.get("chat_sampling"))
+
+
+def _result(
+    options: PeersOptions, peers: Sequence[LlamaServer], served: Mapping[str, Any], record: Record
+) -> dict[str, object]:
     files = {peer.name: peer.model for peer in peers}
     if not Path(options.target).is_dir():
         files |= dict.fromkeys((OWN, OWN_ALONE), peer_files(options.target, ())[0])
     file_mib = {name: sum(part.stat().st_size for part in gguf_paths(file)) / 2**20 for name, file in files.items()}
-    return {**_facts(options, peers), "dtype": dtype, **result_of(record, file_mib)}
+    return {**_facts(options, peers), **served, **result_of(record, file_mib)}
 
 
 class _Borrower(DsparkServer):

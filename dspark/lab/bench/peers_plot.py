@@ -1,5 +1,7 @@
 """The picture of `dspark bench peers`: a panel for each model, and in it a group of bars for each case.
 
+Panels with the same cases stand side by side. Otherwise they are stacked, so that each workload has one row.
+
 Prefill is many times as fast as decoding, so bars are scaled to the peer's and labelled with their rates.
 """
 
@@ -10,13 +12,14 @@ import math
 import textwrap
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
+from itertools import pairwise, takewhile
 from pathlib import Path
 from typing import Any
 
 from dspark.errors import UserError
 from dspark.lab.bench.llama_servers import IK, LLAMA, Kind
 from dspark.lab.bench.peers import chosen_cases
-from dspark.lab.bench.peers_report import DEFAULTS, OWN, OWN_ALONE, TUNED, peer_builds
+from dspark.lab.bench.peers_report import DEFAULTS, OWN, OWN_ALONE, TUNED, describe_sampling, peer_builds
 from dspark.lab.bench.record import NOTABLE_CORES
 from dspark.lab.bench.report import three_quartiles
 from dspark.reports import plots
@@ -35,6 +38,7 @@ _HEADING_HEIGHT = 0.5
 _LINE_HEIGHT = 0.19
 """The widths and heights above are in inches."""
 _CAPTION_CHARACTERS_PER_INCH = 14.5
+_TITLE_CHARACTERS = 36
 _STYLE: Any = {"font.size": 10, "text.color": _INK}
 
 
@@ -85,7 +89,7 @@ class Panel:
 
 def _untuned_pair(result: Mapping[str, Any], case: str, model: str) -> Pair:
     """Return the bars of dspark and of each engine's fastest server."""
-    arms = result["raw"][case]
+    arms = _counted_arms(result, case)
     best = result[f"peer_{case}"]
     server, _, how = best.partition(" with ")
     how = _without_common_start(how.removeprefix(model).removeprefix(", "), model)
@@ -99,7 +103,7 @@ def _untuned_pair(result: Mapping[str, Any], case: str, model: str) -> Pair:
 
 def _tuned_pair(result: Mapping[str, Any], case: str) -> Pair:
     """Return the bars of dspark, and of each engine both tuned and with its defaults."""
-    arms = result["raw"][case]
+    arms = _counted_arms(result, case)
     bars = {
         f"{kind.engine}, {label}": rates
         for label in (TUNED, DEFAULTS)
@@ -109,6 +113,12 @@ def _tuned_pair(result: Mapping[str, Any], case: str) -> Pair:
     fastest, *slower = sorted(bars, key=lambda name: bars[name][1], reverse=True)
     ratio = float(result[f"ratio_{case}"])
     return Pair(_own_rates(arms), bars[fastest], ratio, fastest, {name: bars[name] for name in slower})
+
+
+def _counted_arms(result: Mapping[str, Any], case: str) -> dict[str, Any]:
+    """Return the case's arms without the excluded peers, unless it has no other peer."""
+    excluded = set(result.get("excluded_peers", ())) - {result[f"peer_{case}"]}
+    return {name: arm for name, arm in result["raw"][case].items() if name not in excluded}
 
 
 def _own_rates(arms: Mapping[str, Any]) -> Sequence[float]:
@@ -163,18 +173,21 @@ def write_figures(panels: Sequence[Panel], file: Path) -> None:
 
 
 def draw(panels: Sequence[Panel], file: Path) -> None:
-    """Draw the panels into `file`, three in one row and otherwise two in each. Raises UserError."""
+    """Draw the panels into `file`. Raises UserError."""
     import matplotlib
     from matplotlib.patches import Patch
 
-    columns = len(panels) if len(panels) <= 3 else 2
+    columns = _count_columns(panels)
     figure_width = max(_MIN_WIDTH, _LABEL_WIDTH + columns * _MIN_PANEL_WIDTH)
     caption = _caption(panels, round(figure_width * _CAPTION_CHARACTERS_PER_INCH))
     rows = [panels[first : first + columns] for first in range(0, len(panels), columns)]
     names = [list(dict.fromkeys(case for panel in row for case in panel.pairs)) for row in rows]
     heights = [_BAR_HEIGHT * _bars_per_case(row) * len(cases) for row, cases in zip(rows, names, strict=True)]
     width = (figure_width - _LABEL_WIDTH) / columns
-    total = _HEADING_HEIGHT + len(rows) * _TITLE_HEIGHT + sum(heights) + _LINE_HEIGHT * (len(caption) + 1.5)
+    # A stacked panel that continues the one above it does not name the model again.
+    continues = [False, *(columns == 1 and above[0].model == row[0].model for above, row in pairwise(rows))]
+    title_heights = [0.0 if is_continued else _TITLE_HEIGHT for is_continued in continues]
+    total = _HEADING_HEIGHT + sum(title_heights) + sum(heights) + _LINE_HEIGHT * (len(caption) + 1.5)
     longest = max(max(pair.ours[2], pair.theirs[2]) / pair.theirs[1] for one in panels for pair in one.pairs.values())
     with matplotlib.rc_context(_STYLE):
         figure = plots.new_figure(figure_width, total, layout=None)
@@ -184,8 +197,11 @@ def draw(panels: Sequence[Panel], file: Path) -> None:
             cases = names[row]
             height = heights[row]
             left = _LABEL_WIDTH + column * width
-            bottom = total - _HEADING_HEIGHT - (row + 1) * _TITLE_HEIGHT - sum(heights[: row + 1])
+            bottom = total - _HEADING_HEIGHT - sum(title_heights[: row + 1]) - sum(heights[: row + 1])
             axes = figure.add_axes((left / figure_width, bottom / total, (width - 0.25) / figure_width, height / total))
+            if not continues[row]:
+                title = textwrap.fill(panel.model, _TITLE_CHARACTERS if columns > 1 else 2 * _TITLE_CHARACTERS)
+                axes.set_title(title, loc="left", size=10.5, weight="bold", parse_math=False)
             _draw_panel(axes, panel, cases, longest * (width - 0.25) / (width - 1.5))
             axes.set_yticks(range(len(cases)), [""] * len(cases) if column else [*map(_label, cases)], color=_INK)
         heading = f"Tokens per second, and the lead over {_rival(panels)}"
@@ -196,8 +212,13 @@ def draw(panels: Sequence[Panel], file: Path) -> None:
         plots.save(figure, file)
 
 
+def _count_columns(panels: Sequence[Panel]) -> int:
+    if any(panel.pairs.keys() != panels[0].pairs.keys() for panel in panels):
+        return 1
+    return len(panels) if len(panels) <= 3 else 2
+
+
 def _draw_panel(axes: Any, panel: Panel, cases: Sequence[str], limit: float) -> None:
-    axes.set_title(textwrap.fill(panel.model, 36), loc="left", size=10.5, weight="bold", parse_math=False)
     axes.set(xlim=(0, limit), ylim=(len(cases) - 0.5, -0.5), xticks=[])
     axes.tick_params(length=0, pad=8)
     axes.spines[["top", "right", "bottom"]].set_visible(False)
@@ -218,7 +239,9 @@ def _draw_panel(axes: Any, panel: Panel, cases: Sequence[str], limit: float) -> 
 
 
 def _bars_per_case(panels: Sequence[Panel]) -> int:
-    return max(2 + len(pair.slower) for panel in panels for pair in panel.pairs.values())
+    """Return the height of a case in bars. A line of its label is nearly as high as a bar."""
+    pairs = [item for panel in panels for item in panel.pairs.items()]
+    return max(max(2 + len(pair.slower), len(_label(case).splitlines())) for case, pair in pairs)
 
 
 def _rival(panels: Sequence[Panel]) -> str:
@@ -229,8 +252,14 @@ def _label(name: str) -> str:
     (case,) = chosen_cases([name])
     if case.prefill:
         return f"reading a prompt\nof {case.prefill:,} tokens"
+    if case.source_tokens:
+        return f"an agent reads\n{case.source_tokens:,} tokens\nand writes {case.answer_tokens:,}"
     requests = f"{case.streams} requests" if case.streams > 1 else "1 request"
     how = f"temperature {case.temperature:g}" if case.temperature else "greedy"
+    if case.uses_chat_sampling:
+        how = "default sampling"
+    if case.prompt_set == "foreign":
+        return f"{requests} in\nChinese or Hindi,\n{how}"
     return f"{requests}{f' ({case.prompt_set})' if case.prompt_set else ''},\n{'no drafts' if case.alone else how}"
 
 
@@ -247,18 +276,33 @@ def _method(result: Mapping[str, Any]) -> str:
     if not result.get("dtype", "packed").startswith("packed"):
         own += f" in {result['dtype']}"
     prompts = f", prompts of the set '{result['prompt_set']}'" if result.get("prompt_set") else ""
+    answers = f", answers of {result['max_tokens']} tokens{prompts}"
+    if all(case.source_tokens for case in chosen_cases(list(result["raw"]))):
+        answers = ""
+    if "chat_sampling" in result:
+        answers += f", default sampling with {describe_sampling(result['chat_sampling'])}"
+    repetitions = "1 repetition" if result["turns"] == 1 else f"{result['turns']} repetitions"
     others: float = result["other_programs_cores"]
     disturbance = f" Other programs used {others:.1f} cores meanwhile." if others > NOTABLE_CORES else ""
-    return (
-        f"{machine} ({sets}); {own}, {peer_builds(result)}; "
-        f"{result['turns']} repetitions, answers of {result['max_tokens']} tokens{prompts}.{disturbance}"
-    )
+    excluded = dict.fromkeys(name.partition(" with ")[0] for name in result.get("excluded_peers", ()))
+    exclusions = "".join(f" Servers of {server} that wrote other text are left out." for server in excluded)
+    return f"{machine} ({sets}); {own}, {peer_builds(result)}; {repetitions}{answers}.{exclusions}{disturbance}"
+
+
+def _describe_methods(panels: Sequence[Panel]) -> list[str]:
+    """Return what the panels' methods begin with alike, and then the rest of each."""
+    if len({panel.method for panel in panels}) == 1:
+        return [panels[0].method]
+    parts = [panel.method.split("; ") for panel in panels]
+    common = [first for first, *_ in takewhile(lambda column: len(set(column)) == 1, zip(*parts, strict=False))]
+    lines = ["; ".join(common) + "."] if common else []
+    for panel, own_parts in zip(panels, parts, strict=True):
+        lines.append(f"{panel.model} ({', '.join(panel.pairs)}): {'; '.join(own_parts[len(common) :])}")
+    return lines
 
 
 def _caption(panels: Sequence[Panel], line_characters: int) -> list[str]:
-    methods = list(dict.fromkeys(panel.method for panel in panels))
-    if len(methods) > 1:
-        methods = [f"{panel.model}: {panel.method}" for panel in panels]
+    methods = _describe_methods(panels)
     reading = (
         f"Time counts from sending the request. Bars are medians, scaled to {_rival(panels)}'s; whiskers span the "
         "middle half of the repetitions. A ratio is the median of those within each repetition."

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from dspark.lab.bench.record import Record, Repetition, median, pooled, ratios, remarks, shown
@@ -17,6 +18,10 @@ DEFAULTS = "defaults"
 TUNED = "tuned"
 """The endings of the names of a peer's two servers in a run with `--tune`."""
 ROUND_TRIPS = "round_trips"
+_MIN_COMPARED_ANSWERS = 3
+_OPENING_CHARACTERS = 8
+_NONSENSE_SHARE = 0.75
+"""Rounding changes a greedy answer's opening now and then. A peer that differs this often runs another model."""
 _LINE = "{:>9}{:>8}{:>10}{:>8}{:>16}  {}".format
 
 
@@ -27,8 +32,9 @@ def result_of(record: Record, file_mib: Mapping[str, float] | None = None) -> di
     """
     result: dict[str, object] = {}
     quartiles: dict[str, list[float]] = {}
+    excluded = _find_wrong_peers(record)
     for case, repetitions in record.repetitions.items():
-        _add_case(result, quartiles, case, repetitions)
+        _add_case(result, quartiles, case, repetitions, excluded)
     prefills = [value for key, value in result.items() if key.startswith("ratio_prefill_")]
     if prefills:
         result["ratio_prefill"] = min(prefills)  # type: ignore[type-var]
@@ -38,6 +44,7 @@ def result_of(record: Record, file_mib: Mapping[str, float] | None = None) -> di
         **result,
         "ratio_memory": round(own[0] / min(peers), 3),
         "quartiles": quartiles,
+        "excluded_peers": excluded,
         "memory_mib": record.memory,
         "memory_over_file": {
             name: {"steady": round(sum(record.memory[name]) / size, 3), "peak": round(record.peaks[name] / size, 3)}
@@ -48,14 +55,32 @@ def result_of(record: Record, file_mib: Mapping[str, float] | None = None) -> di
     }
 
 
+def _find_wrong_peers(record: Record) -> list[str]:
+    """Return the peers' servers whose greedy answers are mostly not dspark's from the start.
+
+    Their speed means nothing: other tokens choose other experts, and looping text suits n-gram drafts. If no peer
+    agrees with dspark, the fault may be ours, so none is returned.
+    """
+    early = Counter(one["arm"] for one in record.differences if one["at"] < _OPENING_CHARACTERS)
+    compared = {
+        name: count
+        for name, count in record.compared.items()
+        if name not in (OWN_PREDICTED, OWN_LENT) and count >= _MIN_COMPARED_ANSWERS
+    }
+    wrong = [name for name, count in compared.items() if early[name] >= _NONSENSE_SHARE * count]
+    return wrong if len(wrong) < len(compared) else []
+
+
 def _add_case(
     result: dict[str, Any],
     quartiles: dict[str, list[float]],
     case: str,
     repetitions: Mapping[str, Sequence[Repetition]],
+    excluded: Collection[str],
 ) -> None:
-    """Add each arm's medians, and the median of its per-repetition ratios to the fastest peer."""
+    """Add each arm's medians, and the median of its per-repetition ratios to the fastest peer not in `excluded`."""
     own, *peers = (name for name in repetitions if name not in (OWN_PREDICTED, OWN_LENT))
+    peers = [name for name in peers if name not in excluded] or peers
     best = max(peers, key=lambda name: _median(repetitions[name], "rate"))
     best_decoding = max(peers, key=lambda name: _median(repetitions[name], "decode_rate"))
     arms = result.setdefault("arms", {})[case] = {
@@ -113,6 +138,21 @@ def peer_builds(result: Mapping[str, Any]) -> str:
     return ", ".join(f"{engine} {version.removesuffix('-unknown')}".rstrip() for engine, version in versions.items())
 
 
+def describe_sampling(sampling: Mapping[str, float]) -> str:
+    return ", ".join(f"{name} {value:g}" for name, value in sampling.items() if value)
+
+
+def _describe_link(result: Mapping[str, Any]) -> list[str]:
+    lines = []
+    if "link_ms" in result:
+        lines.append(f"{result['rpc_layers']} layers lay on half of the cores, {result['link_ms']:g} ms away")
+    if result.get("link_mbit"):
+        lines.append(f"the link carried {result['link_mbit']:g} Mbit/s")
+    if "ratio_lender" in result:
+        lines.append(f"a lender's encrypted link over the bare port: {result['ratio_lender']:.2f}")
+    return lines
+
+
 def as_table(result: Mapping[str, Any]) -> str:
     """Format the result as text: every arm of every case, then memory, texts and what disturbed."""
     lines = [
@@ -134,12 +174,11 @@ def as_table(result: Mapping[str, Any]) -> str:
             lines.append(_LINE(*whole, *decode, shown(arm["ttft_ms"], 0), "; ".join([name, *trips])))
         for name, search in result.get("tuning", {}).get(case, {}).items():
             lines.append(f"  {name}: {search['chosen']}")
-    if "link_ms" in result:
-        lines.append(f"{result['rpc_layers']} layers lay on half of the cores, {result['link_ms']:g} ms away")
-    if result.get("link_mbit"):
-        lines.append(f"the link carried {result['link_mbit']:g} Mbit/s")
-    if "ratio_lender" in result:
-        lines.append(f"a lender's encrypted link over the bare port: {result['ratio_lender']:.2f}")
+    if "chat_sampling" in result:
+        lines.append(f"chats sampled with {describe_sampling(result['chat_sampling'])}")
+    for name in result.get("excluded_peers", ()):
+        lines.append(f"{name} does not count, because its greedy answers differ from their first characters on")
+    lines += _describe_link(result)
     lines += ["", f"resident memory, ratio {result['ratio_memory']:.2f}:"]
     for name, sizes in result["memory_mib"].items():
         over = result["memory_over_file"].get(name)

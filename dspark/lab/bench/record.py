@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import statistics
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import zip_longest
@@ -91,7 +92,8 @@ class Record:
 
     `repetitions` is keyed by case and arm. `idle` is the CPU use of each server while another one worked, and `others`
     that of unrelated programs. `memory` has the MiB of each process of a server, the listening one first, and `peaks`
-    the sum of their peaks. `differences` lists the greedy answers that differ from their case's first arm.
+    the sum of their peaks. `differences` lists the greedy answers that differ from their case's first arm, and
+    `compared` counts each arm's answers that were compared with it.
     """
 
     repetitions: dict[str, dict[str, list[Repetition]]] = field(default_factory=dict)
@@ -99,8 +101,8 @@ class Record:
     others: Cores = field(default_factory=Cores)
     memory: dict[str, list[float]] = field(default_factory=dict)
     peaks: dict[str, float] = field(default_factory=dict)
-    compared: int = 0
-    differences: list[dict[str, object]] = field(default_factory=list)
+    compared: Counter[str] = field(default_factory=Counter)
+    differences: list[dict[str, Any]] = field(default_factory=list)
 
     def compare_texts(self, case: str, repetition: int) -> None:
         """Compare each arm's answers in `repetition` (from 0) with the first arm's, unless a request has failed."""
@@ -109,7 +111,7 @@ class Record:
             return
         for arm, repetitions in others:
             for ours, theirs in zip(expected[repetition].answers, repetitions[repetition].answers, strict=True):
-                self.compared += 1
+                self.compared[arm] += 1
                 # Some tokenizers begin a completion with a space, and a chat's answer without.
                 texts = [ours.text.lstrip(), theirs.text.lstrip()]
                 if texts[0] != texts[1]:
@@ -119,7 +121,7 @@ class Record:
     def shared_keys(self) -> dict[str, object]:
         """Return the keys that every result has: text differences, other CPU use, and the raw measurements."""
         return {
-            "greedy_texts_compared": self.compared,
+            "greedy_texts_compared": self.compared.total(),
             "text_differences": self.differences,
             "idle_cores": {name: cores.used for name, cores in self.idle.items()},
             "other_programs_cores": self.others.used,

@@ -133,13 +133,13 @@ class BenchRunner(ExitStack):
             self._log(f"{case.name}, repetition {repetition + 1}/{repetitions.stop}, tokens/s: {rates}")
 
     def _compare(self, case: Case, repetitions: int) -> None:
-        for repetition in range(0 if case.temperature else repetitions):
+        for repetition in range(0 if case.is_sampled else repetitions):
             self.record.compare_texts(case.name, repetition)
 
     def _warm_up(self, case: Case, arms: Sequence[Arm], prompts: Prompts) -> None:
         """Let each server answer once, with drafts, under every kind of load that its planner tells apart."""
         for server in dict.fromkeys(arm.server for arm in arms):
-            kind = (server, case.streams, bool(case.temperature))
+            kind = (server, case.streams, case.is_sampled)
             if kind not in self._warm:
                 self._warm.add(kind)
                 self._ask(Arm("warm-up", server), prompts.warm_up(case), case.streams)

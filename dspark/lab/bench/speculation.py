@@ -52,7 +52,9 @@ class BenchOptions:
     @property
     def capacity(self) -> Capacity:
         chat_lengths = (case.history + QUESTION_TOKENS + self.max_tokens for case in self.cases if case.history)
-        context = max(self.max_context, *(case.prefill + WARM_UP_TOKENS for case in self.cases), *chat_lengths)
+        prefill_lengths = (case.prefill + WARM_UP_TOKENS for case in self.cases)
+        agent_lengths = (case.source_tokens + case.answer_tokens for case in self.cases)
+        context = max(self.max_context, *prefill_lengths, *chat_lengths, *agent_lengths)
         return Capacity(max(case.streams for case in self.cases), context)
 
     @property
@@ -77,6 +79,7 @@ class BenchOptions:
             ignore_eos=False,
             after_prefill=WARM_UP_TOKENS,
             tokenize_chat=server.tokenize_chat,
+            chat_sampling=server.chat_sampling() if any(case.uses_chat_sampling for case in self.cases) else None,
         )
 
 

@@ -71,7 +71,8 @@ Cases = Annotated[
         help="A case to measure; repeat it for more. Its name gives the set of prompts, the requests at once and "
         "the temperature, as in people_16_t0, code_t0.7 or t1, or a prompt's length, as in prefill_1000. In `spec`, "
         "behind_7000 asks after a chat of that many tokens, and about_7000 asks about that chat. "
-        "json_t0 asks for short JSON under a schema."
+        "json_t0 asks for short JSON under a schema. With chat in place of the temperature, as in foreign_chat, "
+        "requests sample as dspark's own chats do. agent_2000_300 reads 2000 tokens of source code and writes 300."
     ),
 ]
 Prompts = Annotated[
