@@ -35,8 +35,8 @@ HARD_TEXTS = (
     *("今天天气很好，我们去公园。", "がっこうでパンを食べます", "한국어 문장을 임베딩합니다", "ｆｕｌｌ　ｗｉｄｔｈ"),
     *("I love it 😀👍🏽", "👨‍👩‍👧", "ΟΔΟΣ Привет, мир", "हिन्दी भाषा में वाक्य", "مَرْحَبًا بالعالم"),
 )
-LLAMA_SERVER_SETTINGS = ((1, 512), (4, 512), (16, 2048))
-"""Pairs of slots and batch tokens. One slot computes each passage alone, and 4 with 512 is the default."""
+BATCH_TOKENS_BY_SLOTS = {1: 512, 4: 512, 16: 2048}
+"""The settings of `llama-server`. One slot computes each passage alone, and 4 with 512 tokens is its default."""
 
 
 def list_passages():
@@ -104,7 +104,8 @@ def check_speed(options):
     passages = list_passages()
     with ExitStack() as stack:
         urls = {"dspark": stack.enter_context(dspark_server(options.file, options.threads))}
-        for slots, batch_tokens in LLAMA_SERVER_SETTINGS:
+        for slots in options.slots:
+            batch_tokens = BATCH_TOKENS_BY_SLOTS[slots]
             server = llama_server(options.file, options.threads, slots, batch_tokens)
             urls[f"llama-server -np {slots} -ub {batch_tokens}"] = stack.enter_context(server)
         warm_vectors = [embed(url, passages[:16])[0] for url in urls.values()]
@@ -116,10 +117,11 @@ def check_speed(options):
                 started_s = time.perf_counter()
                 token_counts.add(embed(urls[name], passages)[1])
                 durations_s[name].append(time.perf_counter() - started_s)
+                print(f"round {round_number}, {name}: {durations_s[name][-1]:.2f} s", flush=True)
     (token_count,) = token_counts
     speeds = {name: token_count / median(values) for name, values in durations_s.items()}
-    for name, values in durations_s.items():
-        print(f"{name}: {speeds[name]:,.0f} tokens/s; seconds: {', '.join(f'{value:.2f}' for value in values)}")
+    for name, speed in speeds.items():
+        print(f"{name}: {speed:,.0f} tokens/s")
     ratio = speeds.pop("dspark") / max(speeds.values())
     print(f"{len(passages)} passages, {token_count:,} tokens: dspark has {ratio:.2f} of llama-server's best speed")
     assert ratio >= MIN_SPEED_RATIO
@@ -132,6 +134,7 @@ if __name__ == "__main__":
     parser.add_argument("file")
     parser.add_argument("--threads", type=int, default=2)
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--slots", type=int, nargs="+", choices=BATCH_TOKENS_BY_SLOTS, default=BATCH_TOKENS_BY_SLOTS)
     arguments = parser.parse_args()
     with private_network():
         checks[arguments.check](arguments)

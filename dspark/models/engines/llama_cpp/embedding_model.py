@@ -18,8 +18,6 @@ from dspark.models.files.gguf_target import GgufSource
 from dspark.models.text.tokenizer import ChatTokenizer
 
 MAX_PASS_INPUTS = 32
-CPU_PASS_TOKENS = 256
-"""The default size of a pass on a CPU. Attention spans the whole pass under a mask, so larger ones are slower."""
 VRAM_MARGIN_BYTES = 512 << 20
 """The VRAM that must remain for the GPU's runtime, and for the growth of the models that are there already."""
 _FP32_BYTES = 4
@@ -51,8 +49,7 @@ class EmbeddingModel:
     @property
     def pass_tokens(self) -> int:
         """The tokens up to which a pass is filled with several inputs. A longer input has a pass of its own."""
-        given = self._options.max_num_batched_tokens or self._options.ubatch_size
-        return given or (self._setup.micro_batch_tokens if self.gpus else CPU_PASS_TOKENS)
+        return self._options.max_num_batched_tokens or self._setup.micro_batch_tokens
 
     @property
     def ram_bytes(self) -> int:
@@ -80,8 +77,7 @@ class EmbeddingModel:
 
     @property
     def _max_pass_tokens(self) -> int:
-        given = self._options.max_num_batched_tokens or self._options.ubatch_size or 0
-        return max(self.max_context, given, self._setup.micro_batch_tokens)
+        return max(self.max_context, self.pass_tokens)
 
     @property
     def _micro_batch_tokens(self) -> int:
