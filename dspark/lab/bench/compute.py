@@ -92,7 +92,7 @@ def run(options: Options, log: Callable[[str], None]) -> dict[str, Any]:
         rows = [_Row(alone), *_list_rows(options, testbed, layers)]
         if options.control:
             rows.append(_Row(FirstSide(EQUAL, testbed)))
-            rows.append(_Row(compute_servers.Control(testbed, alone)))
+            rows.append(_Row(compute_servers.ControlSide(testbed, alone)))
         for row in rows:
             replace(row, cable=row.start_cable).prepare(testbed)
             runner.start(row.server)

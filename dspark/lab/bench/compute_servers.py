@@ -111,7 +111,7 @@ class FirstSide(DsparkServer):
         self.child.environment["HF_HUB_OFFLINE"] = "1"
 
 
-class Control(FirstSide):
+class ControlSide(FirstSide):
     """A whole server on the second machine's cores, which gives each request to `twin` too, and counts the slower one.
 
     Two real machines would each keep their speed. What is missing here is lost to the computer that they share.
