@@ -82,7 +82,7 @@ def test_an_early_worker_drafts_or_is_ended(packed_pair, tmp_path, monkeypatch, 
     with children.private_server(arguments, shows_progress=False, verbose=False) as access:
         (server,) = set(psutil.Process().children()) - earlier_children
         workers = server.children()
-        assert [worker.cmdline()[len(head_start.WORKER_COMMAND)] for worker in workers] == first_worker_options
+        assert [worker.cmdline()[len(head_start.worker_command())] for worker in workers] == first_worker_options
         if workers:
             headers = {"authorization": f"Bearer {access.api_key}"}
             with httpx.Client(base_url=access.url, headers=headers, trust_env=False, timeout=120) as client:
@@ -90,7 +90,7 @@ def test_an_early_worker_drafts_or_is_ended(packed_pair, tmp_path, monkeypatch, 
     assert not any(worker.is_running() for worker in workers)
 
 
-@pytest.mark.parametrize("command", [head_start.SERVE_COMMAND, head_start.WORKER_COMMAND])
+@pytest.mark.parametrize("command", [head_start.SERVE_COMMAND, head_start.worker_command()])
 def test_a_child_that_never_gets_its_arguments_exits_silently(command):
     result = subprocess.run(
         [*command, head_start.ARGUMENTS_FOLLOW], input="", capture_output=True, text=True, timeout=120

@@ -17,11 +17,11 @@ from importlib import import_module
 
 from dspark import system
 from dspark.app.instances import registry
+from dspark.process import child_processes
 from dspark.process.children.child import Child
 from dspark.process.children.link import Message
 
 SERVE_COMMAND = (sys.executable, "-P", "-m", "dspark.cli", "serve")
-WORKER_COMMAND = (sys.executable, "-P", "-m", "dspark.cli", "worker")
 ARGUMENTS_FOLLOW = "--arguments-follow"
 _MODULES_BY_COMMAND = {
     "serve": ("dspark.app.commands.serving", "dspark.app.roles.private"),
@@ -44,11 +44,16 @@ def begin() -> None:
             atexit.register(cancel)
 
 
+def worker_command(*arguments: str) -> list[str]:
+    """Return the command line of a `dspark worker` with these arguments."""
+    return child_processes.module_command("dspark.cli", "worker", *arguments)
+
+
 def begin_worker(environment: Mapping[str, str]) -> None:
     """Start a worker with this environment, for `take_worker`."""
     with suppress(OSError):
         worker = Child(
-            [*WORKER_COMMAND, ARGUMENTS_FOLLOW],
+            worker_command(ARGUMENTS_FOLLOW),
             on_output=lambda line: None,
             stdin=subprocess.PIPE,
             stderr=subprocess.STDOUT,

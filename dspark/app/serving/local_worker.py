@@ -239,7 +239,7 @@ class LocalWorker:
             head_start.send_arguments(child, arguments)
         else:
             child = Child(
-                [*head_start.WORKER_COMMAND, *arguments],
+                head_start.worker_command(*arguments),
                 on_output=self._relay_line,
                 on_message=self._receive,
                 on_end=self._note_end,
