@@ -7,9 +7,12 @@ import numpy as np
 import pytest
 
 from dspark import system
+from dspark.models.config import DecoderConfig
+from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.engines.packed.weights import Panels
 from dspark.models.files.stored_tensor import from_floats
 from dspark.process import huge_pages
+from tests.models.random_sources import source_of
 
 pytestmark = pytest.mark.skipif(not huge_pages.are_offered(), reason="this system has no huge pages")
 
@@ -50,3 +53,22 @@ def test_panels_have_the_same_bytes_and_give_back_what_they_have_not_used(monkey
         resident_bytes = count_resident_bytes(range(panels.base, panels.base + 2 * panels.size))
         assert panels.size <= resident_bytes < panels.size + huge_pages.SIZE
     assert packed_bytes["1"] == packed_bytes["2"]
+
+
+def test_a_second_copy_of_tied_embeddings_takes_no_memory(monkeypatch):
+    """Small Qwen3 checkpoints have such a copy, which neither the packer nor the memory plan uses."""
+    monkeypatch.setenv("OMP_NUM_THREADS", "2")
+    resident_and_used_bytes = []
+
+    def measure_after_populating(panels):
+        panels._populator.populate_until(panels.base + len(panels.memory))
+        panels._populator.stop()
+        mapping = range(system.address_of(panels.memory), system.address_of(panels.memory) + len(panels.memory))
+        resident_and_used_bytes.append((count_resident_bytes(mapping), panels.size))
+
+    monkeypatch.setattr(Panels, "forget_file", measure_after_populating)
+    config = DecoderConfig(49152, 64, 1, 2, 2, 32, 64, 1e-5, 2048, tied_embeddings=True)
+    stored = dict(source_of(config).stored())
+    PackedTarget(config, stored | {"lm_head.weight": stored["model.embed_tokens.weight"]}, threads=1)
+    ((resident_bytes, used_bytes),) = resident_and_used_bytes
+    assert resident_bytes < used_bytes + huge_pages.SIZE

@@ -89,6 +89,8 @@ class PackedTarget:
             self.description = replace(self.description, takes_images=False, computes_trees=False)
         embedding = "model.embed_tokens.weight"
         head = embedding if config.tied_embeddings else "lm_head.weight"
+        if config.tied_embeddings:  # some checkpoints have a second copy, for which memory would be faulted in
+            stored = {name: tensor for name, tensor in stored.items() if name != "lm_head.weight"}
         narrow_products = _narrow_products(stored[head]) if narrow else frozenset()
         if layers is not None:
             stored = layer_ranges.slice_tensors(config, layers, stored)
