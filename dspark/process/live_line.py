@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import sys
 import threading
@@ -13,6 +14,7 @@ from dspark import system
 from dspark.process import logs, streams
 
 PERIOD_S = 1.0
+_DEFAULT_COLUMNS = 80
 
 
 class Line:
@@ -27,7 +29,7 @@ class Line:
     def draw(self, text: str) -> None:
         """Show `text`, truncated to the terminal's width because a wrapped line could not be redrawn."""
         text = streams.escape_line(text).encode("ascii", "replace").decode()  # other characters may take two columns
-        text = text[: shutil.get_terminal_size().columns - 1]
+        text = text[: self._count_columns() - 1]
         with self._lock, suppress(OSError, ValueError):  # the terminal has closed
             # A job in the background would write over what the user is typing.
             if text != self._shown and self._at_line_start and system.is_in_foreground(self._terminal.fileno()):
@@ -47,6 +49,13 @@ class Line:
                 self._at_line_start = text.endswith("\n")
             self.draw(shown)
             return written
+
+    def _count_columns(self) -> int:
+        """Return the terminal's width. `shutil` asks only standard output, which may be a pipe."""
+        columns = 0
+        with suppress(OSError, ValueError):  # the terminal has closed
+            columns = os.get_terminal_size(self._terminal.fileno()).columns
+        return shutil.get_terminal_size((columns or _DEFAULT_COLUMNS, 0)).columns
 
 
 class _Above:

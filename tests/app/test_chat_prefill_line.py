@@ -1,15 +1,22 @@
 """The terminal chat's line for a long prefill."""
 
 import io
+import os
 import sys
 import threading
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
+from typer.testing import CliRunner
 
+from dspark.app.chat import prefill_line, session
 from dspark.app.chat.client import ChatError
 from dspark.app.chat.exchange import Exchange
 from dspark.app.chat.history import History, Question
+from dspark.app.cli import app
+from dspark.app.commands import chatting
+from dspark.app.instances import children
 from dspark.process import live_line
 from tests.support.processes import wait_until
 
@@ -47,9 +54,9 @@ def report(processed_tokens):
     }
 
 
-def ask(stream):
+def ask(stream, **options):
     """Return the pieces of an answer whose events come from `stream(body)`."""
-    return Exchange(SimpleNamespace(stream=stream), History(None), Question("q"), None).stream({})
+    return Exchange(SimpleNamespace(stream=stream), History(None), Question("q"), None, **options).stream({})
 
 
 @pytest.mark.parametrize("ending", [[report(6000), TEXT], [TEXT], ChatError("cut off"), KeyboardInterrupt()], ids=str)
@@ -84,13 +91,44 @@ def test_a_short_prefill_writes_nothing(terminal, monkeypatch):
     assert terminal.getvalue() == ""
 
 
-def test_without_a_terminal_no_progress_is_requested(monkeypatch):
-    monkeypatch.setattr(sys, "stderr", io.StringIO())
+@pytest.mark.parametrize(("stderr_type", "shows_prefill"), [(io.StringIO, True), (Terminal, False)])
+def test_no_progress_is_requested_without_a_place_for_it(monkeypatch, stderr_type, shows_prefill):
+    monkeypatch.setattr(sys, "stderr", stderr_type())
     bodies = []
 
     def stream(body):
         bodies.append(body)
         yield TEXT
 
-    list(ask(stream))
+    list(ask(stream, shows_prefill=shows_prefill))
     assert "return_progress" not in bodies[0]
+
+
+@pytest.mark.parametrize(("options", "shows_prefill"), [([], True), (["--verbose"], False)])
+def test_the_log_of_a_private_server_replaces_the_line(monkeypatch, options, shows_prefill):
+    chats = []
+    monkeypatch.setattr(children, "private_server", lambda *words, **named: nullcontext(children.Access("url", None)))
+    monkeypatch.setattr(chatting.offer, "offer_for_model", lambda model: [])
+    monkeypatch.setattr(session, "run", lambda chat: chats.append(chat) or 0)
+    CliRunner().invoke(app, ["run", "tiny", "Who are you?", "--threads=1", *options], catch_exceptions=False)
+    assert [chat.shows_prefill for chat in chats] == [shows_prefill]
+
+
+def test_the_line_fits_its_terminal_when_the_answer_is_piped(terminal, monkeypatch):
+    def measure(descriptor):
+        if descriptor != terminal.fileno():
+            raise OSError
+        return os.terminal_size((40, 24))
+
+    monkeypatch.delenv("COLUMNS")
+    monkeypatch.setattr(os, "get_terminal_size", measure)
+    live_line.Line(terminal).draw(LINE)
+    assert terminal.visible_text == LINE[:39]
+
+
+@pytest.mark.parametrize(("kind", "can_draw"), [("xterm", True), ("dumb", False)])
+def test_the_line_never_overwrites_the_last_words_of_an_answer(terminal, monkeypatch, kind, can_draw):
+    monkeypatch.setenv("TERM", kind)
+    monkeypatch.setattr(sys, "stdout", terminal)
+    monkeypatch.setattr(sys, "stderr", terminal)
+    assert prefill_line.can_draw(is_within_answer=True) == can_draw

@@ -34,6 +34,8 @@ class ChatOptions:
     compare: bool = False
     encoding: str | None = None
     shows_statistics: bool = True
+    shows_prefill: bool = True
+    """Whether a line may show a prefill's progress. A server's log on the same terminal would run into it."""
     fails_if_cut: bool = True
     """Whether the exit status reports an answer that was cut off by a limit other than `max_tokens`."""
     images: Sequence[attachments.Image] = ()
@@ -301,6 +303,7 @@ class Conversation:
     def _stream(self, exchange: Exchange, **fields: object) -> None:
         """Stream one answer to the console. Ctrl-C stops it, which cancels it at the server."""
         self.last_answer = exchange.answer
+        exchange.shows_prefill = self.options.shows_prefill
         fields["enable_thinking"] = self.think
         try:
             with without_echo(self.display.console):

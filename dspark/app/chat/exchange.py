@@ -33,6 +33,7 @@ class Exchange:
     question: Question
     max_tokens: int | None
     may_continue: bool = True
+    shows_prefill: bool = True
     answer: Answer = field(default_factory=Answer)
 
     def stream(self, fields: Mapping[str, object]) -> Generator[Piece, None, None]:
@@ -85,7 +86,7 @@ class Exchange:
             body["continue_final_message"] = True
         if self.max_tokens:
             body["max_tokens"] = self.max_tokens - self.answer.tokens
-        if prefill_line.can_draw(is_within_answer=bool(self.answer.text)):
+        if self.shows_prefill and prefill_line.can_draw(is_within_answer=bool(self.answer.text)):
             body["return_progress"] = True  # a server before 0.8 ignores it
         with closing(self.client.stream(body)) as events, closing(prefill_line.PrefillLine()) as line:
             for event in events:

@@ -7,16 +7,19 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 from typing import Any
 
+from dspark.app.chat.screen import can_redraw
 from dspark.process import live_line
+from dspark.process.styled_console import StyledConsole
 from dspark_spark.monitoring.prefill_progress import PrefillProgress
 
 
 def can_draw(is_within_answer: bool) -> bool:
     """Return whether there is a terminal for the line.
 
-    A piped answer may reach the same terminal, as through `tee`, and the line would overwrite its last words.
+    An answer that is printed as raw text stops within a line, whose words the line would overwrite. That holds for a
+    dumb terminal, and for a pipe that leads to the same terminal, as through `tee`.
     """
-    return sys.stderr.isatty() and (sys.stdout.isatty() or not is_within_answer)
+    return sys.stderr.isatty() and (not is_within_answer or can_redraw(StyledConsole()))
 
 
 class PrefillLine:

@@ -208,6 +208,7 @@ def run(
         access.api_key,
         encoding=encoding,
         shows_statistics=shows_progress,
+        shows_prefill=running is not None or not verbose,
         model=running.name if running else None,
         target=model,
         images=attached_images,
