@@ -28,9 +28,13 @@ _NAME = re.compile(r"(?:(?:(\w[\w.:-]*)/)?(\w[\w.-]*)/)?(\w[\w.-]*)(?::(\w[\w.-]
 _OF_THE_SERVICE = Path("/usr/share/ollama/.ollama/models")
 _LAYER = "application/vnd.ollama.image."
 _OLLAMA_ONLY_ARCHITECTURES = ("gptoss", "glm4moelite", "qwen25vl", "deepseekocr", "glmocr", "nemotron_h_omni", "mllama")
-_OLLAMA_ONLY_TENSORS = re.compile(r"(v|a|mm|mtp|model\.vision_tower)\..*|blk\.\d+\.(ssm_dt|ffn_latent_in\.weight)")
+_OLLAMA_ONLY_TENSORS = re.compile(
+    r"(v|a|mm|mtp|model\.vision_tower)\..*|blk\.\d+\.(ssm_dt|ffn_latent_in\.weight)|dense\.\d+\.weight"
+)
 """llama.cpp keeps images and sound in a file of their own, and has other names for the rest."""
 _OLLAMA_ONLY_KEYS = ("rope.global.freq_base", "rope.local.freq_base", "rope.mrope_interleaved", "ssm.v_head_reordered")
+_CHARSMAP_KEY = "tokenizer.ggml.precompiled_charsmap"
+"""The normalisation table of a SentencePiece vocabulary. llama.cpp reads bytes, and Ollama has stored base64."""
 _EXAMPLES = {
     "gptoss": "ggml-org/gpt-oss-20b-GGUF",
     "gemma4": "unsloth/gemma-4-E2B-it-GGUF",
@@ -167,6 +171,8 @@ def check_layout(name: str, file: GgufContainer) -> None:
     signs = [f"the architecture {architecture}"] if architecture in _OLLAMA_ONLY_ARCHITECTURES else []
     signs += (f"the tensor {tensor}" for tensor in file.tensors if _OLLAMA_ONLY_TENSORS.fullmatch(tensor))
     signs += (f"the key {key}" for prefix in _OLLAMA_ONLY_KEYS for key in file.keys_under(f"{architecture}.{prefix}"))
+    if _CHARSMAP_KEY in file.keys_under(_CHARSMAP_KEY) and file.types_of(_CHARSMAP_KEY)[-1].name == "STRING":
+        signs.append(f"text in the key {_CHARSMAP_KEY}")
     if signs and "token_embd.weight" in file.tensors:
         raise ModelConfigError(
             f"{name} is in Ollama's own layout (it has {signs[0]}), which neither dspark nor llama.cpp reads: "

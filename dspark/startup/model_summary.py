@@ -1,6 +1,6 @@
 """Says whether a model on disk can be served, for the commands that list many models and load none.
 
-It reads only a checkpoint's configuration, or the beginning of a GGUF's header.
+It reads only a checkpoint's configuration, or as little of a GGUF's header as it can.
 
 Invariant: a refusal here has the words with which `dspark serve` refuses the model, without its path. `serve` reads
 more, and may refuse a model that passes here.
@@ -12,6 +12,7 @@ import os
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from dspark.drafters.blocks import drafter_layouts
 from dspark.drafters.on_llama_cpp import graph
@@ -82,13 +83,15 @@ def _summarize_gguf(file: Path) -> ModelSummary:
     architecture = metadata.get("general.architecture")
     if architecture in graph.DRAFTER_ARCHITECTURES:
         return _DRAFTER
-    if purpose := gguf_purpose.describe_other_purpose(metadata.get):
+    # Only Ollama's files lack the suffix. Its own layout shows in the tensors' names, at the end of the header.
+    needs_whole_header = file.suffix != ".gguf" or _may_name_pooling_later(file, metadata)
+    container = gguf_container.GgufContainer(file) if needs_whole_header else None
+    read_value: gguf_purpose.ReadValue = container.optional if container else metadata.get
+    if purpose := gguf_purpose.describe_other_purpose(read_value):
         return ModelSummary(refusal=f"it is {purpose}")
-    is_embedding_model = gguf_purpose.read_pooling(metadata.get) is not None
+    is_embedding_model = gguf_purpose.read_pooling(read_value) is not None
     if is_embedding_model and (obstacle := register.describe_embedding_obstacle()):
         return ModelSummary(refusal=f"it is {obstacle}")
-    # Only Ollama's files lack the suffix. Its own layout shows in the tensors' names, at the end of the header.
-    container = None if file.suffix == ".gguf" else gguf_container.GgufContainer(file)
     try:
         if container:
             ollama.check_layout("it", container)
@@ -102,3 +105,14 @@ def _summarize_gguf(file: Path) -> ModelSummary:
         is_embedding_model=is_embedding_model,
         max_context_tokens=context_tokens if isinstance(context_tokens, int) else None,
     )
+
+
+def _may_name_pooling_later(file: Path, leading_metadata: dict[str, Any]) -> bool:
+    """Return whether a file looks like an embedding model, although no pooling precedes its vocabulary.
+
+    A key that is added after the conversion, as by `llama-quantize --override-kv`, stands behind the vocabulary.
+    """
+    if gguf_purpose.read_pooling(leading_metadata.get):
+        return False
+    architecture = str(leading_metadata.get("general.architecture", ""))
+    return gguf_purpose.is_encoder(architecture) or "embed" in file.name.lower()

@@ -1,5 +1,6 @@
 """Embedding models in llama.cpp, and what the commands say of their files."""
 
+import gguf
 import numpy as np
 import pytest
 from typer.testing import CliRunner
@@ -12,6 +13,8 @@ from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.engines.llama_cpp import library, llama_install
 from dspark.models.engines.llama_cpp.embedding_model import EmbeddingModel
+from dspark.random_models import tiny_gguf
+from dspark.random_models.gguf_writer import new_gguf
 from dspark.startup.model_summary import summarize
 from dspark.targets.source import GgufSource
 from tests.embeddings import models
@@ -108,3 +111,44 @@ def test_commands_say_what_the_file_is_for(tmp_path, command, said):
     assert result.exit_code == 0
     assert said in result.output
     assert "/v1/embeddings" in result.output
+
+
+def write_header(path, architecture, sizes, add_keys=lambda writer: None):
+    with new_gguf(path, architecture, sizes, tiny_gguf.make_vocabulary("gpt-2")) as writer:
+        add_keys(writer)
+        writer.add_tensor("token_embd.weight", np.ones((4, 4), np.float32))
+    return path
+
+
+@pytest.mark.parametrize(
+    ("name", "architecture"), [("mini.gguf", "bert"), ("Qwen3-Embedding.gguf", "qwen3"), ("sha256-ab", "qwen3")]
+)
+def test_a_listing_finds_a_pooling_behind_the_vocabulary(tmp_path, name, architecture):
+    def add_keys(writer):
+        writer.add_token_scores([0.0] * 20_000)
+        writer.add_pooling_type(gguf.PoolingType.MEAN)
+
+    assert summarize(write_header(tmp_path / name, architecture, {}, add_keys)).is_embedding_model
+
+
+@pytest.mark.parametrize(("charsmap", "is_refused"), [(list("AAAA"), True), (bytes(4), False)])
+def test_ollamas_form_of_a_normalisation_table_is_named(tmp_path, charsmap, is_refused):
+    def add_keys(writer):
+        writer.add_array("tokenizer.ggml.precompiled_charsmap", charsmap)
+
+    summary = summarize(write_header(tmp_path / "sha256-ab", "bert", {"pooling_type": CLS}, add_keys))
+    assert summary.is_embedding_model != is_refused
+    assert ("Ollama's own layout" in str(summary.refusal)) == is_refused
+
+
+def test_a_language_model_for_embedded_devices_is_no_embedding_model(tmp_path):
+    summary = summarize(write_header(tmp_path / "model.gguf", "pangu-embedded", {}))
+    assert summary.refusal is None
+    assert summary.is_for_chat
+
+
+@pytest.mark.parametrize("words", ["--embeddings", "--pooling cls", "--task embed", "--runner pooling"])
+def test_other_servers_options_for_embeddings_get_a_hint(tmp_path, words):
+    result = CliRunner().invoke(app, ["serve", str(tmp_path / "model.gguf"), *words.split()])
+    assert result.exit_code == 2
+    assert "leave it out" in result.output

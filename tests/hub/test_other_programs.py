@@ -68,6 +68,7 @@ def test_what_is_more_or_less_than_a_gguf_is_refused(home, layers, words):
         ("gptoss", {}, "output.weight", "architecture gptoss.* ggml-org/gpt-oss"),
         ("qwen35", {}, "v.blk.0.attn_q.weight", "tensor v.blk.* unsloth/Qwen"),
         ("gemma3", {"rope.local.freq_base": 1e4}, "output.weight", "key gemma3.rope.local"),
+        ("gemma3", {"pooling_type": 1}, "dense.0.weight", "tensor dense.0.weight"),
     ],
 )
 def test_ollamas_own_layout_is_named_and_nothing_is_compiled(home, architecture, keys, tensor, sign):

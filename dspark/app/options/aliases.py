@@ -91,6 +91,11 @@ _INSTEAD = {
     ),
     "--cors-origins --cors-methods --cors-headers --cors-credentials --allowed-methods --allowed-headers "
     "--allow-credentials": "--allowed-origins names the pages that may call; they may send any header, but no cookies",
+    "--embedding --embeddings --is-embedding --task --runner --convert": (
+        "leave it out, since dspark recognises an embedding model's GGUF, and serves it on /v1/embeddings; "
+        "it has no other task beside generation"
+    ),
+    "--pooling --pooler-config --override-pooler-config": "an embedding model is pooled as its GGUF says: leave it out",
     "--models-preset": "give --config a YAML file, which has each model's options in a section under `models`",
     "--no-models-autoload": (
         "a request always loads the model that it names; a --config file with `models` offers only those that it lists"

@@ -21,6 +21,13 @@ def read_pooling(read_value: ReadValue) -> str | None:
     return _POOLING_NAMES.get(_read_pooling_type(read_value))
 
 
+def is_encoder(architecture: str) -> bool:
+    """Return whether an architecture attends in both directions, and so generates no text."""
+    if architecture == "pangu-embedded":  # a language model for embedded devices
+        return False
+    return "bert" in architecture or "embed" in architecture or architecture == "t5encoder"
+
+
 def describe_other_purpose(read_value: ReadValue) -> str | None:
     """Return what a GGUF is and what to do instead, or None if it may be a language model or an embedding model."""
     if read_pooling(read_value):
@@ -31,7 +38,7 @@ def describe_other_purpose(read_value: ReadValue) -> str | None:
     pooling_type = _read_pooling_type(read_value)
     if pooling_type == _RANK_POOLING:
         return "a reranker, and dspark has no reranking: name a language model or an embedding model"
-    if pooling_type > 0 or "bert" in architecture or "embed" in architecture or architecture == "t5encoder":
+    if pooling_type > 0 or is_encoder(architecture):
         return (
             f"a reranker, or an embedding model without mean, CLS or last pooling in {architecture}.pooling_type: "
             "take a GGUF that was converted from an embedding model of sentence-transformers"

@@ -41,7 +41,7 @@ class EmbeddingModel:
         self.max_context = min(max_context, self.trained_context)
         self.weight_bytes = sum(path.stat().st_size for path in gguf_paths(source.path))
         architecture = self._file.required("general.architecture")
-        is_encoder = "bert" in architecture or "embed" in architecture
+        is_encoder = gguf_purpose.is_encoder(architecture)
         self._is_causal = not is_encoder and bool(self._file.optional(f"{architecture}.attention.causal", True))
         self._has_kv_cache = not is_encoder
         self.gpus = self._choose_gpus()
