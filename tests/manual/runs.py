@@ -37,6 +37,7 @@ NOT_RUN = {
     r"dspark serve --data-parallel-size": "tests/data_parallel/test_replicas.py runs it in a namespace",
     r"dspark (serve -d|logs --tail|stop$)": "they depend on each other; tests/e2e/test_everyday.py runs them in order",
     r"dspark serve --all-models": "it needs downloaded models; tests/multi_model/bench_switching.py runs it",
+    r"export ENABLE_OLLAMA_API": "it sets up Open WebUI; tests/clients/test_open_webui.py runs that with these values",
     r"dspark stop coder": "it needs a server of several models; tests/multi_model/test_gateway.py runs it",
     r"dspark (pull|rm) ": "it changes the cache of models; tests/hub/test_storage.py runs it with a mock hub",
     r"dspark prove": "it takes minutes; tests/lab/proof/test_prove.py runs its tiers",

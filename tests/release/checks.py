@@ -103,6 +103,13 @@ TEMPLATES = needs.variable("DSPARK_TEST_TEMPLATES", "a folder of chat templates"
 VLLM_RIG = needs.variable("DSPARK_VLLM_RIG", "the folder that `tests/plugin/vllm-cpu-rig.sh` has made")
 ROUTER = (needs.programs("haproxy"), needs.network_namespaces)
 HAPROXY_3 = needs.variable("DSPARK_TEST_HAPROXY_3", "the program of a HAProxy 3")
+OPEN_WEBUI = (
+    needs.variable("DSPARK_TEST_OPEN_WEBUI", "the program `open-webui`"),
+    needs.variable("DSPARK_TEST_EMBEDDING_GGUF", "a GGUF of all-MiniLM-L6-v2"),
+    LLAMA_CPP,
+    *BROWSER,
+)
+OPENCODE = needs.variable("DSPARK_TEST_OPENCODE", "the program `opencode`")
 QUANTISERS = (
     needs.package("compressed_tensors", "pip install compressed-tensors"),
     needs.package("modelopt", "pip install nvidia-modelopt"),
@@ -177,6 +184,22 @@ TESTS = [
     Tests("peer-mtp", "tests/drafters/mtp/test_trained.py", 4, LLAMA_PEER),
     Tests("peer-images", "tests/images/test_smolvlm.py", 3, LLAMA_PEER),
     Tests("peer-deepseek", "tests/drafters/deepseek_v4/test_beside_nvidia.py", 1, (NEMO,)),
+    Tests(
+        "client-open-webui",
+        "tests/clients/test_open_webui.py",
+        3,
+        OPEN_WEBUI,
+        is_isolated=True,
+        preparation=" && ".join(f"{DSPARK} pull HuggingFaceTB/SmolLM2-{size}-Instruct" for size in ("135M", "360M")),
+    ),
+    Tests(
+        "client-opencode",
+        "tests/clients/test_opencode.py",
+        5,
+        (OPENCODE,),
+        is_isolated=True,
+        preparation=f"{DSPARK} pull ibm-granite/granite-4.0-350m",
+    ),
     on_vllm("vllm-serving", "tests/plugin/test_in_vllm.py", 15),
     on_vllm("vllm-proxy", "tests/plugin/test_proxy_in_vllm.py", 3),
     on_vllm("vllm-sparing", "tests/plugin/test_sparing_vllm.py", 5),
