@@ -1,5 +1,7 @@
 """Embedding models in llama.cpp, and what the commands say of their files."""
 
+import signal
+
 import gguf
 import numpy as np
 import pytest
@@ -11,8 +13,9 @@ from dspark.app.serving import model_setup
 from dspark.models.config import EmbeddingModelError, ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
-from dspark.models.engines.llama_cpp import library, llama_install
+from dspark.models.engines.llama_cpp import library, llama_install, messages
 from dspark.models.engines.llama_cpp.embedding_model import EmbeddingModel
+from dspark.process.signals import exit_on_signals
 from dspark.random_models import tiny_gguf
 from dspark.random_models.gguf_writer import new_gguf
 from dspark.startup.model_summary import summarize
@@ -152,3 +155,11 @@ def test_other_servers_options_for_embeddings_get_a_hint(tmp_path, words):
     result = CliRunner().invoke(app, ["serve", str(tmp_path / "model.gguf"), *words.split()])
     assert result.exit_code == 2
     assert "leave it out" in result.output
+
+
+@pytest.mark.parametrize("line", ["llama_model_loader", "llama_context"])
+def test_sigterm_during_a_callback_of_the_load_ends_the_process(tmp_path, monkeypatch, line):
+    model = open_model(write_bert(tmp_path / "bert.gguf"))
+    monkeypatch.setattr(messages, "watchers", [lambda said: line in said and signal.raise_signal(signal.SIGTERM)])
+    with pytest.raises(SystemExit, match="143"), exit_on_signals():
+        model.load()

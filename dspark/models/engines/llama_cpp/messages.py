@@ -1,4 +1,4 @@
-"""Routes llama.cpp's log into dspark's, and handles aborts and Ctrl-C during calls into the library."""
+"""Routes llama.cpp's log into dspark's, and handles aborts and signals during calls into the library."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import NoReturn
 
 from dspark.errors import DeviceFailedError
 from dspark.process import logs
+from dspark.system import termination_signals
 
 logger = logging.getLogger(__name__)
 
@@ -88,22 +89,29 @@ def capture_log() -> Iterator[CapturedLog]:
 
 @contextmanager
 def defer_interrupt() -> Iterator[threading.Event]:
-    """Delay Ctrl-C until the block ends, and yield an event that is set once it has been pressed.
+    """Delay Ctrl-C and the termination signals until the block ends, and yield an event that is set once one has come.
 
-    ctypes would drop a KeyboardInterrupt that is raised inside a callback.
+    ctypes would drop the KeyboardInterrupt or SystemExit that their handlers raise inside a callback.
     """
-    pressed = threading.Event()
-    handler = signal.getsignal(signal.SIGINT)
-    if threading.current_thread() is not threading.main_thread() or not callable(handler):
-        yield pressed
-        return
-    signal.signal(signal.SIGINT, lambda *_: pressed.set())
+    interrupted = threading.Event()
+    received_numbers: list[int] = []
+
+    def defer(number: int, frame: object) -> None:
+        received_numbers.append(number)
+        interrupted.set()
+
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    numbers: list[int] = [signal.SIGINT, *termination_signals()] if is_main_thread else []
+    handlers = {number: handler for number in numbers if callable(handler := signal.getsignal(number))}
+    for number in handlers:
+        signal.signal(number, defer)
     try:
-        yield pressed
+        yield interrupted
     finally:
-        signal.signal(signal.SIGINT, handler)
-        if pressed.is_set():
-            handler(signal.SIGINT, None)
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+        for number in received_numbers:
+            handlers[number](number, None)
 
 
 def on_abort(message: bytes) -> NoReturn:
