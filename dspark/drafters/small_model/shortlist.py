@@ -34,7 +34,7 @@ LANGUAGE_TOKENS = 128
 _COMMON_IDS = range(256, 1024)
 """The first merges of a byte-level BPE vocabulary, which are mostly English function words and pieces of code."""
 _COMMON_WEIGHT = 0.5
-_MIN_FOREIGN_SCORE = 3.5
+_MIN_FOREIGN_SCORE = 4
 """English and code have three to six common tokens for each rare one, and other languages at most one.
 
 So a passage counts as foreign if its distinct rare tokens, less `_COMMON_WEIGHT` for each common one, reach this score.
