@@ -38,6 +38,8 @@ NOT_RUN = {
     r"dspark (serve -d|logs --tail|stop$)": "they depend on each other; tests/e2e/test_everyday.py runs them in order",
     r"dspark serve --all-models": "it needs downloaded models; tests/multi_model/bench_switching.py runs it",
     r"export ENABLE_OLLAMA_API": "it sets up Open WebUI; tests/clients/test_open_webui.py runs that with these values",
+    r"dspark restart router": "it needs HAProxy; tests/launcher/test_routers.py restarts a router",
+    r"curl \S+/v1/embeddings": "it needs Ollama's model; tests/embeddings/test_servers.py asks a tiny one",
     r"dspark stop coder": "it needs a server of several models; tests/multi_model/test_gateway.py runs it",
     r"dspark (pull|rm) ": "it changes the cache of models; tests/hub/test_storage.py runs it with a mock hub",
     r"dspark prove": "it takes minutes; tests/lab/proof/test_prove.py runs its tiers",
@@ -138,6 +140,15 @@ def serves(terminal, command):
     assert (
         engine["num_speculative_tokens"] == config.get("num_speculative_tokens", engine["num_speculative_tokens"]) > 0
     )
+
+
+def asks_for_a_key(terminal, command):
+    terminal.write("api-keys", "the-key\n")
+    server = terminal.start(command, f"{TINY} {DRAFTING} {SMALL} --port 0")
+    url = server.wait_for(r"^ready: (\S+)")
+    for key, status in (("the-key", 200), ("another-key", 401)):
+        answer = httpx.get(f"{url}/v1/models", headers={"x-api-key": key}, timeout=120, trust_env=False)
+        assert answer.status_code == status
 
 
 def make_serves(terminal, command):
@@ -263,6 +274,12 @@ def a_changed_cluster(terminal):
     terminal.write("cluster.yaml", json.dumps(fields))
 
 
+def restarts(terminal, command):
+    launches(terminal, "dspark launch cluster.yaml")
+    role = command.split()[-1]
+    assert f"replacing {role}" in terminal.run(command)
+
+
 def trains(terminal, command):
     initial = " --initial tiny/drafter" if "--initial-target" in command else ""
     terminal.run(command, f"--tokens 1000 --blocks 400 --draft-vocab 192 --rows 8 --threads 1{initial}")
@@ -352,6 +369,7 @@ SERVING = {
     r"dspark doctor qwen.gguf": plans_for_a_card,
     r"dspark doctor": says("threads per role"),
     r"dspark serve .*--(worker|workers-file) ": joins,
+    r"dspark serve .*--api-key-file": asks_for_a_key,
     r"dspark serve": serves,
     r"dspark worker": listens,
     r"dspark spark": joins,
@@ -365,6 +383,7 @@ SERVING = {
     r"dspark soak": soaks,
     r"dspark check": after(a_guarded_worker, says(": ok", "--timeout 60")),
     r"dspark keys": writes("*.key", "*.key.pub"),
+    r"\(umask 077.* api-keys": writes("api-keys"),
     r"\(umask 077": writes("link.secret"),
     r"openssl req": writes("ca.pem", "worker.key", "worker.pem"),
     r"dspark launch cluster.yaml --check": after(a_cluster_file, says("is valid")),
@@ -372,7 +391,7 @@ SERVING = {
     r"dspark launch": launches,
     r"dspark apply .* --dry-run": after(a_changed_cluster, says("plan: add spare-0")),
     r"dspark apply": after(a_changed_cluster, says("spare-0 is ready")),
-    r"dspark restart": after(lambda terminal: launches(terminal, "dspark launch cluster.yaml"), says("pool")),
+    r"dspark restart": restarts,
 }
 MEASURING = {
     r"dspark train": trains,

@@ -50,8 +50,9 @@ def join(
         bool,
         typer.Option(
             "--compute",
-            help="Also offer this machine's CPU and memory as a second tensor-parallel rank, which makes a large "
-            "model faster over a cable. This machine then downloads the whole model.",
+            help="Also offer this machine's CPU and memory for a part of the model. The server makes it a pipeline "
+            "stage, which downloads only its layers, or a tensor-parallel rank, which needs a cable to pay and "
+            "downloads the whole model.",
         ),
     ] = False,
 ) -> None:
