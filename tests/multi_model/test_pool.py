@@ -358,3 +358,11 @@ async def test_an_embedding_model_evicts_a_language_model_if_memory_is_short():
     machine = Machine(memory=6)
     await machine.ask("a", "embed1")
     assert machine.loaded == {"embed1"}
+
+
+@pytest.mark.parametrize("names", [("a", "embed1", "embed2"), ("embed1", "a", "b")])
+async def test_the_model_that_the_limit_displaces_goes_before_any_other_is_evicted_for_memory(names):
+    machine = Machine(memory=7, models_max=1)
+    await machine.ask(*names)
+    other_kind, _, newcomer = names
+    assert machine.loaded == {other_kind, newcomer}

@@ -344,13 +344,14 @@ class ModelPool:
         if not claimants:  # no eviction could give it more
             return True
         has_memory = newcomer.plan is not None and newcomer.plan.has_memory and not self._awaits_vram(newcomer)
-        return has_memory and len(_select_same_kind(claimants, newcomer)) < (self._options.models_max or math.inf)
+        return has_memory and not _is_at_limit(claimants, newcomer, self._options.models_max)
 
     def _evict_for(self, newcomer: PooledModel) -> None:
         """Take the next step to free a place: end a stalled load, unload an idle model, or drain a busy one."""
         reason = f"{newcomer.offered.name} needs its place"
         placed = self._list_placed()
-        if newcomer.plan and newcomer.plan.has_memory:  # only --models-max is in its way
+        if _is_at_limit(placed, newcomer, self._options.models_max):
+            # One of its own kind must go anyway, which may also free enough memory.
             placed = _select_same_kind(placed, newcomer)
         stalled = [model.server for model in placed if model.server and model.server.is_stalled]
         loaded = [model for model in placed if model.state is State.LOADED]
@@ -420,6 +421,11 @@ def _select_same_kind(models: list[PooledModel], other: PooledModel) -> list[Poo
     """Return the models that count against the same --models-max as `other`."""
     is_embedding_model = other.offered.summary.is_embedding_model
     return [model for model in models if model.offered.summary.is_embedding_model == is_embedding_model]
+
+
+def _is_at_limit(models: list[PooledModel], newcomer: PooledModel, models_max: int | None) -> bool:
+    """Return whether these models take all the places that --models-max gives to the newcomer's kind."""
+    return len(_select_same_kind(models, newcomer)) >= (models_max or math.inf)
 
 
 def _raise_if_ended(server: ModelServer) -> None:
