@@ -5,6 +5,7 @@ import shutil
 from pathlib import Path
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from dspark.app.doctor import model_doctor
@@ -17,6 +18,7 @@ from dspark.app.multi_model.pool import ModelPool, PooledModel, State
 from dspark.app.storage import inventory, removal
 from dspark.errors import UserError
 from dspark.hub import model_names
+from dspark.process.http_client import is_embedding_card
 from dspark_spark.requests.errors import ApiError
 from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
 from tests.hub.other_programs import OWN_HOST, home, put  # noqa: F401 (a fixture)
@@ -176,6 +178,24 @@ async def test_a_card_claims_no_more_context_than_its_model_has(machine):
     gateway = machine.start()
     card = Cards(gateway.pool, FixedContexts(32_768)).describe(await gateway.catalog.look_up("a"))
     assert card["max_model_len"] == 8192
+
+
+@pytest.mark.usefixtures("with_llama_cpp")
+@pytest.mark.parametrize("becomes_embedding_model", [False, True])
+async def test_the_card_of_a_loaded_model_follows_a_file_of_the_other_kind(machine, becomes_embedding_model):
+    embedding_gguf = gguf_header("bert", context_length=512, pooling_type=1)
+    old_gguf, new_gguf = (GGUF, embedding_gguf) if becomes_embedding_model else (embedding_gguf, GGUF)
+    path = machine.folder / "a.gguf"
+    path.write_bytes(old_gguf)
+    gateway = machine.start()
+    cards = Cards(gateway.pool, FixedContexts())
+    old_card = cards.describe(await gateway.catalog.look_up("a"))
+    await pretend_to_load(gateway, "a")
+    gateway.pool.models["a"].server.card = old_card
+    path.write_bytes(new_gguf)
+    card = msgspec.to_builtins(cards.describe(await gateway.catalog.look_up("a")))
+    assert is_embedding_card(card) == becomes_embedding_model
+    assert card["max_model_len"] == (512 if becomes_embedding_model else 8192)
 
 
 def test_a_folder_does_not_take_over_the_recorded_name_of_a_server(machine, monkeypatch):

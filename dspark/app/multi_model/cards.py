@@ -80,8 +80,12 @@ class Cards:
     def describe(self, model: OfferedModel) -> dict[str, object]:
         """Return a model's card."""
         pooled = self._pool.models.get(model.name) or PooledModel(model)
+        server = pooled.ready_server
+        # A file of the other kind may have replaced the loaded one. Clients choose their route by the card, and only
+        # a request on the new kind's routes reloads the model.
+        is_same_kind = server and server.model.summary.is_embedding_model == model.summary.is_embedding_model
         return {
-            **(pooled.ready_server.card if pooled.ready_server else self._describe_unloaded(model)),
+            **(server.card if server and is_same_kind else self._describe_unloaded(model)),
             "id": model.name,
             "object": "model",
             "created": self._created,
