@@ -120,7 +120,7 @@ def pairings(
     deny_lend: Annotated[str | None, typer.Option(metavar="NAME", help="Withdraw that permission at once.")] = None,
     allow_compute: Annotated[
         str | None,
-        typer.Option(metavar="NAME", help="Let this machine be a rank (`join --compute`). It can then change answers."),
+        typer.Option(metavar="NAME", help="Let this machine compute (`join --compute`). It can then change answers."),
     ] = None,
     deny_compute: Annotated[str | None, typer.Option(metavar="NAME", help="Withdraw that permission at once.")] = None,
     invite: Annotated[bool, typer.Option("--invite", help="Get a new code from the server that runs here.")] = False,
