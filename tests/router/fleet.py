@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import socket
+import struct
 import subprocess
 import threading
 from contextlib import suppress
@@ -61,6 +62,24 @@ class Replica(BaseHTTPRequestHandler):
 
     def log_message(self, *_):
         pass
+
+
+class DyingReplica(Replica):
+    """Closes its connections without an answer, as a killed process does before its port closes."""
+
+    def do_POST(self):
+        self.read_body()
+        self.server.posts += 1
+
+
+class ResettingReplica(Replica):
+    """Resets its connections unread, as the kernel does with those that a killed process has not accepted."""
+
+    def do_POST(self):
+        self.server.posts += 1
+        self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        self.rfile.close()
+        self.connection.close()
 
 
 class ReplicaServer(ThreadingHTTPServer):

@@ -8,7 +8,7 @@ import pytest
 
 from dspark.app.router import config, takeover
 from dspark_spark.requests.relay_protocol import END, JOURNAL_HEADER, format_entry
-from tests.router.fleet import CHAT, Fleet, Replica, chat, replace_router
+from tests.router.fleet import CHAT, DyingReplica, Fleet, Replica, chat, replace_router
 from tests.router.real_replicas import find_relay
 
 pytestmark = pytest.mark.system
@@ -42,13 +42,6 @@ class JournalingReplica(Replica):
 
     def write_chunk(self, data):
         self.wfile.write(b"%x\r\n%s\r\n" % (len(data), data))
-
-
-class DyingReplica(Replica):
-    """Closes its connections without an answer, as a killed process does before its port closes."""
-
-    def do_POST(self):
-        self.read_body()
 
 
 class EarlyRefusingReplica(Replica):

@@ -11,6 +11,11 @@ A request passes HAProxy twice, because a backend has only one count for all kin
 
 `replicas` tries several replicas while none has begun the work. `requests` resends a request only once after its
 replica has died, since the request may be what killed it. The relay does the same for streams, by its own rules.
+
+A dying replica's port can stay open for a while, and that replica then has the fewest open requests. So every resend
+names the lost replica in `AVOID_HEADER`. `requests` can only repeat the same bytes, so it gives each request an id.
+The table `attempts` remembers which replica got that id, and `private` adds the header when the id comes again.
+The relay sets the header itself, and repeats an id only if it has not learned which replica it has lost.
 """
 
 from __future__ import annotations
@@ -35,7 +40,10 @@ PROCESS_SOCKET = "router-{pid}.sock"
 REPLICAS_SOCKET = "replicas.sock"
 """The socket of the private frontend, which routes a request to a replica and changes nothing in it."""
 RESEND_SOCKET = "resend.sock"
-"""The same after a delay of `RESEND_DELAY_MS`. A dying replica closes its connections a moment before its port."""
+"""The same after a delay of `RESEND_DELAY_MS`, in which a dying replica may close its port.
+
+Nothing may rely on this delay: HAProxy 2.6 skips it for a request that has arrived whole.
+"""
 RESEND_DELAY_MS = 100
 CERTIFICATE_LINK = "router-tls.pem"
 KEY_LINK = f"{CERTIFICATE_LINK}.key"
@@ -46,7 +54,9 @@ JOURNAL_HEADER = relay_protocol.JOURNAL_BYTES_HEADER.decode()
 SEAT_HEADER = f"{RELAY_HEADER}-seat"
 """Names the replica that gave an answer of the private frontend, by its `seat_name`."""
 AVOID_HEADER = f"{RELAY_HEADER}-avoid"
-"""Lists the seats that have failed or refused a request which the relay sends again."""
+"""Lists the seats that have failed or refused a request which is sent again."""
+ATTEMPT_HEADER = f"{RELAY_HEADER}-attempt"
+"""A random id that is the same in a request's first attempt and in its resend. It reaches no replica."""
 STREAMING_PATHS = ("/v1/chat/completions", "/v1/completions", "/v1/messages", "/v1/responses", "/infill")
 RETIRING_ACL_ID = 1000
 """The ACL to which the control socket adds the value 1 to end keep-alive."""
@@ -111,6 +121,7 @@ backend requests
     balance first
     retries 1
     retry-on conn-failure empty-response 502
+    http-request set-header {attempt_header} %[uuid]
     # The check notices that a cleaner of temporary files has removed the socket.
     server send unix@{replicas_socket} pool-max-conn {idle_hops} check inter 500ms fall 1 rise 1
     server resend unix@{resend_socket} pool-max-conn 0
@@ -121,7 +132,14 @@ frontend private
     tcp-request inspect-delay {resend_delay_ms}ms
     tcp-request content accept if !{{ so_name -m str resend }} || WAIT_END
     option http-buffer-request
+    http-request track-sc0 req.fhdr({attempt_header}) table attempts
+    http-request del-header {attempt_header}
+    http-request add-header {avoid_header} seat%[sc0_get_gpt0] if {{ sc0_get_gpt0 gt 0 }}
     default_backend {backend}
+
+backend attempts
+    # `gpt0` is the replica's server id. With `conn_cur`, an entry's time counts from the end of its attempt.
+    stick-table type string len 36 size 64k expire 30s store gpt0,conn_cur
 
 backend {backend}
     balance leastconn
@@ -131,6 +149,8 @@ backend {backend}
     http-request set-var(txn.is_relayed) bool(true) if {{ req.fhdr({relay_header}) -m found }}
     acl is_relayed var(txn.is_relayed) -m bool
     http-request disable-l7-retry if is_relayed
+    # This runs as soon as a replica is connected. After a loss, no rule of HAProxy 2.4 can write to a table.
+    tcp-response content sc-set-gpt0(0) srv_id
     http-response set-header {seat_header} %s
     # The router's own errors pass no `http-response` rule, and the relay must know which replica it has lost.
     http-after-response set-header {seat_header} %s if is_relayed {{ status 502 504 }}
@@ -245,6 +265,8 @@ def render(
         backend=BACKEND,
         relay_header=RELAY_HEADER,
         seat_header=SEAT_HEADER,
+        avoid_header=AVOID_HEADER,
+        attempt_header=ATTEMPT_HEADER,
         retiring_acl_id=RETIRING_ACL_ID,
         error_rules=_indent(f"errorfile {one.status} {one.file_name}" for one in errors.replacements(process.version)),
         connection_rules=_indent(limits.connection_rules(process.max_connections)),
@@ -340,6 +362,7 @@ def _avoidance_rules() -> Iterator[str]:
         yield set_variable("best_rank", rank, f"{is_candidate} {{ {rank},sub(txn.best_rank) -m int lt 0 }}")
     has_candidate = f"{{ var(txn.best_rank) -m int lt {no_rank} }}"
     yield set_variable("alternative_id", f"var(txn.best_rank),mod({id_range})", has_candidate)
+    yield f"http-request del-header {AVOID_HEADER}"
 
 
 def _affinity_rules() -> Iterator[str]:

@@ -6,11 +6,14 @@ everything has the fewest open requests.
 
 from __future__ import annotations
 
+import uuid
+
 from dspark.app.forwarding.exchange import Exchange
 from dspark.app.router import config
 
 _SEAT_HEADER = config.SEAT_HEADER.encode()
 _AVOID_HEADER = config.AVOID_HEADER.encode()
+_ATTEMPT_HEADER = config.ATTEMPT_HEADER.encode()
 
 
 class AvoidedSeats:
@@ -21,10 +24,11 @@ class AvoidedSeats:
         """The number of times that an unfit replica was chosen again, because no other was left."""
         self._unfit: set[bytes] = set()
         self._busy: set[bytes] = set()
+        self._attempt_id = uuid.uuid4()
 
     def add_unfit(self, answer: Exchange) -> None:
         """Avoid the replica that gave this answer for the rest of the search."""
-        seat = answer.headers.get(_SEAT_HEADER, b"")
+        seat = self._end_attempt(answer)
         if seat not in self._unfit:
             self._unfit.add(seat)
         elif self._busy:
@@ -34,12 +38,27 @@ class AvoidedSeats:
 
     def add_busy(self, answer: Exchange) -> None:
         """Avoid the replica that gave this answer until all others have been tried."""
-        seat = answer.headers.get(_SEAT_HEADER, b"")
+        seat = self._end_attempt(answer)
         if seat in self._busy or seat in self._unfit:
             self._busy.clear()
         else:
             self._busy.add(seat)
 
     def as_headers(self) -> dict[bytes, bytes]:
+        """Return the headers for the next attempt."""
+        headers = {_ATTEMPT_HEADER: str(self._attempt_id).encode()}
         seats = (self._unfit | self._busy) - {b""}  # the router's own refusals name no seat
-        return {_AVOID_HEADER: b",".join(seats)} if seats else {}
+        if seats:
+            headers[_AVOID_HEADER] = b",".join(seats)
+        return headers
+
+    def _end_attempt(self, answer: Exchange) -> bytes:
+        """Return the seat that an answer names, or b"", and choose the id of the next attempt.
+
+        A replica that dies during an upload can leave the relay without any answer. The id then stays, which makes the
+        router avoid the replica that it gave that id to.
+        """
+        seat = answer.headers.get(_SEAT_HEADER, b"")
+        if seat:
+            self._attempt_id = uuid.uuid4()
+        return seat

@@ -44,7 +44,7 @@ class Relay:
     address: int | str
     """The router's private frontend."""
     resend_address: int | str
-    """The same, with a delay in which a dying replica closes its port."""
+    """The same, with a delay in which a dying replica may close its port."""
     secret: bytes = field(repr=False)
     budget: Budget = field(default_factory=Budget)
     max_silence_s: float = 14.0
@@ -71,6 +71,7 @@ class RelayedRequest:
         self._headers[relay_protocol.SECRET_HEADER] = relay.secret
         self._is_body_settled = asyncio.Event()
         """Set when the body has arrived whole, or has turned out too large to hold."""
+        self._avoided_before_answer = AvoidedSeats()
         self._loss_count = 0
         self._delta_count_at_loss: int | None = None
         self._exchange: Exchange
@@ -79,7 +80,7 @@ class RelayedRequest:
         is_chunked = b"content-length" not in self._headers
         framing = {b"transfer-encoding": b"chunked"} if is_chunked else {}
         try:
-            self._exchange = await self._open(self._relay.address, framing)
+            self._exchange = await self._open(self._relay.address, framing | self._avoided_before_answer.as_headers())
         except OSError as error:
             message = f"the router takes no new requests ({error}); try again later"
             await unavailable(message, "no_replica", 1).response()(self._scope, self._receive, self._send)
@@ -126,7 +127,7 @@ class RelayedRequest:
 
     async def _await_first_answer(self) -> bool:
         """Wait for an answer, and resend the request as the router does others. Return False if none has come."""
-        avoided = AvoidedSeats()
+        avoided = self._avoided_before_answer
         refusal_count = 0
         while True:
             has_answer = False
