@@ -179,6 +179,7 @@ def only_the_first_replica_has_the_same_time(monkeypatch, rig):
     monkeypatch.setattr(chat_template, "datetime", Clock)
     yield
     wait_until(lambda: rig.open_count == 0 and rig.relay.budget.used_bytes == 0)
+    rig.turns.clear()
 
 
 def read_events(answer):
