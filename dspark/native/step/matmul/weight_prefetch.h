@@ -54,18 +54,18 @@ INLINE int block_cache_lines(const int LAYOUT)
 /* Prefetch the first lines of a later page into the L2 cache, which starts the hardware prefetcher there. Otherwise it
  * would begin anew at every page, while the kernel waits. A core of a Skylake Xeon reads 6 % faster with this.
  *
- * The lines advance at an eighth of the kernel's speed, so they cover 512 bytes of each page. The kernels for AVX2 are
- * tuned on Zen 3, which prefers fewer prefetches, so they do without. */
-INLINE void prefetch_later_page(const int LAYOUT, const char *block, int line)
+ * The lines advance at an eighth of the kernel's speed, so they cover 512 bytes of each page. A full tile is
+ * compute-bound, and does without. So do the kernels for AVX2, because Zen 3 prefers fewer prefetches. */
+INLINE void prefetch_later_page(const int ROWS, const int LAYOUT, const char *block, int line)
 {
 #if defined(STEP_X86) && LANES == 16
     enum { PAGE_BYTES = 4096, SLOWDOWN = 8 };
     const uintptr_t offset_in_page = (uintptr_t)block % PAGE_BYTES;
     const uintptr_t later_page = (uintptr_t)block - offset_in_page + 2 * PAGE_BYTES;
-    if (line < ceil_div(block_cache_lines(LAYOUT), SLOWDOWN))
+    if (ROWS < TILE_ROWS && line < ceil_div(block_cache_lines(LAYOUT), SLOWDOWN))
         prefetch_to_l2((const char *)(later_page + offset_in_page / SLOWDOWN) + line * CACHE_LINE_BYTES);
 #endif
-    (void)LAYOUT, (void)block, (void)line;
+    (void)ROWS, (void)LAYOUT, (void)block, (void)line;
 }
 
 /* Issue one group's part of the prefetches for a later block. Spreading them evenly is a percent faster than bursts. */
@@ -74,7 +74,7 @@ INLINE void prefetch_for_group(const int ROWS, const int LAYOUT, const int INT8,
     const int groups = BLOCK / group_size(INT8);
     const int first_line = group * block_cache_lines(LAYOUT) / groups;
     if (group % 2 == 0)
-        prefetch_later_page(LAYOUT, block, /*line=*/group / 2);
+        prefetch_later_page(ROWS, LAYOUT, block, /*line=*/group / 2);
     UNROLLED for (int i = 0; i <= block_cache_lines(LAYOUT) / groups; i++)
         if (first_line + i < (group + 1) * block_cache_lines(LAYOUT) / groups) {
             prefetch(block + prefetch_distance(ROWS, LAYOUT, INT8) + (first_line + i) * CACHE_LINE_BYTES,
