@@ -54,6 +54,17 @@ def test_several_results_become_one_picture_that_names_what_was_measured(tmp_pat
     assert "/home/me" not in picture
 
 
+def test_the_picture_and_the_table_of_workloads_show_their_committed_figures(tmp_path):
+    figures = FIGURES.with_name("workloads.json")
+    plot("plot", figures, "--output", tmp_path / "new.svg")
+    new, old = (file.read_text("utf-8") for file in (tmp_path / "new.svg", figures.with_suffix(".svg")))
+    assert re.findall(r"<!-- (.*?) -->", new) == re.findall(r"<!-- (.*?) -->", old), "redraw it with `bench plot`"
+    page = (ROOT / "docs/reference/benchmarks.md").read_text("utf-8")
+    for panel in peers_plot.read(figures):
+        for case, pair in panel.pairs.items():
+            assert re.search(rf"\| `{case}` \| \d+ \| {pair.ours[1]:.1f} \|.* \| {pair.ratio:.2f} \|", page)
+
+
 def test_the_committed_picture_the_table_and_the_readme_show_the_committed_figures(tmp_path):
     plot("plot", FIGURES, "--output", tmp_path / "new.svg")
     new, old = (file.read_text("utf-8") for file in (tmp_path / "new.svg", FIGURES.with_suffix(".svg")))
