@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import re
-import subprocess
 import sys
 from pathlib import Path
 
@@ -81,9 +80,9 @@ def test_names_that_are_imported_on_demand_behave_like_others() -> None:
     assert not hasattr(dspark_proto, "NoSuchName")
 
 
-def test_a_submodule_is_an_attribute_of_the_freshly_imported_package():
-    program = "import dspark_proto; print(dspark_proto.messages.StepItem is dspark_proto.StepItem)"
-    assert subprocess.check_output([sys.executable, "-c", program], text=True).strip() == "True"
+def test_a_submodule_is_an_attribute_even_if_nothing_has_imported_it(monkeypatch):
+    monkeypatch.delattr(dspark_proto, "messages")
+    assert dspark_proto.messages.StepItem is dspark_proto.StepItem
 
 
 def test_little_endian_views_are_native_here() -> None:
