@@ -114,7 +114,7 @@ docs: $(VENV)/.docs
 	@echo "docs: open build/docs/index.html"
 
 CORE_TESTS = $(addprefix tests/proto/test_wire_,auth.py dense.py frame.py hello.py placement.py rounds.py slots.py) \
-	$(addprefix tests/proto/test_wire_,staging.py v1.py without_taps.py final_norm.py) tests/proto/test_philox.py \
+	$(addprefix tests/proto/test_wire_,staging.py v1.py without_taps.py final_norm.py imports.py) tests/proto/test_philox.py \
 	$(addprefix tests/proto/test_wire_,expected_rows.py rare_frames.py reply_storage.py streamed_replies.py) \
 	tests/proto/test_drafter_parts.py tests/proto/test_verifier_parts.py tests/proto/test_join.py tests/proto/test_join_task.py
 
