@@ -3,15 +3,16 @@
 import os
 import shlex
 import signal
+import tomllib
 from pathlib import Path
 
 import psutil
 import pytest
 
 from tests.release import __main__ as command_line
-from tests.release import checks, needs, pytest_output, runner, table
+from tests.release import checks, needs, product, pytest_output, runner, table
 from tests.release.checks import Check
-from tests.release.results import RESULTS_PAGE, Status
+from tests.release.results import RESULTS_PAGE, Checkout, Status
 from tests.support.installations import ROOT, call, commit_all
 from tests.support.processes import wait_until
 
@@ -32,11 +33,23 @@ class Project:
         call("git", "init", "--quiet", cwd=self.root)
         self.commit()
 
-    def commit(self):
-        with (self.root / "code").open("a") as code:
-            code.write("a change\n")
+    def edit(self, path):
+        (self.root / path).parent.mkdir(parents=True, exist_ok=True)
+        with (self.root / path).open("a") as file:
+            file.write("a change\n")
+
+    def commit(self, path="code"):
+        self.edit(path)
         commit_all(self.root)
         return call("git", "rev-parse", "HEAD", cwd=self.root)[:8]
+
+    @property
+    def digest(self):
+        return Checkout.read(self.root).product_digest
+
+    def write_page(self, *arguments):
+        self.run("--write-status", *arguments)
+        return (self.root / RESULTS_PAGE).read_text()
 
     def add(self, name, command="true", **fields):
         self.checks.append(Check(name, f"echo {name} >> {self.trace}; {command}", 1, **fields))
@@ -50,7 +63,7 @@ class Project:
         """Return the result, the commit and the note of a check in the table."""
         self.capsys.readouterr()
         self.run("--table", name)
-        _, _, result, commit, _, note, _ = self.capsys.readouterr().out.splitlines()[-1].split("|")
+        _, _, result, commit, _, _, note, _ = self.capsys.readouterr().out.splitlines()[-1].split("|")
         return result.strip(), commit.strip(), note.strip()
 
 
@@ -87,7 +100,7 @@ def test_a_second_run_repeats_only_what_could_not_run(project, monkeypatch):
         project.run("good", "typo")
 
 
-def test_a_result_of_another_commit_is_shown_and_never_counted(project):
+def test_a_result_of_another_product_is_shown_and_never_counted(project):
     project.add("good")
     project.add("fixed", "test -e fix")
     old_commit = project.commit()
@@ -99,7 +112,8 @@ def test_a_result_of_another_commit_is_shown_and_never_counted(project):
 
     project.run("--write-status", "fixed")
     page = (project.root / RESULTS_PAGE).read_text()
-    assert f"{new_commit}: 1 passed, 0 failed, 0 partly run, 0 not run, 1 passed on other code." in page
+    assert f"at commit {new_commit}, whose product has the digest {project.digest}: 1 passed" in page
+    assert ": 1 passed, 0 failed, 0 partly run, 0 not run, 1 passed on other code." in page
     assert page.startswith("# Status\n")
     assert page.endswith(f"|\n\n{table.END_MARKER}\n\nLimits\n")
     project.run("--write-status")
@@ -142,12 +156,113 @@ def test_a_result_does_not_count_if_the_tree_was_dirty_before_or_after_the_check
     assert project.run("edits") == (1, ["edits"]), "a dirty tree may have changed since its last result"
 
 
+def test_a_result_stays_valid_while_only_tests_and_documents_change(project):
+    project.add("good")
+    commit = project.commit()
+    project.run()
+    for path in ["tests/test_new.py", "docs/guides/a guide.md", "README.md"]:
+        project.edit(path)
+    assert project.run() == (0, [])
+    project.commit("CHANGELOG.md")
+    assert project.run() == (0, [])
+    assert project.read_row("good") == ("passed", commit, "")
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "mkdir tests_of_users && touch tests_of_users/new.py",
+        "mkdir -p new/tests && touch new/tests/README.md",
+        "chmod +x code",
+        "git mv code other-name",
+        "git mv code docs/code",
+    ],
+)
+def test_any_other_change_makes_another_product(project, change):
+    digest = project.digest
+    call("sh", "-c", change, cwd=project.root)
+    assert project.digest is None
+    commit_all(project.root)
+    assert project.digest not in (None, digest)
+
+
+def test_whatever_a_wheel_holds_is_part_of_the_product():
+    settings = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["setuptools"]
+    folders = settings["package-dir"]
+    assert all(product.is_product_file(f"{folder}/module.py") for folder in folders.values())
+    for package, patterns in settings["package-data"].items():
+        top, _, inner = package.partition(".")
+        folder = ROOT / folders.get(package, f"{folders[top]}/{inner}")
+        paths = [file.relative_to(ROOT).as_posix() for pattern in patterns for file in folder.glob(pattern)]
+        assert paths
+        assert [path for path in paths if not product.is_product_file(path)] == []
+
+
+def test_a_result_counts_and_is_marked_if_only_tests_were_uncommitted(project):
+    project.add("edits", "mkdir tests && touch tests/test_new.py")
+    project.add("later")
+    commit = project.commit()
+    assert project.run() == (0, ["edits", "later"])
+    assert project.read_row("edits") == project.read_row("later") == ("passed", f"{commit} with changes", "")
+
+
+def test_a_failure_is_due_again_after_a_fix_to_its_test_and_stays_on_record(project, monkeypatch):
+    project.add("faulty", "test -e tests/fix", needs=(needs.variable("A_PEER", "a program"),))
+    faulty_commit = project.commit()
+    monkeypatch.setenv("A_PEER", str(project.root))
+    assert project.run() == (1, ["faulty"])
+    assert project.run() == (1, [])
+
+    fixed_commit = project.commit("tests/fix")
+    monkeypatch.delenv("A_PEER")
+    assert project.run() == (1, [])
+    assert project.read_row("faulty")[:2] == ("failed", faulty_commit)
+
+    monkeypatch.setenv("A_PEER", str(project.root))
+    assert project.run() == (0, ["faulty"])
+    warning = f"it failed in 1 of 2 runs on this product, at {faulty_commit}"
+    assert project.read_row("faulty") == ("passed", fixed_commit, warning)
+
+
+def test_a_shallow_clone_judges_the_published_rows_without_their_commits(project, tmp_path):
+    project.add("good")
+    commit = project.commit()
+    project.run()
+    project.write_page()
+    project.commit("README.md")
+    call("git", "clone", "--quiet", "--depth=1", project.root.as_uri(), str(tmp_path / "shallow"), cwd=tmp_path)
+    project.root = tmp_path / "shallow"
+    row_end = f" | {commit} | {project.digest} |"
+    assert f"| `good` | passed{row_end}" in project.write_page()
+    project.edit("code")
+    assert f"| `good` | passed on other code{row_end}" in project.write_page()
+    call("git", "checkout", "code", cwd=project.root)
+    assert f"| `good` | passed{row_end}" in project.write_page()
+
+
+def test_this_clone_hides_nothing_that_another_has_published_about_the_product(project, tmp_path):
+    project.add("good")
+    project.add("flaky", f"test -e {tmp_path}/luck")
+    project.run("good")
+    commit = project.commit()
+    other_machine = ("--results", str(tmp_path / "other"))
+    project.run(*other_machine)
+    project.write_page(*other_machine)
+    (tmp_path / "luck").touch()
+    project.run("flaky")
+    page = project.write_page()
+    assert f"| `good` | passed | {commit} |" in page
+    assert f"| `flaky` | passed | {commit} |" in page
+    assert "| it failed in another clone on this product |" in page
+    assert project.write_page() == page
+
+
 def test_a_pass_does_not_hide_a_failure_on_the_same_commit(project, tmp_path):
     project.add("flaky", f"test -e {tmp_path}/luck")
     project.run()
     (tmp_path / "luck").touch()
     assert project.run("--again") == (0, ["flaky"])
-    assert project.read_row("flaky")[2] == "it failed in 1 of 2 runs on this commit"
+    assert project.read_row("flaky")[2].startswith("it failed in 1 of 2 runs on this product")
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
@@ -194,8 +309,7 @@ def test_only_tests_that_ran_count_as_passed(output, exit_code, status, note):
 
 def test_the_skips_of_a_real_pytest_are_reported(project, monkeypatch):
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
-    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
-    (project.root / ".gitignore").write_text("/runs/\n.pytest_cache/\n")
+    (project.root / ".gitignore").write_text("/runs/\n.pytest_cache/\n__pycache__/\n")
     tests = "def test_runs(): pass\ndef test_skips(): pytest.skip('needs a GPU')\n"
     (project.root / "test_a.py").write_text(f"import pytest\npytestmark = pytest.mark.slow\n{tests}")
     project.checks = checks.split_tests([checks.Tests("all", ".", 1)])

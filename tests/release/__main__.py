@@ -1,4 +1,4 @@
-"""Run the checks that `make ci` leaves out, except those that already have a result for this commit.
+"""Run the checks that `make ci` leaves out, except those that already have a result for this product.
 
 The exit code is 0 if every chosen check has passed, 130 after an interruption, and otherwise 1.
 """
@@ -22,9 +22,9 @@ def parse_options(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("names", nargs="*", default=["*"], metavar="CHECK", help="a name, or a pattern like 'slow-*'")
     parser.add_argument("--results", type=Path, metavar="FOLDER", help="for results and logs (runs/release-check)")
     mode = parser.add_mutually_exclusive_group()
-    mode.add_argument("--again", action="store_true", help="also run the checks that have a result for this commit")
+    mode.add_argument("--again", action="store_true", help="also run the checks that have a result")
     mode.add_argument(
-        "--keep-older", action="store_true", help="do not repeat the checks that have passed on another commit"
+        "--keep-older", action="store_true", help="do not repeat the checks that have passed on other code"
     )
     mode.add_argument("--list", action="store_true", help="run nothing, and show each check's command and needs")
     mode.add_argument("--table", action="store_true", help="run nothing, and show the results")
@@ -52,21 +52,22 @@ def list_checks(checks: list[Check]) -> None:
                 print(f"    cannot run: {obstacle}")
 
 
-def find_standing_status(result: Result | None, checkout: Checkout, keep_older: bool) -> Status:
-    """Return what a saved result means for this run, where NOT_RUN means that the check is still due."""
-    if result is None:
-        return Status.NOT_RUN
-    is_kept = keep_older and result.status in (Status.PASSED, Status.PARTLY_RUN) and not result.checkout.is_dirty
-    return result.status if is_kept or result.counts_for(checkout) else Status.NOT_RUN
+def is_kept(result: Result, checkout: Checkout, keep_older: bool) -> bool:
+    """Say whether a saved result stands for this run."""
+    has_succeeded = result.status in (Status.PASSED, Status.PARTLY_RUN)
+    is_of_committed_product = result.checkout.product_digest is not None
+    return result.settles(checkout) or (keep_older and has_succeeded and is_of_committed_product)
 
 
 def run_checks(checks: list[Check], root: Path, store: ResultStore, options: argparse.Namespace) -> int:
     checkout = Checkout.read(root)
-    if checkout.is_dirty:
-        print("The checkout has uncommitted changes, so these results will not count for any commit.")
+    if checkout.product_digest is None:
+        print("The product has uncommitted changes, so these results will not count for any commit.")
 
     def find_status(check: Check) -> Status:
-        return find_standing_status(store.find_result(check.name, checkout), checkout, options.keep_older)
+        """Return the status of the check's standing result, where NOT_RUN means that the check is still due."""
+        result = store.find_result(check.name, checkout)
+        return result.status if result and is_kept(result, checkout, options.keep_older) else Status.NOT_RUN
 
     due = [check for check in checks if options.again or find_status(check) is Status.NOT_RUN]
     if len(due) < len(checks):

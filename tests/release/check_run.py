@@ -5,7 +5,6 @@ import signal
 import subprocess
 import time
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 
 import psutil
@@ -59,10 +58,7 @@ class CheckRun:
             return None
         self.end()
         status, note = self._judge(exit_code)
-        checkout = self._checkout
-        if Checkout.read(self._root) != checkout:
-            checkout = replace(checkout, is_dirty=True)
-        return Result(status, note, checkout, duration_s)
+        return Result(status, note, self._checkout.merge(Checkout.read(self._root)), duration_s)
 
     def end(self) -> None:
         """Interrupt the check as Ctrl-C would, and then kill whatever is left of it."""

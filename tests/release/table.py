@@ -12,6 +12,7 @@ from tests.release.results import Checkout, Result, ResultStore, Status
 BEGIN_MARKER = "<!-- release-check: begin -->"
 END_MARKER = "<!-- release-check: end -->"
 ON_OTHER_CODE = " on other code"
+FAILURE_WARNING = "it failed in"
 ROW_PATTERN = re.compile(r"^\| `([^`]+)` \| (.*) \|$", re.MULTILINE)
 
 
@@ -21,8 +22,14 @@ class Row:
 
     verdict: str
     commit: str = ""
+    product_digest: str = ""
+    """With it, any clone can judge a published row, even one that lacks the row's commit."""
     duration: str = ""
     note: str = ""
+
+    @property
+    def shows_failure(self) -> bool:
+        return self.verdict == Status.FAILED or FAILURE_WARNING in self.note
 
 
 def format_duration(seconds: float) -> str:
@@ -34,18 +41,23 @@ def render(
 ) -> str:
     """Return a sentence with the counts for `checkout`, and a row for each check.
 
-    A check that has not run in this clone keeps its row of `published_rows`.
+    `published_rows` are those of the page, which may come from another clone.
     """
-    lines = ["| Check | Result | Commit | Duration | Notes |", "|---|---|---|---|---|"]
+    lines = ["| Check | Result | Commit | Product | Duration | Notes |", "|---|---|---|---|---|---|"]
     counts: Counter[str] = Counter(dict.fromkeys(Status, 0))
     for check in checks:
         row = make_row(check, store, checkout)
-        if row.verdict == Status.NOT_RUN and published_rows:
-            row = published_rows.get(check.name, row)
+        if published_rows and check.name in published_rows:
+            row = merge_rows(row, published_rows[check.name], checkout)
         counts[row.verdict] += 1
         lines.append(f"| `{check.name}` | {' | '.join(astuple(row))} |")
-    summary = ", ".join(f"{count} {verdict}" for verdict, count in counts.items())
-    return f"`make release-check` at commit {checkout}: {summary}.\n\n" + "\n".join(lines) + "\n"
+    return summarize(counts, checkout) + "\n\n" + "\n".join(lines) + "\n"
+
+
+def summarize(counts_by_verdict: Mapping[str, int], checkout: Checkout) -> str:
+    product = f", whose product has the digest {checkout.product_digest}" if checkout.product_digest else ""
+    counts = ", ".join(f"{count} {verdict}" for verdict, count in counts_by_verdict.items())
+    return f"`make release-check` at commit {checkout}{product}: {counts}."
 
 
 def make_row(check: Check, store: ResultStore, checkout: Checkout) -> Row:
@@ -53,17 +65,39 @@ def make_row(check: Check, store: ResultStore, checkout: Checkout) -> Row:
     if result is None or result.status is Status.NOT_RUN:
         return Row(Status.NOT_RUN, note=escape(result.note) if result else "")
     verdict = result.status if result.counts_for(checkout) else result.status + ON_OTHER_CODE
+    product_digest = result.checkout.product_digest or "uncommitted"
     note = describe(result, store.read_history(check.name))
-    return Row(verdict, str(result.checkout), format_duration(result.duration_s), escape(note))
+    return Row(verdict, str(result.checkout), product_digest, format_duration(result.duration_s), escape(note))
 
 
 def describe(result: Result, history: list[Result]) -> str:
     """Return the result's note. A check that is repeated until it passes must not look like one that always passes."""
-    statuses = [other.status for other in history if other.counts_for(result.checkout)]
-    if result.status is Status.FAILED or Status.FAILED not in statuses:
+    runs = [other for other in history if other.counts_for(result.checkout) and other.status is not Status.NOT_RUN]
+    failures = [run for run in runs if run.status is Status.FAILED]
+    if result.status is Status.FAILED or not failures:
         return result.note
-    warning = f"it failed in {statuses.count(Status.FAILED)} of {len(statuses)} runs on this commit"
-    return "; ".join(filter(None, [result.note, warning]))
+    # The commits tell a flaky check from one whose test has been fixed since.
+    commits = ", ".join(dict.fromkeys(str(failure.checkout) for failure in failures))
+    return join_notes(
+        result.note, f"{FAILURE_WARNING} {len(failures)} of {len(runs)} runs on this product, at {commits}"
+    )
+
+
+def merge_rows(local: Row, published: Row, checkout: Checkout) -> Row:
+    """Return the row that says more about the product in `checkout`. A published failure of it stays visible."""
+    if local.verdict == Status.NOT_RUN:
+        return published
+    if not checkout.has_product(published.product_digest):
+        return local
+    if not checkout.has_product(local.product_digest):
+        return published
+    if published.shows_failure and not local.shows_failure:
+        return replace(local, note=join_notes(local.note, f"{FAILURE_WARNING} another clone on this product"))
+    return local
+
+
+def join_notes(*notes: str) -> str:
+    return "; ".join(filter(None, notes))
 
 
 def escape(cell: str) -> str:
@@ -77,9 +111,9 @@ def parse_rows(table: str, checkout: Checkout) -> dict[str, Row]:
         row = Row(*cells.split(" | "))
         if row.verdict == Status.NOT_RUN:
             continue
-        if row.commit != str(checkout):
-            row = replace(row, verdict=row.verdict.removesuffix(ON_OTHER_CODE) + ON_OTHER_CODE)
-        rows[name] = row
+        status = row.verdict.removesuffix(ON_OTHER_CODE)
+        verdict = status if checkout.has_product(row.product_digest) else status + ON_OTHER_CODE
+        rows[name] = replace(row, verdict=verdict)
     return rows
 
 
