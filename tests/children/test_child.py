@@ -52,6 +52,15 @@ link.send(link.Event.FAILURE, reason="no model")
     assert child.explain_end() == "no model"
 
 
+@pytest.mark.parametrize(("has_own_log", "tail"), [(True, ["out of memory"]), (False, ["a reply"])])
+def test_replies_stay_out_of_the_end_of_the_log(start, has_own_log, tail):
+    """The Python API quotes that end when its engine has died."""
+    script = "print('out of memory', file=sys.stderr); print('a reply')"
+    child = start(script, on_output=lambda line: None, on_log=(lambda line: None) if has_own_log else None)
+    child.wait()
+    assert list(child.tail) == tail
+
+
 def test_a_grandchild_does_not_get_the_link(start):
     child = start(
         f"subprocess.run([sys.executable, '-c', {PRELUDE + 'link.send(link.Event.READY)'!r}], close_fds=False)"

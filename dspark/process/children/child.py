@@ -76,7 +76,7 @@ class Child:
         self.hang: str | None = None
         """Why the child was killed as hung, if it was."""
         self.tail: deque[str] = deque(maxlen=TAIL_LINES)
-        """The last lines of the outputs that are relayed."""
+        """The last lines of its log. That is standard error if `on_log` is given, and otherwise standard output."""
         self.progress_deadline_s = progress.read_deadline_s()
         """The child's own deadline, once a heartbeat has told it."""
         self._load_deadline_s = load_deadline_s
@@ -102,11 +102,15 @@ class Child:
             self.process = system.Child(command, **options)
         self.pid = self.process.pid
         if on_output:
+            # Beside a log, standard output carries replies, which may be large and hold the user's text.
+            tail = None if on_log else self.tail
             self._readers.append(
-                _start_thread(self._relay_lines, self.process.stdout, lambda line: self.on_output(line))
+                _start_thread(_relay_lines, self.process.stdout, lambda line: self.on_output(line), tail)
             )
         if on_log:
-            self._readers.append(_start_thread(self._relay_lines, self.process.stderr, lambda line: self.on_log(line)))
+            self._readers.append(
+                _start_thread(_relay_lines, self.process.stderr, lambda line: self.on_log(line), self.tail)
+            )
         _start_thread(self._wait_for_exit)
         self._watcher = _start_thread(self._watch)
 
@@ -218,14 +222,6 @@ class Child:
                 with suppress(ValueError):  # the last line of a killed child may be incomplete
                     self._receive(json.loads(line))
 
-    def _relay_lines(self, pipe: IO[bytes], on_line: LineHandler) -> None:
-        with pipe:
-            for raw_line in pipe:
-                line = raw_line.decode(errors="replace").rstrip()
-                self.tail.append(line)
-                with suppress(OSError, ValueError):  # if a closed log ended this thread, the child could write no more
-                    on_line(line)
-
     def _wait_for_exit(self) -> None:
         self.process.wait()
         self._has_exited.set()
@@ -277,6 +273,16 @@ def _start_with_link(command: Sequence[str], options: dict[str, Any]) -> tuple[s
     finally:
         os.close(write_end)
     return process, open(read_end, "rb")
+
+
+def _relay_lines(pipe: IO[bytes], on_line: LineHandler, tail: deque[str] | None) -> None:
+    with pipe:
+        for raw_line in pipe:
+            line = raw_line.decode(errors="replace").rstrip()
+            if tail is not None:
+                tail.append(line)
+            with suppress(OSError, ValueError):  # if a closed log ended this thread, the child could write no more
+                on_line(line)
 
 
 def _start_thread(function: Callable[..., None], *arguments: object) -> threading.Thread:
