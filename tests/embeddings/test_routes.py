@@ -210,3 +210,23 @@ async def test_a_hung_pass_ends_its_requests_but_an_idle_engine_is_not_hung(monk
         assert rig.engine.is_alive()
         assert (await (await begin_blocked(rig, "a"))).status_code == 500
         assert isinstance(rig.engine.failure, HungError)
+
+
+def test_a_long_input_after_short_ones_gets_the_time_that_its_attention_takes(monkeypatch):
+    """The times are those of a layer of all-MiniLM-L6-v2 in Q8_0, measured on one core for up to 2,000 tokens."""
+    clock = SimpleNamespace(now_s=0.0)
+    shares_of_limit = []
+
+    def embed(inputs):
+        duration_s = sum(len(ids) * (400e-6 + 0.3e-6 * len(ids)) for ids in inputs)
+        clock.now_s += duration_s
+        shares_of_limit.append(duration_s / (progress.EXPECTED_TIME_FACTOR * engine._watchdog.expected_s))
+
+    monkeypatch.setattr(embedding_engine, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
+    embedder = Embedder(
+        embed=embed, dimensions=3, max_context=32_768, pass_tokens=512, max_pass_inputs=32, weight_bytes=10**9
+    )
+    engine = EmbeddingEngine(embedder, "tiny", {}, Metrics(0))
+    engine._compute([np.zeros(16, np.int32)] * 32)
+    engine._compute([np.zeros(32_768, np.int32)])
+    assert shares_of_limit[-1] < 1

@@ -27,6 +27,7 @@ from numpy.typing import NDArray
 from dspark.errors import HungError
 from dspark.process import progress
 from dspark_spark.engine.api import EngineBusyError
+from dspark_spark.engine.expected_times import ExpectedTimes, estimate_chunk_work
 from dspark_spark.monitoring.metrics import Metrics
 
 logger = logging.getLogger(__name__)
@@ -35,7 +36,6 @@ MAX_QUEUED_INPUTS = 16_384
 """The most inputs that all requests may have together. It bounds the memory of their vectors."""
 SMALL_REQUEST_INPUTS = 16
 """The size up to which a request is admitted even then, so that indexing cannot lock a search out."""
-_FIRST_PASS_S_PER_TOKEN_AND_GB = 0.05
 
 TokenIds: TypeAlias = NDArray[np.int32]
 Vectors: TypeAlias = NDArray[np.float32]
@@ -89,7 +89,7 @@ class EmbeddingEngine:
         self._passes: queue.SimpleQueue[tuple[list[TokenIds], Future[Vectors]] | None] = queue.SimpleQueue()
         self._watchdog = progress.Watchdog("the engine", self._report_hang)
         self._thread = threading.Thread(target=self._compute_passes, name="dspark-engine", daemon=True)
-        self._seconds_per_token = _FIRST_PASS_S_PER_TOKEN_AND_GB * embedder.weight_bytes / 1e9
+        self._expected_times = ExpectedTimes(embedder.weight_bytes)
 
     def start(self) -> None:
         self._thread.start()
@@ -210,10 +210,10 @@ class EmbeddingEngine:
                     computed.set_exception(error)
 
     def _compute(self, inputs: list[TokenIds]) -> Vectors:
-        token_count = sum(map(len, inputs))
+        work = sum(estimate_chunk_work(len(ids)) for ids in inputs)
         started_s = time.monotonic()
-        with self._watchdog.expecting(token_count * self._seconds_per_token):
+        with self._watchdog.expecting(self._expected_times.predict_pass_s(work)):
             vectors = self._embedder.embed([ids.tolist() for ids in inputs])
             duration_s = min(time.monotonic() - started_s, self._watchdog.max_counted_s)
-        self._seconds_per_token = duration_s / token_count
+        self._expected_times.record_pass(work, duration_s)
         return vectors

@@ -25,13 +25,18 @@ def estimate_work(batch: Batch) -> float:
     for sequence, proposal in batch.decoding:
         work += width(proposal) * (1 + sequence.computed / ATTENTION_DOUBLING_TOKENS)
     for sequence, chunk_tokens in batch.prefilling:
-        work += chunk_tokens * (1 + (sequence.computed + chunk_tokens) / ATTENTION_DOUBLING_TOKENS)
+        work += estimate_chunk_work(chunk_tokens, sequence.computed)
     return work
 
 
 def estimate_segments_work(segments: Iterable[Segment]) -> float:
     """Return the same for the segments of a micro-batch, which does not tell decoding from prefill."""
-    return sum(len(one.tokens) * (1 + (one.start + len(one.tokens)) / ATTENTION_DOUBLING_TOKENS) for one in segments)
+    return sum(estimate_chunk_work(len(one.tokens), one.start) for one in segments)
+
+
+def estimate_chunk_work(chunk_tokens: int, earlier_tokens: int = 0) -> float:
+    """Return the work of consecutive tokens of one text, which attend to each other and to the `earlier_tokens`."""
+    return chunk_tokens * (1 + (earlier_tokens + chunk_tokens) / ATTENTION_DOUBLING_TOKENS)
 
 
 class ExpectedTimes:
