@@ -19,8 +19,8 @@ from dspark.sampling.tickets import TOTAL
 from dspark_spark.engine.api import GenerateRequest
 from dspark_spark.engine.sequence import first_edits, sampling_policy
 from dspark_spark.requests.defaults import SamplingDefaults
+from dspark_spark.requests.generation_fields import GenerationFields
 from dspark_spark.requests.sampling_parameters import sampling_params
-from dspark_spark.requests.schema import GenerationFields
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 CANDIDATE = np.dtype([("id", np.int32), ("logit", np.float32), ("p", np.float32)])

@@ -18,10 +18,10 @@ from dspark_spark.chat.messages import PlainMessage, merge_adjacent, plain_messa
 from dspark_spark.chat.tools.selection import Toolbox, ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.engine.api import SamplingParams
+from dspark_spark.requests.chat_fields import Message, TemplateFields, ToolChoice
 from dspark_spark.requests.errors import ContextOverflowError, bad_request, clip
 from dspark_spark.requests.prompts import Ids, Prompt, check_size, max_prompt_bytes, not_empty, splice_images, text_end
 from dspark_spark.requests.sampling_parameters import max_prompt_tokens
-from dspark_spark.requests.schema import Message, TemplateFields, ToolChoice
 from dspark_spark.requests.tokenizer import APPENDED, ChatTokenizer
 
 RESERVED_VARIABLES = {"self", "messages", "tools", "add_generation_prompt", "continue_final_message", "add_special"}

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from dspark_spark.chat.image_parts import IMAGE_TYPES, ImagePart, join_parts
+from dspark_spark.requests.chat_fields import MessageFields
 from dspark_spark.requests.errors import ApiError, bad_request, clip, unsupported_parameter
-from dspark_spark.requests.schema import MessageFields
 
 MAX_IMAGES = 500
 """The limit on the images of one request, with its history."""

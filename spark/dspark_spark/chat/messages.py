@@ -16,8 +16,9 @@ from pydantic_core import from_json
 from dspark_spark.chat.image_parts import join_parts
 from dspark_spark.chat.media import MediaReader, find_new_messages, newest_index
 from dspark_spark.chat.tools.selection import CUSTOM_INPUT
+from dspark_spark.requests.chat_fields import EarlierCall, Message
 from dspark_spark.requests.errors import ApiError, bad_request, unsupported_parameter
-from dspark_spark.requests.schema import EarlierCall, Message, as_text
+from dspark_spark.requests.field_types import as_text
 from dspark_spark.requests.surrogates import replace_lone_surrogates
 
 PlainMessage = dict[str, Any]

@@ -23,7 +23,7 @@ from dspark_spark.http.inline_files import parse_with_files
 from dspark_spark.http.refusals import Neutral, without_refusals
 from dspark_spark.http.unpacking import decompress, json_object, path_of, too_large
 from dspark_spark.requests.errors import ApiError, bad_request, clip
-from dspark_spark.requests.schema import StrictModel
+from dspark_spark.requests.field_types import StrictModel
 
 IGNORED_HEADER = "x-dspark-ignored-params"
 

@@ -52,9 +52,10 @@ from dspark_spark.http.stream import EventStream, Reply, failed_stream, frames
 from dspark_spark.http.tool_share import ToolShareWarning
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.requests.errors import ApiError, ContextOverflowError, bad_request, json_response
+from dspark_spark.requests.generation_fields import GenerationFields
 from dspark_spark.requests.prompts import Ids, Prompt, completion_prompts
 from dspark_spark.requests.sampling_parameters import capped_headers, engine_requests, sampling_params
-from dspark_spark.requests.schema import ChatRequest, CompletionRequest, GenerationFields
+from dspark_spark.requests.schema import ChatRequest, CompletionRequest
 from dspark_spark.requests.structured import Constraint, constraint_of
 from dspark_spark.requests.tokenizer import ChatTokenizer
 

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 from dspark_spark.chat.messages import only_text
 from dspark_spark.engine.api import GenerateRequest
+from dspark_spark.requests.chat_fields import Prediction
 from dspark_spark.requests.errors import OVERFLOW, bad_request
 from dspark_spark.requests.prompts import text_prompt
-from dspark_spark.requests.schema import Prediction
 from dspark_spark.requests.tokenizer import ChatTokenizer
 
 _PATH = "prediction.content"

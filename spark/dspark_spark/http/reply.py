@@ -29,7 +29,8 @@ from dspark_spark.http.stream import DONE, event
 from dspark_spark.http.timings import timings_of
 from dspark_spark.http.usage import metrics_of, speculation_of, usage_of
 from dspark_spark.requests.errors import ApiError
-from dspark_spark.requests.schema import ChatRequest, ChoiceFields, CompletionRequest
+from dspark_spark.requests.generation_fields import ChoiceFields
+from dspark_spark.requests.schema import ChatRequest, CompletionRequest
 from dspark_spark.requests.tokenizer import spelled
 
 

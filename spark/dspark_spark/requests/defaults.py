@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, fields
 from pydantic import ValidationError
 
 from dspark.errors import UserError
-from dspark_spark.requests.schema import GenerationFields
+from dspark_spark.requests.generation_fields import GenerationFields
 
 _OTHER_NAMES = {"max_new_tokens": "max_tokens"}
 """Hugging Face's name of a parameter, and OpenAI's."""

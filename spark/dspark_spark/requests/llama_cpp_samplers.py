@@ -14,7 +14,7 @@ from dataclasses import replace
 from functools import cache, lru_cache
 
 from dspark_spark.engine.api import MAX_TAIL_TOKENS, Breakers, DryPenalty, SamplingParams
-from dspark_spark.requests.schema import GenerationFields
+from dspark_spark.requests.generation_fields import GenerationFields
 from dspark_spark.requests.tokenizer import ChatTokenizer, spelled
 
 logger = logging.getLogger(__name__)

@@ -16,10 +16,11 @@ from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.lanes import AUTO, choose_lane
 from dspark_spark.requests.defaults import SamplingDefaults
 from dspark_spark.requests.errors import ContextOverflowError, bad_request
+from dspark_spark.requests.field_types import MAX_CHOICES
+from dspark_spark.requests.generation_fields import GenerationFields
 from dspark_spark.requests.llama_cpp_samplers import add_llama_cpp_samplers
 from dspark_spark.requests.logit_fields import bias_by_id, word_sequences
 from dspark_spark.requests.prompts import Prompt, check_ids, not_empty
-from dspark_spark.requests.schema import MAX_CHOICES, GenerationFields
 from dspark_spark.requests.tokenizer import ChatTokenizer
 
 CAPPED_HEADER = "x-dspark-max-tokens"

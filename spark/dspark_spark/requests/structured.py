@@ -9,7 +9,7 @@ from typing import Any
 
 from dspark_spark.engine.api import AsyncEngine, CompiledGrammar, GrammarError, GrammarSpec, Schema, schema_text
 from dspark_spark.requests.errors import bad_request
-from dspark_spark.requests.schema import GenerationFields, Structure
+from dspark_spark.requests.generation_fields import GenerationFields, Structure
 
 ANY_OBJECT: dict[str, Any] = {"type": "object"}
 

@@ -12,8 +12,9 @@ from pydantic import BaseModel
 
 from dspark_spark.engine.api import Delta, EngineBusyError
 from dspark_spark.http import EndpointSettings
-from dspark_spark.requests import schema
-from dspark_spark.requests.schema import ChatRequest, CompletionRequest, DetokenizeRequest, Message, TokenizeRequest
+from dspark_spark.requests import chat_fields, field_types, generation_fields, schema
+from dspark_spark.requests.chat_fields import Message
+from dspark_spark.requests.schema import ChatRequest, CompletionRequest, DetokenizeRequest, TokenizeRequest
 
 CHAT, TEXT = "/v1/chat/completions", "/v1/completions"
 USER = [{"role": "user", "content": "hi"}]
@@ -214,7 +215,12 @@ def test_wrong_types_and_ranges(endpoint: Any, path: str, name: str, value: obje
     assert endpoint.engine.requests == []
 
 
-CLASS_NAMES = [name for name, value in vars(schema).items() if isinstance(value, type) and name[0].isupper()]
+CLASS_NAMES = {
+    name
+    for module in (chat_fields, field_types, generation_fields, schema)
+    for name, value in vars(module).items()
+    if isinstance(value, type) and name[0].isupper()
+}
 
 
 @pytest.mark.parametrize("model", [ChatRequest, CompletionRequest, TokenizeRequest, DetokenizeRequest, Message])

@@ -13,7 +13,7 @@ from dspark_spark.engine.sequence import first_edits, sampling_policy
 from dspark_spark.http.generation import ChoiceState
 from dspark_spark.http.timings import timings_of
 from dspark_spark.requests import llama_cpp_samplers
-from dspark_spark.requests.schema import LlamaCppFields
+from dspark_spark.requests.generation_fields import LlamaCppFields
 from tests.spark.http.answers import IGNORED
 from tests.spark.http.conftest import ByteChatTokenizer
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from dspark_spark.engine.api import GEMMA_QUOTE, Notation, pieces, xml_values
-from dspark_spark.requests.schema import NAME
+from dspark_spark.requests.field_types import NAME
 
 Pieces = pieces.Pieces
 _GAP = pieces.GAP

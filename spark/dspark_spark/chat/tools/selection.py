@@ -7,8 +7,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from dspark_spark.requests.chat_fields import CustomTool, Function
 from dspark_spark.requests.errors import bad_request, clip
-from dspark_spark.requests.schema import NAME, CustomTool, Function
+from dspark_spark.requests.field_types import NAME
 
 CUSTOM_INPUT = "input"
 """The name of the single string parameter with which a custom tool is presented to the model as a function."""

@@ -21,9 +21,9 @@ from dspark_spark.chat.messages import (
     require_field,
 )
 from dspark_spark.chat.tools.selection import Toolbox, ToolDefinition
-from dspark_spark.requests import schema
+from dspark_spark.requests import chat_fields, field_types, generation_fields
 from dspark_spark.requests.errors import bad_request
-from dspark_spark.requests.schema import StrictModel, optional
+from dspark_spark.requests.field_types import StrictModel, optional
 
 _MODES = {"auto": "auto", "none": "none", "any": "required", "tool": "function"}
 _BLOCK_TYPES = ("text", "tool_use", "tool_result", "thinking", "redacted_thinking")
@@ -35,18 +35,18 @@ _TOOL_CHANGES = ("tool_addition", "tool_removal")
 class MessageTool(StrictModel):
     """A function. One of another `type`, whose schema only Anthropic knows, is ignored."""
 
-    type: schema.Text = None
-    name: schema.Name | None = optional(schema.NAMING)
-    description: schema.Text = None
+    type: field_types.Text = None
+    name: field_types.Name | None = optional(field_types.NAMING)
+    description: field_types.Text = None
     input_schema: dict[str, Any] | None = optional("the JSON schema of an object")
-    strict: schema.Switch = None
+    strict: field_types.Switch = None
     cache_control: object = None
 
 
 class ChangedTool(StrictModel):
     """A tool that is added or withdrawn within the conversation. A new one has a `definition`."""
 
-    type: schema.Text = None
+    type: field_types.Text = None
     definition: MessageTool | None = optional("an object like those in tools")
 
 
@@ -54,19 +54,19 @@ class Block(StrictModel):
     """A text, an image (source), a call (id, name, input), its result (tool_use_id, content), reasoning or a `tool`."""
 
     type: Annotated[str, Field(description='"text", "image", "tool_use", "tool_result" or "thinking"')]
-    text: schema.Text = None
+    text: field_types.Text = None
     source: object = None
     title: object = None
     context: object = None
     data: object = None
     base64: object = None
-    id: schema.Text = None
-    name: schema.Text = None
-    input: schema.Arguments = None
-    tool_use_id: schema.Text = None
-    content: schema.Content = None
-    is_error: schema.Switch = None
-    thinking: schema.Text = None
+    id: field_types.Text = None
+    name: field_types.Text = None
+    input: field_types.Arguments = None
+    tool_use_id: field_types.Text = None
+    content: field_types.Content = None
+    is_error: field_types.Switch = None
+    thinking: field_types.Text = None
     tool: ChangedTool | None = optional("an object with a type and a definition")
     signature: object = None
     cache_control: object = None
@@ -80,7 +80,7 @@ _Blocks = Annotated[list[Block], BeforeValidator(_as_blocks, json_schema_input_t
 _BLOCKS = "a string or a list of blocks"
 
 
-class Turn(schema.MessageFields):
+class Turn(chat_fields.MessageFields):
     """One message. That of the system may have settings alone, and no content."""
 
     role: Annotated[Literal["user", "assistant", "system"], Field(description='"user", "assistant" or "system"')]
@@ -91,8 +91,8 @@ class MessageToolChoice(StrictModel):
     """How the model may use tools. With the type "tool", `name` is the one to call."""
 
     type: Annotated[Literal["auto", "any", "tool", "none"], Field(description='"auto", "any", "tool" or "none"')]
-    name: schema.Text = None
-    disable_parallel_tool_use: schema.Switch = None
+    name: field_types.Text = None
+    disable_parallel_tool_use: field_types.Switch = None
 
 
 class ThinkingSwitch(StrictModel):
@@ -102,7 +102,7 @@ class ThinkingSwitch(StrictModel):
         Literal["enabled", "adaptive", "between_tools", "disabled"],
         Field(description='"enabled", "adaptive", "between_tools" or "disabled"'),
     ]
-    budget_tokens: schema.ReasoningTokens = None
+    budget_tokens: field_types.ReasoningTokens = None
 
 
 class OutputFormat(StrictModel):
@@ -116,7 +116,7 @@ class OutputConfig(StrictModel):
     """The answer's format and the reasoning effort."""
 
     format: OutputFormat | None = optional('an object such as {"type": "json_schema", "schema": {...}}')
-    effort: schema.Text = None
+    effort: field_types.Text = None
 
 
 class CountRequest(StrictModel):
@@ -124,16 +124,18 @@ class CountRequest(StrictModel):
 
     lenient_fields = frozenset({"cache_salt"})
 
-    model: schema.ModelName | None = optional(schema.MODEL)
-    messages: Annotated[list[Turn], Field(min_length=1, max_length=schema.MAX_MESSAGES, description=schema.MESSAGES)]
+    model: field_types.ModelName | None = optional(field_types.MODEL)
+    messages: Annotated[
+        list[Turn], Field(min_length=1, max_length=field_types.MAX_MESSAGES, description=field_types.MESSAGES)
+    ]
     system: _Blocks | None = optional(_BLOCKS)
-    tools: Annotated[list[MessageTool], schema.FEW_ENOUGH] | None = optional(schema.TOOLS)
+    tools: Annotated[list[MessageTool], field_types.FEW_ENOUGH] | None = optional(field_types.TOOLS)
     tool_choice: MessageToolChoice | None = optional('an object, for example {"type": "auto"}')
     thinking: ThinkingSwitch | None = optional('an object, for example {"type": "disabled"}')
     output_config: OutputConfig | None = optional("an object with a format or an effort")
     output_format: OutputFormat | None = optional("the older name of output_config.format")
-    chat_template_kwargs: schema.Variables = None
-    cache_salt: schema.CacheSalt = None
+    chat_template_kwargs: field_types.Variables = None
+    cache_salt: field_types.CacheSalt = None
     cache_control: object = None
 
     def requested_format(self) -> tuple[str, OutputFormat | None]:
@@ -196,13 +198,13 @@ class CountRequest(StrictModel):
         return set() if has_answer or has_call else {index for index in indices if roles[index] != "assistant"}
 
 
-class MessageRequest(CountRequest, schema.GenerationFields):
+class MessageRequest(CountRequest, generation_fields.GenerationFields):
     """Body of POST /v1/messages."""
 
-    lenient_fields = schema.GenerationFields.lenient_fields
+    lenient_fields = generation_fields.GenerationFields.lenient_fields
 
-    max_tokens: Annotated[schema.TokenBudget, Field(description=schema.BUDGET)]
-    stop_sequences: schema.Stops | None = optional(schema.STOPS)
+    max_tokens: Annotated[field_types.TokenBudget, Field(description=field_types.BUDGET)]
+    stop_sequences: field_types.Stops | None = optional(field_types.STOPS)
 
     def stops(self) -> Sequence[str]:
         return [*(self.stop_sequences or ()), *super().stops()]
@@ -211,9 +213,13 @@ class MessageRequest(CountRequest, schema.GenerationFields):
         given = super().reasoning_token_limit()
         return self.thinking.budget_tokens if given is None and self.thinking else given
 
-    def answer_format(self) -> schema.AnswerFormat:
+    def answer_format(self) -> generation_fields.AnswerFormat:
         path, given = self.requested_format()
-        return super().answer_format() if given is None else schema.AnswerFormat(path, given.type, given.json_schema)
+        return (
+            super().answer_format()
+            if given is None
+            else generation_fields.AnswerFormat(path, given.type, given.json_schema)
+        )
 
 
 def _add_tool(toolbox: Toolbox, tool: MessageTool, path: str) -> None:

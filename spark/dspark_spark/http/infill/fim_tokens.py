@@ -8,9 +8,9 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from dspark_spark.engine.api import SamplingParams
+from dspark_spark.requests.generation_fields import GenerationFields
 from dspark_spark.requests.prompts import Ids
 from dspark_spark.requests.sampling_parameters import max_prompt_tokens
-from dspark_spark.requests.schema import GenerationFields
 from dspark_spark.requests.tokenizer import ChatTokenizer, spelled
 
 NO_FIM_TOKENS = "this model has no tokens to fill in the middle; serve one that has, such as Granite or Qwen2.5-Coder"

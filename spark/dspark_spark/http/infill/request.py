@@ -10,9 +10,9 @@ from pydantic import Field
 
 from dspark_spark.engine.api import TokenForcer
 from dspark_spark.http.infill.fim_tokens import FimTokens
-from dspark_spark.requests import schema
+from dspark_spark.requests import field_types, generation_fields
+from dspark_spark.requests.field_types import StrictModel, optional
 from dspark_spark.requests.prompts import Ids
-from dspark_spark.requests.schema import StrictModel, optional
 
 _MAX_FILES = _MAX_INDENT = 1024
 _MAX_FIELDS = 64
@@ -23,23 +23,23 @@ _RANDOM_SEED = 2**32 - 1
 class ExtraFile(StrictModel):
     """Other code of the project."""
 
-    filename: schema.Text = None
+    filename: field_types.Text = None
     text: Annotated[str, Field(description="a string")]
 
 
-class InfillRequest(schema.GenerationFields):
+class InfillRequest(generation_fields.GenerationFields):
     """Body of POST /infill. `prompt` is the end of the prefix: editors send the cursor's line there."""
 
-    lenient_fields = schema.GenerationFields.lenient_fields - {"n_predict", "repeat_penalty"}
+    lenient_fields = generation_fields.GenerationFields.lenient_fields - {"n_predict", "repeat_penalty"}
 
     input_prefix: Annotated[str, Field(description="the text before the gap")]
     input_suffix: Annotated[str, Field(description="the text after the gap")]
     input_extra: Annotated[list[ExtraFile], Field(max_length=_MAX_FILES)] | None = optional(
         f"a list of at most {_MAX_FILES} objects with filename and text"
     )
-    prompt: schema.Text = None
+    prompt: field_types.Text = None
     n_indent: Annotated[int, Field(ge=0, le=_MAX_INDENT)] | None = optional(f"an integer from 0 to {_MAX_INDENT}")
-    return_tokens: schema.Switch = None
+    return_tokens: field_types.Switch = None
     response_fields: Annotated[list[str], Field(max_length=_MAX_FIELDS)] | None = optional(
         f'a list of at most {_MAX_FIELDS} names, such as "content" or "timings/prompt_n"'
     )

@@ -5,8 +5,9 @@ from __future__ import annotations
 from dspark_spark.engine.api import SamplingParams
 from dspark_spark.http.infill.fim_tokens import FimTokens, fim_prompt_budget
 from dspark_spark.requests.errors import ContextOverflowError, bad_request
+from dspark_spark.requests.field_types import MAX_CHOICES
 from dspark_spark.requests.prompts import Ids, check_size
-from dspark_spark.requests.schema import MAX_CHOICES, CompletionRequest
+from dspark_spark.requests.schema import CompletionRequest
 
 
 def fim_prompts(

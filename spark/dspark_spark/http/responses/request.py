@@ -20,9 +20,9 @@ from dspark_spark.chat.messages import (
     require_field,
 )
 from dspark_spark.chat.tools.selection import CUSTOM_INPUT, Toolbox, full_name
-from dspark_spark.requests import schema
+from dspark_spark.requests import chat_fields, field_types, generation_fields
 from dspark_spark.requests.errors import unsupported_parameter
-from dspark_spark.requests.schema import StrictModel, optional
+from dspark_spark.requests.field_types import StrictModel, optional
 
 _LOGPROBS = "message.output_text.logprobs"
 _MESSAGES = (None, "message")
@@ -39,39 +39,39 @@ _HOSTED = (
 class InnerTool(StrictModel):
     """A function or a custom tool. The server runs no tools of its own: one of another type is ignored."""
 
-    type: schema.ToolType
-    name: schema.Name | None = optional(schema.NAMING)
-    description: schema.Text = None
+    type: field_types.ToolType
+    name: field_types.Name | None = optional(field_types.NAMING)
+    description: field_types.Text = None
     parameters: dict[str, Any] | None = optional("the JSON schema of an object")
-    strict: schema.Switch = None
+    strict: field_types.Switch = None
     format: dict[str, Any] | None = optional('an object, for example {"type": "text"}')
 
 
 class ResponseTool(InnerTool):
     """A function, a custom tool or, with the type "namespace", a group of them."""
 
-    tools: Annotated[list[InnerTool], schema.FEW_ENOUGH] | None = optional(schema.TOOLS)
+    tools: Annotated[list[InnerTool], field_types.FEW_ENOUGH] | None = optional(field_types.TOOLS)
 
 
-class InputItem(schema.MessageFields):
+class InputItem(chat_fields.MessageFields):
     """An item of the input.
 
     It is a message (role, content), reasoning (content), a call (call_id, name, arguments or input), a call's
     `output`, or further `tools`.
     """
 
-    type: schema.Text = None
+    type: field_types.Text = None
     role: Literal["system", "developer", "user", "assistant"] | None = optional(
         '"system", "developer", "user" or "assistant"'
     )
-    content: schema.Content = None
-    call_id: schema.Text = None
-    name: schema.Text = None
-    arguments: schema.Arguments = None
-    input: schema.Arguments = None
-    namespace: schema.Text = None
-    output: schema.Content = None
-    tools: Annotated[list[ResponseTool], schema.FEW_ENOUGH] | None = optional(schema.TOOLS)
+    content: field_types.Content = None
+    call_id: field_types.Text = None
+    name: field_types.Text = None
+    arguments: field_types.Arguments = None
+    input: field_types.Arguments = None
+    namespace: field_types.Text = None
+    output: field_types.Content = None
+    tools: Annotated[list[ResponseTool], field_types.FEW_ENOUGH] | None = optional(field_types.TOOLS)
     summary: object = None
     id: object = None
     status: object = None
@@ -86,23 +86,23 @@ class InputItem(schema.MessageFields):
 class NamedTool(StrictModel):
     """One of the request's tools, or a namespace."""
 
-    type: schema.ToolType
-    name: schema.Text = None
-    namespace: schema.Text = None
+    type: field_types.ToolType
+    name: field_types.Text = None
+    namespace: field_types.Text = None
 
 
-class ResponseToolChoice(schema.ToolMode):
+class ResponseToolChoice(chat_fields.ToolMode):
     """The tool to call (type "function" or "custom"), or those that may be called (type "allowed_tools")."""
 
-    name: schema.Text = None
-    namespace: schema.Text = None
+    name: field_types.Text = None
+    namespace: field_types.Text = None
     mode: Literal["auto", "required"] | None = optional('"auto" or "required"')
-    tools: Annotated[list[NamedTool], schema.FEW_ENOUGH] | None = optional(schema.TOOLS)
+    tools: Annotated[list[NamedTool], field_types.FEW_ENOUGH] | None = optional(field_types.TOOLS)
 
     def chosen(self) -> tuple[str, list[str | None] | None]:
         """The mode and the names, for `Toolbox.select`."""
         if self.type == "allowed_tools":
-            tools = require_field(self.tools, "tool_choice.tools", schema.TOOLS)
+            tools = require_field(self.tools, "tool_choice.tools", field_types.TOOLS)
             supported = [tool for tool in tools if tool.type in ("function", "custom", "namespace")]
             return self.mode or "auto", [tool.name and full_name(tool.namespace, tool.name) for tool in supported]
         is_one = self.type in ("function", "custom")
@@ -112,51 +112,52 @@ class ResponseToolChoice(schema.ToolMode):
 class ReasoningOptions(StrictModel):
     """The reasoning effort. No summary is made."""
 
-    effort: schema.Effort = None
+    effort: field_types.Effort = None
 
 
-class TextFormat(schema.NamedSchema):
+class TextFormat(generation_fields.NamedSchema):
     """What the answer's text must be."""
 
-    type: schema.FormatType
+    type: field_types.FormatType
 
 
 class TextOptions(StrictModel):
     """About the answer's text."""
 
     format: TextFormat | None = optional('an object, for example {"type": "json_object"}')
-    verbosity: schema.Verbosity = None
+    verbosity: field_types.Verbosity = None
 
 
 def _as_items(value: object) -> object:
     return [{"role": "user", "content": value}] if isinstance(value, str) else value
 
 
-_Items = Annotated[list[InputItem], Field(min_length=1, max_length=schema.MAX_MESSAGES)]
+_Items = Annotated[list[InputItem], Field(min_length=1, max_length=field_types.MAX_MESSAGES)]
 _Choice = Annotated[
-    ResponseToolChoice, BeforeValidator(schema.as_mode, json_schema_input_type=schema.Mode | ResponseToolChoice)
+    ResponseToolChoice,
+    BeforeValidator(field_types.as_mode, json_schema_input_type=field_types.Mode | ResponseToolChoice),
 ]
 
 
-class ResponseRequest(schema.GenerationFields):
+class ResponseRequest(generation_fields.GenerationFields):
     """Body of POST /v1/responses."""
 
     input: Annotated[
         _Items,
         BeforeValidator(_as_items, json_schema_input_type=str | _Items),
-        Field(description=f"a string, or a list of 1 to {schema.MAX_MESSAGES} messages, calls and results"),
+        Field(description=f"a string, or a list of 1 to {field_types.MAX_MESSAGES} messages, calls and results"),
     ]
-    instructions: schema.Text = None
-    max_output_tokens: schema.TokenBudget | None = optional(schema.BUDGET)
-    tools: Annotated[list[ResponseTool], schema.FEW_ENOUGH] | None = optional(schema.TOOLS)
+    instructions: field_types.Text = None
+    max_output_tokens: field_types.TokenBudget | None = optional(field_types.BUDGET)
+    tools: Annotated[list[ResponseTool], field_types.FEW_ENOUGH] | None = optional(field_types.TOOLS)
     tool_choice: _Choice | None = optional('"auto", "none", "required" or {"type": "function", "name": NAME}')
-    parallel_tool_calls: schema.Switch = None
+    parallel_tool_calls: field_types.Switch = None
     text: TextOptions | None = optional('an object, for example {"format": {"type": "json_object"}}')
-    top_logprobs: schema.TopCount = None
+    top_logprobs: field_types.TopCount = None
     include: list[str] | None = optional(f'a list of strings; "{_LOGPROBS}" adds logprobs')
     reasoning: ReasoningOptions | None = optional('an object, for example {"effort": "none"}')
     truncation: Literal["auto", "disabled"] | None = optional('"auto" or "disabled"')
-    chat_template_kwargs: schema.Variables = None
+    chat_template_kwargs: field_types.Variables = None
 
     def asked_tokens(self) -> int | None:
         return self.max_output_tokens or super().asked_tokens()
@@ -164,11 +165,11 @@ class ResponseRequest(schema.GenerationFields):
     def top_count(self) -> int | None:
         return (self.top_logprobs or 0) if self.top_logprobs or _LOGPROBS in (self.include or ()) else None
 
-    def answer_format(self) -> schema.AnswerFormat:
+    def answer_format(self) -> generation_fields.AnswerFormat:
         if self.text is None or self.text.format is None:
             return super().answer_format()
         given = self.text.format
-        return schema.AnswerFormat("text.format.schema", given.type, given.json_schema, bool(given.strict))
+        return generation_fields.AnswerFormat("text.format.schema", given.type, given.json_schema, bool(given.strict))
 
     def as_conversation(self, image_refusal: str | None = ONLY_TEXT_MODEL) -> Conversation:
         """Convert the request's items and tools to a conversation. Raises ApiError 400.
@@ -191,7 +192,7 @@ class ResponseRequest(schema.GenerationFields):
             if item.type in _HOSTED:
                 toolbox.ignored_fields.append(path)
             elif item.type in _WITH_TOOLS:
-                for number, tool in enumerate(require_field(item.tools, f"{path}.tools", schema.TOOLS)):
+                for number, tool in enumerate(require_field(item.tools, f"{path}.tools", field_types.TOOLS)):
                     _add_tool(later, tool, f"{path}.tools[{number}]")
             elif message := _normalize_item(item, path, reader, is_strict=index >= newest):
                 messages.append(message)
@@ -219,16 +220,16 @@ def _add_tool(toolbox: Toolbox, tool: InnerTool, path: str, group: InnerTool | N
     if not is_group and tool.type not in ("function", "custom"):
         toolbox.ignored_fields.append(path)
         return
-    name = require_field(tool.name, f"{path}.name", schema.NAMING)
+    name = require_field(tool.name, f"{path}.name", field_types.NAMING)
     namespace = group.name if group else None
     text = lines([group.description if group else None, tool.description])
     if is_group and isinstance(tool, ResponseTool):
-        for index, inner in enumerate(require_field(tool.tools, f"{path}.tools", schema.TOOLS)):
+        for index, inner in enumerate(require_field(tool.tools, f"{path}.tools", field_types.TOOLS)):
             _add_tool(toolbox, inner, f"{path}.tools[{index}]", tool)
     elif tool.type == "custom":
-        toolbox.add_custom(path, schema.CustomTool(name=name, description=text, format=tool.format), namespace)
+        toolbox.add_custom(path, chat_fields.CustomTool(name=name, description=text, format=tool.format), namespace)
     else:
-        function = schema.Function(name=name, description=text, parameters=tool.parameters, strict=tool.strict)
+        function = chat_fields.Function(name=name, description=text, parameters=tool.parameters, strict=tool.strict)
         toolbox.add_function(path, function, namespace)
 
 

@@ -1,0 +1,206 @@
+"""The request fields that only a conversation has: its messages, its tools and the options for reasoning."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal
+
+from pydantic import BeforeValidator, Field
+
+from dspark_spark.requests.field_types import (
+    FEW_ENOUGH,
+    MAX_MESSAGES,
+    MESSAGES,
+    NAMING,
+    TOOLS,
+    Arguments,
+    Content,
+    Effort,
+    Mode,
+    Name,
+    ReasoningTokens,
+    StrictModel,
+    Switch,
+    Text,
+    ToolType,
+    Variables,
+    Verbosity,
+    as_mode,
+    optional,
+)
+
+
+class Prediction(StrictModel):
+    """Text that much of the answer is expected to be. It changes the speed, and never the answer."""
+
+    type: Annotated[Literal["content"], Field(description='"content"')]
+    content: Content
+
+
+class FunctionName(StrictModel):
+    """Names a function."""
+
+    name: Annotated[Name, Field(description=NAMING)]
+
+
+class Function(FunctionName):
+    """A function that the model may call. With `strict`, a schema that cannot be enforced whole is refused."""
+
+    description: Text = None
+    parameters: dict[str, Any] | None = optional("the JSON schema of an object")
+    strict: Switch = None
+
+
+class CustomTool(FunctionName):
+    """A tool that takes one free text."""
+
+    description: Text = None
+    format: dict[str, Any] | None = optional('an object, for example {"type": "text"}')
+
+
+class Tool(StrictModel):
+    """One entry of `tools`."""
+
+    type: ToolType = "function"
+    function: Function | None = optional("an object with name, description and parameters")
+    custom: CustomTool | None = optional("an object with name, description and format")
+
+
+class ToolMode(StrictModel):
+    """Whether the model must call."""
+
+    type: Annotated[
+        Literal[Mode, "function", "custom", "allowed_tools"],
+        Field(
+            description='"auto", "none", "required", or an object of the type "function", "custom" or "allowed_tools"'
+        ),
+    ]
+
+
+class AllowedTools(StrictModel):
+    """The prompt lists all tools, and only these may be called."""
+
+    mode: Annotated[Literal["auto", "required"], Field(description='"auto" or "required"')]
+    tools: Annotated[list[Tool], FEW_ENOUGH, Field(description=TOOLS)]
+
+
+class ToolChoice(ToolMode):
+    """How the model may use tools. The types "function" and "custom" name the one to call."""
+
+    function: FunctionName | None = optional('{"name": NAME}')
+    custom: FunctionName | None = optional('{"name": NAME}')
+    allowed_tools: AllowedTools | None = optional("an object with mode and tools")
+
+
+class CalledFunction(StrictModel):
+    """What was called. Any name will do: another server may have let the model make one up."""
+
+    name: Text = None
+    arguments: Arguments = None
+
+
+class CalledCustom(StrictModel):
+    """What a custom tool was given."""
+
+    name: Text = None
+    input: Arguments = None
+
+
+class EarlierCall(StrictModel):
+    """A call in the history."""
+
+    id: Text = None
+    type: Literal["function", "custom"] | None = optional('"function" or "custom"')
+    function: CalledFunction | None = optional("an object with name and arguments")
+    custom: CalledCustom | None = optional("an object with name and input")
+
+
+class MessageFields(StrictModel):
+    """What a message may have in all three APIs. `images` is Ollama's way to attach them."""
+
+    images: object = optional("a list of images, each in base64 or as a data URL")
+
+
+class Message(MessageFields):
+    """One message of a conversation."""
+
+    role: Annotated[
+        Literal["system", "developer", "user", "assistant", "tool"],
+        Field(description='"system", "developer", "user", "assistant" or "tool"'),
+    ]
+    content: Content = None
+    name: Text = None
+    tool_calls: list[EarlierCall] | None = optional("a list of calls, each with an id and a function")
+    tool_call_id: Text = None
+    reasoning: Text = None
+    reasoning_content: Text = None
+
+
+Messages = Annotated[list[Message], Field(min_length=1, max_length=MAX_MESSAGES, description=MESSAGES)]
+
+
+class ThinkingWish(StrictModel):
+    """The reasoning options of DeepSeek, GLM, OpenRouter and Ollama."""
+
+    type: Annotated[str | None, Field(description='"enabled" or "disabled"')] = None
+    enabled: Switch = None
+    effort: Effort = None
+    budget_tokens: ReasoningTokens = None
+    max_tokens: ReasoningTokens = None
+
+
+_SWITCH_WORDS = {
+    **dict.fromkeys(("false", "0", "off", "no", "none", "disabled"), False),
+    **dict.fromkeys(("true", "1", "on", "yes", "enabled"), True),
+    **dict.fromkeys(("", "auto", "default")),
+}
+"""The words that switch reasoning on or off. Any other word is an effort level, and turns it on."""
+
+
+def _as_reasoning_option(value: object) -> object:
+    if isinstance(value, (str, int)) and (word := str(value).lower()) in _SWITCH_WORDS:
+        return {"enabled": _SWITCH_WORDS[word]}
+    return {"effort": value} if isinstance(value, str) else value
+
+
+_ReasoningOption = Annotated[
+    Annotated[ThinkingWish, BeforeValidator(_as_reasoning_option, json_schema_input_type=bool | str | ThinkingWish)]
+    | None,
+    Field(description='true, false, an effort such as "low", or an object such as {"type": "disabled"}'),
+]
+
+
+class TemplateFields(StrictModel):
+    """What shapes a conversation's prompt, besides its messages."""
+
+    tools: Annotated[list[Tool], FEW_ENOUGH] | None = optional(TOOLS)
+    tool_choice: Annotated[ToolChoice, BeforeValidator(as_mode, json_schema_input_type=Mode | ToolChoice)] | None = (
+        optional('"auto", "none", "required" or {"type": "function", "function": {"name": NAME}}')
+    )
+    parallel_tool_calls: Switch = None
+    add_generation_prompt: Switch = None
+    continue_final_message: Switch = None
+    add_special_tokens: Switch = None
+    chat_template_kwargs: Variables = None
+    reasoning_effort: Effort = None
+    enable_thinking: _ReasoningOption = None
+    thinking: _ReasoningOption = None
+    reasoning: _ReasoningOption = None
+    think: _ReasoningOption = None
+    verbosity: Verbosity = None
+
+    def reasoning_options(self) -> dict[str, ThinkingWish]:
+        given = {name: getattr(self, name) for name in ("enable_thinking", "thinking", "reasoning", "think")}
+        return {name: option for name, option in given.items() if option is not None}
+
+    def requested_reasoning(self) -> tuple[bool | None, tuple[str, str | None]]:
+        """Return whether to reason, where any "no" wins, and the field path and value of the reasoning effort."""
+        reasoning_options = self.reasoning_options()
+        efforts = [
+            ("reasoning_effort", self.reasoning_effort),
+            *((name, one.effort) for name, one in reasoning_options.items()),
+        ]
+        votes = [one.enabled for one in reasoning_options.values()]
+        votes += [_SWITCH_WORDS.get(one.type, True) for one in reasoning_options.values() if one.type is not None]
+        votes += [effort != "none" for _, effort in efforts if effort is not None]
+        enable_reasoning = min((one for one in votes if one is not None), default=None)
+        return enable_reasoning, next((one for one in efforts if one[1] is not None), efforts[0])

@@ -1,0 +1,124 @@
+"""The field types, the limits and the base class from which the request bodies of all APIs are built.
+
+Invariants: strict types (no "0.5" for 0.5, no true for 1); null means "not given"; limits hold before any
+work is done; the description of each field says what it takes, and is what a client is told.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Annotated, Any, ClassVar, Literal
+
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, SkipValidation
+
+NAME = r"[A-Za-z0-9_.:/-]{1,128}"
+"""A function's name; JSON writes these characters as they are."""
+MAX_STOPS = 16
+MAX_STOP_CHARS = 1024
+MAX_MESSAGES = 4096
+MAX_TOOLS = 2**15  # more than a grammar can have; while a list is validated, all streams wait
+MAX_CHOICES = 128
+MAX_TOP = 20
+MAX_IDS = 2**18  # as many as the largest vocabularies have, and more than any context
+
+INT32_MAX = 2**31 - 1
+
+
+def _as_stops(value: object) -> object:
+    """An empty string is what a form sends for none."""
+    stops = [value] if isinstance(value, str) else value
+    return [stop for stop in stops if stop != ""] if isinstance(stops, list) else stops
+
+
+def as_text(value: object) -> str | None:
+    """Some clients keep as a value what the API has as JSON in a string."""
+    if value is None or isinstance(value, str):
+        return value
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+
+
+def _whole(value: object) -> object:
+    """JSON has one kind of number: 16.0 is 16."""
+    return int(value) if isinstance(value, float) and value.is_integer() else value
+
+
+def _limit(value: object) -> object:
+    """-1 is how llama.cpp's clients ask for no limit."""
+    return INT32_MAX if value == -1 else _whole(value)
+
+
+def as_mode(value: object) -> object:
+    return {"type": value} if isinstance(value, str) else value
+
+
+WHOLE = BeforeValidator(_whole)
+"""A validator that accepts 16.0 as 16. It must come after the bounds, or the OpenAPI document would lack them."""
+
+TokenId = Annotated[int, Field(ge=0, le=INT32_MAX), WHOLE]
+Positive = Annotated[int, Field(ge=1, le=INT32_MAX)]
+Count = Annotated[int, Field(ge=0, le=INT32_MAX)]
+TokenBudget = Annotated[Positive, BeforeValidator(_limit, json_schema_input_type=Positive | Literal[-1])]
+BudgetOrZero = Annotated[Count, BeforeValidator(_limit, json_schema_input_type=Count | Literal[-1])]
+ModelName = Annotated[str, Field(max_length=256)]
+Switch = Annotated[bool | None, Field(description="true or false")]
+Text = Annotated[str | None, Field(description="a string")]
+CacheSalt = Annotated[
+    Annotated[str, Field(max_length=1024)] | None, Field(description="a string of at most 1024 characters")
+]
+TopCount = Annotated[
+    Annotated[int, Field(ge=0, le=MAX_TOP), WHOLE] | None, Field(description=f"an integer from 0 to {MAX_TOP}")
+]
+ChoiceCount = Annotated[
+    Annotated[int, Field(ge=1, le=MAX_CHOICES), WHOLE] | None, Field(description=f"an integer from 1 to {MAX_CHOICES}")
+]
+Variables = Annotated[dict[str, Any] | None, Field(description='an object, for example {"enable_thinking": false}')]
+# `messages.py` checks it: its errors name the part, where pydantic's would name every member of the union.
+Content = Annotated[
+    SkipValidation[str | list[dict[str, Any]] | None], Field(description="a string or a list of content parts")
+]
+Mode = Literal["auto", "none", "required"]
+Name = Annotated[str, Field(pattern=f"^{NAME}$")]
+NAMING = "a name of 1 to 128 letters, digits and _ . : / -"
+ToolType = Annotated[str, Field(description='"function" or "custom"; a tool of another type is ignored')]
+Effort = Annotated[
+    str | None,
+    AfterValidator(lambda effort: "none" if effort == "off" else effort),
+    Field(description='a string; "none" or "off" switches reasoning off, and an effort such as "low" limits it'),
+]
+ReasoningTokens = Annotated[
+    Annotated[int, Field(ge=-1, le=INT32_MAX), WHOLE] | None,
+    Field(description=f"a number of reasoning tokens, from 0 to {INT32_MAX}, or -1 for no limit"),
+]
+Verbosity = Annotated[str | None, Field(description='a string; any but "medium" is ignored')]
+FormatType = Annotated[
+    Literal["text", "json_object", "json_schema"], Field(description='"text", "json_object" or "json_schema"')
+]
+_Stop = Annotated[str, Field(max_length=MAX_STOP_CHARS)]
+_Stops = Annotated[list[_Stop], Field(max_length=MAX_STOPS)]
+Stops = Annotated[_Stops, BeforeValidator(_as_stops, json_schema_input_type=_Stop | _Stops)]
+STOPS = f"a string of at most {MAX_STOP_CHARS} characters, or a list of at most {MAX_STOPS} of them"
+Arguments = Annotated[
+    str | None,
+    BeforeValidator(as_text, json_schema_input_type=str | dict[str, Any] | None),
+    Field(description="a JSON object, in a string or not"),
+]
+
+BUDGET = f"an integer from 1 to {INT32_MAX}, or -1 for the rest of the context"
+TOOLS = f"a list of at most {MAX_TOOLS} functions"
+FEW_ENOUGH = Field(max_length=MAX_TOOLS)
+MODEL = "the model's name, a string of at most 256 characters"
+MESSAGES = f"a list of 1 to {MAX_MESSAGES} objects, each with a role and a content"
+
+
+def optional(allowed: str) -> Any:
+    """A field that may be left out; `allowed` is what a refusal tells the client to give."""
+    return Field(default=None, description=allowed)
+
+
+class StrictModel(BaseModel):
+    """Strict types; unknown fields are kept apart."""
+
+    # A validator is built at its first use, since a server seldom gets requests of every API.
+    model_config = ConfigDict(strict=True, extra="allow", frozen=True, allow_inf_nan=False, defer_build=True)
+    lenient_fields: ClassVar[frozenset[str]] = frozenset()
+    """The fields for which the endpoint ignores a wrong value, as it ignores an unknown field."""

@@ -1,0 +1,263 @@
+"""The request fields that control generation: sampling, stopping, the format of the answer, and its choices."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Any, Literal, NamedTuple
+
+from pydantic import BeforeValidator, Field
+from pydantic_core import from_json
+
+from dspark_spark.requests.errors import bad_request
+from dspark_spark.requests.field_types import (
+    BUDGET,
+    INT32_MAX,
+    MAX_IDS,
+    MAX_STOP_CHARS,
+    MODEL,
+    STOPS,
+    WHOLE,
+    BudgetOrZero,
+    CacheSalt,
+    ChoiceCount,
+    Count,
+    FormatType,
+    ModelName,
+    ReasoningTokens,
+    Stops,
+    StrictModel,
+    Switch,
+    Text,
+    TokenBudget,
+    TokenId,
+    TopCount,
+    optional,
+)
+
+MAX_STOP_IDS = 256
+MAX_BIASES = 1024
+MAX_BAD_WORDS = 256
+MAX_BREAKERS = 64
+
+
+def _seed(value: object) -> object:
+    """-1 is how clients of vLLM and llama.cpp ask for none."""
+    return None if value == -1 else value
+
+
+def _parsed(value: object) -> object:
+    return from_json(value, allow_inf_nan=False) if isinstance(value, str) else value
+
+
+StopString = Annotated[str, Field(min_length=1, max_length=MAX_STOP_CHARS)]
+Penalty = Annotated[float, Field(ge=-2, le=2)]
+Bias = Annotated[float, Field(ge=-100, le=100)]
+_Seed = Annotated[int, Field(ge=-(2**63), lt=2**64), WHOLE]
+_SchemaOrText = Annotated[dict[str, Any], BeforeValidator(_parsed, json_schema_input_type=dict[str, Any] | str)]
+_Regex = Annotated[str | None, Field(description="a regular expression")]
+_Grammar = Annotated[str | None, Field(description="a grammar in GBNF or Lark")]
+_Choices = Annotated[list[str] | None, Field(min_length=1, description="a list of one or more strings")]
+_BreakerList = Annotated[list[str], Field(max_length=MAX_BREAKERS)]
+_Breakers = Annotated[_BreakerList, BeforeValidator(_parsed, json_schema_input_type=_BreakerList | str)]
+_Window = Annotated[BudgetOrZero | None, Field(description="a number of tokens, 0 for off, or -1 for all")]
+_Probability = Annotated[Annotated[float, Field(ge=0, le=1)] | None, Field(description="a number from 0 to 1")]
+_SCHEMA = "a JSON schema"
+
+
+class AnswerFormat(NamedTuple):
+    """The required format of the answer. `path` locates the schema in the request, for error messages."""
+
+    path: str
+    type: str
+    schema: dict[str, Any] | None
+    strict: bool = False
+
+
+class StreamOptions(StrictModel):
+    """`include_obfuscation` is accepted without effect."""
+
+    include_usage: Switch = None
+    include_obfuscation: Switch = None
+    continuous_usage_stats: Switch = None
+
+
+class NamedSchema(StrictModel):
+    """A JSON schema with a name. With `strict`, one that cannot be fully enforced is refused."""
+
+    json_schema: dict[str, Any] | None = Field(default=None, alias="schema", description=_SCHEMA)
+    name: Text = None
+    description: Text = None
+    strict: Switch = None
+
+
+class ResponseFormat(StrictModel):
+    """OpenAI's way to ask for JSON."""
+
+    type: FormatType
+    json_schema: NamedSchema | None = optional('an object such as {"name": "answer", "schema": {...}}')
+
+
+class Structure(StrictModel):
+    """vLLM's way to constrain the text: one of the first five fields."""
+
+    json_schema: _SchemaOrText | None = Field(default=None, alias="json", description=_SCHEMA)
+    json_object: Switch = None
+    regex: _Regex = None
+    choice: _Choices = None
+    grammar: _Grammar = None
+    whitespace_pattern: _Regex = None
+
+
+class LlamaCppFields(StrictModel):
+    """The sampling fields of llama.cpp's server, which front ends send to any server."""
+
+    n_predict: Annotated[int, Field(ge=-1, lt=2**31)] | None = optional("a number of tokens, or -1 for the default")
+    repeat_penalty: Annotated[float, Field(ge=1e-30)] | None = optional("a number above 0, at least 1e-30")
+    repeat_last_n: _Window = None
+    dry_multiplier: float | None = optional("a number; 0 switches DRY off")
+    dry_base: Annotated[float, Field(ge=1)] | None = optional("a number of at least 1")
+    dry_allowed_length: Annotated[Count, WHOLE] | None = optional(f"an integer from 0 to {INT32_MAX}")
+    dry_penalty_last_n: _Window = None
+    dry_sequence_breakers: _Breakers | None = optional(f"a list of at most {MAX_BREAKERS} strings")
+    top_n_sigma: float | None = optional("a number; 0 or less switches it off")
+    xtc_probability: _Probability = None
+    xtc_threshold: _Probability = None
+
+
+class GenerationFields(LlamaCppFields):
+    """What all generating routes accept; docs/reference/http-parameters.md has the meaning of each field."""
+
+    lenient_fields = frozenset(LlamaCppFields.model_fields)
+
+    model: ModelName | None = optional(MODEL)
+    temperature: Annotated[float, Field(ge=0, le=2)] | None = optional("a number from 0 to 2")
+    top_p: Annotated[float, Field(ge=0, le=1)] | None = optional("a number from 0 to 1")
+    top_k: Annotated[int, Field(ge=-1, le=INT32_MAX), WHOLE] | None = optional(
+        f"an integer from -1 to {INT32_MAX}; -1 and 0 switch it off"
+    )
+    seed: Annotated[_Seed | None, BeforeValidator(_seed)] = optional(
+        f"an integer from {-(2**63)} to {2**64 - 1}; -1 is none"
+    )
+    max_tokens: TokenBudget | None = optional(BUDGET)
+    max_completion_tokens: TokenBudget | None = optional(BUDGET)
+    stop: Stops | None = optional(STOPS)
+    stop_token_ids: Annotated[list[TokenId], Field(max_length=MAX_STOP_IDS)] | None = optional(
+        f"a list of at most {MAX_STOP_IDS} token ids"
+    )
+    ignore_eos: Switch = None
+    min_tokens: Annotated[int, Field(ge=0, le=INT32_MAX), WHOLE] | None = optional(f"an integer from 0 to {INT32_MAX}")
+    min_p: Annotated[float, Field(ge=0, le=1)] | None = optional("a number from 0 to 1")
+    logit_bias: Annotated[dict[str, Bias], Field(max_length=MAX_BIASES)] | None = optional(
+        f"an object of at most {MAX_BIASES} token ids in quotes, each with a number from -100 to 100"
+    )
+    presence_penalty: Penalty | None = optional("a number from -2 to 2")
+    frequency_penalty: Penalty | None = optional("a number from -2 to 2")
+    # Logits are divided by it, and must stay finite in FP32.
+    repetition_penalty: Annotated[float, Field(ge=1e-30)] | None = optional("a number above 0, at least 1e-30")
+    bad_words: Annotated[list[StopString], Field(max_length=MAX_BAD_WORDS)] | None = optional(
+        f"a list of at most {MAX_BAD_WORDS} strings of 1 to {MAX_STOP_CHARS} characters"
+    )
+    allowed_token_ids: Annotated[list[TokenId], Field(min_length=1, max_length=MAX_IDS)] | None = optional(
+        f"a list of 1 to {MAX_IDS} token ids"
+    )
+    thinking_token_budget: ReasoningTokens = None
+    stream: Switch = None
+    stream_options: StreamOptions | None = optional('an object, for example {"include_usage": true}')
+    response_format: ResponseFormat | None = optional('an object, for example {"type": "json_object"}')
+    structured_outputs: Structure | None = optional('an object, for example {"regex": "[0-9]+"}')
+    guided_json: _SchemaOrText | None = optional(_SCHEMA)
+    guided_regex: _Regex = None
+    guided_choice: _Choices = None
+    guided_grammar: _Grammar = None
+    guided_whitespace_pattern: _Regex = None
+    include_stop_str_in_output: Switch = None
+    skip_special_tokens: Switch = None
+    return_tokens_as_token_ids: Switch = None
+    truncate_prompt_tokens: Annotated[int, Field(ge=-1, le=INT32_MAX), WHOLE] | None = optional(
+        "how many of the prompt's last tokens to keep, or -1 for as many as fit"
+    )
+    priority: Annotated[int, Field(ge=-INT32_MAX, le=INT32_MAX), WHOLE] | None = optional(
+        f"an integer from {-INT32_MAX} to {INT32_MAX}; lower runs first"
+    )
+    cache_salt: CacheSalt = None
+    dspark_speculate: Switch = None
+    dspark_lane: Literal["auto", "ratio", "match", "greedy"] | None = optional('"auto", "ratio", "match" or "greedy"')
+    # Accepted without effect.
+    user: object = None
+    metadata: object = None
+    store: object = None
+    service_tier: object = None
+    safety_identifier: object = None
+    prompt_cache_key: object = None
+
+    def check_together(self) -> None:
+        """Raise ApiError 400 for values that are each in range, but cannot be served."""
+        if self.stream_options is not None and not self.stream:
+            raise bad_request("stream_options: only allowed with stream=true", "stream_options")
+        if self.truncate_prompt_tokens == 0:
+            raise bad_request("truncate_prompt_tokens: keep 1 token or more, or send -1", "truncate_prompt_tokens")
+
+    def stops(self) -> Sequence[str]:
+        return self.stop or ()
+
+    def asked_tokens(self) -> int | None:
+        return self.max_completion_tokens or self.max_tokens
+
+    def reasoning_token_limit(self) -> int | None:
+        return self.thinking_token_budget
+
+    def choice_counts(self) -> tuple[int, int]:
+        """Return how many choices per prompt are returned (`n`) and how many are generated (`best_of`)."""
+        return 1, 1
+
+    def wants_progress(self) -> bool:
+        """Return whether the answer is a stream that shows the progress of its prefill."""
+        return False
+
+    def top_count(self) -> int | None:
+        """How many of the likeliest tokens are shown beside each generated one; None without logprobs."""
+        return None
+
+    def prompt_top_count(self) -> int | None:
+        """The same for the prompt's tokens."""
+        return None
+
+    def answer_format(self) -> AnswerFormat:
+        given = self.response_format or ResponseFormat(type="text")
+        path = "response_format.json_schema.schema" if given.type == "json_schema" else "response_format"
+        named = given.json_schema or NamedSchema()
+        return AnswerFormat(path, given.type, named.json_schema, bool(named.strict))
+
+
+class ChoiceFields(GenerationFields):
+    """What the two routes accept whose answers have `choices`."""
+
+    lenient_fields = GenerationFields.lenient_fields | {"return_progress"}
+
+    n: ChoiceCount = None
+    best_of: ChoiceCount = None
+    echo: Switch = None
+    prompt_logprobs: TopCount = None
+    return_token_ids: Switch = None
+    return_progress: Switch = None
+    dspark_token_origins: Switch = None
+
+    def check_together(self) -> None:
+        super().check_together()
+        n, best_of = self.choice_counts()
+        if best_of < n:
+            raise bad_request(f"best_of: give at least n, which is {n}", "best_of")
+        if best_of > n and self.stream:
+            message = "best_of: the best choices are known only at the end; remove it, or send stream=false"
+            raise bad_request(message, "best_of")
+        if self.asked_tokens() == 0 and not self.echo and self.prompt_logprobs is None:
+            raise bad_request("max_tokens: give 1 or more; 0 needs echo or prompt_logprobs", "max_tokens")
+
+    def choice_counts(self) -> tuple[int, int]:
+        return self.n or 1, self.best_of or self.n or 1
+
+    def wants_progress(self) -> bool:
+        return bool(self.stream and self.return_progress)
+
+    def prompt_top_count(self) -> int | None:
+        return self.prompt_logprobs
