@@ -1,6 +1,7 @@
 """The runner of `make release-check`, on checks that are lines of shell in a repository of their own."""
 
 import os
+import re
 import shlex
 import signal
 import tomllib
@@ -11,7 +12,7 @@ import pytest
 
 from tests.release import __main__ as command_line
 from tests.release import checks, needs, product, pytest_output, runner, table
-from tests.release.checks import Check
+from tests.release.check import EVERY_TEST, MARKED_TESTS, Check, make_checks
 from tests.release.results import RESULTS_PAGE, Checkout, Status
 from tests.support.installations import ROOT, call, commit_all
 from tests.support.processes import wait_until
@@ -292,6 +293,87 @@ def test_a_background_check_runs_beside_the_others(project, tmp_path):
     assert project.run()[0] == 0
 
 
+def read_overlaps(project):
+    """Return, for the start of each check, the names of all checks that were then running."""
+    running = set()
+    overlaps = []
+    for name, event in re.findall(r"^\[\d+/\d+\] (\S+) (started|PASSED)", project.capsys.readouterr().out, re.M):
+        if event == "started":
+            running.add(name)
+            overlaps.append(set(running))
+        else:
+            running.remove(name)
+    return overlaps
+
+
+@pytest.mark.parametrize(("arguments", "jobs"), [([], 1), (["--jobs", "3"], 3)])
+def test_jobs_limit_the_checks_of_the_foreground(project, arguments, jobs):
+    for name in "abcd":
+        project.add(name)
+    project.add("soak", in_background=True)
+    assert project.run(*arguments)[0] == 0
+    overlaps = read_overlaps(project)
+    assert overlaps[jobs] == {"soak", *"abcd"[:jobs]}
+    assert max(len(running - {"soak"}) for running in overlaps) == jobs
+
+
+def test_checks_of_one_resource_start_early_and_never_overlap(project, tmp_path):
+    """The pipe keeps `wheels` running until `plain` has started, which is behind `windows` in the queue."""
+    os.mkfifo(tmp_path / "pipe")
+    project.add("plain", f"echo > {tmp_path}/pipe")
+    project.add("wheels", f"cat {tmp_path}/pipe", resource="dist")
+    project.add("windows", resource="dist")
+    project.add("large", resource="memory")
+    assert project.run("--jobs", "4")[0] == 0
+    *first_starts, last_start = read_overlaps(project)
+    assert first_starts == [{"wheels"}, {"wheels", "large"}, {"wheels", "large", "plain"}]
+    assert "windows" in last_start
+    assert "wheels" not in last_start
+
+
+def test_zero_jobs_are_refused(project):
+    with pytest.raises(SystemExit):
+        project.run("--jobs", "0")
+    assert "--jobs must be at least 1" in project.capsys.readouterr().err
+
+
+def test_whatever_builds_or_installs_holds_one_resource():
+    installing = [check for check in checks.CHECKS if "make " in check.command or check.name.startswith("installed-")]
+    assert {check.resource for check in installing} == {checks.INSTALLATION}
+
+
+def test_each_subject_has_a_table(project):
+    project.checks = make_checks(
+        {"Proofs": [Check("prove", "true", 1), Check("simulate", "true", 1)], "Wheels": [Check("build", "true", 1)]}
+    )
+    project.run("simulate", "build", "prove")
+    outline = re.findall(r"^(?:### |\| `?)(\w+)", project.write_page(), re.M)
+    assert outline == ["Proofs", "Check", "prove", "simulate", "Wheels", "Check", "build"]
+
+
+@pytest.mark.parametrize(
+    ("name", "lacks"),
+    [
+        ("slow-ssh", ["needs root", "`sshd`", "`haproxy`"]),
+        ("slow-schedulers", ["`slurmctld`", "`munged`", "`ray`"]),
+        ("slow-kubernetes", ["`kube-apiserver`", "`etcd`", "`LWS_CRD`"]),
+        ("installed-debian", ["needs root", "`debootstrap`"]),
+        ("emulated-processors", ["`qemu-aarch64`", "`aarch64-linux-gnu-gcc`"]),
+        ("embeddings-accuracy", ["`DSPARK_TEST_EMBEDDING_GGUF`", "`llama_cpp`"]),
+    ],
+)
+def test_the_list_says_what_a_bare_machine_lacks(name, lacks, tmp_path, capsys):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PATH", str(tmp_path))
+        patch.delenv("LWS_CRD", raising=False)
+        patch.delenv("DSPARK_TEST_EMBEDDING_GGUF", raising=False)
+        patch.setattr(os, "geteuid", lambda: 1000)
+        patch.setattr("importlib.util.find_spec", lambda name: None)
+        command_line.main(["--list", name])
+    obstacles = capsys.readouterr().out.partition("cannot run:")[2]
+    assert [lack for lack in lacks if lack not in obstacles] == []
+
+
 @pytest.mark.parametrize(
     ("output", "exit_code", "status", "note"),
     [
@@ -312,7 +394,7 @@ def test_the_skips_of_a_real_pytest_are_reported(project, monkeypatch):
     (project.root / ".gitignore").write_text("/runs/\n.pytest_cache/\n__pycache__/\n")
     tests = "def test_runs(): pass\ndef test_skips(): pytest.skip('needs a GPU')\n"
     (project.root / "test_a.py").write_text(f"import pytest\npytestmark = pytest.mark.slow\n{tests}")
-    project.checks = checks.split_tests([checks.Tests("all", ".", 1)])
+    project.checks = make_checks({"Tests": [checks.Tests("all", ".", 1)]})
     commit = project.commit()
     assert project.run()[0] == 1
     assert project.read_row("all") == ("partly run", commit, "1 passed, 1 skipped: needs a GPU (1)")
@@ -325,10 +407,12 @@ def test_the_manual_has_a_place_for_the_table():
 
 def test_every_test_file_belongs_to_exactly_one_check():
     assert len({check.name for check in checks.CHECKS}) == len(checks.CHECKS)
-    assert [part.path for part in checks.TESTS if not (ROOT / part.path).exists()] == []
-    parts = [checks.Tests(part.name, part.path, 1) for part in checks.TESTS]
+    parts = [line for lines in checks.LINES_BY_SUBJECT.values() for line in lines if isinstance(line, checks.Tests)]
+    assert [part.path for part in parts if not (ROOT / part.path).exists()] == []
+    assert {part.markers for part in parts} == {MARKED_TESTS, EVERY_TEST}
+    plain_parts = [checks.Tests(part.name, part.path, 1) for part in parts]
     files = []
-    for part, check in zip(parts, checks.split_tests(parts), strict=True):
+    for part, check in zip(parts, make_checks({"Tests": plain_parts}), strict=True):
         words = shlex.split(check.command)
         ignored = [Path(word.removeprefix("--ignore=")) for word in words if word.startswith("--ignore=")]
         found = [ROOT / part.path] if part.path.endswith(".py") else (ROOT / part.path).rglob("test_*.py")

@@ -10,7 +10,8 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from tests.release import table
-from tests.release.checks import CHECKS, Check
+from tests.release.check import Check
+from tests.release.checks import CHECKS
 from tests.release.results import RESULTS_PAGE, Checkout, Result, ResultStore, Status
 from tests.release.runner import Runner
 
@@ -21,6 +22,7 @@ def parse_options(arguments: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.release", description=__doc__)
     parser.add_argument("names", nargs="*", default=["*"], metavar="CHECK", help="a name, or a pattern like 'slow-*'")
     parser.add_argument("--results", type=Path, metavar="FOLDER", help="for results and logs (runs/release-check)")
+    parser.add_argument("--jobs", type=int, default=1, metavar="N", help="run up to N checks at once, besides the soak")
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--again", action="store_true", help="also run the checks that have a result")
     mode.add_argument(
@@ -29,7 +31,10 @@ def parse_options(arguments: list[str]) -> argparse.Namespace:
     mode.add_argument("--list", action="store_true", help="run nothing, and show each check's command and needs")
     mode.add_argument("--table", action="store_true", help="run nothing, and show the results")
     mode.add_argument("--write-status", action="store_true", help=f"run nothing, and put the table into {RESULTS_PAGE}")
-    return parser.parse_args(arguments)
+    options = parser.parse_intermixed_args(arguments)
+    if options.jobs < 1:
+        parser.error("--jobs must be at least 1")
+    return options
 
 
 def choose(checks: list[Check], patterns: list[str]) -> list[Check]:
@@ -47,9 +52,10 @@ def list_checks(checks: list[Check]) -> None:
     for check in checks:
         print(f"{check.name}, about {check.minutes:g} min{' in the background' if check.in_background else ''}")
         print(f"    $ {check.command}")
-        for need in check.needs:
-            if obstacle := need():
-                print(f"    cannot run: {obstacle}")
+        if check.resource:
+            print(f"    holds the resource: {check.resource}")
+        for obstacle in check.find_obstacles():
+            print(f"    cannot run: {obstacle}")
 
 
 def is_kept(result: Result, checkout: Checkout, keep_older: bool) -> bool:
@@ -72,7 +78,7 @@ def run_checks(checks: list[Check], root: Path, store: ResultStore, options: arg
     due = [check for check in checks if options.again or find_status(check) is Status.NOT_RUN]
     if len(due) < len(checks):
         print(f"{len(checks) - len(due)} of {len(checks)} checks already have a result. --again repeats them.")
-    runner = Runner(due, root, store)
+    runner = Runner(due, root, store, options.jobs)
     handlers = {number: signal.signal(number, lambda *_: runner.interrupt()) for number in interrupting_signals()}
     try:
         runner.run()

@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 
 from tests.release import pytest_output
-from tests.release.checks import Check
+from tests.release.check import Check
 from tests.release.results import Checkout, Result, Status
 
 CLEAN_UP_S = 5
@@ -20,11 +20,12 @@ CLEAN_UP_S = 5
 class CheckRun:
     """A check that runs in a session of its own, so that only the runner signals it."""
 
-    def __init__(self, check: Check, root: Path, folder: Path) -> None:
+    def __init__(self, check: Check, root: Path, folder: Path, timeout_s: float) -> None:
         self.check = check
         self.folder = folder
         self.log_file = folder / "log.txt"
         self._root = root
+        self._timeout_s = timeout_s
         self._checkout = Checkout.read(root)
         self._started_at = time.monotonic()
         self._descendants: set[psutil.Process] = set()
@@ -54,7 +55,7 @@ class CheckRun:
         self._find_descendants()
         exit_code = self._process.poll()
         duration_s = self.elapsed_s
-        if exit_code is None and duration_s < self.check.timeout_s:
+        if exit_code is None and duration_s < self._timeout_s:
             return None
         self.end()
         status, note = self._judge(exit_code)

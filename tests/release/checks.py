@@ -1,76 +1,18 @@
-"""The list of checks. To add one, add a line to `CHECKS`. A new slow test needs no line."""
-
-import shlex
-import sys
-from dataclasses import dataclass
-from pathlib import PurePosixPath
+"""The list of checks. To add one, add a line under its subject in `LINES_BY_SUBJECT`. A new slow test needs no line."""
 
 from tests.release import needs
+from tests.release.check import EVERY_TEST, PYTHON, Check, Tests, isolate, make_checks
 from tests.release.needs import Need
 
-PYTHON = shlex.quote(sys.executable)
 DSPARK = f"{PYTHON} -m dspark.cli"
 
-
-@dataclass(frozen=True)
-class Check:
-    """A shell command that runs in the checkout's root, and exits with 0 if the check has passed.
-
-    The variable `OUT` names an empty folder for its reports.
-    """
-
-    name: str
-    command: str
-    minutes: float
-    """About how long it takes on two idle cores."""
-    needs: tuple[Need, ...] = ()
-    runs_pytest: bool = False
-    """pytest also exits with 0 when it skips tests, so its output is read too."""
-    in_background: bool = False
-    """It leaves the processor mostly idle, and runs beside the other checks."""
-
-    @property
-    def timeout_s(self) -> float:
-        """Leave time for a slower or busier machine, and for a first run's downloads."""
-        return 60 * (4 * self.minutes + 15)
-
-
-@dataclass(frozen=True)
-class Tests:
-    """The marked tests of a file or folder, without those of the other `Tests` that lie inside it."""
-
-    name: str
-    path: str
-    minutes: float
-    needs: tuple[Need, ...] = ()
-    markers: str = "slow or install or expensive"
-    is_isolated: bool = False
-    """They start another project's program, which must not reach any network."""
-    preparation: str = ""
-    """A command that runs first, and has the network."""
-
-
-def isolate(command: str) -> str:
-    """Wrap `command` in a network namespace that has only loopback."""
-    return f"{needs.UNSHARE_NETWORK} sh -c {shlex.quote(f'ip link set lo up && HF_HUB_OFFLINE=1 {command}')}"
-
-
-def split_tests(parts: list[Tests]) -> list[Check]:
-    """Make a check of each part. Every marked test under one of the paths is in exactly one of the checks."""
-    checks = []
-    for part in parts:
-        inner_paths = [other.path for other in parts if PurePosixPath(part.path) in PurePosixPath(other.path).parents]
-        arguments = ["-ra", "--durations=5", "-m", part.markers, part.path]
-        arguments += [f"--ignore={path}" for path in inner_paths]
-        command = f"{PYTHON} -m pytest {shlex.join(arguments)}"
-        all_needs = part.needs
-        if part.is_isolated:
-            command = isolate(command)
-            all_needs += (needs.network_namespaces,)
-        if part.preparation:
-            command = f"{part.preparation} && {command}"
-        checks.append(Check(part.name, command, part.minutes, all_needs, runs_pytest=True))
-    return checks
+INSTALLATION = "installation"
+"""The resource of the checks that build or install. They share `dist/`, the folders in `~/.cache/dspark`, pip's and
+micromamba's caches, and apt's lock."""
+MEMORY = "memory"
+"""The resource of the checks that need 10 GB of memory or more."""
+VLLM_FOLDER = "vllm-rig"
+"""The resource of the checks that run vLLM from the one rig."""
 
 
 def chaos(name: str, options: str, minutes: float, *more_needs: Need, in_background: bool = False) -> Check:
@@ -84,7 +26,8 @@ def fuzzer(name: str, module_and_options: str, minutes: float, *its_needs: Need)
 
 
 def rdma(part: str, minutes: float) -> Check:
-    return Check(f"rdma-{part}", f"make test-rdma PARTS={part}", minutes, (*EMULATED_SYSTEM, UCXX), runs_pytest=True)
+    command = f"make test-rdma PARTS={part}"
+    return Check(f"rdma-{part}", command, minutes, (*EMULATED_SYSTEM, UCXX), runs_pytest=True, resource=INSTALLATION)
 
 
 GCC = needs.programs("gcc")
@@ -101,11 +44,25 @@ LLAMA_PEER = (
 )
 TEMPLATES = needs.variable("DSPARK_TEST_TEMPLATES", "a folder of chat templates")
 VLLM_RIG = needs.variable("DSPARK_VLLM_RIG", "the folder that `tests/plugin/vllm-cpu-rig.sh` has made")
-ROUTER = (needs.programs("haproxy"), needs.network_namespaces)
+NAMESPACES = (needs.root, needs.network_namespaces)
+ROUTER = (needs.programs("haproxy"), *NAMESPACES)
+SEVERAL_HOSTS = (*ROUTER, needs.programs("nsenter"))
+SSH = needs.programs("ssh", "sshd", "ssh-keygen")
+SLURM = needs.programs("slurmctld", "slurmd", "sbatch", "squeue", "munged", "mungekey")
+RAY = needs.package("ray", "pip install -e .[ray]")
+KUBERNETES = (
+    needs.programs("etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "openssl"),
+    needs.variable("LWS_CRD", "the file of the LeaderWorkerSet's CustomResourceDefinition"),
+)
+ARM_EMULATION = (
+    needs.programs("gcc", "clang", "aarch64-linux-gnu-gcc", "qemu-aarch64"),
+    needs.file("/usr/aarch64-linux-gnu/lib/libc.a", "Debian's `libc6-dev-arm64-cross`"),
+)
+EMBEDDING_GGUF = needs.variable("DSPARK_TEST_EMBEDDING_GGUF", "a GGUF of all-MiniLM-L6-v2")
 HAPROXY_3 = needs.variable("DSPARK_TEST_HAPROXY_3", "the program of a HAProxy 3")
 OPEN_WEBUI = (
     needs.variable("DSPARK_TEST_OPEN_WEBUI", "the program `open-webui`"),
-    needs.variable("DSPARK_TEST_EMBEDDING_GGUF", "a GGUF of all-MiniLM-L6-v2"),
+    EMBEDDING_GGUF,
     LLAMA_CPP,
     *BROWSER,
 )
@@ -133,140 +90,213 @@ HTTP_TESTS = " ".join(
 PULL_THREE_MODELS = " && ".join(
     f"{DSPARK} pull HuggingFaceTB/SmolLM2-{size}-Instruct" for size in ("135M", "360M", "1.7B")
 )
-EVERY_TEST = "slow or not slow"
+DOWNLOAD_MINILM = (
+    f"{PYTHON} -c 'import sys, huggingface_hub as hub; hub.snapshot_download(sys.argv[1], allow_patterns=sys.argv[2:])'"
+    " sentence-transformers/all-MiniLM-L6-v2 config.json model.safetensors tokenizer.json tokenizer_config.json"
+)
+"""transformers reads these files for the reference vectors."""
 
 
 def on_vllm(name: str, path: str, minutes: float) -> Tests:
     download = f"{DSPARK} pull HuggingFaceTB/SmolLM2-135M-Instruct"
-    return Tests(name, path, minutes, (VLLM_RIG,), is_isolated=True, preparation=download)
+    return Tests(name, path, minutes, (VLLM_RIG,), is_isolated=True, preparation=download, resource=VLLM_FOLDER)
 
 
-TESTS = [
-    # Mixed versions work together, and what a release has offered or stored stays.
-    Tests("compatibility-wire", "tests/compatibility/test_released_wire.py", 6, markers=EVERY_TEST),
-    Tests("compatibility-stored", "tests/compatibility", 8, (LLAMA_CPP,), markers=EVERY_TEST),
-    Tests("slow-cache", "tests/spark/engine/cache", 5),
-    Tests("slow-verifier", "tests/spark", 3),
-    Tests("slow-differential", "tests/differential", 8, (LLAMA_CPP,)),
-    Tests("differential-serving", "tests/differential/serving", 30),
-    Tests("slow-drafters", "tests/drafters", 2),
-    Tests("slow-models", "tests/models", 4),
-    Tests("slow-triton", "tests/models/engines/on_torch/test_coded_on_gpu.py", 5),
-    Tests("slow-startup", "tests/startup", 2, (LLAMA_CPP,)),
-    Tests("slow-parallel", "tests/parallel", 2),
-    Tests("slow-native", "tests/native", 3),
-    Tests("slow-e2e", "tests/e2e", 6),
-    Tests("ucx-proxy", "tests/e2e/test_ucx_proxy_faults.py", 1, (UCXX,)),
-    Tests("slow-embedded", "tests/e2e/test_embedded.py", 3),
-    Tests("child-servers", "tests/children", 12, ROUTER, markers=EVERY_TEST),
-    Tests("slow-launcher", "tests/launcher", 4),
-    Tests("slow-schedulers", "tests/launcher/test_schedulers.py", 3),
-    Tests("slow-kubernetes", "tests/launcher/test_kubernetes.py", 10),
-    Tests("router", "tests/router", 6, ROUTER, markers=EVERY_TEST),
-    Tests("router-apply", "tests/launcher/test_service.py", 1, ROUTER, markers=EVERY_TEST),
-    Tests("router-data-parallel", "tests/data_parallel", 1, ROUTER, markers=EVERY_TEST),
-    Tests("several-models", "tests/multi_model", 1, markers=EVERY_TEST),
-    Tests("weights-ternary", "tests/models/engines/packed/test_ternary.py", 1, (GCC,), markers=EVERY_TEST),
-    Tests("weights-rotated", "tests/drafters/test_rotated_targets.py", 2, markers=EVERY_TEST),
-    Tests("slow-plugin", "tests/plugin", 3),
-    Tests("slow-bench", "tests/lab/bench", 10),
-    Tests("slow-lab", "tests/lab", 8, is_isolated=True),
-    Tests("slow-page", "tests/page", 3, BROWSER, is_isolated=True),
-    Tests("soak-planted-leak", "tests/lab/chaos/test_small_leak.py", 7, (LLAMA_CPP,), is_isolated=True),
-    # This one takes every marked test that no other line names.
-    Tests("slow-other", "tests", 4),
-    Tests("published-weights", "tests/models/test_published_weights.py", 5),
-    Tests("quantised-checkpoints", "tests/models/test_makers_libraries.py", 5, QUANTISERS),
-    Tests("published-models", "tests/e2e/test_published_models.py", 6),
-    Tests("published-templates", "tests/spark/chat/test_published_templates.py", 1, (TEMPLATES,)),
-    Tests("peer-families", "tests/models/test_beside_llama_cpp.py", 5, LLAMA_PEER),
-    Tests("peer-drafters", "tests/drafters/on_llama_cpp/test_beside_llama_server.py", 1, (LLAMA_SERVER,)),
-    Tests("peer-mtp", "tests/drafters/mtp/test_trained.py", 4, LLAMA_PEER),
-    Tests("peer-images", "tests/images/test_smolvlm.py", 3, LLAMA_PEER),
-    Tests("peer-deepseek", "tests/drafters/deepseek_v4/test_beside_nvidia.py", 1, (NEMO,)),
-    Tests(
-        "client-open-webui",
-        "tests/clients/test_open_webui.py",
-        3,
-        OPEN_WEBUI,
-        is_isolated=True,
-        preparation=" && ".join(f"{DSPARK} pull HuggingFaceTB/SmolLM2-{size}-Instruct" for size in ("135M", "360M")),
-    ),
-    Tests(
-        "client-opencode",
-        "tests/clients/test_opencode.py",
-        5,
-        (OPENCODE,),
-        is_isolated=True,
-        preparation=f"{DSPARK} pull ibm-granite/granite-4.0-350m",
-    ),
-    on_vllm("vllm-serving", "tests/plugin/test_in_vllm.py", 15),
-    on_vllm("vllm-proxy", "tests/plugin/test_proxy_in_vllm.py", 3),
-    on_vllm("vllm-sparing", "tests/plugin/test_sparing_vllm.py", 5),
-    on_vllm("vllm-sampler", "tests/plugin/test_vllm_sampler.py", 4),
-    on_vllm("vllm-sampled-drafts", "tests/plugin/test_sampled_drafts_in_vllm.py", 2),
-    on_vllm("vllm-report", "tests/lab/bench/test_vllm_check.py", 4),
-    # One test runs the newest wheel for ARM in dist/, which must be of this commit.
-    Tests(
-        "emulated-processors",
-        "tests/native/test_other_processors.py",
-        10,
-        preparation="make wheels PLATFORMS=manylinux_2_17_aarch64",
-    ),
-    Tests("installed-packages", "tests/test_installed.py", 20),
-    Tests("installed-tools", "tests/test_tool_installation.py", 12),
-    Tests("installed-debian", "tests/test_clean_debian.py", 6),
-]
+LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
+    "Losslessness": [
+        Check("prove", f'{DSPARK} prove --report "$OUT"', 10),
+        Check("prove-two-ranks", f"{DSPARK} prove --quick --tp 2", 4),
+        Check("simulator", f"{DSPARK} sim --rounds 200000 --seed 1", 4),
+        Tests("slow-differential", "tests/differential", 8, (LLAMA_CPP,)),
+    ],
+    "Chaos and the soak": [
+        chaos(
+            "soak",
+            "--scenario joined-endurance --concurrency 3 --pause 3 --fault-every 180 --deadline 600",
+            120,
+            LLAMA_CPP,
+            in_background=True,
+        ),
+        Tests("soak-planted-leak", "tests/lab/chaos/test_small_leak.py", 7, (LLAMA_CPP,), is_isolated=True),
+        chaos("chaos-mixed", "--scenario mixed", 3),
+        chaos("chaos-joined", "--scenario joined --pair tiny --concurrency 4 --fault-every 5", 2),
+        chaos("chaos-compute", "--scenario compute --pair tiny --concurrency 4 --fault-every 5", 2),
+        chaos("chaos-stages", "--scenario stages --pair tiny --concurrency 4 --fault-every 5", 3),
+        # This one also upgrades and scales with `dspark apply`, under load.
+        Check("chaos-cluster", f"{PYTHON} -m tests.router.scenario chaos", 10, ROUTER),
+        Check("chaos-streams", f"{PYTHON} -m tests.router.bench_relay losses", 6, ROUTER),
+    ],
+    "Fuzzing": [
+        Check("fuzz-wire", f'{DSPARK} fuzz --frames 1000000 --out "$OUT"', 2),
+        fuzzer("fuzz-model-files", "tests.damaged_files.campaign --seed 1 --cases 10000", 4, GCC),
+        fuzzer("fuzz-image-input", "tests.fuzzing.image_input --seed 1 --cases 10000", 2),
+        fuzzer("fuzz-rank-frames", "tests.fuzzing.rank_frames --seed 1 --cases 5000", 2),
+        fuzzer("fuzz-rank-sanitized", "tests.fuzzing.rank_frames --seed 2 --cases 1000 --sanitize", 2, GCC),
+    ],
+    "Earlier releases": [
+        # Mixed versions work together, and what a release has offered or stored stays.
+        Tests("compatibility-wire", "tests/compatibility/test_released_wire.py", 6, markers=EVERY_TEST),
+        Tests("compatibility-stored", "tests/compatibility", 8, (LLAMA_CPP, *ROUTER), markers=EVERY_TEST),
+    ],
+    "Serving": [
+        Tests("slow-verifier", "tests/spark", 3),
+        Tests("slow-cache", "tests/spark/engine/cache", 5),
+        Tests("slow-drafters", "tests/drafters", 2),
+        Tests("slow-startup", "tests/startup", 2, (LLAMA_CPP,)),
+        Tests("slow-e2e", "tests/e2e", 6),
+        Tests("slow-embedded", "tests/e2e/test_embedded.py", 3),
+    ],
+    "Models and kernels": [
+        Tests("slow-models", "tests/models", 4),
+        Tests("slow-native", "tests/native", 3, (needs.programs("gcc", "clang"),)),
+        Tests("slow-triton", "tests/models/engines/on_torch/test_coded_on_gpu.py", 5),
+        Tests("weights-ternary", "tests/models/engines/packed/test_ternary.py", 1, (GCC,), markers=EVERY_TEST),
+        Tests("weights-rotated", "tests/drafters/test_rotated_targets.py", 2, markers=EVERY_TEST),
+        Tests("quantised-checkpoints", "tests/models/test_makers_libraries.py", 5, QUANTISERS),
+        Tests("published-weights", "tests/models/test_published_weights.py", 5, resource=MEMORY),
+        Tests("published-models", "tests/e2e/test_published_models.py", 6, resource=MEMORY),
+        Tests("published-templates", "tests/spark/chat/test_published_templates.py", 1, (TEMPLATES,)),
+    ],
+    "Comparisons with other implementations": [
+        Tests("peer-families", "tests/models/test_beside_llama_cpp.py", 5, LLAMA_PEER),
+        Tests("peer-drafters", "tests/drafters/on_llama_cpp/test_beside_llama_server.py", 1, (LLAMA_SERVER,)),
+        Tests("peer-mtp", "tests/drafters/mtp/test_trained.py", 4, LLAMA_PEER),
+        Tests("peer-images", "tests/images/test_smolvlm.py", 3, LLAMA_PEER),
+        Tests("peer-deepseek", "tests/drafters/deepseek_v4/test_beside_nvidia.py", 1, (NEMO,)),
+    ],
+    "Embeddings": [
+        Tests("embeddings", "tests/embeddings", 2, (LLAMA_CPP, *ROUTER), markers=EVERY_TEST),
+        Check(
+            "embeddings-accuracy",
+            f'{DOWNLOAD_MINILM} && {PYTHON} -m tests.embeddings.bench_minilm accuracy "$DSPARK_TEST_EMBEDDING_GGUF"',
+            1,
+            (EMBEDDING_GGUF, LLAMA_CPP, *ROUTER),
+        ),
+    ],
+    "Ranks and pipeline stages": [
+        Tests("slow-parallel", "tests/parallel", 2),
+        Tests("stages-bits", "tests/parallel/test_pipeline_bits.py", 2, markers=EVERY_TEST),
+        Tests("stages-paired", "tests/e2e/test_paired_stages.py", 3, NAMESPACES, markers=EVERY_TEST),
+    ],
+    "Child servers and several models": [
+        Tests("child-servers", "tests/children", 12, ROUTER, markers=EVERY_TEST),
+        Tests("several-models", "tests/multi_model", 1, markers=EVERY_TEST),
+        Check(
+            "several-models-real",
+            f"{PULL_THREE_MODELS} && {PYTHON} -m tests.multi_model.bench_switching mixed",
+            7,
+            resource=MEMORY,
+        ),
+        Tests("differential-serving", "tests/differential/serving", 30),
+        Check(
+            "http-through-gateway",
+            f"{PYTHON} -m pytest -p tests.differential.gateway_in_front tests/spark/http",
+            1,
+            runs_pytest=True,
+        ),
+    ],
+    "The router and moved streams": [
+        Tests("router", "tests/router", 6, ROUTER, markers=EVERY_TEST),
+        Check(
+            "router-haproxy-3",
+            f'DSPARK_TEST_HAPROXY="$DSPARK_TEST_HAPROXY_3" {PYTHON} -m pytest -ra -m "{EVERY_TEST}" tests/router',
+            6,
+            (*ROUTER, HAPROXY_3),
+            runs_pytest=True,
+        ),
+        Tests("router-data-parallel", "tests/data_parallel", 1, ROUTER, markers=EVERY_TEST),
+        Check(
+            "http-through-router",
+            f"{PYTHON} -m pytest -p tests.router.in_front {HTTP_TESTS}",
+            1,
+            ROUTER,
+            runs_pytest=True,
+        ),
+        Tests("moved-streams", "tests/router/test_real_moves.py", 3, ROUTER, markers=EVERY_TEST),
+    ],
+    "The launcher": [
+        Tests("slow-launcher", "tests/launcher", 3, ROUTER),
+        Tests("router-apply", "tests/launcher/test_service.py", 1, ROUTER, markers=EVERY_TEST),
+        Tests("slow-ssh", "tests/launcher/test_ssh.py", 2, (*SEVERAL_HOSTS, SSH)),
+        Tests("slow-schedulers", "tests/launcher/test_schedulers.py", 3, (*SEVERAL_HOSTS, SLURM, RAY)),
+        Tests("slow-kubernetes", "tests/launcher/test_kubernetes.py", 10, (*SEVERAL_HOSTS, *KUBERNETES)),
+    ],
+    "The page and real clients": [
+        Tests("slow-page", "tests/page", 3, BROWSER, is_isolated=True),
+        Tests(
+            "client-open-webui",
+            "tests/clients/test_open_webui.py",
+            3,
+            OPEN_WEBUI,
+            is_isolated=True,
+            preparation=" && ".join(
+                f"{DSPARK} pull HuggingFaceTB/SmolLM2-{size}-Instruct" for size in ("135M", "360M")
+            ),
+        ),
+        Tests(
+            "client-opencode",
+            "tests/clients/test_opencode.py",
+            5,
+            (OPENCODE,),
+            is_isolated=True,
+            preparation=f"{DSPARK} pull ibm-granite/granite-4.0-350m",
+        ),
+    ],
+    "The vLLM plugin": [
+        Tests("slow-plugin", "tests/plugin", 3),
+        on_vllm("vllm-serving", "tests/plugin/test_in_vllm.py", 15),
+        on_vllm("vllm-proxy", "tests/plugin/test_proxy_in_vllm.py", 3),
+        on_vllm("vllm-sparing", "tests/plugin/test_sparing_vllm.py", 5),
+        on_vllm("vllm-sampler", "tests/plugin/test_vllm_sampler.py", 4),
+        on_vllm("vllm-sampled-drafts", "tests/plugin/test_sampled_drafts_in_vllm.py", 2),
+        on_vllm("vllm-report", "tests/lab/bench/test_vllm_check.py", 4),
+    ],
+    "The wire protocol and RDMA": [
+        Check("conformance", f'{DSPARK} conformance run --self --report "$OUT"', 2, (UCXX,)),
+        Check("conformance-mutants", f"{DSPARK} conformance selftest", 2),
+        Tests("ucx-proxy", "tests/e2e/test_ucx_proxy_faults.py", 1, (UCXX,)),
+        rdma("transport", 3),
+        rdma("conformance", 3),
+        rdma("rounds", 3),
+        rdma("faults", 2),
+        rdma("serving", 3),
+        rdma("proxy", 4),
+    ],
+    "Installation and other platforms": [
+        Tests("installed-packages", "tests/test_installed.py", 20, resource=INSTALLATION),
+        Tests("installed-tools", "tests/test_tool_installation.py", 12, resource=INSTALLATION),
+        Tests(
+            "installed-debian",
+            "tests/test_clean_debian.py",
+            6,
+            (needs.root, needs.programs("debootstrap")),
+            resource=INSTALLATION,
+        ),
+        Check("wheels", "make wheels", 12, resource=INSTALLATION),
+        # One test runs the newest wheel for ARM in dist/, which must be of this commit.
+        Tests(
+            "emulated-processors",
+            "tests/native/test_other_processors.py",
+            10,
+            ARM_EMULATION,
+            preparation="make wheels PLATFORMS=manylinux_2_17_aarch64",
+            resource=INSTALLATION,
+        ),
+        Check(
+            "windows",
+            "make test-windows",
+            10,
+            (*EMULATED_SYSTEM, needs.network_namespaces),
+            runs_pytest=True,
+            resource=INSTALLATION,
+        ),
+    ],
+    "Tools and remaining tests": [
+        Tests("slow-bench", "tests/lab/bench", 10),
+        Tests("slow-lab", "tests/lab", 8, is_isolated=True),
+        # This one takes every marked test that no other line names.
+        Tests("slow-other", "tests", 4),
+    ],
+}
 
-CHECKS = [
-    chaos(
-        "soak",
-        "--scenario joined-endurance --concurrency 3 --pause 3 --fault-every 180 --deadline 600",
-        120,
-        LLAMA_CPP,
-        in_background=True,
-    ),
-    Check("prove", f'{DSPARK} prove --report "$OUT"', 10),
-    Check("prove-two-ranks", f"{DSPARK} prove --quick --tp 2", 4),
-    Check("simulator", f"{DSPARK} sim --rounds 200000 --seed 1", 4),
-    Check("conformance", f'{DSPARK} conformance run --self --report "$OUT"', 2, (UCXX,)),
-    Check("conformance-mutants", f"{DSPARK} conformance selftest", 2),
-    Check("fuzz-wire", f'{DSPARK} fuzz --frames 1000000 --out "$OUT"', 2),
-    fuzzer("fuzz-model-files", "tests.damaged_files.campaign --seed 1 --cases 10000", 4, GCC),
-    fuzzer("fuzz-image-input", "tests.fuzzing.image_input --seed 1 --cases 10000", 2),
-    fuzzer("fuzz-rank-frames", "tests.fuzzing.rank_frames --seed 1 --cases 5000", 2),
-    fuzzer("fuzz-rank-sanitized", "tests.fuzzing.rank_frames --seed 2 --cases 1000 --sanitize", 2, GCC),
-    chaos("chaos-mixed", "--scenario mixed", 3),
-    chaos("chaos-joined", "--scenario joined --pair tiny --concurrency 4 --fault-every 5", 2),
-    chaos("chaos-compute", "--scenario compute --pair tiny --concurrency 4 --fault-every 5", 2),
-    chaos("chaos-stages", "--scenario stages --pair tiny --concurrency 4 --fault-every 5", 3),
-    # This one also upgrades and scales with `dspark apply`, under load.
-    Check("chaos-cluster", f"{PYTHON} -m tests.router.scenario chaos", 10, ROUTER),
-    Check("chaos-streams", f"{PYTHON} -m tests.router.bench_relay losses", 6, ROUTER),
-    Check(
-        "router-haproxy-3",
-        f'DSPARK_TEST_HAPROXY="$DSPARK_TEST_HAPROXY_3" {PYTHON} -m pytest -ra -m "{EVERY_TEST}" tests/router',
-        6,
-        (*ROUTER, HAPROXY_3),
-        runs_pytest=True,
-    ),
-    Check(
-        "http-through-router", f"{PYTHON} -m pytest -p tests.router.in_front {HTTP_TESTS}", 1, ROUTER, runs_pytest=True
-    ),
-    Check(
-        "http-through-gateway",
-        f"{PYTHON} -m pytest -p tests.differential.gateway_in_front tests/spark/http",
-        1,
-        runs_pytest=True,
-    ),
-    Check("several-models-real", f"{PULL_THREE_MODELS} && {PYTHON} -m tests.multi_model.bench_switching mixed", 7),
-    *split_tests(TESTS),
-    Check("wheels", "make wheels", 12),
-    Check("windows", "make test-windows", 10, (*EMULATED_SYSTEM, needs.network_namespaces), runs_pytest=True),
-    rdma("transport", 3),
-    rdma("conformance", 3),
-    rdma("rounds", 3),
-    rdma("faults", 2),
-    rdma("serving", 3),
-    rdma("proxy", 4),
-]
+CHECKS = make_checks(LINES_BY_SUBJECT)

@@ -41,6 +41,15 @@ def package(name: str, remedy: str) -> Need:
     return lambda: None if importlib.util.find_spec(name) else f"`{name}` is not installed: run `{remedy}`"
 
 
+def file(path: str, source: str) -> Need:
+    """Need a file, which `source` provides."""
+    return lambda: None if os.path.exists(path) else f"it needs {source}, for `{path}`"
+
+
+def root() -> str | None:
+    return None if os.geteuid() == 0 else "it needs root"
+
+
 def network_namespaces() -> str | None:
     probe = subprocess.run(f"{UNSHARE_NETWORK} ip link set lo up", shell=True, capture_output=True, text=True)
     return f"it needs a network namespace: {probe.stderr.strip()}" if probe.returncode else None

@@ -1,12 +1,12 @@
-"""Runs checks one after the other, with those of the background beside them, and saves each result at once."""
+"""Runs a few checks at a time, with those of the background beside them, and saves each result at once."""
 
+import shutil
 import sys
 import time
-from collections import deque
 from pathlib import Path
 
+from tests.release.check import Check
 from tests.release.check_run import CheckRun
-from tests.release.checks import Check
 from tests.release.results import Checkout, Result, ResultStore, Status
 from tests.release.table import format_duration
 
@@ -14,11 +14,22 @@ POLL_S = 0.5
 ERASE_LINE = "\r\x1b[K"
 
 
+def order_checks(checks: list[Check], jobs: int) -> list[Check]:
+    """Return the checks in the order in which they should start: those of the background first."""
+    if jobs > 1:
+        # Checks of one resource run one by one. If they began last, the other jobs would be idle meanwhile.
+        checks = sorted(checks, key=lambda check: check.resource is None)
+    return sorted(checks, key=lambda check: not check.in_background)
+
+
 class Runner:
-    def __init__(self, checks: list[Check], root: Path, store: ResultStore) -> None:
+    """Runs up to `jobs` checks in the foreground, and never two checks of the same resource."""
+
+    def __init__(self, checks: list[Check], root: Path, store: ResultStore, jobs: int) -> None:
         self._root = root
         self._store = store
-        self._waiting = deque(sorted(checks, key=lambda check: not check.in_background))
+        self._jobs = jobs
+        self._waiting = order_checks(checks, jobs)
         self._running: list[CheckRun] = []
         self._check_count = len(checks)
         self._finished_count = 0
@@ -31,8 +42,9 @@ class Runner:
     def run(self) -> None:
         try:
             while (self._waiting or self._running) and not self.is_interrupted:
-                if self._waiting and all(run.check.in_background for run in self._running):
-                    self._start(self._waiting.popleft())
+                if check := next(filter(self._can_start, self._waiting), None):
+                    self._waiting.remove(check)
+                    self._start(check)
                     continue
                 time.sleep(POLL_S)
                 self._collect_results()
@@ -43,12 +55,19 @@ class Runner:
         for run in self._running:
             self._say(f"{run.check.name} was interrupted, and has no result")
 
+    def _can_start(self, check: Check) -> bool:
+        if check.resource and any(run.check.resource == check.resource for run in self._running):
+            return False
+        foreground_runs = [run for run in self._running if not run.check.in_background]
+        return check.in_background or len(foreground_runs) < self._jobs
+
     def _start(self, check: Check) -> None:
         folder = self._store.make_run_folder(check.name)
-        if obstacles := [obstacle for need in check.needs if (obstacle := need())]:
+        if obstacles := check.find_obstacles():
             self._save(check, folder, Result(Status.NOT_RUN, "; ".join(obstacles), Checkout.read(self._root), 0))
             return
-        run = CheckRun(check, self._root, folder)
+        # The jobs share the processor, so each may take that many times as long.
+        run = CheckRun(check, self._root, folder, check.timeout_s * self._jobs)
         self._running.append(run)
         self._say(f"{check.name} started, for about {check.minutes:g} min: {run.log_file}")
 
@@ -72,4 +91,6 @@ class Runner:
         if sys.stdout.isatty() and self._running:
             running = ", ".join(f"{run.check.name} {format_duration(run.elapsed_s)}" for run in self._running)
             waiting_s = 60 * sum(check.minutes for check in self._waiting)
-            print(f"{ERASE_LINE}{running}; then about {format_duration(waiting_s)}", end="", flush=True)
+            line = f"{running}; waiting: about {format_duration(waiting_s)} of work"
+            # A line that wraps could not be erased.
+            print(ERASE_LINE + line[: shutil.get_terminal_size().columns - 1], end="", flush=True)

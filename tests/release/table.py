@@ -1,4 +1,4 @@
-"""The results as a Markdown table, and its place in the manual."""
+"""The results as Markdown tables, one for each subject, and their place in the manual."""
 
 import re
 from collections import Counter
@@ -6,13 +6,14 @@ from collections.abc import Mapping
 from dataclasses import astuple, dataclass, replace
 from pathlib import Path
 
-from tests.release.checks import Check
+from tests.release.check import Check
 from tests.release.results import Checkout, Result, ResultStore, Status
 
 BEGIN_MARKER = "<!-- release-check: begin -->"
 END_MARKER = "<!-- release-check: end -->"
 ON_OTHER_CODE = " on other code"
 FAILURE_WARNING = "it failed in"
+TABLE_HEADER = "| Check | Result | Commit | Product | Duration | Notes |\n|---|---|---|---|---|---|\n"
 ROW_PATTERN = re.compile(r"^\| `([^`]+)` \| (.*) \|$", re.MULTILINE)
 
 
@@ -39,19 +40,20 @@ def format_duration(seconds: float) -> str:
 def render(
     checks: list[Check], store: ResultStore, checkout: Checkout, published_rows: Mapping[str, Row] | None = None
 ) -> str:
-    """Return a sentence with the counts for `checkout`, and a row for each check.
+    """Return a sentence with the counts for `checkout`, and a table for each subject.
 
     `published_rows` are those of the page, which may come from another clone.
     """
-    lines = ["| Check | Result | Commit | Product | Duration | Notes |", "|---|---|---|---|---|---|"]
+    lines_by_subject: dict[str, list[str]] = {}
     counts: Counter[str] = Counter(dict.fromkeys(Status, 0))
     for check in checks:
         row = make_row(check, store, checkout)
         if published_rows and check.name in published_rows:
             row = merge_rows(row, published_rows[check.name], checkout)
         counts[row.verdict] += 1
-        lines.append(f"| `{check.name}` | {' | '.join(astuple(row))} |")
-    return summarize(counts, checkout) + "\n\n" + "\n".join(lines) + "\n"
+        lines_by_subject.setdefault(check.subject, []).append(f"| `{check.name}` | {' | '.join(astuple(row))} |\n")
+    tables = [f"\n### {subject}\n\n{TABLE_HEADER}{''.join(lines)}" for subject, lines in lines_by_subject.items()]
+    return f"{summarize(counts, checkout)}\n{''.join(tables)}"
 
 
 def summarize(counts_by_verdict: Mapping[str, int], checkout: Checkout) -> str:
