@@ -130,14 +130,16 @@ coverage: setup
 ci: export TESTS_REQUIRE += dflash llama_cpp $(if $(filter Linux,$(shell uname -s)),ucxx)
 ci: lint optional $(VENV)/.docs
 	$(MAKE) -j 3 types layout docs coverage
-	$(MAKE) test-all SLOWEST=25 ALREADY_RUN="$(LAYOUT_TESTS) $(CORE_TESTS)" USUAL_TESTS="$(USUAL_TESTS) and not expensive"
-	EXPENSIVE_TESTS_DEADLINE=$(CI_DEADLINE) $(MAKE) test-expensive
+	TESTS_DEADLINE=$(CI_DEADLINE) $(MAKE) test-all SLOWEST=25 ALREADY_RUN="$(LAYOUT_TESTS) $(CORE_TESTS)" \
+		USUAL_TESTS="$(USUAL_TESTS) and not expensive"
 
-# A slow machine skips the expensive tests that would begin later than 24 minutes after the start of `make ci`.
-CI_DEADLINE := $(shell expr $$(date +%s) + 1440)
+# A safety net for a very slow machine: no test begins later than 26 minutes after the start of `make ci`.
+CI_DEADLINE := $(shell expr $$(date +%s) + 1560)
+
+# The part of `make test-all` that CI leaves out.
 test-expensive: JOBS ?= 3
 test-expensive: setup
-	$(PYTEST) -m "$(USUAL_TESTS) and expensive" $(sort $(shell sed -n 's/::.*//p' tests/expensive.txt))
+	$(PYTEST) -m "$(USUAL_TESTS) and expensive"
 
 bench: setup
 	$(BIN)/dspark bench spec

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from dspark.app.serving.local_worker import LocalWorker
 
 pytest_plugins = [
+    "tests.support.deadline",
     "tests.support.expensive",
     "tests.support.required",
     "tests.support.shared_costs",

@@ -1,4 +1,4 @@
-"""The HTTP tests of a single server also pass through the gateway. CI runs these, and the release check all."""
+"""The HTTP tests of a single server also pass through the gateway. These are some; the release check runs all."""
 
 import re
 import subprocess

@@ -6,8 +6,10 @@ and the command.
 
 import json
 import re
+from functools import cache
 
 import httpx
+import pytest
 
 from dspark.random_models.tiny_gguf import write_gguf
 from dspark.random_models.tiny_vision import write_mmproj
@@ -430,11 +432,42 @@ CHECKING = {
     r"python proto/examples/plain_peer.py": the_peer_listens,
 }
 RUN = SERVING | MEASURING | CHECKING
+EXPENSIVE = (
+    r"make (test$|serve .*-GGUF)",
+    r"curl -o trace.json",
+    r"dspark (doctor qwen.gguf|soak|restart|apply .* --dry-run|train|export)",
+    r"dspark bench (peers|random-model|deepseek-v4|device|offline|wire)",
+    r"dspark conformance (run --self|capture|explain|replay)",
+)
+"""The beginnings of the commands that take too long for CI. Like those of `NOT_RUN`, their options are still parsed."""
+
+
+def begins_with(pattern, command):
+    return re.match(rf"(\.venv/bin/)?({pattern})", command) is not None
 
 
 def pattern_of(command):
-    return next((pattern for pattern in NOT_RUN | RUN if re.match(rf"(\.venv/bin/)?({pattern})", command)), None)
+    return next((pattern for pattern in NOT_RUN | RUN if begins_with(pattern, command)), None)
 
 
 def commands_for(table):
     return [command for command in printed() if pattern_of(command) in table]
+
+
+@cache
+def expensive_commands():
+    """Return the commands that CI leaves out. It runs only the first of each pattern, and the README comes first."""
+    expensive = []
+    seen_patterns = set()
+    for command in commands_for(RUN):
+        if pattern_of(command) in seen_patterns or any(begins_with(pattern, command) for pattern in EXPENSIVE):
+            expensive.append(command)
+        seen_patterns.add(pattern_of(command))
+    return expensive
+
+
+def cases_for(table):
+    return [
+        pytest.param(command, marks=pytest.mark.expensive if command in expensive_commands() else ())
+        for command in commands_for(table)
+    ]

@@ -2,11 +2,11 @@
 
 import pytest
 
-from tests.manual.runs import CHECKING, commands_for, pattern_of
+from tests.manual.runs import CHECKING, cases_for, pattern_of
 
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.parametrize("command", commands_for(CHECKING))
+@pytest.mark.parametrize("command", cases_for(CHECKING))
 def test_printed_command(terminal, command):
     CHECKING[pattern_of(command)](terminal, command)

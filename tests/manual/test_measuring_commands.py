@@ -2,11 +2,11 @@
 
 import pytest
 
-from tests.manual.runs import MEASURING, commands_for, pattern_of
+from tests.manual.runs import MEASURING, cases_for, pattern_of
 
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.parametrize("command", commands_for(MEASURING))
+@pytest.mark.parametrize("command", cases_for(MEASURING))
 def test_printed_command(terminal, command):
     MEASURING[pattern_of(command)](terminal, command)

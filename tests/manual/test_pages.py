@@ -12,7 +12,7 @@ import typer
 from dspark.app.cli import app
 from dspark.startup import speculative
 from tests.manual.blocks import DOCUMENTS, FURTHER_DOCUMENTS, commands_in, printed
-from tests.manual.runs import NOT_RUN, RUN, commands_for, pattern_of
+from tests.manual.runs import NOT_RUN, RUN, commands_for, expensive_commands, pattern_of
 from tests.manual.terminal import value_of
 from tests.support.processes import ROOT
 
@@ -57,11 +57,11 @@ def dspark():
     return typer.main.get_command(app)
 
 
-@pytest.mark.parametrize("command", commands_for(NOT_RUN))
-def test_a_command_that_is_not_run_parses(command, dspark, monkeypatch) -> None:
+@pytest.mark.parametrize("command", [*commands_for(NOT_RUN), *expensive_commands()])
+def test_a_command_that_ci_does_not_run_parses(command, dspark, monkeypatch) -> None:
     monkeypatch.chdir(ROOT)
     assert subprocess.run(["sh", "-nc", command]).returncode == 0
-    program, *words = shlex.split(command.removeprefix(".venv/bin/"))
+    program, *words = shlex.split(command.removeprefix(".venv/bin/").partition(" > ")[0].removesuffix(" &"))
     if program == "make":
         assert re.search(f"^{words[0]}:", (ROOT / "Makefile").read_text(), re.M)
     if program == "dspark":

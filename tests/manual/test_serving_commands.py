@@ -2,11 +2,11 @@
 
 import pytest
 
-from tests.manual.runs import SERVING, commands_for, pattern_of
+from tests.manual.runs import SERVING, cases_for, pattern_of
 
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.parametrize("command", commands_for(SERVING))
+@pytest.mark.parametrize("command", cases_for(SERVING))
 def test_printed_command(terminal, command):
     SERVING[pattern_of(command)](terminal, command)

@@ -1,32 +1,46 @@
-"""Marks the tests of `tests/expensive.txt`, and skips them after a deadline.
+"""Marks the tests of `tests/expensive.txt`, which CI leaves to `make test-all` and `make release-check`."""
 
-CI runs them last, so that it ends in time even on a machine of half the usual speed. `make test-all` and
-`make release-check` always run them.
-"""
-
-import math
-import os
-import time
+from collections.abc import Generator
+from fnmatch import fnmatchcase
 from functools import cache
 from pathlib import Path
 
 import pytest
 
 LIST = Path(__file__).parents[1] / "expensive.txt"
-DEADLINE_VARIABLE = "EXPENSIVE_TESTS_DEADLINE"
-"""The environment variable with the Unix time after which no further expensive test begins."""
 
 
 @cache
-def read_names() -> frozenset[str]:
-    return frozenset(line for line in LIST.read_text("utf-8").splitlines() if not line.startswith("#"))
+def read_list() -> dict[str, list[str]]:
+    """Return the name of each listed test, with the patterns for those of its cases that CI runs."""
+    patterns_by_name = {}
+    for line in LIST.read_text("utf-8").splitlines():
+        if not line.startswith("#"):
+            name, _, patterns = line.partition(" except ")
+            patterns_by_name[name] = patterns.split(" | ") if patterns else []
+    return patterns_by_name
+
+
+def case_matches(item: pytest.Item, pattern: str) -> bool:
+    case_id = item.name.partition("[")[2].removesuffix("]")
+    return fnmatchcase(case_id, pattern)
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if item.nodeid.partition("[")[0] in read_names():
+    patterns = read_list().get(item.nodeid.partition("[")[0])
+    if patterns is not None and not any(case_matches(item, pattern) for pattern in patterns):
         item.add_marker(pytest.mark.expensive)
 
 
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    if item.get_closest_marker("expensive") and time.time() > float(os.environ.get(DEADLINE_VARIABLE, math.inf)):
-        pytest.skip("CI has no time left for it on this machine: run `make test-all`")
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem(collector: pytest.Collector, name: str) -> Generator[None, object, object]:
+    """Fail the collection if a pattern matches no case: after a case was renamed, CI would silently stop running it.
+
+    Only CI's selection is checked, because a machine without the optional parts has fewer cases.
+    """
+    cases = yield
+    if isinstance(cases, list) and "not expensive" in collector.config.option.markexpr:
+        for pattern in read_list().get(f"{collector.nodeid}::{name}", []):
+            if not any(case_matches(case, pattern) for case in cases):
+                pytest.fail(f"{name} has no case `{pattern}`: correct its line in tests/expensive.txt", pytrace=False)
+    return cases
