@@ -71,6 +71,12 @@ def read_key_variable() -> str | None:
     return key or None
 
 
+def read_key_variable_to_send() -> str | None:
+    """Return the key in vLLM's variable for a client, or None if it has none, or only a hash."""
+    key = os.environ.get(KEY_VARIABLE, "").strip()
+    return key if key and not key.startswith(_HASHED) else None
+
+
 def digest(key: bytes) -> bytes:
     return hashlib.sha256(key).digest()
 

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from dspark import system
 from dspark.app.cli import app
 from dspark.app.commands import chatting, cluster
-from dspark.app.instances import control, lifetime, loaded_model, registry
+from dspark.app.instances import control, lifetime, loaded_model, registry, served_models, unloading
 from dspark.app.instances.log_view import LogView
 from dspark.app.options.settings import Http
 from dspark.app.serving import endpoints
@@ -102,6 +102,23 @@ def test_run_uses_only_a_live_server_of_its_model():
     server(83, has_crashed=True)
     assert [chatting._find_server(name) for name in ("org/81", None, "org/83")] == [first, second, None]
     assert chatting._find_server("hf.co/org/81") == first
+
+
+@pytest.mark.parametrize(("value", "sent"), [("hush\n", "hush"), ("sha256:" + 64 * "0", None), ("", None)])
+def test_run_and_stop_send_the_variable_only_to_a_server_that_took_its_key_from_it(monkeypatch, value, sent):
+    monkeypatch.setenv("VLLM_API_KEY", value)
+    other = server(81)
+    guarded = replace(other, record=replace(other.record, has_key_from_variable=True))
+    assert [chatting._read_access(one, None, None).api_key for one in (guarded, other)] == [sent, None]
+    assert [unloading._read_recorded_key(one) for one in (guarded, other)] == [sent, None]
+    assert chatting._read_access(guarded, "typed", None).api_key == "typed"
+
+
+def test_run_says_that_a_server_of_several_models_has_refused_its_key(monkeypatch, capsys):
+    publish(has_several_models=True)
+    monkeypatch.setattr(served_models, "_get", lambda access, path: {"error": {"code": "invalid_api_key"}})
+    assert chatting._choose_running_model("nickname", None, None) is None
+    assert "http://127.0.0.1:81 is not asked, because it needs one of its API keys" in capsys.readouterr().err
 
 
 def publish(**changes):

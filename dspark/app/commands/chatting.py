@@ -21,7 +21,7 @@ from dspark.app.instances.log_view import POLL_S
 from dspark.app.options import help_pages
 from dspark.app.options.common import DEFAULT_URL, complete_model, known_device
 from dspark.errors import UserError
-from dspark.process.api_keys import key_to_send
+from dspark.process.api_keys import key_to_send, read_key_variable_to_send
 from dspark_proto.transports import settings_files
 
 if TYPE_CHECKING:
@@ -336,11 +336,18 @@ def _choose_running_model(model: str | None, api_key: str | None, api_key_file: 
             access = _read_access(instance, api_key, api_key_file)
             if name := served_models.find_name(access, model):
                 return _RunningModel(instance, access, name)
+            if served_models.refuses_key(access):  # its name for a model may mean another model without it, or none
+                console.note(
+                    f"warning: the server at {access.url} is not asked, because it needs one of its API keys: "
+                    "give that with --api-key-file, --api-key or DSPARK_API_KEY"
+                )
     return None
 
 
 def _read_access(instance: registry.Instance, api_key: str | None, api_key_file: Path | None) -> children.Access:
-    """Return a server's URL with the user's key, or else with one from the server's own key file."""
+    """Return a server's URL with the user's key, or else with one from the server's own key file or variable."""
+    if not api_key and instance.record.has_key_from_variable:
+        api_key = read_key_variable_to_send()
     if not (api_key or api_key_file) and instance.record.api_key_file:
         recorded_file = Path(instance.record.api_key_file)
         # Release 0.6.0 also recorded /dev/stdin, which here holds the question.

@@ -45,6 +45,8 @@ class Record:
     url: str
     target: str
     api_key_file: str | None = None
+    has_key_from_variable: bool = False
+    """Whether its API key is that of `VLLM_API_KEY`, where its user's other commands find it too."""
     process_identity: str | None = None
     """The server's `system.identify_process`, which release 0.6.0 did not record."""
     shutdown_timeout_s: int = 30

@@ -12,7 +12,7 @@ from dspark.app.instances import served_models
 from dspark.app.instances.children import Access
 from dspark.app.instances.registry import Instance
 from dspark.errors import UserError
-from dspark.process.api_keys import key_to_send
+from dspark.process.api_keys import key_to_send, read_key_variable_to_send
 from dspark_proto.transports import settings_files
 
 
@@ -69,7 +69,9 @@ def _is_ready_gateway(instance: Instance) -> bool:
 
 
 def _read_recorded_key(instance: Instance) -> str | None:
-    """Return a key from the server's own key file, or None if it has none that can be sent."""
+    """Return a key from the server's own key file or variable, or None if it has none that can be sent."""
+    if instance.record.has_key_from_variable:
+        return read_key_variable_to_send()
     recorded = instance.record.api_key_file
     try:
         return key_to_send(Path(recorded)) if recorded and not settings_files.is_transient(Path(recorded)) else None

@@ -31,6 +31,7 @@ def register(request: ServeRequest, endpoint: endpoints.Endpoint, target: str | 
         has_several_models=target is None,
         models_dir=os.path.abspath(models_dir) if models_dir else None,
         api_key_file=str(key_file.absolute()) if key_file else None,
+        has_key_from_variable=endpoints.has_key_from_variable(http),
         process_identity=system.identify_process(os.getpid()),
         shutdown_timeout_s=http.shutdown_timeout,
     )

@@ -401,7 +401,7 @@ def announce(http: Http, model: str, *last_lines: str, serves_embeddings: bool =
             "give the address of a network interface, or 0.0.0.0 for all of them"
         )
     lines = _embedding_ready_lines(http, model) if serves_embeddings else ready_lines(http, model)
-    if http.api_key == [os.environ.get(KEY_VARIABLE, "").strip()]:
+    if has_key_from_variable(http):
         lines.append(f"  the API key:     the value of {KEY_VARIABLE}")
     say(*lines, *last_lines)
 
@@ -425,6 +425,11 @@ def local_url(host: str, port: int) -> str:
     """Return the URL at which this machine reaches a server that listens on `host`."""
     host = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)  # `::` is bound for IPv6 only
     return f"http://{f'[{host}]' if ':' in host else host}:{port}"
+
+
+def has_key_from_variable(http: Http) -> bool:
+    """Return whether the only key in the options of an open endpoint is the value of `KEY_VARIABLE`."""
+    return http.api_key == [os.environ.get(KEY_VARIABLE, "").strip()]
 
 
 def key_file_for_clients(http: Http) -> Path | None:
