@@ -68,10 +68,10 @@ ALREADY_RUN =
 
 test: JOBS ?= 2
 test: setup
-	$(PYTEST) -m "not system and $(USUAL_TESTS)"
+	$(PYTEST) -m "not system and $(USUAL_TESTS) and not expensive"
 
-# The quick tests, and those that start processes, train, prove or run the commands of the docs. They are one session,
-# so that nothing is imported twice, and the short files keep both cores busy to the end.
+# The quick and the expensive tests, and those that start processes, train, prove or run the commands of the docs.
+# They are one session, so that nothing is imported twice, and the short files keep both cores busy to the end.
 # System tests often wait for timers, so it takes a third process to keep two cores busy.
 test-all: JOBS ?= 3
 test-all: setup
@@ -177,7 +177,7 @@ test-windows: setup
 prove: setup
 	$(BIN)/dspark prove
 
-# Every check that `make ci` leaves out. It takes hours, and goes on where an earlier run on this commit has stopped.
+# Every check that `make ci` leaves out. It takes hours, and goes on where an earlier run on this product has stopped.
 #   make release-check [CHECKS="prove slow-*"]
 release-check: optional
 	set -f; exec $(BIN)/python -m tests.release $(CHECKS)

@@ -175,14 +175,14 @@ def test_a_failed_build_fails_the_set_up(make, tmp_path):
     assert not (tmp_path / ".ready").exists()
 
 
-def test_ci_runs_all_that_make_test_runs_but_the_expensive_tests(make, tmp_path):
+def test_ci_runs_all_that_make_test_runs(make, tmp_path):
     """CI runs the same command with the system tests, and ignores only the files that it has already run."""
     for tool in ("ruff", "clang-format", "mypy", "coverage"):
         (tmp_path / "bin" / tool).symlink_to("dspark")
     (tmp_path / "bin" / "dspark").write_text('#!/bin/sh\necho "$*"\n')
     (quick,) = re.findall(r"^-m pytest .*", make("test").stdout, re.M)
     *earlier_runs, main_run = re.findall(r"^(?:run )?-m pytest .*", make("ci").stdout, re.M)
-    in_ci, *ignored_files = main_run.replace(" and not expensive", "").split(" --ignore=")
+    in_ci, *ignored_files = main_run.split(" --ignore=")
     assert set(ignored_files) <= set(" ".join(earlier_runs).split())
     in_ci = in_ci.replace("--durations 25", "--durations 5").replace("-n 3", "-n 2")
     assert quick.replace("not system and ", "") == in_ci != quick
