@@ -107,14 +107,75 @@ static void sort_choices_by_expert(thread_context *ctx)
  * larger pass, a popular expert's tasks take many times as long as another's. */
 INLINE int64_t expert_claim_limit(const thread_context *ctx) { return ctx->pass->rows <= TILE_ROWS ? 32 : 4; }
 
-/* The parallel loop over all expert batches, and over an expert's `width` output features in steps of BLOCK. It
- * declares the batch's index, and the task's first column within the expert. The inner loop runs once. */
-#define EACH_EXPERT_TASK(ctx, batch_index, first_column, width)                                                        \
-    for (task_iterator tasks_ = {(ctx)->routing.batch_count * (width), BLOCK, .total_rows = 1, .rows_per_chunk = 1,    \
-                                 .max_claim = expert_claim_limit(ctx), .over_experts = 1};                             \
-         next_task(ctx, &tasks_);)                                                                                     \
-        for (int64_t batch_index = tasks_.column / (width), first_column = tasks_.column % (width), once_ = 1; once_;  \
-             once_ = 0)
+/* Describe the tasks of an MoE stage. Each is BLOCK of the `width` output features of one expert batch. */
+#define EXPERT_TASKS(ctx, width)                                                                                       \
+    {(ctx)->routing.batch_count * (width),                                                                             \
+     BLOCK,                                                                                                            \
+     .total_rows = 1,                                                                                                  \
+     .rows_per_chunk = 1,                                                                                              \
+     .max_claim = expert_claim_limit(ctx),                                                                             \
+     .over_experts = 1}
+
+/* Consecutive tasks of one expert batch, which a thread computes together. In decoding, most batches have one row. A
+ * single task's activation and quantisation are then one long dependency chain, during which no weights are read. */
+typedef struct {
+    const expert_batch *batch;
+    range columns; /* output features within the expert */
+} expert_span;
+
+enum { MAX_SPAN_COLUMNS = MAX_BLOCKS_AT_ONCE * BLOCK };
+
+/* Advance to this thread's next task, and to the claimed ones that continue it. Return 0 if none is left. */
+static int next_expert_span(const thread_context *ctx, task_iterator *tasks, int64_t width, expert_span *span)
+{
+    if (!next_task(ctx, tasks))
+        return 0;
+    const int64_t first_column = tasks->column % width;
+    const int64_t fitting_tasks = min_i64(MAX_SPAN_COLUMNS, width - first_column) / BLOCK;
+    const int64_t task_count = 1 + take_claimed_tasks(tasks, fitting_tasks - 1);
+    span->batch = ctx->routing.batches + tasks->column / width;
+    span->columns = (range){first_column, first_column + task_count * BLOCK};
+    return 1;
+}
+
+/* Copy the rows of a batch from `normed` into `gathered`. */
+static void gather_batch_rows(const thread_context *ctx, const expert_batch *batch, const activations *normed,
+                              const activations *gathered)
+{
+    for (int64_t i = 0; i < batch->row_count; i++) {
+        const int64_t source_row = ctx->routing.sorted_choices[batch->first_choice + i] / ctx->net->active_experts;
+        copy_quantized_row(normed, source_row, gathered, i);
+    }
+    store_super_scales(gathered, /*row=*/0, batch->row_count);
+}
+
+/* Compute activation(gate(x)) * up(x) for a span's columns and one tile of its rows, and quantise it. */
+static void compute_gate_up_tile(const thread_context *ctx, const expert_span *span, const activations *inputs,
+                                 int64_t row, int row_count, const activations *intermediate)
+{
+    const moe_weights *moe = &current_layer(ctx)->experts;
+    const int64_t first_output = span->batch->expert * moe->down.in_features + span->columns.begin;
+    const int64_t column_count = span->columns.end - span->columns.begin;
+    const int64_t panel_count = column_count / PANEL_COLUMNS;
+    const int64_t intermediate_row = span->batch->intermediate_row + row;
+    output_tile gate[MAX_SPAN_COLUMNS / PANEL_COLUMNS], up[MAX_SPAN_COLUMNS / PANEL_COLUMNS];
+    for (int64_t panel = 0; panel < panel_count; panel++)
+        matmul_tile(&moe->gate, first_output + panel * PANEL_COLUMNS, inputs, row, row_count, gate[panel]);
+    for (int64_t panel = 0; panel < panel_count; panel++) {
+        const int64_t column = span->columns.begin + panel * PANEL_COLUMNS;
+        if (column % BLOCK == 0)
+            prefetch_tile_for_write(intermediate, intermediate_row, column, row_count);
+        matmul_tile(&moe->up, first_output + panel * PANEL_COLUMNS, inputs, row, row_count, up[panel]);
+    }
+    for (int r = 0; r < row_count; r++) {
+        _Alignas(64) float values[MAX_SPAN_COLUMNS];
+        for (int64_t panel = 0; panel < panel_count; panel++)
+            EACH_VECTOR(v)
+                store(values + panel * PANEL_COLUMNS + v * LANES,
+                      gated_activation(ctx->net, gate[panel][r][v], up[panel][r][v]));
+        quantize_row(intermediate, intermediate_row + r, span->columns.begin, values, column_count);
+    }
+}
 
 /* Stage: compute activation(gate(x)) * up(x) for every expert batch, into `routing.intermediate`. */
 static void moe_gate_up(const thread_context *ctx)
@@ -127,38 +188,21 @@ static void moe_gate_up(const thread_context *ctx)
     const activations gathered = INPUTS_FOR(&ctx->gathered, &moe->gate, &moe->up);
     const activations intermediate = INPUTS_FOR(&routing->intermediate, &moe->down);
     const activations *inputs = NULL;
-    int64_t prepared_batch = -1;
-    EACH_EXPERT_TASK(ctx, batch_index, column, width) {
-        const expert_batch *batch = routing->batches + batch_index;
-        const int64_t output = batch->expert * width + column;
-        if (batch_index != prepared_batch) {
-            prefetch(panel_at(&moe->gate, output), PREFETCH_DISTANCE / 2);
-            /* Gather the batch's rows, unless it has all rows of the pass. No row chooses an expert twice. */
+    const expert_batch *prepared_batch = NULL;
+    task_iterator tasks = EXPERT_TASKS(ctx, width);
+    for (expert_span span; next_expert_span(ctx, &tasks, width, &span);) {
+        const expert_batch *batch = span.batch;
+        if (batch != prepared_batch) {
+            prefetch(panel_at(&moe->gate, batch->expert * width + span.columns.begin), PREFETCH_DISTANCE / 2);
+            /* A batch with all rows of the pass needs no gathering, because no row chooses an expert twice. */
             inputs = batch->row_count == ctx->pass->rows ? &normed : &gathered;
-            if (inputs == &gathered) {
-                for (int64_t i = 0; i < batch->row_count; i++) {
-                    const int64_t source_row =
-                        routing->sorted_choices[batch->first_choice + i] / ctx->net->active_experts;
-                    copy_quantized_row(&normed, source_row, &gathered, i);
-                }
-                store_super_scales(&gathered, /*row=*/0, batch->row_count);
-            }
-            prepared_batch = batch_index;
+            if (inputs == &gathered)
+                gather_batch_rows(ctx, batch, &normed, &gathered);
+            prepared_batch = batch;
         }
-        for (int64_t row = 0; row < batch->row_count; row += TILE_ROWS) {
-            const int64_t row_count = min_i64(TILE_ROWS, batch->row_count - row);
-            _Alignas(64) float block[TILE_ROWS][BLOCK];
-            prefetch_tile_for_write(&intermediate, batch->intermediate_row + row, column, row_count);
-            for (int i = 0; i < BLOCK; i += PANEL_COLUMNS) {
-                output_tile gate, up;
-                matmul_tile(&moe->gate, output + i, inputs, row, (int)row_count, gate);
-                matmul_tile(&moe->up, output + i, inputs, row, (int)row_count, up);
-                for (int r = 0; r < row_count; r++)
-                    EACH_VECTOR(v)
-                        store(block[r] + i + v * LANES, gated_activation(ctx->net, gate[r][v], up[r][v]));
-            }
-            quantize_tile(&intermediate, batch->intermediate_row + row, column, (const float *)block, row_count);
-        }
+        for (int64_t row = 0; row < batch->row_count; row += TILE_ROWS)
+            compute_gate_up_tile(ctx, &span, inputs, row, (int)min_i64(TILE_ROWS, batch->row_count - row),
+                                 &intermediate);
     }
     prefetch(panel_at(&moe->down, routing->batches[first_batch].expert * ctx->net->hidden_size), PREFETCH_DISTANCE);
 }
@@ -170,27 +214,28 @@ static void moe_down(const thread_context *ctx)
     const matrix *down = &current_layer(ctx)->experts.down;
     const int64_t width = ctx->net->hidden_size;
     activations intermediate;
-    int64_t prepared_batch = -1;
-    EACH_EXPERT_TASK(ctx, batch_index, column, width) {
-        const expert_batch *batch = routing->batches + batch_index;
-        if (batch_index != prepared_batch) {
+    const expert_batch *prepared_batch = NULL;
+    task_iterator tasks = EXPERT_TASKS(ctx, width);
+    for (expert_span span; next_expert_span(ctx, &tasks, width, &span);) {
+        const expert_batch *batch = span.batch;
+        if (batch != prepared_batch) {
             intermediate = with_super_scales(ctx, &routing->intermediate, down, batch->intermediate_row,
                                              batch->intermediate_row + batch->row_count);
-            prepared_batch = batch_index;
+            prepared_batch = batch;
         }
-        for (int64_t panel_column = column; panel_column < column + BLOCK; panel_column += PANEL_COLUMNS)
+        for (int64_t column = span.columns.begin; column < span.columns.end; column += PANEL_COLUMNS)
             for (int64_t row = 0; row < batch->row_count; row += TILE_ROWS) {
                 const int64_t row_count = min_i64(TILE_ROWS, batch->row_count - row);
                 const int32_t *choices = routing->sorted_choices + batch->first_choice + row;
                 output_tile y;
                 for (int r = 0; r < row_count; r++)
-                    prefetch_for_write(routing->outputs + choices[r] * width + panel_column, /*count=*/1,
+                    prefetch_for_write(routing->outputs + choices[r] * width + column, /*count=*/1,
                                        /*stride_bytes=*/0);
-                matmul_tile(down, batch->expert * width + panel_column, &intermediate, batch->intermediate_row + row,
+                matmul_tile(down, batch->expert * width + column, &intermediate, batch->intermediate_row + row,
                             (int)row_count, y);
                 for (int r = 0; r < row_count; r++)
                     EACH_VECTOR(v)
-                        store(routing->outputs + choices[r] * width + panel_column + v * LANES, y[r][v]);
+                        store(routing->outputs + choices[r] * width + column + v * LANES, y[r][v]);
             }
     }
 }

@@ -149,6 +149,15 @@ static int next_task(const thread_context *ctx, task_iterator *tasks)
     return 1;
 }
 
+/* Take up to `limit` further tasks out of this thread's claim, and return their number. In a loop with one chunk, their
+ * columns continue those of the current task. */
+INLINE int64_t take_claimed_tasks(task_iterator *tasks, int64_t limit)
+{
+    const int64_t count = min_i64(limit, tasks->claimed.end - tasks->claimed.begin);
+    tasks->claimed.begin += count;
+    return count;
+}
+
 /* Describe the tasks of a matmul with `columns` output features, of which each task computes `task_width`. */
 #define MATMUL_TASKS(columns, task_width, total_rows, in_features)                                                     \
     {columns, task_width, total_rows, chunk_rows(in_features), .max_claim = matmul_claim_limit(total_rows)}
