@@ -388,10 +388,16 @@ def _may_name_loaded_model(which: str) -> bool:
 
 
 def restart(
-    role: Annotated[str, Argument(help="A group, a pool, or one of their replicas.")], cluster: Which = None
+    context: typer.Context,
+    role: Annotated[str, Argument(help="A group, a pool, or one of their replicas.")],
+    cluster: Which = None,
 ) -> None:
     """Restart a group or a pool, one replica at a time.
 
     The cluster file is read again, except on Kubernetes. A replica that does not come up gets its old settings back.
     """
-    _control(cluster).restart(role)
+    control = _control(cluster)
+    from dspark.app.launcher import cluster_file, old_launcher
+
+    with old_launcher.keep_port_open(control.folder.record(), role, partial(cluster_file.read, context)):
+        control.restart(role)

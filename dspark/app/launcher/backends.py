@@ -11,7 +11,7 @@ from typing import Protocol
 from dspark.app.launcher.cluster import Cluster, Host
 from dspark.errors import UserError
 
-AGENT = ("-P", "-m", "dspark.app.launcher.agent")
+AGENT_MODULE = "dspark.app.launcher.agent"
 CLOSE_S = 3.0
 
 
@@ -100,7 +100,12 @@ class Backend:
         """Give up a host that runs nothing any more."""
 
     def words(self, host: Host) -> list[str]:
-        return [host.python, *AGENT]
+        """Return the command that starts a host's agent."""
+        return self.module_words(host, AGENT_MODULE)
+
+    def module_words(self, host: Host, module: str) -> list[str]:
+        """Return the command that runs one of dspark's modules with a host's interpreter."""
+        return [host.python, "-P", "-m", module]
 
     async def connect(self, host: Host) -> Channel:
         return await ProcessChannel.start(self.words(host))
@@ -109,8 +114,8 @@ class Backend:
 class Ssh(Backend):
     """The system's client, with the user's configuration, keys and known hosts."""
 
-    def words(self, host: Host) -> list[str]:
+    def module_words(self, host: Host, module: str) -> list[str]:
         python = "~/" + shlex.quote(host.python[2:]) if host.python.startswith("~/") else shlex.quote(host.python)
         *options, destination = map(os.path.expanduser, host.ssh)
         ours = ["-T", "-o", "BatchMode=yes", "-o", "ConnectTimeout=10"]
-        return ["ssh", *options, *ours, "--", destination, python, *AGENT]
+        return ["ssh", *options, *ours, "--", destination, python, "-P", "-m", module]

@@ -218,6 +218,8 @@ class Process:
     pid: int
     version: tuple[int, int]
     max_connections: int
+    listener_fd: int | None = None
+    """A socket that it inherits, and that listens on the endpoint already."""
 
 
 def seat_name(seat: int) -> str:
@@ -249,6 +251,7 @@ def render(
     ]
     # The limits count connections, so a connection must not carry many requests at once, as it does with HTTP/2.
     tls = f" ssl crt {CERTIFICATE_LINK} ssl-min-ver TLSv1.2 alpn http/1.1" if settings.tls_certificate else ""
+    endpoint = _address(host, port) if process.listener_fd is None else f"fd@{process.listener_fd}"
     idle_hops = process.max_connections // 16  # they count as connections of the private frontend
     text = _TEMPLATE.format(
         control_socket=CONTROL_SOCKET,
@@ -260,7 +263,7 @@ def render(
         idle_hops=idle_hops,
         buffer_bytes=BUFFER_BYTES,
         request_timeout_s=limits.REQUEST_TIMEOUT_S,
-        bind=_address(host, port) + tls,
+        bind=endpoint + tls,
         port=port,
         backend=BACKEND,
         relay_header=RELAY_HEADER,

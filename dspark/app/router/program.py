@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from dspark.app.router import config, errors, limits, takeover, tls
+from dspark.app.router import config, errors, held_port, limits, takeover, tls
 from dspark.app.router.relay import keeper
 from dspark.app.router.settings import DEFAULT_SETTINGS, RouterSettings
 from dspark.errors import UserError
@@ -95,8 +95,11 @@ def _max_open_files() -> int | None:
     return None if hard_limit == resource.RLIM_INFINITY else hard_limit
 
 
-def _prepare(given: argparse.Namespace, settings: RouterSettings) -> list[str]:
-    """Enter the router's folder, write its files, and return HAProxy's command. Raises UserError or OSError."""
+def _prepare(given: argparse.Namespace, settings: RouterSettings) -> tuple[list[str], config.Process]:
+    """Enter the router's folder and write its files. Raises UserError or OSError.
+
+    Return HAProxy's command, and what its configuration assumes of the process.
+    """
     path, version = find()
     check(settings)
     if settings.metrics_port == given.port:
@@ -117,13 +120,18 @@ def _prepare(given: argparse.Namespace, settings: RouterSettings) -> list[str]:
     replicas = {int(seat): urlsplit(url).netloc for seat, url in (word.split("=", 1) for word in given.replica)}
     dns_names = [_qualify(service) for service in given.service]
     major, minor = version.split(".")[:2]
-    process = config.Process(os.getpid(), (int(major), int(minor)), limits.connections_for(_max_open_files()))
+    process = config.Process(
+        pid=os.getpid(),
+        version=(int(major), int(minor)),
+        max_connections=limits.connections_for(_max_open_files()),
+        listener_fd=held_port.take(given.host, given.port),
+    )
     Path(CONFIG_FILE).write_text(config.render(given.host, given.port, replicas, dns_names, settings, process), "utf-8")
     for error in errors.replacements(process.version):
         Path(error.file_name).write_bytes(error.as_file())
     if dns_names:  # for the pod's preStop hook
         Path(PID_FILE).write_text(f"{os.getpid()}\n", "utf-8")
-    return command
+    return command, process
 
 
 def main() -> None:
@@ -140,9 +148,9 @@ def main() -> None:
         settings = RouterSettings.from_options(given)
         starts_relay = settings.has_relay and settings.relay_socket is None
         relay_socket = keeper.SOCKET.format(pid=os.getpid())
-        command = _prepare(given, replace(settings, relay_socket=relay_socket) if starts_relay else settings)
+        command, process = _prepare(given, replace(settings, relay_socket=relay_socket) if starts_relay else settings)
         if starts_relay:
-            keeper.start(relay_socket)
+            keeper.start(relay_socket, process.listener_fd)
     except (UserError, OSError) as error:
         raise SystemExit(f"dspark: {error}") from None
     os.execve(command[0], command, _ALLOCATOR_SETTINGS | dict(os.environ))

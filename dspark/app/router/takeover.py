@@ -39,9 +39,15 @@ def hand_over(folder: str, old_pid: int) -> bool:
         return False
     with suppress(OSError):  # an old router that has died has nothing to hand over
         _copy_conversations(folder, old_pid, new_pid)
-        _ask_process(folder, old_pid, f"add acl #{RETIRING_ACL_ID} 1")
-        time.sleep(KEEP_ALIVE_DRAIN_S)
+    end_keep_alive(folder, old_pid)
     return new_pid in _answering_pids(folder)
+
+
+def end_keep_alive(folder: str, pid: int) -> None:
+    """Make a router that is about to get SIGUSR1 close each connection after its answer, and give that a moment."""
+    with suppress(OSError):  # it has died
+        _ask_process(folder, pid, f"add acl #{RETIRING_ACL_ID} 1")
+        time.sleep(KEEP_ALIVE_DRAIN_S)
 
 
 def remove_stale_sockets(folder: str) -> None:

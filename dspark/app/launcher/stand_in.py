@@ -1,0 +1,200 @@
+"""Serves a cluster's port while the launcher of release 0.7.0 restarts the router.
+
+That launcher starts a new router only after the old one has finished its streams, and the old one passes its socket to
+nobody. So `dspark restart router` first runs this program on the router's host:
+
+1. It gets the listening socket when the old router closes it. Linux lets it copy the socket beforehand, if it may trace
+   that process. Otherwise it binds the port as soon as that is free.
+2. It runs a second router on that socket, the *stand-in*.
+3. It gives the socket to the router that the launcher starts, and lets the stand-in finish its streams.
+
+It reads a `Request` as one line of JSON, and answers with the line `READY`, or with why it cannot help.
+
+Invariants:
+
+- It changes nothing before the old router has closed its port, so a restart that is refused needs no undoing.
+- It outlives the command, as the rollout does. It does not outlive the launcher's agent.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import os
+import select
+import shutil
+import signal
+import socket
+import sys
+import threading
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import psutil
+
+from dspark.app.launcher import state
+from dspark.app.launcher.agent import Child
+from dspark.app.router import held_port, program, takeover
+from dspark.app.router.settings import RouterSettings
+from dspark.errors import UserError
+from dspark.process import streams
+
+MODULE = "dspark.app.launcher.stand_in"
+READY = "the stand-in is ready"
+CANCEL = b"cancel\n"
+"""Says on standard input that the launcher has refused the restart."""
+LOG_FILE = "stand-in.log"
+UNATTENDED_WAIT_S = 600.0
+"""How long it waits for the restart to begin, after the command has been interrupted."""
+SUCCESSOR_WAIT_S = 120.0
+"""How long it waits for the next router, after the old one has ended."""
+_PORT_POLL_S = 0.001
+_SYS_PIDFD_GETFD = 438
+"""The number of this system call, which Python lacks, on x86-64 and on ARM."""
+
+
+@dataclass(frozen=True)
+class Request:
+    """The router that is about to be restarted, with a seat and a URL for each of its `replicas`."""
+
+    router_pid: int
+    host: str
+    port: int
+    replicas: list[tuple[int, str]]
+    grace_s: float
+
+
+def copy_descriptor(pid: int, descriptor: int) -> int | None:
+    """Return a copy of another process's file descriptor, or None if the system does not allow that."""
+    if sys.platform == "linux":
+        with suppress(OSError), open(os.pidfd_open(pid), "rb", buffering=0) as process:
+            copy: int = ctypes.CDLL(None).syscall(_SYS_PIDFD_GETFD, process.fileno(), descriptor, 0)
+            return copy if copy >= 0 else None
+    return None
+
+
+class OldRouter:
+    """The running router. The constructor raises UserError or psutil.Error."""
+
+    def __init__(self, request: Request) -> None:
+        self.process = psutil.Process(request.router_pid)
+        self.agent = psutil.Process(self.process.ppid())
+        wanted = held_port.resolve(request.host, request.port)
+        listeners = [one for one in self.process.net_connections("tcp") if one.status == psutil.CONN_LISTEN]
+        found = next((one for one in listeners if tuple(one.laddr) in wanted), None)
+        if found is None:
+            raise UserError(f"the running router does not listen on {request.host}")
+        self._place = found
+        copy = copy_descriptor(request.router_pid, found.fd)
+        self._copy = None if copy is None else socket.socket(fileno=copy)
+
+    def take_port(self) -> socket.socket | None:
+        """Return a socket that listens on the router's port, or None as long as the router itself does."""
+        if self._copy is None:
+            with suppress(OSError):
+                return socket.create_server(self._place.laddr, family=self._place.family, backlog=socket.SOMAXCONN)
+            return None
+        with suppress(OSError):
+            if os.path.samestat(os.stat(f"/proc/{self.process.pid}/fd/{self._place.fd}"), os.stat(self._copy.fileno())):
+                return None
+        return self._copy
+
+
+def await_port(old: OldRouter) -> socket.socket | None:
+    """Return the listening socket once the old router has closed it, or None if no restart is coming."""
+    commands = [sys.stdin.fileno()]
+    deadline = float("inf")
+    while (listener := old.take_port()) is None:
+        if select.select(commands, [], [], _PORT_POLL_S)[0]:
+            if os.read(commands.pop(), len(CANCEL)) == CANCEL:
+                return None
+            deadline = time.monotonic() + UNATTENDED_WAIT_S
+        if time.monotonic() > deadline:
+            return None
+    return listener
+
+
+def await_successor(old: OldRouter, offer: socket.socket, listener: socket.socket) -> None:
+    """Give `listener` to each router that asks, until the launcher's new one answers or none is coming."""
+    deadline = time.monotonic() + SUCCESSOR_WAIT_S
+    while old.agent.is_running() and time.monotonic() < deadline:
+        if select.select([offer], [], [], state.POLL_S)[0]:
+            held_port.give(offer, listener)
+        if old.process.is_running():
+            deadline = time.monotonic() + SUCCESSOR_WAIT_S
+        elif takeover.running_pid(".") is not None:
+            return
+
+
+def start_router(request: Request, folder: Path, lock: int) -> Child:
+    """Start the stand-in in a folder of its own, from which it finds the offer of the socket."""
+    link = folder / held_port.OFFER_SOCKET
+    link.unlink(missing_ok=True)
+    link.symlink_to(Path("..", held_port.OFFER_SOCKET))
+    settings = RouterSettings(has_relay=False)
+    words = program.arguments(str(folder), request.host, request.port, dict(request.replicas), settings=settings)
+    router = Child([sys.executable, "-P", "-m", *words], {}, lock)
+    threading.Thread(target=router.follow, args=(print, lambda code: None), daemon=True).start()
+    return router
+
+
+def retire_router(router: Child, folder: Path, old: OldRouter, grace_s: float) -> None:
+    """Let the stand-in finish its streams, for as long as the cluster runs."""
+    takeover.end_keep_alive(str(folder), router.process.pid)
+    router.process.send_signal(signal.SIGUSR1)
+    deadline = time.monotonic() + grace_s
+    while old.agent.is_running() and time.monotonic() < deadline and not router.ended.wait(state.POLL_S):
+        pass
+    router.stop(grace_s=0)
+
+
+def stand_in(request: Request, old: OldRouter, folder: Path, lock: int) -> None:
+    """Carry out the steps of the module's docstring. The working directory is the old router's."""
+    with held_port.open_offer() as offer:
+        try:
+            _report_ready()
+            listener = await_port(old)
+            if listener is None:
+                return
+            with listener:
+                router = start_router(request, folder, lock)
+                await_successor(old, offer, listener)
+        finally:
+            Path(held_port.OFFER_SOCKET).unlink(missing_ok=True)
+    retire_router(router, folder, old, request.grace_s)
+
+
+def _report_ready() -> None:
+    """Answer the command, and write to a file from then on, since the command may end first."""
+    with open(LOG_FILE, "ab") as log:
+        print(READY, flush=True)
+        for stream in (sys.stdout, sys.stderr):
+            os.dup2(log.fileno(), stream.fileno())
+
+
+def main() -> None:
+    streams.prepare()
+    with open(sys.stdin.fileno(), "rb", buffering=0, closefd=False) as commands:  # a buffer would hide `CANCEL`
+        request = Request(**json.loads(commands.readline()))
+    try:
+        program.find()
+        old = OldRouter(request)
+        os.chdir(old.process.cwd())
+        folder = Path(f"stand-in-{request.router_pid}")
+        lock = state.lock(folder / "lock")
+    except (UserError, psutil.Error, OSError) as error:
+        raise SystemExit(str(error)) from None
+    if lock is None:  # that of an interrupted command still waits
+        print(READY)
+        return
+    with lock:
+        try:
+            stand_in(request, old, folder, lock.fileno())
+        finally:
+            shutil.rmtree(folder)
+
+
+if __name__ == "__main__":
+    main()
