@@ -4,7 +4,8 @@ Each part launches real processes in a private network namespace, and prints its
 
 - `affinity` counts the tokens that interleaved chats cost on two replicas and on one.
 - `speed` times two replicas against one, and the router's share of TTFT. It needs an idle machine.
-- `chaos` upgrades, scales and kills under load. It fails if a token is wrong, or if a request is lost needlessly.
+- `chaos` upgrades, scales and kills under load. It fails if a token is wrong, or if a request fails or is cut
+  at any other time than when the router itself is killed.
 """
 
 import argparse
@@ -24,6 +25,7 @@ from pathlib import Path
 import httpx
 import yaml
 
+from dspark.app.launcher import state
 from tests.launcher.conftest import PATIENT, SECRET, User, until
 from tests.router.routers import private_network
 from tests.router.traffic import APIS, repeating, stream_chat
@@ -201,10 +203,10 @@ def chaos(operator, options, rng):
         short = make_sender(operator.client, TOPICS, 16, rng)
         long = make_sender(operator.client, TOPICS[:1], options.long_tokens, rng)
     with operator.cluster(replicas=2, workers=1):
-        around_replica, failed = kill_under_load(operator, "main-0", [short] * 6)
-        unopened = [outcome for outcome in failed if outcome.headers_at is None]
-        counts = f"{len(failed)} of {len(around_replica)}, of which {len(unopened)} had received no byte"
-        report("failed requests when a replica is killed", counts)
+        around_replica, lost_with_replica = kill_under_load(operator, "main-0", [short] * 6)
+        moves = state.Folder("test").log("router").read_text().count(" has moved")
+        counts = f"{len(lost_with_replica)} of {len(around_replica)}, and {moves} streams have moved"
+        report("failed or cut requests when a replica is killed", counts)
         around_router, failed = kill_under_load(operator, "router", [short] * 6)
         outage_s = max(one.ended_at for one in failed) - min(one.ended_at for one in failed)
         report("outage when the router is killed", f"{outage_s:.1f} s")
@@ -226,7 +228,8 @@ def chaos(operator, options, rng):
     report("failed or cut requests in an upgrade, and scaling from 2 to 3 to 1 replicas", counts)
     wrong = [one for one in (*around_replica, *around_router, *around_rollback, *outcomes) if one.is_wrong]
     report("answers with a wrong token", f"{len(wrong)} (the last replica has accepted {accepted_drafts:.0f} drafts)")
-    assert unopened + lost_in_rollback + lost + wrong == []
+    assert lost_with_replica + lost_in_rollback + lost + wrong == []
+    assert moves > 0, "the killed replica had no open stream"
     assert accepted_drafts > 0
     assert long_streams, "this machine is too fast: give a larger --target"
 

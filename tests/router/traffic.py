@@ -17,6 +17,7 @@ class Outcome:
     """One request, as its client saw it. Times are those of `time.monotonic`."""
 
     sent_at: float
+    api: str
     headers_at: float | None = None
     first_text_at: float | None = None
     ended_at: float = 0.0
@@ -56,7 +57,7 @@ def _read_event(event, outcome):
 
 def stream_chat(client, url, api, messages, max_tokens, system="Be brief."):
     """Send one request, without any retry, and return its outcome."""
-    outcome = Outcome(time.monotonic())
+    outcome = Outcome(time.monotonic(), api)
     try:
         with client.stream("POST", f"{url}/v1/{api}", json=_body(api, system, messages, max_tokens)) as answer:
             answer.raise_for_status()
