@@ -1,6 +1,7 @@
 """The stand-in, with the real HAProxy. Each test restarts the router as the launcher of release 0.7.0 does."""
 
 import json
+import os
 import signal
 import socket
 import sys
@@ -10,7 +11,7 @@ from functools import partial
 import psutil
 import pytest
 
-from dspark.app.launcher import old_launcher
+from dspark.app.launcher import old_launcher, stand_in
 from dspark.app.router import takeover
 from dspark.app.router.settings import DEFAULT_SETTINGS
 from dspark.errors import UserError
@@ -55,6 +56,14 @@ def has_stand_in(fleet):
 def is_open(port):
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can copy another process's descriptors")
+def test_a_copied_descriptor_keeps_its_port_open():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        copy = stand_in.copy_descriptor(os.getpid(), listener.fileno())
+    with socket.socket(fileno=copy) as copied:
+        assert is_open(copied.getsockname()[1])
 
 
 @pytest.mark.parametrize("may_trace", [True, pytest.param(False, marks=pytest.mark.slow)])

@@ -397,7 +397,10 @@ def restart(
     The cluster file is read again, except on Kubernetes. A replica that does not come up gets its old settings back.
     """
     control = _control(cluster)
-    from dspark.app.launcher import cluster_file, old_launcher
+    from dspark.app.launcher import cluster_file, kubernetes, old_launcher
 
-    with old_launcher.keep_port_open(control.folder.record(), role, partial(cluster_file.read, context)):
+    if isinstance(control, kubernetes.KubernetesControl):
+        control.restart(role)
+        return
+    with old_launcher.keep_port_open(control.status(), role, partial(cluster_file.read, context)):
         control.restart(role)

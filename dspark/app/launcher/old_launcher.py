@@ -28,7 +28,7 @@ _BACKENDS = {"local": Backend, "ssh": Ssh}
 def keep_port_open(record: dict[str, Any], role: str, read_file: Callable[[Path, str], Cluster]) -> Iterator[None]:
     """Run a stand-in if the block has an old launcher restart its router. Only warn if that is not possible.
 
-    `record` is the cluster's, and `read_file` reads a cluster file for a backend.
+    `record` is the cluster's status, and `read_file` reads a cluster file for a backend.
     """
     if role != ROUTER or not _needs_stand_in(record):
         yield
@@ -52,7 +52,7 @@ def keep_port_open(record: dict[str, Any], role: str, read_file: Callable[[Path,
 def _needs_stand_in(record: dict[str, Any]) -> bool:
     """Return whether a router runs under a launcher that knows no takeover. That came together with the abort."""
     is_router_running = record.get("replicas", {}).get(ROUTER, {}).get("state") == "running"
-    is_old = record["backend"] != "kubernetes" and "abort" not in record.get("verbs", ())
+    is_old = "abort" not in record.get("verbs", ())
     return is_old and is_router_running and record["state"] == "running"
 
 
