@@ -38,7 +38,16 @@ BODIES = {
     "/infill": {"input_prefix": "hel", "input_suffix": "o", "n_predict": 4, "temperature": 0},
     "/tokenize": {"prompt": "hello"},
     "/detokenize": {"tokens": [1, 2]},
+    "/v1/embeddings": {"input": ["a b", "c"]},
+    "/models/unload": {"model": "alias"},
 }
+FORMS = {
+    "streamed": {"stream": True},
+    "with-progress": {"return_progress": True},
+    "for-own-chat": {"dspark_chat": True, "dspark_token_origins": True},
+    "shortened": {"dimensions": 8, "encoding_format": "base64"},
+}
+"""The further fields of a request, by the word that follows its path in a route's name."""
 
 
 def plain(value):
@@ -55,7 +64,7 @@ def request_fields():
             yield from below(part, path)
 
     models = (schema.ChatRequest, schema.CompletionRequest, schema.TokenizeRequest, schema.DetokenizeRequest)
-    models += (ResponseRequest, MessageRequest, InfillRequest)
+    models += (ResponseRequest, MessageRequest, InfillRequest, schema.EmbeddingRequest)
     return sorted({path for model in models for path in below(model, model.__name__)})
 
 
@@ -68,12 +77,14 @@ def field_paths(value, path=""):
 
 
 def answer(client, route):
-    """The media type of a route's answer, and its fields. route: `METHOD PATH`, or `POST PATH streamed`."""
-    method, path, *streamed = route.split()
-    body = BODIES[path] | {"stream": True} if streamed else BODIES.get(path)
+    """Return the media type of a route's answer, and its fields. `route` is `METHOD PATH`, and any of `FORMS`."""
+    method, path, *forms = route.split()
+    body = BODIES.get(path)
+    for form in forms:
+        body = body | FORMS[form]
     answered = client.request(method, path, json=body).raise_for_status()
     kind = answered.headers["content-type"].partition(";")[0]
-    if streamed:
+    if "streamed" in forms:
         events = [json.loads(line) for line in re.findall(r"^data: (\{.*)", answered.text, re.M)]
         return [kind, *sorted({field for event in events for field in field_paths(event, event.get("type", ""))})]
     has_fields = kind == "application/json" and path not in ("/openapi.json", "/trace")

@@ -26,6 +26,7 @@ import yaml
 import dspark_proto.conformance
 from dspark import __all__ as EXPORTED_BY_DSPARK
 from dspark.app.cli import app
+from dspark.app.reference import VARIABLES
 from dspark.drafters.blocks import drafter_config, phrases
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
 from dspark.random_models.tiny_pair import write_target_with_head
@@ -35,8 +36,10 @@ from dspark.training import phrase_fitting
 from dspark.training.run import TrainOptions, train
 from tests.app.offered import offered
 from tests.compatibility import (
+    embedding_server,
     everyday_state,
     meanings,
+    moved_stream,
     real_prefixes,
     stored_prefixes,
     stored_state,
@@ -55,6 +58,9 @@ APIS = [f"POST /v1/{path}" for path in ("chat/completions", "completions", "resp
 ROUTES = [
     *APIS,
     *(f"{route} streamed" for route in APIS),
+    *(f"POST /v1/{path} streamed with-progress" for path in ("chat/completions", "completions")),
+    "POST /v1/chat/completions for-own-chat",
+    "POST /v1/chat/completions streamed for-own-chat",
     *(f"POST /{path}" for path in ("v1/messages/count_tokens", "tokenize", "detokenize")),
     *(f"GET /{path}" for path in ("v1/models", "v1/models/target", "health", "ready", "metrics", "version")),
     *(f"GET /{path}" for path in ("", "docs", "openapi.json", "trace", "tokenizer_info", "props")),
@@ -65,8 +71,15 @@ JOINED_ROUTES = ["POST /v1/completions", "GET /health", "GET /ready"]
 GATEWAY_ROUTES = [
     *(f"GET /{path}?model=alias" for path in ("props", "tokenizer_info", "ready", "version", "metrics", "trace")),
     *(f"GET /{path}" for path in ("v1/models", "v1/models/alias", "health", "ready", "metrics")),
+    "POST /models/unload",
 ]
-"""The routes of a server of several models. The first one loads a model."""
+"""The routes of a server of several models. The first one loads a model, and the last one unloads it."""
+EMBEDDING_ROUTES = [
+    "POST /v1/embeddings",
+    "POST /v1/embeddings shortened",
+    "POST /tokenize",
+    *(f"GET /{path}" for path in ("v1/models", "health", "ready", "version", "metrics", "docs", "openapi.json")),
+]
 GATEWAY_CONFIG = "threads: 1\nmodels:\n  target: {served-model-name: [alias], max-context: 128}\n"
 MACHINE = "target: target\nthreads: 1\nslots: 4\nmax-context: 128\nlog_format: json\n"
 ENDPOINT = """\
@@ -104,6 +117,8 @@ repeat-penalty: 1.1
 presence-penalty: 0.5
 frequency-penalty: 0.25
 max-tokens: 512
+pipeline-parallel-size: 2
+progress-deadline-s: 300
 """
 SERVE_ONLY = """\
 draft-shortlist: 64
@@ -127,7 +142,7 @@ flash-attn: on
 """
 DRAFT_MODEL = "n-gpu-layers-draft: auto\ncpu-moe-draft: yes\ncache-type-k-draft: q4_0\ncache-type-v-draft: f32\n"
 DRAFTING = "copy: off\nremember-answers: yes\nanswers-folder: answers\nkv-cache-tokens: 512\n"
-OTHER_MACHINES = "invite: yes\ncompute: always\nworkers: 0\nworker: [tcp://127.0.0.1:7777]\n"
+OTHER_MACHINES = "invite: yes\ncompute: stages\nworkers: 0\nworker: [tcp://127.0.0.1:7777]\n"
 CONFIGS = {
     "serve": MACHINE + ENDPOINT + LLAMA_CPP + DRAFT_MODEL + DRAFTING + OTHER_MACHINES + SERVE_ONLY,
     "join": LLAMA_CPP + "threads: 1\ncache-gib: 5\nlend: yes\nlend-cache-gib: 9\nsecret-file: link.secret\n",
@@ -170,6 +185,20 @@ CLUSTER_WITH_ROUTER = {
     "router": {"port": 9000, "host": "127.0.0.1", "node": "local", "groups": ["main"]},
     "groups": {"main": {"replicas": 2, "vllm_metrics": True, "top_p": 0.9}, "apart": {"port": 8001}},
 }
+CLUSTER_WITH_ROUTERS_AND_STAGES = {
+    "backend": "ssh",
+    "target": "model.gguf",
+    "router": {
+        "nodes": ["a", "b"],
+        "replicas": 2,
+        "tls_certificate": "certificate.pem",
+        "tls_key": "key.pem",
+        "metrics_port": 9100,
+        "access_log": True,
+        "move_streams": False,
+    },
+    "groups": {"main": {"ranks": ["a", "b"], "pipeline_parallel_size": 2, "progress_deadline_s": 300}},
+}
 PYTHON_API = [f"dspark.{name}" for name in EXPORTED_BY_DSPARK if name != "__version__"]
 SMALL_RUN = surface.TRAINING | {"tokens": 100, "rows": 2}
 """Fewer tokens than the command takes, since each stores the target's 128 likeliest."""
@@ -197,6 +226,7 @@ def write_files():
     # That folder holds manifests, and no cluster files.
     shutil.copytree(ROOT / "deploy" / "examples", "clusters", ignore=shutil.ignore_patterns("kubernetes"))
     Path("clusters/with-router.yaml").write_text(yaml.safe_dump(CLUSTER_WITH_ROUTER))
+    Path("clusters/with-routers-and-stages.yaml").write_text(yaml.safe_dump(CLUSTER_WITH_ROUTERS_AND_STAGES))
     Path("clusters/with-head.yaml").write_text(yaml.safe_dump(CLUSTER_WITH_HEAD))
     Path("clusters/with-lenders.yaml").write_text(yaml.safe_dump(CLUSTER_WITH_LENDERS))
     shutil.make_archive("vectors", "zip", ROOT / "proto" / "vectors")
@@ -297,7 +327,10 @@ def write_offered():
         with_head = answered(url, HEAD_ROUTES)
     with user_data.serve_several_models(Path.cwd()) as url:
         gateway = answered(url, GATEWAY_ROUTES)
+    with embedding_server.running(copy_state_to=embedding_server.STATE_FOLDER) as url:
+        embeddings = answered(url, EMBEDDING_ROUTES)
     found = {
+        "variables": sorted(name for name in VARIABLES if name.startswith(("DSPARK_", "VLLM_"))),
         "options": list(offered(app)),
         "exports": exports,
         "interfaces": {name: " ".join(sorted(meanings.interface(name))) for name in exports},
@@ -313,6 +346,9 @@ def write_offered():
         "small_run": SMALL_RUN,
         "head": with_head,
         "gateway": gateway,
+        "embeddings": embeddings,
+        "moved_stream": moved_stream.begin(Path("target").absolute()),
+        "stage_download": stored_state.describe_stage_download("head"),
         **user_data.record(),
         "background_log": everyday_state.record(Path("target").absolute()),
         **write_stored_state(),

@@ -9,6 +9,7 @@ Everything listens on loopback, where nothing is announced by mDNS.
 import json
 import os
 import shutil
+import tempfile
 from contextlib import ExitStack, closing, contextmanager
 from unittest.mock import patch
 
@@ -16,6 +17,7 @@ import httpx
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
+from dspark.app.joining.compute.layer_files import LayerFiles
 from dspark.drafters.answers.folder import AnswerFile
 from dspark.drafters.answers.memory import AnswerMemory
 from dspark.pairing.store import Store
@@ -72,6 +74,16 @@ def joined_server(folder, pair, *, invite, host_tree=ROOT, guest_tree=ROOT):
 def downloaded_tasks(folder):
     """Return the names of the guest's cached downloads. Each is a digest of the files that the host has offered."""
     return sorted(os.listdir(folder / "assets" / "dspark" / "joined"))
+
+
+def describe_stage_download(target):
+    """Return the pieces that a guest with the second layer downloads. It finds them on its disk by their digests."""
+    with tempfile.TemporaryDirectory() as assets, patch("huggingface_hub.constants.HF_ASSETS_CACHE", assets):
+        task = LayerFiles(open_target(str(target))).build_task(range(1, 2))
+    return {
+        file.name: [f"{piece.offset} {piece.size} {piece.digest.hex()}" for piece in file.pieces]
+        for file in task.target_files
+    }
 
 
 def read_pairings(folder):

@@ -22,6 +22,7 @@ from safetensors.torch import load_file
 from dspark.app.chat import saved
 from dspark.app.cli import app
 from dspark.app.instances import loaded_model, registry
+from dspark.app.reference import VARIABLES
 from dspark.drafters.blocks import drafter_config, phrases
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
 from dspark.hub.hub import locate
@@ -33,7 +34,16 @@ from dspark_proto import Lane
 from dspark_proto.codec_pipe.runner import run_vectors
 from dspark_proto.conformance import facts_from_file, facts_to_json
 from tests.app.offered import offered
-from tests.compatibility import everyday_state, meanings, stored_prefixes, stored_state, surface, user_data
+from tests.compatibility import (
+    embedding_server,
+    everyday_state,
+    meanings,
+    moved_stream,
+    stored_prefixes,
+    stored_state,
+    surface,
+    user_data,
+)
 from tests.compatibility.record_wire import RELEASES, ROOT, TRIAL_VARIABLE, started
 from tests.compatibility.resuming import check_resumes
 from tests.conftest import TinyPair
@@ -51,6 +61,8 @@ class Release:
 
 RECORDED = {commit: Release(commit) for commit in RELEASES[1:]}
 MACHINE = ("--threads", "1", "--max-context", "128")
+NOT_FROM_THE_RECORDER = {"serving.dspcap", "browser.json"}
+"""`record_wire.py` writes the first. The second has a browser's storage, for `tests/page/test_saving.py`."""
 
 
 def known_part(today, released):
@@ -225,7 +237,7 @@ def test_the_recorder_is_ready_for_the_next_release(tmp_path, with_llama_cpp):
         subprocess.run([sys.executable, "-m", "tests.compatibility.record", trial], cwd=ROOT, check=True)
     last = RECORDED[RELEASES[-1]]
     assert json.loads((trial / "offered.json").read_text()).keys() >= last.offered.keys()
-    assert set(os.listdir(last.folder)) - set(os.listdir(trial)) <= {"serving.dspcap"}  # `record_wire.py`
+    assert set(os.listdir(last.folder)) - set(os.listdir(trial)) <= NOT_FROM_THE_RECORDER
 
     for name in ("0.1.0", *RECORDED):  # the trial links to their weights
         (tmp_path / name).symlink_to(last.folder.with_name(name))
@@ -376,3 +388,28 @@ class TestAfter06ac9416:
         assert not loaded_model.is_outdated(server)
         os.utime(target / "model.safetensors", (1, 1))
         assert loaded_model.is_outdated(server)
+
+
+@pytest.mark.parametrize("recorded", [RECORDED[commit] for commit in RELEASES[7:]], ids=RELEASES[7:])
+class TestAfter96fce268:
+    __test__ = bool(RELEASES[7:])  # without a recording, pytest would report these as skipped
+
+    def test_environment_variables_stay(self, recorded):
+        assert set(recorded.offered["variables"]) - set(VARIABLES) == set()
+
+    def test_an_embedding_model_keeps_its_fields(self, recorded, with_llama_cpp):
+        with embedding_server.running() as url, httpx.Client(base_url=url, timeout=120, trust_env=False) as client:
+            check_answers(client, recorded.offered["embeddings"])
+
+    def test_a_released_server_of_an_embedding_model_is_known_as_such(self, recorded):
+        folder = recorded.folder / embedding_server.STATE_FOLDER
+        record = registry.Record(**json.loads((folder / "server.json").read_text()))
+        assert registry.Instance(folder, record).serves_embeddings()
+
+    def test_a_stream_of_a_released_replica_continues_on_todays(self, recorded):
+        released = recorded.offered["moved_stream"]
+        assert released["rest"]["text"]
+        assert moved_stream.resume(recorded.pair.target, released["journal"]) == released["rest"]
+
+    def test_a_guest_that_was_a_pipeline_stage_finds_its_pieces_again(self, recorded):
+        assert stored_state.describe_stage_download(recorded.folder / "head") == recorded.offered["stage_download"]

@@ -37,7 +37,8 @@ def _save_conversation():
     question = Question("How far is it?", (image,), (TextFile(name="notes.txt", text="Köln\n你好"),))
     turns = (Turn(Question("Hello."), "Hi!"), Turn(question, r"It is $3\,000$ km."))
     history = History("Be brief.", turns, dropped_turns=1, max_context=1024)
-    saved.create(saved.Record(model="tiny", target="org/Tiny", think=False, history=history), CONVERSATION_NAME)
+    record = saved.Record(model="tiny", target="org/Tiny", path_digest="0123456789abcdef", think=False, history=history)
+    saved.create(record, CONVERSATION_NAME)
 
 
 def _download_tags(hub):

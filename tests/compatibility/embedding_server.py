@@ -1,0 +1,26 @@
+"""Runs a server of a tiny embedding model, for the recorder and for the test that compares its answers."""
+
+import os
+import shutil
+import tempfile
+from contextlib import contextmanager
+from pathlib import Path
+from unittest.mock import patch
+
+from tests.compatibility.record_wire import ROOT, started
+from tests.embeddings.models import write_bert
+
+STATE_FOLDER = "embedding-server"
+"""The folder of a recording that has the server's own folder, as it is while the server runs."""
+
+
+@contextmanager
+def running(copy_state_to=None):
+    """Yield the server's URL. Its model is written anew each time, so no weights are stored."""
+    with tempfile.TemporaryDirectory() as home, patch.dict(os.environ, XDG_STATE_HOME=home):
+        os.environ.pop("DSPARK_LLAMA_CPP", None)  # importing tests/conftest.py switches llama.cpp off
+        with started(ROOT, "serve", write_bert(Path(home, "embedder.gguf")), "--port", "0", "--threads", "1") as url:
+            yield url
+            if copy_state_to:
+                (folder,) = Path(home).glob("dspark/_servers/*/")
+                shutil.copytree(folder, copy_state_to)
