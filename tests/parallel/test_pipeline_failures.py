@@ -195,6 +195,24 @@ def test_damaged_bytes_of_a_file_are_refused_and_the_pipeline_goes_on(source):
         assert read_prompt(target).logits.tobytes() == expected
 
 
+@pytest.mark.parametrize("name", ["qwen3.5", "mistral"])
+def test_a_stored_state_may_be_larger_than_any_other_message(name):
+    """Between paired machines the limit is 256 MiB, and Gemma 4 31B has a state of three times that size."""
+    source = make_source(FAMILIES[name])
+    positions = 1024
+    with groups_of(2, "tcp") as (host, guest):
+        guest.max_plan_bytes = 2000
+        start_followers([guest], source)
+        target = Pipeline(host, 2).load(open_engine(source), positions, divide_evenly(LAYERS, 2))
+        cache = target.new_cache(2, positions)
+        for position in range(12):
+            target.forward(cache, [Segment(0, position, [PROMPT[position]])])
+        state = target.save_state(cache, 0, 12).collect()
+        assert sum(array.nbytes for array in state) > 4 * guest.max_plan_bytes
+        target.restore_state(cache, state, 1)
+        target.check()
+
+
 def test_stages_on_other_machines_get_layers_by_what_they_measure(source, monkeypatch, caplog):
     host_thread = threading.current_thread()
     monkeypatch.setattr(

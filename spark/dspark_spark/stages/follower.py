@@ -56,7 +56,10 @@ def follow(
         inbox = _Inbox(group)
         follower = Follower(group, engine, local_size, max_bytes, fetched_layers)
         for request in inbox.read():
-            if (reply := follower.handle(request)) is not None:
+            reply = follower.handle(request)
+            # A state from the disk tier comes in one message, and may have most of a GiB.
+            inbox.link.max_message_bytes = group.max_plan_bytes + follower.saved_state_bytes
+            if reply is not None:
                 inbox.link.send(reply)
 
 
@@ -123,6 +126,11 @@ class Follower:
         self._fetched_layers = fetched_layers
         self._loaded: _LoadedStage | None = None
         self._has_started = False
+
+    @property
+    def saved_state_bytes(self) -> int:
+        """The size of the loaded layers' part of a recurrent state or of a sliding window."""
+        return self._loaded.model.description.saved_state_bytes if self._loaded else 0
 
     def handle(self, request: messages.Request) -> messages.Reply | None:
         """Run a request, and return its reply if it has one. Raises PlanError."""
