@@ -1,6 +1,7 @@
 """The differential test's random traffic on pipeline stages, against one plain pass of the whole target."""
 
 import functools
+import math
 from collections import Counter
 from contextlib import ExitStack
 from random import Random
@@ -127,6 +128,25 @@ def test_a_long_prompt_takes_few_steps_and_its_answer_outlasts_a_move_of_the_cut
         assert len(answer.ids) == 40
         with patch.object(server.engine, "model", loaded.whole):
             check_answers(server, [answer], tolerance=0.0)
+
+
+def test_an_answer_outlasts_a_loss_that_leaves_no_memory_for_the_disk_tiers_states(write_model, tmp_path, caplog):
+    target, speculative = write_model("recurrent-mtp")
+    options = ModelOptions(target, dtype="packed", threads=1, slots=1, max_context=500, prefix_cache_dir=tmp_path)
+    prompt = tuple(Random(0).choices(LETTER_IDS, k=100))
+    request = GenerateRequest("a", prompt, SamplingParams(temperature=0.0, ignore_eos=True, max_tokens=40))
+    with ExitStack() as stack:
+        loaded = load_on_stages(stack, stage_count=2)
+        server = stack.enter_context(serve(Configuration(options=options, speculative=speculative)))
+        answer = server.submit(request)
+        for max_offload_bytes in (0, math.inf):
+            server.run(max_steps=4)
+            server.engine.max_offload_bytes = max_offload_bytes
+            swap_target(server.engine, lambda: loaded.load_with([range(1), range(1, 4)]))
+        server.run_until_idle()
+        assert len(answer.ids) == 40
+        assert caplog.text.count("--prefix-cache-dir is not used") == 1
+        assert server.engine.disk_tier is not None
 
 
 @pytest.mark.slow

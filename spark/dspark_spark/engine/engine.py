@@ -217,7 +217,11 @@ class Engine:
             time_pass = make_forward_timer(model, self.tokenizer.encode(PROFILED_TEXT))
         ram_bytes = int(min(self._cache_config.ram_bytes, self.max_offload_bytes))
         cache = make_cache(model, replace(self._cache_config, ram_bytes=ram_bytes), self.tokenizer, self.contexts)
-        self.disk_tier = DiskTier(self.files, model, cache, self.contexts) if self.files else None
+        files = self.files
+        if files and target.saves_states and self.max_offload_bytes < target.state_bytes(cache.slot_tokens):
+            logger.warning("--prefix-cache-dir is not used for now, because the machines lack the memory for a state")
+            files = None
+        self.disk_tier = DiskTier(files, model, cache, self.contexts) if files else None
         self.model = model
         self.cache = cache
         self.scheduler.attach_cache(cache)
