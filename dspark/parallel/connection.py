@@ -9,6 +9,7 @@ import ssl
 import struct
 import time
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from typing import TypeVar
 
@@ -53,6 +54,8 @@ class Connection:
         """The longest time that a duplex connection waits without any progress."""
         self.stay_awake_s = 0.0
         """The further time for which it polls within a transfer, while it lets any other thread have its core."""
+        self.on_receive: Callable[[], None] = lambda: None
+        """The callback that runs whenever some bytes have arrived."""
         self._header = memoryview(bytearray(_HEADER.size))
         self._unsent: deque[bytes | memoryview] = deque()
         self._selector: selectors.BaseSelector | None = None
@@ -167,6 +170,7 @@ class Connection:
             if not count:
                 raise ConnectionError("it closed the connection")
             into = into[count:]
+            self.on_receive()
 
     def _wait(self, events: int) -> None:
         if not self._select(events, self.timeout_s, self.stay_awake_s):

@@ -89,6 +89,7 @@ class RankGroup:
         self.leaving = False
         self.on_start: Callable[[], None] = lambda: None
         self.on_idle: Callable[[], None] = lambda: None  # within `plans`, after each second without one
+        self.on_torch_collective: Callable[[], None] = lambda: None  # before each one of gloo or NCCL
         self.connections = membership.work
         """The connections for work: on rank 0 one to each other rank in order, and elsewhere the one to rank 0."""
         self.load_deadline_s = load_deadline_s
@@ -252,6 +253,7 @@ class RankGroup:
         return self._native_gather.address, self._native_post.address if can_post else 0, 0
 
     def _on_torch(self, collective: Callable[[Any], Result], values: object) -> Result:
+        self.on_torch_collective()
         began = self.system.now_s()
         if self._leading and self.backend == "nccl":  # the call only queues its work: the plan waits for it later
             self.heartbeats.computing = began

@@ -15,6 +15,7 @@ from dspark.app.joining.compute.refusing import refuse_offers
 from dspark.app.joining.compute.roster import Roster
 from dspark.errors import UserError
 from dspark.pairing.addresses import HostAddress
+from dspark.process import progress
 from dspark_proto.join.task import Task
 from tests.pairing.layouts import GIB, willing_guest
 from tests.support.processes import wait_until
@@ -119,6 +120,23 @@ def test_a_bad_message_ends_the_negotiation(sent, error):
         far.shutdown(socket.SHUT_WR)
         with pytest.raises(control.StoppedError, match=error):
             control.Channel(near).compare_releases()
+
+
+@pytest.mark.parametrize("slow_method", ["send", "recv_into"])
+def test_a_link_that_only_trickles_is_given_up_before_the_watchdog_ends_the_server(monkeypatch, slow_method):
+    """Each call of the slow method moves one kilobyte, and takes a second."""
+    clock = mock.Mock(now_s=0, perf_counter=lambda: 0, monotonic=lambda: clock.now_s)
+
+    def trickle(data):
+        if len(data) > 1000:
+            clock.now_s += 1
+        return min(len(data), 1000)
+
+    monkeypatch.setattr(probes, "time", clock)
+    monkeypatch.setattr(probes, "_measure_rate", lambda transfer, round_trip_s: transfer(100_000) or 1.0)
+    with pytest.raises(TimeoutError, match="the link is too slow"):
+        probes.measure_link(mock.Mock(**{"send": len, "recv_into": len, slow_method: trickle}))
+    assert clock.now_s + tls.TIMEOUT_S < progress.EXPECTED_TIME_FACTOR * probes.EXPECTED_DURATION_S
 
 
 def test_a_deliberate_stop_is_not_taken_for_a_lost_link():

@@ -10,6 +10,7 @@ from itertools import count
 import pytest
 
 from dspark.errors import GroupBrokenError
+from dspark.models.segments import Segment
 from dspark.process import garbage
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
@@ -115,6 +116,19 @@ def test_streams_move_to_a_group_that_joins(server, without_collections):
         server.engine.on_delivered.append(join_in_mid_stream)
         assert server.answer() == wanted
         assert server.is_group()
+
+
+def test_each_exchange_of_a_pass_is_progress_so_that_a_slow_rank_is_no_hang(server):
+    def count_progress_in_pass(model):
+        cache = model.new_cache(1, 8)
+        earlier_count = server.engine._watchdog.progress_count
+        model.forward(cache, [Segment(0, 0, [5])])
+        return server.engine._watchdog.progress_count - earlier_count
+
+    server.engine.fallback = server.load
+    with server.partner() as (_, load):
+        server.engine.replace_target(load).result(WAIT_S)
+        assert server.engine.call_with_target(count_progress_in_pass).result(WAIT_S) >= 2 * server.source.config.layers
 
 
 def test_an_idle_loss_is_noticed_and_the_old_weights_are_freed_before_the_next_load(server):

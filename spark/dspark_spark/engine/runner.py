@@ -151,9 +151,17 @@ class EngineRunner:
 
         return self._tasks.submit(swap)
 
-    def call_with_target(self, function: Callable[[Target], Result]) -> Future[Result]:
-        """Call `function` with the target between two steps, in the engine's thread. It must not keep the target."""
-        return self._tasks.submit(lambda: function(self.core.model))
+    def call_with_target(self, function: Callable[[Target], Result], expected_s: float = 0.0) -> Future[Result]:
+        """Call `function` with the target between two steps, in the engine's thread. It must not keep the target.
+
+        `expected_s` tells the watchdog how long it should take besides a few trial passes.
+        """
+
+        def call() -> Result:
+            self._watchdog.expected_s += expected_s
+            return function(self.core.model)
+
+        return self._tasks.submit(call)
 
     def submit(self, request: GenerateRequest, sink: Sink) -> None:
         """Queue a request; `sink` is called from the engine thread. Raises EngineBusyError if it cannot wait here."""

@@ -39,7 +39,7 @@ class WaitingTarget(Protocol):
     """A target that may wait long for other processes, and ends such a wait by limits of its own."""
 
     def report_waits(self, on_wait: Callable[[], None]) -> None:
-        """Call `on_wait` at least once a second during such a wait."""
+        """Call `on_wait` at least once within each step deadline of such a wait."""
 
 
 class TargetTasks:
@@ -90,7 +90,7 @@ class TargetTasks:
 
 
 def excuse_waits(target: Target, watchdog: Watchdog) -> None:
-    """Keep the watchdog from taking the wait for a frozen pipeline stage for a hang of the engine."""
+    """Keep the watchdog from taking the wait for a slow rank or a frozen pipeline stage for a hang of the engine."""
 
     def count_progress() -> None:
         watchdog.progress_count += 1

@@ -121,6 +121,13 @@ class GroupTarget(CacheLeader):
         """Raise GroupBrokenError if a rank has failed."""
         self._rank.group.check()
 
+    def report_waits(self, on_wait: Callable[[], None]) -> None:
+        """Call `on_wait` whenever an exchange over the network advances. The step deadline bounds only the gaps."""
+        group = self._rank.group
+        group.on_torch_collective = on_wait
+        for connection in group.connections:
+            connection.on_receive = on_wait
+
     def gather_exchange_times(self) -> list[float]:
         """Return the seconds that each of two ranks over TCP has spent in exchanges."""
         with self._rank.leading(plans.GatherExchangeTimes()):

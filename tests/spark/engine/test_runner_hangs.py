@@ -44,6 +44,11 @@ def test_a_trial_pass_for_a_paired_machine_that_never_returns_is_a_hang(runner, 
     wait_for_hang(runner, lambda: runner.call_with_target(lambda target: release.wait()))
 
 
+def test_a_probe_may_take_the_time_that_it_has_announced(runner):
+    runner.call_with_target(lambda target: time.sleep(1), expected_s=60).result(30)
+    assert runner.alive
+
+
 def test_a_stop_that_waits_for_a_hung_read_of_a_prefix_is_a_hang(runner, release, monkeypatch):
     monkeypatch.setattr(runner_module, "EXPECTED_SHUTDOWN_S", 0)
     runner.core.disk_tier.close.side_effect = lambda flush: release.wait()

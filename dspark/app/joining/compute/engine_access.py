@@ -65,7 +65,7 @@ class EngineAccess:
             finally:
                 self._log.record_pause()
 
-        return self._await(self._runner.call_with_target(run))
+        return self._await(self._runner.call_with_target(run, probes.EXPECTED_DURATION_S))
 
     def time_passes(self, decode_tokens: int, threads: int) -> probes.PassTimes:
         return self.call(lambda target: probes.time_passes(target, decode_tokens, threads))

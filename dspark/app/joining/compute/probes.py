@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 import socket
 import statistics
 import struct
@@ -24,6 +25,10 @@ from dspark_spark.stages.pipeline_target import PipelineTarget
 VERIFIED_TOKENS = 4
 """The tokens of a typical pass with speculation: an anchor and three drafts."""
 PREFILL_TOKENS = 64
+EXPECTED_DURATION_S = 5.0
+"""The time for which a probe may repeat its work, however small the model is. The watchdog allows ten times as much."""
+MAX_LINK_PROBE_S = 20.0
+"""The time after which a link is given up. Requests wait meanwhile, and a socket's timeout bounds only a standstill."""
 
 _REQUEST = struct.Struct("<II")
 """The number of bytes that follow, and the number to send back. A request for no bytes ends the measurement."""
@@ -78,11 +83,17 @@ class PassTimes:
 
 def measure_link(connection: socket.socket) -> LinkSpeed:
     """Measure a connection whose other end runs `answer_link_probe`. Raises OSError."""
-    round_trips_s = _time_calls(lambda: _request(connection, 0, 1), max_calls=100, budget_s=0.3)
+    deadline_s = time.monotonic() + MAX_LINK_PROBE_S
+
+    def request(sent_bytes: int, received_bytes: int) -> None:
+        _send(connection, _REQUEST.pack(sent_bytes, received_bytes) + bytes(sent_bytes), deadline_s)
+        _receive(connection, received_bytes, deadline_s)
+
+    round_trips_s = _time_calls(lambda: request(0, 1), max_calls=100, budget_s=0.3)
     round_trip_s = statistics.median(round_trips_s)
-    upstream = _measure_rate(lambda size: _request(connection, size, 1), round_trip_s)
-    downstream = _measure_rate(lambda size: _request(connection, 0, size), round_trip_s)
-    _request(connection, 0, 0)
+    upstream = _measure_rate(lambda size: request(size, 1), round_trip_s)
+    downstream = _measure_rate(lambda size: request(0, size), round_trip_s)
+    request(0, 0)
     return LinkSpeed(round_trip_s, min(upstream, downstream))
 
 
@@ -111,15 +122,23 @@ def _measure_rate(transfer: Callable[[int], None], round_trip_s: float) -> float
     return size / max(duration_s - round_trip_s, duration_s / 2)
 
 
-def _request(connection: socket.socket, sent_bytes: int, received_bytes: int) -> None:
-    connection.sendall(_REQUEST.pack(sent_bytes, received_bytes) + bytes(sent_bytes))
-    _receive(connection, received_bytes)
+def _check_deadline(deadline_s: float) -> None:
+    if time.monotonic() > deadline_s:
+        raise TimeoutError(f"the link is too slow to be measured within {MAX_LINK_PROBE_S:g} s: a cable would help")
 
 
-def _receive(connection: socket.socket, size: int) -> bytearray:
+def _send(connection: socket.socket, data: bytes, deadline_s: float) -> None:
+    unsent = memoryview(data)
+    while unsent:
+        _check_deadline(deadline_s)
+        unsent = unsent[connection.send(unsent[:_MIN_TRANSFER_BYTES]) :]
+
+
+def _receive(connection: socket.socket, size: int, deadline_s: float = math.inf) -> bytearray:
     data = bytearray(size)
     missing = memoryview(data)
     while missing:
+        _check_deadline(deadline_s)
         count = connection.recv_into(missing)
         if not count:
             raise ConnectionError("the connection ended while the link was measured")
