@@ -12,12 +12,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-import gguf
 import numpy as np
 
-from dspark.models.engines.packed.speed_probe import measure_products_per_s
+from dspark.models.engines.packed.speed_probe import make_probe_weights, measure_products_per_s
 from dspark.models.engines.packed.weights import Panels
-from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.segments import Segment, Target
 from dspark_spark.ranks.group_target import GroupTarget
 from dspark_spark.stages.pipeline_target import PipelineTarget
@@ -155,11 +153,9 @@ def measure_speed(threads: int) -> MachineSpeed:
 
 def _prepare_reference_product(threads: int) -> Callable[[], object]:
     """Return a function that multiplies a few rows with the next of some equal matrices."""
-    kind = gguf.GGMLQuantizationType.Q4_0
     values = np.sin(np.arange(VERIFIED_TOKENS * _MATRIX_WIDTH, dtype=np.float32)).reshape(VERIFIED_TOKENS, -1)
-    rows = np.tile(gguf.quantize(values[:1], kind).view(np.uint8), (_MATRIX_WIDTH, 1))
     names = [str(number) for number in range(_MATRIX_COUNT)]
-    panels = Panels(dict.fromkeys(names, StoredTensor(int(kind), rows, (_MATRIX_WIDTH, _MATRIX_WIDTH))))
+    panels = Panels(dict.fromkeys(names, make_probe_weights(_MATRIX_WIDTH, _MATRIX_WIDTH)))
     matrices = itertools.cycle([panels.matrix(name, narrow=True) for name in names])
     return lambda: panels.product(next(matrices), values, threads)
 

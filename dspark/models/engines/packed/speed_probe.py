@@ -10,6 +10,7 @@ import numpy as np
 
 from dspark.models.engines.packed.weights import Panels
 from dspark.models.files.stored_tensor import StoredTensor
+from dspark.system import anonymous_memory
 
 _INPUTS = 2048
 _OUTPUTS_PER_THREAD = 1024
@@ -19,12 +20,24 @@ _ROWS = 48
 _DURATION_S = 0.3
 
 
+def make_probe_weights(outputs: int, inputs: int) -> StoredTensor:
+    """Return a Q4_0 matrix of equal rows, whose memory goes back to the system when it is dropped.
+
+    On the heap it would stay resident once for each thread that has measured, since glibc's `malloc_trim` leaves the
+    top of a thread's arena alone.
+    """
+    kind = gguf.GGMLQuantizationType.Q4_0
+    row = gguf.quantize(np.sin(np.arange(inputs, dtype=np.float32)), kind).view(np.uint8)
+    size_bytes = outputs * row.size
+    rows = np.frombuffer(anonymous_memory(size_bytes), np.uint8, size_bytes).reshape(outputs, row.size)
+    rows[:] = row
+    return StoredTensor(int(kind), rows, (outputs, inputs))
+
+
 def measure_products_per_s(threads: int) -> float:
     """Return the rate of the fastest of several matmuls, which a short burst of other work does not lower."""
     outputs = _OUTPUTS_PER_THREAD * threads
-    kind = gguf.GGMLQuantizationType.Q4_0
-    row = gguf.quantize(np.sin(np.arange(_INPUTS, dtype=np.float32)), kind).view(np.uint8)
-    panels = Panels({"probe": StoredTensor(int(kind), np.tile(row, (outputs, 1)), (outputs, _INPUTS))})
+    panels = Panels({"probe": make_probe_weights(outputs, _INPUTS)})
     matrix = panels.matrix("probe", narrow=True)
     activations = np.ones((_ROWS, _INPUTS), np.float32)
     fastest_s = math.inf
