@@ -47,6 +47,7 @@ NOT_RUN = {
     r"dspark prove": "it takes minutes; tests/lab/proof/test_prove.py runs its tiers",
     r"dspark chaos --judge": "it needs the record of a run of hours",
     r"dspark chaos": "it takes minutes to hours; tests/lab/chaos/test_run.py has a short run",
+    r"python -m tests\.soak": "it takes hours; the release check runs it",
     r"dspark bench plan": "it takes minutes; tests/launcher/test_plan.py has a short run",
     r"dspark bench report": "it takes minutes; tests/lab/bench/test_machine_report.py has a short run",
     r"dspark bench ranks": "it takes minutes; tests/lab/bench/test_serving_benchmarks.py has a short run",

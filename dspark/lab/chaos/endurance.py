@@ -47,14 +47,14 @@ def check_endurance(timeline: Timeline) -> dict[str, Any]:
         problem = "too few samples between faults after the warm-up: run longer, or raise --fault-every"
         return {**span, "processes": {}, "acceptance": [], "problems": [problem]}
     lives = {name: _list_checked_moments(name, warm) for name in warm[0].processes}
-    processes = {name: _figures(name, life, timeline.concurrency) for name, life in lives.items() if life}
+    processes = {name: _figures(name, life, timeline) for name, life in lives.items() if life}
     totals = sum_calm_drafts(warm)
     return {
         **span,
         "processes": processes,
         "acceptance": [round(acceptance(*third) or 0.0, 4) for third in thirds(totals)],
         "problems": [
-            *_unchecked(timeline.program, processes),
+            *_unchecked(timeline, processes),
             *_growing(processes),
             *_overflowing(timeline.moments),
             *fading(totals, LONGER),
@@ -93,18 +93,19 @@ def usual_count(counts: Sequence[int]) -> int:
     return sorted(counts)[len(counts) // 4]
 
 
-def _figures(name: str, calm: Sequence[Moment], concurrency: int) -> dict[str, float]:
+def _figures(name: str, calm: Sequence[Moment], timeline: Timeline) -> dict[str, float]:
     times = [moment.at_s for moment in calm]
     usages = [moment.processes[name] for moment in calm]
     sizes = [one.mib for one in usages]
     mib = statistics.fmean(sizes)
     # On a busy machine every client stays connected, and each may have had a thread of a pool at some time.
-    clients = concurrency if name == ENDPOINT else 0
+    clients = timeline.concurrency if name == ENDPOINT else 0
+    connections = timeline.concurrency * timeline.survivors[name] if name in timeline.survivors else clients
     return {
         "mib": round(mib, 1),
         "growth_mib": round(statistics.linear_regression(times, sizes).slope * (times[-1] - times[0]), 2),
         "bound_mib": round(max(BOUND_MIB, BOUND_SHARE * mib), 1),
-        **_compare_thirds("files", [one.open_files for one in usages], bound=clients),
+        **_compare_thirds("files", [one.open_files for one in usages], bound=connections),
         **_compare_thirds("threads", [one.threads for one in usages], bound=clients),
         **_compare_thirds("children", [one.children for one in usages], bound=0),
     }
@@ -117,9 +118,9 @@ def _compare_thirds(key: str, counts: Sequence[int], bound: int) -> dict[str, in
     return {key: first, f"growth_{key}": last - first, f"bound_{key}": bound}
 
 
-def _unchecked(program: str, checked: Collection[str]) -> Iterator[str]:
-    if program == JOINED_ENDURANCE:
-        for name in (ENDPOINT, IMAGE_DECODER, IMAGE_ENCODER, JOINED_MACHINE, JOINED_WORKER):
+def _unchecked(timeline: Timeline, checked: Collection[str]) -> Iterator[str]:
+    if timeline.survivors or timeline.program == JOINED_ENDURANCE:
+        for name in timeline.survivors or (ENDPOINT, IMAGE_DECODER, IMAGE_ENCODER, JOINED_MACHINE, JOINED_WORKER):
             if name not in checked:
                 yield f"{name} has too few samples between faults for a leak to show: it was restarted, or run longer"
     elif ENDPOINT not in checked or not any(name.startswith("worker") for name in checked):

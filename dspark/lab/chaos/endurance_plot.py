@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Callable, Sequence
-from itertools import groupby, pairwise
+from itertools import cycle, groupby, pairwise
 from typing import Any
 
 from dspark.lab.chaos import process_names
@@ -25,6 +25,8 @@ _COLOURS = {
     process_names.IMAGE_ENCODER: "#1a7f37",
     process_names.IMAGE_DECODER: "#8250df",
 }
+_SPARE_COLOURS = ("#1a7f37", "#8250df", "#fb8f44", "#1b9aaa", "#bf3989")
+"""For the survivors of a run that have no colour of their own."""
 Summary = Callable[[Sequence[Held]], float]
 _PROCESS_PANELS: dict[str, Summary] = {
     "memory, MiB": lambda usages: statistics.median(one.mib for one in usages),
@@ -62,6 +64,8 @@ def draw(timeline: Timeline) -> Any:
 def _draw_processes(axes: Any, timeline: Timeline, summarise: Summary) -> None:
     """Draw a line for each name, which breaks where its process was restarted."""
     calm = [moment for moment in timeline.moments if moment.calm]
+    spare_colours = cycle(_SPARE_COLOURS)
+    colours = {name: next(spare_colours) for name in timeline.survivors if name not in _COLOURS} | _COLOURS
     for name in dict.fromkeys(name for moment in calm for name in moment.processes):
         points: list[tuple[float, float]] = []
         present = (moment for moment in calm if name in moment.processes)
@@ -71,7 +75,7 @@ def _draw_processes(axes: Any, timeline: Timeline, summarise: Summary) -> None:
                 points.append((_middle_minute(part[0], part[-1]), summarise(usages)))
             points.append((math.nan, math.nan))
         # The markers show a life that has a single point.
-        style = {"color": _COLOURS.get(name, plots.GREY), "zorder": 3 if name in _COLOURS else 2, "markersize": 2}
+        style = {"color": colours.get(name, plots.GREY), "zorder": 3 if name in colours else 2, "markersize": 2}
         axes.plot(*zip(*points, strict=True), ".-", label=name, **style)
 
 

@@ -11,10 +11,10 @@ affected requests go without drafts; ``swap`` replaces every worker by another c
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from dspark.lab.chaos.compute_cluster import COMPUTE_FAULTS
-from dspark.lab.chaos.faults import FAULTS, Disconnect, Drain, KillAll, KillWorker, Swap, SwapOne, Takeover
+from dspark.lab.chaos.faults import FAULTS, Disconnect, Drain, Fault, KillAll, KillWorker, Swap, SwapOne, Takeover
 from dspark.lab.chaos.joined_faults import JOINED_FAULTS, DrainJoined, KillJoined
 from dspark.lab.chaos.load import Mix
 from dspark.lab.chaos.schedule import Planned, plan
@@ -29,7 +29,7 @@ COMPUTE = "compute"
 STAGES = "stages"
 UNINTERRUPTED_SHARE = 0.6
 """The first part of `joined-endurance`, in which no fault ends the joined machine's process."""
-_ENDURANCE_MIX = Mix(distribution=0.3, leave=0.2, uncached=0.2)
+ENDURANCE_MIX = Mix(distribution=0.3, leave=0.2, uncached=0.2)
 
 
 @dataclass(frozen=True)
@@ -44,6 +44,15 @@ class Program:
     mix: Mix
     seconds: float | None
     copies: bool = True
+    survivors: Mapping[str, int] = field(default_factory=dict)
+    """The processes that must live to the end and not grow, each with the open files that one client may cost it.
+
+    With any, the run gets the checks of endurance.
+    """
+    extra_fault_kinds: Mapping[str, type[Fault]] = field(default_factory=dict)
+    """The kinds in `faults` that this package does not define."""
+    hurries: bool = True
+    """Whether the clients stop pausing for as long as a fault lasts."""
 
 
 Make = Callable[[int, float, float, int], Program]
@@ -64,7 +73,7 @@ def endurance(links: int, seconds: float, every_s: float, seed: int) -> Program:
     left_out = (KillAll.kind, Swap.kind, Takeover.kind, *(ending if links == 1 else ()))
     faults = plan([kind for kind in FAULTS if kind not in left_out], links, seconds, every_s, seed)
     aimed = [replace(fault, link=links - 1) if fault.kind in ending else fault for fault in faults]
-    return Program(aimed, _ENDURANCE_MIX, seconds)
+    return Program(aimed, ENDURANCE_MIX, seconds)
 
 
 def takeover(links: int, _seconds: float, _every_s: float, seed: int) -> Program:
@@ -92,7 +101,7 @@ def joined_endurance(_links: int, seconds: float, every_s: float, seed: int) -> 
     faults = [
         one if one.at_s < UNINTERRUPTED_SHARE * seconds else other for one, other in zip(early, late, strict=True)
     ]
-    return Program(faults, _ENDURANCE_MIX, seconds)
+    return Program(faults, ENDURANCE_MIX, seconds)
 
 
 def compute(_links: int, seconds: float, every_s: float, seed: int) -> Program:

@@ -54,6 +54,7 @@ from dspark.system import termination_signals
 
 MAX_SLOTS = 16
 Say = Callable[[str], None]
+StartCluster = Callable[["Options", Pair, Say], AbstractContextManager[Cluster]]
 
 
 @dataclass(frozen=True)
@@ -123,10 +124,17 @@ def run(options: Options, interrupt: Interrupt, say: Say) -> dict[str, Any]:
         options = replace(options, workers=1)
     elif options.program == JOINED_ENDURANCE:
         options = replace(options, workers=1, pair=VISION)
+    program = PROGRAMS[options.program](options.workers, options.seconds, options.fault_every_s, options.seed)
+    return run_program(options, program, start_cluster, interrupt, say)
+
+
+def run_program(
+    options: Options, program: Program, start: StartCluster, interrupt: Interrupt, say: Say
+) -> dict[str, Any]:
+    """Like `run`, with any program on the processes that `start` brings up."""
     if not (options.report / HISTORY).exists():
         refuse_to_overwrite("--report", options.report, [RESULT, PLOT])
     options.report.mkdir(parents=True, exist_ok=True)
-    program = PROGRAMS[options.program](options.workers, options.seconds, options.fault_every_s, options.seed)
     for stale in (RESULT, PLOT):  # of an earlier run, they would pass for this one's
         (options.report / stale).unlink(missing_ok=True)
     history = History(options.report / HISTORY)
@@ -134,9 +142,9 @@ def run(options: Options, interrupt: Interrupt, say: Say) -> dict[str, Any]:
         say(f"preparing the {options.pair} pair")
         pair = replace(PAIRS[options.pair](Path(directory), options.method), copy=program.copies)
         distribution = exact_distribution(pair.target)
-        with _start_cluster(options, pair, say) as cluster:
+        with start(options, pair, say) as cluster:
             values = _Run(options, program, cluster, history, distribution, say).go(interrupt)
-    is_endurance = options.program in (ENDURANCE, JOINED_ENDURANCE)
+    is_endurance = options.program in (ENDURANCE, JOINED_ENDURANCE) or bool(program.survivors)
     if is_endurance:
         values = with_endurance(values, options.report)
     (options.report / RESULT).write_text(reports.as_json(values) + "\n", "utf-8")
@@ -145,7 +153,8 @@ def run(options: Options, interrupt: Interrupt, say: Say) -> dict[str, Any]:
     return values
 
 
-def _start_cluster(options: Options, pair: Pair, say: Say) -> AbstractContextManager[Cluster]:
+def start_cluster(options: Options, pair: Pair, say: Say) -> AbstractContextManager[Cluster]:
+    """Return the context in which the scenario's processes run."""
     slots = min(options.concurrency, MAX_SLOTS)
     if options.program in (JOINED, JOINED_ENDURANCE):
         return running_joined(pair, slots, options.report, say, stores_prefixes=options.program == JOINED_ENDURANCE)
@@ -204,7 +213,7 @@ class _Run:
         before = self._cluster.view.metrics()
         started = time.monotonic()
         interrupt.gentle = True
-        self._history.write("load", seconds=self._options.seconds, **self._facts())
+        self._history.write("load", seconds=self._options.seconds, survivors=self._program.survivors, **self._facts())
         sampler.start()
         load.start()
         nemesis.start()
@@ -241,15 +250,18 @@ class _Run:
     def _fault(self, load: Load, planned: Planned) -> Fault:
         links = self._cluster.links
         link = links[planned.link] if links else cast(Link, None)  # the faults of a run without links read none
-        return (FAULTS | JOINED_FAULTS | COMPUTE_FAULTS)[planned.kind](self._cluster, link, load, Random(planned.draw))
+        kinds = {**FAULTS, **JOINED_FAULTS, **COMPUTE_FAULTS, **self._program.extra_fault_kinds}
+        return kinds[planned.kind](self._cluster, link, load, Random(planned.draw))
 
     def _announce(self, load: Load, fault: Injected) -> None:
-        load.hurry(True)
+        if self._program.hurries:
+            load.hurry(True)
         planned = fault.planned
         self._history.write("inject", kind=planned.kind, link=planned.link, number=planned.number)
 
     def _ended(self, load: Load, fault: Injected) -> None:
-        load.hurry(False)
+        if self._program.hurries:
+            load.hurry(False)
         self._history.fault(fault)
         planned = fault.planned
         state = "verified" if fault.ok else f"NOT verified: {fault.problem}"

@@ -41,11 +41,15 @@ class Moment(NamedTuple):
 
 @dataclass
 class Timeline:
-    """The samples of a load that was planned to last `seconds`. `faults_s` says when each fault began."""
+    """The samples of a load that was planned to last `seconds`. `faults_s` says when each fault began.
+
+    `survivors` are those of the run's `Program`.
+    """
 
     program: str
     seconds: float
     concurrency: int
+    survivors: dict[str, int]
     moments: list[Moment] = field(default_factory=list)
     faults_s: list[float] = field(default_factory=list)
 
@@ -57,9 +61,10 @@ def read_timeline(history: Path) -> Timeline:
         with history.open(encoding="utf-8") as file:
             events = (json.loads(line) for line in file if line.endswith("\n"))  # the last may be half written
             load = next((event for event in events if event["event"] == "load"), None)
-            if load is None or load["program"] not in (ENDURANCE, JOINED_ENDURANCE):
+            if load is None or not (load["program"] in (ENDURANCE, JOINED_ENDURANCE) or load.get("survivors")):
                 raise UserError(f"{history} has no samples to judge: {remedy}")
-            timeline = Timeline(load["program"], float(load["seconds"]), int(load["concurrency"]))
+            survivors = dict(load.get("survivors", {}))  # earlier releases did not record them
+            timeline = Timeline(load["program"], float(load["seconds"]), int(load["concurrency"]), survivors)
             under_way = 0
             for event in events:
                 at_s = event["at"] - load["at"]

@@ -86,6 +86,15 @@ def write_joined_run(folder, **changes):
     return folder
 
 
+def write_run_with_survivors(folder, survivors, **changes):
+    """Turn the samples of a flat run into those of a program that names its survivors."""
+    history = write_run(folder, **changes) / HISTORY
+    load, *lines = history.read_text().splitlines(keepends=True)
+    load = json.loads(load) | {"program": "replicas", "survivors": survivors}
+    history.write_text("".join([json.dumps(load) + "\n", *lines]))
+    return folder
+
+
 def chaos(*words):
     app = typer.Typer()
     register(app)
@@ -157,6 +166,23 @@ def test_a_flat_run_with_a_joined_machine_is_checked_and_drawn(tmp_path):
 def test_each_drift_fails_a_run_with_a_joined_machine(tmp_path, changes, said):
     (problem,) = judge_again(write_joined_run(tmp_path, **changes))["problems"]
     assert said in problem
+
+
+@pytest.mark.parametrize(
+    ("survivors", "problems"),
+    [
+        ({"worker 0": 2}, []),
+        ({"worker 0": 1}, ["endurance: worker 0 grew by 5 open files; the bound is 3"]),
+        ({"worker 0": 2, "worker 1": 0}, ["endurance: worker 1 has too few samples"]),
+        ({"worker 0": 2, "relay": 0}, ["endurance: relay has too few samples"]),
+    ],
+    ids=["within its clients' connections", "beyond them", "one was restarted", "one is missing"],
+)
+def test_each_survivor_of_a_program_is_checked_by_its_own_bound(tmp_path, survivors, problems):
+    folder = write_run_with_survivors(tmp_path, survivors, worker_files=lambda minute: 5 if minute > 60 else 0)
+    found = judge_again(folder)["problems"]
+    assert len(found) == len(problems)
+    assert all(map(str.startswith, found, problems))
 
 
 def test_the_joined_machine_lives_long_enough_to_be_checked_and_is_then_ended():

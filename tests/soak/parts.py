@@ -1,0 +1,35 @@
+"""The parts of the soak, as programs for the runner of `dspark chaos`."""
+
+from dataclasses import replace
+
+from dspark.lab.chaos import programs
+from dspark.lab.chaos import run as runs
+from dspark.lab.chaos.process_names import ENDPOINT, LOCAL_WORKER
+from dspark.lab.chaos.schedule import plan
+from tests.soak.replica_cluster import SURVIVORS, running_replicas
+from tests.soak.replica_faults import REPLICA_FAULTS
+
+REPLICAS = "replicas"
+
+
+def plan_stages(options):
+    """Return the program in which a server loses one of its two paired stages. The other is the machine `third`."""
+    program = programs.stages(1, options.seconds, options.fault_every_s, options.seed)
+    return replace(program, mix=programs.ENDURANCE_MIX, survivors={ENDPOINT: 1, LOCAL_WORKER: 0, "third": 0})
+
+
+def plan_replicas(options):
+    """Return the program in which a router loses one of its two replicas."""
+    faults = plan(list(REPLICA_FAULTS), 1, options.seconds, options.fault_every_s, options.seed)
+    return programs.Program(
+        faults,
+        programs.ENDURANCE_MIX,
+        options.seconds,
+        survivors=SURVIVORS,
+        extra_fault_kinds=REPLICA_FAULTS,
+        hurries=False,  # the other replica would take a whole core for as long as one is frozen
+    )
+
+
+PARTS = {programs.STAGES: (plan_stages, runs.start_cluster), REPLICAS: (plan_replicas, running_replicas)}
+"""Each part's functions that plan its program and start its processes."""
