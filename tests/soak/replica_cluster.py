@@ -49,19 +49,26 @@ def read_pid(role):
 class ReplicasView(EndpointView):
     """The router's URL, with the sum of both replicas' metrics.
 
-    One replica's acceptance would depend on which requests the router happens to give it.
+    One replica's acceptance would depend on which requests the router happens to give it. The counters keep what the
+    lost replica's earlier processes have counted, so they never fall. `lost_pid` is None while it cannot be asked.
     """
 
     def __init__(self, url):
         super().__init__(url)
         self.surviving = EndpointView(read_replica(SURVIVING_ROLE)["url"])
         self.lost = EndpointView(read_replica(LOST_ROLE)["url"])
-        self.is_lost_replica_up = True
+        self.lost_pid = read_pid(LOST_ROLE)
+        self._lost_counters_by_pid = {}
 
     def metrics(self):
         series = Counter(self.surviving.metrics().series)
-        if self.is_lost_replica_up:
-            series.update(self.lost.metrics().series)
+        if pid := self.lost_pid:
+            lost_series = self.lost.metrics().series
+            counters = {name: value for name, value in lost_series.items() if "_total" in name}
+            self._lost_counters_by_pid[pid] = counters
+            series.update({name: value for name, value in lost_series.items() if name not in counters})
+        for counters in self._lost_counters_by_pid.values():
+            series.update(counters)
         return Metrics(dict(series))
 
 

@@ -42,7 +42,7 @@ class ReplicaLoss(Fault):
             shutil.rmtree(stalled)
 
     def inject(self):
-        self.cluster.view.is_lost_replica_up = False
+        self.cluster.view.lost_pid = None
         os.kill(self.pid, self.sent)
         return {"pid": self.pid, "stalled_streams": self.stalled_count}
 
@@ -68,10 +68,10 @@ class ReplicaLoss(Fault):
             return view.lost.metrics().total("request_success_total")
 
         wait_for("the replica to be ready", lambda: read_replica(LOST_ROLE)["state"] == "running", PATIENCE_S)
-        view.is_lost_replica_up = True
+        view.lost_pid = read_pid(LOST_ROLE)
         answers_before = count_answers()
         wait_for("the router to use the replica", lambda: count_answers() > answers_before, PATIENCE_S)
-        return {"pid": read_pid(LOST_ROLE)}
+        return {"pid": view.lost_pid}
 
 
 class KillReplica(ReplicaLoss):

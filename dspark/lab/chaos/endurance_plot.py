@@ -26,7 +26,7 @@ _COLOURS = {
     process_names.IMAGE_DECODER: "#8250df",
 }
 _SPARE_COLOURS = ("#1a7f37", "#8250df", "#fb8f44", "#1b9aaa", "#bf3989")
-"""For the survivors of a run that have no colour of their own."""
+"""The colours of those survivors of a run that have none of their own."""
 Summary = Callable[[Sequence[Held]], float]
 _PROCESS_PANELS: dict[str, Summary] = {
     "memory, MiB": lambda usages: statistics.median(one.mib for one in usages),

@@ -131,7 +131,7 @@ def run(options: Options, interrupt: Interrupt, say: Say) -> dict[str, Any]:
 def run_program(
     options: Options, program: Program, start: StartCluster, interrupt: Interrupt, say: Say
 ) -> dict[str, Any]:
-    """Like `run`, with any program on the processes that `start` brings up."""
+    """Run any program on the processes that `start` brings up, and return the result as `run` does."""
     if not (options.report / HISTORY).exists():
         refuse_to_overwrite("--report", options.report, [RESULT, PLOT])
     options.report.mkdir(parents=True, exist_ok=True)
