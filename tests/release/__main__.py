@@ -22,7 +22,7 @@ def parse_options(arguments: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.release", description=__doc__)
     parser.add_argument("names", nargs="*", default=["*"], metavar="CHECK", help="a name, or a pattern like 'slow-*'")
     parser.add_argument("--results", type=Path, metavar="FOLDER", help="for results and logs (runs/release-check)")
-    parser.add_argument("--jobs", type=int, default=1, metavar="N", help="run up to N checks at once, besides the soak")
+    parser.add_argument("--jobs", type=int, default=1, metavar="N", help="run up to N checks at once, besides soaks")
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--again", action="store_true", help="also run the checks that have a result")
     mode.add_argument(

@@ -21,6 +21,12 @@ def chaos(name: str, options: str, minutes: float, *more_needs: Need, in_backgro
     return Check(name, command, minutes + 1, (needs.network_namespaces, *more_needs), in_background=in_background)
 
 
+def soak(part: str, fault_every_s: int) -> Check:
+    """Make a check of `tests.soak`, which enters a network namespace by itself."""
+    command = f'{PYTHON} -m tests.soak {part} --minutes 120 --fault-every {fault_every_s} --report "$OUT"'
+    return Check(f"soak-{part}", command, 122, ROUTER, in_background=True)
+
+
 def fuzzer(name: str, module_and_options: str, minutes: float, *its_needs: Need) -> Check:
     return Check(name, f'{PYTHON} -m {module_and_options} --out "$OUT"', minutes, its_needs)
 
@@ -109,7 +115,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         Check("simulator", f"{DSPARK} sim --rounds 200000 --seed 1", 4),
         Tests("slow-differential", "tests/differential", 8, (LLAMA_CPP,)),
     ],
-    "Chaos and the soak": [
+    "Chaos and soaks": [
         chaos(
             "soak",
             "--scenario joined-endurance --concurrency 3 --pause 3 --fault-every 180 --deadline 600",
@@ -117,6 +123,8 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
             LLAMA_CPP,
             in_background=True,
         ),
+        soak("stages", fault_every_s=180),
+        soak("replicas", fault_every_s=120),
         Tests("soak-planted-leak", "tests/lab/chaos/test_small_leak.py", 7, (LLAMA_CPP,), is_isolated=True),
         chaos("chaos-mixed", "--scenario mixed", 3),
         chaos("chaos-joined", "--scenario joined --pair tiny --concurrency 4 --fault-every 5", 2),
@@ -137,6 +145,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         # Mixed versions work together, and what a release has offered or stored stays.
         Tests("compatibility-wire", "tests/compatibility/test_released_wire.py", 6, markers=EVERY_TEST),
         Tests("compatibility-stored", "tests/compatibility", 8, (LLAMA_CPP, *ROUTER), markers=EVERY_TEST),
+        Tests("compatibility-upgrade", "tests/compatibility/test_cluster_upgrade.py", 10, (*ROUTER, GCC)),
     ],
     "Serving": [
         Tests("slow-verifier", "tests/spark", 3),
