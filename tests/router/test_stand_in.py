@@ -37,15 +37,15 @@ def find_router(fleet):
     return psutil.Process(takeover.running_pid(str(fleet.folder)))
 
 
-def restarting(fleet, python=sys.executable, **changes):
+def restarting(fleet, python=sys.executable, env=None, **changes):
     """Return the context in which `dspark restart router` asks an old launcher."""
     file = fleet.folder / "cluster.yaml"
     fields = {"target": "embedded", "python": str(python), "router": {"port": fleet.port}, "groups": {"main": {}}}
-    file.write_text(json.dumps(fields))
+    file.write_text(json.dumps(fields | {"env": env or {}}))
     place = {"host": "local", "pid": find_router(fleet).pid}
     replicas = {f"main-{seat}": {"seat": seat, "address": fleet.urls[seat]} for seat in (0, 1)}
     replicas["router"] = {"seat": None, "address": fleet.url, "state": "running", "roles": {"router": place}}
-    record = {"file": str(file), "backend": "local", "state": "running", "verbs": ["restart"], "replicas": replicas}
+    record = {"file": str(file), "backend": "local", "state": "running", "verbs": ["plan"], "replicas": replicas}
     return old_launcher.keep_port_open(record | changes, "router", read)
 
 
@@ -97,6 +97,13 @@ def test_the_port_is_served_between_two_routers_and_closes_with_the_last(fleet, 
 
 
 @pytest.mark.slow
+def test_the_stand_in_finds_haproxy_on_the_path_of_the_cluster_file(fleet, capsys):
+    (fleet.folder / "haproxy").symlink_to("/bin/false")
+    with restarting(fleet, env={"PATH": str(fleet.folder)}):
+        assert f"{fleet.folder}/haproxy is too old" in capsys.readouterr().out
+
+
+@pytest.mark.slow
 def test_a_refused_restart_leaves_the_old_router_alone(fleet):
     def refuse():
         assert has_stand_in(fleet)
@@ -116,7 +123,8 @@ def test_a_refused_restart_leaves_the_old_router_alone(fleet):
     [
         ({"backend": "slurm"}, "it cannot be started through slurm"),
         ({"python": "/bin/false"}, "it has ended"),
-        ({"verbs": ["restart", "abort"]}, None),
+        ({"verbs": ["plan", "abort"]}, None),
+        ({"verbs": []}, None),
     ],
 )
 def test_without_a_stand_in_only_an_old_launcher_s_restart_gets_a_warning(fleet, capsys, changes, warning):

@@ -149,7 +149,9 @@ class Control:
             raise UserError(f"{self.folder.name} does not run: see `dspark status`")
         view = self.view()
         answer = self.folder.ask(verb, argument)
-        consequence = f"the rollout goes on: `dspark stop --rollout {self.folder.name}` ends it"
+        consequence = "the rollout goes on"
+        if "abort" in self.folder.record().get("verbs", ()):
+            consequence += f": `dspark stop --rollout {self.folder.name}` ends it"
         with _explain_interrupt("nothing was changed" if verb == "plan" else consequence):
             view.follow(until=lambda: answer.exists() or not self.is_alive())
         trouble = answer.read_text("utf-8") if answer.exists() else "the cluster ended meanwhile"

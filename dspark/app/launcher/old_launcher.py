@@ -14,14 +14,36 @@ from pathlib import Path
 from typing import IO, Any
 from urllib.parse import urlsplit
 
-from dspark.app.launcher import stand_in
+from dspark.app.launcher import stand_in, state
 from dspark.app.launcher.backends import Backend, Ssh
 from dspark.app.launcher.cluster import ROUTER, Cluster
+from dspark.app.launcher.control import Control
 from dspark.errors import UserError
 
 START_TIMEOUT_S = 60.0
+_QUIET_WAIT_S = 2.0
+"""An idle launcher answers within this time."""
 _BACKENDS = {"local": Backend, "ssh": Ssh}
 """The backends on whose hosts a command can start a program without the launcher."""
+
+
+def await_earlier_rollouts(control: Control, role: str) -> None:
+    """Before an old launcher restarts its router, wait for the rollouts that it has been asked for already.
+
+    It queues them and does not record them, and a stand-in needs the router and the replicas that they leave behind.
+    The request for a plan changes nothing, and is answered in its turn.
+    """
+    record = control.status()
+    if role != ROUTER or not _is_old_launcher(record):
+        return
+    answer = control.folder.ask("plan", record["file"])
+    quiet_until = time.monotonic() + _QUIET_WAIT_S
+    while not answer.exists() and control.is_alive():
+        if time.monotonic() > quiet_until:
+            print("waiting for the rollout that is in progress: `dspark logs launcher` shows it", flush=True)
+            quiet_until = float("inf")
+        time.sleep(state.POLL_S)
+    answer.unlink(missing_ok=True)
 
 
 @contextmanager
@@ -37,7 +59,7 @@ def keep_port_open(record: dict[str, Any], role: str, read_file: Callable[[Path,
         commands = None
         try:
             commands = _start_stand_in(record, read_file, stack)
-            print("a stand-in serves the router's port during the restart, so ignore the launcher's warning about it")
+            print("a stand-in serves the router's port, so the launcher's warning holds only for a new router of 0.7.0")
         except (UserError, OSError) as error:
             print(f"warning: connections will be refused while the router restarts, since no stand-in runs: {error}")
         try:
@@ -50,10 +72,18 @@ def keep_port_open(record: dict[str, Any], role: str, read_file: Callable[[Path,
 
 
 def _needs_stand_in(record: dict[str, Any]) -> bool:
-    """Return whether a router runs under a launcher that knows no takeover. That came together with the abort."""
+    """Return whether a router runs under an old launcher."""
     is_router_running = record.get("replicas", {}).get(ROUTER, {}).get("state") == "running"
-    is_old = "abort" not in record.get("verbs", ())
-    return is_old and is_router_running and record["state"] == "running"
+    return is_router_running and _is_old_launcher(record)
+
+
+def _is_old_launcher(record: dict[str, Any]) -> bool:
+    """Return whether a launcher runs that knows routers but no takeover.
+
+    Routers came together with the plan, and the takeover with the abort.
+    """
+    verbs = record.get("verbs", ())
+    return "plan" in verbs and "abort" not in verbs and record["state"] == "running"
 
 
 def _start_stand_in(record: dict[str, Any], read_file: Callable[[Path, str], Cluster], stack: ExitStack) -> IO[bytes]:
@@ -72,8 +102,9 @@ def _start_stand_in(record: dict[str, Any], read_file: Callable[[Path, str], Clu
         port=endpoint.port,
         replicas=[(one["seat"], one["address"]) for one in record["replicas"].values() if one["seat"] is not None],
         grace_s=cluster.deadlines.kill_s,
+        env={**cluster.router.env, **cluster.hosts[place["host"]].env},
     )
-    # It has the same interpreter as the next router, so it starts only if that router can take the port from it.
+    # It has the file's interpreter, so it does not start if that has 0.7.0, whose router cannot take the port from it.
     program, *words = _BACKENDS[record["backend"]](cluster).module_words(cluster.hosts[place["host"]], stand_in.MODULE)
     process = subprocess.Popen(
         [os.path.expanduser(program), *words],

@@ -13,6 +13,7 @@ It reads a `Request` as one line of JSON, and answers with the line `READY`, or 
 Invariants:
 
 - It changes nothing before the old router has closed its port, so a restart that is refused needs no undoing.
+- A router with another interpreter may be of 0.7.0, which cannot ask for the socket. For that one it closes the port.
 - It outlives the command, as the rollout does. It does not outlive the launcher's agent.
 """
 
@@ -51,19 +52,25 @@ UNATTENDED_WAIT_S = 600.0
 SUCCESSOR_WAIT_S = 120.0
 """How long it waits for the next router, after the old one has ended."""
 _PORT_POLL_S = 0.001
+_SUCCESSOR_POLL_S = 0.01
+"""Far less than a router needs from its start until it binds its port."""
 _SYS_PIDFD_GETFD = 438
 """The number of this system call, which Python lacks, on x86-64 and on ARM."""
 
 
 @dataclass(frozen=True)
 class Request:
-    """The router that is about to be restarted, with a seat and a URL for each of its `replicas`."""
+    """The router that is about to be restarted, with a seat and a URL for each of its `replicas`.
+
+    `env` holds the variables that the cluster file gives the router. Its PATH may lead to HAProxy.
+    """
 
     router_pid: int
     host: str
     port: int
     replicas: list[tuple[int, str]]
     grace_s: float
+    env: dict[str, str]
 
 
 def copy_descriptor(pid: int, descriptor: int) -> int | None:
@@ -73,6 +80,25 @@ def copy_descriptor(pid: int, descriptor: int) -> int | None:
             copy: int = ctypes.CDLL(None).syscall(_SYS_PIDFD_GETFD, process.fileno(), descriptor, 0)
             return copy if copy >= 0 else None
     return None
+
+
+def is_alive(process: psutil.Process) -> bool:
+    """Return whether a process runs. In a container, an orphan can stay a zombie for ever."""
+    with suppress(psutil.Error):
+        return bool(process.is_running() and process.status() != psutil.STATUS_ZOMBIE)
+    return False
+
+
+def runs_other_router(agent: psutil.Process) -> bool:
+    """Return whether the agent is starting a router with another interpreter than that of this program."""
+    interpreter = psutil.Process().cmdline()[0]
+    with suppress(psutil.Error):
+        for child in agent.children():
+            with suppress(psutil.Error):
+                words = child.cmdline()
+                if words[1:4] == ["-P", "-m", program.MODULE] and words[0] != interpreter:
+                    return True
+    return False
 
 
 class OldRouter:
@@ -116,16 +142,22 @@ def await_port(old: OldRouter) -> socket.socket | None:
     return listener
 
 
-def await_successor(old: OldRouter, offer: socket.socket, listener: socket.socket) -> None:
-    """Give `listener` to each router that asks, until the launcher's new one answers or none is coming."""
+def await_successor(old: OldRouter, offer: socket.socket, listener: socket.socket) -> bool:
+    """Give `listener` to each router that asks. Return whether the launcher's new one answers on it.
+
+    If not, the port must close at once: the cluster has ended, or its next router binds the port itself.
+    """
     deadline = time.monotonic() + SUCCESSOR_WAIT_S
-    while old.agent.is_running() and time.monotonic() < deadline:
-        if select.select([offer], [], [], state.POLL_S)[0]:
+    while is_alive(old.agent) and time.monotonic() < deadline:
+        if select.select([offer], [], [], _SUCCESSOR_POLL_S)[0]:
             held_port.give(offer, listener)
-        if old.process.is_running():
+        if is_alive(old.process):
             deadline = time.monotonic() + SUCCESSOR_WAIT_S
+        elif runs_other_router(old.agent):
+            return False
         elif takeover.running_pid(".") is not None:
-            return
+            return True
+    return False
 
 
 def start_router(request: Request, folder: Path, lock: int) -> Child:
@@ -140,12 +172,11 @@ def start_router(request: Request, folder: Path, lock: int) -> Child:
     return router
 
 
-def retire_router(router: Child, folder: Path, old: OldRouter, grace_s: float) -> None:
+def retire_router(router: Child, old: OldRouter, grace_s: float) -> None:
     """Let the stand-in finish its streams, for as long as the cluster runs."""
-    takeover.end_keep_alive(str(folder), router.process.pid)
     router.process.send_signal(signal.SIGUSR1)
     deadline = time.monotonic() + grace_s
-    while old.agent.is_running() and time.monotonic() < deadline and not router.ended.wait(state.POLL_S):
+    while is_alive(old.agent) and time.monotonic() < deadline and not router.ended.wait(state.POLL_S):
         pass
     router.stop(grace_s=0)
 
@@ -160,10 +191,12 @@ def stand_in(request: Request, old: OldRouter, folder: Path, lock: int) -> None:
                 return
             with listener:
                 router = start_router(request, folder, lock)
-                await_successor(old, offer, listener)
+                has_successor = await_successor(old, offer, listener)
         finally:
             Path(held_port.OFFER_SOCKET).unlink(missing_ok=True)
-    retire_router(router, folder, old, request.grace_s)
+    if has_successor:
+        takeover.end_keep_alive(str(folder), router.process.pid)
+    retire_router(router, old, request.grace_s)
 
 
 def _report_ready() -> None:
@@ -178,6 +211,7 @@ def main() -> None:
     streams.prepare()
     with open(sys.stdin.fileno(), "rb", buffering=0, closefd=False) as commands:  # a buffer would hide `CANCEL`
         request = Request(**json.loads(commands.readline()))
+    os.environ.update(request.env)
     try:
         program.find()
         old = OldRouter(request)
