@@ -19,16 +19,25 @@ from tests.router.routers import private_network
 pytestmark = pytest.mark.slow
 
 PORT = 8000
+SCRIPT = re.search(r"```text\n(#!/bin/sh.*?)```", GUIDE, re.S)[1]
+MANUAL_S_PYTHON = "~/dspark/.venv/bin/python"
 FAILING_ROUTER = """#!/bin/sh
 case "$*" in *dspark.app.router.program*) echo "this router is broken"; exit 1;; esac
 exec {python} "$@"
 """
 
 
+def write_script(home, text):
+    script = home / "python"
+    script.write_text(text.replace("~", str(home)))
+    script.chmod(0o700)
+    return str(script)
+
+
 class OldCluster:
     """One replica behind a router. Release 0.7.0 launches it, and today's commands control it."""
 
-    def __init__(self, user, tree, stack):
+    def __init__(self, user, tree, stack):  # noqa: F811
         self.user = user
         self.stack = stack
         self.old = Environment(user.home / "old", tree)
@@ -98,12 +107,10 @@ def test_a_router_of_the_old_release_gets_its_port(cluster):
 
 
 def test_the_old_router_returns_if_the_new_one_fails(cluster):
-    script = cluster.user.home / "python"
-    script.write_text(FAILING_ROUTER.format(python=cluster.new.python))
-    script.chmod(0o700)
+    python = write_script(cluster.user.home, FAILING_ROUTER.format(python=cluster.new.python))
     cluster.launch()
     with cluster.hold_request():
-        restart = cluster.restart_router(python=str(script))
+        restart = cluster.restart_router(python=python)
         cluster.await_stand_in()
     output, _ = restart.communicate()
     assert "router runs with its old settings again" in output, output
@@ -111,7 +118,9 @@ def test_the_old_router_returns_if_the_new_one_fails(cluster):
 
 
 def test_a_second_restart_after_ctrl_c_keeps_the_port_open_and_stop_closes_it(cluster):
-    python = str(cluster.new.python)
+    home = cluster.user.home
+    (home / "relay.secret").write_text("a secret")
+    python = write_script(home, SCRIPT.replace(MANUAL_S_PYTHON, str(cluster.new.python)))
     cluster.launch()
     with cluster.hold_request():
         first = cluster.restart_router(python=python)
@@ -133,8 +142,8 @@ def test_a_second_restart_after_ctrl_c_keeps_the_port_open_and_stop_closes_it(cl
 
 
 def test_the_manual_s_script_fails_without_its_secret(tmp_path):
-    script = re.search(r"```text\n(#!/bin/sh.*?)```", GUIDE, re.S)[1].replace("~/dspark/.venv/bin/python", "echo")
-    ran = subprocess.run(["sh", "-c", script.replace("~", str(tmp_path))], capture_output=True, text=True)
+    script = write_script(tmp_path, SCRIPT.replace(MANUAL_S_PYTHON, "echo"))
+    ran = subprocess.run([script], capture_output=True, text=True)
     assert ran.returncode == 1
     assert "relay.secret" in ran.stderr
 

@@ -28,7 +28,7 @@ _BACKENDS = {"local": Backend, "ssh": Ssh}
 
 
 def await_earlier_rollouts(control: Control, role: str) -> None:
-    """Before an old launcher restarts its router, wait for the rollouts that it has been asked for already.
+    """Wait for an old launcher's earlier rollouts, if it is about to restart its router.
 
     It queues them and does not record them, and a stand-in needs the router and the replicas that they leave behind.
     The request for a plan changes nothing, and is answered in its turn.
