@@ -4,24 +4,19 @@ The release is compiled first. DSPARK_TEST_RELEASE_TREE may name a checkout of i
 With `-s`, each test prints its figures.
 """
 
-import os
 import random
 import re
 import secrets
-import shutil
 import subprocess
-import sys
-import sysconfig
-import venv
 from contextlib import contextmanager
-from pathlib import Path
 
 import httpx
 import psutil
 import pytest
 import yaml
 
-from tests.compatibility.record_wire import ROOT, unpack_release
+from tests.compatibility.environments import GUIDE, Environment, release_tree  # noqa: F401
+from tests.compatibility.record_wire import ROOT
 from tests.launcher.conftest import PATIENT, SECRET, User, gone, until
 from tests.router.routers import private_network
 from tests.router.scenario import TOPICS, URL, make_sender
@@ -29,46 +24,16 @@ from tests.router.traffic import APIS, repeating
 
 pytestmark = pytest.mark.slow
 
-RELEASE = "64aadabd"
-PACKAGES = ("dspark", "proto/dspark_proto", "spark/dspark_spark", "spark/dspark_vllm", "workers/dspark_workers")
 MODEL_ROLES = ("pool-0", "main-0", "main-1")
-GUIDE = (ROOT / "docs/guides/clusters.md").read_text("utf-8").partition("### Upgrade to a new release")[2]
-
-
-class Environment:
-    """A virtual environment with a dspark of its own, and with the libraries of this one."""
-
-    def __init__(self, folder, tree):
-        venv.create(folder, symlinks=True)
-        self.python = folder / "bin" / "python"
-        self.site_packages = Path(sysconfig.get_path("purelib", vars={"base": folder}))
-        libraries = [path for path in sys.path if path.endswith("site-packages")]
-        (self.site_packages / "libraries.pth").write_text("\n".join(libraries))
-        self.install(tree)
-
-    def install(self, tree):
-        """Replace the packages by new files, as pip does."""
-        for package in PACKAGES:
-            installed = self.site_packages / Path(package).name
-            shutil.rmtree(installed, ignore_errors=True)
-            shutil.copytree(tree / package, installed)
-
-    def run(self, *words):
-        subprocess.run([self.python, "-P", "-m", "dspark.cli", *words], check=True)
-
-    def has_loaded_kernels(self, process):
-        """Return whether the process has mapped the very file that is installed now. A replaced one is `(deleted)`."""
-        (kernels,) = self.site_packages.glob("dspark/native/_step.*")
-        return f" {kernels}\n" in Path(f"/proc/{process.pid}/maps").read_text()
 
 
 class Cluster(User):
     """A router, two replicas and a worker, which the environment `old` launches."""
 
-    def __init__(self, home, release_tree):
+    def __init__(self, home, tree):
         super().__init__(home, pair=None)
         self.file = home / "test.yaml"
-        self.old = Environment(home / "old", release_tree)
+        self.old = Environment(home / "old", tree)
         self.set_python(self.old.python)
 
     def set_python(self, python):
@@ -144,17 +109,8 @@ def await_open_stream(replica_url, client):
     until(lambda: client.get(f"{replica_url}/ready").json()["engine"]["load"]["running"] >= 2)
 
 
-@pytest.fixture(scope="module")
-def release_tree(tmp_path_factory):
-    if compiled := os.environ.get("DSPARK_TEST_RELEASE_TREE"):
-        return Path(compiled)
-    tree = unpack_release(tmp_path_factory.mktemp("release"), RELEASE)
-    subprocess.run([sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"], cwd=tree, check=True)
-    return tree
-
-
 @pytest.mark.parametrize("upgrade", [upgrade_in_a_second_environment, upgrade_in_place])
-def test_no_request_fails(upgrade, release_tree, tmp_path, monkeypatch):
+def test_no_request_fails(upgrade, release_tree, tmp_path, monkeypatch):  # noqa: F811
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     monkeypatch.delenv("PYTHONPATH", raising=False)

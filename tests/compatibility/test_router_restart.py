@@ -11,7 +11,7 @@ from contextlib import ExitStack
 import psutil
 import pytest
 
-from tests.compatibility.test_cluster_upgrade import GUIDE, ROOT, Environment, release_tree  # noqa: F401
+from tests.compatibility.environments import GUIDE, ROOT, Environment, release_tree  # noqa: F401
 from tests.launcher.conftest import complete, packed_pair, until, user  # noqa: F401
 from tests.launcher.hosts import Network, need
 from tests.router.routers import private_network
