@@ -1,5 +1,6 @@
 """`dspark restart router` under the real launcher of release 0.7.0, when it does not take the usual path."""
 
+import os
 import re
 import shutil
 import signal
@@ -104,6 +105,45 @@ def test_a_router_of_the_old_release_gets_its_port(cluster):
     output, _ = (restart := cluster.restart_router()).communicate()
     assert restart.returncode == 0, output
     cluster.check_serves()
+
+
+def test_a_router_of_the_old_release_gets_its_port_under_the_same_interpreter_name(cluster, monkeypatch):
+    """The launcher finds `python` in the old environment, and the command in the one that was activated since."""
+    monkeypatch.setenv("PATH", str(cluster.old.python.parent), prepend=os.pathsep)
+    cluster.launch(python="python")
+    monkeypatch.setenv("PATH", str(cluster.new.python.parent), prepend=os.pathsep)
+    output, _ = (restart := cluster.restart_router(python="python")).communicate()
+    assert restart.returncode == 0, output
+    cluster.check_serves()
+
+
+def test_a_router_of_the_old_release_gets_its_port_under_the_same_interpreter(cluster):
+    fields = {"python": str(cluster.new.python), "env": {"PYTHONPATH": str(cluster.old.site_packages)}}
+    cluster.launch(**fields)
+    with cluster.hold_request():
+        restart = cluster.restart_router(**fields)
+        cluster.await_stand_in()
+    output, _ = restart.communicate()
+    assert restart.returncode == 0, output
+    cluster.check_serves()
+
+
+def test_the_manual_s_way_back(cluster):
+    home = cluster.user.home
+    (home / "relay.secret").write_text("a secret")
+    script = write_script(home, SCRIPT.replace(MANUAL_S_PYTHON, str(cluster.new.python)))
+    cluster.launch(python=str(cluster.old.python))
+    for python, environment in ((script, cluster.new), (str(cluster.old.python), cluster.old)):
+        apply = cluster.start(cluster.new, "apply", cluster.user.write(**cluster.fields, python=python))
+        assert apply.wait() == 0, apply.stdout.read()
+        cluster.check_serves()
+        restart = cluster.restart_router(python=python)
+        refusals = cluster.count_refusals_during(restart)
+        assert restart.returncode == 0, restart.stdout.read()
+        cluster.check_serves()
+        is_upgraded = environment is cluster.new
+        assert (refusals == 0) == is_upgraded
+        assert bool(cluster.user.process("router").children()) == is_upgraded, "only today's router has a relay"
 
 
 def test_the_old_router_returns_if_the_new_one_fails(cluster):

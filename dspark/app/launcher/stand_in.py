@@ -13,7 +13,8 @@ It reads a `Request` as one line of JSON, and answers with the line `READY`, or 
 Invariants:
 
 - It changes nothing before the old router has closed its port, so a restart that is refused needs no undoing.
-- A router with another interpreter may be of 0.7.0, which cannot ask for the socket. For that one it closes the port.
+- A router of another installation may be of 0.7.0, which cannot ask for the socket. For that one it closes the port,
+  and also for the one that returns after a failed start.
 - It outlives the command, as the rollout does. It does not outlive the launcher's agent.
 """
 
@@ -89,16 +90,23 @@ def is_alive(process: psutil.Process) -> bool:
     return False
 
 
-def runs_other_router(agent: psutil.Process) -> bool:
-    """Return whether the agent is starting a router with another interpreter than that of this program."""
-    interpreter = psutil.Process().cmdline()[0]
+def starting_routers(agent: psutil.Process) -> dict[int, bool]:
+    """Return the ids of the routers that the agent is starting, and for each whether it runs this installation."""
+    routers = {}
     with suppress(psutil.Error):
         for child in agent.children():
             with suppress(psutil.Error):
                 words = child.cmdline()
-                if words[1:4] == ["-P", "-m", program.MODULE] and words[0] != interpreter:
-                    return True
-    return False
+                if words[1:4] == ["-P", "-m", program.MODULE]:
+                    routers[child.pid] = _is_this_installation(words[0], child.environ(), agent.cwd())
+    return routers
+
+
+def _is_this_installation(python: str, env: dict[str, str], directory: str) -> bool:
+    """Return whether the command `python` imports this dspark. A name such as `python3` depends on the PATH."""
+    path = python if os.sep in python else shutil.which(python, path=env.get("PATH", os.defpath))
+    is_this_interpreter = path is not None and os.path.normpath(Path(directory, path)) == sys.executable
+    return is_this_interpreter and env.get("PYTHONPATH") == os.environ.get("PYTHONPATH")
 
 
 class OldRouter:
@@ -148,14 +156,18 @@ def await_successor(old: OldRouter, offer: socket.socket, listener: socket.socke
     If not, the port must close at once: the cluster has ended, or its next router binds the port itself.
     """
     deadline = time.monotonic() + SUCCESSOR_WAIT_S
+    attempts: dict[int, bool] = {}
     while is_alive(old.agent) and time.monotonic() < deadline:
         if select.select([offer], [], [], _SUCCESSOR_POLL_S)[0]:
             held_port.give(offer, listener)
         if is_alive(old.process):
             deadline = time.monotonic() + SUCCESSOR_WAIT_S
-        elif runs_other_router(old.agent):
+            continue
+        attempts |= starting_routers(old.agent)
+        # The held port may be why the first attempt has failed, and the launcher makes no third.
+        if len(attempts) > 1 or not all(attempts.values()):
             return False
-        elif takeover.running_pid(".") is not None:
+        if takeover.running_pid(".") is not None:
             return True
     return False
 
@@ -211,7 +223,8 @@ def main() -> None:
     streams.prepare()
     with open(sys.stdin.fileno(), "rb", buffering=0, closefd=False) as commands:  # a buffer would hide `CANCEL`
         request = Request(**json.loads(commands.readline()))
-    os.environ.update(request.env)
+    # The file's PYTHONPATH could give the stand-in the code of another release.
+    os.environ.update({name: value for name, value in request.env.items() if name != "PYTHONPATH"})
     try:
         program.find()
         old = OldRouter(request)
