@@ -37,13 +37,13 @@ def find_router(fleet):
     return psutil.Process(takeover.running_pid(str(fleet.folder)))
 
 
-def restarting(fleet, python=sys.executable, env=None, **changes):
+def restarting(fleet, python=sys.executable, env=None, seats=(0, 1), **changes):
     """Return the context in which `dspark restart router` asks an old launcher."""
     file = fleet.folder / "cluster.yaml"
     fields = {"target": "embedded", "python": str(python), "router": {"port": fleet.port}, "groups": {"main": {}}}
     file.write_text(json.dumps(fields | {"env": env or {}}))
     place = {"host": "local", "pid": find_router(fleet).pid}
-    replicas = {f"main-{seat}": {"seat": seat, "address": fleet.urls[seat]} for seat in (0, 1)}
+    replicas = {f"main-{seat}": {"seat": seat, "address": fleet.urls[seat]} for seat in seats}
     replicas["router"] = {"seat": None, "address": fleet.url, "state": "running", "roles": {"router": place}}
     record = {"file": str(file), "backend": "local", "state": "running", "verbs": ["plan"], "replicas": replicas}
     return old_launcher.keep_port_open(record | changes, "router", read)
@@ -101,6 +101,21 @@ def test_the_stand_in_finds_haproxy_on_the_path_of_the_cluster_file(fleet, capsy
     (fleet.folder / "haproxy").symlink_to("/bin/false")
     with restarting(fleet, env={"PATH": str(fleet.folder)}):
         assert f"{fleet.folder}/haproxy is too old" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_the_stand_in_of_an_interrupted_command_gets_the_replicas_of_the_next(fleet):
+    old = find_router(fleet)
+    with restarting(fleet, seats=[0]):  # as after Ctrl-C, the stand-in does not learn that no restart follows
+        waiting = max(psutil.Process().children(), key=psutil.Process.create_time)
+        until(lambda: any(file.fd == 1 for file in waiting.open_files()), 20)
+    with restarting(fleet, seats=[1]):
+        old.send_signal(signal.SIGUSR1)
+        old.wait(60)
+        seat = fleet.route(*chat("Hello", 0), headers={"Connection": "close"})
+        start_router(fleet, DEFAULT_SETTINGS)
+    until(lambda: not has_stand_in(fleet), 60)
+    assert seat == 1
 
 
 @pytest.mark.slow

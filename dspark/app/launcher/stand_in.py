@@ -48,6 +48,8 @@ READY = "the stand-in is ready"
 CANCEL = b"cancel\n"
 """Says on standard input that the launcher has refused the restart."""
 LOG_FILE = "stand-in.log"
+REPLICAS_FILE = "replicas.json"
+"""The replicas of the latest request, for a program that still waits from an interrupted command."""
 UNATTENDED_WAIT_S = 600.0
 """How long it waits for the restart to begin, after the command has been interrupted."""
 SUCCESSOR_WAIT_S = 120.0
@@ -178,7 +180,8 @@ def start_router(request: Request, folder: Path, lock: int) -> Child:
     link.unlink(missing_ok=True)
     link.symlink_to(Path("..", held_port.OFFER_SOCKET))
     settings = RouterSettings(has_relay=False)
-    words = program.arguments(str(folder), request.host, request.port, dict(request.replicas), settings=settings)
+    replicas = dict(json.loads((folder / REPLICAS_FILE).read_text("utf-8")))
+    words = program.arguments(str(folder), request.host, request.port, replicas, settings=settings)
     router = Child([sys.executable, "-P", "-m", *words], {}, lock)
     threading.Thread(target=router.follow, args=(print, lambda code: None), daemon=True).start()
     return router
@@ -231,6 +234,7 @@ def main() -> None:
         os.chdir(old.process.cwd())
         folder = Path(f"stand-in-{request.router_pid}")
         lock = state.lock(folder / "lock")
+        state.write_whole(folder / REPLICAS_FILE, json.dumps(request.replicas))
     except (UserError, psutil.Error, OSError) as error:
         raise SystemExit(str(error)) from None
     if lock is None:  # that of an interrupted command still waits
