@@ -146,6 +146,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         Tests("compatibility-wire", "tests/compatibility/test_released_wire.py", 6, markers=EVERY_TEST),
         Tests("compatibility-stored", "tests/compatibility", 8, (LLAMA_CPP, *ROUTER), markers=EVERY_TEST),
         Tests("compatibility-upgrade", "tests/compatibility/test_cluster_upgrade.py", 10, (*ROUTER, GCC)),
+        Tests("compatibility-router", "tests/compatibility/test_router_restart.py", 6, (*SEVERAL_HOSTS, SSH, GCC)),
     ],
     "Serving": [
         Tests("slow-verifier", "tests/spark", 3),
