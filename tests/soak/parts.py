@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from dspark.lab.chaos import programs
 from dspark.lab.chaos import run as runs
-from dspark.lab.chaos.process_names import ENDPOINT, LOCAL_WORKER
+from dspark.lab.chaos.process_names import ENDPOINT
 from dspark.lab.chaos.schedule import plan
 from tests.soak.replica_cluster import SURVIVORS, running_replicas
 from tests.soak.replica_faults import REPLICA_FAULTS
@@ -15,7 +15,8 @@ REPLICAS = "replicas"
 def plan_stages(options):
     """Return the program in which a server loses one of its two paired stages. The other is the machine `third`."""
     program = programs.stages(1, options.seconds, options.fault_every_s, options.seed)
-    return replace(program, mix=programs.ENDURANCE_MIX, survivors={ENDPOINT: 1, LOCAL_WORKER: 0, "third": 0})
+    # The local worker is no survivor, because the server stops it whenever a paired machine takes over the drafting.
+    return replace(program, mix=programs.ENDURANCE_MIX, survivors={ENDPOINT: 1, "third": 0})
 
 
 def plan_replicas(options):
