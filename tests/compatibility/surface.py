@@ -8,7 +8,7 @@ import dspark_proto.transports
 from dspark.drafters.register import kind_of
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.source import open_target
-from dspark_spark.requests import schema
+from dspark_spark.requests import chat_fields, generation_fields, schema
 
 TRAINING = {
     "tokens": 700,
@@ -22,7 +22,14 @@ TRAINING = {
     "rows": 8,
     "seed": 5,
 }
-REQUESTS = ("ChatRequest", "CompletionRequest", "TokenizeRequest", "DetokenizeRequest", "Message", "StreamOptions")
+REQUESTS = (
+    schema.ChatRequest,
+    schema.CompletionRequest,
+    schema.TokenizeRequest,
+    schema.DetokenizeRequest,
+    chat_fields.Message,
+    generation_fields.StreamOptions,
+)
 
 
 def exports():
@@ -31,7 +38,7 @@ def exports():
 
 
 def request_fields():
-    return [f"{request}.{field}" for request in REQUESTS for field in getattr(schema, request).model_fields]
+    return [f"{request.__name__}.{field}" for request in REQUESTS for field in request.model_fields]
 
 
 def metrics(text):
