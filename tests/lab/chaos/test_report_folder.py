@@ -10,7 +10,9 @@ from dspark.lab.chaos import run, soak
 
 def test_a_result_of_the_user_s_stays(tmp_path):
     (tmp_path / "result.json").write_text("mine")
-    options = SimpleNamespace(report=tmp_path, method="dspark", program="random")
+    options = SimpleNamespace(
+        report=tmp_path, method="dspark", program="mixed", workers=2, seconds=60, fault_every_s=10, seed=1
+    )
     with pytest.raises(UserError, match="would overwrite"):
         run.run(options, None, print)
     with pytest.raises(UserError, match="would overwrite"):
