@@ -11,8 +11,9 @@ import math
 import time
 from collections import Counter, OrderedDict
 from collections.abc import Callable
+from contextlib import ExitStack
 
-from starlette.types import ASGIApp, Receive, Scope, Send
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from dspark_spark.http.journal import find_journal
 from dspark_spark.http.middleware import access_record
@@ -66,12 +67,15 @@ class RequestLimits:
             await refusal.response()(scope, receive, send)
             return
         self._running[caller] += 1
-        try:
-            await self._app(scope, receive, send)
-        finally:
-            self._running[caller] -= 1
-            if not self._running[caller]:
-                del self._running[caller]
+        with ExitStack() as place:
+            place.callback(self._release, caller)
+            # The client may ask again as soon as it has the last byte, while the app still cleans up.
+            await self._app(scope, receive, _call_when_complete(send, place.close))
+
+    def _release(self, caller: object) -> None:
+        self._running[caller] -= 1
+        if not self._running[caller]:
+            del self._running[caller]
 
     def _refusal(self, caller: object, is_resumed: bool) -> ApiError | None:
         limits = self._settings
@@ -82,6 +86,23 @@ class RequestLimits:
         if not is_resumed and self._rate is not None and (wait_s := self._rate.take(caller)):
             return _too_many(f"{limits.requests_per_minute} requests a minute", math.ceil(wait_s))
         return None
+
+
+def _call_when_complete(send: Send, on_complete: Callable[[], None]) -> Send:
+    """Wrap `send`, so that it calls `on_complete` after the last message, or after the last byte of a known length."""
+    unsent_bytes = math.inf
+
+    async def counting_send(message: Message) -> None:
+        nonlocal unsent_bytes
+        await send(message)
+        if message["type"] == "http.response.start":
+            unsent_bytes = float(dict(message.get("headers", ())).get(b"content-length", math.inf))
+        elif message["type"] == "http.response.body":
+            unsent_bytes -= len(message.get("body", b""))
+            if unsent_bytes <= 0 or not message.get("more_body"):
+                on_complete()
+
+    return counting_send
 
 
 def _too_many(limit: str, wait_s: int) -> ApiError:
