@@ -13,11 +13,12 @@ import pytest
 from dspark.app.chat.client import ChatError, Client
 from dspark.app.commands import chatting
 from dspark.app.instances import children, registry, served_models
+from dspark.pairing.store import Store
 from tests.embeddings import models
 from tests.embeddings.models import compute_bert, token_ids, write_bert
 from tests.hub.other_programs import OWN_HOST, put
-from tests.router.routers import private_network
-from tests.support.processes import child
+from tests.router.routers import free_port, private_network
+from tests.support.processes import child, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 
@@ -32,6 +33,7 @@ def home(monkeypatch, tmp_path):
     layers = [{"mediaType": "application/vnd.ollama.image.model", "digest": "sha256:ab"}]
     put(store / "manifests" / OWN_HOST / "library" / "tiny-minilm" / "latest", json.dumps({"layers": layers}))
     variables = {"HOME": tmp_path, "OLLAMA_MODELS": store, "HF_HUB_CACHE": tmp_path / "hub", "HF_HUB_OFFLINE": 1}
+    variables["DSPARK_PAIRINGS"] = tmp_path / "pairings"
     for name, value in (variables | {"XDG_STATE_HOME": tmp_path / "state", "OMP_NUM_THREADS": 1}).items():
         monkeypatch.setenv(name, str(value))
 
@@ -39,6 +41,10 @@ def home(monkeypatch, tmp_path):
 def dspark(*words):
     command = [sys.executable, "-m", "dspark.cli", *map(str, words)]
     return subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=300)
+
+
+def serve_with_join_port(*options):
+    return child("serve", "tiny-minilm", "--port=0", f"--join-listen=127.0.0.1:{free_port()}", *options)
 
 
 def check_embeddings(url, key="none", model="tiny-minilm"):
@@ -62,6 +68,21 @@ def test_a_model_of_ollama_is_served_alone_and_never_chosen_for_a_chat():
             Client(url).model()
     assert server.process.returncode == 0
     assert [line for line in server.lines if "chat" in line] == []
+
+
+@pytest.mark.parametrize("option", ["--compute stages", pytest.param("--invite", marks=pytest.mark.slow)])
+def test_an_option_that_asks_for_paired_machines_is_refused(option):
+    with serve_with_join_port(*option.split()) as server:
+        wait_until(lambda: server.process.poll() is not None or any("ready: " in line for line in server.lines))
+    assert f"an embedding model, which runs in one process: serve it without {option}" in " ".join(server.lines)
+    assert server.process.returncode == 2
+
+
+def test_the_server_says_that_paired_machines_are_not_used():
+    Store().add("guest", bytes(range(32)), "laptop")
+    with serve_with_join_port() as server:
+        server.wait_for(r"^ready: (\S+)$")
+    assert "warning: paired machines are not used by an embedding model" in " ".join(server.lines)
 
 
 def test_the_gateway_keeps_both_kinds_loaded_and_apart(packed_pair, tmp_path):

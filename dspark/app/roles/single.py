@@ -11,7 +11,7 @@ import typer
 from dspark.app import console
 from dspark.app.installing import offer
 from dspark.app.instances import lifetime, loaded_model
-from dspark.app.options.settings import Decoding, Drafting, Http, Joining, ModelOptions
+from dspark.app.options.settings import ComputeMode, Decoding, Drafting, Http, Joining, ModelOptions
 from dspark.app.roles import public
 from dspark.app.roles.request import ServeRequest
 from dspark.app.serving import (
@@ -139,9 +139,12 @@ class Start:
         helpers = {
             "--invite": joining.invite,
             "--lenders": joining.lenders,
+            f"--compute {joining.compute}": joining.compute not in (ComputeMode.AUTO, ComputeMode.OFF),
             "workers": self.verifier_options.names_workers,
         }
-        return EmbeddingServer(self.rank_options, self.request.place, next(filter(helpers.get, helpers), None))
+        server = EmbeddingServer(self.rank_options, self.request.place, next(filter(helpers.get, helpers), None))
+        public.warn_of_unused_pairings(self.request, "by an embedding model: they can work for a language model")
+        return server
 
     def _resolve(self, target: DescribedTarget | None) -> ResolvedModel:
         """Choose the engine and the drafter, plan the memory, and download."""
