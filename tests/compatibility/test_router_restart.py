@@ -181,6 +181,16 @@ def test_a_second_restart_after_ctrl_c_keeps_the_port_open_and_stop_closes_it(cl
     until(lambda: not any(cluster.user.home.glob("**/stand-in-*")), 20)
 
 
+def test_two_restarts_at_once_keep_the_port_open(cluster):
+    python = str(cluster.new.python)
+    cluster.launch()
+    first = cluster.restart_router(python=python)
+    second = cluster.start(cluster.new, "restart", "router")
+    refusals = cluster.count_refusals_during(first) + cluster.count_refusals_during(second)
+    assert (first.returncode, second.returncode, refusals) == (0, 0, 0), first.stdout.read() + second.stdout.read()
+    cluster.check_serves()
+
+
 def test_the_manual_s_script_fails_without_its_secret(tmp_path):
     script = write_script(tmp_path, SCRIPT.replace(MANUAL_S_PYTHON, "echo"))
     ran = subprocess.run([script], capture_output=True, text=True)

@@ -402,6 +402,8 @@ def restart(
     if isinstance(control, kubernetes.KubernetesControl):
         control.restart(role)
         return
-    old_launcher.await_earlier_rollouts(control, role)
-    with old_launcher.keep_port_open(control.status(), role, partial(cluster_file.read, context)):
+    with (
+        old_launcher.take_turn(control, role),
+        old_launcher.keep_port_open(control.status(), role, partial(cluster_file.read, context)),
+    ):
         control.restart(role)

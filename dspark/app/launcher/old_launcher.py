@@ -23,20 +23,47 @@ from dspark.errors import UserError
 START_TIMEOUT_S = 60.0
 _QUIET_WAIT_S = 2.0
 """An idle launcher answers within this time."""
+_RESTART_LOCK_FILE = "router-restart.lock"
 _BACKENDS = {"local": Backend, "ssh": Ssh}
 """The backends on whose hosts a command can start a program without the launcher."""
 
 
-def await_earlier_rollouts(control: Control, role: str) -> None:
-    """Wait for an old launcher's earlier rollouts, if it is about to restart its router.
+@contextmanager
+def take_turn(control: Control, role: str) -> Iterator[None]:
+    """Run the block after all earlier restarts and rollouts, if it has an old launcher restart its router.
+
+    A stand-in serves one restart, and the launcher is idle while it starts. A second command that began then would
+    rely on the same stand-in, and its restart would have none. So a lock keeps it out until the block has ended.
+    """
+    record = control.status()
+    if role != ROUTER or not _is_old_launcher(record):
+        yield
+        return
+    with _lock_router_restart(control.folder.path / _RESTART_LOCK_FILE):
+        _await_earlier_rollouts(control, record["file"])
+        yield
+
+
+def _lock_router_restart(path: Path) -> IO[bytes]:
+    """Wait until no other command holds this lock, and return it. Raises UserError."""
+    try:
+        lock = state.lock(path)
+        if lock is None:
+            print("waiting for another `dspark restart router` to end", flush=True)
+        while lock is None:
+            lock = state.lock(path)  # each attempt waits for a moment
+    except OSError as error:
+        raise UserError(f"{path}: {error.strerror}: make that folder writable, or make room there") from None
+    return lock
+
+
+def _await_earlier_rollouts(control: Control, cluster_file: str) -> None:
+    """Wait for an old launcher's earlier rollouts.
 
     It queues them and does not record them, and a stand-in needs the router and the replicas that they leave behind.
     The request for a plan changes nothing, and is answered in its turn.
     """
-    record = control.status()
-    if role != ROUTER or not _is_old_launcher(record):
-        return
-    answer = control.folder.ask("plan", record["file"])
+    answer = control.folder.ask("plan", cluster_file)
     quiet_until = time.monotonic() + _QUIET_WAIT_S
     while not answer.exists() and control.is_alive():
         if time.monotonic() > quiet_until:
