@@ -7,6 +7,7 @@ caller's limits there.
 
 from __future__ import annotations
 
+import asyncio
 import math
 import time
 from collections import Counter, OrderedDict
@@ -21,6 +22,10 @@ from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.requests.errors import ApiError, unavailable
 
 _MINUTE_S = 60.0
+_PLACE_WAIT_S = 0.25
+"""How long a request waits for one of its caller's places. A client that closes a stream at `[DONE]`, or cancels it,
+can ask again before the server has noticed that."""
+_PLACE_POLL_S = 0.01
 
 
 class RateLimit:
@@ -63,7 +68,11 @@ class RequestLimits:
         record = access_record(scope)
         caller = record.get("key") or record["client"]
         journal = find_journal(scope)
-        if refusal := self._refusal(caller, is_resumed=journal is not None and journal.is_resumed):
+        is_resumed = journal is not None and journal.is_resumed
+        deadline_s = time.monotonic() + _PLACE_WAIT_S
+        while not is_resumed and self._is_at_limit(caller) and time.monotonic() < deadline_s:
+            await asyncio.sleep(_PLACE_POLL_S)
+        if refusal := self._refusal(caller, is_resumed):
             await refusal.response()(scope, receive, send)
             return
         self._running[caller] += 1
@@ -77,9 +86,13 @@ class RequestLimits:
         if not self._running[caller]:
             del self._running[caller]
 
+    def _is_at_limit(self, caller: object) -> bool:
+        limit = self._settings.max_requests_per_key
+        return bool(limit and self._running[caller] >= limit)
+
     def _refusal(self, caller: object, is_resumed: bool) -> ApiError | None:
         limits = self._settings
-        if not is_resumed and limits.max_requests_per_key and self._running[caller] >= limits.max_requests_per_key:
+        if not is_resumed and self._is_at_limit(caller):
             return _too_many(f"{limits.max_requests_per_key} requests at once", limits.retry_after_s)
         if self._running.total() >= limits.max_requests:
             return unavailable("the server is busy; try again later", "server_busy", limits.retry_after_s)

@@ -40,3 +40,25 @@ def test_a_place_is_free_once_the_answer_is_complete(headers, more_body, expecte
     asyncio.run(ask("/first"))
     assert statuses == expected_statuses
     assert not middleware._running
+
+
+def test_a_request_gets_the_place_of_a_stream_that_its_client_has_just_closed(monkeypatch):
+    monkeypatch.setattr(limits, "access_record", lambda scope: {"key": "alpha"})
+    monkeypatch.setattr(limits, "find_journal", lambda scope: None)
+    monkeypatch.setattr(limits, "_PLACE_WAIT_S", 60)
+    served_paths = []
+
+    async def app(scope, receive, send):
+        served_paths.append(scope["path"])
+        await asyncio.sleep(0.02)
+
+    async def send(message):
+        pass
+
+    async def ask_twice():
+        scopes = [{"type": "http", "method": "POST", "path": path} for path in ("/first", "/again")]
+        await asyncio.gather(*(middleware(scope, None, send) for scope in scopes))
+
+    middleware = limits.RequestLimits(app, EndpointSettings(max_requests_per_key=1))
+    asyncio.run(ask_twice())
+    assert served_paths == ["/first", "/again"]
