@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from dspark.process import progress
-from dspark.process.children.child import Child
+from dspark.process.children.child import Child, _measure_cpu_s
 from dspark.process.children.restart import RestartPolicy
 from dspark.process.children.supervisor import Supervisor
 from tests.multi_model.families import list_survivors
@@ -96,6 +96,25 @@ link.send(link.Event.READY)
     assert computing.wait_ready()
     assert frozen.wait(60)
     assert "frozen" in frozen.explain_end()
+
+
+@pytest.mark.parametrize(("added_arguments", "is_counted"), [([], True), (["a worker"], False)])
+def test_the_cpu_time_of_an_interpreter_behind_a_launcher_counts(added_arguments, is_counted):
+    launcher = f"""
+import os, subprocess, sys, time
+if "IS_INTERPRETER" in os.environ:
+    while time.process_time() < 0.5:
+        pass
+    print(flush=True)
+    sys.stdin.read()
+else:
+    subprocess.run(sys.orig_argv + {added_arguments}, env=dict(os.environ, IS_INTERPRETER="1"))
+"""
+    command = [sys.executable, "-S", "-c", launcher]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        process.stdout.readline()
+        launcher_cpu_s = sum(psutil.Process(process.pid).cpu_times()[:2])
+        assert (_measure_cpu_s(process.pid) - launcher_cpu_s > 0.4) == is_counted
 
 
 def test_a_load_that_sends_heartbeats_still_has_its_deadline(start):
