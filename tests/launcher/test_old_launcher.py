@@ -4,8 +4,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from types import SimpleNamespace
 
+import pytest
+
 from dspark.app.commands import cluster
-from dspark.app.launcher import old_launcher
+from dspark.app.launcher import old_launcher, state
+from dspark.errors import UserError
 from tests.support.processes import wait_until
 
 
@@ -38,3 +41,9 @@ def test_a_second_command_starts_its_stand_in_only_after_the_first_restart(monke
         cluster.restart(None, "router")
         second_commands[0].result()
     assert steps == ["stand-in", "restart", "stand-in", "restart"]
+
+
+def test_a_command_gives_up_if_the_other_one_never_ends(monkeypatch, tmp_path):
+    monkeypatch.setattr(old_launcher, "_RESTART_LOCK_TIMEOUT_S", 0)
+    with state.lock(tmp_path / "lock"), pytest.raises(UserError, match="nothing was changed"):
+        old_launcher._lock_router_restart(tmp_path / "lock")

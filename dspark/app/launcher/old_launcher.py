@@ -24,6 +24,7 @@ START_TIMEOUT_S = 60.0
 _QUIET_WAIT_S = 2.0
 """An idle launcher answers within this time."""
 _RESTART_LOCK_FILE = "router-restart.lock"
+_RESTART_LOCK_TIMEOUT_S = 300.0
 _BACKENDS = {"local": Backend, "ssh": Ssh}
 """The backends on whose hosts a command can start a program without the launcher."""
 
@@ -46,14 +47,17 @@ def take_turn(control: Control, role: str) -> Iterator[None]:
 
 def _lock_router_restart(path: Path) -> IO[bytes]:
     """Wait until no other command holds this lock, and return it. Raises UserError."""
+    deadline_s = time.monotonic() + _RESTART_LOCK_TIMEOUT_S
     try:
         lock = state.lock(path)
         if lock is None:
             print("waiting for another `dspark restart router` to end", flush=True)
-        while lock is None:
+        while lock is None and time.monotonic() < deadline_s:
             lock = state.lock(path)  # each attempt waits for a moment
     except OSError as error:
         raise UserError(f"{path}: {error.strerror}: make that folder writable, or make room there") from None
+    if lock is None:
+        raise UserError("another `dspark restart router` still runs, so nothing was changed: try again after its end")
     return lock
 
 
