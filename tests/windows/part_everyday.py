@@ -2,6 +2,9 @@
 
 import json
 import re
+import shutil
+
+import httpx
 
 from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
 from tests.support.processes import wait_until
@@ -50,3 +53,16 @@ def test_a_background_server_outlives_its_command_answers_a_pipe_and_is_stopped(
     assert "Мои модели 模型" in log
     assert "as `dspark stop` has asked" in log
     assert "Traceback" not in log
+
+
+def test_a_server_of_several_models_loads_one_when_it_is_asked(wine, pair):
+    models = wine.home / "модели"
+    shutil.copytree(pair.target, models / "tiny")
+    with wine.started(*DSPARK, "serve", "--models-dir", models, "--port", "0", "--threads", "1") as server:
+        url = server.wait_for(r"^ready: (\S+)")
+        request = {"model": "tiny", "prompt": "Why?", "max_tokens": 4, "ignore_eos": True}
+        answer = httpx.post(f"{url.removesuffix('/v1')}/v1/completions", json=request, timeout=PATIENCE_S)
+        assert answer.json()["usage"]["completion_tokens"] == 4
+        assert server.ctrl_c() == 0
+        wait_until(lambda: not server.family())
+    assert [line for line in server.lines if "Traceback" in line] == []

@@ -17,11 +17,29 @@ import psutil
 from tests.support.processes import ROOT, Child, wait_until
 
 PATIENCE_S = 900
+WAKEUP_WARNING_START = "Exception ignored when trying to send to the signal wakeup fd:"
+WAKEUP_WARNING_END = "BlockingIOError: [WinError 10035]"
 
 
 @dataclass
 class Started(Child):
     mark: str = ""
+
+    def read(self):
+        """Collect the output, without a warning that Wine causes.
+
+        Wine refuses a send on a non-blocking socket while another thread sends on it, however empty its buffer is.
+        A signal and its handler both wake asyncio through one socket, and Python warns if the signal's send fails.
+        """
+        warning_lines = []
+        for line in map(str.rstrip, self.process.stdout):
+            if warning_lines and line.startswith(WAKEUP_WARNING_END):
+                warning_lines.clear()
+            elif warning_lines or line == WAKEUP_WARNING_START:
+                warning_lines.append(line)
+            else:
+                self.lines.append(line)
+        self.lines += warning_lines
 
     def wait_for(self, pattern):
         def found():
