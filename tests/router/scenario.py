@@ -185,10 +185,16 @@ def make_sender(client, topics, max_tokens, rng):
     return send
 
 
+def count_running_requests(operator, role):
+    page = operator.client.get(f"{operator.replica(role)['url']}/metrics").raise_for_status().text
+    return float(re.search(r"^dspark:num_requests_running\S* (\S+)", page, re.M)[1])
+
+
 def kill_under_load(operator, role, senders):
-    """Kill a role, and wait until it is back. Return all outcomes, and the failed ones."""
+    """Kill a role while `main-0` streams, and wait until it is back. Return all outcomes, and the failed ones."""
     with repeating(senders) as outcomes:
         until(lambda: len(outcomes) >= 30)
+        until(lambda: count_running_requests(operator, "main-0") >= 2)
         operator.process(role).kill()
         operator.await_restart(1, role)
         back_at = time.monotonic()
@@ -201,12 +207,15 @@ def kill_under_load(operator, role, senders):
 def chaos(operator, options, rng):
     with operator.cluster(replicas=2):  # the references come from a cluster without drafts
         short = make_sender(operator.client, TOPICS, 16, rng)
+        # A short answer spends so much of its time in prefill that a kill may find none that has begun.
+        medium = make_sender(operator.client, TOPICS, 64, rng)
         long = make_sender(operator.client, TOPICS[:1], options.long_tokens, rng)
     with operator.cluster(replicas=2, workers=1):
-        around_replica, lost_with_replica = kill_under_load(operator, "main-0", [short] * 6)
+        around_replica, lost_with_replica = kill_under_load(operator, "main-0", [medium] * 6)
         moves = state.Folder("test").log("router").read_text().count(" has moved")
         counts = f"{len(lost_with_replica)} of {len(around_replica)}, and {moves} streams have moved"
         report("failed or cut requests when a replica is killed", counts)
+        assert moves > 0, "the killed replica had no open stream"
         around_router, failed = kill_under_load(operator, "router", [short] * 6)
         outage_s = max(one.ended_at for one in failed) - min(one.ended_at for one in failed)
         report("outage when the router is killed", f"{outage_s:.1f} s")
@@ -229,7 +238,6 @@ def chaos(operator, options, rng):
     wrong = [one for one in (*around_replica, *around_router, *around_rollback, *outcomes) if one.is_wrong]
     report("answers with a wrong token", f"{len(wrong)} (the last replica has accepted {accepted_drafts:.0f} drafts)")
     assert lost_with_replica + lost_in_rollback + lost + wrong == []
-    assert moves > 0, "the killed replica had no open stream"
     assert accepted_drafts > 0
     assert long_streams, "this machine is too fast: give a larger --target"
 
