@@ -11,6 +11,7 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from http.client import HTTPException
 
 import psutil
 from prometheus_client.parser import text_string_to_metric_families
@@ -87,7 +88,10 @@ def _serve(arguments: Sequence[str], environment: dict[str, str], error: type[Ex
     def is_ready() -> bool:
         if server.has_ended:
             raise error(f"vLLM does not start {label} ({server.explain_end()})")
-        with suppress(OSError), http_client.request(f"{url}/health", timeout_s=_HTTP_TIMEOUT_S) as response:
+        with (
+            suppress(OSError, HTTPException),
+            http_client.request(f"{url}/health", timeout_s=_HTTP_TIMEOUT_S) as response,
+        ):
             return response.status == 200
         return False
 

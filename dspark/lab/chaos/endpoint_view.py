@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass
+from http.client import HTTPException
 from typing import Any
 
 from dspark.process import http_client
@@ -86,5 +87,8 @@ class EndpointView:
         return str(self.workers().get(address, {"state": "gone"})["state"])
 
     def _get(self, path: str) -> str:
-        with http_client.request(self._base_url + path, timeout_s=READ_S) as response:
-            return response.read().decode()
+        try:
+            with http_client.request(self._base_url + path, timeout_s=READ_S) as response:
+                return response.read().decode()
+        except HTTPException as error:  # a fault has ended the process in the middle of its answer
+            raise OSError(f"{self.url}{path} broke off its answer: {error!r}") from None

@@ -74,6 +74,8 @@ class Findings:
     exercised: Mapping[str, int]
     count_wrong: Callable[[Sequence[int], Sequence[int]], int] | None = None
     """A function of a prompt and an answer, which decides if the answer may rightly differ from its reference."""
+    thread_failures: Sequence[str] = ()
+    """The exceptions that have ended threads of the run itself. Their requests, faults or samples are missing."""
 
 
 @dataclass
@@ -143,6 +145,7 @@ def judge(findings: Findings) -> Verdict:
             verdict.note("faults_unverified", f"{fault.planned.kind} on link {fault.planned.link}: {fault.problem}")
     for leak in findings.leaks:
         verdict.note("leaked", leak)
+    verdict.problems += [f"the run is incomplete, because {failure}" for failure in findings.thread_failures]
     _check_run(findings, verdict)
     return verdict
 

@@ -116,6 +116,24 @@ def interruptible() -> Iterator[Interrupt]:
             signal.signal(number, handler)
 
 
+@contextmanager
+def record_thread_failures() -> Iterator[list[str]]:
+    """Yield a list that describes each exception that ends a thread during the block. It is still printed."""
+    failures: list[str] = []
+    print_failure = threading.excepthook
+
+    def record_failure(failure: threading.ExceptHookArgs) -> None:
+        name = failure.thread.name if failure.thread else "of the run"
+        failures.append(f"the thread {name} failed with {failure.exc_value!r}")
+        print_failure(failure)
+
+    threading.excepthook = record_failure
+    try:
+        yield failures
+    finally:
+        threading.excepthook = print_failure
+
+
 def run(options: Options, interrupt: Interrupt, say: Say) -> dict[str, Any]:
     """The result object; it is also in the report directory. Raises UserError when the processes do not come up."""
     if options.method == PROMPT_LOOKUP:
@@ -142,8 +160,8 @@ def run_program(
         say(f"preparing the {options.pair} pair")
         pair = replace(PAIRS[options.pair](Path(directory), options.method), copy=program.copies)
         distribution = exact_distribution(pair.target)
-        with start(options, pair, say) as cluster:
-            values = _Run(options, program, cluster, history, distribution, say).go(interrupt)
+        with start(options, pair, say) as cluster, record_thread_failures() as thread_failures:
+            values = _Run(options, program, cluster, history, distribution, say).go(interrupt, thread_failures)
     is_endurance = options.program in (ENDURANCE, JOINED_ENDURANCE) or bool(program.survivors)
     if is_endurance:
         values = with_endurance(values, options.report)
@@ -187,7 +205,7 @@ class _Run:
             self._cases += image_cases(cluster.pair.max_tokens)
         self._model = cluster.view.model()
 
-    def go(self, interrupt: Interrupt) -> dict[str, Any]:
+    def go(self, interrupt: Interrupt, thread_failures: Sequence[str]) -> dict[str, Any]:
         """Record the undisturbed texts, run the load with its faults, and return the result."""
         self._say(f"recording {len(self._cases)} undisturbed texts")
         references = record(self._client(), self._cases)
@@ -232,6 +250,7 @@ class _Run:
         if self._cluster.prefix_folder:
             counts |= self._cluster.prefix_folder.exercised(before, after)
         findings = self._findings(load, nemesis, sampler, references, held, counts)
+        findings = replace(findings, thread_failures=thread_failures)
         name = "request_respeculate_seconds"
         count, total = (after.total(f"{name}_{part}") - before.total(f"{name}_{part}") for part in ("count", "sum"))
         server = {"n": count, "mean_ms": round(1000 * total / count, 1) if count else 0.0}
