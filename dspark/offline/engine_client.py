@@ -27,6 +27,7 @@ from typing import Any
 
 from dspark.app.options import file_options
 from dspark.process import child_processes, handover
+from dspark.process.queues import get_within
 from dspark.system.processes import SIGNAL_POLL_INTERVAL_S
 
 MAX_CHOICES_IN_FLIGHT = 128
@@ -163,7 +164,7 @@ class EngineClient:
         """Return the engine's next message, or raise the reason why it has ended."""
         while not self._is_closed:
             with suppress(queue.Empty):
-                return self._incoming.get(timeout=SIGNAL_POLL_INTERVAL_S)
+                return get_within(self._incoming, SIGNAL_POLL_INTERVAL_S)
             if self._child.has_ended and self._incoming.empty():
                 self.close()
                 raise self._explain_exit()

@@ -21,6 +21,7 @@ from typing import Any, NoReturn
 
 from dspark.process import streams
 from dspark.process.children import link
+from dspark.process.queues import get_within
 
 ACCESS = "dspark_spark.http.access"
 ROOTS = ("dspark", "dspark_proto", "dspark_spark", "dspark_workers")
@@ -126,7 +127,7 @@ class Writer(logging.Handler):
     def _write_until(self, end_s: float) -> threading.Event | None:
         with suppress(queue.Empty):
             while (left_s := end_s - time.monotonic()) > 0:
-                item = self._queue.get(timeout=left_s)
+                item = get_within(self._queue, left_s)
                 if isinstance(item, threading.Event):
                     return item
                 try:

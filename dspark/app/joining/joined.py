@@ -28,6 +28,7 @@ from dspark.pairing.guest import Connected, Disconnected, Event, Guest, HostChoi
 from dspark.pairing.link import Service
 from dspark.pairing.store import Store
 from dspark.process import live_line
+from dspark.process.queues import get_within
 from dspark.process.signals import exit_on_signals
 from dspark_proto.join.messages import COMPUTE, DRAFTS, Open, Status, Unused
 from dspark_proto.join.session import RefusedTask
@@ -104,7 +105,7 @@ class JoinClient:
         with suppress(queue.Empty):
             while True:
                 is_idle = self._runner_steps is None
-                self._handle_event(self._events.get(block=is_idle, timeout=POLL_INTERVAL_S))
+                self._handle_event(get_within(self._events, POLL_INTERVAL_S if is_idle else 0))
         self._follow_rank()
         if self._runner_steps is not None:
             self._report_status(self._hand_over(next(self._runner_steps)))

@@ -16,6 +16,7 @@ from typing import Any
 
 from dspark.lab.chaos.processes import Child
 from dspark.lab.chaos.proxy import READY_PREFIX
+from dspark.process.queues import get_within
 
 ANSWER_S = 10.0
 
@@ -72,5 +73,5 @@ class ProxyHandle:
             return answer
 
     def _next_answer(self) -> dict[str, Any]:
-        answer: dict[str, Any] = json.loads(self._answers.get(timeout=ANSWER_S))
+        answer: dict[str, Any] = json.loads(get_within(self._answers, ANSWER_S))
         return answer

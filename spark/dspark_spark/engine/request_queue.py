@@ -9,6 +9,7 @@ import queue
 import threading
 from contextlib import suppress
 
+from dspark.process.queues import get_within
 from dspark_spark.engine.api import EngineBusyError, GenerateRequest
 from dspark_spark.engine.events import Cancel, Sink, Submit
 
@@ -48,7 +49,7 @@ class RequestQueue:
         items: list[Submit | Cancel | None] = []
         if wait_s:
             with suppress(queue.Empty):
-                items.append(self._items.get(timeout=wait_s))
+                items.append(get_within(self._items, wait_s))
         while not self._items.empty():
             items.append(self._items.get_nowait())
         return [item for item in items if item is not None] if items else []
