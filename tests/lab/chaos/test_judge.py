@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -13,6 +14,7 @@ from dspark.lab.chaos.distribution import DistributionOutcome, check_distributio
 from dspark.lab.chaos.judge import CHANGES, COUNTS, EXERCISED, Findings, Reference, judge
 from dspark.lab.chaos.memory import MemoryRow, MemoryTable
 from dspark.lab.chaos.nemesis import Injected
+from dspark.lab.chaos.run import record_thread_failures
 from dspark.lab.chaos.schedule import Planned
 
 GREEDY = Case("greedy-0", Lane.GREEDY, "abc", 4)
@@ -190,3 +192,15 @@ def test_a_process_that_was_started_again_is_another_one() -> None:
     for pid in (1, 2):
         samples.add("worker 0", pid, 10.0 * pid, 1024 * pid)
     assert [(row.pid, row.first_mib) for row in samples.rows()] == [(1, 1.0), (2, 2.0)]
+
+
+def test_a_thread_that_dies_fails_the_run(monkeypatch):
+    printed = []
+    monkeypatch.setattr(threading, "excepthook", printed.append)
+    with record_thread_failures() as failures:
+        sampler = threading.Thread(target=int, args=("no number",), name="sampler")
+        sampler.start()
+        sampler.join()
+    (problem,) = judge(findings(thread_failures=failures)).problems
+    assert "the run is incomplete, because the thread sampler failed with ValueError" in problem
+    assert len(printed) == 1
