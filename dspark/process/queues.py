@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import queue
+from contextlib import suppress
 from typing import TypeVar
 
 Item = TypeVar("Item")
@@ -15,9 +16,9 @@ def get_within(items: queue.SimpleQueue[Item], timeout_s: float) -> Item:
     `get` takes that lock and computes the time that is left. If the thread was preempted meanwhile, that time is
     negative, which means no limit. A `get_nowait` on the empty queue takes the lock first.
 
-    `queue.Queue` has no such fault, but its `put` can deadlock in a signal handler.
+    One case remains in the main thread: if a signal handler returns after the limit, only an item ends the wait.
+    `queue.Queue` has neither fault, but its `put` can deadlock in a signal handler.
     """
-    try:
+    with suppress(queue.Empty):
         return items.get_nowait()
-    except queue.Empty:
-        return items.get(timeout=timeout_s)
+    return items.get(timeout=timeout_s)

@@ -37,6 +37,16 @@ def test_an_item_that_comes_later_ends_the_wait():
     assert get_within(items, 60) == "late"
 
 
+def test_an_interrupted_wait_shows_no_earlier_error():
+    class InterruptedQueue(queue.SimpleQueue):
+        def get(self, timeout):
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt) as interruption:
+        get_within(InterruptedQueue(), 60)
+    assert interruption.value.__context__ is None
+
+
 def test_no_other_module_waits_on_a_simple_queue_with_a_timeout():
     files = [file for folder in ("dspark", "proto", "spark", "workers") for file in (ROOT / folder).rglob("*.py")]
     texts = {file.name: text for file in files if "SimpleQueue" in (text := file.read_text("utf-8"))}
