@@ -113,13 +113,33 @@ class Child(subprocess.Popen[Any]):
             win32.kernel32.SetEvent(self._terminate_event)
 
 
+def find_interpreter(pid: int) -> int:
+    """Return the id of the process that does the work of a Python child.
+
+    In a virtual environment on Windows, `python.exe` only starts the interpreter with its own arguments, and waits.
+    Other systems read no command line here, because on Linux that can wait for ever on a process that hangs.
+    """
+    if sys.platform == "win32":
+        import psutil
+
+        with suppress(psutil.Error):
+            launcher = psutil.Process(pid)
+            arguments = launcher.cmdline()[1:]
+            for started in launcher.children():
+                with suppress(psutil.Error):
+                    if started.cmdline()[1:] == arguments:
+                        return int(started.pid)
+    return pid
+
+
 def lower_priority(pid: int) -> None:
     """Give a newly started `Child` only about a tenth of a contended core, if the system allows that."""
     with suppress(OSError):
         if sys.platform == "win32":
-            handle = c_void_p(win32.kernel32.OpenProcess(PROCESS_SET_INFORMATION, False, pid))
-            win32.kernel32.SetPriorityClass(handle, BELOW_NORMAL_PRIORITY_CLASS)
-            win32.kernel32.CloseHandle(handle)
+            for lowered_pid in {pid, find_interpreter(pid)}:  # an interpreter that starts later inherits the priority
+                handle = c_void_p(win32.kernel32.OpenProcess(PROCESS_SET_INFORMATION, False, lowered_pid))
+                win32.kernel32.SetPriorityClass(handle, BELOW_NORMAL_PRIORITY_CLASS)
+                win32.kernel32.CloseHandle(handle)
         else:
             niceness = max(_LOW_PRIORITY_NICENESS, os.getpriority(os.PRIO_PROCESS, pid))
             os.setpriority(os.PRIO_PROCESS, pid, niceness)

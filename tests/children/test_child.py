@@ -98,8 +98,11 @@ link.send(link.Event.READY)
     assert "frozen" in frozen.explain_end()
 
 
-@pytest.mark.parametrize(("added_arguments", "is_counted"), [([], True), (["a worker"], False)])
-def test_the_cpu_time_of_an_interpreter_behind_a_launcher_counts(added_arguments, is_counted):
+@pytest.mark.parametrize(
+    ("platform", "added_arguments", "is_counted"),
+    [("win32", [], True), ("win32", ["a worker"], False), ("linux", [], False)],
+)
+def test_the_cpu_time_of_an_interpreter_behind_a_launcher_counts(monkeypatch, platform, added_arguments, is_counted):
     launcher = f"""
 import os, subprocess, sys, time
 if "IS_INTERPRETER" in os.environ:
@@ -114,7 +117,16 @@ else:
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         process.stdout.readline()
         launcher_cpu_s = sum(psutil.Process(process.pid).cpu_times()[:2])
-        assert (_measure_cpu_s(process.pid) - launcher_cpu_s > 0.4) == is_counted
+        with monkeypatch.context() as patch:
+            patch.setattr(sys, "platform", platform)
+            measured_cpu_s = _measure_cpu_s(process.pid)
+        assert (measured_cpu_s > launcher_cpu_s) == is_counted
+
+
+def test_measuring_a_child_on_linux_reads_no_command_line(monkeypatch):
+    """That read waits for a lock, which a process can hold for ever when it hangs in a driver."""
+    monkeypatch.delattr(psutil.Process, "cmdline")
+    assert _measure_cpu_s(psutil.Process().pid) > 0
 
 
 def test_a_load_that_sends_heartbeats_still_has_its_deadline(start):

@@ -174,7 +174,7 @@ class LocalWorker:
         import psutil
 
         with suppress(psutil.Error):
-            process = psutil.Process(self.pid)
+            process = psutil.Process(system.find_interpreter(self.pid))
             with suppress(psutil.AccessDenied):  # as on a Mac
                 return int(process.memory_full_info().uss)
             return int(process.memory_info().rss)

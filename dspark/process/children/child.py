@@ -300,21 +300,10 @@ def _wait_interruptibly(event: threading.Event, timeout_s: float) -> bool:
 
 
 def _measure_cpu_s(pid: int) -> float:
-    """Return the CPU time of a child, or 0 if it is gone.
-
-    In a virtual environment on Windows, `python.exe` only starts the interpreter with its own arguments, and waits.
-    """
+    """Return the CPU time of a child, or 0 if it is gone."""
     import psutil
 
     with suppress(psutil.Error):
-        process = psutil.Process(pid)
-        arguments = process.cmdline()[1:]
-        times = process.cpu_times()
-        cpu_s = float(times.user + times.system)
-        for started in process.children():
-            with suppress(psutil.Error):
-                if started.cmdline()[1:] == arguments:
-                    times = started.cpu_times()
-                    cpu_s += times.user + times.system
-        return cpu_s
+        times = psutil.Process(system.find_interpreter(pid)).cpu_times()
+        return float(times.user + times.system)
     return 0.0
