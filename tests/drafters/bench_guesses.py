@@ -17,7 +17,7 @@ from dspark.drafters.kind import LoadSettings
 from dspark.models.engines.engine import Options
 from dspark.targets.outline import open_outline
 from dspark_workers.chain import ChainSampler
-from tests.drafters.bench_draft_model import load_answers, replay
+from tests.drafters.bench_draft_model import ANSWER_TOKENS, PROMPTS, load_answers, replay
 
 DRAFT_MODEL = Path("HuggingFaceTB/SmolLM2-135M-Instruct")
 
@@ -56,7 +56,7 @@ def load_arms(options):
 def measure(options):
     arms = load_arms(options)
     print("text     arm      rounds  acceptance length  drafts  passes  their tokens  ms a round")
-    for kind, chats in load_answers(options).items():
+    for kind, chats in load_answers(options, PROMPTS, ANSWER_TOKENS).items():
         for prompt, answer in chats:
             for arm in random.sample(list(arms.values()), len(arms)):
                 arm.totals.update(replay(arm.sampler, prompt, answer))
