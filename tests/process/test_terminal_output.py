@@ -110,6 +110,7 @@ console.note("note " + name)
 warnings.warn("warn " + name)
 logs.configure("info", "text", "test")
 logging.error("log %s", name + "\\nforged", exc_info=ValueError("trace " + name))
+logging.shutdown()  # or the log's thread may write into the middle of the traceback
 logs.print_last_line(name)
 raise RuntimeError(name)
 """
