@@ -84,7 +84,10 @@ def vllm(target, *options, speculative=None, worker=None):
 
 def rig_command(*command):
     """Return a command line that runs in the rig with this checkout's code, whichever checkout has made the rig."""
-    import_path = os.pathsep.join(str(ROOT / folder) for folder in ("", "proto", "spark", "workers"))
+    folders = [str(ROOT / folder) for folder in ("", "proto", "spark", "workers")]
+    if lent_packages := os.environ.get("PYTHONPATH"):
+        folders.append(lent_packages)
+    import_path = os.pathsep.join(folders)
     return ["env", f"PYTHONPATH={import_path}", "sh", "-c", '. "$0/env.sh" && exec "$@"', RIG, *map(str, command)]
 
 
