@@ -70,6 +70,9 @@ FICKLE: dict[str, Any] = {
 """Rules that change the drafter every few rounds, by the luck of their times."""
 PHASE_ONE = 0.9
 """Share of a world's rounds that run under faults."""
+ROUND_ALLOWANCE_MS = 1000
+PREFILL_ALLOWANCE_MS = 20_000
+"""The virtual time that a world under faults may take: so much for each round, and once for its first prompts."""
 QUIESCE_MS = 4000
 MAX_LIVENESS_PERIODS = 5
 
@@ -332,8 +335,9 @@ class World:
         ledger = self.ledger
         nemesis = self.nemesis
         clock = self.clock
-        under_faults = int(self.rounds * PHASE_ONE)
-        limit_ns = self.rounds * 1000 * MS
+        # `_heal` allows time for the prefill of requests in flight, and before the first round there are none.
+        under_faults = max(1, int(self.rounds * PHASE_ONE))
+        limit_ns = (PREFILL_ALLOWANCE_MS + self.rounds * ROUND_ALLOWANCE_MS) * MS
         while ledger.rounds < under_faults and not ledger.violations and clock.step():
             nemesis.advance(ledger.rounds)
             if clock.now_ns > limit_ns:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from random import Random
+from types import SimpleNamespace
 
 import pytest
 import typer
@@ -33,7 +35,16 @@ def test_a_clean_run_prints_its_figures_and_exits_with_zero() -> None:
     assert figures["trace_hash"] in out
 
 
-def test_without_a_seed_every_run_has_a_new_one_and_prints_it() -> None:
+@pytest.mark.parametrize(("seed", "rounds"), [(53, 1), (91, 1), (40, 2)])
+def test_a_short_run_with_a_slow_prefill_is_not_taken_for_a_stall(seed: int, rounds: int) -> None:
+    code, out, _ = run("--rounds", str(rounds), "--kinds", "drop", "--seed", str(seed), "--json")
+    assert json.loads(out)["failures"] == []
+    assert code == 0
+
+
+def test_without_a_seed_every_run_has_a_new_one_and_prints_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The test must simulate the same worlds every time.
+    monkeypatch.setattr(command, "secrets", SimpleNamespace(randbits=Random(1).getrandbits))
     runs = [run("--rounds", "1", "--kinds", "drop", "--json") for _ in range(2)]
     seeds = [json.loads(out)["seed"] for _, out, _ in runs]
     assert seeds[0] != seeds[1]
