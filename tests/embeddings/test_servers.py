@@ -82,7 +82,8 @@ def test_the_server_says_that_paired_machines_are_not_used():
     Store().add("guest", bytes(range(32)), "laptop")
     with serve_with_join_port() as server:
         server.wait_for(r"^ready: (\S+)$")
-    assert "warning: paired machines are not used by an embedding model" in " ".join(server.lines)
+    warning = "paired machines are not used by an embedding model, so this server needs no port for them"
+    assert warning in " ".join(server.lines)
 
 
 def test_the_gateway_keeps_both_kinds_loaded_and_apart(packed_pair, tmp_path):

@@ -143,7 +143,8 @@ class Start:
             "workers": self.verifier_options.names_workers,
         }
         server = EmbeddingServer(self.rank_options, self.request.place, next(filter(helpers.get, helpers), None))
-        public.warn_of_unused_pairings(self.request, "by an embedding model: they can work for a language model")
+        circumstance = "by an embedding model, so this server needs no port for them"
+        public.warn_of_unused_pairings(self.request, circumstance)
         return server
 
     def _resolve(self, target: DescribedTarget | None) -> ResolvedModel:
