@@ -163,8 +163,10 @@ class EngineClient:
     def _receive(self) -> dict[str, Any]:
         """Return the engine's next message, or raise the reason why it has ended."""
         while not self._is_closed:
-            with suppress(queue.Empty):
+            try:
                 return get_within(self._incoming, SIGNAL_POLL_INTERVAL_S)
+            except queue.Empty:
+                pass  # not `suppress`, for the reason that `get_within` gives
             if self._child.has_ended and self._incoming.empty():
                 self.close()
                 raise self._explain_exit()

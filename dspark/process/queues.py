@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import queue
-from contextlib import suppress
 from typing import TypeVar
 
 Item = TypeVar("Item")
@@ -19,6 +18,8 @@ def get_within(items: queue.SimpleQueue[Item], timeout_s: float) -> Item:
     One case remains in the main thread: if a signal handler returns after the limit, only an item ends the wait.
     `queue.Queue` has neither fault, but its `put` can deadlock in a signal handler.
     """
-    with suppress(queue.Empty):
+    try:
         return items.get_nowait()
+    except queue.Empty:
+        pass  # `suppress` is Python code, so a Ctrl-C could be raised inside it and show `Empty` in its traceback
     return items.get(timeout=timeout_s)

@@ -2,6 +2,7 @@
 
 import queue
 import re
+import sys
 import threading
 
 import pytest
@@ -45,6 +46,26 @@ def test_an_interrupted_wait_shows_no_earlier_error():
     with pytest.raises(KeyboardInterrupt) as interruption:
         get_within(InterruptedQueue(), 60)
     assert interruption.value.__context__ is None
+
+
+def test_no_python_code_runs_while_the_first_attempt_fails():
+    """Ctrl-C can be raised wherever a Python function begins, and would then show the error that is being handled."""
+    errors_in_calls = []
+
+    def note_error(frame, event, argument):
+        if event == "call":
+            errors_in_calls.append(sys.exc_info()[0])
+
+    class FilledLater(queue.SimpleQueue):
+        def get(self, timeout):
+            return "late"
+
+    sys.setprofile(note_error)
+    try:
+        get_within(FilledLater(), 60)
+    finally:
+        sys.setprofile(None)
+    assert set(errors_in_calls) == {None}
 
 
 def test_no_other_module_waits_on_a_simple_queue_with_a_timeout():
