@@ -28,6 +28,7 @@ MODELS = [
     *((engine, name) for engine in ("packed", "torch") for name in ("dense", "recurrent")),
     *(("llama.cpp", name) for name in (*tiny_gguf.ARCHITECTURES, "qwen")),
 ]
+MODELS_WITH_A_POOL = [(engine, name) for engine, name in MODELS if engine != "torch"]
 
 
 @pytest.fixture(scope="module", params=MODELS, ids="-".join)
@@ -122,10 +123,10 @@ def test_any_traffic_runs_only_what_it_reports(serve, seed):
         assert [reader.ids for reader in server.together(*requests)] == answers
 
 
+@pytest.mark.parametrize("loaded", MODELS_WITH_A_POOL, ids="-".join, indirect=True)
 def test_eight_requests_that_outgrow_the_pool_get_the_texts_that_they_have_alone(loaded):
-    (engine, model), dice = loaded, random.Random(2)
-    if engine == "torch":
-        pytest.skip("it has no pool, and rows that are computed again differ in their last bits")
+    _, model = loaded
+    dice = random.Random(2)
 
     def rig(slots, **others):
         settings = plain_settings(slots, 400, enable_prefix_caching=True, **others)
