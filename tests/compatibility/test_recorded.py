@@ -62,7 +62,7 @@ class Release:
 RECORDED = {commit: Release(commit) for commit in RELEASES[1:]}
 MACHINE = ("--threads", "1", "--max-context", "128")
 NOT_FROM_THE_RECORDER = {"serving.dspcap", "browser.json"}
-"""`record_wire.py` writes the first. The second has a browser's storage, for `tests/page/test_saving.py`."""
+"""`record_wire.py` writes the first. The second has a browser's storage, and `tests/page/test_saving.py` writes it."""
 
 
 def known_part(today, released):

@@ -5,6 +5,7 @@ import json
 from tests.operating.conftest import API_KEY
 
 SAVED = "#save:text-is('Saved')"
+STATE_WITH_IMAGES = {"model": "m", "takes_images": True, "engine": {}, "workers": [], "rounds": []}
 STORED = """async (name) => {
     const resultOf = (request) => new Promise((resolve) => (request.onsuccess = () => resolve(request.result)));
     const database = await resultOf(indexedDB.open("dspark chats /"));

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from tests.operating.conftest import API_KEY
-from tests.page.browsing import answer_with, attach, discard_chat, reload, say
+from tests.page.browsing import STATE_WITH_IMAGES, answer_with, attach, discard_chat, reload, say
 from tests.support.image_files import data_url, plain_file
 from tests.support.markdown_texts import DEEP, HOSTILE, TOUR
 
@@ -240,7 +240,6 @@ def test_chat_rounds_trace_and_a_lost_worker(page, deployment):
     page.wait_for_selector("#alarms :text('pool_degraded')")
 
 
-STATE_WITH_IMAGES = {"model": "m", "takes_images": True, "engine": {}, "workers": [], "rounds": []}
 GIVE_FILE = """([kind, bytes, type]) => {
     const files = new DataTransfer();
     files.items.add(new File([new Uint8Array(bytes)], "<b>file</b>", { type }));

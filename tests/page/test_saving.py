@@ -6,9 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.page.browser_storage import RESTORE_DATABASE, record_chat
 from tests.page.browsing import SAVED, STORED, answer_with, attach, open_tab, reload, save_first_turn, say
 
 pytestmark = pytest.mark.slow
+
+RECORDINGS = sorted(Path(__file__).parents[1].glob("compatibility/*/browser.json"))
 
 
 def saved_titles(page):
@@ -179,30 +182,16 @@ def test_attachments_of_one_length_are_told_apart_and_shared_between_tabs(page):
     assert sorted(page.evaluate(STORED, "attachments")) == ["one", "two"]
 
 
-RESTORE_DATABASE = """({ version, stores }) => new Promise((resolve) => {
-    const opening = indexedDB.open("dspark chats /", version);
-    opening.onupgradeneeded = () => {
-        for (const { name, keyPath, indexes, values } of stores) {
-            const store = opening.result.createObjectStore(name, { keyPath });
-            for (const index of indexes) store.createIndex(index.name, index.keyPath);
-            for (const value of values) store.put(value);
-        }
-    };
-    opening.onsuccess = () => resolve(opening.result.close());
-})"""
-
-
-@pytest.mark.parametrize("source", ["database", "tab"])
-def test_what_the_page_of_0_7_0_has_stored_opens_whole(page, source):
-    """The file has the browser's storage after a chat on that release's page, and the messages that it sent next."""
-    recorded = json.loads((Path(__file__).parents[1] / "compatibility/96fce268/browser.json").read_bytes())
+def check_that_a_recording_opens_whole(page, recorded, source):
+    """Restore a browser's storage, and continue its chat from the `source`, which is "database" or "tab"."""
     page.evaluate(RESTORE_DATABASE, recorded["database"])
     if source == "tab":
         page.add_init_script(f"Object.assign(sessionStorage, {json.dumps(recorded['sessionStorage'])})")
         reload(page)
     else:
         assert resume(page, 0) == ["A", "B"]
-    assert page.evaluate(STORED, "chats") == recorded["database"]["stores"][0]["values"]
+    for store in recorded["database"]["stores"]:
+        assert page.evaluate(STORED, store["name"]) == store["values"]
     asked = answer_with(page, "C")
     say(page, "third", 3)
     assert {name: asked[0][name] for name in recorded["next_request"]} == recorded["next_request"]
@@ -214,3 +203,19 @@ def test_what_the_page_of_0_7_0_has_stored_opens_whole(page, source):
     say(other, "fourth", 4)
     assert asked[0]["messages"][:-2] == recorded["next_request"]["messages"]
     assert saved_titles(other) == ["first"]
+
+
+@pytest.mark.parametrize("source", ["database", "tab"])
+@pytest.mark.parametrize("recording", RECORDINGS, ids=lambda recording: recording.parent.name)
+def test_what_a_released_page_has_stored_opens_whole(page, recording, source):
+    check_that_a_recording_opens_whole(page, json.loads(recording.read_bytes()), source)
+
+
+def test_todays_storage_can_be_recorded(browser, page, tmp_path):
+    """At a release, the file that this test writes goes into the release's folder in `tests/compatibility`."""
+    with browser.new_context() as other_profile:
+        recorded = record_chat(open_tab(other_profile, page.url))
+    check_that_a_recording_opens_whole(page, recorded, "database")
+    recording = tmp_path / "browser.json"
+    recording.write_text(json.dumps(recorded, ensure_ascii=False, indent=1) + "\n", encoding="utf-8")
+    print(f"recorded {recording}")
