@@ -143,17 +143,17 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
     ],
     "Earlier releases": [
         # Mixed versions work together, and what a release has offered or stored stays.
-        Tests("compatibility-wire", "tests/compatibility/test_released_wire.py", 6, markers=EVERY_TEST),
+        Tests("compatibility-wire", "tests/compatibility/test_released_wire.py", 12, markers=EVERY_TEST),
         Tests("compatibility-stored", "tests/compatibility", 8, (LLAMA_CPP, *ROUTER), markers=EVERY_TEST),
         Tests("compatibility-upgrade", "tests/compatibility/test_cluster_upgrade.py", 10, (*ROUTER, GCC)),
         Tests("compatibility-router", "tests/compatibility/test_router_restart.py", 6, (*SEVERAL_HOSTS, SSH, GCC)),
     ],
     "Serving": [
-        Tests("slow-verifier", "tests/spark", 3),
+        Tests("slow-verifier", "tests/spark", 10),
         Tests("slow-cache", "tests/spark/engine/cache", 5),
         Tests("slow-drafters", "tests/drafters", 2),
         Tests("slow-startup", "tests/startup", 2, (LLAMA_CPP,)),
-        Tests("slow-e2e", "tests/e2e", 6),
+        Tests("slow-e2e", "tests/e2e", 12),
         Tests("slow-embedded", "tests/e2e/test_embedded.py", 3),
     ],
     "Models and kernels": [
@@ -184,7 +184,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         ),
     ],
     "Ranks and pipeline stages": [
-        Tests("slow-parallel", "tests/parallel", 2),
+        Tests("slow-parallel", "tests/parallel", 6),
         Tests("stages-bits", "tests/parallel/test_pipeline_bits.py", 2, markers=EVERY_TEST),
         Tests("stages-paired", "tests/e2e/test_paired_stages.py", 3, NAMESPACES, markers=EVERY_TEST),
     ],
@@ -287,7 +287,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         Tests(
             "emulated-processors",
             "tests/native/test_other_processors.py",
-            10,
+            35,
             ARM_EMULATION,
             preparation="make wheels PLATFORMS=manylinux_2_17_aarch64",
             resource=INSTALLATION,
@@ -305,7 +305,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         Tests("slow-bench", "tests/lab/bench", 10),
         Tests("slow-lab", "tests/lab", 8, is_isolated=True),
         # This one takes every marked test that no other line names.
-        Tests("slow-other", "tests", 4),
+        Tests("slow-other", "tests", 15),
     ],
 }
 
