@@ -12,7 +12,7 @@ import pytest
 
 from tests.release import __main__ as command_line
 from tests.release import checks, needs, product, pytest_output, runner, table
-from tests.release.check import EVERY_TEST, MARKED_TESTS, Check, make_checks
+from tests.release.check import EVERY_TEST, MARKED_TESTS, PYTHON, Check, make_checks
 from tests.release.results import RESULTS_PAGE, Checkout, Status
 from tests.support.installations import ROOT, call, commit_all
 from tests.support.processes import wait_until
@@ -256,6 +256,66 @@ def test_this_clone_hides_nothing_that_another_has_published_about_the_product(p
     assert f"| `flaky` | passed | {commit} |" in page
     assert "| it failed in another clone on this product |" in page
     assert project.write_page() == page
+
+
+def test_a_pass_of_an_earlier_commit_does_not_replace_a_published_failure(project, tmp_path):
+    project.add("strict", "test ! -e tests/stricter || test -e tests/fix")
+    project.run()
+    failed_commit = project.commit("tests/stricter")
+    other_machine = ("--results", str(tmp_path / "other"))
+    project.run(*other_machine)
+    project.write_page(*other_machine)
+    assert f"| `strict` | failed | {failed_commit} |" in project.write_page()
+
+    fixed_commit = project.commit("tests/fix")
+    project.run("--again")
+    assert f"| `strict` | passed | {fixed_commit} |" in project.write_page()
+
+
+def test_no_check_runs_on_the_packages_of_another_checkout(project, monkeypatch):
+    project.add("good")
+    project.commit("proto/dspark_proto/__init__.py")
+    with pytest.raises(SystemExit, match="does not import dspark_proto from"):
+        project.run()
+    monkeypatch.setenv("PYTHONPATH", str(project.root / "proto"))
+    assert project.run() == (0, ["good"])
+
+
+def test_no_check_runs_on_kernels_that_are_older_than_their_sources(project, monkeypatch):
+    monkeypatch.delenv("VENV", raising=False)
+    monkeypatch.delenv("MAKEFLAGS", raising=False)
+    project.add("good")
+    (project.root / "Makefile").write_text((ROOT / "Makefile").read_text())
+    for path in ("pyproject.toml", "setup.py", "deploy/setup.sh", "dspark/__init__.py", "dspark/native/rows.c"):
+        project.edit(path)
+    monkeypatch.setenv("PYTHONPATH", str(project.root))
+    project.commit(".venv/.ready")
+    assert project.run() == (0, ["good"])
+
+    after_installation = (project.root / ".venv/.ready").stat().st_mtime + 1
+    os.utime(project.root / "dspark/native/rows.c", (after_installation, after_installation))
+    with pytest.raises(SystemExit, match="the C sources or the dependencies have changed"):
+        project.run("--again")
+
+
+def test_the_environment_cannot_remove_the_asserts_of_a_check(project, monkeypatch):
+    monkeypatch.setenv("PYTHONOPTIMIZE", "1")
+    project.add("asserting", f"{PYTHON} -c 'assert False'")
+    assert project.run() == (1, ["asserting"])
+
+
+def test_an_expected_failure_is_no_pass():
+    assert pytest_output.judge("1 passed, 1 xfailed in 0.1s", 0) == (Status.PARTLY_RUN, "1 passed, 1 xfailed")
+
+
+def test_a_result_with_changes_keeps_them(project):
+    project.add("editing", "echo during the run >> tests/test")
+    project.commit("tests/test")
+    project.edit("tests/new")
+    project.run()
+    (folder,) = project.root.glob("runs/release-check/editing/*")
+    assert (folder / "changes-at-start.txt").read_text() == "?? tests/new\n"
+    assert "+during the run" in (folder / "changes-at-end.txt").read_text()
 
 
 def test_a_pass_does_not_hide_a_failure_on_the_same_commit(project, tmp_path):

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.compatibility.record_wire import ROOT, unpack_release
+from tests.release.installation import PACKAGES
 
 RELEASE = "64aadabd"
-PACKAGES = ("dspark", "proto/dspark_proto", "spark/dspark_spark", "spark/dspark_vllm", "workers/dspark_workers")
 GUIDE = (ROOT / "docs/guides/clusters.md").read_text("utf-8").partition("### Upgrade to a new release")[2]
 
 

@@ -95,8 +95,8 @@ def check_accuracy(options):
         with torch.no_grad():
             expected = model(**tokenizer(text, return_tensors="pt")).last_hidden_state[0].mean(0).numpy()
         cosines.append(float(vector @ expected / np.linalg.norm(expected)))
-    print(f"{len(texts)} texts: the lowest cosine is {min(cosines):.6f}, for {texts[np.argmin(cosines)][:40]!r}")
-    assert min(cosines) >= MIN_COSINE
+    print(f"{len(texts)} texts: the lowest cosine is {np.min(cosines):.6f}, for {texts[np.argmin(cosines)][:40]!r}")
+    assert all(cosine >= MIN_COSINE for cosine in cosines)
     assert token_count == sum(map(len, tokenizer(texts)["input_ids"]))
 
 

@@ -1,6 +1,6 @@
 """Run the checks that `make ci` leaves out, except those that already have a result for this product.
 
-The exit code is 0 if every chosen check has passed, 130 after an interruption, and otherwise 1.
+The exit code is 0 if every chosen check has passed in this clone, 130 after an interruption, and otherwise 1.
 """
 
 import argparse
@@ -9,7 +9,7 @@ import sys
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from tests.release import table
+from tests.release import installation, table
 from tests.release.check import Check
 from tests.release.checks import CHECKS
 from tests.release.results import RESULTS_PAGE, Checkout, Result, ResultStore, Status
@@ -66,6 +66,8 @@ def is_kept(result: Result, checkout: Checkout, keep_older: bool) -> bool:
 
 
 def run_checks(checks: list[Check], root: Path, store: ResultStore, options: argparse.Namespace) -> int:
+    if mismatch := installation.find_mismatch(root):
+        raise SystemExit(f"The checks would run other code: {mismatch}. Run `make release-check` in {root}.")
     checkout = Checkout.read(root)
     if checkout.product_digest is None:
         print("The product has uncommitted changes, so these results will not count for any commit.")
@@ -109,7 +111,7 @@ def main(arguments: list[str], all_checks: list[Check] = CHECKS, root: Path = RO
         print(table.render(checks, store, Checkout.read(root)), end="")
     elif options.write_status:
         # The page always gets all checks, so that it cannot leave a failure out.
-        table.write_into_page(root / RESULTS_PAGE, all_checks, store, Checkout.read(root))
+        table.write_into_page(root, all_checks, store)
     else:
         return run_checks(checks, root, store, options)
     return 0

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.release import pytest_output
+from tests.release import product, pytest_output
 from tests.release.check import Check
 from tests.release.results import Checkout, Result, Status
 
@@ -33,6 +33,9 @@ class CheckRun:
         environment = os.environ | {"OUT": str(folder / "out"), "PYTHONUNBUFFERED": "1", "PY_COLORS": "0"}
         # It could deselect tests, which would then be neither run nor reported as skipped.
         environment.pop("PYTEST_ADDOPTS", None)
+        # It would remove the asserts by which some checks fail.
+        environment.pop("PYTHONOPTIMIZE", None)
+        self._save_changes("changes-at-start.txt")
         with self.log_file.open("w", encoding="utf-8") as log:
             print(f"$ {check.command}", file=log, flush=True)
             self._process = subprocess.Popen(
@@ -58,6 +61,7 @@ class CheckRun:
         if exit_code is None and duration_s < self._timeout_s:
             return None
         self.end()
+        self._save_changes("changes-at-end.txt")
         status, note = self._judge(exit_code)
         return Result(status, note, self._checkout.merge(Checkout.read(self._root)), duration_s)
 
@@ -72,6 +76,11 @@ class CheckRun:
             with suppress(psutil.NoSuchProcess, psutil.AccessDenied):
                 process.kill()
         self._process.wait()
+
+    def _save_changes(self, file_name: str) -> None:
+        """Keep what differs from the result's commit, so that a result "with changes" can be audited."""
+        if changes := product.describe_changes(self._root, self._checkout.commit):
+            (self.folder / file_name).write_text(changes, "utf-8")
 
     def _judge(self, exit_code: int | None) -> tuple[Status, str]:
         if exit_code is None:

@@ -39,6 +39,17 @@ def list_uncommitted_paths(root: Path) -> list[str]:
     return [entry[len("XY ") :] for entry in entries]
 
 
+def describe_changes(root: Path, commit: str) -> str:
+    """Return the uncommitted paths, and a diff of the tracked files against `commit`. It is empty without changes."""
+    return run_git(root, "status", "--porcelain", "--untracked-files=all") + run_git(root, "diff", "--no-color", commit)
+
+
+def is_strict_ancestor(root: Path, earlier: str, later: str) -> bool:
+    """Say whether `later` descends from another commit `earlier`. The answer is no if this clone lacks either."""
+    command = ["git", "merge-base", "--is-ancestor", earlier, later]
+    return earlier != later and subprocess.run(command, cwd=root, capture_output=True, check=False).returncode == 0
+
+
 def run_git(root: Path, *arguments: str) -> str:
     # In the terminal's session, a Ctrl-C would end git, and lose the result that is about to be saved.
     output = subprocess.check_output(["git", "--no-optional-locks", *arguments], cwd=root, start_new_session=True)

@@ -17,7 +17,7 @@ def judge(output: str, exit_code: int) -> tuple[Status, str]:
     """Return the status of a command that has run pytest once or several times, and a note with its counts."""
     counts: Counter[str] = Counter()
     for summary in SUMMARY_LINE.findall(output):
-        for count, outcome in re.findall(r"(\d+) (passed|failed|error|skipped)", summary):
+        for count, outcome in re.findall(r"(\d+) (passed|failed|error|skipped|xfailed)", summary):
             counts[outcome] += int(count)
     if not counts:
         return Status.FAILED, f"no test ran, and the exit code was {exit_code}"
@@ -33,4 +33,4 @@ def judge(output: str, exit_code: int) -> tuple[Status, str]:
         return Status.FAILED, note
     if not counts["passed"]:
         return Status.NOT_RUN, note
-    return (Status.PARTLY_RUN if counts["skipped"] else Status.PASSED), note
+    return (Status.PARTLY_RUN if counts["skipped"] or counts["xfailed"] else Status.PASSED), note

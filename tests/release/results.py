@@ -19,7 +19,7 @@ class Status(StrEnum):
     PASSED = "passed"
     FAILED = "failed"
     PARTLY_RUN = "partly run"
-    """Some tests passed, and the others were skipped."""
+    """Some tests passed, and the others were skipped or failed as expected."""
     NOT_RUN = "not run"
 
 

@@ -6,8 +6,9 @@ from collections.abc import Mapping
 from dataclasses import astuple, dataclass, replace
 from pathlib import Path
 
+from tests.release import product
 from tests.release.check import Check
-from tests.release.results import Checkout, Result, ResultStore, Status
+from tests.release.results import RESULTS_PAGE, Checkout, Result, ResultStore, Status
 
 BEGIN_MARKER = "<!-- release-check: begin -->"
 END_MARKER = "<!-- release-check: end -->"
@@ -29,6 +30,10 @@ class Row:
     note: str = ""
 
     @property
+    def commit_hash(self) -> str:
+        return self.commit.partition(" ")[0]
+
+    @property
     def shows_failure(self) -> bool:
         return self.verdict == Status.FAILED or FAILURE_WARNING in self.note
 
@@ -37,19 +42,16 @@ def format_duration(seconds: float) -> str:
     return f"{seconds:.0f} s" if seconds < 100 else f"{seconds / 60:.0f} min"
 
 
-def render(
-    checks: list[Check], store: ResultStore, checkout: Checkout, published_rows: Mapping[str, Row] | None = None
-) -> str:
-    """Return a sentence with the counts for `checkout`, and a table for each subject.
+def render(checks: list[Check], store: ResultStore, checkout: Checkout) -> str:
+    """Return the tables of this clone's results."""
+    return format_tables({check: make_row(check, store, checkout) for check in checks}, checkout)
 
-    `published_rows` are those of the page, which may come from another clone.
-    """
+
+def format_tables(rows: Mapping[Check, Row], checkout: Checkout) -> str:
+    """Return a sentence with the counts for `checkout`, and a table for each subject."""
     lines_by_subject: dict[str, list[str]] = {}
     counts: Counter[str] = Counter(dict.fromkeys(Status, 0))
-    for check in checks:
-        row = make_row(check, store, checkout)
-        if published_rows and check.name in published_rows:
-            row = merge_rows(row, published_rows[check.name], checkout)
+    for check, row in rows.items():
         counts[row.verdict] += 1
         lines_by_subject.setdefault(check.subject, []).append(f"| `{check.name}` | {' | '.join(astuple(row))} |\n")
     tables = [f"\n### {subject}\n\n{TABLE_HEADER}{''.join(lines)}" for subject, lines in lines_by_subject.items()]
@@ -85,13 +87,17 @@ def describe(result: Result, history: list[Result]) -> str:
     )
 
 
-def merge_rows(local: Row, published: Row, checkout: Checkout) -> Row:
+def merge_rows(local: Row, published: Row, checkout: Checkout, root: Path) -> Row:
     """Return the row that says more about the product in `checkout`. A published failure of it stays visible."""
     if local.verdict == Status.NOT_RUN:
         return published
     if not checkout.has_product(published.product_digest):
         return local
     if not checkout.has_product(local.product_digest):
+        return published
+    # A later commit may have stricter or further tests, so an earlier pass does not answer for them.
+    is_local_older = product.is_strict_ancestor(root, local.commit_hash, published.commit_hash)
+    if is_local_older and published.verdict != Status.PASSED and local.verdict != Status.FAILED:
         return published
     if published.shows_failure and not local.shows_failure:
         return replace(local, note=join_notes(local.note, f"{FAILURE_WARNING} another clone on this product"))
@@ -119,14 +125,21 @@ def parse_rows(table: str, checkout: Checkout) -> dict[str, Row]:
     return rows
 
 
-def write_into_page(page: Path, checks: list[Check], store: ResultStore, checkout: Checkout) -> None:
+def write_into_page(root: Path, checks: list[Check], store: ResultStore) -> None:
     """Update the table between the page's markers.
 
     The saved results are not in git, so the page is the only record of checks that ran on another machine.
     """
+    page = root / RESULTS_PAGE
     before, _, rest = page.read_text("utf-8").partition(BEGIN_MARKER)
     old_table, end_marker, after = rest.partition(END_MARKER)
     if not end_marker:
         raise SystemExit(f"{page} needs the lines {BEGIN_MARKER} and {END_MARKER} where the table belongs.")
-    table = render(checks, store, checkout, parse_rows(old_table, checkout))
+    checkout = Checkout.read(root)
+    published_rows = parse_rows(old_table, checkout)
+    rows = {check: make_row(check, store, checkout) for check in checks}
+    for check in checks:
+        if published := published_rows.get(check.name):
+            rows[check] = merge_rows(rows[check], published, checkout, root)
+    table = format_tables(rows, checkout)
     page.write_text(f"{before}{BEGIN_MARKER}\n\n{table}\n{END_MARKER}{after}", "utf-8")
