@@ -2,6 +2,7 @@
 
 import json
 import re
+from pathlib import Path
 
 import pytest
 import typer
@@ -154,6 +155,12 @@ def test_the_short_names_of_vllm_s_speculative_config():
     options = parsed("serve", "--spec-model", "d", "--spec-tokens", "3", "--spec-method", "draft_model")
     merged = Shorthands(options["drafter"], options["num_speculative_tokens"], options["spec_method"]).merge_into("{}")
     assert json.loads(merged) == {"method": "draft_model", "model": "d", "num_speculative_tokens": 3}
+
+
+def test_every_alias_is_recorded_and_keeps_its_meaning():
+    _comment, *lines = Path(__file__).with_name("released_aliases.txt").read_text().splitlines()
+    recorded = {option: set(names) for option, *names in map(str.split, lines)}
+    assert {option: set(names) for option, names in aliases.OTHER_NAMES.items()} == recorded
 
 
 def test_sentences_name_options_that_exist_and_hide_none():

@@ -1,7 +1,7 @@
 """Release 0.7.0 launches a cluster of a real model, and the manual's steps upgrade it while clients stream.
 
 The release is compiled first. DSPARK_TEST_RELEASE_TREE may name a checkout of it that is compiled already.
-With `-s`, each test prints its figures.
+Each test prints its figures.
 """
 
 import random
@@ -110,7 +110,7 @@ def await_open_stream(replica_url, client):
 
 
 @pytest.mark.parametrize("upgrade", [upgrade_in_a_second_environment, upgrade_in_place])
-def test_no_request_fails(upgrade, release_tree, tmp_path, monkeypatch):  # noqa: F811
+def test_no_request_fails(upgrade, release_tree, tmp_path, monkeypatch, capsys):  # noqa: F811
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     monkeypatch.delenv("PYTHONPATH", raising=False)
@@ -142,7 +142,8 @@ def test_no_request_fails(upgrade, release_tree, tmp_path, monkeypatch):  # noqa
 
     outcomes = [*in_upgrade, *around_kill]
     longest_pause_s = max(outcome.longest_pause_s for outcome in in_upgrade)
-    print(f"{upgrade.__name__}: {len(in_upgrade)} requests, longest pause {longest_pause_s:.1f} s, {moves} moves")
+    with capsys.disabled():
+        print(f"{upgrade.__name__}: {len(in_upgrade)} requests, longest pause {longest_pause_s:.1f} s, {moves} moves")
     assert [outcome for outcome in outcomes if outcome.is_wrong or not outcome.is_complete] == []
     assert {outcome.api for outcome in in_upgrade} == set(APIS)
     assert moves > 0

@@ -230,6 +230,8 @@ def test_the_alarm_follows_the_certificates_file(own_keys, monkeypatch):
     files, alarms = own_keys.tls_of("expired", "future").tls, Metrics(1).alarms
     with certificates.watch_expiry(files, alarms):
         assert "expired.pem ended on 2020-02-01 00:00 UTC" in alarms.raised["certificate_ending"]
+        end_timestamp = alarms.registry.get_sample_value("dspark:certificate_end_timestamp_seconds")
+        assert end_timestamp == datetime(2020, 2, 1, tzinfo=UTC).timestamp()
         renew(own_keys, "expired", "future")
         wait_until(lambda: not alarms.raised)
     assert certificates.earliest_expiry(files)[0] == datetime(2091, 1, 1, tzinfo=UTC)
