@@ -4,6 +4,7 @@ import os
 import re
 import shlex
 import signal
+import sys
 import tomllib
 from pathlib import Path
 
@@ -272,6 +273,46 @@ def test_a_pass_of_an_earlier_commit_does_not_replace_a_published_failure(projec
     assert f"| `strict` | passed | {fixed_commit} |" in project.write_page()
 
 
+def test_a_pass_does_not_replace_a_published_failure_of_a_commit_that_this_clone_lacks(project, tmp_path):
+    project.add("strict", "test ! -e tests/stricter || test -e tests/fix")
+    project.run()
+    failed_commit = project.commit("tests/stricter")
+    other_machine = ("--results", str(tmp_path / "other"))
+    project.run(*other_machine)
+    page = project.write_page(*other_machine)
+    (project.root / RESULTS_PAGE).write_text(page.replace(failed_commit, "00000000"))
+    assert "| `strict` | failed | 00000000 |" in project.write_page()
+
+    project.commit("tests/fix")
+    project.run("--again")
+    assert "| `strict` | passed |" in project.write_page()
+
+
+def test_a_published_failure_with_changes_yields_only_to_a_later_pass(project, tmp_path):
+    project.add("strict", "test ! -e tests/stricter || test -e tests/fix")
+    project.run()
+    project.edit("tests/stricter")
+    other_machine = ("--results", str(tmp_path / "other"))
+    project.run(*other_machine)
+    project.write_page(*other_machine)
+    assert "| `strict` | failed |" in project.write_page()
+
+    project.commit("tests/fix")
+    project.run("--again")
+    project.commit("docs/later")
+    assert "| `strict` | passed |" in project.write_page()
+
+
+def test_a_later_published_pass_does_not_hide_a_local_failure(project, tmp_path):
+    project.add("flaky", "test -e tests/luck")
+    project.run()
+    project.commit("tests/luck")
+    other_machine = ("--results", str(tmp_path / "other"))
+    project.run(*other_machine)
+    project.write_page(*other_machine)
+    assert "| `flaky` | failed |" in project.write_page()
+
+
 def test_no_check_runs_on_the_packages_of_another_checkout(project, monkeypatch):
     project.add("good")
     project.commit("proto/dspark_proto/__init__.py")
@@ -281,21 +322,32 @@ def test_no_check_runs_on_the_packages_of_another_checkout(project, monkeypatch)
     assert project.run() == (0, ["good"])
 
 
-def test_no_check_runs_on_kernels_that_are_older_than_their_sources(project, monkeypatch):
-    monkeypatch.delenv("VENV", raising=False)
-    monkeypatch.delenv("MAKEFLAGS", raising=False)
-    project.add("good")
+@pytest.fixture
+def installed_project(project, monkeypatch):
+    """A project with the real Makefile, whose environment is up to date and does not have the default name."""
     (project.root / "Makefile").write_text((ROOT / "Makefile").read_text())
     for path in ("pyproject.toml", "setup.py", "deploy/setup.sh", "dspark/__init__.py", "dspark/native/rows.c"):
         project.edit(path)
     monkeypatch.setenv("PYTHONPATH", str(project.root))
-    project.commit(".venv/.ready")
-    assert project.run() == (0, ["good"])
+    monkeypatch.setattr(sys, "prefix", str(project.root / "environment"))
+    project.commit("environment/.ready")
+    return project
 
-    after_installation = (project.root / ".venv/.ready").stat().st_mtime + 1
-    os.utime(project.root / "dspark/native/rows.c", (after_installation, after_installation))
+
+def test_no_check_runs_on_kernels_that_are_older_than_their_sources(installed_project):
+    installed_project.add("outdating", "touch -t 200001010000 environment/.ready")
+    installed_project.add("later")
+    assert installed_project.run() == (1, ["outdating"])
+    assert installed_project.read_row("later")[0] == "not run"
     with pytest.raises(SystemExit, match="the C sources or the dependencies have changed"):
-        project.run("--again")
+        installed_project.run()
+
+
+@pytest.mark.parametrize("option", ["--ignore-errors", "--always-make"])
+def test_the_options_of_an_outer_make_change_no_verdict(installed_project, monkeypatch, option):
+    monkeypatch.setenv("MAKEFLAGS", option)
+    installed_project.add("failing", "echo 'all: ; false' | make --file -")
+    assert installed_project.run() == (1, ["failing"])
 
 
 def test_the_environment_cannot_remove_the_asserts_of_a_check(project, monkeypatch):

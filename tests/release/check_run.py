@@ -9,7 +9,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.release import product, pytest_output
+from tests.release import installation, product, pytest_output
 from tests.release.check import Check
 from tests.release.results import Checkout, Result, Status
 
@@ -30,11 +30,8 @@ class CheckRun:
         self._started_at = time.monotonic()
         self._descendants: set[psutil.Process] = set()
         (folder / "out").mkdir()
-        environment = os.environ | {"OUT": str(folder / "out"), "PYTHONUNBUFFERED": "1", "PY_COLORS": "0"}
-        # It could deselect tests, which would then be neither run nor reported as skipped.
-        environment.pop("PYTEST_ADDOPTS", None)
-        # It would remove the asserts by which some checks fail.
-        environment.pop("PYTHONOPTIMIZE", None)
+        environment = installation.make_clean_environment()
+        environment |= {"OUT": str(folder / "out"), "PYTHONUNBUFFERED": "1", "PY_COLORS": "0"}
         self._save_changes("changes-at-start.txt")
         with self.log_file.open("w", encoding="utf-8") as log:
             print(f"$ {check.command}", file=log, flush=True)

@@ -1,11 +1,23 @@
 """Makes sure that the checks will run this checkout's code, since their results are credited to its digest."""
 
+import os
 import subprocess
 import sys
 from pathlib import Path
 
 PACKAGES = ("dspark", "proto/dspark_proto", "spark/dspark_spark", "spark/dspark_vllm", "workers/dspark_workers")
 PRINT_ORIGIN = "import importlib.util, sys; spec = importlib.util.find_spec(sys.argv[1]); print(spec and spec.origin)"
+DISTORTING_VARIABLES = (
+    "PYTEST_ADDOPTS",  # It could deselect tests, which would then be neither run nor reported as skipped.
+    "PYTHONOPTIMIZE",  # It would remove the asserts by which some checks fail.
+    "MAKEFLAGS",  # It hands on options such as -i, with which a failing recipe succeeds.
+    "GNUMAKEFLAGS",
+)
+
+
+def make_clean_environment() -> dict[str, str]:
+    """Return this process's environment without the variables that could change a verdict."""
+    return {name: value for name, value in os.environ.items() if name not in DISTORTING_VARIABLES}
 
 
 def find_mismatch(root: Path) -> str | None:
@@ -21,10 +33,15 @@ def find_mismatch(root: Path) -> str | None:
 
 def is_installed_from(folder: Path) -> bool:
     # -P leaves the working directory off the path, as it is for the `dspark` command and for a server's children.
-    origin = subprocess.check_output([sys.executable, "-P", "-c", PRINT_ORIGIN, folder.name], text=True)
+    command = [sys.executable, "-P", "-c", PRINT_ORIGIN, folder.name]
+    # In the terminal's session, a Ctrl-C would end the command before the runner can stop in order.
+    origin = subprocess.check_output(command, text=True, start_new_session=True)
     return Path(origin.strip()).resolve() == (folder / "__init__.py").resolve()
 
 
 def is_build_current(root: Path) -> bool:
-    question = subprocess.run(["make", "--question", "--silent", "setup"], cwd=root, check=False)
+    # make cannot take a path with spaces, which the folders above the checkout may have.
+    venv = os.path.relpath(sys.prefix, root)
+    command = ["make", "--question", "--silent", "setup", f"VENV={venv}"]
+    question = subprocess.run(command, cwd=root, env=make_clean_environment(), check=False, start_new_session=True)
     return question.returncode == 0

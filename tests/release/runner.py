@@ -5,6 +5,7 @@ import sys
 import time
 from pathlib import Path
 
+from tests.release import installation
 from tests.release.check import Check
 from tests.release.check_run import CheckRun
 from tests.release.results import Checkout, Result, ResultStore, Status
@@ -63,7 +64,11 @@ class Runner:
 
     def _start(self, check: Check) -> None:
         folder = self._store.make_run_folder(check.name)
-        if obstacles := check.find_obstacles():
+        obstacles = check.find_obstacles()
+        # The checkout may have got new C sources since the run began.
+        if mismatch := installation.find_mismatch(self._root):
+            obstacles.append(mismatch)
+        if obstacles:
             self._save(check, folder, Result(Status.NOT_RUN, "; ".join(obstacles), Checkout.read(self._root), 0))
             return
         # The jobs share the processor, so each may take that many times as long.

@@ -96,12 +96,19 @@ def merge_rows(local: Row, published: Row, checkout: Checkout, root: Path) -> Ro
     if not checkout.has_product(local.product_digest):
         return published
     # A later commit may have stricter or further tests, so an earlier pass does not answer for them.
-    is_local_older = product.is_strict_ancestor(root, local.commit_hash, published.commit_hash)
-    if is_local_older and published.verdict != Status.PASSED and local.verdict != Status.FAILED:
+    could_hide_something = published.verdict != Status.PASSED and local.verdict != Status.FAILED
+    if could_hide_something and not is_as_recent(local, published, checkout, root):
         return published
     if published.shows_failure and not local.shows_failure:
         return replace(local, note=join_notes(local.note, f"{FAILURE_WARNING} another clone on this product"))
     return local
+
+
+def is_as_recent(local: Row, published: Row, checkout: Checkout, root: Path) -> bool:
+    """Say whether the local result is known to be no older than the published one. A rebase leaves that unknown."""
+    if local.commit in (published.commit, str(checkout)):
+        return True
+    return product.is_strict_ancestor(root, published.commit_hash, local.commit_hash)
 
 
 def join_notes(*notes: str) -> str:
