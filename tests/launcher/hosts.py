@@ -12,6 +12,9 @@ import pytest
 
 from tests.launcher.conftest import until
 
+SERVER_LIFETIME_S = 4 * 3600
+"""Ends the servers of a killed test run. A control plane must outlast all its module's tests, on a busy machine too."""
+
 
 class Host:
     """Its own name resolves to 127.0.1.1, as on Debian. It has its own /run."""
@@ -34,8 +37,9 @@ class Host:
 
     def serve(self, command, port=None, address="127.0.0.1"):
         log = self.home / f"{self.name}-{len(self.servers)}.out"
+        words = [*self.prefix, "timeout", str(SERVER_LIFETIME_S), *command.split()]
         with log.open("w") as output:
-            server = psutil.Popen([*self.prefix, "timeout", "1800", *command.split()], stdout=output, stderr=output)
+            server = psutil.Popen(words, stdout=output, stderr=output)
         self.servers.append(server)
 
         def listens():
