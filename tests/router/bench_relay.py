@@ -32,6 +32,7 @@ from tests.router.traffic import APIS, repeating, stream_chat
 FAULTS = ("killed",) * 14 + ("frozen", "cut off") * 3
 CLIENTS = 8
 MIN_STREAMS = 1000
+MAX_ATTEMPTS_PER_FAULT = 10
 FROZEN_S = 16
 """The time until a frozen replica is killed. A supervisor takes 60 s, for which a request without headers waits."""
 MOCK_TOKENS_PER_S = 20
@@ -54,11 +55,7 @@ def losses(cluster, options, rng):
     with repeating([send] * CLIENTS) as outcomes:
         for fault in rng.sample(FAULTS, len(FAULTS)):
             number = 1 if fault == "cut off" else rng.randrange(2)
-            cluster.await_both()
-            await_new_streams(outcomes, time.monotonic())
-            fault_at = disturb(cluster, number, fault)
-            await_new_streams(outcomes, fault_at)
-            cluster.await_both()
+            fault_at = disturb_a_stream(cluster, number, fault, outcomes)
             for one in outcomes:
                 if one.ended_at > fault_at and (one.is_wrong or not one.is_complete):
                     print(f"replica {number} was {fault} at {fault_at}: {one}", flush=True)
@@ -78,6 +75,24 @@ def losses(cluster, options, rng):
 def await_new_streams(outcomes, since):
     """Wait until as many streams as there are clients have begun after this time, and have ended."""
     until(lambda: sum(one.sent_at > since for one in outcomes) >= CLIENTS)
+
+
+def disturb_a_stream(cluster, number, fault, outcomes):
+    """Repeat a fault until it has moved a stream, and return the time of that fault.
+
+    The replica's streams are short, so all may have ended by the time that a fault takes effect.
+    """
+    cluster.await_both()
+    for _ in range(MAX_ATTEMPTS_PER_FAULT):
+        await_new_streams(outcomes, time.monotonic())
+        earlier_moves = cluster.count_moves()
+        fault_at = disturb(cluster, number, fault)
+        await_new_streams(outcomes, fault_at)
+        cluster.await_both()
+        if cluster.count_moves() > earlier_moves:
+            return fault_at
+        print(f"replica {number} was {fault} without moving a stream, so that fault is repeated", flush=True)
+    raise AssertionError(f"no stream has moved from a replica that was {fault}")
 
 
 def disturb(cluster, number, fault):
