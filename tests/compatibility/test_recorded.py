@@ -44,6 +44,7 @@ from tests.compatibility import (
     surface,
     user_data,
 )
+from tests.compatibility.added_fields import known_part
 from tests.compatibility.record_wire import RELEASES, ROOT, TRIAL_VARIABLE, started
 from tests.compatibility.resuming import check_resumes
 from tests.conftest import TinyPair
@@ -63,15 +64,6 @@ RECORDED = {commit: Release(commit) for commit in RELEASES[1:]}
 MACHINE = ("--threads", "1", "--max-context", "128")
 NOT_FROM_THE_RECORDER = {"serving.dspcap", "browser.json"}
 """`record_wire.py` writes the first. The second has a browser's storage, and `tests/page/test_saving.py` writes it."""
-
-
-def known_part(today, released):
-    """Today's data without the keys that were added since."""
-    if isinstance(today, dict) and isinstance(released, dict):
-        return {key: known_part(value, released[key]) for key, value in today.items() if key in released}
-    if isinstance(today, list) and isinstance(released, list) and len(today) == len(released):
-        return list(map(known_part, today, released))
-    return today
 
 
 def check_answers(client, released):

@@ -9,7 +9,7 @@ from dspark.sampling.logprobs import TokenLogprob
 from dspark_spark.engine.api import Delta, SpeculationStats
 from dspark_spark.http import journal
 from dspark_spark.requests import relay_protocol
-from tests.compatibility.test_recorded import known_part
+from tests.compatibility.added_fields import known_part
 
 FULL_DELTA = Delta(
     text="ab",
