@@ -9,6 +9,7 @@ import shutil
 import socket
 import subprocess
 import sys
+import time
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -69,7 +70,21 @@ NOT_FROM_THE_RECORDER = {"serving.dspcap", "browser.json"}
 def check_answers(client, released):
     for route, fields in released["routes"].items():
         assert set(fields) - set(meanings.answer(client, route)) == set(), route
-    assert set(released["metrics"]) - set(meanings.metrics(client.get("/metrics").text)) == set()
+    assert find_missing_metrics(client, released["metrics"]) == set()
+
+
+def find_missing_metrics(client, released_metrics, timeout_s=30):
+    """Return the released metrics that the server does not show in time.
+
+    A figure has no series until it is known. A link's round trip is measured only while the engine is idle, so
+    requests can put it off.
+    """
+    deadline_s = time.monotonic() + timeout_s
+    while True:
+        missing = set(released_metrics) - set(meanings.metrics(client.get("/metrics").text))
+        if not missing or time.monotonic() >= deadline_s:
+            return missing
+        time.sleep(0.1)
 
 
 @pytest.fixture(scope="module", params=RECORDED)
@@ -125,6 +140,14 @@ def test_request_fields_stay(release):
 @pytest.mark.parametrize("role", ["spark", "worker"])
 def test_routes_keep_their_fields_and_metrics_their_names_types_and_labels(release, clients, role):
     check_answers(clients[role], release.offered[role])
+
+
+def test_a_late_metric_is_awaited_and_a_removed_one_is_reported():
+    pages = iter(["", 'dspark:late{worker="a"} 1', ""])
+    transport = httpx.MockTransport(lambda request: httpx.Response(200, text=next(pages)))
+    with httpx.Client(base_url="http://127.0.0.1", transport=transport) as client:
+        check_answers(client, {"routes": {}, "metrics": ["dspark:late{worker}"]})
+        assert find_missing_metrics(client, ["dspark:removed gauge"], timeout_s=0) == {"dspark:removed gauge"}
 
 
 def test_outline_compact_checkpoint_and_facts_file_draft_together(clients):
