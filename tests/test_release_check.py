@@ -303,6 +303,27 @@ def test_a_published_failure_with_changes_yields_only_to_a_later_pass(project, t
     assert "| `strict` | passed |" in project.write_page()
 
 
+@pytest.mark.parametrize("verdict", [Status.PASSED, Status.PARTLY_RUN])
+def test_a_local_warning_of_failures_survives_a_later_published_row(project, verdict):
+    earlier = Checkout.read(project.root)
+    project.commit("tests/later")
+    later = Checkout.read(project.root)
+    local = table.Row(Status.PASSED, str(earlier), earlier.product_digest, note=f"{table.FAILURE_WARNING} 3 of 4 runs")
+    published = table.Row(verdict, str(later), later.product_digest)
+    merged = table.merge_rows(local, published, later, project.root)
+    assert merged.verdict == verdict
+    assert merged.shows_failure
+    assert table.merge_rows(local, merged, later, project.root) == merged
+
+
+def test_two_trees_with_changes_to_one_commit_do_not_count_as_equal(project):
+    project.edit("tests/uncommitted")
+    checkout = Checkout.read(project.root)
+    local = table.Row(Status.PASSED, str(checkout), checkout.product_digest)
+    published = table.Row(Status.PARTLY_RUN, str(checkout), checkout.product_digest)
+    assert table.merge_rows(local, published, checkout, project.root) == published
+
+
 def test_a_later_published_pass_does_not_hide_a_local_failure(project, tmp_path):
     project.add("flaky", "test -e tests/luck")
     project.run()

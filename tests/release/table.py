@@ -88,7 +88,7 @@ def describe(result: Result, history: list[Result]) -> str:
 
 
 def merge_rows(local: Row, published: Row, checkout: Checkout, root: Path) -> Row:
-    """Return the row that says more about the product in `checkout`. A published failure of it stays visible."""
+    """Return the row that says more about the product in `checkout`. A failure of it in either row stays visible."""
     if local.verdict == Status.NOT_RUN:
         return published
     if not checkout.has_product(published.product_digest):
@@ -98,15 +98,22 @@ def merge_rows(local: Row, published: Row, checkout: Checkout, root: Path) -> Ro
     # A later commit may have stricter or further tests, so an earlier pass does not answer for them.
     could_hide_something = published.verdict != Status.PASSED and local.verdict != Status.FAILED
     if could_hide_something and not is_as_recent(local, published, checkout, root):
-        return published
-    if published.shows_failure and not local.shows_failure:
-        return replace(local, note=join_notes(local.note, f"{FAILURE_WARNING} another clone on this product"))
-    return local
+        return carry_failure_over(dropped=local, kept=published)
+    return carry_failure_over(dropped=published, kept=local)
+
+
+def carry_failure_over(dropped: Row, kept: Row) -> Row:
+    """Return `kept`, with a warning if only `dropped` shows a failure."""
+    if dropped.shows_failure and not kept.shows_failure:
+        return replace(kept, note=join_notes(kept.note, f"{FAILURE_WARNING} another clone on this product"))
+    return kept
 
 
 def is_as_recent(local: Row, published: Row, checkout: Checkout, root: Path) -> bool:
     """Say whether the local result is known to be no older than the published one. A rebase leaves that unknown."""
-    if local.commit in (published.commit, str(checkout)):
+    # Two trees with uncommitted changes to one commit have the same label, but may have different tests.
+    is_committed = local.commit == local.commit_hash
+    if is_committed and local.commit in (published.commit, str(checkout)):
         return True
     return product.is_strict_ancestor(root, published.commit_hash, local.commit_hash)
 
