@@ -51,6 +51,7 @@ from tests.conftest import TinyPair
 from tests.release.results import Checkout
 from tests.router.routers import private_network
 from tests.support.drafts import compatibility
+from tests.support.processes import wait_until
 
 HERE = ROOT / "tests" / "compatibility"
 TARGETS = {"target": "4975fc1/target", "small-target": "0.1.0/target"}
@@ -269,9 +270,12 @@ def shown_imports():
     return sorted({f"{module}:{name}" for module, names in found for name in names.split(", ")})
 
 
-def answered(address, routes):
+def answered(address, routes, *, has_remote_worker=False):
     with httpx.Client(base_url=address, timeout=120, trust_env=False) as client:
         answers = {route: meanings.answer(client, route) for route in routes}
+        if has_remote_worker:
+            # The round trip has no series until the engine has been idle for long enough to measure it.
+            wait_until(lambda: "dspark:pool_round_trip_seconds{" in client.get("/metrics").text)
         return {"routes": answers, "metrics": meanings.metrics(client.get("/metrics").text)}
 
 
@@ -285,7 +289,7 @@ def launched():
         url = json.loads(dspark("status", "--json"))["replicas"]["main"]["address"]
         worker = f"http://127.0.0.1:{CLUSTER['workers']['pool']['http_port']}"
         for role, address, routes in (("spark", url, ROUTES), ("worker", worker, WORKER_ROUTES)):
-            found[role] = answered(address, routes)
+            found[role] = answered(address, routes, has_remote_worker=role == "spark")
         # The router's configuration is large, and only HAProxy reads it.
         shutil.copytree("live", "state", ignore=shutil.ignore_patterns("router.cfg", "*.sock", "router-*", ".*.new"))
         found["launcher"] = meanings.launcher_view(Path("state").absolute())
@@ -301,7 +305,7 @@ def write_stored_state():
     folder.mkdir()
     pair = TinyPair(Path("target").absolute(), Path("run/checkpoint").absolute())
     with stored_state.joined_server(folder, pair, invite=True) as url:
-        joined = answered(url, JOINED_ROUTES)
+        joined = answered(url, JOINED_ROUTES, has_remote_worker=True)
     stored_state.remember_an_answer(folder, pair)
     stored_prefixes.cached(folder / "prefixes")
     found = {

@@ -67,13 +67,13 @@ NOT_FROM_THE_RECORDER = {"serving.dspcap", "browser.json"}
 """`record_wire.py` writes the first. The second has a browser's storage, and `tests/page/test_saving.py` writes it."""
 
 
-def check_answers(client, released):
+def check_answers(client, released, metrics_timeout_s=30):
     for route, fields in released["routes"].items():
         assert set(fields) - set(meanings.answer(client, route)) == set(), route
-    assert find_missing_metrics(client, released["metrics"]) == set()
+    assert find_missing_metrics(client, released["metrics"], metrics_timeout_s) == set()
 
 
-def find_missing_metrics(client, released_metrics, timeout_s=30):
+def find_missing_metrics(client, released_metrics, timeout_s):
     """Return the released metrics that the server does not show in time.
 
     A figure has no series until it is known. A link's round trip is measured only while the engine is idle, so
@@ -147,7 +147,8 @@ def test_a_late_metric_is_awaited_and_a_removed_one_is_reported():
     transport = httpx.MockTransport(lambda request: httpx.Response(200, text=next(pages)))
     with httpx.Client(base_url="http://127.0.0.1", transport=transport) as client:
         check_answers(client, {"routes": {}, "metrics": ["dspark:late{worker}"]})
-        assert find_missing_metrics(client, ["dspark:removed gauge"], timeout_s=0) == {"dspark:removed gauge"}
+        with pytest.raises(AssertionError, match="dspark:removed"):
+            check_answers(client, {"routes": {}, "metrics": ["dspark:removed gauge"]}, metrics_timeout_s=0)
 
 
 def test_outline_compact_checkpoint_and_facts_file_draft_together(clients):
