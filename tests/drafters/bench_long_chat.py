@@ -136,6 +136,7 @@ def print_acceptance(counts_by_arm):
     samples = np.random.default_rng(0).integers(question_count, size=(2000, question_count))
     sampled_rates = np.array([compute_rates(questions) for questions in samples])
     errors = (sampled_rates / sampled_rates[:, :1]).std(axis=0)
+    print(f"{question_count} questions")
     for name, rate, error in zip(counts_by_arm, rates, errors, strict=True):
         print(f"{name:36}{rate:.3f} accepted drafts a step, ratio {rate / rates[0]:.3f} ± {error:.3f}")
 
