@@ -288,7 +288,7 @@ def test_a_pass_does_not_replace_a_published_failure_of_a_commit_that_this_clone
     assert "| `strict` | passed |" in project.write_page()
 
 
-def test_a_published_failure_with_changes_yields_only_to_a_later_pass(project, tmp_path):
+def test_a_published_failure_with_changes_stays_while_they_are_uncommitted(project, tmp_path):
     project.add("strict", "test ! -e tests/stricter || test -e tests/fix")
     project.run()
     project.edit("tests/stricter")
@@ -314,6 +314,27 @@ def test_a_local_warning_of_failures_survives_a_later_published_row(project, ver
     assert merged.verdict == verdict
     assert merged.shows_failure
     assert table.merge_rows(local, merged, later, project.root) == merged
+
+
+@pytest.mark.parametrize("verdict", [Status.FAILED, Status.PARTLY_RUN])
+@pytest.mark.parametrize("local_verdict", [Status.PASSED, Status.FAILED, Status.PARTLY_RUN])
+@pytest.mark.parametrize("committed_path", ["tests/stricter", "dspark/fix.py"])
+@pytest.mark.parametrize("edited_path", ["docs/edit.md", "dspark/edit.py"])
+def test_no_earlier_row_replaces_a_failure_or_a_skip(project, verdict, local_verdict, committed_path, edited_path):
+    earlier = Checkout.read(project.root)
+    project.commit(committed_path)
+    later = Checkout.read(project.root)
+    project.edit(edited_path)
+    checkout = Checkout.read(project.root)
+
+    def make_row(status, ran_on):
+        suffix = "" if checkout.has_product(ran_on.product_digest) else table.ON_OTHER_CODE
+        return table.Row(status + suffix, str(ran_on), ran_on.product_digest)
+
+    published = make_row(verdict, later)
+    merged = table.merge_rows(make_row(local_verdict, earlier), published, checkout, project.root)
+    assert merged.verdict == published.verdict
+    assert merged.commit == published.commit
 
 
 def test_two_trees_with_changes_to_one_commit_do_not_count_as_equal(project):

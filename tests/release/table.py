@@ -13,6 +13,7 @@ from tests.release.results import RESULTS_PAGE, Checkout, Result, ResultStore, S
 BEGIN_MARKER = "<!-- release-check: begin -->"
 END_MARKER = "<!-- release-check: end -->"
 ON_OTHER_CODE = " on other code"
+UNCOMMITTED = "uncommitted"
 FAILURE_WARNING = "it failed in"
 TABLE_HEADER = "| Check | Result | Commit | Product | Duration | Notes |\n|---|---|---|---|---|---|\n"
 ROW_PATTERN = re.compile(r"^\| `([^`]+)` \| (.*) \|$", re.MULTILINE)
@@ -34,8 +35,12 @@ class Row:
         return self.commit.partition(" ")[0]
 
     @property
+    def status(self) -> str:
+        return self.verdict.removesuffix(ON_OTHER_CODE)
+
+    @property
     def shows_failure(self) -> bool:
-        return self.verdict == Status.FAILED or FAILURE_WARNING in self.note
+        return self.status == Status.FAILED or FAILURE_WARNING in self.note
 
 
 def format_duration(seconds: float) -> str:
@@ -69,7 +74,7 @@ def make_row(check: Check, store: ResultStore, checkout: Checkout) -> Row:
     if result is None or result.status is Status.NOT_RUN:
         return Row(Status.NOT_RUN, note=escape(result.note) if result else "")
     verdict = result.status if result.counts_for(checkout) else result.status + ON_OTHER_CODE
-    product_digest = result.checkout.product_digest or "uncommitted"
+    product_digest = result.checkout.product_digest or UNCOMMITTED
     note = describe(result, store.read_history(check.name))
     return Row(verdict, str(result.checkout), product_digest, format_duration(result.duration_s), escape(note))
 
@@ -91,15 +96,30 @@ def merge_rows(local: Row, published: Row, checkout: Checkout, root: Path) -> Ro
     """Return the row that says more about the product in `checkout`. A failure of it in either row stays visible."""
     if local.verdict == Status.NOT_RUN:
         return published
-    if not checkout.has_product(published.product_digest):
+    if local.product_digest != published.product_digest:
+        return choose_between_products(local, published, checkout, root)
+    if may_replace(local, published, checkout, root):
+        return carry_failure_over(dropped=published, kept=local)
+    return carry_failure_over(dropped=local, kept=published)
+
+
+def choose_between_products(local: Row, published: Row, checkout: Checkout, root: Path) -> Row:
+    """Return the row of the product in `checkout`, or else that of the later committed product."""
+    if checkout.has_product(local.product_digest):
         return local
-    if not checkout.has_product(local.product_digest):
+    if checkout.has_product(published.product_digest) or local.product_digest == UNCOMMITTED:
         return published
-    # A later commit may have stricter or further tests, so an earlier pass does not answer for them.
-    could_hide_something = published.verdict != Status.PASSED and local.verdict != Status.FAILED
-    if could_hide_something and not is_as_recent(local, published, checkout, root):
-        return carry_failure_over(dropped=local, kept=published)
-    return carry_failure_over(dropped=published, kept=local)
+    return local if is_as_recent(local, published, checkout, root) else published
+
+
+def may_replace(local: Row, published: Row, checkout: Checkout, root: Path) -> bool:
+    """Say whether the local row takes the place of a published one of the same product."""
+    if published.status == Status.PASSED:
+        return True
+    if local.status == Status.FAILED and published.status == Status.PARTLY_RUN:
+        return not product.is_strict_ancestor(root, local.commit_hash, published.commit_hash)
+    # A later commit may have stricter or further tests, so an earlier result does not answer for them.
+    return is_as_recent(local, published, checkout, root)
 
 
 def carry_failure_over(dropped: Row, kept: Row) -> Row:
@@ -133,8 +153,7 @@ def parse_rows(table: str, checkout: Checkout) -> dict[str, Row]:
         row = Row(*cells.split(" | "))
         if row.verdict == Status.NOT_RUN:
             continue
-        status = row.verdict.removesuffix(ON_OTHER_CODE)
-        verdict = status if checkout.has_product(row.product_digest) else status + ON_OTHER_CODE
+        verdict = row.status if checkout.has_product(row.product_digest) else row.status + ON_OTHER_CODE
         rows[name] = replace(row, verdict=verdict)
     return rows
 
