@@ -29,7 +29,7 @@ READY = $(VENV)/.ready
 # Serving needs no test tools, but an environment that has them will do.
 SERVABLE = $(or $(wildcard $(READY)),$(VENV)/.servable)
 
-.PHONY: setup torch optional serve chat test test-all test-expensive test-slow test-rdma test-windows check lint types layout format reference docs coverage ci bench installed wheels prove release-check clean
+.PHONY: setup torch optional serve chat test test-system test-all test-expensive test-slow test-rdma test-windows check lint types layout format reference docs coverage ci bench installed wheels prove release-check clean
 
 setup: $(READY)
 
@@ -61,21 +61,28 @@ chat: $(SERVABLE)
 # rewriting the tests' asserts.
 CACHING = PYTHONDONTWRITEBYTECODE=
 # JOBS processes share the test files; a file's tests stay together, because its servers are made once.
-PYTEST = $(CACHING) $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations $(SLOWEST)
+PYTEST = $(CACHING) $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations $(SLOWEST) -rfEs
 USUAL_TESTS = not slow and not install
-# The test files that an earlier step of `make ci` has run.
-ALREADY_RUN =
 
+# The tiers are described in tests/README.md.
 test: JOBS ?= 2
 test: setup
 	$(PYTEST) -m "not system and $(USUAL_TESTS) and not expensive"
 
-# The quick and the expensive tests, and those that start processes, train, prove or run the commands of the docs.
-# They are one session, so that nothing is imported twice, and the short files keep both cores busy to the end.
 # System tests often wait for timers, so it takes a third process to keep two cores busy.
-test-all: JOBS ?= 3
+test-system test-expensive test-all: JOBS ?= 3
+
+# The tests that start processes, train, prove or run the commands of the docs.
+test-system: setup
+	$(PYTEST) -m "system and $(USUAL_TESTS) and not expensive"
+
+# The repeats, which CI leaves out.
+test-expensive: setup
+	$(PYTEST) -m "$(USUAL_TESTS) and expensive"
+
+# All three in one session, so that nothing is imported twice.
 test-all: setup
-	$(PYTEST) -m "$(USUAL_TESTS)" $(addprefix --ignore=,$(ALREADY_RUN))
+	$(PYTEST) -m "$(USUAL_TESTS)"
 
 check: lint types layout
 
@@ -129,17 +136,9 @@ coverage: setup
 # A test that misses one of the packages in TESTS_REQUIRE fails instead of being skipped.
 ci: export TESTS_REQUIRE += dflash llama_cpp $(if $(filter Linux,$(shell uname -s)),ucxx)
 ci: lint optional $(VENV)/.docs
-	$(MAKE) -j 3 types layout docs coverage
-	TESTS_DEADLINE=$(CI_DEADLINE) $(MAKE) test-all SLOWEST=25 ALREADY_RUN="$(LAYOUT_TESTS) $(CORE_TESTS)" \
-		USUAL_TESTS="$(USUAL_TESTS) and not expensive"
-
-# A safety net for a very slow machine: no test begins later than 26 minutes after the start of `make ci`.
-CI_DEADLINE := $(shell expr $$(date +%s) + 1560)
-
-# The part of `make test-all` that CI leaves out.
-test-expensive: JOBS ?= 3
-test-expensive: setup
-	$(PYTEST) -m "$(USUAL_TESTS) and expensive"
+	$(MAKE) -j 3 types docs coverage
+	$(MAKE) test
+	$(MAKE) test-system SLOWEST=40
 
 bench: setup
 	$(BIN)/dspark bench spec

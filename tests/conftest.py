@@ -22,10 +22,9 @@ if TYPE_CHECKING:
     from dspark.app.serving.local_worker import LocalWorker
 
 pytest_plugins = [
-    "tests.support.deadline",
-    "tests.support.expensive",
     "tests.support.required",
     "tests.support.shared_costs",
+    "tests.support.tiers",
     "tests.support.timeouts",
     "tests.support.ucx",
     "tests.support.llama_cpp_models",
@@ -43,28 +42,6 @@ for name in ("MAKEFLAGS", "MFLAGS", "MAKELEVEL", "MAKEOVERRIDES"):
     os.environ.pop(name, None)
 
 
-SYSTEM = (
-    # They start processes, train or prove.
-    *("compatibility", "e2e", "lab", "launcher", "operating", "parallel", "random_models", "training"),
-    *(f"app/test_{name}.py" for name in ("chat", "cli", "cores")),
-    *(f"proto/test_{name}.py" for name in ("codec_pipe", "example_peer", "wire_tcp", "wire_transports")),
-    # They compile, or stand in for a GPU or for vLLM.
-    *("drafters/deepseek_v4", "device", "native", "plugin", "workers/test_device_round.py"),
-    # They compare whole models with other implementations.
-    *(f"models/test_{name}.py" for name in ("embedded", "families")),
-    *("drafters/blocks/test_outside_drafters.py", "models/engines/packed/test_packed_families.py"),
-    # They run many random cases, or many servers.
-    *("startup/test_admission.py", "proto/test_wire_fuzz_oracle.py", "sampling/test_target_shards.py"),
-    *(f"spark/drafting/test_{name}.py" for name in ("draft_pool", "pool_members")),
-    *(f"spark/engine/test_{name}.py" for name in ("lanes", "overlap", "scheduling")),
-    "drafters/translation/test_drafts.py",
-)
-"""`make test` leaves these to `make test-all`, like marked tests."""
-SERVED_ANSWER = "e2e/test_embedded.py"
-"""The real model behind the real endpoint is part of every run."""
-TESTS = Path(__file__).parent
-
-
 @pytest.fixture(scope="session", autouse=True)
 def private_state_folder(tmp_path_factory):
     """Keep tests from finding, asking or stopping the servers that their user runs."""
@@ -75,31 +52,6 @@ def private_state_folder(tmp_path_factory):
 def private_derived_cache(tmp_path_factory):
     """Keep the pass times that are measured beside other tests away from the user's own servers."""
     os.environ["DSPARK_DERIVED_CACHE"] = str(tmp_path_factory.mktemp("derived"))
-
-
-def is_system(file: Path) -> bool:
-    return file != TESTS / SERVED_ANSWER and any(file.is_relative_to(TESTS / place) for place in SYSTEM)
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Importing these files only to deselect their tests takes each process seconds."""
-    quick = config.option.markexpr.startswith("not system")
-    return True if quick and collection_path.is_file() and is_system(collection_path) else None
-
-
-@pytest.hookimpl(tryfirst=True)  # before `-m` selects
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    for item in items:
-        if is_system(item.path):
-            item.add_marker(pytest.mark.system)
-    if hasattr(config, "workerinput"):
-        start_with_the_long_files(items)
-
-
-def start_with_the_long_files(items: list[pytest.Item]) -> None:
-    """Processes take the files in this order, and a long one at the end would leave the others idle."""
-    long = {item.path for item in items if item.get_closest_marker("system")} | {TESTS / SERVED_ANSWER}
-    items.sort(key=lambda item: item.path not in long)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -14,7 +14,6 @@ import pytest
 from packaging.requirements import Requirement
 
 from dspark.process import packages
-from tests.support import expensive
 from tests.support.ucx import need_ucxx
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -175,21 +174,6 @@ def test_a_failed_build_fails_the_set_up(make, tmp_path):
     assert not (tmp_path / ".ready").exists()
 
 
-def test_ci_runs_all_that_make_test_runs(make, tmp_path):
-    """CI runs the same command with the system tests, and ignores only the files that it has already run."""
-    for tool in ("ruff", "clang-format", "mypy", "coverage"):
-        (tmp_path / "bin" / tool).symlink_to("dspark")
-    (tmp_path / "bin" / "dspark").write_text('#!/bin/sh\necho "$*"\n')
-    (quick,) = re.findall(r"^-m pytest .*", make("test").stdout, re.M)
-    *earlier_runs, main_run = re.findall(r"^(?:run )?-m pytest .*", make("ci").stdout, re.M)
-    in_ci, *ignored_files = main_run.split(" --ignore=")
-    assert set(ignored_files) <= set(" ".join(earlier_runs).split())
-    in_ci = in_ci.replace("--durations 25", "--durations 5").replace("-n 3", "-n 2")
-    assert quick.replace("not system and ", "") == in_ci != quick
-    assert " or " not in quick
-    assert (ROOT / ".ci" / "run").read_text().endswith(" make ci\n")
-
-
 @pytest.mark.parametrize("failing_tool", ["ruff", "mypy"])
 def test_ci_ends_before_the_long_tests_if_a_check_fails(make, tmp_path, failing_tool):
     for tool in ("ruff", "clang-format", "mypy", "coverage"):
@@ -236,7 +220,7 @@ def test_ci_installs_ucxx_and_llama_cpp_beside_the_torch_that_is_there_and_requi
     ] == []
     assert (tmp_path / "optional.txt").read_text().splitlines() == [*EXTRAS["ucx"], "llama.whl"]
     required = [line.partition(":")[0].split() for line in lines if ": -m pytest -n" in line]
-    assert required == [["dflash", "llama_cpp", "ucxx"]]
+    assert required == [["dflash", "llama_cpp", "ucxx"]] * 2
     assert make("ci", BUILD_FAILS="1").returncode != 0
 
 
@@ -288,52 +272,3 @@ def test_a_wheel_has_every_package_of_the_checkout():
         for file in (ROOT / folder).rglob("*.py")
     }
     assert found - set(setuptools["packages"]) == {"dspark_proto.standard"}
-
-
-def test_every_expensive_test_exists():
-    for name in expensive.read_list():
-        file, *_, function = name.split("::")
-        assert f"def {function}(" in (ROOT / file).read_text("utf-8"), f"remove {name} from tests/expensive.txt"
-
-
-@pytest.mark.system
-def test_ci_runs_only_the_excepted_cases_of_an_expensive_test_and_misses_a_renamed_one(tmp_path):
-    (tmp_path / "conftest.py").write_text(
-        "from pathlib import Path\nfrom tests.support import expensive\nexpensive.LIST = Path('expensive.txt')"
-    )
-    (tmp_path / "test_a.py").write_text(
-        "import pytest\n"
-        "def test_cheap(): pass\n"
-        "def test_whole(): pass\n"
-        "@pytest.mark.parametrize('case', ['a-1', 'a-2', 'b-1', 'c'])\n"
-        "def test_cases(case): pass"
-    )
-
-    def run_with(patterns):
-        (tmp_path / "expensive.txt").write_text(f"test_a.py::test_whole\ntest_a.py::test_cases except {patterns}\n")
-        return run_pytest_with("tests.support.expensive", tmp_path, "-rA", "-m", "not expensive")
-
-    passed = re.findall(r"^PASSED test_a.py::test_(.*)", run_with("a-* | c"), re.M)
-    assert passed == ["cheap", "cases[a-1]", "cases[a-2]", "cases[c]"]
-    assert "test_cases has no case `d`" in run_with("a-* | d")
-
-
-@pytest.mark.system
-def test_tests_after_the_deadline_of_ci_are_skipped_and_counted(tmp_path):
-    (tmp_path / "test_a.py").write_text(
-        "import os\n"
-        "def test_first(): os.environ['TESTS_DEADLINE'] = '1'\n"
-        "def test_second(): pass\n"
-        "def test_third(): pass"
-    )
-    said = run_pytest_with("tests.support.deadline", tmp_path)
-    assert "1 passed, 2 skipped" in said
-    assert "2 tests did not run" in said
-
-
-def run_pytest_with(plugin, folder, *arguments):
-    """Run pytest in `folder` with no other plugin, and return its output."""
-    environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    environment.pop("TESTS_DEADLINE", None)
-    command = [sys.executable, "-m", "pytest", "-p", plugin, *arguments]
-    return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True).stdout

@@ -30,6 +30,8 @@ from dspark.errors import UserError
 from tests.conftest import RunningEndpoint
 from tests.support.image_files import data_url, plain_file
 
+pytestmark = pytest.mark.system
+
 
 def options(url: str, prompt: str | None = "hi", **changes: object) -> ChatOptions:
     values: dict[str, object] = {"temperature": 0.0, "max_tokens": 24, "system": None, "prompt": prompt, **changes}

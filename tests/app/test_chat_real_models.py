@@ -22,6 +22,7 @@ def invoke(*words, lines=""):
     return result.stdout
 
 
+@pytest.mark.expensive
 def test_a_base_model_is_loaded_once_continues_the_text_and_is_found_again(packed_pair, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))

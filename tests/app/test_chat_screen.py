@@ -123,6 +123,7 @@ def test_every_kind_of_block(shown):
     assert terminal.having(BOLD).startswith("Two sortsmerge sortsorted(x)")
 
 
+@pytest.mark.expensive_except("0", "1", "2")
 @pytest.mark.parametrize("seed", range(40))
 def test_a_stream_ends_as_the_whole_text_would_with_every_letter_in_its_colour(shown, monkeypatch, seed):
     text = random_text(seed)
@@ -277,6 +278,7 @@ def test_a_formulas_bars_do_not_split_a_tables_cell(shown):
     assert [[cell.strip() for cell in line.split("│")[1:-1]] for line in shown([text]).lines if "│" in line] == rows
 
 
+@pytest.mark.expensive_except("0", "1")
 @pytest.mark.parametrize("seed", range(20))
 def test_stray_delimiters_of_formulas_stream_as_the_whole_text_would(shown, seed):
     draw = random.Random(seed)

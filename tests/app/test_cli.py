@@ -27,6 +27,8 @@ from dspark_spark.build import SparkSettings
 from tests.app.offered import walk
 from tests.conftest import TinyPair
 
+pytestmark = pytest.mark.system
+
 COMMANDS = [
     ["serve"],
     ["spark"],
@@ -154,6 +156,7 @@ def test_wrong_options_are_refused_before_anything_is_loaded() -> None:
         assert not answer["torch"]
 
 
+@pytest.mark.expensive
 def test_what_does_not_fit_is_one_line_with_a_remedy(tiny_pair: TinyPair, tmp_path: Path) -> None:
     private, latin = tmp_path / "secret", tmp_path / "latin"
     private.write_bytes(b"0123456789abcdef")
@@ -383,6 +386,7 @@ def test_chat_without_an_endpoint_ends_with_status_1() -> None:
     assert not answer["torch"]
 
 
+@pytest.mark.expensive
 def test_doctor_reports_this_machine() -> None:
     (answer,) = run(["doctor", "--json"])
     assert answer["status"] == 0

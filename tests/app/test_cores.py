@@ -13,6 +13,8 @@ from dspark.app.serving import cores
 from dspark.process import topology
 from tests.support.processes import child
 
+pytestmark = pytest.mark.system
+
 CORES = len(os.sched_getaffinity(0))
 
 
@@ -48,6 +50,7 @@ topology.cpu_quota = lambda: None
 """
 
 
+@pytest.mark.expensive_except("options0")
 @pytest.mark.parametrize("options", [(), ("--threads", "1")])
 def test_a_server_tries_the_efficiency_cores_unless_threads_are_given(packed_pair, tmp_path, monkeypatch, options):
     (tmp_path / "sitecustomize.py").write_text(HYBRID_PROCESSOR)
@@ -75,6 +78,7 @@ def test_prepare_after_torch_is_refused() -> None:
         cores.prepare(cores.choose())
 
 
+@pytest.mark.expensive
 def test_prepare_reaches_torch() -> None:
     code = (
         "from dspark.app.serving import cores; cores.prepare(cores.Placement(1, (0,)));"

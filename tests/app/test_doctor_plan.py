@@ -32,6 +32,7 @@ def doctor(monkeypatch):
     return lambda *words: CliRunner().invoke(cli.app, ["doctor", *words, "--json"], catch_exceptions=False)
 
 
+@pytest.mark.expensive
 @pytest.mark.usefixtures("with_llama_cpp")
 @pytest.mark.parametrize(
     ("model", "memory", "gpu", "tokens"),
@@ -49,6 +50,7 @@ def test_all_layers_are_on_the_gpu_with_a_context_to_think_in(hollow, doctor, mo
     assert facts["context"] >= tokens
 
 
+@pytest.mark.expensive
 @pytest.mark.usefixtures("with_llama_cpp")
 def test_a_card_that_cannot_hold_all_layers_leaves_room_for_16k_tokens(hollow, doctor):
     facts = json.loads(doctor(hollow("qwen3.8-27b"), "--memory", "32G", "--gpu-memory", "12G").output)["facts"]

@@ -99,6 +99,7 @@ def test_a_vocabulary_that_only_llama_cpp_reads_takes_a_template(tmp_path, with_
     assert (prompt(other), other.eos_ids, type(other)) == ("[hi]\n", own.eos_ids, type(own))
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 @pytest.mark.parametrize("command", ["serve", "spark"])
 def test_a_server_takes_the_template_and_the_json_of_files(tmp_path, command):

@@ -49,6 +49,7 @@ def test_it_serves_with_drafts(packed_pair, children_lack_it):
         assert httpx.post(f"{url}/v1/completions", json=body, timeout=60).json()["speculation"]["drafted"] > 0
 
 
+@pytest.mark.expensive_except("--dtype bf16")
 @pytest.mark.system
 @pytest.mark.parametrize("way", ["--dtype bf16", "--dtype fp32", "--device cuda", "train", "unnamed drafter"])
 def test_what_needs_it_names_the_command(packed_pair, children_lack_it, tmp_path, way):

@@ -83,6 +83,7 @@ ctypes.PyDLL(None).sleep(600)
     wait_until(lambda: not list_survivors([grandchild]))
 
 
+@pytest.mark.expensive
 def test_a_load_may_compute_with_python_s_lock_but_not_freeze(start):
     compute = """
 sys.setswitchinterval(600)
@@ -174,6 +175,7 @@ def test_a_blocked_log_prevents_no_restart(start):
         log_is_read.set()
 
 
+@pytest.mark.expensive
 def test_a_second_load_may_hold_python_s_lock_as_long_as_it_computes(start):
     script = """
 link.send(link.Event.READY)

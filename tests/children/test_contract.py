@@ -10,17 +10,6 @@ pytestmark = pytest.mark.system
 
 PAGE = ROOT / "docs" / "reference" / "supervision.md"
 DEADLINE_S = 5
-IN_CI = {
-    "replicas": ("child frozen",),
-    "several models": ("engine frozen", "SIGTERM to all"),
-    "local workers": ("restart fails once",),
-    "paired machine": ("log closed",),
-    "run": ("parent killed",),
-    "serve -d": ("child frozen",),
-    "Python API": ("child killed",),
-    "launcher": ("engine frozen",),
-}
-"""The trials that cover each parent and each fault at least once. The others are slow tests."""
 
 
 def read_guarantees():
@@ -37,14 +26,19 @@ def test_the_manual_has_a_guarantee_for_every_parent_and_fault():
     assert all(list(row) == list(FAULTS) for row in guarantees.values())
 
 
-@pytest.mark.parametrize(
-    ("parent", "fault"),
-    [
-        pytest.param(parent, fault, marks=() if fault in IN_CI[parent] else pytest.mark.slow)
-        for parent in PARENTS
-        for fault in FAULTS
-    ],
+# In CI, each parent meets one freeze and one other fault, and each fault is tried at least once.
+@pytest.mark.expensive_except(
+    *("replicas-child frozen", "replicas-child killed"),
+    *("several models-engine frozen", "several models-SIGTERM to all"),
+    *("local workers-child frozen", "local workers-restart fails once"),
+    *("paired machine-child frozen", "paired machine-log closed"),
+    *("run-engine frozen", "run-parent killed"),
+    *("serve -d-child frozen", "serve -d-parent killed"),
+    *("Python API-child frozen", "Python API-child killed"),
+    *("launcher-engine frozen", "launcher-child killed"),
 )
+@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("parent", PARENTS)
 def test_a_parent_keeps_its_guarantee(parent, fault, packed_pair):
     outcome, _ = observe(parent, fault, packed_pair, deadline_s=DEADLINE_S)
     assert outcome in read_guarantees()[parent][fault].split(" or ")

@@ -17,6 +17,8 @@ from tests.compatibility import everyday_state, record_wire
 from tests.compatibility.everyday_state import WEIGHTS, WEIGHTS_FILE
 from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
 
+pytestmark = pytest.mark.system
+
 RELEASES = record_wire.RELEASES[5:]
 """The earlier releases stored none of this."""
 

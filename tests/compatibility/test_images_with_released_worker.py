@@ -17,6 +17,8 @@ from tests.support.processes import wait_until
 from tests.support.rig import Reader
 from tests.support.scripted_images import ScriptedEncoder, assemble
 
+pytestmark = pytest.mark.system
+
 RELEASE = "09af47bd"
 
 

@@ -13,11 +13,12 @@ import pytest
 from tests.compatibility import record_wire
 from tests.compatibility.real_prefixes import ARCHIVE, HIT, complete
 
+pytestmark = pytest.mark.system
+
 RELEASES = [Path(__file__).parent / commit for commit in record_wire.RELEASES[4:]]
 """The earlier releases stored no prefixes."""
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("engine", [pytest.param("packed", marks=pytest.mark.on_packed), "llama.cpp"])
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
 def test_an_upgrade_keeps_the_stored_prefixes(request, tmp_path, release, engine):

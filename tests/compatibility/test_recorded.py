@@ -53,6 +53,8 @@ from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
 from tests.router.routers import private_network
 from tests.support.drafts import compatibility
 
+pytestmark = pytest.mark.system
+
 
 class Release:
     def __init__(self, commit):
@@ -338,6 +340,7 @@ class TestSince09af47bd:
         released = recorded.offered["pairings"]
         assert known_part(stored_state.read_pairings(stored), released) == released
 
+    @pytest.mark.expensive_except("09af47bd")
     def test_paired_machines_join_without_a_code_and_name_their_downloads_alike(self, recorded, stored):
         with (
             stored_state.joined_server(stored, recorded.pair, invite=False) as url,

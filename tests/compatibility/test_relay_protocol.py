@@ -5,11 +5,15 @@ The values are written out, because tests that import them would follow any chan
 
 import json
 
+import pytest
+
 from dspark.sampling.logprobs import TokenLogprob
 from dspark_spark.engine.api import Delta, SpeculationStats
 from dspark_spark.http import journal
 from dspark_spark.requests import relay_protocol
 from tests.compatibility.added_fields import known_part
+
+pytestmark = pytest.mark.system
 
 FULL_DELTA = Delta(
     text="ab",

@@ -21,6 +21,8 @@ from tests.compatibility import surface
 from tests.compatibility.resuming import check_resumes
 from tests.conftest import TinyPair, run_endpoint, worker_arguments
 
+pytestmark = pytest.mark.system
+
 RELEASED = Path(__file__).parent / "0.1.0"
 OFFERED = json.loads((RELEASED / "offered.json").read_text())
 PAIR = TinyPair(RELEASED / "target", RELEASED / "run" / "checkpoint")

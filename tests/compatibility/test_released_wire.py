@@ -41,6 +41,8 @@ from tests.support.drafts import compatibility
 from tests.support.processes import wait_until
 from tests.support.scribe import Scribe
 
+pytestmark = pytest.mark.system
+
 
 class Capture:
     """Recorded traffic of one wire `version`, with `rows` draft tokens in all. `bare_tokens` is as in its HELLO."""

@@ -9,7 +9,11 @@ import sys
 import tempfile
 from pathlib import Path
 
+import pytest
+
 from tests.compatibility.stored_prefixes import cached
+
+pytestmark = pytest.mark.system
 
 
 def test_rows_and_a_state_of_format_1_are_a_hit(tmp_path):

@@ -49,6 +49,7 @@ def test_cases_that_a_long_run_has_found(built, number):
     assert outcome in (RAN, REFUSED)
 
 
+@pytest.mark.expensive
 def test_without_the_checks_of_sizes_that_run_finds_the_packer_reading_past_a_tensor(built):
     claims = [number for number in range(0, CASES, len(READERS)) if Case(SEED, number).damage == {"claim"}]
     program = ("-c", WITHOUT_SIZE_CHECKS)

@@ -108,6 +108,7 @@ def is_refused(port):
         return probe.connect_ex(("127.0.0.1", port)) != 0
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("presses", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_ctrl_c_closes_the_port_and_drains_and_a_second_one_ends_the_streams(packed_pair, presses):
     with child(*SERVE, str(packed_pair.target), NO_DRAFTER, "--shutdown-timeout=300", "--slots=1") as server:

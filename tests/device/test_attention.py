@@ -14,6 +14,8 @@ from dspark.models.families import from_hf
 from dspark.models.segments import Segment
 from dspark.random_models.tiny_pair import hf_config, target_weights
 
+pytestmark = pytest.mark.system
+
 PLAIN = from_hf(hf_config(num_hidden_layers=2, max_position_embeddings=20_000))
 SLIDING = from_hf(hf_config("MistralForCausalLM", num_hidden_layers=2, sliding_window=7))
 

@@ -30,6 +30,7 @@ def completion(url, model):
         return json.load(response)["choices"][0]["text"]
 
 
+@pytest.mark.expensive
 def test_two_ranks_and_their_worker_serve_the_text_of_the_cpu(tiny_pair):
     options = (
         "--device cuda --dtype fp32 --tp 2 --distributed-backend shm --port 0 --threads 1 --max-context 64 --slots 2"

@@ -9,6 +9,8 @@ from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
 from dspark.models.engines.on_torch.batched_attention import BatchedAttention
 from dspark.sampling import device_rows
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 def findings(monkeypatch):
@@ -35,7 +37,7 @@ def test_a_machine_without_a_card_is_told_so(findings):
     assert any(finding.startswith("--device cuda: ") for finding in report.findings)
 
 
-@pytest.mark.system
+@pytest.mark.expensive
 def test_arithmetic_in_fp32_fails_the_rows_and_the_other_checks_still_run(gpu, findings, monkeypatch):
     monkeypatch.setattr(device_rows, "_exponentials", lambda values: values.float().exp().double())
     for check in "attention", "experts", "recurrent_layers", "rounds":
@@ -56,7 +58,7 @@ def test_wrong_attention_fails_its_check_and_the_greedy_text(gpu, tiny_pair, mon
         device_check.attention("cuda")
 
 
-@pytest.mark.system
+@pytest.mark.expensive
 def test_a_product_that_is_slightly_off_fails_the_rounds(gpu, tiny_pair, monkeypatch):
     honest = DrafterNetwork.markov_bias
 

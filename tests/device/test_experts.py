@@ -31,6 +31,8 @@ from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
 from tests.models.engines.on_torch import coded_cases
 
+pytestmark = pytest.mark.system
+
 each_model = pytest.mark.parametrize("config", tiny_experts.MODELS.values(), ids=tiny_experts.MODELS)
 
 
@@ -144,7 +146,6 @@ def test_experts_in_mxfp4_stay_at_their_size_and_are_counted_so(gpu, published_g
     assert counted < 0.4 * sum(2 * np.prod(shape) for shape in target_shapes(model.config).values())
 
 
-@pytest.mark.system
 def test_a_draft_model_with_experts_drafts_in_graphs(gpu, published_gpt_oss):
     folder, chains = published_gpt_oss[0], []
     outline, kind = open_outline(str(folder)), kind_of(str(folder))

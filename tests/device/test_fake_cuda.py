@@ -9,6 +9,8 @@ import torch
 from dspark.lab.fake_cuda import Counts, FakeCuda
 from dspark.models.engines.on_torch.staging import Staging, aligned_bytes
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize(
     "wrong",
@@ -64,7 +66,6 @@ def test_memory_is_that_of_the_living_tensors():
     assert not torch.cuda.is_available() or torch.cuda.get_device_name() != "stand-in for CUDA"
 
 
-@pytest.mark.system
 def test_a_module_learns_on_the_device(gpu):
     layer = torch.nn.Linear(4, 1).to("cuda")
     optimizer, x, losses = torch.optim.AdamW(layer.parameters(), 0.05), torch.ones(3, 4, device="cuda"), []

@@ -23,6 +23,8 @@ from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from dspark.training.export import write_checkpoint
 
+pytestmark = pytest.mark.system
+
 ON_GPU = {"device": "cuda", "dtype": "bf16", "max_positions": 16}
 
 

@@ -14,6 +14,8 @@ from dspark.models.engines.on_torch.target import TorchTarget
 from dspark.models.segments import FINAL_NORM, Segment
 from dspark.random_models import tiny_experts
 
+pytestmark = pytest.mark.system
+
 CONFIG = replace(tiny_experts.LIKE_QWEN_3_5, max_context=160)
 TEXT = [(37 * n * n + 11) % 96 for n in range(150)]
 WRONG = [95 - token for token in TEXT]

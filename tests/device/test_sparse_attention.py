@@ -14,6 +14,8 @@ from dspark.models.segments import Segment
 from dspark.random_models import tiny_experts
 from tests.models.random_sources import table_of
 
+pytestmark = pytest.mark.system
+
 CONFIG = replace(
     tiny_experts.LIKE_QWEN_3_5,
     max_context=320,

@@ -48,6 +48,7 @@ def on_gpu(target, output, **changes):
     )
 
 
+@pytest.mark.expensive
 def test_a_run_writes_and_trains_on_the_gpu_and_moves_between_devices(gpu, target, tmp_path, capsys):
     products, held = set(), []
 
@@ -138,6 +139,7 @@ def longest_conversations(config, length):
     return [Conversation(torch.ones(length + 1, dtype=torch.int32), length - 49, 1.0, False, taps, lambda: best)] * 8
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("sizes", "drafter", "length"),
     [

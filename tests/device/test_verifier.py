@@ -23,6 +23,8 @@ from tests.parallel.hard_requests import DRY, ODD_THEN_EVEN, PENALTIES, XTC
 from tests.parallel.threads import leading
 from tests.support.rig import build_rig, load_parts, plain_settings
 
+pytestmark = pytest.mark.system
+
 GREEDY = [{}, {"logprobs": 5, "prompt_logprobs": 2}, {**PENALTIES, "logprobs": 20}, {"grammar": ODD_THEN_EVEN}]
 OTHERS = [
     {"temperature": 0.3, "logprobs": 3},
@@ -69,7 +71,7 @@ def test_greedy_requests_fetch_no_row_and_say_what_the_cpu_says(gpu, tiny_pair, 
     assert fetched == []
 
 
-@pytest.mark.system
+@pytest.mark.expensive_except("fp32")
 @pytest.mark.parametrize("dtype", ["fp32", "bf16"])
 def test_every_kind_of_request_gets_what_whole_rows_give(gpu, tiny_pair, parts, dtype):
     found, wanted = (answers(parts, load(tiny_pair, dtype, keep)[0], OTHERS + GREEDY[1:3]) for keep in (True, False))
@@ -120,7 +122,7 @@ def test_logprobs_keep_ranks_and_the_order_of_equals(gpu, levels):
         rows_on_device(values).logprobs(reader, [10] * 6, 0)
 
 
-@pytest.mark.system
+@pytest.mark.expensive
 @pytest.mark.parametrize("sampler", ["vocabulary", "requests", "replicated"])
 def test_two_ranks_say_what_one_cpu_says(gpu, tiny_pair, parts, sampler):
     config, requests = parts.model.config, [*GREEDY, *OTHERS[:2]]
@@ -137,14 +139,13 @@ def test_two_ranks_say_what_one_cpu_says(gpu, tiny_pair, parts, sampler):
             assert len(answers(parts, model, [{}])[0][0][0]) == 10
 
 
-@pytest.mark.system
 def test_the_figures_of_the_verifier_are_within_their_limits(tmp_path):
     figures = list(device_verifier.figures(tmp_path))
     assert [figure for figure in figures if not figure.met] == []
     assert [figure.value for figure in figures[:2]] == [696, 778]
 
 
-@pytest.mark.system
+@pytest.mark.expensive
 def test_a_dspark_drafter_on_the_taps_of_recurrent_layers_changes_no_greedy_text(gpu, tmp_path):
     target = tiny_hybrid.write(tmp_path / "target", mtp=False)
     weights = load_file(file := target / "model.safetensors")

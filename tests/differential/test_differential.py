@@ -104,6 +104,7 @@ def count_events(server):
     )
 
 
+@pytest.mark.expensive_except("dense-dspark", "window-lookup", "recurrent-mtp")
 @pytest.mark.parametrize("name", SHORT_RUN_MODELS)
 def test_runs_with_every_kind_of_event_match_a_plain_pass(run, name):
     """One run is usually enough."""

@@ -16,6 +16,7 @@ QUICK_TOPICS = ("disconnect", "fleet", "hosts", "limits", "origins", "own_chats"
 """What the gateway does itself: its guards, its drain, and passing streams on."""
 
 
+@pytest.mark.expensive
 def test_the_quick_topics_pass_through_the_gateway():
     files = [HTTP_TESTS / f"test_http_{topic}.py" for topic in QUICK_TOPICS]
     command = [sys.executable, "-m", "pytest", "-q", "-p", gateway_in_front.__name__, *files]

@@ -76,6 +76,7 @@ def answer(server, parts, **fields):
     return result
 
 
+@pytest.mark.expensive_except("dense-dspark", "window-lookup")
 @pytest.mark.parametrize("name", TAP_READERS + TOKEN_READERS)
 def test_drafts_are_accepted_after_an_image_and_after_a_preemption(serving, name):
     with serving(name, prefix_cache_gib=0) as server:
@@ -178,6 +179,7 @@ def test_a_prompt_of_nothing_but_image_tokens_gets_drafts(serving, name, monkeyp
         assert answer(server, [image]).last.stats.accepted > 0
 
 
+@pytest.mark.expensive
 @pytest.mark.usefixtures("with_llama_cpp")
 def test_on_llama_cpp_qwen_takes_a_screenshot_of_many_passes_and_finds_it_in_ram(write_model):
     model = MODELS["gguf-qwen-mtp"]

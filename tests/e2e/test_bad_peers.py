@@ -31,6 +31,8 @@ from tests.support.rig import LENGTH, Parts, Rig, Wire, load_parts, plain_settin
 from tests.support.ucx import need_ucxx
 from tests.support.worker_thread import serving
 
+pytestmark = pytest.mark.system
+
 PATIENT_MS = 60_000
 LIMIT_S = 120.0
 PROMPT = [3, 14, 15, 92, 65, 35]
@@ -92,6 +94,7 @@ def check_service(rig: Rig, pool: DraftPool, good: str, pending: Callable[[], li
     assert [worker.state for worker in pool.workers if worker.address == good] == ["up"]
 
 
+@pytest.mark.expensive_except("tcp")
 @pytest.mark.parametrize("name", KINDS)
 def test_a_peer_that_breaks_off_anywhere_harms_no_other(
     name: str, parts: Parts, keys: Keys, caplog: pytest.LogCaptureFixture

@@ -3,9 +3,12 @@
 from contextlib import ExitStack
 
 import psutil
+import pytest
 
 from tests.e2e.roles import await_workers, count, drafted, verifier, worker
 from tests.support.processes import wait_until
+
+pytestmark = pytest.mark.system
 
 NEVER_SLOWER = """
 from dspark_spark.drafting.choice import rules
@@ -21,6 +24,7 @@ def own_workers():
     return {one.pid for one in alive if {"worker", "--parent-pid"} <= set(one.cmdline())}
 
 
+@pytest.mark.expensive
 def test_ranks_end_their_local_drafter_for_another_and_get_it_back(sibling_pair, tmp_path, monkeypatch):
     def rows():
         return client.get("/ready").json()["engine"]["workers"]

@@ -19,6 +19,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.system
+
 LIMIT_S = 60.0
 VERIFIER, ROUTER, WORKER = (f"dspark-{os.getpid()}-{role}" for role in ("verifier", "router", "worker"))
 PORT = 7777
@@ -111,6 +113,7 @@ def started(stack: ExitStack, namespace: str, program: str, *arguments: str) -> 
     return lambda: words.get(timeout=LIMIT_S)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("scheme", ["tcp", pytest.param("plain+tcp", marks=pytest.mark.slow)])
 def test_a_verifier_goes_on_trying_while_the_network_is_cut(network: None, scheme: str, tmp_path: Path) -> None:
     secret = tmp_path / "secret"

@@ -19,6 +19,8 @@ from dspark.random_models.tiny_pair import byte_tokenizer, hf_config, target_wei
 from tests.compatibility.record_wire import ROOT, started
 from tests.drafters.deepseek_v4.checkpoints import CODED, as_published, by_stage, raw, write_shards
 
+pytestmark = pytest.mark.system
+
 VOCABULARY, TOKENS = 129_280, 24
 ASK = {"prompt": "Longer than the window of the drafter.", "max_tokens": TOKENS, "ignore_eos": True, "seed": 1}
 LLAMA = hf_config(vocab_size=VOCABULARY, hidden_size=32, num_key_value_heads=1, head_dim=96)
@@ -86,6 +88,7 @@ def remotely(target, own_text, depth, ranks, support):
         return checked(ask, depth, own_text)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("depth", "ranks", "support"), [pytest.param(5, 1, "dense", marks=pytest.mark.slow), (7, 2, 32)]
 )
@@ -93,6 +96,7 @@ def test_a_worker_elsewhere_drafts(target, own_text, depth, ranks, support):
     remotely(target, own_text, depth, ranks, support)
 
 
+@pytest.mark.expensive
 def test_serve_finds_the_drafter_and_gives_its_worker_the_longer_block(target, own_text):
     with verifier("serve", target, num_speculative_tokens=7) as ask:
         checked(ask, 7, own_text)

@@ -14,6 +14,8 @@ from dspark.errors import UserError
 from dspark.startup.speculative import DEFAULT_DRAFTER, EMBEDDED_DRAFTER
 from tests.e2e.served_model import serving
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize(
     ("words", "target", "quantization"),

@@ -12,8 +12,11 @@ from contextlib import contextmanager
 import psutil
 import pytest
 
-from tests.conftest import TESTS, run_endpoint
+from tests.conftest import run_endpoint
 from tests.support.failing_cuda import ILLEGAL
+from tests.support.processes import ROOT
+
+pytestmark = pytest.mark.system
 
 NEVER = 1e9
 
@@ -30,9 +33,9 @@ def started(pair, idle_s, *words):
         "tests.support.failing_cuda",
         *map(str, [*words, *machine]),
     ]
-    options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True, "cwd": TESTS.parent}
+    options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True, "cwd": ROOT}
     # Its ranks run `tests.support.failing_cuda` too, and import nothing from the working directory.
-    path = os.pathsep.join(filter(None, [str(TESTS.parent), os.environ.get("PYTHONPATH")]))
+    path = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
     with psutil.Popen(command, env=os.environ | {"IDLE_S": str(idle_s), "PYTHONPATH": path}, **options) as process:
         try:
             yield process
@@ -60,6 +63,7 @@ def check_end(process, device="cuda"):
     )
 
 
+@pytest.mark.expensive
 def test_a_worker_outlives_a_lack_of_memory_and_not_its_device(tiny_pair):
     with started(
         tiny_pair, NEVER, "worker", "--drafter", tiny_pair.drafter, "--listen", "tcp://127.0.0.1:0"
@@ -78,6 +82,7 @@ def test_a_worker_outlives_a_lack_of_memory_and_not_its_device(tiny_pair):
             check_end(process)
 
 
+@pytest.mark.expensive
 def test_an_idle_verifier_finds_out_before_a_request_does(tiny_pair):
     with started(tiny_pair, 0.1, "serve", "--port", 0, "--speculative-config", tiny_pair.speculative(0)) as process:
         line_with(process, "ready: ")

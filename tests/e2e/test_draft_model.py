@@ -15,13 +15,14 @@ from dspark.native import step_library
 from dspark.targets.source import open_target
 from tests.e2e.roles import BODY, TOKENS, await_workers, count, drafted, verifier, worker
 
-pytestmark = pytest.mark.skipif(step_library.library() is None, reason="needs the compiled pass")
+pytestmark = [pytest.mark.system, pytest.mark.skipif(step_library.library() is None, reason="needs the compiled pass")]
 
 
 def workers():
     return [one for one in psutil.Process().children(recursive=True) if "--parent-pid" in one.cmdline()]
 
 
+@pytest.mark.expensive
 def test_a_target_on_two_ranks_and_the_options_of_its_worker(sibling_pair):
     options = ("--tp", "2", "--stop-below", "1", "--work-ahead", "on")
     others = workers()
@@ -35,6 +36,7 @@ def test_a_target_on_two_ranks_and_the_options_of_its_worker(sibling_pair):
     assert words[words.index("--work-ahead") + 1] == "on"
 
 
+@pytest.mark.expensive
 def test_a_worker_on_two_ranks_works_ahead_and_passes_the_check(sibling_pair, packed_pair):
     def check(*options):
         return json.loads(CliRunner().invoke(app, ["check", address, "--timeout", "60", "--json", *options]).stdout)
@@ -56,6 +58,7 @@ def test_a_worker_on_two_ranks_works_ahead_and_passes_the_check(sibling_pair, pa
         assert "the target is the same, but its drafter is" in check("--target", target, "--drafter", target)["problem"]
 
 
+@pytest.mark.expensive
 def test_a_remote_worker_with_another_tokenizer_works_ahead_on_two_ranks(stranger_pair):
     port, small = free_port(), str(stranger_pair.drafter)
     with (
@@ -93,6 +96,7 @@ def test_the_request_of_a_killed_worker_is_taken_over(sibling_pair):
         assert count(client, "dspark:lease_takeovers_total") == 1
 
 
+@pytest.mark.expensive_except("serve-*")
 @pytest.mark.parametrize(
     ("name", "options", "config"), [("spark", (), {"method": "ngram"}), ("serve", ("--fixed-depth",), {})]
 )

@@ -13,6 +13,8 @@ from dspark.process import derived_cache
 from dspark_spark.monitoring import pool_view
 from tests.support.processes import wait_until
 
+pytestmark = pytest.mark.system
+
 QUESTION = {"messages": [{"role": "user", "content": "Why is the sky blue?"}], "max_tokens": 16, "temperature": 0}
 
 
@@ -34,6 +36,7 @@ def ask(client):
     return client.post("/v1/chat/completions", json=QUESTION).json()["choices"][0]["message"]["content"]
 
 
+@pytest.mark.expensive
 def test_a_repeated_start_does_not_wait_for_its_drafter(tmp_path, monkeypatch, capfd):
     monkeypatch.setenv(derived_cache.FOLDER_VARIABLE, str(tmp_path))
     with serve_single_answer() as client:

@@ -11,6 +11,8 @@ import pytest
 
 from tests.conftest import TinyPair
 
+pytestmark = pytest.mark.system
+
 PROGRAM = """
 from dspark.app import cli
 from dspark.app.serving import endpoints

@@ -10,6 +10,8 @@ import pytest
 from dspark.errors import HungError
 from dspark.process import progress
 
+pytestmark = pytest.mark.system
+
 PROGRAM = """
 import time
 from dspark.app import cli
@@ -48,6 +50,7 @@ REQUESTS = [
 ]
 
 
+@pytest.mark.expensive
 def test_a_slow_load_is_no_hang_and_a_stuck_pass_is_one(packed_pair):
     options = [str(packed_pair.target), "--port=0", "--threads=1", "--slots=1", "--num-speculative-tokens=0"]
     command = [sys.executable, "-c", PROGRAM, "serve", *options, "--progress-deadline-s=3"]

@@ -18,6 +18,8 @@ from dspark.app.instances import children, loaded_model, registry
 from dspark.errors import UserError
 from tests.support.processes import child, wait_until
 
+pytestmark = pytest.mark.system
+
 SHORT = ("--max-tokens", "12", "--temperature", "0")
 
 
@@ -74,6 +76,7 @@ def test_a_background_server_is_found_asked_and_stopped_and_a_private_one_answer
     assert set(psutil.Process().children()) <= set(before)
 
 
+@pytest.mark.expensive
 def test_a_background_server_gets_its_piped_settings_and_they_stay_in_memory(packed_pair, tmp_path):
     script = """
         mkfifo "$FIFO"

@@ -35,6 +35,8 @@ from dspark_spark.engine.runner import EngineRunner
 from tests.conftest import RunningEndpoint, TinyPair, run_endpoint, worker_arguments
 from tests.support.processes import wait_until
 
+pytestmark = pytest.mark.system
+
 PROMPT = [3, 14, 15, 92, 65, 35]
 TOKENS = 240
 DEADLINE_MS = 300
@@ -285,6 +287,7 @@ def pool(packed_pair: TinyPair, tmp_path_factory: pytest.TempPathFactory) -> Ite
         stop_all(list(workers.values()))
 
 
+@pytest.mark.expensive
 def test_a_rolling_swap_by_file_edit_and_a_killed_worker_are_noticed_by_no_stream(pool: Pool) -> None:
     """Four streams each time: undisturbed, over a swap of b for another checkpoint, and over a worker's death."""
     url, v2 = pool.endpoint.url, pool.workers["v2"].endpoint
@@ -403,6 +406,7 @@ def test_serve_says_how_to_use_it_and_sigterm_ends_it_with_its_workers(packed_pa
         end(running)
 
 
+@pytest.mark.expensive
 def test_a_killed_serve_does_not_leave_its_worker_behind(packed_pair: TinyPair) -> None:
     running = serve(packed_pair, packed_pair.speculative())
     try:

@@ -8,6 +8,8 @@ from collections import Counter
 import httpx
 import pytest
 
+pytestmark = pytest.mark.system
+
 USER = {"role": "user", "content": "hello"}
 WORD = {"type": "string", "pattern": "^[a-z]{12}$"}
 SCHEMA = {"type": "object", "properties": {"w": WORD}, "required": ["w"], "additionalProperties": False}

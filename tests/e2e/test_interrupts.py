@@ -11,7 +11,11 @@ import urllib.request
 from pathlib import Path
 from typing import IO
 
+import pytest
+
 from tests.conftest import TinyPair
+
+pytestmark = pytest.mark.system
 
 PROGRAM = """
 import time
@@ -49,6 +53,7 @@ def long_stream(url: str) -> IO[bytes]:
     return stream  # type: ignore[no-any-return]
 
 
+@pytest.mark.expensive
 def test_pressed_three_times_during_a_stream_it_ends_with_one_line(packed_pair: TinyPair) -> None:
     options = ["--target", str(packed_pair.target), "--port", "0", "--threads", "1", "--max-context", "500"]
     options += ["--fixed-depth"]  # which depth is best is another thing to log

@@ -18,7 +18,7 @@ from tests.launcher.hosts import Network
 from tests.support.processes import ROOT, Child, wait_until
 from tests.support.rpc_servers import rpc_children
 
-pytestmark = pytest.mark.usefixtures("with_llama_cpp")
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 URL = "http://127.0.0.1:8000"
 QUESTION = {"prompt": list(range(5, 25)), "temperature": 0, "ignore_eos": True, "dspark_token_origins": True}
 LIMITED = (

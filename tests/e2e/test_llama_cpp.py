@@ -22,7 +22,7 @@ from tests.compatibility.record_wire import ROOT, started
 from tests.models.gguf_files import write_granite
 from tests.support.llama_cpp_models import write_qwen
 
-pytestmark = pytest.mark.usefixtures("with_llama_cpp")
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 SMALL = ("--threads", "1", "--max-context", "600", "--slots", "4")
 PATIENT = ("--port", "0", "--fixed-depth", "--draft-deadline-ms", "60000")
 COUNTING = """
@@ -120,6 +120,7 @@ def test_a_second_turn_finds_the_first_answer_in_the_cache(tmp_path, rows_run, a
         check_greedy_text(client)
 
 
+@pytest.mark.expensive
 def test_a_recurrent_model_that_only_it_knows_with_a_draft_model(tmp_path, rows_run):
     target, small = (write_gguf(tmp_path / f"{noise}.gguf", "mamba", noise=noise) for noise in (0, 0.03))
     prompt, sampling = [3, 14, 15, 92], Sampling(SamplingPolicy(1.0, top_k=3))
@@ -180,6 +181,7 @@ def test_a_worker_on_one_engine_drafts_for_a_verifier_on_the_other(verifier, wor
     assert answer["speculation"]["accepted"] >= 4
 
 
+@pytest.mark.expensive
 def test_the_shipped_drafter_reads_its_taps():
     question = [{"role": "user", "content": "Explain why the sky is blue."}]
     with served("embedded", "--engine", "llama.cpp") as client:
@@ -200,6 +202,7 @@ def granite(tmp_path_factory):
     file.unlink()
 
 
+@pytest.mark.expensive
 def test_granite_continues_a_text(granite):
     source = open_target(str(granite))
     model, tokenizer = register.choose(source, Options("llama.cpp", threads=1)).load(), source.tokenizer()

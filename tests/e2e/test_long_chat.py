@@ -10,11 +10,14 @@ from dspark.app.chat.client import Client
 from dspark.app.cli import app
 from tests.e2e.served_model import serving
 
+pytestmark = pytest.mark.system
+
 COUNTRIES = ("France", "Japan", "Egypt", "Peru", "Canada", "India", "Kenya", "Norway", "Spain", "China")
 TOPICS = ("capital", "food", "weather", "language", "history", "music")
 QUESTIONS = [f"Tell me about the {topic} of {country}." for country in COUNTRIES for topic in TOPICS]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("max_tokens", [6, pytest.param(50, marks=pytest.mark.slow)])
 def test_sixty_turns_in_a_small_context_come_mostly_from_the_prefix_cache(monkeypatch, tmp_path, max_tokens):
     usages = []

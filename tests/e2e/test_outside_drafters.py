@@ -11,6 +11,8 @@ from tests.conftest import TinyPair
 from tests.drafters.blocks.outside_drafters import SECOND, DFlash, Gemma4, rewrite
 from tests.e2e.roles import await_workers, drafted, verifier, worker
 
+pytestmark = pytest.mark.system
+
 TOKENS, SHORT = 40, ("--max-context", "200")
 
 
@@ -38,6 +40,7 @@ def half_taught(theirs, model, steps):
     return theirs
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("second", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_dflash_takes_the_rounds_that_its_authors_loop_takes(target, tmp_path, monkeypatch, second):
     model = AutoModelForCausalLM.from_pretrained(target)

@@ -4,6 +4,9 @@ import subprocess
 import sys
 
 import httpx
+import pytest
+
+pytestmark = pytest.mark.system
 
 
 def test_a_target_without_a_drafter_serves_alone(packed_pair, tmp_path):

@@ -20,6 +20,8 @@ from dspark.lab.two_hosts import Cable, Machine, NoNamespacesError, TwoHosts
 from dspark.pairing.store import Store
 from tests.support.processes import ROOT
 
+pytestmark = pytest.mark.system
+
 PROMPT = list(range(5, 25))
 QUESTION = {"prompt": PROMPT, "temperature": 0, "ignore_eos": True, "dspark_token_origins": True}
 DEADLINE_S = 180

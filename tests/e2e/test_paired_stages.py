@@ -11,6 +11,8 @@ from dspark.lab.two_hosts import NoNamespacesError, TwoHosts
 from dspark.random_models.tiny_pair import write_drafter, write_target
 from tests.e2e.household import DEADLINE_S, Household
 
+pytestmark = pytest.mark.system
+
 NAMES = ("ann", "bob", "cy")
 GREEDY = {"prompt": list(range(5, 45)), "temperature": 0, "ignore_eos": True, "max_tokens": 120}
 SEEDED = GREEDY | {"temperature": 0.8, "seed": 7}

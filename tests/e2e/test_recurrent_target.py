@@ -22,7 +22,7 @@ from dspark.targets.source import open_target
 from tests.support.processes import child
 from tests.support.rig import LENGTH, build_rig, load_parts, plain_settings, with_draft_model
 
-pytestmark = pytest.mark.skipif(step_library.library() is None, reason="needs the compiled pass")
+pytestmark = [pytest.mark.system, pytest.mark.skipif(step_library.library() is None, reason="needs the compiled pass")]
 
 END, LETTERS = 257, range(64, 90)
 TOKENS = 40
@@ -65,6 +65,7 @@ def plain(parts):
     return [reader.ids for reader in chats(rig_of(parts, caching=False), speculate=False)]
 
 
+@pytest.mark.expensive_except("dspark-cached")
 @pytest.mark.parametrize("caching", CACHING)
 @pytest.mark.parametrize("source", ["copies", "draft model", "translated", "dspark"])
 def test_greedy_text_is_the_same_with_every_source_of_drafts(parts, target, plain, tmp_path, source, caching):
@@ -160,6 +161,7 @@ CITY = {"type": "object", "properties": {"city": {"enum": ["Oslo", "Lima"]}}, "r
 TOOLS = [{"type": "function", "function": {"name": "weather", "parameters": CITY}}]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "thinks", [pytest.param(True, id="thinking"), pytest.param(False, id="plain", marks=pytest.mark.slow)]
 )

@@ -7,7 +7,7 @@ import pytest
 from dspark.native import step_library
 from tests.e2e.roles import BODY, await_workers, verifier
 
-pytestmark = pytest.mark.skipif(step_library.library() is None, reason="needs the compiled pass")
+pytestmark = [pytest.mark.system, pytest.mark.skipif(step_library.library() is None, reason="needs the compiled pass")]
 KEYS = "first-key-0123456789", "second-key-0123456789"
 
 
@@ -18,6 +18,7 @@ def steps(client, key=KEYS[0], **fields):
     return answer["choices"][0]["text"], answer["speculation"]["rounds"] + answer["speculation"]["target_only_steps"]
 
 
+@pytest.mark.expensive
 def test_a_folder_keeps_a_workers_answers_for_the_same_key_salt_and_verifier(packed_pair, tmp_path):
     config, folder = tmp_path / "serve.yaml", tmp_path / "answers"
     config.write_text(json.dumps({"answers-folder": str(folder), "api-key": KEYS}))

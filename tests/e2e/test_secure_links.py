@@ -16,6 +16,8 @@ from tests.conftest import TinyPair, worker_arguments
 from tests.support.link_keys import make_keys
 from tests.support.processes import Child, child
 
+pytestmark = pytest.mark.system
+
 SECRET = "--secret-file"
 
 
@@ -58,6 +60,7 @@ def secret(directory: Path, name: str, text: str) -> str:
     return str(path)
 
 
+@pytest.mark.expensive
 def test_curve_and_dense_rows_from_the_command_line(packed_pair: TinyPair, tmp_path: Path) -> None:
     keys = make_keys(tmp_path).curve
     worker = ["--curve-secret-key", str(keys / "worker"), "--curve-clients", str(keys / "allowed")]
@@ -81,6 +84,7 @@ def test_tls_and_a_secret_from_the_command_line(packed_pair: TinyPair, tmp_path:
         assert accepted(url) > 0
 
 
+@pytest.mark.expensive
 def test_a_wrong_secret_serves_the_target_alone(packed_pair: TinyPair, tmp_path: Path) -> None:
     right = [SECRET, secret(tmp_path, "right", "sixteen bytes or more")]
     wrong = [SECRET, secret(tmp_path, "wrong", "sixteen other bytes!!")]

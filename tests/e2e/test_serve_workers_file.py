@@ -1,8 +1,13 @@
 """`dspark serve --workers-file` drafts with the file's workers alone, and follows the file."""
 
+import pytest
+
 from tests.e2e import roles
 
+pytestmark = pytest.mark.system
 
+
+@pytest.mark.expensive
 def test_a_worker_that_is_added_to_the_file_drafts(packed_pair, tiny_worker, tmp_path):
     listed = tmp_path / "workers.txt"
     listed.write_text("# none yet\n")

@@ -3,11 +3,15 @@
 import json
 import os
 
+import pytest
+
 from dspark.app.options.settings import Decoding, ModelOptions
 from dspark.app.serving import model_setup, verifier_setup, worker_setup
 from dspark_spark.requests.defaults import SamplingDefaults
 from tests.drafters.on_llama_cpp.served import Served
 from tests.support.processes import wait_until
+
+pytestmark = pytest.mark.system
 
 WAIT_FOR_GATE = """
 import pathlib, time

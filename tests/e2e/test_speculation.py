@@ -23,6 +23,8 @@ from dspark.targets.source import open_target
 from tests.conftest import RunningEndpoint, TinyPair, run_endpoint, worker_arguments
 from tests.support.processes import child
 
+pytestmark = pytest.mark.system
+
 PROMPT = [3, 14, 15, 92, 65, 35]
 
 
@@ -55,6 +57,7 @@ def test_greedy_text_does_not_change_with_speculation(tiny_endpoint: RunningEndp
         assert len(on) == 40
 
 
+@pytest.mark.expensive
 def test_nor_does_it_change_where_torch_runs_target_and_drafter(tiny_pair: TinyPair) -> None:
     with child("worker", "--listen", "tcp://127.0.0.1:0", *worker_arguments(tiny_pair, dtype="fp32")) as worker:
         for endpoint in run_endpoint(tiny_pair, worker.wait_for("worker ready (.*)"), tiny_pair.speculative()):
@@ -198,6 +201,7 @@ def cold_endpoint(
     yield from run_endpoint(packed_pair, tiny_worker.endpoint, config)
 
 
+@pytest.mark.expensive_except("block")
 def test_the_joint_law_of_three_tokens_is_the_targets(cold_endpoint: RunningEndpoint, packed_pair: TinyPair) -> None:
     law = target_law(packed_pair, SamplingPolicy(1.0, top_k=3), 3)
     statistic, df = chi_square(sample_law(cold_endpoint.url, SAMPLES, 3), law, SAMPLES)
@@ -205,6 +209,7 @@ def test_the_joint_law_of_three_tokens_is_the_targets(cold_endpoint: RunningEndp
     assert statistic < chi_square_limit(df)
 
 
+@pytest.mark.expensive
 def test_a_planted_wrong_residual_is_caught(
     cold_endpoint: RunningEndpoint, packed_pair: TinyPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:

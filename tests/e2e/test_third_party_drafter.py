@@ -16,6 +16,8 @@ from dspark.errors import UserError
 from dspark_proto.conformance import facts_from_file
 from tests.conftest import run_endpoint
 
+pytestmark = pytest.mark.system
+
 PEER = Path(__file__).parents[2] / "proto" / "examples" / "plain_peer.py"
 
 
@@ -68,7 +70,6 @@ def test_the_facts_of_a_checkpoint_stand_in_for_it(packed_pair, tiny_worker, tmp
     assert answers(packed_pair, tiny_worker.endpoint, naming(path))[0]["speculation"]["verified"] > 0
 
 
-@pytest.mark.system
 def test_a_verifier_reads_a_facts_file_without_the_conformance_harness(packed_pair, facts):
     verifier = """
 import sys

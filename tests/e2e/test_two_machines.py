@@ -23,6 +23,8 @@ from tests.manual.blocks import commands_in
 from tests.pairing.relays import spoil_pairing
 from tests.support.processes import ROOT, Child, wait_until
 
+pytestmark = pytest.mark.system
+
 PAGE = (ROOT / "docs/guides/machines-at-home.md").read_text("utf-8")
 SERVE, JOIN, CHAT, STATUS, *_, PAIRINGS, REVOKE = commands_in(PAGE)
 CODE = JOIN.split()[-1]
@@ -147,6 +149,7 @@ def nobody_else_pairs(machines, code):
     assert [pairing.name for pairing in machines.store(machines.third).pairings()] == ["earlier"]
 
 
+@pytest.mark.expensive
 def test_from_the_code_to_revoking(machines, sibling_pair, stranger_pair):
     desktop, laptop = machines.desktop, machines.laptop
     invites, paired, ready = re.findall(r"^(?:On the other machine|paired with|ready to).*", PAGE, re.M)
@@ -213,6 +216,7 @@ model_choice.ModelChoice._find_loss = lambda *_: None
 """
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("default", ["sibling_pair", pytest.param("stranger_pair", marks=pytest.mark.slow)])
 def test_texts_stay_the_same_while_the_laptop_changes_to_a_larger_model(machines, default, tmp_path, request):
     pair = request.getfixturevalue(default)

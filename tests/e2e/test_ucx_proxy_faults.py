@@ -7,6 +7,8 @@ from tests.support.processes import child
 from tests.support.proxy_faults import check_serving_through_proxy_faults, write_secret
 from tests.support.ucx import need_ucxx
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.slow
 def test_no_request_fails_and_no_token_changes(packed_pair, tmp_path):

@@ -44,6 +44,7 @@ def test_damaged_images_are_encoded_or_refused(tmp_path):
     check(image_input.outcomes(tmp_path, SEED, range(100), ("encoder",)), ("encoder",))
 
 
+@pytest.mark.expensive
 @needs_native
 def test_damaged_frames_end_the_group_with_a_reason_at_worst(tmp_path):
     check(rank_frames.outcomes(tmp_path, SEED, range(220)), rank_frames.TARGETS)

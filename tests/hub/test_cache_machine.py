@@ -8,12 +8,13 @@ from dspark.app.storage import links, removal, updating
 from dspark.hub import choices, gguf_names, hub_cache, versions
 from tests.hub.cache_machine import CacheMachine
 
-pytestmark = [pytest.mark.usefixtures("home"), pytest.mark.system]
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("home")]
 
 STEP_COUNT = 50
 SEED_COUNT = 30
 
 
+@pytest.mark.expensive_except("0")
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, SEED_COUNT))])
 def test_no_step_changes_another_model(hub, monkeypatch, seed):
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_DISABLE_SYMLINKS", seed % 4 == 1)

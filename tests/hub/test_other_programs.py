@@ -134,6 +134,7 @@ def test_the_head_of_such_a_model_is_found_without_the_hub(home, hub, name):
     assert hub.asked == []
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 def test_a_server_and_its_worker_take_such_names(home):
     pulled(home / ".ollama" / "models")

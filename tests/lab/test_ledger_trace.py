@@ -24,6 +24,8 @@ from dspark_proto.events import ProposalReady, StepArrived
 from dspark_proto.limits import NO_COMMIT
 from dspark_proto.slots import VerifierSlot
 
+pytestmark = pytest.mark.system
+
 K = Kind
 
 

@@ -20,6 +20,8 @@ from dspark_proto.prefix import Key
 from dspark_proto.staging import LeaseState
 from dspark_proto.states import SlotState
 
+pytestmark = pytest.mark.system
+
 # The search itself
 
 
@@ -89,6 +91,7 @@ def test_the_model_holds(name: str) -> None:
     assert report.broken == "", str(report)
 
 
+@pytest.mark.expensive
 def test_a_report_does_not_depend_on_the_process() -> None:
     """Hash seeds differ between processes: no order may come from a hash."""
     code = (

@@ -8,6 +8,8 @@ import pytest
 
 from dspark.lab import relay
 
+pytestmark = pytest.mark.system
+
 
 def test_each_chunk_is_due_after_its_delay_and_the_transmission_of_all_before_it(monkeypatch):
     monkeypatch.setattr(relay, "time", SimpleNamespace(perf_counter=lambda: 5.0))

@@ -8,6 +8,8 @@ from dspark_proto import Lane
 from dspark_spark.engine.prompt_lookup.choice import choose_depths_by_gain
 from dspark_spark.engine.prompt_lookup.proposer import Offer
 
+pytestmark = pytest.mark.system
+
 LANES = frozenset({Lane.RATIO})
 
 

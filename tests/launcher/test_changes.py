@@ -13,6 +13,8 @@ from dspark.errors import UserError
 from tests.launcher.conftest import PATIENT, read
 from tests.support.processes import ROOT
 
+pytestmark = pytest.mark.system
+
 RUNNING = {
     "backend": "ssh",
     "secrets": {"secret_file": "secret"},

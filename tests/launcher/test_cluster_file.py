@@ -18,6 +18,8 @@ from dspark.app.serving import cores, worker_setup
 from dspark.errors import UserError
 from tests.launcher.conftest import EXAMPLES, read
 
+pytestmark = pytest.mark.system
+
 ONE = "groups: {g: {}}\n"
 
 

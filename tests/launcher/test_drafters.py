@@ -11,6 +11,8 @@ from dspark.targets.source import open_target
 from tests.drafters.blocks.outside_drafters import DFlash
 from tests.launcher.conftest import read
 
+pytestmark = pytest.mark.system
+
 
 def found(user, service, **fields):
     """What preflight learns of a service's drafters."""
@@ -57,6 +59,7 @@ def test_preflight_tells_dflash_from_dspark(user):
     assert "its method is dflash" in facts("dspark")["error"]
 
 
+@pytest.mark.expensive
 def test_one_group_drafts_with_a_pools_model_and_another_by_copies(user, sibling_pair):
     groups = {"main": {"port": 0}, "copying": {"port": 0, "speculative_config": {"method": "suffix"}}}
     patient = {"fixed_depth": True, "draft_deadline_ms": 60_000}

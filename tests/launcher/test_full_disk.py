@@ -9,6 +9,8 @@ from dspark.app.launcher import state
 from dspark.app.launcher.control import Control
 from dspark.errors import UserError
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 def folder(tmp_path, monkeypatch):

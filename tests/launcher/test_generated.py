@@ -14,6 +14,8 @@ from dspark.app.launcher import manifests, slurm
 from dspark.errors import UserError
 from tests.launcher.conftest import EXAMPLES, read
 
+pytestmark = pytest.mark.system
+
 FLEET = EXAMPLES / "sixteen-groups.yaml"
 
 

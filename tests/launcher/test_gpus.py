@@ -22,6 +22,8 @@ from dspark.targets.source import open_target
 from dspark_proto.transports import memlock
 from tests.launcher.conftest import read
 
+pytestmark = pytest.mark.system
+
 GIB = 1 << 30
 
 

@@ -13,6 +13,8 @@ from dspark.models.engines.footprint import Footprint
 from dspark.process import host_memory, topology
 from tests.launcher.conftest import read
 
+pytestmark = pytest.mark.system
+
 GIB = 1 << 30
 
 

@@ -12,6 +12,8 @@ import pytest
 from dspark.app.launcher import manifests, vllm_role, workloads
 from tests.launcher.conftest import EXAMPLES, read
 
+pytestmark = pytest.mark.system
+
 ODD_TEXT = "a$$b $(POD_IP) $$(POD_IP) $(UNKNOWN) $"
 
 

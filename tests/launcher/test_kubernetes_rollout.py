@@ -12,6 +12,8 @@ from dspark.app.launcher.kubernetes_objects import is_owned
 from dspark.app.launcher.kubernetes_rollout import NotReadyError, Progress, next_to_replace
 from tests.launcher.conftest import EXAMPLES, read
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(scope="module")
 def group():

@@ -18,6 +18,8 @@ from dspark.random_models.tiny_gguf import write_gguf
 from dspark.random_models.tiny_pair import write_drafter, write_target
 from tests.launcher.conftest import PATIENT, SECRET, complete, gone, until
 
+pytestmark = pytest.mark.system
+
 
 def test_a_detached_cluster_from_launch_to_stop(user):
     secrets = dict.fromkeys(("secret_file", "api_key_file"), str(user.secret))
@@ -94,11 +96,13 @@ def test_preflight_names_everything_that_is_wrong_and_starts_nothing(user):
     assert [log.name for log in user.home.glob("dspark/test/*.log")] == ["launcher.log"]
 
 
+@pytest.mark.expensive
 def test_the_first_token_under_a_host_name_and_a_rate_limit(user):
     user.launch(allowed_host=["*.example.org"], requests_per_minute=2)
     assert not all(probes.request_token(user.replica()["address"], None, "a.example.org", 120) for _ in range(5))
 
 
+@pytest.mark.expensive
 def test_a_role_that_ends_while_loading_ends_the_launch_with_its_last_words(user):
     unseen_by_preflight = {"RANK": "x", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
     assert user.start(user.write(env=unseen_by_preflight)).wait() == 1
@@ -167,6 +171,7 @@ def test_a_killed_agent_and_a_hung_role_are_replaced_until_the_attempts_are_used
     assert (user.replica()["restarts"], user.record()["state"]) == (3, "failed")
 
 
+@pytest.mark.expensive
 def test_no_role_is_started_only_after_another_is_ready(user):
     """A launch therefore takes about as long as its slowest role."""
 

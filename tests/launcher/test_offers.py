@@ -9,6 +9,8 @@ from dspark.random_models.tiny_gguf import write_gguf
 from dspark.targets.source import locate
 from tests.launcher.conftest import read
 
+pytestmark = pytest.mark.system
+
 GROUPS = {"one": {"ranks": ["a"]}, "two": {"ranks": ["b"]}}
 
 

@@ -11,6 +11,8 @@ from dspark.app.launcher import old_launcher, state
 from dspark.errors import UserError
 from tests.support.processes import wait_until
 
+pytestmark = pytest.mark.system
+
 
 def test_a_second_command_starts_its_stand_in_only_after_the_first_restart(monkeypatch, tmp_path, capsys):
     """The launcher is still idle while the first command starts its stand-in, which then serves only one restart."""

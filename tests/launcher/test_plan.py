@@ -14,6 +14,8 @@ from dspark.lab.bench.plan import FLEETS, compared
 from dspark.lab.fleet import simulate
 from dspark.startup import capacity
 
+pytestmark = pytest.mark.system
+
 ONE = "plan --step-ms 20 --row-ms 1 --draft-ms 2 --acceptance 0.5 --depth 2 --rtt-ms 1 --gbit-s 1e9 --tap-bytes 1000"
 
 
@@ -35,6 +37,7 @@ def test_a_draft_model_by_hand():
     assert plan["best_tok_s"] == pytest.approx(3000 / (23 + 2.5 + 1))
 
 
+@pytest.mark.expensive
 def test_the_measured_inputs_of_a_draft_model_are_a_command(sibling_pair):
     config = json.dumps({"model": str(sibling_pair.drafter), "num_speculative_tokens": 4})
     words = ["--target", sibling_pair.target, "--speculative-config", config, "--threads", "1", "--repetitions", "1"]

@@ -9,6 +9,8 @@ from dspark.errors import UserError
 from tests.launcher.conftest import read
 from tests.launcher.simulation import simulated
 
+pytestmark = pytest.mark.system
+
 TLS = {"tls_certificate": "/tls/chain.pem", "tls_key": "/tls/key.pem"}
 
 

@@ -19,6 +19,8 @@ from tests.launcher.conftest import PATIENT, SECRET, complete, gone, until
 from tests.router.routers import private_network, write_pair
 from tests.router.traffic import repeating
 
+pytestmark = pytest.mark.system
+
 URL = "http://127.0.0.1:8000"
 MESSAGES = [{"role": "user", "content": "A question that fills several blocks of the prefix cache. " * 2}]
 OTHER_KEY = "the-key-of-another-tenant"
@@ -166,6 +168,7 @@ def test_two_routers_with_tls_share_a_state_folder_and_restart(user, monkeypatch
     assert user.run("stop").exit_code == 0
 
 
+@pytest.mark.expensive
 def test_a_stream_that_outlasts_stop_s_gets_an_error_and_the_operator_a_warning(user):
     user.launch(router={}, max_context=8192, deadlines=PATIENT | {"stop_s": 1})
     endless = {"prompt": ["abc"] * 500, "max_tokens": 8000, "ignore_eos": True, "stream": True}

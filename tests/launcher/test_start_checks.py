@@ -12,6 +12,8 @@ from dspark.app.launcher.start_checks import Demands
 from dspark.errors import UserError
 from tests.support.link_keys import make_keys
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 def checked(tmp_path, packed_pair):

@@ -9,6 +9,8 @@ from dspark.app.launcher import supervisor
 from tests.launcher.conftest import PATIENT
 from tests.launcher.simulation import TWO_HOSTS, simulated
 
+pytestmark = pytest.mark.system
+
 THREE_GROUPS = TWO_HOSTS["groups"] | {"three": {"ranks": ["c"]}}
 
 

@@ -364,12 +364,15 @@ def make_tests(terminal, command):
     assert re.search(r"\d+ passed", terminal.run(f"{command} {INSTALLED}"))
 
 
+expensive = pytest.mark.expensive
+"""The marker of a check that takes too long for CI, whose command CI still parses."""
+
 SERVING = {
-    r"make serve .*-GGUF": make_serves_a_gguf,
+    r"make serve .*-GGUF": expensive(make_serves_a_gguf),
     r"dspark serve .*-GGUF": serves_a_gguf,
     r"make serve": make_serves,
-    r"make test$": make_tests,
-    r"dspark doctor qwen.gguf": plans_for_a_card,
+    r"make test$": expensive(make_tests),
+    r"dspark doctor qwen.gguf": expensive(plans_for_a_card),
     r"dspark doctor": says("threads per role"),
     r"dspark serve .*--(worker|workers-file) ": joins,
     r"dspark serve .*--api-key-file": asks_for_a_key,
@@ -381,9 +384,9 @@ SERVING = {
     r"dspark run": says("The answer reached its limit", "--max-tokens 1"),
     r"cat notes.txt \| dspark run": summarises,
     r"dspark --install-completion": installs_completion,
-    r"curl -o trace.json": after(a_server, writes("trace.json")),
+    r"curl -o trace.json": expensive(after(a_server, writes("trace.json"))),
     r"curl \S+/v1/chat/completions": answers_curl,
-    r"dspark soak": soaks,
+    r"dspark soak": expensive(soaks),
     r"dspark check": after(a_guarded_worker, says(": ok", "--timeout 60")),
     r"dspark keys": writes("*.key", "*.key.pub"),
     r"\(umask 077.* api-keys": writes("api-keys"),
@@ -392,27 +395,27 @@ SERVING = {
     r"dspark launch cluster.yaml --check": after(a_cluster_file, says("is valid")),
     r"dspark launch cluster.yaml --preflight": after(a_cluster_file, says("weights +ok")),
     r"dspark launch": launches,
-    r"dspark apply .* --dry-run": after(a_changed_cluster, says("plan: add spare-0")),
+    r"dspark apply .* --dry-run": expensive(after(a_changed_cluster, says("plan: add spare-0"))),
     r"dspark apply": after(a_changed_cluster, says("spare-0 is ready")),
-    r"dspark restart": restarts,
+    r"dspark restart": expensive(restarts),
 }
 MEASURING = {
-    r"dspark train": trains,
-    r"dspark export": after(a_trained_drafter, writes("exported-drafter/model.safetensors")),
+    r"dspark train": expensive(trains),
+    r"dspark export": expensive(after(a_trained_drafter, writes("exported-drafter/model.safetensors"))),
     r"dspark plan": says("workers needed"),
     r"dspark bench spec": measures_speculation,
-    r"dspark bench peers": measures_peers,
-    r"dspark bench random-model .*--hollow": says("wrote qwen.gguf, 16.81 GB"),
-    r"dspark bench random-model": writes_a_random_model,
+    r"dspark bench peers": expensive(measures_peers),
+    r"dspark bench random-model .*--hollow": expensive(says("wrote qwen.gguf, 16.81 GB")),
+    r"dspark bench random-model": expensive(writes_a_random_model),
     r"dspark bench perplexity": measures_perplexity,
-    r"dspark bench deepseek-v4": measures_deepseek_v4,
-    r"dspark bench device": counts_on_a_device,
+    r"dspark bench deepseek-v4": expensive(measures_deepseek_v4),
+    r"dspark bench device": expensive(counts_on_a_device),
     r"dspark bench acceptance": says(
         "accepted per position", f"{TINY} {DRAFTING} --prompts 1 --max-tokens 12 --threads 1"
     ),
-    r"dspark bench offline": says("64 of 64 texts are equal", f"{TINY} --max-tokens 4 --repetitions 1"),
+    r"dspark bench offline": expensive(says("64 of 64 texts are equal", f"{TINY} --max-tokens 4 --repetitions 1")),
     r"dspark bench rows": says("dense validate", "--rounds 2"),
-    r"dspark bench wire": says("zmq", "--repetitions 8 --transports zmq"),
+    r"dspark bench wire": expensive(says("zmq", "--repetitions 8 --transports zmq")),
 }
 CHECKING = {
     r"dspark ls --suggest": says("free RAM"),
@@ -422,25 +425,17 @@ CHECKING = {
     r"dspark sim": says("wrong", "--rounds 300 --seed 1"),
     r"dspark conformance list": says("DSP2-"),
     r"dspark conformance show": says("hunts:"),
-    r"dspark conformance run --self": says('"must_failed": 0', "--transport inproc --case LIV"),
+    r"dspark conformance run --self": expensive(says('"must_failed": 0', "--transport inproc --case LIV")),
     r"dspark conformance run --drafter": after(the_example_peer, writes("out/*", options="--case DSP2-CMT-001")),
     r"dspark conformance selftest": says(r'"mutants_killed": [1-9]', "--case DSP2-PFX-001", status=6),  # others live
     r"dspark conformance codec": says(r"[1-9]\d* passed"),
     r"dspark conformance facts": writes("facts.json"),
-    r"dspark conformance capture": captures,
-    r"dspark conformance explain": after(a_capture, says("HELLO")),
-    r"dspark conformance replay": after(a_capture, says("no requirement is broken")),
+    r"dspark conformance capture": expensive(captures),
+    r"dspark conformance explain": expensive(after(a_capture, says("HELLO"))),
+    r"dspark conformance replay": expensive(after(a_capture, says("no requirement is broken"))),
     r"python proto/examples/plain_peer.py": the_peer_listens,
 }
 RUN = SERVING | MEASURING | CHECKING
-EXPENSIVE = (
-    r"make (test$|serve .*-GGUF)",
-    r"curl -o trace.json",
-    r"dspark (doctor qwen.gguf|soak|restart|apply .* --dry-run|train|export)",
-    r"dspark bench (peers|random-model|deepseek-v4|device|offline|wire)",
-    r"dspark conformance (run --self|capture|explain|replay)",
-)
-"""The beginnings of the commands that take too long for CI. Like those of `NOT_RUN`, their options are still parsed."""
 
 
 def begins_with(pattern, command):
@@ -457,18 +452,22 @@ def commands_for(table):
 
 @cache
 def expensive_commands():
-    """Return the commands that CI leaves out. It runs only the first of each pattern, and the README comes first."""
-    expensive = []
+    """Return the commands that CI only parses: those whose check is marked, and those that repeat an earlier pattern.
+
+    The README's commands come first.
+    """
+    commands = []
     seen_patterns = set()
     for command in commands_for(RUN):
-        if pattern_of(command) in seen_patterns or any(begins_with(pattern, command) for pattern in EXPENSIVE):
-            expensive.append(command)
-        seen_patterns.add(pattern_of(command))
-    return expensive
+        pattern = pattern_of(command)
+        if pattern in seen_patterns or expensive.mark in getattr(RUN[pattern], "pytestmark", ()):
+            commands.append(command)
+        seen_patterns.add(pattern)
+    return commands
 
 
 def cases_for(table):
     return [
-        pytest.param(command, marks=pytest.mark.expensive if command in expensive_commands() else ())
+        pytest.param(command, marks=expensive if command in expensive_commands() else ())
         for command in commands_for(table)
     ]

@@ -110,11 +110,3 @@ def test_pages_that_the_source_names_exist() -> None:
 
 def test_no_example_teaches_the_form_of_chat_for_old_scripts() -> None:
     assert [command for command in printed() if re.search(r"dspark chat .*--prompt", command)] == []
-
-
-def test_notices_of_what_has_not_run_have_one_form() -> None:
-    guides = (ROOT / "docs" / "guides").glob("*.md")
-    notices = [line for guide in guides for line in guide.read_text("utf-8").splitlines() if "[status](" in line]
-    form = r"\*\*Not tested:\*\* .+ \(\[status\]\(\.\./status\.md#[\w-]+\)\)\."
-    assert notices
-    assert [notice for notice in notices if not re.fullmatch(form, notice)] == []

@@ -21,6 +21,8 @@ from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.targets.source import GgufSource
 from dspark.training.held_out import PROMPTS
 
+pytestmark = pytest.mark.system
+
 NEW_TOKENS = 64
 
 

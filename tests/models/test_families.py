@@ -23,6 +23,8 @@ from tests.models.family_cases import CASES, published_config, random_model
 from tests.models.gguf_files import convert
 from tests.models.tiny_qwen4 import VARIANTS as QWEN4_VARIANTS
 
+pytestmark = pytest.mark.system
+
 TOKENS = [(37 * n * n + 11) % 288 for n in range(48)]
 needs_native = pytest.mark.skipif(step_library.library() is None, reason="the native pass is not compiled")
 
@@ -56,6 +58,7 @@ def error(logits, reference, of_rows=torch.max):
     return float(of_rows((logits - wanted).abs().amax(1)) / wanted.abs().max())
 
 
+@pytest.mark.expensive_except("*-packed16-True")
 @pytest.mark.parametrize(
     ("dtype", "compiled"),
     [("fp32", False), *(pytest.param(dtype, True, marks=needs_native) for dtype in ("fp32", "packed16"))],
@@ -75,6 +78,7 @@ def test_logits_of_prefill_decode_and_verify(case, reference, sources, dtype, co
         assert difference < (2e-5 if used == "fp32" else 1e-2)
 
 
+@pytest.mark.expensive
 def test_logits_in_lockstep(reference, sources):
     """This is how `dspark train` writes its corpus."""
     model = load_target(sources[0], device="cpu", dtype=torch.float32)

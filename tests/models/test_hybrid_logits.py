@@ -96,6 +96,7 @@ MISTAKES = {
 }
 
 
+@pytest.mark.expensive
 @each_engine
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_a_planted_mistake_is_caught(source, theirs, engine, mistake):

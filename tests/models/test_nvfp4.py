@@ -76,6 +76,7 @@ def write_qwen(folder, experts, joined=False):
     )
 
 
+@pytest.mark.expensive_except("False")
 @pytest.mark.parametrize("experts", [False, True])
 def test_every_engine_computes_what_the_file_means(tmp_path, experts):
     coded, floats = rewritten(write_qwen(tmp_path, experts, joined=experts))
@@ -99,6 +100,7 @@ def test_gemma_4_keeps_the_factors_of_its_experts_in_a_tensor_of_its_own(tmp_pat
     assert error(logits(coded, dtype="packed16"), logits(floats, dtype="fp32")) < 3e-3
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 @pytest.mark.parametrize("experts", [False, True])
 def test_llama_cpp_agrees(tmp_path, with_llama_cpp, experts):

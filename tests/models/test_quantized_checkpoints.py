@@ -70,6 +70,7 @@ def assert_computes_its_twin(directory, twin_directory):
         assert error(logits(coded, engine=engine, dtype="fp32"), wanted) < 1e-4
 
 
+@pytest.mark.expensive_except("all in NVFP4", "all in FP8")
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_no_weight_changes_and_every_engine_computes_with_them(original, tmp_path, layout):
     assert_computes_its_twin(*quantize(original, tmp_path / "coded", *LAYOUTS[layout]))

@@ -51,6 +51,7 @@ def error(model, wanted, cuts=CUTS):
     return np.abs(np.concatenate(rows) - wanted[: cuts[-1][1]]).max()
 
 
+@pytest.mark.expensive_except("*-packed")
 @each_engine
 @pytest.mark.parametrize("variant", tiny_qwen4.VARIANTS)
 def test_logits_are_those_of_transformers(saved, variant, engine):
@@ -148,6 +149,7 @@ MISTAKES = {
 }
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     "engine", [pytest.param("torch", marks=pytest.mark.slow), pytest.param("packed", marks=needs_native)]
 )

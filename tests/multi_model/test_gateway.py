@@ -228,6 +228,7 @@ def test_a_model_is_unloaded_on_demand_and_polls_do_not_load_it(server, packed_p
     assert (status_of(server, "polled")["value"], status_of(server, "first")["value"]) == ("unloaded", "loaded")
 
 
+@pytest.mark.expensive
 def test_no_drafter_is_downloaded_and_nothing_outlives_a_killed_gateway(hub, packed_pair, tmp_path):  # noqa: F811
     drafters = {"whole": str(packed_pair.drafter), "lacking": "org/Tiny"}
     models = {name: {"target": str(packed_pair.target), "drafter": drafter} for name, drafter in drafters.items()}
@@ -246,6 +247,7 @@ def test_no_drafter_is_downloaded_and_nothing_outlives_a_killed_gateway(hub, pac
         wait_until(lambda: not list_survivors(family))
 
 
+@pytest.mark.expensive
 async def test_the_planner_counts_the_caches_that_loaded_models_have_not_filled_yet(packed_pair, monkeypatch):
     monkeypatch.setattr(host_memory, "free_bytes", lambda steady=False: 5 << 29)
     given = ["--threads=1", "--prefix-cache-gib=1"]
@@ -270,6 +272,7 @@ def is_refused(port):
         return probe.connect_ex(("127.0.0.1", port)) != 0
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("presses", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_ctrl_c_drains_and_a_second_one_ends_the_streams(packed_pair, presses):
     options = ["--port=0", "--threads=1", "--shutdown-timeout=300", f"--models-dir={packed_pair.target.parent}"]

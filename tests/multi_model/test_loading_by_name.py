@@ -76,6 +76,7 @@ def test_a_request_without_autoload_does_not_load_changed_files(gateway):
     assert read_status(gateway, "coder")["loads"] == load_count
 
 
+@pytest.mark.expensive
 def test_stop_unloads_beside_a_folder_and_a_server_that_have_the_same_name(gateway, monkeypatch):
     assert tokenize(gateway, "coder").is_success
     (gateway.home / "coder").mkdir()

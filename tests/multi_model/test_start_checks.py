@@ -41,6 +41,7 @@ def taken_port():
         yield listener.getsockname()[1]
 
 
+@pytest.mark.expensive
 def test_no_damaged_file_and_no_wrong_setting_costs_a_loaded_model_its_place(packed_pair, tmp_path, taken_port):
     file = tmp_path / "a-file"
     file.write_text("neither a folder nor a worker's address\n")

@@ -8,6 +8,8 @@ import pytest
 
 from tests.native.compiler import COMPILER, NATIVE
 
+pytestmark = pytest.mark.system
+
 STEP = NATIVE / "step"
 HEADERS = sorted(path.relative_to(STEP).as_posix() for path in STEP.rglob("*.h"))
 AVX2 = ["-march=haswell", "-DLANES=8", "-DTILE_ROWS=6", '-DSIMD_BACKEND="x86.h"', '-DTARGET_FEATURES="avx2"']
@@ -29,6 +31,7 @@ def test_every_header_has_a_guard_of_its_own():
     assert len(guards) == len(HEADERS) > 0
 
 
+@pytest.mark.expensive
 @pytest.mark.skipif(COMPILER is None, reason="needs a C compiler")
 def test_every_header_compiles_alone():
     for header in HEADERS:

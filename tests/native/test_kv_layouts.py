@@ -8,7 +8,7 @@ import pytest
 
 from tests.native.compiler import COMPILER, NATIVE
 
-pytestmark = pytest.mark.skipif(COMPILER is None, reason="needs a C compiler")
+pytestmark = [pytest.mark.system, pytest.mark.skipif(COMPILER is None, reason="needs a C compiler")]
 
 CAPACITY = 64
 HEAD_DIM = 32

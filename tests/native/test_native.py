@@ -22,6 +22,8 @@ from dspark.sampling.tickets import STANDARD, TOTAL, TicketError, one_hot_ticket
 
 from .compiler import COMPILER, compiled
 
+pytestmark = pytest.mark.system
+
 NUMPY = native.Choice(None, "a test")
 
 
@@ -468,6 +470,7 @@ EDGES = [
 ]
 
 
+@pytest.mark.expensive_except("*-0")
 @pytest.mark.parametrize("seed", range(4))
 def test_damaged_sparse_replies_have_the_outcome_of_numpy(seed: int) -> None:
     rng = np.random.default_rng(seed)

@@ -16,6 +16,8 @@ from dspark.native import loader
 
 from .compiler import COMPILER, NATIVE, ROOT, compiled, extension, package_sources
 
+pytestmark = pytest.mark.system
+
 NAME = f"_rows{EXTENSION_SUFFIXES[0]}"
 needs_compiler = pytest.mark.skipif(COMPILER is None, reason="no C compiler")
 

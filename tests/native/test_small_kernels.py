@@ -9,6 +9,8 @@ from dspark import native
 from dspark.native import kernels
 from dspark.sampling.philox import Domain, Keys
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(params=[native.choice(), native.Choice(None, "numpy")], ids=["built", "numpy"], autouse=True)
 def _choice(request):

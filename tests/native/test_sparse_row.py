@@ -7,7 +7,10 @@ from dspark import native
 from dspark.native import kernels
 from dspark.sampling.dyadic import RowError, sparse_row
 
-pytestmark = pytest.mark.skipif(native.choice().library is None, reason="the kernels are not built")
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.skipif(native.choice().library is None, reason="the kernels are not built"),
+]
 
 
 @pytest.mark.parametrize("support", [1, 7, 32, 256])

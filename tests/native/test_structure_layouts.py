@@ -16,7 +16,7 @@ from dspark.drafters.blocks import draft_source, packed_drafter, phrases
 from dspark.native import kernels, step_library
 from tests.native.compiler import COMPILER, NATIVE
 
-pytestmark = pytest.mark.skipif(COMPILER is None, reason="needs a C compiler")
+pytestmark = [pytest.mark.system, pytest.mark.skipif(COMPILER is None, reason="needs a C compiler")]
 
 # These are the results of __builtin_classify_type, in GCC and clang alike.
 INTEGER, POINTER, FLOAT, STRUCTURE = 1, 5, 8, 12

@@ -18,10 +18,12 @@ from tests.native import threaded_passes
 from tests.native.compiler import COMPILER, NATIVE, ROOT
 from tests.native.threaded_passes import CONFIGS, KV_SPLIT, THREADS
 
-pytestmark = pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built"),
+]
 
 
-@pytest.mark.system
 @pytest.mark.parametrize(("name", "kv_bytes"), [*((name, 2) for name in CONFIGS), ("windows", 1)])
 def test_rows_around_the_end_of_a_span_have_the_same_bits_with_any_threads(name, kv_bytes):
     model = threaded_passes.packed(CONFIGS[name], kv_bytes=kv_bytes, threads=1)
@@ -33,7 +35,6 @@ def test_rows_around_the_end_of_a_span_have_the_same_bits_with_any_threads(name,
         assert threaded_passes.as_decoded(model, *rows) == wanted, threads
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("name", ["dense", "windows"])
 def test_spans_add_up_to_the_attention_of_torch(name):
     from dspark.models.engines.on_torch.decoder import TargetModel
@@ -71,7 +72,6 @@ def test_every_share_gets_a_thread_also_after_a_smaller_call():
         assert sorted(met) == [(thread_index, thread_count) for thread_index in range(thread_count)]
 
 
-@pytest.mark.system
 @pytest.mark.skipif(not COMPILER, reason="needs a compiler")
 def test_one_thread_steals_all_tasks_that_a_stalled_one_has_not_claimed(tmp_path):
     flags = ["-w", "-Wno-psabi", "-Dalways_inline=unused", f"-I{NATIVE / 'step'}"]

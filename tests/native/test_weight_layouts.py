@@ -18,7 +18,10 @@ from dspark.native import step_library
 from tests.models.engines.packed.random_weights import FLOATS, Kind, stored
 from tests.native.compiler import NATIVE
 
-pytestmark = pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built"),
+]
 
 MATMUL = NATIVE / "step" / "matmul"
 TABLE_ROW = r"^ \*   (\w+) +(\|.*?\|)?  +(\| [^\n]*qs:.*\|)  "

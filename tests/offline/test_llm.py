@@ -145,6 +145,7 @@ def test_an_interrupt_cancels_the_batch_and_keeps_the_model(llm, monkeypatch):
     assert 500 in statuses  # the reply to a request that was cancelled instead of finished
 
 
+@pytest.mark.expensive
 def test_a_caller_that_stops_reading_keeps_its_engine_and_its_batch(packed_pair, monkeypatch):
     """To the engine this looks like Ctrl-Z. The logprobs fill the pipe of the replies."""
 
@@ -227,6 +228,7 @@ def test_a_chat_template_holds_for_its_call_alone(llm):
             llm.chat(HELLO, chat_template=invalid)
 
 
+@pytest.mark.expensive
 def test_a_script_for_vllm_runs_and_its_seed_repeats_it_under_any_limit(packed_pair):
     def run_script(**limit):
         harmless = {"trust_remote_code": False, "dtype": "half", "gpu_memory_utilization": 0.9}
@@ -294,6 +296,7 @@ llm.generate("a")
 """
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("killed", ["nobody", "script", pytest.param("engine", marks=pytest.mark.slow)])
 def test_a_script_without_a_main_guard_leaves_no_process(packed_pair, tmp_path, killed):
     (tmp_path / "script.py").write_text(SCRIPT)

@@ -26,6 +26,8 @@ from tests.support.processes import wait_until
 from tests.support.scribe import with_scribe
 from tests.workers.verifier_side import spark_of
 
+pytestmark = pytest.mark.system
+
 OPEN = Security()
 PATIENCE_S = 60
 
@@ -239,6 +241,7 @@ def test_the_alarm_follows_the_certificates_file(own_keys, monkeypatch):
     assert not certificates.warning(datetime.now(UTC) + timedelta(days=31), "it")
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("scheme", ["tcp", "plain+tcp"])
 @pytest.mark.parametrize(
     ("name", "said"),

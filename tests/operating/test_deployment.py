@@ -20,6 +20,8 @@ from tests.support.pool_helpers import start
 from tests.support.processes import child
 from tests.support.rig import build_pool_rig
 
+pytestmark = pytest.mark.system
+
 MONITORING = Path(__file__).parents[2] / "deploy" / "monitoring"
 
 
@@ -115,6 +117,7 @@ def test_prometheus_fires_every_alert():
     subprocess.run(["promtool", "test", "rules", Path(__file__).with_name("alert_cases.yml")], check=True)
 
 
+@pytest.mark.expensive
 def test_a_short_soak_samples_both_roles_and_does_not_pass(deployment, tmp_path):
     options = ["--url", deployment.url, "--worker-url", deployment.worker_url, "--report", tmp_path, "--json"]
     code, result = dspark("soak", *options, "--hours", 0.0002, "--max-tokens", 8, "--api-key-file", deployment.key_file)

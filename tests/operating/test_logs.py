@@ -14,6 +14,8 @@ from dspark.process import logs
 from tests.support.pool_helpers import kill, silence, start
 from tests.support.rig import build_pool_rig
 
+pytestmark = pytest.mark.system
+
 
 def logged(code):
     head = "import logging; from dspark.process import logs; log = logging.getLogger('dspark_spark.x')\n"

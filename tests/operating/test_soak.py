@@ -4,6 +4,8 @@ import pytest
 
 from dspark.lab.chaos.soak_report import Sample, as_text, evaluate
 
+pytestmark = pytest.mark.system
+
 
 def day(leak_kib=0, fade=0.0, restart=None, alarm="drafts_resting", proposals=1000):
     samples, accepted = [], 0.0

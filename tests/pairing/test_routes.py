@@ -82,6 +82,7 @@ def test_a_network_learns_only_its_own_address_and_no_fingerprint_unless_an_earl
     assert shared == ({} if release else {"key": fingerprint(store.public_key)})
 
 
+@pytest.mark.expensive
 def test_a_guest_moves_to_a_cable_but_not_while_it_lends(two):
     two.laptop.sh("ip link set eth0 down")
     host = two.serve(invite=True)

@@ -465,6 +465,7 @@ def report_until(two, guests, report, condition):
     two.until(is_met)
 
 
+@pytest.mark.expensive_except("slower", "crash")
 @pytest.mark.parametrize("loss", ["slower", "slightly slower", "unmeasured", "set aside", "rejected", "crash"])
 def test_a_larger_model_arrives_while_the_smaller_drafts_and_goes_for_good_if_it_loses(
     two, workers, offer_larger, sibling_pair, loss, caplog

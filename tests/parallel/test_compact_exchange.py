@@ -25,7 +25,7 @@ from tests.parallel.families import (
 )
 from tests.parallel.threads import groups_of, needs_native, on_all, own_library
 
-pytestmark = needs_native
+pytestmark = [pytest.mark.system, needs_native]
 
 each_family = pytest.mark.parametrize("config", FAMILIES.values(), ids=FAMILIES)
 
@@ -70,6 +70,7 @@ def alone(config, stored, **options):
     return Together([PackedTarget(config, stored, threads=1, kv_bytes=4, ngram_table=table_of(config), **options)])
 
 
+@pytest.mark.expensive_except("*qwen2*")
 @each_family
 @pytest.mark.parametrize(("weights", "backend"), [((1, 1), "tcp"), ((5, 2), "tcp"), ((1, 1, 1), "shm")])
 def test_logits_and_taps_are_close_to_those_of_one_rank(shared, config, weights, backend):
@@ -153,6 +154,7 @@ def with_tied_scores(stored, seed):
     return stored | routers
 
 
+@pytest.mark.expensive_except("granite-moe-*")
 @pytest.mark.parametrize("instructions", step_library.usable_instructions()[:-1])
 @pytest.mark.parametrize("family", [name for name, config in FAMILIES.items() if config.experts])
 def test_ranks_with_different_instruction_sets_choose_the_same_experts(shared, family, instructions):

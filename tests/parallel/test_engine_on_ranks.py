@@ -18,6 +18,8 @@ from tests.parallel.hard_requests import DRY, ODD_THEN_EVEN, PENALTIES, XTC
 from tests.parallel.threads import last_to_finish, leading
 from tests.support.rig import build_rig, load_parts, plain_settings
 
+pytestmark = pytest.mark.system
+
 REQUESTS = [
     {},
     {"temperature": 0.3},
@@ -53,6 +55,7 @@ def answers(parts, requests):
     return [(reader.ids, reader.last.error, reader.last.refused, reader.last.stats) for reader in readers]
 
 
+@pytest.mark.expensive_except("2-vocabulary-block")
 @pytest.mark.parametrize(
     ("size", "sampler", "method"),
     [(2, "vocabulary", "block"), (3, "vocabulary", "standard"), (2, "requests", "block"), (2, "replicated", "block")],

@@ -28,7 +28,7 @@ from tests.parallel.threads import leading, needs_native, own_library
 from tests.support.cache_server import Tokens
 from tests.support.rig import Rig, plain_settings
 
-pytestmark = needs_native
+pytestmark = [pytest.mark.system, needs_native]
 
 CONTEXT = 1000
 
@@ -85,6 +85,7 @@ def outputs_of(model):
     return np.array(result.logits), (result.taps.astype(np.uint32) << 16).view(np.float32)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("family", FAMILIES)
 def test_torch_ranks_come_close_to_one_rank_and_drafts_change_no_greedy_text(group_of, family):
     config = FAMILIES[family]
@@ -123,6 +124,7 @@ def test_torch_ranks_keep_experts_in_fp4(group_of):
         assert relative_error(outputs_of(model)[0], outputs_of(on_torch(config, stored))[0]) < 1e-4
 
 
+@pytest.mark.expensive_except("qwen2-packed")
 @pytest.mark.parametrize(
     ("family", "engine"),
     [

@@ -18,6 +18,8 @@ from dspark.parallel.heartbeats import STOPPED
 from tests.parallel.threads import groups_of, needs_native, on_all
 from tests.support.processes import wait_until
 
+pytestmark = pytest.mark.system
+
 OWN = [pytest.param("shm", marks=needs_native), "tcp"]
 LEADER = rendezvous.RankInfo(0, 2, {"--dtype": "fp32"}, 120, b"secret")
 FOLLOWER = replace(LEADER, rank=1)

@@ -17,6 +17,8 @@ from dspark.parallel import paired
 from dspark.parallel.group import RankGroup
 from tests.parallel.threads import on_all
 
+pytestmark = pytest.mark.system
+
 
 def write_identity(file):
     key = Ed25519PrivateKey.generate()

@@ -20,7 +20,7 @@ from tests.parallel.families import PROMPT
 from tests.parallel.pipelines import FAMILIES, LAYERS, divide_evenly, make_source, open_engine, pipeline_of
 from tests.parallel.threads import needs_native
 
-pytestmark = needs_native
+pytestmark = [pytest.mark.system, needs_native]
 
 POSITIONS = 1024
 """A slot of this length has ring buffers, if the model has sliding windows."""
@@ -77,12 +77,14 @@ def check_family(name, stage_count, **options):
         assert chat(staged) == chat(whole)
 
 
+@pytest.mark.expensive_except("qwen2-*", "qwen3.5-2", "gemma4-3")
 @pytest.mark.parametrize("stage_count", [2, 3, 8])
 @pytest.mark.parametrize("name", FAMILIES)
 def test_stages_have_the_bits_of_one_machine(name, stage_count):
     check_family(name, stage_count, quantization="int8")
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", ["qwen2", "qwen4", "gemma4"])
 @pytest.mark.parametrize("options", [{"kv_cache_dtype": "int8"}, {"dtype": "fp32"}], ids=str)
 def test_they_do_with_other_formats_too(name, options):
@@ -135,6 +137,7 @@ def test_suppressed_tokens_stay_suppressed():
         assert chat(staged) == chat(whole)
 
 
+@pytest.mark.expensive
 def test_the_cuts_can_move_on_the_same_connections_and_name_another_layout():
     engine = open_engine(source_named("qwen3.5"))
     expected = chat(engine.load(POSITIONS))

@@ -22,7 +22,7 @@ from tests.parallel.families import PROMPT
 from tests.parallel.pipelines import FAMILIES, LAYERS, divide_evenly, make_source, open_engine, pipeline_of
 from tests.parallel.threads import groups_of, needs_native
 
-pytestmark = needs_native
+pytestmark = [pytest.mark.system, needs_native]
 
 POSITIONS = 256
 PATIENCE_S = 120

@@ -13,6 +13,8 @@ from dspark.startup.stage_cuts import StageCapacity, divide_layers
 from dspark_spark.stages import micro_batches
 from tests.parallel.pipelines import FAMILIES
 
+pytestmark = pytest.mark.system
+
 COSTS = ModelCosts([LayerCost(products=100, weight_bytes=90, position_bytes=1)] * 12, LayerCost(100, 200))
 SHAPE = CacheShape(slots=1, context_tokens=10, pool_tokens=10)
 

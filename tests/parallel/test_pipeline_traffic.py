@@ -23,7 +23,7 @@ from tests.differential.traffic import LETTER_IDS, Clients, draw_configuration
 from tests.parallel.pipelines import pipeline_of
 from tests.parallel.threads import needs_native
 
-pytestmark = needs_native
+pytestmark = [pytest.mark.system, needs_native]
 
 PROMPTS_PER_RUN = 20
 EVENTS = {"hits", "restored tokens", "preemptions", "cancellations", "accepted drafts", "images", "restarts"}
@@ -100,6 +100,7 @@ def run(write_model, tmp_path_factory):
     return run_and_check
 
 
+@pytest.mark.expensive
 def test_runs_with_every_kind_of_event_match_one_machine(run):
     missing = set(EVENTS)
     for seed in range(8):
@@ -109,6 +110,7 @@ def test_runs_with_every_kind_of_event_match_one_machine(run):
     pytest.fail(f"no run had any {missing}")
 
 
+@pytest.mark.expensive
 def test_a_long_prompt_takes_few_steps_and_its_answer_outlasts_a_move_of_the_cut(write_model):
     target, speculative = write_model("dense-dspark")
     options = ModelOptions(target, dtype="packed", threads=1, slots=1, max_context=500, max_num_batched_tokens=32)
@@ -130,6 +132,7 @@ def test_a_long_prompt_takes_few_steps_and_its_answer_outlasts_a_move_of_the_cut
             check_answers(server, [answer], tolerance=0.0)
 
 
+@pytest.mark.expensive
 def test_an_answer_outlasts_a_loss_that_leaves_no_memory_for_the_disk_tiers_states(write_model, tmp_path, caplog):
     target, speculative = write_model("recurrent-mtp")
     options = ModelOptions(target, dtype="packed", threads=1, slots=1, max_context=500, prefix_cache_dir=tmp_path)

@@ -9,6 +9,8 @@ from dspark.sampling.target_shards import FindCandidates
 from dspark_spark.ranks import plans
 from dspark_spark.ranks.plan_checks import PlanChecker, PlanError
 
+pytestmark = pytest.mark.system
+
 SHARE = Description(1, 50, 1, True, max_context=4096, even_passes=True, position_bytes=1000, cache_grows=True)
 
 

@@ -21,7 +21,7 @@ from dspark.random_models.tiny_pair import write_drafter, write_target, write_ta
 from tests.conftest import TinyPair
 from tests.parallel.threads import needs_native
 
-pytestmark = needs_native
+pytestmark = [pytest.mark.system, needs_native]
 ASK = {"model": "target", "prompt": "Once", "temperature": 0.3, "seed": 1, "ignore_eos": True, "max_tokens": 12}
 PATIENT = ("--step-deadline-s", 120)
 ALONE = ("--speculative-config", '{"method":"dspark","num_speculative_tokens":0}', "--port", 0)
@@ -114,6 +114,7 @@ def test_a_group_on_one_node_starts_again_beside_its_worker(start, pair):
     assert server.ended(120) == 0
 
 
+@pytest.mark.expensive
 def test_nodes_that_are_all_told_to_stop_finish_their_stream(start):
     ranks = nodes(start, "serve", *ALONE, *PATIENT, "--distributed-backend", "tcp")
     with in_mid_stream(url_of(ranks[0]), 200) as events:
@@ -123,6 +124,7 @@ def test_nodes_that_are_all_told_to_stop_finish_their_stream(start):
     assert [rank.ended(120) for rank in ranks] == [0, 0]
 
 
+@pytest.mark.expensive
 def test_nodes_with_different_kv_cache_formats_both_end_with_the_remedy(start):
     group = (*ALONE, "--nnodes", 2, "--master-addr", "127.0.0.1", "--master-port", free_port())
     other_format = "f16" if best_instructions().startswith("avx") else "int8"
@@ -132,6 +134,7 @@ def test_nodes_with_different_kv_cache_formats_both_end_with_the_remedy(start):
         assert re.search(refusal, rank.with_last_lines("said"))
 
 
+@pytest.mark.expensive
 def test_a_node_that_waits_for_the_others_tells_clients_when_to_retry(start):
     port, patient = free_port(), httpx.HTTPTransport(retries=9)
     group = ("--nnodes", 2, "--master-addr", "127.0.0.1", "--master-port", free_port())
@@ -254,6 +257,7 @@ def test_stages_on_nodes_that_are_all_told_to_stop_finish_their_stream(start):
     assert [rank.ended(120) for rank in ranks] == [0, 0]
 
 
+@pytest.mark.expensive
 def test_a_lost_node_of_stages_ends_streams_with_an_error_and_the_host_with_75(start):
     host, other = nodes(start, "spark", *STAGES, *ALONE, *PATIENT)
     with in_mid_stream(url_of(host)) as events:

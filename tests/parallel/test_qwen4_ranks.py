@@ -13,7 +13,7 @@ from tests.models.engines.packed.qwen4_targets import CONFIG, DENSE, packed, ten
 from tests.parallel.families import relative_error
 from tests.parallel.threads import groups_of, needs_native, on_all, own_library
 
-pytestmark = needs_native
+pytestmark = [pytest.mark.system, needs_native]
 PROMPT = text_of(101)
 """Tokens for two whole slices of the prefill's overlap, and a short one."""
 
@@ -48,6 +48,7 @@ def widened(taps):
     return (taps.astype(np.uint32) << 16).view(np.float32)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("config", [CONFIG, DENSE], ids=["experts", "dense"])
 @pytest.mark.parametrize("backend", ["tcp", "shm"])
 def test_logits_and_taps_are_close_to_those_of_one_rank(two_ranks, config, backend):
@@ -71,6 +72,7 @@ def test_drafts_and_neighbours_change_no_bit(two_ranks):
             start = end
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("instructions", step_library.usable_instructions()[:-1])
 def test_ranks_with_different_instruction_sets_choose_the_same_experts(two_ranks, instructions):
     """The experts' scores differ by little more than their rounding. Ranks that disagree would end their group."""

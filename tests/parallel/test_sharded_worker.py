@@ -23,9 +23,12 @@ from dspark_proto import Lane
 from tests.parallel.drafting import POLICIES, drafts
 from tests.parallel.threads import groups_of, last_to_finish, leading, needs_native, on_all, own_library
 
+pytestmark = pytest.mark.system
+
 POLICIES += [DraftPolicy(1, 8, Lane.RATIO), DraftPolicy(1, 0, Lane.RATIO)]
 
 
+@pytest.mark.expensive_except("2-packed-*")
 @pytest.mark.parametrize(
     ("size", "dtype", "head", "within"),
     [

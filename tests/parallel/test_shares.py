@@ -15,6 +15,8 @@ from dspark.targets.loading import load_for_serving
 from tests.models.random_sources import source_of
 from tests.parallel.threads import groups_of, needs_native, on_all, own_library
 
+pytestmark = pytest.mark.system
+
 TINY = from_hf(hf_config(hidden_size=128, head_dim=32))
 NINE = replace(TINY, heads=9, kv_heads=3, intermediate_size=160, vocab_size=301, layers=2)
 QWEN = replace(NINE, qkv_bias=True, qk_norm=True, tied_embeddings=True)
@@ -28,6 +30,7 @@ def logits_of(model):
     return model.forward(cache, [Segment(1, 21, [149, 150]), Segment(0, 0, [300, 0, 7])]).logits
 
 
+@pytest.mark.expensive_except("config0-*", "config5-*")
 @pytest.mark.parametrize(
     ("config", "size", "backend", "dtype", "quantization", "within"),
     [

@@ -19,6 +19,8 @@ from tests.parallel.hard_requests import ODD_THEN_EVEN, PENALTIES
 from tests.parallel.threads import groups_of
 from tests.support.rig import build_rig, load_parts, plain_settings
 
+pytestmark = pytest.mark.system
+
 SEEDED = {"temperature": 0.3, "lane": "match"}
 REQUESTS = [{}, {**SEEDED, **PENALTIES}, {**SEEDED, "grammar": ODD_THEN_EVEN}]
 WAIT_S = 120

@@ -25,6 +25,8 @@ from tests.plugin.runner import DEPTH, FILLERS, PROMPT, SLOTS, VOCAB, Runner
 from tests.support.drafts import tamper
 from tests.support.rig import type_of
 
+pytestmark = pytest.mark.system
+
 
 def another_token(proposal):
     other = next(int(token) for token in proposal.rows[-1].ids if token != proposal.tokens[-1])

@@ -7,6 +7,8 @@ from dspark.lab.fake_vllm import input_batch
 from tests.plugin.runner import FILLERS, PROMPT, Runner
 from tests.support.failing_cuda import ILLEGAL, FailingCuda, out_of_memory
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize("depth", [0, 4])
 @pytest.mark.parametrize("rows", [False, True])

@@ -10,7 +10,7 @@ from tests.plugin.runner import DEPTH, FILLERS, PROMPT, SLOTS, Runner
 from tests.support.drafts import passes
 from tests.support.rig import load_parts, with_draft_model
 
-pytestmark = pytest.mark.skipif(step_library.library() is None, reason="needs the compiled pass")
+pytestmark = [pytest.mark.system, pytest.mark.skipif(step_library.library() is None, reason="needs the compiled pass")]
 
 
 @pytest.fixture(scope="module")
@@ -32,6 +32,7 @@ def drafts_after(make, text):
     return drafts
 
 
+@pytest.mark.expensive_except("cpu")
 def test_the_worker_has_the_prompt_before_the_first_chunk_and_keeps_its_lease(make, device):
     runner = make(device=device)
     runner.add("a", 2)
@@ -45,6 +46,7 @@ def test_the_worker_has_the_prompt_before_the_first_chunk_and_keeps_its_lease(ma
     runner.check()
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("rows", [False, True])
 def test_a_model_with_another_tokenizer_drafts_for_vllm(make, stranger_pair, rows):
     make = partial(make, rows, pair=stranger_pair)

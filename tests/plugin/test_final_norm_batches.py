@@ -13,6 +13,8 @@ from dspark_vllm.requests import PrefixOwners, shortest_shared_hit
 from tests.plugin.runner import PROMPT, Runner, taps_of
 from tests.support.scribe import DRAFTS, with_scribe
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 def scribed(parts, monkeypatch):

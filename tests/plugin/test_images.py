@@ -12,6 +12,8 @@ from tests.plugin.runner import DEPTH, FILLERS, VOCAB, Runner
 from tests.support.rig import load_parts, with_draft_model
 from tests.support.scribe import with_scribe
 
+pytestmark = pytest.mark.system
+
 PLACEHOLDER = VOCAB + 5
 """Some models' placeholder lies outside their vocabulary."""
 IMAGE_TOKENS = 20

@@ -15,6 +15,8 @@ from dspark_vllm import batch_drafter, load, proposer
 from dspark_vllm.options import parse
 from tests.plugin.runner import DEPTH, FILLERS, PROMPT, Runner
 
+pytestmark = pytest.mark.system
+
 WORKERS = ["tcp://127.0.0.1:7777", "tcp://127.0.0.1:7778"]
 
 

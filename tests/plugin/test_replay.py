@@ -19,6 +19,8 @@ from dspark_vllm.recorder import Recorder, file_of
 from tests.plugin.runner import PROMPT, Runner
 from tests.support.worker_thread import serving
 
+pytestmark = pytest.mark.system
+
 
 def record(parts, path, device="cpu", rounds=12):
     """Record with the plugin in place of vLLM's own drafter. Only the requests a and b are eligible."""

@@ -17,6 +17,8 @@ from dspark.process import host_memory
 from dspark_vllm import versions
 from tests.plugin import bench_prefill
 
+pytestmark = pytest.mark.system
+
 WORKER = "tcp://127.0.0.1:7777"
 
 

@@ -17,6 +17,8 @@ from dspark_vllm.options import Options, field_names, parse
 from dspark_vllm.pair import find_pair
 from tests.drafters.blocks.outside_drafters import SECOND, DFlash
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).parents[2]
 WORKER = "tcp://127.0.0.1:7777"
 

@@ -18,6 +18,8 @@ from dspark_vllm.tap_plan import declare_tail, plan_taps, replayed_window
 from dspark_workers.slots import DraftSlots
 from tests.plugin.runner import FILLERS, Runner
 
+pytestmark = pytest.mark.system
+
 TAIL, ROW_BYTES = 24, 256
 TEXT = random.Random(0).choices(range(100), k=150)
 V41 = SimpleNamespace(tail=128, draft_window=None, max_depth=7, tap_width=15_360)
@@ -48,7 +50,7 @@ def decode(runner, prompt_tokens, tokens):
     return lengths, fillers
 
 
-@pytest.mark.system
+@pytest.mark.expensive
 def test_a_window_as_long_as_worker_context_stays_whole_and_is_sent_once(parts):
     """These are the sizes of Red Hat's drafter for Qwen3.6, and the plugin's default."""
     runner = Runner(with_tail(parts, 2048), stored=4096, worker_context=2048)
@@ -176,7 +178,7 @@ def measure_memory(*options):
     return json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
 
 
-@pytest.mark.system
+@pytest.mark.expensive
 def test_a_prompt_beyond_the_window_gets_drafts_and_downloads_only_its_tail():
     found = measure_memory("--requests", "1", "--tokens", "1000")
     all_taps_mib = 1000 * 2 * V41.tap_width / 2**20

@@ -10,6 +10,8 @@ from dspark_vllm.confidences import SEEDED_CONFIDENCE
 from tests.plugin.runner import DEPTH, FILLERS, PROMPT, Runner
 from tests.support.drafts import tamper
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 def vllm(tmp_path, monkeypatch):

@@ -50,6 +50,7 @@ def test_huge_pages_are_asked_for_unless_the_system_has_none(tmp_path, monkeypat
     assert any(start % size == 0 and start <= id(one) < start + size for start, size in ranges for one in mine) == asks
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 def test_a_tuple_that_another_thread_is_making_is_not_held(tmp_path, monkeypatch):
     (file := tmp_path / "enabled").write_text("[always]")

@@ -19,6 +19,8 @@ from dspark_proto.codec_pipe.messages import MESSAGE_BYTES_MAX
 from dspark_proto.codec_pipe.runner import differences
 from dspark_proto.registry import ErrorCode
 
+pytestmark = pytest.mark.system
+
 PROTO = Path(__file__).parents[2] / "proto"
 VECTORS = PROTO / "vectors"
 SUITES = sorted(path.stem for path in VECTORS.glob("*.json") if path.stem != "schema")
@@ -81,6 +83,7 @@ def test_every_state_table_of_the_specification_is_in_the_vectors() -> None:
 # Bent testees
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("line", "caught"),
     [

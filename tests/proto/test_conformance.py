@@ -51,6 +51,7 @@ MUTANTS = {mutant.name: mutant for mutant in gallery()}
 CASES = {case.id: case for case in all_cases()}
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 def test_honest_peers_pass_every_case() -> None:
     results = reference_results(all_cases())
@@ -95,6 +96,7 @@ def test_cases_are_chosen_by_family_and_pattern() -> None:
     assert len(select(exclude=["ROW"])) == len(all_cases()) - len(select(patterns=["ROW"]))
 
 
+@pytest.mark.expensive
 def test_every_faulty_decoder_is_found_and_no_decoder_case_is_idle() -> None:
     found = run_selftest(select(Role.CODEC), [mutant for mutant in gallery() if mutant.role is Role.CODEC])
     assert [mutant.name for mutant in found.survivors] == []
@@ -102,6 +104,7 @@ def test_every_faulty_decoder_is_found_and_no_decoder_case_is_idle() -> None:
     assert found.holds
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 @pytest.mark.parametrize("role", [Role.HOST, Role.GUEST])
 def test_every_faulty_host_or_guest_is_found_and_none_of_their_cases_is_idle(role: Role) -> None:
@@ -216,6 +219,7 @@ def test_a_planted_bug_is_found(mutant: str, case: str) -> None:
     assert finds(CASES[case], MUTANTS[mutant])
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 @pytest.mark.parametrize(("family", "name"), [("TOK", "-tokens-"), ("FIN", "-final-norm-")])
 def test_each_case_of_a_minor_version_finds_a_mutant_and_each_such_mutant_is_found(family: str, name: str) -> None:
@@ -226,6 +230,7 @@ def test_each_case_of_a_minor_version_finds_a_mutant_and_each_such_mutant_is_fou
     assert (found.idle, found.survivors, found.wrong) == ((), (), ())
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 @pytest.mark.parametrize("role", [Role.DRAFTER, Role.VERIFIER])
 @pytest.mark.parametrize("kind", [{"reads_taps": False}, {"final_norm": True}], ids=["2.1", "2.2"])

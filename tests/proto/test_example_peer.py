@@ -54,6 +54,8 @@ from dspark_proto.messages import Close, Stats
 from dspark_proto.transports import Security
 from dspark_proto.transports.zmq import ZmqClient
 
+pytestmark = pytest.mark.system
+
 EXAMPLES = Path(__file__).parents[2] / "proto" / "examples"
 PEER = EXAMPLES / "plain_peer.py"
 OPEN: list[ZmqClient] = []
@@ -230,6 +232,7 @@ class PlainCodec:
         return CodecAnswer(None, self.codec.encode(name, key, control, bodies))
 
 
+@pytest.mark.expensive_except("True-True")
 @pytest.mark.parametrize(
     ("reads_taps", "final_norm"), [(True, False), (False, False), pytest.param(True, True, marks=pytest.mark.system)]
 )
@@ -458,7 +461,6 @@ def test_a_peer_with_its_own_compatibility_names_the_first_difference() -> None:
         end(process)
 
 
-@pytest.mark.system
 def test_dspark_check_learns_a_drafter_without_taps_from_its_facts_file(tmp_path: Path) -> None:
     (tmp_path / "facts.json").write_text(facts_to_json(reference_facts(reads_taps=False)))
     process, address = start("--facts", str(tmp_path / "facts.json"))

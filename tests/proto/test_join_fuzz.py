@@ -40,6 +40,7 @@ def any_window(honest, own, message):
     return honest(own, message)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("planted", "said"),
     [

@@ -45,6 +45,8 @@ from dspark_proto.fuzzing.mutator import ANY_FRAME, UNCHANGED, WITH_BODIES, WITH
 from dspark_proto.fuzzing.pair import SESSION, Terms
 from dspark_proto.fuzzing.specimens import Specimen, golden
 
+pytestmark = pytest.mark.system
+
 VECTORS = Path(__file__).parents[2] / "proto" / "vectors"
 POOL = Pool(specimen_of(*parcel) for session in (77, OTHER_SESSION) for parcel in recorded(session))
 MUTATIONS = list(dict.fromkeys([*ANY_FRAME, *WITH_CONTROL, *WITH_BODIES]))  # in one order in every process

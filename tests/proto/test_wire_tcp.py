@@ -22,6 +22,8 @@ from dspark_proto.transports.frame_buffer import START_BYTES
 from dspark_proto.transports.tcp import TcpClient, TcpServer
 from tests.support.link_keys import Keys, make_keys
 
+pytestmark = pytest.mark.system
+
 LIMITS = LinkLimits(
     frame_bytes_max=2**20,
     connections_max=3,

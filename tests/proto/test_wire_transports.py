@@ -50,6 +50,8 @@ from dspark_proto.transports.inproc import QUEUE_FRAMES, InprocServer
 from dspark_proto.transports.zmq import LARGE_BYTES, PARTS_MAX, ZmqClient, ZmqServer, _runs
 from tests.support.link_keys import Keys, make_keys
 
+pytestmark = pytest.mark.system
+
 BIG_BYTES = 8 * 2**20
 
 
@@ -461,6 +463,7 @@ class Driver:
         return self.until(ProposalReady, StepTimedOut)
 
 
+@pytest.mark.expensive_except("tcp", "zmq")
 @pytest.mark.parametrize("kind", SOCKETS, ids=lambda kind: kind.name)
 def test_sigkill_in_mid_stream_and_recovery_after_restart(kind: Kind, keys: Keys) -> None:
     kind.server(keys).close()  # where it cannot be opened, skip before a process is started

@@ -24,6 +24,8 @@ from dspark.random_models.tiny_gguf import make_vocabulary
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 
+pytestmark = pytest.mark.system
+
 REAL = random_gguf.named("Qwen3-30B-A3B", None)
 _SIZES = {"block_count": 2, "embedding_length": 256, "expert_feed_forward_length": 256, "expert_count": 16}
 SMALL = replace(REAL, vocab=50_000, metadata={**REAL.metadata, **_SIZES, "attention.head_count": 4})
@@ -66,6 +68,7 @@ def test_the_others_have_their_published_numbers_of_weights(name, billions):
     assert round(sum(map(math.prod, random_gguf.named(name, None).shapes().values())) / 1e9, 1) == billions
 
 
+@pytest.mark.expensive
 def test_a_hollow_file_has_its_size_and_takes_no_room(tmp_path):
     random_gguf.write(file := tmp_path / "a.gguf", random_gguf.named("gemma-4-31b", 6), "Q4_K_M", print, hollow=True)
     assert file.stat().st_blocks * 512 < file.stat().st_size / 100
@@ -113,6 +116,7 @@ def test_the_file_has_its_tensors_and_a_tokenizer_of_its_size(tmp_path):
     )
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("error", "seen"), [(KeyboardInterrupt(), KeyboardInterrupt), (OSError(errno.ENOSPC, ""), UserError)]
 )

@@ -49,6 +49,7 @@ def upload_head(length):
     return f"POST {CHAT} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n".encode()
 
 
+@pytest.mark.expensive
 def test_idle_connections_lock_nobody_out(fleet, small_router_port):
     for _ in range(MAX_CONNECTIONS + 20):
         connection = fleet.stack.enter_context(closing(http.client.HTTPConnection("127.0.0.1", small_router_port, 10)))

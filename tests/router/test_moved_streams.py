@@ -217,6 +217,7 @@ KEPT_FIELDS = (
 )
 
 
+@pytest.mark.expensive_except("greedy")
 @pytest.mark.parametrize("name", REQUESTS)
 def test_a_moved_stream_is_the_same_wherever_it_was_cut(rig, name):
     path, body = REQUESTS[name]
@@ -254,6 +255,7 @@ def test_progress_passes_the_relay_and_is_no_token(rig):
     assert rig.request_count == 2
 
 
+@pytest.mark.expensive_except("fails")
 @pytest.mark.parametrize("fault", ["freezes", "fails"])
 def test_a_stream_leaves_a_replica_that_freezes_or_gives_up(rig, fault):
     body = PLAIN | {"max_tokens": 600, "dspark_speculate": False}

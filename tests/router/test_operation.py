@@ -34,6 +34,7 @@ def skip_unless_built_for(settings):
         pytest.skip(str(error))
 
 
+@pytest.mark.expensive
 def test_a_takeover_under_load_fails_no_request_and_keeps_streams_and_conversations(fleet):
     def sender(headers):
         client = fleet.stack.enter_context(httpx.Client(base_url=fleet.url, headers=headers, trust_env=False))
@@ -55,6 +56,7 @@ def test_a_takeover_under_load_fails_no_request_and_keeps_streams_and_conversati
     assert len(list(fleet.folder.glob("router-*.sock"))) == 2  # the first router's was stale
 
 
+@pytest.mark.expensive
 def test_another_router_on_the_port_fails_and_so_does_a_takeover_from_nobody(fleet, tmp_path_factory):
     elsewhere = tmp_path_factory.mktemp("elsewhere")
     assert takeover.running_pid(str(elsewhere)) is None
@@ -75,6 +77,7 @@ def test_a_router_starts_without_a_warning_and_outlasts_the_removal_of_its_socke
     until(lambda: fleet.client.post(CHAT, json={}).is_success, 20)
 
 
+@pytest.mark.expensive
 def test_a_failed_takeover_leaves_the_old_router_as_it_was(fleet):
     old_pid = takeover.running_pid(str(fleet.folder))
     taken_port = fleet.replicas[0].server_port
@@ -86,6 +89,7 @@ def test_a_failed_takeover_leaves_the_old_router_as_it_was(fleet):
     assert fleet.client.post(CHAT, json={}).raise_for_status().headers.get("Connection") != "close"
 
 
+@pytest.mark.expensive
 def test_tls_ends_at_the_router(fleet):
     certificate, key = write_pair(fleet.folder / "pair")
     settings = RouterSettings(tls_certificate=certificate, tls_key=key, take_over=True)
@@ -122,6 +126,7 @@ def test_impossible_settings_are_refused(fields):
         RouterSettings(**fields)
 
 
+@pytest.mark.expensive
 def test_metrics_leave_out_free_seats_and_the_log_has_one_safe_line_for_each_request(tmp_path):
     log = tmp_path / "log"
     settings = RouterSettings(metrics_port=9100, access_log=True)

@@ -60,6 +60,7 @@ def route_beside(fleet, busy_number, *request):
     return number
 
 
+@pytest.mark.expensive_except("kinds0")
 @pytest.mark.parametrize(
     "kinds", [(chat, anthropic_agent, responses, responses_agent), (large_image, after_many_tools)]
 )

@@ -16,6 +16,7 @@ def test_no_number_of_tools_holds_the_compiler_for_much_more_than_a_minute():
     assert seconds == [2, 12, 64]
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 def test_too_many_rules_are_refused_with_the_remedy(monkeypatch):
     monkeypatch.setattr(grammar_trial, "CPU_SECONDS", 60)

@@ -87,6 +87,7 @@ def read(schema, text, width):
     return result
 
 
+@pytest.mark.expensive_except("0-*", "1-*")
 @every_notation
 @pytest.mark.parametrize("document", SCHEMAS, ids=range(len(SCHEMAS)))
 def test_every_text_is_read_as_json_that_fits_however_it_is_cut(document, notation):

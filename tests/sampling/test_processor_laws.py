@@ -51,6 +51,7 @@ def name(toy: Toy) -> str:
     return toy.name
 
 
+@pytest.mark.expensive_except("0-*", "1-*", "2-*")
 @pytest.mark.parametrize("toy", EDITED_TOYS, ids=name)
 @pytest.mark.parametrize("depth", [0, 1, 2, 3])
 @pytest.mark.system

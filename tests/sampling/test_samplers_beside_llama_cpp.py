@@ -50,6 +50,7 @@ def apply_samplers(samplers, logits):
     return row
 
 
+@pytest.mark.expensive
 def test_the_penalties_are_the_same_at_every_position(vocabulary):
     api = load_api()
     tokenizer = LlamaCppTokenizer(vocabulary)

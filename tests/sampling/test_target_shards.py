@@ -32,6 +32,8 @@ from dspark.sampling.target_shards import (
 )
 from dspark.sampling.verify import verify_match, verify_ratio
 
+pytestmark = pytest.mark.system
+
 INF = np.inf
 
 
@@ -241,6 +243,7 @@ def make_batch(vocab, policy, verify, count, state=None):
     return logits, rounds, list(wanted)
 
 
+@pytest.mark.expensive_except("bounds0-*")
 @pytest.mark.parametrize("verify", [verify_ratio, verify_block, verify_match])
 @pytest.mark.parametrize("policy", [SamplingPolicy(0.9), SamplingPolicy(top_p=0.9)], ids=str)
 @pytest.mark.parametrize("bounds", [(0, 1, 1, 11, 12), (0, 701, 1500)])

@@ -23,6 +23,8 @@ from dspark.targets.outline import open_outline
 from dspark.targets.source import locate, open_target
 from tests.models.gguf_files import vocabulary_with, write_gguf
 
+pytestmark = pytest.mark.system
+
 GIB = 1 << 30
 
 

@@ -132,6 +132,7 @@ def test_one_line_gives_the_plan():
     assert chosen(1, replace(LLAMA_8B, max_context=512)).tokens == 512
 
 
+@pytest.mark.expensive_except("20000-*")
 @compiled
 @pytest.mark.parametrize(
     ("tokens", "options", "wanted"),

@@ -134,6 +134,7 @@ def random_model(random):
     )
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("seeds", [range(40), pytest.param(range(40, 400), marks=pytest.mark.slow)])
 def test_more_memory_never_gives_a_worse_plan_and_every_plan_keeps_its_margins(seeds):
     gains = Counter()

@@ -27,6 +27,8 @@ from dspark.training.prompt_file import PromptFile
 from dspark.training.shards import BEST, Conversation, read_shard
 from tests.training.conftest import SETTINGS, Written, no_head, quiet
 
+pytestmark = pytest.mark.system
+
 
 def everything(directory: Path) -> list[Conversation]:
     files = sorted(directory.glob("shard-*.safetensors"))

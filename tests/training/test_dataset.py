@@ -17,6 +17,8 @@ from dspark.training.dataset import Batch, Corpus, make_batch
 from dspark.training.shards import Answered, Best, Conversation, shard_path, write_shard
 from tests.training.conftest import Written, no_head
 
+pytestmark = pytest.mark.system
+
 BLOCK = 4
 
 

@@ -15,6 +15,8 @@ from dspark.training.near_copies import NearCopies
 from dspark.training.scripts import whole_sentences
 from dspark.training.topics import nouns
 
+pytestmark = pytest.mark.system
+
 BENCHMARKS = [prompt for prompts in PROMPT_SETS.values() for prompt in prompts]
 ANSWER = "Something rather lengthy was written. ```c\nint f() { return {text}; }\n``` The end."
 

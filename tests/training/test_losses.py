@@ -11,6 +11,8 @@ from torch.nn import functional as F
 
 from dspark.training.losses import Teaching, block_losses, position_weights
 
+pytestmark = pytest.mark.system
+
 BLOCKS, ROWS, VOCAB, KNOWN = 4, 3, 9, 6
 
 

@@ -11,6 +11,8 @@ from dspark.app import cli
 from dspark.app.serving import standalone
 from dspark.training import model_card, run
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize(
     "words",

@@ -17,6 +17,8 @@ from dspark.training.losses import Teaching
 from dspark.training.phrase_fitting import corpus_text, fit
 from dspark.training.shards import Best, Conversation
 
+pytestmark = pytest.mark.system
+
 VOCAB, BLOCK, DRAFT_IDS = 30, 3, torch.arange(27)
 SIZES = SimpleNamespace(vocab_size=VOCAB, block_size=BLOCK)
 RULE = np.random.default_rng(0).integers(VOCAB, size=(VOCAB, VOCAB))
@@ -53,6 +55,7 @@ def test_the_text_has_the_answers_without_prompts_loops_and_quotations():
     assert corpus_text(answers, 5).tolist() == [50, *quoted[:4]]
 
 
+@pytest.mark.expensive
 @needs_library
 def test_a_worker_drafts_a_language_that_the_network_does_not_know(monkeypatch):
     monkeypatch.setattr(phrase_fitting, "STEPS", 150)

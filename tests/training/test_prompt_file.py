@@ -7,6 +7,8 @@ import pytest
 from dspark.errors import UserError
 from dspark.training.prompt_file import Prompt, PromptFile, read_prompts
 
+pytestmark = pytest.mark.system
+
 EXPECTED = [Prompt("Be brief.", ("Grüß\u2028dich\nda", "More")), Prompt("", ("Two",))]
 SAID = [
     [("system", "Be brief."), ("user", "Grüß\u2028dich\nda"), ("assistant", "Hi"), ("user", "More")],

@@ -38,6 +38,8 @@ from tests.models.family_cases import CASES, random_model
 from tests.training.conftest import no_head
 from tests.training.tiny_run import options_for
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(scope="module")
 def target(tmp_path_factory: pytest.TempPathFactory) -> Path:
@@ -268,6 +270,7 @@ def test_time_left_is_said_only_once_there_is_a_rate() -> None:
     assert run.corpus_line(CorpusProgress(answer_tokens=6000, sequences=40), start, options, 60).endswith("10 min left")
 
 
+@pytest.mark.expensive
 def test_a_drafter_moves_to_a_wider_target(finished: TrainOptions, tmp_path: Path, capsys) -> None:
     other = write_target(tmp_path / "other", seed=3, scale=0.06, num_hidden_layers=5, hidden_size=96)
     options = replace(
@@ -313,7 +316,7 @@ def test_a_corpus_that_no_disk_holds_is_refused_at_once(finished: TrainOptions, 
     assert not (tmp_path / "a").exists()
 
 
-@pytest.mark.system
+@pytest.mark.expensive
 def test_rounds_leave_a_checkpoint_early_and_sigterm_loses_no_step(finished: TrainOptions, tmp_path: Path, monkeypatch):
     options, step = replace(finished, output=tmp_path, tokens=3000, rounds=2), Trainer._step
 
@@ -337,7 +340,7 @@ def test_rounds_leave_a_checkpoint_early_and_sigterm_loses_no_step(finished: Tra
     assert 0 < float(first["core_hours"]) < float(last["core_hours"]) == round(spent / 3600, 6)
 
 
-@pytest.mark.system
+@pytest.mark.expensive
 def test_a_finished_run_goes_on_with_more_data_and_steps(finished: TrainOptions, tmp_path: Path) -> None:
     output = shutil.copytree(finished.output, tmp_path / "run")
     train(replace(finished, output=output, tokens=3000, blocks=5 * 320))
@@ -345,7 +348,7 @@ def test_a_finished_run_goes_on_with_more_data_and_steps(finished: TrainOptions,
     assert [(entry["step"], entry["answer_tokens"] >= 3000) for entry in log] == [(4, False), (5, True)]
 
 
-@pytest.mark.system
+@pytest.mark.expensive
 def test_a_resumed_run_notices_other_prompts(finished: TrainOptions, tmp_path: Path, capsys) -> None:
     file = tmp_path / "prompts.txt"
     file.write_text("one\ntwo\n" + "long " * 300 + "\nthree\n")
@@ -375,7 +378,7 @@ def test_a_renewed_vocabulary_keeps_trained_rows_and_derives_the_others() -> Non
     assert renewed["markov_head.markov_w2.weight"][:3, 0].tolist() == [1, 2, 3]
 
 
-@pytest.mark.system
+@pytest.mark.expensive
 def test_a_run_with_a_renewed_vocabulary_resumes(finished: TrainOptions, tmp_path: Path) -> None:
     options = replace(finished, output=tmp_path, initial=finished.output / "checkpoint", renew_vocab=True, blocks=320)
     train(options)
@@ -387,6 +390,7 @@ def test_a_run_with_a_renewed_vocabulary_resumes(finished: TrainOptions, tmp_pat
     assert files(tmp_path / "checkpoint") == written
 
 
+@pytest.mark.expensive
 @pytest.mark.skipif(native.choice().library is None, reason="phrases need the compiled library")
 def test_answers_to_the_users_prompts_go_into_the_checkpoint_only_if_asked(target, tmp_path, monkeypatch, capsys):
     fit = phrase_fitting.fit
@@ -406,6 +410,7 @@ def test_answers_to_the_users_prompts_go_into_the_checkpoint_only_if_asked(targe
     assert "no phrases: --phrases raises acceptance" in capsys.readouterr().err
 
 
+@pytest.mark.expensive
 @pytest.mark.skipif(native.choice().library is None, reason="phrases need the compiled library")
 @pytest.mark.parametrize(("asked", "after", "kept"), [(None, 0.6, True), (None, 0.4, False), (False, 0.6, False)])
 def test_phrases_of_the_targets_own_prompts_are_kept_if_they_gain(finished, tmp_path, monkeypatch, asked, after, kept):

@@ -7,6 +7,8 @@ from torch.nn import functional as F
 from dspark.training import shortlist
 from dspark.training.losses import Teaching, block_losses
 
+pytestmark = pytest.mark.system
+
 VOCAB, SIZE, BLOCKS, ROWS = 600, 200, 12, 3
 
 

@@ -20,6 +20,8 @@ from dspark.training.shards import BEST
 from dspark.training.trainer import FROZEN, Trainer, TrainSettings, initial_weights
 from tests.training.conftest import MakeTrainer, Written
 
+pytestmark = pytest.mark.system
+
 
 def silent(entry: object) -> None:
     """No report."""
@@ -289,6 +291,7 @@ def test_conditional_acceptance_counts_blocks_that_got_so_far(make_trainer: Make
     assert trainer.evaluate()["accept_t1"] == pytest.approx(expected, abs=2e-4)
 
 
+@pytest.mark.expensive
 def test_overfitting_ten_sequences_raises_acceptance(make_trainer: MakeTrainer, written: Written) -> None:
     corpus = written.read((0, 2))
     greedy, sampled = ([s for s in corpus.training if s.temperature == t][:5] for t in (0, 1))

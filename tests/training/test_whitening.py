@@ -5,6 +5,8 @@ import torch
 
 from dspark.training.whitening import measured
 
+pytestmark = pytest.mark.system
+
 
 def lopsided(rows, generator):
     """Features of very different sizes, which mostly move together in four ways."""

@@ -30,6 +30,8 @@ from dspark_workers.samplers import sampler_for
 from tests.parallel.threads import groups_of, on_all
 from tests.support.failing_cuda import out_of_memory
 
+pytestmark = pytest.mark.system
+
 CLOSE = 1e-3
 """Padding changes the order of fp32 sums."""
 
@@ -73,7 +75,7 @@ def assert_same(on_device, on_host):
     assert max(distance(*pair) for pair in zip(on_device, on_host, strict=True)) < CLOSE
 
 
-@pytest.mark.system
+@pytest.mark.expensive_except("dspark")
 @pytest.mark.parametrize("kind", ["dspark", "draft_model"])
 def test_graphs_of_every_size_draft_what_the_host_drafts(kind, tiny_pair, target, sibling, gpu, monkeypatch):
     monkeypatch.setattr(block_drafter, "SHORTEST_SPAN", 32)
@@ -97,7 +99,6 @@ def test_graphs_of_every_size_draft_what_the_host_drafts(kind, tiny_pair, target
     ],
     ids=str,
 )
-@pytest.mark.system
 def test_every_form_of_the_network(changes, target, gpu, eager, monkeypatch):
     monkeypatch.setattr(block_steps, "MIN_UPLOAD_TOKENS", 1)  # so that prompts take several uploads
     assert_same(*(random_network(target, device, **changes).mixed(4, 4) for device in ("cuda", "cpu")))
@@ -135,7 +136,7 @@ def test_sixteen_requests_cost_the_launches_of_one_and_one_wait(kind, policy, ti
     assert (many.uploads, many.downloads, many.blocking, many.pinned_allocations) == (1, 1, 1, 0)
 
 
-@pytest.mark.system
+@pytest.mark.expensive
 @pytest.mark.parametrize("kind", ["dspark", "draft_model"])
 def test_remembered_answers_are_mixed_in_as_on_the_host(kind, tiny_pair, target, sibling, gpu):
     """Up to the first draft that leaves the likeliest path."""
@@ -342,7 +343,7 @@ def test_who_insists_on_working_ahead_gets_the_hosts_sampler(target, sibling, gp
     assert_same(rounds.mixed(3, 2), loaded(sibling, target, "cpu", slots=2).mixed(3, 2))
 
 
-@pytest.mark.system
+@pytest.mark.expensive
 def test_two_ranks_on_devices_draft_what_one_host_drafts(tiny_pair, target, gpu):
     def work(group):
         loading = LoadSettings("cuda", "fp32", 5, 64, group=group)

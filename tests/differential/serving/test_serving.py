@@ -39,6 +39,7 @@ def run(tmp_path_factory):
     return run_and_check
 
 
+@pytest.mark.expensive
 def test_one_round_of_every_action_matches_the_reference(run):
     run(SHORT_RUN_SEED, deck=dict.fromkeys(DECK, 1), round_count=1)
 

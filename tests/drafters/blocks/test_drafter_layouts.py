@@ -119,6 +119,7 @@ def publish(directory, raw, source):
     return {name: weight.double().numpy() for name, weight in (shared | own).items()}
 
 
+@pytest.mark.expensive_except("*-packed")
 @pytest.mark.parametrize("dtype", ["fp32", "packed"])
 @pytest.mark.parametrize("case", CASES)
 def test_a_layout_drafts_like_the_plain_implementation(case, dtype, source, tmp_path, caplog):

@@ -37,6 +37,8 @@ from tests.models.hybrid_files import write_gguf
 from tests.parallel.threads import groups_of, on_all
 from tests.support.drafts import GivenBlocks
 
+pytestmark = pytest.mark.system
+
 WINDOW = {"layer_types": ["sliding_attention"] * 2, "sliding_window": 6, "use_sliding_window": True}
 SCALES = {"input_embedding_scale": 3.0, "output_multiplier": 0.5, "final_logit_softcapping": 4.0}
 YARN = {"rope_type": "yarn", "rope_theta": 500.0, "factor": 4.0, "original_max_position_embeddings": 128}
@@ -207,7 +209,7 @@ def test_a_batch_on_a_device_has_the_launches_of_one_request_and_its_drafts(case
     torch.testing.assert_close(logits[:1], first, atol=1e-4, rtol=1e-4)
 
 
-@pytest.mark.system
+@pytest.mark.expensive
 @pytest.mark.parametrize("case", [*NETWORKS, "open windows"])
 def test_a_workers_round_in_graphs_drafts_what_the_host_drafts(case, made, target):
     proposals, source, directory = [], open_target(str(target)), made(case)[1]

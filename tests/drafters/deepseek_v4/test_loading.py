@@ -34,6 +34,8 @@ from dspark_workers.server import WorkerSettings, build, find_drafter
 from tests.drafters.deepseek_v4.checkpoints import CODED, CODED_V41, KNOWN, as_published, as_v41, raw, write_model
 from tests.hub.local_hub import COMMIT, Hub, hub  # noqa: F401
 
+pytestmark = pytest.mark.system
+
 FLASH = KNOWN | {
     "vocab_size": 129280,
     "hidden_size": 4096,

@@ -28,6 +28,8 @@ from tests.drafters.deepseek_v4.checkpoints import (
     taps_for,
 )
 
+pytestmark = pytest.mark.system
+
 SMALL, LARGER = config.from_json(KNOWN, 3), config.from_json(CODED, 3)
 SMALL_V41 = config.from_json(KNOWN_V41, 3)
 FLOATS, FLOATS_V41 = in_floats(SMALL), in_floats(SMALL_V41)
@@ -122,6 +124,7 @@ MISTAKES_V41 = {
 """One or two for each of the five differences from V4."""
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("mistake", [*MISTAKES, "none", *MISTAKES_V41, "none in V4.1"])
 def test_the_answers_catch_a_planted_mistake(mistake, tmp_path, monkeypatch):
     wrong, *edits = (MISTAKES | MISTAKES_V41).get(mistake, [None])
@@ -190,7 +193,6 @@ def published():
     return stored, decoded(stored)
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("rows", [5, 7])
 @pytest.mark.parametrize("length", [3, 8, 9, 20])
 @torch.inference_mode()

@@ -6,6 +6,8 @@ from dspark.drafters.deepseek_v4 import config, tensors
 from dspark.errors import UserError
 from dspark.random_models import random_v4
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize(
     ("fields", "published"), [(random_v4.FLASH, 12_981_736_760), (random_v4.FLASH_V41, 10_580_825_704)]

@@ -13,6 +13,8 @@ from tests.drafters.deepseek_v4.checkpoints import CODED, CODED_V41, as_publishe
 from tests.parallel.drafting import drafts
 from tests.parallel.threads import leading
 
+pytestmark = pytest.mark.system
+
 SIZES, SIZES_V41 = (
     replace(config.from_json(fields, 3), vocab_size=288, draft_vocab_size=288, noise_token_id=287, tail=4)
     for fields in (CODED, CODED_V41)
@@ -23,7 +25,6 @@ class Whole:
     draft_ids = np.arange(288)
 
 
-@pytest.mark.system
 @pytest.mark.parametrize(
     ("c", "size", "tensors"), [(SIZES, 3, as_published), (SIZES, 2, in_floats), (SIZES_V41, 2, as_published)]
 )

@@ -9,6 +9,8 @@ from dspark.drafters.deepseek_v4 import releases
 from dspark_workers.server import WorkerSettings, build
 from tests.drafters.deepseek_v4.checkpoints import CODED_V41, write_model
 
+pytestmark = pytest.mark.system
+
 FIRST_STAGE = "model-00006-of-00008.safetensors"
 
 

@@ -128,6 +128,7 @@ def test_a_partial_download_has_the_scales(target, hub, ranges):  # noqa: F811
     assert sum(ranges) < len(hub.files["model.safetensors"])
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 def test_a_worker_with_a_dspark_drafter_drafts_for_it(target, tmp_path):
     """As Red Hat's, the drafter has an LM head for a part of the vocabulary, and borrows the embedding."""

@@ -86,6 +86,7 @@ def test_a_bare_serve_takes_the_head(good):
         drafted(client)
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 def test_a_bare_worker_and_a_bare_verifier_agree(good):
     with (

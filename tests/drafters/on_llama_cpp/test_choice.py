@@ -125,6 +125,7 @@ def test_a_companion_on_the_hub_is_planned_from_its_header_and_then_drafts(name,
     assert hub.downloads == list(hub.files)
 
 
+@pytest.mark.expensive_except("dspark")
 @pytest.mark.parametrize("name", ["glm", "step", "dspark"])
 @pytest.mark.usefixtures("unprobed")
 def test_a_joined_machine_drafts_alike_from_the_bytes_that_it_is_given(name, files, tmp_path, monkeypatch):

@@ -41,6 +41,7 @@ def share_accepted(answers):
     return sum(one.last.stats.accepted for one in answers) / sum(one.last.stats.verified for one in answers)
 
 
+@pytest.mark.expensive_except("glm")
 @kinds("glm", "step", "gemma", "eagle3", "dspark", "dflash")
 def test_the_text_is_the_targets_and_the_drafts_are_those_of_a_request_alone_or_of_a_worker(name, files):
     target, drafter = files(name)
@@ -63,6 +64,7 @@ def test_the_text_is_the_targets_and_the_drafts_are_those_of_a_request_alone_or_
             assert_alike(answers[:2], apart.answers(*prompts[:2]))
 
 
+@pytest.mark.expensive_except("dspark")
 @kinds("eagle3", "dspark")
 def test_a_window_moves_in_a_pool_that_holds_one_request_and_a_half(name, files):
     prompts = [letters(seed, 150) for seed in range(3)]
@@ -73,6 +75,7 @@ def test_a_window_moves_in_a_pool_that_holds_one_request_and_a_half(name, files)
     assert all(one.last.stats.target_only_steps <= 8 for one in answers)
 
 
+@pytest.mark.expensive_except("dspark", "glm")
 @pytest.mark.parametrize("name", ["glm", "step", "gemma", "eagle3", "dspark", "dflash2"])
 def test_nothing_drawn_decides_a_rounds_work(name, files, monkeypatch):
     """The time of an MoE pass depends on its tokens too, so only the last draft may be drawn."""
@@ -100,6 +103,7 @@ def test_nothing_drawn_decides_a_rounds_work(name, files, monkeypatch):
     assert work == work[:1] * 5
 
 
+@pytest.mark.expensive_except("dspark")
 @kinds("step", "gemma", "eagle3", "dspark")
 def test_an_inert_drafter_raises_the_alarm(name, files):
     with served(files(name, is_inert=True)[0]) as own:
@@ -135,6 +139,7 @@ def test_two_groups_take_turns_in_the_targets_cache(files):
         assert_alike(two.answers(*prompts), one.answers(*prompts))
 
 
+@pytest.mark.expensive
 def test_a_bare_serve_runs_the_head_of_qwen_in_its_own_process(tmp_path):
     with processes.verifier("serve", Named(write_qwen(tmp_path)), "--engine", "llama.cpp", "--fixed-depth") as client:
         processes.await_workers(client, 1)

@@ -73,6 +73,7 @@ def draft(target, config=None, *, selects=True, **sampling):
     return [answer.rounds for answer in answers], outputs
 
 
+@pytest.mark.expensive_except("glm-*")
 @pytest.mark.parametrize(("name", "sampling"), [("glm", {}), ("step", SAMPLED), ("gemma", SAMPLED)])
 def test_the_device_selects_the_highest_logits_and_the_drafts_stay(files, name, sampling):
     drafts, outputs = draft(files(name)[0], **sampling)

@@ -21,6 +21,8 @@ from tests.support.drafts import work_ahead
 from tests.support.rig import build_rig, load_parts, with_draft_model
 from tests.support.state_models import Hashing
 
+pytestmark = pytest.mark.system
+
 GREEDY, SAMPLED = DraftPolicy(0, 1, Lane.GREEDY), DraftPolicy(1.0, 32, Lane.RATIO)
 
 
@@ -87,6 +89,7 @@ class Rounds:
         return drafts
 
 
+@pytest.mark.expensive_except("llama3-smollm", "sentencepiece-smollm")
 @pytest.mark.parametrize(("target", "own"), PAIRS)
 def test_a_model_that_knows_the_text_drafts_the_targets_tokens(target, own):
     """This includes tokens that it spells in pieces, and those after a token that ends inside one of its own."""
@@ -224,6 +227,7 @@ def test_sampled_rows_pass_the_audit(make, support):
     assert (rig.labelled("draft_audits_total"), stats.accepted > 10) == ({"passed": stats.verified}, True)
 
 
+@pytest.mark.expensive_except("ratio")
 @pytest.mark.parametrize("lane", LANES)
 def test_working_ahead_keeps_the_text_and_passes_the_audit(make, lane):
     parts = make(stop_below=0.2)

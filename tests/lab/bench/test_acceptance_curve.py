@@ -22,6 +22,8 @@ from dspark.random_models.tiny_pair import write_drafter, write_target
 from dspark.sampling.dyadic import sparse_row
 from dspark.sampling.row import Row
 
+pytestmark = pytest.mark.system
+
 VOCAB = 3
 
 

@@ -16,6 +16,8 @@ from dspark.errors import UserError
 from dspark.lab.bench import against
 from dspark.lab.bench.record import pooled_ratio
 
+pytestmark = pytest.mark.system
+
 
 def script(file, text):
     file.parent.mkdir(parents=True, exist_ok=True)
@@ -24,7 +26,7 @@ def script(file, text):
     return file
 
 
-@pytest.mark.system
+@pytest.mark.expensive
 def test_the_other_arm_is_the_other_program_and_imports_nothing_of_ours(packed_pair, tmp_path, monkeypatch):
     """The other build is this one without drafts."""
     seen, path = tmp_path / "environment", shlex.quote(os.environ.get("PYTHONPATH", ""))

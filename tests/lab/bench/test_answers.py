@@ -13,6 +13,8 @@ from dspark.lab.bench import answer_prompts, answers
 from dspark.lab.bench.peer_servers import Server
 from dspark.lab.bench.streamed_completions import Answer
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).parents[3]
 FIGURES = ROOT / "docs/images/answers.json"
 

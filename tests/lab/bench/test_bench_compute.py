@@ -10,6 +10,8 @@ from dspark import __version__
 from dspark.lab.bench import compute
 from dspark.lab.bench.peer_servers import NO_DRAFTS
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.slow
 def test_every_row_is_measured_over_its_own_link(packed_pair, tmp_path):

@@ -23,6 +23,8 @@ from dspark.process.children.child import Child
 from tests.lab.bench import planted_device_faults
 from tests.support.processes import wait_until
 
+pytestmark = pytest.mark.system
+
 KEY = "a-very-private-key"
 PASSED = Outcome(Verdict.PASSED, "fine")
 

@@ -21,6 +21,8 @@ from dspark.training.held_out import PREDICTIONS, PROMPT_SETS
 from dspark_spark.engine.stopwatch import Stopwatch
 from tests.conftest import TinyPair
 
+pytestmark = pytest.mark.system
+
 PER_TEMPERATURE = ("tok_s", "target_only_tok_s", "speedup", "tokens_per_step", "acceptance_per_position")
 KEYS = {f"{key}_{t}" for key in PER_TEMPERATURE for t in ("t0", "t1")} | {"drafted", "verified", "accepted", "round_ms"}
 STAGES = {"send", "drafter", "link", "validate", "verify", "sample"}
@@ -33,7 +35,7 @@ def options_for(pair, *cases, **others):
     return replace(options, arguments=["--fixed-depth"], local_arguments=one_thread, **others)
 
 
-@pytest.mark.system
+@pytest.mark.expensive
 def test_two_prompts(packed_pair: TinyPair) -> None:
     log: list[str] = []
     result = speculation.run(options_for(packed_pair, "t0", "t1", "people_3_t0", "prefill_300"), log.append)
@@ -83,7 +85,6 @@ def test_remote_drafters_have_their_own_cores_and_their_link(packed_pair, monkey
     assert "% hits" in speculation_report.as_table(result)
 
 
-@pytest.mark.system
 def test_copies_need_no_worker_and_an_edit_is_sent_with_its_prediction(packed_pair) -> None:
     options = options_for(packed_pair, "edit_t0", "t0", speculative='{"method": "suffix"}', prompts=1, max_context=1024)
     result = speculation.run(options, lambda line: None)

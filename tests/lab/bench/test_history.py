@@ -14,6 +14,8 @@ from dspark.lab.bench.cases import named_case
 from dspark.lab.bench.history import history, question_about
 from dspark.lab.bench.peers import chosen_cases
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).parents[3]
 
 
@@ -52,7 +54,7 @@ def test_the_committed_picture_and_its_description_show_the_committed_figures(tm
     assert f"gives {own:.2f} tokens a step, or {whole:.2f} if" in (ROOT / "docs/reference/benchmarks.md").read_text()
 
 
-@pytest.mark.system
+@pytest.mark.expensive
 def test_a_run_counts_bytes_and_becomes_a_picture(packed_pair, tmp_path):
     config = json.dumps({**json.loads(packed_pair.speculative()), "draft_reach": 128})
     cases = [named_case(name) for name in ("behind_1500", "about_1500", "behind_0")]

@@ -16,6 +16,8 @@ from dspark.lab.bench.streamed_completions import Answer
 from dspark.random_models import random_gguf
 from tests.support.stand_in_peer import stand_in
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 def options(tmp_path):

@@ -11,13 +11,15 @@ import pytest
 
 from dspark.lab.bench.machine_report import thread_counts
 
+pytestmark = pytest.mark.system
+
 
 def test_the_counts_of_threads_double_and_have_the_chosen_one():
     assert thread_counts(6, 14, 20) == [1, 2, 4, 6, 8, 14, 16, 20]
     assert thread_counts(1, 1, 1) == [1]
 
 
-@pytest.mark.system
+@pytest.mark.expensive
 def test_the_page_has_its_figures_and_nothing_of_the_user(packed_pair, tmp_path):
     (private := tmp_path / "my-secret-model").symlink_to(packed_pair.target)
     command = [sys.executable, "-m", "dspark.cli", "bench", "report", "--seconds", "1", "--target", str(private)]

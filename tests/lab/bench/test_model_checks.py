@@ -21,6 +21,8 @@ from dspark.models.files.gguf_source import embedded_gguf
 from dspark.native import step_library
 from dspark.targets.source import open_target
 
+pytestmark = pytest.mark.system
+
 SANITY = "Is the perplexity sane?"
 ROPE = "Does the RoPE fit the weights?"
 HEALTHY = Measurement(20.0, 1.5, [[0.9, 0.1, 0.0]], Speed(100.0, 10.0))

@@ -24,6 +24,8 @@ from dspark.lab.bench.record import Repetition
 from dspark.lab.relay import CHUNK_BYTES, READY_PREFIX, DelayedLink, Relay
 from tests.conftest import TinyPair
 
+pytestmark = pytest.mark.system
+
 
 class FarEnd:
     """An echo server; it counts what it got and waits for the end of the stream."""
@@ -165,6 +167,7 @@ def test_the_hop_is_measured() -> None:
     assert overlap.relay_hop_us() > 0
 
 
+@pytest.mark.expensive
 def test_two_delays(packed_pair: TinyPair, tiny_worker: LocalWorker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(overlap, "WARM_UPS", 1)
     machine = ModelOptions(str(packed_pair.target), "cpu", "fp32", 1, 4, 256)

@@ -15,6 +15,8 @@ from dspark.lab.bench.peers_plot import Panel, merge_panels
 from dspark.lab.bench.streamed_completions import Answer
 from tests.support.stand_in_peer import stand_in
 
+pytestmark = pytest.mark.system
+
 CAPACITY = Capacity(1, 128)
 
 
@@ -70,6 +72,7 @@ def test_the_search_finds_the_fastest_and_passes_over_a_candidate_that_does_not_
     assert running == []
 
 
+@pytest.mark.expensive
 def test_a_run_shows_each_peer_with_its_defaults_and_tuned(packed_pair, gguf, tmp_path):
     options = peers_benchmark.PeersOptions(
         [Peer(LLAMA, str(stand_in(tmp_path)))],

@@ -29,6 +29,8 @@ from dspark.lab.chaos.processes import peak_rss_kib, process_state, rss_kib
 from tests.conftest import TinyPair
 from tests.support.stand_in_peer import stand_in
 
+pytestmark = pytest.mark.system
+
 CAPACITY = Capacity(2, 128)
 
 
@@ -61,6 +63,7 @@ def with_peer(options: PeersOptions, **changes) -> PeersOptions:
     return replace(options, peers=[replace(options.peers[0], **changes)])
 
 
+@pytest.mark.expensive
 def test_every_case_has_its_ratio_and_its_raw_figures(options: PeersOptions, gguf: Path) -> None:
     lines: list[str] = []
     other = gguf.with_name("other.gguf")
@@ -98,6 +101,7 @@ def test_every_case_has_its_ratio_and_its_raw_figures(options: PeersOptions, ggu
     assert "ran on torch in fp32" in peers_report.as_table(result | {"dtype": "fp32"})
 
 
+@pytest.mark.expensive
 def test_two_peers_that_are_started_one_at_a_time(options: PeersOptions, monkeypatch: pytest.MonkeyPatch) -> None:
     started, start = [], BenchRunner.start
 
@@ -229,6 +233,7 @@ def test_the_table_names_what_disturbed() -> None:
     assert ["other programs used 1.20 cores" in table for table in tables] == [False, True]
 
 
+@pytest.mark.expensive
 def test_a_spinning_peer_is_seen(options: PeersOptions) -> None:
     spinning = replace(with_peer(options, arguments=["--spin"]), cases=[CASES[6]], repetitions=4, max_tokens=40)
     idle = peers_benchmark.run(spinning, lambda line: None)["idle_cores"]
@@ -236,6 +241,7 @@ def test_a_spinning_peer_is_seen(options: PeersOptions) -> None:
     assert idle["llama-server with tiny.gguf"] > idle["dspark, target alone"]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -296,6 +302,7 @@ def test_programs_files_and_cases_that_are_not_there(tmp_path: Path, packed_pair
     assert chosen_cases([]) == list(CASES)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_the_servers_end_with_the_benchmark(options: PeersOptions, number: signal.Signals, gguf: Path) -> None:
     command = [sys.executable, "-m", "dspark.cli", "bench", "peers", "--llama-server", options.peers[0].program]

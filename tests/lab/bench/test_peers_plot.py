@@ -13,6 +13,8 @@ from dspark.lab.bench import peers_plot
 from dspark.lab.bench.peers_report import result_of
 from dspark.lab.bench.record import Record, Repetition
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).parents[3]
 FIGURES = ROOT / "docs/images/peers.json"
 

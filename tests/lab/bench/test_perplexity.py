@@ -17,6 +17,8 @@ from dspark.native import step_library
 from dspark.random_models.tiny_pair import write_target
 from dspark.targets.source import open_target
 
+pytestmark = pytest.mark.system
+
 IDS = [(11 * i) % 251 for i in range(101)]
 
 
@@ -55,7 +57,6 @@ def test_fewer_bits_cost_more(target: Path, tmp_path: Path) -> None:
     assert off["none"] < off["int8"] < off["int4"]
 
 
-@pytest.mark.system
 @pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
 def test_compact_ranks_diverge_slightly_from_one_rank(target: Path, tmp_path: Path) -> None:
     text = tmp_path / "text"

@@ -10,6 +10,8 @@ from dspark.lab.bench import round_timeline
 from dspark.lab.bench.round_timeline import TracedStep
 from dspark.lab.bench.runner import order_arms
 
+pytestmark = pytest.mark.system
+
 
 def make_step(start_ms, wait_ms, verify_ms=100, verified=3):
     stage_s = defaultdict(float, drafter=wait_ms / 1e3, verify=verify_ms / 1e3)

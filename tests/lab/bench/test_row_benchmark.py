@@ -14,6 +14,8 @@ from dspark.lab.bench.rows import Kernel
 from dspark.sampling.apportionment import softmax64
 from dspark.sampling.processors import SamplingPolicy, target_row
 
+pytestmark = pytest.mark.system
+
 VOCAB, SUPPORTS = 300, (2, 8)
 
 

@@ -8,6 +8,8 @@ from dspark.lab.bench import pass_log
 from dspark.lab.bench.serial_time import pass_logs
 from dspark.lab.bench.streamed_completions import Answer
 
+pytestmark = pytest.mark.system
+
 
 def answer(began_s, steps):
     return Answer(1.0, 2.0, 5, 9, 0, speculation={"rounds": steps, "target_only_steps": 0}, began_s=began_s)

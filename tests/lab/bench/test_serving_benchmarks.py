@@ -14,6 +14,8 @@ from dspark.lab.bench.record import Repetition
 from dspark.lab.bench.runner import Arm, BenchRunner
 from dspark.lab.bench.streamed_completions import Answer, RequestFailed
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(scope="module")
 def bench(packed_pair):

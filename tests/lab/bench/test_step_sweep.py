@@ -19,7 +19,10 @@ from dspark.native import step_library
 from dspark.random_models.tiny_pair import write_target
 from tests.models.random_sources import source_of
 
-pytestmark = pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built"),
+]
 DENSE = DecoderConfig(64, 64, 2, 4, 2, 32, 64, 1e-5, 2048, True)
 WINDOWED = replace(DENSE, windows=(0, 100))
 RECURRENT_MOE = replace(
@@ -90,7 +93,6 @@ def test_the_speed_is_over_that_of_the_other_build(monkeypatch):
     assert step_sweep.as_table(result).split()[-4:] == ["speed", "over", "other", "1.500"]
 
 
-@pytest.mark.system
 def test_the_other_build_runs_in_a_process_of_its_own(tmp_path):
     target = write_target(tmp_path, head_dim=32)
     setup = Setup(str(target), "packed", "none", "int8", threads=1, positions=40)

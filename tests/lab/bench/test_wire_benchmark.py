@@ -29,6 +29,8 @@ from dspark_proto import Buffer, MessageType
 from dspark_proto.reply_frames import ReplyFrames
 from dspark_proto.transports.base import PeerFrame
 
+pytestmark = pytest.mark.system
+
 VOCAB = 500
 CASES = ((Layout("sparse", 32, VOCAB), 2), (Layout("dense", 0, VOCAB), 1))
 TRANSPORTS = ("zmq", "tcp", "memory")
@@ -234,13 +236,11 @@ def test_both_sides_of_a_ratio_begin_with_cold_caches(monkeypatch) -> None:
     assert events[-32:] == [2_000_000, "Verifier", 2_000_000, "PlainEnd"] * 8
 
 
-@pytest.mark.system
 def test_a_stub_that_cannot_listen_says_why() -> None:
     with pytest.raises(UserError, match="pigeon"), stub_process(CASES[0][0], 1, "pigeon", []):
         pass
 
 
-@pytest.mark.system
 def test_a_peer_that_crashes_is_not_waited_for() -> None:
     missing_core = 100_000
     with pytest.raises(UserError, match="ended before it listened"), plain_process([missing_core]):

@@ -15,6 +15,8 @@ from dspark.lab.bench.peers import PeersOptions
 from dspark.lab.bench.record import Record, Repetition
 from dspark.lab.bench.streamed_completions import Answer
 
+pytestmark = pytest.mark.system
+
 CAPACITY = Capacity(1, 2048)
 MODEL = Path("m.gguf")
 LLAMA_NAME = "llama-server with m.gguf"

@@ -7,6 +7,8 @@ import pytest
 
 from dspark.lab.chaos.endpoint_view import EndpointView
 
+pytestmark = pytest.mark.system
+
 
 def test_metrics_that_break_off_are_a_missed_reading():
     def answer_without_the_body():

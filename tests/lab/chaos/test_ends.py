@@ -26,6 +26,8 @@ from dspark.lab.chaos.proxy_handle import ProxyError
 from dspark.lab.chaos.quiesce import leaks
 from dspark.lab.commands import chaos as command
 
+pytestmark = pytest.mark.system
+
 
 class StrawProxy:
     """A proxy whose worker reports `slots_open`; None: it is never heard."""

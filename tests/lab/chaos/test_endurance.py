@@ -16,6 +16,8 @@ from dspark.lab.chaos.programs import PROGRAMS
 from dspark.lab.chaos.timeline import read_timeline
 from dspark.lab.commands.chaos import register
 
+pytestmark = pytest.mark.system
+
 FLAT = {
     "mib": lambda minute: min(minute, 20) * 5,  # it grows only while it warms up
     "worker_mib": lambda minute: 0,

@@ -17,6 +17,8 @@ from dspark.lab.chaos.nemesis import Injected
 from dspark.lab.chaos.run import record_thread_failures
 from dspark.lab.chaos.schedule import Planned
 
+pytestmark = pytest.mark.system
+
 GREEDY = Case("greedy-0", Lane.GREEDY, "abc", 4)
 MATCH = Case("match-0", Lane.MATCH, "abc", 4, seed=7)
 REFERENCES = {"greedy-0": Reference((5, 6, 7, 8), "text", 3), "match-0": Reference((1, 2, 3, 4), "other", 3)}

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from dspark.lab.chaos.catalogue import Case, Lane
 from dspark.lab.chaos.client import Answer
 from dspark.lab.chaos.latency import inter_token_s, merged, percentile, respeculation_s
+
+pytestmark = pytest.mark.system
 
 CASE = Case("greedy-0", Lane.GREEDY, "abc", 4)
 

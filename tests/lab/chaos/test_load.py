@@ -19,6 +19,8 @@ from dspark.lab.chaos.nemesis import Injected
 from dspark.lab.chaos.schedule import Planned
 from tests.support.processes import wait_until
 
+pytestmark = pytest.mark.system
+
 CASE = Case("greedy-0", Lane.GREEDY, "abc", 4)
 REFERENCES = {"greedy-0": Reference((5, 6, 7, 8), "wxyz", 3)}
 DEADLINE_S = 1.0

@@ -15,6 +15,8 @@ from dspark.lab.chaos.faults import FAULTS, Evidence, Fault, Unverified, wait_fo
 from dspark.lab.chaos.nemesis import Injected, Nemesis
 from dspark.lab.chaos.schedule import Planned
 
+pytestmark = pytest.mark.system
+
 
 class Straw(Fault):
     """Writes down what is called; raises where it is told to."""

@@ -16,6 +16,8 @@ from dspark.lab.chaos.processes import Child, StartError, cpu_seconds, process_s
 from dspark.process.signals import exit_on_signals
 from tests.support.processes import wait_until
 
+pytestmark = pytest.mark.system
+
 SLEEPER = "print('hello'); print('ready now', flush=True); import time; time.sleep(600)"
 
 

@@ -20,6 +20,8 @@ from dspark_proto.messages import Ping, Stats
 from dspark_proto.transports import ClientTransport, open_client, open_server
 from tests.support.processes import wait_until
 
+pytestmark = pytest.mark.system
+
 EPOCH = 77
 
 

@@ -7,6 +7,8 @@ import pytest
 from dspark.errors import UserError
 from dspark.lab.chaos import run, soak
 
+pytestmark = pytest.mark.system
+
 
 def test_a_result_of_the_user_s_stays(tmp_path):
     (tmp_path / "result.json").write_text("mine")

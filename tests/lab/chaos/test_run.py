@@ -26,6 +26,8 @@ from dspark.lab.chaos.timeline import read_timeline
 from dspark.lab.proof.target_distribution import checked_dtype
 from tests.support.processes import ROOT
 
+pytestmark = pytest.mark.system
+
 KINDS = ("kill", "corrupt", "reset", "stop_proxy")
 
 
@@ -45,6 +47,7 @@ def test_copies_are_no_evidence_for_workers() -> None:
     assert exercised(Metrics({}), after, workers=True, copies=True)["accepted_from_workers"] == 0
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("pair", "method", "program"),
     [

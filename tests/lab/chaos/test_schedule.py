@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
+
 from dspark.lab.chaos.faults import FAULTS
 from dspark.lab.chaos.programs import PROGRAMS
 from dspark.lab.chaos.schedule import FIRST_S, plan
+
+pytestmark = pytest.mark.system
 
 KINDS = list(FAULTS)
 

@@ -34,6 +34,8 @@ from dspark_proto.conformance.filters import FilteredPeer
 from dspark_proto.conformance.report import SCHEMA_FILE
 from dspark_proto.transports import opening
 
+pytestmark = pytest.mark.system
+
 RUN = CliRunner()
 QUICK = ("--self", "--transport", "inproc", "--case", "LIV")
 MUTANTS = {mutant.name: mutant for mutant in gallery()}

@@ -16,6 +16,8 @@ from typer.testing import CliRunner
 from dspark.lab.commands import fuzz as wire_fuzz
 from dspark_proto import DrafterConnection, MessageType
 
+pytestmark = pytest.mark.system
+
 KEYS = {
     "frames",
     "mutated",
@@ -82,6 +84,7 @@ def test_the_table_names_figures_and_codes(app: typer.Typer, tmp_path: Path) -> 
     assert [key for key in KEYS if f"`{key}`" not in document] == []
 
 
+@pytest.mark.expensive
 @pytest.mark.usefixtures("fragile")
 def test_an_escape_is_saved_and_its_command_runs_it_again(app: typer.Typer, tmp_path: Path) -> None:
     result = run(app, "--frames", "3000", "--seed", "1", "--json", "--out", str(tmp_path))
@@ -164,6 +167,7 @@ def test_minutes_end_a_run(app: typer.Typer, tmp_path: Path) -> None:
     assert json.loads(result.stdout)["frames"] == 0
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("jobs", ["1", "2"])
 def test_an_interrupt_keeps_the_summary(jobs: str, tmp_path: Path) -> None:
     code = "import sys, typer; from dspark.lab.commands.fuzz import fuzz; typer.run(fuzz)"

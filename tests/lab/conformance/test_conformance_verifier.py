@@ -17,6 +17,8 @@ from dspark_spark.drafting.link.rounds import Rounds
 from dspark_spark.drafting.link.slot_table import SlotTable
 from dspark_spark.drafting.proposals import Proposal, read_proposal
 
+pytestmark = pytest.mark.system
+
 PARTS = VerifierParts(DraftLink, DraftLease, DraftRequest, read_proposal)
 
 

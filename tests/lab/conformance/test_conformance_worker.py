@@ -9,6 +9,8 @@ from dspark.sampling import philox
 from dspark_proto import conformance as harness
 from dspark_workers.worker import Worker
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(scope="module")
 def testee() -> harness.Testee:

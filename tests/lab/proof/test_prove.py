@@ -54,6 +54,8 @@ from dspark.sampling.tickets import TOTAL
 from dspark.sampling.verify import Draws, Kind, Verdict, sample_target_only
 from dspark_spark.engine.cache.prefix_cache import PrefixCache
 
+pytestmark = pytest.mark.system
+
 
 def silent(text: str) -> None:
     pass
@@ -106,6 +108,7 @@ def test_every_mutant_is_caught_and_marginals_see_what_the_zoo_says(name: str) -
     assert result.first_token == MUTANTS[name].by_marginals
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", EQUIVALENTS)
 def test_no_equivalent_is_caught(name: str) -> None:
     assert about(tier0.zoo_claims(), EQUIVALENTS[name].part)
@@ -225,6 +228,7 @@ def test_a_mutant_that_survives_is_a_failure(monkeypatch: pytest.MonkeyPatch) ->
     assert "not caught" in " ".join(proof.problems())
 
 
+@pytest.mark.expensive
 @pytest.mark.usefixtures("small")
 def test_an_equivalent_that_is_caught_and_a_wrong_description_are_failures(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(prove, "EQUIVALENTS", {"wrong": MUTANTS["bonus-from-q"]})
@@ -279,6 +283,7 @@ def test_the_report_shows_tiers_mutants_and_tests(tmp_path: Path) -> None:
     assert f"{ALPHA / 2:.3g}" in text
 
 
+@pytest.mark.expensive
 def test_plots_are_in_the_page_where_matplotlib_is(monkeypatch: pytest.MonkeyPatch) -> None:
     with_plots = report.as_page(some_proof())
     assert ("data:image/png;base64," in with_plots) == (importlib.util.find_spec("matplotlib") is not None)

@@ -20,6 +20,8 @@ from dspark.sampling.processors import SamplingPolicy, target_row
 from dspark.sampling.tickets import TOTAL, accepts, pick, residual
 from dspark.sampling.verify import Kind, Verdict, verify_ratio
 
+pytestmark = pytest.mark.system
+
 VOCAB, SUPPORT, DEPTH, LENGTH = 4, 2, 2, 3
 REQUESTS = 5000
 POLICY = SamplingPolicy(temperature=0.9)
@@ -132,6 +134,7 @@ def test_residuals_have_two_tokens() -> None:
     assert np.count_nonzero(residual(target(()), proposal(()))) == 2
 
 
+@pytest.mark.expensive_except("correction_from_p")
 @pytest.mark.parametrize("bug", [correction_from_p, correction_with_the_acceptance_coin])
 def test_the_chi_square_can_fail(bug: Verify) -> None:
     assert chi_square(bug) > 2 * BAR_63

@@ -14,6 +14,8 @@ from typer.testing import CliRunner
 from dspark.lab.commands import sim as command
 from dspark.lab.sim import campaign, plants
 
+pytestmark = pytest.mark.system
+
 app = typer.Typer()
 command.register(app)
 
@@ -62,6 +64,7 @@ def test_a_log_file_gets_a_line_of_progress_a_minute(capsys: pytest.CaptureFixtu
     assert len(capsys.readouterr().err.splitlines()) == 2
 
 
+@pytest.mark.expensive
 def test_a_failure_is_shrunk_and_shown_with_its_command() -> None:
     asked = ("--seed", "1", "--rounds", "60", "--kinds", "corrupt", "--plant", "no-body-checksum", "--json")
     code, out, err = run(*asked)

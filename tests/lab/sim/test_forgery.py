@@ -12,6 +12,8 @@ from dspark.lab.sim.network import Channel
 from dspark.lab.sim.world import World
 from dspark_proto import MessageType, decode_frame, encode_frame, read_prefix
 
+pytestmark = pytest.mark.system
+
 
 def answers(completion: bytes, step: bytes) -> bool:
     reply, item = decode_frame(completion), decode_frame(step).message.items[0]

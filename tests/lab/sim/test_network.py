@@ -11,6 +11,8 @@ from dspark.lab.sim.faults import Fault
 from dspark.lab.sim.network import Channel
 from dspark_proto import MessageType
 
+pytestmark = pytest.mark.system
+
 HELLO, OPEN, PING = (bytes(6) + bytes([kind]) for kind in (MessageType.HELLO, MessageType.OPEN, MessageType.PING))
 
 

@@ -10,6 +10,8 @@ from dspark.lab.sim import plants
 from dspark.lab.sim.shrink import command, shrink
 from dspark.lab.sim.world import World
 
+pytestmark = pytest.mark.system
+
 SEED, WORLDS = 1, 100
 CAUGHT = {
     "no-generation-check": (0, "forge", "stale_accepted"),
@@ -83,6 +85,7 @@ def test_the_table_has_every_plant() -> None:
     assert set(CAUGHT) == set(plants.PLANTS)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", CAUGHT)
 def test_a_planted_bug_is_caught(name: str) -> None:
     assert is_caught(name, *CAUGHT[name])

@@ -13,6 +13,8 @@ from dspark.parallel.message_link import MessageLink
 from dspark_spark.stages import follower
 from dspark_spark.stages.relay import MAX_IN_FLIGHT, Relay
 
+pytestmark = pytest.mark.system
+
 SEED = 1
 WORLDS_BY_STAGE_COUNT = {2: 41, 3: 13, 4: 16}
 HOST_KINDS = ("pause", "clock_jump", "clock_stall")
@@ -23,6 +25,7 @@ def assert_is_clean(result):
     assert [fault for fault in result.faults if fault.injected and not fault.verified] == []
 
 
+@pytest.mark.expensive_except("2-True")
 @pytest.mark.parametrize(("stage_count", "falls_back"), [(2, True), (4, False)])
 def test_requests_survive_every_fault_of_a_stage_and_go_on_with_other_cuts(stage_count, falls_back):
     number = WORLDS_BY_STAGE_COUNT[stage_count]

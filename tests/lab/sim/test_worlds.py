@@ -23,6 +23,8 @@ from dspark_spark.drafting.leases import DraftLease
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.ranks.rank import REPLICATED, REQUESTS, VOCABULARY
 
+pytestmark = pytest.mark.system
+
 SEED = 11
 
 
@@ -46,6 +48,7 @@ def test_a_short_swarm_is_clean_and_every_fault_is_verified() -> None:
     assert tally.liveness_ms
 
 
+@pytest.mark.expensive_except("drop", "corrupt", "partition", "kill", "lie", "rank_restart")
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_kind_of_fault_takes_hold_and_does_no_harm(kind: str) -> None:
     """World 0 of this seed has ratio requests, two workers and no other faults than these."""
@@ -56,6 +59,7 @@ def test_every_kind_of_fault_takes_hold_and_does_no_harm(kind: str) -> None:
     assert all(fault.verified for fault in injected)
 
 
+@pytest.mark.expensive
 def test_the_same_seed_gives_the_same_trace_in_every_process() -> None:
     """Hash randomisation orders sets and dictionaries of names differently there than here. It has two ranks."""
     code = f"from dspark.lab.sim.world import World; print(World({SEED}, 3, 200).run().trace_hash)"
@@ -80,6 +84,7 @@ def test_a_world_alone_is_the_world_of_the_run() -> None:
     assert again.hashes.hexdigest() == first.hashes.hexdigest()
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("source", "counts"),
     [
@@ -159,6 +164,7 @@ def test_preempted_requests_go_on_with_fresh_random_numbers(monkeypatch: pytest.
     assert World(1, 2, 300).run().violations[0].kind == "keys_reused"
 
 
+@pytest.mark.expensive_except("vocabulary")
 @pytest.mark.parametrize("sampler", [VOCABULARY, REQUESTS, REPLICATED])
 def test_two_ranks_cut_drafts_hit_the_cache_and_end_their_group_under_faults(sampler: str) -> None:
     served = {"adaptive_depth": True, "prefix_caching": True, "request_groups": None}
@@ -168,6 +174,7 @@ def test_two_ranks_cut_drafts_hit_the_cache_and_end_their_group_under_faults(sam
     assert [name for name in EXERCISED if not result.exercised[name]] == []
 
 
+@pytest.mark.expensive_except("0-True")
 @pytest.mark.parametrize(("world", "recurrent"), [(0, True), (1, False)])
 def test_requests_move_between_a_group_and_the_whole_target(world: int, recurrent: bool) -> None:
     options = replace(draw_options(SEED, world, RANK_KINDS), falls_back=True, recurrent=recurrent, prompt_max=70)

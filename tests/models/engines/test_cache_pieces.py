@@ -58,6 +58,7 @@ def as_from_a_file(saved):
     return [np.frombuffer(b" " + part.tobytes(), np.uint8, offset=1) for part in saved]
 
 
+@pytest.mark.expensive_except("packed*")
 def test_pieces_go_into_another_slot_or_cache_between_passes(model):
     first, second, hit = model.new_cache(2, 640), model.new_cache(3, 1000), 528
     run(model, first, 1, 0, hit)
@@ -106,6 +107,7 @@ def test_bytes_that_do_not_fit_are_refused(model):
             model.restore_kv(cache, calls[0][0], 1, count, start)
 
 
+@pytest.mark.expensive_except("packed*")
 def test_a_slot_goes_on_behind_what_it_keeps(model):
     cache = model.new_cache(2, 640)
     run(model, cache, 0, 0, 290)

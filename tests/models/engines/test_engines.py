@@ -100,6 +100,7 @@ def test_a_worker_runs_its_draft_model_on_the_named_engine(sibling_pair):
     assert spec.engine(loading.options).name == "torch"
 
 
+@pytest.mark.expensive_except("draft model-*")
 @pytest.mark.parametrize("role", [["serve"], ["spark", "--worker", "tcp://127.0.0.1:9"]])
 @pytest.mark.parametrize("drafter", ["shipped", "method", "draft model", "sibling"])
 @pytest.mark.system

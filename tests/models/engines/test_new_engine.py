@@ -174,6 +174,7 @@ def recite(url):
     return answer["speculation"]
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 def test_a_bare_serve_finds_the_engine_and_copies_drafts(reciter):
     with started("serve", reciter, "--port", "0", "--fixed-depth", "--slots", "2") as (lines, url):
@@ -189,6 +190,7 @@ def test_a_bare_serve_finds_the_engine_and_copies_drafts(reciter):
         assert said in lines
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 def test_it_runs_a_draft_model_in_a_worker(reciter, tmp_path):
     pair = [reciter, "--drafter", write_reciter(tmp_path / "small.gguf", STORY.replace("two", "too")), "--engine=toy"]

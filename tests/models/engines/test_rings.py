@@ -71,6 +71,7 @@ def whole(model, text):
     return model.forward(model.new_cache(1, LENGTH), [Segment(0, 0, text)]).logits.copy()
 
 
+@pytest.mark.expensive_except("*cache_format1*")
 @pytest.mark.parametrize("instructions", step_library.usable_instructions() if step_library.library() else [])
 @pytest.mark.parametrize(
     ("name", "cache_format"),
@@ -103,6 +104,7 @@ def test_a_packed_slot_goes_back_as_far_as_its_ring_reaches_and_a_short_one_has_
     assert (short.rollback, short.saves_states, short.slot_bytes) == (None, False, 0)
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 @pytest.mark.usefixtures("with_llama_cpp")
 @pytest.mark.parametrize(("slots", "steps"), [(2, 12), *(pytest.param(n, 12, marks=pytest.mark.slow) for n in (9, 12))])

@@ -87,6 +87,7 @@ def test_on_one_rank(parts, source, favourites, wanted, engine, device):
         check(parts, load(source, engine=engine, device=device, dtype="fp32"), favourites, wanted)
 
 
+@pytest.mark.expensive_except("vocabulary")
 @pytest.mark.system
 @pytest.mark.parametrize("sampler", ["vocabulary", "requests", "replicated"])
 def test_on_two_ranks(parts, source, favourites, wanted, sampler):

@@ -13,6 +13,7 @@ THOUGHT = "é <tool_call> to=functions.say <|end"
 every_family = pytest.mark.parametrize("family", TEMPLATES)
 
 
+@pytest.mark.expensive_except("from_chat-*")
 @every_family
 @pytest.mark.parametrize("api", APIS)
 def test_reasoning_words_and_calls_come_apart_with_no_option(model_of, family, api):
@@ -166,6 +167,7 @@ def test_a_response_format_keeps_its_one_line(model_of):
         assert [model.allows(f'{{"a":{gap}1}}</s>') for gap in (" ", "", "\n")] == [True, False, False]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("api", APIS)
 def test_only_the_context_limits_the_number_of_tools(model_of, api):
     model, names = model_of("muse" if api is from_chat else "glm"), [f"lamp{n}" for n in range(1100)]

@@ -137,6 +137,7 @@ def test_a_template_that_wants_roles_to_alternate_gets_every_piece(api):
         assert [sorted(words(kind, prompt)) for kind in ROLES] == [sorted(words(kind, sent)) for kind in ROLES]
 
 
+@pytest.mark.expensive_except("*-as_chat")
 @every_api
 @pytest.mark.parametrize("call_format", FORMATS, ids=lambda call_format: call_format.name)
 def test_no_format_of_calls_repeats_a_piece_or_the_assistants_turn(api, call_format):

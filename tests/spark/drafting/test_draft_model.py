@@ -110,6 +110,7 @@ def second_rounds(parts, monkeypatch, text, lane, *, guesses=0, even=True):
 TEXTS = [[*PROMPT, last] for last in range(6)]
 
 
+@pytest.mark.expensive_except("0.4-2")
 @pytest.mark.parametrize("guesses", [0, 2, 30])
 @pytest.mark.parametrize("stop_below", [0.0, 0.4])
 def test_a_sampled_round_has_the_same_passes_for_every_seed(make, monkeypatch, stop_below, guesses):
@@ -311,6 +312,7 @@ def test_a_hit_waits_for_no_pass_and_is_deeper_than_a_miss(make, monkeypatch, la
     assert np.mean(hit_depths) > np.mean(miss_depths)
 
 
+@pytest.mark.expensive_except("3-*")
 @pytest.mark.parametrize("lane", ["greedy", "match"])
 @pytest.mark.parametrize("slices", [1, 3, 1000])
 def test_the_text_is_the_same_wherever_a_step_cuts_the_guesses_short(make, monkeypatch, lane, slices):

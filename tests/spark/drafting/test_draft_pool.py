@@ -16,7 +16,7 @@ from tests.support.drafts import lie
 from tests.support.pool_helpers import TOKENS, check_text, drafted_after, kill, marks, prompts, silence, start
 from tests.support.rig import CLOCK, LENGTH, Parts, Wire, build_pool_rig, build_rig, plain_settings, type_of
 
-pytestmark = [pytest.mark.on_packed, pytest.mark.usefixtures("retry_at_once")]
+pytestmark = [pytest.mark.system, pytest.mark.on_packed, pytest.mark.usefixtures("retry_at_once")]
 
 
 @pytest.fixture(scope="module")

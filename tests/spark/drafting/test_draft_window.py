@@ -45,6 +45,7 @@ def has_no_pause(rig, answer):
     return not (answer.last.stats.target_only_steps > 1 or rig.wire.worker.counters.failed_steps)
 
 
+@pytest.mark.expensive_except("100-block-128")
 @pytest.mark.parametrize(
     ("kind", "reach"), [("block", REACH), ("model", REACH), ("translated", 256), ("head", REACH), ("head", 0)]
 )
@@ -114,6 +115,7 @@ def test_a_worker_that_takes_over_drafts_as_for_a_new_request(request, monkeypat
     assert rig.wire.worker.counters.failed_steps == 0
 
 
+@pytest.mark.expensive_except("True-*")
 @pytest.mark.parametrize("kind", ["block", "model", "translated", "head"])
 @pytest.mark.parametrize("bare_tokens", [True, False])
 def test_a_request_that_outgrows_the_worker_keeps_its_drafts(request, kind, bare_tokens):

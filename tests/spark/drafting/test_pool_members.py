@@ -16,7 +16,7 @@ from dspark_workers import worker as worker_module
 from tests.support.pool_helpers import TOKENS, check_text, drafted_after, kill, marks, prompts, silence, start
 from tests.support.rig import Parts, Wire, build_pool_rig, build_rig, type_of
 
-pytestmark = [pytest.mark.on_packed, pytest.mark.usefixtures("retry_at_once")]
+pytestmark = [pytest.mark.system, pytest.mark.on_packed, pytest.mark.usefixtures("retry_at_once")]
 
 
 @pytest.fixture(scope="module")
@@ -224,9 +224,9 @@ def test_a_reply_to_the_last_tenant_of_a_slot_is_not_the_next_ones(parts: Parts,
     check_text(rig, [reader], undisturbed)
 
 
+@pytest.mark.expensive_except("*-1")
 @pytest.mark.parametrize("turns", range(1, 7))
 @pytest.mark.parametrize("held", [False, True])
-@pytest.mark.system
 def test_a_request_that_is_cancelled_at_any_turn_costs_nobody_else_anything(
     parts: Parts, undisturbed: list[list[int]], turns: int, held: bool
 ) -> None:

@@ -71,6 +71,7 @@ def test_a_blocked_request_is_not_looked_up_again_in_every_step(monkeypatch):
     assert not blocked.deltas
 
 
+@pytest.mark.expensive_except("dense")
 @pytest.mark.parametrize("kind", KINDS)
 def test_subagents_run_beside_the_chat_whose_cells_they_share(kind):
     server = answering_server(shares_cells=True, **KINDS[kind])
@@ -91,6 +92,7 @@ def test_a_request_that_shares_the_cells_of_an_idle_chat_leaves_it_cached():
     assert hits == [0, 16_000, 18_000]
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 @pytest.mark.usefixtures("with_llama_cpp")
 @pytest.mark.parametrize("architecture", ["gemma2", "olmo2", "lfm2"])
@@ -126,6 +128,7 @@ def fail_sometimes(model, dice):
         setattr(model, name, wrap(getattr(model, name)))
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("seeds", [range(10), pytest.param(range(10, 600), marks=pytest.mark.slow)], ids=str)
 def test_random_traffic_on_shared_cells_stays_within_the_pool_and_the_ram_tier(tmp_path, seeds):
     for seed in seeds:

@@ -150,6 +150,7 @@ def turns(made, count, *, accepted=DEPTH, draft_s=0.001, lane=Lane.RATIO, reques
     return depths, tokens / seconds * expensive(requests) / requests
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("requests", [1, 4, 16])
 @pytest.mark.parametrize(("accepted", "draft_s"), [(0, 0.001), (0, 0.01), (1, 0.015), (DEPTH, 0.08)])
 def test_drafting_that_gains_nothing_costs_a_percent(requests, accepted, draft_s) -> None:

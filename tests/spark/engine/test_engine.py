@@ -167,6 +167,7 @@ def test_lanes(rig: Rig) -> None:
     assert rig.labelled("target_only_steps_total")["speculation_off"] == 23
 
 
+@pytest.mark.expensive_except("-1")
 @pytest.mark.parametrize("seed", [0, -1, -(1 << 63), (1 << 63) - 1])
 def test_every_seed_drafts_and_repeats(rig: Rig, seed: int) -> None:
     """Negative seeds are half of all fresh ones: they must reach the worker as they are."""
@@ -235,6 +236,7 @@ EDITS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.expensive_except("everything")
 @pytest.mark.parametrize("name", EDITS)
 @pytest.mark.system
 def test_edited_greedy_text_does_not_change_with_speculation(rig: Rig, parts: Parts, name: str) -> None:
@@ -273,6 +275,7 @@ def test_penalised_greedy_text_is_the_oracles(rig: Rig, parts: Parts) -> None:
     assert reader.ids == text
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 def test_a_banned_token_never_appears(rig: Rig) -> None:
     """The most frequent tokens and pairs of a free answer, banned in each way there is."""

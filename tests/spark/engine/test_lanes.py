@@ -23,7 +23,7 @@ from tests.conftest import TinyPair
 from tests.support.drafts import tamper
 from tests.support.rig import Parts, Reader, Rig, build_rig, load_parts, plain_settings, type_of
 
-pytestmark = [pytest.mark.on_packed, pytest.mark.usefixtures("retry_at_once")]
+pytestmark = [pytest.mark.system, pytest.mark.on_packed, pytest.mark.usefixtures("retry_at_once")]
 
 PROMPT = [3, 14, 15, 92, 65, 35]
 TOKENS = 48
@@ -185,6 +185,7 @@ def test_other_lanes_do_not_promise_that(rig: Rig) -> None:
     assert answer(rig, "match").ids != answer(rig, "match", seed=8).ids
 
 
+@pytest.mark.expensive_except("2")
 @pytest.mark.parametrize("depth", [1, 2, 3])
 def test_no_depth_changes_the_text(tiny_pair: TinyPair, depth: int) -> None:
     """This runs on torch, whose logits must not depend on the block around them either."""

@@ -139,6 +139,7 @@ def wanted(
     return accepted, token
 
 
+@pytest.mark.expensive_except("*-True-0.75-*", "block-True-0.0-*")
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("temperature", [0.0, 0.75, 1.5])
 @pytest.mark.parametrize("truncated", [False, True])

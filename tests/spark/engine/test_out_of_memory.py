@@ -7,6 +7,7 @@ from tests.support.failing_cuda import out_of_memory
 SHORT, LONG = [3, 14, 15], list(range(20, 120))
 
 
+@pytest.mark.expensive_except("in its answer-False-*")
 @pytest.mark.parametrize("error", [out_of_memory(), MemoryError()])
 @pytest.mark.parametrize("alone", [False, True])
 @pytest.mark.parametrize("longest", [60, 110], ids=["in its prompt", "in its answer"])

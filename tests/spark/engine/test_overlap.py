@@ -20,7 +20,7 @@ from dspark_spark.engine.sequence import Sequence as Request
 from tests.conftest import TinyPair
 from tests.support.rig import Parts, Reader, Rig, build_rig, load_parts, type_of
 
-pytestmark = pytest.mark.on_packed
+pytestmark = [pytest.mark.system, pytest.mark.on_packed]
 
 PROMPT = [3, 14, 15, 92, 65, 35]
 
@@ -66,7 +66,6 @@ def sizes(rig: Rig) -> list[int]:
 
 @pytest.mark.parametrize("groups", [1, 2, None])
 @pytest.mark.parametrize("count", [1, 3, 7])
-@pytest.mark.system
 def test_texts_do_not_depend_on_the_groups(parts: Parts, groups: int | None, count: int) -> None:
     """Greedy and sampled, with more requests than slots, of different lengths."""
     plain, rig = build_rig(parts), grouped(parts, groups)

@@ -170,6 +170,7 @@ def p_value(pairs):
     return min(uniform.p, z_test(*surprise).p, z_test(*undraftable).p)
 
 
+@pytest.mark.expensive_except("temperature-*", "top_p-match-5", "repetition_penalty-match-5", "json_schema-match-5")
 @pytest.mark.parametrize(
     ("lane", "count"), [*((lane, 5) for lane in LANES), pytest.param("ratio", MANY, marks=pytest.mark.slow)]
 )

@@ -96,6 +96,7 @@ def one_request(spark, number, scope, text):
     return found[0]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("requests", [1000, pytest.param(10_000, marks=pytest.mark.slow)])
 def test_a_workers_memory_is_flat_over_many_requests_of_100_scopes(sibling, requests):
     """The sizes are the served ones. Each scope gets more tokens than it holds, in the longer run."""

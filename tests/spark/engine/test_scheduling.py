@@ -11,6 +11,8 @@ from dspark_spark.engine.sequence import Sequence
 from dspark_spark.engine.settings import EngineSettings
 from tests.support.rig import LENGTH, build_rig, plain_settings
 
+pytestmark = pytest.mark.system
+
 
 def text(seed, length):
     return list(random.Random(seed).randbytes(length))
@@ -175,6 +177,7 @@ def test_a_memory_for_less_than_one_request_is_refused():
         EngineSettings(kv_cache_tokens=100)
 
 
+@pytest.mark.expensive_except("2-200-0")
 @pytest.mark.parametrize(("groups", "memory", "saved"), [(1, None, 0), (2, 200, 0), (1, 200, 2e-4)])
 def test_texts_do_not_depend_on_random_traffic(packed, groups, memory, saved):
     rig = rig_of(

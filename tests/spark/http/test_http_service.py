@@ -270,6 +270,7 @@ def test_first_signal_lets_running_requests_finish() -> None:
             assert answer.read().endswith(b"\r\n4\r\ndone\r\n0\r\n\r\n")
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.system
 def test_second_signal_does_not_wait_and_leaves_one_line(number: signal.Signals) -> None:

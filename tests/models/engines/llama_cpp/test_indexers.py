@@ -38,6 +38,7 @@ def attention_options(name):
     return {"flash_attn": "on"} if name == "minimax-m3" else {}
 
 
+@pytest.mark.expensive
 @architectures("glm5-next", "kimi-k31", "deepseek4")
 def test_any_calls_that_the_description_allows(files, name):
     make_random_calls(load(files(name), **attention_options(name)), random.Random(1), steps=16)
@@ -94,6 +95,7 @@ def test_a_compressed_cache_takes_what_is_stated(files, name):
     assert model.save_state(slots, 0, 50)[1].nbytes <= description.saved_state_bytes
 
 
+@pytest.mark.expensive
 @architectures("qwen4exp", "deepseek4")
 def test_hits_beside_running_requests_with_drafts_and_a_preemption(files, name, monkeypatch):
     suspended = []
@@ -134,6 +136,7 @@ def test_a_chat_returns_from_the_ram_tier(files, name, monkeypatch):
         traffic.check_against_plain_passes()
 
 
+@pytest.mark.expensive
 @architectures("qwen4exp", among=WITH_HEADS)
 def test_a_head_drafts_the_same_after_it_has_copied_a_prefix(files, name, monkeypatch):
     restores = []

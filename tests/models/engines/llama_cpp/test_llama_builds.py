@@ -73,6 +73,7 @@ def changed_build(with_llama_cpp, tmp_path):
     return build
 
 
+@pytest.mark.expensive
 def test_a_wheel_finds_the_cuda_runtime_that_was_installed_beside_it(changed_build, tmp_path):
     cublas = tmp_path / "llama" / cuda_runtime.SUBFOLDER / "nvidia" / "cu99" / "lib" / "libcublas.so.99"
     compile_library(cublas, "int unused;", "-Wl,-soname,libcublas.so.99")
@@ -83,6 +84,7 @@ def test_a_wheel_finds_the_cuda_runtime_that_was_installed_beside_it(changed_bui
         staging.check("llama", tmp_path, on_gpu=False)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("source", "complaint"),
     [(ILLEGAL_INSTRUCTION, "it crashes"), (WRONG_ROTATIONS, "wrongly on the CPU")],
@@ -94,6 +96,7 @@ def test_a_wheel_that_does_not_compute_correctly_fails_its_check(changed_build, 
         staging.check("llama", tmp_path, on_gpu=False)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("source", "finding"),
     [(APPENDED_FIELD, None), (INSERTED_FIELD, "has changed llama_context_params")],

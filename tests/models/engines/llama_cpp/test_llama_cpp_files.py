@@ -106,6 +106,7 @@ class TestWithTheLibrary:
         assert open_outline(file).config.vocab_size == VOCAB
         assert 0.1 < logits(file, unpacked).std() < 10
 
+    @pytest.mark.expensive_except("*cannot load*")
     @pytest.mark.parametrize(
         ("damage", "said"),
         [
@@ -141,6 +142,7 @@ class TestWithTheLibrary:
         assert line.startswith("dspark: llama.cpp has aborted (")
         assert "layer input tensor is null" in line
 
+    @pytest.mark.expensive
     @pytest.mark.skipif(not huge_pages.are_offered(), reason="this system has no huge pages")
     @pytest.mark.parametrize(("files_free", "is_read"), [(2, True), (1.9, False)])
     def test_weights_are_read_into_huge_pages_unless_memory_is_short(self, files_free, is_read):

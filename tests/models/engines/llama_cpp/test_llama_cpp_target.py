@@ -47,6 +47,7 @@ def test_descriptions(files):
     assert load(files["lfm2"], role="draft model").description.replays
 
 
+@pytest.mark.expensive_except("1-lfm2-None")
 @pytest.mark.parametrize(("name", "role"), [*((name, None) for name in ARCHITECTURES), ("lfm2", "draft model")])
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (2, 3, 4))])
 def test_any_calls_that_the_description_allows(files, name, role, seed):
@@ -70,6 +71,7 @@ def test_requests_without_drafts_share_a_pass(files):
     assert checked.passes == 2
 
 
+@pytest.mark.expensive_except("lfm2-1")
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("name", ["lfm2", pytest.param("qwen", marks=pytest.mark.slow)])
 def test_rounds_of_any_slots_are_taken_back_without_a_long_replay(files, tmp_path, name, seed):
@@ -258,6 +260,7 @@ def test_a_shared_prefix_counts_once_in_the_pool(files):
         checked.forward(Segment(1, 456, tokens(dice, 1)))
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(("name", "micro_batch_tokens"), [("lfm2", 2304), ("gemma2", 64), ("gemma2", 1024)])
 def test_the_micro_batch_reaches_the_library(files, name, micro_batch_tokens):
     model = load(files[name])

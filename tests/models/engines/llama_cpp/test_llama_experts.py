@@ -43,6 +43,7 @@ def resolved(path, **options):
     return model_setup.resolve(requested, model_setup.describe(requested), NO_DRAFTS)
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize(
     ("options", "layers", "cpu_experts", "micro_batch", "chunk", "warning"),
     [
@@ -69,6 +70,7 @@ def test_the_plan_fills_in_only_what_the_user_leaves_open(
     assert warning in said if warning else "warning" not in said
 
 
+@pytest.mark.expensive
 def test_the_plan_covers_the_buffers_of_a_large_micro_batch(hollow_moe, monkeypatch):
     planned_bytes = []
     reserved_bytes = []

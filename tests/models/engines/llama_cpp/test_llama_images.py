@@ -94,6 +94,7 @@ def without_embeddings(images):
     return [replace(image, embeddings=None) for image in images]
 
 
+@pytest.mark.expensive_except("qwen3.5")
 @pytest.mark.parametrize("name", NAMES)
 def test_logits_equal_those_of_transformers_also_after_rejected_drafts(models, name):
     file, reference = models(name)
@@ -140,6 +141,7 @@ def long_prompt(model):
     return [token if token == STAND_IN else token % model.description.vocab_size for token in tokens], images
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("name", ["qwen3.5", "qwen4exp", "gemma3", "lfm2"])
 def test_a_prefix_with_images_is_copied_and_restored_in_blocks(models, name, monkeypatch):
     monkeypatch.setattr(indexer_slots, "STAGED_POSITIONS", TRANSFER_BLOCK)

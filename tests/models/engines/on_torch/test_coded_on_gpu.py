@@ -26,6 +26,7 @@ def triton_run(what, **environment):
     return result.stdout.splitlines()
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 @needs_triton
 def test_the_kernels_in_the_interpreter():

@@ -19,6 +19,7 @@ TOKENS, SIZES = range(500, 560), {"embedding_length": 256, "attention.head_count
 DELTA_RULE = {"ssm.group_count": 1, "ssm.time_step_rank": 2, "ssm.inner_size": 256}
 
 
+@pytest.mark.expensive_except("dense")
 @pytest.mark.parametrize(
     ("name", "sizes"),
     [

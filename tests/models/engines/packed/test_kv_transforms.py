@@ -78,6 +78,7 @@ def logits_of(model, tokens=TOKENS):
     return model.forward(model.new_cache(1, LENGTH), [Segment(0, 0, tokens)]).logits.copy()
 
 
+@pytest.mark.expensive
 @each_instruction_set
 @pytest.mark.parametrize("config", CONFIGS.values(), ids=CONFIGS)
 def test_outliers_spoil_the_logits_only_without_the_transforms(config, instructions):
@@ -89,6 +90,7 @@ def test_outliers_spoil_the_logits_only_without_the_transforms(config, instructi
         assert relative_error(found[split], expected[split]) < TOLERANCE
 
 
+@pytest.mark.expensive_except("plain")
 @each_instruction_set
 def test_every_head_size_has_a_transform(instructions):
     for head_dim in range(32, step_library.MAX_HEAD_DIM + 1, 32):

@@ -58,6 +58,7 @@ def last_logits(stored, tokens, **options):
     return model.forward(cache, [Segment(0, len(tokens) - 1, tokens[-1:])]).logits.copy()
 
 
+@pytest.mark.expensive_except("*int16*")
 @pytest.mark.parametrize("cache_format", ["int8", "int16", "fp16"])
 def test_a_row_has_the_same_bits_with_any_drafts_chunks_and_threads(cache_format, instructions):
     stored = dict(source_of(CONFIG).stored())

@@ -14,7 +14,10 @@ from dspark.native import step_library
 from dspark.targets.source import open_target
 from tests.models.family_cases import CASES, random_model
 
-pytestmark = pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built"),
+]
 TOKENS = [(37 * n * n + 11) % 288 for n in range(70)]
 
 
@@ -34,6 +37,7 @@ def logits_of(model, *segments, slots=2):
     return model.forward(model.new_cache(slots, 96), segments).logits.copy()
 
 
+@pytest.mark.expensive_except("gpt-oss-*")
 @pytest.mark.parametrize("quantization", ["none", "int8", "int4"])
 @pytest.mark.parametrize("instructions", step_library.usable_instructions())
 def test_a_row_has_the_same_bits_in_any_company(source, instructions, quantization):
@@ -46,6 +50,7 @@ def test_a_row_has_the_same_bits_in_any_company(source, instructions, quantizati
         start += count
 
 
+@pytest.mark.expensive_except("*-wanted1")
 @pytest.mark.parametrize("wanted", [[69], [0, 1, 30], [30, 0, 1], [4, 4], range(1, 70)])
 def test_rows_without_logits_change_no_bit_of_the_others(source, wanted):
     model = packed(source)
@@ -55,6 +60,7 @@ def test_rows_without_logits_change_no_bit_of_the_others(source, wanted):
     assert np.array_equal(model.forward(cache, [Segment(0, 0, TOKENS)], logit_rows=wanted).logits, whole[list(wanted)])
 
 
+@pytest.mark.expensive_except("*-5")
 @pytest.mark.parametrize("rows", [1, 5, 70])
 def test_the_number_of_threads_changes_no_bit(source, rows):
     one, *more = (logits_of(packed(source, threads=threads), Segment(0, 0, TOKENS[:rows])) for threads in (1, 2, 7))

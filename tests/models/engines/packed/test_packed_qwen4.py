@@ -50,6 +50,7 @@ def decode_with_wrong_drafts(model, texts, rng, accepted_counts):
             ends[segment.slot] += count
 
 
+@pytest.mark.expensive_except("*-2")
 @each_kv_format
 @pytest.mark.parametrize("instructions", step_library.usable_instructions())
 def test_a_row_has_the_same_bits_in_any_batch(instructions, kv_bytes):
@@ -69,6 +70,7 @@ def test_threads_that_share_the_spans_of_a_row_change_no_bit():
     decode_with_wrong_drafts(model, [text_of(700)], random.Random(0), [1, 1, 2, 3, 50])
 
 
+@pytest.mark.expensive_except("*-41")
 @pytest.mark.parametrize("start", range(40, 44))
 @pytest.mark.parametrize("accepted", range(1, 6))
 def test_drafts_can_be_rejected_at_every_place_in_a_block(start, accepted):
@@ -81,6 +83,7 @@ def test_drafts_can_be_rejected_at_every_place_in_a_block(start, accepted):
     assert np.array_equal(found, logits_of(model)[end:])
 
 
+@pytest.mark.expensive
 @each_kv_format
 @pytest.mark.parametrize("position", [1, 2, 9, 276, 277, 278, 279, 300])
 def test_a_prefix_that_ends_anywhere_serves_another_slot_and_another_cache(position, kv_bytes):

@@ -76,6 +76,7 @@ def test_the_last_layer_is_a_tap_of_rows_without_logits_too(source: TargetSource
     torch.testing.assert_close(torch.from_numpy(found).view(torch.bfloat16), wanted, atol=0.05, rtol=2**-7)
 
 
+@pytest.mark.expensive_except("*-2")
 @pytest.mark.parametrize("threads", [1, 2, 5])
 @pytest.mark.parametrize("instructions", step_library.usable_instructions())
 def test_the_pass_names_the_first_of_the_largest_logits(source: TargetSource, instructions: str, threads: int) -> None:
@@ -160,6 +161,7 @@ def test_the_embedded_target_keeps_its_answers(embedded: GgufSource) -> None:
         assert float((wanted.exp() * (wanted - found)).sum(-1).mean()) < most
 
 
+@pytest.mark.expensive
 @pytest.mark.system
 def test_the_reader_finds_what_the_library_finds(embedded: GgufSource) -> None:
     import gguf
@@ -198,6 +200,7 @@ def test_a_child_process_has_a_team_of_its_own(source: TargetSource) -> None:
         torch.set_num_threads(before)
 
 
+@pytest.mark.expensive_except("*Q8_0-2", "*Q4_0-1")
 @pytest.mark.parametrize("kv_bytes", [1, 2])
 @pytest.mark.parametrize("kind", ["F16", "BF16", "Q8_0", "Q4_0", "Q4_1", "Q5_0", "Q5_1"])
 @pytest.mark.system

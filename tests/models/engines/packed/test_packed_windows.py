@@ -45,6 +45,7 @@ def rows_of(model, cache, *segments):
     return [logits.tobytes() + taps.tobytes() for logits, taps in zip(result.logits, result.taps, strict=True)]
 
 
+@pytest.mark.expensive_except("4-*")
 @configs
 @pytest.mark.parametrize(("kv_bytes", "within"), [(4, 1e-5), (2, 3e-3), (1, 6e-2)])
 def test_logits_and_taps_are_those_of_torch(config, kv_bytes, within, instructions):
@@ -60,6 +61,7 @@ def test_logits_and_taps_are_those_of_torch(config, kv_bytes, within, instructio
     assert (taps - wanted.taps).abs().max() < (within + 2**-7) * wanted.taps.abs().max()
 
 
+@pytest.mark.expensive_except("2-*")
 @configs
 @pytest.mark.parametrize("kv_bytes", [4, 2, 1])
 def test_a_row_has_the_same_bits_in_any_company_and_after_a_copy(config, kv_bytes, instructions):

@@ -158,6 +158,7 @@ DAMAGE = {
 }
 
 
+@pytest.mark.expensive_except("None-rows-*")
 @pytest.mark.parametrize("how", DAMAGE)
 @pytest.mark.parametrize(("rollback", "kind"), [(None, "rows"), (24, "rows"), (24, "state")])
 def test_a_damaged_file_is_a_miss_and_is_written_anew(tmp_path, rollback, kind, how):

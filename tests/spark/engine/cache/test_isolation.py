@@ -100,6 +100,7 @@ def seen(rig, seed, disguise, rows, drafts):
     return observed, list(drafts)
 
 
+@pytest.mark.expensive_except("dense-block drafter-0", "dense-draft model-0", "recurrent-copies-0")
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 12))])
 def test_a_scope_cannot_tell_what_another_has_sent(pair, kind, seed, monkeypatch):
     """Every text is offloaded and restored if there is one slot. With many, they stay side by side."""
@@ -117,6 +118,7 @@ def test_a_scope_cannot_tell_what_another_has_sent(pair, kind, seed, monkeypatch
     assert any(hit for hit, *_ in guessed[0])
 
 
+@pytest.mark.expensive_except("dense-block drafter-*", "dense-copies-*")
 @pytest.mark.parametrize("sampling", [{}, {"temperature": 0.8, "seed": 3, "lane": "auto"}], ids=["greedy", "seeded"])
 def test_an_answer_drafts_only_in_its_own_scope_and_changes_no_text(pair, kind, sampling):
     def asked(rig, salt):

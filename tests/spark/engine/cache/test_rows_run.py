@@ -86,6 +86,7 @@ def words(dice, count):
     return dice.choices(range(5, 200), k=count)
 
 
+@pytest.mark.expensive_except("packed-*", "llama.cpp-lfm2-*")
 @pytest.mark.parametrize("drafts", [False, True], ids=["plain", "drafts"])
 @pytest.mark.parametrize("between", [False, True], ids=["at once", "behind an unrelated request"])
 def test_a_second_turn_runs_only_what_it_reports(serve, drafts, between):
@@ -104,6 +105,7 @@ def test_a_second_turn_runs_only_what_it_reports(serve, drafts, between):
     assert second.ids == serve(1).answer(turn, max_tokens=3).ids
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 20))])
 def test_any_traffic_runs_only_what_it_reports(serve, seed):
     """More chats than slots, whose answers end in all ways, some behind the end of a thought."""
@@ -123,6 +125,7 @@ def test_any_traffic_runs_only_what_it_reports(serve, seed):
         assert [reader.ids for reader in server.together(*requests)] == answers
 
 
+@pytest.mark.expensive_except("packed-dense")
 @pytest.mark.parametrize("loaded", MODELS_WITH_A_POOL, ids="-".join, indirect=True)
 def test_eight_requests_that_outgrow_the_pool_get_the_texts_that_they_have_alone(loaded):
     _, model = loaded

@@ -86,6 +86,7 @@ def words(seed, count):
     return random.Random(seed).choices(range(5, 200), k=count)
 
 
+@pytest.mark.expensive_except("packed")
 def test_the_same_text_alone_with_drafts_after_preemption_and_after_a_hit(models):
     model, without = models
     assert (model.description.window, without.description.window) == (WINDOW, 0)
@@ -110,6 +111,7 @@ def test_the_same_text_alone_with_drafts_after_preemption_and_after_a_hit(models
     assert (second.ids, second.last.cached_tokens) == (serve(without).answer(turn).ids, 1249)
 
 
+@pytest.mark.expensive_except("packed-*")
 @pytest.mark.parametrize("place", ["its slot", "a running request's slot", "the host's memory"])
 def test_a_short_text_serves_any_prefix_as_it_does_without_rings(models, place):
     found = []
@@ -125,6 +127,7 @@ def test_a_short_text_serves_any_prefix_as_it_does_without_rings(models, place):
     assert found[0][2] == 48
 
 
+@pytest.mark.expensive_except("packed")
 def test_the_same_text_after_a_hit_from_the_disk(models, tmp_path, monkeypatch):
     (model, without), prompt, seen = models, words(1, 1190), []
     monkeypatch.setattr(model, "description", replace(model.description, layout="tiny"))
