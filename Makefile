@@ -94,7 +94,7 @@ lint: setup
 types: setup
 	$(BIN)/mypy -p dspark_proto -p dspark -p dspark_workers -p dspark_spark -p dspark_vllm -p tests.release
 
-LAYOUT_TESTS = $(addprefix tests/test_,tidy.py import_circles.py no_weights.py setup.py systems.py) tests/manual/test_pages.py
+LAYOUT_TESTS = $(addprefix tests/tooling/test_,tidy.py import_circles.py no_weights.py setup.py systems.py) tests/manual/test_pages.py
 
 # The tests of the tree itself: its layers, its house rules, its list of packages, and the paths that the manual names.
 layout: setup

@@ -2,7 +2,7 @@
 
 The parts that the wire protocol needs too are in `dspark_proto.system`, and are exported here as well. No module
 outside these two packages checks the platform, or calls a function that one of the systems lacks.
-`tests/test_systems.py` enforces this rule, and has its exceptions.
+`tests/tooling/test_systems.py` enforces this rule, and has its exceptions.
 
 Constants of an operating system have that system's names. Platforms are told apart by `if sys.platform ... else`,
 which lets `mypy --platform` check each branch.

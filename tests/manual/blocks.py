@@ -7,7 +7,10 @@ from functools import cache
 
 from tests.support.processes import ROOT
 
-DOCUMENTS = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md", *sorted((ROOT / "docs").rglob("*.md"))]
+DOCUMENTS = [
+    *(ROOT / name for name in ("README.md", "CONTRIBUTING.md", "SECURITY.md", "tests/README.md")),
+    *sorted((ROOT / "docs").rglob("*.md")),
+]
 FURTHER_DOCUMENTS = [ROOT / "CHANGELOG.md", ROOT / "proto" / "SPEC.md"]
 SHELLS = {"sh", "bash", "zsh", "shell", "console"}
 OURS = r"(\.venv/bin/)?(dspark|make|python3?|pip|pytest)( |$)"

@@ -273,11 +273,11 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         rdma("proxy", 4),
     ],
     "Installation and other platforms": [
-        Tests("installed-packages", "tests/test_installed.py", 20, resource=INSTALLATION),
-        Tests("installed-tools", "tests/test_tool_installation.py", 12, resource=INSTALLATION),
+        Tests("installed-packages", "tests/installation/test_installed.py", 20, resource=INSTALLATION),
+        Tests("installed-tools", "tests/installation/test_tool_installation.py", 12, resource=INSTALLATION),
         Tests(
             "installed-debian",
-            "tests/test_clean_debian.py",
+            "tests/installation/test_clean_debian.py",
             6,
             (needs.root, needs.programs("debootstrap")),
             resource=INSTALLATION,

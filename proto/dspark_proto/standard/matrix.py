@@ -69,7 +69,7 @@ REASONS: Final[dict[str, str]] = {
     "REQ-UCX-3": _LINK,
     "REQ-UCX-4": _LINK,
     "REQ-UCX-5": _LINK,
-    "REQ-SEC-1": "a property of the source; tests/test_tidy.py",
+    "REQ-SEC-1": "a property of the source; tests/tooling/test_tidy.py",
     "REQ-SEC-2": _SECURITY,
     "REQ-SEC-6": _SECURITY,
     "REQ-SEC-7": "advice about the choice of a link, not about frames",

@@ -1,4 +1,7 @@
-"""Which compiler a build takes, and what its failure means. zig is a script here; tests/test_installed.py has it."""
+"""Which compiler a build takes, and what its failure means.
+
+zig is a script here, and tests/installation/test_installed.py has the real one.
+"""
 
 import os
 import runpy

@@ -50,7 +50,9 @@ def test_ci_fails_if_an_excepted_case_was_renamed(tmp_path):
 
 
 def test_make_test_imports_no_file_that_has_only_system_tests(tmp_path):
-    (tmp_path / "test_whole.py").write_text("import pytest\npytestmark = [\n    pytest.mark.system,\n]\nraise SystemExit")
+    (tmp_path / "test_whole.py").write_text(
+        "import pytest\npytestmark = [\n    pytest.mark.system,\n]\nraise SystemExit"
+    )
     (tmp_path / "test_mixed.py").write_text(
         "import pytest\n"
         "def test_quick(): pass\n"

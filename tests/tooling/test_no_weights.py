@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 WEIGHTS = {".safetensors", ".gguf", ".pt", ".pth", ".ckpt", ".bin", ".onnx", ".npy", ".npz", ".pkl", ".h5"}
 FIXTURE_BYTES, ALL_FIXTURES_BYTES, FILE_BYTES = 256 << 10, 4 << 20, 1 << 20
 IN_HISTORY = {

@@ -15,7 +15,7 @@ import pytest
 
 from tests.support import style
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("dspark", "proto", "workers", "spark")
 SOURCES = sorted(p for room in FOLDERS for p in (ROOT / room).rglob("*.py"))
 ALL = [*SOURCES, *sorted((ROOT / "tests").rglob("*.py"))]

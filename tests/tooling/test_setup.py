@@ -16,7 +16,7 @@ from packaging.requirements import Requirement
 from dspark.process import packages
 from tests.support.ucx import need_ucxx
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 EXTRAS = PROJECT["optional-dependencies"]
 PYTHON = f"""case "$*" in
