@@ -13,17 +13,21 @@ FP4_VALUES = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6, -0.0, -0.5, -1, -1.5, -2,
 FP8_MAX = 448
 MODELOPT = "modelopt"
 COMPRESSED_TENSORS = "compressed-tensors"
+QWEN = "fp8"
+BLOCK_SIZE = [32, 64]
+"""Smaller than the usual 128 x 128, so that tiny matrices have several blocks, of which the last may be short."""
 AS_NVIDIAS_QWEN = {
     r"^mtp\.": None,
     r"(experts\.\d+|shared_expert)\.\w+_proj|^lm_head": "nvfp4",
     r"self_attn\.\w+_proj|in_proj_qkv|in_proj_z|out_proj": "fp8",
 }
 """The formats of Qwen3.6-35B-A3B-NVFP4. A module has that of the first pattern that its name matches."""
-_ALGORITHMS = {"nvfp4": "W4A16_NVFP4", "fp8": "FP8", "fp8-rows": "FP8_PER_CHANNEL_PER_TOKEN"}
+_ALGORITHMS = {"nvfp4": "W4A16_NVFP4", "fp8": "FP8", "fp8-rows": "FP8_PER_CHANNEL_PER_TOKEN", "fp8-blocks": "FP8_PB_WO"}
 _WEIGHT_ARGUMENTS = {
     "nvfp4": {"type": "float", "num_bits": 4, "strategy": "tensor_group", "group_size": 16},
     "fp8": {"type": "float", "num_bits": 8, "strategy": "tensor"},
     "fp8-rows": {"type": "float", "num_bits": 8, "strategy": "channel"},
+    "fp8-blocks": {"type": "float", "num_bits": 8, "strategy": "block", "block_structure": BLOCK_SIZE},
 }
 
 
@@ -44,7 +48,8 @@ def quantize(original, directory, formats=AS_NVIDIAS_QWEN, library=MODELOPT):
             coded[name] = values[name] = weight
             continue
         format_by_module[module] = kind
-        parts, values[name] = (_in_nvfp4 if kind == "nvfp4" else _in_fp8)(weight.float(), kind, library)
+        encode = {"nvfp4": _in_nvfp4, "fp8-blocks": _in_fp8_blocks}.get(kind, _in_fp8)
+        parts, values[name] = encode(weight.float(), kind, library)
         coded |= {f"{module}.{part}": tensor for part, tensor in parts.items()}
         if module.endswith("k_proj"):
             coded[f"{module}.k_scale"] = torch.tensor(0.03)
@@ -105,12 +110,27 @@ def _in_fp8(weight, kind, library):
     return parts, (codes.float() * scales.float()).reshape(weight.shape)
 
 
+def _in_fp8_blocks(weight, _, library):
+    block_rows, block_columns = BLOCK_SIZE
+    blocks = [band.split(block_columns, 1) for band in weight.split(block_rows)]
+    scales = torch.tensor([[block.abs().max() / FP8_MAX for block in band] for band in blocks])
+    scales = scales.clamp(min=1e-12)
+    scales = scales if library == MODELOPT else scales.bfloat16()
+    weight_scales = torch.kron(scales.float(), torch.ones(BLOCK_SIZE))[: len(weight), : weight.shape[1]]
+    codes = (weight / weight_scales).clamp(-FP8_MAX, FP8_MAX).to(torch.float8_e4m3fn)
+    scale_name = "weight_scale_inv" if library == QWEN else "weight_scale"
+    parts = {"weight": codes, scale_name: scales[:, None, :, None] if library == MODELOPT else scales}
+    return parts, codes.float() * weight_scales
+
+
 def _describe(directory, format_by_module, library):
     if library == MODELOPT:
         layers = {module: {"quant_algo": _ALGORITHMS[kind]} for module, kind in format_by_module.items()}
         stated = {"quant_algo": "MIXED_PRECISION", "quantized_layers": layers}
         own_file = {"producer": {"name": "modelopt"}, "quantization": stated | {"kv_cache_quant_algo": "FP8"}}
         (directory / "hf_quant_config.json").write_text(json.dumps(own_file))
+    elif library == QWEN:
+        stated = {"fmt": "e4m3", "activation_scheme": "dynamic", "weight_block_size": BLOCK_SIZE}
     else:
         groups = {kind: {"weights": _WEIGHT_ARGUMENTS[kind]} for kind in format_by_module.values()}
         stated = {"format": "mixed-precision", "config_groups": groups}

@@ -94,7 +94,7 @@ def test_some_rows_of_stacked_experts(tmp_path):
         ("granite-experts", {"num_experts_per_tok": 7}, "num_experts_per_tok 7"),
         ("granite-experts", {"num_experts_per_tok": 0}, "num_experts_per_tok 0"),
         ("qwen3-experts", {"mlp_only_layers": [0]}, "mlp_only_layers"),
-        ("qwen3-experts", {"quantization_config": {"quant_method": "fp8"}}, "quantization_config"),
+        ("qwen3-experts", {"quantization_config": {"quant_method": "gptq"}}, "quantization_config"),
         ("gpt-oss", {"quantization_config": {"quant_method": "bitsandbytes"}}, "quant_method 'bitsandbytes'"),
         ("gemma4-small", {"num_kv_shared_layers": 3}, "num_kv_shared_layers 3"),
         ("gemma4-small", {"num_kv_shared_layers": -1}, "num_kv_shared_layers -1"),

@@ -16,11 +16,11 @@ from dspark.app.doctor import model_doctor
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
-from dspark.models.engines.packed.weights import packed_kind
+from dspark.models.engines.packed.weights import Panels, packed_bytes, packed_kind
 from dspark.models.engines.shares import Share
 from dspark.models.families import from_hf
 from dspark.models.files import safetensors_file
-from dspark.models.files.stored_tensor import Stack
+from dspark.models.files.stored_tensor import Stack, as_floats
 from dspark.random_models.tiny_pair import hf_config, write_target
 from dspark.targets.source import open_target
 from tests.models.comparisons import assert_same_values, error, logits
@@ -29,6 +29,7 @@ from tests.models.quantized_checkpoints import (
     AS_NVIDIAS_QWEN,
     COMPRESSED_TENSORS,
     MODELOPT,
+    QWEN,
     change_tensors,
     quantize,
     write_moe_qwen,
@@ -45,6 +46,9 @@ LAYOUTS = {
     "all in FP8": ({f"{EVERY_MATRIX}|gate$|conv1d": "fp8"}, MODELOPT),
     "FP8 per row in ModelOpt": ({EVERY_MATRIX: "fp8-rows"}, MODELOPT),
     "FP8 per row in compressed-tensors": ({EVERY_MATRIX: "fp8-rows"}, COMPRESSED_TENSORS),
+    "FP8 per block as Qwen's": ({EVERY_MATRIX: "fp8-blocks"}, QWEN),
+    "FP8 per block in ModelOpt": ({EVERY_MATRIX: "fp8-blocks"}, MODELOPT),
+    "FP8 per block in compressed-tensors": ({EVERY_MATRIX: "fp8-blocks"}, COMPRESSED_TENSORS),
 }
 NVFP4 = "model.language_model.layers.0.mlp.experts.2.up_proj"
 FP8 = "model.language_model.layers.3.self_attn.q_proj"
@@ -66,13 +70,14 @@ def assert_computes_its_twin(directory, twin_directory):
     assert_same_values(dict(coded.stored()), dict(twin.stored()))
     wanted = logits(twin, engine="packed", dtype="fp32")
     assert error(logits(coded, engine="packed", dtype="packed16"), wanted) < 3e-3
-    for engine in ("packed", "torch"):
-        assert error(logits(coded, engine=engine, dtype="fp32"), wanted) < 1e-4
+    is_rounded = any(tensor.is_rounded_to_16_bits for _, tensor in coded.stored())
+    assert error(logits(coded, engine="packed", dtype="fp32"), wanted) < (3e-3 if is_rounded else 1e-4)
+    assert error(logits(coded, engine="torch", dtype="fp32"), wanted) < 1e-4
 
 
 @pytest.mark.expensive_except("all in NVFP4", "all in FP8")
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_no_weight_changes_and_every_engine_computes_with_them(original, tmp_path, layout):
+def test_the_weights_are_read_exactly_and_every_engine_computes_with_them(original, tmp_path, layout):
     assert_computes_its_twin(*quantize(original, tmp_path / "coded", *LAYOUTS[layout]))
 
 
@@ -92,7 +97,9 @@ def test_no_matrix_is_converted_before_it_is_packed(mixed, monkeypatch):
     assert kinds["model.layers.3.self_attn.gate_proj.weight"] == Kind.F16
 
 
-@pytest.mark.parametrize("layout", ["mixed in compressed-tensors", "all in FP8", "FP8 per row in ModelOpt"])
+@pytest.mark.parametrize(
+    "layout", ["mixed in compressed-tensors", "all in FP8", "FP8 per row in ModelOpt", "FP8 per block as Qwen's"]
+)
 def test_the_memory_plan_is_right_from_the_header_alone(original, tmp_path, layout):
     directory, _ = quantize(original, tmp_path / "coded", *LAYOUTS[layout])
     source = open_target(str(directory))
@@ -119,15 +126,60 @@ def test_a_ranks_share_keeps_its_values_even_if_it_divides_a_block(tmp_path, wid
         assert packed_kind(down) == (Kind.NVFP4 if width == 128 else Kind.F32)
 
 
-def test_the_log_says_what_is_ignored_and_what_scales_per_row_cost(original, mixed, tmp_path, caplog):
+@pytest.mark.parametrize(("kind", "library"), [("fp8", MODELOPT), ("fp8-rows", MODELOPT), ("fp8-blocks", QWEN)])
+def test_fp8_takes_no_more_memory_than_bf16(original, tmp_path, kind, library):
+    def count_bytes(directory):
+        source = open_target(str(directory))
+        counts = [register.choose(source, Options(engine="torch", dtype="bf16")).weight_bytes()]
+        for dtype in ("packed", "fp32"):
+            engine = register.choose(source, Options(threads=1, engine="packed", dtype=dtype))
+            counts += [engine.weight_bytes(), engine.load(32)._network.panels.size]
+            counts.append(engine.load_stage(32, range(2))._network.panels.size)
+        share = Share.of(source.config, SimpleNamespace(rank=1, size=2)).aligned_to(dict(source.stored()))
+        rank_tensors = share.packed(dict(source.stored())).values()
+        return [*counts, sum(packed_bytes(packed_kind(tensor), tensor.shape) for tensor in rank_tensors)]
+
+    coded, _ = quantize(original, tmp_path / "coded", {EVERY_MATRIX: kind}, library)
+    assert count_bytes(coded) == count_bytes(original)
+
+
+@pytest.mark.parametrize(
+    ("formats", "quantization", "is_rounded"),
+    [
+        ({"_proj|lm_head": "fp8"}, "none", False),
+        ({"gate$": "fp8-rows"}, "none", False),
+        ({"self_attn|experts": "fp8-rows"}, "int8", False),
+        ({"self_attn|experts": "fp8-rows"}, "none", True),
+        ({"embed_tokens": "fp8"}, "none", True),
+    ],
+)
+def test_only_rounded_weights_change_the_key_of_stored_prefixes(original, tmp_path, formats, quantization, is_rounded):
+    """The twin has the weights that dspark 0.8.0 computed with, and so its layout."""
+    coded, twin = (
+        register.choose(open_target(str(directory)), Options(threads=1, quantization=quantization)).load(32)
+        for directory in quantize(original, tmp_path / "coded", formats)
+    )
+    assert (coded.description.layout != twin.description.layout) == is_rounded
+
+
+@pytest.mark.parametrize("factor", [1e-6, 1, 1e8])
+def test_an_expert_of_any_magnitude_is_packed_with_its_precision(original, tmp_path, factor):
+    directory, _ = quantize(original, tmp_path / "coded", {"experts": "fp8-blocks"}, QWEN)
+    change_tensors(directory, {f"{NVFP4}.weight_scale_inv": lambda scales: scales * factor})
+    experts = dict(open_target(str(directory)).stored())["model.layers.0.mlp.experts.up_proj.weight"]
+    panels = Panels({"experts": experts})
+    found = panels.product(panels.matrix("experts"), np.eye(experts.shape[1])).T
+    wanted = as_floats(experts)
+    relative_errors = np.abs(found - wanted).max(1) / np.abs(wanted).max(1)
+    assert relative_errors.max() <= (2**-11 if factor == 1 else 2**-8)
+
+
+def test_the_log_says_what_is_ignored(original, mixed, caplog):
     caplog.set_level(logging.INFO, "dspark")
     logits(open_target(str(original)))
     assert "ignored" not in caplog.text
     logits(open_target(str(mixed)))
     assert caplog.text.count("is in NVFP4 and FP8: its scales for activations and for the KV cache are ignored") == 1
-    assert "4 bytes per weight" not in caplog.text
-    logits(open_target(str(quantize(original, tmp_path / "rows", {"_proj": "fp8-rows"})[0])))
-    assert "4 bytes per weight" in caplog.text
 
 
 def test_fp8_can_be_quantised_again_but_nvfp4_cannot(original, mixed, tmp_path):
@@ -168,8 +220,9 @@ def with_last_byte(value):
         (f"{FP8}.weight_scale", torch.tensor(torch.inf), "has a scale that is negative, infinite or NaN"),
         (f"{FP8}.weight_scale", torch.tensor(0.0), "has a scale of zero"),
         (f"{FP8}.weight_scale", torch.ones(3), r"has shape \[3\]"),
-        (f"{FP8}.weight_scale", torch.ones(2, 2), ".* scales for blocks, which is not supported"),
-        (f"{FP8}.weight_scale_inv", torch.ones(2, 1), "stands for FP8 with scales for blocks"),
+        (f"{FP8}.weight_scale", torch.ones(100, 2), r"has shape \[100, 2\]"),
+        (f"{FP8}.weight_scale", torch.tensor([[1.0, 1.0], [1.0, 0.0]]), "has a scale of zero"),
+        (f"{NVFP4}.weight_scale_inv", torch.ones(2, 1), "does not belong"),
     ],
 )
 def test_a_damaged_or_foreign_tensor_is_refused_by_name(mixed, tmp_path, name, change, fault):
@@ -208,7 +261,9 @@ def modelopt(algorithm, **fields):
     [
         ({"quant_method": "awq"}, "quant_method 'awq'"),
         ({"quant_method": "gptq"}, "quant_method 'gptq'"),
-        ({"quant_method": "fp8", "weight_block_size": [128, 128]}, "quant_method 'fp8'"),
+        ({"quant_method": "fp8", "fmt": "e5m2"}, "fmt 'e5m2'"),
+        ({"quant_method": "fp8", "weight_block_size": [96, 128]}, "weight_block_size"),
+        ({"quant_method": "fp8", "weight_block_size": 128}, "weight_block_size"),
         ({"group_size": 64, "bits": 4}, "as MLX writes it"),
         (modelopt("NVFP4_AWQ"), "quant_algo 'NVFP4_AWQ'"),
         (modelopt("NVFP4", group_size=32), "group_size 32"),
@@ -217,7 +272,7 @@ def modelopt(algorithm, **fields):
         (modelopt("MIXED_PRECISION", quantized_layers={"lm_head": {"quant_algo": "MXFP8"}}), "lm_head.*'MXFP8'"),
         (compressed(format="pack-quantized"), "format 'pack-quantized'"),
         (compressed({"type": "int"}), "'type': 'int'"),
-        (compressed({"strategy": "block"}), "'strategy': 'block'"),
+        (compressed({"strategy": "block"}), "block_structure None"),
         (compressed({"symmetric": False}), "symmetric False"),
         (compressed(transform_config={"config_groups": {"R4": {}}}), "transform_config"),
         (compressed(sparsity_config={"format": "sparse-24-bitmask"}), "sparse-24-bitmask"),
@@ -244,7 +299,7 @@ def test_a_malformed_description_is_refused(stated):
 
 
 def test_the_format_of_an_mtp_head_does_not_concern_the_target():
-    layers = {"lm_head": {"quant_algo": "NVFP4"}, "mtp.layers.0.mlp.experts": {"quant_algo": "FP8_BLOCK_SCALES"}}
+    layers = {"lm_head": {"quant_algo": "NVFP4"}, "mtp.layers.0.mlp.experts": {"quant_algo": "MXFP8"}}
     stated = modelopt("MIXED_PRECISION", quantized_layers=layers)
     assert from_hf(hf_config(quantization_config=stated)) == from_hf(hf_config())
 

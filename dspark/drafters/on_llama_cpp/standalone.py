@@ -109,7 +109,8 @@ def _read_from_target(name: str, target: TargetOutline) -> dict[str, Tensor]:
         tensors = {new: _read_tensor(container, old) for new, old in pairs if old in container.tensors}
     else:
         stored = dict(target.stored(frozenset({OUTSIDE_LAYERS[source]}))).get(OUTSIDE_LAYERS[source])
-        if stored and stored.factors is not None:  # its blocks alone lack the tensor's scale
+        # NVFP4's blocks alone lack the tensor's scale, and FP8 is read in fp32, which would take twice the memory.
+        if stored and (stored.factors is not None or stored.is_rounded_to_16_bits):
             return {name: _as_fp16(stored)}
         tensors = {name: (stored.kind, stored.shape, stored.data)} if stored else {}
     if name not in tensors:

@@ -1,4 +1,4 @@
-"""Checks how a checkpoint says that it is quantised, in the terms of NVIDIA's ModelOpt or of compressed-tensors.
+"""Checks how a checkpoint says that it is quantised, in the terms of ModelOpt, compressed-tensors or `fp8`.
 
 This refuses a checkpoint by name before its weights are downloaded. How each matrix is stored is read from its own
 tensors (`files.quantized_tensors`), so the lists of quantised and ignored modules need not be matched here.
@@ -12,11 +12,12 @@ from pathlib import Path
 from typing import Any
 
 from dspark.models.config import ModelConfigError, read_json
+from dspark.models.files.fp8_scales import MIN_BLOCK_COLUMNS
 
 FIELD = "quantization_config"
 MODELOPT_FILE = "hf_quant_config.json"
 """ModelOpt's own description. Its older releases state nothing in config.json."""
-_SUPPORTED = "dspark reads NVFP4, and FP8 with scales per tensor or per row, from ModelOpt and compressed-tensors"
+_SUPPORTED = "dspark reads NVFP4 and FP8 (E4M3), with the quant_method modelopt, compressed-tensors or fp8"
 
 
 class Scheme(Enum):
@@ -25,6 +26,7 @@ class Scheme(Enum):
     NVFP4 = "NVFP4"
     FP8 = "FP8"
     FP8_PER_ROW = "FP8 with a scale per row"
+    FP8_PER_BLOCK = "FP8 with a scale per block"
 
 
 _MODELOPT_ALGORITHMS = {
@@ -33,6 +35,8 @@ _MODELOPT_ALGORITHMS = {
     "FP8": Scheme.FP8,
     "W8A16_FP8": Scheme.FP8,
     "FP8_PER_CHANNEL_PER_TOKEN": Scheme.FP8_PER_ROW,
+    "FP8_PB_WO": Scheme.FP8_PER_BLOCK,
+    "FP8_BLOCK_SCALES": Scheme.FP8_PER_BLOCK,
 }
 _OUTSIDE_TEXT_MODEL = ("mtp.", "model.mtp.", "model.visual.")
 """The prefixes of modules that a target runs without, so their format must not get it refused."""
@@ -47,6 +51,8 @@ def schemes_in(stated: object, field: str = FIELD) -> set[Scheme]:
     method = stated.get("quant_method")
     if method == "compressed-tensors":
         return _of_compressed_tensors(stated, field)
+    if method == "fp8":
+        return {_of_fp8(stated, field)}
     if str(method).startswith("modelopt") or (method is None and stated.keys() & {"quant_algo", "quantization"}):
         return _of_modelopt(stated, field)
     if method is None:
@@ -66,6 +72,30 @@ def schemes_of_checkpoint(directory: Path) -> set[Scheme]:
     text_config = config_json.get("text_config")
     stated = config_json.get(FIELD) or (isinstance(text_config, Mapping) and text_config.get(FIELD))
     return schemes_in(stated) | schemes_of_modelopt_file(directory)
+
+
+def _of_fp8(stated: Mapping[str, Any], field: str) -> Scheme:
+    if stated.get("fmt") not in (None, "e4m3", "float8_e4m3fn"):
+        raise _refusal(f"{field}.fmt", stated["fmt"])
+    if stated.get("weight_block_size") is None:
+        return Scheme.FP8
+    return _of_blocks(stated["weight_block_size"], f"{field}.weight_block_size")
+
+
+def _of_blocks(block_size: object, field: str) -> Scheme:
+    """Accept only sizes that the shape of a matrix's scales gives away, since the reader has nothing else."""
+    match block_size:
+        case [int(rows), int(columns)] if _is_power_of_two(rows) and _is_power_of_two(columns):
+            if columns >= MIN_BLOCK_COLUMNS:
+                return Scheme.FP8_PER_BLOCK
+    raise ModelConfigError(
+        f"{field} {block_size!r} is not supported: the sides of FP8's blocks must be powers of two, with at least "
+        f"{MIN_BLOCK_COLUMNS} columns, as in [128, 128]"
+    )
+
+
+def _is_power_of_two(number: int) -> bool:
+    return number > 0 and number.bit_count() == 1
 
 
 def _of_modelopt(stated: Mapping[str, Any], field: str) -> set[Scheme]:
@@ -127,6 +157,8 @@ def _of_compressed_weights(stated: object, field: str) -> Scheme:
             return Scheme.FP8
         case {"type": "float", "num_bits": 8, "strategy": "channel"}:
             return Scheme.FP8_PER_ROW
+        case {"type": "float", "num_bits": 8, "strategy": "block"} as weights:
+            return _of_blocks(weights.get("block_structure"), f"{field}.block_structure")
         case other:
             raise _refusal(field, {key: other.get(key) for key in ("type", "num_bits", "strategy", "group_size")})
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 from dspark.models.config import DecoderConfig
 from dspark.models.families.family import Family
@@ -12,6 +13,8 @@ from dspark.models.files.stored_tensor import StoredTensor, as_floats, from_floa
 
 _GATED_NORM = "linear_attn.norm.weight"
 """The norm that scales by its weights as they are, even in a family whose other norms add 1 to theirs."""
+_ROUTER = "mlp.router.weight"
+"""The small matrix that is never rounded. It would choose other experts than on ranks, which keep it in fp32."""
 
 
 def converted(
@@ -27,6 +30,8 @@ def converted(
                 tensor = part(whole)
                 if family.norm_offset and name.endswith("norm.weight") and not name.endswith(_GATED_NORM):
                     tensor = from_floats(as_floats(tensor).reshape(tensor.shape) + family.norm_offset)
+                if name.endswith(_ROUTER):
+                    tensor = replace(tensor, packed_kind=None)
                 yield name, tensor
 
 

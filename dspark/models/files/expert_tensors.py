@@ -92,8 +92,11 @@ def _stack(name: str, experts: Mapping[int, StoredTensor]) -> StoredTensor:
     count = len(experts)
     outputs, inputs = experts[0].shape
     factors = [factors for index in range(count) if (factors := experts[index].factors) is not None]
+    # Experts in FP8 are packed in one format, whose range must hold them all.
+    needs_bf16 = any(expert.packed_kind == Kind.BF16 for expert in experts.values())
     return replace(
         experts[0],
+        packed_kind=int(Kind.BF16) if needs_bf16 else experts[0].packed_kind,
         storage=Stack(count, outputs, lambda index: experts[index].data),
         shape=(count, outputs, inputs),
         factors=np.concatenate(factors) if factors else None,

@@ -1,4 +1,4 @@
-"""Reads the NVFP4 and FP8 matrices of a checkpoint in the layouts of ModelOpt and compressed-tensors.
+"""Reads the NVFP4 and FP8 matrices of a checkpoint in the layouts of ModelOpt, compressed-tensors and Qwen.
 
 Such a matrix is several tensors of one module: its codes, and one or two kinds of scales. They become one
 `StoredTensor` with the same values, in a format that the packed engine has.
@@ -18,6 +18,7 @@ from gguf import GGMLQuantizationType as Kind
 
 from dspark.models.config import ModelConfigError
 from dspark.models.files import safetensors_file, small_floats
+from dspark.models.files.fp8_scales import ScaleGrid
 from dspark.models.files.mapped_pages import read_once
 from dspark.models.files.safetensors_file import RawTensor, UnsupportedFormatError
 from dspark.models.files.small_floats import FP8_NAN, NVFP4_BLOCK_WEIGHTS, NVFP4_GROUP_WEIGHTS
@@ -30,19 +31,20 @@ _FP8 = "F8_E4M3"
 _PACKED = "weight_packed"
 """The name of NVFP4's codes in compressed-tensors. ModelOpt calls them `weight`."""
 _SCALE = "weight_scale"
+_INVERSE_SCALE = "weight_scale_inv"
+"""The name of FP8's scales in Qwen's checkpoints. It is the quantiser's inverse, so it too multiplies the codes."""
 _MULTIPLIER = "weight_scale_2"
 _DIVISOR = "weight_global_scale"
 """ModelOpt multiplies an NVFP4 matrix by its tensor scale, and compressed-tensors divides by it."""
 _ZERO_POINT = "weight_zero_point"
 _REFUSED_PARTS = {
-    "weight_scale_inv": "FP8 with scales for blocks",
     "weight_g_idx": "GPTQ's reordering of groups",
     "pre_quant_scale": "the input scaling of AWQ or SmoothQuant",
 }
-_QUANTIZED_PARTS = frozenset({_PACKED, _SCALE, _MULTIPLIER, _DIVISOR, _ZERO_POINT, *_REFUSED_PARTS})
+_QUANTIZED_PARTS = frozenset({_PACKED, _SCALE, _INVERSE_SCALE, _MULTIPLIER, _DIVISOR, _ZERO_POINT, *_REFUSED_PARTS})
 _IGNORED_PARTS = frozenset(
     {f"{what}_{part}" for what in ("input", "output", "q", "k", "v") for part in ("scale", "zero_point")}
-    | {"input_global_scale", "kv_scale", "prob_scale", "k_bias", "v_bias"}
+    | {"activation_scale", "input_global_scale", "kv_scale", "prob_scale", "k_bias", "v_bias"}
 )
 """The constants for quantising activations and the KV cache, for which dspark has its own formats."""
 _DAMAGED = "download it again"
@@ -52,7 +54,7 @@ _OTHER_FILE = "name the model in bf16 that it was made from, or a GGUF of it, as
 def read_all(located: Located, *, with_factors: bool = True) -> dict[str, StoredTensor]:
     """Convert a checkpoint's tensors. A quantised module's become one, `MODULE.weight`. Raises ModelConfigError.
 
-    Without `with_factors`, an FP8 matrix always comes in fp32, with its scale applied.
+    Without `with_factors`, an FP8 matrix always comes with its scale applied.
     """
     quantized_modules = {
         name.rpartition(".")[0] for name, (_, tensor) in located.items() if _is_quantized(name, tensor)
@@ -138,7 +140,7 @@ class _Module:
         if inputs % NVFP4_BLOCK_WEIGHTS:
             raise self._unsupported(codes_part, f"is NVFP4 with {inputs} inputs, no multiple of {NVFP4_BLOCK_WEIGHTS}")
         tensor_scale_part = _DIVISOR if codes_part == _PACKED else _MULTIPLIER
-        self._refuse_other_parts(codes_part, tensor_scale_part)
+        self._refuse_other_parts(codes_part, _SCALE, tensor_scale_part)
         factor = self._read_scales(tensor_scale_part)
         if factor.size != 1:
             raise self._damaged(tensor_scale_part, f"has {factor.size} numbers, not one")
@@ -159,43 +161,47 @@ class _Module:
     def _convert_fp8(self, codes_part: str, *, with_factors: bool) -> StoredTensor:
         """Widen the codes to fp16, which holds all of them, and make a tensor scale the rows' factor.
 
-        The packed engine has one factor for every 32 rows, so scales per row must be multiplied in. That needs fp32:
-        the product of a code and even a bf16 scale has 12 significant bits, and fp16 has 11.
+        The packed engine has one factor for every 32 rows, so scales per row or block must be multiplied in. The
+        products are read in fp32, and marked to be rounded to 16 bits when they are packed. So whoever converts them
+        to another format, such as torch or `--quantization`, rounds only once.
         """
         codes = self._get(codes_part)
-        rows = codes.shape[0]
-        self._refuse_other_parts(codes_part)
-        scales = self._read_scales(_SCALE)
-        scale_shape = self._get(_SCALE).shape
-        is_per_tensor = scales.size == 1
-        if not is_per_tensor and (scale_shape[:1] != (rows,) or scales.size != rows):
-            if len(scale_shape) > 1 and scales.size > max(scale_shape):
-                raise self._unsupported(_SCALE, f"has shape {list(scale_shape)}, as in FP8 with scales for blocks")
-            raise self._damaged(
-                _SCALE, f"has shape {list(scale_shape)}, neither one scale nor one for {rows} rows each"
-            )
-        row_scales = np.broadcast_to(scales, rows)
-        keeps_factors = with_factors and is_per_tensor
-
-        def widen(wanted: slice, table: np.ndarray) -> np.ndarray:
-            if (codes.data[wanted] & FP8_NAN).max() == FP8_NAN:
-                raise self._damaged(codes_part, "has a weight that is NaN")
-            return table.take(codes.data[wanted])
+        rows, columns = codes.data.shape
+        scale_part = _INVERSE_SCALE if _INVERSE_SCALE in self.parts else _SCALE
+        self._refuse_other_parts(codes_part, scale_part)
+        grid = self._read_grid(scale_part, rows, columns)
+        keeps_factors = with_factors and grid.scales.size == 1 and len(codes.shape) == 2
 
         def read_rows(wanted: slice) -> np.ndarray:
-            with read_once(codes.data[wanted]):
-                self._check_zero_scales(_SCALE, row_scales[wanted], codes.data[wanted])
+            with read_once(wanted_codes := codes.data[wanted]):
+                magnitudes = wanted_codes & FP8_NAN
+                if magnitudes.max() == FP8_NAN:
+                    raise self._damaged(codes_part, "has a weight that is NaN")
+                scales = grid.expand(range(rows)[wanted], columns)
+                self._check_zero_scales(scale_part, scales, magnitudes)
                 if keeps_factors:
-                    return widen(wanted, small_floats.FP8_VALUES_IN_F16).view(np.uint8)
-                products: np.ndarray = widen(wanted, small_floats.FP8_VALUES) * row_scales[wanted, None]
+                    return small_floats.FP8_VALUES_IN_F16.take(wanted_codes).view(np.uint8)
+                products = small_floats.FP8_VALUES.take(wanted_codes)
+                products *= scales
                 return products.view(np.uint8)
 
-        if len(codes.shape) != 2:  # a convolution's small kernel
-            return from_floats((widen(slice(None), small_floats.FP8_VALUES) * row_scales[:, None]).reshape(codes.shape))
+        if len(codes.shape) != 2:  # a convolution's small kernel, which the memory plan reads too
+            return from_floats(read_rows(slice(None)).view(np.float32).reshape(codes.shape))
         storage = Stack.of_rows(rows, read_rows)
         if keeps_factors:
-            return StoredTensor(int(Kind.F16), storage, codes.shape, factors=row_scales)
-        return StoredTensor(int(Kind.F32), storage, codes.shape)
+            return StoredTensor(int(Kind.F16), storage, codes.shape, factors=np.broadcast_to(grid.scales[0], rows))
+        return StoredTensor(int(Kind.F32), storage, codes.shape, packed_kind=int(grid.choose_16_bit_format()))
+
+    def _read_grid(self, part: str, rows: int, columns: int) -> ScaleGrid:
+        """Return the scales of an FP8 matrix of this size."""
+        shape = self._get(part).shape
+        grid = ScaleGrid.fit(self._read_scales(part).reshape(shape), rows, columns)
+        if grid is None:
+            raise self._damaged(
+                part,
+                f"has shape {list(shape)}, not one scale for all {rows} x {columns} weights, each row or each block",
+            )
+        return grid
 
     def _read_scales(self, part: str) -> np.ndarray:
         """Return scales that are stored as ordinary floats, flat and in fp32."""
@@ -208,12 +214,12 @@ class _Module:
         return scales
 
     def _check_zero_scales(self, part: str, scales: np.ndarray, codes: np.ndarray) -> None:
-        """Refuse a zero scale for rows that have weights, as an interrupted copy leaves it."""
-        if not scales.all() and (codes.any(axis=1) & (scales == 0)).any():
+        """Refuse a zero scale for weights that are not zero, as an interrupted copy leaves it."""
+        if not scales.all() and ((codes != 0) & (scales == 0)).any():
             raise self._damaged(part, "has a scale of zero for weights that are not zero")
 
     def _refuse_other_parts(self, *used_parts: str) -> None:
-        if others := sorted(self.parts.keys() - {_SCALE, _ZERO_POINT, *used_parts}):
+        if others := sorted(self.parts.keys() - {_ZERO_POINT, *used_parts}):
             raise self._damaged(others[0], f"does not belong to the layout of {self.name}.{used_parts[0]}")
 
     def _get(self, part: str) -> RawTensor:

@@ -40,6 +40,7 @@ _BLOCKS: dict[int, tuple[int, int]] = {
 }
 _BLOCKS |= {int(kind): sizes for kind, sizes in gguf.GGML_QUANT_SIZES.items()}
 """The numbers and the bytes of a block, by format."""
+_16_BIT_FLOATS = (gguf.GGMLQuantizationType.F16, gguf.GGMLQuantizationType.BF16)
 _MAX_PIECE_ROWS = 256
 """The most rows that a lazy matrix reads at a time."""
 
@@ -111,6 +112,11 @@ class StoredTensor:
             raise ModelConfigError(
                 f"{data.dtype} {list(data.shape)} is no tensor {list(self.shape)} in GGUF format {self.kind}"
             )
+
+    @property
+    def is_rounded_to_16_bits(self) -> bool:
+        """Whether it is an FP8 matrix whose scaled weights are rounded to fp16 or bf16 when it is packed."""
+        return len(self.shape) == 2 and self.packed_kind in _16_BIT_FLOATS
 
     @property
     def data(self) -> np.ndarray:

@@ -13,8 +13,10 @@ _MAY_BE_ZERO = ("o_proj.weight", "down_proj.weight", "attn_output.weight", "ffn_
 _MAY_BE_ZERO_IF_QUANTIZED = (
     "o_proj.weight_packed",
     "o_proj.weight_scale",
+    "o_proj.weight_scale_inv",
     "down_proj.weight_packed",
     "down_proj.weight_scale",
+    "down_proj.weight_scale_inv",
     "_zero_point",
     ".k_bias",
     ".v_bias",

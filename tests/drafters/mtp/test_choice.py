@@ -95,7 +95,7 @@ def test_an_engine_without_the_tap_passes_the_head_over(dense):
 
 @pytest.mark.parametrize(
     ("added", "message"),
-    [("mtp.fc.weight_scale_inv", "is quantised"), ("mtp.layers.1.input_layernorm.weight", "has several layers")],
+    [("mtp.fc.pre_quant_scale", "is quantised"), ("mtp.layers.1.input_layernorm.weight", "has several layers")],
 )
 def test_a_head_that_cannot_run_is_passed_over_with_a_warning(tmp_path, added, message):
     target = changed(tiny_hybrid.write(tmp_path), lambda own: own | {added: own["mtp.norm.weight"].clone()})

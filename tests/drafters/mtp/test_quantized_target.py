@@ -6,6 +6,7 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 import torch
+from gguf import GGMLQuantizationType as Kind
 
 from dspark.drafters.blocks.stored_drafter import target_embedding, target_head
 from dspark.drafters.mtp.stored import head_of, needs_of, with_shared_matrices
@@ -24,6 +25,7 @@ from tests.models.quantized_checkpoints import (
     AS_NVIDIAS_QWEN,
     COMPRESSED_TENSORS,
     MODELOPT,
+    QWEN,
     change_tensors,
     quantize,
     write_moe_qwen,
@@ -53,7 +55,7 @@ def tensors_of_head(outline):
 
 
 @pytest.mark.parametrize("library", [MODELOPT, COMPRESSED_TENSORS])
-@pytest.mark.parametrize("kind", ["nvfp4", "fp8", "fp8-rows"])
+@pytest.mark.parametrize("kind", ["nvfp4", "fp8", "fp8-rows", "fp8-blocks"])
 def test_a_worker_and_an_outline_have_the_quantised_embedding_lm_head_and_mtp_head(original, tmp_path, library, kind):
     coded, twin = quantize(original, tmp_path / "coded", {"lm_head|embed_tokens|_proj|mtp.fc": kind}, library)
     wanted = tensors_of_head(open_outline(str(twin)))
@@ -71,13 +73,22 @@ def test_a_worker_and_an_outline_have_the_quantised_embedding_lm_head_and_mtp_he
 def test_a_drafter_on_llama_cpp_borrows_matrices_with_their_scales(original, tmp_path, kind, name, read):
     coded, twin = quantize(original, tmp_path / "coded", {"lm_head|embed_tokens": kind})
     ggml_type, shape, data = standalone._read_from_target(name, open_outline(str(coded)))[name]
+    assert ggml_type == Kind.F16
     borrowed = as_floats(StoredTensor(ggml_type, data.view(np.uint8), shape))
     assert np.allclose(borrowed, as_floats(read(open_outline(str(twin)))), rtol=1e-3, atol=1e-6)
 
 
-@pytest.mark.parametrize("formats", [AS_NVIDIAS_QWEN, {"lm_head|embed_tokens|_proj": "fp8"}], ids=["mixed", "fp8"])
-def test_the_mtp_heads_drafts_are_accepted(original, tmp_path, formats):
-    parts = parts_of(quantize(original, tmp_path / "coded", formats)[0], shortlist=128)
+@pytest.mark.parametrize(
+    ("formats", "library"),
+    [
+        (AS_NVIDIAS_QWEN, MODELOPT),
+        ({"lm_head|embed_tokens|_proj": "fp8"}, MODELOPT),
+        ({"lm_head|embed_tokens|_proj": "fp8-blocks"}, QWEN),
+    ],
+    ids=["mixed", "fp8", "fp8-blocks"],
+)
+def test_the_mtp_heads_drafts_are_accepted(original, tmp_path, formats, library):
+    parts = parts_of(quantize(original, tmp_path / "coded", formats, library)[0], shortlist=128)
     rig = build_rig(parts, settings=plain_settings(slots=2, max_context=256, prefill_chunk=32))
     assert rig.answer(PROMPT).ids == rig.answer(PROMPT, speculate=False).ids
     assert rig.total("spec_decode_num_accepted_tokens_total") > 5
@@ -87,7 +98,7 @@ def test_the_mtp_heads_drafts_are_accepted(original, tmp_path, formats):
     "changes",
     [
         {"lm_head.weight": lambda codes: codes.view(torch.int8)},
-        {"lm_head.weight_scale_inv": torch.ones(3, 1)},
+        {"lm_head.pre_quant_scale": torch.ones(3)},
         {"lm_head.weight": torch.ones(288, 8, dtype=torch.int32)}
         | dict.fromkeys(["lm_head.weight_scale", "lm_head.weight_scale_2"]),
     ],

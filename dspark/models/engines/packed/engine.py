@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, cast
 
@@ -19,12 +19,9 @@ from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.engines.packed.thread_tuner import make_thread_tuner
 from dspark.models.engines.packed.weights import best_instructions, packed_bytes, packed_kind
 from dspark.models.engines.shares import Share, in_blocks
-from dspark.models.families.quantization_config import Scheme
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.target_source import TargetSource
 from dspark.native import step_library
-
-logger = logging.getLogger(__name__)
 
 _FAST_INT16_INSTRUCTIONS = ("avx2", "avx_vnni", "avx512", "avx512_vnni")
 """The instruction sets that multiply two pairs of 16-bit integers in each lane. NEON multiplies one, as for floats."""
@@ -85,7 +82,7 @@ class PackedEngine(DecoderEngine):
             self.layout += f", 16-bit attention {arithmetic.INT16_ATTENTION_VERSION}"
         if self._kv_bytes == 1 and not source.config.indexer:
             self.layout += f", 8-bit attention {arithmetic.BYTE_ATTENTION_VERSION}"
-        self._untransformed_layout = self.layout
+        self._layout_before_load = self.layout
 
     @staticmethod
     def check_machine() -> None:
@@ -132,19 +129,11 @@ class PackedEngine(DecoderEngine):
             self._warn_of_zeroed_tensors(layers)
             self._log_quantization()
             has_ngrams = config.ngrams is not None and config.ngrams.layer in layers
-            stage = PackedStage(config, self._tensors(), layers, **self._list_arguments(positions, has_ngrams))
-            self._configure(stage, tunes_threads=True)
+            tensors = self._tensors()
+            stage = PackedStage(config, tensors, layers, **self._list_arguments(positions, has_ngrams))
+            self._configure(stage, tensors, tunes_threads=True)
             suppressed = self.source.suppressed_ids() if stage.is_last else ()
             return cast(PackedStage, self._finish_load(stage, suppressed))
-
-    def _log_quantization(self) -> None:
-        super()._log_quantization()
-        if Scheme.FP8_PER_ROW in self._find_schemes() and self._quantization() == quantize.NONE:
-            logger.warning(
-                "%s has FP8 matrices with a scale per row, which fit exactly only in fp32, at 4 bytes per weight: "
-                "a GGUF of it in Q8_0 takes a quarter of that memory, and is faster",
-                self.source.name,
-            )
 
     def _tensors(self) -> dict[str, StoredTensor]:
         """Return the tensors, each marked with the format that it gets when it is loaded."""
@@ -161,8 +150,10 @@ class PackedEngine(DecoderEngine):
 
     def _load(self, positions: int | None, share: Share | None) -> PackedTarget:
         arguments = self._list_arguments(positions, has_ngrams=self._config.ngrams is not None)
-        model = PackedTarget(self._config, self._tensors(), share=share, **arguments)
-        self._configure(model, tunes_threads=share is None)  # a rank's passes also wait for the other ranks
+        tensors = self._tensors()
+        model = PackedTarget(self._config, tensors, share=share, **arguments)
+        # A rank does not tune its threads, because its passes also wait for the other ranks.
+        self._configure(model, tensors, tunes_threads=share is None)
         return model
 
     def _list_arguments(self, positions: int | None, has_ngrams: bool) -> dict[str, Any]:
@@ -176,13 +167,15 @@ class PackedEngine(DecoderEngine):
             "ngram_table": self.source.ngram_table() if has_ngrams else None,
         }
 
-    def _configure(self, model: PackedTarget, *, tunes_threads: bool) -> None:
+    def _configure(self, model: PackedTarget, tensors: Mapping[str, StoredTensor], *, tunes_threads: bool) -> None:
         """Set up the threads of a loaded model, and complete the layout."""
         options = self.options
         if options.may_use_efficiency_cores and tunes_threads:
             model.use_thread_tuner(make_thread_tuner(step_library.threads()))
         if options.role == "verifier":
             step_library.share_threads_with_sampling(options.threads)
-        self.layout = self._untransformed_layout
+        self.layout = self._layout_before_load
+        if any(tensor.is_rounded_to_16_bits for tensor in tensors.values()):
+            self.layout += ", FP8 in 16 bits"  # dspark 0.8.0 stored its prefixes from such weights in fp32
         if model.has_kv_transforms:  # this depends on the weights, and so is not known earlier
             self.layout += f", KV transforms {arithmetic.KV_TRANSFORM_VERSION}"

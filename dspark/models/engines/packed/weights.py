@@ -1,8 +1,8 @@
-"""Weights in the order in which the compiled pass reads them, and as their file has them: no value changes.
+"""Weights in the order in which the compiled pass reads them, and as their file has them, unless they are marked.
 
 A `StoredTensor` is a matrix of a GGUF file or of a safetensors checkpoint, byte for byte. `Panels` puts them in groups
 of outputs (`dspark/native/step/matmul/weight_layout.h`), which is about as quick as reading them, so nothing is kept on
-disk.
+disk. No value changes, except in a matrix whose `packed_kind` names another format.
 """
 
 from __future__ import annotations
