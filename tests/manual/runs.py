@@ -38,7 +38,7 @@ NOT_RUN = {
     r"dspark serve MODEL --invite": "tests/e2e/test_paired_rank.py runs it in namespaces",
     r"dspark serve --data-parallel-size": "tests/data_parallel/test_replicas.py runs it in a namespace",
     r"dspark (serve -d|logs --tail|stop$)": "they depend on each other; tests/e2e/test_everyday.py runs them in order",
-    r"dspark serve --all-models": "it needs downloaded models; tests/multi_model/bench_switching.py runs it",
+    r"dspark serve --all-models": "it needs downloaded models; tests/benchmarks/bench_switching.py runs it",
     r"export ENABLE_OLLAMA_API": "it sets up Open WebUI; tests/clients/test_open_webui.py runs that with these values",
     r"dspark restart router": "it needs HAProxy; tests/launcher/test_routers.py restarts a router",
     r"curl \S+/v1/embeddings": "it needs Ollama's model; tests/embeddings/test_servers.py asks a tiny one",

@@ -15,7 +15,7 @@ from dspark.lab.bench.plugin_memory import _private_bytes
 from dspark.lab.fake_cuda import FakeCuda
 from dspark.process import host_memory
 from dspark_vllm import versions
-from tests.plugin import bench_prefill
+from tests.benchmarks import bench_plugin_prefill
 
 pytestmark = pytest.mark.system
 
@@ -24,12 +24,12 @@ WORKER = "tcp://127.0.0.1:7777"
 
 @pytest.fixture(autouse=True)
 def vllm():
-    with bench_prefill.mock_vllm():
+    with bench_plugin_prefill.mock_vllm():
         yield
 
 
 def new_speculator(pair, **options):
-    config = bench_prefill.vllm_config(str(pair.target), str(pair.drafter), WORKER, depth=4, **options)
+    config = bench_plugin_prefill.vllm_config(str(pair.target), str(pair.drafter), WORKER, depth=4, **options)
     return importlib.import_module("dspark_vllm.speculator").RemoteSpeculator(config, torch.device("cuda"), None)
 
 
@@ -67,6 +67,6 @@ def test_qwen4_is_refused_with_a_remedy_before_vllm_refuses_it(method, architect
 @pytest.mark.slow
 @pytest.mark.parametrize("window", ["0", "2048"])
 def test_two_long_prompts_add_almost_no_memory_on_an_integrated_gpu(window):
-    command = [sys.executable, bench_prefill.__file__, "--window", window]
+    command = [sys.executable, bench_plugin_prefill.__file__, "--window", window]
     found = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
     assert found["growth_mib"] < 64 < found["start_mib"]

@@ -132,7 +132,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         chaos("chaos-stages", "--scenario stages --pair tiny --concurrency 4 --fault-every 5", 3),
         # This one also upgrades and scales with `dspark apply`, under load.
         Check("chaos-cluster", f"{PYTHON} -m tests.router.scenario chaos", 10, ROUTER),
-        Check("chaos-streams", f"{PYTHON} -m tests.router.bench_relay losses", 6, ROUTER),
+        Check("chaos-streams", f"{PYTHON} -m tests.benchmarks.bench_relay losses", 6, ROUTER),
     ],
     "Fuzzing": [
         Check("fuzz-wire", f'{DSPARK} fuzz --frames 1000000 --out "$OUT"', 2),
@@ -178,7 +178,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         Tests("embeddings", "tests/embeddings", 2, (LLAMA_CPP, *ROUTER), markers=EVERY_TEST),
         Check(
             "embeddings-accuracy",
-            f'{DOWNLOAD_MINILM} && {PYTHON} -m tests.embeddings.bench_minilm accuracy "$DSPARK_TEST_EMBEDDING_GGUF"',
+            f'{DOWNLOAD_MINILM} && {PYTHON} -m tests.benchmarks.bench_minilm accuracy "$DSPARK_TEST_EMBEDDING_GGUF"',
             1,
             (EMBEDDING_GGUF, LLAMA_CPP, *ROUTER),
         ),
@@ -193,7 +193,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         Tests("several-models", "tests/multi_model", 1, markers=EVERY_TEST),
         Check(
             "several-models-real",
-            f"{PULL_THREE_MODELS} && {PYTHON} -m tests.multi_model.bench_switching mixed",
+            f"{PULL_THREE_MODELS} && {PYTHON} -m tests.benchmarks.bench_switching mixed",
             7,
             resource=MEMORY,
         ),

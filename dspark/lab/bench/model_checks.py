@@ -4,7 +4,8 @@ Each run loads the model in a process of its own, after the previous one has end
 that works, usually the packed engine with the best instruction set. A check passes only if it has compared something.
 Errors can name paths, so their texts go to the terminal and never into a finding.
 
-docs/reference/benchmark-methods.md explains the limits, and tests/lab/bench/rope_limits.py measures their margins.
+docs/reference/benchmark-methods.md explains the limits, and tests/benchmarks/bench_rope_limits.py measures their
+margins.
 """
 
 from __future__ import annotations

@@ -159,7 +159,7 @@ def test_the_logits_are_finite_exactly_if_the_keys_weights_are(weight):
 @pytest.mark.slow
 @pytest.mark.parametrize("variant", ["unread-biases", "biases", "channels-times-32"])
 def test_a_published_model_with_outliers_keeps_its_perplexity(variant, tmp_path):
-    from tests.models.engines.packed import kv_cache_quality as quality  # it imports torch
+    from tests.benchmarks import bench_kv_cache_quality as quality  # it imports torch
 
     ids = open_target(quality.MODEL).tokenizer().encode(OWN_TEXT.read_text("utf-8"))[:512]
     folder = quality.write_variant(variant, tmp_path / variant)

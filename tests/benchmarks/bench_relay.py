@@ -1,4 +1,4 @@
-"""Measures what the relay saves and what it costs: `python -m tests.router.bench_relay [PART ...]`.
+"""Measures what the relay saves and what it costs: `python -m tests.benchmarks.bench_relay [PART ...]`.
 
 Each part runs real processes behind the real router in private network namespaces, and prints its rows of the table.
 

@@ -1,6 +1,6 @@
 """Shows why a DSpark drafter loses acceptance in a long chat, by replaying greedy answers with several contexts.
 
-    python -m tests.drafters.bench_long_chat FILE
+    python -m tests.benchmarks.bench_long_chat FILE
 
 The target answers each question twice: in a short chat that has nothing else, and after the history of
 `dspark bench spec --case behind_TOKENS`. The drafter then drafts these answers from different selections of the taps.
@@ -26,7 +26,7 @@ from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from dspark.training.held_out import PROMPT_SETS
 from dspark_workers.chain import ChainSampler, Draft
-from tests.drafters.bench_draft_model import GREEDY
+from tests.benchmarks.bench_draft_model import GREEDY
 
 ANSWER_TOKENS = 64
 MAX_TURN_TOKENS = 256

@@ -1,8 +1,8 @@
 """Measures what a draft model's savings gain in time and cost in acceptance, with shuffled arms in one process.
 
-    python -m tests.drafters.bench_draft_model pass
-    python -m tests.drafters.bench_draft_model replay --target FILE --answers answers.json
-    python -m tests.drafters.bench_draft_model coverage --target FILE --answers languages.json
+    python -m tests.benchmarks.bench_draft_model pass
+    python -m tests.benchmarks.bench_draft_model replay --target FILE --answers answers.json
+    python -m tests.benchmarks.bench_draft_model coverage --target FILE --answers languages.json
 
 `pass` times one draft of a random model with Qwen3-0.6B's sizes. `replay` lets SmolLM2-135M draft the target's greedy
 answers round by round. Those are generated once, and kept in the file of `--answers`. The arm `plain` drafts as dspark

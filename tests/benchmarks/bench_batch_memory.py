@@ -1,4 +1,4 @@
-"""Measures the peak memory of `LLM.chat` for a batch of images: `python tests/offline/batch_memory.py 640`.
+"""Measures the peak memory of `LLM.chat` for a batch of images: `python tests/benchmarks/bench_batch_memory.py 640`.
 
 Each image is a different PNG of 1 MB, and each gets an answer. The model and its image encoder are tiny, so that the
 images dominate. It needs llama.cpp. The interpreter that runs this file decides which release is measured.

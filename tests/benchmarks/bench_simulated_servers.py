@@ -1,6 +1,6 @@
 """The served depth planner and early stop on simulated machines, which differ only in the noise of their clocks.
 
-    python -m tests.spark.engine.simulated_servers [NAME ...]
+    python -m tests.benchmarks.bench_simulated_servers [NAME ...]
 
 All servers of a scenario write the same text. Their speed is by the true costs, over that of the target alone.
 """

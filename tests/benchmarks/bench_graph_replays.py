@@ -1,6 +1,6 @@
 """Counts the target's passes that could replay a CUDA graph, in the real engine on the clock of an assumed GPU.
 
-    python -m tests.spark.engine.graph_replays [--default-model]
+    python -m tests.benchmarks.bench_graph_replays [--default-model]
 
 llama.cpp replays a pass only if the two before it had the same number of tokens and the same padded context length.
 The pair is a tiny Qwen3.5 with its MTP head. With `--default-model`, the 135M drafts real chats for the 360M, at a

@@ -1,6 +1,6 @@
 """Prints what wrong RoPEs do to a model, which is what the limits of `dspark bench report --target` rest on.
 
-Run it as `python -m tests.lab.bench.rope_limits MODEL [FACTOR_OF_THE_BASE ...]`.
+Run it as `python -m tests.benchmarks.bench_rope_limits MODEL [FACTOR_OF_THE_BASE ...]`.
 """
 
 import sys

@@ -1,4 +1,4 @@
-"""Times the packing of a GGUF's matrices beside a plain copy: `python -m tests.models.packing_bench FILE`.
+"""Times the packing of a GGUF's matrices beside a plain copy: `python -m tests.benchmarks.bench_packing FILE`.
 
 Every arm reads the mapped file and writes new memory, on the same number of threads, in shuffled order. `--against`
 adds the packer of another build's `dspark/native/_step*.so`, and the checksums show whether its bytes are the same.

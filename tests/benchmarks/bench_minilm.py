@@ -1,7 +1,7 @@
 """Checks and measures /v1/embeddings with sentence-transformers/all-MiniLM-L6-v2.
 
-    python -m tests.embeddings.bench_minilm accuracy FILE.gguf
-    python -m tests.embeddings.bench_minilm speed FILE.gguf
+    python -m tests.benchmarks.bench_minilm accuracy FILE.gguf
+    python -m tests.benchmarks.bench_minilm speed FILE.gguf
 
 llama.cpp's `convert_hf_to_gguf.py --outtype f16` makes the file. Both run in a network namespace with only loopback.
 `accuracy` needs the checkpoint in the hub's cache, and fails if a vector's cosine to transformers' is below 0.999.

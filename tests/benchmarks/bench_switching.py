@@ -1,9 +1,9 @@
 """Checks and measures `dspark serve --all-models` with real models, which must have been downloaded.
 
-    python -m tests.multi_model.bench_switching mixed
-    python -m tests.multi_model.bench_switching speed
-    python -m tests.multi_model.bench_switching sharing
-    python -m tests.multi_model.bench_switching repositories
+    python -m tests.benchmarks.bench_switching mixed
+    python -m tests.benchmarks.bench_switching speed
+    python -m tests.benchmarks.bench_switching sharing
+    python -m tests.benchmarks.bench_switching repositories
 
 `mixed` sends 300 requests in four APIs from eight clients to three models, with room for two. It fails if a request
 does, if a greedy text differs from a single server's, or if a process outlives `kill -9` of the gateway.

@@ -6,7 +6,7 @@ from argparse import Namespace
 import pytest
 
 from dspark.targets.source import open_target
-from tests.drafters import bench_guesses
+from tests.benchmarks import bench_guesses
 
 TARGET = "HuggingFaceTB/SmolLM2-360M-Instruct"
 

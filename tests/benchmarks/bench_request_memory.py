@@ -1,6 +1,6 @@
 """Measures a server's peak memory while many clients send large image requests at once. It needs Linux and llama.cpp.
 
-    python -m tests.images.request_memory [--clients 40] [--photos 24] [--program OTHER/bin/dspark]
+    python -m tests.benchmarks.bench_request_memory [--clients 40] [--photos 24] [--program OTHER/bin/dspark]
 
 The model and its encoder are tiny, so nearly all of the growth comes from the requests. Each client sends one chat with
 photos of 4 MB, and repeats it after a 503 until it is answered.

@@ -1,10 +1,10 @@
 """Measures random ternary weights with the sizes and the Hadamard rotation of Ternary Bonsai 27B, in Q2_0.
 
-`python -m tests.models.ternary_bench speed` times the packed engine beside llama.cpp, on the same file and in shuffled
-order. It takes the first `--layers` of the 64, and shrinks the vocabulary in proportion, so that the LM head keeps its
-share of a pass.
+`python -m tests.benchmarks.bench_ternary speed` times the packed engine beside llama.cpp, on the same file and in
+shuffled order. It takes the first `--layers` of the 64, and shrinks the vocabulary in proportion, so that the LM head
+keeps its share of a pass.
 
-`python -m tests.models.ternary_bench memory` loads the whole model in a new process, and needs Linux and 8 GB.
+`python -m tests.benchmarks.bench_ternary memory` loads the whole model in a new process, and needs Linux and 8 GB.
 """
 
 import argparse

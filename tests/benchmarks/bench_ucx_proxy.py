@@ -1,4 +1,4 @@
-"""Measures the time that the UCX proxy adds to a round: `python -m tests.proto.bench_ucx_proxy`.
+"""Measures the time that the UCX proxy adds to a round: `python -m tests.benchmarks.bench_ucx_proxy`.
 
 The rounds are those of `dspark bench wire`. Three links to one stub drafter take turns in shuffled order:
 a direct one, a second direct one as a control, and one through a proxy. The proxy shares the verifier's cores.

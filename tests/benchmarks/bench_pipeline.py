@@ -1,8 +1,8 @@
 """Measures pipeline stages in network namespaces, through `dspark serve` and HTTP. It needs root and two cores.
 
-    python -m tests.parallel.bench_pipeline real TARGET [--servers NAME...] [--rows NAME...] [-- OPTIONS OF SERVE]
-    python -m tests.parallel.bench_pipeline sleeping [--plot FILE]
-    python -m tests.parallel.bench_pipeline large TARGET
+    python -m tests.benchmarks.bench_pipeline real TARGET [--servers NAME...] [--rows NAME...] [-- OPTIONS OF SERVE]
+    python -m tests.benchmarks.bench_pipeline sleeping [--plot FILE]
+    python -m tests.benchmarks.bench_pipeline large TARGET
 
 `real` compares a server and a `dspark join --compute`, on one core each, with a server on one core. A second such
 server is the control. Each repetition asks all of them the same, in shuffled order. The texts of the stages and of the
@@ -41,8 +41,8 @@ from dspark.models.files.gguf_source import find_block
 from dspark.reports.tables import as_columns
 from dspark.targets.source import open_target
 from dspark_spark.monitoring import pool_view
+from tests.benchmarks import sleeping_stage
 from tests.e2e.household import Household
-from tests.parallel import sleeping_stage
 from tests.support.processes import wait_until
 
 LINK = Cable(1000, 1)

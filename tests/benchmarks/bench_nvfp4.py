@@ -1,6 +1,6 @@
 """Measures the decoding speed of a Llama in NVFP4 safetensors over that of the same weights as a GGUF.
 
-Run `python -m tests.models.nvfp4_bench [CHECKPOINT]`. Without a checkpoint, it quantises SmolLM2-135M itself.
+Run `python -m tests.benchmarks.bench_nvfp4 [CHECKPOINT]`. Without a checkpoint, it quantises SmolLM2-135M itself.
 
 The two take turns token by token, in shuffled order. Where weights lie in memory changes their speed a little, so both
 are loaded anew several times. It exits with status 1 if their logits differ, or the ratio is below the floor.

@@ -1,6 +1,6 @@
 """Measures the plugin's memory and host time during two long prompts, on a mock of an integrated GPU.
 
-    python tests/plugin/bench_prefill.py [--window 2048] [--tokens 32768] [--without-torch]
+    python tests/benchmarks/bench_plugin_prefill.py [--window 2048] [--tokens 32768] [--without-torch]
 
 It drives `RemoteSpeculator` in vLLM's order of calls, with a real worker in another process and 20 kB of taps a token.
 The second prompt is prefilled beside the rounds of the first. Run as a file, it measures the dspark of its interpreter,

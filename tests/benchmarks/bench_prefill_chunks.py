@@ -1,6 +1,6 @@
 """Measures the prefill speed of one prompt of real text in chunks of several sizes, in shuffled order.
 
-    python -m tests.native.bench_prefill_chunks TARGET
+    python -m tests.benchmarks.bench_prefill_chunks TARGET
 
 Every layer does its whole work, so a few layers from `dspark bench random-model --layers` can stand for a large model.
 """

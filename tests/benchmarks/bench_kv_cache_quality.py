@@ -1,6 +1,6 @@
 """Measures what an 8-bit KV cache costs SmolLM2-135M, as it is and with outliers planted in its keys.
 
-Run `python -m tests.models.engines.packed.kv_cache_quality`. Each variant is compared with itself on an fp16 cache.
+Run `python -m tests.benchmarks.bench_kv_cache_quality`. Each variant is compared with itself on an fp16 cache.
 `--output FOLDER` only writes the variants as checkpoints, whose speed `dspark bench step` can then measure.
 """
 

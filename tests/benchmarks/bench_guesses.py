@@ -1,6 +1,6 @@
 """Measures what guessing a draft model's next tokens saves, with shuffled arms in one process.
 
-    python -m tests.drafters.bench_guesses --target FILE --answers answers.json
+    python -m tests.benchmarks.bench_guesses --target FILE --answers answers.json
 
 SmolLM2-135M drafts the target's greedy answers round by round, as in `bench_draft_model replay`, which shares the file
 of `--answers`. The arms differ in the source of the guesses, and the last also has the lower default of `--stop-below`
@@ -17,7 +17,7 @@ from dspark.drafters.kind import LoadSettings
 from dspark.models.engines.engine import Options
 from dspark.targets.outline import open_outline
 from dspark_workers.chain import ChainSampler
-from tests.drafters.bench_draft_model import ANSWER_TOKENS, PROMPTS, load_answers, replay
+from tests.benchmarks.bench_draft_model import ANSWER_TOKENS, PROMPTS, load_answers, replay
 
 DRAFT_MODEL = Path("HuggingFaceTB/SmolLM2-135M-Instruct")
 

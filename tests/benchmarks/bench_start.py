@@ -1,7 +1,7 @@
 """Times `dspark run` from command to exit, beside another build of dspark and a script on llama-cpp-python.
 
-    python -m tests.app.bench_start MODEL.gguf --against OTHER/bin/dspark
-    python -m tests.app.bench_start MODEL.gguf --max-tokens 128 --llama-python RELEASE/bin/python
+    python -m tests.benchmarks.bench_start MODEL.gguf --against OTHER/bin/dspark
+    python -m tests.benchmarks.bench_start MODEL.gguf --max-tokens 128 --llama-python RELEASE/bin/python
 
 Every round runs all arms in a shuffled order, with a warm page cache. "first start" has an empty derived cache.
 llama-cpp-python must be an optimised build, which that of `make optional` is not.

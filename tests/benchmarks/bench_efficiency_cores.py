@@ -1,6 +1,6 @@
 """Measures prefill and decoding with a second thread of 40 % speed, against one thread. It needs Linux and a compiler.
 
-    python -m tests.native.bench_efficiency_cores TARGET
+    python -m tests.benchmarks.bench_efficiency_cores TARGET
 
 The second thread stands in for an efficiency core, and a `ThreadTuner` decides on its use as in a server. This shows
 how well the work is balanced. It says nothing about a real processor's power limit, caches or scheduler.
@@ -14,13 +14,12 @@ import tempfile
 import threading
 from collections import defaultdict
 from contextlib import contextmanager, nullcontext
-from pathlib import Path
 
 from dspark.lab.bench.report import three_quartiles
 from dspark.lab.bench.timed_passes import Pass, PassTimer, Setup
 from dspark.models.engines.packed.thread_tuner import ThreadTuner
 from dspark.native import step_library
-from tests.native.compiler import COMPILER, NATIVE
+from tests.native.compiler import COMPILER, NATIVE, ROOT
 
 RUN_US = 40
 """The time for which the slow thread runs between two stalls, which is about one task of a prefill matmul."""
@@ -34,7 +33,7 @@ class Brake:
     def __init__(self):
         with tempfile.TemporaryDirectory() as folder:
             library = f"{folder}/slow_thread.so"
-            source = Path(__file__).with_name("slow_thread.c")
+            source = ROOT / "tests" / "native" / "slow_thread.c"
             subprocess.run([COMPILER, "-O2", "-fPIC", "-shared", f"-I{NATIVE}/step", source, "-o", library], check=True)
             self._native = ctypes.CDLL(library)
         self.stall_us = RUN_US
