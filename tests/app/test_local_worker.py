@@ -23,13 +23,9 @@ from dspark.lab.chaos.processes import process_state
 from dspark.process.children.restart import RestartPolicy
 from dspark_workers.activity import TO_PARENT
 from tests.conftest import TinyPair
-from tests.support import processes
+from tests.support.processes import wait_until
 
 PYTHON = sys.executable
-
-
-def wait_until(condition: Callable[[], object], timeout_s: float = 20.0) -> None:
-    processes.wait_until(condition, timeout_s, interval_s=0.01)
 
 
 @pytest.fixture

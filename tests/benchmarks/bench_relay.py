@@ -23,11 +23,12 @@ import uvloop
 
 from dspark import system
 from dspark_spark.requests.relay_protocol import END, JOURNAL_HEADER, format_entry
-from tests.launcher.conftest import until
+from tests.launcher.conftest import PATIENCE_S
 from tests.router.real_replicas import RealReplicas, find_relay
 from tests.router.routers import chosen_haproxy
 from tests.router.scenario import STREAMS, TOPICS, report, time_first_token, user_message
 from tests.router.traffic import APIS, repeating, stream_chat
+from tests.support.processes import wait_until
 
 FAULTS = ("killed",) * 14 + ("frozen", "cut off") * 3
 CLIENTS = 8
@@ -62,7 +63,7 @@ def losses(cluster, options, rng):
             pauses_s[fault].append(
                 max(one.longest_pause_s for one in outcomes if one.sent_at < fault_at < one.ended_at)
             )
-        until(lambda: len(outcomes) >= MIN_STREAMS, 1800)
+        wait_until(lambda: len(outcomes) >= MIN_STREAMS, 1800)
     bad = [one for one in outcomes if one.is_wrong or not one.is_complete]
     report(f"failed, cut or altered streams in {len(FAULTS)} faults", f"{len(bad)} of {len(outcomes)}")
     report("streams that moved", cluster.count_moves())
@@ -74,7 +75,7 @@ def losses(cluster, options, rng):
 
 def await_new_streams(outcomes, since):
     """Wait until as many streams as there are clients have begun after this time, and have ended."""
-    until(lambda: sum(one.sent_at > since for one in outcomes) >= CLIENTS)
+    wait_until(lambda: sum(one.sent_at > since for one in outcomes) >= CLIENTS, PATIENCE_S)
 
 
 def disturb_a_stream(cluster, number, fault, outcomes):
@@ -97,11 +98,11 @@ def disturb_a_stream(cluster, number, fault, outcomes):
 
 def disturb(cluster, number, fault):
     """Take a busy replica away, bring it back once it has no request any more, and return the time of the fault."""
-    until(lambda: cluster.read_seats()[number]["open_requests"])
+    wait_until(lambda: cluster.read_seats()[number]["open_requests"], PATIENCE_S)
     fault_at = time.monotonic()
     if fault == "cut off":
         cluster.hosts.set_plugged(False)
-        until(lambda: not cluster.read_seats()[number]["open_requests"])
+        wait_until(lambda: not cluster.read_seats()[number]["open_requests"], PATIENCE_S)
         cluster.hosts.set_plugged(True)
         return fault_at
     if fault == "frozen":

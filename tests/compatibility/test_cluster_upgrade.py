@@ -17,10 +17,11 @@ import yaml
 
 from tests.compatibility.environments import GUIDE, Environment, release_tree  # noqa: F401
 from tests.compatibility.record_wire import ROOT
-from tests.launcher.conftest import PATIENT, SECRET, User, gone, until
+from tests.launcher.conftest import PATIENCE_S, PATIENT, SECRET, User, gone
 from tests.router.routers import private_network
 from tests.router.scenario import TOPICS, URL, make_sender
 from tests.router.traffic import APIS, repeating
+from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -61,7 +62,7 @@ class Cluster(User):
         finally:
             launcher.terminate()
             launcher.wait()
-        until(lambda: not any(self.home.glob("dspark/test/stand-in-*")), 60)
+        wait_until(lambda: not any(self.home.glob("dspark/test/stand-in-*")), 60)
 
     def name_relay_script(self, environment):
         """Write the manual's script and its secret, and name it in the cluster file as the interpreter."""
@@ -81,7 +82,7 @@ class Cluster(User):
         assert router.name() == "haproxy"
         (relay,) = [one for one in router.children(recursive=True) if "relay.server" in str(one.cmdline())]
         assert relay.cmdline()[0] == str(environment.python), "only today's router has a relay"
-        until(lambda: not any(self.home.glob("dspark/test/stand-in-*")))
+        wait_until(lambda: not any(self.home.glob("dspark/test/stand-in-*")), PATIENCE_S)
 
     def count_moves(self):
         return (self.home / "dspark/test/router.log").read_text().count(" has moved")
@@ -106,7 +107,7 @@ def upgrade_in_a_second_environment(cluster):
 
 def await_open_stream(replica_url, client):
     """Return when a replica is in the middle of several answers, so that one at least outlasts this call."""
-    until(lambda: client.get(f"{replica_url}/ready").json()["engine"]["load"]["running"] >= 2)
+    wait_until(lambda: client.get(f"{replica_url}/ready").json()["engine"]["load"]["running"] >= 2, PATIENCE_S)
 
 
 @pytest.mark.parametrize("upgrade", [upgrade_in_a_second_environment, upgrade_in_place])
@@ -129,7 +130,7 @@ def test_no_request_fails(upgrade, release_tree, tmp_path, monkeypatch, capsys):
         long = make_sender(pooled, TOPICS[:1], 64, rng)
         released = [cluster.process(role) for role in (*MODEL_ROLES, "router")]
         with repeating([short, connecting, long]) as in_upgrade:
-            until(lambda: len(in_upgrade) >= 6)
+            wait_until(lambda: len(in_upgrade) >= 6, PATIENCE_S)
             environment = upgrade(cluster)
             cluster.check_runs_in(environment)
         assert gone(released)

@@ -13,9 +13,10 @@ import psutil
 import pytest
 
 from tests.compatibility.environments import GUIDE, ROOT, Environment, release_tree  # noqa: F401
-from tests.launcher.conftest import complete, packed_pair, until, user  # noqa: F401
+from tests.launcher.conftest import complete, packed_pair, user  # noqa: F401
 from tests.launcher.hosts import Network, need
 from tests.router.routers import private_network
+from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -83,13 +84,13 @@ class OldCluster:
         return refusals
 
     def await_stand_in(self):
-        until(lambda: self.user.replica("router")["state"] == "stopping", 60)
-        until(lambda: any(self.user.home.glob("**/stand-in-*/router.sock")), 60)
+        wait_until(lambda: self.user.replica("router")["state"] == "stopping", 60)
+        wait_until(lambda: any(self.user.home.glob("**/stand-in-*/router.sock")), 60)
 
     def check_serves(self):
         assert self.user.replica("router")["state"] == "running"
         assert complete(f"http://{f'[{self.host}]' if ':' in self.host else self.host}:{PORT}", 2)
-        until(lambda: not any(self.user.home.glob("**/stand-in-*")), 20)
+        wait_until(lambda: not any(self.user.home.glob("**/stand-in-*")), 20)
 
 
 @pytest.fixture
@@ -178,7 +179,7 @@ def test_a_second_restart_after_ctrl_c_keeps_the_port_open_and_stop_closes_it(cl
     cluster.await_stand_in()
     assert cluster.start(cluster.new, "stop").wait() == 0
     assert not cluster.is_open()
-    until(lambda: not any(cluster.user.home.glob("**/stand-in-*")), 20)
+    wait_until(lambda: not any(cluster.user.home.glob("**/stand-in-*")), 20)
 
 
 def test_two_restarts_at_once_keep_the_port_open(cluster):

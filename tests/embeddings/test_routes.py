@@ -18,6 +18,7 @@ from dspark_spark.http import EndpointSettings, make_server
 from dspark_spark.http.admission import LANGUAGE_MODEL_PATHS
 from dspark_spark.http.embeddings.routes import build_app
 from dspark_spark.monitoring.metrics import Metrics
+from tests.support.processes import wait_until_async
 
 CONTEXT = 16
 TOKENIZER = SimpleNamespace(vocab_size=256, max_token_bytes=4, encode=lambda text, add_special: list(text.encode()))
@@ -41,12 +42,6 @@ class Model:
         return np.array([[ids[0], len(ids), self.last_value] for ids in inputs], np.float32)
 
 
-async def until(condition):
-    async with asyncio.timeout(30):
-        while not condition():
-            await asyncio.sleep(0.005)
-
-
 @asynccontextmanager
 async def serving(drain_s=30, **settings):
     model = Model()
@@ -60,7 +55,7 @@ async def serving(drain_s=30, **settings):
         build_app(engine, TOKENIZER, metrics, EndpointSettings(**settings)), "127.0.0.1", 0, drain_s=drain_s
     )
     running = asyncio.create_task(server.serve())
-    await until(lambda: server.started)
+    await wait_until_async(lambda: server.started)
     try:
         async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{server.port}", trust_env=False, timeout=60) as client:
 
@@ -83,7 +78,7 @@ def count_requests(rig):
 async def begin_blocked(rig, given):
     rig.model.may_run.clear()
     request = rig.ask(given)
-    await until(lambda: rig.model.passes)
+    await wait_until_async(lambda: rig.model.passes)
     return request
 
 
@@ -154,7 +149,7 @@ async def test_a_large_request_blocks_neither_health_nor_a_small_request(monkeyp
         assert (await rig.client.get("/health")).is_success
         assert (await rig.ask([[1]] * 17)).json()["error"]["code"] == "engine_busy"
         small = rig.ask([200])
-        await until(lambda: count_requests(rig) == 2)
+        await wait_until_async(lambda: count_requests(rig) == 2)
         rig.model.may_run.set()
         assert (await small).is_success
         firsts = [one["embedding"][0] / one["embedding"][1] for one in (await large).json()["data"]]
@@ -171,7 +166,7 @@ async def test_a_pass_is_filled_up_to_its_tokens_and_a_longer_input_has_its_own(
 async def test_the_inputs_of_a_client_that_has_left_are_dropped():
     async with serving() as rig:
         (await begin_blocked(rig, [[1]] * 100)).cancel()
-        await until(lambda: count_requests(rig) == 0)
+        await wait_until_async(lambda: count_requests(rig) == 0)
         rig.model.may_run.set()
         await rig.ask([2])
         assert rig.model.passes == [[1, 1, 1], [2]]
@@ -183,7 +178,7 @@ async def test_a_shutdown_lets_a_request_finish_or_tells_it_why_not(drain_s, sta
     async with serving(drain_s) as rig:
         request = await begin_blocked(rig, [[1]] * 10)
         rig.server.should_exit = True
-        await until(lambda: not rig.server.servers[0].is_serving())
+        await wait_until_async(lambda: not rig.server.servers[0].is_serving())
         if status == 200:
             rig.model.may_run.set()
         assert (await request).status_code == status

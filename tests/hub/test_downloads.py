@@ -69,10 +69,6 @@ def is_sound(hub):
     return not hub.cache.exists() or not huggingface_hub.scan_cache_dir(hub.cache).warnings
 
 
-def until(condition):
-    wait_until(condition, PATIENCE_S, interval_s=0.01)
-
-
 @pytest.mark.system
 def test_shards_come_at_once_under_one_bar_and_a_wait_is_shown(sharded, shown, capsys):
     together, busy = threading.Barrier(2, timeout=PATIENCE_S), [(429, {"Retry-After": 0})]
@@ -119,12 +115,12 @@ def test_a_download_ends_with_its_parent_and_is_resumed(sharded, stop, monkeypat
     )
     with subprocess.Popen([sys.executable, "-c", program], stderr=subprocess.PIPE, start_new_session=True) as parent:
         try:
-            until(lambda: find_files(sharded, "1.safetensors"))
-            until(lambda: any(file.stat().st_size for file in partial_files(sharded)))
+            wait_until(lambda: find_files(sharded, "1.safetensors"), PATIENCE_S)
+            wait_until(lambda: any(file.stat().st_size for file in partial_files(sharded)), PATIENCE_S)
             (child,) = psutil.Process(parent.pid).children()
             os.killpg(parent.pid, signal.SIGINT) if stop == "Ctrl-C" else parent.kill()
             said = parent.communicate(timeout=PATIENCE_S)[1].decode()
-            until(lambda: not psutil.pid_exists(child.pid) or child.status() == psutil.STATUS_ZOMBIE)
+            wait_until(lambda: not psutil.pid_exists(child.pid) or child.status() == psutil.STATUS_ZOMBIE, PATIENCE_S)
         finally:
             parent.kill()
             released.set()

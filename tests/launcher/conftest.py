@@ -22,16 +22,13 @@ from tests.conftest import TinyPair
 from tests.support.processes import wait_until
 
 EXAMPLES = Path(__file__).parents[2] / "deploy" / "examples"
+PATIENCE_S = 300
 PATIENT = {"health_s": 120, "step_s": 120, "host_s": 120, "join_s": 600}
 SECRET = "canary-0123456789-canary"
 
 
 def read(path, backend=None):
     return cluster_file.read(typer.Context(typer.main.get_command(app)), path, backend)
-
-
-def until(condition, seconds=300):
-    return wait_until(condition, seconds, interval_s=0.05)
 
 
 def gone(processes):
@@ -77,7 +74,7 @@ class User:
         return self.launchers[-1]
 
     def await_ready(self, launcher, name="test"):
-        until(lambda: self.record(name).get("state") == "running" or launcher.poll() is not None, 900)
+        wait_until(lambda: self.record(name).get("state") == "running" or launcher.poll() is not None, 900)
         assert self.record(name).get("state") == "running", self.output(name)
         return launcher
 
@@ -97,10 +94,12 @@ class User:
         return psutil.Process(self.replica(role.partition(".")[0])["roles"][role]["pid"] or -1)
 
     def await_restart(self, count, name="main"):
-        until(lambda: (now := self.replica(name))["restarts"] >= count and now["state"] == "running")
+        wait_until(lambda: (now := self.replica(name))["restarts"] >= count and now["state"] == "running", PATIENCE_S)
 
     def await_pool(self, size):
-        until(lambda: [one["state"] for one in self.replica()["engine"].get("workers", ())] == ["up"] * size)
+        wait_until(
+            lambda: [one["state"] for one in self.replica()["engine"].get("workers", ())] == ["up"] * size, PATIENCE_S
+        )
 
 
 @pytest.fixture(scope="session")

@@ -10,7 +10,8 @@ from contextlib import suppress
 import psutil
 import pytest
 
-from tests.launcher.conftest import until
+from tests.launcher.conftest import PATIENCE_S
+from tests.support.processes import wait_until
 
 SERVER_LIFETIME_S = 4 * 3600
 """Ends the servers of a killed test run. A control plane must outlast all its module's tests, on a busy machine too."""
@@ -48,7 +49,7 @@ class Host:
                 return True
 
         if port:
-            self.submit(until, listens).result()
+            self.submit(wait_until, listens, PATIENCE_S).result()
 
     def submit(self, function, *arguments):
         """Run in a thread whose sockets, and those of its child processes, are this host's."""

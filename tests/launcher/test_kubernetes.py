@@ -17,10 +17,10 @@ from dspark.app.launcher import kubernetes, kubernetes_lease, kubernetes_rollout
 from dspark.app.launcher.kubectl import Kubectl
 from dspark.errors import UserError
 from tests.launcher import control_plane
-from tests.launcher.conftest import EXAMPLES, until
+from tests.launcher.conftest import EXAMPLES, PATIENCE_S
 from tests.launcher.control_plane import Kubelet, image_of, serves
 from tests.launcher.hosts import Network
-from tests.support.processes import ROOT
+from tests.support.processes import ROOT, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -76,7 +76,9 @@ class Operator:
 
     def forget_history(self):
         looks = len(self.kubelet.history)
-        until(lambda: len(self.kubelet.history) > looks)  # the look in progress may be older than this call
+        wait_until(
+            lambda: len(self.kubelet.history) > looks, PATIENCE_S
+        )  # the look in progress may be older than this call
         self.kubelet.history.clear()
 
     def max_replicas_down(self, *replicas):
@@ -105,7 +107,7 @@ def operator(user, host):
         operator = Operator(user, host, kubelet)
         yield operator
         operator.run("stop")
-        until(lambda: not operator.get(KINDS), 60)
+        wait_until(lambda: not operator.get(KINDS), 60)
 
 
 def test_an_upgrade_and_a_restart_stop_one_replica_at_a_time(operator):
@@ -118,7 +120,7 @@ def test_an_upgrade_and_a_restart_stop_one_replica_at_a_time(operator):
         slices = operator.get("endpointslices -l 'kubernetes.io/service-name in (chat-main-ready,chat-wide-ready)'")
         return {endpoint["targetRef"]["name"] for one in slices for endpoint in one["endpoints"] or ()}
 
-    until(lambda: discovered() == {"chat-main-0", "chat-main-1", "chat-wide-0-0", "chat-wide-1-0"})
+    wait_until(lambda: discovered() == {"chat-main-0", "chat-main-1", "chat-wide-0-0", "chat-wide-1-0"}, PATIENCE_S)
     operator.settings["image"] = "v2"
     operator.apply()
     assert list(operator.images().values()) == ["v2"] * 8
@@ -376,7 +378,7 @@ def test_a_failed_rollout_is_rolled_back_and_leaves_the_service_up(operator):
 def test_a_rollout_begins_with_the_broken_replica_and_resumes_after_ctrl_c(operator, monkeypatch):
     operator.launch()
     operator.kubelet.crashes = lambda pod: image_of(pod) == "v1" and pod["metadata"]["name"] == "chat-main-0"
-    until(lambda: "chat-main-0" not in operator.images())
+    wait_until(lambda: "chat-main-0" not in operator.images(), PATIENCE_S)
     assert "out of memory" in operator.run("status", status=1)
 
     def interrupt(_seconds):
@@ -396,7 +398,7 @@ def test_the_autoscaler_keeps_its_count(operator):
     operator.launch()
     operator.host.sh(f"kubectl apply --filename={EXAMPLES}/kubernetes/autoscaler.yaml")
     try:
-        until(lambda: len(operator.images()) == 2)  # its minimum, for which it needs no metric
+        wait_until(lambda: len(operator.images()) == 2, PATIENCE_S)  # its minimum, for which it needs no metric
         operator.forget_history()
         assert "nothing to change" in operator.apply()
         operator.settings["image"] = "v2"
@@ -417,7 +419,7 @@ def test_a_drain_cannot_evict_two_replicas(operator):
     operator.launch()
     first_pods = operator.pod_ids()
     operator.kubelet.crashes = lambda pod: pod["metadata"]["uid"] not in first_pods
-    until(lambda: "Success" in evict("chat-main-0-1"))
+    wait_until(lambda: "Success" in evict("chat-main-0-1"), PATIENCE_S)
     assert "disruption budget" in evict("chat-main-1-0")
 
 

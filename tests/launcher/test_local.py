@@ -16,7 +16,8 @@ from dspark.app.launcher import probes
 from dspark.errors import UserError
 from dspark.random_models.tiny_gguf import write_gguf
 from dspark.random_models.tiny_pair import write_drafter, write_target
-from tests.launcher.conftest import PATIENT, SECRET, complete, gone, until
+from tests.launcher.conftest import PATIENCE_S, PATIENT, SECRET, complete, gone
+from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.system
 
@@ -58,12 +59,12 @@ def test_a_lender_is_started_again_while_its_group_keeps_running(user):
     assert "3 of 5 layers are on lender-0" in user.run("logs", "main").stdout
     user.process("main-lender-0").kill()
     user.await_restart(1, "main-lender-0")
-    until(lambda: user.run("logs", "main").stdout.count("ready: ") == 2)
+    wait_until(lambda: user.run("logs", "main").stdout.count("ready: ") == 2, PATIENCE_S)
     assert (complete(url), user.process("main")) == (text, group)
-    until(lambda: user.run("status").exit_code == 0)
+    wait_until(lambda: user.run("status").exit_code == 0, PATIENCE_S)
     ours = launcher.children(recursive=True)
     assert user.run("stop").exit_code == 0
-    until(lambda: gone(ours))
+    wait_until(lambda: gone(ours), PATIENCE_S)
 
 
 @pytest.mark.slow
@@ -181,10 +182,10 @@ def test_no_role_is_started_only_after_another_is_ready(user):
 
     groups, workers = {"main": {"ranks": 2, "port": 0}}, {"pool": {"ranks_per_worker": 2}}
     launcher = user.start(user.write(groups=groups, workers=workers))
-    first = psutil.Process(until(started)[0])
+    first = psutil.Process(wait_until(started, PATIENCE_S)[0])
     first.suspend()
     try:
-        until(lambda: len(started()) == 4, 100)
+        wait_until(lambda: len(started()) == 4, 100)
     finally:
         first.resume()
     user.await_ready(launcher)
@@ -203,6 +204,6 @@ def test_twenty_groups_at_once_and_nothing_outlives_a_killed_launcher(user):
     began = time.monotonic()
     for launcher in user.launchers:
         launcher.kill()
-    until(lambda: gone(ours), 60)
+    wait_until(lambda: gone(ours), 60)
     print(f"{len(ours)} processes were gone after {time.monotonic() - began:.1f} s")
     assert "its launcher is gone" in user.run("status", "c0").stdout

@@ -7,8 +7,9 @@ import tempfile
 import pytest
 
 from dspark.errors import UserError
-from tests.launcher.conftest import PATIENT, complete, gone, until
+from tests.launcher.conftest import PATIENCE_S, PATIENT, complete, gone
 from tests.launcher.hosts import need
+from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -62,12 +63,12 @@ def test_slurm(user, network, monkeypatch):
     for host in (a, b):
         host.sh("mkdir /run/munge /run/state /run/spool")
         host.serve(f"munged --foreground --force --key-file={home}/munge.key --seed-file=/run/munge/seed")
-        until(lambda host=host: "socket" in host.sh("ls /run/munge"))
+        wait_until(lambda host=host: "socket" in host.sh("ls /run/munge"), PATIENCE_S)
     a.serve("slurmctld -D", 6817)
     for host in (a, b):
         host.serve("slurmd -D", 6818)
     serves_and_recovers(user, a, backend="slurm", network="10.77.0.0/24", slurm={"partition": "all", "time": 20})
-    until(lambda: not a.sh("squeue --noheader"))
+    wait_until(lambda: not a.sh("squeue --noheader"), PATIENCE_S)
 
 
 @pytest.mark.skipif(not importlib.util.find_spec("ray"), reason="needs ray")
@@ -87,7 +88,7 @@ def test_ray(user, network, monkeypatch):
             f"--temp-dir={short}",
             6379,
         )
-        until(lambda: "runtime started" in (user.home / "a-0.out").read_text())
+        wait_until(lambda: "runtime started" in (user.home / "a-0.out").read_text(), PATIENCE_S)
         ray = {"address": "127.0.0.1:6379"}
         serves_and_recovers(user, host, backend="ray", ray=ray, network="10.77.0.0/24")
         greedy = user.write(backend="ray", ray=ray | {"cpus": 9}, deadlines=PATIENT | {"join_s": 2})

@@ -15,9 +15,10 @@ import openai
 import pytest
 
 from dspark.errors import UserError
-from tests.launcher.conftest import PATIENT, SECRET, complete, gone, until
+from tests.launcher.conftest import PATIENCE_S, PATIENT, SECRET, complete, gone
 from tests.router.routers import private_network, write_pair
 from tests.router.traffic import repeating
+from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.system
 
@@ -92,7 +93,7 @@ def test_one_url_serves_through_scaling_upgrades_and_failures(user):
         return user.run("apply", user.write(**fields(user, **settings)), *options).stdout
 
     launcher = user.launch(**fields(user))
-    until(lambda: f"\nready: {URL}\n" in user.output())
+    wait_until(lambda: f"\nready: {URL}\n" in user.output(), PATIENCE_S)
     first = user.process("main")
     worker = user.process("pool-0")
 
@@ -104,7 +105,10 @@ def test_one_url_serves_through_scaling_upgrades_and_failures(user):
         apply(replicas=2, workers=2)
     assert user.process("main-0") == first
     check_official_clients()
-    until(lambda: re.search(rf"(?s)endpoint: {URL}.*\nmain-1 +yes +0 +0 +0 +0% +[1-9]\d*%", user.run("status").stdout))
+    wait_until(
+        lambda: re.search(rf"(?s)endpoint: {URL}.*\nmain-1 +yes +0 +0 +0 +0% +[1-9]\d*%", user.run("status").stdout),
+        PATIENCE_S,
+    )
 
     with steady_requests():
         second = user.process("main-1")
@@ -147,7 +151,7 @@ def test_the_router_is_replaced_under_load_without_a_failed_request(user):
             assert not gone([first])
             assert "client left" not in user.run("logs", "main").stdout, "the first router must keep its stream"
         assert "haproxy_" in client.get("http://127.0.0.1:9100/metrics").text
-        until(lambda: gone([first]), 60)
+        wait_until(lambda: gone([first]), 60)
     assert set(statuses) == {200}
     assert 'path="/v1/models"' in user.run("logs", "router").stdout
     assert user.run("stop").exit_code == 0
@@ -177,6 +181,6 @@ def test_a_stream_that_outlasts_stop_s_gets_an_error_and_the_operator_a_warning(
         ThreadPoolExecutor() as clients,
     ):
         reading = clients.submit(stream.read)
-        until(lambda: user.replica()["engine"]["load"]["kv_cache_usage"] > 0)
+        wait_until(lambda: user.replica()["engine"]["load"]["kv_cache_usage"] > 0, PATIENCE_S)
         assert "main has cut the requests that took more than 1 s" in user.run("stop").stdout
     assert b"server_shutdown" in reading.result()[-400:]

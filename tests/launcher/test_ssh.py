@@ -12,8 +12,9 @@ import urllib.request
 import pytest
 
 from dspark.app.launcher import probes
-from tests.launcher.conftest import complete, gone, until
+from tests.launcher.conftest import PATIENCE_S, complete, gone
 from tests.launcher.hosts import need
+from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.slow
 ODD = 'it\'s "$HOME" `id`\nand more'
@@ -72,7 +73,7 @@ def stream(url, tokens, begun):
 def begin(host, url, tokens):
     begun = threading.Event()
     answer = host.submit(stream, url, tokens, begun)
-    until(lambda: begun.is_set() or answer.done())
+    wait_until(lambda: begun.is_set() or answer.done(), PATIENCE_S)
     assert not answer.done(), answer.result()
     return answer
 
@@ -94,7 +95,7 @@ def test_a_cut_link_a_killed_rank_and_a_stopped_one(user, network, cluster):
 
     answers = [begin(client, url, 1500) for _ in workers]
     network.plug("c", False)
-    until(lambda: user.replica()["engine"]["workers"][1]["state"] != "up")
+    wait_until(lambda: user.replica()["engine"]["workers"][1]["state"] != "up", PATIENCE_S)
     network.plug("c", True)
     healed = time.monotonic()
     user.await_pool(2)
@@ -128,7 +129,7 @@ def test_a_cut_link_a_killed_rank_and_a_stopped_one(user, network, cluster):
     ours += [role.parent() for role in ours]
     launcher.kill()
     killed = time.monotonic()
-    until(lambda: gone(ours), 30)
+    wait_until(lambda: gone(ours), 30)
     print(f"SIGKILL to the launcher: all is gone after {time.monotonic() - killed:.1f} s")
 
 
@@ -138,7 +139,7 @@ def test_ipv6_and_a_host_that_is_away_for_long(user, network, cluster):
     assert user.replica("pool-1")["address"].startswith("tcp://[fd77::3]:")
     worker = user.process("pool-1")
     network.plug("c", False)
-    until(lambda: gone([worker]) and user.replica("pool-1")["state"] == "waiting")
+    wait_until(lambda: gone([worker]) and user.replica("pool-1")["state"] == "waiting", PATIENCE_S)
     assert network.hosts[0].submit(complete, "http://[fd77::1]:8000").result()
     network.plug("c", True)
     user.await_restart(1, "pool-1")

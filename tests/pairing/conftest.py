@@ -22,10 +22,6 @@ from tests.support.processes import wait_until
 PATIENCE_S = 60
 
 
-def until(condition):
-    return wait_until(condition, PATIENCE_S, interval_s=0.01)
-
-
 def free_place():
     """Two ports in a row, below those that the system hands out by itself."""
     while True:
@@ -108,7 +104,7 @@ class Machines:
         host = self.host(host_services, invite=True)
         joiner = self.join(host.code, services=guest_services)
         assert joiner.next(Connected).is_new
-        until(lambda: any(guest.address for guest in host.guests))
+        wait_until(lambda: any(guest.address for guest in host.guests))
         return host, joiner
 
     def are_unpaired(self):

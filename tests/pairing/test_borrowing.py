@@ -18,7 +18,8 @@ from dspark.startup import memory, spread
 from dspark.startup.memory_use import GIB
 from dspark_proto.join.messages import MEMORY
 from dspark_proto.join.task import File, Piece, Task
-from tests.pairing.conftest import run_pairings, until
+from tests.pairing.conftest import run_pairings
+from tests.support.processes import wait_until
 
 
 @pytest.mark.system
@@ -40,7 +41,7 @@ def test_only_a_model_that_does_not_fit_waits_for_a_lender_that_was_here_before(
         drafter.guest.close()
         machines.first.set_allowed(machines.first.pairings()[0], [MEMORY])
         lender = machines.join(services=services)
-        until(lambda: MEMORY in host.guests[0].services)
+        wait_until(lambda: MEMORY in host.guests[0].services)
         lender.guest.close()
         host.close()
         with closing(machines.host()) as host:
@@ -96,7 +97,7 @@ def test_a_broken_lender_blocks_no_other_and_a_full_or_revoked_one_is_explained(
     host, _ = machines.paired(guest_services={MEMORY: refuse})
     with lending.open_services(Lend(lend=True), machine) as services:
         healthy = machines.join(place=machines.place, store=third, services=services)
-        until(lambda: all(guest.services for guest in host.guests))
+        wait_until(lambda: all(guest.services for guest in host.guests))
         assert borrowing.describe(machine, placement.place(Ranks()), host, Joining(lenders=1))[0].rpc == "healthy"
         servers.close_all()
 
@@ -105,11 +106,11 @@ def test_a_broken_lender_blocks_no_other_and_a_full_or_revoked_one_is_explained(
         assert "RAM to the target" in healthy.next(Task).reason
 
         run_pairings(machines.first, "--deny-lend", "healthy")
-        until(lambda: not host.guests[0].allowed)
+        wait_until(lambda: not host.guests[0].allowed)
         with pytest.raises(servers.ServerUnreachableError, match="--allow-lend healthy"):
             servers.get_proxy("healthy")
         run_pairings(machines.first, "--revoke", "healthy")
-        until(lambda: len(host.guests) == 1)
+        wait_until(lambda: len(host.guests) == 1)
         with pytest.raises(servers.ServerUnreachableError, match="is revoked: run `dspark pairings --invite`"):
             servers.get_proxy("healthy")
 

@@ -13,7 +13,8 @@ from dspark.pairing.guest import Connected
 from dspark_proto.join import messages as m
 from dspark_proto.join import session
 from dspark_proto.join.session import Session
-from tests.pairing.conftest import PATIENCE_S, bare_guest, dial, echo, says_back, until
+from tests.pairing.conftest import PATIENCE_S, bare_guest, dial, echo, says_back
+from tests.support.processes import wait_until
 
 
 @pytest.mark.parametrize("port_offset", [0, 1])
@@ -26,7 +27,7 @@ def test_silent_connections_are_bounded_and_keep_nobody_from_pairing(machines, m
     with ExitStack() as stack:
         for _ in range(100):
             closed.register(stack.enter_context(socket.create_connection(address)), select.POLLIN)
-        until(lambda: len(closed.poll(0)) == 100 - listening.MAX_PENDING)
+        wait_until(lambda: len(closed.poll(0)) == 100 - listening.MAX_PENDING)
         assert machines.join(host.code).next(Connected).is_new
 
 
@@ -39,7 +40,7 @@ def test_unfinished_handshakes_end_and_do_not_displace_a_link(machines, monkeypa
             connection = stack.enter_context(socket.create_connection(machines.place))
             connection.send(b"\xff")
             closed.register(connection, select.POLLRDHUP)
-        until(lambda: len(closed.poll(0)) == 50)
+        wait_until(lambda: len(closed.poll(0)) == 50)
         assert says_back(rounds)
 
 
@@ -67,7 +68,7 @@ def peer(machines):
         dealer = stack.enter_context(bare_guest(machines, rcvhwm=1, rcvbuf=1 << 16))
         guest = Session(dealer.send, [], 0, is_host=False)
         guest.receive(dealer.recv(), 0)
-        until(lambda: host.guests[0].address)
+        wait_until(lambda: host.guests[0].address)
         yield host, dealer, guest, streams
 
 
@@ -77,7 +78,7 @@ def test_a_message_of_many_parts_is_not_buffered(peer, monkeypatch):
     monkeypatch.setattr(incoming._Pump, "close", lambda pump: read_bytes.append(pump.read_bytes) or close(pump))
     dealer.send_multipart([bytes(1 << 19)] * 16)
     monkeypatch.setattr(session, "SILENCE_S", 0.5)
-    until(lambda: host.guests[0].disconnect_reason and len(read_bytes) >= 2)
+    wait_until(lambda: host.guests[0].disconnect_reason and len(read_bytes) >= 2)
     assert max(read_bytes) < 3 << 20
 
 
@@ -88,7 +89,7 @@ def test_data_that_nothing_reads_ends_the_link(peer, monkeypatch):
         stream = guest.open(m.PIECE)
         for _ in range(12):
             guest.send(stream, bytes(m.DATA_BYTES_MAX))
-    assert "too much data" in until(lambda: host.guests[0].disconnect_reason)
+    assert "too much data" in wait_until(lambda: host.guests[0].disconnect_reason)
 
 
 def test_a_guest_that_asks_for_data_and_reads_none_loses_its_link(peer, monkeypatch):
@@ -96,7 +97,7 @@ def test_a_guest_that_asks_for_data_and_reads_none_loses_its_link(peer, monkeypa
     monkeypatch.setattr(incoming, "MAX_BACKLOG_BYTES", 1 << 20)
     for _ in range(8):
         guest.open(m.PIECE)
-    until(lambda: len(streams) == 8)
+    wait_until(lambda: len(streams) == 8)
     with pytest.raises(ConnectionError):
         [stream.sendall(bytes(m.WINDOW_BYTES)) for stream in streams]
 
@@ -106,7 +107,7 @@ def test_the_connection_of_a_revoked_guest_is_closed(machines, peer):
     machines.first.add("guest", b"1" * 32, "keeps-the-port-open")
     with dealer.get_monitor_socket(zmq.EVENT_DISCONNECTED) as monitor:
         machines.first.revoke(machines.first.pairings()[1])
-        until(lambda: m.decode(dealer.recv()[4:]) == m.Bye(reason="revoked"))
+        wait_until(lambda: m.decode(dealer.recv()[4:]) == m.Bye(reason="revoked"))
         is_closed = monitor.poll(1000 * PATIENCE_S)
         dealer.disable_monitor()
     assert is_closed

@@ -20,7 +20,8 @@ from dspark.pairing.store import Store
 from dspark_proto.join import pairing
 from dspark_proto.join.messages import MEMORY
 from dspark_proto.join.task import File, Task
-from tests.pairing.conftest import echo, free_place, listens, run_pairings, says_back, until
+from tests.pairing.conftest import echo, free_place, listens, run_pairings, says_back
+from tests.support.processes import wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -54,10 +55,10 @@ def test_a_second_server_takes_a_port_only_after_it_has_been_free_for_a_while(ma
         port = machines.host(waits_for_port=True)._server._port
     results, retry = [], port.retry
     port.retry = lambda: retry() or results.append(port.is_open)
-    until(lambda: len(results) > 1 or any(results))
+    wait_until(lambda: len(results) > 1 or any(results))
     assert not any(results)
     monkeypatch.setattr(ports, "TAKEOVER_DELAY_S", 0)
-    until(lambda: port.is_open)
+    wait_until(lambda: port.is_open)
 
 
 @pytest.mark.parametrize("side", ["first", "second"])
@@ -69,7 +70,7 @@ def test_a_missing_folder_suspends_the_link_and_revokes_nothing(machines, side, 
     if leaves_mount_point:
         folder.mkdir(0o700, exist_ok=True)
     joiner.next(Disconnected)
-    until(lambda: host.guests[0].address is None)
+    wait_until(lambda: host.guests[0].address is None)
     moved.rename(folder)
     joiner.next(Connected)
 
@@ -100,8 +101,8 @@ def test_revoking_on_a_guest_that_is_not_joined_reaches_the_host(machines, monke
     _, joiner = machines.paired()
     joiner.guest.close()
     assert "could not" not in run_pairings(machines.second, "--revoke", machines.second.pairings()[0].name).output
-    until(machines.are_unpaired)
-    until(lambda: not listens(*machines.place))
+    wait_until(machines.are_unpaired)
+    wait_until(lambda: not listens(*machines.place))
 
 
 def test_a_running_server_gives_a_new_code_after_one_has_expired(machines, monkeypatch):
@@ -112,7 +113,7 @@ def test_a_running_server_gives_a_new_code_after_one_has_expired(machines, monke
     machines.host(invite=True)
     with monkeypatch.context() as patched:
         patched.setattr(pairing, "LIFE_S", 0)
-        until(lambda: not listens(*machines.place))
+        wait_until(lambda: not listens(*machines.place))
     with socket.create_server((machines.place.host, machines.place.invitation_port)):
         assert "end the program" in str(run_pairings(machines.first, *arguments).exception)
     assert "On the other machine" in run_pairings(machines.first, *arguments).output
@@ -125,11 +126,11 @@ def test_a_task_of_a_later_release_fails_and_lending_goes_on(machines):
     host = machines.host(invite=True)
     with closing(JoinClient(machines.second, ModelOptions(), TaskCache(1), {MEMORY: echo})) as client:
         client.guest.start(host.code, machines.place)
-        until(lambda: host.guests and host.guests[0].services)
+        wait_until(lambda: host.guests and host.guests[0].services)
         assert machines.first.pairings()[0].release == __version__
         with host.open(host.guests[0].key, MEMORY) as lent:
             unknown = File.model_construct(name="novel.json", size=0, pieces=())
             host.set_task(Task.model_construct(number=7, target="model", target_files=(unknown,)))
-            until(lambda: client.step() or client.status.phase == host.guests[0].status.phase == "failed")
+            wait_until(lambda: client.step() or client.status.phase == host.guests[0].status.phase == "failed")
             assert "install the same release" in host.guests[0].status.reason
             assert says_back(lent)

@@ -15,7 +15,8 @@ from dspark.pairing.addresses import HostAddress
 from dspark.pairing.guest import Connected, Disconnected
 from dspark_proto.join.messages import DRAFTS, PIECE, WINDOW_BYTES, Status
 from dspark_proto.join.task import Task
-from tests.pairing.conftest import dial, echo, says_back, until
+from tests.pairing.conftest import dial, echo, says_back
+from tests.support.processes import wait_until
 
 
 def read_all(connected):
@@ -51,7 +52,7 @@ def test_a_reader_that_takes_nothing_holds_up_its_own_stream_alone(machines):
     sent = []
     first, joiner = machines.paired({PIECE: sender(bytes(8 * WINDOW_BYTES), sent)}, {DRAFTS: echo})
     stalled = joiner.guest.open(PIECE)
-    until(lambda: sent and sent[-1] >= WINDOW_BYTES)
+    wait_until(lambda: sent and sent[-1] >= WINDOW_BYTES)
     with dial(first) as rounds:
         assert all(says_back(rounds) for _ in range(300))
     time.sleep(0.2)
@@ -77,14 +78,14 @@ def test_a_failing_service_ends_that_link_and_the_next_one_is_told_everything_ag
     first.set_task(task)
     joiner.guest.set_status(status)
     assert joiner.next(Task) == task
-    until(lambda: first.guests[0].status == status and first.guests[0].round_trip_ms)
+    wait_until(lambda: first.guests[0].status == status and first.guests[0].round_trip_ms)
     with dial(first) as rounds:
         assert says_back(rounds)
         assert read_all(joiner.guest.open(PIECE)) == b""
         joiner.next(Disconnected)
         assert not says_back(rounds)
     assert joiner.next(Task) == task
-    until(lambda: first.guests[0].status == status)
+    wait_until(lambda: first.guests[0].status == status)
 
 
 class Tap:
@@ -118,12 +119,12 @@ def pair_through(tap, machines, host_services=None):
     """Return a host and its guest, which echoes rounds and is connected through `tap`."""
     first, joiner = machines.paired(host_services)
     joiner.guest.close()
-    until(lambda: not first.guests[0].address)
+    wait_until(lambda: not first.guests[0].address)
     known = machines.second.pairings()[0]
     machines.second.update(known.model_copy(update={"reached": None}))
     joiner = machines.join(place=HostAddress(*tap.listener.getsockname()), services={DRAFTS: echo})
     joiner.next(Connected)
-    until(lambda: first.guests[0].address)
+    wait_until(lambda: first.guests[0].address)
     return first, joiner
 
 
@@ -136,7 +137,7 @@ def test_rounds_do_not_queue_behind_a_transfer_on_a_slow_link(machines):
         with dial(first) as rounds:
             assert says_back(rounds)
             transfer = pool.submit(read_all, joiner.guest.open(PIECE))
-            until(lambda: len(tap.seen) > len(content) // 8)
+            wait_until(lambda: len(tap.seen) > len(content) // 8)
             while not bytes_per_round or len(tap.seen) < len(content):
                 relayed_bytes = len(tap.seen)
                 assert says_back(rounds)
@@ -158,6 +159,6 @@ def test_a_relay_reads_nothing_and_a_changed_bit_or_a_removed_frame_ends_the_lin
             assert b"user's" not in tap.seen
             tap.spoils = spoils
             rounds.sendall(b"x" * 1000)
-            until(lambda: tap.spoils is None)
+            wait_until(lambda: tap.spoils is None)
             assert not says_back(rounds)
         joiner.next(Connected)

@@ -26,7 +26,8 @@ from dspark_proto.join import pairing
 from dspark_proto.join.fields import JoinError
 from dspark_proto.join.pairing import Code, Party
 from dspark_proto.join.session import STREAMS_MAX, Session
-from tests.pairing.conftest import PATIENCE_S, bare_guest, dial, echo, says_back, until
+from tests.pairing.conftest import PATIENCE_S, bare_guest, dial, echo, says_back
+from tests.support.processes import wait_until
 
 CODE, OWN = Code(7, ("copper", "violin")), Party(b"g" * 32, "second")
 
@@ -107,7 +108,7 @@ async def test_a_socket_that_has_broken_costs_its_own_stream():
 def test_a_check_or_an_observer_that_raises_stops_nothing(machines):
     first = machines.host(on_change=failing, invite=True)
     machines.join(first.code, services={m.DRAFTS: echo}).next(Connected)
-    until(lambda: first.guests and first.guests[0].round_trip_ms)
+    wait_until(lambda: first.guests and first.guests[0].round_trip_ms)
     checks = [bool, failing]
     with dial(first, lambda connected: checks.pop()(connected)) as refused:
         address = refused.getpeername()
@@ -123,7 +124,7 @@ def test_a_guest_s_faults_are_summed_up_in_the_log(machines, caplog):
     for stream in range(1, 10):
         with bare_guest(machines) as dealer:
             Session(dealer.send, [], 0, is_host=False, release=__version__).tell(m.Close(stream=stream))
-            until(lambda stream=stream: f"stream {stream}" in str(first.guests[0].disconnect_reason))
+            wait_until(lambda stream=stream: f"stream {stream}" in str(first.guests[0].disconnect_reason))
     assert sum(map(Repeats().admits, caplog.records)) == 6
 
 
@@ -151,7 +152,7 @@ def test_a_guest_that_is_closed_just_as_its_call_is_answered_ends(machines, monk
     assert is_answered.wait(PATIENCE_S)
     ending = threading.Thread(target=second.close, daemon=True)
     ending.start()
-    until(lambda: not ending.is_alive())
+    wait_until(lambda: not ending.is_alive())
 
 
 def test_a_name_that_is_slow_to_resolve_does_not_hold_up_the_last_address(machines, monkeypatch):
@@ -190,7 +191,7 @@ def test_a_call_that_meets_the_end_of_the_loop_neither_hangs_nor_raises_elsewher
         ended.append(1)
 
     threading.Thread(target=wait, daemon=True).start()
-    until(lambda: ended)
+    wait_until(lambda: ended)
     loop._loop.close()
     monkeypatch.setattr(loop._loop, "is_closed", lambda: False)
     loop.call_soon(print)

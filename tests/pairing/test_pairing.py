@@ -18,8 +18,9 @@ from dspark.pairing.guest import Connected, Disconnected
 from dspark.pairing.store import FOLDER_VARIABLE, Store
 from dspark_proto.join import pairing
 from dspark_proto.join.pairing import Code
-from tests.pairing.conftest import free_place, listens, until
+from tests.pairing.conftest import free_place, listens
 from tests.pairing.relays import spoil_pairing
+from tests.support.processes import wait_until
 
 
 def wrong(code):
@@ -41,7 +42,7 @@ def test_a_code_leaves_each_other_s_keys_and_later_starts_need_none(machines):
     assert not listens(machines.place.host, machines.place.invitation_port)
 
     joiner.guest.close()
-    until(lambda: first.guests[0].disconnect_reason == "dspark was stopped there")
+    wait_until(lambda: first.guests[0].disconnect_reason == "dspark was stopped there")
     assert machines.join().next(Connected).address == machines.place
 
 
@@ -60,7 +61,7 @@ def test_a_wrong_code_costs_a_try_and_the_third_ends_the_invitation(machines):
     assert ["tries left: 2" in said[0], "tries left: 1" in said[1], "pairings --invite" in said[2]] == [True] * 3
     machines.join(code).next(UserError)
     assert machines.are_unpaired()
-    until(lambda: not listens(*machines.place))
+    wait_until(lambda: not listens(*machines.place))
 
 
 def test_noise_and_silent_clients_cost_no_try(machines):
@@ -82,7 +83,9 @@ def test_an_old_code_is_refused_and_the_ports_close(machines, monkeypatch):
     code = machines.host(invite=True).code
     monkeypatch.setattr(pairing, "LIFE_S", 0)
     machines.join(code).next(UserError)
-    until(lambda: not listens(*machines.place) and not listens(machines.place.host, machines.place.invitation_port))
+    wait_until(
+        lambda: not listens(*machines.place) and not listens(machines.place.host, machines.place.invitation_port)
+    )
     assert machines.are_unpaired()
 
 
@@ -111,7 +114,7 @@ def test_a_guest_that_the_host_revokes_is_told_and_forgets(machines, monkeypatch
     assert "is revoked" in CliRunner().invoke(cli.app, ["pairings", "--revoke", name]).output
     assert "has revoked the pairing" in str(joiner.next(UserError))
     assert machines.are_unpaired()
-    until(lambda: not listens(*machines.place))
+    wait_until(lambda: not listens(*machines.place))
     assert "(paired: none)" in str(CliRunner().invoke(cli.app, ["pairings", "--revoke", name]).exception)
 
 
@@ -129,7 +132,7 @@ def test_the_guest_can_revoke_too(machines):
     first, joiner = machines.paired()
     machines.second.revoke(machines.second.pairings()[0])
     assert "revoked on this machine" in str(joiner.next(UserError))
-    until(lambda: not first.guests and not listens(*machines.place))
+    wait_until(lambda: not first.guests and not listens(*machines.place))
     assert machines.are_unpaired()
 
 

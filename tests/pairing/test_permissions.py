@@ -5,7 +5,8 @@ import pytest
 from dspark.pairing.guest import Connected
 from dspark_proto.join.messages import COMPUTE, DRAFTS, MEMORY
 from dspark_proto.join.task import Task
-from tests.pairing.conftest import echo, run_pairings, says_back, until
+from tests.pairing.conftest import echo, run_pairings, says_back
+from tests.support.processes import wait_until
 
 ALL_SERVICES = {DRAFTS: echo, MEMORY: echo, COMPUTE: echo}
 
@@ -21,7 +22,7 @@ def test_a_later_offer_is_used_only_while_the_owner_allows_it(machines, caplog, 
     host, drafter = machines.paired(guest_services={DRAFTS: echo})
     drafter.guest.close()
     assert machines.join(services=ALL_SERVICES).next(Connected).denied_services == (MEMORY, COMPUTE)
-    until(lambda: host.guests[0].denied_services)
+    wait_until(lambda: host.guests[0].denied_services)
     (guest,) = host.guests
     assert guest.services == guest.last_services == (DRAFTS,)
     assert f"dspark pairings --allow-{verb} {guest.name}" in caplog.text
@@ -29,11 +30,11 @@ def test_a_later_offer_is_used_only_while_the_owner_allows_it(machines, caplog, 
         assert not says_back(stream)
 
     run_pairings(machines.first, f"--allow-{verb}", guest.name)
-    until(lambda: host.guests[0].services == (DRAFTS, service))
+    wait_until(lambda: host.guests[0].services == (DRAFTS, service))
     with host.open(guest.key, service) as stream, host.open(guest.key, DRAFTS) as drafts:
         assert says_back(stream)
         run_pairings(machines.first, f"--deny-{verb}", guest.name)
-        until(lambda: not says_back(stream))
+        wait_until(lambda: not says_back(stream))
         assert says_back(drafts)
 
 
@@ -49,7 +50,7 @@ def test_a_pairing_from_before_permissions_keeps_what_it_did_and_gains_nothing(m
         joiner.guest.close()
         joiner = machines.join(services=services)
         joiner.next(Connected)
-    until(lambda: host.guests[0].denied_services)
+    wait_until(lambda: host.guests[0].denied_services)
     assert host.guests[0].services == offers
     assert machines.first.pairings()[0].allowed == offers[1:]
 
@@ -57,7 +58,7 @@ def test_a_pairing_from_before_permissions_keeps_what_it_did_and_gains_nothing(m
 def test_damaged_permissions_allow_nothing(machines):
     host, _ = machines.paired(guest_services=ALL_SERVICES)
     next(machines.first.folder.glob("*.permissions")).write_text('["memory"')
-    until(lambda: host.guests[0].services == (DRAFTS,))
+    wait_until(lambda: host.guests[0].services == (DRAFTS,))
 
 
 def test_a_permission_is_given_on_the_host(machines):

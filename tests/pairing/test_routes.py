@@ -16,7 +16,8 @@ from dspark.pairing.host import Host
 from dspark.pairing.store import FOLDER_VARIABLE, fingerprint
 from dspark_proto.join.messages import MEMORY
 from tests.launcher import hosts
-from tests.pairing.conftest import Joiner, echo, says_back, until
+from tests.pairing.conftest import Joiner, echo, says_back
+from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.system
 CABLE, WIFI = HostAddress("10.1.0.1"), HostAddress("10.2.0.1")
@@ -56,7 +57,7 @@ class Two:
             names = set()
             with zeroconf.Zeroconf([ip]) as mdns:
                 zeroconf.ServiceBrowser(mdns, discovery.SERVICE_TYPE, [lambda name, **_: names.add(name)])
-                until(lambda: names)
+                wait_until(lambda: names)
                 time.sleep(0.3)
                 return [mdns.get_service_info(discovery.SERVICE_TYPE, name, 60000) for name in list(names)]
 
@@ -121,9 +122,9 @@ def test_a_guest_moves_to_its_own_cable_in_the_subnet_of_its_wifi(two):
     plug = plug_into_one_subnet(two.desktop, two.laptop, 2)
     host = two.serve(invite=True)
     two.join(host.code).next(Connected)
-    until(lambda: host.guests[0].address == "10.2.0.2")
+    wait_until(lambda: host.guests[0].address == "10.2.0.2")
     plug()
-    until(lambda: host.guests[0].address == "10.2.0.11")
+    wait_until(lambda: host.guests[0].address == "10.2.0.11")
 
 
 def test_a_guest_returns_to_the_given_address_and_never_to_another_port(two):
@@ -133,7 +134,7 @@ def test_a_guest_returns_to_the_given_address_and_never_to_another_port(two):
     assert joiner.next(Connected).address == given
     other = two.serve()
     host.close()
-    until(lambda: "only on another port" in joiner.next((Connected, Disconnected)).reason)
+    wait_until(lambda: "only on another port" in joiner.next((Connected, Disconnected)).reason)
     two.laptop.sh("ip link set wlan0 down")
     two.serve(given.port)
     assert joiner.next(Connected).address == CABLE._replace(port=given.port)

@@ -39,8 +39,8 @@ from tests.drafters.mtp import qwen4_head
 from tests.drafters.packed_serving import served_with_worker
 from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
 from tests.models.hybrid_files import write_gguf
-from tests.pairing.conftest import until
 from tests.support import rotated_models
+from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.system
 
@@ -90,7 +90,7 @@ class Two:
                     break
             return False
 
-        until(turned)
+        wait_until(turned, interval_s=0.01)
 
     def wait_for_phase(self, phase):
         """Run the guest until the host sees it in this phase."""
@@ -277,7 +277,7 @@ def test_nothing_is_digested_before_a_guest_is_there_nor_again_after_a_restart(t
     two.serve(packed_pair.target, {"model": str(packed_pair.drafter)})
     looks, guests = [], type(two.host).guests
     monkeypatch.setattr(type(two.host), "guests", property(lambda host: looks.append(1) or guests.fget(host)))
-    until(lambda: len(looks) > 3)
+    wait_until(lambda: len(looks) > 3)
     assert (digested, two.offer.task) == ([], None)
     two.join()
     two.wait_for_phase("ready")
@@ -383,7 +383,7 @@ def test_a_file_that_the_host_has_lost_is_reported(change, two, workers, packed_
     target = shutil.copytree(packed_pair.target, tmp_path / "target")
     two.serve(target, {"model": str(packed_pair.drafter)})
     two.join()
-    until(lambda: two.offer.task)
+    wait_until(lambda: two.offer.task)
     change(target / "model.safetensors")
     asked, open_stream = [], two.guest.guest.open
 

@@ -45,10 +45,6 @@ ACCEPTED = "spec_decode_num_accepted_tokens_total"
 VERIFIED = "spec_decode_num_verified_tokens_total"
 
 
-def until(condition):
-    wait_until(condition, PATIENCE_S, interval_s=1)
-
-
 class Server:
     def __init__(self, http, worker):
         self.http, self.worker = http, worker
@@ -102,7 +98,7 @@ def in_rig(command, port, worker=None):
 
     try:
         with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=PATIENCE_S, trust_env=False) as http:
-            until(answers)
+            wait_until(answers, PATIENCE_S, interval_s=1)
             yield Server(http, worker)
     finally:
         process.terminate()
@@ -130,7 +126,7 @@ def with_plugin(pair, *options, method="greedy", depth=3, plugin=None, **of_work
     try:
         with vllm(pair.target, *options, speculative=speculative, worker=worker) as server:
             worker.wait_ready(PATIENCE_S)
-            until(lambda: server.count("dspark:worker_up"))
+            wait_until(lambda: server.count("dspark:worker_up"), PATIENCE_S, interval_s=1)
             yield server
             print(*(line for line in server.http.get("/metrics").text.splitlines() if is_shown(line)), sep="\n")
             assert server.count(f"dspark:{ACCEPTED}") > 0

@@ -28,6 +28,7 @@ from tests.launcher.hosts import need
 from tests.plugin.real_vllm import (
     ACCEPTED,
     NEEDS_RIG,
+    PATIENCE_S,
     PROMPTS,
     SMALL,
     VERIFIED,
@@ -37,10 +38,10 @@ from tests.plugin.real_vllm import (
     is_shown,
     logits_of,
     remote,
-    until,
     vllm,
     with_plugin,
 )
+from tests.support.processes import wait_until
 from tests.support.worker_thread import serving
 
 pytestmark = NEEDS_RIG
@@ -129,14 +130,22 @@ class TestOneRank:
         next(stream)
         assert server.count("dspark:tap_memory_bytes", "running") > 0
         stream.close()
-        until(lambda: server.count("dspark:pool_leases") == server.count("dspark:tap_memory_bytes", "running") == 0)
+        wait_until(
+            lambda: server.count("dspark:pool_leases") == server.count("dspark:tap_memory_bytes", "running") == 0,
+            PATIENCE_S,
+            interval_s=1,
+        )
 
     def test_sampled_tokens_have_the_targets_law(self, pair, server):
         check_law(pair, server, 4)
 
     def test_a_killed_worker_costs_no_token_and_its_successor_drafts(self, pair, server):
         check_killed_worker(pair, server)
-        until(lambda: server.count("dspark:worker_reconnects_total") and server.count("dspark:worker_up"))
+        wait_until(
+            lambda: server.count("dspark:worker_reconnects_total") and server.count("dspark:worker_up"),
+            PATIENCE_S,
+            interval_s=1,
+        )
         before = server.count(f"dspark:{ACCEPTED}")
         server.complete(PROMPTS[:2])
         assert server.count(f"dspark:{ACCEPTED}") > before
@@ -148,7 +157,7 @@ def test_no_draft_is_verified_in_a_batch_that_the_workers_have_no_room_for(pair)
         answer = next(long)
         check_greedy(pair, PROMPTS[:3], server.complete(PROMPTS[:3]))
         check_greedy(pair, PROMPTS[:1], [answer + [token for piece in long for token in piece]], 60)
-        until(lambda: server.count("dspark:pool_leases") == 0)
+        wait_until(lambda: server.count("dspark:pool_leases") == 0, PATIENCE_S, interval_s=1)
         assert server.count("dspark:target_only_steps_total", "load") >= 4 * 10
         # Rounds with fillers would count for vLLM only.
         rounds = server.count("vllm:spec_decode_num_drafts_total")
@@ -213,7 +222,7 @@ def test_q_rows_keep_the_targets_law_in_a_group_that_the_launcher_starts(pair, t
     )
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     with in_rig(["python", "-m", "dspark.cli", "launch", file], port) as server:
-        until(lambda: server.count("dspark:worker_up"))
+        wait_until(lambda: server.count("dspark:worker_up"), PATIENCE_S, interval_s=1)
         check_law(pair, server, 4)
         assert server.count(f"dspark:{ACCEPTED}") > 100
         assert server.count("dspark:draft_audits_total", "passed") > 0
@@ -230,7 +239,7 @@ def test_vllm_serves_behind_the_router_and_finishes_its_stream_at_a_stop(pair, t
     folder = state.Folder("cluster")
     body = {"model": "tiny", "prompt": PROMPTS[0], "max_tokens": 40, "temperature": 0, "ignore_eos": True}
     with in_rig(["python", "-m", "dspark.cli", "launch", file], port) as server:
-        until(lambda: folder.record()["state"] == "running")
+        wait_until(lambda: folder.record()["state"] == "running", PATIENCE_S, interval_s=1)
         with server.http.stream("POST", "/v1/completions", json=body | {"stream": True}) as stream:
             folder.ask("stop")
             assert b'"finish_reason":"length"' in stream.read()
@@ -265,7 +274,7 @@ def test_taps_reach_the_worker_through_three_pipeline_stages(pair, monkeypatch):
         serving(worker) as address,
         vllm(pair.target, "--pipeline-parallel-size", 3, speculative=remote(pair, address)) as server,
     ):
-        until(lambda: server.count("dspark:worker_up"))
+        wait_until(lambda: server.count("dspark:worker_up"), PATIENCE_S, interval_s=1)
         (answer,) = server.complete(PROMPTS[9:], 16)
     check_greedy(pair, PROMPTS[9:], [answer], 16)
     assert len(rows) >= len(PROMPTS[9]) + 10
@@ -302,11 +311,11 @@ def test_a_worker_drafts_with_the_mtp_head_of_a_hybrid_target(tmp_path, monkeypa
     with serving(worker) as address:
         own = {"workers": [address], "draft_deadline_ms": 20_000}
         with vllm(target, *options, speculative={"method": "dspark_remote", "speculator_options": own}) as server:
-            until(lambda: server.count("dspark:worker_up"))
+            wait_until(lambda: server.count("dspark:worker_up"), PATIENCE_S, interval_s=1)
             for _ in range(2):
                 answers += server.complete([prompt], 48)
                 reused.append(check_taps(target, prompt + answers[-1], told, rows))
-            until(lambda: server.count("dspark:pool_leases") == 0)
+            wait_until(lambda: server.count("dspark:pool_leases") == 0, PATIENCE_S, interval_s=1)
             accepted, verified = (server.count(f"dspark:{name}") for name in (ACCEPTED, VERIFIED))
             hits = server.count("vllm:prefix_cache_hits_total")
             restored = server.count("dspark:tap_positions_total", "restored")

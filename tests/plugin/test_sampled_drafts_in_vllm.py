@@ -20,10 +20,11 @@ from dspark.targets.source import open_target
 from dspark_vllm.requests import new_request
 from dspark_workers.server import WorkerSettings, build
 from tests.conftest import TinyPair
-from tests.plugin.real_vllm import ACCEPTED, NEEDS_RIG, PROMPTS, logits_of, remote, until, vllm
+from tests.plugin.real_vllm import ACCEPTED, NEEDS_RIG, PATIENCE_S, PROMPTS, logits_of, remote, vllm
 from tests.plugin.sampler.cases import DEPTH, FILLER
 from tests.plugin.sampler.random_numbers import coin_at, exact_round, noise_words_at
 from tests.support.drafts import tamper
+from tests.support.processes import wait_until
 from tests.support.worker_thread import serving
 
 pytestmark = NEEDS_RIG
@@ -92,12 +93,12 @@ def test_seeded_answers_are_those_of_exact_verification_while_chunks_are_deferre
         serving(worker) as address,
         vllm(target, *options, speculative=remote(pair, address, "probabilistic", DEPTH)) as server,
     ):
-        until(lambda: server.count("dspark:worker_up"))
+        wait_until(lambda: server.count("dspark:worker_up"), PATIENCE_S, interval_s=1)
         streams = [server.stream(prompt, length, **sampling) for prompt, length, sampling in REQUESTS]
         answers = [next(stream) for stream in streams]  # each starts while those before it decode
         for answer, stream in zip(answers, streams, strict=True):
             answer += [token for piece in stream for token in piece]
-        until(lambda: server.count("dspark:pool_leases") == 0)
+        wait_until(lambda: server.count("dspark:pool_leases") == 0, PATIENCE_S, interval_s=1)
         accepted = server.count(f"dspark:{ACCEPTED}")
         for cause in ("plugin_error", "discarded", "seeding"):
             assert server.count("dspark:target_only_steps_total", cause) == 0, cause

@@ -23,17 +23,8 @@ from dspark_vllm import recording
 from dspark_vllm.tap_plan import HIT_MARGIN_TOKENS
 from dspark_workers.server import WorkerSettings, build
 from tests.conftest import TinyPair, worker_arguments
-from tests.plugin.real_vllm import (
-    NEEDS_RIG,
-    PATIENCE_S,
-    PROMPTS,
-    VERIFIED,
-    check_greedy,
-    in_python,
-    remote,
-    until,
-    vllm,
-)
+from tests.plugin.real_vllm import NEEDS_RIG, PATIENCE_S, PROMPTS, VERIFIED, check_greedy, in_python, remote, vllm
+from tests.support.processes import wait_until
 from tests.support.worker_thread import serving
 
 pytestmark = NEEDS_RIG
@@ -54,7 +45,7 @@ def pair(tmp_path_factory):
 
 def steps_with_fillers(server):
     """Once no request runs. The plugin's own series count real drafts only."""
-    until(lambda: server.count("dspark:tap_memory_bytes", "running") == 0)
+    wait_until(lambda: server.count("dspark:tap_memory_bytes", "running") == 0, PATIENCE_S, interval_s=1)
     return (server.count("vllm:spec_decode_num_draft_tokens_total") - server.count(f"dspark:{VERIFIED}")) / DEPTH
 
 
@@ -62,7 +53,7 @@ def check_outage(pair, server, workers, successor):
     stream = server.stream(PROMPTS[1], 200)
     answer = next(stream) + next(stream)
     os.kill(server.worker.pid, signal.SIGKILL)
-    until(lambda: server.count("dspark:target_only_steps_total", "worker_down") >= 12)
+    wait_until(lambda: server.count("dspark:target_only_steps_total", "worker_down") >= 12, PATIENCE_S, interval_s=1)
     verified = server.count(f"dspark:{VERIFIED}")
     workers.write_text(successor)
     check_greedy(pair, PROMPTS[1:2], [answer + [token for piece in stream for token in piece]], 200)
@@ -84,7 +75,7 @@ def check_long_prompt(pair, server, rows):
     wanted = model.forward(model.new_cache(1, 1500), [Segment(0, 0, prompt)], tap_layers=(0, 2)).taps.float()[first:]
     seen = torch.from_numpy(np.stack([rows[at] for at in range(first, 1500)])).view(torch.bfloat16).float()
     assert ((seen - wanted).norm(dim=1) / wanted.norm(dim=1)).max() < 0.004  # one step of bf16 in every feature
-    until(lambda: server.count("dspark:tap_memory_bytes", "running") == 0)
+    wait_until(lambda: server.count("dspark:tap_memory_bytes", "running") == 0, PATIENCE_S, interval_s=1)
     kept = (server.count("dspark:tap_memory_bytes") - cached) / 256
     assert kept == pytest.approx(TAIL + HIT_MARGIN_TOKENS, abs=32)
 
@@ -109,7 +100,7 @@ def test_an_outage_costs_no_rows_and_a_long_prompt_brings_only_its_end(pair, tmp
     try:
         with serving(second) as address, vllm(pair.target, *sizes, speculative=config, worker=first) as server:
             first.wait_ready(PATIENCE_S)
-            until(lambda: server.count("dspark:worker_up"))
+            wait_until(lambda: server.count("dspark:worker_up"), PATIENCE_S, interval_s=1)
             check_outage(pair, server, workers, address)
             check_long_prompt(pair, server, rows)
             assert server.count("dspark:target_only_steps_total", "plugin_error") == 0

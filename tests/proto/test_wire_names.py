@@ -6,7 +6,7 @@ from contextlib import ExitStack, closing
 from dataclasses import replace
 
 import pytest
-from transport_ends import KINDS, ping, send_up, wait_until
+from transport_ends import KINDS, ping, send_up, spin_until
 
 from dspark_proto.transports import dialer, open_client
 from dspark_proto.transports.endpoint import parse_address
@@ -54,13 +54,13 @@ def test_a_worker_is_found_when_its_name_appears_and_again_when_it_moves(kind, k
     with ExitStack() as stack:
         first, second = (stack.enter_context(closing(kind.server(keys))) for _ in range(2))
         client = stack.enter_context(closing(open_client(f"{kind.scheme}://{NAME}:1", kind.client_security(keys))))
-        wait_until(lambda: client.poll(10) or "elsewhere has no address" in (client.trouble or ""))
+        spin_until(lambda: client.poll(10) or "elsewhere has no address" in (client.trouble or ""))
         for server in (first, second):
             resolver.point_at(server)
             assert send_up(server, client, ping(1))[0][1] == ping(1)
             client._dialer.settle()
             server.close()
-            wait_until(lambda: client.poll(10) or client.trouble)
+            spin_until(lambda: client.poll(10) or client.trouble)
     assert threading.current_thread() not in resolver.threads
 
 
@@ -75,7 +75,7 @@ def test_a_broken_resolver_hides_no_worker_that_has_not_moved(fault, keys, resol
             resolver.answers.clear()
         else:
             resolver.address = None
-        wait_until(lambda: client.poll(10) or client.trouble)
+        spin_until(lambda: client.poll(10) or client.trouble)
         with closing(tcp.server(keys, port)) as server:
             assert send_up(server, client, ping(2))[0][1] == ping(2)
 
@@ -83,6 +83,6 @@ def test_a_broken_resolver_hides_no_worker_that_has_not_moved(fault, keys, resol
 def test_a_resolver_that_hangs_is_named_and_asked_once(resolver):
     resolver.answers.clear()
     with closing(open_client(f"plain+tcp://{NAME}:1")) as client:
-        wait_until(lambda: client.poll(10) or client._dialer.pause_s > 0.15)
+        spin_until(lambda: client.poll(10) or client._dialer.pause_s > 0.15)
         assert "the resolver has not answered for elsewhere" in client.trouble
     assert len(resolver.threads) == 1

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from dense_pairs import LARGE, dense_arrays, offers
-from transport_ends import KINDS, Kind, wait_until
+from transport_ends import KINDS, Kind, spin_until
 from wire_pairs import MS, Pair, counted
 
 from dspark_proto import (
@@ -77,12 +77,12 @@ class Ends:
 
     def until(self, kind: type) -> Any:
         self.said.clear()
-        wait_until(lambda: self.turn() is None or [e for e in self.said if isinstance(e, kind)])
+        spin_until(lambda: self.turn() is None or [e for e in self.said if isinstance(e, kind)])
         return next(event for event in self.said if isinstance(event, kind))
 
     def connect(self) -> None:
         hello = self.pair.verifier.hello(self.pair.now_ns)
-        wait_until(lambda: self.turn() is None or self.client.send([hello]))
+        spin_until(lambda: self.turn() is None or self.client.send([hello]))
         self.until(Accepted)
         self.send(self.pair.verifier.open(0, 77, seed=1, support=SupportPolicy.DENSE, lane=self.pair.item(1).lane))
 
@@ -148,7 +148,7 @@ def test_a_link_that_breaks_inside_a_row_costs_the_round_and_no_block(
     for round_ in (1, 2):
         monkeypatch.setattr(ends, "answer", lambda frames: answer([bytes(frames[0])[:500_000]]))
         ends.send(verifier.step([ends.pair.item(1)], ends.pair.now_ns))
-        wait_until(lambda: ends.turn() is None or verifier._leases.write is not None)
+        spin_until(lambda: ends.turn() is None or verifier._leases.write is not None)
         drop(ends)
         monkeypatch.setattr(ends, "answer", answer)
         ends.pair.drafter = DrafterConnection(offers(200 + round_, LARGE))
@@ -165,7 +165,7 @@ def drop(ends: Ends) -> None:
     for peer in list(ends.server._peers.values()):
         peer.stream.close()
         ends.server._forget(peer)
-    wait_until(lambda: ends.client.poll(1) == [] and stream.is_closed)
+    spin_until(lambda: ends.client.poll(1) == [] and stream.is_closed)
 
 
 @pytest.mark.parametrize("ends", PLACING[:1], indirect=True, ids=lambda kind: kind.name)
@@ -178,17 +178,17 @@ def test_a_row_that_stops_half_way_is_late_and_its_memory_waits(ends: Ends, monk
     stream: list[bytes] = []
     monkeypatch.setattr(ends, "answer", lambda frames: sent.extend(bytes(frame) for frame in frames))
     ends.send(verifier.step([ends.pair.item(1)], ends.pair.now_ns))
-    wait_until(lambda: ends.turn() is None or sent)
+    spin_until(lambda: ends.turn() is None or sent)
     stream += [sent[0][:500_000]]
     raw = next(iter(ends.server._peers.values())).stream  # type: ignore[attr-defined]
     assert raw.send(stream, 1000)
-    wait_until(lambda: ends.turn() is None or verifier._leases.write is not None)
+    spin_until(lambda: ends.turn() is None or verifier._leases.write is not None)
     verifier.expire(ends.pair.now_ns + 2000 * MS)
     assert verifier.staging.count(LeaseState.QUARANTINED) == 1
     assert verifier.staging.count(LeaseState.FREE) == 3
     assert raw.send([sent[0][500_000:], *sent[1:]], 1000)
-    wait_until(lambda: ends.turn() is None or verifier.staging.count(LeaseState.FREE) == 4)  # type: ignore[union-attr]
-    wait_until(lambda: ends.turn() is None or verifier.counters["late"] == 4)
+    spin_until(lambda: ends.turn() is None or verifier.staging.count(LeaseState.FREE) == 4)  # type: ignore[union-attr]
+    spin_until(lambda: ends.turn() is None or verifier.counters["late"] == 4)
 
 
 def test_a_recording_has_placed_frames_whole(keys: Keys, tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-from transport_ends import context_frame, copies, ping, receive_down, send_up, wait_until
+from transport_ends import context_frame, copies, ping, receive_down, send_up, spin_until
 
 from dspark_proto.transports import stream as streams
 from dspark_proto.transports.bounds import LinkLimits
@@ -50,7 +50,7 @@ def raw(server: TcpServer) -> socket.socket:
 
 def frames_of(server: TcpServer, count: int) -> list[tuple[bytes, bytes]]:
     arrived: list[tuple[bytes, bytes]] = []
-    wait_until(lambda: arrived.extend(copies(server.poll(20))) or len(arrived) >= count)
+    spin_until(lambda: arrived.extend(copies(server.poll(20))) or len(arrived) >= count)
     return arrived
 
 
@@ -66,7 +66,7 @@ def is_closed(peer: socket.socket) -> bool:
 
 def turned_until_closed(server: TcpServer, peer: socket.socket) -> list[tuple[bytes, bytes]]:
     arrived: list[tuple[bytes, bytes]] = []
-    wait_until(lambda: arrived.extend(copies(server.poll(10))) or is_closed(peer))
+    spin_until(lambda: arrived.extend(copies(server.poll(10))) or is_closed(peer))
     return arrived
 
 
@@ -102,7 +102,7 @@ def test_receive_memory_of_all_connections_is_bounded(server: TcpServer) -> None
     first, second = raw(server), raw(server)
     frame = bytes(context_frame(2**20 - 4096))
     first.sendall(frame[:700_000])
-    wait_until(lambda: not server.poll(10) and server._receive_bytes > 700_000)
+    spin_until(lambda: not server.poll(10) and server._receive_bytes > 700_000)
     second.sendall(ping(1))
     frames_of(server, 1)
     second.setblocking(False)
@@ -121,7 +121,7 @@ def test_receive_memory_of_all_connections_is_bounded(server: TcpServer) -> None
     assert server._receive_bytes <= LIMITS.receive_bytes_max
     first.close()
     second.close()
-    wait_until(lambda: not server.poll(10) and not server._peers)
+    spin_until(lambda: not server.poll(10) and not server._peers)
     assert server._receive_bytes == 0
 
 
@@ -141,7 +141,7 @@ def test_a_frame_that_came_while_the_server_was_busy_is_in_time(
     now = time.monotonic()
     monkeypatch.setattr("dspark_proto.transports.tcp.time", SimpleNamespace(monotonic=lambda: now))
     with raw(server) as peer:
-        wait_until(lambda: not server.poll(0) and server._peers)
+        spin_until(lambda: not server.poll(0) and server._peers)
         (accepted,) = server._peers.values()
         peer.sendall(ping(1))
         assert select.select([accepted.stream.socket], [], [], 60)[0]
@@ -170,7 +170,7 @@ def test_connections_are_bounded_and_a_place_is_free_again(server: TcpServer) ->
         turned_until_closed(server, rejected)
     assert server.counters.too_many_connections == 1
     held.pop().close()
-    wait_until(lambda: not server.poll(10) and len(server._peers) < LIMITS.connections_max)
+    spin_until(lambda: not server.poll(10) and len(server._peers) < LIMITS.connections_max)
     held.append(raw(server))
     held[-1].sendall(ping(9))
     assert frames_of(server, 1)[0][1] == ping(9)
@@ -192,7 +192,7 @@ def test_a_stream_that_ends_inside_a_frame_delivers_nothing(server: TcpServer) -
     with raw(server) as peer:
         peer.sendall(ping(1) + ping(2)[:50])
         ((name, _),) = frames_of(server, 1)
-    wait_until(lambda: not server.poll(10) and not server._peers)
+    spin_until(lambda: not server.poll(10) and not server._peers)
     assert server.send(name, [ping(3)]) is False
 
 
@@ -202,7 +202,7 @@ def test_a_reset_is_an_absent_peer(server: TcpServer) -> None:
     ((name, _),) = frames_of(server, 1)
     peer.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     peer.close()
-    wait_until(lambda: server.send(name, [ping(2)]) is False)
+    spin_until(lambda: server.send(name, [ping(2)]) is False)
     assert server.poll(1) == []
 
 
@@ -244,13 +244,13 @@ def test_a_client_leaves_a_worker_that_talks_garbage_and_comes_back() -> None:
         accepted, _ = listener.accept()
         with accepted:
             accepted.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n" * 3)
-            wait_until(lambda: client.poll(10) == [] and is_closed_after_reading(accepted))
+            spin_until(lambda: client.poll(10) == [] and is_closed_after_reading(accepted))
         listener.settimeout(0.01)
         again = accept_while(listener, lambda: client.poll(10))
         with again:
             again.sendall(ping(2))
             got: list[bytes] = []
-            wait_until(lambda: got.extend(bytes(f) for f in client.poll(10)) or got)
+            spin_until(lambda: got.extend(bytes(f) for f in client.poll(10)) or got)
             assert got == [ping(2)]
         client.close()
 
@@ -289,7 +289,7 @@ def test_attempts_to_connect_get_rarer(monkeypatch: pytest.MonkeyPatch) -> None:
         assert pauses[-1] >= 4 * pauses[0]
         accepted = accept_while(listener, lambda: client.poll(5))
         accepted.sendall(ping(1))
-        wait_until(lambda: client.poll(10))
+        spin_until(lambda: client.poll(10))
         assert client._dialer.pause_s == pauses[0]
         accepted.close()
         client.close()
@@ -310,7 +310,7 @@ def test_a_socket_that_met_itself_is_no_connection(monkeypatch: pytest.MonkeyPat
     client = TcpClient(f"plain+tcp://127.0.0.1:{port}")
     monkeypatch.setattr("dspark_proto.transports.dialer.socket.socket", bound)
     first_pause = client._dialer.pause_s
-    wait_until(lambda: client._advance() or client._dialer.pause_s > first_pause)
+    spin_until(lambda: client._advance() or client._dialer.pause_s > first_pause)
     assert client._stream is None
     client.close()
 

@@ -24,7 +24,7 @@ from transport_ends import (
     ping,
     receive_down,
     send_up,
-    wait_until,
+    spin_until,
 )
 from wire_pairs import parameters, reply_arrays, taps
 
@@ -119,7 +119,7 @@ def test_buffers_may_be_reused_when_send_returns(ends: Ends) -> None:
     assert ends.client.send([frame])
     frame[:] = bytes(len(frame))
     arrived: list[tuple[bytes, bytes]] = []
-    wait_until(lambda: arrived.extend(copies(ends.server.poll(10))) or ends.client.poll(0) or arrived)
+    spin_until(lambda: arrived.extend(copies(ends.server.poll(10))) or ends.client.poll(0) or arrived)
     assert arrived == [(peer, expected)]
 
 
@@ -128,7 +128,7 @@ def test_a_received_frame_lives_until_the_next_poll(ends: Ends) -> None:
     (peer, _), *_ = ends.up(ping(1))
     assert ends.client.send([ping(2), ping(3)], 1000)
     arrived = []
-    wait_until(lambda: arrived.extend(ends.server.poll(10)) or arrived)
+    spin_until(lambda: arrived.extend(ends.server.poll(10)) or arrived)
     before = copies(arrived)
     assert ends.client.send([context_frame(64_000, fill=9)], 1000)
     assert ends.server.send(peer, [ping(4)])
@@ -172,8 +172,8 @@ def test_a_client_that_left_is_absent_and_harms_nobody(ends: Ends) -> None:
     other = ends.another()
     ((gone, _),) = send_up(ends.server, other, ping(1))
     other.close()
-    wait_until(lambda: not ends.server.send(gone, [ping(2)]) or ends.server.poll(1))
-    wait_until(lambda: not ends.server.send(gone, [ping(2)]))
+    spin_until(lambda: not ends.server.send(gone, [ping(2)]) or ends.server.poll(1))
+    spin_until(lambda: not ends.server.send(gone, [ping(2)]))
     ((peer, _),) = ends.up(ping(3))
     assert peer != gone
 
@@ -181,8 +181,8 @@ def test_a_client_that_left_is_absent_and_harms_nobody(ends: Ends) -> None:
 def test_a_server_that_left_is_absent(ends: Ends) -> None:
     ends.up(ping(1))
     ends.server.close()
-    wait_until(lambda: not ends.client.send([ping(2)]) or ends.client.poll(1))
-    wait_until(lambda: not ends.client.send([ping(2)]))
+    spin_until(lambda: not ends.client.send([ping(2)]) or ends.client.poll(1))
+    spin_until(lambda: not ends.client.send([ping(2)]))
     assert ends.client.poll(1) == []
 
 
@@ -196,7 +196,7 @@ def test_queues_are_bounded(socket_ends: Ends) -> None:
         sent += 1
         assert sent < 1024
     arrived: list[tuple[bytes, bytes]] = []
-    wait_until(lambda: arrived.extend(copies(ends.server.poll(10))) or ends.client.poll(0) or len(arrived) >= sent)
+    spin_until(lambda: arrived.extend(copies(ends.server.poll(10))) or ends.client.poll(0) or len(arrived) >= sent)
     assert [one for _, one in arrived] == [frame] * sent
     assert ends.client.send([frame], 1000)
 
@@ -220,7 +220,7 @@ def test_a_client_finds_its_worker_again(kind: Kind, keys: Keys) -> None:
     ((_, frame),) = send_up(first, client, ping(1))
     assert frame == ping(1)
     first.close()
-    wait_until(lambda: not client.send([ping(2)]) or client.poll(1))
+    spin_until(lambda: not client.send([ping(2)]) or client.poll(1))
     second = kind.server(keys, port)
     arrived = send_up(second, client, ping(3))
     assert arrived[-1][1] == ping(3)
@@ -297,7 +297,7 @@ def test_zmq_tries_again_after_a_peer_that_speaks_something_else(
         arrived.extend(copies(server.poll(50)))
         return bool(arrived)
 
-    wait_until(has_arrived)
+    spin_until(has_arrived)
     assert arrived[0][1] == ping(1)
     client.close()
     server.close()
@@ -439,7 +439,7 @@ class Driver:
         raise AssertionError(f"none of {kinds} in {seconds} s")
 
     def connect(self) -> None:
-        wait_until(lambda: self.client.send([self.verifier.hello(self.now_ns)], 100))
+        spin_until(lambda: self.client.send([self.verifier.hello(self.now_ns)], 100))
         self.until(Accepted)
         self.client.send([self.verifier.open(0, 5, seed=1, support=SupportPolicy.K32, lane=Lane.RATIO)])
 

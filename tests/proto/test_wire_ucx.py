@@ -19,7 +19,7 @@ from struct import pack
 from typing import Any
 
 import pytest
-from transport_ends import context_frame, copies, ping, receive_down, send_up, wait_until
+from transport_ends import context_frame, copies, ping, receive_down, send_up, spin_until
 
 from dspark_proto.transports import TransportError, open_client, open_server
 from dspark_proto.transports.bounds import LinkLimits
@@ -215,7 +215,7 @@ def raw(server: Any) -> socket.socket:
 def test_strangers_at_the_meeting_point_are_sent_away(server: Any) -> None:
     with raw(server) as garbage, raw(server) as silent:
         garbage.sendall(b"GET / HTTP/1.1\r\n\r\n".ljust(MEETING_BYTES, b"\0"))
-        wait_until(lambda: not server.poll(10) and server.counters.overdue)
+        spin_until(lambda: not server.poll(10) and server.counters.overdue)
         assert server.counters.overdue == 1
         assert server._guests == {}
         silent.settimeout(5)
@@ -224,7 +224,7 @@ def test_strangers_at_the_meeting_point_are_sent_away(server: Any) -> None:
 
 def test_connections_are_bounded(server: Any) -> None:
     held = [raw(server) for _ in range(3)]
-    wait_until(lambda: not server.poll(10) and server.counters.too_many_connections)
+    spin_until(lambda: not server.poll(10) and server.counters.too_many_connections)
     assert len(server._guests) == 2
     for one in held:
         one.close()
@@ -236,7 +236,7 @@ def test_a_frame_over_the_limit_ends_the_link_and_no_other(server: Any) -> None:
     send_up(server, other, ping(2))
     assert client.send([bytes(2**16 + 64)], 1000)
     arrived: list[tuple[bytes, bytes]] = []
-    wait_until(lambda: arrived.extend(copies(server.poll(10))) or client.poll(0) or len(server._guests) < 2)
+    spin_until(lambda: arrived.extend(copies(server.poll(10))) or client.poll(0) or len(server._guests) < 2)
     assert arrived == []
     assert send_up(server, other, ping(3))[0][1] == ping(3)
     client.close()
@@ -255,7 +255,7 @@ def test_late_frames_of_an_ended_link_reach_nobody_and_leave_nothing(server: Any
     assert arrived[0][0] != name
     assert server.send(arrived[0][0], [ping(5)], 1000)
     assert receive_down(server, client, 1) == [ping(5)]
-    wait_until(lambda: not server.poll(10) and not server._link._stray)
+    spin_until(lambda: not server.poll(10) and not server._link._stray)
     assert server._link.quarantined == 0
     client.close()
 
@@ -269,7 +269,7 @@ def test_transfers_under_way_are_cancelled_before_their_memory_is_used_again(ser
     assert peer.sending
     block = peer.sending[0].block
     server._forget(server._guests[name])
-    wait_until(lambda: not server.poll(0) and server._link.quarantined == 0)
+    spin_until(lambda: not server.poll(0) and server._link.quarantined == 0)
     assert id(block) not in server._link._sent._taken
     assert server._link._sent.take(server._link._sent.ready_bytes, may_grow=False) is not None
     client.close()
@@ -309,10 +309,10 @@ def test_a_link_whose_messages_wait_for_more_memory_than_there_is_ends(module: A
     client = module.UcxClient(server.endpoint)
     ((name, guest),) = [(name, server._guests[name]) for name, _ in send_up(server, client, ping(1))]
     assert client.send([bytes(context_frame(200 * 1024))] * 5, 1000)
-    wait_until(lambda: server._link._progress() or server._link._probe() or guest.peer.is_broken)
+    spin_until(lambda: server._link._progress() or server._link._probe() or guest.peer.is_broken)
     assert guest.peer.waiting_bytes < 3 * limit
     server._next_look_s = float("inf")  # the broken link is seen at once, not with the next look at all of them
-    wait_until(lambda: server.poll(10) or name not in server._guests)
+    spin_until(lambda: server.poll(10) or name not in server._guests)
     assert name not in server._guests
     client.close()
     server.close()
@@ -324,7 +324,7 @@ def test_a_look_without_a_timeout_sees_what_has_come(server: Any, module: Any) -
     while server._link.look(0):
         pass
     assert client.send([ping(2)], 1000)
-    wait_until(lambda: server._link.look(0))
+    spin_until(lambda: server._link.look(0))
     assert [bytes(one.frame) for one in server.poll(1000)] == [ping(2)]
     client.close()
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from transport_ends import context_frame, ping, receive_down, send_up, wait_until
+from transport_ends import context_frame, ping, receive_down, send_up, spin_until
 
 from dspark.app.doctor import transport_check
 from dspark_proto.transports import TransportError, memlock, open_client, open_server
@@ -132,7 +132,7 @@ def test_the_staging_has_the_rights_of_a_transfer_and_is_mapped_again_after_a_li
         with closing(open_client(server.endpoint)) as client:
             send_up(server, client, ping(1))
         before = len(mapped)
-        wait_until(lambda: server.poll(10) or not server._guests)
+        spin_until(lambda: server.poll(10) or not server._guests)
         assert mapped[before:] == staging
         assert len(unmapped) == len(mapped)
 
@@ -222,7 +222,7 @@ def test_a_verifier_whose_staging_cannot_be_registered_is_refused_by_name_and_al
         address = second._link.address
         with monkeypatch.context() as patch:
             patch.setattr(library._ucp, "ucp_mem_map", lambda *_: -3)  # as a card answers
-            wait_until(lambda: second.poll(5) or server.poll(5) or (refusals and second.trouble))
+            spin_until(lambda: second.poll(5) or server.poll(5) or (refusals and second.trouble))
             assert send_up(server, first, ping(2))[0][1] == ping(2)
         assert refusals[0][:2] == ("127.0.0.1", "memlock")
         assert "memlock" in refusals[0][2]

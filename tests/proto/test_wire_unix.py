@@ -6,7 +6,7 @@ import sys
 from contextlib import closing
 
 import pytest
-from transport_ends import context_frame, copies, ping, send_up, wait_until
+from transport_ends import context_frame, copies, ping, send_up, spin_until
 
 from dspark_proto.transports import TransportError, open_client, open_server
 from dspark_proto.transports.base import NOBODY_LISTENS
@@ -61,13 +61,13 @@ def test_a_knock_does_not_get_into_a_frame_that_is_under_way(client):
         assert not server.poll(10)  # the socket has room again, and the queue still holds the rest
         client.knock()
         assert client.send([ping(2)])
-        wait_until(lambda: client.poll(0) or arrived.extend(copies(server.poll(1))) or len(arrived) == 2)
+        spin_until(lambda: client.poll(0) or arrived.extend(copies(server.poll(1))) or len(arrived) == 2)
     assert [frame for _, frame in arrived] == [large, ping(2)]
 
 
 def test_a_worker_that_comes_late_or_again_knows_nothing_of_earlier_knocks(client):
     for number in range(2):
-        wait_until(lambda: client.poll(10) or client.trouble == NOBODY_LISTENS)
+        spin_until(lambda: client.poll(10) or client.trouble == NOBODY_LISTENS)
         client.knock()
         with closing(open_server(client.endpoint)) as server:
             assert send_up(server, client, ping(number))[0][1] == ping(number)

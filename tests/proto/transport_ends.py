@@ -25,6 +25,7 @@ from dspark_proto.transports import (
 )
 from dspark_proto.transports.inproc import InprocServer
 from tests.support.link_keys import Keys
+from tests.support.processes import wait_until
 from tests.support.ucx import need_ucxx
 
 WAIT_S = 10.0
@@ -119,7 +120,6 @@ def copies(frames: list[PeerFrame]) -> list[tuple[bytes, bytes]]:
     return [(one.peer, bytes(one.frame)) for one in frames]
 
 
-def wait_until(condition: Callable[[], object]) -> None:
-    until = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < until, "it never came"
+def spin_until(condition: Callable[[], object]) -> None:
+    """Wait without pauses, for a condition that itself drives the transports."""
+    wait_until(condition, WAIT_S, interval_s=0)

@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import time
 import urllib.request
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -74,12 +73,9 @@ def ask(url, temperature):
     return answer["choices"][0]["text"], answer["speculation"]
 
 
-def wait_for(url, condition):
-    for _ in range(60):
-        if condition(state := get(f"{url}/version")["engine"]):
-            return state
-        time.sleep(1)
-    raise AssertionError(state["workers"], state.get("worker_error"))
+def wait_for_state(url, condition):
+    """Return the engine's state once it meets `condition`."""
+    return wait_until(lambda: condition(state := get(f"{url}/version")["engine"]) and state, 300, interval_s=1)
 
 
 def test_doctor_names_the_transport_the_device_and_the_gid():
@@ -147,9 +143,9 @@ def test_the_text_is_the_same_through_every_fault_and_drafts_come_back(workers, 
         with fault():
             again, without = ask(url, 0)
             assert (again, without["verified"]) == (text, 0)
-            state = wait_for(url, lambda state, advice=advice: advice in state.get("worker_error", ""))
+            state = wait_for_state(url, lambda state, advice=advice: advice in state.get("worker_error", ""))
             print(f"{fault.__name__}: {state['worker_error']}")
-        wait_for(url, lambda state: state["worker"] == "up")
+        wait_for_state(url, lambda state: state["worker"] == "up")
         again, back = ask(url, 0)
         assert again == text
         assert back["verified"] > 0

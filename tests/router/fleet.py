@@ -14,8 +14,8 @@ import httpx
 
 from dspark.app.router import control, takeover
 from dspark.app.router.settings import DEFAULT_SETTINGS, RouterSettings
-from tests.launcher.conftest import until
 from tests.router.routers import free_port, haproxy_command, private_network, running_router
+from tests.support.processes import wait_until
 
 SYSTEM = {"role": "system", "content": "You are a careful assistant. " * 200}
 SILENT = "never answers"
@@ -130,7 +130,7 @@ class Fleet:
         return control.set_replicas(str(self.folder), [(number, self.urls[number]) for number in numbers])
 
     def use_all(self):
-        until(lambda: all(seat["is_up"] for seat in self.use(0, 1, 2, 3)), 20)
+        wait_until(lambda: all(seat["is_up"] for seat in self.use(0, 1, 2, 3)), 20)
 
     def busy(self, number):
         """Give a replica one open request for the block, so that a request without affinity goes to another."""
@@ -149,10 +149,10 @@ def replace_router(fleet, settings=TAKE_OVER):
     folder = str(fleet.folder)
     old_pid = takeover.running_pid(folder)
     new = start_router(fleet, settings)
-    until(lambda: new.poll() is not None or takeover.hand_over(folder, old_pid), 60)
+    wait_until(lambda: new.poll() is not None or takeover.hand_over(folder, old_pid), 60)
     assert new.poll() is None
     os.kill(old_pid, signal.SIGUSR1)
-    until(lambda: takeover.running_pid(folder) == new.pid, 20)
+    wait_until(lambda: takeover.running_pid(folder) == new.pid, 20)
     return new
 
 

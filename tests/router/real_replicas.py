@@ -14,8 +14,9 @@ from dspark.app.router import control
 from dspark.app.router.settings import DEFAULT_SETTINGS
 from dspark.lab.two_hosts import TwoHosts
 from dspark_spark.requests.relay_protocol import SECRET_VARIABLE
-from tests.launcher.conftest import until
+from tests.launcher.conftest import PATIENCE_S
 from tests.router.routers import free_port, haproxy_command
+from tests.support.processes import wait_until
 
 
 class RealReplicas:
@@ -34,7 +35,7 @@ class RealReplicas:
         self.replicas = {}
         for number in (0, 1):
             self.start_replica(number)
-        until(lambda: all(map(self._is_healthy, self.urls)))
+        wait_until(lambda: all(map(self._is_healthy, self.urls)), PATIENCE_S)
 
     def start_replica(self, number):
         machine = self.machines[number]
@@ -50,14 +51,17 @@ class RealReplicas:
         port = free_port()
         settings = replace(DEFAULT_SETTINGS, has_relay=has_relay)
         router = self._start(haproxy_command(self.folder / name, port, urls or self.urls, settings), f"{name}.log")
-        until(lambda: self._is_healthy(f"http://127.0.0.1:{port}"))
+        wait_until(lambda: self._is_healthy(f"http://127.0.0.1:{port}"), PATIENCE_S)
         return f"http://127.0.0.1:{port}", router
 
     def read_seats(self, name="router"):
         return control.set_replicas(str(self.folder / name), enumerate(self.urls))
 
     def await_both(self):
-        until(lambda: all(map(self._is_healthy, self.urls)) and all(seat["is_up"] for seat in self.read_seats()))
+        wait_until(
+            lambda: all(map(self._is_healthy, self.urls)) and all(seat["is_up"] for seat in self.read_seats()),
+            PATIENCE_S,
+        )
 
     def kill_replica(self, number):
         self.replicas[number].kill()

@@ -26,9 +26,10 @@ import httpx
 import yaml
 
 from dspark.app.launcher import state
-from tests.launcher.conftest import PATIENT, SECRET, User, until
+from tests.launcher.conftest import PATIENCE_S, PATIENT, SECRET, User
 from tests.router.routers import private_network
 from tests.router.traffic import APIS, repeating, stream_chat
+from tests.support.processes import wait_until
 
 URL = "http://127.0.0.1:8000"
 TOPICS = ["tides", "bread", "chess", "bees", "glass", "jazz", "maps", "salt", "trains", "owls", "paper", "volcanoes"]
@@ -193,12 +194,12 @@ def count_running_requests(operator, role):
 def kill_under_load(operator, role, senders):
     """Kill a role while `main-0` streams, and wait until it is back. Return all outcomes, and the failed ones."""
     with repeating(senders) as outcomes:
-        until(lambda: len(outcomes) >= 30)
-        until(lambda: count_running_requests(operator, "main-0") >= 2)
+        wait_until(lambda: len(outcomes) >= 30, PATIENCE_S)
+        wait_until(lambda: count_running_requests(operator, "main-0") >= 2, PATIENCE_S)
         operator.process(role).kill()
         operator.await_restart(1, role)
         back_at = time.monotonic()
-        until(lambda: sum(outcome.sent_at > back_at for outcome in outcomes) >= 30)
+        wait_until(lambda: sum(outcome.sent_at > back_at for outcome in outcomes) >= 30, PATIENCE_S)
     failed = [outcome for outcome in outcomes if not outcome.is_complete]
     assert all(outcome.sent_at < back_at for outcome in failed)
     return outcomes, failed
@@ -226,7 +227,7 @@ def chaos(operator, options, rng):
             for replicas, workers in ((2, 1), (3, 2), (1, 1)):
                 assert operator.apply(replicas=replicas, workers=workers, slots=12) == 0
             during_changes = list(outcomes)
-            until(lambda: len(outcomes) >= MIN_REQUESTS, 1800)
+            wait_until(lambda: len(outcomes) >= MIN_REQUESTS, 1800)
         (accepted_drafts,) = operator.read_counter("spec_decode_num_accepted_tokens", seats=[0])
 
     lost_in_rollback = [outcome for outcome in around_rollback if not outcome.is_complete]

@@ -15,8 +15,9 @@ import yaml
 
 from dspark.app.launcher import manifests, workloads
 from dspark.app.router import control
-from tests.launcher.conftest import read, until
+from tests.launcher.conftest import read
 from tests.router.routers import private_network, running_router
+from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.system
 
@@ -116,14 +117,14 @@ def pod(tmp_path, monkeypatch):
 
 
 def test_the_router_follows_the_ready_pods(pod):
-    until(lambda: pod.replicas() == ["127.0.1.1:8000", "127.0.1.2:8000"], 60)
+    wait_until(lambda: pod.replicas() == ["127.0.1.1:8000", "127.0.1.2:8000"], 60)
     stream = pod.open_stream("leaves")
     leaving = stream.headers["X-Replica"]
     staying = pod.route("stays")
     assert staying != leaving
 
     pod.records |= {MAIN: [staying], OTHER: ["127.0.2.1"]}
-    until(lambda: pod.replicas() == [f"{staying}:8000", "127.0.2.1:8001"], 60)
+    wait_until(lambda: pod.replicas() == [f"{staying}:8000", "127.0.2.1:8001"], 60)
     assert pod.route("leaves") != leaving
     assert {pod.route("stays") for _ in range(4)} == {staying}
     pod.released.set()
@@ -138,7 +139,7 @@ def test_the_prestop_hook_lets_streams_finish(pod):
     stream = pod.open_stream("any")
     hook = pod.stack.enter_context(subprocess.Popen(pod.container["lifecycle"]["preStop"]["exec"]["command"]))
     pod.stack.callback(hook.kill)
-    until(is_closed, 60)
+    wait_until(is_closed, 60)
     assert hook.poll() is None
     pod.released.set()
     assert stream.read() == b"ok"
@@ -148,7 +149,7 @@ def test_the_prestop_hook_lets_streams_finish(pod):
 def test_a_group_grows_beyond_a_plain_dns_answer_and_shrinks_to_nothing(pod):
     for count in (40, 0, 1):
         pod.records[MAIN] = [f"127.0.3.{number + 1}" for number in range(count)]
-        until(lambda: pod.replicas() == sorted(f"{address}:8000" for address in pod.records[MAIN]), 60)
+        wait_until(lambda: pod.replicas() == sorted(f"{address}:8000" for address in pod.records[MAIN]), 60)
 
 
 @pytest.mark.slow

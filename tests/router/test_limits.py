@@ -9,9 +9,9 @@ import httpx
 import pytest
 
 from dspark.app.router import config, control, limits, program
-from tests.launcher.conftest import until
 from tests.router.fleet import CHAT, SILENT, Fleet, chat
 from tests.router.routers import free_port, haproxy_command, running_router
+from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.system
 
@@ -74,14 +74,14 @@ def test_uploads_beyond_the_limit_are_not_held_and_not_refused(fleet):
 
     for _ in range(2):  # uploads that were given up must not count in the second round
         uploads = begin_uploads()
-        until(lambda: open_at_replicas() == 3, 20)
+        wait_until(lambda: open_at_replicas() == 3, 20)
         assert fleet.route(*chat("Hi", 0)) in (0, 1)
         for upload in (uploads[0], uploads[-1]):
             upload.sendall(b" }")
             assert upload.recv(12).endswith(b" 200")
         for upload in uploads:
             upload.close()
-        until(lambda: control.ask(str(fleet.folder), "show sess").count(" fe=endpoint ") == 0, 20)
+        wait_until(lambda: control.ask(str(fleet.folder), "show sess").count(" fe=endpoint ") == 0, 20)
 
 
 def test_the_routers_own_errors_are_json(fleet):
@@ -121,12 +121,12 @@ def test_no_exponent_reaches_the_json_parser(fleet):
 def test_a_request_on_a_host_without_power_moves_or_ends(fleet, is_acknowledged):
     lost = fleet.start_replica(4, "127.0.0.9")
     seats = [(0, fleet.urls[0]), (1, f"http://127.0.0.9:{lost.server_port}")]
-    until(lambda: all(seat["is_up"] for seat in control.set_replicas(str(fleet.folder), seats)), 20)
+    wait_until(lambda: all(seat["is_up"] for seat in control.set_replicas(str(fleet.folder), seats)), 20)
     lost.status = SILENT
     with fleet.busy(0):
         length = 2 if is_acknowledged else 2 * config.BUFFER_BYTES
         request = fleet.send(upload_head(length) + b"{}".ljust(length * 3 // 4))
-        until(lambda: lost.has_request, 20)
+        wait_until(lambda: lost.has_request, 20)
     fleet.machine.run("ip route add blackhole 127.0.0.9/32 table local")
     if is_acknowledged:
         assert request.recv(12).endswith(b" 200")

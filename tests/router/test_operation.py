@@ -11,10 +11,10 @@ import pytest
 from dspark.app.router import config, program, takeover
 from dspark.app.router.settings import RouterSettings
 from dspark.errors import UserError
-from tests.launcher.conftest import until
 from tests.router.fleet import CHAT, TAKE_OVER, Fleet, chat, replace_router, start_router
 from tests.router.routers import haproxy_command, write_pair
 from tests.router.traffic import repeating
+from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.system
 
@@ -47,7 +47,7 @@ def test_a_takeover_under_load_fails_no_request_and_keeps_streams_and_conversati
         replace_router(fleet)
         assert second.wait(30) == 0
         count_after_exit = len(statuses)
-        until(lambda: len(statuses) > count_after_exit + 20, 20)
+        wait_until(lambda: len(statuses) > count_after_exit + 20, 20)
     assert set(statuses) == {200}
     with fleet.busy(home):
         assert fleet.route(*chat("Hi", 2)) == home
@@ -74,7 +74,7 @@ def test_a_router_starts_without_a_warning_and_outlasts_the_removal_of_its_socke
     assert [warning for warning in warnings if "root" not in warning] == []
     for path in fleet.folder.glob("*.sock"):
         path.unlink()
-    until(lambda: fleet.client.post(CHAT, json={}).is_success, 20)
+    wait_until(lambda: fleet.client.post(CHAT, json={}).is_success, 20)
 
 
 @pytest.mark.expensive
@@ -138,7 +138,7 @@ def test_metrics_leave_out_free_seats_and_the_log_has_one_safe_line_for_each_req
         metrics = fleet.client.get("http://127.0.0.1:9100/metrics").raise_for_status().text
         assert fleet.client.get("http://127.0.0.1:9100/health").status_code == 404
         fleet.client.get("/last")
-        until(lambda: "/last" in log.read_text("latin-1"), 20)
+        wait_until(lambda: "/last" in log.read_text("latin-1"), 20)
     assert f'server="{config.seat_name(1)}"' in metrics
     assert f'server="{config.seat_name(2)}"' not in metrics
     lines = log.read_text("ascii").splitlines()

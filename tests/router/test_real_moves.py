@@ -7,10 +7,11 @@ import anthropic
 import openai
 import pytest
 
-from tests.launcher.conftest import gone, until
+from tests.launcher.conftest import PATIENCE_S, gone
 from tests.router.real_replicas import RealReplicas, find_relay
 from tests.router.routers import private_network
 from tests.router.traffic import APIS, stream_chat
+from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -95,8 +96,8 @@ def test_a_dead_relay_is_bypassed_and_replaced_and_ends_with_its_router(cluster)
     relay = find_relay(cluster.router)
     relay.kill()
     assert all(stream_chat(cluster.client, cluster.url, api, MESSAGES, 4).is_complete for api in APIS)
-    until(lambda: find_relay(cluster.router) not in (None, relay))
+    wait_until(lambda: find_relay(cluster.router) not in (None, relay), PATIENCE_S)
     descendants = cluster.router.children(recursive=True)
     cluster.router.kill()
-    until(lambda: gone(descendants), 30)
+    wait_until(lambda: gone(descendants), 30)
     assert not list((cluster.folder / "router").glob("relay-*"))

@@ -12,8 +12,8 @@ import pytest
 from dspark.app.router import config, control
 from dspark.app.router.conversations import INSPECTED_BYTES
 from dspark.app.router.settings import RouterSettings
-from tests.launcher.conftest import until
 from tests.router.fleet import CHAT, Fleet, Replica, chat
+from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.system
 
@@ -37,7 +37,7 @@ def start_relay(fleet):
     vars(relay).update(number=RELAY, status=200, posts=0, released=fleet.released, daemon_threads=True)
     threading.Thread(target=relay.serve_forever, args=(0.01,), daemon=True).start()
     fleet.stack.callback(relay.shutdown)
-    until(lambda: fleet.route(CHAT, STREAM) == RELAY, 20)
+    wait_until(lambda: fleet.route(CHAT, STREAM) == RELAY, 20)
     return relay
 
 

@@ -11,9 +11,10 @@ import pytest
 
 from dspark.app.router import config, program
 from dspark.errors import UserError
-from tests.launcher.conftest import until
+from tests.launcher.conftest import PATIENCE_S
 from tests.router.fleet import CHAT, SYSTEM, Fleet, chat, turns
 from tests.router.routers import free_port, running_router
+from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.system
 
@@ -56,7 +57,7 @@ def after_many_tools(question, turn):
 def route_beside(fleet, busy_number, *request):
     with fleet.busy(busy_number):
         number = fleet.route(*request)
-    until(lambda: not any(seat["open_requests"] for seat in fleet.use(0, 1)), 20)
+    wait_until(lambda: not any(seat["open_requests"] for seat in fleet.use(0, 1)), 20)
     return number
 
 
@@ -97,7 +98,7 @@ def test_equal_requests_do_not_pile_up_on_one_replica(fleet, turn, max_share):
 def test_a_replica_that_leaves_finishes_its_streams_and_gets_no_later_turn(fleet):
     stream = fleet.hold(chat("Hi", 0)[1])
     leaving = int(stream.headers["X-Replica"])
-    until(lambda: fleet.use(2)[-1]["is_up"])
+    wait_until(lambda: fleet.use(2)[-1]["is_up"], PATIENCE_S)
     assert fleet.use(2)[0] == {"seat": leaving, "is_up": False, "open_requests": 1}
     assert fleet.route(*chat("Hi", 1)) == 2
     fleet.released.set()

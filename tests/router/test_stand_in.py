@@ -15,8 +15,9 @@ from dspark.app.launcher import old_launcher, stand_in
 from dspark.app.router import takeover
 from dspark.app.router.settings import DEFAULT_SETTINGS
 from dspark.errors import UserError
-from tests.launcher.conftest import read, until
+from tests.launcher.conftest import read
 from tests.router.fleet import Fleet, chat, start_router
+from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.system
 
@@ -77,22 +78,22 @@ def test_the_port_is_served_between_two_routers_and_closes_with_the_last(fleet, 
         old.send_signal(signal.SIGUSR1)
         old.wait(60)
         if not may_trace:
-            until(lambda: is_open(fleet.port), 20)
+            wait_until(lambda: is_open(fleet.port), 20)
         assert route() in (0, 1)
         held = fleet.hold(chat("A long stream", 0)[1])
         new = start_router(fleet, DEFAULT_SETTINGS)
-        until(lambda: takeover.running_pid(str(fleet.folder)) == new.pid, 60)
+        wait_until(lambda: takeover.running_pid(str(fleet.folder)) == new.pid, 60)
     (stand_in_folder,) = fleet.folder.glob("stand-in-*")
-    until(lambda: takeover.running_pid(str(stand_in_folder)) is None, 60)
+    wait_until(lambda: takeover.running_pid(str(stand_in_folder)) is None, 60)
     assert route() in (0, 1)
     fleet.released.set()
     assert held.read() == b"ok"
-    until(lambda: not has_stand_in(fleet), 60)
+    wait_until(lambda: not has_stand_in(fleet), 60)
 
     fleet.released.clear()
     fleet.hold(chat("This keeps the router and its relay alive", 0)[1])
     new.send_signal(signal.SIGUSR1)
-    until(lambda: not is_open(fleet.port), 20)
+    wait_until(lambda: not is_open(fleet.port), 20)
     assert new.poll() is None
 
 
@@ -108,13 +109,13 @@ def test_the_stand_in_of_an_interrupted_command_gets_the_replicas_of_the_next(fl
     old = find_router(fleet)
     with restarting(fleet, seats=[0]):  # as after Ctrl-C, the stand-in does not learn that no restart follows
         waiting = max(psutil.Process().children(), key=psutil.Process.create_time)
-        until(lambda: any(file.fd == 1 for file in waiting.open_files()), 20)
+        wait_until(lambda: any(file.fd == 1 for file in waiting.open_files()), 20)
     with restarting(fleet, seats=[1]):
         old.send_signal(signal.SIGUSR1)
         old.wait(60)
         seat = fleet.route(*chat("Hello", 0), headers={"Connection": "close"})
         start_router(fleet, DEFAULT_SETTINGS)
-    until(lambda: not has_stand_in(fleet), 60)
+    wait_until(lambda: not has_stand_in(fleet), 60)
     assert seat == 1
 
 
@@ -127,7 +128,7 @@ def test_a_refused_restart_leaves_the_old_router_alone(fleet):
     old = find_router(fleet)
     with pytest.raises(UserError, match="nothing was restarted"), restarting(fleet):
         refuse()
-    until(lambda: not has_stand_in(fleet), 60)
+    wait_until(lambda: not has_stand_in(fleet), 60)
     assert find_router(fleet) == old
     assert fleet.route(*chat("Hello", 0)) in (0, 1)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import subprocess
 import sys
@@ -67,6 +68,15 @@ def wait_until(condition: Callable[[], T], timeout_s: float = 60.0, interval_s: 
     while not (result := condition()):
         assert time.monotonic() < deadline, f"the condition was still false after {timeout_s:g} s"
         time.sleep(interval_s)
+    return result
+
+
+async def wait_until_async(condition: Callable[[], T], timeout_s: float = 60.0, interval_s: float = 0.005) -> T:
+    """Poll `condition` as `wait_until` does, and let the event loop run meanwhile."""
+    deadline = time.monotonic() + timeout_s
+    while not (result := condition()):
+        assert time.monotonic() < deadline, f"the condition was still false after {timeout_s:g} s"
+        await asyncio.sleep(interval_s)
     return result
 
 

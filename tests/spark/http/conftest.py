@@ -25,7 +25,7 @@ from dspark_spark.engine.text import TextStream
 from dspark_spark.http import EndpointSettings, build_app, make_server
 from dspark_spark.http.server import EndpointServer
 from dspark_spark.monitoring.metrics import Metrics
-from tests.support import processes
+from tests.support.processes import wait_until
 
 BOS, EOS = 256, 257
 
@@ -161,10 +161,6 @@ class Endpoint:
         return 0.0
 
 
-def wait_until(condition: Callable[[], bool], seconds: float = 15.0) -> bool:
-    return processes.wait_until(condition, seconds, interval_s=0.01)
-
-
 def open_client(url: str) -> httpx.Client:
     """Return the client of a server. `tests/router/in_front.py` replaces it by one that goes through a router."""
     return httpx.Client(base_url=url, timeout=10)
@@ -227,8 +223,3 @@ def endpoint(shared_endpoint: Endpoint) -> Iterator[Endpoint]:
 def serve_with() -> Callable[[EndpointSettings], object]:
     """A context manager that serves with other settings."""
     return running_endpoint
-
-
-@pytest.fixture
-def eventually() -> Callable[..., bool]:
-    return wait_until

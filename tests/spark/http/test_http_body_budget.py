@@ -16,8 +16,9 @@ from dspark.images.interface import EncoderError, ImageError, Tile
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.body_budget import BodyShare
 from tests.spark.chat import families
-from tests.spark.http.conftest import running_endpoint, wait_until
+from tests.spark.http.conftest import running_endpoint
 from tests.support.image_files import as_base64
+from tests.support.processes import wait_until
 
 MIB = 2**20
 ROUTE = "/v1/chat/completions"

@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import socket
 import threading
-from collections.abc import Callable
 from http.client import HTTPResponse
 from typing import Any
 from urllib.parse import urlsplit
 
 import httpx
 import pytest
+
+from tests.support.processes import wait_until
 
 EOS = 257
 
@@ -31,42 +32,42 @@ def open_request(url: str, body: object) -> socket.socket:
 
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize("script", [[30.0], [b"a", 30.0]], ids=["prefill", "decode"])
-def test_leaving_cancels(endpoint: Any, eventually: Callable[..., bool], stream: bool, script: list[object]) -> None:
+def test_leaving_cancels(endpoint: Any, stream: bool, script: list[object]) -> None:
     endpoint.engine.script = script
     before = endpoint.sample('dspark:request_success_total{finished_reason="abort"}')
     connection = open_request(endpoint.url, {"prompt": "x", "stream": stream})
-    assert eventually(lambda: endpoint.engine.running == 1)
+    wait_until(lambda: endpoint.engine.running == 1)
     connection.close()
-    assert eventually(lambda: endpoint.engine.running == 0)
+    wait_until(lambda: endpoint.engine.running == 0)
     assert endpoint.engine.aborted == [endpoint.engine.requests[0].request_id]
     after = endpoint.sample('dspark:request_success_total{finished_reason="abort"}')
     assert after == before + 1
 
 
-def test_leaving_cancels_every_choice(endpoint: Any, eventually: Callable[..., bool]) -> None:
+def test_leaving_cancels_every_choice(endpoint: Any) -> None:
     endpoint.engine.script = [30.0]
     connection = open_request(endpoint.url, {"prompt": ["x", "y", "z"]})
-    assert eventually(lambda: endpoint.engine.running == 3)
+    wait_until(lambda: endpoint.engine.running == 3)
     connection.close()
-    assert eventually(lambda: endpoint.engine.running == 0)
+    wait_until(lambda: endpoint.engine.running == 0)
 
 
-def test_leaving_a_stream_through_a_client(endpoint: Any, eventually: Callable[..., bool]) -> None:
+def test_leaving_a_stream_through_a_client(endpoint: Any) -> None:
     endpoint.engine.script = [b"a", 30.0]
     body = {"prompt": "x", "stream": True}
     with httpx.stream("POST", f"{endpoint.url}/v1/completions", json=body) as response:
         assert next(response.iter_text()).startswith("data: ")
-    assert eventually(lambda: endpoint.engine.running == 0)
+    wait_until(lambda: endpoint.engine.running == 0)
 
 
-def test_other_requests_go_on(endpoint: Any, eventually: Callable[..., bool]) -> None:
+def test_other_requests_go_on(endpoint: Any) -> None:
     gone = threading.Event()
     endpoint.engine.scripts = {"stay": [b"a", gone, b"b", (EOS,)], "go": [30.0]}
     leaving = open_request(endpoint.url, {"prompt": "go"})
     staying = open_request(endpoint.url, {"prompt": "stay"})
-    assert eventually(lambda: endpoint.engine.running == 2)
+    wait_until(lambda: endpoint.engine.running == 2)
     leaving.close()
-    assert eventually(lambda: endpoint.engine.running == 1)
+    wait_until(lambda: endpoint.engine.running == 1)
     gone.set()
     with HTTPResponse(staying) as response:
         response.begin()

@@ -15,6 +15,7 @@ from dspark_spark.http import EndpointSettings
 from dspark_spark.requests import chat_fields, field_types, generation_fields, schema
 from dspark_spark.requests.chat_fields import Message
 from dspark_spark.requests.schema import ChatRequest, CompletionRequest, DetokenizeRequest, TokenizeRequest
+from tests.support.processes import wait_until
 
 CHAT, TEXT = "/v1/chat/completions", "/v1/completions"
 USER = [{"role": "user", "content": "hi"}]
@@ -438,10 +439,10 @@ def test_refused_requests_are_not_counted_as_ended(endpoint: Any) -> None:
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_refusing_one_choice_ends_the_others(endpoint: Any, eventually: Any, stream: bool) -> None:
+def test_refusing_one_choice_ends_the_others(endpoint: Any, stream: bool) -> None:
     endpoint.engine.scripts = {"one": [EngineBusyError("full")], "two": [30.0]}
     assert endpoint.complete(prompt=["one", "two"], stream=stream).status_code == 503
-    assert eventually(lambda: endpoint.engine.running == 0)
+    wait_until(lambda: endpoint.engine.running == 0)
 
 
 @pytest.mark.parametrize("stream", [False, True])

@@ -10,6 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from dspark_spark.http import EndpointSettings
 from dspark_spark.monitoring import vllm_names
+from tests.support.processes import wait_until
 
 MESSAGES = [{"role": "user", "content": "hi"}]
 STREAMS = [
@@ -20,7 +21,7 @@ STREAMS = [
 ]
 
 
-def test_requests_that_outlast_the_drain_get_their_apis_error(serve_with, eventually):
+def test_requests_that_outlast_the_drain_get_their_apis_error(serve_with):
     with serve_with(EndpointSettings()) as endpoint, ExitStack() as stack, ThreadPoolExecutor() as clients:
         endpoint.engine.script = [b"so far", threading.Event()]
         streams = [
@@ -28,7 +29,7 @@ def test_requests_that_outlast_the_drain_get_their_apis_error(serve_with, eventu
             for path, body, error_event in STREAMS
         ]
         whole_answer = clients.submit(endpoint.chat)
-        assert eventually(lambda: endpoint.engine.running == len(STREAMS) + 1)
+        wait_until(lambda: endpoint.engine.running == len(STREAMS) + 1)
         endpoint.server.handle_exit(signal.SIGTERM, None)
         for stream, error_event in streams:
             before, _, error = stream.read().decode().partition(error_event)

@@ -25,8 +25,9 @@ from dspark_spark.http.anthropic.request import CountRequest
 from dspark_spark.requests.tokenizer import spelled
 from tests.spark.chat import families
 from tests.spark.http.answers import IGNORED
-from tests.spark.http.conftest import running_endpoint, wait_until
+from tests.spark.http.conftest import running_endpoint
 from tests.support.image_files import as_base64, data_url, plain_file, saved
+from tests.support.processes import wait_until
 
 TEMPLATE = "{% for m in messages %}({{ m.role }}){{ m.content | trim }}</s>{% endfor %}(assistant)"
 TOKENIZER = families.tokenizer_of(TEMPLATE)

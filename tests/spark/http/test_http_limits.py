@@ -16,6 +16,7 @@ from dspark_spark.engine.api import Delta
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.connection import ConnectionLimits
 from dspark_spark.http.limits import RateLimit
+from tests.support.processes import wait_until
 
 TEXT = "/v1/completions"
 BODY = b'{"prompt": "x", "stream": true}'
@@ -75,7 +76,7 @@ def test_host_allow_list(serve_with):
         assert endpoint.get("/health").status_code == 200
 
 
-def test_requests_at_once_per_key_and_in_all(serve_with, keys, eventually):
+def test_requests_at_once_per_key_and_in_all(serve_with, keys):
     with serve_with(EndpointSettings(api_key_file=keys, max_requests=2, max_requests_per_key=1)) as endpoint:
         endpoint.engine.scripts = {"x": [threading.Event()]}
 
@@ -89,7 +90,7 @@ def test_requests_at_once_per_key_and_in_all(serve_with, keys, eventually):
             held.enter_context(endpoint.http.stream("POST", TEXT, json=json.loads(BODY), headers=bearer("beta")))
             assert ask("gamma") == (503, "1")
             assert endpoint.get("/metrics", headers=bearer("alpha")).status_code == 200
-        assert eventually(lambda: ask("alpha") == (200, None))
+        wait_until(lambda: ask("alpha") == (200, None))
 
 
 def test_without_keys_the_rate_is_that_of_an_address(serve_with):
@@ -118,7 +119,7 @@ def test_large_heads_and_broken_http(endpoint):
         assert refusal(connection) == (400, "invalid_http")
 
 
-def test_slow_clients_are_cut_off_and_slow_answers_are_not(serve_with, eventually, caplog):
+def test_slow_clients_are_cut_off_and_slow_answers_are_not(serve_with, caplog):
     with serve_with(EndpointSettings(), ConnectionLimits(1.0)) as endpoint, ExitStack() as held:
         go_on = threading.Event()
         endpoint.engine.script = [go_on, b"ok", (257,)]
@@ -128,18 +129,18 @@ def test_slow_clients_are_cut_off_and_slow_answers_are_not(serve_with, eventuall
         silent, head, body, _never_reads = (held.enter_context(connect(endpoint, one)) for one in sent)
         assert silent.recv(1) == b""
         assert refusal(head) == refusal(body) == (408, "request_timeout")
-        assert eventually(lambda: len(endpoint.engine.aborted) == 1, 30)
+        wait_until(lambda: len(endpoint.engine.aborted) == 1, 30)
         go_on.set()
         assert patient.read().endswith(b"[DONE]\n\n")
     assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
 
 
-def test_an_idle_connection_makes_room_and_a_busy_one_does_not(serve_with, eventually):
+def test_an_idle_connection_makes_room_and_a_busy_one_does_not(serve_with):
     with serve_with(EndpointSettings(), ConnectionLimits(max_connections=1)) as endpoint:
         endpoint.engine.script = [threading.Event()]
         with connect(endpoint) as idle, connect(endpoint, POST + BODY):
             assert idle.recv(1) == b""
-            assert eventually(lambda: endpoint.engine.running == 1, 30)
+            wait_until(lambda: endpoint.engine.running == 1, 30)
             with connect(endpoint) as third:
                 assert refusal(third) == (503, "too_many_connections")
 

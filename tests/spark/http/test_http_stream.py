@@ -16,6 +16,7 @@ import pytest
 from dspark_spark.engine.api import Delta
 from dspark_spark.http import EndpointSettings, stream
 from tests.spark.http.answers import QUESTIONS
+from tests.support.processes import wait_until
 
 EOS = 257
 
@@ -186,8 +187,8 @@ def test_failure_sends_an_error_and_no_finish(endpoint: Any, failure: object, co
     assert "secret" not in text
 
 
-def test_failure_of_one_choice_ends_the_others(endpoint: Any, eventually: Callable[..., bool]) -> None:
+def test_failure_of_one_choice_ends_the_others(endpoint: Any) -> None:
     endpoint.engine.scripts = {"bad": [0.1, RuntimeError("x")], "good": [b"a", 30.0]}
     text = endpoint.complete(prompt=["good", "bad"], stream=True).text
     assert '"code":"engine_error"' in text
-    assert eventually(lambda: len(endpoint.engine.aborted) == 2)
+    wait_until(lambda: len(endpoint.engine.aborted) == 2)
