@@ -11,7 +11,13 @@ from pathlib import Path
 from dspark.hub import catalog, hub_cache, lm_studio, local_paths, ollama
 from dspark.models.files.weight_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS, visible_files
 
-ONLY_AN_ADAPTER = "only a LoRA adapter, and dspark applies none: merge it into its base model, and name the result"
+MERGING_GUIDE = "docs/guides/models.md#a-lora-adapter"
+ONLY_AN_ADAPTER = (
+    "only a LoRA adapter, and dspark applies none: merge it into its base model with PEFT's "
+    '`AutoPeftModelForCausalLM.from_pretrained(ADAPTER).merge_and_unload().save_pretrained("merged")`, add the '
+    'tokenizer with `AutoTokenizer.from_pretrained(BASE_MODEL).save_pretrained("merged")`, or with ADAPTER if that '
+    f"has its own, and name the folder `merged` ({MERGING_GUIDE})"
+)
 _HOW_TO_FIND = "`dspark ls` lists the models on this machine, and `dspark ls --suggest` some to download"
 _MIN_SIMILARITY = 0.8
 _MAX_NAMED_FILES = 5

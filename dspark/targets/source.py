@@ -175,7 +175,7 @@ class LocatedTarget:
         if (path / ADAPTER_CONFIG).is_file() or (listed and ADAPTER_CONFIG in listed.files):
             hub.say_once(
                 f"warning: the LoRA adapter in {self.name} is not applied: unless the weights beside it already "
-                "include it, merge it into them"
+                f"include it, merge it into them ({wrong_names.MERGING_GUIDE})"
             )
         return DirectorySource(hub_name or path.resolve().name.lower(), path, digest_whole_files)
 

@@ -321,6 +321,10 @@ def sentencepiece_like() -> Tokenizer:
 
 
 def test_directories_that_cannot_serve_are_refused(tmp_path: Path) -> None:
+    (tmp_path / "tokenizer_config.json").write_text("{}")
+    with pytest.raises(ModelConfigError, match=r"no tokenizer\.json.*add the tokenizer.*BASE_MODEL"):
+        from_directory(tmp_path, ())
+    (tmp_path / "vocab.json").write_text("{}")
     with pytest.raises(ModelConfigError, match=r"no tokenizer\.json.*fast format"):
         from_directory(tmp_path, ())
     sentencepiece_like().save(str(tmp_path / "tokenizer.json"))

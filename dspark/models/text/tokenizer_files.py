@@ -8,11 +8,14 @@ from typing import Any
 from tokenizers import Tokenizer
 
 from dspark.models.config import ModelConfigError, read_json, read_text
+from dspark.models.files.weight_files import visible_files
 
 _DEFAULT = "default"
 COMPAT_FOLDER = "tokenizer-compat"
 """Where a checkpoint whose own tokenizer is Python code, such as Qwen4's, keeps a fast tokenizer and a template."""
 COMPAT_TOKENIZER = f"{COMPAT_FOLDER}/tokenizer.json"
+_SLOW_TOKENIZER_FILES = ("tokenizer.model", "spiece.model", "vocab.json", "vocab.txt", "*.tiktoken", "tiktoken.model")
+"""The patterns of the files in which other formats keep a vocabulary."""
 
 
 def tokenizer_file(directory: Path, name: str) -> Path:
@@ -29,7 +32,7 @@ def stored_tokenizer(directory: Path) -> Tokenizer:
     """`tokenizer.json`, which must encode a text whole, whatever length its training used."""
     file = tokenizer_file(directory, "tokenizer.json")
     if not file.is_file():
-        raise ModelConfigError(f"{directory} has no tokenizer.json: convert the tokenizer to the fast format first")
+        raise ModelConfigError(_explain_missing_tokenizer(directory))
     text = read_text(file)
     try:
         tokenizer = Tokenizer.from_str(text)
@@ -38,6 +41,20 @@ def stored_tokenizer(directory: Path) -> Tokenizer:
     tokenizer.no_truncation()
     tokenizer.no_padding()
     return tokenizer
+
+
+def _explain_missing_tokenizer(directory: Path) -> str:
+    """Return the remedy for a directory without a tokenizer.json, which depends on whether it has any vocabulary."""
+    save = f"save_pretrained({str(directory)!r})"
+    if any(visible_files(directory, pattern) for pattern in _SLOW_TOKENIZER_FILES):
+        return (
+            f"{directory} has no tokenizer.json: convert its tokenizer to the fast format with transformers' "
+            f"`AutoTokenizer.from_pretrained({str(directory)!r}).{save}`"
+        )
+    return (
+        f"{directory} has no tokenizer.json, which saving or merging a model does not write: add the tokenizer of the "
+        f"model that it was made from with transformers' `AutoTokenizer.from_pretrained(BASE_MODEL).{save}`"
+    )
 
 
 def tokenizer_config(directory: Path) -> dict[str, Any]:
