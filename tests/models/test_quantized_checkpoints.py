@@ -20,6 +20,7 @@ from dspark.models.engines.packed.weights import Panels, packed_bytes, packed_ki
 from dspark.models.engines.shares import Share
 from dspark.models.families import from_hf
 from dspark.models.files import safetensors_file
+from dspark.models.files.fp8_scales import ScaleGrid
 from dspark.models.files.stored_tensor import Stack, as_floats
 from dspark.random_models.tiny_pair import hf_config, write_target
 from dspark.targets.source import open_target
@@ -172,6 +173,36 @@ def test_an_expert_of_any_magnitude_is_packed_with_its_precision(original, tmp_p
     wanted = as_floats(experts)
     relative_errors = np.abs(found - wanted).max(1) / np.abs(wanted).max(1)
     assert relative_errors.max() <= (2**-11 if factor == 1 else 2**-8)
+
+
+@pytest.mark.parametrize("name", ["lm_head.weight", "model.layers.0.mlp.experts.up_proj.weight"])
+@pytest.mark.parametrize("rank_count", [1, 2])
+def test_a_matrix_is_widened_once_and_in_small_pieces(tmp_path, monkeypatch, name, rank_count):
+    original = write_moe_qwen(tmp_path / "original", vocab_size=2048)
+    source = open_target(str(quantize(original, tmp_path / "coded", {EVERY_MATRIX: "fp8-blocks"}, QWEN)[0]))
+    whole = dict(source.stored())[name]
+    part = Share.of(source.config, SimpleNamespace(rank=0, size=rank_count)).stored(name, whole)
+    widened_rows = []
+    expand = ScaleGrid.expand
+
+    def count_and_expand(grid, rows, columns):
+        widened_rows.append(len(rows))
+        return expand(grid, rows, columns)
+
+    monkeypatch.setattr(ScaleGrid, "expand", count_and_expand)
+    monkeypatch.setattr("dspark.models.engines.packed.weights._PIECE", 1)
+    monkeypatch.setattr(Stack, "__getitem__", refuse_large_reads(Stack.__getitem__))
+    Panels({name: part}).matrix(name)
+    assert part.shape[0] <= sum(widened_rows) <= whole.shape[0]
+
+
+def refuse_large_reads(read):
+    def checked_read(stack, wanted):
+        rows = read(stack, wanted)
+        assert len(rows) <= 256
+        return rows
+
+    return checked_read
 
 
 def test_the_log_says_what_is_ignored(original, mixed, caplog):

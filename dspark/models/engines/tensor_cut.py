@@ -63,8 +63,8 @@ def _join(values: np.ndarray, spans: Sequence[range]) -> np.ndarray:
 
 
 def _cut_rows(whole: StoredTensor, spans: Sequence[range]) -> StoredTensor:
-    if len(spans) == 1 and not isinstance(whole.storage, Stack):
-        return whole.rows(slice(spans[0].start, spans[0].stop))
+    if len(spans) == 1:
+        return whole.lazy_rows(slice(spans[0].start, spans[0].stop))
     piece_rows = math.gcd(*map(len, spans))
     starts = [start for span in spans for start in span[::piece_rows]]
     return replace(

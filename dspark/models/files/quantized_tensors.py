@@ -179,9 +179,10 @@ class _Module:
                     raise self._damaged(codes_part, "has a weight that is NaN")
                 scales = grid.expand(range(rows)[wanted], columns)
                 self._check_zero_scales(scale_part, scales, magnitudes)
+                # Every byte is a valid index, and "wrap" halves the time by not checking that.
                 if keeps_factors:
-                    return small_floats.FP8_VALUES_IN_F16.take(wanted_codes).view(np.uint8)
-                products = small_floats.FP8_VALUES.take(wanted_codes)
+                    return small_floats.FP8_VALUES_IN_F16.take(wanted_codes, mode="wrap").view(np.uint8)
+                products = small_floats.FP8_VALUES.take(wanted_codes, mode="wrap")
                 products *= scales
                 return products.view(np.uint8)
 

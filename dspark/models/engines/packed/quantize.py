@@ -92,6 +92,8 @@ def rows_in(tensor: StoredTensor, kind: int) -> np.ndarray:
         for field, values in enumerate(scales.T):
             blocks.view(np.float16)[:, field] = values
         return blocks.reshape(rows, -1)
+    if (tensor.kind, kind) == (Kind.F32, Kind.F16) and tensor.factors is None:  # this saves two copies for FP8
+        return tensor.data.view(np.float32).astype(np.float16).view(np.uint8)
     # Some at a time: a head in fp32 can be as large as all layers in 4 bits.
     step = max(1, _CHUNK_WEIGHTS // inputs)
     pieces = (tensor.rows(slice(first, first + step)) for first in range(0, rows, step))

@@ -17,7 +17,7 @@ import numpy as np
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.packed.quantize import rows_in
 from dspark.models.files.mapped_pages import read_once
-from dspark.models.files.stored_tensor import NewerFormat, StoredTensor, block_sizes, format_name
+from dspark.models.files.stored_tensor import NewerFormat, Stack, StoredTensor, block_sizes, format_name
 from dspark.native import numa, step_library
 from dspark.native.step_library import padded
 from dspark.process import huge_pages
@@ -143,6 +143,8 @@ class Panels:
         kind = packed_kind(tensor)
         head = rows // heads if heads and not tensor.paired else 1
         unit = math.lcm(head, step_library.BLOCK)  # whole heads and whole panels
+        if isinstance(tensor.storage, Stack) and tensor.storage.rows % unit == 0:
+            unit = tensor.storage.rows  # an expert that two pieces share would be converted twice
         step = unit * max(1, _PIECE // max(packed_bytes(one, (unit, inputs)) for one in (kind, tensor.kind)))
         matrix.out_features = 0
         for first in range(0, rows or 1, step):
