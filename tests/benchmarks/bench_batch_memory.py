@@ -59,10 +59,14 @@ def measure(folder, count, as_pil):
     print(f"{len(batch.result())} answers; peak resident memory: caller {caller_mib} MiB, engine {engine_mib} MiB")
 
 
-if __name__ == "__main__":
+def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("count", type=int, help="the number of images")
     parser.add_argument("--pil", action="store_true", help="give opened PIL images instead of paths")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
         measure(Path(scratch), arguments.count, arguments.pil)
+
+
+if __name__ == "__main__":
+    main()

@@ -46,6 +46,8 @@ from dspark.training.held_out import PROMPT_SETS
 from dspark_proto import Lane
 from dspark_workers.chain import ChainSampler, Draft
 
+DRAFT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+TOKENIZER_MODEL = "HuggingFaceTB/SmolLM3-3B"
 GREEDY = DraftPolicy(0, 1, Lane.GREEDY)
 DEPTH = 8
 ANSWER_TOKENS = 96
@@ -155,7 +157,7 @@ def write_random_qwen(folder):
     }
     safetensors_file.write(Path(folder, "model.safetensors"), tensors)
     Path(folder, "config.json").write_text(json.dumps(QWEN3_0_6B))
-    shutil.copy(open_outline("HuggingFaceTB/SmolLM3-3B").files.path("tokenizer.json"), folder)
+    shutil.copy(open_outline(TOKENIZER_MODEL).files.path("tokenizer.json"), folder)
 
 
 def measure_pass(options):
@@ -261,7 +263,7 @@ def measure_coverage(options):
 
 
 def measure_replay(options):
-    arms = load_arms("HuggingFaceTB/SmolLM2-135M-Instruct", open_outline(options.target), options.threads)
+    arms = load_arms(DRAFT_MODEL, open_outline(options.target), options.threads)
     print("text     arm      tokens  acceptance length  drafts a round  drafting a round, ms")
     for kind, chats in load_answers(options, PROMPTS, ANSWER_TOKENS).items():
         totals = {name: Counter() for name in arms}
@@ -273,7 +275,7 @@ def measure_replay(options):
             print(f"{kind:9}{name:9}{total['tokens']:6}{length:19.3f}{drafts:16.2f}{round_ms:22.1f}")
 
 
-if __name__ == "__main__":
+def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--threads", type=int)
     measurements = {"pass": measure_pass, "replay": measure_replay, "coverage": measure_coverage}
@@ -283,3 +285,7 @@ if __name__ == "__main__":
     parser.add_argument("--vocabulary", type=Path)
     arguments = parser.parse_args()
     measurements[arguments.measurement](arguments)
+
+
+if __name__ == "__main__":
+    main()

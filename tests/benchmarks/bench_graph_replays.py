@@ -28,6 +28,7 @@ TOKEN_STEPS = 0.1
 DRAFTING_STEPS = 0.15
 CONTEXT_PADDING = 256
 MAX_CONTEXT = 512
+ANSWER_TOKENS = 400
 
 
 class Gpu:
@@ -92,7 +93,9 @@ def serve_on_gpu(parts, change_steps=0.3, *, reuses_graph=True, lookup=True):
 def report(parts, prompts, **params):
     for change_steps, reuses_graph in ((0.3, False), (0.3, True), (0.1, True)):
         rig, gpu = serve_on_gpu(parts, change_steps, reuses_graph=reuses_graph)
-        answers = [rig.answer(prompt, max_tokens=400, seed=seed, **params) for seed, prompt in enumerate(prompts)]
+        answers = [
+            rig.answer(prompt, max_tokens=ANSWER_TOKENS, seed=seed, **params) for seed, prompt in enumerate(prompts)
+        ]
         tokens = sum(len(answer.ids) for answer in answers)
         print(
             f"a change costs {change_steps} steps, which the planner {'measures' if reuses_graph else 'ignores'}: "
@@ -113,10 +116,14 @@ def report_default_model():
     report(parts, [tokenizer.encode(chat) for chat in chats], ignore_eos=False)
 
 
-if __name__ == "__main__":
+def main():
     if "--default-model" in sys.argv:
         report_default_model()
     else:
         with TemporaryDirectory() as folder:
             tiny = parts_of(write_target_with_head(Path(folder)), stop_below=None)
             report(tiny, [range(first, first + 20) for first in range(4)], temperature=0.8)
+
+
+if __name__ == "__main__":
+    main()

@@ -69,10 +69,14 @@ def measure(options):
             arm.totals.clear()
 
 
-if __name__ == "__main__":
+def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--threads", type=int)
     parser.add_argument("--target", default="HuggingFaceTB/SmolLM2-1.7B-Instruct")
     parser.add_argument("--answers", type=Path, default=Path("answers.json"))
     parser.add_argument("--quantization", choices=("int5", "int8"), default="int5")
     measure(parser.parse_args())
+
+
+if __name__ == "__main__":
+    main()

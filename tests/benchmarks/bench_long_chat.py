@@ -143,7 +143,7 @@ def print_acceptance(counts_by_arm):
 
 def measure(options):
     source = open_target(options.target)
-    spec = speculative.read_drafter(speculative.parse("{}"), options.target, source.config).config
+    spec = speculative.read_drafter(speculative.parse(options.speculative_config), options.target, source.config).config
     drafter = dspark_checkpoint.load(spec.location, source, LoadSettings("cpu", "packed", 1, max(WINDOW_SIZES)))
     sampler = ChainSampler(drafter, source.config.vocab_size)
     max_positions = options.history_tokens + MAX_TURN_TOKENS
@@ -174,9 +174,14 @@ def measure(options):
     print_acceptance(counts_by_arm)
 
 
-if __name__ == "__main__":
+def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("target", help="a model for which dspark ships a drafter")
+    parser.add_argument("--speculative-config", default="{}", help="names another DSpark drafter, as for a server")
     parser.add_argument("--prompts", type=int, default=48)
     parser.add_argument("--history-tokens", type=int, default=7000)
     measure(parser.parse_args())
+
+
+if __name__ == "__main__":
+    main()

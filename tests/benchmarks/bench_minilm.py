@@ -81,23 +81,28 @@ def llama_server(file, threads, slots, batch_tokens):
             process.terminate()
 
 
-def check_accuracy(options):
+def compute_reference(texts):
+    """Return the vector of each text by transformers, and the number of all their tokens."""
     import torch
     from transformers import AutoModel, AutoTokenizer
 
+    tokenizer = AutoTokenizer.from_pretrained(REPOSITORY, local_files_only=True)
+    model = AutoModel.from_pretrained(REPOSITORY, local_files_only=True)
+    with torch.no_grad():
+        states = [model(**tokenizer(text, return_tensors="pt")).last_hidden_state[0] for text in texts]
+    return np.array([rows.mean(0).numpy() for rows in states]), sum(map(len, states))
+
+
+def check_accuracy(options):
     texts = [*HARD_TEXTS, *list_passages()[:32]]
     with dspark_server(options.file, options.threads) as url:
         vectors, token_count = embed(url, texts)
-    tokenizer = AutoTokenizer.from_pretrained(REPOSITORY, local_files_only=True)
-    model = AutoModel.from_pretrained(REPOSITORY, local_files_only=True)
-    cosines = []
-    for text, vector in zip(texts, vectors, strict=True):
-        with torch.no_grad():
-            expected = model(**tokenizer(text, return_tensors="pt")).last_hidden_state[0].mean(0).numpy()
-        cosines.append(float(vector @ expected / np.linalg.norm(expected)))
+    expected, expected_token_count = compute_reference(texts)
+    assert vectors.shape == expected.shape
+    cosines = (vectors * expected).sum(axis=1) / np.linalg.norm(expected, axis=1)
     print(f"{len(texts)} texts: the lowest cosine is {np.min(cosines):.6f}, for {texts[np.argmin(cosines)][:40]!r}")
     assert all(cosine >= MIN_COSINE for cosine in cosines)
-    assert token_count == sum(map(len, tokenizer(texts)["input_ids"]))
+    assert token_count == expected_token_count
 
 
 def check_speed(options):
@@ -127,7 +132,7 @@ def check_speed(options):
     assert ratio >= MIN_SPEED_RATIO
 
 
-if __name__ == "__main__":
+def main():
     checks = {"accuracy": check_accuracy, "speed": check_speed}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("check", choices=checks)
@@ -138,3 +143,7 @@ if __name__ == "__main__":
     arguments = parser.parse_args()
     with private_network():
         checks[arguments.check](arguments)
+
+
+if __name__ == "__main__":
+    main()

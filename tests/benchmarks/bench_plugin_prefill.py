@@ -237,10 +237,14 @@ def measure(window, prompt_tokens, without_torch):
     return {name: round(value, 2) for name, value in result.items()}
 
 
-if __name__ == "__main__":
+def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--window", type=int, default=0, help="the drafter's sliding window, or 0 for none")
     parser.add_argument("--tokens", type=int, default=32_768, help=f"the length of each prompt, above {CHUNK}")
     parser.add_argument("--without-torch", action="store_true", help="leave out the time of all calls of torch")
     given = parser.parse_args()
     print(json.dumps(measure(given.window, given.tokens, given.without_torch), indent=2))
+
+
+if __name__ == "__main__":
+    main()

@@ -247,7 +247,13 @@ def simulate(scenario, seeds=range(SERVERS)):
     return Result(mean(tokens_per_step), high / low, speed, mean(server.replay_share for server in servers))
 
 
-if __name__ == "__main__":
+def main():
     print(f"{'':18}tokens per step  95th / 5th  speed  same size as the last two passes")
     for name in sys.argv[1:] or SCENARIOS:
-        print("{:18}{:15.2f}{:12.3f}{:7.3f}  {:.0%}".format(name, *simulate(SCENARIOS[name])), flush=True)
+        print(
+            "{:18}{:15.2f}{:12.3f}{:7.3f}  {:.0%}".format(name, *simulate(SCENARIOS[name], range(SERVERS))), flush=True
+        )
+
+
+if __name__ == "__main__":
+    main()

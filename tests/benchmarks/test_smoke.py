@@ -1,0 +1,253 @@
+"""Every benchmark script runs at a tiny size, and prints its figures. No test here judges a speed."""
+
+import importlib
+import json
+import os
+import re
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+
+from dspark.drafters import draft_model
+from dspark.lab.bench import wire
+from dspark.models.files.gguf_source import embedded_gguf
+from dspark.random_models import random_gguf
+from dspark.targets.source import open_target
+from tests.embeddings.models import compute_bert, token_ids, write_bert
+from tests.router.routers import private_network
+from tests.support.processes import ROOT
+
+pytestmark = pytest.mark.system
+
+NUMBER = r"[-+]?\d[\d,]*(?:\.\d+)?"
+PROMPTS = {"English": ("Why is the sea salty?", "Name a river.")}
+
+
+@pytest.fixture
+def run_here(monkeypatch, capsys):
+    """Return a function that runs a script in this process, with some of its constants replaced, for its output."""
+
+    def run(name, *arguments, **constants):
+        script = importlib.import_module(f"tests.benchmarks.bench_{name}")
+        for constant, value in constants.items():
+            monkeypatch.setattr(script, constant, value)
+        monkeypatch.setattr(sys, "argv", [script.__file__, *map(str, arguments)])
+        with patch.dict(os.environ):
+            script.main()
+        return capsys.readouterr().out
+
+    return run
+
+
+def run_program(name, *arguments):
+    """Run a script as its docstring says, and return its output."""
+    command = [sys.executable, "-m", f"tests.benchmarks.bench_{name}", *map(str, arguments)]
+    return subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True).stdout
+
+
+def read_figures(output, pattern):
+    """Return the numbers that stand in the place of each `#` of a regular expression."""
+    found = re.search(pattern.replace("#", f"({NUMBER})"), output, re.MULTILINE)
+    assert found, output
+    return [float(number.replace(",", "")) for number in found.groups()]
+
+
+def write_target(folder, **sizes):
+    from dspark.random_models import tiny_pair  # it imports torch
+
+    return tiny_pair.write_target(folder, scale=0.04, **sizes)
+
+
+def test_every_script_has_a_smoke_test():
+    scripts = {file.stem.removeprefix("bench_") for file in Path(__file__).parent.glob("bench_*.py")}
+    tested = re.findall(r'run_(?:here|program)\(\s*"(\w+)"', Path(__file__).read_text("utf-8"))
+    assert scripts == set(tested)
+
+
+@pytest.mark.usefixtures("with_llama_cpp")
+def test_batch_memory():
+    output = run_program("batch_memory", 2)
+    assert min(read_figures(output, "^2 answers; .* caller # MiB, engine # MiB")) > 0
+
+
+def test_draft_model_pass(run_here, packed_pair):
+    target = packed_pair.target
+    sizes = json.loads((target / "config.json").read_text())
+    output = run_here("draft_model", "pass", "--threads=1", QWEN3_0_6B=sizes, TOKENIZER_MODEL=str(target))
+    assert read_figures(output, "^plain .* ratio to plain: # # #") == [1, 1, 1]
+    assert min(read_figures(output, "^5 bits .* ratio to plain: # # #")) > 0
+
+
+def test_draft_model_replay(run_here, packed_pair, tmp_path):
+    options = ["--target", packed_pair.target, "--answers", tmp_path / "answers.json", "--threads=1"]
+    constants = {"DRAFT_MODEL": packed_pair.target, "PROMPTS": PROMPTS, "ANSWER_TOKENS": 12}
+    output = run_here("draft_model", "replay", *options, **constants)
+    tokens, acceptance_length = read_figures(output, "^English +8 bits +# +#")
+    assert tokens == 2 * 11
+    assert acceptance_length > 1, "the target drafts for itself"
+
+
+def test_draft_model_coverage(run_here, packed_pair, tmp_path):
+    options = ["--target", packed_pair.target, "--answers", tmp_path / "answers.json", "--threads=1"]
+    output = run_here("draft_model", "coverage", *options, COVERAGE_PROMPTS=PROMPTS, COVERAGE_ANSWER_TOKENS=12)
+    tokens, missing_percent, mean_ids = read_figures(output, "^English +draft model +# +#% +#")
+    assert tokens > 0
+    assert missing_percent == 0, "a tiny vocabulary fits the shortlist"
+    assert mean_ids > 0
+
+
+def test_efficiency_cores(packed_pair):
+    output = run_program("efficiency_cores", packed_pair.target, "--prompt-tokens=32", "--repetitions=2")
+    for phase in ("prefill", "decoding"):
+        assert read_figures(output, f"^{phase} over one thread.* with trials: #")
+
+
+def test_graph_replays(run_here):
+    output = run_here("graph_replays", ANSWER_TOKENS=8)
+    replay_percent, passes, tokens_per_pass = read_figures(output, "planner measures: #% of # passes replay, # tokens")
+    assert 0 <= replay_percent < 100
+    assert passes * tokens_per_pass == pytest.approx(4 * 8, abs=0.5)
+
+
+def test_guesses(run_here, packed_pair, tmp_path, monkeypatch):
+    table = draft_model.token_table.of_draft_model(open_target(str(packed_pair.target)))
+    monkeypatch.setattr(draft_model, "PHRASES_TOKENIZER_HASH", table.digest)
+    monkeypatch.setattr(draft_model, "_read_corpus", lambda size: np.arange(size, dtype=np.int32))
+    options = ["--target", packed_pair.target, "--answers", tmp_path / "answers.json", "--threads=1"]
+    output = run_here("guesses", *options, DRAFT_MODEL=packed_pair.target, PROMPTS=PROMPTS, ANSWER_TOKENS=12)
+    rounds_length_and_drafts = read_figures(output, "^English +lookup +# +# +#")
+    assert read_figures(output, "^English +n-grams +# +# +#") == rounds_length_and_drafts
+    assert min(rounds_length_and_drafts) > 0
+
+
+def test_kv_cache_quality(run_here, tmp_path):
+    model = write_target(tmp_path, head_dim=64, num_hidden_layers=2)
+    output = run_here("kv_cache_quality", "--variants=channels-times-32", "--tokens=65", MODEL=str(model), LAYERS=2)
+    assert "over 64 tokens" in output
+    _, untransformed_divergence, _, divergence = read_figures(output, "^channels-times-32 +#% +# +#% +#")
+    assert 0 <= divergence < untransformed_divergence
+
+
+def test_long_chat(run_here, packed_pair):
+    options = ["--speculative-config", packed_pair.speculative(draft_reach=128), "--prompts=2", "--history-tokens=200"]
+    output = run_here("long_chat", packed_pair.target, *options, ANSWER_TOKENS=16)
+    accepted_per_step, ratio = read_figures(output, "^short chat +# accepted drafts a step, ratio #")
+    assert accepted_per_step > 0
+    assert ratio == 1
+    assert read_figures(output, "^long chat, only the last turn +# accepted")
+
+
+@pytest.mark.usefixtures("with_llama_cpp")
+def test_minilm(run_here, tmp_path):
+    ids = token_ids(" a", " b")
+    reference = (np.array([compute_bert(ids)]), len(ids))
+    constants = {"HARD_TEXTS": ["a b"], "PASSAGE_COUNT": 0, "compute_reference": lambda texts: reference}
+    output = run_here("minilm", "accuracy", write_bert(tmp_path / "bert.gguf"), "--threads=1", **constants)
+    assert read_figures(output, "^1 texts: the lowest cosine is #") == pytest.approx([1], abs=1e-3)
+
+
+def test_nvfp4(run_here, tmp_path):
+    original = write_target(tmp_path, head_dim=32, intermediate_size=128)
+    output = run_here("nvfp4", "--loads=1", "--tokens=4", ORIGINAL=str(original), FLOOR=0)
+    assert read_figures(output, "safetensors over GGUF: # .*, equal logits")
+
+
+def test_packing():
+    output = run_program("packing", embedded_gguf(), "--repetitions=1")
+    checksums = dict(re.findall(r"^(\w+): .* checksum (\w{8})$", output, re.MULTILINE))
+    assert checksums["packing"] != checksums["copying"]
+
+
+def test_pipeline(packed_pair):
+    if len(os.sched_getaffinity(0)) < 2:
+        pytest.skip("the stages take a core each")
+    options = ["--servers", "alone", "stages", "--rows", "chat", "prefill", "--chats=1", "--chat-tokens=4"]
+    options += ["--prompt-tokens=64", "--repetitions=1", "--", "--num-speculative-tokens=0"]
+    with private_network():
+        output = run_program("pipeline", "real", packed_pair.target, *options)
+    for row in ("chat", "prefill"):
+        assert read_figures(output, rf"^{row} .* stages +# \(.* busy .* busy ")
+
+
+def test_plugin_prefill(run_here):
+    figures = json.loads(run_here("plugin_prefill", "--tokens=200", CHUNK=64, WIDTH=64))
+    assert "growth_mib" in figures
+    assert figures["chunk_alone.blocking_wall_ms"] > 0
+    assert figures["chunk_beside_a_round.blocking_wall_ms"] > 0
+
+
+def test_prefill_chunks(packed_pair):
+    output = run_program("prefill_chunks", packed_pair.target, "--chunks", 16, 32, "--repetitions=2")
+    for chunk_tokens in (16, 32):
+        assert min(read_figures(output, f"^chunks of {chunk_tokens}: # tokens/s")) > 0
+
+
+def test_relay(run_here, packed_pair):
+    with private_network():
+        output = run_here("relay", "capacity", "--target", packed_pair.target, "--mock-streams=2", MOCK_S=1)
+    assert read_figures(output, r"2 streams of 20 tokens/s through one relay \| #% of a core; the last ended # s late")
+
+
+@pytest.mark.usefixtures("with_llama_cpp")
+def test_request_memory(run_here):
+    output = run_here("request_memory", "--clients=2", "--photos=1")
+    assert "2 requests of 5 MiB were answered" in output
+    before_mib, peak_mib = read_figures(output, "rose from # to # MiB")
+    assert 0 < before_mib <= peak_mib
+
+
+def test_rope_limits(packed_pair):
+    output = run_program("rope_limits", packed_pair.target, 0.001)
+    assert min(read_figures(output, "^0.001 times the base: .*KL divergence # nats over # tokens")) > 0
+
+
+def test_simulated_servers(run_here):
+    output = run_here("simulated_servers", "equal-servers", SERVERS=3)
+    tokens_per_step, spread, _ = read_figures(output, "^equal-servers +# +# +#")
+    assert tokens_per_step > 1
+    assert spread >= 1
+
+
+def test_start(run_here, packed_pair):
+    seconds, ratio = read_figures(run_here("start", packed_pair.target, "--rounds=1"), "^dspark +# s .* over it: #")
+    assert seconds > 0
+    assert ratio == 1
+
+
+def test_switching(run_here):
+    output = run_here("switching", "repositories", "--rounds=1", REPOSITORY_COUNTS=[3])
+    assert read_figures(output, r"^3 \| # \| # \| #$")
+
+
+@pytest.fixture
+def narrow_ternary_model(monkeypatch):
+    """Shrink the model to the width of one block of its Hadamard rotation."""
+    model = random_gguf.named("qwen3.8-27b", 4)
+    sizes = {"embedding_length": 1024, "feed_forward_length": 1024, "attention.head_count": 4}
+    sizes |= {"attention.head_count_kv": 1, "ssm.inner_size": 1024, "ssm.time_step_rank": 8, "ssm.group_count": 4}
+    narrow = replace(model, vocab=512, metadata=model.metadata | sizes)
+    monkeypatch.setattr(random_gguf, "named", lambda name, layers: narrow)
+
+
+@pytest.mark.usefixtures("narrow_ternary_model", "with_llama_cpp")
+def test_ternary_speed(run_here):
+    output = run_here("ternary", "speed", "--repetitions=1", ALL_LAYERS=4, PREFILL_TOKENS=8, DECODING_REPETITIONS=1)
+    assert min(read_figures(output, "^correlation of the engines' logits: #")) > 0.99
+    assert read_figures(output, "^decoding speed over llama.cpp: #")
+
+
+@pytest.mark.usefixtures("narrow_ternary_model")
+def test_ternary_memory(run_here):
+    private_gb, file_gb = read_figures(run_here("ternary", "memory", ALL_LAYERS=4), "# GB; the file in PQ2_0: # GB")
+    assert private_gb > file_gb > 0
+
+
+def test_ucx_proxy(run_here):
+    output = run_here("ucx_proxy", "--rounds=4", CASES=wire.CASES[:1], WARM_UP_ROUNDS=1)
+    direct_ms, _ = read_figures(output, r"\| 1 \| # \| # \(")
+    assert direct_ms > 0
