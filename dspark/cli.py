@@ -6,8 +6,20 @@ import signal
 import sys
 
 
+def _leave_process_1() -> None:
+    """Go on in a child of the container's first process."""
+    # The kernel would drop a SIGTERM that arrives during the import below.
+    handler = signal.signal(signal.SIGTERM, lambda number, frame: os._exit(128 + number))
+    from dspark import system
+
+    system.fork_if_first_process()
+    signal.signal(signal.SIGTERM, handler)
+
+
 def main() -> None:
     """Import the command line and run it."""
+    if os.getpid() == 1:
+        _leave_process_1()
     # During the imports there is nothing to clean up, so Ctrl-C may end the process at once, without a traceback.
     handler = signal.getsignal(signal.SIGINT)
     if handler is signal.default_int_handler:

@@ -17,6 +17,7 @@ from dspark.system.files import (
     supports_sparse_files,
     try_lock,
 )
+from dspark.system.init_process import fork_if_first_process
 from dspark.system.libraries import find_exporting_library
 from dspark.system.memory import (
     MUST_COMMIT,
@@ -97,6 +98,7 @@ __all__ = [
     "extend_sparse_file",
     "find_exporting_library",
     "find_interpreter",
+    "fork_if_first_process",
     "identify_process",
     "is_in_foreground",
     "is_owned_by_user",

@@ -8,6 +8,7 @@ import sys
 from importlib import metadata
 from pathlib import Path
 
+from dspark import system
 from dspark.app.launcher import gpus
 from dspark.app.launcher.probes import clear_key
 
@@ -19,6 +20,7 @@ FIRST_DRAINING_RELEASE = (0, 18)
 
 
 def main(words: list[str]) -> None:
+    system.fork_if_first_process()  # as in a pod
     headless = "--node-rank" in words and words[words.index("--node-rank") + 1] != "0"
     if "--api-key-file" in words:
         at = words.index("--api-key-file")

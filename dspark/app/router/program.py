@@ -13,6 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from dspark import system
 from dspark.app.router import config, errors, held_port, limits, takeover, tls
 from dspark.app.router.relay import keeper
 from dspark.app.router.settings import DEFAULT_SETTINGS, RouterSettings
@@ -136,6 +137,7 @@ def _prepare(given: argparse.Namespace, settings: RouterSettings) -> tuple[list[
 
 def main() -> None:
     """Write the configuration into the router's folder, and run HAProxy there in place of this process."""
+    system.fork_if_first_process()  # as in a pod
     parser = argparse.ArgumentParser()
     parser.add_argument("--folder", type=Path, required=True)
     parser.add_argument("--host", required=True)

@@ -1,0 +1,64 @@
+"""Does the duties of process 1 when a program is the first process of a container.
+
+The kernel treats that process specially. It drops every signal for which the process has no handler, and it makes the
+process the parent of all orphans, which stay zombies until it waits for them. So the first process forks: the child
+runs the program like any other process, and the parent only forwards signals and reaps.
+
+The program could not reap by itself, because waiting for any child would take exit statuses away from `subprocess`.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from contextlib import suppress
+from typing import NoReturn
+
+
+def fork_if_first_process() -> None:
+    """If this is process 1, return in a child, while process 1 acts as its init. Call this before any thread starts."""
+    if sys.platform == "linux" and os.getpid() == 1:
+        awaited_signals = {signal.SIGCHLD, *_FORWARDED_SIGNALS}
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it were ignored, the kernel would discard the exit status
+        # The kernel keeps a blocked signal even for process 1, so none is lost during the fork.
+        earlier_mask = signal.pthread_sigmask(signal.SIG_BLOCK, awaited_signals)
+        with suppress(OSError):  # at the container's limit of processes, the program still runs, as process 1
+            if child_pid := os.fork():
+                _act_as_init(child_pid, awaited_signals)
+            if not _has_terminal():
+                os.setpgid(0, 0)  # otherwise a signal to the whole group would arrive twice, which ends a drain
+        signal.pthread_sigmask(signal.SIG_SETMASK, earlier_mask)
+
+
+if sys.platform == "linux":
+    SI_KERNEL = 0x80
+    _KEYBOARD_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
+    _FORWARDED_SIGNALS = (*_KEYBOARD_SIGNALS, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+
+    def _has_terminal() -> bool:
+        """Return whether there is a controlling terminal, which only its foreground process group may read."""
+        try:
+            os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK))
+        except OSError:
+            return False
+        return True
+
+    def _act_as_init(child_pid: int, awaited_signals: set[signal.Signals]) -> NoReturn:
+        while True:
+            received = signal.sigwaitinfo(awaited_signals)
+            is_from_keyboard = received.si_signo in _KEYBOARD_SIGNALS and received.si_code == SI_KERNEL
+            if received.si_signo == signal.SIGCHLD:
+                _reap(child_pid)
+            elif not is_from_keyboard:  # the terminal has sent that to the child too
+                os.kill(child_pid, received.si_signo)
+
+    def _reap(child_pid: int) -> None:
+        """Collect every process that has ended. If the program is among them, exit with its status as a shell would."""
+        while True:
+            pid, wait_status = os.waitpid(-1, os.WNOHANG)
+            if pid == 0:
+                return
+            if pid == child_pid:
+                exit_code = os.waitstatus_to_exitcode(wait_status)
+                os._exit(exit_code if exit_code >= 0 else 128 - exit_code)
