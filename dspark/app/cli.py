@@ -21,7 +21,7 @@ from dspark.app import interrupts
 from dspark.app.options import help_pages
 from dspark.app.options.common import Engine, Json, known_device
 from dspark.errors import DeviceFailedError, GroupBrokenError, HungError, UserError
-from dspark.process import garbage, handover, logs, packages, streams
+from dspark.process import garbage, handover, logs, packages, streams, temporary_folder
 from dspark.process.children import link
 
 if TYPE_CHECKING:
@@ -233,6 +233,7 @@ def main(transport: Transport | None = None) -> None:
     try:
         with (
             garbage.defer_collection(),
+            temporary_folder.provided(),
             explain_out_of_memory(),
             packages.explain_missing_torch("this command, as it is given,"),
         ):
