@@ -28,6 +28,7 @@ from dspark.parallel.heartbeats import STOPPED, Heartbeats
 from dspark.parallel.native_callbacks import NativeCallback, address_of
 from dspark.parallel.rendezvous import Membership
 from dspark.parallel.system import System
+from dspark.process import packages
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -112,9 +113,13 @@ class RankGroup:
         if backend == "shm" or (is_local and backend != "tcp"):
             self._shared = shared_memory.open_on_all(self.epoch, self.rank, self.size, self.step_deadline_s, self._vote)
         if backend == "shm" and self._shared is None:
-            raise UserError("--distributed-backend shm needs the compiled library and one /dev/shm for all: use auto")
+            raise UserError(
+                "--distributed-backend shm needs the compiled library, and one /dev/shm with room for all: use auto"
+            )
         if backend == "auto":
-            on_cpus = "shm" if self._shared else "tcp" if self.size == 2 else "gloo"
+            # Ranks on one host need no torch, so a full /dev/shm must not make them ask for it.
+            prefers_tcp = self.size == 2 or (is_local and not packages.has("torch"))
+            on_cpus = "shm" if self._shared else "tcp" if prefers_tcp else "gloo"
             backend = "nccl" if device.startswith("cuda") else on_cpus
         self.backend = backend
         if backend in ("gloo", "nccl"):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import logging
 import mmap
 import os
 import tempfile
@@ -12,9 +13,15 @@ from pathlib import Path
 
 from dspark.native import step_library
 
+logger = logging.getLogger(__name__)
+
 ENDED = 1
 LATE = 2
 DIVERGED = 3
+_UNUSABLE_FOLDER = (
+    "the ranks cannot share memory through %s (%s), and sockets are slower: "
+    "make room there, as with Docker's --shm-size"
+)
 
 
 def path_of(epoch: str) -> Path:
@@ -34,6 +41,8 @@ class SharedMemory:
             if rank == 0:
                 file.write(bytes(length))  # a full /dev/shm must fail here, not as a SIGBUS in some step
                 file.flush()
+            elif os.fstat(file.fileno()).st_size < length:
+                raise OSError("rank 0 could not fill the file")
             self._memory = mmap.mmap(file.fileno(), length)
         boxes = ctypes.addressof(ctypes.c_char.from_buffer(self._memory))
         self.state = step_library.Exchange(boxes, rank, size, int(deadline_s * 1e9))
@@ -55,8 +64,11 @@ def open_on_all(
         # Rank 0 creates the file in the first phase, and the others open it in the second.
         for opens_now in (rank == 0, rank > 0):
             if opens_now:
-                with suppress(OSError):
+                try:
                     shared = SharedMemory(path, rank, size, deadline_s)
+                except OSError as error:
+                    if rank == 0 and error.strerror:  # the system has refused, and not a missing library
+                        logger.warning(_UNUSABLE_FOLDER, path.parent, error.strerror)
             if vote(shared is not None):
                 return shared
         return None
