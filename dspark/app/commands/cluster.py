@@ -126,7 +126,7 @@ def apply(
 
 
 def _write_units(cluster: Cluster, folder: Path) -> None:
-    from dspark.app.launcher import systemd
+    from dspark.app.launcher import systemd, unit_access
 
     try:
         for name, text in systemd.files(cluster).items():
@@ -135,6 +135,8 @@ def _write_units(cluster: Cluster, folder: Path) -> None:
         systemd.write_relay_secret(cluster, folder)
     except OSError as error:
         raise UserError(f"--systemd {folder}: {error.strerror}") from None
+    for warning in unit_access.list_warnings(cluster):
+        typer.echo(f"warning: {warning}", err=True)
     typer.echo(
         f"on each host, copy {folder}/HOST/etc to /etc, then run: "
         f"systemd-sysusers && systemctl enable --now dspark-{cluster.name}.target"

@@ -16,6 +16,7 @@ from dspark.app.launcher.cluster import FOLLOWED_FILES, KEY_FILES, ROUTER, VLLM,
 from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
 from dspark.errors import UserError
 
+USER = "dspark"
 HOME = "/var/lib/dspark"
 UNITS = "etc/systemd/system"
 
@@ -30,7 +31,7 @@ StartLimitIntervalSec=0
 
 [Service]
 Type=exec
-User=dspark
+User={user}
 StateDirectory=dspark
 WorkingDirectory={directory}
 {lines}
@@ -48,7 +49,7 @@ _PREPARE_GPU = "ExecStartPre=-+nvidia-modprobe -c 0 -u"
 
 `+` runs it as root, and `-` lets it fail or be missing. Roles without `device: cuda` have it too, for llama.cpp.
 """
-_USERS = f'u dspark - "dspark" {HOME}\nm dspark render\nm dspark video\n'
+_USERS = f'u {USER} - "dspark" {HOME}\nm {USER} render\nm {USER} video\n'
 """The two groups own the devices of AMD's and Intel's GPUs. systemd-sysusers creates a group that is missing."""
 _TARGET = "[Unit]\nDescription=dspark {name}\nWants={units}\n\n[Install]\nWantedBy=multi-user.target\n"
 
@@ -67,7 +68,7 @@ def files(cluster: Cluster) -> dict[str, str]:
             units[host].append(f"{unit}.service")
             lines = "\n".join(_lines(layout, replica, rank, sites[host], unit)).replace("%", "%%")
             found[f"{host}/{UNITS}/{unit}.service"] = _SERVICE.format(
-                cluster=cluster, role=role, directory=sites[host].directory.replace("%", "%%"), lines=lines
+                cluster=cluster, role=role, user=USER, directory=sites[host].directory.replace("%", "%%"), lines=lines
             )
         if replica.service.is_group:
             pools = {layout.address(worker): worker.service for worker in cluster.workers_of(replica.service)}
@@ -96,6 +97,11 @@ def write_relay_secret(cluster: Cluster, folder: Path) -> None:
             output.write(text)
 
 
+def working_directory(host: Host) -> str:
+    """Return the folder in which a host's units run. `~` stands for the home of their user."""
+    return posixpath.normpath(posixpath.join(HOME, re.sub("^~", ".", host.directory)))
+
+
 def _relay_secret_file(cluster: Cluster) -> str:
     return f"/etc/dspark/{cluster.name}/relay.env"
 
@@ -103,7 +109,7 @@ def _relay_secret_file(cluster: Cluster) -> str:
 def _site(cluster: Cluster, host: Host) -> Site:
     if host.address is None and len(cluster.hosts) > 1:
         raise UserError(f"--systemd: hosts.{host.name}: give its `address`, because no preflight will find it")
-    directory = posixpath.normpath(posixpath.join(HOME, re.sub("^~", ".", host.directory)))
+    directory = working_directory(host)
     wanted = cluster.gpus_on(host.name)  # as if each rank had its own: `gpus` counts them when a unit starts
     return Site(host.address or "127.0.0.1", f"/etc/dspark/{cluster.name}", directory, HOME, gpus=wanted)
 
@@ -129,6 +135,8 @@ def _lines(layout: Layout, replica: Replica, rank: int, site: Site, unit: str) -
     command = layout.command(with_copied_keys, rank, {"--folder": f"/run/{unit}"})
     lines += [f"Environment={_quoted(f'{name}={value}')}" for name, value in command.env.items()]
     words = list(command.words)
+    if "/" in words[0]:  # systemd refuses a relative path, such as .venv/bin/python
+        words[0] = posixpath.join(site.directory, words[0])
     is_dealt = replica.service.kind != VLLM and replica.service.option("--device") == "cuda"
     if is_dealt and words[words.index("--device") + 1] not in ("cuda", "cuda:0"):
         words.insert(words.index("-m") + 1, gpus.__name__)

@@ -1,0 +1,83 @@
+"""Finds the files that a cluster's systemd units need, and that their user cannot reach.
+
+The interpreter and the cluster file often lie in the operator's home, which Debian and Ubuntu close to other users.
+Such a unit fails before Python starts, and is restarted for ever. Only this machine's permissions can be read, and
+neither ACLs nor the real hosts are known, so the result is a warning.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import stat
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import dspark
+from dspark.app.launcher import systemd
+from dspark.app.launcher.cluster import FOLLOWED_FILES, KEY_FILES, Cluster
+
+
+def list_warnings(cluster: Cluster) -> list[str]:
+    """Return a warning for each folder or file that keeps the units' user from something that they need."""
+    needed_by_obstacle: dict[Path, Path] = {}
+    for path in _needed_paths(cluster):
+        if obstacle := _find_obstacle(path):
+            needed_by_obstacle.setdefault(obstacle, path)
+    return [_describe(cluster, obstacle, path) for obstacle, path in needed_by_obstacle.items()]
+
+
+def _needed_paths(cluster: Cluster) -> Iterator[Path]:
+    """Yield whatever may be a path that a unit opens as its user. systemd reads the other keys as root."""
+    for replica in cluster.replicas:
+        service = replica.service
+        names = cluster.drafters(service)
+        for flag, values in service.options.items():
+            if flag != "--target" and (flag in FOLLOWED_FILES or flag not in KEY_FILES):
+                names += values
+        for host in (cluster.hosts[name] for name in replica.ranks):
+            directory = Path(systemd.working_directory(host))
+            yield directory
+            if "/" in host.python:
+                yield directory / host.python
+            if host.python == sys.executable:  # in a checkout, the package lies outside the environment
+                yield Path(dspark.__file__)
+            if "--target" in service.options:
+                yield directory / cluster.target(service, host.name)
+            yield from (directory / name for name in names)
+
+
+def _find_obstacle(path: Path) -> Path | None:
+    """Return the first closed folder or file on the way to `path`, or None if there is none or `path` is not here."""
+    with suppress(OSError, ValueError):
+        for route in (path, Path(os.path.realpath(path, strict=True))):  # an environment's Python is a link
+            for step in [*reversed(route.parents), route]:
+                if not _is_open(step.stat()):
+                    return step
+    return None
+
+
+def _is_open(status: os.stat_result) -> bool:
+    """Return whether the units' user may enter this folder or read this file."""
+    permission = stat.S_IXOTH if stat.S_ISDIR(status.st_mode) else stat.S_IROTH
+    with suppress(KeyError):  # the user exists only after the first installation of units
+        account = pwd.getpwnam(systemd.USER)
+        if status.st_uid == account.pw_uid:
+            permission <<= 6
+        elif status.st_gid in os.getgrouplist(account.pw_name, account.pw_gid):
+            permission <<= 3
+    return bool(status.st_mode & permission)
+
+
+def _describe(cluster: Cluster, obstacle: Path, needed: Path) -> str:
+    warning = f"the units run as the user {systemd.USER}, and need {needed}, but on this machine "
+    warning += "that" if obstacle == needed else str(obstacle)
+    warning += " is closed to that user, so they would not start: move what they need to a place such as /opt/dspark"
+    with suppress(KeyError):  # the owner may have no name
+        owner = pwd.getpwuid(obstacle.stat().st_uid)
+        if owner.pw_uid != 0:
+            drop_in = f"/{systemd.UNITS}/dspark-{cluster.name}-.service.d/user.conf"
+            warning += f", or run them as its owner, with the lines `[Service]` and `User={owner.pw_name}` in {drop_in}"
+    return warning
