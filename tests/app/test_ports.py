@@ -8,6 +8,7 @@ from contextlib import closing
 
 import pytest
 
+from dspark import system
 from dspark.app.doctor import machine as doctor
 from dspark.app.serving import ports
 from dspark.errors import UserError
@@ -59,3 +60,14 @@ def test_a_name_takes_one_port_on_each_of_its_addresses() -> None:
 def test_a_host_that_is_not_this_machine_is_named(host: str) -> None:
     with pytest.raises(UserError, match=f"--host {host}: .*this machine"):
         ports.take_port(host, 0)
+
+
+def test_a_listener_is_noticed_where_a_second_socket_could_bind_beside_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """SO_REUSEPORT gives Linux the leniency that SO_REUSEADDR has on macOS."""
+    monkeypatch.setattr(
+        system, "allow_rebinding", lambda one: one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+    )
+    with socket.create_server(("127.0.0.1", 0), reuse_port=True) as listener:
+        for host in ("127.0.0.1", "0.0.0.0"):
+            with pytest.raises(UserError, match="another program has it"):
+                ports.take_port(host, ports.number([listener]))

@@ -14,6 +14,8 @@ from dspark.process import host_names
 
 Address = tuple[int, tuple[Any, ...]]
 """An address family, and an address as `socket` takes it."""
+_LOOPBACK_BY_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1"}
+_PROBE_TIMEOUT_S = 1.0
 
 
 def take_port(host: str, port: int) -> list[socket.socket]:
@@ -70,9 +72,12 @@ def _bound(family: int, address: tuple[Any, ...]) -> socket.socket:
     """Return a bound socket, with SO_REUSEADDR only if that is needed.
 
     Without it, the port is held against a second server that loads at the same time. With it, a port can be bound while
-    the connections of an earlier server are still in TIME_WAIT.
+    the connections of an earlier server are still in TIME_WAIT. On macOS, it also lets 127.0.0.1 be bound beside
+    another program's listener on 0.0.0.0, whose local clients this server would then take.
     """
     for reuse in (0, 1):
+        if reuse and _has_listener(family, address):
+            raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
         new = socket.socket(family, socket.SOCK_STREAM)
         if reuse:
             system.allow_rebinding(new)
@@ -86,6 +91,14 @@ def _bound(family: int, address: tuple[Any, ...]) -> socket.socket:
             if reuse or error.errno != errno.EADDRINUSE:
                 raise
     raise AssertionError("the second try returns or raises")
+
+
+def _has_listener(family: int, address: tuple[Any, ...]) -> bool:
+    """Return whether a connection to this address of the machine is accepted."""
+    host = _LOOPBACK_BY_WILDCARD.get(address[0], address[0])
+    with socket.socket(family, socket.SOCK_STREAM) as probe:
+        probe.settimeout(_PROBE_TIMEOUT_S)
+        return probe.connect_ex((host, *address[1:])) == 0
 
 
 def _explained(error: OSError, host: str, port: object) -> UserError:
