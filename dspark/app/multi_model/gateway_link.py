@@ -47,7 +47,8 @@ class GatewayLink:
 
     def __init__(self, http: Http) -> None:
         input_descriptor, self._output_descriptor = child_processes.take_over_pipes()
-        self._input = os.fdopen(input_descriptor, "rb")
+        # The descriptor stays open: on Windows, closing it would wait for the thread that watches it for its end.
+        self._input = os.fdopen(input_descriptor, "rb", closefd=False)
         self._http = http
         self._secret = b""
         self._owes_plan = False
