@@ -194,6 +194,16 @@ def test_the_environment_s_own_torch_is_never_replaced(machine, installer, insta
     assert installer.commands == []
 
 
+@pytest.mark.parametrize(("pip_version", "is_too_old"), [("23.0.1", True), ("25.0", False)])
+def test_an_old_pip_is_to_be_upgraded_before_it_reads_torch_s_index(
+    machine, install, monkeypatch, pip_version, is_too_old
+):
+    monkeypatch.setattr(pytorch.metadata, "version", lambda name: pip_version)
+    with pytest.raises(UserError, match="--index-url") as refusal:
+        install("torch --backend cuda --cuda-version 12.6")
+    assert ("install --upgrade pip`, and then" in str(refusal.value)) == is_too_old
+
+
 def stage_version(version, then=lambda: None):
     with staging.staged("llama") as stage:
         (stage.folder / version).touch()

@@ -33,10 +33,7 @@ def install(
     if not has_options and packages.has("torch") and staging.is_working("torch", on_gpu=on_gpu):
         return
     if _is_in_environment():  # other programs may depend on exactly that build, so dspark does not replace it
-        command = packages.install_command(
-            "--force-reinstall", packages.TORCH, *(["--index-url", index] if index else [])
-        )
-        raise UserError(f"this environment has a torch of its own, which takes precedence: replace it with `{command}`")
+        raise UserError(f"this environment has a torch of its own, which takes precedence: {_advise_replacing(index)}")
     say(f"downloading torch for {'CUDA (about 3 GB)' if on_gpu else 'the CPU (about 200 MB)'}")
     with staging.staged("torch") as stage:
         _download(stage, index)
@@ -54,6 +51,23 @@ def choose_index(on_gpu: bool, cuda_version: nvidia.CudaVersion | None = None) -
     if max_version and max_version < (13, 0):
         return f"{INDEX}/cu126"
     return None if platform.system() == "Linux" else f"{INDEX}/cu130"
+
+
+def _advise_replacing(index: str | None) -> str:
+    """Return the advice on how to replace the environment's own torch by the one in `index`."""
+    command = packages.install_command("--force-reinstall", packages.TORCH, *(["--index-url", index] if index else []))
+    if index and _has_old_pip():
+        upgrade = packages.install_command("--upgrade", "pip")
+        return f"upgrade pip with `{upgrade}`, and then replace torch with `{command}`"
+    return f"replace it with `{command}`"
+
+
+def _has_old_pip() -> bool:
+    """Return whether pip may reject torch's dependencies in its makers' indexes, as Debian 12's pip 23.0.1 does."""
+    try:
+        return int(metadata.version("pip").partition(".")[0]) < 24
+    except metadata.PackageNotFoundError:
+        return False
 
 
 def _is_in_environment() -> bool:
