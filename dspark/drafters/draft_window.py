@@ -3,6 +3,8 @@
 The window slides in large steps, because the tokens that remain in it must be recomputed after each step. Its start is
 a function of the text's length alone. Verifier and worker therefore agree on it without a message, and a request gets
 the same drafts after a prefix cache hit, after a miss, and after a failover to another worker.
+
+`dspark_spark.drafting.kept_contexts` draws the intervals into which the window divides a request's positions.
 """
 
 from __future__ import annotations

@@ -245,7 +245,7 @@ def test_only_its_own_end_makes_a_deferred_chunk_delay_the_next_step(parts, gpu,
     runner.finish("a")
     assert stored_positions(runner, 1) == 0
     runner.finish("b", "c")
-    assert runner.client.taps.cached(PROMPT, salt=(None, None)) == 32
+    assert runner.client.taps.count_cached_tokens(PROMPT, salt=(None, None)) == 32
     runner.check()
 
 

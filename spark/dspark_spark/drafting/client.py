@@ -53,9 +53,9 @@ class DraftClient:
     """The client through which an engine gets drafts from its workers.
 
     `audit_rate` is the fraction of draws that are repeated to check them. `store` is None for a drafter without taps,
-    and so is the attribute `taps`. `window` and `skips_unread` are passed to `KeptContexts`. The attribute
-    `reads_tokens` says that the drafter gets every token, instead of taps or in addition to them, and may end a chain
-    early.
+    and so is the attribute `taps`. `window` is the worker limit of `KeptContexts`, which also explains `skips_unread`.
+    The attribute `reads_tokens` says that the drafter gets every token, instead of taps or in addition to them, and may
+    end a chain early.
     """
 
     def __init__(
@@ -75,7 +75,14 @@ class DraftClient:
         self.taps = None
         if store is not None:
             draft_window = window_of(spec, spec.draft_window) if spec.draft_window else None
-            self.taps = KeptContexts(store, window, spec.tail, self.reads_tokens, draft_window, skips_unread)
+            self.taps = KeptContexts(
+                store,
+                worker_limit=window,
+                tail=spec.tail,
+                draft_window=draft_window,
+                scoped=self.reads_tokens,
+                skips_unread=skips_unread,
+            )
         self._resumes = self.reads_tokens and store is not None and positions_read(spec) is None
         self.contexts = self.taps or TokenContexts(window)
         self.reader = ReplyReader(link, drafter.config.vocab_size, audit_rate, fillers=self.reads_tokens)

@@ -1,8 +1,28 @@
-"""Which taps each running request keeps in the store, and so where its context begins.
+"""Keeps the taps of running requests in a `TapStore`, so that any worker can be given a request's context.
 
-A context begins with the first position that the drafter reads, unless the taps of a cached prefix are gone, the
-request has outgrown the window, or the store is full. A late start can lower acceptance; it never changes the
-output.
+A request's positions fall into these intervals. The drafting package and its tests use the same names::
+
+    0       opening_end          needed_start     lease.start          lease.known       len(lease.tokens)
+    |--opening--|------unread------|-----missed-----|-------held-------|-----pending-----|
+                                   |<-------------------- needed ----------------------->|
+
+- **opening**: the first tokens, which a block drafter reads however long the text is. It is empty for other drafters.
+- **unread**: what the drafter has no use for. These taps are not sent.
+- **needed**: what the drafter reads of the text as it was when the request began.
+- **missed**: needed taps that are gone, because they were not cached with a prefix or the store was full. They can
+  lower acceptance, but never change the output. Usually there are none.
+- **held**: the taps that are in the store for this request. A context has no gaps, so this is all that a worker can be
+  given besides the opening.
+- **pending**: tokens whose taps the target has not delivered yet. After the prefill, that is only the last token.
+
+While a prefill is still in the unread positions, `lease.start` and `lease.known` lie before `needed_start`. During
+decoding, `lease.start` follows the drafter, and leaves `needed_start` behind.
+
+Three limits decide where the needed positions begin:
+
+- The **tail** of a drafter with sliding-window attention is the number of last positions that it attends to.
+- The **draft window** (`--draft-reach`) slides in large steps. `dspark.drafters.draft_window` defines it.
+- The **worker limit** is the longest context that a worker takes. Only this one moves `needed_start` in mid-request.
 """
 
 from __future__ import annotations
@@ -26,35 +46,32 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class _Kept:
-    """The taps that one running request holds.
-
-    `floor` is where its window begins. `cut` says that it has lost taps because the store was full. `name` is the
-    unscoped digest of the tokens up to the end of its last full block.
-    """
+class _Context:
+    """The state of one running request that its lease does not have."""
 
     lease: DraftLease
-    taps: PagedTaps
+    held: PagedTaps
     opening: PagedTaps
     salt: Hashable
-    floor: int = 0
-    cut: bool = False
-    name: bytes = EMPTY_DIGEST
+    needed_start: int = 0
+    has_lost_taps: bool = False
+    """Whether a full store has evicted some of its taps. That is logged once."""
+    block_hash: bytes = EMPTY_DIGEST
+    """The unscoped digest of the tokens up to the end of its last full block."""
 
 
 class KeptContexts:
-    """Manages the taps of running requests in a `TapStore`.
+    """Manages the taps of running requests. The module's docstring draws the intervals and names the limits.
 
-    The store needs at least two blocks per running request, plus those for the opening of the draft context window.
+    The store needs at least two blocks per running request, plus those of its opening.
 
-    `tail` and `draft_window` describe which positions the drafter reads. Earlier ones are neither held nor sent. With
-    `skips_unread` those of a prompt are not cached either, which suits an engine that recomputes whatever `cached` does
-    not report.
+    `worker_limit`, `tail` and `draft_window` are None if there is no such limit. A drafter with a tail or a draft
+    window bounds its context itself, so `worker_limit` then applies only to a worker that fails on a longer text.
 
-    `window` is the longest context that a worker gets for a request, or None for no limit. A drafter with a `tail` or a
-    `draft_window` bounds its context itself, so `window` then applies only to a worker that cannot take a longer text.
+    With `skips_unread`, the unread taps of a prompt are not even cached. That suits an engine that recomputes whatever
+    `count_cached_tokens` does not report.
 
-    With `scoped`, the digests on the wire start from a scope, which wire 2.0 lacks. The keys of the store's blocks
+    With `scoped`, the digests on the wire start from a scope, which wire 2.0 lacks. The hashes of the store's blocks
     never do, since requests of two scopes can have the same taps.
 
     `positions` counts cached positions whose taps were "restored" or "missed", and those "dropped" from a full store.
@@ -63,193 +80,256 @@ class KeptContexts:
     def __init__(
         self,
         store: TapStore,
-        window: int | None = None,
+        *,
+        worker_limit: int | None = None,
         tail: int | None = None,
-        scoped: bool = False,
         draft_window: Window | None = None,
+        scoped: bool = False,
         skips_unread: bool = False,
     ) -> None:
         self.store = store
+        self.opening_end = draft_window.opening if draft_window else 0
+        self.positions: Counter[str] = Counter()
         self._tail = tail
         self._draft_window = draft_window
+        self._worker_limit = worker_limit
+        if draft_window and worker_limit and draft_window.size + BLOCK < worker_limit:
+            # The held positions exceed the draft window by at most a block, so they never reach the limit.
+            self._worker_limit = None
         self._skips_unread = skips_unread
-        self._window = None if draft_window and window and draft_window.size + BLOCK < window else window
-        self.opening = draft_window.opening if draft_window else 0
         self._scope = Scopes() if scoped else None
-        self.positions: Counter[str] = Counter()
-        self._kept: dict[int, _Kept] = {}
+        self._contexts: dict[int, _Context] = {}
 
-    def cached(self, tokens: Sequence[int], salt: Hashable = None, length: int = 0) -> int:
-        """How many of the first tokens have their taps in the store, or need none in a prompt of this `length`.
+    # The taps of cached prefixes
 
-        A multiple of `BLOCK`.
+    def count_cached_tokens(self, tokens: Sequence[int], salt: Hashable = None, prompt_length: int = 0) -> int:
+        """Return how many of the first `tokens` a prefix cache hit can cover without missing a needed tap.
+
+        `prompt_length` decides which positions are unread. The result is a multiple of `BLOCK`.
         """
-        ends = _block_digests(tokens)[1:]
-        needed = range(self._first_read(length - 1) // BLOCK, len(ends))
-        return BLOCK * next((i for i in needed if self._find(salt, i, ends[i]) is None), len(ends))
+        block_hashes = _hash_blocks(tokens)
+        first_needed_block = self._find_needed_start(prompt_length) // BLOCK
+        for index in range(first_needed_block, len(block_hashes)):
+            if self._find_block(salt, index, block_hashes[index]) is None:
+                return index * BLOCK
+        return len(block_hashes) * BLOCK
 
-    def part_of_block(self, lease: DraftLease, end: int) -> Taps | None:
-        """A copy of the taps from the last multiple of `BLOCK` to `end`, unless they are gone."""
-        first = end - end % BLOCK
-        if lease.start <= first:
-            return lease.taps[first:end].copy() if end <= lease.known else None
-        if first + BLOCK > lease.known:
+    def find_blocks(self, tokens: Sequence[int], salt: Hashable = None) -> list[int | None]:
+        """Return the store's block for each full block of `tokens`, or None where it is not cached."""
+        return [self._find_block(salt, index, block_hash) for index, block_hash in enumerate(_hash_blocks(tokens))]
+
+    def copy_partial_block(self, lease: DraftLease, end: int) -> Taps | None:
+        """Return a copy of a request's taps from the last multiple of `BLOCK` to `end`, unless they are gone."""
+        block_start = end - end % BLOCK
+        if lease.start <= block_start:
+            return lease.taps[block_start:end].copy() if end <= lease.known else None
+        if block_start + BLOCK > lease.known:
             return None
-        return self.copy_cached_part(lease.tokens, end, self._kept[lease.slot].salt)
+        return self.copy_cached_part(lease.tokens, end, self._contexts[lease.slot].salt)
 
     def copy_cached_part(self, tokens: Sequence[int], end: int, salt: Hashable = None) -> Taps | None:
         """Return a copy of the taps from the last multiple of `BLOCK` to `end`, if their whole block is cached."""
-        index, count = divmod(end, BLOCK)
-        digests = _block_digests(tokens[: (index + 1) * BLOCK])[1:]
-        block = self._find(salt, index, digests[index]) if index < len(digests) else None
-        return None if block is None else self.store.rows[block * BLOCK :][:count].copy()
+        index, row_count = divmod(end, BLOCK)
+        block_hashes = _hash_blocks(tokens[: (index + 1) * BLOCK])
+        block = self._find_block(salt, index, block_hashes[index]) if index < len(block_hashes) else None
+        return None if block is None else self.store.rows[block * BLOCK :][:row_count].copy()
 
     def discard(self, tokens: Sequence[int], start: int, salt: Hashable = None) -> None:
-        """The engine's prefix cache has lost these tokens from `start` on, so nobody can use their taps."""
-        digests = _block_digests(tokens)[1:]
-        for index in reversed(range(start // BLOCK, len(digests))):
-            self.store.discard(_block_key(salt, index, digests[index]))
+        """Evict the taps of `tokens` from `start` on. The prefix cache has lost them, so no hit can use the taps."""
+        block_hashes = _hash_blocks(tokens)
+        for index in reversed(range(start // BLOCK, len(block_hashes))):
+            self.store.discard(_block_key(salt, index, block_hashes[index]))
+
+    # The life of a request
 
     def begin(self, lease: DraftLease, computed: int, salt: Hashable, owner: Hashable = None) -> None:
-        """Start the context of a request whose first `computed` positions will bring no taps."""
-        kept = self._kept[lease.slot] = _Kept(lease, PagedTaps(self.store), PagedTaps(self.store), salt)
-        lease.taps = kept.taps
-        lease.opening = kept.opening
+        """Start the context of a request. Its first `computed` positions were a prefix cache hit, and bring no taps."""
+        context = _Context(lease, held=PagedTaps(self.store), opening=PagedTaps(self.store), salt=salt)
+        self._contexts[lease.slot] = context
+        lease.taps = context.held
+        lease.opening = context.opening
         scope = self._scope((limit_salt(salt, 0), owner)) if self._scope else EMPTY_DIGEST
         lease.scope = lease.start_digest = lease.digest = scope
-        kept.floor = self._first_read(len(lease.tokens) - 1)
-        self._move_window(kept)
+        context.needed_start = self._find_needed_start(len(lease.tokens))
+        self._apply_worker_limit(context)
         if computed:
-            self._restore(kept, computed)
+            self._restore(context, computed)
             self.positions["restored"] += computed - lease.start
-            self.positions["missed"] += max(0, lease.start - kept.floor)
+            self.positions["missed"] += max(0, lease.start - context.needed_start)
 
     def extend(self, lease: DraftLease, *taps: Taps) -> None:
-        """Keep the taps of the next positions."""
-        kept = self._kept[lease.slot]
-        self._move_window(kept)
+        """Hold the taps of the next pending positions, and release those that have become unread.
+
+        `taps` is one array with the layers side by side, or one array per layer.
+        """
+        context = self._contexts[lease.slot]
+        self._apply_worker_limit(context)
         if self._tail is not None:
-            self._drop_before(kept, (lease.known - self._tail) // BLOCK)
+            self._release_before(context, (lease.known - self._tail) // BLOCK)
         done = 0
         total = len(taps[0])
-        blocks = kept.taps.blocks
         while done < total:
-            if self._skips_unread and self.opening <= lease.known < kept.floor:
-                self.skip(lease, count := min(total - done, kept.floor - lease.known))
-                done += count
+            if self._skips_unread and self.opening_end <= lease.known < context.needed_start:
+                unread_count = min(total - done, context.needed_start - lease.known)
+                self.skip(lease, unread_count)
+                done += unread_count
                 continue
-            known = lease.known
-            offset = lease.known % BLOCK
-            if not offset or not blocks:
-                blocks.append(self._new_block())
-            count = total - done if total - done < BLOCK - offset else BLOCK - offset
-            row = blocks[-1] * BLOCK + offset
-            if len(taps) == 1:
-                self.store.rows[row : row + count] = taps[0][done : done + count]
-            else:
-                np.concatenate([part[done : done + count] for part in taps], 1, self.store.rows[row : row + count])
-            lease.digest = prefix_digest(lease.tokens[known : known + count], lease.digest)
-            lease.known += count
-            done += count
-            if offset + count == BLOCK:
-                begin = lease.known - BLOCK
-                kept.name = prefix_digest(lease.tokens[begin : lease.known], kept.name) if self._scope else lease.digest
-                if begin >= lease.start:
-                    self.store.name(blocks[-1], _block_key(kept.salt, begin // BLOCK, kept.name))
-                    self._hold_opening(kept, begin, blocks[-1])
-            if lease.start < kept.floor:
-                self._drop_before(kept, min(kept.floor, lease.known) // BLOCK)
+            # Blocks are released one by one, so that a long chunk of a prompt never needs room for all its taps.
+            done += self._fill_block(context, taps, done)
+            if lease.start < context.needed_start:
+                self._release_before(context, min(context.needed_start, lease.known) // BLOCK)
             if self._draft_window is not None:
-                self._drop_before(kept, self._draft_window.first(lease.known) // BLOCK)
+                self._release_before(context, self._draft_window.first(lease.known) // BLOCK)
 
     def skip(self, lease: DraftLease, count: int) -> None:
         """Skip `count` positions that have no taps. A context cannot have a gap, so it restarts after them."""
-        kept = self._kept[lease.slot]
+        context = self._contexts[lease.slot]
         end = lease.known + count
-        kept.taps.drop(len(kept.taps.blocks))
-        kept.taps.first_block = end // BLOCK
+        context.held.drop(len(context.held.blocks))
+        context.held.first_block = end // BLOCK
         if self._scope:
-            kept.name = prefix_digest(lease.tokens[lease.known // BLOCK * BLOCK : end // BLOCK * BLOCK], kept.name)
+            completed_blocks = lease.tokens[lease.known // BLOCK * BLOCK : end // BLOCK * BLOCK]
+            context.block_hash = prefix_digest(completed_blocks, context.block_hash)
         lease.start_digest = lease.digest = prefix_digest(lease.tokens[lease.known : end], lease.digest)
         lease.start = lease.known = end
 
-    def floor(self, lease: DraftLease) -> int:
-        """The first position whose taps it needs."""
-        return self._kept[lease.slot].floor
-
-    def blocks_of(self, tokens: Sequence[int], salt: Hashable = None) -> list[int | None]:
-        """Return the store's block for each full block of `tokens`, or None where it is not cached."""
-        return [self._find(salt, index, digest) for index, digest in enumerate(_block_digests(tokens)[1:])]
+    def needed_start(self, lease: DraftLease) -> int:
+        """Return the request's first needed position."""
+        return self._contexts[lease.slot].needed_start
 
     def is_needed(self, lease: DraftLease) -> bool:
-        """Return whether any of the lease's taps lie inside the window, so that a worker needs them."""
-        return lease.known > self._kept[lease.slot].floor
+        """Return whether the request's taps have reached the needed positions, so that a worker has use for them."""
+        return lease.known > self._contexts[lease.slot].needed_start
 
     def end(self, lease: DraftLease) -> None:
-        kept = self._kept.pop(lease.slot)
-        for taps in (kept.taps, kept.opening):
+        """Release the request's blocks. The full ones stay cached as far as the store has room."""
+        context = self._contexts.pop(lease.slot)
+        for taps in (context.held, context.opening):
             taps.drop(len(taps.blocks))
 
-    def _find(self, salt: Hashable, index: int, digest: bytes) -> int | None:
-        return self.store.find(_block_key(salt, index, digest))
+    # Where the intervals begin
 
-    def _hold_opening(self, kept: _Kept, position: int, block: int | None) -> None:
-        """Hold `block` if it is the next one of the text's opening. A missing opening is never recomputed."""
-        if block is not None and kept.lease.opening_rows == position < self.opening:
+    def _find_needed_start(self, token_count: int) -> int:
+        """Return the start of the first block that the drafter reads of a text, apart from the opening."""
+        end = token_count - 1  # the last token is the anchor, which has no taps yet
+        window_start = self._draft_window.first(end) if self._draft_window else 0
+        tail_start = end - self._tail if self._tail else 0
+        return max(window_start, tail_start) // BLOCK * BLOCK
+
+    def _apply_worker_limit(self, context: _Context) -> None:
+        """Move `needed_start` on if the needed positions exceed the worker limit.
+
+        It moves by half the limit, since the worker has to prefill the remaining positions again after every move.
+        """
+        lease = context.lease
+        if (self._tail or self._draft_window) and not lease.is_length_limited:
+            return
+        token_count = len(lease.tokens)
+        if self._worker_limit is not None and token_count - context.needed_start > self._worker_limit:
+            context.needed_start = (token_count - self._worker_limit // 2) // BLOCK * BLOCK
+            lease.restart = True
+
+    def _release_before(self, context: _Context, block_index: int) -> None:
+        """Move `lease.start` on to this block of the text, and release the blocks before it."""
+        lease = context.lease
+        new_start = block_index * BLOCK
+        if new_start > lease.start:
+            context.held.drop(block_index - context.held.first_block)
+            lease.start_digest = prefix_digest(lease.tokens[lease.start : new_start], lease.start_digest)
+            if lease.start < context.needed_start:
+                lease.restart = True
+            lease.start = new_start
+
+    # Blocks
+
+    def _find_block(self, salt: Hashable, index: int, block_hash: bytes) -> int | None:
+        return self.store.find(_block_key(salt, index, block_hash))
+
+    def _fill_block(self, context: _Context, taps: Sequence[Taps], first_row: int) -> int:
+        """Append the rows of `taps` from `first_row` on, up to the end of the current block. Return their number."""
+        lease = context.lease
+        blocks = context.held.blocks
+        offset = lease.known % BLOCK
+        if not offset or not blocks:
+            blocks.append(self._allocate_block())
+        count = min(len(taps[0]) - first_row, BLOCK - offset)
+        store_row = blocks[-1] * BLOCK + offset
+        if len(taps) == 1:
+            self.store.rows[store_row : store_row + count] = taps[0][first_row : first_row + count]
+        else:
+            layers = [layer[first_row : first_row + count] for layer in taps]
+            np.concatenate(layers, axis=1, out=self.store.rows[store_row : store_row + count])
+        lease.digest = prefix_digest(lease.tokens[lease.known : lease.known + count], lease.digest)
+        lease.known += count
+        if offset + count == BLOCK:
+            self._cache_full_block(context, blocks[-1])
+        return count
+
+    def _cache_full_block(self, context: _Context, block: int) -> None:
+        """Hash the block that ends at `lease.known`, and cache it unless its first taps were skipped or missed."""
+        lease = context.lease
+        block_start = lease.known - BLOCK
+        if self._scope:
+            context.block_hash = prefix_digest(lease.tokens[block_start : lease.known], context.block_hash)
+        else:
+            context.block_hash = lease.digest
+        if block_start >= lease.start:
+            self.store.cache(block, _block_key(context.salt, block_start // BLOCK, context.block_hash))
+            self._hold_opening(context, block_start, block)
+
+    def _hold_opening(self, context: _Context, block_start: int, block: int | None) -> None:
+        """Hold `block` if it is the next one of the opening. A missing opening is never recomputed."""
+        if block is not None and context.lease.opening_rows == block_start < self.opening_end:
             self.store.hold(block)
-            kept.opening.blocks.append(block)
-            kept.lease.opening_rows += BLOCK
+            context.opening.blocks.append(block)
+            context.lease.opening_rows += BLOCK
 
-    def _first_read(self, end: int) -> int:
-        """Where the first block begins that the drafter reads of a context with this end."""
-        first = max(self._draft_window.first(end) if self._draft_window else 0, end - self._tail if self._tail else 0)
-        return first // BLOCK * BLOCK
+    def _restore(self, context: _Context, hit_end: int) -> None:
+        """Hold the cached taps of a prefix cache hit: its opening, and the needed blocks that adjoin `hit_end`."""
+        lease = context.lease
+        full_blocks, partial_rows = divmod(hit_end, BLOCK)
+        # Entry i of both lists covers the first i blocks. The hashes include the block in which the hit ends.
+        hashes = _digest_prefixes(lease.tokens[: hit_end + BLOCK - 1])
+        wire_digests = _digest_prefixes(lease.tokens[:hit_end], lease.start_digest) if self._scope else hashes
+        context.block_hash = hashes[full_blocks]
 
-    def _restore(self, kept: _Kept, computed: int) -> None:
-        """Take cached blocks from `computed` backwards, up to the first that is missing."""
-        lease = kept.lease
-        store = self.store
-        last, rest = divmod(computed, BLOCK)
-        names = _block_digests(lease.tokens[: computed + BLOCK - 1])
-        digests = _block_digests(lease.tokens[:computed], lease.start_digest) if self._scope else names
-        kept.name = names[last]
-        for index in range(min(last, self.opening // BLOCK)):
-            self._hold_opening(kept, index * BLOCK, self._find(kept.salt, index, names[index + 1]))
-        partial = self._find(kept.salt, last, names[last + 1]) if last + 1 < len(names) else None
-        if rest and partial is None:
-            kept.taps.first_block = last
-            lease.start = lease.known = computed
-            lease.start_digest = lease.digest = prefix_digest(lease.tokens[last * BLOCK : computed], digests[last])
+        def find(index: int) -> int | None:
+            return self._find_block(context.salt, index, hashes[index + 1]) if index + 1 < len(hashes) else None
+
+        for index in range(min(full_blocks, self.opening_end // BLOCK)):
+            self._hold_opening(context, index * BLOCK, find(index))
+
+        partial_block = find(full_blocks)
+        if partial_rows and partial_block is None:
+            # A context cannot have a gap, so without the hit's last taps all earlier ones are missed too.
+            context.held.first_block = full_blocks
+            lease.start = lease.known = hit_end
+            partial_tokens = lease.tokens[full_blocks * BLOCK : hit_end]
+            lease.start_digest = lease.digest = prefix_digest(partial_tokens, wire_digests[full_blocks])
             return
-        first = last
-        while first * BLOCK > kept.floor and (block := self._find(kept.salt, first - 1, names[first])) is not None:
-            store.hold(block)
-            kept.taps.blocks.append(block)
-            first -= 1
-        kept.taps.blocks.reverse()
-        kept.taps.first_block = first
-        lease.start, lease.start_digest = first * BLOCK, digests[first]
-        lease.known, lease.digest = last * BLOCK, digests[last]
-        if partial is not None:  # the request goes on writing in this block, so it needs its own
-            self.extend(lease, store.rows[partial * BLOCK :][:rest])
 
-    def _move_window(self, kept: _Kept) -> None:
-        """Slide the window if it is full, by half its length, since the worker has to prefill the rest again."""
-        if (self._tail or self._draft_window) and not kept.lease.is_length_limited:
-            return
-        length = len(kept.lease.tokens)
-        if self._window is not None and length - kept.floor > self._window:
-            kept.floor = (length - self._window // 2) // BLOCK * BLOCK
-            kept.lease.restart = True
+        first_block = full_blocks
+        while first_block * BLOCK > context.needed_start and (block := find(first_block - 1)) is not None:
+            self.store.hold(block)
+            context.held.blocks.append(block)
+            first_block -= 1
+        context.held.blocks.reverse()
+        context.held.first_block = first_block
+        lease.start = first_block * BLOCK
+        lease.start_digest = wire_digests[first_block]
+        lease.known = full_blocks * BLOCK
+        lease.digest = wire_digests[full_blocks]
+        if partial_block is not None:  # the request goes on writing in this block, so it needs a copy
+            self.extend(lease, self.store.rows[partial_block * BLOCK :][:partial_rows])
 
-    def _new_block(self) -> int:
+    def _allocate_block(self) -> int:
         """Allocate a block. A full store evicts the longest context's oldest, which its worker usually has already."""
         while (block := self.store.take()) is None:
-            longest = max(self._kept.values(), key=lambda kept: len(kept.taps.blocks))
-            if len(longest.taps.blocks) < 2:
+            longest = max(self._contexts.values(), key=lambda context: len(context.held.blocks))
+            if len(longest.held.blocks) < 2:
                 raise ValueError(f"the tap store needs {2 * BLOCK} positions for each running request")
-            if not longest.cut:
-                longest.cut = True
+            if not longest.has_lost_taps:
+                longest.has_lost_taps = True
                 logger.warning(
                     "the taps of a request of %d tokens do not fit into the tap memory (%.3g GiB, %d tokens for all "
                     "requests): its oldest are dropped, and fewer drafts may be accepted; give it more memory",
@@ -257,27 +337,23 @@ class KeptContexts:
                     self.store.rows.nbytes / 2**30,
                     len(self.store.rows),
                 )
-            self._drop_before(longest, longest.taps.first_block + 1)
+            self._release_before(longest, longest.held.first_block + 1)
             self.positions["dropped"] += BLOCK
         return block
 
-    def _drop_before(self, kept: _Kept, block: int) -> None:
-        lease = kept.lease
-        start = block * BLOCK
-        if start > lease.start:
-            kept.taps.drop(block - kept.taps.first_block)
-            lease.start_digest = prefix_digest(lease.tokens[lease.start : start], lease.start_digest)
-            lease.restart |= lease.start < kept.floor
-            lease.start = start
+
+def _block_key(salt: Hashable, index: int, block_hash: bytes) -> Hashable:
+    """Return the store's key for block `index` of a text."""
+    return limit_salt(salt, (index + 1) * BLOCK), block_hash
 
 
-def _block_key(salt: Hashable, index: int, digest: bytes) -> Hashable:
-    """Return the store's key for block `index` of a text. `digest` covers the tokens up to that block's end."""
-    return limit_salt(salt, (index + 1) * BLOCK), digest
+def _hash_blocks(tokens: Sequence[int]) -> list[bytes]:
+    """Return the hash of each full block, which is the unscoped digest of all tokens up to its end."""
+    return _digest_prefixes(tokens)[1:]
 
 
-def _block_digests(tokens: Sequence[int], scope: bytes = EMPTY_DIGEST) -> list[bytes]:
-    """The digests of the first 0, `BLOCK`, 2 `BLOCK`, ... tokens."""
+def _digest_prefixes(tokens: Sequence[int], scope: bytes = EMPTY_DIGEST) -> list[bytes]:
+    """Return the digests of the first 0, `BLOCK`, 2 `BLOCK`, ... tokens."""
     digests = [scope]
     for end in range(BLOCK, len(tokens) + 1, BLOCK):
         digests.append(prefix_digest(tokens[end - BLOCK : end], digests[-1]))

@@ -54,6 +54,8 @@ class TapRows(Protocol):
 class DraftLease:
     """One request's claim on a worker, with the context that any worker needs to draft for it.
 
+    `kept_contexts` draws the intervals that `opening_rows`, `start` and `known` bound.
+
     The link maintains the fields from `resumed` on, except `answer_scope`.
     """
 
@@ -71,9 +73,11 @@ class DraftLease:
     tokens: Sequence[int]
     """The request's list of committed tokens, which has at least `known` of them."""
     known: int = 0
+    """The end of the held positions, where the pending ones begin."""
     digest: bytes = EMPTY_DIGEST
     """The digest of the tokens before `known`, starting from `scope`."""
     start: int = 0
+    """The first held position, at which a worker's context begins."""
     start_digest: bytes = EMPTY_DIGEST
     """The digest of the tokens before `start`, starting from `scope`."""
     scope: bytes = EMPTY_DIGEST

@@ -1,6 +1,6 @@
 """Host memory for taps, in blocks, so that any worker can be given a request's context again.
 
-A full block is named by the digest of all tokens up to its end. Requests with the same prefix share it, and it stays
+A full block's hash is the digest of all tokens up to its end. Requests with the same prefix share it, and it stays
 cached after they end: a hit in an engine's prefix cache computes no taps. All blocks lie in one mapping, whose size is
 the budget; the system supplies its pages as they are first written, or all at once in `make_resident`.
 """
@@ -20,7 +20,7 @@ BLOCK = 16
 
 
 class TapStore:
-    """Room for `positions` rows of `width` bf16 values. At most `cached_positions` are kept that no request holds."""
+    """Stores `positions` rows of `width` bf16 values. At most `cached_positions` are kept that no request holds."""
 
     def __init__(self, positions: int, width: int, cached_positions: int = 0) -> None:
         self.blocks = positions // BLOCK
@@ -46,7 +46,7 @@ class TapStore:
         self.rows.fill(0)
 
     def take(self) -> int | None:
-        """A block to write to; None when running requests hold them all."""
+        """Allocate a block to write to. Return None if running requests hold them all."""
         if not self._free:
             if not self._idle:
                 return None
@@ -55,7 +55,7 @@ class TapStore:
         self._holders[block] = 1
         return block
 
-    def name(self, block: int, key: Hashable) -> None:
+    def cache(self, block: int, key: Hashable) -> None:
         """Cache a full block under `key`, replacing an older block of that key."""
         if not self.cache_limit:
             return

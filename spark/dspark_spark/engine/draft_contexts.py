@@ -41,9 +41,9 @@ class DraftContexts:
             min(slots * max_running_taps(drafter.config, max_context), pool or slots * max_context) + slots * BLOCK
         )
         store = TapStore(running_positions + cached_positions, width, cached_positions) if width else None
-        window = drafter_context if store is None and drafter_context < max_context else None
+        worker_limit = drafter_context if store is None and drafter_context < max_context else None
         self.client = DraftClient(
-            drafter, link, store, window=window, audit_rate=audit_rate, skips_unread=not recurrent
+            drafter, link, store, window=worker_limit, audit_rate=audit_rate, skips_unread=not recurrent
         )
         self._caches = bool(cached_positions)
 
@@ -96,7 +96,7 @@ class DraftContexts:
         if lease is None or taps is None or not end % BLOCK:
             return None
         self.client.context(lease, taps.store.rows[:0])  # takes up what was put aside
-        return taps.part_of_block(lease, end)
+        return taps.copy_partial_block(lease, end)
 
     def end(self, sequence: Sequence) -> None:
         if sequence.lease is not None:

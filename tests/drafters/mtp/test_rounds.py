@@ -48,7 +48,7 @@ def test_greedy_and_seeded_texts_stay_and_rows_pass_the_audit(experts, tmp_path)
 @pytest.mark.parametrize("taps", ["kept", "lost"])
 def test_a_second_turn_drafts_behind_its_cached_prefix(parts, taps, monkeypatch):
     if taps == "lost":  # the engine takes a hit without them, as vLLM does, so the context begins late
-        monkeypatch.setattr(KeptContexts, "cached", lambda self, tokens, *_: len(tokens) + 1)
+        monkeypatch.setattr(KeptContexts, "count_cached_tokens", lambda self, tokens, *_: len(tokens) + 1)
     settings = plain_settings(
         slots=2, max_context=256, prefill_chunk=32, enable_prefix_caching=True, prefix_cache_gib=0.1
     )

@@ -52,7 +52,7 @@ def fresh_opinion(parts, length, first=0):
 def test_a_cached_prefix_drafts_like_a_fresh_one(parts, computed):
     client, _ = connect(parts)
     client.end(prefill(client, 85))
-    assert client.contexts.cached(TEXT) == 80
+    assert client.contexts.count_cached_tokens(TEXT) == 80
     assert opinion(client, prefill(client, 90, computed=computed)) == fresh_opinion(parts, 90)
     assert +client.contexts.positions == {"restored": computed}
 

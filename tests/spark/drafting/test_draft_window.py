@@ -1,5 +1,10 @@
-"""Long texts behind the wire: what a drafter reads of them, what travels for that, and that drafts never stop."""
+"""Texts that are longer than the draft window: what the drafter reads, what is sent, and that drafts never stop.
 
+`dspark_spark.drafting.kept_contexts` draws the intervals that these tests name: opening, unread, needed and held.
+A *hit* is a request whose prefix is cached, and a *miss* is the same request on a new server.
+"""
+
+import math
 import random
 from dataclasses import replace
 from itertools import pairwise
@@ -19,17 +24,41 @@ from tests.support.rig import build_rig, plain_settings
 
 pytestmark = pytest.mark.usefixtures("retry_at_once")
 
-TEXT, REACH = random.Random(0).choices(range(3, 200), k=900), 128
+TEXT = random.Random(0).choices(range(3, 200), k=900)
+MAX_CONTEXT = 1000
+WINDOW = 128
+"""The size of the draft window, which `--draft-reach` sets."""
+NO_WINDOW = 0
+WINDOW_STEP = WINDOW // 2
+OPENING = BLOCK
+"""The length of the opening in a window of this size."""
+LONG_PROMPT = 600
+"""A length that spans several windows, and ends inside a block."""
+BYTES_PER_TAP_VALUE = 2
+BYTES_PER_TOKEN = 4
+MAX_STEP_BYTES = 400
+PATIENT_DEADLINE_MS = 600_000
 
 
-def served(parts, reach=REACH, length=None, slots=2, files=None, **hello):
-    parts = replace(parts, drafter=replace(parts.drafter, config=with_draft_window(parts.drafter.config, reach)))
-    settings = plain_settings(slots, 1000, prefill_chunk=96, enable_prefix_caching=True, prefix_cache_gib=0.1)
-    worker = parts.worker(slots, length or reach or 1000, step_deadline_ms=600_000, **hello)
+def count_unread(length):
+    """Return how many positions the window has dropped from a context of this length. It slides in whole steps."""
+    return math.ceil(max(0, length - WINDOW) / WINDOW_STEP) * WINDOW_STEP
+
+
+def in_whole_blocks(token_count):
+    """Round down to whole blocks, which are all that a hit on disk restores."""
+    return token_count // BLOCK * BLOCK
+
+
+def served(parts, window=WINDOW, worker_limit=None, slots=2, files=None, **hello):
+    """Return an engine with a prefix cache, and a worker whose slots hold `worker_limit` positions or one window."""
+    parts = replace(parts, drafter=replace(parts.drafter, config=with_draft_window(parts.drafter.config, window)))
+    settings = plain_settings(slots, MAX_CONTEXT, prefill_chunk=96, enable_prefix_caching=True, prefix_cache_gib=0.1)
+    worker = parts.worker(slots, worker_limit or window or MAX_CONTEXT, step_deadline_ms=PATIENT_DEADLINE_MS, **hello)
     return build_rig(parts, worker=worker, settings=settings, files=files)
 
 
-def drafts_of(rig, monkeypatch):
+def record_drafts(rig, monkeypatch):
     """Record drafts by their anchor's position. Their confidences depend on all that the drafter has read."""
     seen = {}
 
@@ -42,27 +71,41 @@ def drafts_of(rig, monkeypatch):
 
 
 def has_no_pause(rig, answer):
-    return not (answer.last.stats.target_only_steps > 1 or rig.wire.worker.counters.failed_steps)
+    """Return whether at most one step of the answer went without drafts, and the worker failed none."""
+    return answer.last.stats.target_only_steps <= 1 and not rig.wire.worker.counters.failed_steps
 
 
 @pytest.mark.expensive_except("100-block-128")
 @pytest.mark.parametrize(
-    ("kind", "reach"), [("block", REACH), ("model", REACH), ("translated", 256), ("head", REACH), ("head", 0)]
+    ("kind", "window"),
+    [("block", WINDOW), ("model", WINDOW), ("translated", 2 * WINDOW), ("head", WINDOW), ("head", NO_WINDOW)],
 )
-@pytest.mark.parametrize("first", [100, 500])
-def test_a_later_turn_gets_the_drafts_of_a_miss_for_few_bytes(request, monkeypatch, kind, reach, first):
+@pytest.mark.parametrize("first_prompt", [100, 500])
+def test_a_later_turn_gets_the_drafts_of_a_miss_for_few_bytes(request, monkeypatch, kind, window, first_prompt):
     parts = request.getfixturevalue(kind)
-    hit, miss = served(parts, reach), served(parts, reach)
-    turn = [*TEXT[:first], *hit.answer(TEXT[:first]).ids, *TEXT[first : first + 20]]
-    sent, drafts = hit.link.sent_bytes, [drafts_of(rig, monkeypatch) for rig in (hit, miss)]
-    later, fresh = (rig.answer(turn, max_tokens=80) for rig in (hit, miss))
-    assert later.last.cached_tokens >= first > fresh.last.cached_tokens
-    assert later.ids == fresh.ids
-    assert drafts[0] == drafts[1]
-    assert drafts[0][len(turn)][1][0] > 0
-    assert has_no_pause(hit, later)
-    steps = 400 * len(drafts[0])
-    assert hit.link.sent_bytes - sent < 2 * parts.drafter.config.tap_width * (REACH + 80) + 4 * len(turn) + steps
+    hit = served(parts, window)
+    miss = served(parts, window)
+    first_answer = hit.answer(TEXT[:first_prompt]).ids
+    turn = [*TEXT[:first_prompt], *first_answer, *TEXT[first_prompt : first_prompt + 20]]
+    answer_tokens = 80
+    bytes_before = hit.link.sent_bytes
+    hit_drafts = record_drafts(hit, monkeypatch)
+    miss_drafts = record_drafts(miss, monkeypatch)
+
+    hit_answer = hit.answer(turn, max_tokens=answer_tokens)
+    miss_answer = miss.answer(turn, max_tokens=answer_tokens)
+
+    assert hit_answer.last.cached_tokens >= first_prompt > miss_answer.last.cached_tokens
+    assert hit_answer.ids == miss_answer.ids
+    assert hit_drafts == miss_drafts
+    _, first_confidences = hit_drafts[len(turn)]
+    assert first_confidences[0] > 0
+    assert has_no_pause(hit, hit_answer)
+    # Every token may be sent, but only the taps of one window and of the answer.
+    tap_bytes = BYTES_PER_TAP_VALUE * parts.drafter.config.tap_width * (WINDOW + answer_tokens)
+    token_bytes = BYTES_PER_TOKEN * len(turn)
+    step_bytes = MAX_STEP_BYTES * len(hit_drafts)
+    assert hit.link.sent_bytes - bytes_before < tap_bytes + token_bytes + step_bytes
     hit.check_idle()
 
 
@@ -70,46 +113,71 @@ def test_a_later_turn_gets_the_drafts_of_a_miss_for_few_bytes(request, monkeypat
 def test_a_hit_on_disk_gets_the_drafts_of_a_miss(block, monkeypatch, tmp_path, first, later):
     def answer(length, folder):
         rig = served(block, files=PrefixFiles(tmp_path / folder, 1 << 30, "tiny"))
-        rig.answer([1], max_tokens=3)  # the link is up behind this
-        drafts = drafts_of(rig, monkeypatch)
+        rig.answer([1], max_tokens=3)  # the link is up after this
+        drafts = record_drafts(rig, monkeypatch)
         cached = rig.answer(TEXT[:length]).last.cached_tokens
         rig.engine.stop()
         return cached, drafts
 
     answer(first, "used")
-    reusable = first - 1 if first == later else first
-    assert answer(later, "used") == (reusable // BLOCK * BLOCK, answer(later, "new")[1])
+    cached_tokens, hit_drafts = answer(later, "used")
+    _, miss_drafts = answer(later, "new")
+    reusable_tokens = min(first, later - 1)  # a prompt's last token is always computed, for its logits
+    assert cached_tokens == in_whole_blocks(reusable_tokens)
+    assert hit_drafts == miss_drafts
 
 
 def test_a_recurrent_target_goes_on_from_memory_after_a_hit_on_disk_that_brought_only_a_window_of_taps(block, tmp_path):
-    for _ in range(2):
-        rig = served(replace(block, model=StrictStates(block.model, 1000)), files=PrefixFiles(tmp_path, 1 << 30, ""))
-        first = rig.answer(TEXT[:600], max_tokens=12)
-        later = rig.answer([*TEXT[:600], *first.ids, 5], max_tokens=2) if first.last.cached_tokens else None
-        rig.engine.stop()
-    assert first.last.cached_tokens == 592 < 600 < later.last.cached_tokens
+    def start_server():
+        recurrent = replace(block, model=StrictStates(block.model, MAX_CONTEXT))
+        return served(recurrent, files=PrefixFiles(tmp_path, 1 << 30, ""))
+
+    prompt = TEXT[:LONG_PROMPT]
+    writer = start_server()
+    writer.answer(prompt, max_tokens=12)
+    writer.engine.stop()
+
+    rig = start_server()
+    from_disk = rig.answer(prompt, max_tokens=12)
+    from_memory = rig.answer([*prompt, *from_disk.ids, 5], max_tokens=2)
+    rig.engine.stop()
+    assert from_disk.last.cached_tokens == in_whole_blocks(len(prompt)) < len(prompt)
+    assert from_memory.last.cached_tokens > len(prompt)
 
 
 def test_the_memory_for_taps_goes_by_the_pool_and_not_by_the_slots(block):
     """A system refuses a mapping that is larger than its memory, however little of it would be written."""
-    parts = replace(block, drafter=replace(block.drafter, config=with_draft_window(block.drafter.config, 0)))
-    rig = build_rig(parts, worker=parts.worker(8, 1000), settings=plain_settings(8, 1000, kv_cache_tokens=1000))
+    slots = 8
+    pool_tokens = MAX_CONTEXT
+    parts = replace(block, drafter=replace(block.drafter, config=with_draft_window(block.drafter.config, NO_WINDOW)))
+    settings = plain_settings(slots, MAX_CONTEXT, kv_cache_tokens=pool_tokens)
+    rig = build_rig(parts, worker=parts.worker(slots, MAX_CONTEXT), settings=settings)
+    # Four requests of 300 tokens overflow the pool.
     rig.finish(*(rig.ask(TEXT[start : start + 200], max_tokens=100) for start in range(4)))
     taps = rig.engine.core.contexts.client.taps
-    assert (len(taps.store.rows) < 1500, taps.positions["dropped"]) == (True, 0)
+    assert len(taps.store.rows) < 1.5 * pool_tokens
+    assert taps.positions["dropped"] == 0
     assert rig.total("num_preemptions_total")
 
 
 @pytest.mark.parametrize("kind", ["block", "model", "head"])
 def test_a_worker_that_takes_over_drafts_as_for_a_new_request(request, monkeypatch, kind):
-    fresh, rig = (served(request.getfixturevalue(kind)) for _ in range(2))
-    reader = rig.ask(TEXT[:300], max_tokens=300)
+    parts = request.getfixturevalue(kind)
+    fresh = served(parts)
+    rig = served(parts)
+    prompt = TEXT[:300]
+    answer_tokens = 300
+    reader = rig.ask(prompt, max_tokens=answer_tokens)
     while len(reader.ids) < 90:
         rig.engine.step()
-    rig.wire.replace_worker(rig.parts.worker(2, REACH, step_deadline_ms=600_000))
-    drafts, expected = drafts_of(rig, monkeypatch), drafts_of(fresh, monkeypatch)
+    rig.wire.replace_worker(rig.parts.worker(2, WINDOW, step_deadline_ms=PATIENT_DEADLINE_MS))
+    drafts = record_drafts(rig, monkeypatch)
+    expected = record_drafts(fresh, monkeypatch)
     rig.finish(reader)
-    fresh.answer([*TEXT[:300], *reader.ids][: min(drafts)], max_tokens=600 - min(drafts))
+
+    takeover_position = min(drafts)
+    text = [*prompt, *reader.ids]
+    fresh.answer(text[:takeover_position], max_tokens=len(prompt) + answer_tokens - takeover_position)
     assert len(drafts) > 10
     assert drafts == expected
     assert rig.wire.worker.counters.failed_steps == 0
@@ -119,7 +187,7 @@ def test_a_worker_that_takes_over_drafts_as_for_a_new_request(request, monkeypat
 @pytest.mark.parametrize("kind", ["block", "model", "translated", "head"])
 @pytest.mark.parametrize("bare_tokens", [True, False])
 def test_a_request_that_outgrows_the_worker_keeps_its_drafts(request, kind, bare_tokens):
-    rig = served(request.getfixturevalue(kind), 0, length=96, bare_tokens=bare_tokens)
+    rig = served(request.getfixturevalue(kind), NO_WINDOW, worker_limit=96, bare_tokens=bare_tokens)
     first = rig.answer(TEXT[:70], max_tokens=110)
     later = rig.answer([*TEXT[:70], *first.ids, 5, 6], max_tokens=70)
     assert has_no_pause(rig, first)
@@ -127,7 +195,7 @@ def test_a_request_that_outgrows_the_worker_keeps_its_drafts(request, kind, bare
     assert first.ids == rig.answer(TEXT[:70], max_tokens=110, speculate=False).ids
 
 
-def test_a_draft_model_with_its_own_reach_drafts_right_behind_a_move(model):
+def test_a_draft_model_with_its_own_reach_drafts_right_after_a_slide(model):
     rig = served(model, model.drafter.config.draft_window)
     reader = rig.ask(TEXT[: model.drafter.config.draft_window - 30], max_tokens=60)
     while not reader.ids:
@@ -140,63 +208,92 @@ def test_a_draft_model_with_its_own_reach_drafts_right_behind_a_move(model):
 def test_an_opening_keeps_to_the_pace_of_the_link(block):
     rig = served(block)
     rig.answer(TEXT[:500], max_tokens=4)
-    rig.link.pace(10)
-    before = rig.wire.worker.counters.context_rows
+    allowed_rows = 10  # fewer than the opening has
+    rig.link.pace(allowed_rows)
+    rows_before = rig.wire.worker.counters.context_rows
     rig.answer(TEXT[:500], max_tokens=4)
-    assert (rig.wire.worker.counters.context_rows - before, rig.link.last_error) == (10, None)
+    assert rig.wire.worker.counters.context_rows - rows_before == allowed_rows
+    assert rig.link.last_error is None
 
 
 def test_a_block_drafter_knows_the_whole_text_and_the_verifier_keeps_only_the_window(block, monkeypatch):
-    rig, known = served(block), []
+    rig = served(block)
     store = rig.engine.core.contexts.client.taps.store
+    row_bytes = store.rows[0].nbytes
+    rounds = []
 
     def spy(draft):
-        known.append((known_text(rig.wire.worker, draft), store.held_bytes // store.rows[0].nbytes))
+        rounds.append((known_text(rig.wire.worker, draft), store.held_bytes // row_bytes))
         return draft.proposal
 
     tamper(monkeypatch, rig.wire.worker, spy)
-    text = [*TEXT[:700], *rig.answer(TEXT[:700], max_tokens=150).ids]
-    assert all(own == text[: len(own)] and len(own) > 700 and held <= REACH + BLOCK for own, held in known)
-    assert store.cached_bytes // store.rows[0].nbytes <= REACH + 150
+    prompt = TEXT[:700]
+    answer_tokens = 150
+    text = [*prompt, *rig.answer(prompt, max_tokens=answer_tokens).ids]
+    assert rounds
+    for worker_text, held_rows in rounds:
+        assert worker_text == text[: len(worker_text)]
+        assert len(worker_text) > len(prompt)
+        assert held_rows <= WINDOW + BLOCK
+    assert store.cached_bytes // row_bytes <= WINDOW + answer_tokens
     assert store.held_bytes == 0
 
 
-def test_the_opening_stays_in_the_window(block, model, monkeypatch):
+def test_the_opening_stays_in_the_window_of_a_draft_model(model, monkeypatch):
     rig = served(model)
-    seen = []
     contexts = rig.wire.worker._chains.drafter._contexts
-    tamper(
-        monkeypatch, rig.wire.worker, lambda draft: seen.append([*contexts.text(draft.chain.slot)]) or draft.proposal
-    )
-    rig.answer(TEXT[:500], max_tokens=100)
-    assert all(text[:16] == TEXT[:16] and REACH // 2 < len(text) <= REACH for text in seen)
-    assert sum(len(later) < len(earlier) for earlier, later in pairwise(seen)) == 2
-    short, rig = served(block), served(block)
-    short.answer(TEXT[:40], max_tokens=4)
-    rig.answer(TEXT[:500], max_tokens=4)
-    (opening,), (kept,) = (one.wire.worker._leases._state._kept.values() for one in (short, rig))
-    assert (kept[:16] == opening[:16]).all()
+    windows = []
+
+    def spy(draft):
+        windows.append(list(contexts.text(draft.chain.slot)))
+        return draft.proposal
+
+    tamper(monkeypatch, rig.wire.worker, spy)
+    prompt_tokens = 500
+    answer_tokens = 100
+    rig.answer(TEXT[:prompt_tokens], max_tokens=answer_tokens)
+    for window in windows:
+        assert window[:OPENING] == TEXT[:OPENING]
+        assert WINDOW - WINDOW_STEP < len(window) <= WINDOW
+    slides = sum(len(later) < len(earlier) for earlier, later in pairwise(windows))
+    assert slides * WINDOW_STEP == count_unread(prompt_tokens + answer_tokens) - count_unread(prompt_tokens)
 
 
-def test_a_hit_is_cut_no_further_than_to_the_window_whose_taps_are_missing(block):
+def test_the_opening_stays_in_the_window_of_a_block_drafter(block):
+    def read_first_taps(prompt_tokens):
+        rig = served(block)
+        rig.answer(TEXT[:prompt_tokens], max_tokens=4)
+        (taps,) = rig.wire.worker._leases._state._kept.values()
+        return taps[:OPENING]
+
+    assert (read_first_taps(500) == read_first_taps(40)).all()
+
+
+def test_a_hit_ends_where_its_needed_taps_are_not_cached(block):
     rig = served(block)
     rig.answer(TEXT[:700])
-    assert rig.answer([*TEXT[:400], 1, 2]).last.cached_tokens == 336
-    assert rig.answer([*TEXT[:400], 2, 1]).last.cached_tokens == 400
+    shared = TEXT[: 25 * BLOCK]
+    prompt = [*shared, 1, 2]
+    needed_start = OPENING + count_unread(len(prompt) - 1)
+    # What this prompt needs was unread in the longer one, so those taps were skipped and must be computed now.
+    assert rig.answer(prompt).last.cached_tokens == needed_start
+    assert rig.answer([*shared, 2, 1]).last.cached_tokens == len(shared)
 
 
 def test_a_worker_without_bare_tokens_gets_the_window_alone(block):
-    rig = served(block, length=1000, bare_tokens=False)
+    rig = served(block, worker_limit=MAX_CONTEXT, bare_tokens=False)
     assert has_no_pause(rig, rig.answer(TEXT[:700]))
-    assert rig.wire.worker.counters.context_rows < REACH + 24
+    assert rig.wire.worker.counters.context_rows < WINDOW + 24
 
 
 def test_an_mtp_head_that_has_lost_a_chat_gets_it_again(head, monkeypatch):
-    rig, fresh = served(head, 0), served(head, 0)
+    rig = served(head, NO_WINDOW)
+    fresh = served(head, NO_WINDOW)
     turn = [*TEXT[:200], *rig.answer(TEXT[:200]).ids, 5, 6]
     for line in rig.wire.worker._chains.drafter._contexts._lines:
         line.tokens = []  # as for another verifier's requests
-    drafts, expected = drafts_of(rig, monkeypatch), drafts_of(fresh, monkeypatch)
+    drafts = record_drafts(rig, monkeypatch)
+    expected = record_drafts(fresh, monkeypatch)
     assert rig.answer(turn, max_tokens=60).ids == fresh.answer(turn, max_tokens=60).ids
     assert rig.labelled("proposal_discards_total") == {"draft_failed": 1}
     both = drafts.keys() & expected.keys()
@@ -205,44 +302,62 @@ def test_an_mtp_head_that_has_lost_a_chat_gets_it_again(head, monkeypatch):
 
 
 def test_an_mtp_head_is_spared_only_what_it_can_have_kept(head):
-    rig, chats = served(head, 0), [TEXT[start : start + 100] for start in (0, 100, 200)]
+    rig = served(head, NO_WINDOW)
+    chats = [TEXT[start : start + 100] for start in (0, 100, 200)]
     for number in (0, 1, 0, 2, 1, 0, 0, 2):
         chats[number] += [*rig.answer(chats[number], max_tokens=12).ids, 5]
     sent = rig.link.sent_bytes
     rig.answer(chats[2], cache_salt="another")
-    assert rig.link.sent_bytes - sent > 2 * head.drafter.config.tap_width * len(chats[2])
+    assert rig.link.sent_bytes - sent > BYTES_PER_TAP_VALUE * head.drafter.config.tap_width * len(chats[2])
     assert rig.wire.worker.counters.failed_steps == 0
 
 
 @pytest.mark.parametrize("kind", ["block", "model", "head"])
 def test_a_footprint_is_that_of_the_reach(request, kind):
     spec = request.getfixturevalue(kind).drafter.config
-    whole, short = (with_draft_window(spec, reach).footprint(Options()) for reach in (0, REACH))
-    assert (whole.max_context, short.max_context) == (spec.max_context, REACH)
-    assert short.slot_bytes - whole.slot_bytes == REACH * spec.tap_width
+    whole, short = (with_draft_window(spec, reach).footprint(Options()) for reach in (NO_WINDOW, WINDOW))
+    assert (whole.max_context, short.max_context) == (spec.max_context, WINDOW)
+    # The worker keeps the taps that stay in the window when it slides.
+    kept_tap_bytes = (WINDOW - WINDOW_STEP) * spec.tap_width * BYTES_PER_TAP_VALUE
+    assert short.slot_bytes - whole.slot_bytes == kept_tap_bytes
 
 
 def test_the_reach_is_the_drafter_s_own_unless_one_is_given(sibling_pair, packed_pair):
-    def length(pair, **given):
-        return find_drafter(WorkerSettings("", str(pair.target), pair.drafter, max_context=2000, **given))[3].length
+    max_context = 2000
+    draft_model_default = 768
 
-    assert [length(sibling_pair, draft_reach=reach) for reach in (None, 0, 100)] == [768, 2000, 100]
-    assert [length(packed_pair, draft_reach=reach) for reach in (None, 100)] == [2000, 100]
+    def slot_length(pair, draft_reach):
+        settings = WorkerSettings("", str(pair.target), pair.drafter, max_context=max_context, draft_reach=draft_reach)
+        *_, loading = find_drafter(settings)
+        return loading.length
+
+    assert slot_length(sibling_pair, None) == draft_model_default
+    assert slot_length(sibling_pair, NO_WINDOW) == max_context
+    assert slot_length(sibling_pair, 100) == 100
+    assert slot_length(packed_pair, None) == max_context
+    assert slot_length(packed_pair, 100) == 100
     with pytest.raises(UserError, match="--draft-reach 9: give at least 64"):
-        length(packed_pair, draft_reach=9)
+        slot_length(packed_pair, 9)
     with pytest.raises(UserError, match="draft_reach: give at least 64"):
         speculative.parse('{"draft_reach": 9}')
 
 
-@pytest.mark.parametrize(("kind", "reach"), [("model", REACH), ("head", REACH), ("head", 0)])
-def test_the_other_kinds_draft_after_a_hit_on_disk_as_after_a_miss(request, monkeypatch, tmp_path, kind, reach):
-    parts, seen = request.getfixturevalue(kind), []
+@pytest.mark.parametrize(("kind", "window"), [("model", WINDOW), ("head", WINDOW), ("head", NO_WINDOW)])
+def test_the_other_kinds_draft_after_a_hit_on_disk_as_after_a_miss(request, monkeypatch, tmp_path, kind, window):
+    parts = request.getfixturevalue(kind)
     monkeypatch.setattr(parts.model, "description", replace(parts.model.description, layout="tiny"))
-    for _ in range(2):
-        rig = served(parts, reach, files=PrefixFiles(tmp_path, 1 << 30, "tiny"))
-        rig.answer([1], max_tokens=3)  # the link is up behind this
-        drafts, reader = drafts_of(rig, monkeypatch), rig.answer(TEXT[:600], max_tokens=12)
+
+    def answer_on_a_new_server():
+        rig = served(parts, window, files=PrefixFiles(tmp_path, 1 << 30, "tiny"))
+        rig.answer([1], max_tokens=3)  # the link is up after this
+        drafts = record_drafts(rig, monkeypatch)
+        answer = rig.answer(TEXT[:LONG_PROMPT], max_tokens=12)
         rig.engine.stop()
-        seen.append((reader.last.cached_tokens, reader.ids, drafts))
-    assert seen[1] == (592, *seen[0][1:])
-    assert seen[0][2]
+        return answer, drafts
+
+    miss, miss_drafts = answer_on_a_new_server()
+    hit, hit_drafts = answer_on_a_new_server()
+    assert hit.last.cached_tokens == in_whole_blocks(LONG_PROMPT)
+    assert hit.ids == miss.ids
+    assert hit_drafts == miss_drafts
+    assert miss_drafts

@@ -167,11 +167,11 @@ class DiskTier:
         """Return the files with the taps that the drafter needs before `end`, and the longest hit that they allow."""
         if self._taps is None or sequence.lease is None:
             return [], end
-        first_needed = max(sequence.computed, self._taps.floor(sequence.lease))
+        first_needed = max(sequence.computed, self._taps.needed_start(sequence.lease))
         files = self._names.find_chain(TAPS, text, first_needed, end)
         max_hit = files[-1].end if files else min(end, first_needed)
         # A drafter with a context window also reads the first tokens of the text, but can do without them.
-        opening_end = self._taps.opening
+        opening_end = self._taps.opening_end
         window_start = files[0].start if files else first_needed
         if sequence.computed < opening_end <= window_start:
             opening = self._names.find_file(TAPS, text, 0, opening_end)

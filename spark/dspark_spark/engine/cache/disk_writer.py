@@ -267,7 +267,7 @@ class DiskWriter:
         If those of the first piece do not go back to the start, the text's opening gets a file of its own.
         """
         assert self._taps is not None
-        blocks = self._taps.blocks_of(text.tokens[: round_up(pieces[-1].stop, BLOCK)], text.tap_salt)
+        blocks = self._taps.find_blocks(text.tokens[: round_up(pieces[-1].stop, BLOCK)], text.tap_salt)
         for piece in pieces:
             start = piece.start
             end = piece.stop
@@ -277,7 +277,7 @@ class DiskWriter:
             tail.reverse()
             tail_start = blocks_end - BLOCK * len(tail)
             if start == 0 and tail_start > 0:
-                opening = blocks[: self._taps.opening // BLOCK]
+                opening = blocks[: self._taps.opening_end // BLOCK]
                 if opening and None not in opening:
                     yield self._names.name_file(TAPS, text, 0, BLOCK * len(opening)), cast(list[int], opening)
             if tail:

@@ -262,7 +262,7 @@ class PrefixCache:
         length = self.align_hit(sequence, min(matches.get(source, 0), source.cached_tokens))
         if length and sequence.request.speculate and self._taps is not None:
             whole_blocks = source.tokens[: round_up(length, BLOCK)]
-            tokens_with_taps = self._taps.cached(whole_blocks, source.tap_salt, len(sequence.tokens))
+            tokens_with_taps = self._taps.count_cached_tokens(whole_blocks, source.tap_salt, len(sequence.tokens))
             length = self.align_hit(sequence, min(length, tokens_with_taps))
         return Hit(source, length, taps=self._index.copy_last_taps(source, length))
 

@@ -72,7 +72,9 @@ class StateCache(PrefixCache):
         candidates += self._find_transient_states(sequence, text, matches)
         if candidates and sequence.request.speculate and self._taps is not None:
             longest = max(state.position for _, state in candidates)
-            tokens_with_taps = self._taps.cached(sequence.tokens[:longest], text.tap_salt, len(sequence.tokens))
+            tokens_with_taps = self._taps.count_cached_tokens(
+                sequence.tokens[:longest], text.tap_salt, len(sequence.tokens)
+            )
             candidates = [(other, state) for other, state in candidates if state.has_taps(tokens_with_taps)]
         candidates.sort(key=lambda pair: (pair[1].position, matches[pair[0]]), reverse=True)
         hits = (Hit(source, state.position, state, state.taps) for source, state in candidates)
