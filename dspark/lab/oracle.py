@@ -379,34 +379,6 @@ def match_round_distribution(target: Model, draft: Model, prefix: Prefix, depth:
     return distribution
 
 
-def stopped_round_distribution(
-    target: Model, draft: Model, prefix: Prefix, longest: int, admits: Callable[[Prefix], bool]
-) -> SequenceDistribution:
-    """Distribution of a ratio round that verifies draft k iff ``admits(x_1 .. x_(k-1))``, until the first refusal."""
-
-    def follow(drafts: Prefix) -> SequenceDistribution:
-        context = prefix + drafts
-        p = target(context)
-        if len(drafts) == longest or not admits(drafts):
-            return {(token,): share for token, share in enumerate(p) if share}
-        distribution: SequenceDistribution = {}
-        q = draft(context)
-        rejected = Fraction(0)
-        for token, share in enumerate(q):
-            if share == 0:
-                continue
-            accepted = share * acceptance_probability(share, p[token])
-            rejected += share - accepted
-            if accepted:
-                for rest, probability in follow((*drafts, token)).items():
-                    _add(distribution, (token, *rest), accepted * probability)
-        for token, probability in correction_distribution(p, q).items() if rejected else ():
-            _add(distribution, (token,), rejected * probability)
-        return distribution
-
-    return follow(())
-
-
 def throughput(requests: int, survivals: Sequence[Fraction], steps_per_second: Sequence[Fraction]) -> list[Fraction]:
     """DSpark's Theta for 0, 1, 2, .. admitted drafts: (requests + sum of a) times SPS; [i] of both is for i drafts."""
     tokens = Fraction(requests)

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from itertools import count
 
 import pytest
 
 from dspark.lab.model_check.frozen_pair import STEP_DEADLINE_NS, TAP_ROW_BYTES, LivePair
 from dspark.lab.model_check.ledger_events import Event, Kind
-from dspark.lab.model_check.trace_check import TraceChecker, check_trace
+from dspark.lab.model_check.trace_check import TraceChecker
 from dspark_proto import (
     Cause,
     DrafterConnection,
@@ -27,6 +28,28 @@ from dspark_proto.slots import VerifierSlot
 pytestmark = pytest.mark.system
 
 K = Kind
+
+
+@dataclass(frozen=True, slots=True)
+class TraceError:
+    """Says that the event at `index` is impossible."""
+
+    index: int
+    event: Event
+    reason: str
+
+    def __str__(self) -> str:
+        return f"event {self.index}, {self.event.kind.name} {tuple(self.event[1:])}: {self.reason}"
+
+
+def check_trace(events: Iterable[Event]) -> TraceError | None:
+    """Return the first impossible event, or None."""
+    feed = TraceChecker().feed
+    for index, event in enumerate(events):
+        reason = feed(event)
+        if reason:
+            return TraceError(index, event, reason)
+    return None
 
 
 class Watched:

@@ -5,6 +5,7 @@ The verification step is the production one throughout; confidences are function
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from fractions import Fraction
@@ -52,6 +53,34 @@ from dspark.sampling.stopping_rules import (
 from dspark.sampling.tickets import Grid
 from dspark.sampling.verify import Draws, Verdict, verify_match
 from tests.sampling.small_laws import APPENDIX_A, DRAFT, TARGET, admitted_law, first_token
+
+
+def stopped_round_distribution(
+    target: oracle.Model, draft: oracle.Model, prefix: Prefix, longest: int, admits: Callable[[Prefix], bool]
+) -> SequenceDistribution:
+    """Return the distribution of a ratio round that verifies each draft only if `admits` the drafts before it."""
+
+    def follow(drafts: Prefix) -> SequenceDistribution:
+        context = prefix + drafts
+        p = target(context)
+        if len(drafts) == longest or not admits(drafts):
+            return {(token,): share for token, share in enumerate(p) if share}
+        distribution: SequenceDistribution = defaultdict(Fraction)
+        q = draft(context)
+        rejected = Fraction(0)
+        for token, share in enumerate(q):
+            if share == 0:
+                continue
+            accepted = share * oracle.acceptance_probability(share, p[token])
+            rejected += share - accepted
+            if accepted:
+                for rest, probability in follow((*drafts, token)).items():
+                    distribution[(token, *rest)] += accepted * probability
+        for token, probability in oracle.correction_distribution(p, q).items() if rejected else ():
+            distribution[(token,)] += rejected * probability
+        return dict(distribution)
+
+    return follow(())
 
 
 def verdicts(case: Case) -> dict[Verdict, Fraction]:
@@ -127,9 +156,9 @@ def test_a_stopped_round_is_the_oracles(head: Confidence) -> None:
             scores = oracle.throughput(1, product[1:], sps)  # type: ignore[arg-type]
             return scores[-1] > scores[-2]
 
-        wanted = oracle.stopped_round_distribution(PLAIN.p, PLAIN.q, prefix, 2, improves)
+        wanted = stopped_round_distribution(PLAIN.p, PLAIN.q, prefix, 2, improves)
         assert stopped_round(PLAIN, prefix, 2, EarlyStop(CURVE), head) == wanted
-        fixed = oracle.stopped_round_distribution(PLAIN.p, PLAIN.q, prefix, 2, lambda drafts: True)
+        fixed = stopped_round_distribution(PLAIN.p, PLAIN.q, prefix, 2, lambda drafts: True)
         assert fixed == oracle.round_distribution(PLAIN.p, PLAIN.q, prefix, 2)
     lengths = {len(tokens) for tokens in stopped_round(PLAIN, (), 2, EarlyStop(CURVE), erratic)}
     assert len(lengths) > 1

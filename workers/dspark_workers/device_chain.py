@@ -42,8 +42,7 @@ TOP_K_COLUMN = 1
 RANDOM_COLUMN = 2  # the first of the 24-bit random numbers
 
 # The int32 columns of a result.
-TOKEN_COLUMN = 0
-STATUS_COLUMN = 1
+TOKEN_COLUMN = 0  # the next column holds the token's status
 CONFIDENCE_COLUMN = 2  # the log-odds that the draft is accepted, as the bits of a float32
 DISTRIBUTION_COLUMN = 3
 """The first column of the draft distribution: token ids, and then their probabilities as counts of 2**-24.

@@ -9,7 +9,7 @@ by open slots, blocks and sessions.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Any, Final, TypeAlias, cast
@@ -26,18 +26,6 @@ _NEVER: Final = (-1, -1, -1)
 
 Frozen: TypeAlias = tuple[tuple[Any, ...], tuple[Any, ...]]
 """Places and used random number keys."""
-
-
-@dataclass(frozen=True, slots=True)
-class TraceError:
-    """Event number ``index`` (from 0) is impossible."""
-
-    index: int
-    event: Event
-    reason: str
-
-    def __str__(self) -> str:
-        return f"event {self.index}, {self.event.kind.name} {tuple(self.event[1:])}: {self.reason}"
 
 
 @dataclass(slots=True)
@@ -303,16 +291,6 @@ _block_values: Final = attrgetter("state", "key", "consumers")
 
 def _frozen(records: Mapping[Any, Any], values: attrgetter[tuple[Any, ...]]) -> tuple[Any, ...]:
     return tuple((index, values(record)) for index, record in records.items())
-
-
-def check_trace(events: Iterable[Event]) -> TraceError | None:
-    """The first impossible event, or None."""
-    feed = TraceChecker().feed
-    for index, event in enumerate(events):
-        reason = feed(event)
-        if reason:
-            return TraceError(index, event, reason)
-    return None
 
 
 def _move(slot: SlotRecord, action: str) -> str:

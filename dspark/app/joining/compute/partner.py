@@ -29,10 +29,6 @@ class Guests:
     publisher: TaskPublisher
     ranks: Ranks
 
-    def list_willing(self) -> list[GuestState]:
-        """Return the connected guests that offer to compute, and are allowed to."""
-        return [guest for guest in self.host.guests if COMPUTE in guest.services]
-
 
 class TaskRefusedError(UserError):
     """The guest cannot fetch its part. The negotiation goes on."""

@@ -52,11 +52,6 @@ def choose_parts(guest_speed: float, fitting_parts: range, remembered_parts: int
     return round(ideal_parts)
 
 
-def is_limited_by_memory(guest_parts: int, guest_speed: float) -> bool:
-    """Return whether a guest has a clearly smaller share than its speed calls for."""
-    return guest_parts < _balance_parts(guest_speed) - _MAX_DRIFT_PARTS
-
-
 def _balance_parts(guest_speed: float) -> float:
     return SHARE_PARTS * guest_speed / (1 + guest_speed)
 
