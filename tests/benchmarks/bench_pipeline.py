@@ -35,7 +35,7 @@ from typing import NamedTuple
 import httpx
 
 from dspark.lab.chaos.joined_cluster import pair_stores
-from dspark.lab.chaos.processes import Child, process_tree, rss_kib
+from dspark.lab.chaos.processes import RestartableProcess, process_tree, rss_kib
 from dspark.lab.two_hosts import Cable, TwoHosts
 from dspark.models.files.gguf_source import find_block
 from dspark.reports.tables import as_columns
@@ -87,7 +87,7 @@ class Server:
     """A running server, and the process of each of its nodes."""
 
     url: str
-    nodes: list[Child]
+    nodes: list[RestartableProcess]
 
     def post(self, path, **body):
         response = httpx.post(self.url + path, json={"temperature": 0, **body}, timeout=TIMEOUT_S, trust_env=False)
@@ -129,7 +129,9 @@ class Testbed:
         pinning = [] if core is None else ["taskset", "--cpu-list", core]
         log = self.folder / f"{self._process_count}.log"
         environment |= {"XDG_STATE_HOME": str(self.folder), "HF_HUB_OFFLINE": "1"}
-        child = Child(log.stem, [str(word) for word in (*pinning, *words)], ready, log, environment=environment)
+        child = RestartableProcess(
+            log.stem, [str(word) for word in (*pinning, *words)], ready, log, environment=environment
+        )
         self.stack.callback(child.stop)
         with machine.enter():
             child.start()

@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import httpx
 
-from dspark.lab.chaos.processes import Child, process_tree
+from dspark.lab.chaos.processes import RestartableProcess, process_tree
 from dspark.pairing.store import Store
 from tests.support.processes import wait_until
 
@@ -62,7 +62,7 @@ class Household:
         code = LAUNCHER.format(limits=[memory_bytes] if memory_bytes else [], slow_flag=str(self.home / "slow"))
         (self.home / name).touch()
         command = [sys.executable, "-c", code, *map(str, words), "--threads=1"]
-        child = Child(name, command, "ready: ", self.home / name, environment=environment)
+        child = RestartableProcess(name, command, "ready: ", self.home / name, environment=environment)
         self._stack.callback(child.stop)
         child.start()
         return child

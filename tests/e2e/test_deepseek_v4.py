@@ -13,7 +13,7 @@ import torch
 from tokenizers import Tokenizer
 
 from dspark.drafters.deepseek_v4 import config, tensors
-from dspark.lab.chaos.processes import Child
+from dspark.lab.chaos.processes import RestartableProcess
 from dspark.models.families import from_hf
 from dspark.random_models.tiny_pair import byte_tokenizer, hf_config, target_weights
 from tests.compatibility.record_wire import ROOT, started
@@ -125,7 +125,9 @@ def test_a_worker_on_a_gpu_drafts_what_one_on_a_cpu_drafts(target, own_text, ran
         "--distributed-backend",
         "tcp",
     ]
-    worker = Child("worker", [sys.executable, "-m", "dspark.lab.fake_cuda", *words], "worker ready ", tmp_path / "log")
+    worker = RestartableProcess(
+        "worker", [sys.executable, "-m", "dspark.lab.fake_cuda", *words], "worker ready ", tmp_path / "log"
+    )
     worker.start()
     try:
         with verifier("spark", target, "--worker", worker.wait_ready(300).split()[0], draft_support=32) as ask:

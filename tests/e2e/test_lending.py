@@ -15,7 +15,7 @@ import pytest
 from dspark.random_models.tiny_gguf import write_gguf
 from dspark.startup.memory_use import MARGIN_BYTES
 from tests.launcher.hosts import Network
-from tests.support.processes import ROOT, Child, wait_until
+from tests.support.processes import ROOT, WatchedProcess, wait_until
 from tests.support.rpc_servers import rpc_children
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
@@ -38,7 +38,7 @@ class Hosts:
         folders["DSPARK_PAIRINGS"] += "-pairings"
         command = [*host.prefix, sys.executable, "-P", "-m", "dspark.cli", *map(str, words), "--threads", "1"]
         variables = os.environ | folders | {"PYTHONPATH": str(ROOT)}
-        child = Child(
+        child = WatchedProcess(
             subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env=variables)
         )
         reader = threading.Thread(target=child.read, daemon=True)

@@ -15,7 +15,7 @@ from dspark.lab.bench import round_timeline
 from dspark.lab.bench.serial_time import pass_logs
 from dspark.lab.bench.streamed_completions import ask
 from dspark.lab.chaos.compute_cluster import GreedyReference
-from dspark.lab.chaos.processes import Child, process_tree
+from dspark.lab.chaos.processes import RestartableProcess, process_tree
 from dspark.lab.two_hosts import Cable, Machine, NoNamespacesError, TwoHosts
 from dspark.pairing.store import Store
 from tests.support.processes import ROOT
@@ -87,7 +87,7 @@ class Machines:
             environment = passes.add_to(environment)
         command = [sys.executable, "-c", self.launcher.format(limits=limits), *map(str, words), "--threads", "1"]
         (self.home / name).touch()
-        child = Child(name, command, "ready: ", self.home / name, environment=environment)
+        child = RestartableProcess(name, command, "ready: ", self.home / name, environment=environment)
         self.stack.callback(child.stop)
         child.start()
         return child

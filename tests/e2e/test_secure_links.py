@@ -14,7 +14,7 @@ from openai import OpenAI
 from dspark.app.serving.local_worker import READY_PREFIX
 from tests.conftest import TinyPair, worker_arguments
 from tests.support.link_keys import make_keys
-from tests.support.processes import Child, child
+from tests.support.processes import WatchedProcess, child
 
 pytestmark = pytest.mark.system
 
@@ -24,7 +24,7 @@ SECRET = "--secret-file"
 @contextmanager
 def served(
     pair: TinyPair, scheme: str, worker: Sequence[str], spark: Sequence[str], speculative: str
-) -> Iterator[tuple[str, Child]]:
+) -> Iterator[tuple[str, WatchedProcess]]:
     """The endpoint's URL, once the verifier listens, and the verifier."""
     with ExitStack() as stack:
         listen = ["--listen", f"{scheme}://127.0.0.1:0"]

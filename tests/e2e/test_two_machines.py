@@ -21,7 +21,7 @@ from dspark.pairing.store import Store, fingerprint
 from tests.launcher.hosts import Network
 from tests.manual.blocks import commands_in
 from tests.pairing.relays import spoil_pairing
-from tests.support.processes import ROOT, Child, wait_until
+from tests.support.processes import ROOT, WatchedProcess, wait_until
 
 pytestmark = pytest.mark.system
 
@@ -61,7 +61,7 @@ class Machines:
         variables = {"HOME": str(self._home / host.name), "PYTHONPATH": f"{self._home}:{ROOT}", "HF_HUB_OFFLINE": "1"}
         command = [*host.prefix, sys.executable, "-P", *words]
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-        child = Child(subprocess.Popen(command, env=variables | {"PATH": "/usr/bin:/bin"}, **pipes))
+        child = WatchedProcess(subprocess.Popen(command, env=variables | {"PATH": "/usr/bin:/bin"}, **pipes))
         child.reader = threading.Thread(target=child.read, daemon=True)
         child.reader.start()
         for step in (child.process.stdout.close, child.reader.join, child.process.wait, child.process.kill):

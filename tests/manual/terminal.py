@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from dspark.app.serving.local_worker import free_port
-from tests.support.processes import ROOT, Child
+from tests.support.processes import ROOT, WatchedProcess
 from tests.support.stand_in_peer import stand_in
 
 REPLACED = {
@@ -125,7 +125,7 @@ class Terminal(ExitStack):
         return output
 
     def start(self, command, options=""):
-        child = Child(self._open(f"exec {self.here(with_options(command, options))}"))
+        child = WatchedProcess(self._open(f"exec {self.here(with_options(command, options))}"))
         threading.Thread(target=child.read, daemon=True).start()
         return child
 

@@ -15,7 +15,7 @@ import pytest
 
 from dspark.app.diagnostics import pool_table
 from dspark.app.serving.local_worker import free_port
-from dspark.lab.chaos.processes import Child, process_tree
+from dspark.lab.chaos.processes import RestartableProcess, process_tree
 from dspark.models.engines.packed.weights import best_instructions
 from dspark.random_models.tiny_pair import write_drafter, write_target, write_target_with_head
 from tests.conftest import TinyPair
@@ -42,7 +42,7 @@ def start(pair, tmp_path):
         command = [sys.executable, *through, "-m", "dspark.cli", role, "--target", pair.target, "--threads", 1]
         command += ["--max-context", 60_000, "--slots", 2, *words]
         ready = "worker ready " if role == "worker" else "ready: "
-        children.append(Child(role, list(map(str, command)), ready, tmp_path / f"{len(children)}.log"))
+        children.append(RestartableProcess(role, list(map(str, command)), ready, tmp_path / f"{len(children)}.log"))
         children[-1].start()
         return children[-1]
 

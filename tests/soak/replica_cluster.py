@@ -22,7 +22,7 @@ from dspark.app.launcher import state
 from dspark.lab.chaos.cluster import Cluster
 from dspark.lab.chaos.endpoint_view import EndpointView, Metrics
 from dspark.lab.chaos.process_names import ENDPOINT
-from dspark.lab.chaos.processes import Child
+from dspark.lab.chaos.processes import RestartableProcess
 from dspark.lab.proof.target_distribution import checked_dtype
 
 CLUSTER_NAME = "soak"
@@ -102,7 +102,7 @@ def running_replicas(options, pair, say):
         environment = {"PYTHONPATH": python_path, "SOAK_FOLDER": str(folder)}
         command = [sys.executable, "-P", "-m", "dspark.cli", "launch", str(file)]
         log = options.report / "launcher.log"
-        launcher = Child("launcher", command, "ready: ", log, environment=environment)
+        launcher = RestartableProcess("launcher", command, "ready: ", log, environment=environment)
         say("launching the router, two replicas and a worker")
         stack.callback(launcher.stop, 60)
         launcher.start()

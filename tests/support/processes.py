@@ -20,7 +20,7 @@ T = TypeVar("T")
 
 
 @dataclass
-class Child:
+class WatchedProcess:
     """A `dspark` process; `lines` is what it has said."""
 
     process: subprocess.Popen[str]
@@ -43,11 +43,11 @@ class Child:
 
 
 @contextmanager
-def child(*arguments: str) -> Iterator[Child]:
+def child(*arguments: str) -> Iterator[WatchedProcess]:
     process = subprocess.Popen(
         [sys.executable, "-m", "dspark.cli", *arguments], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     )
-    started = Child(process)
+    started = WatchedProcess(process)
     reader = threading.Thread(target=started.read, daemon=True)
     reader.start()
     try:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.support.processes import ROOT, Child, wait_until
+from tests.support.processes import ROOT, WatchedProcess, wait_until
 
 PATIENCE_S = 900
 WAKEUP_WARNING_START = "Exception ignored when trying to send to the signal wakeup fd:"
@@ -22,7 +22,7 @@ WAKEUP_WARNING_END = "BlockingIOError: [WinError 10035]"
 
 
 @dataclass
-class Started(Child):
+class Started(WatchedProcess):
     mark: str = ""
 
     def read(self):

@@ -35,7 +35,7 @@ QUEUED_LINES = 10_000
 Message = dict[str, Any]
 
 
-class Child:
+class GuardedProcess:
     """A role, in a process group whose leader kills the whole group when its pipe from the agent closes.
 
     So neither a role nor what it has started outlives the agent, even if that is killed.
@@ -84,7 +84,7 @@ class Child:
 class Agent:
     def __init__(self) -> None:
         self._outbox: queue.SimpleQueue[Message] = queue.SimpleQueue()
-        self._children: dict[int, Child] = {}
+        self._children: dict[int, GuardedProcess] = {}
         self._lock: IO[bytes] | None = None
         self._silence_s = 600.0
         ports = HeldPorts()
@@ -154,7 +154,7 @@ class Agent:
 
     def _start(self, number: int, words: list[str], env: dict[str, str]) -> int:
         assert self._lock is not None
-        child = self._children[number] = Child(words, env, self._lock.fileno())
+        child = self._children[number] = GuardedProcess(words, env, self._lock.fileno())
 
         def on_line(line: str) -> None:
             if self._outbox.qsize() < QUEUED_LINES:  # a cut network must neither block the role nor fill the memory
@@ -176,7 +176,7 @@ class Agent:
         assert self._lock is not None
         words = [os.path.expanduser(python), "-P", "-m", "dspark.app.launcher.inspection", json.dumps(questions)]
         lines: list[str] = []
-        child = Child(words, env, self._lock.fileno())
+        child = GuardedProcess(words, env, self._lock.fileno())
         child.follow(lines.append, lambda code: None)
         if child.process.returncode:
             raise UserError(lines[-1] if lines else f"{python} ended with code {child.process.returncode}")

@@ -37,7 +37,7 @@ from pathlib import Path
 import psutil
 
 from dspark.app.launcher import state
-from dspark.app.launcher.agent import Child
+from dspark.app.launcher.agent import GuardedProcess
 from dspark.app.router import held_port, program, takeover
 from dspark.app.router.settings import RouterSettings
 from dspark.errors import UserError
@@ -174,7 +174,7 @@ def await_successor(old: OldRouter, offer: socket.socket, listener: socket.socke
     return False
 
 
-def start_router(request: Request, folder: Path, lock: int) -> Child:
+def start_router(request: Request, folder: Path, lock: int) -> GuardedProcess:
     """Start the stand-in in a folder of its own, from which it finds the offer of the socket."""
     link = folder / held_port.OFFER_SOCKET
     link.unlink(missing_ok=True)
@@ -182,12 +182,12 @@ def start_router(request: Request, folder: Path, lock: int) -> Child:
     settings = RouterSettings(has_relay=False)
     replicas = dict(json.loads((folder / REPLICAS_FILE).read_text("utf-8")))
     words = program.arguments(str(folder), request.host, request.port, replicas, settings=settings)
-    router = Child([sys.executable, "-P", "-m", *words], {}, lock)
+    router = GuardedProcess([sys.executable, "-P", "-m", *words], {}, lock)
     threading.Thread(target=router.follow, args=(print, lambda code: None), daemon=True).start()
     return router
 
 
-def retire_router(router: Child, old: OldRouter, grace_s: float) -> None:
+def retire_router(router: GuardedProcess, old: OldRouter, grace_s: float) -> None:
     """Let the stand-in finish its streams, for as long as the cluster runs."""
     router.process.send_signal(signal.SIGUSR1)
     deadline = time.monotonic() + grace_s

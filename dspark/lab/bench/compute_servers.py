@@ -23,7 +23,7 @@ from dspark.lab.bench.remote_pair import Split
 from dspark.lab.bench.streamed_completions import Answer, Body, ask
 from dspark.lab.bench.wire_peers import bound_to
 from dspark.lab.chaos.joined_cluster import pair_stores
-from dspark.lab.chaos.processes import Child, cpu_seconds, process_tree, rss_kib
+from dspark.lab.chaos.processes import RestartableProcess, cpu_seconds, process_tree, rss_kib
 from dspark.lab.two_hosts import TwoHosts
 from dspark.pairing.store import FOLDER_VARIABLE
 from dspark_proto.join.messages import COMPUTE
@@ -59,7 +59,7 @@ class Testbed:
     speculative: str
     capacity: Capacity
     ports: Iterator[int] = field(default_factory=lambda: itertools.count(7780, 10))
-    _brakes: list[Child] = field(default_factory=list)
+    _brakes: list[RestartableProcess] = field(default_factory=list)
 
     @property
     def threads(self) -> list[str]:
@@ -70,7 +70,9 @@ class Testbed:
         while self._brakes:
             self._brakes.pop().stop()
         for cpu in self.cores.worker if is_slow else ():
-            brake = Child("the brake", [sys.executable, "-P", "-c", _TAKE_HALF_A_CORE], "running", Path(os.devnull))
+            brake = RestartableProcess(
+                "the brake", [sys.executable, "-P", "-c", _TAKE_HALF_A_CORE], "running", Path(os.devnull)
+            )
             self._brakes.append(brake)
             with bound_to([cpu]):
                 brake.start()
@@ -80,12 +82,12 @@ class Testbed:
 class SecondSide:
     """The process that works for one server on the second machine, as a `peer_servers.Far`."""
 
-    def __init__(self, testbed: Testbed, child: Child) -> None:
+    def __init__(self, testbed: Testbed, child: RestartableProcess) -> None:
         self._testbed = testbed
         self.child = child
 
     @contextmanager
-    def started(self, near: Child) -> Iterator[None]:
+    def started(self, near: RestartableProcess) -> Iterator[None]:
         with self._testbed.hosts.second.enter(), bound_to(self._testbed.cores.worker):
             self.child.start()
         yield
@@ -187,18 +189,18 @@ class RpcSides(SecondSide):
     def __init__(self, testbed: Testbed, program: str, *, on_both: bool) -> None:
         machines = [testbed.hosts.first, testbed.hosts.second] if on_both else [testbed.hosts.second]
         self._port = next(testbed.ports)
-        self._children: dict[str, Child] = {}
+        self._children: dict[str, RestartableProcess] = {}
         for machine in machines:
             command = [program, "--host", machine.address, "--port", str(self._port), *testbed.threads]
             huge_pages = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}
-            self._children[machine.address] = Child(
+            self._children[machine.address] = RestartableProcess(
                 "the RPC server", command, NEVER, Path(os.devnull), None, huge_pages
             )
         self.addresses = ",".join(f"{address}:{self._port}" for address in self._children)
         super().__init__(testbed, self._children[testbed.hosts.second.address])
 
     @contextmanager
-    def started(self, near: Child) -> Iterator[None]:
+    def started(self, near: RestartableProcess) -> Iterator[None]:
         with super().started(near):
             for address, child in self._children.items():
                 if child is not self.child:

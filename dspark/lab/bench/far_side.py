@@ -23,7 +23,7 @@ from dspark.lab.bench.peer_servers import START_TIMEOUT_S, dspark_child
 from dspark.lab.bench.peers_report import ROUND_TRIPS
 from dspark.lab.bench.remote_pair import Split, split_cores
 from dspark.lab.bench.wire_peers import bound_to
-from dspark.lab.chaos.processes import Child, cpu_seconds, process_tree
+from dspark.lab.chaos.processes import RestartableProcess, cpu_seconds, process_tree
 from dspark.lab.relay import DelayedLink
 
 
@@ -69,7 +69,7 @@ class FarSide:
         self._stack = ExitStack()
 
     @contextmanager
-    def started(self, near: Child) -> Iterator[None]:
+    def started(self, near: RestartableProcess) -> Iterator[None]:
         """Start the remote process, and give `near` its options and cores. The caller starts `near` in the block."""
         settings = self._spreading
         enter = self._stack.enter_context
@@ -88,7 +88,9 @@ class FarSide:
         else:
             command = [settings.program, "--host", "127.0.0.1", "--port", str(port), *threads]
             as_a_lender = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}
-            self._child = Child("the RPC server", command, NEVER, Path(os.devnull), environment=as_a_lender)
+            self._child = RestartableProcess(
+                "the RPC server", command, NEVER, Path(os.devnull), environment=as_a_lender
+            )
             near.command += ["--rpc", delayed]
         near.command += ["-ngl", str(settings.layers), "--threads", str(len(settings.cores.target))]
         self._stack.callback(self._child.stop)

@@ -15,7 +15,7 @@ from dspark.app.serving.local_worker import free_port
 from dspark.errors import UserError
 from dspark.lab.bench.peer_servers import START_TIMEOUT_S, Capacity, ChildServer
 from dspark.lab.bench.streamed_completions import Body, RequestFailed, call
-from dspark.lab.chaos.processes import Child
+from dspark.lab.chaos.processes import RestartableProcess
 
 NEVER = "\0"
 """A ready line that no process prints."""
@@ -195,7 +195,9 @@ class LlamaServer(ChildServer):
         details = [label] if label else [setting, mode]
         name = ", ".join(filter(None, (f"{peer.kind.server} with {model.name}", *details)))
         environment = _ENVIRONMENT | (_HUGE_PAGES_ENVIRONMENT if in_huge_pages else {})
-        super().__init__(name, Child(name, self._command, NEVER, Path(os.devnull), environment=environment))
+        super().__init__(
+            name, RestartableProcess(name, self._command, NEVER, Path(os.devnull), environment=environment)
+        )
 
     def start(self) -> None:
         """Start on a port that is free now, since the last start may have been minutes ago."""

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from dspark.errors import UserError
 from dspark.lab.bench.streamed_completions import Answer, Body, RequestFailed, ask, ask_together, call
 from dspark.lab.chaos.endpoint_view import EndpointView
-from dspark.lab.chaos.processes import Child, cpu_seconds, peak_rss_kib, process_tree, rss_kib
+from dspark.lab.chaos.processes import RestartableProcess, cpu_seconds, peak_rss_kib, process_tree, rss_kib
 from dspark.pairing.store import FOLDER_VARIABLE as PAIRINGS
 from dspark.training.held_out import chat
 
@@ -95,7 +95,7 @@ class Server:
 class Far(Protocol):
     """What holds some of a server's layers: `far_side.FarSide`."""
 
-    def started(self, near: Child) -> AbstractContextManager[None]: ...
+    def started(self, near: RestartableProcess) -> AbstractContextManager[None]: ...
     def counters(self) -> dict[str, float]: ...
     def cpu_seconds(self) -> float: ...
     def stop(self) -> None: ...
@@ -104,7 +104,7 @@ class Far(Protocol):
 class ChildServer(Server):
     """One server process with its descendants."""
 
-    def __init__(self, name: str, child: Child) -> None:
+    def __init__(self, name: str, child: RestartableProcess) -> None:
         super().__init__(name)
         self.child = child
         self.far: Far | None = None
@@ -189,7 +189,7 @@ class DsparkServer(ChildServer):
         return {**about["engine"], "version": about["version"], "model": models["data"][0]["id"]}
 
 
-def dspark_child(name: str, words: Sequence[str], ready_prefix: str, program: Path | None = None) -> Child:
+def dspark_child(name: str, words: Sequence[str], ready_prefix: str, program: Path | None = None) -> RestartableProcess:
     """A role of this build, or of the one whose executable is `program`.
 
     Neither it nor its worker may import the other build: not from the working directory, nor through our PYTHONPATH.
@@ -198,7 +198,7 @@ def dspark_child(name: str, words: Sequence[str], ready_prefix: str, program: Pa
     command = [str(program)] if program else [sys.executable, "-P", "-m", "dspark.cli"]
     environment = {"PYTHONSAFEPATH": "1", **({"PYTHONPATH": ""} if program else {})}
     environment[PAIRINGS] = str(Path(os.devnull) / "pairings")
-    return Child(name, [*command, *words], ready_prefix, Path(os.devnull), environment=environment)
+    return RestartableProcess(name, [*command, *words], ready_prefix, Path(os.devnull), environment=environment)
 
 
 def download_models(target: str, speculative: str) -> Pair:

@@ -25,7 +25,7 @@ from dspark.lab.chaos.endpoint_view import EndpointView
 from dspark.lab.chaos.pairs import Pair
 from dspark.lab.chaos.prefix_folder import PrefixFolder
 from dspark.lab.chaos.process_names import ENDPOINT, IMAGE_DECODER, IMAGE_ENCODER, JOINED_WORKER, LOCAL_WORKER
-from dspark.lab.chaos.processes import Child, command_line, process_tree
+from dspark.lab.chaos.processes import RestartableProcess, command_line, process_tree
 from dspark.lab.chaos.proxy_handle import ProxyHandle
 from dspark.lab.proof.target_distribution import checked_dtype
 from dspark.process import shared_files
@@ -39,7 +39,7 @@ class Link:
     """One worker and its proxy. `version` indexes the pair's drafters, and `view` reads the worker's metrics."""
 
     number: int
-    worker: Child
+    worker: RestartableProcess
     proxy: ProxyHandle
     view: EndpointView
     version: int = 0
@@ -57,14 +57,14 @@ class Cluster:
 
     pair: Pair
     links: list[Link]
-    endpoint: Child
+    endpoint: RestartableProcess
     view: EndpointView
     workers_file: Path
     listed: set[int]
     prefix_folder: PrefixFolder | None = None
     _writing: threading.Lock = field(default_factory=threading.Lock)
 
-    def children(self) -> list[Child]:
+    def children(self) -> list[RestartableProcess]:
         """All processes."""
         return [self.endpoint, *(link.worker for link in self.links), *(link.proxy.child for link in self.links)]
 
@@ -147,7 +147,7 @@ def _start_link(pair: Pair, number: int, slots: int, seed: int, report: Path, st
     port, http = (stack.enter_context(closing(ReservedPort())) for _ in range(2))
     address = f"tcp://127.0.0.1:{port.number}"
     command = _worker_command(pair, address, http.number, slots)
-    worker = Child(f"worker {number}", command, READY_PREFIX, report / f"worker{number}.log")
+    worker = RestartableProcess(f"worker {number}", command, READY_PREFIX, report / f"worker{number}.log")
     stack.callback(worker.stop)
     worker.start()
     proxy = ProxyHandle(f"proxy {number}", address, seed + number, report / f"proxy{number}.log")
@@ -177,7 +177,7 @@ def start_endpoint(
     report: Path,
     stack: ExitStack,
     environment: Mapping[str, str] | None = None,
-) -> Child:
+) -> RestartableProcess:
     """Start the server in `role`. `role_options` say where the other machines are, and where it stores prefixes."""
     model = {"model": str(pair.drafters[0])} if pair.drafters else {}
     options: dict[str, object] = {
@@ -193,7 +193,7 @@ def start_endpoint(
     command = [*command_of(role, options), *pair.options, *([] if pair.copy else ["--no-copy"])]
     if pair.mmproj:
         command += ["--mmproj", str(pair.mmproj)]
-    endpoint = Child(ENDPOINT, command, "ready: ", report / "endpoint.log", environment=environment)
+    endpoint = RestartableProcess(ENDPOINT, command, "ready: ", report / "endpoint.log", environment=environment)
     stack.callback(endpoint.stop)
     endpoint.start()
     return endpoint

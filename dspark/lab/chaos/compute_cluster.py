@@ -31,7 +31,7 @@ from dspark.lab.chaos.endpoint_view import EndpointView
 from dspark.lab.chaos.faults import EXIT_S, START_S, Evidence, Fault, start_again, wait_for
 from dspark.lab.chaos.joined_cluster import pair_stores
 from dspark.lab.chaos.pairs import Pair
-from dspark.lab.chaos.processes import Child, process_state, process_tree
+from dspark.lab.chaos.processes import RestartableProcess, process_state, process_tree
 from dspark.models.segments import Segment
 from dspark.pairing.store import FOLDER_VARIABLE
 from dspark_proto.join.messages import COMPUTE
@@ -74,12 +74,12 @@ class ComputeCluster(Cluster):
     `changes` holds the counts of `judge.RANK_CHANGES`.
     """
 
-    second: Child
-    others: Sequence[Child] = ()
+    second: RestartableProcess
+    others: Sequence[RestartableProcess] = ()
     lock: threading.Lock = field(default_factory=threading.Lock)
     changes: Counter[str] = field(default_factory=lambda: Counter(changes_to_alone=0, changes_to_split=0))
 
-    def children(self) -> list[Child]:
+    def children(self) -> list[RestartableProcess]:
         return [self.endpoint, self.second, *self.others]
 
     def group_epoch(self) -> str | None:
@@ -109,7 +109,9 @@ def running_compute(
         for name, process_name in names.items():
             environment = {FOLDER_VARIABLE: str(stores[name][1].folder), "HF_HUB_OFFLINE": "1"}
             environment["HF_ASSETS_CACHE"] = str(folder / f"{name}-cache")
-            guest = Child(process_name, command, "computing ", report / f"{process_name}.log", environment=environment)
+            guest = RestartableProcess(
+                process_name, command, "computing ", report / f"{process_name}.log", environment=environment
+            )
             stack.callback(guest.stop)
             guest.start()
             guests.append(guest)

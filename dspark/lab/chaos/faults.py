@@ -21,7 +21,7 @@ from typing import Any, ClassVar
 from dspark.lab.chaos.cluster import Cluster, Link
 from dspark.lab.chaos.endpoint_view import Metrics
 from dspark.lab.chaos.load import Load
-from dspark.lab.chaos.processes import Child, process_state
+from dspark.lab.chaos.processes import RestartableProcess, process_state
 from dspark.lab.chaos.proxy_handle import ProxyError
 
 EFFECT_S = 25.0
@@ -136,19 +136,19 @@ def _wait_until_not_up(cluster: Cluster, link: Link) -> str:
     return found
 
 
-def _kill(child: Child) -> Evidence:
+def _kill(child: RestartableProcess) -> Evidence:
     child.signal(signal.SIGKILL)
     return {"pid": child.pid}
 
 
-def _was_killed(child: Child) -> Evidence:
+def _was_killed(child: RestartableProcess) -> Evidence:
     status = child.ended(EXIT_S)
     if status != -signal.SIGKILL:
         raise Unverified(f"{child.name} ended with {status}, not by SIGKILL")
     return {"status": status}
 
 
-def start_again(child: Child) -> None:
+def start_again(child: RestartableProcess) -> None:
     """Restart the process on the same port, if it has ended."""
     if child.ended(0) is not None:
         child.start()
@@ -221,7 +221,7 @@ class Stopped(Fault):
     """SIGSTOP, and SIGCONT when the endpoint has noticed."""
 
     @abstractmethod
-    def child(self) -> Child:
+    def child(self) -> RestartableProcess:
         """Who is stopped."""
 
     def inject(self) -> Evidence:
@@ -250,7 +250,7 @@ class StopWorker(Stopped):
 
     kind = "stop_worker"
 
-    def child(self) -> Child:
+    def child(self) -> RestartableProcess:
         return self.link.worker
 
 
@@ -259,7 +259,7 @@ class StopProxy(Stopped):
 
     kind = "stop_proxy"
 
-    def child(self) -> Child:
+    def child(self) -> RestartableProcess:
         return self.link.proxy.child
 
 

@@ -24,7 +24,7 @@ from dspark.lab.chaos.endpoint_view import EndpointView
 from dspark.lab.chaos.pairs import Pair
 from dspark.lab.chaos.prefix_folder import PrefixFolder
 from dspark.lab.chaos.process_names import JOINED_MACHINE, LOCAL_WORKER
-from dspark.lab.chaos.processes import Child
+from dspark.lab.chaos.processes import RestartableProcess
 from dspark.lab.relay import RelayThread
 from dspark.pairing.store import FOLDER_VARIABLE, Store
 
@@ -40,13 +40,13 @@ class JoinedCluster(Cluster):
     faults have observed.
     """
 
-    second: Child
+    second: RestartableProcess
     relay: RelayThread
     closed_port: int
     lock: threading.Lock = field(default_factory=threading.Lock)
     changes: Counter[str] = field(default_factory=Counter)
 
-    def children(self) -> list[Child]:
+    def children(self) -> list[RestartableProcess]:
         return [self.endpoint, self.second]
 
     def row(self, who: str) -> dict[str, Any]:
@@ -97,7 +97,9 @@ def running_joined(
         url = endpoint.wait_ready().split()[0]
         command = [*command_of("join", common_options(pair)), f"127.0.0.1:{relay.port}"]
         environment = {FOLDER_VARIABLE: str(guest.folder), "XDG_CACHE_HOME": str(folder), "HF_HUB_OFFLINE": "1"}
-        second = Child(JOINED_MACHINE, command, "ready to draft", report / "joined.log", environment=environment)
+        second = RestartableProcess(
+            JOINED_MACHINE, command, "ready to draft", report / "joined.log", environment=environment
+        )
         stack.callback(second.stop)
         second.start()
         second.wait_ready()

@@ -28,7 +28,7 @@ class StartError(UserError):
     """A child ended, or said nothing, before it was ready; the text holds its last lines."""
 
 
-class Child:
+class RestartableProcess:
     """One process at a time: after it has ended, `start` starts its successor with the same command."""
 
     def __init__(

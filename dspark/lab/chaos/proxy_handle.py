@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from dspark.lab.chaos.processes import Child
+from dspark.lab.chaos.processes import RestartableProcess
 from dspark.lab.chaos.proxy import READY_PREFIX
 from dspark.process.queues import get_within
 
@@ -33,7 +33,7 @@ class ProxyHandle:
         self._answers: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._asking = threading.Lock()
         self._asked = 0
-        self.child = Child(name, command, READY_PREFIX, log, self._answers.put)
+        self.child = RestartableProcess(name, command, READY_PREFIX, log, self._answers.put)
         self.child.start()
         self.endpoint = self.child.wait_ready()
 

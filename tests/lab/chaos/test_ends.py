@@ -88,9 +88,9 @@ def test_an_interrupt_under_load_is_gentle_and_the_next_one_is_not() -> None:
 def test_a_start_that_fails_leaves_no_process_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Workers and proxies are up when the endpoint ends at start."""
     started: list[int] = []
-    start = clusters.Child.start
+    start = clusters.RestartableProcess.start
 
-    def start_and_note(child: clusters.Child) -> None:
+    def start_and_note(child: clusters.RestartableProcess) -> None:
         start(child)
         started.append(child.pid)
 
@@ -98,7 +98,7 @@ def test_a_start_that_fails_leaves_no_process_behind(tmp_path: Path, monkeypatch
         sleeper = f"print({READY_PREFIX + 'here'!r}, flush=True); import time; time.sleep(600)"
         return [sys.executable, "-c", sleeper if role == "worker" else "print('no such target'); raise SystemExit(2)"]
 
-    monkeypatch.setattr(clusters.Child, "start", start_and_note)
+    monkeypatch.setattr(clusters.RestartableProcess, "start", start_and_note)
     monkeypatch.setattr(clusters, "command_of", straw)
     pair = Pair("t", (tmp_path / "a", tmp_path / "b"), 8, 64, 100)
     with (

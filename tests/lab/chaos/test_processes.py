@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from dspark import system
-from dspark.lab.chaos.processes import Child, StartError, cpu_seconds, process_state, process_tree, rss_kib
+from dspark.lab.chaos.processes import RestartableProcess, StartError, cpu_seconds, process_state, process_tree, rss_kib
 from dspark.process.signals import exit_on_signals
 from tests.support.processes import wait_until
 
@@ -21,8 +21,8 @@ pytestmark = pytest.mark.system
 SLEEPER = "print('hello'); print('ready now', flush=True); import time; time.sleep(600)"
 
 
-def child(tmp_path: Path, code: str = SLEEPER) -> Child:
-    return Child("straw", [sys.executable, "-c", code], "ready ", tmp_path / "straw.log")
+def child(tmp_path: Path, code: str = SLEEPER) -> RestartableProcess:
+    return RestartableProcess("straw", [sys.executable, "-c", code], "ready ", tmp_path / "straw.log")
 
 
 def test_a_child_says_when_it_is_ready_and_its_successor_does_so_again(tmp_path: Path) -> None:
