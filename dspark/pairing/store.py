@@ -35,6 +35,7 @@ from pydantic import AwareDatetime, BaseModel, ConfigDict, Field, TypeAdapter, V
 
 from dspark import system
 from dspark.errors import UserError
+from dspark.process.user_folders import user_folder
 from dspark_proto.join.fields import Name, Text
 from dspark_proto.join.messages import MEMORY
 
@@ -103,7 +104,7 @@ def machine_name() -> str:
 
 
 def default_folder() -> Path:
-    config_folder = Path(os.environ.get("XDG_CONFIG_HOME") or "~/.config", "dspark", "pairings")
+    config_folder = user_folder("config") / "pairings"
     return Path(os.path.expanduser(os.environ.get(FOLDER_VARIABLE) or config_folder))
 
 

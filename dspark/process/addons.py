@@ -15,6 +15,8 @@ import os
 import sys
 from pathlib import Path
 
+from dspark.process.user_folders import user_folder
+
 ROOT_VARIABLE = "DSPARK_ADDONS"
 MARKER_FILE = ".dspark-addon"
 """The file that marks a folder as an add-on. Each of its lines names an entry that the installation has put there."""
@@ -48,7 +50,7 @@ def root() -> Path:
     is_managed_by_user = sys.prefix != sys.base_prefix and not is_tool_installation()
     if is_managed_by_user and (inside.is_dir() or os.access(sys.prefix, os.W_OK)):
         return inside
-    return Path(os.path.expanduser(os.environ.get("XDG_DATA_HOME") or "~/.local/share"), "dspark", "addons")
+    return user_folder("data") / "addons"
 
 
 def folder(name: str) -> Path:

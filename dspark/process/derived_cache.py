@@ -17,6 +17,7 @@ import xxhash
 
 from dspark import __version__
 from dspark.process.shared_files import put_bytes
+from dspark.process.user_folders import user_folder
 
 FOLDER_VARIABLE = "DSPARK_DERIVED_CACHE"
 MAX_TOTAL_BYTES = 128 << 20
@@ -54,7 +55,7 @@ def store(kind: str, key: bytes, data: bytes) -> None:
 
 
 def _locate(kind: str, key: bytes) -> Path:
-    default_folder = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "dspark", "derived")
+    default_folder = user_folder("cache") / "derived"
     folder = os.path.expanduser(os.environ.get(FOLDER_VARIABLE) or default_folder)
     digest = hashlib.sha256(__version__.encode() + xxhash.xxh3_128_digest(key)).hexdigest()
     return Path(folder, f"{kind}-{digest}")

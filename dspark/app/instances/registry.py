@@ -24,6 +24,7 @@ from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 
 from dspark import system
+from dspark.process.user_folders import user_folder
 
 LOCK_FILE = "lock"
 LOG_FILE = "server.log"
@@ -116,7 +117,7 @@ class Instance:
 
 def state_root() -> Path:
     """Return the folder for the state of servers and clusters. Raises RuntimeError if the user has no home."""
-    return Path(os.environ.get("XDG_STATE_HOME") or "~/.local/state").expanduser().absolute() / "dspark"
+    return user_folder("state", needs_home=True).absolute()
 
 
 def _servers_root() -> Path:
