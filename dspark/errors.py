@@ -4,7 +4,26 @@ from __future__ import annotations
 
 
 class UserError(ValueError):
-    """Configuration or files are not what they must be; the text names the field and the remedy."""
+    """Configuration or files are not what they must be; the text names the field and the remedy.
+
+    The text is `OPTION VALUE: REASON: REMEDY`, without the parts that are empty. Most errors give all of it as
+    `reason`. Give the parts separately if a caller rewords the error, so that it need not parse the text.
+    """
+
+    def __init__(self, reason: str = "", *, option: str = "", value: object = "", remedy: str = "") -> None:
+        self.option = option
+        self.value = str(value)
+        self.reason = reason
+        self.remedy = remedy
+        super().__init__(self._format(option))
+
+    def rename_option(self, old: str, new: str = "") -> str:
+        """Return the text for a user who knows the option `old` as `new`, or by default has given no such option."""
+        return self._format(new) if self.option == old else str(self)
+
+    def _format(self, option: str) -> str:
+        subject = " ".join(filter(None, (option, self.value)))
+        return ": ".join(filter(None, (subject, self.reason, self.remedy)))
 
 
 class GroupBrokenError(RuntimeError):

@@ -230,7 +230,7 @@ def parse(text: str) -> SpeculativeConfig:
     try:
         return SpeculativeConfig.model_validate_json(text)
     except ValidationError as error:
-        raise ModelConfigError(f"--speculative-config: {_explain_first_problem(error)}") from None
+        raise ModelConfigError(_explain_first_problem(error), option="--speculative-config") from None
 
 
 def _explain_first_problem(error: ValidationError) -> str:

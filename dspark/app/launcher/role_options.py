@@ -14,6 +14,7 @@ from dspark.app.launcher.file_section import checked_listen_host, written
 from dspark.app.options import aliases, command_line
 from dspark.app.options.config_file import Value
 from dspark.app.options.file_options import FIXED_FILE_OPTIONS, JSON_OPTIONS
+from dspark.errors import UserError
 from dspark_proto.transports import settings_files
 
 SET_BY_LAUNCHER = {
@@ -152,5 +153,7 @@ def _check_speculative(text: str, value: Value, kind: str) -> None:
         if isinstance(model := fields.get("model"), str) and short_names.is_short(model):
             fields["model"] = f"./{model}"  # on its host it may be a folder, so this machine's models must not count
         speculative.parse(json.dumps(fields))
+    except UserError as error:
+        raise value.error(error.rename_option("--speculative-config")) from None
     except (ValueError, TypeError) as error:
-        raise value.error(str(error).removeprefix("--speculative-config: ")) from None
+        raise value.error(str(error)) from None

@@ -325,7 +325,8 @@ class ComputeSupervisor:
                 break
         else:
             raise DeclinedError(
-                f"the split model's passes made only {split.expected}: a faster link or idle machines would help"
+                f"the split model's passes made only {split.expected}",
+                remedy="a faster link or idle machines would help",
             )
         system.trim_heap()  # the probes and the transfer leave freed buffers behind
         split.recheck_at_s = time.monotonic() + (math.inf if self._is_forced else RECHECK_INTERVAL_S)
@@ -347,7 +348,7 @@ class ComputeSupervisor:
         suspect = min(layout.guests, key=lambda guest: (guest.key in split.earlier_keys, guest.prefill_speed))
         suspect = replace(suspect, failed_kinds=suspect.failed_kinds | {type(layout)})
         if len(layout.guests) == 1 and self._make_planner().choose([suspect]):
-            logger.info("%s; trying the other layout", str(error).partition(":")[0])
+            logger.info("%s; trying the other layout", error.reason)
             self._partners.machines[suspect.key] = suspect
         else:
             self._partners.dismiss_at_fault(layout, split.group, error, [suspect])
