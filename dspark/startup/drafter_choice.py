@@ -43,6 +43,7 @@ from dspark.startup.speculative import (
     SpeculativeConfig,
     model_fingerprint,
 )
+from dspark.startup.worker_origin import WorkerOrigin
 from dspark.targets import token_table
 from dspark.targets.outline import SourceOutline, TargetOutline, architecture_of, open_outline
 
@@ -79,7 +80,7 @@ def choose(
     target_name: str,
     say: Callable[[str], None],
     *,
-    has_workers: bool | None = None,
+    worker_origin: WorkerOrigin = WorkerOrigin.CALLER,
     outline: TargetOutline | None = None,
     target_engine: ModelEngine | None = None,
 ) -> tuple[SpeculativeConfig, DrafterSpec | None]:
@@ -87,8 +88,7 @@ def choose(
 
     Args:
         wanted: the user's config. It is returned as it is if it names a model or a method, or turns speculation off.
-        has_workers: True if the user has started workers, False if there will be none, and None if the caller starts
-            the workers that it needs.
+        worker_origin: who starts the workers, if anybody.
         outline: the target, if the caller has already opened it.
         target_engine: the target's llama.cpp engine, if the drafter may run in the target's process.
 
@@ -107,15 +107,15 @@ def choose(
             target_name,
             _Reporter(say, _DRAFTER_OPTION),
             outline,
-            chosen_separately=bool(has_workers),
-            without_workers=has_workers is False,
+            chosen_separately=worker_origin is WorkerOrigin.USER,
+            without_workers=worker_origin is WorkerOrigin.NONE,
             target_engine=target_engine,
         )
         return wanted.model_copy(update={"model": model}), spec
     except DraftModelUnavailableError as error:
         say(f"warning: drafts come from prompt lookup instead, because {error}")
     except NoDrafterError as error:
-        if has_workers:
+        if worker_origin is WorkerOrigin.USER:
             raise
         say(f"{_DRAFTS_COME_FROM} prompt lookup, because {error}")
     return wanted.model_copy(update={"method": SUFFIX}), None

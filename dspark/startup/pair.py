@@ -29,6 +29,7 @@ from dspark.startup.speculative import (
     prompt_lookup_settings,
     read_drafter,
 )
+from dspark.startup.worker_origin import WorkerOrigin
 from dspark.targets.outline import SourceOutline
 from dspark_proto.limits import DEPTH_MAX
 
@@ -92,18 +93,16 @@ def find_pair(
     requested: SpeculativeConfig,
     say: Callable[[str], None],
     *,
-    has_workers: bool | None,
+    worker_origin: WorkerOrigin,
     local_workers: int = 0,
 ) -> Pair:
     """Choose and read the target's drafter. Raises ModelConfigError if a required drafter cannot be used.
-
-    `has_workers` is True if the user has started workers, so that a fallback to no drafter would be wrong. It is False
-    if there will be no worker, and None if the caller starts the workers that the result needs.
 
     `local_workers` counts the caller's workers that llama.cpp may compute. A single one can share the target's process.
     """
     name = target.located.name
     engine = target.engine
+    has_user_workers = worker_origin is WorkerOrigin.USER
     max_depth = _max_depth(engine)
     if requested.enabled and max_depth < (requested.num_speculative_tokens or 1):
         say(f"a round has at most {max_depth} drafts, since the engine {engine.name} cannot roll back more")
@@ -111,17 +110,17 @@ def find_pair(
         return Pair(target, SpeculativeConfig(num_speculative_tokens=0), None)
 
     # A remote worker chooses without the target's engine, and both sides must arrive at the same drafter.
-    may_share_process = engine.name == LLAMA and local_workers == 1 and not has_workers
+    may_share_process = engine.name == LLAMA and local_workers == 1 and not has_user_workers
     chosen, spec = drafter_choice.choose(
         requested,
         name,
         say,
-        has_workers=has_workers,
+        worker_origin=worker_origin,
         outline=target.outline,
         target_engine=engine if may_share_process else None,
     )
     is_named = chosen == requested
-    if chosen.model and spec is None and not is_named and not has_workers:
+    if chosen.model and spec is None and not is_named and not has_user_workers:
         try:
             spec = kind_of(chosen.model).read(chosen.model, engine.description)
         except ModelConfigError as error:  # such as a shipped drafter, for a fine-tune with further tokens
@@ -129,7 +128,7 @@ def find_pair(
     try:
         drafter = read_drafter(chosen, name, engine.description, outline=target.outline, spec=spec)
     except NoDrafterError as error:
-        if has_workers:
+        if has_user_workers:
             raise
         say(f"warning: the target runs alone, because {error}")
         return Pair(target, chosen, None)
@@ -138,10 +137,10 @@ def find_pair(
 
     drafter = replace(drafter, depth=min(drafter.depth, max_depth))
     pair = Pair(target, chosen, drafter, is_named=is_named, local_workers=local_workers)
-    return _adapt_to_target(pair, say, has_workers=bool(has_workers))
+    return _adapt_to_target(pair, say, has_user_workers=has_user_workers)
 
 
-def _adapt_to_target(pair: Pair, say: Callable[[str], None], *, has_workers: bool) -> Pair:
+def _adapt_to_target(pair: Pair, say: Callable[[str], None], *, has_user_workers: bool) -> Pair:
     """Place the pair's drafter, or replace it if the target does not give what it reads. Raises ModelConfigError."""
     drafter = pair.drafter
     assert drafter is not None
@@ -152,7 +151,7 @@ def _adapt_to_target(pair: Pair, say: Callable[[str], None], *, has_workers: boo
         return replace(pair, drafter=replace(drafter, config=placed))
     needed = "the hidden state after the final norm" if FINAL_NORM in missing else f"layers {missing}"
     reason = f"the drafter {drafter.directory} reads {needed}, of which the engine {engine.name} gives no taps"
-    if has_workers or pair.is_named:
+    if has_user_workers or pair.is_named:
         raise ModelConfigError(f'{reason}: name a draft model instead, or use {{"method": "{SUFFIX}"}}')
     return pair.with_prompt_lookup(reason, say)
 

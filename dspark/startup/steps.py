@@ -28,6 +28,7 @@ from dspark.startup.pair import Pair, find_pair
 from dspark.startup.plan import DrafterFallback, GpuLayers, Plan, make_plan
 from dspark.startup.request import AUTO, MemoryRequest
 from dspark.startup.speculative import SpeculativeConfig
+from dspark.startup.worker_origin import WorkerOrigin
 from dspark.targets.outline import SourceOutline
 from dspark.targets.source import LocatedTarget
 
@@ -55,12 +56,12 @@ def choose(
     requested: SpeculativeConfig,
     say: Say,
     *,
-    has_workers: bool | None = None,
+    worker_origin: WorkerOrigin = WorkerOrigin.CALLER,
     local_workers: int = 0,
 ) -> Pair:
     """Choose the target's drafter. `find_pair` explains the arguments."""
     with target.located.files.named():
-        pair = find_pair(target, requested, say, has_workers=has_workers, local_workers=local_workers)
+        pair = find_pair(target, requested, say, worker_origin=worker_origin, local_workers=local_workers)
     engine = pair.engine
     if pair.drafter and engine.gpus and engine.description.verifies_separately:  # its snapshots can follow the depth
         return replace(pair, target=describe(target.located, replace(engine.options, draft_depth=pair.drafter.depth)))
@@ -316,7 +317,11 @@ def _read_drafter_again(pair: Pair, say: Say) -> Pair:
         return pair
     try:
         found = find_pair(
-            pair.target, pair.speculative, lambda line: None, has_workers=True, local_workers=pair.local_workers
+            pair.target,
+            pair.speculative,
+            lambda line: None,
+            worker_origin=WorkerOrigin.USER,
+            local_workers=pair.local_workers,
         )
     except ModelConfigError as error:  # an MTP head in a file of its own is downloaded only now
         return _replace_failed_drafter(pair, error, say)

@@ -17,6 +17,7 @@ from dspark.random_models.gguf_writer import new_gguf
 from dspark.random_models.tiny_pair import write_target
 from dspark.startup import drafter_choice, siblings
 from dspark.startup.speculative import EMBEDDED_DRAFTER, PromptLookupSettings, parse, prompt_lookup_settings, resolve
+from dspark.startup.worker_origin import WorkerOrigin
 from dspark.targets.identity import token_map_hash, tokenizer_hash
 from dspark.targets.outline import SourceOutline, open_outline
 from dspark.targets.source import open_target
@@ -147,7 +148,7 @@ def test_without_a_sibling_a_model_with_other_tokens_drafts(tiny_pair, universal
 
 def test_a_verifier_without_workers_keeps_prompt_lookup_for_such_a_target(tiny_pair, universal_model):
     said = []
-    config, _ = drafter_choice.choose(parse("{}"), str(tiny_pair.target), said.append, has_workers=False)
+    config, _ = drafter_choice.choose(parse("{}"), str(tiny_pair.target), said.append, worker_origin=WorkerOrigin.NONE)
     assert (config.is_prompt_lookup, "needs a --worker" in said[0]) == (True, True)
     assert not drafter_choice.needs_worker(parse("{}"), str(tiny_pair.target), open_outline(str(tiny_pair.target)))
 
@@ -192,7 +193,8 @@ def test_a_refusal_is_remembered_until(tiny_pair, gated, monkeypatch, change):
         monkeypatch.setenv("HF_TOKEN", "made up")
     elif change == "a day":
         monkeypatch.setattr("dspark.hub.hub.REMEMBERED_S", 0)
-    config, _ = drafter_choice.choose(parse("{}"), str(tiny_pair.target), print, has_workers=change == "a worker")
+    worker_origin = WorkerOrigin.USER if change == "a worker" else WorkerOrigin.NONE
+    config, _ = drafter_choice.choose(parse("{}"), str(tiny_pair.target), print, worker_origin=worker_origin)
     assert config.model == "maker/Small"
 
 

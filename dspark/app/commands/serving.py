@@ -52,6 +52,7 @@ from dspark.app.serving.verifier_setup import Verifier, VerifierOptions
 from dspark.models.config import EmbeddingModelError
 from dspark.process import progress
 from dspark.process.children.link import end_with_parent
+from dspark.startup.worker_origin import WorkerOrigin
 from dspark_proto.transports.endpoint import completed
 
 if TYPE_CHECKING:
@@ -137,7 +138,8 @@ def spark(
             EmbeddingServer(rank_options, place, other_machines).serve(endpoint)
             return
     unused_gpu.mention(rank_options, target.engine)
-    resolved = model_setup.resolve(rank_options, target, speculative, place, has_workers=has_workers)
+    worker_origin = WorkerOrigin.USER if has_workers else WorkerOrigin.NONE
+    resolved = model_setup.resolve(rank_options, target, speculative, place, worker_origin=worker_origin)
     options = VerifierOptions(
         decoding=replace(decoding, speculative=speculative),
         drafting=Drafting(copy=copy),

@@ -31,6 +31,7 @@ from dspark.process.children import link
 from dspark.process.children.child import Child
 from dspark.process.signals import exit_on_signals
 from dspark.startup.request import AUTO
+from dspark.startup.worker_origin import WorkerOrigin
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,7 +101,7 @@ def _divide_and_download(deployment: Deployment) -> Prepared:
             deployment.speculative,
             place,
             workers=deployment.local_workers,
-            has_workers=deployment.names_workers or None,
+            worker_origin=WorkerOrigin.USER if deployment.names_workers else WorkerOrigin.CALLER,
             has_remote_workers=deployment.names_workers,
             draft_shortlist=deployment.draft_shortlist,
         )

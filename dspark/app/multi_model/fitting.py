@@ -17,6 +17,7 @@ from dspark.startup.memory_use import GIB, Memory
 from dspark.startup.pair import Pair
 from dspark.startup.plan import ContextLimit, Plan
 from dspark.startup.request import AUTO
+from dspark.startup.worker_origin import WorkerOrigin
 
 
 class Fit(NamedTuple):
@@ -68,7 +69,7 @@ class TrialPlanner:
             target,
             speculative.parse(self.speculative),
             _say_nothing,
-            has_workers=self.names_workers or None,
+            worker_origin=WorkerOrigin.USER if self.names_workers else WorkerOrigin.CALLER,
             local_workers=self.workers if self.draft_shortlist is None else 0,
         )
         request = model_setup.image_request(self.options)

@@ -29,6 +29,7 @@ from dspark.app.serving.model_setup import ResolvedModel
 from dspark.app.serving.placement import RankPlacement
 from dspark.app.serving.verifier_setup import Verifier, VerifierOptions
 from dspark.models.config import EmbeddingModelError
+from dspark.startup.worker_origin import WorkerOrigin
 from dspark_proto.transports.endpoint import completed
 
 if TYPE_CHECKING:
@@ -162,7 +163,7 @@ class Start:
             self.request.speculative,
             place,
             workers=self.worker_count,
-            has_workers=True if self.verifier_options.names_workers else None,
+            worker_origin=WorkerOrigin.USER if self.verifier_options.names_workers else WorkerOrigin.CALLER,
             has_remote_workers=self._has_remote_workers,
             draft_shortlist=self.verifier_options.drafting.draft_shortlist,
             free=split.memory if split else None,

@@ -18,6 +18,7 @@ from dspark.images.interface import ImageEncoder, NoImageEncoder
 from dspark.models.engines.engine import ModelEngine
 from dspark.process import packages
 from dspark.startup.request import AUTO, MemoryRequest, given_or
+from dspark.startup.worker_origin import WorkerOrigin
 
 if TYPE_CHECKING:
     from dspark.app.serving.placement import RankPlacement
@@ -104,7 +105,7 @@ def resolve(
     place: RankPlacement | None = None,
     *,
     workers: int = 0,
-    has_workers: bool | None = None,
+    worker_origin: WorkerOrigin = WorkerOrigin.CALLER,
     has_remote_workers: bool = False,
     draft_shortlist: int | None = None,
     free: Memory | None = None,
@@ -113,14 +114,14 @@ def resolve(
     """Choose the drafter and the image encoder, plan the memory, and download all of them.
 
     `workers` counts the local workers, and `has_remote_workers` says that other machines can draft if those do not
-    fit. `find_pair` explains `has_workers`. `free` replaces this machine's free memory in the plan,
-    because paired machines compute parts of the target: as pipeline stages, unless it `has_paired_rank`.
+    fit. `free` replaces this machine's free memory in the plan, because paired machines compute parts of the target:
+    as pipeline stages, unless it `has_paired_rank`.
     """
     from dspark.startup import encoder_choice, steps
     from dspark.startup.speculative import parse
 
     llama_workers = workers if draft_shortlist is None else 0  # llama.cpp cannot draft from a shortlist
-    pair = steps.choose(target, parse(speculative), say, has_workers=has_workers, local_workers=llama_workers)
+    pair = steps.choose(target, parse(speculative), say, worker_origin=worker_origin, local_workers=llama_workers)
     encoder = encoder_choice.choose(target, image_request(options), say, has_paired_rank=has_paired_rank)
     model = fit(options, replace(pair, encoder=encoder), place, workers, has_remote_workers, free)
     pair = steps.download(model.pair, say, model.gpu_layers)

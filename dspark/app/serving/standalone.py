@@ -19,6 +19,7 @@ from dspark.app.serving.verifier_setup import VerifierOptions
 from dspark.models.engines.engine import PACKED
 from dspark.startup.capacity import VERIFIER_SLOTS
 from dspark.startup.request import AUTO, given_or
+from dspark.startup.worker_origin import WorkerOrigin
 
 if TYPE_CHECKING:
     from dspark.startup.pair import Pair
@@ -48,7 +49,11 @@ def prepare_options(
 
 
 def open_pair(
-    options: ModelOptions, speculative: str, log: Callable[[str], None] = say, *, has_workers: bool | None = None
+    options: ModelOptions,
+    speculative: str,
+    log: Callable[[str], None] = say,
+    *,
+    worker_origin: WorkerOrigin = WorkerOrigin.CALLER,
 ) -> Pair:
     """Choose the drafter and download both models, without a memory plan."""
     from dspark.startup import steps
@@ -57,7 +62,7 @@ def open_pair(
     requested = parse(speculative)
     target = model_setup.describe(options)
     steps.admit(target)
-    return steps.download(steps.choose(target, requested, log, has_workers=has_workers), log)
+    return steps.download(steps.choose(target, requested, log, worker_origin=worker_origin), log)
 
 
 def resolve_drafter(target: str, speculative: str) -> ResolvedDrafter | None:
@@ -93,7 +98,8 @@ def one_local_worker(
 
 def load_spark(options: ModelOptions, verifier: VerifierOptions) -> Spark:
     """Open the pair quietly, and load a verifier whose workers the caller has started."""
-    pair = open_pair(options, verifier.decoding.speculative, lambda line: None, has_workers=verifier.names_workers)
+    worker_origin = WorkerOrigin.USER if verifier.names_workers else WorkerOrigin.NONE
+    pair = open_pair(options, verifier.decoding.speculative, lambda line: None, worker_origin=worker_origin)
     model = resolve_model(options, pair)
     return verifier_setup.load_spark(model.pair, verifier_setup.spark_settings(model, verifier))
 

@@ -20,6 +20,7 @@ from dspark.lab.proof.served_pair import Served
 from dspark.lab.proof.trials import Evidence
 from dspark.sampling.verify import Verdict
 from dspark.startup.speculative import RejectionMethod
+from dspark.startup.worker_origin import WorkerOrigin
 from dspark_spark.build import Spark
 from dspark_spark.engine import acceptance
 from dspark_spark.engine.batch import width
@@ -51,7 +52,9 @@ class ServedGroup:
     def load(self, options: ModelOptions, verifier: VerifierOptions) -> Iterator[Spark]:
         """Start the other ranks as ``dspark serve`` does, and load rank 0."""
         place = placement.place(Ranks(tensor_parallel_size=self.size, step_deadline_s=_STEP_DEADLINE_S), {})
-        pair = standalone.open_pair(options, verifier.decoding.speculative, lambda line: None, has_workers=True)
+        pair = standalone.open_pair(
+            options, verifier.decoding.speculative, lambda line: None, worker_origin=WorkerOrigin.USER
+        )
         settings = verifier_setup.spark_settings(standalone.resolve_model(options, pair), verifier)
         process = replace(groups.verifier_process(place, options, pair.engine, None), is_quiet=True)
         with process.joined(is_stuck=lambda: False) as group, self._comparing():

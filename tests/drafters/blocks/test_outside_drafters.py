@@ -27,6 +27,7 @@ from dspark.random_models.tiny_pair import write_target
 from dspark.sampling.philox import Keys
 from dspark.startup import steps
 from dspark.startup.speculative import SpeculativeConfig, resolve
+from dspark.startup.worker_origin import WorkerOrigin
 from dspark.targets.outline import open_outline
 from dspark.targets.source import locate, open_target
 from dspark.training import portable
@@ -116,7 +117,7 @@ def test_a_drafter_for_qwen_3_5_borrows_embedding_and_head_from_inside_the_wrapp
     theirs = CASES[case](target)
     directory = theirs.save(tmp_path / "drafter")
     described = steps.describe(locate(str(target)), Options())
-    pair = steps.choose(described, SpeculativeConfig(model=str(directory)), print, has_workers=True)
+    pair = steps.choose(described, SpeculativeConfig(model=str(directory)), print, worker_origin=WorkerOrigin.USER)
     assert pair.drafter.config.target_layer_ids == (0, 2)
     for where in target, write_gguf(target, tmp_path / "target.gguf"):
         ours = load_drafter(

@@ -22,6 +22,7 @@ from dspark.models.segments import FINAL_NORM, Segment
 from dspark.startup import drafter_choice
 from dspark.startup.siblings import Sibling
 from dspark.startup.speculative import parse
+from dspark.startup.worker_origin import WorkerOrigin
 from dspark_spark.requests.defaults import SamplingDefaults
 from tests.drafters.on_llama_cpp import tiny
 from tests.drafters.on_llama_cpp.served import Served, letters, machine_of, served, started, worker_of
@@ -104,11 +105,11 @@ def test_verifier_and_worker_that_choose_apart_choose_as_earlier_releases_do(fil
     monkeypatch.setattr(drafter_choice, "small_models", lambda target: [Sibling(small, 1, ())])
     monkeypatch.setattr(drafter_choice, "_read_draft_model", lambda model, *_: (model.name, None))
 
-    def of_verifier(has_workers):
-        return drafter_choice.choose(parse("{}"), target, print, has_workers=has_workers)[0].model
+    def of_verifier(worker_origin):
+        return drafter_choice.choose(parse("{}"), target, print, worker_origin=worker_origin)[0].model
 
-    assert drafter_choice.default_drafter(target, "--drafter") == of_verifier(True) == small
-    assert of_verifier(None) == f"mtp:{target}"
+    assert drafter_choice.default_drafter(target, "--drafter") == of_verifier(WorkerOrigin.USER) == small
+    assert of_verifier(WorkerOrigin.CALLER) == f"mtp:{target}"
 
 
 @pytest.mark.parametrize(("name", "rows"), [("glm", 512), ("gemma", 32), ("eagle3", 128), ("dspark", 128)])

@@ -34,6 +34,7 @@ from dspark.random_models.gguf_writer import new_gguf
 from dspark.startup.memory_use import Memory
 from dspark.startup.plan import make_plan
 from dspark.startup.request import MemoryRequest
+from dspark.startup.worker_origin import WorkerOrigin
 from dspark.targets.source import GgufSource, open_target
 from dspark_proto import Lane
 
@@ -254,7 +255,7 @@ def test_a_drafter_that_needs_taps_is_refused_if_named_and_else_replaced(reciter
         standalone.open_pair(machine, json.dumps({"model": str(tmp_path)}))
     monkeypatch.setattr("dspark.startup.drafter_choice._find_default_drafter", lambda *_, **__: (str(tmp_path), None))
     with pytest.raises(ModelConfigError, match="gives no taps"):
-        standalone.open_pair(machine, "{}", has_workers=True)
+        standalone.open_pair(machine, "{}", worker_origin=WorkerOrigin.USER)
     pair = standalone.open_pair(machine, "{}", said.append)
     assert (pair.drafter, pair.speculative.is_prompt_lookup, "gives no taps" in said[-1]) == (None, True, True)
 
