@@ -20,6 +20,7 @@ from dspark.lab.chaos.endpoint_view import Metrics
 from dspark.models.saved import TRANSFER_BLOCK
 from dspark.reports import tables
 from dspark.training.held_out import SELF_WRITTEN
+from dspark_spark.drafting.tap_store import BLOCK
 
 ANSWER_TOKENS = 16
 STARTS = ("computed", "from the page cache", "from the disk")
@@ -80,7 +81,9 @@ def _stream(server: DsparkServer, prompt: list[int], tokens: int) -> dict[str, f
         while not (_total(server, "num_requests_running") or streaming.done()):
             time.sleep(0.02)
         _ask(server, prompt[2:4], 1, TARGET_ONLY)
-        _ask(server, prompt[: (len(prompt) - 1) // 16 * 16 + 1], 1, TARGET_ONLY)  # one token is left to compute
+        # A hit restores whole blocks. With one token beyond them, the stall is that of the transfer, not of a prefill.
+        restorable_tokens = (len(prompt) - 1) // BLOCK * BLOCK
+        _ask(server, prompt[: restorable_tokens + 1], 1, TARGET_ONLY)
         outlasts = not streaming.done()  # a tiny model's stream may end before the transfers do
         gaps = streaming.result().gaps_s
     step_s = statistics.median(gaps or [0.0])

@@ -1,4 +1,4 @@
-"""The cases of `dspark bench spec` that stand behind a long chat, and their picture."""
+"""The cases of `dspark bench spec` whose prompts continue a long chat, and their plot."""
 
 import json
 import re

@@ -64,7 +64,7 @@ def silent(text: str) -> None:
 # -- tiers 0 and 1 ---------------------------------------------------------------------------------------------
 
 
-# Claims that run the draw run a lane too.
+# Every claim about the part `drawn` is also about a lane, so a case for that part would only repeat claims.
 PARTS = [part for part in Subject.__dataclass_fields__ if part != "drawn"]
 
 

@@ -37,6 +37,11 @@ HostProbe: TypeAlias = Callable[[Partner], tuple[LinkSpeed, MachineSpeed]]
 class PartnerLostError(UserError):
     """A guest of the layout has failed, and has been dismissed. The others may form another layout."""
 
+    def __init__(self, message: str, *, cause: str = "") -> None:
+        super().__init__(message)
+        self.cause = cause or message
+        """What went wrong, for a sentence that already says that the guest does not compute."""
+
 
 class LayoutRefusedError(UserError):
     """A guest that computes now cannot fetch its part of a new layout. The current one goes on."""
@@ -261,7 +266,7 @@ class Partners:
             if is_computing and isinstance(error, TaskRefusedError):
                 raise LayoutRefusedError(f"{machine.name} cannot fetch another part of the model: {error}") from None
             self.dismiss(machine, error)
-            raise PartnerLostError(f"{machine.name} does not compute, because {error}") from None
+            raise PartnerLostError(f"{machine.name} does not compute, because {error}", cause=str(error)) from None
 
     def _list_common_settings(self, layout: Layout) -> dict[str, object]:
         options = self._engine.options

@@ -13,7 +13,7 @@ from dataclasses import replace
 from dspark.app.joining.compute.layouts import RankLayout
 from dspark.app.joining.compute.oversized import FixedSplit
 from dspark.app.joining.compute.partner import Guests
-from dspark.app.joining.compute.partners import Partners
+from dspark.app.joining.compute.partners import PartnerLostError, Partners
 from dspark.app.joining.compute.refusing import refuse_offers
 from dspark.app.joining.compute.roster import Roster
 from dspark.app.serving import groups
@@ -68,7 +68,7 @@ class RankServer(RecoveringServer):
         if isinstance(error, ModelConfigError):
             return None
         name = self._wanted.name
-        reason = str(error).removeprefix(f"{name} does not compute, because ")
+        reason = error.cause if isinstance(error, PartnerLostError) else str(error)
         self.placeholder.reason = f"{name}, which holds a share of it, does not compute, because {reason}"
         message = "%s does not compute, because %s; answering 503 until it is back"
         logger.error(message, name, reason, extra=logs.event("compute_lost", guest=name))
