@@ -12,11 +12,12 @@ from pathlib import Path
 from typing import Any
 
 from dspark.models.config import ModelConfigError, read_json
-from dspark.models.files.fp8_scales import MIN_BLOCK_COLUMNS
 
 FIELD = "quantization_config"
 MODELOPT_FILE = "hf_quant_config.json"
 """ModelOpt's own description. Its older releases state nothing in config.json."""
+MIN_BLOCK_COLUMNS = 16
+"""The narrowest block of FP8. With one column, scales per row of the shape [1, rows] could pass for those of blocks."""
 _SUPPORTED = "dspark reads NVFP4 and FP8 (E4M3), with the quant_method modelopt, compressed-tensors or fp8"
 
 

@@ -11,12 +11,12 @@ from dataclasses import dataclass
 import numpy as np
 from gguf import GGMLQuantizationType as Kind
 
-MIN_BLOCK_COLUMNS = 16
-"""The narrowest block. With blocks of one column, scales per row of the shape [1, rows] could pass for a grid."""
+from dspark.models.families.quantization_config import MIN_BLOCK_COLUMNS
+
 _MAX_FP8 = 448.0
 _MAX_FP16 = 65504.0
 _MIN_BOUND_FOR_FP16 = 2.0**-12
-"""In a matrix with no larger weight, most would be subnormal in fp16, and keep fewer bits than in bf16."""
+"""The bound on a matrix's weights below which most are subnormal in fp16, and keep fewer bits than in bf16."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,6 @@ from typing import Any
 from tokenizers import Tokenizer
 
 from dspark.models.config import ModelConfigError, read_json, read_text
-from dspark.models.files.weight_files import visible_files
 
 _DEFAULT = "default"
 COMPAT_FOLDER = "tokenizer-compat"
@@ -46,7 +45,7 @@ def stored_tokenizer(directory: Path) -> Tokenizer:
 def _explain_missing_tokenizer(directory: Path) -> str:
     """Return the remedy for a directory without a tokenizer.json, which depends on whether it has any vocabulary."""
     save = f"save_pretrained({str(directory)!r})"
-    if any(visible_files(directory, pattern) for pattern in _SLOW_TOKENIZER_FILES):
+    if any(any(directory.glob(pattern)) for pattern in _SLOW_TOKENIZER_FILES):
         return (
             f"{directory} has no tokenizer.json: convert its tokenizer to the fast format with transformers' "
             f"`AutoTokenizer.from_pretrained({str(directory)!r}).{save}`"
