@@ -77,11 +77,12 @@ class ResponseUsage(Struct, kw_only=True):
 
 
 class ResponseObject(Struct, kw_only=True):
-    """The answer, with the request's settings repeated."""
+    """The answer, with the request's settings repeated. It has every field that Open Responses requires."""
 
     id: str
     object: str = "response"
     created_at: int
+    completed_at: int | None = None
     model: str
     status: str = "in_progress"
     output: list[OutputItem] = field(default_factory=list)
@@ -92,12 +93,21 @@ class ResponseObject(Struct, kw_only=True):
     max_output_tokens: int | None
     temperature: float
     top_p: float
+    presence_penalty: float
+    frequency_penalty: float
+    top_logprobs: int
+    reasoning: dict[str, str | None] | None
     text: dict[str, Any]
     tools: list[dict[str, Any]]
     tool_choice: str | dict[str, Any]
     parallel_tool_calls: bool
     metadata: Any
+    safety_identifier: str | None
+    prompt_cache_key: str | None
     store: bool = False
+    background: bool = False
+    service_tier: str = "default"
+    max_tool_calls: None = None
     previous_response_id: None = None
     truncation: str = "disabled"
     speculation: Speculation | UnsetType = UNSET

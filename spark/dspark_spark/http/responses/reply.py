@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import time
 from collections.abc import Sequence
 
 from msgspec import UNSET
@@ -28,6 +29,7 @@ from dspark_spark.http.responses.objects import (
     ResponseUsage,
 )
 from dspark_spark.http.responses.request import ResponseRequest
+from dspark_spark.http.responses.settings import begin_response
 from dspark_spark.http.stream import event
 from dspark_spark.http.usage import metrics_of, speculation_of, usage_of
 from dspark_spark.monitoring.finish_reasons import FINISH_LENGTH
@@ -49,23 +51,7 @@ class ResponseReply:
         self._reasoning = ReasoningText()
         self._arguments = ""  # of the latest call
         self._logprobs = PlacedLogprobs(head.shapes.tokenizer, params.shown_tokens)
-        given = fields.model_dump(include={"text", "tools", "tool_choice"}, by_alias=True, exclude_none=True)
-        choice = given.get("tool_choice", {"type": "auto"})
-        self._response = ResponseObject(
-            id=head.id,
-            created_at=head.created,
-            model=head.model,
-            instructions=fields.instructions,
-            max_output_tokens=fields.asked_tokens(),
-            temperature=params.temperature,
-            top_p=params.top_p,
-            text={"format": {"type": "text"}} | given.get("text", {}),
-            tools=given.get("tools", []),
-            tool_choice=choice["type"] if choice["type"] in ("auto", "none", "required") else choice,
-            parallel_tool_calls=fields.parallel_tool_calls is not False,
-            metadata=fields.metadata or {},
-            truncation=fields.truncation or "disabled",
-        )
+        self._response = begin_response(head, fields, params)
 
     def opening(self) -> bytes:
         return self._event("created", response=self._response) + self._event("in_progress", response=self._response)
@@ -90,10 +76,12 @@ class ResponseReply:
     def closing(self, choices: Sequence[ChoiceState]) -> bytes:
         response = self._response
         usage = usage_of(choices)
-        response.status = "completed"
         if choices[0].finish_reason == FINISH_LENGTH:
             response.status = "incomplete"
             response.incomplete_details = {"reason": "max_output_tokens"}
+        else:
+            response.status = "completed"
+            response.completed_at = int(time.time())
         response.usage = ResponseUsage(
             input_tokens=usage.prompt_tokens,
             input_tokens_details={"cached_tokens": usage.prompt_tokens_details.cached_tokens, "cache_write_tokens": 0},

@@ -1,0 +1,62 @@
+"""Repeats a request's settings in its response.
+
+Open Responses requires many keys in a response that a request may leave out, so those get their defaults here.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dspark_spark.engine.api import SamplingParams
+from dspark_spark.http.reply import ReplyHead
+from dspark_spark.http.responses.objects import ResponseObject
+from dspark_spark.http.responses.request import ResponseRequest
+
+_DEFAULTS_BY_TYPE: dict[str, dict[str, Any]] = {
+    "function": {"description": None, "parameters": None, "strict": False},
+    "allowed_tools": {"mode": "auto"},
+    "json_schema": {"name": "response", "description": None, "schema": None, "strict": False},
+}
+
+
+def begin_response(head: ReplyHead, fields: ResponseRequest, params: SamplingParams) -> ResponseObject:
+    """Build a response that has the request's settings, and no output yet."""
+    given = fields.model_dump(include={"text", "tools", "tool_choice"}, by_alias=True, exclude_none=True)
+    text = given.get("text", {})
+    return ResponseObject(
+        id=head.id,
+        created_at=head.created,
+        model=head.model,
+        instructions=fields.instructions,
+        max_output_tokens=fields.asked_tokens(),
+        temperature=params.temperature,
+        top_p=params.top_p,
+        presence_penalty=params.presence_penalty,
+        frequency_penalty=params.frequency_penalty,
+        top_logprobs=fields.top_logprobs or 0,
+        reasoning={"effort": fields.reasoning.effort, "summary": None} if fields.reasoning else None,
+        text=text | {"format": _with_defaults(text.get("format", {"type": "text"}))},
+        tools=[_with_defaults(tool) for tool in given.get("tools", [])],
+        tool_choice=_tool_choice(given.get("tool_choice", {"type": "auto"})),
+        parallel_tool_calls=fields.parallel_tool_calls is not False,
+        metadata=fields.metadata or {},
+        safety_identifier=_string_or_none(fields.safety_identifier),
+        prompt_cache_key=_string_or_none(fields.prompt_cache_key),
+        truncation=fields.truncation or "disabled",
+    )
+
+
+def _with_defaults(given: dict[str, Any]) -> dict[str, Any]:
+    return _DEFAULTS_BY_TYPE.get(given["type"], {}) | given
+
+
+def _tool_choice(given: dict[str, Any]) -> str | dict[str, Any]:
+    kind: str = given["type"]
+    if kind in ("auto", "none", "required"):
+        return kind
+    return _with_defaults(given) if kind == "allowed_tools" else given
+
+
+def _string_or_none(value: object) -> str | None:
+    """Return `value` if it is a string. A request may have any value in a field that has no effect."""
+    return value if isinstance(value, str) else None
