@@ -15,12 +15,22 @@ from dspark_spark.chat.image_parts import ImagePart
 from dspark_spark.chat.image_templates import ImageSupport
 from dspark_spark.chat.media import ONLY_TEXT_MODEL, MediaReader
 from dspark_spark.chat.messages import PlainMessage, merge_adjacent, plain_messages, require_field
+from dspark_spark.chat.order_check import adapt_to_order
 from dspark_spark.chat.tools.selection import Toolbox, ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.engine.api import SamplingParams
 from dspark_spark.requests.chat_fields import Message, TemplateFields, ToolChoice
 from dspark_spark.requests.errors import ContextOverflowError, bad_request, clip
-from dspark_spark.requests.prompts import Ids, Prompt, check_size, max_prompt_bytes, not_empty, splice_images, text_end
+from dspark_spark.requests.field_types import TruncationSide
+from dspark_spark.requests.prompts import (
+    Ids,
+    Prompt,
+    check_size,
+    max_prompt_bytes,
+    not_empty,
+    splice_images,
+    truncate_text,
+)
 from dspark_spark.requests.sampling_parameters import max_prompt_tokens
 from dspark_spark.requests.tokenizer import APPENDED, ChatTokenizer
 
@@ -127,12 +137,34 @@ class Conversation:
         return self.render(tokenizer, adapter, max_context).ids
 
     def render(
-        self, tokenizer: ChatTokenizer, adapter: TemplateAdapter, max_context: int, truncated: bool = False
+        self,
+        tokenizer: ChatTokenizer,
+        adapter: TemplateAdapter,
+        max_context: int,
+        truncated_side: TruncationSide | None = None,
     ) -> Prompt:
         """Apply the chat template, and return the prompt's token ids with its images. Raises ApiError 400.
 
-        With `truncated`, the caller uses only the end of the prompt, so a text of any length is accepted.
+        With `truncated_side`, the caller cuts off that side of the prompt, so a text of any length is accepted.
         """
+        # This comes first, since it refuses what is too large to be checked.
+        prompt = self._render(tokenizer, adapter, max_context, truncated_side)
+        arguments = {
+            "add_generation_prompt": self.add_generation_prompt,
+            "add_special": False,
+            **adapter.switches.variables(self.enable_reasoning, self.effort[1], self.variables),
+        }
+        has_tools = bool(self.selection and self.selection.listed)
+        adapted = adapt_to_order(tokenizer, adapter, _without_attribution(self.messages), has_tools, arguments)
+        return prompt if adapted is adapter else self._render(tokenizer, adapted, max_context, truncated_side)
+
+    def _render(
+        self,
+        tokenizer: ChatTokenizer,
+        adapter: TemplateAdapter,
+        max_context: int,
+        truncated_side: TruncationSide | None,
+    ) -> Prompt:
         for name in RESERVED_VARIABLES & self.variables.keys():
             raise bad_request(f"chat_template_kwargs: the server sets {name}; remove it", "chat_template_kwargs")
         listed_tools = self.selection.listed if self.selection else ()
@@ -142,8 +174,8 @@ class Conversation:
         variables |= adapter.switches.variables(self.enable_reasoning, self.effort[1], self.variables)
         others = [*variables.values(), *(one[key] for one in messages for key in _OTHER_PROMPT_KEYS if key in one)]
         texts = [json.dumps(value, ensure_ascii=False) for value in others]
-        if truncated:
-            messages = _last_bytes(messages, max_prompt_bytes(tokenizer, max_context))
+        if truncated_side:
+            messages = _truncate_texts(messages, max_prompt_bytes(tokenizer, max_context), truncated_side)
         else:
             texts += [message["content"] for message in messages]
         check_size(tokenizer, texts, max_context, self.param)
@@ -264,10 +296,11 @@ def _without_attribution(messages: list[PlainMessage]) -> list[PlainMessage]:
     return [first | {"content": text}, *rest] if text or not rest else rest
 
 
-def _last_bytes(messages: list[PlainMessage], budget_bytes: int) -> list[PlainMessage]:
-    """Keep only the last `budget_bytes` of text. Emptied messages stay, because templates count turns."""
+def _truncate_texts(messages: list[PlainMessage], budget_bytes: int, side: TruncationSide) -> list[PlainMessage]:
+    """Cut text from `side` until `budget_bytes` are left. Emptied messages stay, because templates count turns."""
+    direction = -1 if side == "left" else 1
     kept = []
-    for message in reversed(messages):
-        kept.append({**message, "content": text_end(message["content"], budget_bytes)})
+    for message in messages[::direction]:
+        kept.append({**message, "content": truncate_text(message["content"], budget_bytes, side)})
         budget_bytes -= len(kept[-1]["content"].encode())
-    return kept[::-1]
+    return kept[::direction]

@@ -1,16 +1,19 @@
 """Rewrites message orders that a chat template would drop, move or refuse, so that all text reaches the model.
 
-A conversation gets only the fixes that probing has shown its template to need. No fix moves text across an assistant
-message, so a growing conversation keeps its prompt prefix and hits the prefix cache. No fix moves text from a user or a
-tool into a system message.
+Every conversation gets the fixes that probing at the start has shown its template to need. No set of samples covers all
+orders, so a conversation that would still lose a message gets further fixes of its own (see `order_check.py`).
+
+No fix but the last resort moves text across an assistant message, so a growing conversation keeps its prompt prefix and
+hits the prefix cache. No fix moves text from a user or a tool into a system message.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from itertools import groupby, pairwise, takewhile
 
-from dspark_spark.chat.messages import PlainMessage, plain_call
+from dspark_spark.chat.messages import PlainMessage, lines, merge_adjacent, plain_call
 
 Messages = list[PlainMessage]
 OrderFix = Callable[[Messages], Messages]
@@ -101,6 +104,27 @@ def insert_missing_answer(messages: Messages) -> Messages:
     return fixed
 
 
+def merge_user_messages(messages: Messages) -> Messages:
+    """Merge each run of user messages into one."""
+    return merge_adjacent(messages, ("user",))
+
+
+def write_as_transcript(messages: Messages) -> Messages:
+    """Write the turns after the system prompt into one user message. This is the last resort, which any template shows.
+
+    A final answer stays a message of its own, because the request may continue it.
+    """
+    opening, turns = _split_system_prompt(messages)
+    final_answer = []
+    if turns and turns[-1]["role"] == "assistant" and "tool_calls" not in turns[-1]:
+        final_answer.append(turns.pop())
+    paragraphs = []
+    for turn in turns:
+        calls = [json.dumps(call["function"], ensure_ascii=False) for call in turn.get("tool_calls", ())]
+        paragraphs.append(f"{turn['role'].capitalize()}: {lines([turn['content'], *calls])}")
+    return [*opening, _user("\n\n".join(paragraphs)), *final_answer]
+
+
 _SAMPLES: dict[OrderFix, tuple[str, ...]] = {
     move_results_after_calls: ("ucur", "ucsr", "uar"),
     merge_system_prompts: ("ssu",),
@@ -115,6 +139,35 @@ _SAMPLES: dict[OrderFix, tuple[str, ...]] = {
 
 Each letter is a message: (s)ystem, (u)ser, (a)ssistant, tool (c)all, call (w)ith content, or tool (r)esult.
 """
+
+_ALL_FIXES: tuple[OrderFix, ...] = (*_SAMPLES, merge_user_messages, write_as_transcript)
+"""The fixes in the order in which they apply, with those that only a single conversation can show the need for."""
+
+
+def extend_order_fixes(
+    order_fixes: tuple[OrderFix, ...], count_lost: Callable[[tuple[OrderFix, ...]], int]
+) -> tuple[OrderFix, ...]:
+    """Return `order_fixes` with the further fixes that one conversation needs in order to lose no message.
+
+    `count_lost` returns how many of its messages are missing from the prompt after the given fixes.
+    """
+    if not count_lost(order_fixes):
+        return order_fixes
+    # Some fixes help only together, so add them until nothing is lost, and then take out those that were not needed.
+    extended = order_fixes
+    for added in _ALL_FIXES:
+        if added in extended:
+            continue
+        extended = tuple(fix for fix in _ALL_FIXES if fix is added or fix in extended)
+        if not count_lost(extended):
+            break
+    else:
+        return order_fixes  # the template does not even show a single user message
+    for removed in reversed(extended):
+        fewer = tuple(fix for fix in extended if fix is not removed)
+        if removed not in order_fixes and not count_lost(fewer):
+            extended = fewer
+    return extended
 
 
 def find_order_fixes(prompt_of: Callable[[Messages, tuple[OrderFix, ...]], str]) -> tuple[OrderFix, ...]:

@@ -54,7 +54,7 @@ from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.requests.errors import ApiError, ContextOverflowError, bad_request, json_response
 from dspark_spark.requests.generation_fields import GenerationFields
 from dspark_spark.requests.prompts import Ids, Prompt, completion_prompts
-from dspark_spark.requests.sampling_parameters import capped_headers, engine_requests, sampling_params
+from dspark_spark.requests.sampling_parameters import capped_headers, engine_requests, sampling_params, truncate_prompt
 from dspark_spark.requests.schema import ChatRequest, CompletionRequest
 from dspark_spark.requests.structured import Constraint, constraint_of
 from dspark_spark.requests.tokenizer import ChatTokenizer
@@ -73,6 +73,11 @@ class _Job:
     params: SamplingParams
     ignored_fields: Sequence[str]
     output_spec: OutputSpec = field(default_factory=OutputSpec)
+
+
+def _ignore_truncation_side(job: _Job, fields: GenerationFields) -> _Job:
+    """Report `truncation_side` as ignored, since a prompt for infill keeps the text on both sides of its gap."""
+    return replace(job, ignored_fields=[*job.ignored_fields, "truncation_side"]) if fields.truncation_side else job
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,6 +174,8 @@ class CompletionRoutes:
             prompts = await asyncio.to_thread(fim_prompts, self.fim_tokens, fields, params, *limits)
             params = self.fim_tokens.ending(params)
         job = await self._raw_job(fields, prompts, params)
+        if fields.suffix:
+            job = _ignore_truncation_side(job, fields)
         return await self._answer(request, fields, head, TextReply(head, fields), job)
 
     async def infill(self, request: Request) -> Response:
@@ -186,7 +193,7 @@ class CompletionRoutes:
         prompt, is_cut = await asyncio.to_thread(
             fields.fitted_prompt, self.fim_tokens, fim_prompt_budget(fields, params, context)
         )
-        job = await self._raw_job(fields, [prompt], params)
+        job = _ignore_truncation_side(await self._raw_job(fields, [prompt], params), fields)
         return await self._answer(request, fields, head, InfillReply(head.model, fields, is_cut), job)
 
     async def _raw_job(self, fields: GenerationFields, prompt_ids: Sequence[Ids], params: SamplingParams) -> _Job:
@@ -229,8 +236,8 @@ class CompletionRoutes:
         if constraint is not None:
             conversation = replace(conversation, answer_schema=constraint.schema)
         context = self.engine.max_context
-        truncates = fields.truncate_prompt_tokens is not None or conversation.drops_oldest
-        conversation = await self.images.prepare(request, conversation, fields.cache_salt, context, truncates=truncates)
+        side = fields.truncated_side() or ("left" if conversation.drops_oldest else None)
+        conversation = await self.images.prepare(request, conversation, fields.cache_salt, context, truncated_side=side)
         prompt = await asyncio.to_thread(self._prompt, fields, conversation, params)
         if fields.truncate_prompt_tokens is None and len(prompt.ids) >= context:
             raise ContextOverflowError(len(prompt.ids), context)  # before its tools take seconds to compile
@@ -315,10 +322,13 @@ class CompletionRoutes:
             conversation = conversation.truncate_history(self.tokenizer, self.adapter, context, params)
 
         def render(rendered: Conversation) -> Prompt:
-            return rendered.render(self.tokenizer, self.adapter, context, fields.truncate_prompt_tokens is not None)
+            return rendered.render(self.tokenizer, self.adapter, context, fields.truncated_side())
 
         prompt = render(conversation)
         self.tool_share_warning.check(conversation, len(prompt.ids), context, render)
+        if fields.truncated_side() == "right":
+            # The prompt's end decides whether the answer begins as reasoning, so that must be read after the cut.
+            return truncate_prompt(prompt, fields, params, context)
         return prompt
 
     def _reasoning_start(self, conversation: Conversation, prompt: Ids, constrained: bool) -> RequestReasoning | None:

@@ -24,6 +24,7 @@ from dspark_spark.http.disconnect import until_disconnect
 from dspark_spark.http.inline_files import InlineFiles
 from dspark_spark.http.middleware import cache_scope
 from dspark_spark.requests.errors import ApiError, ContextOverflowError, bad_request
+from dspark_spark.requests.field_types import TruncationSide
 from dspark_spark.requests.prompts import image_token_ids
 
 _THREADS = 4
@@ -58,12 +59,12 @@ class ImageIntake:
         cache_salt: str | None,
         max_context: int | None = None,
         *,
-        truncates: bool = False,
+        truncated_side: TruncationSide | None = None,
     ) -> Conversation:
         """Return the conversation with its images prepared. Raises ApiError 400, or 500 if the encoder fails.
 
-        `max_context` is None if the tokens are only counted. `truncates` says that the beginning of a prompt that is
-        too long will be cut off. The work ends when the client of `request` leaves.
+        `max_context` is None if the tokens are only counted. `truncated_side` is the side that will be cut off a prompt
+        that is too long. The work ends when the client of `request` leaves.
         """
         files = body_share(request.scope).files
         image_paths = [part.path for part in conversation.image_parts]
@@ -71,18 +72,25 @@ class ImageIntake:
             conversation = replace(conversation, ignored_fields=[*conversation.ignored_fields, *unread_paths])
         if not conversation.image_parts:
             return conversation
-        work = self._prepare_all(conversation, files, cache_scope(request, cache_salt), max_context, truncates)
+        work = self._prepare_all(conversation, files, cache_scope(request, cache_salt), max_context, truncated_side)
         return await until_disconnect(request.receive, work)
 
     async def _prepare_all(
-        self, conversation: Conversation, files: InlineFiles, scope: str, max_context: int | None, truncates: bool
+        self,
+        conversation: Conversation,
+        files: InlineFiles,
+        scope: str,
+        max_context: int | None,
+        truncated_side: TruncationSide | None,
     ) -> Conversation:
         images: dict[str, PreparedImage] = {}
         omitted: list[tuple[ImagePart, str]] = []
         image_tokens = 0
-        for part in reversed(conversation.image_parts):
+        # Begin at the end that is kept, so that only images beyond the cut are left out.
+        direction = 1 if truncated_side == "right" else -1
+        for part in conversation.image_parts[::direction]:
             if max_context is not None and image_tokens >= max_context:
-                if not truncates:
+                if truncated_side is None:
                     raise ContextOverflowError(image_tokens, max_context, conversation.param, is_lower_bound=True)
                 omitted.append((part, _BEYOND_CONTEXT))
                 continue
@@ -97,7 +105,7 @@ class ImageIntake:
             else:
                 images[part.placeholder] = image
                 image_tokens += len(image_token_ids(image))
-        return conversation.with_images(images, omitted[::-1])
+        return conversation.with_images(images, omitted[::direction])
 
     def _prepare_one(self, part: ImagePart, files: InlineFiles, scope: str) -> PreparedImage:
         return self._encoder.prepare(part.read_file(files.strings), scope)

@@ -80,6 +80,8 @@ Mode = Literal["auto", "none", "required"]
 Name = Annotated[str, Field(pattern=f"^{NAME}$")]
 NAMING = "a name of 1 to 128 letters, digits and _ . : / -"
 ToolType = Annotated[str, Field(description='"function" or "custom"; a tool of another type is ignored')]
+TruncationSide = Literal["left", "right"]
+"""The side of a prompt that is cut off, so "left" keeps its end."""
 Effort = Annotated[
     str | None,
     AfterValidator(lambda effort: "none" if effort == "off" else effort),

@@ -31,6 +31,7 @@ from dspark_spark.requests.field_types import (
     TokenBudget,
     TokenId,
     TopCount,
+    TruncationSide,
     optional,
 )
 
@@ -127,7 +128,7 @@ class LlamaCppFields(StrictModel):
 class GenerationFields(LlamaCppFields):
     """What all generating routes accept; docs/reference/http-parameters.md has the meaning of each field."""
 
-    lenient_fields = frozenset(LlamaCppFields.model_fields)
+    lenient_fields = frozenset(LlamaCppFields.model_fields) | {"truncation_side"}
 
     model: ModelName | None = optional(MODEL)
     temperature: Annotated[float, Field(ge=0, le=2)] | None = optional("a number from 0 to 2")
@@ -174,8 +175,9 @@ class GenerationFields(LlamaCppFields):
     skip_special_tokens: Switch = None
     return_tokens_as_token_ids: Switch = None
     truncate_prompt_tokens: Annotated[int, Field(ge=-1, le=INT32_MAX), WHOLE] | None = optional(
-        "how many of the prompt's last tokens to keep, or -1 for as many as fit"
+        "how many of the prompt's tokens to keep, or -1 for as many as fit"
     )
+    truncation_side: TruncationSide | None = optional('"left" to keep the last tokens, or "right" to keep the first')
     priority: Annotated[int, Field(ge=-INT32_MAX, le=INT32_MAX), WHOLE] | None = optional(
         f"an integer from {-INT32_MAX} to {INT32_MAX}; lower runs first"
     )
@@ -196,6 +198,10 @@ class GenerationFields(LlamaCppFields):
             raise bad_request("stream_options: only allowed with stream=true", "stream_options")
         if self.truncate_prompt_tokens == 0:
             raise bad_request("truncate_prompt_tokens: keep 1 token or more, or send -1", "truncate_prompt_tokens")
+
+    def truncated_side(self) -> TruncationSide | None:
+        """Return the side from which a long prompt is cut, or None if the request allows no cut."""
+        return None if self.truncate_prompt_tokens is None else self.truncation_side or "left"
 
     def stops(self) -> Sequence[str]:
         return self.stop or ()

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 
 from dspark.images.interface import PreparedImage, PromptImage, Tile
 from dspark_spark.requests.errors import ContextOverflowError, bad_request
+from dspark_spark.requests.field_types import TruncationSide
 from dspark_spark.requests.schema import CompletionRequest
 from dspark_spark.requests.tokenizer import ChatTokenizer, TextTokenizer
 
@@ -35,6 +36,13 @@ class Prompt:
                 count = max(count, placed.start + len(image_token_ids(placed.image)))
         kept = tuple(replace(placed, start=placed.start - count) for placed in self.images if placed.start >= count)
         return Prompt(self.ids[count:], kept)
+
+    def keep_first(self, count: int) -> Prompt:
+        """Return the prompt's first `count` tokens, without the beginning of an image that they end in."""
+        for placed in self.images:
+            if placed.start < count < placed.start + len(image_token_ids(placed.image)):
+                count = placed.start
+        return Prompt(self.ids[:count], tuple(placed for placed in self.images if placed.start < count))
 
 
 def image_token_ids(image: PreparedImage) -> list[int]:
@@ -66,6 +74,11 @@ def max_prompt_bytes(tokenizer: TextTokenizer, max_context: int) -> int:
 def text_end(text: str, size: int) -> str:
     """The whole characters among the last `size` bytes."""
     return text.encode()[-size:].decode("utf-8", "ignore") if size else ""
+
+
+def truncate_text(text: str, size_bytes: int, side: TruncationSide) -> str:
+    """Cut whole characters from `side` of the text, until at most `size_bytes` are left."""
+    return text_end(text, size_bytes) if side == "left" else text.encode()[:size_bytes].decode("utf-8", "ignore")
 
 
 def text_prompt(
@@ -111,7 +124,8 @@ def check_ids(tokenizer: TextTokenizer, ids: Sequence[int], path: str) -> Ids:
 
 def _one_prompt(tokenizer: ChatTokenizer, fields: CompletionRequest, item: object, max_context: int, path: str) -> Ids:
     if isinstance(item, str):
-        text = text_end(item, max_prompt_bytes(tokenizer, max_context)) if fields.truncate_prompt_tokens else item
+        side = fields.truncated_side()
+        text = truncate_text(item, max_prompt_bytes(tokenizer, max_context), side) if side else item
         return not_empty(text_prompt(tokenizer, text, max_context, fields.add_special_tokens is not False, path), path)
     if isinstance(item, list) and item and all_ints(item):
         return check_ids(tokenizer, item, path)

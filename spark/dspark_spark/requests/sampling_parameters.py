@@ -110,7 +110,7 @@ def engine_requests(
     # When one prompt's masks are expensive, the drafts of all are cut. With a shared seed, that cut could depend on
     # their own draws.
     entangled = lane == "ratio" and params.seed is not None and params.grammar is not None and len(prompts) > 1
-    kept = [_truncated(prompt, fields, params, max_context) for prompt in prompts]
+    kept = [truncate_prompt(prompt, fields, params, max_context) for prompt in prompts]
     if params.prompt_logprobs is not None and any(prompt.images for prompt in kept):
         message = "prompt_logprobs: image tokens have no logprobs; remove this field or the images"
         raise bad_request(message, "prompt_logprobs", "unsupported_parameter")
@@ -153,19 +153,22 @@ def max_prompt_tokens(params: SamplingParams, max_context: int, fixed: int = 0) 
     return max(1, max_context - max(1, reserve, params.min_tokens))
 
 
-def _truncated(prompt: Prompt, fields: GenerationFields, params: SamplingParams, max_context: int) -> Prompt:
+def truncate_prompt(prompt: Prompt, fields: GenerationFields, params: SamplingParams, max_context: int) -> Prompt:
+    """Cut the prompt as `truncate_prompt_tokens` and `truncation_side` ask. Raises ApiError 400 if nothing is left."""
     kept_tokens = fields.truncate_prompt_tokens
     if kept_tokens is None:
         return prompt
-    if kept_tokens == -1:
+    if fields.truncation_side == "right":
+        kept = prompt.keep_first(max_prompt_tokens(params, max_context) if kept_tokens == -1 else kept_tokens)
+    elif kept_tokens == -1:
         prompt_budget = max_prompt_tokens(params, max_context)
         # A cut that moved with every turn would spoil the prefix cache.
         step = max(1, min(max_context // 4, prompt_budget // 2))
         dropped_tokens = math.ceil((len(prompt.ids) - prompt_budget) / step) * step
+        kept = prompt.drop_first(max(0, dropped_tokens))
     else:
-        dropped_tokens = len(prompt.ids) - kept_tokens
-    kept = prompt.drop_first(max(0, dropped_tokens))
-    not_empty(kept.ids, "truncate_prompt_tokens")  # the prompt may end with an image that was cut
+        kept = prompt.drop_first(max(0, len(prompt.ids) - kept_tokens))
+    not_empty(kept.ids, "truncate_prompt_tokens")  # all that was kept may be part of an image
     return kept
 
 

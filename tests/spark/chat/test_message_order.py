@@ -1,22 +1,14 @@
 """Whatever a template does with roles and their order, all text reaches the model, and a prompt only grows."""
 
 import random
-import re
 from functools import cache
 
 import pytest
 
 from dspark.targets.source import open_target
-from dspark_spark.chat.conversation import chat_conversation
 from dspark_spark.chat.tools.template_adapter import probe_template
-from dspark_spark.http.anthropic.request import CountRequest
-from dspark_spark.http.responses.request import ResponseRequest
-from dspark_spark.requests.schema import ChatRequest
-from dspark_spark.requests.tokenizer import spelled
 from tests.spark.chat import families
-
-ROLES = {"s": "system", "u": "user", "a": "assistant", "c": "assistant", "w": "assistant", "r": "tool"}
-"""c is a call, w a call with words, and r a result."""
+from tests.spark.chat.orders import as_chat, as_message, as_response, pieces, prompt, texts
 
 TURN = "<{{ m.role }}>{{ m.content }}"
 FIRST = "{% set first = messages[0].content if messages[0].role == 'system' else '' %}"
@@ -64,62 +56,10 @@ AGENTS = ["ssuucrcraus", "suscrscrsausau", "sucruasu"]
 """The message orders of Codex's opening, Claude Code's reminders, and a user who interrupts a round of calls."""
 
 
-def pieces(letters):
-    """Each message's letter and text, and the id of the latest call."""
-    call_id = "none"
-    for index, letter in enumerate(letters):
-        call_id = f"id{index}" if letter in "cw" else call_id
-        yield letter, "" if letter == "c" else f"({letter}{index})", call_id
-
-
-def as_chat(letters, tools):
-    messages = [
-        {"role": ROLES[letter], "content": text}
-        | ({"tool_calls": [{"id": call_id, "function": {"name": "f"}}]} if letter in "cw" else {})
-        | ({"tool_call_id": call_id} if letter == "r" else {})
-        for letter, text, call_id in pieces(letters)
-    ]
-    request = ChatRequest.model_validate({"messages": messages, "tools": [{"function": {"name": "f"}}] * tools})
-    return chat_conversation(request, request.messages)
-
-
-def as_response(letters, tools):
-    items = []
-    for letter, text, call_id in pieces(letters):
-        if letter == "r":
-            items.append({"type": "function_call_output", "call_id": call_id, "output": text})
-        elif text:
-            items.append({"role": "developer" if letter == "s" else ROLES[letter], "content": text})
-        if letter in "cw":
-            items.append({"type": "function_call", "call_id": call_id, "name": "f"})
-    body = {"input": items, "tools": [{"type": "function", "name": "f"}] * tools}
-    return ResponseRequest.model_validate(body).as_conversation()
-
-
-def as_message(letters, tools):
-    messages = []
-    for letter, text, call_id in pieces(letters):
-        result = {"type": "tool_result", "tool_use_id": call_id, "content": text}
-        blocks = [result if letter == "r" else {"type": "text", "text": text}]
-        if letter in "cw":
-            blocks.append({"type": "tool_use", "id": call_id, "name": "f"})
-        messages.append({"role": "user" if letter == "r" else ROLES[letter], "content": blocks})
-    return CountRequest.model_validate({"messages": messages, "tools": [{"name": "f"}] * tools}).as_conversation(True)
-
-
 @cache
 def served(manner):
     tokenizer = families.tokenizer_of(MANNERS[manner])
     return tokenizer, probe_template(tokenizer)
-
-
-def prompt(model, letters, api=as_chat, tools=True):
-    tokenizer, adapter = model
-    return spelled(tokenizer, api(letters, tools).prompt(tokenizer, adapter, 10**5)).decode()
-
-
-def texts(text):
-    return re.findall(r"\([a-z]\d+\)", text)
 
 
 def check_any_order(model):

@@ -394,6 +394,15 @@ def test_truncation_never_cuts_an_image(server):
         assert seen(server) == kept + ending
 
 
+def test_truncation_on_the_right_keeps_the_first_images_whole(server):
+    server.engine.max_context = 35
+    message = user(image("chat/completions", TALL), *[image("chat/completions")] * 50)
+    for tokens, kept in ((4, ""), (5, "{1x3}"), (14, "{1x3}"), (15, "{1x3}{4x2}")):
+        count = len(TOKENIZER.encode("(user)")) + tokens
+        ask(server, "chat/completions", message, truncate_prompt_tokens=count, truncation_side="right")
+        assert seen(server) == "(user)" + kept
+
+
 @pytest.mark.parametrize(
     ("api", "fields"), [("responses", {"truncation": "auto"}), ("chat/completions", {"truncate_prompt_tokens": -1})]
 )
