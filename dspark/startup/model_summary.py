@@ -47,11 +47,11 @@ class ModelSummary:
 _DRAFTER = ModelSummary(refusal="it is a drafter: name its target, and give this as --drafter", is_drafter=True)
 
 
-def summarize(path: Path) -> ModelSummary:
-    """Describe a GGUF or a model's folder."""
+def summarize(path: Path, pooling: str | None = None) -> ModelSummary:
+    """Describe a GGUF or a model's folder. `pooling` is the --pooling with which it will be served."""
     is_checkpoint = os.path.isdir(path)
     try:
-        return _summarize_checkpoint(path) if is_checkpoint else _summarize_gguf(path)
+        return _summarize_checkpoint(path) if is_checkpoint else _summarize_gguf(path, pooling)
     except Exception as error:  # whatever a foreign file holds, the other models must still be listed
         folder = path if is_checkpoint else path.parent
         return ModelSummary(refusal=str(error).replace(f"{folder}{os.sep}", ""), is_damaged_gguf=not is_checkpoint)
@@ -78,7 +78,7 @@ def _summarize_checkpoint(folder: Path) -> ModelSummary:
     return ModelSummary(is_for_chat=is_for_chat, max_context_tokens=max_context_tokens)
 
 
-def _summarize_gguf(file: Path) -> ModelSummary:
+def _summarize_gguf(file: Path, pooling: str | None) -> ModelSummary:
     metadata = gguf_container.read_leading_metadata(file)
     architecture = metadata.get("general.architecture")
     if architecture in graph.DRAFTER_ARCHITECTURES:
@@ -87,9 +87,9 @@ def _summarize_gguf(file: Path) -> ModelSummary:
     needs_whole_header = file.suffix != ".gguf" or _may_name_pooling_later(file, metadata)
     container = gguf_container.GgufContainer(file) if needs_whole_header else None
     read_value: gguf_purpose.ReadValue = container.optional if container else metadata.get
-    if purpose := gguf_purpose.describe_other_purpose(read_value):
+    if purpose := gguf_purpose.describe_other_purpose(read_value, pooling):
         return ModelSummary(refusal=f"it is {purpose}")
-    is_embedding_model = gguf_purpose.read_pooling(read_value) is not None
+    is_embedding_model = gguf_purpose.read_pooling(read_value, pooling) is not None
     if is_embedding_model and (obstacle := register.describe_embedding_obstacle()):
         return ModelSummary(refusal=f"it is {obstacle}")
     try:

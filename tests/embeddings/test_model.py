@@ -10,6 +10,7 @@ from typer.testing import CliRunner
 from dspark.app.cli import app
 from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup
+from dspark.models import families
 from dspark.models.config import EmbeddingModelError, ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
@@ -37,6 +38,52 @@ def test_each_input_of_a_pass_gets_the_pooling_of_the_file(tmp_path, pooling):
     inputs = [random.integers(len(models.TOKENS), size=size).tolist() for size in (7, 1, models.CONTEXT, 30)]
     expected = [models.compute_bert(ids, pooling) for ids in inputs]
     np.testing.assert_allclose(normalize(context.embed(inputs)), expected, atol=5e-3)
+
+
+@pytest.mark.parametrize(
+    ("in_file", "option", "pooling"), [(None, "cls", CLS), (MEAN, "last", LAST), (MEAN, "mean", MEAN)]
+)
+def test_the_option_supplies_or_replaces_the_pooling(tmp_path, in_file, option, pooling):
+    path = write_bert(tmp_path / "bert.gguf", in_file)
+    assert summarize(path, option).is_embedding_model
+    with pytest.raises(EmbeddingModelError):
+        model_setup.describe(ModelOptions(str(path), pooling=option))
+    model = open_model(path, pooling=option)
+    ids = token_ids(" a", " b")
+    np.testing.assert_allclose(normalize(model.load().embed([ids]))[0], models.compute_bert(ids, pooling), atol=5e-3)
+    assert bool(model.list_warnings()) == (in_file not in (None, pooling))
+
+
+def test_the_option_makes_no_embedding_model_of_a_reranker_or_a_checkpoint(tmp_path, packed_pair):
+    with pytest.raises(ModelConfigError, match="no reranking"):
+        model_setup.describe(ModelOptions(str(write_bert(tmp_path / "bert.gguf", RANK)), pooling="mean"))
+    with pytest.raises(ModelConfigError, match="--pooling needs an embedding model in GGUF"):
+        model_setup.describe(ModelOptions(str(packed_pair.target), pooling="mean"))
+
+
+@pytest.mark.parametrize("dense_layers", [(), (2,), (2, 3)])
+def test_embedding_gemma_without_its_dense_layers_gets_a_warning(tmp_path, dense_layers):
+    sizes = {"context_length": 8, "embedding_length": 32, "block_count": 1, "pooling_type": MEAN}
+    with new_gguf(tmp_path / "gemma.gguf", "gemma-embedding", sizes) as writer:
+        for name in ("token_embd", *(f"dense_{number}" for number in dense_layers)):
+            writer.add_tensor(f"{name}.weight", np.ones((32, 32), np.float32))
+    warnings = "".join(open_model(tmp_path / "gemma.gguf").list_warnings())
+    assert ("--sentence-transformers-dense-modules" in warnings) == (len(dense_layers) < 2)
+
+
+@pytest.mark.parametrize(
+    ("architecture", "advice"),
+    [
+        ("BertModel", "as an embedding model.*dspark serve"),
+        ("XLMRobertaModel", "as an embedding model"),
+        ("Qwen3Model", "as an embedding model"),
+        ("Gemma3TextModel", "--sentence-transformers-dense-modules"),
+        ("BertForSequenceClassification", "a reranker or a classifier"),
+    ],
+)
+def test_the_refusal_of_a_checkpoint_says_what_its_gguf_would_do(architecture, advice):
+    with pytest.raises(ModelConfigError, match=advice):
+        families.of_directory({"architectures": [architecture]})
 
 
 @pytest.mark.parametrize(("architecture", "pooling"), [("gemma2", LAST), ("gemma2", MEAN), ("lfm2", LAST)])
@@ -150,7 +197,7 @@ def test_a_language_model_for_embedded_devices_is_no_embedding_model(tmp_path):
     assert summary.is_for_chat
 
 
-@pytest.mark.parametrize("words", ["--embeddings", "--pooling cls", "--task embed", "--runner pooling"])
+@pytest.mark.parametrize("words", ["--embeddings", "--pooler-config {}", "--task embed", "--runner pooling"])
 def test_other_servers_options_for_embeddings_get_a_hint(tmp_path, words):
     result = CliRunner().invoke(app, ["serve", str(tmp_path / "model.gguf"), *words.split()])
     assert result.exit_code == 2

@@ -21,7 +21,9 @@ from dspark_spark.monitoring.metrics import Metrics
 from tests.support.processes import wait_until_async
 
 CONTEXT = 16
-TOKENIZER = SimpleNamespace(vocab_size=256, max_token_bytes=4, encode=lambda text, add_special: list(text.encode()))
+TOKENIZER = SimpleNamespace(
+    vocab_size=256, max_token_bytes=4, encode=lambda text, add_special: list(text.encode()), decode_bytes=bytes
+)
 
 
 class Model:
@@ -117,7 +119,8 @@ async def test_a_wrong_request_is_refused_by_its_field_before_any_pass():
         ({"dimensions": 4}, "dimensions", "at most 3"),
         ({"dimensions": 0}, "dimensions", "positive"),
         ({"encoding_format": "int8"}, "encoding_format", "base64"),
-        ({"truncate_prompt_tokens": 4}, "truncate_prompt_tokens", "not supported"),
+        ({"truncate_prompt_tokens": 0}, "truncate_prompt_tokens", "at least 1"),
+        ({"truncation_side": "middle"}, "truncation_side", "left"),
         ({"model": "other"}, "model", "does not exist"),
     ]
     async with serving() as rig:

@@ -115,6 +115,22 @@ def test_the_gateway_keeps_both_kinds_loaded_and_apart(packed_pair, tmp_path):
             assert any("prompt_tokens_total" in line and OLLAMA_NAME in line and "7.0" in line for line in metrics)
 
 
+def check_long_input_is_cut(url, model):
+    body = {"model": model, "input": "a " * 500}
+    answer = httpx.post(f"{url}/v1/embeddings", json=body, trust_env=False, timeout=300)
+    assert answer.is_success, answer.text
+    assert answer.json()["usage"]["prompt_tokens"] == models.CONTEXT
+
+
+def test_a_section_of_the_config_supplies_the_pooling_and_asks_for_cuts(tmp_path):
+    section = {"target": str(write_bert(tmp_path / "search.gguf", None)), "pooling": "mean", "auto_truncate": True}
+    config = put(tmp_path / "models.json", json.dumps({"models": {"search": section}}))
+    with child("serve", "--config", config, "--port=0") as server:
+        url = server.wait_for(r"^ready: (\S+)")
+        check_embeddings(url, model="search")
+        check_long_input_is_cut(url, "search")
+
+
 @pytest.mark.slow
 def test_commands_describe_the_model(tmp_path):
     assert "an embedding model" in dspark("ls").stdout
@@ -153,13 +169,15 @@ def test_openais_client_is_answered_through_the_router_of_replicas():
 
 @pytest.mark.slow
 def test_a_cluster_serves_it_behind_its_router(tmp_path):
-    target = write_bert(tmp_path / "search.gguf")
-    cluster = {"target": str(target), "router": {"port": 8000, "host": "127.0.0.1"}, "groups": {"main": {"threads": 1}}}
+    target = write_bert(tmp_path / "search.gguf", None)
+    group = {"threads": 1, "pooling": "mean", "auto_truncate": True}
+    cluster = {"target": str(target), "router": {"port": 8000, "host": "127.0.0.1"}, "groups": {"main": group}}
     with private_network():
         try:
             launched = dspark("launch", "-d", put(tmp_path / "cluster.yaml", json.dumps(cluster)))
             assert launched.returncode == 0, launched.stdout
             check_embeddings("http://127.0.0.1:8000", model="search")
+            check_long_input_is_cut("http://127.0.0.1:8000", "search")
             status = dspark("status")
             assert status.returncode == 0, status.stdout
         finally:

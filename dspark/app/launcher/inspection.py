@@ -170,7 +170,7 @@ def _target(name: str, kind: str, ranks: int, whole: bool, demands: Facts | None
     located = locate(name, whole)
     options = _options_of(demands)
     # `resources` checks the ranks of a host together, after the download.
-    is_embedding_model = register.is_servable_embedding_model(located.source)
+    is_embedding_model = register.is_servable_embedding_model(located.source, options.pooling)
     if not (located.files.is_whole or is_embedding_model or (demands or {}).get("is_spread")):
         ram_bytes = memory.free_memory("cpu", total=True)
         vram_bytes = max((gpu["total"] or ram_bytes for gpu in nvidia.list_gpus()), default=math.inf)

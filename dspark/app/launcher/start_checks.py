@@ -141,7 +141,7 @@ class Demands:
         if self.kind != SPARK:
             return
         source = open_target(target)
-        if not register.is_servable_embedding_model(source):
+        if not register.is_servable_embedding_model(source, self.engine_options().pooling):
             description = register.choose(source, self.engine_options()).description
             check_context(self.context, description.max_context)
         elif self.ranks > 1 or self.is_spread:

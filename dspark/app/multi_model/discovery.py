@@ -205,10 +205,19 @@ class Discovery:
             models = []
         if not models:
             return [replace(missing, name=self._listed_names.get(section.name, section.name))]
+        if section.pooling:
+            models = [self._apply_pooling(model, section.pooling) for model in models]
         if section.target:
             return [replace(model, name=section.name, section=section) for model in models]
         self._listed_names[section.name] = models[0].name
         return [replace(model, section=section) for model in models]
+
+    def _apply_pooling(self, model: OfferedModel, pooling: str) -> OfferedModel:
+        """Return the model as it is with a section's `pooling`, which makes a GGUF an embedding model."""
+        path = model.path
+        if path is None or not os.path.isfile(path):
+            return model
+        return replace(model, summary=self._summaries.get((path, pooling), lambda: (summarize(path, pooling), [path])))
 
     def _find_section_target(self, section_name: str, name: str) -> list[OfferedModel]:
         """Return the models that `name` means in a section. Unlike a request, a section may name a path."""

@@ -52,6 +52,7 @@ class ModelSection:
     target: str | None = None
     aliases: Sequence[str] = ()
     answers_folder: str | None = None
+    pooling: str | None = None
 
 
 ACCESS_OPTIONS = (
@@ -69,7 +70,16 @@ _GATEWAY_OPTIONS = (
     "load_deadline_s",
     *(field.name for group in (SeveralModels, Logs) for field in fields(group)),
 )
-_MODEL_OPTIONS = ("target", "served_model_name", "drafter", "mmproj", "worker", "workers_file", "master_port")
+_MODEL_OPTIONS = (
+    "target",
+    "served_model_name",
+    "drafter",
+    "mmproj",
+    "worker",
+    "workers_file",
+    "master_port",
+    "pooling",
+)
 """The options whose value cannot be right for two models."""
 
 
@@ -99,7 +109,9 @@ def read_sections(context: typer.Context, speculative: str) -> list[ModelSection
         except UserError as error:
             raise section.error(str(error)) from None
         aliases = values.get("served_model_name", ())
-        sections.append(ModelSection(name, values.get("target"), aliases, values.get("answers_folder")))
+        sections.append(
+            ModelSection(name, values.get("target"), aliases, values.get("answers_folder"), values.get("pooling"))
+        )
     return sections
 
 

@@ -95,7 +95,7 @@ _INSTEAD = {
         "leave it out, since dspark recognises an embedding model's GGUF, and serves it on /v1/embeddings; "
         "it has no other task beside generation"
     ),
-    "--pooling --pooler-config --override-pooler-config": "an embedding model is pooled as its GGUF says: leave it out",
+    "--pooler-config --override-pooler-config": "leave it out, or give --pooling if the GGUF names no pooling",
     "--models-preset": "give --config a YAML file, which has each model's options in a section under `models`",
     "--no-models-autoload": (
         "a request always loads the model that it names; a --config file with `models` offers only those that it lists"

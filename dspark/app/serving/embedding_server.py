@@ -86,7 +86,7 @@ class EmbeddingServer:
         engine.on_hang = endpoints.prepare_exit
         settings = endpoints.endpoint_settings(endpoint.http, SamplingDefaults(), facts)
         settings = replace(settings, checks_model_names=endpoint.checks_model_names)
-        app = build_app(engine, self._tokenizer, metrics, settings)
+        app = build_app(engine, self._tokenizer, metrics, settings, auto_truncate=self._options.auto_truncate)
         engine.start()
         try:
             with garbage.freeze_existing_objects():
@@ -102,10 +102,14 @@ class EmbeddingServer:
         options = self._options
         if options.engine not in (AUTO_ENGINE, LLAMA) or options.quantization != "none":
             say(f"warning: --engine and --quantization are ignored, since {LLAMA} runs an embedding model as it is")
+        for warning in model.list_warnings():
+            say(f"warning: {warning}")
         threads = process_setup.resolve_runtime(options).threads
         place = " and ".join(gpu.name for gpu in model.gpus) or f"{threads} CPU thread{'' if threads == 1 else 's'}"
         say(f"loading the embedding model {self._located.name!r} ({LLAMA} engine, {model.pooling} pooling, {place})")
         limit = f"an input may have {model.max_context:,} tokens"
+        if options.auto_truncate:
+            limit += " before it is cut"
         if model.max_context < model.trained_context:
             limit += f", and --max-context allows up to {model.trained_context:,}"
         say(limit)

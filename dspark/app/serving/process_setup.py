@@ -72,6 +72,7 @@ def engine_options(options: ModelOptions) -> Options:
         cache_type_k=options.cache_type_k,
         cache_type_v=options.cache_type_v,
         flash_attn=options.flash_attn,
+        pooling=options.pooling,
         rpc=options.rpc,
     )
 

@@ -93,6 +93,8 @@ class Options:
     cache_type_k: str = "f16"
     cache_type_v: str = "f16"
     flash_attn: str = "auto"
+    pooling: str | None = None
+    """The value of --pooling, which makes a GGUF an embedding model."""
     rpc: str = ""
     with_head: bool = False
     """Whether to load the MTP head in the target's file too, because it drafts in the same process."""

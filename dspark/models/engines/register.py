@@ -35,10 +35,12 @@ Reasons = dict[str, ModelConfigError]
 
 def choose(source: TargetSource, options: Options) -> ModelEngine:
     """Return the first engine that accepts these files and options. Raises ModelConfigError with all reasons."""
-    if refusal := _explain_other_purpose(source):
+    if refusal := _explain_other_purpose(source, options.pooling):
         raise ModelConfigError(refusal)
-    if _is_embedding_model(source):
+    if _is_embedding_model(source, options.pooling):
         raise _refuse_embedding_model(source, options)
+    if options.pooling and source.path.is_dir():
+        raise ModelConfigError(f"--pooling needs an embedding model in GGUF, and {source.path} is none: name its GGUF")
     if options.role == "draft model" and source.path.is_dir():  # such as the sibling that dspark has chosen
         options = _without_llama(options, source.name)
     names = candidates(options)
@@ -159,29 +161,30 @@ def _advise_on_refusal(reason: str, source: TargetSource, options: Options) -> s
     return f"{reason}; the engine {LLAMA} may serve it, but {llama_install.obstacle()}"
 
 
-def _explain_other_purpose(source: TargetSource) -> str | None:
+def _explain_other_purpose(source: TargetSource, pooling: str | None = None) -> str | None:
     """Return the refusal of a GGUF that is no language model and no embedding model, or None for any other source."""
     from dspark.models.files import gguf_purpose
     from dspark.models.files.gguf_target import GgufSource
 
     with suppress(ModelConfigError):  # the engines explain an unreadable file
         if isinstance(source, GgufSource):
-            purpose = gguf_purpose.describe_other_purpose(source.file.container.optional)
+            purpose = gguf_purpose.describe_other_purpose(source.file.container.optional, pooling)
             return purpose and f"{source.path} is {purpose}"
     return None
 
 
-def is_servable_embedding_model(source: TargetSource) -> bool:
+def is_servable_embedding_model(source: TargetSource, pooling: str | None = None) -> bool:
     """Return whether a source is an embedding model that this machine can serve, although `choose` refuses it."""
-    return _is_embedding_model(source) and describe_embedding_obstacle() is None
+    return _is_embedding_model(source, pooling) and describe_embedding_obstacle() is None
 
 
-def _is_embedding_model(source: TargetSource) -> bool:
+def _is_embedding_model(source: TargetSource, pooling: str | None) -> bool:
     from dspark.models.files import gguf_purpose
     from dspark.models.files.gguf_target import GgufSource
 
     with suppress(ModelConfigError):  # the engines explain an unreadable file
-        return isinstance(source, GgufSource) and bool(gguf_purpose.read_pooling(source.file.container.optional))
+        if isinstance(source, GgufSource):
+            return bool(gguf_purpose.read_pooling(source.file.container.optional, pooling))
     return False
 
 

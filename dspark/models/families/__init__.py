@@ -57,6 +57,8 @@ def of_directory(raw: Mapping[str, Any]) -> Family:
 
 def _gguf_advice(raw: Mapping[str, Any], *, is_only_quantized: bool = False) -> str:
     """Say whether a GGUF of a refused checkpoint would run. The converter also reads a wrapper's text model."""
+    if other_task := gguf_advice.advise_on_other_task(architecture_of(raw)):
+        return other_task
     configs = [part for part in (raw, raw.get("text_config")) if isinstance(part, Mapping)]
     family = _IN_DIRECTORIES.get(architecture_of(raw))
     is_convertible = any(gguf_advice.is_convertible(architecture_of(config)) for config in configs)

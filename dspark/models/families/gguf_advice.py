@@ -32,6 +32,30 @@ CONVERTIBLE = frozenset(_NAMES.split())
 
 `tests/models/test_beside_llama_cpp.py` compares them with its converter.
 """
+_EMBEDDING_NAMES = """
+    BertForMaskedLM BertModel CamembertModel DistilBertForMaskedLM DistilBertModel EmbeddingGemma2Model EuroBertModel
+    Gemma3TextModel JinaBertForMaskedLM JinaBertModel JinaEmbeddingsV5Model Lfm2BidirectionalForMaskedLM
+    Lfm2BidirectionalModel Lfm2Model LlamaBidirectionalModel ModernBertForMaskedLM ModernBertModel NeoBERT
+    NomicBertModel Qwen2Model Qwen3Model RobertaModel T5EncoderModel XLMRobertaModel
+"""
+EMBEDDING_MODELS = frozenset(_EMBEDDING_NAMES.split())
+"""The classes that the pinned llama.cpp converts, and under which embedding models are published."""
+
+
+def advise_on_other_task(architecture: str) -> str | None:
+    """Return the clause that ends the refusal of an embedding model or a classifier, or None for any other model."""
+    if architecture.endswith("ForSequenceClassification"):
+        return "it is a reranker or a classifier, which dspark does not serve as a GGUF either"
+    if architecture not in EMBEDDING_MODELS:
+        return None
+    is_embedding_gemma = architecture == "Gemma3TextModel"
+    converter_option = " --sentence-transformers-dense-modules" if is_embedding_gemma else ""
+    return (
+        "llama.cpp knows this architecture, so its GGUF should run as an embedding model, on /v1/embeddings: run "
+        f"`{packages.install_remedy('llama')}` once, then name a GGUF of this model, as in `dspark serve "
+        "ORG/NAME-GGUF`. The model's page on the Hugging Face hub lists them under Quantizations, and llama.cpp's "
+        f"`convert_hf_to_gguf.py --outtype f16{converter_option}` makes one"
+    )
 
 
 def is_convertible(architecture: str) -> bool:
@@ -46,8 +70,8 @@ def advice(*, has_gguf: bool, needs_llama: bool) -> str:
     """
     if not has_gguf:
         return (
-            "llama.cpp's converter does not know this architecture, so a GGUF of it is unlikely to run either: "
-            "`dspark ls --suggest` names models that do"
+            "llama.cpp's converter does not know this architecture as a language model or an embedding model, so a "
+            "GGUF of it is unlikely to run either: `dspark ls --suggest` names models that do"
         )
     installation = f"run `{packages.install_remedy('llama')}` once, then " if needs_llama else ""
     return (

@@ -10,14 +10,19 @@ ReadValue = Callable[[str, Any], Any]
 
 _POOLING_NAMES = {1: "mean", 2: "CLS", 3: "last"}
 """The values of `llama_pooling_type` that give one vector for a text."""
+POOLING_TYPES = {name: pooling_type for pooling_type, name in _POOLING_NAMES.items()}
 _RANK_POOLING = 4
 
 
-def read_pooling(read_value: ReadValue) -> str | None:
+def read_pooling(read_value: ReadValue, requested: str | None = None) -> str | None:
     """Return how an embedding model pools its tokens' states, or None for any other GGUF.
 
     An embedding model may have the architecture of a language model, so only this key tells the two apart.
+    `requested` is the value of --pooling. It replaces the key, except in a reranker or an image encoder.
     """
+    is_image_encoder = read_value("general.architecture", "") == "clip"
+    if requested and not is_image_encoder and _read_pooling_type(read_value) != _RANK_POOLING:
+        return next(name for name in POOLING_TYPES if name.lower() == requested)
     return _POOLING_NAMES.get(_read_pooling_type(read_value))
 
 
@@ -28,9 +33,9 @@ def is_encoder(architecture: str) -> bool:
     return "bert" in architecture or "embed" in architecture or architecture == "t5encoder"
 
 
-def describe_other_purpose(read_value: ReadValue) -> str | None:
+def describe_other_purpose(read_value: ReadValue, requested_pooling: str | None = None) -> str | None:
     """Return what a GGUF is and what to do instead, or None if it may be a language model or an embedding model."""
-    if read_pooling(read_value):
+    if read_pooling(read_value, requested_pooling):
         return None
     architecture = str(read_value("general.architecture", ""))
     if architecture == "clip":
@@ -41,7 +46,8 @@ def describe_other_purpose(read_value: ReadValue) -> str | None:
     if pooling_type > 0 or is_encoder(architecture):
         return (
             f"a reranker, or an embedding model without mean, CLS or last pooling in {architecture}.pooling_type: "
-            "take a GGUF that was converted from an embedding model of sentence-transformers"
+            "serve an embedding model with the --pooling that its model card names, or take a GGUF that was "
+            "converted from a checkpoint of sentence-transformers"
         )
     return None
 

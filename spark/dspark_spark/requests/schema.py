@@ -112,4 +112,8 @@ class EmbeddingRequest(StrictModel):
     ]
     encoding_format: Literal["float", "base64"] | None = optional('"float" or "base64"')
     dimensions: Annotated[Positive, WHOLE] | None = optional("a positive integer, at most the model's own size")
+    truncate_prompt_tokens: Annotated[int, Field(ge=-1), WHOLE] | None = optional(
+        "how many tokens of each input to keep, or -1 for as many as fit"
+    )
+    truncation_side: Literal["left", "right"] | None = optional('"right" to cut the end, or "left" the beginning')
     user: Text = None

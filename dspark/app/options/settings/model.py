@@ -41,6 +41,8 @@ class ModelOptions:
         "mmproj_offload",
         "image_min_tokens",
         "image_max_tokens",
+        "pooling",
+        "auto_truncate",
     )
     KV_CACHE_TYPES: ClassVar[tuple[str, ...]] = ("cache_type_k", "cache_type_v")
     """The options that replace the default KV cache as soon as they are given, even with their default values."""
@@ -203,6 +205,19 @@ class ModelOptions:
     flash_attn: Annotated[
         Literal["auto", "on", "off"], common.llama_option("Whether to use flash attention. Other engines ignore it.")
     ] = "auto"
+    pooling: Annotated[
+        Literal["mean", "cls", "last"] | None,
+        common.llama_option(
+            "Serve a GGUF as an embedding model with this pooling. It is needed only if the file names none."
+        ),
+    ] = None
+    auto_truncate: Annotated[
+        bool,
+        common.llama_option(
+            "Cut an embedding model's input to its context instead of refusing it. Language models ignore it.",
+            "--auto-truncate",
+        ),
+    ] = False
     rpc: Annotated[
         str,
         common.llama_option(

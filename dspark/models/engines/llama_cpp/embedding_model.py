@@ -22,6 +22,7 @@ VRAM_MARGIN_BYTES = 512 << 20
 """The VRAM that must remain for the GPU's runtime, and for the growth of the models that are there already."""
 _FP32_BYTES = 4
 _FP16_BYTES = 2
+_GEMMA_DENSE_TENSORS = ("dense_2.weight", "dense_3.weight")
 
 
 class EmbeddingModel:
@@ -36,7 +37,10 @@ class EmbeddingModel:
         self._setup = Setup.of(options)
         self._file = source.file.container
         self._file.check_llama_cpp_formats()
-        self.pooling = gguf_purpose.read_pooling(self._file.optional)
+        pooling = gguf_purpose.read_pooling(self._file.optional, options.pooling)
+        if pooling is None:
+            raise ModelConfigError(f"{source.path} names no pooling: give --pooling")
+        self.pooling = pooling
         self.trained_context = self._read_size("context_length")
         self.max_context = min(max_context, self.trained_context)
         self.weight_bytes = sum(path.stat().st_size for path in gguf_paths(source.path))
@@ -57,6 +61,25 @@ class EmbeddingModel:
         has_vram = any(not gpu.shares_memory for gpu in self.gpus) and self._setup.gpu_layers < 0
         return self._count_mask_bytes() if has_vram else self._count_device_bytes()
 
+    def list_warnings(self) -> list[str]:
+        """Return the reasons why the vectors may differ from those of the published model."""
+        warnings = []
+        is_embedding_gemma = self._file.required("general.architecture") == "gemma-embedding"
+        missing = [name for name in _GEMMA_DENSE_TENSORS if name not in self._file.tensors]
+        if is_embedding_gemma and missing:
+            warnings.append(
+                f"this GGUF lacks EmbeddingGemma's dense layers ({', '.join(missing)}), so its vectors are worse than "
+                "the whole model's, and do not fit an index of those: take another GGUF, or convert the model with "
+                "`convert_hf_to_gguf.py --sentence-transformers-dense-modules`"
+            )
+        file_pooling = gguf_purpose.read_pooling(self._file.optional)
+        if file_pooling not in (None, self.pooling):
+            warnings.append(
+                f"--pooling {self._options.pooling} replaces the {file_pooling} pooling that this GGUF names, which "
+                "changes every vector: leave it out unless the file is wrong"
+            )
+        return warnings
+
     def read_tokenizer(self) -> WordPieceTokenizer | ChatTokenizer:
         """Load the model's tokenizer. Raises ModelConfigError."""
         if self._file.required("tokenizer.ggml.model") == "bert":
@@ -70,7 +93,11 @@ class EmbeddingModel:
         model = library.Model(path, setup, self.gpus)
         try:
             return EmbeddingContext(
-                model, MAX_PASS_INPUTS, max_tokens=self._max_pass_tokens, micro_batch_tokens=self._micro_batch_tokens
+                model,
+                MAX_PASS_INPUTS,
+                max_tokens=self._max_pass_tokens,
+                micro_batch_tokens=self._micro_batch_tokens,
+                pooling_type=gguf_purpose.POOLING_TYPES[self.pooling],
             )
         except ModelConfigError as error:
             raise ModelConfigError(f"llama.cpp cannot run {path} ({error}): try a smaller --max-context") from None

@@ -6,6 +6,8 @@ only the first letter of a Korean syllable, for example.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from gguf import TokenType
 from tokenizers import Tokenizer, models, normalizers, pre_tokenizers
 
@@ -47,6 +49,8 @@ class WordPieceTokenizer:
         self._tokenizer.normalizer = normalizers.BertNormalizer(lowercase=lowercase, strip_accents=strip_accents)
         self._tokenizer.pre_tokenizer = pre_tokenizers.BertPreTokenizer()
         self._tokenizer.add_special_tokens([spellings[token_id] for token_id in sorted(special_ids)])
+        self._tokens = tokens
+        self._special_ids = special_ids
         self.vocab_size = len(tokens)
         self.max_token_bytes = _NORMALIZED_BYTES * max(len(token.encode()) for token in tokens)
 
@@ -55,3 +59,8 @@ class WordPieceTokenizer:
         # Unlike `encode`, the call for batches releases the GIL.
         ids: list[int] = self._tokenizer.encode_batch_fast([text], add_special_tokens=False)[0].ids
         return [self._cls_id, *ids, self._separator_id] if add_special else ids
+
+    def decode_bytes(self, ids: Sequence[int]) -> bytes:
+        """Return the normalised text of the ids, with a space before each word, and without the special tokens."""
+        text = "".join(self._tokens[token_id] for token_id in ids if token_id not in self._special_ids)
+        return text.replace(_WORD_START, " ").encode()

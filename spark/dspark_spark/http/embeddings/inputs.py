@@ -1,31 +1,118 @@
 """Converts the `input` of an embedding request to token ids.
 
-Invariants: no input is ever cut, and each error names the input that caused it.
+Invariants: an input is cut only on request, and each error names the input that caused it.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from dataclasses import dataclass
 
 import numpy as np
 
 from dspark_spark.engine.embedding_engine import TokenIds
+from dspark_spark.http.embeddings.foreign_ids import ForeignIdCheck
+from dspark_spark.http.embeddings.special_tokens import EmbeddingTokenizer, SpecialTokens
 from dspark_spark.requests.errors import OVERFLOW, ApiError, bad_request
-from dspark_spark.requests.prompts import all_ints, check_ids, max_prompt_bytes, not_empty
+from dspark_spark.requests.prompts import all_ints, max_prompt_bytes, not_empty
+from dspark_spark.requests.schema import EmbeddingRequest
 from dspark_spark.requests.tokenizer import TextTokenizer
 
 _SLICE_TOKENS = 8192
 """The tokens after which a request gives its thread back, so that others get it, and a cancellation takes effect."""
+_CUT_MARGIN_TOKENS = 256
+"""The tokens that are read beyond a cut, so that the kept ones are those that the whole text would give."""
+_TYPICAL_TOKEN_CHARS = 6
 
 
-async def tokenize_inputs(tokenizer: TextTokenizer, given: object, max_inputs: int, max_context: int) -> list[TokenIds]:
-    """Return the ids of each input. Raises ApiError 400."""
-    pending = iter(_list_inputs(given, max_inputs))
-    inputs: list[TokenIds] = []
-    while tokenized := await asyncio.to_thread(_tokenize_slice, tokenizer, pending, max_context):
-        inputs += tokenized
-    return inputs
+@dataclass(frozen=True, slots=True)
+class _Truncation:
+    """How the long inputs of one request are cut. `max_tokens` includes the special tokens."""
+
+    max_tokens: int
+    keeps_end: bool
+
+
+class InputReader:
+    """Reads the inputs of one model's requests. With `auto_truncate`, it cuts what exceeds `max_context` unasked."""
+
+    def __init__(self, tokenizer: EmbeddingTokenizer, max_inputs: int, max_context: int, auto_truncate: bool) -> None:
+        self._tokenizer = tokenizer
+        self._max_inputs = max_inputs
+        self._max_context = max_context
+        self._auto_truncate = auto_truncate
+        self._special_tokens = SpecialTokens.of(tokenizer)
+        self._foreign_ids = ForeignIdCheck(tokenizer, self._special_tokens)
+
+    async def read(self, fields: EmbeddingRequest) -> list[TokenIds]:
+        """Return the ids of each input. Raises ApiError 400."""
+        truncation = self._choose_truncation(fields)
+        pending = iter(_list_inputs(fields.input, self._max_inputs))
+        inputs: list[TokenIds] = []
+        while tokenized := await asyncio.to_thread(self._read_slice, pending, truncation):
+            inputs += tokenized
+        return inputs
+
+    def _choose_truncation(self, fields: EmbeddingRequest) -> _Truncation | None:
+        asked_tokens = fields.truncate_prompt_tokens
+        if asked_tokens is None and not self._auto_truncate:
+            return None
+        keeps_end = fields.truncation_side == "left"
+        if asked_tokens is None or asked_tokens == -1:
+            return _Truncation(self._max_context, keeps_end)
+        if asked_tokens <= self._special_tokens.count:
+            message = (
+                f"truncate_prompt_tokens: {asked_tokens} leaves none of the text, since special tokens count too; "
+                f"give at least {self._special_tokens.count + 1}, or -1 for as many as fit"
+            )
+            raise bad_request(message, "truncate_prompt_tokens")
+        return _Truncation(min(asked_tokens, self._max_context), keeps_end)
+
+    def _read_slice(self, pending: Iterator[tuple[str, object]], truncation: _Truncation | None) -> list[TokenIds]:
+        inputs = []
+        token_count = 0
+        for path, item in pending:
+            inputs.append(self._read_input(item, path, truncation))
+            token_count += len(inputs[-1])
+            if token_count >= _SLICE_TOKENS:
+                break
+        return inputs
+
+    def _read_input(self, item: object, path: str, truncation: _Truncation | None) -> TokenIds:
+        if isinstance(item, str) and truncation:
+            ids = self._tokenize_kept_part(item, truncation)
+        elif isinstance(item, str):
+            ids = tokenize_text(self._tokenizer, item, self._max_context, path, add_special=True)
+        elif isinstance(item, list) and all_ints(item):
+            # This precedes the check of the length, whose advice would not help with foreign ids.
+            self._foreign_ids.check(not_empty(item, path), path)
+            ids = item
+        else:
+            raise bad_request(f"{path}: give a text or a non-empty list of token ids", path)
+        if truncation and len(ids) > truncation.max_tokens:
+            ids = self._truncate(ids, truncation)
+        if len(ids) > self._max_context:
+            raise _explain_overflow(path, f"{len(ids)} tokens", self._max_context)
+        return np.array(not_empty(ids, path), np.int32)
+
+    def _tokenize_kept_part(self, text: str, truncation: _Truncation) -> list[int]:
+        """Tokenize enough of a text's kept side for the cut. The part grows, since whitespace may give no tokens."""
+        wanted_tokens = truncation.max_tokens + _CUT_MARGIN_TOKENS
+        part_chars = wanted_tokens * _TYPICAL_TOKEN_CHARS
+        while True:
+            ids = self._tokenizer.encode(text[-part_chars:] if truncation.keeps_end else text[:part_chars], True)
+            if len(ids) >= wanted_tokens or part_chars >= len(text):
+                return ids
+            part_chars *= 2
+
+    def _truncate(self, ids: list[int], truncation: _Truncation) -> list[int]:
+        """Cut between the special tokens, which must stay because CLS and last pooling read them."""
+        special = self._special_tokens.find_in(ids)
+        content = ids[len(special.prefix) : len(ids) - len(special.suffix)]
+        kept_count = max(truncation.max_tokens - special.count, 1)
+        kept = content[-kept_count:] if truncation.keeps_end else content[:kept_count]
+        return [*special.prefix, *kept, *special.suffix]
 
 
 def tokenize_text(tokenizer: TextTokenizer, text: str, max_context: int, path: str, add_special: bool) -> list[int]:
@@ -49,34 +136,10 @@ def _list_inputs(given: object, max_inputs: int) -> list[tuple[str, object]]:
     return [(f"input[{index}]", item) for index, item in enumerate(given)]
 
 
-def _tokenize_slice(
-    tokenizer: TextTokenizer, pending: Iterator[tuple[str, object]], max_context: int
-) -> list[TokenIds]:
-    inputs = []
-    token_count = 0
-    for path, item in pending:
-        inputs.append(_tokenize_input(tokenizer, item, path, max_context))
-        token_count += len(inputs[-1])
-        if token_count >= _SLICE_TOKENS:
-            break
-    return inputs
-
-
-def _tokenize_input(tokenizer: TextTokenizer, item: object, path: str, max_context: int) -> TokenIds:
-    if isinstance(item, str):
-        ids = tokenize_text(tokenizer, item, max_context, path, add_special=True)
-    elif isinstance(item, list) and all_ints(item):
-        ids = item
-    else:
-        raise bad_request(f"{path}: give a text or a non-empty list of token ids", path)
-    if len(ids) > max_context:
-        raise _explain_overflow(path, f"{len(ids)} tokens", max_context)
-    return np.array(check_ids(tokenizer, not_empty(ids, path), path), np.int32)
-
-
 def _explain_overflow(path: str, length: str, max_context: int) -> ApiError:
     message = (
         f"This model's maximum context length is {max_context} tokens. However, {path} has {length}. "
-        "Please split it into shorter texts, since this server cuts none."
+        "Please split it into shorter texts. To have it cut instead, send truncate_prompt_tokens: -1 to "
+        "/v1/embeddings, or start the server with --auto-truncate."
     )
     return bad_request(message, path, OVERFLOW)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from starlette.applications import Starlette
 from starlette.requests import Request
@@ -18,7 +18,8 @@ from dspark_spark.http.app import guarded_app, status_routes
 from dspark_spark.http.body import ignored_headers, read_model
 from dspark_spark.http.disconnect import until_disconnect
 from dspark_spark.http.embeddings.answer import build_answer
-from dspark_spark.http.embeddings.inputs import tokenize_inputs, tokenize_text
+from dspark_spark.http.embeddings.inputs import InputReader, tokenize_text
+from dspark_spark.http.embeddings.special_tokens import EmbeddingTokenizer
 from dspark_spark.http.middleware import access_record
 from dspark_spark.http.openapi import ApiDocs
 from dspark_spark.http.service import EMBEDDING_ARCHITECTURE, Architecture, StatusRoutes, Tokenized
@@ -28,17 +29,22 @@ from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR, F
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.requests.errors import bad_request, engine_error, json_response, unavailable
 from dspark_spark.requests.schema import EmbeddingRequest, TokenizeRequest
-from dspark_spark.requests.tokenizer import TextTokenizer
-
-_REFUSALS = {"truncate_prompt_tokens": ()}
-"""vLLM's field for cutting an input, which must not seem to have been honoured."""
 
 
 def build_app(
-    engine: EmbeddingEngine, tokenizer: TextTokenizer, metrics: Metrics, settings: EndpointSettings
+    engine: EmbeddingEngine,
+    tokenizer: EmbeddingTokenizer,
+    metrics: Metrics,
+    settings: EndpointSettings,
+    *,
+    auto_truncate: bool = False,
 ) -> Starlette:
-    """Build the application. Raises UserError for settings that cannot be used."""
-    service = EmbeddingRoutes(engine, tokenizer, metrics, settings)
+    """Build the application. Raises UserError for settings that cannot be used.
+
+    With `auto_truncate`, an input that exceeds the context is cut even if its request does not ask for that.
+    """
+    input_reader = InputReader(tokenizer, settings.max_prompts, engine.max_context, auto_truncate)
+    service = EmbeddingRoutes(engine, tokenizer, metrics, settings, input_reader=input_reader)
     documented = [
         Route(admission.EMBEDDINGS_PATH, service.embeddings, methods=["POST"]),
         Route("/tokenize", service.tokenize, methods=["POST"]),
@@ -67,10 +73,11 @@ class EmbeddingRoutes(StatusRoutes):
     """The routes of an embedding model."""
 
     engine: EmbeddingEngine
+    input_reader: InputReader = field(kw_only=True)
 
     async def embeddings(self, request: Request) -> Response:
         """Compute a vector for each input."""
-        fields = await read_model(request, EmbeddingRequest, self.settings.max_body_bytes, _REFUSALS)
+        fields = await read_model(request, EmbeddingRequest, self.settings.max_body_bytes)
         model = admission.checked_model(self.engine, self.settings, fields.model)
         admission.require_engine(self.engine, self.settings)
         if (fields.dimensions or 0) > self.engine.dimensions:
@@ -108,7 +115,7 @@ class EmbeddingRoutes(StatusRoutes):
             raise
 
     async def _answer(self, request: Request, fields: EmbeddingRequest, model: str) -> Response:
-        inputs = await tokenize_inputs(self.tokenizer, fields.input, self.settings.max_prompts, self.engine.max_context)
+        inputs = await self.input_reader.read(fields)
         token_count = sum(map(len, inputs))
         access_record(request.scope).update(inputs=len(inputs), prompt_tokens=token_count)
         vectors = await self._embed(inputs)

@@ -14,12 +14,15 @@ from dspark.models.engines.llama_cpp.library.model import Model
 
 
 class EmbeddingContext(Context):
-    """A context for an embedding model, with the pooling that its file names. It keeps nothing between passes.
+    """A context for an embedding model. It keeps nothing between passes.
 
     A pass has at most `sequences` inputs and `max_tokens` tokens, of which `micro_batch_tokens` are computed at once.
+    `pooling_type` is a value of `llama_pooling_type`.
     """
 
-    def __init__(self, model: Model, sequences: int, *, max_tokens: int, micro_batch_tokens: int) -> None:
+    def __init__(
+        self, model: Model, sequences: int, *, max_tokens: int, micro_batch_tokens: int, pooling_type: int
+    ) -> None:
         super().__init__(
             model,
             sequences,
@@ -27,6 +30,7 @@ class EmbeddingContext(Context):
             max_tokens=max_tokens,
             max_outputs=max_tokens,
             embeddings=True,
+            pooling_type=pooling_type,
             n_ubatch=micro_batch_tokens,
         )
 
