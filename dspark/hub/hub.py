@@ -90,6 +90,10 @@ class _Role(NamedTuple):
     option: str
     needed: tuple[tuple[str, ...], ...]
 
+    def refusal(self, repository: str, reason: str) -> UnavailableError:
+        """Return the error which says why `repository` is not available in this role."""
+        return UnavailableError(reason, option=self.option, value=repository)
+
 
 _TARGET = _Role("--target", (("config.json",), ("tokenizer.json", "tekken.json", COMPAT_TOKENIZER)))
 _DRAFTER = _Role("the drafter", (("config.json",),))
@@ -362,22 +366,22 @@ def _in_listing(listed: Listing, tag: str, role: _Role, check: Check | None) -> 
 
 
 def _chosen_gguf(listed: Listing, tag: str, role: _Role) -> str:
-    start = f"{role.option} {listed.repository}: the repository has"
+    start = "the repository has"
     if not tag and role is not _TARGET:
-        raise UnavailableError(f"{start} no config.json with safetensors weights")
+        raise role.refusal(listed.repository, f"{start} no config.json with safetensors weights")
     try:
         if name := gguf_names.pick(list(listed.files), tag):
             return name
     except ModelConfigError as error:
-        raise UnavailableError(f"{role.option} {listed.repository}: {error}") from None
+        raise role.refusal(listed.repository, str(error)) from None
     if usual := gguf_names.pick(list(listed.files), ""):
         example = f"{listed.repository}:{gguf_names.file_tag(usual)}"
         offered = ", ".join(map(gguf_names.file_tag, gguf_names.models(list(listed.files))))
-        raise UnavailableError(f"{start} no GGUF for :{tag}: name one as in {example}; it has {offered}")
+        raise role.refusal(listed.repository, f"{start} no GGUF for :{tag}: name one as in {example}; it has {offered}")
     if ADAPTER_CONFIG in listed.files:
-        raise UnavailableError(f"{start} {wrong_names.ONLY_AN_ADAPTER}")
+        raise role.refusal(listed.repository, f"{start} {wrong_names.ONLY_AN_ADAPTER}")
     lacking = "no GGUF file" if tag else "neither a config.json with safetensors weights nor a GGUF file"
-    raise UnavailableError(f"{start} {lacking}")
+    raise role.refusal(listed.repository, f"{start} {lacking}")
 
 
 def _size(listed: Listing, names: Sequence[str]) -> int:
@@ -446,7 +450,7 @@ def explained(repository: str, tag: str = "", role: _Role = _TARGET) -> Iterator
     except Exception as error:  # the client lets through those of its HTTP library, which changes with its releases
         failure = hub_api.diagnosis(error)
         if trouble := _disk_trouble(failure):
-            raise UnavailableError(f"{role.option} {repository}: {trouble}") from None
+            raise role.refusal(repository, trouble) from None
         only = f' --include "*{tag}*"' if tag else ""
         result = "DIR/FILE.gguf" if tag else "DIR"
         by_cause = {
@@ -462,8 +466,8 @@ def explained(repository: str, tag: str = "", role: _Role = _TARGET) -> Iterator
             f"the download failed ({failure}): run the command again to resume; or, where the hub can be reached, run "
             f"`dspark hf download {repository}{only} --local-dir DIR`, then name {result} instead"
         )
-        start = f"{role.option} {repository}: it is not on this disk ({Path(repository).absolute()}), and"
-        raise UnavailableError(f"{start} {by_cause.get(failure.cause, otherwise)}") from None
+        start = f"it is not on this disk ({Path(repository).absolute()}), and"
+        raise role.refusal(repository, f"{start} {by_cause.get(failure.cause, otherwise)}") from None
 
 
 def _disk_trouble(failure: HubError) -> str | None:

@@ -38,9 +38,11 @@ def admit(target: DescribedTarget, installed: Memory) -> None:
     if smaller_files:
         remedy += f"; smaller files there are {smaller_files}"
     raise ModelConfigError(
-        f"--target {engine.source.name} was not downloaded: its weights would take "
-        f"{footprint.weight_bytes / 1e9:,.1f} GB on the engine {engine.name} ({engine.dtype}), and {device} has "
-        f"{capacity_bytes / 1e9:,.1f} GB{ranks}: {remedy}"
+        f"its weights would take {footprint.weight_bytes / 1e9:,.1f} GB on the engine {engine.name} ({engine.dtype}), "
+        f"and {device} has {capacity_bytes / 1e9:,.1f} GB{ranks}",
+        option="--target",
+        value=f"{engine.source.name} was not downloaded",
+        remedy=remedy,
     )
 
 

@@ -170,7 +170,7 @@ class LocatedTarget:
             local_name = GGUF_PART.sub("", file_name).lower().removesuffix(".gguf")
             return _in_a_known_layout(GgufSource(hub_name or local_name, path, digest_whole_files))
         if not os.path.isfile(path / "config.json") or wrong_names.has_only_an_adapter(path):
-            raise ModelConfigError(f"--target {self.name!r}: {wrong_names.explain(self.name)}")
+            raise ModelConfigError(wrong_names.explain(self.name), option="--target", value=repr(self.name))
         listed = self.files.listed
         if (path / ADAPTER_CONFIG).is_file() or (listed and ADAPTER_CONFIG in listed.files):
             hub.say_once(

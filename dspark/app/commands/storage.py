@@ -58,7 +58,7 @@ def pull(
     try:
         path = pulling.pull(name, updates=update, checks=check, with_drafter=drafter, with_mmproj=mmproj)
     except UserError as error:
-        raise UserError(str(error).removeprefix("--target ")) from None  # this command has no such option
+        raise UserError(error.rename_option("--target")) from None  # this command has no such option
     files = weight_files(path) if path.is_dir() else gguf_paths(path)
     size_bytes = sum(file.stat().st_size for file in files)
     if as_json:

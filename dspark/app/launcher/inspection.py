@@ -207,7 +207,7 @@ def _sharding_error(source: TargetSource, ranks: int, key: str) -> Facts:
         if ranks > 1:
             check_ranks(source.config, ranks)
     except UserError as error:
-        return {"error": str(error).replace("--tensor-parallel-size", key)}
+        return {"error": error.rename_option("--tensor-parallel-size", key)}
     return {}
 
 

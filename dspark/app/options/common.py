@@ -95,7 +95,7 @@ def _tensor_split(value: str) -> str:
     try:
         Setup.of(Options(tensor_split=value))
     except UserError as error:
-        raise typer.BadParameter(str(error).rpartition(": ")[2]) from None
+        raise typer.BadParameter(error.remedy) from None
     return value
 
 

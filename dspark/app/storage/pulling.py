@@ -63,7 +63,7 @@ def _add_remedy(remedy: str) -> Iterator[None]:
     except hub.UnavailableError:
         raise
     except ModelConfigError as error:
-        raise UserError(f"{error}. {remedy}") from None
+        raise UserError(f"{error.rename_option('--target')}. {remedy}") from None
 
 
 def _download(located: source.LocatedTarget, target: DescribedTarget | None, with_drafter: bool) -> Path:

@@ -140,7 +140,7 @@ def _find_head(where: str, *, in_parts: bool = True) -> StoredHead:
     try:
         outline = open_outline(model, revision=revision or None, in_parts=in_parts)
     except ModelConfigError as error:
-        raise ModelConfigError(f"the MTP head's model {str(error).removeprefix('--target ')}") from None
+        raise ModelConfigError(f"the MTP head's model {error.rename_option('--target')}") from None
     return head_of(outline)
 
 

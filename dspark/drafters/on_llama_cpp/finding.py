@@ -115,7 +115,7 @@ def open_bundling_model(where: str, *, in_parts: bool = True) -> tuple[str, Targ
     try:
         return method, open_outline(model, revision=revision or None, in_parts=in_parts)
     except ModelConfigError as error:
-        raise ModelConfigError(f"the drafter's model {str(error).removeprefix('--target ')}") from None
+        raise ModelConfigError(f"the drafter's model {error.rename_option('--target')}") from None
 
 
 def find(where: str, *, in_parts: bool = True) -> DrafterFile:

@@ -40,20 +40,17 @@ def check_stages(config: DecoderConfig, stage_count: int) -> None:
     """Raise ModelConfigError unless the model can be cut into this many pipeline stages."""
     if stage_count == 1:
         return
-    option = f"--pipeline-parallel-size {stage_count}"
+
+    def refusal(reason: str, remedy: str = "give 1") -> ModelConfigError:
+        return ModelConfigError(reason, option="--pipeline-parallel-size", value=stage_count, remedy=remedy)
+
     if config.reusing_layers:
-        raise ModelConfigError(
-            f"{option}: a model whose layers share their KV cache (num_kv_shared_layers) cannot be cut: give 1"
-        )
+        raise refusal("a model whose layers share their KV cache (num_kv_shared_layers) cannot be cut")
     if config.layer_input_size:
-        raise ModelConfigError(
-            f"{option}: a model with per-layer embeddings (hidden_size_per_layer_input) cannot be cut: give 1"
-        )
+        raise refusal("a model with per-layer embeddings (hidden_size_per_layer_input) cannot be cut")
     if stage_count > config.layers:
-        raise ModelConfigError(
-            f"{option}: the model has {config.layers} layers, and each pipeline stage needs one: "
-            f"give at most {config.layers}"
-        )
+        reason = f"the model has {config.layers} layers, and each pipeline stage needs one"
+        raise refusal(reason, f"give at most {config.layers}")
 
 
 def slice_config(config: DecoderConfig, layers: range) -> DecoderConfig:

@@ -94,17 +94,17 @@ Config = TypeVar("Config", bound=DecoderConfig | DrafterSizes)
 
 def check_ranks(config: Shareable, size: int) -> None:
     """Raise ModelConfigError unless `size` ranks can share this model."""
+
+    def refusal(reason: str, remedy: str = "give 1") -> ModelConfigError:
+        return ModelConfigError(reason, option="--tensor-parallel-size", value=size, remedy=remedy)
+
     if size > 1 and isinstance(config, DrafterSizes) and config.selector:
-        raise ModelConfigError(
-            f"--tensor-parallel-size {size}: DFlash 2's selector_top_k needs the whole head on one rank: give 1"
-        )
+        raise refusal("DFlash 2's selector_top_k needs the whole head on one rank")
     if size > 1 and isinstance(config, DecoderConfig) and (unshared := _unshared(config, size)):
-        raise ModelConfigError(f"--tensor-parallel-size {size}: ranks cannot share a model with {unshared}: give 1")
+        raise refusal(f"ranks cannot share a model with {unshared}")
     if size > config.heads:
-        raise ModelConfigError(
-            f"--tensor-parallel-size {size}: the model has {config.heads} attention heads, and each rank needs one: "
-            f"give at most {config.heads}"
-        )
+        reason = f"the model has {config.heads} attention heads, and each rank needs one"
+        raise refusal(reason, f"give at most {config.heads}")
 
 
 def _unshared(config: DecoderConfig, size: int) -> str:

@@ -46,11 +46,11 @@ def find_obstacles(engine: ModelEngine, mode: ComputeMode, *, has_image_encoder:
     try:
         check_ranks(engine.source.config, 2)
     except UserError as error:
-        ranks = _strip_option(error)
+        ranks = error.reason  # without the option, which the user has not given
     try:
         check_stages(engine.source.config, 2)
     except UserError as error:
-        stages = _strip_option(error)
+        stages = error.reason
 
     forced = f"the server was started with --compute {mode}"
     if mode.forces_ranks:
@@ -72,11 +72,6 @@ def _find_common_obstacle(engine: ModelEngine) -> str | None:
     if engine.name != PACKED:
         return f"the model runs on the engine {engine.name}, and only --engine {PACKED} on CPUs splits it this way"
     return None
-
-
-def _strip_option(error: UserError) -> str:
-    """Return the reason from a refusal of the form `OPTION: REASON: give ...`. The user has given no such option."""
-    return str(error).partition(": ")[2].partition(": give")[0]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

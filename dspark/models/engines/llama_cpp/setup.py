@@ -111,5 +111,5 @@ def _parse_tensor_split(text: str) -> tuple[float, ...]:
     except ValueError:
         shares = (math.nan,)
     if shares and not (len(shares) <= MAX_DEVICES and min(shares) >= 0 and 0 < sum(shares) < math.inf):
-        raise ModelConfigError(f"--tensor-split {text}: give a share for each GPU, such as 3,1")
+        raise ModelConfigError(option="--tensor-split", value=text, remedy="give a share for each GPU, such as 3,1")
     return shares
