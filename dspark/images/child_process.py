@@ -74,7 +74,7 @@ class Connection:
         # numpy's BLAS is not used there, and would reserve a buffer for each core.
         environment = os.environ | {"OPENBLAS_NUM_THREADS": "1"}
         try:
-            self._process = system.Child(command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment)
+            self._process = system.Subprocess(command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment)
         except OSError as error:
             raise EncoderError(f"{title} cannot be started ({error.strerror})") from None
         self._numbers = itertools.count()

@@ -96,7 +96,7 @@ class GrammarTrial:
             package_roots = (Path(__file__).parents[2], Path(dspark_proto.__file__).parents[1])
             roots = filter(None, [*map(str, package_roots), os.environ.get("PYTHONPATH")])
             # Ctrl-C in the server's terminal is not meant for it.
-            child = self._child = system.Child(
+            child = self._child = system.Subprocess(
                 [sys.executable, "-P", __file__],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,

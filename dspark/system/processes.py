@@ -1,6 +1,6 @@
 """Starts, stops and limits processes.
 
-Windows cannot send SIGTERM to another process, so this module emulates it. `Child` creates a named event, and passes
+Windows cannot send SIGTERM to another process, so this module emulates it. `Subprocess` creates a named event, and passes
 the name in the child's environment. There, `prepare_process` starts a thread that raises SIGTERM when the event is set.
 """
 
@@ -83,7 +83,7 @@ def clock_resolution_s() -> float:
     return time.get_clock_info("perf_counter" if time.monotonic is time.perf_counter else "monotonic").resolution
 
 
-class Child(subprocess.Popen[Any]):
+class Subprocess(subprocess.Popen[Any]):
     """A child process that Ctrl-C in the terminal does not reach, and to which `terminate` delivers SIGTERM.
 
     On Windows, `terminate` has an effect only if the child calls `prepare_process`. There a child also ends with this
@@ -133,7 +133,7 @@ def find_interpreter(pid: int) -> int:
 
 
 def lower_priority(pid: int) -> None:
-    """Give a newly started `Child` only about a tenth of a contended core, if the system allows that."""
+    """Give a newly started `Subprocess` only about a tenth of a contended core, if the system allows that."""
     with suppress(OSError):
         if sys.platform == "win32":
             for lowered_pid in {pid, find_interpreter(pid)}:  # an interpreter that starts later inherits the priority
@@ -143,7 +143,7 @@ def lower_priority(pid: int) -> None:
         else:
             niceness = max(_LOW_PRIORITY_NICENESS, os.getpriority(os.PRIO_PROCESS, pid))
             os.setpriority(os.PRIO_PROCESS, pid, niceness)
-            # Linux divides a core among sessions first, and a `Child` has a session of its own.
+            # Linux divides a core among sessions first, and a `Subprocess` has a session of its own.
             Path(f"/proc/{pid}/autogroup").write_text(str(_LOW_PRIORITY_NICENESS))
 
 
@@ -169,7 +169,7 @@ def open_pipe_for_child() -> tuple[int, int]:
 
 
 def pass_pipe_to_child(write_end: int) -> tuple[str, dict[str, Any]]:
-    """Return the name by which a child can `open_inherited_pipe`, and the options of `Child` that let it inherit it."""
+    """Return the name by which a child can `open_inherited_pipe`, and the options of `Subprocess` that let it inherit it."""
     if sys.platform == "win32":
         handle = msvcrt.get_osfhandle(write_end)
         os.set_handle_inheritable(handle, True)

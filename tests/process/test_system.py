@@ -32,7 +32,7 @@ START = "import os, signal, sys, time; from dspark import system; system.prepare
 
 
 def child(program):
-    return system.Child(
+    return system.Subprocess(
         [sys.executable, "-c", START + program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     )
 
@@ -58,7 +58,7 @@ def test_a_child_that_is_asked_to_end_can_finish_its_work():
 @on_windows
 def test_children_end_with_a_parent_that_is_killed():
     sleeper = "import os, time; print(os.getpid(), flush=True); time.sleep(300)"
-    with child(f"system.Child([sys.executable, '-c', {sleeper!r}], stdout=1).wait()") as parent:
+    with child(f"system.Subprocess([sys.executable, '-c', {sleeper!r}], stdout=1).wait()") as parent:
         pid = int(parent.stdout.readline())
         assert system.is_parent_alive(pid)
         parent.kill()

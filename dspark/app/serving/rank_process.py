@@ -124,7 +124,7 @@ class RankProcess:
         words = [*self.command, *binding.arguments(options, without=without), *logs.child_arguments()]
         command = [sys.executable, "-P", "-m", "dspark.cli", *words]
         stdout = subprocess.DEVNULL if self.is_quiet else None
-        with system.Child(command, stdin=subprocess.PIPE, stdout=stdout, bufsize=0) as child:
+        with system.Subprocess(command, stdin=subprocess.PIPE, stdout=stdout, bufsize=0) as child:
             try:
                 assert child.stdin is not None
                 child.stdin.write(f"{secret.hex()}\n".encode())

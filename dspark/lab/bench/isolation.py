@@ -39,7 +39,7 @@ def call_isolated(call: partial[Result], timeout_s: float | None = None) -> Resu
         name = f"{call.func.__module__}:{call.func.__name__}"
         _write_json(call_file, {"function": name, "args": call.args, "keywords": call.keywords})
         command = [sys.executable, "-P", "-m", __name__, str(call_file), str(result_file)]
-        with system.Child(command, stdin=subprocess.DEVNULL) as child:
+        with system.Subprocess(command, stdin=subprocess.DEVNULL) as child:
             try:
                 status = child.wait(timeout_s)
             finally:

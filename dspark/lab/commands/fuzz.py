@@ -152,7 +152,7 @@ def _start_job(share: Share, number: int, jobs: int) -> subprocess.Popen[str]:
     command += ["--first-batch", str(share.first + number * share.stride), "--stride", str(share.stride * jobs)]
     command += [] if share.minutes is None else ["--minutes", str(share.minutes)]
     # An interrupt of the terminal reaches the parent alone, which then asks each job.
-    return system.Child(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    return system.Subprocess(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
 
 def _follow(child: subprocess.Popen[str], reports: list[dict[str, Any]], number: int) -> None:

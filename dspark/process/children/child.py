@@ -48,7 +48,7 @@ class Child:
         has_link: whether the command is a dspark that sends heartbeats. Another program is not watched for a freeze,
             unless the owner sets `expects_heartbeats`, and calls `note_answer` for it.
         load_deadline_s: the time after which a child that is not ready is killed.
-        options: the options of `system.Child`.
+        options: the options of `system.Subprocess`.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class Child:
             self.process, link_pipe = _start_with_link(command, options)
             self._readers.append(_start_thread(self._read_link, link_pipe))
         else:
-            self.process = system.Child(command, **options)
+            self.process = system.Subprocess(command, **options)
         self.pid = self.process.pid
         if on_output:
             # Beside a log, standard output carries replies, which may be large and hold the user's text.
@@ -260,13 +260,13 @@ class Child:
             self._is_ready_or_ended.set()
 
 
-def _start_with_link(command: Sequence[str], options: dict[str, Any]) -> tuple[system.Child, IO[bytes]]:
+def _start_with_link(command: Sequence[str], options: dict[str, Any]) -> tuple[system.Subprocess, IO[bytes]]:
     """Start a process with a link, and return both."""
     read_end, write_end = system.open_pipe_for_child()
     try:
         name, inheritance = system.pass_pipe_to_child(write_end)
         environment = {**options.pop("env", os.environ), link.VARIABLE: name}
-        process = system.Child(command, env=environment, **inheritance, **options)
+        process = system.Subprocess(command, env=environment, **inheritance, **options)
     except BaseException:
         os.close(read_end)
         raise

@@ -72,7 +72,7 @@ def test_stopped_and_deaf_children_are_ended_too(tmp_path: Path) -> None:
 
 def test_an_interrupt_does_not_lose_a_child_that_is_being_born(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     born: list[int] = []
-    popen = system.Child
+    popen = system.Subprocess
 
     def interrupted(*arguments: Any, **options: Any) -> subprocess.Popen[str]:
         process = popen(*arguments, **options)
@@ -80,7 +80,7 @@ def test_an_interrupt_does_not_lose_a_child_that_is_being_born(tmp_path: Path, m
         signal.raise_signal(signal.SIGINT)
         return process
 
-    monkeypatch.setattr(system, "Child", interrupted)
+    monkeypatch.setattr(system, "Subprocess", interrupted)
     straw = child(tmp_path)
     # Whoever started this process, or an earlier test, may have left interrupts ignored.
     before = signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -57,7 +57,7 @@ class _RankProcess:
             # Its errors may quote the host's files, so they must not reach a terminal.
             output = self._output = stack.enter_context(tempfile.TemporaryFile())
             child = self._child = stack.enter_context(
-                system.Child(command, stdin=subprocess.PIPE, stdout=output, stderr=output, env=environment)
+                system.Subprocess(command, stdin=subprocess.PIPE, stdout=output, stderr=output, env=environment)
             )
             stack.callback(child.kill)
             assert child.stdin is not None

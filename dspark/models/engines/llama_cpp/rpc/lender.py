@@ -128,7 +128,9 @@ def _start_server(settings: LenderSettings) -> Iterator[tuple[socket.socket, boo
     command = [sys.executable, "-P", "-m", child.__name__, str(address[1]), str(settings.threads), settings.device]
     # Huge pages speed up a pass on the CPU.
     environment = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1", **os.environ, "GGML_RPC_NO_RDMA": "1"}
-    with system.Child(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment) as process:
+    with system.Subprocess(
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment
+    ) as process:
         assert process.stdin is not None
         assert process.stdout is not None
         deadline_s = time.monotonic() + START_TIMEOUT_S
