@@ -27,6 +27,7 @@ from dspark.app.chat.attachment_store import AttachmentStore, write_private
 from dspark.app.chat.history import History
 from dspark.app.chat.saved_format import Record
 from dspark.errors import UserError
+from dspark.process.user_folders import user_folder
 
 _UNUSABLE_NAME = re.compile(r'[<>:"/\\|?*\x00-\x1f]|^[.-]|^$|^(con|prn|aux|nul|com\d|lpt\d)(\.|$)', re.IGNORECASE)
 """Names that one of the operating systems refuses or hides, or that look like an option."""
@@ -57,7 +58,7 @@ class SavedChat:
 def folder() -> Path:
     """Return the folder of the saved conversations. Raises UserError."""
     try:
-        return Path(os.environ.get("XDG_DATA_HOME") or "~/.local/share", "dspark", "chats").expanduser()
+        return user_folder("data", needs_home=True) / "chats"
     except RuntimeError:
         raise UserError("you have no home folder for saved conversations: set XDG_DATA_HOME") from None
 

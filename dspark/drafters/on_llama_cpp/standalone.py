@@ -9,7 +9,6 @@ unrotated copies of those, and is then needed in the target's process too.
 
 from __future__ import annotations
 
-import os
 import shutil
 import tempfile
 import time
@@ -28,6 +27,7 @@ from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.stored_tensor import NewerFormat, StoredTensor
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.tensor_names import OUTSIDE_LAYERS
+from dspark.process.user_folders import user_folder
 from dspark.targets.outline import SourceOutline, TargetOutline, is_tied
 
 _ABANDONED_S = 3600
@@ -59,7 +59,7 @@ def temporary_gguf(graph: Graph, target: TargetOutline) -> Iterator[Path]:
         tensors |= _read_from_target(name, target)
     if container.optional(f"{hadamard.PREFIX}tied_output", False):
         tensors[LM_HEAD] = tensors[EMBEDDING]  # see `_add_rotation`
-    folder = Path(os.path.expanduser(os.environ.get("XDG_CACHE_HOME") or "~/.cache"), "dspark", "llama.cpp")
+    folder = user_folder("cache") / "llama.cpp"
     try:
         folder.mkdir(parents=True, exist_ok=True)
         for leftover in folder.glob("drafter-*"):

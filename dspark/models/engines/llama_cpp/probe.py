@@ -30,6 +30,7 @@ from dspark.models.engines.llama_cpp.library import user_build
 from dspark.models.engines.llama_cpp.library.vocabulary import read_end_tokens
 from dspark.models.engines.llama_cpp.setup import Setup
 from dspark.process.shared_files import put_bytes
+from dspark.process.user_folders import user_folder
 
 TIMEOUT_S = 300
 _PROBE_VERSION = 4
@@ -104,7 +105,7 @@ def _ask_cached(path: Path, identity: str, question: list[str], fields: set[str]
         header = hashlib.sha256(file.read(1 << 24)).hexdigest()
     release = library.PINNED + user_build.identify()
     key = hashlib.sha256(json.dumps([_PROBE_VERSION, release, identity, header, question]).encode()).hexdigest()
-    cache_file = Path(os.path.expanduser(os.environ.get("XDG_CACHE_HOME") or "~/.cache"), "dspark", "llama.cpp", key)
+    cache_file = user_folder("cache") / "llama.cpp" / key
     with suppress(OSError, ValueError):
         answer = json.loads(cache_file.read_bytes())
         if isinstance(answer, dict) and answer.keys() == fields:

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from dspark import system
+from dspark.process.user_folders import user_folder
 from dspark_proto.buffers import Buffer
 
 logger = logging.getLogger(__name__)
@@ -31,7 +32,7 @@ _ABANDONED_S = 3600
 
 
 def default_folder() -> Path:
-    return Path(os.path.expanduser(os.environ.get("XDG_CACHE_HOME") or "~/.cache"), "dspark", "lent")
+    return user_folder("cache") / "lent"
 
 
 def _matches_digest(file: Path) -> bool:
