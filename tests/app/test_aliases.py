@@ -9,8 +9,8 @@ import typer
 from typer.testing import CliRunner
 
 from dspark.app import cli
-from dspark.app.options import aliases, command_line, ignored_options
-from dspark.app.options.settings import Http, Shorthands
+from dspark.app.options import aliases, binding, command_line, ignored_options
+from dspark.app.options.settings import Http, ModelOptions, Ranks, Shorthands
 from dspark.app.serving import endpoints
 from dspark.errors import UserError
 from dspark.startup import speculative
@@ -220,3 +220,14 @@ def test_methods_and_fields_of_vllm_that_we_lack(text, said):
 def test_an_api_key_that_guards_nothing_is_refused(key):
     with pytest.raises(UserError, match=r"^--api-key: (?!.*hush)"):
         endpoints.open_endpoint(Http(port=0, api_key=[key]))
+
+
+@pytest.mark.parametrize("group", [Ranks(tensor_parallel_size=2), ModelOptions("model")], ids=["ranks", "model"])
+def test_a_child_process_is_not_warned_of_defaults_that_its_parent_has_spelled_out(group, capfd):
+    parsed("spark", *binding.arguments(group), "--target", "model")
+    assert capfd.readouterr().err == ""
+
+
+def test_a_child_process_gets_its_pipeline_stages():
+    words = binding.arguments(Ranks(pipeline_parallel_size=2))
+    assert parsed("spark", "model", *words)["pipeline_parallel_size"] == 2

@@ -87,6 +87,8 @@ def arguments(*groups: DataclassInstance, without: Collection[str] = ()) -> list
             if isinstance(value, bool):
                 if value != parameter.default:
                     words.append(flag if value else opposite)
+            elif value == parameter.default and aliases.reason_to_ignore(flag, str(value)):
+                continue  # the child would warn that it ignores an option which the user has never given
             elif value is not None and value is not AUTO:
                 for item in value if isinstance(value, list) else [value]:
                     words += [flag, str(item)]
