@@ -360,6 +360,6 @@ def _as_drafter(where: object) -> Iterator[None]:
     try:
         yield
     except ModelConfigError as error:
-        text = error.rename_option("--target").replace("give --target ", "name ")
+        text = error.rename_option("--target")
         named = text if str(where) in text else f"{where}: {text}"
         raise ModelConfigError(f"the draft model {named}") from None

@@ -1,7 +1,8 @@
 """Starts, stops and limits processes.
 
-Windows cannot send SIGTERM to another process, so this module emulates it. `Subprocess` creates a named event, and passes
-the name in the child's environment. There, `prepare_process` starts a thread that raises SIGTERM when the event is set.
+Windows cannot send SIGTERM to another process, so this module emulates it. `Subprocess` creates a named event, and
+passes the name in the child's environment. There, `prepare_process` starts a thread that raises SIGTERM when the event
+is set.
 """
 
 from __future__ import annotations
@@ -169,7 +170,7 @@ def open_pipe_for_child() -> tuple[int, int]:
 
 
 def pass_pipe_to_child(write_end: int) -> tuple[str, dict[str, Any]]:
-    """Return the name by which a child can `open_inherited_pipe`, and the options of `Subprocess` that let it inherit it."""
+    """Return the name by which a child can `open_inherited_pipe`, and the `Subprocess` options that pass it on."""
     if sys.platform == "win32":
         handle = msvcrt.get_osfhandle(write_end)
         os.set_handle_inheritable(handle, True)
