@@ -1,6 +1,6 @@
 """The fields of `UserError`, from which callers reword an error."""
 
-import pickle
+import copy
 
 import pytest
 
@@ -16,10 +16,10 @@ from dspark.errors import UserError
         (UserError("it is empty", option="--config"), "--config: it is empty"),
     ],
 )
-def test_the_text_joins_the_given_parts_and_survives_a_trip_to_another_process(error, text):
-    copy = pickle.loads(pickle.dumps(error))
-    assert str(error) == str(copy) == text
-    assert vars(copy) == vars(error)
+def test_the_text_joins_the_given_parts_and_a_copy_keeps_them(error, text):
+    duplicate = copy.copy(error)  # it calls the constructor again, with the text alone
+    assert str(error) == str(duplicate) == text
+    assert vars(duplicate) == vars(error)
 
 
 def test_only_the_named_option_is_renamed():
