@@ -20,6 +20,7 @@ import pytest
 
 from tests.embeddings import models
 from tests.installation.test_clean_debian import NETWORK_FILES, NETWORK_VARIABLES
+from tests.support.first_answer import QUESTION
 from tests.support.installations import call, clean, make_repository
 
 HAS_TOOLS = os.geteuid() == 0 and shutil.which("buildah") and shutil.which("debootstrap")
@@ -123,7 +124,7 @@ def ask(buildah, container, model, route, **body):
 
 
 def test_the_image_chats(buildah, container):
-    messages = [{"role": "user", "content": "What is the capital of France?"}]
+    messages = [{"role": "user", "content": QUESTION}]
     answer = ask(
         buildah, container, "embedded", "/v1/chat/completions", messages=messages, temperature=0, max_tokens=24
     )
