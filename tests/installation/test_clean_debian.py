@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.manual.blocks import commands_in
-from tests.support.installations import ROOT, call, make_repository
+from tests.support.installations import NETWORK_FILES, NETWORK_VARIABLES, ROOT, call, make_repository
 
 pytestmark = [
     pytest.mark.install,
@@ -24,11 +24,6 @@ pytestmark = [
 
 PACKAGES = "python3,python3-venv,make,git,ca-certificates"
 USER = "1000:1000"
-NETWORK_FILES = ("etc/hosts", "etc/resolv.conf", "etc/ssl/certs/ca-certificates.crt")
-NETWORK_VARIABLES = re.compile(
-    r"PIP_(CERT|INDEX_URL)|SSL_CERT_FILE|.*_(PROXY|CA_BUNDLE)|HF_(ENDPOINT|HUB_DISABLE_XET)", re.IGNORECASE
-)
-"""With these files and variables, the new system reaches the registries as this machine does."""
 
 
 @pytest.fixture

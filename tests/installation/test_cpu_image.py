@@ -19,9 +19,8 @@ import numpy as np
 import pytest
 
 from tests.embeddings import models
-from tests.installation.test_clean_debian import NETWORK_FILES, NETWORK_VARIABLES
 from tests.support.first_answer import QUESTION
-from tests.support.installations import call, clean, make_repository
+from tests.support.installations import NETWORK_FILES, NETWORK_VARIABLES, call, clean, make_repository
 
 HAS_TOOLS = os.geteuid() == 0 and shutil.which("buildah") and shutil.which("debootstrap")
 pytestmark = [

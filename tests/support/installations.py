@@ -1,6 +1,7 @@
 """Helpers of the tests that install dspark outside the checkout."""
 
 import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -11,6 +12,11 @@ ROOT = Path(__file__).resolve().parents[2]
 OURS = {"PYTHONPATH", "VIRTUAL_ENV", "DSPARK_NATIVE", "DSPARK_LLAMA_CPP"}
 TIMEOUT_S = 1800
 """Enough to compile llama.cpp on a busy machine. It ends a server that should have refused to start."""
+NETWORK_FILES = ("etc/hosts", "etc/resolv.conf", "etc/ssl/certs/ca-certificates.crt")
+NETWORK_VARIABLES = re.compile(
+    r"PIP_(CERT|INDEX_URL)|SSL_CERT_FILE|.*_(PROXY|CA_BUNDLE)|HF_(ENDPOINT|HUB_DISABLE_XET)", re.IGNORECASE
+)
+"""With these files and variables, a new system reaches the registries as this machine does."""
 
 
 def call(*command: object, cwd: Path, status: int = 0) -> str:

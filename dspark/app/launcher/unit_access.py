@@ -15,7 +15,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-import dspark
 from dspark.app.launcher import systemd
 from dspark.app.launcher.cluster import FOLLOWED_FILES, KEY_FILES, Cluster
 
@@ -43,7 +42,7 @@ def _needed_paths(cluster: Cluster) -> Iterator[Path]:
             if "/" in host.python:
                 yield directory / host.python
             if host.python == sys.executable:  # in a checkout, the package lies outside the environment
-                yield Path(dspark.__file__)
+                yield Path(__file__)
             if "--target" in service.options:
                 yield directory / cluster.target(service, host.name)
             yield from (directory / name for name in names)
