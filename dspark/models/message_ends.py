@@ -2,6 +2,8 @@
 
 A model with a recurrent state can reuse a prefix only where its state was saved, so those positions must be chosen in
 advance.
+
+Messages are found by the model's end tokens, so this also works for `/v1/completions`.
 """
 
 from __future__ import annotations

@@ -5,6 +5,10 @@ this module moves the bytes. Every stream has its own credit-based flow control,
 
 The bytes are copied through this process and ZeroMQ's thread. In return, one encrypted port serves everything, and a
 worker need not know about the link.
+
+A guest tunnels everything through the connection that it has dialled. So its firewall needs no rule, and its worker
+speaks the wire unchanged. A message passes six threads here and costs ten times the CPU time of TLS, which is why ranks
+bypass the tunnel.
 """
 
 from __future__ import annotations

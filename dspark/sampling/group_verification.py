@@ -15,6 +15,22 @@ Invariants:
 
 - The way in which a row is read never changes its verdict.
 - Only rank 0 has a request's grammar, penalties and random numbers.
+
+Every pass ends with one exchange of each row's maximum. These are the further exchanges of an engine step:
+
+    request                  exchanges                  what each rank sends
+    greedy                   0                          nothing
+    top_k of up to 2,048     1                          its k best logits for each position, 8 bytes each
+    top_p or min_p           1, or 2 if a row is flat   its 128 best logits for each position, and then 2,048
+    no truncation            4                          maxima, partial sums, its spans' sums, and 4 kB for one span
+    a bias or a penalty      1 more, or 2 if greedy     the logits of the affected ids
+    a grammar or other bans  1 more if a greedy choice  nothing; rank 0 sends a compressed mask
+                             is banned
+
+A span has up to 512 ids. `top_p` also needs the mass of the whole row, which the ranks add in another order than one
+process does. So a nucleus is accepted only if it stays the same when that mass changes by `_ROUNDING`. Otherwise the
+whole row is fetched, as it is when more than 2,048 tokens of one rank survive, or when the row defines no distribution
+and rank 0 must find the reason.
 """
 
 from __future__ import annotations

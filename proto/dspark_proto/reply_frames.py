@@ -5,6 +5,9 @@ of a layout are encoded once, like every other frame, into the slot's storage; a
 travel, and the key, the checksums and the crcs that cover them over the old ones. Invariants: nothing is allocated for
 frames or rows after the first reply of a session; every byte is what ``encode_frame_into`` would have written. Spec:
 SPEC.md, section "ROW". The caller owns the storage.
+
+One ROW carries all positions of a sparse reply, because a small frame costs more than its data. Token ids travel in
+fields of fixed size and not in msgpack, because a size that depended on the drafts could bias the output.
 """
 
 from __future__ import annotations

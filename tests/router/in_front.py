@@ -3,6 +3,12 @@
     python -m pytest -p tests.router.in_front --router haproxy tests/spark/http
 
 `smg` and `vllm-router` must be on the PATH to be chosen. Whatever the router, metrics are read from the replica itself.
+
+The release check `http-through-router` uses HAProxy. For another router on your PATH, add its `--router` to that
+check's command, which `python -m tests.release --list` prints. The routers get no API key, so smg fails the tests that
+have one, and some other failures are only differently worded errors. Both fail on compressed bodies. vllm-router also
+fails on `x-api-key`, some image parts and values that its schema refuses. smg fails on coding agents' requests, tools'
+images, dspark's errors and its header of ignored fields.
 """
 
 import tempfile

@@ -1,4 +1,8 @@
-"""Samples all draft tokens of a request in one call of `native/chain.c`, with the same results as `ChainSampler`."""
+"""Samples all draft tokens of a request in one call of `native/chain.c`, with the same results as `ChainSampler`.
+
+This serves a packed drafter with phrases. The loop in Python serves the other drafters on CPUs, and dense or very wide
+rows.
+"""
 
 from __future__ import annotations
 

@@ -16,6 +16,10 @@ A dying replica's port can stay open for a while, and that replica then has the 
 names the lost replica in `AVOID_HEADER`. `requests` can only repeat the same bytes, so it gives each request an id.
 The table `attempts` remembers which replica got that id, and `private` adds the header when the id comes again.
 The relay sets the header itself, and repeats an id only if it has not learned which replica it has lost.
+
+A resend takes the least loaded of the other replicas, and the same one only if no other is up. If that replica is busy
+or refuses the connection, the further tries are balanced as usual, and can still reach a lost replica whose port is
+open. So can a resend that passes to a router that has taken over, since `attempts` is not handed over.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Tells a running router which replicas to use, through a Unix socket that only its owner can open."""
+"""Tells a running router which replicas to use, through a Unix socket that only its owner can open.
+
+The configuration has 256 disabled seats. A replica joins when a seat gets its address, and leaves when that seat is
+disabled. Neither needs a reload, so open streams and the table of conversations survive. The launcher repeats the whole
+list every second, which is also its health check of the router. On Kubernetes, HAProxy fills the seats itself, from
+DNS.
+"""
 
 from __future__ import annotations
 

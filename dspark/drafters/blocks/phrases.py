@@ -6,6 +6,9 @@ followed the last tokens, in these answers and in the request's own text, and co
 distribution that is sampled and sent is formed after that, so the output stays exact.
 
 The file is not part of a drafter's identity: a worker that does not read it drafts for the same verifiers.
+
+It is a safetensors file in xz, with the tensors of `Phrases`. It holds the text itself, because a table of that size
+must drop the phrases that were seen once, and with them about a third of the gain.
 """
 
 from __future__ import annotations

@@ -10,6 +10,9 @@ head's own hidden state is keyed by `~token`. It is therefore never mistaken for
 draft is accepted.
 
 Positions that arrive without taps are those that the verifier expects to be cached from an earlier request.
+
+If the worker has evicted them, one round has no drafts, and the verifier sends all its taps again. If the first two ids
+of two images agree by chance, one entry of the wrong image is reused, which can change a draft but not the text.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ all logits, and the first request for one switches the selection off.
 
 Block drafters and EAGLE-3 do not use this. Their passes have many outputs, and llama.cpp would allocate three more rows
 of the vocabulary's size in host memory for each of them, and one more in VRAM.
+
+A draft then moves 2 kB instead of 1 MB with Qwen's vocabulary. All logits are still copied with RPC servers, and with a
+vocabulary whose size is no multiple of `ROW_ALIGNMENT`.
 """
 
 from __future__ import annotations

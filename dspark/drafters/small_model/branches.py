@@ -9,6 +9,8 @@ to that sequence in the order in which they are computed, and each attends only 
 
 This tree holds "the sky was dark", "the sky is blue" and "the sky is very". The sequence's next ordinary pass simply
 overwrites it.
+
+A sequence for each guess would multiply the KV cache and the time to read it. The target never verifies a tree.
 """
 
 from __future__ import annotations

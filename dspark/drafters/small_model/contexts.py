@@ -8,6 +8,9 @@ and a new context starts from the longest matching prefix in any line of the sam
 A model with a recurrent state can begin a pass only near the end of a line, or at a checkpoint of its state. Its
 rollback floor never passes the committed text, so that a whole round can be rolled back, and it saves checkpoints at
 `message_ends`. The same holds for a model with only sliding windows, once a line has outgrown their ring buffer.
+
+There is no RAM tier. The line with the lowest length divided by its age is evicted, so with a single slot a chat is
+read again after every side request.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 On a CPU a pass waits for its weights, so a few more tokens in it cost little. Whenever the draft model then chooses a
 guessed token, the logits after that token are already there. The drafts stay the same, and only take fewer passes.
+
+A pass takes up to three guessed tokens, at about a tenth of its time each. A guess is never sent as a draft unless the
+model has chosen it.
 """
 
 from __future__ import annotations

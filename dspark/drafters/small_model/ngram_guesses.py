@@ -5,6 +5,11 @@ within common phrases. So this model counts what followed the last tokens in a c
 with prompt lookup. Its probabilities also tell how many guesses are worth a row in the pass.
 
 The corpus is read-only, and holds nothing of any request.
+
+It is the 2 million tokens of answers that ship with the DSpark drafter of SmolLM2-360M, and indexing it takes about 0.1
+s. With the target's tokenizer, a request in the `ratio` mode uses only prompt lookup, since guessing must end at its
+first draw. For other requests, these guesses make longer chains pay, so `--stop-below` has a lower default in their
+rounds, unless the worker works ahead for them.
 """
 
 from __future__ import annotations

@@ -2,6 +2,18 @@
 
 The results are *bounds*: rank r gets `range(bounds[r], bounds[r + 1])`. Only integers are used, so that every machine
 computes the same bounds.
+
+Each part is divided so that the last rank finishes soonest:
+
+- Attention, with its gate, sinks and KV cache, goes by whole GQA groups. A KV head is copied where there are more ranks
+  than KV heads.
+- Gated DeltaNet goes by key heads, with their value heads, convolution channels and states.
+- The dense MLP, the shared expert and every routed expert go by inner columns, so that the work is divided alike
+  whichever experts a token chooses.
+- The embedding and the LM head go by token ids, unless `--tp-sampler` says otherwise.
+- Routers and norms, and Qwen4's mixers, n-grams and indexer, are not divided.
+
+A rank packs only its share, and then releases the file's pages.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ SPAKE2 derives a key that both ends share only if they have the same code, and h
 eavesdropper learns nothing about the code, and a participant can test one guess. The host checks the guest's proof
 before it sends its own, so it counts every guess. The library does not run in constant time, so both ends also limit
 how often a stranger can make them compute with the code.
+
+It uses the package spake2, because dspark writes no cryptography. It lies in this package because the conformance cases
+and the fuzzer must run the real pairing.
 """
 
 from __future__ import annotations

@@ -12,6 +12,9 @@ does not fit; a block is used again only after its transfer has completed, or el
 wait for more memory than there is ends. What UCX holds of messages that nobody has probed yet, those below its
 rendezvous threshold, it holds without a bound: a peer must be trusted that far. Spec: SPEC.md, section "UCX
 mapping". For one thread.
+
+On an RDMA card, each end begins with four messages that the other throws away. UCX registers buffers of its own when it
+first sends in a certain way, and that must not happen in a round.
 """
 
 from __future__ import annotations

@@ -10,6 +10,9 @@ Invariants:
   that a proxy writes later can alter it, and a torn copy fails its checksum.
 - No memory passes from one proxy to the next, so it does not matter when a killed one really ends.
 - Once the proxy has started, no call waits for it beyond a timeout. This process never loads UCX.
+
+Neither process spins, because they may share a core. No page of the verifier is registered with the card, at the price
+of one more copy in each direction.
 """
 
 from __future__ import annotations

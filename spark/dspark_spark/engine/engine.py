@@ -20,6 +20,9 @@ Invariants:
   that samples for it. In the match mode the key has no round, so that no round can change the text.
 - A failure inside one request, such as NaN logits, ends only that request.
 - Only ADMIT, VERIFY and JUDGE give the target work. So a target that is lost never leaves a commit half done.
+
+Tokens that a grammar forces, and the text of a preempted request that resumes, are computed as prefill chunks. Ranks
+and workers therefore need no special case for them.
 """
 
 from __future__ import annotations

@@ -143,6 +143,9 @@ class EngineRunner:
         """Replace the target between two steps. Requests wait meanwhile, and continue from their committed tokens.
 
         If `load` raises, the future gets its error, and the target counts as lost.
+
+        The old weights, the KV cache and the RAM tier are freed first. The round that was not yet committed is
+        discarded, and requests resume as after a preemption, with new leases at their workers.
         """
 
         def swap() -> None:

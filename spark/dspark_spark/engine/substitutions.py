@@ -2,6 +2,10 @@
 
 The round ends at such a token. What is committed is a function of a text that has the target's distribution, so it is
 the same with and without drafts.
+
+A reasoning budget forces its closing marker in this way. Its place depends only on the text before it, so drafts cannot
+move it. From there on, the opening marker is banned in the logits, because a model would try it again after any forced
+token.
 """
 
 from __future__ import annotations

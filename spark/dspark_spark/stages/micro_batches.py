@@ -2,6 +2,9 @@
 
 The cuts change no bit, because a token's results depend only on its own request. They depend on the sizes of the
 segments, and never on a token's value.
+
+One rule cuts prompts and rounds alike. The rounds of many streams thus pass the pipeline in several groups, and that of
+one chat in a single one. Each request still has one round at a time.
 """
 
 from __future__ import annotations

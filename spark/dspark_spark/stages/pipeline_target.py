@@ -2,6 +2,10 @@
 
 A forward pass returns only once its last micro-batch has passed the host. So no work is in flight between two calls,
 and the engine saves states, cancels and preempts as it does on one machine.
+
+The depth planner thus times what a step really costs. The price is that the pipeline fills and drains in each pass. So
+a step takes a prefill chunk for each pipeline stage, and two for a prompt that runs alone, which keeps that loss at a
+tenth or less.
 """
 
 from __future__ import annotations

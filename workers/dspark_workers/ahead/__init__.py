@@ -15,4 +15,8 @@ costs little more than one for a single token.
 - `verifier_stats` learns how long a verification takes, and how many drafts the verifier takes.
 
 Source: speculative speculative decoding, arXiv 2603.03251.
+
+A prepared reply need not have the bytes that it would have had otherwise. Equal bytes would forbid drafting deeper
+after a hit, and exactness needs only that no draw decides its own round's depth or time. The worker starts no pass that
+is expected to delay the next round by more than it saves.
 """

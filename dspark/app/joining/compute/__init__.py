@@ -20,4 +20,11 @@ On the host:
 - `refusing` answers the offers that a server cannot take.
 
 On a guest, `service` answers the host and downloads the weights. `rank_process` starts `rank_main`, which computes.
+
+A server whose target fits starts alone, and replaces its target when a guest joins or is lost. So the gain is measured
+and not assumed, and a fallback always fits.
+
+A lost pipeline stage ends its group. The other guests keep their negotiation and their files, and start a new process
+for the next group. If the target fits the host, it is loaded whole first, so that requests do not wait while they
+download further layers.
 """

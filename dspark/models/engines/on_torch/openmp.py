@@ -1,4 +1,8 @@
-"""Lends torch's threads to compiled code that runs between torch's operators: see `openmp_threads` in step.h."""
+"""Lends torch's threads to compiled code that runs between torch's operators: see `openmp_threads` in step.h.
+
+On one machine, verifier and worker both use every core, because they alternate. Idle OpenMP threads sleep after about
+50 us, and only the engine's thread starts them. The packed pass has threads of its own.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,10 @@ weights of its own keys, so it is the same for every request, and on every rank 
 
 Heads without a key bias or extreme outliers get none. The planner may choose 8 bits by itself, so an upgrade must keep
 their bits.
+
+The sizes of the channels are estimated at load, by sending fixed random inputs through the input norm, the key
+projection and the key norm. Channel scales are for large rows of the projection and large weights of the key norm,
+centres for a large bias, and the Walsh-Hadamard transform for outliers that depend on the text.
 """
 
 from __future__ import annotations

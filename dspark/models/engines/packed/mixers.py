@@ -1,6 +1,10 @@
 """Reorders the tensors of mixers into the layout that `native/step/layers/hyper_connections.h` reads.
 
 No matrix changes a value.
+
+- `down` is one matrix for each stream.
+- `up` has the same 32 outputs of all streams together, so that a thread gates and averages them as it reads on.
+- `inject` has only one output for each stream, and is kept as vectors in fp32, because a panel would be mostly padding.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """One pipeline stage of a packed target: some consecutive layers, with a KV cache of their own.
 
 The residual stream enters and leaves in fp32, so a chain of pipeline stages computes the bits of the whole target.
+
+A layer's tap is written by the pipeline stage that has the next layer, because with hyper-connections it is the output
+of that layer's mixer. Qwen4's n-gram table is read by the one that has its layer, because the hash needs a slot's last
+tokens, which are part of that recurrent state.
 """
 
 from __future__ import annotations

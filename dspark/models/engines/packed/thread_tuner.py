@@ -4,6 +4,9 @@ A large batch is compute-bound, so slower cores can add to its speed. Whether th
 power limit and on other programs. So now and then a *trial* runs one real pass with the other number of threads, and
 compares it with a recent pass of a similar shape. Nothing is computed only to be timed, and no bit of a result depends
 on the number of threads.
+
+The first large batch runs on all physical cores, and the first trial is the second similar batch. The log gives the
+first result and every change.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A `StoredTensor` is a matrix of a GGUF file or of a safetensors checkpoint, byte for byte. `Panels` puts them in groups
 of outputs (`dspark/native/step/matmul/weight_layout.h`), which is about as quick as reading them, so nothing is kept on
 disk. No value changes, except in a matrix whose `packed_kind` names another format.
+
+A file is packed in pieces, each of which is a whole expert if that is larger and must be converted or copied first. The
+disk reads ahead meanwhile, and each piece's pages of the mapped file then leave the process.
 """
 
 from __future__ import annotations

@@ -1,7 +1,21 @@
 """Chooses the checkpoints of a request: the positions at which its recurrent state is worth saving.
 
 A checkpoint belongs where a later prompt is likely to branch off. *Spare* checkpoints limit the cost of a branch that
-nobody foresaw, and their states are evicted first. docs/internals/prefix-cache.md says what each kind serves.
+nobody foresaw, and their states are evicted first.
+
+Besides the positions of `message_ends`, a state is kept:
+
+- at the end of the answer, for a next turn that repeats it exactly, and for a preempted or cancelled request;
+- before the answer's `</think>`, and every two strides of the answer, for a next turn that spells the rest differently;
+- at the end of the last message's last image, for another question on that image;
+- one stride before the end of a long message, for another question on its document;
+- while memory is free, before the last question and along the text, for a reworded question or an edit far back;
+- where a prompt diverges from an earlier one, 64 tokens or more after its hit, for a third with that beginning;
+- before a reminder that the previous turn also ended with, for a client that moves its reminder.
+
+The torch engine has neither of the first two kinds. Positions within a prompt are rounded down to a multiple of 16, or
+of 256 on torch, but never past the end of an image. A stride is 256 tokens. These distances shrink with a smaller
+prefill chunk, but do not grow with a larger one.
 """
 
 from __future__ import annotations

@@ -4,6 +4,10 @@ A prompt is stored while it is computed, and an answer once it has ended.
 
 A state can take most of a GiB, so a chat stores a new one only every `STATE_INTERVAL_TOKENS`, and its newest at the
 shutdown. The states of its earlier turns are then *superseded*, and are the first files to be evicted.
+
+A state is not superseded while the newest prompt still expects a branch there, as it does after the system prompt. A
+superseded file gets a modification time in 2001, so that every server on the folder evicts it first. Until then it
+still gives hits.
 """
 
 from __future__ import annotations

@@ -10,6 +10,10 @@ Invariants:
 - A state is in a text's `states` exactly if the text is in the state's `holders`.
 
 The index only does bookkeeping. It never touches the KV cache.
+
+The end of an image is a further place where a hit or a state may end, if the source has computed the rest of that
+block. Prompts often diverge a few tokens after an image, and a hit that ended inside it would have the image encoded
+again.
 """
 
 from __future__ import annotations

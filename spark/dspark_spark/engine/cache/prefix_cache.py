@@ -7,7 +7,8 @@ of that slot goes to the RAM tier, and the hit is copied in.
 
 The index changes at once, and the KV entries follow through `transfers`. The request is blocked until they have.
 
-docs/internals/prefix-cache.md describes the heuristics.
+`PrefixIndex.eviction_cost` says what is evicted first, and `SlotTable.remove_earlier_turns` which turns of a chat stay.
+A text's age is the number of requests that have started since it ended.
 """
 
 from __future__ import annotations

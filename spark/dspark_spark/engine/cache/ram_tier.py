@@ -10,6 +10,9 @@ Invariants:
   it meanwhile would free nothing. The exception is a state that is larger than the whole tier. One such state at a
   time may pass from slot to slot, or the `n` choices of a call would each compute their prompt.
 - Nothing is evicted for the sake of something whose own eviction cost is lower.
+
+Of a text that is larger than the whole tier, only the beginning is offloaded. One with fewer than 64 unique tokens is
+not offloaded at all.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A state is as large as the KV entries of a thousand tokens or more, so few are saved. A request gets *checkpoints* where
 later prompts are likely to branch off, and its state is offloaded to the RAM tier as it passes each. The state at the
 end of an answer stays in its slot, and is offloaded only if the text loses that slot.
+
+A chat turn thus usually costs one copy of a state, another if the model reasons, and a third if it does not go on from
+the end of the last answer. The state at the end of an answer lies before its last round's drafts.
 """
 
 from __future__ import annotations

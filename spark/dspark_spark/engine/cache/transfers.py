@@ -12,6 +12,9 @@ Invariants:
 - A request is blocked until the transfers of its slot are complete.
 - A transfer belongs to no request. It goes on if the request is cancelled or preempted, and its result stays cached.
 - A transfer that runs out of memory fails together with all that depend on it, and `advance` reports what is lost.
+
+Pieces are also cut inside an image's span. A request never continues from such a cut: if a load fails there, it starts
+again without its hit.
 """
 
 from __future__ import annotations

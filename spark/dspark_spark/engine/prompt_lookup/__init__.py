@@ -6,4 +6,6 @@ The match may lie in the request's own text, in its `prediction` (OpenAI's predi
 - `proposer` turns a request's best match into drafts, with their probabilities of acceptance.
 - `choice` decides whether these drafts replace a worker's, and how many are verified.
 - `earlier_answers` decides which requests may share remembered answers.
+
+It needs no message to a worker: the verifier has the text, and knows the match before it chooses a depth.
 """
