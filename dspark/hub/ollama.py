@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import unquote
 
+from dspark.hub import family_names
 from dspark.models.config import ModelConfigError, fields_of, read_json
 from dspark.models.files.weight_files import visible_files
 
@@ -156,12 +157,16 @@ def _weights(name: str, root: Path, manifest: Path) -> Path:
     if "adapter" in layers:
         raise ModelConfigError(f"Ollama's {name} has an adapter, and dspark takes none: merge it into the weights")
     if "model" not in layers:
-        raise ModelConfigError(f"Ollama keeps no GGUF of {name} on this disk: {_remedy('')}")
+        raise ModelConfigError(f"Ollama keeps no GGUF of {name} on this disk: {_suggest_source([name])}")
     blob, *further_parts = layers["model"]
     if further_parts:
-        raise ModelConfigError(f"Ollama keeps {name} in several parts, which dspark cannot join: {_remedy('')}")
+        raise ModelConfigError(
+            f"Ollama keeps {name} in several parts, which dspark cannot join: {_suggest_source([name])}"
+        )
     if not os.access(blob, os.R_OK):
-        raise ModelConfigError(f"{blob} is missing or closed to this user: run `ollama pull {name}`, or allow reading")
+        problem = f"{blob} is missing or closed to this user: run `ollama pull {name}`, or allow reading"
+        namesakes = _describe_namesakes(name)
+        raise ModelConfigError(f"{problem}, or {namesakes}" if namesakes else problem)
     return blob
 
 
@@ -174,12 +179,30 @@ def check_layout(name: str, file: GgufContainer) -> None:
     if _CHARSMAP_KEY in file.keys_under(_CHARSMAP_KEY) and file.types_of(_CHARSMAP_KEY)[-1].name == "STRING":
         signs.append(f"text in the key {_CHARSMAP_KEY}")
     if signs and "token_embd.weight" in file.tensors:
+        # The caller may know the file only by its path.
+        listed_names = [listed_name for listed_name, blobs in list_models().items() if file.path in blobs]
         raise ModelConfigError(
             f"{name} is in Ollama's own layout (it has {signs[0]}), which neither dspark nor llama.cpp reads: "
-            + _remedy(architecture)
+            + _suggest_source([name, *listed_names], architecture)
         )
 
 
-def _remedy(architecture: str) -> str:
+def _describe_namesakes(name: str) -> str | None:
+    """Return the advice to take the catalog's copy of an Ollama model, or None if the catalog has none.
+
+    It has the full name, because Ollama's model keeps the short one. Only Ollama knows which size its tag `latest`
+    stands for, so for that tag it offers the whole family.
+    """
+    namesake = family_names.find_namesake(name)
+    models = [namesake] if namesake else family_names.list_family(name.lower().removesuffix(":latest"))
+    choices = " or ".join(f"{model.name} ({model.download_bytes / 1e9:.1f} GB)" for model in models)
+    return f"name {choices} instead, which dspark downloads from the Hugging Face hub" if models else None
+
+
+def _suggest_source(names: Iterable[str], architecture: str = "") -> str:
+    """Return the advice on where to get a readable copy of the model that has these names."""
+    for name in names:
+        if namesakes := _describe_namesakes(name):
+            return namesakes
     example = _EXAMPLES.get(architecture.removesuffix("moe"), "ORG/NAME-GGUF")
     return f"name a repository of its GGUFs on the Hugging Face hub, in the manner of {example}"

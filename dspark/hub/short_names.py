@@ -14,20 +14,11 @@ from collections.abc import Iterable
 from functools import lru_cache
 
 from dspark.hub import catalog, choices, hub_cache, stores
+from dspark.hub.family_names import SIZE, normalize, shorten
 
-_SIZE = r"e?\d+(?:\.\d+)?[bm]"
-_SHORT_NAME = re.compile(rf"[a-z][\w.-]{{0,95}}(:{_SIZE})?", re.IGNORECASE)
-_NEUTRAL_WORD = r"instruct|it|chat|gguf|mtp|a[\d.]+[bm]|v[\d.]+|\d{4}"
-"""The words that may follow the size. Any other, such as `Base` or `DFlash`, makes it another model or a drafter."""
-_FULL_NAME = re.compile(rf"[\w.-]+/(?P<family>[a-z][\w.-]*?)-(?P<size>{_SIZE})(-({_NEUTRAL_WORD}))*(:.+)?")
+_SHORT_NAME = re.compile(rf"[a-z][\w.-]{{0,95}}(:{SIZE})?", re.IGNORECASE)
 _RESERVED_WORDS = ("embedded", "mtp", "ngram", "suffix")
 _MAX_REMEMBERED_NAMES = 8192
-
-
-def shorten(full_name: str) -> str | None:
-    """Return the FAMILY:SIZE of ORG/NAME[:TAG], such as `gemma4:12b` for `google/gemma-4-12b-it`, if it has one."""
-    parts = _FULL_NAME.fullmatch(full_name.lower())
-    return _normalize(f"{parts['family']}:{parts['size']}") if parts else None
 
 
 def name_to_type(model: catalog.CatalogModel) -> str:
@@ -60,7 +51,7 @@ def select(name: str, full_names: Iterable[str]) -> list[str]:
 
 def list_downloaded(name: str) -> list[str]:
     """Return the complete models in the hub's cache that a short name fits, under their names in `dspark ls`."""
-    wanted = _normalize(name)
+    wanted = normalize(name)
     repositories = [one for one in hub_cache.list_repository_names() if wanted in _list_short_names(one)]
     return [full_name for repository in repositories for full_name in choices.list_downloaded(repository)]
 
@@ -71,11 +62,11 @@ def _has_short_form(name: str) -> bool:
 
 def _list_fixed_meanings(name: str) -> list[str]:
     """Return the models in the catalog whose FAMILY:SIZE is `name`."""
-    return [model.name for model in catalog.read() if shorten(model.name) == _normalize(name)]
+    return [model.name for model in catalog.read() if shorten(model.name) == normalize(name)]
 
 
 def _fits(name: str, full_name: str) -> bool:
-    return _normalize(name) in _list_short_names(full_name)
+    return normalize(name) in _list_short_names(full_name)
 
 
 @lru_cache(_MAX_REMEMBERED_NAMES)
@@ -83,8 +74,3 @@ def _list_short_names(full_name: str) -> tuple[str, ...]:
     """Return a model's FAMILY:SIZE and FAMILY. A server needs those of all repositories for each short name."""
     with_size = shorten(full_name)
     return (with_size, with_size.partition(":")[0]) if with_size else ()
-
-
-def _normalize(name: str) -> str:
-    """Return a short name in lower case, and without a hyphen before its version: `Llama-3.2` is `llama3.2`."""
-    return re.sub(r"(?<=[a-z])-(?=\d)", "", name.lower())

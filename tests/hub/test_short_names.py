@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 from dspark.app.cli import app
 from dspark.app.storage import inventory
 from dspark.errors import UserError
-from dspark.hub import catalog, short_names
+from dspark.hub import catalog, family_names, short_names
 from dspark.hub.hub import canonical_name, locate
 from dspark.startup import speculative
 from dspark.targets.outline import open_outline
@@ -63,7 +63,7 @@ def test_which_models_a_short_name_fits(name, full_name, fits):
 def test_the_names_of_the_catalog_do_not_depend_on_downloads(download):
     download(OTHER_QWEN)
     for model in catalog.read():
-        assert canonical_name(short_names.shorten(model.name)) == model.name
+        assert canonical_name(family_names.shorten(model.name)) == model.name
     assert short_names.select("qwen3.5:4b", [OTHER_QWEN, QWEN]) == [QWEN]
 
 
