@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tomllib
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 from typing import Any, Literal
@@ -29,6 +29,10 @@ class CatalogModel:
     """The fraction of the weights that belongs to MoE experts."""
     recommended_on: Literal["any", "GPU"] | None = None
     """The hardware on which the model may be the recommendation. With "GPU", all of it must fit into VRAM."""
+    sampling: dict[str, float] = field(default_factory=dict)
+    """The request fields that the model's maker recommends for general tasks. Only dspark's own chats take them."""
+    sampling_without_reasoning: dict[str, float] | None = None
+    """What the maker recommends in their place when reasoning is switched off, if that differs."""
 
     @property
     def is_gguf(self) -> bool:

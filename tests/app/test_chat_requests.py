@@ -270,6 +270,13 @@ def test_the_fallback_sampling_yields_to_the_users_temperature(server):
     assert [(body["temperature"], body.get("top_k")) for body in server.accepted] == [(0.8, 40), (0, None)]
 
 
+def test_sampling_that_depends_on_reasoning_is_left_to_the_server(server):
+    by_reasoning = {"on": {"temperature": 1.0}, "off": {"temperature": 0.7}}
+    server.props = {"dspark_chat": {"sampling": by_reasoning["on"], "sampling_by_reasoning": by_reasoning}}
+    server.chat("q1\n", "--no-think")
+    assert "temperature" not in server.accepted[0]
+
+
 @pytest.mark.parametrize("prompt", ["q1", None])
 @pytest.mark.parametrize(("is_terminal", "count"), [(True, 1), (False, 0)])
 def test_only_a_person_gets_the_demonstration_note_and_once(server, monkeypatch, capsys, prompt, is_terminal, count):

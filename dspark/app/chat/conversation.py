@@ -312,7 +312,7 @@ class Conversation:
                 if not is_loaded and self.options.shows_statistics:
                     self.display.note(f"loading {self.model.name}")
                 if self.options.temperature is None:
-                    fields |= self.client.chat_hints().get("sampling") or {}  # a server before 0.8 adds none itself
+                    fields |= self.client.fetch_sampling_to_send()
                 else:
                     fields["temperature"] = self.options.temperature
                 with closing(exchange.stream(fields)) as pieces:

@@ -6,11 +6,13 @@ The advice changes no answer of the API. A client that follows it sends the samp
 from __future__ import annotations
 
 from dspark.app.serving import default_pair
-from dspark.hub import catalog, short_names
+from dspark.hub import catalog, family_names, short_names
 from dspark.process import host_memory
 from dspark.startup import catalog_fit
 from dspark.targets.generation_config import AUTO
-from dspark_spark.http.settings import ChatAdvice
+from dspark_spark.chat.format_detection import default_variables
+from dspark_spark.chat.reasoning_switches import ReasoningSwitches
+from dspark_spark.http.settings import ChatAdvice, EndpointSettings
 from dspark_spark.requests.defaults import SamplingDefaults
 
 FALLBACK_SAMPLING = {"temperature": 0.8, "top_k": 40, "top_p": 0.95, "min_p": 0.05}
@@ -19,13 +21,47 @@ DEMONSTRATION_SAMPLING = {"temperature": 0.2, "top_p": 0.9}
 """The values that the default model has when it is not named."""
 
 
-def advise(model_name: str, generation_config: str, defaults: SamplingDefaults) -> ChatAdvice:
+def advise(
+    model_name: str, generation_config: str, defaults: SamplingDefaults, *, reasons_by_default: bool = True
+) -> ChatAdvice:
     """Return the advice for a model. `model_name` is its own name, whatever --served-model-name says."""
     is_demonstration = model_name in (default_pair.TARGET, default_pair.EARLIER_NAME)
-    sampling = DEMONSTRATION_SAMPLING if is_demonstration else FALLBACK_SAMPLING
-    if defaults.is_sampling_chosen or generation_config != AUTO:
-        sampling = {}
-    return ChatAdvice(sampling, _write_demonstration_note() if is_demonstration else None)
+    note = _write_demonstration_note() if is_demonstration else None
+    if generation_config != AUTO or defaults.is_sampling_chosen_by_operator:
+        return ChatAdvice({}, note)
+    if entry := _find_entry_with_sampling(model_name, defaults):
+        sampling = _leave_to_operator(entry.sampling, defaults)
+        if entry.sampling_without_reasoning is None:
+            return ChatAdvice(sampling, note)
+        by_reasoning = {"on": sampling, "off": _leave_to_operator(entry.sampling_without_reasoning, defaults)}
+        return ChatAdvice(by_reasoning["on" if reasons_by_default else "off"], note, by_reasoning)
+    if defaults.is_sampling_chosen:
+        return ChatAdvice({}, note)
+    return ChatAdvice(DEMONSTRATION_SAMPLING if is_demonstration else FALLBACK_SAMPLING, note)
+
+
+def is_reasoning_default(settings: EndpointSettings) -> bool:
+    """Return whether a server leaves reasoning on for a request that does not switch it."""
+    variables = default_variables(settings.default_chat_template_kwargs)
+    return ReasoningSwitches(defaults=variables, budget=settings.reasoning_budget).is_enabled(None, {}) is not False
+
+
+def _find_entry_with_sampling(model_name: str, defaults: SamplingDefaults) -> catalog.CatalogModel | None:
+    """Return the catalog's entry whose sampling applies to a model, or None.
+
+    In the entry's own repository it outranks the files, which cannot have separate values for answers without
+    reasoning. Any other copy may have been tuned or edited, so its own values win.
+    """
+    entry = family_names.find_namesake(model_name)
+    if entry is None or not entry.sampling:
+        return None
+    is_same_repository = model_name.partition(":")[0].lower() == entry.name.partition(":")[0].lower()
+    return entry if is_same_repository or not defaults.is_sampling_chosen else None
+
+
+def _leave_to_operator(sampling: dict[str, float], defaults: SamplingDefaults) -> dict[str, float]:
+    """Return `sampling` without the parameters that the operator has set, such as a penalty."""
+    return {name: value for name, value in sampling.items() if name not in defaults.operator_names}
 
 
 def _write_demonstration_note() -> str:

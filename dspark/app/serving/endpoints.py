@@ -287,8 +287,11 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
             "/v1/completions; if it is a chat model, name its template with --chat-template-file"
         )
     name = endpoint.http.served_model_name[0] if endpoint.http.served_model_name else spark.model_name
-    advice = chat_advice.advise(spark.model_name, endpoint.http.generation_config, defaults)
     settings = endpoint_settings(endpoint.http, defaults, spark.facts)
+    reasons_by_default = chat_advice.is_reasoning_default(settings)
+    advice = chat_advice.advise(
+        spark.model_name, endpoint.http.generation_config, defaults, reasons_by_default=reasons_by_default
+    )
     settings = replace(settings, chat_advice=advice, checks_model_names=endpoint.checks_model_names)
     bridge = EngineBridge(spark.engine, name, ChainMap(spark.group_facts, spark.facts))  # both follow the target
     app = build_app(bridge, spark.tokenizer, spark.metrics, settings, spark.image_encoder)

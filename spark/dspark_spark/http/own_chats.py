@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from dspark_spark.chat.conversation import Conversation
+from dspark_spark.chat.reasoning_switches import ReasoningSwitches
 from dspark_spark.http.chunks import ChatFacts
 from dspark_spark.http.generation import ChoiceState
 from dspark_spark.http.settings import ChatAdvice
@@ -33,8 +34,17 @@ class OwnChat:
         """Return the request with the advised sampling parameters that it lacks, unless it has a temperature."""
         if fields.temperature is not None:
             return fields
-        missing = {name: value for name, value in self.advice.sampling.items() if getattr(fields, name) is None}
+        missing = {
+            name: value for name, value in self._choose_sampling(fields).items() if getattr(fields, name) is None
+        }
         return fields.model_copy(update=missing)
+
+    def _choose_sampling(self, fields: ChatRequest) -> dict[str, float]:
+        requested, _ = fields.requested_reasoning()
+        is_enabled = ReasoningSwitches().is_enabled(requested, fields.chat_template_kwargs or {})
+        if is_enabled is None:  # the advice already follows the server's default
+            return self.advice.sampling
+        return self.advice.sampling_by_reasoning.get("on" if is_enabled else "off", self.advice.sampling)
 
     def describe(self, choices: Sequence[ChoiceState]) -> ChatFacts:
         """Return the answer's field `dspark_chat`."""

@@ -23,6 +23,8 @@ class ChatAdvice:
     """The request fields to send unless the client's user has chosen how to sample."""
     note: str | None = None
     """A line about the model, to be shown once."""
+    sampling_by_reasoning: dict[str, dict[str, float]] = field(default_factory=dict)
+    """What replaces `sampling` for a request that switches reasoning "on" or "off". It is empty if nothing does."""
 
 
 @dataclass(frozen=True, slots=True)

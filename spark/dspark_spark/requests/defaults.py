@@ -33,6 +33,12 @@ class SamplingDefaults:
     """How many last tokens the default `repetition_penalty` looks at, or None for all."""
     is_sampling_chosen: bool = field(default=False, compare=False)
     """Whether the operator or the model has set the temperature or a truncation, even to OpenAI's value."""
+    operator_names: frozenset[str] = field(default=frozenset(), compare=False)
+    """The parameters that the operator has set, as opposed to the model's files."""
+
+    @property
+    def is_sampling_chosen_by_operator(self) -> bool:
+        return not self.operator_names.isdisjoint(_SAMPLER_NAMES)
 
     def changed(self) -> dict[str, float]:
         """Return the defaults that differ from OpenAI's, by name."""
@@ -66,7 +72,8 @@ def read_defaults(
         problem = error.errors(include_url=False)[0]
         raise UserError(f"{where}: {problem['loc'][0]} {problem['input']!r}: {problem['msg']}") from None
     is_chosen = any(name in known for name in _SAMPLER_NAMES)
-    return SamplingDefaults(**known, is_sampling_chosen=is_chosen)  # type: ignore[arg-type]
+    operator_names = frozenset(_OTHER_NAMES.get(name, name) for name in typed or {})
+    return SamplingDefaults(**known, is_sampling_chosen=is_chosen, operator_names=operator_names)  # type: ignore[arg-type]
 
 
 def check_names(config: Mapping[str, object], where: str) -> None:

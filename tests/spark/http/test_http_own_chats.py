@@ -4,9 +4,14 @@ import json
 
 import pytest
 
+from dspark.app.serving import chat_advice
+from dspark.hub import catalog
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.own_chats import BASE_MODEL_DEFAULT_TOKENS
 from dspark_spark.http.settings import ChatAdvice
+from dspark_spark.requests.defaults import SamplingDefaults, check_names, read_defaults
+
+QWEN = "unsloth/Qwen3.5-4B-MTP-GGUF:Q4_K_M"
 
 
 def test_the_advised_sampling_yields_to_what_the_request_has(serve_with):
@@ -17,6 +22,44 @@ def test_the_advised_sampling_yields_to_what_the_request_has(serve_with):
             assert endpoint.chat(dspark_chat=True, **fields).json()["dspark_chat"]["note"] == "A demonstration."
         sampling = [(request.params.temperature, request.params.top_k) for request in endpoint.engine.requests]
     assert sampling == [(1, 0), (0.8, 40), (0.8, 5), (0.5, 0)]
+
+
+@pytest.mark.parametrize(
+    ("options", "default_top_p"),
+    [({}, 0.95), ({"reasoning_budget": 0}, 0.8), ({"default_chat_template_kwargs": '{"enable_thinking": false}'}, 0.8)],
+)
+def test_the_makers_sampling_follows_the_reasoning_switch_and_spares_the_api(serve_with, options, default_top_p):
+    reasons = chat_advice.is_reasoning_default(EndpointSettings(**options))
+    advice = chat_advice.advise(QWEN, "auto", SamplingDefaults(), reasons_by_default=reasons)
+    with serve_with(EndpointSettings(chat_advice=advice, **options)) as endpoint:
+        endpoint.chat()
+        for fields in ({}, {"enable_thinking": True}, {"enable_thinking": False}, {"temperature": 0.5}):
+            endpoint.chat(dspark_chat=True, **fields)
+        params = [request.params for request in endpoint.engine.requests]
+    sampling = [(one.top_p, one.top_k, one.presence_penalty) for one in params]
+    assert sampling == [(1, 0, 0), (default_top_p, 20, 1.5), (0.95, 20, 1.5), (0.8, 20, 1.5), (1, 0, 0)]
+
+
+@pytest.mark.parametrize(
+    ("name", "files", "typed", "advised"),
+    [
+        (QWEN, {"top_k": 5}, {}, {"temperature", "top_k", "top_p", "presence_penalty"}),
+        ("qwen3.5-4b-q8_0", {}, {}, {"temperature", "top_k", "top_p", "presence_penalty"}),
+        ("qwen3.5-4b-q8_0", {"top_k": 5}, {}, set()),
+        (QWEN, {}, {"presence_penalty": 0}, {"temperature", "top_k", "top_p"}),
+        (QWEN, {}, {"temperature": 1}, set()),
+    ],
+)
+def test_the_makers_sampling_yields_to_the_operator_and_to_a_copys_files(name, files, typed, advised):
+    advice = chat_advice.advise(name, "auto", read_defaults(files, "model", typed))
+    assert all(one.keys() == advised for one in (advice.sampling, *advice.sampling_by_reasoning.values()))
+
+
+def test_a_request_may_have_all_sampling_of_the_catalog():
+    for model in catalog.read():
+        for sampling in filter(None, (model.sampling, model.sampling_without_reasoning)):
+            check_names(sampling, model.name)
+            assert read_defaults(sampling, model.name).is_sampling_chosen
 
 
 @pytest.mark.parametrize(("max_tokens", "is_full"), [(5, False), (None, True), (10_000, True)])
