@@ -23,6 +23,7 @@ from dspark.app.chat.client import Client
 from dspark.app.chat.conversation import ChatOptions, Conversation
 from dspark.app.chat.history import History, Question, Turn
 from dspark.app.chat.slash_commands import handle_input
+from dspark.app.chat.timing import Timing
 from dspark.app.cli import app
 from dspark.app.options.settings import Http
 from dspark.app.serving.endpoints import ready_lines
@@ -103,11 +104,11 @@ def test_an_answer_goes_on_past_the_end_of_a_real_servers_context(tiny_endpoint,
     ],
 )
 def test_one_line_of_statistics_does_not_pass_prompt_lookup_off_as_a_workers_drafts(lookup, said, compared):
-    drafted = Answer("a", seconds=1.0)
+    drafted = Answer("a", timing=Timing(0.5, 1.0, 8))
     speculation = {"verified": 15, "accepted": 8, "from_copies": lookup}
     drafted.add_event({"choices": [], "usage": {"completion_tokens": 9}, "speculation": speculation})
-    assert drafted.summary() == f"9 tokens, 9.0 tokens/s, 8 of 15 draft tokens accepted{said}"
-    assert f"1.0 s {compared}: 2.00 times as fast" in verdict(Answer("a", 9, 2.0), drafted)
+    assert drafted.summary() == f"waited 0.5 s, 9 tokens, 8.0 tokens/s, 8 of 15 draft tokens accepted{said}"
+    assert f"1.0 s {compared}: 2.00 times as fast" in verdict(Answer("a", 9, Timing(0.5, 2.0, 8)), drafted)
 
 
 def test_a_sampled_comparison_has_the_same_text(tiny_endpoint, capsys):
@@ -123,12 +124,14 @@ def test_a_sampled_comparison_has_the_same_text(tiny_endpoint, capsys):
         ("a", 1.0, 5, "2.0 s without drafts, 1.0 s with them: 2.00 times as fast. The text is the same."),
         ("a", 2.05, 5, "about as fast"),
         ("a", 3.0, 5, "slower"),
+        ("a", 0.0, 5, "too short to be timed"),
         ("a", 1.0, 0, "no drafts were used"),
         ("b", 1.0, 5, "the texts differ"),
     ],
 )
 def test_a_verdict_claims_only_what_happened(text, seconds, verified, said):
-    assert said in verdict(Answer("a", 9, 2.0), Answer(text, 9, seconds, verified_drafts=verified))
+    after_loading = Answer("a", 9, Timing(wait_s=60.0, decode_s=2.0, decoded_tokens=8))
+    assert said in verdict(after_loading, Answer(text, 9, Timing(0.1, seconds, 8), verified_drafts=verified))
 
 
 class Canned(BaseHTTPRequestHandler):

@@ -59,7 +59,8 @@ def answer_with(page, *texts):
         if (text := next(rest)) is None:
             return route.fulfill(status=503)
         chunks = [{"choices": [{"delta": {"content": letter}}]} for letter in text]
-        chunks.append({"choices": [], "usage": {"completion_tokens": 3}, "speculation": {"verified": 0}})
+        totals = {"usage": {"completion_tokens": 3}, "timings": {"predicted_ms": 500}, "speculation": {"verified": 0}}
+        chunks.append({"choices": [], **totals})
         route.fulfill(body="".join(f"data: {json.dumps(chunk)}\n\n" for chunk in chunks) + "data: [DONE]\n\n")
 
     page.route("**/completions", answer)

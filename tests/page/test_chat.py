@@ -205,7 +205,9 @@ def test_the_gain_of_copies_is_called_so(page):
     counts = {"from_workers": {"verified": 0, "accepted": 0}, "from_copies": {"verified": 4, "accepted": 3}}
     speculation = {"verified": 4, "accepted": 3, "mean_tokens_per_step": 2, **counts}
     last = {"choices": [], "usage": {"completion_tokens": 3}, "speculation": speculation}
-    page.route("**/completions", lambda route: route.fulfill(body=f"data: {json.dumps(last)}\n\ndata: [DONE]\n\n"))
+    chunks = [{"choices": [{"delta": {"content": "abc"}}]}, last | {"timings": {"predicted_ms": 500}}]
+    events = "".join(f"data: {json.dumps(chunk)}\n\n" for chunk in chunks)
+    page.route("**/completions", lambda route: route.fulfill(body=f"{events}data: [DONE]\n\n"))
     page.fill("#prompt", "hello")
     page.click("#compare")
     assert "with prompt lookup alone" in page.inner_text(".verdict b")

@@ -22,7 +22,7 @@ for (const { question = "q".repeat(10), answerTokens = 10, part = "text", maxTok
     answer[part] += "a".repeat(completion_tokens);
     const isCut = completion_tokens < missing;
     const facts = { is_context_full: isCut && prompt_tokens + completion_tokens === contextTokens };
-    return { usage: { prompt_tokens, completion_tokens }, isCut, facts };
+    return { usage: { prompt_tokens, completion_tokens }, timing: {}, isCut, facts };
   };
   const context = new ContextWindow("system", history, { question }, droppedTurns);
   const result = await answerInFull(context, send, answer, maxTokens).catch(String);

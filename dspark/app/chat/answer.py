@@ -6,8 +6,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from dspark.app.chat.timing import Timing
+
 _TIE_FACTOR = 1.05
-"""Times that differ by less than this factor count as equal."""
+"""Rates that differ by less than this factor count as equal."""
 
 
 class Piece(NamedTuple):
@@ -20,11 +22,11 @@ class Piece(NamedTuple):
 
 @dataclass(slots=True)
 class Answer:
-    """One answer and its statistics, summed over its requests. `seconds` runs until the last event."""
+    """One answer and its statistics, summed over its requests."""
 
     text: str = ""
     tokens: int = 0
-    seconds: float = 0.0
+    timing: Timing = field(default_factory=Timing)
     reasoning: str = ""
     is_cut: bool = False
     is_stopped: bool = False
@@ -69,7 +71,9 @@ class Answer:
 
     def summary(self) -> str:
         """Return the line of statistics, which usually fits into 80 columns."""
-        speed = f"{self.tokens} tokens, {self.tokens / max(self.seconds, 1e-6):.1f} tokens/s"
+        speed = f"waited {self.timing.wait_s:.1f} s, {self.tokens} tokens"
+        if self.timing.tokens_per_s:
+            speed += f", {self.timing.tokens_per_s:.1f} tokens/s"
         if not self.verified_drafts:
             return f"{speed}, no drafts"
         source = f" ({self.accepted_lookup_drafts} by prompt lookup)" if self.accepted_lookup_drafts else ""
@@ -77,13 +81,15 @@ class Answer:
 
 
 def verdict(alone: Answer, drafted: Answer) -> str:
-    """Compare the answers to one request without and with drafts, in a sentence."""
-    times = f"{alone.seconds:.1f} s without drafts, {drafted.seconds:.1f} s with them"
+    """Compare the decoding of one request without and with drafts, in a sentence."""
+    times = f"Decoding took {alone.timing.decode_s:.1f} s without drafts, {drafted.timing.decode_s:.1f} s with them"
     if (alone.reasoning, alone.text) != (drafted.reasoning, drafted.text):
         return f"{times}, but the texts differ: in bf16 and on GPUs a near-tie can fall the other way."
+    if not (alone.timing.tokens_per_s and drafted.timing.tokens_per_s):
+        return "The text is the same, but it is too short to be timed."
     if not drafted.verified_drafts:
         return "The text is the same, but no drafts were used: the server's log says why."
-    gain = alone.seconds / drafted.seconds
+    gain = drafted.timing.tokens_per_s / alone.timing.tokens_per_s
     speed = (
         f"{gain:.2f} times as fast" if gain > _TIE_FACTOR else "slower" if gain < 1 / _TIE_FACTOR else "about as fast"
     )

@@ -15,6 +15,7 @@ from dspark.app.chat import prefill_line
 from dspark.app.chat.answer import Answer, Piece
 from dspark.app.chat.client import ChatError, Client
 from dspark.app.chat.history import History, Question, Turn
+from dspark.app.chat.timing import Stopwatch
 
 _TOO_LONG_CODES = ("context_length_exceeded", "body_too_large")
 _QUESTION_TOO_LONG = "This question is too long by itself. Shorten it, or start the model with a larger --max-context."
@@ -53,10 +54,10 @@ class Exchange:
         return replace(self.history, turns=(*self.history.turns, Turn(self.question, self.answer.text)))
 
     def _request_until_complete(self, fields: Mapping[str, object]) -> Iterator[Piece]:
-        began_s = time.perf_counter()
+        stopwatch = Stopwatch(self.answer.timing, time.perf_counter())
         while True:
             try:
-                yield from self._request(fields, began_s)
+                yield from self._request(fields, stopwatch)
             except ChatError as error:
                 if error.code not in _TOO_LONG_CODES:
                     raise
@@ -78,7 +79,7 @@ class Exchange:
         if earlier_context and (max_context or 0) > earlier_context:
             self.history = self.history.with_all_turns_sent()
 
-    def _request(self, fields: Mapping[str, object], began_s: float) -> Iterator[Piece]:
+    def _request(self, fields: Mapping[str, object], stopwatch: Stopwatch) -> Iterator[Piece]:
         messages = [*self.history.as_messages(), self.question.as_message()]
         body = {**fields, "messages": messages}
         if self.answer.text:
@@ -90,8 +91,8 @@ class Exchange:
             body["return_progress"] = True  # a server before 0.8 ignores it
         with closing(self.client.stream(body)) as events, closing(prefill_line.PrefillLine()) as line:
             for event in events:
+                stopwatch.follow(event, time.perf_counter())
                 line.follow(event)
-                self.answer.seconds = time.perf_counter() - began_s
                 yield from self.answer.add_event(event)
 
     def _should_continue(self) -> bool:

@@ -1,23 +1,25 @@
 // Shows how an answer without drafts compares to the same answer with them.
 
 import { element } from "./dom.mjs";
-import { inSeconds, rateOf, usedOnlyLookup } from "./results.mjs";
+import { inSeconds, rateOf, usedOnlyLookup, waitOf } from "./results.mjs";
+import { timingOf, tokensPerSecond } from "./timing.mjs";
 
-const EVEN = 1.05; // times that differ by less than this factor count as equal
+const EVEN = 1.05; // rates that differ by less than this factor count as equal
 
 function verdictOn([first, second], [alone, drafted]) {
   if (first.text !== second.text || first.thought !== second.thought) {
     return [element("b", "bad", "The texts differ."), " In bf16 and on GPUs a near-tie can fall the other way."];
   }
   const same = element("span", "same", "✓ The text is the same");
+  if (![alone, drafted].every(tokensPerSecond)) return [element("b", "", "The answer is too short to be timed"), same];
   if (!drafted.speculation?.verified) return [element("b", "", "No drafts were used: the server's log says why"), same];
-  const gain = alone.seconds / drafted.seconds;
+  const gain = tokensPerSecond(drafted) / tokensPerSecond(alone);
   const what = usedOnlyLookup(drafted.speculation) ? "with prompt lookup alone" : "with drafts";
   if (gain > EVEN) return [element("b", "good", `${gain.toFixed(2)} times as fast ${what}`), same];
   return [element("b", "", gain < 1 / EVEN ? `Slower ${what} this time` : `About as fast ${what}`), same];
 }
 
-// The answers without and with drafts side by side, above their times.
+// The answers without and with drafts side by side, above their decoding times.
 export class Comparison {
   #verdict = element("p", "verdict", "Answering twice…");
 
@@ -25,10 +27,12 @@ export class Comparison {
     this.answers = answers;
     this.runs = ["Without drafts", "With drafts"].map((title, index) => {
       const bar = element("i", index ? "drafter" : "");
-      const [time, rate] = [element("b", "time"), element("span", "rate quiet")];
-      const row = element("div", "run", title, element("div", "bar", bar), time, rate);
+      const time = element("b", "time");
+      const rate = element("span", "rate quiet");
+      const wait = element("span", "wait quiet");
+      const row = element("div", "run", title, element("div", "bar", bar), time, rate, wait);
       const column = element("div", "", element("h3", "quiet", title), answers[index].node);
-      return { seconds: 0, bar, time, rate, row, column };
+      return { seconds: 0, bar, time, rate, wait, row, column };
     });
     const texts = element("div", "texts", ...this.runs.map((run) => run.column));
     const result = element("div", "result", this.#verdict, ...this.runs.map((run) => run.row));
@@ -39,12 +43,13 @@ export class Comparison {
     this.runs[index].time.textContent = inSeconds((this.runs[index].seconds = seconds));
     this.answers[index].node.scrollTop = this.answers[index].node.scrollHeight;
     const longest = Math.max(...this.runs.map((run) => run.seconds));
-    for (const run of this.runs) run.bar.style.width = `${(100 * run.seconds) / longest}%`;
+    for (const run of this.runs) run.bar.style.width = `${longest && (100 * run.seconds) / longest}%`;
   }
 
   ended(index, result) {
-    this.progress(index, result.seconds);
+    this.progress(index, timingOf(result).decodeSeconds);
     this.runs[index].rate.textContent = rateOf(result);
+    this.runs[index].wait.textContent = waitOf(result);
     this.answers[index].node.scrollTop = 0;
   }
 

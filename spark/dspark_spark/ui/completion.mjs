@@ -3,6 +3,7 @@
 import { call, chunksOf } from "./api.mjs";
 import { following } from "./dom.mjs";
 import { PrefillBar } from "./prefill.mjs";
+import { Stopwatch } from "./timing.mjs";
 
 // After a drawing, the next waits for this many times its duration, so that a long answer cannot freeze the page.
 const DRAW_PAUSE_FACTOR = 10;
@@ -33,11 +34,13 @@ function piecesOf(text, origins) {
   return [[characters.join(""), false], ...pieces];
 }
 
-// Returns the last chunk's counts and `facts` about the model, and the seconds from the request to that chunk.
+// Returns the last chunk's counts and `facts` about the model, the `seconds` from the request to that chunk, and their
+// `timing`. `onDraw` gets the seconds of decoding so far.
 export async function stream(modelName, fields, answer, signal, onDraw) {
   const body = JSON.stringify({ model: modelName, ...COMMON_FIELDS, ...fields });
   const started = performance.now();
-  const result = { seconds: 0, isCut: false };
+  const stopwatch = new Stopwatch();
+  const result = { seconds: 0, timing: stopwatch.timing, isCut: false };
   const add = (part, text, origins) => {
     for (const piece of piecesOf(text ?? "", origins)) answer.add(part, ...piece);
   };
@@ -47,7 +50,7 @@ export async function stream(modelName, fields, answer, signal, onDraw) {
     clearTimeout(timer);
     const began = performance.now();
     following(() => answer.draw());
-    onDraw(result.seconds);
+    onDraw(result.timing.decodeSeconds);
     timer = null;
     nextDrawMs = performance.now() + DRAW_PAUSE_FACTOR * (performance.now() - began);
   };
@@ -57,6 +60,7 @@ export async function stream(modelName, fields, answer, signal, onDraw) {
     for await (const chunk of chunksOf(response)) {
       if (chunk.error) throw new Error(chunk.error.message);
       result.seconds = (performance.now() - started) / 1000;
+      stopwatch.follow(chunk, result.seconds);
       if (chunk.prompt_progress) prefillBar.update(chunk.prompt_progress);
       for (const { delta, dspark, finish_reason } of chunk.choices) {
         // The stream may have moved to a replica of a release that reports no progress.

@@ -1,9 +1,15 @@
 // The counts and times of an answer, as the line below it shows them.
 
 import { element } from "./dom.mjs";
+import { addTimings, timingOf, tokensPerSecond } from "./timing.mjs";
 
 export const inSeconds = (seconds) => `${seconds.toFixed(seconds < 10 ? 2 : 1)} s`;
-export const rateOf = ({ usage, seconds }) => `${(usage.completion_tokens / seconds).toFixed(1)} tokens/s`;
+export const waitOf = ({ timing }) => (timing ? `waited ${inSeconds(timing.waitSeconds)}` : "wait included");
+
+export function rateOf(result) {
+  const rate = tokensPerSecond(result);
+  return rate ? `${rate.toFixed(1)} tokens/s` : "";
+}
 
 export const usedOnlyLookup = (speculation) => speculation.from_workers?.verified === 0;
 
@@ -16,8 +22,10 @@ function sources(speculation) {
   return ` (workers ${workers.accepted} of ${workers.verified}, prompt lookup ${lookup.accepted} of ${lookup.verified})`;
 }
 
-export function counts({ usage, speculation, seconds, isCut }) {
-  const parts = [`${usage.completion_tokens} tokens in ${inSeconds(seconds)}${isCut ? ", cut at the limit" : ""}`];
+export function counts(result) {
+  const { usage, speculation, isCut } = result;
+  const time = tokensPerSecond(result) ? ` in ${inSeconds(timingOf(result).decodeSeconds)}` : "";
+  const parts = [`${usage.completion_tokens} tokens${time}${isCut ? ", cut at the limit" : ""}`, waitOf(result)];
   if (speculation?.verified) {
     parts.push(`${speculation.accepted} of ${speculation.verified} drafts accepted${sources(speculation)}`);
     parts.push(`acceptance length ${speculation.mean_tokens_per_step.toFixed(2)}`);
@@ -25,7 +33,10 @@ export function counts({ usage, speculation, seconds, isCut }) {
   return parts.join(" · ");
 }
 
-export const summary = (result) => [element("b", "", rateOf(result)), ` · ${counts(result)}`];
+export function summary(result) {
+  const rate = rateOf(result);
+  return rate ? [element("b", "", rate), ` · ${counts(result)}`] : [counts(result)];
+}
 
 function addDraftCounts(first, second) {
   return { verified: first.verified + second.verified, accepted: first.accepted + second.accepted };
@@ -34,7 +45,12 @@ function addDraftCounts(first, second) {
 // Returns the result of an answer that took two requests.
 export function joinResults(first, second) {
   const tokens = first.usage.completion_tokens + second.usage.completion_tokens;
-  const joined = { usage: { completion_tokens: tokens }, seconds: first.seconds + second.seconds, isCut: second.isCut };
+  const joined = {
+    usage: { completion_tokens: tokens },
+    seconds: first.seconds + second.seconds,
+    timing: addTimings(first.timing, second.timing),
+    isCut: second.isCut,
+  };
   if (!first.speculation || !second.speculation) return joined;
   const stepsOf = ({ usage, speculation }) => usage.completion_tokens / (speculation.mean_tokens_per_step || 1);
   joined.speculation = {
