@@ -7,7 +7,31 @@ CommonMark also expects a space beside emphasis that ends with punctuation, whic
 have. These rules expect none, and instead name the neighbours that make a sign a part of code.
 
 The page has the same rules in `dspark_spark/ui/verbatim.mjs`. `tests/support/markdown_examples.toml` binds both.
-`docs/reference/chats.md` states them for users, with the texts that remain ambiguous.
+
+Text in backticks or in a code block keeps every sign. Elsewhere, these stay as written:
+
+- `*` and `_` within a word or a product, beside the punctuation of a path, and in a function's arguments.
+- A backslash, unless it is clearly an escape, as in `\*a pair\*`, `\<b\>`, `\$5` or `1\.`.
+- Brackets as an index or a character class, even before parentheses.
+- `*` and `>` at the start of a line of a crontab, a comparison or Python's prompt.
+- HTML's tags, and the entities that escape its syntax, such as `&lt;`.
+
+Some texts can be read both ways. This Markdown is never rendered, because it looks like the code beside it:
+
+    __bold__                            __init__
+    un*believ*able  *cat*s  re**write** a*b*c  x**y**z
+    snake\_case                         src\_build
+    *.env*  *--force*                   *.log*  *-dev*
+    **/etc/**                           **/build/**
+    O(*n* log *n*)  **(**               f(U *b, V* c)  f(**options)
+    \ as a line break                   a continued shell command
+
+This code loses signs, because it looks like Markdown:
+
+- Italics: `ls *foo bar*`, `grep "*foo*"`, `*a*/*b*`, `*.JPG and IMG*`, `*p is a char*`, `_private and name_` and
+  `单价*数量*折扣`.
+- Escapes and entities: `\<word\>` without quotes, `expr 5 \* 3`, `&nbsp;` and `&copy;`.
+- A heading, a quote or a list: `# comment`, `> out.txt` or `- 3` at the start of a line.
 """
 
 from __future__ import annotations

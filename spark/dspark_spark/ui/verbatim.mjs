@@ -2,7 +2,7 @@
 // A sign is markup only where it is unlikely to be anything else, because a stray sign misleads less than a missing one.
 // Emphasis needs no space beside it, which Chinese, Japanese and Korean do not have.
 // The terminal has the same rules in dspark/app/chat/verbatim.py. tests/support/markdown_examples.toml binds both.
-// docs/reference/chats.md states them for users, with the texts that remain ambiguous.
+// The docstring of verbatim.py states them, with the texts that remain ambiguous.
 
 const { raw } = String;
 const CONTEXT_CHARACTERS = 100; // how far the rules look to either side of a sign, which keeps their time linear
