@@ -107,7 +107,7 @@ def test_one_line_of_statistics_does_not_pass_prompt_lookup_off_as_a_workers_dra
     drafted = Answer("a", timing=Timing(0.5, 1.0, 8))
     speculation = {"verified": 15, "accepted": 8, "from_copies": lookup}
     drafted.add_event({"choices": [], "usage": {"completion_tokens": 9}, "speculation": speculation})
-    assert drafted.summary() == f"waited 0.5 s, 9 tokens, 8.0 tokens/s, 8 of 15 draft tokens accepted{said}"
+    assert drafted.summary() == f"9 tokens, waited 0.5 s, 8.0 tokens/s, 8 of 15 draft tokens accepted{said}"
     assert f"1.0 s {compared}: 2.00 times as fast" in verdict(Answer("a", 9, Timing(0.5, 2.0, 8)), drafted)
 
 

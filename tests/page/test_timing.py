@@ -61,7 +61,7 @@ def test_the_page():
 
 
 def test_the_terminal_shows_no_rate_for_one_token():
-    assert Answer("a", 1, Timing(wait_s=3.0)).summary() == "waited 3.0 s, 1 tokens, no drafts"
+    assert Answer("a", 1, Timing(wait_s=3.0)).summary() == "1 tokens, waited 3.0 s, no drafts"
 
 
 def test_the_page_shows_the_wait_and_marks_a_result_of_an_earlier_release():

@@ -71,7 +71,7 @@ class Answer:
 
     def summary(self) -> str:
         """Return the line of statistics, which usually fits into 80 columns."""
-        speed = f"waited {self.timing.wait_s:.1f} s, {self.tokens} tokens"
+        speed = f"{self.tokens} tokens, waited {self.timing.wait_s:.1f} s"
         if self.timing.tokens_per_s:
             speed += f", {self.timing.tokens_per_s:.1f} tokens/s"
         if not self.verified_drafts:

@@ -72,8 +72,8 @@ def read_defaults(
         problem = error.errors(include_url=False)[0]
         raise UserError(f"{where}: {problem['loc'][0]} {problem['input']!r}: {problem['msg']}") from None
     is_chosen = any(name in known for name in _SAMPLER_NAMES)
-    operator_names = frozenset(_OTHER_NAMES.get(name, name) for name in typed or {})
-    return SamplingDefaults(**known, is_sampling_chosen=is_chosen, operator_names=operator_names)  # type: ignore[arg-type]
+    typed_names = frozenset(_OTHER_NAMES.get(name, name) for name in typed or {})
+    return SamplingDefaults(**known, is_sampling_chosen=is_chosen, operator_names=typed_names)  # type: ignore[arg-type]
 
 
 def check_names(config: Mapping[str, object], where: str) -> None:
