@@ -30,6 +30,7 @@ def by_clang(name, folder, unoptimised=()):
     return library
 
 
+@pytest.mark.timeout(1800)  # two minutes of one slow core, which other tests share
 @pytest.mark.parametrize(
     "unoptimised",
     [

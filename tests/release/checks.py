@@ -166,6 +166,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         Tests("published-weights", "tests/models/test_published_weights.py", 5, resource=MEMORY),
         Tests("published-models", "tests/e2e/test_published_models.py", 6, resource=MEMORY),
         Tests("published-templates", "tests/spark/chat/test_published_templates.py", 1, (TEMPLATES,)),
+        Tests("published-orders", "tests/spark/chat/test_no_lost_message.py", 2, (TEMPLATES,)),
     ],
     "Comparisons with other implementations": [
         Tests("peer-families", "tests/models/test_beside_llama_cpp.py", 5, LLAMA_PEER),
@@ -280,6 +281,13 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
             "tests/installation/test_clean_debian.py",
             6,
             (needs.root, needs.programs("debootstrap")),
+            resource=INSTALLATION,
+        ),
+        Tests(
+            "installed-image",
+            "tests/installation/test_cpu_image.py",
+            40,
+            (needs.root, needs.programs("buildah", "debootstrap")),
             resource=INSTALLATION,
         ),
         Check("wheels", "make wheels", 12, resource=INSTALLATION),
