@@ -3,6 +3,8 @@
 Invariant: a choice is recorded only if it was made among all of the repository's files. A choice among the cached ones
 would depend on earlier downloads: `:Q4_K_M` also matches `m-UD-Q4_K_M.gguf`. Releases up to 0.6.0 recorded such choices
 too, so theirs count as guesses until the hub has confirmed them.
+
+If only another program or an earlier release has fetched from a repository, dspark has seen only its cached files.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Streams a file of the hub from any offset, through Xet or plain HTTP."""
+"""Streams a file of the hub from any offset, through Xet or plain HTTP.
+
+After an interruption, only the bytes that were in flight are fetched twice. Over plain HTTP that is the content of one
+connection's buffers, whereas Xet fetches large blocks over many connections.
+"""
 
 from __future__ import annotations
 

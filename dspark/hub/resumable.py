@@ -9,6 +9,16 @@ Invariants:
 - Bytes are written at their offsets, and never appended. So two writers do no harm where locks have no effect, as on
   some network file systems.
 - A file enters a snapshot only after its digest has been checked, if the hub reports one.
+
+Failures are handled so:
+
+- Before the first byte of a download, there are only four tries. When the hub limits requests, the wait is as long as
+  it asks.
+- A 403 from the CDN gets a new URL. After three refusals in a row the download gives up, and can be resumed later.
+- If the disk fills up, the partial file is deleted. So is one whose digest is wrong, which is downloaded once more from
+  the start if it was resumed.
+- If the publisher has replaced a file, the next download or update from that repository deletes its partial file, once
+  that is an hour old.
 """
 
 from __future__ import annotations

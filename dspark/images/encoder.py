@@ -9,6 +9,9 @@ Invariants:
 - A file is copied before it is sent to a child, because its request may end and release it in the middle of the write.
 - Each tile is encoded alone, so its embeddings do not depend on other requests.
 - A child's crash or hang fails only the request that caused it. A call that merely shared the child is repeated.
+
+A request that is cancelled stops the encoding after the current tile. Files are remembered by their SHA-256, so one
+that a client sends again is not decoded again unless it has to be encoded.
 """
 
 from __future__ import annotations

@@ -13,6 +13,9 @@ tokens, as with MoE, that mode gets the argmax instead of a sample.
 The batch size, the context length ("span") and the top-k ("width") are padded to a few static sizes. At start-up each
 shape is warmed up with dummy requests, captured, and replayed with other ones. Graphs are used only if every replay
 equals the eager result bit for bit.
+
+Batches are powers of two up to 32, and a larger one takes several passes. Spans are powers of two from 1,024 on, and
+widths are 1, 64, 256 or the whole vocabulary. For the same logits, the GPU gets the same integers as a CPU.
 """
 
 from __future__ import annotations

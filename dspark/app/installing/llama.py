@@ -1,4 +1,8 @@
-"""Installs llama.cpp: it tries the wheels and the builds that suit this machine, and keeps the first that works."""
+"""Installs llama.cpp: it tries the wheels and the builds that suit this machine, and keeps the first that works.
+
+The check runs a tiny quantised MoE model. It compares llama.cpp's logits and taps on the CPU with those of dspark's own
+engine, and those on the GPU with those on the CPU.
+"""
 
 from __future__ import annotations
 

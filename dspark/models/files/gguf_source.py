@@ -1,4 +1,8 @@
-"""Read a GGUF as a model: its configuration, its weights as they are stored, and its tokenizer's metadata."""
+"""Read a GGUF as a model: its configuration, its weights as they are stored, and its tokenizer's metadata.
+
+A GGUF of Qwen3.5 or its successors may have the MTP head among its blocks, and may have the fused tensors of
+llama.cpp's converter.
+"""
 
 from __future__ import annotations
 

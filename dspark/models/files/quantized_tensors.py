@@ -12,6 +12,16 @@ has only its header, with zeros for all data, still gives the formats and shapes
 - FP8 is rounded only where its scales must be multiplied in, which is also so for an embedding. It is rounded to fp16,
   or to bf16 if its scales allow weights above 65,504, or none above 2^-12. A MoE router stays in fp32.
 - While a MoE model loads, its experts' scales take 4 bytes for each row, which is 126 MB for Qwen3.6-35B-A3B.
+
+A module's tensors may lie in different shards:
+
+    format                       codes          a weight is
+    NVFP4 of ModelOpt            weight         code * weight_scale * weight_scale_2
+    NVFP4 of compressed-tensors  weight_packed  code * weight_scale / weight_global_scale
+    FP8 (E4M3) of both           weight         code * weight_scale
+    FP8 (E4M3) of Qwen           weight         code * weight_scale_inv, or code * weight_scale
+
+NVFP4 has one `weight_scale` in FP8 for every 16 weights. FP8 has one for the tensor, for each row or for each block.
 """
 
 from __future__ import annotations

@@ -15,6 +15,10 @@ moves nothing. So a slot that needs snapshots runs alone, and replaces them with
 several sequences.
 
 An image span has a pass of its own, so a rollback across one takes a checkpoint, and replays the span's embeddings.
+
+Besides the slots, the KV cache holds the states of one extra sequence for transferring prefixes, and a verifier has a
+second one for timing its passes. One state of each slot is in host memory. A state that the prefix cache saves has no
+snapshots.
 """
 
 from __future__ import annotations

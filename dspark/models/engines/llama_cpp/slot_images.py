@@ -3,6 +3,9 @@
 dspark counts each image token as one position. With M-RoPE, llama.cpp gives all tokens of a span one position, and the
 text after it continues at that position plus the grid's longer side. llama.cpp removes and shares cells by position, so
 it cannot cut such a span. A range of positions therefore holds a span if it holds the span's last token.
+
+Each slot saves the places of its images with its prefixes. Where an image's tokens are causal and lie in a row, as in
+SmolVLM, a tile may be cut anywhere.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Attention for a batch on a GPU, in few calls. They split the keys if the GPU can, and otherwise use masks."""
+"""Attention for a batch on a GPU, in few calls. They split the keys if the GPU can, and otherwise use masks.
+
+In each layer, one call serves all decoding requests and reads the KV cache in place. Prefill chunks of more than 32
+tokens attend in a separate call.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 Keys and values are read where they lie: a run of neighbouring slots, up to one position, is a view of the cache. Only
 the queries are laid out for it, and a mask hides what a row must not see. So the call also reads garbage rows, and
 these must be finite: zero times NaN is NaN.
+
+Requests are padded to the longest of their call, and one that is much longer than the others gets a call of its own.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The logits of a pass that stay on its device: see `segments.DeviceLogits`."""
+"""The logits of a pass that stay on its device: see `segments.DeviceLogits`.
+
+A greedy request fetches only the id of the largest logit. With a bias, penalties, bans or a grammar it fetches the 64
+largest logits, and with logprobs also the sum of the softmax. Where those do not decide the token, as when the grammar
+allows none of them, that one position is fetched in full. So the token is the same. Taps always come to the host.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 With a mask torch's kernel gives each KV head of a request one block, which walks the whole context while most of the
 card is idle. Ours (`split_kernels`) need Triton, and are tried on the card first.
+
+They split a request's keys into as many as 64 parts. They serve every pass of the verifier, of a draft model and of
+training's corpus, and the blocks of a DSpark or DFlash drafter, except in layers whose window slides with each token.
 """
 
 from __future__ import annotations

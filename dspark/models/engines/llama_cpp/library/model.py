@@ -1,4 +1,8 @@
-"""Loads the weights of a GGUF into llama.cpp, on the CPU, on GPUs and on RPC servers."""
+"""Loads the weights of a GGUF into llama.cpp, on the CPU, on GPUs and on RPC servers.
+
+On Linux, a model that runs wholly on the CPU is read into huge pages if its file takes at most half of the free memory,
+which saves page walks. A larger model is mapped, as in llama.cpp, so that it can be paged out when memory is short.
+"""
 
 from __future__ import annotations
 

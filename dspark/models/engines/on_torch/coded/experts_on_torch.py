@@ -1,6 +1,8 @@
 """Computes MoE experts in plain torch, as the fallback where no fused kernel exists.
 
 FP4 weights are dequantised anew in every pass, so this is many times slower than a kernel.
+
+On a GPU, every token is also multiplied with as many experts as the whole batch could have chosen.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 A *choice* is a place in `chosen`. Choices are sorted by expert, and a program computes some outputs of one expert for
 all of its choices; that of an expert without any ends at once. So the grids depend on the matrices alone.
+
+The router runs on the GPU too, and the host never learns what it chose. A pass therefore still waits only once, and a
+MoE draft model runs in CUDA graphs. A token's results are added in a fixed order, so the same batch always gives the
+same bits.
 """
 
 from __future__ import annotations
