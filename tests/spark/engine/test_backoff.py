@@ -1,13 +1,11 @@
 """The states of the backoff, step by step."""
 
 import re
-from pathlib import Path
 
 import pytest
 
 from dspark_spark.engine.pacing.backoff import Backoff, State
 
-PAGE = Path(__file__).parents[3] / "docs" / "concepts" / "rounds-and-rows.md"
 LETTERS = {State.DRAFTING: "D", State.WATCHING: "W", State.PLAIN: "p", State.BARE: "b", State.DIP: "v"}
 
 
@@ -51,7 +49,3 @@ def test_a_step_in_which_nobody_can_draft_ends_a_pause():
     backoff.reset(0)
     backoff.begin_step(1, drafts_pay=True)
     assert not backoff.is_paused
-
-
-def test_the_manual_has_a_row_for_each_state():
-    assert re.findall(r"^\| `([A-Z]+)` \|", PAGE.read_text(), re.MULTILINE) == [state.name for state in State]

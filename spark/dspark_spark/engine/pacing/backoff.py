@@ -4,7 +4,8 @@ A paused engine should be as fast as one that never speculates. So most of its s
 lookup too.
 
 The input is whether drafts pay at the step's load, as `account` has found. So the state depends on earlier rounds and
-on the number of requests, and on nothing of the current round. docs/concepts/rounds-and-rows.md lists the transitions.
+on the number of requests, and on nothing of the current round. A step's load includes the requests whose
+prompts it completes.
 """
 
 from __future__ import annotations
@@ -27,13 +28,14 @@ class State(Enum):
     """The kind of an engine step. Speculation with workers is paused in all states but DRAFTING."""
 
     DRAFTING = auto()
-    """The step asks workers for drafts, runs prompt lookup, and is timed."""
+    """The step asks workers for drafts, runs prompt lookup, and is timed. Drafts pay, or no request can take them."""
     WATCHING = auto()
-    """The step runs prompt lookup, and is timed."""
+    """The step runs prompt lookup, and is timed. It begins a pause, follows untimed steps, or has a lookup draft."""
     PLAIN = auto()
-    """The step runs prompt lookup, and is not timed."""
+    """The step runs prompt lookup, and is not timed. Such steps follow WATCHING."""
     BARE = auto()
-    """The step does neither. Verification is so expensive that only long matches pay, and those outlast this state."""
+    """The step does neither. It replaces PLAIN where verification is so expensive that only long matches pay, since
+    those outlast this state."""
     DIP = auto()
     """The step acts as in WATCHING. Drafts would pay, but only because the load has just fallen."""
 
