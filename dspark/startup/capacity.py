@@ -5,6 +5,16 @@ every worker that holds one of its sessions, waits for the slowest, and verifies
 that has arrived as one batch. What arrives meanwhile waits for the next batch.
 
 The model describes the steady state. It leaves out prefill, and any overlap of drafting with verification.
+
+If each draft is accepted with probability `a`, a round yields `1 + a + ... + a^depth` tokens, and a session without a
+slot on a worker gets one. Drafting wins while a round takes less time than the target alone needs for those tokens.
+A round's time is the sum of four parts:
+
+- Verify takes `step_ms + row_ms * (tokens - 1)`. Each session with drafts adds `depth + 1` tokens to the batch.
+- Draft takes `draft_ms + draft_request_ms * (batch - 1)`, multiplied by `1 + (depth - 1) * draft_depth_ms / draft_ms`.
+- Queue is the wait for a batch that a worker has already begun.
+- Link is `rtt_ms` and the time to move the data. Each committed token sends its taps, or 4 bytes to a draft model. Each
+  entry of a draft distribution brings 8 bytes back.
 """
 
 from __future__ import annotations

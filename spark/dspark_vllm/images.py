@@ -1,6 +1,8 @@
 """Prepares a vLLM request with images for its drafter, as `dspark_spark.drafting.images` describes.
 
 Audio and video are treated as images, since they too are placeholder tokens with an identifier.
+
+Each block of the tap memory is keyed by the images that begin before its end, so a new image keeps earlier taps valid.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ ranks wait there.
 
 Once the host has waited for a step, the GPUs idle until vLLM launches the next one. So whatever no draft depends on is
 deferred to the next call of `propose`, which comes after that launch.
+
+So a prefill chunk's taps are stored and sent during the next step, and a step in which no request decodes does not wait
+for the GPUs at all. A step in which a prompt ends stores all its taps at once, because the first drafts need them.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Which taps the plugin brings to the host, and how much memory it keeps for them.
 
 Where host and GPU share their memory, as on a DGX Spark, every byte here is taken from vLLM's cache.
+
+For DeepSeek-V4.1, vLLM computes taps only for the last 128 positions of a prefill chunk, and returns zeros for the
+others. Those zeros are never copied. If a drafter needs the earlier positions, vLLM is made to compute all taps.
 """
 
 from __future__ import annotations

@@ -15,6 +15,7 @@ from tests.release.installation import PACKAGES
 
 RELEASE = "64aadabd"
 GUIDE = (ROOT / "docs/guides/clusters.md").read_text("utf-8").partition("### Upgrade to a new release")[2]
+GUIDE += (ROOT / "CHANGELOG.md").read_text("utf-8").partition("#### If you launched a cluster with 0.7.0")[2]
 
 
 class Environment:

@@ -6,6 +6,9 @@
 4. Send SIGUSR1 to the old process, which finishes its streams and ends.
 
 Between steps 2 and 4, either process may answer on the control socket, so leave the seats alone.
+
+After a stream, the old process waits for one more request on a connection that its client keeps open, since closing it
+could fail a request that is under way.
 """
 
 from __future__ import annotations

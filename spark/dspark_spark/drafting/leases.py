@@ -1,6 +1,9 @@
 """The data that the engine and its draft link share: a request's lease, its request for drafts, and the round.
 
 Values only; `draft_link` and `draft_pool` decide when their state changes.
+
+After a lease's first lost round, its slot is reset at once. After later ones there are two equal pauses: one before the
+slot is reopened, and one before drafts are asked for.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ Layouts are judged by a *turn*, which reads a long prompt and writes an answer, 
 A server that has split its target cannot also time it whole. So it keeps a `Baseline` of its own passes from before the
 split, and puts their times in the place of the real passes after it. Drafting, sampling and whatever else lies between
 two passes stay as they are.
+
+At first the gain comes from the prediction and a short trial. If the server answered no chat before the split, trial
+passes stand in for those. If it read no long prompt, pipeline stages are compared with the speed of its own layers.
 """
 
 from __future__ import annotations

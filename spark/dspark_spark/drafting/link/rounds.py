@@ -2,6 +2,9 @@
 
 Invariants: every awaited proposal ends as ready or as one count in `discards`; no round of a lease is asked for twice,
 which keeps every draw under a key of its own (see `draft_pool`).
+
+After a late proposal, the slot's generation is raised before the reply's buffer is freed, so whatever still arrives for
+that round can be dropped.
 """
 
 from __future__ import annotations
