@@ -8,12 +8,17 @@ supply what Sphinx needs beyond that. Search runs in the browser, and the site l
 import re
 from pathlib import Path
 
+import typer
 from docutils import nodes
 from pygments.lexers.special import TextLexer
 from sphinx.application import Sphinx
 
-UNLISTED_PAGES = ["dspark/checkpoints/*/README.md", "spark/dspark_spark/ui/*/README.md"]
+from dspark.app import cli, reference
+
+UNLISTED_PAGES = ["dspark/checkpoints/*/README.md", "dspark/native/step/README.md", "spark/dspark_spark/ui/*/README.md"]
 """The pages that the manual links to, but that have no entry in the sidebar."""
+TESTING_COMMANDS_PAGE = "internals/testing-commands.md"
+"""The page under `docs/` that only the site has."""
 
 project = "dspark"
 extensions = ["myst_parser"]
@@ -34,6 +39,12 @@ html_show_copyright = False
 html_use_index = False
 
 
+def write_testing_commands(app: Sphinx) -> None:
+    """Write the page of the commands that test dspark, from their declarations."""
+    markdown = reference.developers_page(typer.main.get_command(cli.app))
+    Path(app.srcdir, "docs", TESTING_COMMANDS_PAGE).write_text(markdown, "utf-8")
+
+
 def add_sidebar(app: Sphinx, page: str, source: list[str]) -> None:
     """Build the sidebar from the index page: a group for each section, and an entry for each row of its table."""
     if page != root_doc:
@@ -43,6 +54,7 @@ def add_sidebar(app: Sphinx, page: str, source: list[str]) -> None:
         links = re.findall(r"^\| \[(.+?)\]\((.+?)\)", section, re.MULTILINE)
         entries = "\n".join(f"{title} <{path}>" for title, path in links)
         source[0] += f"\n```{{toctree}}\n:hidden:\n:caption: {caption}\n\n{entries}\n```\n"
+    source[0] += f"\n```{{toctree}}\n:hidden:\n\n{TESTING_COMMANDS_PAGE}\n```\n"
 
 
 def unlink_folders(app: Sphinx, page: str, source: list[str]) -> None:
@@ -79,6 +91,7 @@ def setup(app: Sphinx) -> None:
     """Register the hooks, and the kinds of code block that are shown as plain text."""
     app.add_lexer("layers", TextLexer)
     app.add_lexer("mermaid", TextLexer)
+    app.connect("builder-inited", write_testing_commands)
     app.connect("source-read", add_sidebar)
     app.connect("source-read", unlink_folders)
     app.connect("doctree-read", register_html_anchors)

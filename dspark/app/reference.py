@@ -1,4 +1,7 @@
-"""Writes the manual's two pages of commands from the declarations of the commands: `make reference`."""
+"""Writes the manual's pages of commands from their declarations.
+
+`make reference` writes the users' page, which is in git. `make docs` adds the page of the commands that test dspark.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ _HEAD = """\
 # Commands and options
 
 This page lists the commands of `dspark` with their options. `dspark COMMAND --help-all` prints the same text.
-The commands that test dspark itself have [a page of their own](../internals/testing-commands.md).
+`dspark --help-all` and `dspark bench --help-all` also list the commands that test dspark itself.
 `make reference` writes the page from the declarations in `dspark/app/`, so make changes there.
 
 An option that several commands take is explained once, under [shared options](#shared-options). Each command lists
@@ -32,7 +35,7 @@ _DEVELOPERS_HEAD = """\
 # Commands that test dspark
 
 These commands test and measure dspark itself. `dspark --help-all` and `dspark bench --help-all` list them, and
-[Commands and options](../reference/commands.md) has all others. `make reference` writes this page from the
+[Commands and options](../reference/commands.md) has all others. `make docs` writes this page from the
 declarations in `dspark/lab/commands/`, so make changes there.
 
 An option that several of them take is explained once, under [shared options](#shared-options)."""
@@ -271,4 +274,3 @@ if __name__ == "__main__":
     docs_folder = Path(sys.argv[1])
     root_command = typer.main.get_command(cli.app)
     (docs_folder / "reference" / "commands.md").write_text(page(root_command), "utf-8")
-    (docs_folder / "internals" / "testing-commands.md").write_text(developers_page(root_command), "utf-8")

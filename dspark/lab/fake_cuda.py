@@ -9,6 +9,9 @@ download arrives only at the next wait, and the source of a non-blocking upload 
 A *launch* is one call from Python that computes on the device; on a card some of them are several kernels. Memory is
 that of the tensors, without an allocator's slack or a kernel's workspace. There is one stream, no NCCL, and the
 arithmetic is the CPU's.
+
+It uses plain torch operators, unless `TRITON_INTERPRET=1` lets Triton interpret the kernels. In tests,
+`FakeCuda(is_integrated=True)` claims to share the host's RAM, as a DGX Spark does.
 """
 
 from __future__ import annotations

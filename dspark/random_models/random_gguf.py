@@ -2,6 +2,19 @@
 
 Its answers mean nothing, but a pass does the work of the real one. The embedding stays the largest part of the residual
 stream, so that each token chooses its own experts: layers of full size would make all rows alike.
+
+`dspark bench random-model` gives each tensor the format that `llama-quantize` would give it. The tokenizer and the chat
+template are those of the embedded target, and made-up words fill the vocabulary to its real size. Qwen3-30B-A3B takes
+18.6 GB in Q4_K_M, and 32.5 GB in Q8_0.
+
+The name `qwen3.5-4b` gives the sizes of Qwen3.5-4B with its MTP head: 2.8 GB in Q4_K_M, and 4.6 GB in Q8_0. Its
+template opens a reasoning block as Qwen's does. The random head's drafts show what a round costs, and are hardly ever
+accepted.
+
+The name `qwen4-35b-a3b` gives the widths of Qwen4-35B-A3B, with its MTP head and its n-gram table. They come from other
+engines' sources, and the rotary base is a guess. The table takes 14 GB in Q4_K_M, and `--ngram-rows` shrinks it. A
+token still reads 16 rows of a smaller table, but that table soon lies in the page cache, so the measurement then says
+nothing about reads from disk. ik_llama.cpp does not load this file.
 """
 
 from __future__ import annotations

@@ -14,9 +14,8 @@ PAGE = reference.page(COMMANDS)
 DEVELOPERS_PAGE = reference.developers_page(COMMANDS)
 
 
-def test_the_pages_are_up_to_date():
+def test_the_page_is_up_to_date():
     assert (ROOT / "docs/reference/commands.md").read_text("utf-8") == PAGE, "run `make reference`"
-    assert (ROOT / "docs/internals/testing-commands.md").read_text("utf-8") == DEVELOPERS_PAGE, "run `make reference`"
 
 
 def test_every_command_names_each_of_its_options_and_no_hidden_one():

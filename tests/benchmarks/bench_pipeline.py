@@ -12,6 +12,8 @@ control must equal those of the server alone.
 host's cable, as they would behind a switch.
 
 `large` serves a model on four machines that each have too little memory for it, and reports what they took.
+
+The requests of `real` are greedy, and its chats are timed with their prompts cached.
 """
 
 import argparse

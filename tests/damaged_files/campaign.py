@@ -1,4 +1,32 @@
-"""Fuzzes the readers of model files; docs/internals/fuzzing.md says how to run it."""
+"""Fuzzes the readers of model files.
+
+A downloaded model must not crash the process that reads it. This fuzzer damages tiny models, and loads each one as a
+server does. It then runs one pass of a target, or one round of a drafter with its phrases. It compiles the C code with
+AddressSanitizer and UBSan, so it needs a checkout and GCC.
+
+The cases rotate among four readers: a safetensors target, a GGUF, a drafter's checkpoint and its phrases.
+`tests/damaged_files/cases.py` damages their sizes, configs, tensors, headers and bytes.
+
+A case passes if it runs, or is refused with an error that names the model's file or directory. Anything else is a
+finding: a sanitizer's report, a crash, another exception, an allocation above 200 MB, or 60 seconds of processor time.
+The fuzzer then exits with 1, and saves the case's files under `fuzz-findings/`. `--first NUMBER --cases 1` with the
+same seed runs that case again. Models that the packed engine cannot run are only counted, unless `--torch` is given.
+
+AddressSanitizer sees no overrun within a memory mapping. The fuzzer therefore gives each tensor, packed matrix and
+buffer a heap allocation of exactly its size. An overrun from one part of a pass's scratch memory or cache into the next
+still goes unseen.
+
+The product checks sizes in these places:
+
+- `safetensors_file.py` and `gguf_container.py` check that a header's counts are bounded, and that each tensor has bytes
+  of its own inside the file.
+- `StoredTensor`, the form in which every matrix reaches the packer, checks that a tensor has exactly the bytes that its
+  format and shape need.
+- `check_sizes` in `dspark/models/config.py` checks that a config's sizes are positive and bounded.
+- `dspark/models/shapes.py`, and `V4Checkpoint` for DeepSeek-V4, check that the shapes are those of the config, and that
+  `d2t` stays inside the vocabulary.
+- `dspark/drafters/blocks/phrases.py` checks that the phrases' tokens are inside the vocabulary.
+"""
 
 import argparse
 import json
@@ -36,7 +64,7 @@ def summary(results):
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--first", type=int, default=0, help="the number of the first case")
     parser.add_argument("--cases", type=int, default=10_000)

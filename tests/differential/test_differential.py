@@ -2,6 +2,8 @@
 
 A model's name and a seed determine a run: the server's options, its requests, cancellations, lost links and a restart.
 A failed run prints its options. `pytest -m slow -rP tests/differential` makes the long runs, and prints their counts.
+
+CI makes a few runs, and checks that planted faults are caught. The models are tiny, and memory is tight.
 """
 
 import functools

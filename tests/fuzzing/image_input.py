@@ -1,4 +1,10 @@
-"""Fuzzes image files, and the image parts of all three APIs; docs/internals/fuzzing.md says how to run it."""
+"""Fuzzes image files, and the image parts of all three APIs.
+
+It damages small files of every supported format, and gives them to the decoder, to libmtmd with tiny vision towers, and
+to the three chat APIs on the real HTTP server. `tests/fuzzing/image_cases.py` says what must hold for each.
+
+A bad image must cost only its own request. Findings are judged and saved as in `rank_frames`.
+"""
 
 import json
 import sys

@@ -1,4 +1,16 @@
-"""Fuzzes what ranks, pipeline stages and `dspark join --compute` exchange; docs/internals/fuzzing.md says more."""
+"""Fuzzes what ranks, pipeline stages and `dspark join --compute` exchange.
+
+It first records sessions of two real ranks or pipeline stages. Each case then runs one of them against a damaged replay
+of the other. `tests/fuzzing/rank_cases.py` has a function for each kind of message, from the rendezvous to the
+heartbeats. `--sanitize` compiles the kernels with AddressSanitizer and UBSan, which needs GCC.
+
+A rank may be somebody else's machine, so whatever it sends must cost only the group. The other rank must go on, or end
+the group or the connection with a printable reason. Rank 0 must draw only tokens of the vocabulary.
+
+Any other exception is a finding, and so are a crash and 20 seconds of processor time. A case depends only on the seed
+and its number. The command exits with 1 after a finding, and saves it in the folder `--out`, with the options that run
+it again. `tests/fuzzing/` has short runs of the fuzzers.
+"""
 
 import json
 import sys

@@ -7,9 +7,11 @@ from functools import cache
 
 from tests.support.processes import ROOT
 
+SITE_ONLY_PAGE = ROOT / "docs/internals/testing-commands.md"
+"""`make docs` writes this page, which is not in git."""
 DOCUMENTS = [
     *(ROOT / name for name in ("README.md", "CONTRIBUTING.md", "SECURITY.md", "tests/README.md")),
-    *sorted((ROOT / "docs").rglob("*.md")),
+    *sorted(set((ROOT / "docs").rglob("*.md")) - {SITE_ONLY_PAGE}),
 ]
 FURTHER_DOCUMENTS = [ROOT / "CHANGELOG.md", ROOT / "proto" / "SPEC.md"]
 SHELLS = {"sh", "bash", "zsh", "shell", "console"}

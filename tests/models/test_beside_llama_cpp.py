@@ -1,6 +1,11 @@
 """Every family as a GGUF that llama.cpp's own converter has made, against llama.cpp's server on that file.
 
 DSPARK_TEST_LLAMA_CPP names llama.cpp's sources, and DSPARK_TEST_LLAMA_SERVER the program. `-s` prints the errors.
+
+Rounding can route a token to another expert where two scores are close, and its logits then move by a few percent.
+llama.cpp takes Gemma's activation from a table in 16 bits, and rounds the activations that are multiplied with MXFP4
+weights to 8 bits. It also rounds the ends of YaRN's ramp for gpt-oss, although the file says not to. dspark follows the
+file and `transformers` there, so the comparison uses a model that is meant to be rounded.
 """
 
 import json

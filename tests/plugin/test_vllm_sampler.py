@@ -1,4 +1,16 @@
-"""vLLM's rejection sampler against dspark's exact one. `sampler/compare.py` describes the method."""
+"""vLLM's rejection sampler against dspark's exact one. `sampler/compare.py` describes the method.
+
+The test sets the kernels' random numbers instead of counting samples, and takes q as the plugin hands it over. The
+cases' largest logits are about 25. With vLLM 0.36, these are the largest deviations in the probability of accepting a
+draft, and in the total variation of a token's distribution from p:
+
+    temperature                               acceptance  total variation  the test's limit for both
+    0.6 to 2                                  3.8e-6      6.2e-7           7.9e-6 to 2.0e-5
+    0.1                                       7.7e-6      7.7e-6           1.2e-4
+    0.01, the lowest that vLLM samples at     9.6e-5      2.2e-5           1.2e-3
+
+The limit is 2^-21 times the largest logit over the temperature, or at least 7.9e-6.
+"""
 
 import pytest
 

@@ -9,7 +9,7 @@ import sys
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from tests.release import installation, table
+from tests.release import installation, manual, table
 from tests.release.check import Check
 from tests.release.checks import CHECKS
 from tests.release.results import RESULTS_PAGE, Checkout, Result, ResultStore, Status
@@ -19,7 +19,12 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 def parse_options(arguments: list[str]) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m tests.release", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.release",
+        description=__doc__,
+        epilog=manual.__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument("names", nargs="*", default=["*"], metavar="CHECK", help="a name, or a pattern like 'slow-*'")
     parser.add_argument("--results", type=Path, metavar="FOLDER", help="for results and logs (runs/release-check)")
     parser.add_argument("--jobs", type=int, default=1, metavar="N", help="run up to N checks at once, besides soaks")
@@ -30,7 +35,9 @@ def parse_options(arguments: list[str]) -> argparse.Namespace:
     )
     mode.add_argument("--list", action="store_true", help="run nothing, and show each check's command and needs")
     mode.add_argument("--table", action="store_true", help="run nothing, and show the results")
-    mode.add_argument("--write-status", action="store_true", help=f"run nothing, and put the table into {RESULTS_PAGE}")
+    mode.add_argument(
+        "--write-status", action="store_true", help=f"run nothing, and publish the results for {RESULTS_PAGE}"
+    )
     options = parser.parse_intermixed_args(arguments)
     if options.jobs < 1:
         parser.error("--jobs must be at least 1")

@@ -13,6 +13,7 @@ from pathlib import Path
 from tests.release import product
 
 RESULTS_PAGE = "docs/internals/release-checks.md"
+RESULTS_DATA = "docs/reports/release-checks.json"
 
 
 class Status(StrEnum):
@@ -34,8 +35,9 @@ class Checkout:
     @classmethod
     def read(cls, root: Path) -> "Checkout":
         commit = product.run_git(root, "rev-parse", "HEAD").strip()
-        # The page of results does not count, because the runner writes its table there.
-        changed_paths = [path for path in product.list_uncommitted_paths(root) if path != RESULTS_PAGE]
+        # The published results do not count, because the runner writes them.
+        published_paths = (RESULTS_PAGE, RESULTS_DATA)
+        changed_paths = [path for path in product.list_uncommitted_paths(root) if path not in published_paths]
         is_product_changed = any(map(product.is_product_file, changed_paths))
         product_digest = None if is_product_changed else product.compute_digest(root, commit)
         return cls(commit, bool(changed_paths), product_digest)

@@ -1,14 +1,14 @@
-"""The results as Markdown tables, one for each subject, and their place in the manual."""
+"""The results as Markdown tables, one for each subject, and their published form: JSON, and a verdict in the manual."""
 
-import re
+import json
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import astuple, dataclass, replace
+from dataclasses import asdict, astuple, dataclass, replace
 from pathlib import Path
 
 from tests.release import product
 from tests.release.check import Check
-from tests.release.results import RESULTS_PAGE, Checkout, Result, ResultStore, Status
+from tests.release.results import RESULTS_DATA, RESULTS_PAGE, Checkout, Result, ResultStore, Status
 
 BEGIN_MARKER = "<!-- release-check: begin -->"
 END_MARKER = "<!-- release-check: end -->"
@@ -16,7 +16,6 @@ ON_OTHER_CODE = " on other code"
 UNCOMMITTED = "uncommitted"
 FAILURE_WARNING = "it failed in"
 TABLE_HEADER = "| Check | Result | Commit | Product | Duration | Notes |\n|---|---|---|---|---|---|\n"
-ROW_PATTERN = re.compile(r"^\| `([^`]+)` \| (.*) \|$", re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -55,15 +54,28 @@ def render(checks: list[Check], store: ResultStore, checkout: Checkout) -> str:
 def format_tables(rows: Mapping[Check, Row], checkout: Checkout) -> str:
     """Return a sentence with the counts for `checkout`, and a table for each subject."""
     lines_by_subject: dict[str, list[str]] = {}
-    counts: Counter[str] = Counter(dict.fromkeys(Status, 0))
     for check, row in rows.items():
-        counts[row.verdict] += 1
-        lines_by_subject.setdefault(check.subject, []).append(f"| `{check.name}` | {' | '.join(astuple(row))} |\n")
+        lines_by_subject.setdefault(check.subject, []).append(format_row(check.name, row))
     tables = [f"\n### {subject}\n\n{TABLE_HEADER}{''.join(lines)}" for subject, lines in lines_by_subject.items()]
-    return f"{summarize(counts, checkout)}\n{''.join(tables)}"
+    return f"{summarize(rows, checkout)}\n{''.join(tables)}"
 
 
-def summarize(counts_by_verdict: Mapping[str, int], checkout: Checkout) -> str:
+def format_verdict(rows: Mapping[Check, Row], checkout: Checkout) -> str:
+    """Return a sentence with the counts for `checkout`, and a table of the checks that did not simply pass."""
+    lines = [
+        format_row(check.name, row) for check, row in rows.items() if row.status != Status.PASSED or row.shows_failure
+    ]
+    exceptions = f"\n{TABLE_HEADER}{''.join(lines)}" if lines else ""
+    return f"{summarize(rows, checkout)}\n{exceptions}"
+
+
+def format_row(check_name: str, row: Row) -> str:
+    return f"| `{check_name}` | {' | '.join(astuple(row))} |\n"
+
+
+def summarize(rows: Mapping[Check, Row], checkout: Checkout) -> str:
+    counts_by_verdict: Counter[str] = Counter(dict.fromkeys(Status, 0))
+    counts_by_verdict.update(row.verdict for row in rows.values())
     product = f", whose product has the digest {checkout.product_digest}" if checkout.product_digest else ""
     counts = ", ".join(f"{count} {verdict}" for verdict, count in counts_by_verdict.items())
     return f"`make release-check` at commit {checkout}{product}: {counts}."
@@ -146,11 +158,13 @@ def escape(cell: str) -> str:
     return " ".join(cell.split()).replace("|", r"\|")
 
 
-def parse_rows(table: str, checkout: Checkout) -> dict[str, Row]:
+def read_published_rows(data_file: Path, checkout: Checkout) -> dict[str, Row]:
     """Return the rows of the checks that have run, by their names, with the verdicts that they have for `checkout`."""
+    if not data_file.exists():
+        return {}
     rows = {}
-    for name, cells in ROW_PATTERN.findall(table):
-        row = Row(*cells.split(" | "))
+    for name, cells in json.loads(data_file.read_text("utf-8")).items():
+        row = Row(**cells)
         if row.verdict == Status.NOT_RUN:
             continue
         verdict = row.status if checkout.has_product(row.product_digest) else row.status + ON_OTHER_CODE
@@ -159,20 +173,24 @@ def parse_rows(table: str, checkout: Checkout) -> dict[str, Row]:
 
 
 def write_into_page(root: Path, checks: list[Check], store: ResultStore) -> None:
-    """Update the table between the page's markers.
+    """Update the published rows, and the verdict between the page's markers.
 
-    The saved results are not in git, so the page is the only record of checks that ran on another machine.
+    The saved results are not in git, so those rows are the only record of checks that ran on another machine.
     """
     page = root / RESULTS_PAGE
     before, _, rest = page.read_text("utf-8").partition(BEGIN_MARKER)
-    old_table, end_marker, after = rest.partition(END_MARKER)
+    _, end_marker, after = rest.partition(END_MARKER)
     if not end_marker:
-        raise SystemExit(f"{page} needs the lines {BEGIN_MARKER} and {END_MARKER} where the table belongs.")
+        raise SystemExit(f"{page} needs the lines {BEGIN_MARKER} and {END_MARKER} where the verdict belongs.")
     checkout = Checkout.read(root)
-    published_rows = parse_rows(old_table, checkout)
+    data_file = root / RESULTS_DATA
+    published_rows = read_published_rows(data_file, checkout)
     rows = {check: make_row(check, store, checkout) for check in checks}
     for check in checks:
         if published := published_rows.get(check.name):
             rows[check] = merge_rows(rows[check], published, checkout, root)
-    table = format_tables(rows, checkout)
-    page.write_text(f"{before}{BEGIN_MARKER}\n\n{table}\n{END_MARKER}{after}", "utf-8")
+    data = {check.name: asdict(row) for check, row in rows.items()}
+    data_file.parent.mkdir(parents=True, exist_ok=True)
+    data_file.write_text(json.dumps(data, indent=2) + "\n", "utf-8")
+    verdict = format_verdict(rows, checkout)
+    page.write_text(f"{before}{BEGIN_MARKER}\n\n{verdict}\n{END_MARKER}{after}", "utf-8")

@@ -1,7 +1,7 @@
 """Loses a pipeline stage or a replica again and again, and looks for leaks in the processes that survive.
 
 The run enters a network namespace that has only loopback. It exits with 0 if every check of an endurance run holds.
-docs/internals/chaos.md describes them, and `dspark chaos --judge REPORT` repeats them, also while the run goes on.
+`dspark.lab.chaos.endurance` lists them, and `dspark chaos --judge REPORT` repeats them, also while the run goes on.
 """
 
 import argparse

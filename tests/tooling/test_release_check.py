@@ -1,5 +1,6 @@
 """The runner of `make release-check`, on checks that are lines of shell in a repository of their own."""
 
+import json
 import os
 import re
 import shlex
@@ -12,9 +13,9 @@ import psutil
 import pytest
 
 from tests.release import __main__ as command_line
-from tests.release import checks, needs, product, pytest_output, runner, table
+from tests.release import checks, needs, product, proof_report, pytest_output, runner, table
 from tests.release.check import EVERY_TEST, MARKED_TESTS, PYTHON, Check, make_checks
-from tests.release.results import RESULTS_PAGE, Checkout, Status
+from tests.release.results import RESULTS_DATA, RESULTS_PAGE, Checkout, Status
 from tests.support.installations import ROOT, call, commit_all
 from tests.support.processes import wait_until
 
@@ -50,8 +51,10 @@ class Project:
         return Checkout.read(self.root).product_digest
 
     def write_page(self, *arguments):
+        """Publish the results, and return the published rows as the lines of a table."""
         self.run("--write-status", *arguments)
-        return (self.root / RESULTS_PAGE).read_text()
+        rows = json.loads((self.root / RESULTS_DATA).read_text())
+        return "".join(table.format_row(name, table.Row(**cells)) for name, cells in rows.items())
 
     def add(self, name, command="true", **fields):
         self.checks.append(Check(name, f"echo {name} >> {self.trace}; {command}", 1, **fields))
@@ -117,7 +120,7 @@ def test_a_result_of_another_product_is_shown_and_never_counted(project):
     assert f"at commit {new_commit}, whose product has the digest {project.digest}: 1 passed" in page
     assert ": 1 passed, 0 failed, 0 partly run, 0 not run, 1 passed on other code." in page
     assert page.startswith("# Status\n")
-    assert page.endswith(f"|\n\n{table.END_MARKER}\n\nLimits\n")
+    assert page.endswith(f"on other code.\n\n{table.END_MARKER}\n\nLimits\n")
     project.run("--write-status")
     assert (project.root / RESULTS_PAGE).read_text() == page
     assert project.run() == (0, ["good"])
@@ -139,10 +142,11 @@ def test_the_page_keeps_the_results_of_another_machine_without_counting_them(pro
     project.run("--write-status")
     page = (project.root / RESULTS_PAGE).read_text()
     assert "1 passed, 0 failed, 0 partly run, 1 not run, 1 passed on other code, 1 failed on other code." in page
-    assert f"| `good` | passed on other code | {old_commit} |" in page
-    assert f"| `fixed` | passed | {new_commit} |" in page
     assert "| the exit code was 3 |" in page
-    project.run("--write-status")
+    assert "`good`" not in page
+    rows = project.write_page()
+    assert f"| `good` | passed on other code | {old_commit} |" in rows
+    assert f"| `fixed` | passed | {new_commit} |" in rows
     assert (project.root / RESULTS_PAGE).read_text() == page
     assert project.run("good") == (0, ["good"])
 
@@ -256,6 +260,7 @@ def test_this_clone_hides_nothing_that_another_has_published_about_the_product(p
     assert f"| `good` | passed | {commit} |" in page
     assert f"| `flaky` | passed | {commit} |" in page
     assert "| it failed in another clone on this product |" in page
+    assert "| `flaky` | passed |" in (project.root / RESULTS_PAGE).read_text()
     assert project.write_page() == page
 
 
@@ -279,8 +284,9 @@ def test_a_pass_does_not_replace_a_published_failure_of_a_commit_that_this_clone
     failed_commit = project.commit("tests/stricter")
     other_machine = ("--results", str(tmp_path / "other"))
     project.run(*other_machine)
-    page = project.write_page(*other_machine)
-    (project.root / RESULTS_PAGE).write_text(page.replace(failed_commit, "00000000"))
+    project.write_page(*other_machine)
+    data_file = project.root / RESULTS_DATA
+    data_file.write_text(data_file.read_text().replace(failed_commit, "00000000"))
     assert "| `strict` | failed | 00000000 |" in project.write_page()
 
     project.commit("tests/fix")
@@ -501,7 +507,9 @@ def test_each_subject_has_a_table(project):
         {"Proofs": [Check("prove", "true", 1), Check("simulate", "true", 1)], "Wheels": [Check("build", "true", 1)]}
     )
     project.run("simulate", "build", "prove")
-    outline = re.findall(r"^(?:### |\| `?)(\w+)", project.write_page(), re.M)
+    project.capsys.readouterr()
+    project.run("--table")
+    outline = re.findall(r"^(?:### |\| `?)(\w+)", project.capsys.readouterr().out, re.M)
     assert outline == ["Proofs", "Check", "prove", "simulate", "Wheels", "Check", "build"]
 
 
@@ -557,6 +565,13 @@ def test_the_skips_of_a_real_pytest_are_reported(project, monkeypatch):
 def test_the_manual_has_a_place_for_the_table():
     page = (ROOT / RESULTS_PAGE).read_text("utf-8")
     assert page.index(table.BEGIN_MARKER) < page.index(table.END_MARKER)
+    assert "prove" in table.read_published_rows(ROOT / RESULTS_DATA, Checkout("", False, None))
+
+
+def test_the_report_of_a_proof_becomes_paragraphs_and_rows():
+    report = "# Proof\n\nIt holds.\n\n## Tiers\n\n| tier | failed |\n| --- | --- |\n| 0 | 0 |\n| 1 | 2 |\n"
+    rows = [{"tier": "0", "failed": "0"}, {"tier": "1", "failed": "2"}]
+    assert proof_report.parse_report(report) == {"Proof": ["It holds."], "Tiers": rows}
 
 
 def test_every_test_file_belongs_to_exactly_one_check():

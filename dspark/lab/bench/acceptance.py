@@ -12,6 +12,8 @@ with r = prod_(i<j) q_i(x_i) / p_i(x_i) and m the least such product over the pr
 because the text is distributed as p. Nothing is drawn for the estimate, so widths differ by nothing but their rows; the
 rows are the production ones, counts and all. Anchors are all positions of a text, while decoding places more anchors
 after rejections, where drafting is harder: compare widths here, and take tokens per step from `dspark bench spec`.
+
+The estimate leaves out the worker's bias towards repetitions, and its phrases.
 """
 
 from __future__ import annotations

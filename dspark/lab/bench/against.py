@@ -3,6 +3,19 @@
 Sampled texts differ between the two, and their luck in acceptance is most of the error. So the speed is also split into
 its two factors, tokens per step and the time of a step, each with an error of its own. All repetitions are pooled,
 since pauses of speculation and lucky lookup drafts fall into few of them, and a median would hide those.
+
+Both builds run at once and with drafts, so the memory must hold the target twice. They get the same prompts in
+alternating order, and their greedy texts are compared. More `--prompts` than the set has repeat it.
+
+Under `cases`, each figure has the values `this` and `other` over all repetitions together, their `ratio`, and its
+standard `error`. The figures are `tok_s` (whole requests), `decode_tok_s` (after the first token), `tokens_per_step`,
+`step_ms`, `drafted_per_step` and `ttft_ms`. `builds` says what ran.
+
+For cases with one request, `serial_ms` has the quartiles of each build's serial time per step, and of their `ratio`.
+
+Four times as many prompts halve the error of a speed. `step_ms` depends less on luck. The error takes the repetitions
+as independent, and leaves out what lasts for many of them, such as a long pause of speculation or where a process got
+its memory. To see how much that is, compare a build with itself.
 """
 
 from __future__ import annotations
@@ -56,7 +69,7 @@ def other_build(path: Path) -> Path:
 
 
 def run(options: BenchOptions, other: Path, log: Callable[[str], None]) -> dict[str, Any]:
-    """Run the benchmark; returns the result object (see docs/reference/benchmark-methods.md for the keys)."""
+    """Run the benchmark, and return the result, whose keys the module's docstring lists."""
     served = (
         options.target,
         options.speculative,

@@ -2,6 +2,11 @@
 
 One server answers earlier prompts in one scope, and then new ones: in that scope, and each in a scope of its own, which
 is what a server that forgets would do. No scope gets a prompt twice.
+
+There are 60 earlier prompts and by default 20 new ones, and all are answered greedily. The prompts are model-written,
+from a few templates on which the mixing rule was fitted too. *Likeness* is the share of a new prompt's words in the
+nearest earlier prompt. *Repeated runs* are an answer's runs of four words that earlier answers had. `--saved
+docs/images/answers.json` redraws the picture.
 """
 
 from __future__ import annotations

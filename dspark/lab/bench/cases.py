@@ -1,4 +1,14 @@
-"""The workloads of the serving benchmarks: the names of cases, and the requests of each repetition."""
+"""The workloads of the serving benchmarks: the names of cases, and the requests of each repetition.
+
+All sets of prompts but `self` are model-written, and only `thoughts` is asked with `enable_thinking`. On `edit`, a
+third arm sends the file as its `prediction`. A `prefill` case strings the set's prompts together, and its rates count
+prompt tokens. The cached chat is made of Python's help texts. `dspark bench plot` draws the `behind` cases of a saved
+run, such as `docs/images/history.json`.
+
+The `chat` cases ask dspark's server for its temperature, `top_k`, `top_p` and `min_p`, and send them with every
+request, also to peers. They apply no penalty. An agent's turn reads the start of one of six modules of Python's
+standard library, another in each repetition. Its rate is the written tokens over the whole time, prefill included.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,28 @@
 
 The machines are network namespaces with half of the cores each. All servers run throughout, and the cable is set
 before each request, so that the rows answer in a shuffled order and no model is loaded twice.
+
+The requests are greedy, and go through HTTP, with drafts and TLS. It needs Linux, root and iproute2. The machines share
+the computer's memory bandwidth, and their cores also do the work of the emulated network. By default there are 20
+chats, and ten prompts of 512 tokens for prefill, which `--prefills 0` leaves out. `compute_servers` says how each row
+is made. The entries of `rows` have these keys:
+
+- `chat`: tokens per second after the first token, with the `ratio` to one machine and its standard `error`
+- `prefill`: the same for a prompt's tokens over its TTFT
+- `tokens_per_step`: the acceptance length. A split model writes other texts, so it varies between rows.
+- `announced`, in `chat` and `prefill`: the server's own estimate of that ratio. It is missing where one server ran over
+  several `--links`.
+- `step_rate`: the `ratio` and `error` of decode steps per second, which depend less on the text
+- `request_ms`: the `total` time of a mean request, prompt included, and its parts on the first machine: `computing`,
+  `drafting`, `rank_0_waits` and `other`. `rank_1_waits` is the second machine's wait within passes. Only paired ranks
+  report waits.
+- `drafts_per_step`, `step_ms`: the verified drafts and the duration of a decode step
+- `drafters`: where the drafts came from at the end
+- `draft_wait_ms`: the time of a step that is spent waiting for drafts, in which the second machine idles
+- `bytes_per_token_and_layer`: what one machine sends during prefill, counted at the interface with all headers and
+  acknowledgements
+- `memory_mib`: the resident memory of all of dspark's processes on each machine, the drafter included
+- `status`: what the server itself has estimated and decided
 """
 
 from __future__ import annotations

@@ -1,4 +1,22 @@
-"""The servers of `dspark bench compute`, each with a process on both of two emulated machines."""
+"""The servers of `dspark bench compute`, each with a process on both of two emulated machines.
+
+Each option adds rows to the result. This is what they show, and how they are made:
+
+- `--links 300`: a limited rate; a veth pair with an MTU of 1,500 and CUBIC, and on each end `tc qdisc ... tbf` with a
+  burst of two frames. The server has `--compute always`.
+- `--links fast+1`: added round-trip time; a real-time thread that delays packets between two TUN devices. It adds about
+  0.1 ms of its own.
+- `--control`: the noise; A second server like the first answers in its own turn. Its ratio should be 1 within two
+  standard errors.
+- `--control`: what sharing one computer costs; A whole server on each half of the cores answers the same request at
+  once, and the slower one counts. Twice its ratio is what a perfect split could reach.
+- `--slow-partner`: a second machine of half the speed; a real-time process that takes half of its cores' time, in
+  slices of 0.2 ms. The server chooses the shares.
+- `--wifi`: 30 Mbit/s and 20 ms; The server decides by itself, and should decline.
+- `--gathers`: `--nnodes 2` at 300 Mbit/s; the exchange that keeps one machine's bits, without encryption
+- `--llama-server`: llama.cpp at 300 Mbit/s, without drafts; half of the layers on an RPC server, and `--split-mode
+  tensor` over an RPC server on each machine
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,19 @@
 
 The worker is a process of its own, and is asked through the drafting client as vLLM asks it. It does not say which
 experts a round chose, so this process computes the same blocks beforehand and counts them.
+
+The command asks a `dspark worker` on the CPU for greedy rounds of one request, and then repeats them with two ranks.
+Each round has 5 drafts after a full window, and brings 3 new positions. Before each round it reads as many bytes as the
+round touches, in one stretch of one mapped shard and with as many threads.
+
+- `start_s`: the time until the worker is ready
+- `ratio_memory_to_files`: the worker's resident memory over the size of its files
+- `ratio_rank_to_whole`: the memory of the larger of two ranks over that of one worker
+- `experts_a_round`, `touched_gb`: the median experts and gigabytes that a round uses
+- `round_ms`: the median time from asking to the checked reply
+- `reading_ms`, `ratio_round_to_reading`: the median time of the reading, and the round over it
+- `two_ranks_round_ms`: the same round on two ranks
+- `rounds_with_equal_drafts`: the rounds in which two ranks drafted what one did
 """
 
 from __future__ import annotations

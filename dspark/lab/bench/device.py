@@ -1,4 +1,10 @@
-"""`dspark bench device`: count a round's GPU operations on the CUDA mock. The counts are exact; nothing is timed."""
+"""`dspark bench device`: count a round's GPU operations on the CUDA mock. The counts are exact; nothing is timed.
+
+DeepSeek's count is with Triton's kernels, and all others are of plain torch. The worker's other figures are for a
+sampled round with 64 entries in each q. Most launches without graphs are for q, whose exact integers cost about 140
+small operators at each position. The verifier's figures are for one pass of a model that has the 36 layers and the
+proportions of Qwen3-8B, at a 64th of its widths.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 One server answers each prompt greedily in every arm (see `runner`). Rates count from the first token to the last. A
 grammar changes the text, and with it how well it is drafted; the arm 'any text' has a grammar that forbids nothing,
 which shows the cost of the masks alone.
+
+The command then compares a cached prompt with a fresh one. Finally it abandons 1,000 requests, and watches the
+verifier's memory.
 """
 
 from __future__ import annotations

@@ -3,6 +3,13 @@
 Each repetition draws an image that neither server has seen, and gives it to both in turn. A server gets two questions
 about it, and decodes the second answer at length. dspark decodes that answer again without drafts. Both servers keep
 their prefix caches on. The first repetition includes the start of dspark's encoder.
+
+Each server has one slot. The first question's TTFT includes decoding and encoding the image, and `llama-server` never
+drafts. Set `LLAMA_CPP_LIB_PATH` to the folder of that program's libraries, so that both use the same libmtmd.
+
+Ratios are taken within a repetition, and reported as median and quartiles. The first image is reported separately too.
+The command exits with 1 if the servers' prompts differ by more than two tokens, which the white space around an image
+can explain.
 """
 
 from __future__ import annotations

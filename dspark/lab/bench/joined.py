@@ -6,6 +6,21 @@ not available, a relay on loopback stands in. The worker then takes the server f
 Each server chooses its drafter as it does for a user, before the measurement begins. Each link has a server of its
 own, since that choice lasts. A second server without a paired machine is the control: its ratio shows the noise.
 Memory is that of a server's whole process tree after its last repetition, as the system reports it.
+
+Each entry of `--link-ms` is a link: `10@30` means a round trip of 10 ms at 30 Mbit/s. Namespaces need Linux and root.
+The result has these keys:
+
+- `cases`: each arm over the first, with the figures of `against`
+- `rounds`: `verifier`: the milliseconds of each stage in a mean step, from the server's trace of its last 1,024 steps
+- `rounds`: `drafter`: the second machine's passes, timed from outside. `hit_rate` is the share of rounds that waited
+  for none. `awaited`, `overrun` and `ahead` are the milliseconds per step of passes within that wait, of earlier ones
+  that reached into it, and of those during verification.
+- `rounds`: `target_slowdown`: the time of the target's pass over that of the first arm, for equal numbers of drafts.
+  Above 1, the two emulated machines compete for the computer's memory bus.
+- `rounds`: `announced_gain`: the gain that the server itself reports, if it is sure of one yet
+- `rounds`: `timeline`: a miss and the hit after it, which `--plot FILE` draws
+- `memory_mib`: each server's resident memory after its last repetition
+- `machines`: what each server says of its paired machine
 """
 
 from __future__ import annotations
@@ -124,7 +139,7 @@ class JoinedPair(ServerOnShare):
 
 
 def run(options: BenchOptions, cables: Sequence[Cable], log: Callable[[str], None]) -> dict[str, Any]:
-    """Run the benchmark; returns the result object (see docs/reference/benchmark-methods.md for the keys)."""
+    """Run the benchmark, and return the result, whose keys the module's docstring lists."""
     cores = split_cores()
 
     def create_server(name: str, speculative: str) -> ServerOnShare:

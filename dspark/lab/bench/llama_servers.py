@@ -1,4 +1,13 @@
-"""The peers of `dspark bench peers`: the `llama-server` of llama.cpp and that of ik_llama.cpp, set up for speed."""
+"""The peers of `dspark bench peers`: the `llama-server` of llama.cpp and that of ik_llama.cpp, set up for speed.
+
+dspark runs with its defaults and your `--serve-args`. A peer runs with `-fa on` and without a prompt cache. It gets a
+thread for each physical core, and the shortest chain of samplers that gives the same distribution.
+
+- llama.cpp gets no further settings, since it repacks weights by itself. The user's `--peer-args` win, and
+  `--peer-spec` names its ways to speculate.
+- ik_llama.cpp gets `--ubatch-size 2048`, fuses experts by itself, and runs once with `--run-time-repack` and once
+  without. Its options are `--ik-args` and `--ik-spec`.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,11 @@ per token.
 
 A machine's speed drifts within seconds, so the servers alternate often: with one stream, after every request. The
 speedup is pooled over the whole run, since the planner's trials and lucky lookup drafts fall into few requests.
+
+The default loads are 1, 4, 16 and 64 streams, and a repetition has at least eight requests. The result has the answered
+requests, the tokens per second, and the 50th and 99th percentile of the TTFT and of the two measures above. `speedup`
+is the speed with speculation over that without, `speedup_error` is its standard error, and `worst` marks the load with
+the lowest.
 """
 
 from __future__ import annotations

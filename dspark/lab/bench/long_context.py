@@ -11,6 +11,22 @@ After phase 2 and after each step of phase 3, they decode from the cached prompt
 the last token. That gives a curve of both speeds against the context's length.
 
 Nobody drafts. The cost of an MTP round is measured afterwards, by `dspark bench step` in a process of its own.
+
+The command shows where sparse attention matters, and `--plot` draws its curves. It takes any GGUF that fits into memory
+twice. With `--ik-server`, the peer is ik_llama.cpp with `--run-time-repack`. A turn of decoding writes 32 tokens, of
+which the first is not counted. Each ratio is the median of the repetitions' ratios, with their first and third
+quartile. Each step of phase 3 is a single measurement, so its quartiles reflect the growing context as well as noise.
+By default each server computes 24,000 prompt tokens, which is nearly all of the run's time.
+
+- Private memory is the resident memory that no file backs, after the long prompt. It is divided by the size of the file
+  without its n-gram table, and again without the MTP head too, since no server loads that here. llama.cpp keeps some
+  weights mapped, so compare the engines by their resident memory.
+- A round with two MTP drafts is timed by `bench step --mtp` after the short prompt, if the file has a head.
+
+With fewer layers than the real model, the LM head and the MTP head take a larger part of each step.
+
+`--json` prints `cases`, with each row's `tok_s`, `ratio_quartiles` and `cached_tokens`, and `memory` and `mtp_round`.
+`curves` has the same figures for each `context`, under `decoding` and `prefill`. `raw` has every repetition.
 """
 
 from __future__ import annotations
@@ -120,7 +136,7 @@ class _Excerpts(Prompts):
 
 
 def run(options: LongContextOptions, log: Callable[[str], None]) -> dict[str, Any]:
-    """Run the benchmark, and return the result object. docs/reference/benchmark-methods.md lists its keys."""
+    """Run the benchmark, and return the result object. The module's docstring lists its keys."""
     file = GgufFile(options.model)
     capacity = Capacity(slots=1, context=options.long_tokens + options.max_tokens + 1)
     serve_arguments = ["--enable-prefix-caching", *options.serve_arguments]

@@ -3,6 +3,9 @@
 A round is the worker's drafting, and the target's pass over anchor and drafts with their taps, which also rolls back
 what the previous round rejected. Only the wire is left out. The tokens are real text. Rounds cycle through accepting
 none to all of their drafts, whatever those are, so the times hold for random weights too.
+
+A round has three drafts, unless `--mtp-drafts` sets another number. `ratio_round_to_row` is the ratio of the mean
+times. Drafts pay if a round gives more tokens than that.
 """
 
 from __future__ import annotations

@@ -5,6 +5,15 @@ and concurrency, three arms alternate at temperature 0 (see `runner`): one group
 choice. Their texts must be the same, so that only the times differ.
 
 The engine runs in this process, since no HTTP route sets the number of groups or reports the engine's choice.
+
+The command fails if the texts differ. In the keys, `ARM` is `1_group`, `2_groups` or `auto`:
+
+- `tok_s_ARM_{delay}ms_n{requests}`: the median tokens per second of all requests, prefill included
+- `speedup_ARM_{delay}ms_n{requests}`: the median speed-up over one group
+- `speedup_ARM_{delay}ms`: the same over all numbers of requests
+- `speedup_range_...`: the lowest and the highest speed-up
+- `groups_chosen_{delay}ms_n{requests}`: the number of groups that the engine chose
+- `relay_adds_us`: what the relay costs at a delay of 0
 """
 
 from __future__ import annotations
@@ -79,7 +88,7 @@ class _Engine(Server):
 def run(
     build: Callable[[str], Spark], worker: str, options: OverlapOptions, log: Callable[[str], None]
 ) -> dict[str, object]:
-    """Measure; returns the result object (see docs/reference/benchmark-methods.md for the keys).
+    """Measure, and return the result, whose keys the module's docstring lists.
 
     `build` takes a worker's address, and returns a Spark that has not started. `worker` is the tcp:// address of a
     worker that is ready.

@@ -6,6 +6,24 @@ the machine's drift cancels. The winner of a heat runs again in the next one.
 
 Only the choice is kept. The comparison with dspark measures the winner anew and on other prompts, so that neither a
 lucky run nor remembered n-grams count for it.
+
+With `--tune`, each peer takes part twice: with its *defaults*, and *tuned* for the case. The defaults are the settings
+of `llama_servers`, without drafts and without `--run-time-repack`. A tuned peer holds its weights in huge pages, and
+has the options that win these two stages:
+
+1. No drafts; `ngram-mod`; `ngram-simple` with a match of 3 tokens and 4 drafts; and the `--peer-draft-model` with at
+   most 2, 3 or 6 drafts, whose chain stops below a probability of 0, 0.3 or 0.5
+2. The winner without flash attention, and for ik_llama.cpp also without repacking
+
+In a sampled case, llama.cpp gets `--spec-draft-sampling probabilistic`. For another kind of drafter, name its type, as
+in `--peer-spec draft-mtp --ik-spec mtp`, and it gets the same three limits. The types that you name replace the usual
+ones, and one that you give options is tried as it is. `--ik-draft-model` gives ik_llama.cpp a file of its own, since
+its GGUFs of DFlash and DSpark drafters differ from llama.cpp's.
+
+Up to four candidates run side by side, and answer the last three prompts of the set with 48 tokens each. A candidate
+that does not start is left out, and the log says why. llama.cpp does start with a draft model of another vocabulary,
+but then drafts nothing. So short a search cannot tell candidates apart that differ by a few percent. The comparison
+uses the set's first prompts. dspark itself is not tuned.
 """
 
 from __future__ import annotations

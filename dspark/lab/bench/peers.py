@@ -3,6 +3,31 @@
 The servers alternate (see `runner`). Where a peer has several model files, settings or speculation modes, each is a
 server of its own, and each case is compared with the one that is fastest in it. With `tune`, each peer instead has one
 server with its defaults, and for each case one with the settings that `peer_tuning` has found.
+
+All servers get the same model, and ignore EOS. The default cases are `1_t0`, `1_t1`, `4_t0`, `16_t0` and two more:
+
+- `prefill` sends prompts of 330 and of 1,250 tokens, and asks for one token.
+- `target_only` is `1_t0` without drafts on either side.
+
+Each further file and each way to speculate adds a server. Each has its own KV cache, so give large models few
+`--slots`. A way to speculate is a `--spec-type` with its options, for example `--peer-spec 'draft-simple
+--spec-draft-n-max 7'` or `--ik-spec ngram-simple:n_max=8`. `ngram-mod`, a default beside a draft model, remembers
+earlier answers, which favours it when two cases have the same prompts. ik_llama.cpp speculates only with a single slot,
+so those servers take part only in the cases with one request.
+
+`--serve-args '--engine llama.cpp'` compares the two servers on the same kernels. Both must then use one build, so set
+`LLAMA_CPP_LIB_PATH` to the folder with the peer's shared libraries. Those must come from the llama.cpp that the extra
+`llama` contains.
+
+For a model that fits into memory only once, there is `--starts N`. With it, only one server runs at a time. Each is
+started N times, in an order that rotates, and answers an equal share of the repetitions of all cases each time.
+Repetitions with the same number have the same prompts, but lie minutes apart, so a change in the machine's speed no
+longer cancels. The quartiles of a run with several starts show how much that matters.
+
+In this mode llama.cpp reads the model into its own memory, because its repacked weights would push the mapped ones out.
+Memory that a peer allocates gets huge pages.
+
+`peers_report` lists the keys of the result.
 """
 
 from __future__ import annotations
@@ -120,7 +145,7 @@ class PeersOptions:
 
 
 def run(options: PeersOptions, log: Callable[[str], None]) -> dict[str, object]:
-    """Run the benchmark, and return the result object. docs/reference/benchmark-methods.md lists its keys."""
+    """Run the benchmark, and return the result object. `peers_report` lists its keys."""
     own = {
         alone: DsparkServer(name, options.target, speculative, options.capacity, options.serve_arguments)
         for alone, name, speculative in ((False, OWN, options.speculative), (True, OWN_ALONE, NO_DRAFTS))

@@ -3,6 +3,9 @@
 Panels with the same cases stand side by side. Otherwise they are stacked, so that each workload has one row.
 
 Prefill is many times as fast as decoding, so bars are scaled to the peer's and labelled with their rates.
+
+`dspark bench plot` draws the README's picture from `docs/images/peers.json`, and needs matplotlib. Runs of different
+cases with the same model and options share a panel. The caption of stacked panels gives each run's repetitions.
 """
 
 from __future__ import annotations

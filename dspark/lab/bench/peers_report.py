@@ -1,4 +1,38 @@
-"""The ratios, keys and table that `dspark bench peers` makes of what it measured."""
+"""The ratios, keys and table that `dspark bench peers` makes of what it measured.
+
+- `ratio_CASE`: dspark's tokens per second over the peer's, from sending to the end of the last answer
+- `decode_ratio_CASE`: the same after the first token, against the peer that is fastest there
+- `defaults_ratio_CASE`: with `--tune`, the same as `ratio_CASE` against the faster peer with its defaults
+- `tuning`: with `--tune`, for each case and peer the `chosen` settings, and the `heats` with every candidate's tokens
+  per second or error
+- `chat_sampling`: the parameters of the `chat` cases
+- `excluded_peers`: the servers that do not count, because they write other text
+- `ratio_prefill_330`, `ratio_prefill_1250`: the same for prompt tokens
+- `ratio_prefill`: the lower of those two
+- `tok_s_CASE`, `ttft_ms_CASE`: dspark's rate, and its TTFT
+- `peer_tok_s_CASE`, `peer_ttft_ms_CASE`: the same for the peer
+- `peer_CASE`: the peer's fastest server and file
+- `ratio_memory`: dspark's resident memory after the run, with its worker, over the peer's
+- `memory_mib`: the memory of each process, with the listening one first
+- `memory_over_file`: for each server with a GGUF, its resident memory over that file's size: `steady` after its last
+  repetition, and `peak` since its start
+- `quartiles`, `raw`: the spread of each ratio, and every repetition
+- `arms`: the rates of every server, and their ratios to the fastest peer
+- `processor`, `instruction_sets`, `version`, `prompt_set`, `dtype`: the machine, and what dspark ran
+- `peer_versions`, `peer_options`: the build of each peer that names it, and the settings of each of their servers
+- `peer_version`, `peer_arguments`, `peer_modes`: the build, your options and the ways to speculate of the first peer
+- `text_differences`, `idle_cores`, `other_programs_cores`: as for `spec`
+
+Rates and times are medians over the repetitions. A ratio is the median of the ratios within each repetition, so it can
+differ from the ratio of two medians. On the set `edit`, `arms` also has dspark with a `prediction`. The engines round
+differently, so their greedy texts differ now and then. Resident memory includes the pages of a mapped file, and `peak`
+is the sum of the peaks of a server's processes.
+
+A peer may compute another model, as ik_llama.cpp of August 2026 does with granite-3.1-1b-a400m. Its tokens then choose
+other experts, and looping text makes its n-grams look good. So a server counts in no ratio and gets no bar if three
+quarters of its greedy answers leave dspark's within their first eight characters. That needs at least three greedy
+answers in the run, and another peer's server that passes. With a single peer, read `text_differences` yourself.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,13 @@
 
 The text is prefilled in chunks, as a long prompt is, in windows that share no context. Every token but the first of a
 window is scored by the logits of the position before it.
+
+A window has 1,024 tokens. The default text has 1,390 model-written words. With `--like-peer` it scores the second
+halves of windows of 512 tokens, as llama.cpp does.
+
+The keys are `perplexity`, `tokens`, `dtype`, `quantization`, `target`, `text` and `seconds`, which leaves out loading.
+With `--reference MODEL`, which runs in fp32, `divergence` is the mean KL divergence of the target's distributions from
+that model's, in nats. It shows errors that cancel out in perplexity.
 """
 
 from __future__ import annotations

@@ -2,6 +2,13 @@
 
 The model's times come from three loads, and a fourth for a draft model; the loads and links that it must then predict
 are others. Acceptance is an input of the model, so each case gives it its own.
+
+The command takes the inputs of `dspark plan` from runs with one and with four greedy requests. For a draft model it
+adds one request at depth 1. Then it runs other loads and delayed links, and prints the planned speed over the measured
+one.
+
+With `--simulated`, it runs the real engine, pool and wire in virtual time instead, with the plan's default times and
+unlimited bandwidth. That tests how well the plan captures placement, batching and queueing.
 """
 
 from __future__ import annotations

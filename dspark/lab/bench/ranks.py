@@ -1,4 +1,7 @@
-"""A tensor-parallel group beside one rank, through HTTP: equal tokens, speed, and how soon a failed rank shows."""
+"""A tensor-parallel group beside one rank, through HTTP: equal tokens, speed, and how soon a failed rank shows.
+
+It compares greedy and seeded requests. `--faults` then kills a rank and later stops one, and times the recovery.
+"""
 
 from __future__ import annotations
 

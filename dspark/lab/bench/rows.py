@@ -7,6 +7,26 @@ forward pass or the link has just written them, and leave the first one between 
 
 Bytes moved: what has to be read and written once. A copy of B bytes in all reads B / 2 and writes B / 2. It loads no
 model, opens no connection and gives no verdict.
+
+In the keys, `{V}` is the size of the vocabulary and `{k}` the number of entries:
+
+- `softmax64_us_{V}`: the yardstick, which is numpy's FP64 softmax of one position
+- `WORK_us_{V}`: the time of one kind of work on a dense row
+- `WORK_ratio_{V}`: that time over the yardstick
+- `WORK_copy_ratio_{V}`: that time over a plain copy of the bytes
+- `sparse_make_us_5x{k}_{V}`: the time to make five sparse rows from logits
+- `sparse_validate_us_20x{k}`: the time to check a reply of twenty sparse rows
+- `native`, `path`: whether the C kernels ran
+- `quartiles`: the spread
+
+`WORK` is one of these:
+
+- `dense_allocate`: converts weights into integer counts
+- `dense_make`: converts logits into integer counts
+- `dense_draw`: draws a token
+- `dense_pack`: writes a row into the wire's array
+- `dense_validate`: checks a row from the wire
+- `target_row`: converts the target's logits into the integers of p
 """
 
 from __future__ import annotations
@@ -63,7 +83,7 @@ class Kernel:
 def run(
     rounds: int, vocabularies: Sequence[int] = VOCABULARIES, supports: Sequence[int] = SUPPORTS
 ) -> dict[str, object]:
-    """Run the benchmark; returns the result object (see docs/reference/benchmark-methods.md for the keys)."""
+    """Run the benchmark, and return the result, whose keys the module's docstring lists."""
     _warm_up_allocator()
     chosen = native.choice()
     result: dict[str, object] = {

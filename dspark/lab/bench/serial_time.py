@@ -3,6 +3,11 @@
 More cores shorten the passes, but hardly this rest: Python in the verifier and the worker, the hand-off between them,
 drawing the drafts, and sampling. The passes are timed inside the server's processes (`pass_log`), and the answers by
 their client. Only the packed engine's passes can be timed.
+
+The figure is an answer's time after its first token, minus the time in packed passes, divided by its steps. Drawing and
+sampling count whole, although threads share a part of them. The passes count as parallel, although one thread looks up
+the embeddings. The log comes from a temporary `sitecustomize` module, so it works for earlier builds too. With another
+engine, the figure is missing or includes that engine's passes.
 """
 
 from __future__ import annotations

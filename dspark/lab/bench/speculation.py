@@ -4,6 +4,20 @@ The baseline is the same `dspark serve`, asked with `dspark_speculate: false`, s
 is loaded. Link delays add arms with remote drafters: `dspark spark` and `dspark worker` on separate cores, with and
 without work ahead. The target then has fewer cores, so it is also measured on those without drafts, and with a local
 drafter.
+
+`--link-ms 0,1,5` adds remote drafters to every case, through a relay that adds those milliseconds to each round trip.
+Verifier and worker are pinned to separate cores, and the worker gets one in four, but at least one. On two cores, every
+arm is compared with `alone`:
+
+- `alone`: The target has all cores, and nobody drafts.
+- `speculative`: The drafter runs on those cores too, without a relay.
+- `alone on 1 of 2 cores`: The target has only its share of the cores.
+- `local on 1 of 2 cores`: The drafter runs on that share too.
+- `remote, 1 ms`: The drafter runs on the other cores, with `--work-ahead off`.
+- `ahead, 1 ms`: The same, with `--work-ahead on`.
+
+Each of the last three is also compared with the arm before it, under the key `versus`. `ahead_hit_share` is the share
+of the worker's guesses that were right. `speculation_report` lists the other keys.
 """
 
 from __future__ import annotations
@@ -84,7 +98,7 @@ class BenchOptions:
 
 
 def run(options: BenchOptions, log: Callable[[str], None]) -> dict[str, Any]:
-    """Run the benchmark; returns the result object (see docs/reference/benchmark-methods.md for the keys)."""
+    """Run the benchmark, and return the result, whose keys `speculation_report` lists."""
     arguments = [*options.verifier_arguments, *options.local_arguments]
     local = DsparkServer("dspark serve", options.target, options.speculative, options.capacity, arguments)
     arms = [Arm(ALONE, local, TARGET_ONLY), Arm(SPECULATIVE, local), Arm("with prediction", local, predicts=True)]

@@ -1,4 +1,35 @@
-"""The keys and the table that `dspark bench spec` makes of what it measured."""
+"""The keys and the table that `dspark bench spec` makes of what it measured.
+
+A key that ends in `_t0` here exists for every case, with that case's name.
+
+- `tok_s_t0`: tokens per second with drafts, from sending to the last token
+- `target_only_tok_s_t0`: the same without drafts
+- `speedup_t0`: the ratio of the two, over the whole run
+- `speedup_median_t0`, `speedup_quartiles_t0`: the median and the quartiles of that ratio over the repetitions
+- `decode_tok_s_t0`, `decode_speedup_t0`: the median rate and ratio after the first token
+- `ttft_ms_t0`, `ttft_ratio_t0`: the median TTFT, and its ratio to the time without drafts
+- `tokens_per_step_t0`: the acceptance length: tokens per decoding step, without the token that prefill gives
+- `acceptance_per_position_t0`: for each position, the share of rounds that accepted its draft
+- `sent_bytes_t0`: what went to the worker for one request
+- `drafted`, `verified`, `accepted`: the numbers of drafts in all cases together
+- `round_ms`: for each case, the mean time of each stage of a round
+- `target_only_step_ms_t0`: the mean time of a step without drafts
+- `round_overhead_t0`: the stages `send`, `link`, `validate` and `sample` together, over that step
+- `arms`, `raw`: these figures for every case and arm, and for every repetition
+- `greedy_texts_compared`: how many answers at temperature 0 were compared with the first arm's
+- `text_differences`: where any of those answers differs
+- `idle_cores`, `other_programs_cores`: the cores that waiting servers and other programs took
+
+Trust a run only if `idle_cores` and `other_programs_cores` are near 0. The means in `round_ms` include the passes over
+prompts. A round has these stages:
+
+- `send`: choosing depths and asking the worker
+- `drafter`: the worker's computing
+- `link`: the rest of the wait for drafts
+- `validate`: checking the reply
+- `verify`: the target's pass
+- `sample`: computing p, accepting drafts and making the text
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,20 @@
 
 In an MoE model the tokens choose the experts, so the inputs are real text. Each request has its own text, and each
 repetition uses another request.
+
+The command times forward passes over packed weights, with 64 tokens already in the KV cache. Between them it times a
+plain reading of the same weights. `ratio_step_to_reading` is the time of a pass with one token over the time of that
+reading. `ratio_6_rows_to_1` compares a pass that verifies five drafts with one that verifies none.
+`ratio_6_rows_to_multiplying` compares the former with a loop that does as many products of bytes in registers, and
+nothing else.
+
+There are 16 requests. For a MoE model, the reading and `weights_mb` cover only as many experts as one token uses.
+
+`--context` sets another number of tokens in the KV cache. Only the first 256 are computed, and the others are copies of
+their entries, so a long context takes seconds to set up.
+
+With `--slowed`, one of two threads waits after each piece of work as long as that took. Shared ideally, the pass would
+take 2/3 of the time that both threads spend working in it. `over ideal` is its real time divided by that.
 """
 
 from __future__ import annotations

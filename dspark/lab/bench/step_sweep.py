@@ -1,6 +1,29 @@
 """`dspark bench step --contexts`: passes and prefill chunks by context length, against the machine's limits.
 
 Every ratio is taken within one repetition, so that slow drift of the machine cancels out.
+
+`dspark bench step --target FILE --contexts 4096,16384,32768` times one request's passes after each of those numbers of
+tokens. `--rows` lists the numbers of tokens in a pass, by default 1 and 4, and `--prefill-tokens` is the size of a
+prefill chunk, by default 64. Each repetition runs all of them on another part of the text. Long contexts take seconds
+for each chunk, so lower `--repetitions`.
+
+Every figure is a median with its quartiles. With `--json`, each entry of `passes` has `context`, `rows`, `is_prefill`,
+and these keys as lists of the three quartiles:
+
+- `ms`: the time of the pass
+- `touched_mb`: the weights, KV entries and recurrent states that it reads, each counted once
+- `experts_mb`: in a MoE model, the part of that in the distinct experts which its tokens really chose, as the pass
+  itself counts them
+- `over_reading`: `ms` over the time of a plain reading of `touched_mb`
+- `attention_ms`: how much longer it takes than the same pass after 64 tokens, which is therefore always measured too
+- `attention_over_reading`: that over the time of reading as many bytes as the additional KV entries have
+- `attention_over_arithmetic`: that over the time of the additional products in registers: of bytes where attention
+  multiplies bytes, and otherwise of floats, also for 16-bit integers
+- `other_ms`, `speed_over_other`: with `--against`, the other build's time, and that over `ms`
+
+`--against PATH` takes another checkout or environment, as `bench spec` does. That build loads the target with the same
+options in a process of its own, and the two take turns to go first in each pass. It need not have this command itself.
+For Qwen4, `attention_ms` includes the indexer, whose bytes and products are not counted.
 """
 
 from __future__ import annotations
@@ -90,7 +113,7 @@ def passes_of(contexts: Sequence[int], row_counts: Sequence[int], prefill_tokens
 
 
 def run(setup: Setup, passes: Sequence[Pass], repetitions: int, against: Path | None = None) -> dict[str, Any]:
-    """Run the benchmark, and return the result that docs/reference/benchmark-methods.md describes."""
+    """Run the benchmark, and return the result that the module's docstring describes."""
     timer = PassTimer.load(setup)
     with ExitStack() as stack:
         other = stack.enter_context(started(against, setup)) if against else None

@@ -9,6 +9,27 @@ and the other ends share the rest, as they would on two machines.
 The wait holds the link and the stub's own work (receive, write the reply, send it), which is also given by itself, as
 the stub reports it: validation of the STEP and the sending of heads and bodies cannot be taken out of it. It loads no
 model and gives no verdict.
+
+The STEP asks for 5 drafts, and carries the taps of three positions, at 24,576 bytes per position, for each request. The
+stub answers as a worker would, either with sparse rows of 32 entries or with dense rows for a vocabulary of 129,280.
+
+The transport `memory` runs both ends in one thread. Otherwise they get separate cores (`cores_apart`), because a socket
+on a shared core is at times three times as quick. On a busy machine, the ratios only measure the scheduler.
+
+`--evict-mb` reads memory on the verifier's core before each round and each plain exchange. That empties the caches and
+lets the other end fall asleep, as the pass of a target on a CPU does.
+
+Most keys have the form `{sparse or dense}_FIGURE_{transport}_{requests}`:
+
+- `ratio`: the median time of a round over that of the plain socket
+- `us`, `plain_us`: those two times
+- `encode_us`, `send_us`, `wait_us`, `validate_us`: the parts of the verifier's time
+- `stub_us`: the stub's part of the wait
+- `kept_bytes`: with `--trace-allocations`, the Python objects that a round leaves in the verifier
+- `peak_bytes`: with `--trace-allocations`, the most that it holds of them
+
+`quartiles` has the ratios' spread. `{sparse or dense}_bytes_{up or down}_{requests}` are the sizes of the STEP and of
+the replies.
 """
 
 from __future__ import annotations
@@ -232,7 +253,7 @@ def run(
     log: Callable[[str], None] = lambda text: None,
     evict_mb: int = 0,
 ) -> dict[str, object]:
-    """Run the benchmark; returns the result object (see docs/reference/benchmark-methods.md for the keys).
+    """Run the benchmark, and return the result, whose keys the module's docstring lists.
 
     `repetitions` is for one-request cases; larger cases take fewer, but at least eight. With `trace`, the memory
     that the verifier's side of a round takes is measured too, in rounds of its own. Before each round and each plain

@@ -6,6 +6,12 @@ pipeline stages. Each fault must end the group under load, and all machines must
 Two ranks have other last bits than one, so an answer that outlives a change has no single right text.
 Instead, each of its tokens must be the best one after the tokens before it, up to rounding. A token that was lost,
 repeated, or computed from a stale KV cache is far from that.
+
+Its logit must lie within a quarter of a standard deviation of the best one. In `stages`, which runs the usual load,
+every greedy or seeded answer must instead equal its undisturbed text.
+
+Faults kill one paired machine's rank, or kill, end or freeze its `dspark join`. The server must go on answering, and no
+request may fail.
 """
 
 from __future__ import annotations

@@ -3,6 +3,31 @@
 A restart hides a leak, so a process is checked only if it lives from the warm-up to the end, or in the case of the
 joined machine for a good part of that time. What cannot be checked is a problem, and no pass. No check looks at a rate
 or a latency, so a busy machine gives the same verdict.
+
+`--scenario endurance` never ends the first worker, so that it lives as long as the verifier. `kill`, `drain` and
+`swap_one` hit the last worker, and the faults of links hit all of them. Clients leave more of their streams, and a
+fifth of the requests miss the prefix cache, so that it keeps evicting. The verifier has only 2 MiB for the prefix
+cache's RAM tier, because a larger memory that fills slowly would look like a leak.
+
+The warm-up is 20 minutes, or a third of a run that is shorter than an hour. After it, these checks hold beside those
+that `report` lists:
+
+- Lives: The verifier and at least one worker live to the end. Only such processes are checked.
+- Memory: A line fitted to the anonymous memory rises by at most 4 MiB or 2 %, whichever is larger.
+- Open files: From the first third to the last, the lower quartile does not rise in a worker. In the verifier it may
+  rise by one connection for each client.
+- Threads: The same holds for threads.
+- Child processes: Their lower quartile does not rise. Those that have ended and were not reaped count too.
+- Acceptance: From the first third to the last, the share of proposals whose first draft is accepted falls by at most 5
+  % of itself, or by at most four standard errors. Each third needs 100 proposals.
+- Workers: In each sixth, a worker's draft is accepted, because prompt lookup alone would keep acceptance high.
+
+What a process holds, and acceptance, count only between faults. With matplotlib installed, the run draws them into
+`endurance.svg` of its folder. The samples are written once a second, so `dspark chaos --judge` can check and plot a run
+again, also while it goes on.
+
+A run that has not ended shows its figures so far, and exits with 1. In the plot, the last worker has one more open file
+after each `swap_one`, because its proxy keeps the old connection until the next `reset` or `half_close`.
 """
 
 from __future__ import annotations
@@ -38,7 +63,7 @@ def warm_up_s(timeline: Timeline) -> float:
 
 
 def check_endurance(timeline: Timeline) -> dict[str, Any]:
-    """The figures and the problems; docs/internals/chaos.md describes the keys."""
+    """Return the figures and the problems. `report` describes the keys."""
     start_s = warm_up_s(timeline)
     warm = [moment for moment in timeline.moments if moment.at_s >= start_s]
     calm = [moment for moment in warm if moment.calm]

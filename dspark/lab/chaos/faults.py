@@ -6,6 +6,26 @@ must be noticed there. A fault that missed is no fault, and fails the run.
 
 Invariants: a fault holds the locks of the links that it touches, so that evidence is its own; `heal` is called whatever
 happened before it; nothing is signalled but this run's children.
+
+`--seed` fixes the plan. Faults on frames last 1 to 4 s after they take effect.
+
+- `kill`: One worker gets SIGKILL. Like every ended worker, it restarts on its port.
+- `kill_all`: All workers get SIGKILL.
+- `takeover`: A worker that is drafting gets SIGKILL.
+- `drain`: A worker gets SIGTERM.
+- `stop_worker`, `stop_proxy`: That process gets SIGSTOP, and later SIGCONT.
+- `delay`: Frames are delayed by 1.2 to 2.5 times the draft deadline.
+- `reorder`: A third of the frames are overtaken by two later ones.
+- `drop`: A quarter of the frames are lost.
+- `partition`: All frames are lost, in one direction or both.
+- `duplicate`: Half of the worker's frames arrive three times.
+- `duplicate_up`: Half of the verifier's frames arrive twice.
+- `corrupt`, `corrupt_up`: A quarter of the worker's frames, or of the verifier's, have a bit flipped.
+- `truncate`: A quarter of the worker's frames are cut short.
+- `reset`, `half_close`: The verifier's connections get a TCP RST, or a FIN.
+- `swap`: Each worker in turn leaves the workers file, and returns with another checkpoint.
+- `swap_one`: The same happens to one worker. Only `endurance` has this kind.
+- `disconnect`: Three clients leave in the middle of their streams.
 """
 
 from __future__ import annotations

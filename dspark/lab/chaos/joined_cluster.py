@@ -5,6 +5,34 @@
 
 Invariants: the two are paired in a temporary folder, so the user's pairings are neither read nor changed; all addresses
 are loopback, where nothing is announced or searched.
+
+`--scenario joined` shortens the server's waits before a change of drafter. It does not look for slots that stay open.
+
+`--scenario joined-endurance` makes the checks of `endurance` on these processes, with images and with the prefix
+cache's disk tier. It needs llama.cpp with libmtmd. Its clients pause, so that the run can share its machine:
+
+    dspark chaos --scenario joined-endurance --minutes 120 --concurrency 3 --pause 3 --fault-every 180 --deadline 600
+
+The model is always `--pair vision`, and half of the chats about images send a file that the server has never seen. The
+caches are shrunk, so that they keep evicting. The paired machine is cut off, frozen or delayed during the first 60 % of
+the run, and after that it is killed or ended at every fault.
+
+The verifier, the image decoder and the image encoder must live to the end. `dspark join` and its worker are checked
+until they are first ended, which must leave them a third of the time after the warm-up. The local worker runs only
+during faults, so its leaks are left to `--scenario endurance`.
+
+Each of these counts must be at least 1, like those of the changes of drafter:
+
+- `new_images`: completed answers about a new file, which the server had to decode and encode
+- `cached_images`: first turns whose hit in the prefix cache reached into the image
+- `images_told_apart`: the different answers to one question about different images, less one. Without any, a mix-up of
+  images would go unnoticed.
+- `stored_files`, `evicted_files`: the files of KV entries that appeared in the disk tier's folder, and disappeared from
+  it
+- `tokens_from_disk`: the growth of the server's `prefix_cache_restored_from_disk_total`
+
+The bound of 4 MiB catches a leak of 1 KiB for each request after about 4,000 requests beyond the warm-up, and the
+command above makes about 9,000.
 """
 
 from __future__ import annotations

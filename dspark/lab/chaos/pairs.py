@@ -7,6 +7,15 @@ of another tokenizer; ``recurrent`` is ``tiny`` with a Qwen3.5; ``llama.cpp`` is
 The second version of a drafter has another identity: a worker that serves it is another worker.
 
 torch is imported when a pair is written.
+
+`--method` chooses the source of drafts:
+
+- `dspark`, the default, serves 16 requests at once with the embedded SmolLM2-135M and its drafter.
+- `draft_model` downloads SmolLM2-360M and -135M. It serves two requests for each worker, because with more the draft
+  model would stop working ahead.
+- `suffix` serves 16 requests with prompt lookup alone. Its only fault is `disconnect`.
+
+`--pair llama.cpp` computes in fp32, so that its texts do not depend on the batch.
 """
 
 from __future__ import annotations

@@ -1,6 +1,38 @@
 """The result of a run as an object and as tables.
 
-The keys are described in docs/internals/chaos.md.
+These keys are the checks, and each says what must hold:
+
+- `wrong_tokens`: Greedy and seeded texts equal the reference.
+- `law`: Sampled texts of three tokens follow the target's distribution, by a chi-square test at alpha 1e-6.
+- `hung`: Every request ends within `--deadline`.
+- `failed`: Every request gets status 200 and no error event.
+- `bad_200`: Every answer has tokens and a finish reason.
+- `wrong_usage`: Every answer has the right token counts.
+- `leaked`: After the load, no request runs, no lease is held, and no worker has an open slot.
+- `faults_unverified`: Exit statuses, proxy counters or metrics show that every fault took effect and then healed.
+- `rss`: No process grows by more than 24 MiB or 5 %, whichever is larger.
+- `verified_drafts`, `accepted_drafts`, `accepted_from_workers`, `verified_copies`, `accepted_copies`, `cached_tokens`:
+  Each that applies to the method is at least 1 for every 50 tokens answered.
+- `ahead_hits`, `ahead_misses`: A draft model has guessed both right and wrong.
+- `alarm`: Tokens were drafted, and the alarm `zero_acceptance` stayed at 0.
+
+The other keys describe the run:
+
+- `ok`, `problems`: the verdict, and the first 20 problems
+- `requests`: all requests, which are `completed`, `cancelled` or failed
+- `predictions`: the requests that had a prediction
+- `faults`, `faults_skipped`: the faults that were injected, and those that never began
+- `kinds`: for each kind of fault, how often it was `injected` and `verified`, and the longest time to heal
+- `inter_token_ms`: the time between tokens `inside` and `outside` of faults, as `n`, `p50`, `p99` and `max`
+- `respeculate_ms`: the time from a kill to each stream's next drafted token, which may come from prompt lookup
+- `endpoint`, inside `respeculate_ms`: the verifier's own measurement of that, for the requests that lost their worker
+- `endurance`: in endurance runs: `from_minute` and `to_minute`, the `acceptance` of the two thirds, and for each of the
+  `processes` its `mib`, `files`, `threads` and `children`, with `growth_` and `bound_` of each
+- `program`, `pair`, `method`, `dtype`, `seed`, `workers`, `concurrency`, `minutes`, `interrupted`, `report`: facts of
+  the run
+
+The folder `--report`, by default `runs/chaos-DATE-TIME`, gets `result.json`, the workers file and each process's log.
+Its `history.ndjson` has a line for each reference text, request, fault and sample. Ctrl-C still prints the summary.
 """
 
 from __future__ import annotations

@@ -5,6 +5,19 @@ without speculation), then load, faults and samples together; at the end faults 
 what is still held is looked for. An interrupt ends the load early and keeps the summary.
 
 Invariants: what was started is ended, whatever happens; the history is whole at every moment.
+
+The verifier runs with the defaults of `dspark serve`, except that it plans depths on fixed step times
+(`dspark/lab/steady_depth.py`), because on a busy machine it would stop drafting, and faults of the link would then hit
+nothing. `dspark/lab/chaos/catalogue.py` has the requests. `--scenario takeover` uses neither prompt lookup nor
+predictions, because it times the workers' drafts.
+
+The reference texts are made without cache hits. The run fills every cache slot once before the load begins, so that
+warming up does not look like a leak. `--pause` has no effect while a fault needs requests to hit.
+
+Clients never cancel the requests of the chi-square test. Whether they cancel in time would depend on acceptance, and
+bias the sample.
+
+A run also fails if an exception has ended one of its own threads, since requests, faults or samples are then missing.
 """
 
 from __future__ import annotations

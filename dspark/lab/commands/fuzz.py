@@ -3,6 +3,27 @@
 It runs a campaign of `dspark_proto.fuzzing` in this process, or divides its batches among `--jobs` processes. It sums
 up the results, saves each finding, and can replay a saved one. A batch depends only on the seed and its number. An
 interrupt ends the run after the current batch, with a summary.
+
+A connection must either accept a frame, or refuse it under a registered error code and count it. Anything else is an
+*escape*, and the command exits with 1. `proto/dspark_proto/fuzzing/trial.py` lists the kinds of escapes, each with the
+requirement of the standard that it breaks. Among them are an exception, a change to a slot that the frame does not
+name, and too much memory or time.
+
+The fuzzer starts from recorded traffic and from the standard's test vectors, and its mutations know a frame's
+structure. It gives most frames correct checksums, so that they reach the deeper checks. Some batches go to both ends of
+the join protocol. `proto/dspark_proto/fuzzing/campaign.py` describes the batches.
+
+A finding's file has the seed, the batch, the state and all frames in hex. `--json` prints these keys:
+
+- `frames`: all frames, which is `accepted` plus `refused`
+- `mutated`: the frames that were changed
+- `by_code`, `by_mutation`: counts by the connections' error codes, and by mutation
+- `escapes`: the number of escapes
+- `findings`: the first escape of each kind
+- `peak_traced_bytes`: the most memory that one of the `traced_frames` allocated
+- `max_frame_us`: the most processor time that a frame took
+- `trials`: the pairs of connections that were built
+- `seconds`, `frames_per_s`, `seed`, `jobs`, `interrupted`: facts of the run
 """
 
 from __future__ import annotations
@@ -75,7 +96,7 @@ def _interruptible() -> Iterator[Stop]:
 
 
 def run_share(share: Share, stop: Stop, show: Show | None = None) -> dict[str, Any]:
-    """Run `share` in this process; returns the result object (see docs/internals/fuzzing.md for the keys).
+    """Run `share` in this process, and return the result, whose keys the module's docstring lists.
 
     `show` is called about once a second.
     """

@@ -6,6 +6,9 @@ connect again, to a restarted worker too; a transport may go on writing for a de
 stopped, and a consumer holds its proposal for as long as it likes. What an end refuses (LocalProtocolError) is not a
 transition. Invariants: those of ``trace_check``, fed with what the ledgers went through; whence a reply comes is read
 from its token. Bounds: ``generations``, ``rounds`` per generation, ``reconnects``.
+
+The model has a depth of 1 and two staging blocks. A check also fails on a deadlock. And it must reach each of its
+goals, such as an accepted reply, so that code which does nothing cannot pass.
 """
 
 from __future__ import annotations

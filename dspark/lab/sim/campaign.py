@@ -2,6 +2,48 @@
 
 Invariant: world w of a run is a function of (seed, w) alone, so any world can be run again without the others. It
 prints nothing.
+
+Each of these counts of the result must be zero:
+
+- `wrong_tokens`: A user got another token than the oracle computes, or a wrong finish reason.
+- `stale_accepted`, `corrupt_accepted`: An outdated or damaged frame was not refused, or a pipeline stage got rows that
+  were not due.
+- `wrong_context`: The drafter or the target computed from other tokens than the committed ones, or from a wrong
+  recurrent state.
+- `half_commits`: A rank other than 0 did so.
+- `keys_reused`: Two draws used the same random number.
+- `double_leases`: A round wrote into another round's staging block.
+- `quarantined_used`: The verifier asked a worker again that it had caught lying.
+- `unexplained`: An honest worker was quarantined, a healthy rank group ended, or rank 0 blamed a healthy pipeline
+  stage.
+- `leaked`: A slot, block, frame, request or uncounted proposal was left over.
+- `not_live`: A slot did not recover, failed trials paused speculation for 64 steps, or a rank outlived its group.
+- `crashes`: The code raised an exception.
+- `model_violations`: An event broke an invariant of the model checker, which watches about one world in seven.
+- `faults_unverified`: A fault showed no effect, or a kind of fault was planned 20 times and never hit anything.
+
+The other keys say what the run did:
+
+- `rounds`: the rounds of all requests, which is `proposals` plus `target_only_rounds`
+- `worlds`, `virtual_hours`: the size of the run
+- `faults`, `by_kind`: the injected faults, in all and by kind
+- `discards`, `target_only`: discarded proposals and steps without drafts, by cause
+- `liveness_max_ms`, `liveness_p99_ms`: the time from the end of the faults to a slot's next proposal
+- `verified_drafts`, `accepted_drafts`, `cut_drafts`: drafts that were verified, accepted, and dropped by the early stop
+- `cached_tokens`, `fillers`, `groups_ended`: prompt tokens from the prefix cache, fillers, and rank groups that broke
+- `moved_requests`, `moves_by_choice`: running requests whose target was replaced, and those that changed their drafter
+- `state_tokens`: those of the cached tokens that a target with a recurrent state got
+- `by_source`: for each source, its `verified` and `accepted` drafts and the `rounds` of its worlds
+- `trace_hash`: a digest of all events, which two runs of one seed share
+- `failures`: the failed worlds, each with its first violation
+- `unexercised`: what happened too rarely for the run to have checked it
+
+`by_source` does not count a lookup draft that occurs both in the text and in the prediction.
+
+A count is `unexercised` if it grew less than once in 200 rounds, although at least 5,000 rounds allowed it. That
+applies to verified, accepted and cut drafts, cached tokens with and without a state, fillers, and each source's
+accepted and rejected drafts. From 100,000 rounds on, every source must also have had a draft accepted, unless `--kinds`
+is given.
 """
 
 from __future__ import annotations
@@ -130,7 +172,7 @@ def run(
 
 
 def report(tally: Tally, seed: int, seconds: float) -> dict[str, Any]:
-    """The result object; `docs/internals/simulator.md` has its keys."""
+    """Return the result object, whose keys the module's docstring lists."""
     liveness = sorted(tally.liveness_ms)
     kinds = [kind for kind in KINDS if tally.set_up[kind]]
     return {

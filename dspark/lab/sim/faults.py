@@ -4,6 +4,33 @@ A fault says when (after how many rounds of the world), where (a channel or a pr
 when it takes hold of something, and *verified* when its effect has been seen at the other end: bytes that differ and
 were refused, a frame that came late or twice, a timer that had to wait, an epoch that changed. Leaving out one fault of
 a program does not change the others.
+
+These are the kinds that `--kinds` names:
+
+- `drop`, `duplicate`, `reorder`: One frame is lost, repeated or overtaken.
+- `delay`: One frame is 2 ms to 2 s late.
+- `corrupt`, `truncate`: A frame has bits flipped, or loses its end.
+- `forge`: A field of a frame changes, and the checksums are made to match.
+- `partition`, `partition_up`, `partition_down`: Nothing passes, in both directions, towards the worker, or from it.
+- `clog`: A link holds its frames, and then delivers them in a burst.
+- `swizzle`: Several links clog one after the other, and open in another order.
+- `pause`: A process stops for a while.
+- `kill`, `restart`: A worker dies, and is replaced later or at once.
+- `drain`: A worker announces that it leaves.
+- `clock_jump`, `clock_stall`: A process's clock runs ahead, or stands still.
+- `lie`: A worker sends a token that it did not draw from its q, or a q that is no distribution.
+- `rank_drop`, `rank_duplicate`, `rank_reorder`: An instruction from rank 0, or a pipeline stage's reply, is lost,
+  repeated or overtaken.
+- `rank_delay`: The connection that carries one rank's work stalls in one direction.
+- `rank_partition`: All connections between rank 0 and another rank stall, and their heartbeats with them.
+- `rank_pause`, `rank_restart`, `slow_rank`: A rank other than 0 is stopped, is killed, or takes longer for each pass or
+  micro-batch.
+
+TCP never loses or repeats a message, so `rank_drop`, `rank_duplicate` and `rank_reorder` stand for a rank that is out
+of step.
+
+A broken rank group fails its requests and restarts, or is replaced by the whole target, as with a paired machine that
+leaves and returns. No request may fail in the second case. `dspark/lab/sim/ranks.py` says what else is checked.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """What one world is like: sizes, delays and kinds of faults, drawn from the seed so that a run is a swarm of worlds.
 
 Times are chosen so that watchdogs fire in earnest: a delay may exceed every deadline.
+
+A world's features include the source of drafts, adaptive depth, the prefix cache, a tight KV pool, a recurrent state,
+ranks and pipeline stages.
 """
 
 from __future__ import annotations

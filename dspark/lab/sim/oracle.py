@@ -3,6 +3,16 @@
 Its own Philox, its own draws, acceptance, residual and block weights, in Python integers over the models' tables; its
 own copy of every session's committed tokens. Invariant: nothing of what it checks is called here, and the tables of the
 toy models are all that it shares with the world.
+
+Besides the committed tokens, it checks this for each source of drafts:
+
+- `taps`: a drafter that reads taps, or an MTP head: Each draft and its q are what a worker with the right taps would
+  draw in that round.
+- `tokens`: a draft model, also with another tokenizer: The same holds, no filler is verified, and no cached prefix is
+  shared across verifiers or salts.
+- `copies_alone`, `copies_beside`: prompt lookup, without and with a worker: A lookup draft occurs earlier in the
+  request's own text.
+- `prediction`: A lookup draft occurs in the request's own prediction.
 """
 
 from __future__ import annotations

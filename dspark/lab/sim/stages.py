@@ -1,6 +1,12 @@
 """Pipeline stages: the production `Pipeline`, its relay and links, and the followers' loop, around toy layers.
 
 Each group cuts the layers anew. Besides what `ranks` checks, rank 0 must blame a pipeline stage that a fault has hit.
+
+A stage must get exactly the rows that are due, and no request may fail when a stage is lost.
+
+In three worlds of seventeen, the ranks are pipeline stages. A world whose number modulo 17 is 7 has two, one with 13
+has three, and one with 16 has four. So `dspark sim --seed 1 --world 16 --rounds 1000`, with the faults of ranks as its
+`--kinds`, runs four stages under frequent faults.
 """
 
 from __future__ import annotations

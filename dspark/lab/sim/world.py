@@ -3,6 +3,11 @@
 Phase 1 runs under the fault program, phase 2 after `Nemesis.heal`: every slot must consume a proposal again within two
 watchdogs. Then all requests end, and nothing may be left of them anywhere. Invariant: a result is a function of (seed,
 world, rounds, the faults that are left in); the first violation ends the world.
+
+Two watchdogs are 20 s, and after a quarantine a slot has 120 s.
+
+Speculation pauses for only 2 to 8 steps, because a pause of the usual length would outlast the world. The simulator
+overwrites a staging block when it is released, so code that reads a block too late gets wrong data.
 """
 
 from __future__ import annotations

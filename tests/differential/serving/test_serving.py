@@ -2,6 +2,10 @@
 
 A seed determines a run. A failure names its seed, and lists the actions so far.
 `pytest -m slow -rP tests/differential/serving` makes the long runs, and prints when each planted fault was caught.
+
+The processes are real. The user damages, updates and hides models, saves and resumes conversations, sends signals and
+lowers limits. Each version of a tiny model repeats a letter of its own, so the text proves which one answered. The
+reference is written from the manual, and imports nothing of dspark. `make test-all` takes one round of all actions.
 """
 
 import re

@@ -2,6 +2,19 @@
 
 DSPARK_TEST_LLAMA_CPP names llama.cpp's sources, and DSPARK_TEST_LLAMA_SERVER the program. DSPARK_TEST_TRAINED_HEAD may
 name a folder in which the checkpoint and its GGUFs are kept.
+
+The target is a two-layer Qwen3.5. The head learns one wrong word, so that some drafts are rejected. Eight greedy
+answers with three drafts per round give these results:
+
+- accepted drafts, `dspark serve`: 252 of 359
+- accepted drafts, `llama-server`: 251 of 362
+- rounds with the same three drafts in both, from the checkpoint, the GGUF or its companion file: 108 of 108
+- rounds with the same first draft, with `--engine llama.cpp`: 122 of 122
+- accepted with a wrong shift, with the inputs joined in the wrong order, or with the input norms' weights taken as they
+  are stored: 3 % each
+
+llama.cpp begins a head's context with one extra position, made of the first token and a hidden state of zeros. Like
+vLLM, dspark's own implementation has no such position, so the test adds it.
 """
 
 import json

@@ -152,8 +152,8 @@ def test_the_command_prints_the_result_and_ends_with_its_verdict(
     assert (takeover.seconds, takeover.concurrency, takeover.program) == (120.0, 8, "takeover")
 
 
-def test_the_document_names_every_key_and_every_kind() -> None:
-    from dspark.lab.chaos.faults import FAULTS
+def test_the_docstrings_name_every_key_and_every_kind() -> None:
+    from dspark.lab.chaos import faults, report
 
-    document = (Path(__file__).parents[3] / "docs" / "internals" / "chaos.md").read_text("utf-8")
-    assert [name for name in (*FAULTS, *COUNTS, *result(True)) if f"`{name}`" not in document] == []
+    assert [kind for kind in faults.FAULTS if f"`{kind}`" not in faults.__doc__] == []
+    assert [key for key in (*COUNTS, *result(True)) if f"`{key}`" not in report.__doc__] == []

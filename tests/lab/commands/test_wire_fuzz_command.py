@@ -80,8 +80,7 @@ def test_the_table_names_figures_and_codes(app: typer.Typer, tmp_path: Path) -> 
     result = run(app, "--frames", "256", "--out", str(tmp_path))
     words = result.stdout.split()
     assert {"frames", "accepted", "refused", "escapes", "peak_traced_bytes", "bad_prefix_crc"} <= set(words)
-    document = (Path(__file__).parents[3] / "docs" / "internals" / "fuzzing.md").read_text("utf-8")
-    assert [key for key in KEYS if f"`{key}`" not in document] == []
+    assert [key for key in KEYS if f"`{key}`" not in wire_fuzz.__doc__] == []
 
 
 @pytest.mark.expensive
