@@ -3,6 +3,9 @@
 python -m dspark.app.llama_setup [TARGET]
 
 Without a target it installs the best that this machine can have.
+
+For a file that dspark's own engines refuse, it falls back to a build for the CPU, and then to its wheel. It installs
+nothing for a file that is truncated, or that lacks its embedding or vocabulary.
 """
 
 from __future__ import annotations

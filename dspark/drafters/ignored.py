@@ -3,6 +3,10 @@
 A drafter that is computed wrongly causes no error, only fewer accepted drafts. So a reader passes every field that it
 does not know, and every tensor that it does not use, to this module. They are not refused, because trainers also store
 what has no effect on inference.
+
+The readers themselves refuse an unused tensor in a layer, `fc`, the Markov head or the selector, under DeepSeek's
+`mtp.*`, or in an MTP head. Stored rotary frequencies and Speculators' copies of the target's norm and head cause no
+warning.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ would depend on earlier downloads: `:Q4_K_M` also matches `m-UD-Q4_K_M.gguf`. Re
 too, so theirs count as guesses until the hub has confirmed them.
 
 If only another program or an earlier release has fetched from a repository, dspark has seen only its cached files.
+
+If the hub does not answer when a tag is first used, dspark goes by the files that it has seen, and says which one it
+takes.
 """
 
 from __future__ import annotations

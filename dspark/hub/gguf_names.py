@@ -1,4 +1,9 @@
-"""Which of a repository's GGUF files a tag stands for. The rule is that of llama.cpp's `-hf`."""
+"""Which of a repository's GGUF files a tag stands for. The rule is that of llama.cpp's `-hf`.
+
+A tag skips files with `mmproj`, `imatrix`, `mtp-`, `dflash-`, `eagle3-` or `dspark-` in their names. Unlike in
+llama.cpp, it also skips the folder `MTP/`. A file with `DFlash2-` or a similar word in its name is taken only if no
+other file fits.
+"""
 
 from __future__ import annotations
 

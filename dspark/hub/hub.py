@@ -3,6 +3,9 @@
 Files go into the cache that other tools share, and the `HF_*` variables of its client hold. A model that is whole in
 the cache neither needs a network nor changes between two starts: `choices` records which model a name stands for, and
 `versions` which version of it is in use.
+
+A shard that holds only Qwen's vision tower is not downloaded. Unlike the hub's client, dspark stores a file twice if
+two repositories have it.
 """
 
 from __future__ import annotations

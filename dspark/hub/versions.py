@@ -9,6 +9,9 @@ Invariants:
 - A model changes only when it is pinned again, or when another program downloads a newer version of that very model.
 - A pin is one file that is replaced atomically, after the download. So an update takes effect whole or not at all.
 - When dspark moves `refs/main`, no model changes, and the hub's client still finds every file that has not changed.
+
+Other programs see only `refs/main` when they are offline. A download of safetensors always moves it, because vLLM and
+transformers depend on that. The update of a GGUF does not, if that commit has also changed other cached files.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Lists this machine's interfaces, and ranks the routes to another machine: a cable, then Wi-Fi, then others."""
+"""Lists this machine's interfaces, and ranks the routes to another machine: a cable, then Wi-Fi, then others.
+
+Routes are judged by the names and speeds of the interfaces. A cable, on either machine, to the router whose Wi-Fi the
+link uses counts as a better route.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,9 @@ plans the other ranks sleep on their connection, never in a collective. Nothing 
 call raises GroupBrokenError on every rank.
 
 The ranks of a pipeline use no collectives. They exchange messages through a `MessageLink` on each of `connections`.
+
+A rank also fails if it raises an exception, is at another step, or sends invalid ids or sizes. Rank 0 commits tokens
+only after every rank has done its part.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 After an illegal memory access, an assertion in a kernel or the loss of the GPU, every later CUDA call fails, and only a
 new process helps. An exception's type and text do not say which case it is, so a tiny computation probes the device.
+
+The probe runs after each error, and every 5 s while the process is idle. Two failures end the process.
 """
 
 from __future__ import annotations

@@ -5,6 +5,15 @@ progress deadline. Two kinds of time are not the fault of what is watched, and d
 
 - While the observer itself did not run, as in a laptop's sleep or after Ctrl-Z, at most `MAX_TICK_S` counts.
 - While a thread computes on a fraction of a core, only that fraction counts.
+
+An engine is sampled once a second, and its limit is the largest of these times:
+
+- the progress deadline, which is at least 3 s unless it is 0;
+- ten times the expected time of its forward pass;
+- twice the draft deadline, the step deadline of its ranks, and the ten minutes that an RPC server has for a reply;
+- 50 s, while it takes a measurement for a paired machine.
+
+A thread that gets a fraction of a core counts as having at least a tenth.
 """
 
 from __future__ import annotations

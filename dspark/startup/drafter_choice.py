@@ -12,6 +12,11 @@ The first of these that is available is used:
 Invariant: a verifier and a worker that are started separately choose the same drafter, or their handshake would fail.
 So `serve`, `spark`, `worker` and the vLLM plugin all ask this module. `chosen_separately` marks that case below. The
 choice then ignores what only one side knows: its engine, whether it has llama.cpp, and earlier refusals of the hub.
+
+A drafter that ships with dspark is taken only if the weights of the target's final norm match, which they do in a
+quantised GGUF. That the hub has refused a sibling or has not answered is remembered for a day, so that later starts
+neither ask nor wait. It is asked again after a login, by a worker, and with `--worker`. `dspark spark` takes the
+universal draft model only if it has a worker.
 """
 
 from __future__ import annotations

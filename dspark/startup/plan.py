@@ -17,6 +17,10 @@ A dropped drafter is replaced by the same drafter on other machines if there are
 other machines hold some of the target's layers is decided earlier, in `spread`.
 
 Whatever fits a machine also fits a larger one, so more memory never gives a plan of a lower rank.
+
+In RAM and on torch, the margin is at most half of what the weights leave, and the prefix cache never uses it. To grow
+beyond 32K tokens, the KV cache may take all the remaining memory with llama.cpp on a GPU, half with the packed engine
+or with torch on a GPU, and a quarter with llama.cpp or torch on a CPU.
 """
 
 from __future__ import annotations

@@ -2,6 +2,17 @@
 
 `dspark.targets.source.locate` is the first step, and `dspark_spark.build` the last. Until `download`, only the headers
 of a hub model are on disk, so the user sees a refusal, or the memory plan, before waiting for the weights.
+
+The steps turn the user's `ModelOptions`, in which a size that is left to dspark is `AUTO`, into a `ResolvedModel`. Each
+takes the result of the one before:
+
+- locate gives a `LocatedTarget`, whatever the architecture of its files.
+- describe gives a `DescribedTarget`, from the first engine that accepts them.
+- choose gives a `Pair`, whose drafter is checked against that description.
+- fit gives a `Plan`, and drops an optional drafter that does not fit. It reads the `Footprint` of each engine and
+  drafter, as workers, admission and the launcher's preflight do.
+- download gives a `Pair` on whole files.
+- load starts the local workers, and gives a `Spark`.
 """
 
 from __future__ import annotations

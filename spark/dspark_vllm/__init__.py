@@ -2,6 +2,14 @@
 
 `dspark_record` is vLLM's own drafter with a recording, against which a worker can be checked. Only `config`,
 `speculator` and `own_drafter` import vLLM, and vLLM imports them only when a method is chosen.
+
+There is no such plugin for SGLang. Going by the source of SGLang 1.0.1, one would have to do this:
+
+- Register an entry point in `sglang.srt.plugins` that calls `SpeculativeAlgorithm.register`. The name `DSPARK` is
+  reserved, so it needs another.
+- Implement a `BaseSpecWorker`. Unlike vLLM's speculator, that class owns the whole step, so it also runs the target and
+  accepts the drafts.
+- Get taps through `set_dflash_layers_to_capture`, pass q as dense `draft_probs`, and broadcast the drafts from rank 0.
 """
 
 from __future__ import annotations

@@ -2,6 +2,14 @@
 
 vLLM calls from one thread, and only while it has work; another thread keeps the links alive meanwhile, and a lock makes
 them take turns. An exception for one request ends that request's drafting and nothing else.
+
+A prompt with more than 256 positions' taps to send gets fillers until they have arrived, so that it delays neither its
+own first token nor other requests. After a prefix hit or a preemption, the taps come from the tap memory. If they are
+gone, the drafter's context begins after the cached part. A draft model gets all tokens instead.
+
+In the stage `vllm_host`, vLLM schedules, prepares and launches its next step. Asynchronous scheduling cannot hide that
+while the plugin waits for drafts on the host. It is counted only after a step that waited for drafts, and only if one
+of that step's requests goes on, which leaves out an idle server's time.
 """
 
 from __future__ import annotations

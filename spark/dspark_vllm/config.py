@@ -1,4 +1,8 @@
-"""What vLLM must know of the methods before there is a speculator. Every process of a server imports it."""
+"""What vLLM must know of the methods before there is a speculator. Every process of a server imports it.
+
+Pipeline parallelism needs asynchronous scheduling. Without it, vLLM would schedule drafts before the token that they
+follow, and hang.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 vLLM verifies as many rows for a request without drafts as for one with them, and only its scheduler can turn drafts
 off, for a whole batch. So the scheduler is told to do that for every batch that the workers have no room for.
+
+In a batch of up to twice `worker_slots`, the workers get each step's taps one step late, while the GPU computes. In a
+larger one, no taps are copied and nothing is waited for. The plugin then resumes only when the batch has shrunk to 1.5
+times `worker_slots`, and a drafter that reads taps begins the running requests' contexts anew.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 The scheduler runs in another process than the speculator, and vLLM has no way back to it. So the speculator keeps a
 file in the server's private directory for as long as the outage lasts. Nor can a method name a scheduler, so two of
 vLLM's methods are wrapped; for any other speculative method they do what they did.
+
+The plugin has vLLM capture CUDA graphs for steps without drafts, so that such steps can run while no worker is up.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ Where host and GPU share their memory, as on a DGX Spark, every byte here is tak
 
 For DeepSeek-V4.1, vLLM computes taps only for the last 128 positions of a prefill chunk, and returns zeros for the
 others. Those zeros are never copied. If a drafter needs the earlier positions, vLLM is made to compute all taps.
+
+V4.1 needs no cache of taps, because vLLM recomputes the last 128 tokens of a prefix hit. With
+`--no-swa-bounded-replay`, V4.1 is treated like V4.
 """
 
 from __future__ import annotations

@@ -16,6 +16,10 @@ equals the eager result bit for bit.
 
 Batches are powers of two up to 32, and a larger one takes several passes. Spans are powers of two from 1,024 on, and
 widths are 1, 64, 256 or the whole vocabulary. For the same logits, the GPU gets the same integers as a CPU.
+
+A DSpark, DFlash or DeepSeek-V4 drafter looks for repetitions only in the last 4,096 tokens. With several ranks, only
+its draws run in graphs, and the ranks merge their best logits from GPU to GPU. A draft model's chain is cut by
+`--stop-below` afterwards, unless the request is sampled without a seed.
 """
 
 from __future__ import annotations

@@ -2,6 +2,12 @@
 
 Each shortens a pass, and lowers the acceptance length by a few percent. That pays only where drafting is a large enough
 share of a round.
+
+- 5-bit weights need the server's own worker that does not work ahead, a model in bf16 with the target's tokenizer, and
+  a target that is at most about 16 times as large.
+- A shortlist of the first 65,536 ids is used if the rest of the LM head has at least 1 % as many weights as the target,
+  as with Qwen3-0.6B for Qwen3-4B or 8B.
+- Guesses need a single request, and a dense model with neither a recurrent state nor a short sliding window.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 The check runs a tiny quantised MoE model. It compares llama.cpp's logits and taps on the CPU with those of dspark's own
 engine, and those on the GPU with those on the CPU.
+
+For NVIDIA, the newest wheel that the driver supports is tried first, and then one for CUDA 12, which older GPUs need.
+Without a GPU, or with `--backend cpu`, the CPU's wheel is tried before a build.
 """
 
 from __future__ import annotations

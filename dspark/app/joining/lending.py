@@ -1,4 +1,8 @@
-"""The guest's side of layer offload: `dspark join --lend` runs llama.cpp's RPC server for the host."""
+"""The guest's side of layer offload: `dspark join --lend` runs llama.cpp's RPC server for the host.
+
+Tensors of 64 KiB or more are cached, and the least recently used are evicted. The SHA-256 of each is checked at every
+load, and a damaged one is sent again.
+"""
 
 from __future__ import annotations
 

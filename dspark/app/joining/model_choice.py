@@ -7,6 +7,9 @@ Invariants:
 
 - Nothing is downloaded without a predicted win, so nothing for a guest of a release that reports no speed.
 - The choice cannot flap: a guest tries one larger model, and another only after the target has gained or lost a rank.
+
+If the guest cannot reach the hub, the host sends the model, which on Wi-Fi can take twice as long as the link's rate
+would allow.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 The holder renews the Lease every few seconds. Another command watches it: a renewal shows that the holder is alive, and
 a whole duration without one that it has died. No two clocks are compared, so they need not agree.
+
+A command that has lost its Lease changes nothing more.
 """
 
 from __future__ import annotations

@@ -3,6 +3,13 @@
 A StatefulSet's own rolling update would stop a healthy pod while another is down, and would replace the ranks of one
 replica one after the other. So during a rollout its strategy is OnDelete, and this module deletes the pods. The
 controllers of LeaderWorkerSets and Deployments keep the right order themselves, and are only watched.
+
+A rollout stops in these cases, and its return begins with the failed replica:
+
+- A new pod restarts three times, or its LeaderWorkerSet recreates it that often.
+- It cannot pull its image, or lacks a Secret of its `envFrom`.
+- Kubernetes refuses to create it for 30 s.
+- No replica has become ready for `load_s` plus the grace period.
 """
 
 from __future__ import annotations

@@ -8,6 +8,10 @@ Invariants:
   arises later is only reported.
 - What a replica does not report is not compared. vLLM reports no weights, and an older agent no names or keys.
 - No text here depends on a key, beyond saying which replicas have the same ones.
+
+In a rollout's preflight, a difference from a group that is not being restarted is only a warning. A replica that
+`apply` has added and that differs is removed again. The order of API keys does not matter, nor whether they are hashed,
+and the launcher sees only a short salted fingerprint of them. The comparison is repeated every second.
 """
 
 from __future__ import annotations

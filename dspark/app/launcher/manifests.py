@@ -1,4 +1,9 @@
-"""A cluster as Kubernetes objects: pods of one rank or of several, in a LeaderWorkerSet or in StatefulSets."""
+"""A cluster as Kubernetes objects: pods of one rank or of several, in a LeaderWorkerSet or in StatefulSets.
+
+A pod of vLLM has a verifier's delay before its stop, and then finishes its requests within `stop_s`, through
+`--shutdown-timeout`. It instead keeps running for all of `stop_s` if it is not its replica's first, if its image has a
+vLLM before 0.18, or if the group's `args` give that option.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """What a role would refuse at its start, found without starting it: by `launch --check`, and on a host in preflight.
 
 Every error begins with the flag at fault, by which the cluster file's reader finds the line.
+
+`--check` skips checks that need a model which is not on this machine. Unless the backend is `local`, it also skips key
+files and a `generation_config` folder.
 """
 
 from __future__ import annotations

@@ -20,6 +20,8 @@ The relay sets the header itself, and repeats an id only if it has not learned w
 A resend takes the least loaded of the other replicas, and the same one only if no other is up. If that replica is busy
 or refuses the connection, the further tries are balanced as usual, and can still reach a lost replica whose port is
 open. So can a resend that passes to a router that has taken over, since `attempts` is not handed over.
+
+A conversation leaves a replica that has at least two open requests more than 125 % of the average.
 """
 
 from __future__ import annotations

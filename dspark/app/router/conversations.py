@@ -5,6 +5,8 @@ of the user messages before the first answer. Confusing two conversations can co
 
 These rules run on HAProxy's only thread, before any key is checked, and each query parses the body from its start. So
 they read only the body's beginning, and make no query whose result they can foresee.
+
+That beginning is 256 KiB. If no user's text ends within it, those bytes name the conversation.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The errors that the router itself answers, in a form that OpenAI's and Anthropic's clients both read."""
+"""The errors that the router itself answers, in a form that OpenAI's and Anthropic's clients both read.
+
+Only for headers that are unfinished or not valid HTTP does HAProxy before 3.3 send its own HTML page.
+"""
 
 from __future__ import annotations
 

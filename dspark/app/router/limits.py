@@ -2,6 +2,11 @@
 
 The router knows no key, and one address may be a proxy with all users behind it. So these rules cost a client nothing
 until the router runs short, and then take away conveniences first: keep-alive, and the wait for a body.
+
+- With half of the connections in use, each is closed after its answer.
+- With seven eighths in use, an address that holds more than 1/32 of the limit gets no new one.
+- With 128 unfinished uploads, further requests pass without waiting for their bodies. They may miss their
+  conversation's replica, and do not move after a failure.
 """
 
 from __future__ import annotations

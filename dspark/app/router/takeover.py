@@ -9,6 +9,9 @@ Between steps 2 and 4, either process may answer on the control socket, so leave
 
 After a stream, the old process waits for one more request on a connection that its client keeps open, since closing it
 could fail a request that is under way.
+
+So the old process stays until such a client hangs up, or until `deadlines.stop_s`. A stop of the router and the next
+removal of a replica wait as long, but no answer is cut.
 """
 
 from __future__ import annotations

@@ -6,6 +6,13 @@ Invariants:
 - Only listed entries are deleted, one by one, and only if they are unchanged since they were listed. A folder goes
   only when it is empty, and a symbolic link is never followed.
 - An entry stays if an item that is not being removed needs it, directly or through symbolic links.
+
+Another spelling of a name means the model that it means for `run`. A short name needs its size, and must fit a single
+downloaded model. A name that is also the path of a model in the working directory is ambiguous.
+
+Files that a cached data set needs stay too, and so do those that Ollama or LM Studio link to. A model that is being
+downloaded is refused, also while the download waits for the hub, and so is a cache that a running process has locked.
+Running servers that use the model, or may still need the add-on, cause a warning.
 """
 
 from __future__ import annotations

@@ -7,6 +7,16 @@ anchor) and mask tokens. `drafter_layouts` first converts each trainer's format 
 A wrong guess about a convention does not crash a drafter, but halves its acceptance rate. So anything ambiguous is
 refused with the field's name. Trainers copy the target's whole config and override some fields, so a field that
 `known_fields` does not list only gets a warning.
+
+These are refused too:
+
+- other `architectures`, `quantization_config`, biases or a `mask_embedding.pt`
+- `logit_scale`, or soft-capping in a Qwen3 DSpark drafter
+- interleaved rotation, attention sinks or `attention_value_scale`
+- `log_snr_conditioning`, gated queries, or a `dflash_query_causal` that another field contradicts
+- Gemma's experts or inputs per layer
+- taps of the embedding or of the last layer
+- a layout that leaves `sample_from_anchor` open
 """
 
 from __future__ import annotations

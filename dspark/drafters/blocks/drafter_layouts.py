@@ -1,6 +1,23 @@
 """Converts each trainer's format of a drafter's config.json to the native one, which is that of `Qwen3DSparkModel`.
 
 A new layout is a function and a line in `LAYOUTS` or `_ARCHITECTURES`. Tensors have the same names in all of them.
+
+A wrong reading would only show as low acceptance. These are the rules:
+
+- Native: `is_causal`, rotary scaling and `target_hidden_size` are obeyed. An `rnn` head needs `sample_from_anchor:
+  true`. A `sliding_attention` layer sees `sliding_window` positions before the anchor, and is causal unless the config
+  says otherwise. `DSparkDraftModel` is another name for this layout if `model_type` is `qwen3`.
+- Speculators: layer ids are one higher, and `d2t` maps draft tokens. A missing `sample_from_anchor` is inferred from
+  `speculative_tokens`.
+- SpecForge: the fields are inside `dflash_config`, and `use_swa` means what it does for DFlash.
+- DFlash: the fields of `dflash_config` win over those beside it. A window slides with each position, and `use_swa`
+  gives every layer one. `input_embedding_scale`, `output_multiplier` and `final_logit_softcapping` are obeyed, on
+  torch. Without the first, an embedding that Z Lab's layout borrows from a Gemma gets Gemma's factor, the square root
+  of its width.
+- Gemma 4: it has the sizes and the rotation of Gemma's full attention, and the Markov bias is added after the soft cap,
+  as in DeepSpec. Outside Gemma, `partial_rotary_factor` is ignored, as in DeepSpec.
+
+In every layout, `dflash_query_causal` is another name for `is_causal`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Finds the fields of a DSpark or DFlash config.json that dspark neither obeys nor knows to be without effect."""
+"""Finds the fields of a DSpark or DFlash config.json that dspark neither obeys nor knows to be without effect.
+
+It also looks inside `dflash_config`, `transformer_layer_config` and the rotary parameters. A field that is null, a
+setting of training, and a field that trainers copy from a Qwen or Gemma target cause no warning.
+"""
 
 from __future__ import annotations
 

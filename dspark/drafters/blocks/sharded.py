@@ -3,6 +3,8 @@
 Each rank holds some attention heads, a part of the MLP and a range of the draft vocabulary. Only rank 0, the leader,
 talks to the verifier and samples. It broadcasts each call of the network as a `_Plan`, which all ranks execute. For
 each draft position it sends the tokens so far, and gets every rank's top logits.
+
+When it merges them, ties go to the lowest id.
 """
 
 from __future__ import annotations

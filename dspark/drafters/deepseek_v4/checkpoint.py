@@ -1,6 +1,10 @@
 """Finds and validates the drafter's tensors in a DeepSeek-V4 checkpoint.
 
 The checkpoint may still be on the hub. Opening it downloads no weights, and `paths` fetches only the drafter's shards.
+
+A tensor that is missing or of the wrong shape is refused by name, and so is a field of `config.json` that would change
+the arithmetic. `ffn.gate.bias_vl`, the routing bias for image tokens in the Vision checkpoints, is ignored. Experts in
+plain floats load too, but every expert is then computed for every position, which suits only small test models.
 """
 
 from __future__ import annotations

@@ -12,6 +12,10 @@ anchor) and noise tokens computes a block of draft positions. W2 W1[prev] is the
 Source: `inference/model.py` of DeepSeek-V4-Flash-0731 and of V4.1-Flash; `config.Design` lists how they differ.
 Tensor parallelism shards the routed experts and the vocabulary, which are 95 % of the weights, and replicates the rest.
 So a round has one all-reduce for each stage, and one for the anchors' embeddings.
+
+DeepSeek's code rounds the inputs of its matrices to FP8, which dspark does not. On a CPU, the experts' activations have
+8 bits, or 16 with `--dtype packed16`. The effect of these roundings, and of the keys', on acceptance has not been
+measured.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 On the hub it is found by llama.cpp's naming rule, or in a folder `MTP/`. A folder on disk can hold many models, so
 there the file must also have the model's final norm, which the converter copies and no quantiser changes.
+
+On the hub, the file in the nearest folder and in the most similar format wins. On disk, it lies in the model's folder,
+or in an `MTP/` in or beside that. Qwen4 has no final norm, so its file must be named `mtp-MODEL`. A GGUF that has the
+head itself, as its last block with the tensors `nextn.*`, needs no companion.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 Qwen's MTP heads also belong to the kind `mtp`. They have the same identity in both kinds, so a verifier and its worker
 need not use the same one.
+
+An abort of llama.cpp would end the server, so dspark first builds each drafter's graph in a child process. There it
+also runs one pass of a head that it has chosen, if the head's file fits the free RAM. It remembers a success, and takes
+prompt lookup after a failed pass.
 """
 
 from __future__ import annotations

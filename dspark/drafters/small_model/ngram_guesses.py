@@ -10,6 +10,9 @@ It is the 2 million tokens of answers that ship with the DSpark drafter of SmolL
 s. With the target's tokenizer, a request in the `ratio` mode uses only prompt lookup, since guessing must end at its
 first draw. For other requests, these guesses make longer chains pay, so `--stop-below` has a lower default in their
 rounds, unless the worker works ahead for them.
+
+This model keeps 16 MB, and serves only draft models with SmolLM2's tokenizer. `tests/benchmarks/bench_guesses.py`
+measures what guesses save.
 """
 
 from __future__ import annotations

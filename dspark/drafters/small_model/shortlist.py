@@ -10,6 +10,8 @@ from a draft model the whole vocabulary, and from an MTP head the gaps between i
 
 The list depends on the request's committed text and on the models' sizes alone. It depends neither on time, nor on
 other requests, nor on what a round draws.
+
+A request's recent text is its last 512 tokens.
 """
 
 from __future__ import annotations

@@ -6,6 +6,14 @@ Invariants:
 - Each result is shown and saved at once, and the page lists the checks that have not run yet.
 - A check that has not run never counts as passed.
 - Every text that comes from a check passes the `Redactor` on its way to the page. The terminal's lines do not.
+
+Beside `doctor`'s comparisons and a server with SmolLM2 at a fixed depth, these are checked:
+
+- On llama.cpp, a server with a tiny random Qwen3.5, whose MTP head must draft.
+- A worker's timed rounds, whose chains must be complete. Its random weights have the size of `dspark_qwen3_4b_block7`
+  on torch, and of Qwen3.5-4B's MTP head on llama.cpp.
+- On torch, a timed NCCL all-reduce between two GPUs.
+- In vLLM, SmolLM2-135M alone, with the plugin, and after its worker is killed. No request may fail.
 """
 
 from __future__ import annotations

@@ -24,6 +24,9 @@ A finding's file has the seed, the batch, the state and all frames in hex. `--js
 - `max_frame_us`: the most processor time that a frame took
 - `trials`: the pairs of connections that were built
 - `seconds`, `frames_per_s`, `seed`, `jobs`, `interrupted`: facts of the run
+
+When you fix a finding, cut its frames down to those that matter, and add them to
+`tests/proto/test_wire_fuzz_regressions.py`.
 """
 
 from __future__ import annotations

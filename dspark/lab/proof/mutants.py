@@ -4,6 +4,8 @@ Purpose: a mutant is ``PRODUCTION`` with one part replaced. It says what the mis
 the first token alone would show it; the suite measures both.
 
 Sources: design notes of shipped systems and papers, see each mistake.
+
+Several mutants get the first token's distribution right, and show only in the joint distribution.
 """
 
 from __future__ import annotations

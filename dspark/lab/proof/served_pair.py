@@ -5,6 +5,10 @@ not before, and this module and its callers are the only ones in ``dspark.lab.pr
 
 Invariants: loopback only; the worker is a child of this process and ended by its own process id; the endpoint and the
 engine end with the block; nothing is left in the file system.
+
+The pair is tiny and random. It is served with the defaults of `dspark serve` and with both rules of verification, and
+in fp32 if the compiled pass is missing. Each series without faults must both accept and reject enough drafts, the early
+stop must cut some, and prompts must hit the prefix cache.
 """
 
 from __future__ import annotations

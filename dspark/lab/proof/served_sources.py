@@ -2,6 +2,9 @@
 
 Invariants: as in ``tier2``. Every series has the same tests, and fails unless its own source was accepted and rejected
 in it. Part of the composition root, as ``served_pair``.
+
+The series with prompt lookup allow only three tokens, which the drafter does not know, so they may log the alarm
+`zero_acceptance`.
 """
 
 from __future__ import annotations

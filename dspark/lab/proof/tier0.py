@@ -4,6 +4,10 @@ It covers every acceptance mode, depth, support, processor, shard split and admi
 
 Invariants: no randomness and no tolerance; distributions are fractions and compared with ``==``. The one exception is
 the claim about the serving constants, whose coin of 2**64 values rounds: it has a proven bound.
+
+This tier covers every acceptance mode, depth, support, logit processor, split between ranks and stopping rule.
+`draft_sources` runs the production code for chains, working ahead and prompt lookup. There, the more the draft model
+computes for a reply, the likelier that reply is to be late.
 """
 
 from __future__ import annotations

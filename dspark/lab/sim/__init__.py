@@ -25,4 +25,11 @@ To extend the simulator:
   in `ToyWorker._draft` and again in `Oracle._ideal`.
 - Keep worlds repeatable. Draw random numbers from `branch(seed, "world", number, component)`. Never read a real clock,
   iterate over a set of names, or depend on `id()`.
+
+Write a direct test for each bug that it finds. A seed is no regression test, because any change to the engine or the
+simulator gives it another world.
+
+It does not cover `EngineRunner`, HTTP, logit edits, stop strings or `--prefix-cache-dir`. Nor does it cover more than
+two tensor-parallel ranks, their rendezvous, shared memory, gloo or NCCL. Of pipeline stages, it leaves out
+`Pipeline.choose_layers`, a second load on one group, image spans, and a socket whose buffer is full.
 """

@@ -2,6 +2,10 @@
 
 A wrong rotation gives no error in a forward pass, only nonsense. So whatever is unknown or inconsistent in these keys
 raises ModelConfigError, with the key's name.
+
+A MoE model, or one that rotates only some of the matrices after one norm, such as Q but not K, is left to llama.cpp.
+Invalid values of the keys `prism.hadamard.*` and an unknown version are refused. So is an unknown key, except with
+`--engine llama.cpp`, which ignores it.
 """
 
 from __future__ import annotations

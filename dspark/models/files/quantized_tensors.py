@@ -22,6 +22,9 @@ A module's tensors may lie in different shards:
     FP8 (E4M3) of Qwen           weight         code * weight_scale_inv, or code * weight_scale
 
 NVFP4 has one `weight_scale` in FP8 for every 16 weights. FP8 has one for the tensor, for each row or for each block.
+
+A scale that is missing, misshapen, negative or NaN, or zero for weights that are not, counts as damage, and so does a
+weight that is NaN. The error names the tensor.
 """
 
 from __future__ import annotations

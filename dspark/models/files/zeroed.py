@@ -1,4 +1,7 @@
-"""Finds weights that are all zeros, as left by a copy or download that reserved its space and was interrupted."""
+"""Finds weights that are all zeros, as left by a copy or download that reserved its space and was interrupted.
+
+A target whose embedding, last norm or head is all zeros is refused. Such a tensor within a layer causes a warning.
+"""
 
 from __future__ import annotations
 

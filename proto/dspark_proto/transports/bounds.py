@@ -1,6 +1,14 @@
 """Bounds of the transports that keep their own queues, and counts of what ran into them.
 
 ZeroMQ has options of its own for the same things.
+
+Every transport allows 5 s from connecting to the handshake or first frame. ZeroMQ queues 256 messages each way for a
+slow peer. TCP, TLS and UCX queue 16 MiB beyond one frame (4 MiB at a worker on TCP), and hold at most 256 MiB of
+received data for all connections. They end a connection that is silent for 10 minutes, and a worker gives up on a peer
+that does not answer for 60 s.
+
+When eight waits in a row were shorter than 400 µs, the next one polls for up to that long before it sleeps.
+`LinkLimits.spin_us` sets the time, and 0 turns this off.
 """
 
 from __future__ import annotations

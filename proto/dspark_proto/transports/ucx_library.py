@@ -1,6 +1,10 @@
 """The package ``ucxx``, and what it lacks: UCX's own defaults, registered memory, a link's lanes, and which UCX it is.
 
 Importing this module raises :class:`TransportError` where ``ucxx`` cannot be used.
+
+The settings for GPU memory that ``ucxx`` writes into the environment are removed. If ``UCX_TLS`` names TCP alone, the
+defaults are ``UCX_TCP_TX_SEG_SIZE=256k``, ``UCX_TCP_RX_SEG_SIZE=512k`` and ``UCX_RNDV_THRESH=1m``, which make large
+messages cheaper.
 """
 
 from __future__ import annotations

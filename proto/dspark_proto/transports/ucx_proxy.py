@@ -13,6 +13,10 @@ Invariants:
 
 Neither process spins, because they may share a core. No page of the verifier is registered with the card, at the price
 of one more copy in each direction.
+
+The owner replaces a proxy that has ended (the cause ``exited``), is silent (``hung``) or announces a malformed message
+(``corrupt``). Its pause before a restart doubles until the worker has answered a round. A proxy never outlives its
+verifier, and shares 32 MiB with it.
 """
 
 from __future__ import annotations

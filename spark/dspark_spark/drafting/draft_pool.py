@@ -24,6 +24,9 @@ nothing.)
 Invariants: a lease moves only between its rounds; every awaited proposal ends as ready or as one count in `discards`;
 no call blocks but `collect`, which the links' deadlines bound. Owned by the engine thread, but for `set_members`,
 `wait_up` and `workers`. It never decides anything about tokens.
+
+Each worker reports its load from all verifiers with every heartbeat. The balance is less even if a worker has more
+`--slots` than the verifier, because the verifier then overrates its own share of that load.
 """
 
 from __future__ import annotations

@@ -10,6 +10,9 @@ Invariants:
   which images another client has sent.
 - All embeddings together, including those being computed, fit into the budget. The exception is what the next chunk of
   the most urgent request needs, so that one request can always go on.
+
+A request encodes the images of its next chunk and one more, so that a prompt with many images does not occupy the
+encoder. An abort cancels an encoding unless another request waits for it.
 """
 
 from __future__ import annotations

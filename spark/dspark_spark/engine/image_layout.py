@@ -1,6 +1,10 @@
 """Where the images of a prompt lie, and what that means for its tokens and for the places at which it may be cut.
 
 A layout holds neither pixels nor embeddings, so the prefix cache can keep it after the request has ended.
+
+A hit may end exactly where an image does, whether or not that is a multiple of 16. Some targets need each *span*, which
+is the run of tokens of one tile, in one piece. Those are Gemma's models, except E2B and E4B, and on llama.cpp also the
+models with M-RoPE. For them no hit, saved state or prefill chunk ends inside a span.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Within a priority, the prompt with the fewest tokens left goes first, so that a short one does not wait for the end of a
 long one. But the oldest is never passed over twice in a row, so it gets at least every other step.
+
+Except on torch, a prompt of more than one chunk advances by only a quarter of a chunk per step while other requests
+decode, so that it delays them less.
 """
 
 from __future__ import annotations

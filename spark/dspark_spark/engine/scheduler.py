@@ -12,6 +12,9 @@ Invariants:
   whatever the prefix cache has lost.
 - After `admit`, the tokens of all running requests fit into the KV pool.
 - No decision looks at a draft.
+
+The scheduler looks past at most 16 blocked requests. Before it preempts for memory, it offloads the prefixes in idle
+slots, or else truncates them.
 """
 
 from __future__ import annotations

@@ -8,6 +8,11 @@ Invariants:
 - Without the relay's secret, a request neither gets a journal nor is resumed from one. A journal's tokens pass no
   grammar and no ban.
 - A stream continues only with the weights, the prompt and the sampling parameters that it began with.
+
+The first entry has the answer's id, its time, and a digest of the weights, the prompt and the sampling parameters. The
+next replica renders the prompt with that time, since chat templates may show the date. It replays the later entries'
+deltas through its own reply code and discards those frames, which rebuilds the parsers of reasoning and tool calls. Its
+engine takes the tokens as already generated, as it does after a preemption.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 When speculation fails, text stays right and only speed is gone, so nothing else shows it. The rules are told the time,
 and run in the engine's thread.
+
+`fading_acceptance` counts only the first draft of each proposal. It compares the median acceptance of the last 3
+windows with that of the first 5 since the start. Such a window has at least 5 minutes and 1,000 proposals, and one of
+`drafts_resting` at least a minute and 500 steps.
 """
 
 from __future__ import annotations

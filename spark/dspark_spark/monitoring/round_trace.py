@@ -1,6 +1,9 @@
 """The latest steps of the engine, as timelines for the page and as a trace file for Perfetto or Chrome.
 
 The engine's thread only keeps each step's record; whoever asks lays out the spans.
+
+The hosts share no clock, so half of the link's time is drawn before the drafter's and half after it. With two request
+groups, the trace shows only the part of those times that the verifier spent waiting.
 """
 
 from __future__ import annotations

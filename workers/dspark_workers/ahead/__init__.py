@@ -19,4 +19,8 @@ Source: speculative speculative decoding, arXiv 2603.03251.
 A prepared reply need not have the bytes that it would have had otherwise. Equal bytes would forbid drafting deeper
 after a hit, and exactness needs only that no draw decides its own round's depth or time. The worker starts no pass that
 is expected to delay the next round by more than it saves.
+
+On dspark's CPU kernels, a pass advances six guesses. On torch, on llama.cpp, on several ranks, or with sliding windows
+much shorter than the context, it advances one. A recurrent state cannot undo a wrong guess. With more than two
+requests, nearly every batch has a wrong guess to wait for.
 """

@@ -2,6 +2,9 @@
 
 Two ranks speed up chats and prompts, but exchange in every layer, so they need a cable. Pipeline stages speed up only
 prompts, but take any number of machines and almost any link.
+
+A layout must make a turn 1.1 times as fast, while a chat keeps 0.9 of its speed. So must each further pipeline stage,
+and a layout that is to replace the current one.
 """
 
 from __future__ import annotations

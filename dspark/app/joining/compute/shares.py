@@ -2,6 +2,9 @@
 
 The shares decide the order of sums, and so the last bits of the logits. They are remembered, so that the noise of a
 measurement cannot change a greedy text from one start to the next.
+
+The server remembers the share for each machine and model, in `shares/` beside its pairings. It keeps that share while
+it fits and the machines' speeds stay about the same.
 """
 
 from __future__ import annotations

@@ -7,6 +7,13 @@ Invariants:
   from their committed tokens.
 - While the remaining machines cannot hold the target, running requests wait, and new ones get 503 with the reason.
   After the load deadline the running ones end with an error, and a placeholder server goes on answering 503.
+
+A process that freezes during a load is noticed after `--progress-deadline-s`. While a machine is missing, the others'
+free memory is measured again each minute. Running requests also end after six losses without a decoded token between
+them.
+
+After a loss, only the prefix cache shrinks. If it can then hold no recurrent state or sliding window,
+`--prefix-cache-dir` is not used until the layers are divided anew.
 """
 
 from __future__ import annotations

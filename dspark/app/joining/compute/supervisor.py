@@ -9,6 +9,9 @@ Invariants:
 - The server answers while guests download. Requests wait only while something is timed and while a target loads.
 - Whatever ends the group, the engine's fallback loads the whole target, and running requests continue. The remaining
   guests then form a new group.
+
+If a layout does not pay, it is tried without its newest machine. A declined guest is measured again when it reconnects.
+After a near miss, that also happens ten minutes later, and then at growing intervals.
 """
 
 from __future__ import annotations

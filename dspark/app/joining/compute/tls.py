@@ -3,6 +3,8 @@
 For each negotiation both machines make a new self-signed certificate, and exchange it over their paired link. Each
 trusts that one certificate and nothing else, so the pairing authenticates these connections too. The guest dials, as
 it does for the link, and the host's port is open only while it expects a connection.
+
+The port is that of `--join-listen` plus two, or any free one if that is taken. Guests never talk to each other.
 """
 
 from __future__ import annotations

@@ -6,6 +6,11 @@ Invariants:
 - A stream ends with its last frame or with its API's error event.
 - A request may itself be what ends its replicas. So it is resent after at most `MAX_MOVES` losses, and not after two
   losses between which no token came.
+
+A request that a frozen replica has not yet answered with headers waits until the replica's supervisor ends it, and is
+then sent again. If a replica refuses or fails a request during its upload, the relay waits up to 20 s for the rest of
+the body, and then sends it to another. If a replica is silent and no other takes the stream, the stream stays, since
+that replica may only be slow.
 """
 
 from __future__ import annotations

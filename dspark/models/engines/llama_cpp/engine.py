@@ -2,6 +2,9 @@
 
 The constructor reads only the GGUF's header and the answers of `probe`, so memory can be planned before the weights are
 downloaded or loaded.
+
+Before anything is loaded, the host's part of the KV cache, and of a local draft model's, is compared with the free
+memory beside the weights. The weights count for at most half of the free memory, since larger ones can be paged out.
 """
 
 from __future__ import annotations

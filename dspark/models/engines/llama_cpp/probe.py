@@ -5,6 +5,9 @@ damaged files, so the server's process cannot try. Except in `try_head`, the chi
 check a model of the hub when only the headers have been downloaded.
 
 The child prints its answers as lines of JSON. The last line counts, even if the child aborts afterwards.
+
+What llama.cpp has said about each file's headers is remembered in `$XDG_CACHE_HOME/dspark/llama.cpp`, which may be
+deleted at any time.
 """
 
 from __future__ import annotations

@@ -19,6 +19,13 @@ An image span has a pass of its own, so a rollback across one takes a checkpoint
 Besides the slots, the KV cache holds the states of one extra sequence for transferring prefixes, and a verifier has a
 second one for timing its passes. One state of each slot is in host memory. A state that the prefix cache saves has no
 snapshots.
+
+Where llama.cpp has snapshots, as for Qwen3.5, LFM2 and Nemotron-H, a slot holds one state for each draft of a round,
+and two more. A round has as many drafts as fit into 256 MiB of states, but at least 3 and at most 16. For a MoE model
+on a card, that is 128 MiB unless its drafter needs more. Each request with drafts takes a pass of its own.
+
+Other targets, such as Mamba, and all draft models hold two states, and replay the accepted tokens after a rejection. A
+recurrent model may also replay the tokens of one round beyond what `cached_tokens` reports.
 """
 
 from __future__ import annotations

@@ -6,6 +6,13 @@ it cannot cut such a span. A range of positions therefore holds a span if it hol
 
 Each slot saves the places of its images with its prefixes. Where an image's tokens are causal and lie in a row, as in
 SmolVLM, a tile may be cut anywhere.
+
+With Qwen4, llama.cpp hashes the first two image tokens of every micro-batch with the text before the image. So the
+logits after an image depend slightly on `--ubatch-size`, as they do in `llama-server`. The packed engine has no such
+dependence.
+
+An MTP head counts each image token as one position, which can lower its acceptance after an image but does not change
+the text.
 """
 
 from __future__ import annotations

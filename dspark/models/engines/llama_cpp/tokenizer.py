@@ -2,6 +2,8 @@
 
 Markers are the special tokens that structure a chat. This module finds them, and llama.cpp tokenizes only the text
 between them. Left to itself, llama.cpp would also recognise user-defined markers inside a user's message.
+
+A run of more than 2,048 characters without a word boundary is tokenised in parts.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Keeps the measured gain of one remote machine up to date, and announces it once it is precise."""
+"""Keeps the measured gain of one remote machine up to date, and announces it once it is precise.
+
+The gain covers the machine's last 1,024 steps, including those without its drafts. There is a figure only for a number
+of concurrent requests, within a power of two, that both drafters have served. How much less often a larger draft model
+is wrong follows from its size. That rule has been checked only for SmolLM2-360M, so with the others the status keeps
+giving a range.
+"""
 
 from __future__ import annotations
 

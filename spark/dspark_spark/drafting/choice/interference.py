@@ -2,6 +2,9 @@
 
 Two virtual machines may share a memory bus, and the link takes some of the target's processor. Only passes with the
 same batch and similar contexts are compared. Drift cannot be told from such a slowdown, so its size enters the error.
+
+This is measured during the other machine's first 1,024 steps, so other work on the server at that time makes the gain
+too low or too uncertain.
 """
 
 from __future__ import annotations

@@ -18,6 +18,11 @@ The choice is lossless, because it sees only finished steps, and applies only to
 keys. A round in flight stays with its worker and is verified as usual (`draft_pool`).
 
 This module reads no clock, starts nothing and never waits. The engine thread owns it; others may read its fields.
+
+A machine that is set aside gets a new trial after 10 minutes, or sooner if its link improves, and that pause doubles up
+to 4 hours. A kept one gets a new trial when it is 10 % slower, and is set aside if its gain is below 0.9. For a machine
+that offers to compute, the limits are 1 %. After 5 s without a machine, the local drafter restarts and stays for at
+least 30 s, which doubles up to an hour.
 """
 
 from __future__ import annotations

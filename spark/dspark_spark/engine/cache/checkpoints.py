@@ -16,6 +16,8 @@ Besides the positions of `message_ends`, a state is kept:
 The torch engine has neither of the first two kinds. Positions within a prompt are rounded down to a multiple of 16, or
 of 256 on torch, but never past the end of an image. A stride is 256 tokens. These distances shrink with a smaller
 prefill chunk, but do not grow with a larger one.
+
+While memory is free, the last state before an edit is about as far from it as the edit is from the chat's end.
 """
 
 from __future__ import annotations

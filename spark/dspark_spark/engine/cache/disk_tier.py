@@ -5,6 +5,8 @@ prefill, one piece at a time. `prefix_names` finds the files, and `disk_writer` 
 
 Everything here runs in the engine's thread, and only `close` waits for the disk. `prefix_files` does the I/O, and
 evicts files.
+
+If a read takes more than 15 s, as from a lost network share, the rest of that prompt is computed.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ Memory is freed lazily: a slot keeps whatever it has once written until another 
 
 If the target `shares_cells`, a prefix that several slots hold counts once. A slot must then be `detach`ed before
 another request overwrites it. The counts are upper bounds on what the target really uses.
+
+The KV cache is allocated with 256 extra positions, plus one round's drafts for each slot.
 """
 
 from __future__ import annotations

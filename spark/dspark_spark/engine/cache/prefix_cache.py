@@ -9,6 +9,9 @@ The index changes at once, and the KV entries follow through `transfers`. The re
 
 `PrefixIndex.eviction_cost` says what is evicted first, and `SlotTable.remove_earlier_turns` which turns of a chat stay.
 A text's age is the number of requests that have started since it ended.
+
+For a drafter with a window, only the windows' taps are cached, and a hit ends where a needed tap is missing. If only
+those of the first 32 tokens are gone, the drafter does without them.
 """
 
 from __future__ import annotations

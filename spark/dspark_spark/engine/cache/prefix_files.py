@@ -14,6 +14,9 @@ Invariants:
 - Servers that share the folder write under a lock on it, and read without one.
 - A write leaves a reserve of the disk free for other programs, whatever the capacity allows.
 - Files with other names than ours are left alone, and so are the user's files that happen to have such a name.
+
+At most 16,384 files are kept. After superseded states, the least recently used files are evicted, also at a quota. If
+that does not suffice, the server warns and stores nothing. A deleted folder is created again.
 """
 
 from __future__ import annotations

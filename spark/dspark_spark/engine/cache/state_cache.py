@@ -6,6 +6,11 @@ end of an answer stays in its slot, and is offloaded only if the text loses that
 
 A chat turn thus usually costs one copy of a state, another if the model reasons, and a third if it does not go on from
 the end of the last answer. The state at the end of an answer lies before its last round's drafts.
+
+States count towards the RAM tier while their sequences have a slot, and on their way to another slot or to or from the
+disk. If no memory can be freed for a hit's state, the request waits for a hit on disk, and otherwise takes a shorter
+hit. A RAM tier that is smaller than a state lets one state at a time pass between slots, and that copy briefly takes
+memory beyond it.
 """
 
 from __future__ import annotations

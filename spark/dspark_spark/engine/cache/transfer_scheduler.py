@@ -3,6 +3,8 @@
 Transfers run in the gap between two engine steps, one piece for each run of the ADMIT stage. Every gap allows one
 piece, so that transfers always make progress. More follow until a share of a forward pass's time is spent, which bounds
 the delay for requests that decode. While no request is ready to run, there is no limit.
+
+A piece is at least 256 tokens or one recurrent state, and the share is half a step's time.
 """
 
 from __future__ import annotations

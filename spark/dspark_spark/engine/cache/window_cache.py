@@ -3,6 +3,10 @@
 The layers with a window keep only their latest KV entries, in a ring buffer. So the window is saved and restored like a
 recurrent state. But a hit can also end wherever its window is still available: in the ring of a slot, or in a state
 that was saved within the first window. Short texts therefore need no checkpoints.
+
+A ring holds the window and 512 further positions, or 32 on llama.cpp, where timing passes takes 256 more. A shorter
+context is kept whole. Beside saved states, a hit can end wherever a slot's ring still has the window, and anywhere in a
+saved text that fits into one window.
 """
 
 from __future__ import annotations

@@ -16,4 +16,7 @@ Here ai is the probability that draft i is accepted if all before it are. Every 
 - `request_groups` overlaps drafting with verification, and `group_choice` measures whether that is faster.
 
 None of this changes the distribution of the output, because no decision about a draft depends on that draft.
+
+In a MoE model, tokens of one request share more experts than tokens of different requests. So the planner corrects its
+times separately for each number of requests.
 """
