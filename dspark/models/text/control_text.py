@@ -4,6 +4,9 @@ Each character of such a token is covered by a lone surrogate before the templat
 the same length that it can trim, cut, join and print like any other; no control token matches in it; and no client can
 send a surrogate, because JSON text cannot hold one. After rendering the characters are uncovered where the text is
 encoded without control tokens.
+
+The tags of reasoning that an earlier answer mentions are hidden in a similar way, since templates would cut the answer
+there. They are revealed right after rendering, and so are encoded like the rest of the answer.
 """
 
 from __future__ import annotations
@@ -14,8 +17,11 @@ from itertools import groupby
 from os.path import commonprefix
 from typing import Any
 
+from dspark.models.text.inline_reasoning import hide_tags_in_answer
+
 _FIRST_COVER = 0xD800
-_LAST_COVER = 0xDFFF
+_LAST_COVER = 0xDFFE
+_HIDDEN_BRACKET = "\udfff"
 _COVERS = re.compile("[\ud800-\udfff]")
 # Roles whose text the operator or the model wrote: there a token that is plain text by its flag stays a token.
 _TRUSTED_ROLES = frozenset({"system", "developer", "assistant"})
@@ -56,11 +62,15 @@ class ControlText:
         characters = sorted(set("".join(everything)))[: _LAST_COVER - _FIRST_COVER + 1]
         self._cover = {ord(character): _FIRST_COVER + n for n, character in enumerate(characters)}
         self._uncover = {cover: character for character, cover in self._cover.items()}
+        self._uncover[ord(_HIDDEN_BRACKET)] = ord("<")
 
     def cover_message(self, message: Mapping[str, Any]) -> dict[str, Any]:
         """The message as the template may see it. `role` is a word that templates compare, and stays."""
         pattern = self._special if message.get("role") in _TRUSTED_ROLES else self._all
-        return {key: value if key == "role" else self._covered(value, pattern) for key, value in message.items()}
+        covered = {key: value if key == "role" else self._covered(value, pattern) for key, value in message.items()}
+        if covered.get("role") == "assistant" and isinstance(covered.get("content"), str):
+            covered["content"] = hide_tags_in_answer(covered["content"], _HIDDEN_BRACKET)
+        return covered
 
     def cover(self, value: Any) -> Any:
         """Any other value of a client, such as tools and documents."""
@@ -86,6 +96,11 @@ class ControlText:
             if piece in self._beginnings:
                 return text[: end - length] + piece.translate(self._cover) + text[end:]
         return text
+
+
+def reveal_tags(prompt: str) -> str:
+    """Restore the tags that `cover_message` has hidden from the template. Control tokens stay covered."""
+    return prompt.replace(_HIDDEN_BRACKET, "<")
 
 
 def has_covers(text: str) -> bool:

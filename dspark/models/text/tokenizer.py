@@ -20,7 +20,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from dspark.models.config import ModelConfigError
 from dspark.models.text import gguf_vocabulary, tekken
 from dspark.models.text.chat_template import ChatTemplate, ChatTemplateError
-from dspark.models.text.control_text import ControlText, any_of, blank_covers, find_markers, has_covers
+from dspark.models.text.control_text import ControlText, any_of, blank_covers, find_markers, has_covers, reveal_tags
 from dspark.models.text.gguf_vocabulary import GgufTokenizer
 from dspark.models.text.tokenizer_files import chat_template, special_tokens, stored_tokenizer, tokenizer_config
 
@@ -203,7 +203,7 @@ class ChatTokenizer:
                 message["content"] += self.special_texts[part] if isinstance(part, int) else part
         more = {name: self._control.cover(value) for name, value in variables.items()}
         try:
-            return self.apply_chat_template(covered, add_generation_prompt=add_generation_prompt, **more)
+            return reveal_tags(self.apply_chat_template(covered, add_generation_prompt=add_generation_prompt, **more))
         except ChatTemplateError as error:
             raise ChatTemplateError(self._control.uncover(str(error))) from None
 

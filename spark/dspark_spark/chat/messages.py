@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 from pydantic_core import from_json
 
+from dspark.models.text.inline_reasoning import join_answers
 from dspark_spark.chat.image_parts import join_parts
 from dspark_spark.chat.media import MediaReader, find_new_messages, newest_index
 from dspark_spark.chat.tools.selection import CUSTOM_INPUT
@@ -86,7 +87,8 @@ def merge_adjacent(messages: Iterable[PlainMessage], roles: Container[str]) -> l
         if role not in roles:
             turns += run
             continue
-        turn: PlainMessage = {"role": role, "content": lines(message["content"] for message in run)}
+        texts = [message["content"] for message in run]
+        turn: PlainMessage = {"role": role, "content": join_answers(texts) if role == "assistant" else lines(texts)}
         if calls := [call for message in run for call in message.get("tool_calls", ())]:
             turn["tool_calls"] = calls
         if reasoning := lines(message.get(REASONING_KEY) for message in run):
