@@ -23,7 +23,7 @@ RETURNED = "The function returned: "
 """The prefix of a tool result. It is prose, because a small model that sees a result in tags answers in tags."""
 _FROM_SYSTEM = "System message: "
 _WITH_CALL = "You said with this call: "
-_ROLES = {"s": "system", "u": "user", "a": "assistant", "c": "assistant", "w": "assistant", "r": "tool"}
+_ROLES = {"s": "system", "u": "user", "a": "assistant", "c": "assistant", "w": "assistant", "r": "tool", "x": "tool"}
 
 
 def move_results_after_calls(messages: Messages) -> Messages:
@@ -78,13 +78,23 @@ def move_content_after_calls(messages: Messages) -> Messages:
     fixed = messages[:1]
     for before, message in pairwise(messages):
         turns = [message]
-        if "tool_calls" in before and before["content"]:
-            fixed[-1] = before | {"content": ""}
-            words = _user(_WITH_CALL + before["content"])
+        if _has_content_with_calls(before):
+            fixed[-1], words = _split_off_content(before)
             is_result = message["role"] == "tool"
             turns = [message | {"content": _paragraphs([words, message])}] if is_result else [words, message]
         fixed += turns
+    if fixed and _has_content_with_calls(fixed[-1]):
+        fixed[-1:] = _split_off_content(fixed[-1])
     return fixed
+
+
+def _has_content_with_calls(message: PlainMessage) -> bool:
+    return "tool_calls" in message and bool(message["content"])
+
+
+def _split_off_content(message: PlainMessage) -> tuple[PlainMessage, PlainMessage]:
+    """Return the message with only its calls, and a user message that quotes its content."""
+    return message | {"content": ""}, _user(_WITH_CALL + message["content"])
 
 
 def move_past_content_after_calls(messages: Messages) -> Messages:
@@ -101,6 +111,21 @@ def insert_missing_answer(messages: Messages) -> Messages:
         if message["role"] == "user" and (before["role"] == "tool" or "tool_calls" in before):
             fixed.append({"role": "assistant", "content": "..."})
         fixed.append(message)
+    return fixed
+
+
+def name_unmatched_results(messages: Messages) -> Messages:
+    """Give a function's name to each result whose id matches no call. Gemma 4's template fails without one."""
+    fixed: Messages = []
+    name_by_id: dict[str, str] = {}
+    likely_name = "unknown"
+    for message in messages:
+        if message["role"] == "assistant":
+            name_by_id = {call["id"]: call["function"]["name"] for call in message.get("tool_calls", ())}
+            names = set(name_by_id.values())
+            likely_name = names.pop() if len(names) == 1 else "unknown"
+        is_unmatched = message["role"] == "tool" and message["tool_call_id"] not in name_by_id
+        fixed.append(message | {"name": likely_name} if is_unmatched else message)
     return fixed
 
 
@@ -134,10 +159,12 @@ _SAMPLES: dict[OrderFix, tuple[str, ...]] = {
     move_content_after_calls: ("uwr",),
     move_past_content_after_calls: ("uwrau",),
     insert_missing_answer: ("ucru", "ucu"),
+    name_unmatched_results: ("ucx",),
 }
 """The fixes in the order in which they apply, each with sample conversations that reveal the need for it.
 
 Each letter is a message: (s)ystem, (u)ser, (a)ssistant, tool (c)all, call (w)ith content, or tool (r)esult.
+An x is a result whose id matches no call.
 """
 
 _ALL_FIXES: tuple[OrderFix, ...] = (*_SAMPLES, merge_user_messages, write_as_transcript)
@@ -200,7 +227,9 @@ def _sample(letters: str) -> Messages:
         if letter in "cw":
             call_id = f"{index}" * 9
             message["tool_calls"] = [plain_call(call_id, SAMPLE_FUNCTION, {"x": 1})]
-        messages.append(message | ({"tool_call_id": call_id} if letter == "r" else {}))
+        if letter in "rx":
+            message["tool_call_id"] = call_id if letter == "r" else "x" * 9
+        messages.append(message)
     return messages
 
 

@@ -9,8 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from dspark_spark.chat.conversation import chat_conversation
 from dspark_spark.chat.tools.template_adapter import probe_template, rendered
 from dspark_spark.requests.errors import ApiError
+from dspark_spark.requests.schema import ChatRequest
 from tests.spark.chat import families
 from tests.spark.chat.orders import as_chat, as_message, as_response, pieces, prompt
 
@@ -94,6 +96,34 @@ def test_the_last_resort_is_a_transcript_with_the_calls():
     shown = prompt(serve(skipping("loop.index == 13")), "su" + "cr" * 6, tools=False)
     assert "<system>(s0)<user>User: (u1)\n\nAssistant: " in shown
     assert shown.count('{"name": "f", "arguments": {"x": ') == 6
+
+
+def test_words_beside_a_final_call_leave_the_earlier_turns_alone():
+    source = skipping("false").replace("{{ m.content }}", "{{ '' if m.tool_calls else m.content }}")
+    shown = prompt(serve(source), "uauw")
+    assert "<user>(u0)<assistant>(a1)<user>(u2)<assistant><tool_call>" in shown
+    assert shown.endswith("</tool_call><user>You said with this call: (w3)")
+
+
+@pytest.mark.parametrize(
+    ("call_id", "other_name", "name"), [("other", "f", "f"), (None, "f", "f"), ("?", "g", "unknown")]
+)
+def test_a_result_of_no_known_call_is_shown_by_a_template_that_needs_its_name(call_id, other_name, name):
+    known_ids = "messages | map(attribute='tool_calls') | select | sum(start=[]) | map(attribute='id')"
+    heading = (
+        "{% if m.role == 'tool' and m.tool_call_id not in " + known_ids + " %}{{ m.get('name') + ':' }}{% endif %}"
+    )
+    tokenizer, adapter = serve(skipping("false").replace("{{ m.content }}", heading + "{{ m.content }}"))
+    calls = [{"id": "a", "function": {"name": "f"}}, {"id": "b", "function": {"name": other_name}}]
+    messages = [
+        {"role": "user", "content": "q"},
+        {"role": "assistant", "tool_calls": calls},
+        {"role": "tool", "content": "first", "tool_call_id": "a"},
+        {"role": "tool", "content": "second", "tool_call_id": call_id},
+    ]
+    request = ChatRequest.model_validate({"messages": messages})
+    ids = chat_conversation(request, request.messages).prompt(tokenizer, adapter, 10**5)
+    assert tokenizer.decode(ids).endswith(f"<tool>first<tool>{name}:second")
 
 
 @pytest.mark.slow
