@@ -111,12 +111,12 @@ def _in_fp8(weight, kind, library):
 
 
 def _in_fp8_blocks(weight, _, library):
-    block_rows, block_columns = BLOCK_SIZE
+    block_rows, block_columns = (128, 128) if library == MODELOPT else BLOCK_SIZE  # ModelOpt states no size
     blocks = [band.split(block_columns, 1) for band in weight.split(block_rows)]
     scales = torch.tensor([[block.abs().max() / FP8_MAX for block in band] for band in blocks])
     scales = scales.clamp(min=1e-12)
     scales = scales if library == MODELOPT else scales.bfloat16()
-    weight_scales = torch.kron(scales.float(), torch.ones(BLOCK_SIZE))[: len(weight), : weight.shape[1]]
+    weight_scales = torch.kron(scales.float(), torch.ones(block_rows, block_columns))[: len(weight), : weight.shape[1]]
     codes = (weight / weight_scales).clamp(-FP8_MAX, FP8_MAX).to(torch.float8_e4m3fn)
     scale_name = "weight_scale_inv" if library == QWEN else "weight_scale"
     parts = {"weight": codes, scale_name: scales[:, None, :, None] if library == MODELOPT else scales}

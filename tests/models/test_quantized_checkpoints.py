@@ -252,7 +252,7 @@ def with_last_byte(value):
         (f"{FP8}.weight_scale", torch.tensor(0.0), "has a scale of zero"),
         (f"{FP8}.weight_scale", torch.ones(3), r"has shape \[3\]"),
         (f"{FP8}.weight_scale", torch.ones(100, 2), r"has shape \[100, 2\]"),
-        (f"{FP8}.weight_scale", torch.tensor([[1.0, 1.0], [1.0, 0.0]]), "has a scale of zero"),
+        (f"{FP8}.weight_scale", torch.ones(2, 2), r"has shape \[2, 2\].*that the config states"),
         (f"{NVFP4}.weight_scale_inv", torch.ones(2, 1), "does not belong"),
     ],
 )
@@ -293,7 +293,7 @@ def modelopt(algorithm, **fields):
         ({"quant_method": "awq"}, "quant_method 'awq'"),
         ({"quant_method": "gptq"}, "quant_method 'gptq'"),
         ({"quant_method": "fp8", "fmt": "e5m2"}, "fmt 'e5m2'"),
-        ({"quant_method": "fp8", "weight_block_size": [96, 128]}, "weight_block_size"),
+        ({"quant_method": "fp8", "weight_block_size": [0, 128]}, "weight_block_size"),
         ({"quant_method": "fp8", "weight_block_size": 128}, "weight_block_size"),
         ({"group_size": 64, "bits": 4}, "as MLX writes it"),
         (modelopt("NVFP4_AWQ"), "quant_algo 'NVFP4_AWQ'"),

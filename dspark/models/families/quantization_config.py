@@ -6,7 +6,7 @@ tensors (`files.quantized_tensors`), so the lists of quantised and ignored modul
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from enum import Enum
 from pathlib import Path
 from typing import Any
@@ -16,8 +16,10 @@ from dspark.models.config import ModelConfigError, read_json
 FIELD = "quantization_config"
 MODELOPT_FILE = "hf_quant_config.json"
 """ModelOpt's own description. Its older releases state nothing in config.json."""
-MIN_BLOCK_COLUMNS = 16
-"""The narrowest block of FP8. With one column, scales per row of the shape [1, rows] could pass for those of blocks."""
+BlockSize = tuple[int, int]
+"""The rows and columns of the weights that share one scale in FP8."""
+_MODELOPT_BLOCK_SIZE = (128, 128)
+"""ModelOpt's algorithms with blocks imply this size."""
 _SUPPORTED = "dspark reads NVFP4 and FP8 (E4M3), with the quant_method modelopt, compressed-tensors or fp8"
 
 
@@ -75,6 +77,22 @@ def schemes_of_checkpoint(directory: Path) -> set[Scheme]:
     return schemes_in(stated) | schemes_of_modelopt_file(directory)
 
 
+def block_sizes_of_checkpoint(directory: Path) -> set[BlockSize]:
+    """Return the sizes of FP8's blocks that a checkpoint states for any of its modules. Raises ModelConfigError."""
+    files = (directory / "config.json", directory / MODELOPT_FILE)
+    return {size for file in files if file.is_file() for size in _find_block_sizes(read_json(file))}
+
+
+def _find_block_sizes(stated: Mapping[str, Any]) -> Iterator[BlockSize]:
+    for key, value in stated.items():
+        if isinstance(value, Mapping):
+            yield from _find_block_sizes(value)
+        elif key in ("weight_block_size", "block_structure") and (size := _as_block_size(value)):
+            yield size
+        elif key == "quant_algo" and _MODELOPT_ALGORITHMS.get(str(value).upper()) is Scheme.FP8_PER_BLOCK:
+            yield _MODELOPT_BLOCK_SIZE
+
+
 def _of_fp8(stated: Mapping[str, Any], field: str) -> Scheme:
     if stated.get("fmt") not in (None, "e4m3", "float8_e4m3fn"):
         raise _refusal(f"{field}.fmt", stated["fmt"])
@@ -84,19 +102,16 @@ def _of_fp8(stated: Mapping[str, Any], field: str) -> Scheme:
 
 
 def _of_blocks(block_size: object, field: str) -> Scheme:
-    """Accept only sizes that the shape of a matrix's scales gives away, since the reader has nothing else."""
-    match block_size:
-        case [int(rows), int(columns)] if _is_power_of_two(rows) and _is_power_of_two(columns):
-            if columns >= MIN_BLOCK_COLUMNS:
-                return Scheme.FP8_PER_BLOCK
-    raise ModelConfigError(
-        f"{field} {block_size!r} is not supported: the sides of FP8's blocks must be powers of two, with at least "
-        f"{MIN_BLOCK_COLUMNS} columns, as in [128, 128]"
-    )
+    if _as_block_size(block_size) is None:
+        raise ModelConfigError(f"{field} {block_size!r} is not supported: it must be two sizes, as in [128, 128]")
+    return Scheme.FP8_PER_BLOCK
 
 
-def _is_power_of_two(number: int) -> bool:
-    return number > 0 and number.bit_count() == 1
+def _as_block_size(stated: object) -> BlockSize | None:
+    match stated:
+        case [int(rows), int(columns)] if rows > 0 and columns > 0:
+            return rows, columns
+    return None
 
 
 def _of_modelopt(stated: Mapping[str, Any], field: str) -> set[Scheme]:

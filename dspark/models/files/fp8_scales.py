@@ -6,12 +6,13 @@ A scale for the whole tensor, one for each row and one for each block are all a 
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 import numpy as np
 from gguf import GGMLQuantizationType as Kind
 
-from dspark.models.families.quantization_config import MIN_BLOCK_COLUMNS
+from dspark.models.families.quantization_config import BlockSize
 
 _MAX_FP8 = 448.0
 _MAX_FP16 = 65504.0
@@ -29,21 +30,23 @@ class ScaleGrid:
     block_columns: int
 
     @classmethod
-    def fit(cls, scales: np.ndarray, rows: int, columns: int) -> ScaleGrid | None:
-        """Return the grid that scales of this shape make over a matrix, or None if they make none."""
+    def fit(cls, scales: np.ndarray, rows: int, columns: int, block_sizes: Iterable[BlockSize]) -> ScaleGrid | None:
+        """Return the grid that scales of this shape make over a matrix, or None if they make none.
+
+        Blocks must have one of `block_sizes`, which the config states, and the shape must tell which.
+        """
         if scales.size == 1:
             return cls(scales.reshape(1, 1), rows, columns)
         if scales.shape[0] == scales.size == rows:
             return cls(scales.reshape(rows, 1), 1, columns)
         if scales.ndim == 4 and scales.shape[1::2] == (1, 1):  # ModelOpt keeps the axes that it has reduced
             scales = scales[:, 0, :, 0]
-        if scales.ndim != 2 or not scales.size:
-            return None
-        block_rows = _find_block_size(rows, scales.shape[0])
-        block_columns = _find_block_size(columns, scales.shape[1])
-        if block_rows is None or block_columns is None or block_columns < min(MIN_BLOCK_COLUMNS, columns):
-            return None
-        return cls(scales, block_rows, block_columns)
+        fitting_sizes = {
+            (min(block_rows, rows), min(block_columns, columns))
+            for block_rows, block_columns in block_sizes
+            if scales.shape == (math.ceil(rows / block_rows), math.ceil(columns / block_columns))
+        }
+        return cls(scales, *fitting_sizes.pop()) if len(fitting_sizes) == 1 else None
 
     def expand(self, rows: range, columns: int) -> np.ndarray:
         """Return the scale of each weight in some rows, as an array that broadcasts to [rows, columns]."""
@@ -57,13 +60,3 @@ class ScaleGrid:
         bound = _MAX_FP8 * float(self.scales.max())
         is_outside = bound > _MAX_FP16 or 0 < bound < _MIN_BOUND_FOR_FP16
         return Kind.BF16 if is_outside else Kind.F16
-
-
-def _find_block_size(length: int, block_count: int) -> int | None:
-    """Return the power of two that divides an axis into so many blocks, of which the last may be short.
-
-    For two or more blocks at most one power of two does so. That is why no config is needed here, and why
-    `families.quantization_config` refuses blocks of any other size.
-    """
-    size = 1 << (math.ceil(length / block_count) - 1).bit_length()
-    return size if math.ceil(length / size) == block_count else None

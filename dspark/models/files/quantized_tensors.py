@@ -31,12 +31,14 @@ from __future__ import annotations
 
 from collections.abc import Container, Mapping
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 import numpy as np
 from gguf import GGMLQuantizationType as Kind
 
 from dspark.models.config import ModelConfigError
+from dspark.models.families.quantization_config import BlockSize, block_sizes_of_checkpoint
 from dspark.models.files import safetensors_file, small_floats
 from dspark.models.files.fp8_scales import ScaleGrid
 from dspark.models.files.mapped_pages import read_once
@@ -87,9 +89,18 @@ def read_all(located: Located, *, with_factors: bool = True) -> dict[str, Stored
             parts_by_module.setdefault(module, {})[part] = file, tensor
         elif part not in _IGNORED_PARTS:
             tensors.update([safetensors_file.as_stored(file, name, tensor)])
+    read_block_sizes = cache(_read_block_sizes)
     for module, parts in parts_by_module.items():
-        tensors[f"{module}.weight"] = _Module(module, parts).convert(with_factors=with_factors)
+        file, _ = next(iter(parts.values()))
+        quantized = _Module(module, parts, read_block_sizes(file))
+        tensors[f"{module}.weight"] = quantized.convert(with_factors=with_factors)
     return tensors
+
+
+def _read_block_sizes(shard: Path) -> set[BlockSize]:
+    """Return the block sizes that a shard's checkpoint states. An index may name shards in a subfolder."""
+    directory = next((folder for folder in shard.parents if (folder / "config.json").is_file()), shard.parent)
+    return block_sizes_of_checkpoint(directory)
 
 
 def _is_quantized(name: str, tensor: RawTensor) -> bool:
@@ -120,6 +131,8 @@ class _Module:
 
     name: str
     parts: Located
+    block_sizes: set[BlockSize]
+    """The sizes of FP8's blocks that the checkpoint states."""
 
     def convert(self, *, with_factors: bool) -> StoredTensor:
         for part, meaning in _REFUSED_PARTS.items():
@@ -216,11 +229,12 @@ class _Module:
     def _read_grid(self, part: str, rows: int, columns: int) -> ScaleGrid:
         """Return the scales of an FP8 matrix of this size."""
         shape = self._get(part).shape
-        grid = ScaleGrid.fit(self._read_scales(part).reshape(shape), rows, columns)
+        grid = ScaleGrid.fit(self._read_scales(part).reshape(shape), rows, columns, self.block_sizes)
         if grid is None:
             raise self._damaged(
                 part,
-                f"has shape {list(shape)}, not one scale for all {rows} x {columns} weights, each row or each block",
+                f"has shape {list(shape)}, not one scale for all {rows} x {columns} weights, each row or each block "
+                "of the size that the config states",
             )
         return grid
 
