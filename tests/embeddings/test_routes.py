@@ -16,6 +16,7 @@ from dspark_spark.engine import embedding_engine
 from dspark_spark.engine.embedding_engine import Embedder, EmbeddingEngine
 from dspark_spark.http import EndpointSettings, make_server
 from dspark_spark.http.admission import LANGUAGE_MODEL_PATHS
+from dspark_spark.http.body import IGNORED_HEADER
 from dspark_spark.http.embeddings.routes import build_app
 from dspark_spark.monitoring.metrics import Metrics
 from tests.support.processes import wait_until_async
@@ -103,6 +104,14 @@ async def test_every_form_of_input_and_output():
         assert 'dspark:request_success_total{finished_reason="stop"} 6.0' in metrics
 
 
+async def test_a_wrong_truncation_side_is_reported_as_ignored():
+    async with serving() as rig:
+        for side in ("", "Right", "none", 1):
+            answer = await rig.client.post("/v1/embeddings", json={"input": "a", "truncation_side": side})
+            assert answer.is_success
+            assert answer.headers[IGNORED_HEADER] == "truncation_side"
+
+
 async def test_a_wrong_request_is_refused_by_its_field_before_any_pass():
     refusals = [
         ({"input": ["a", "b" * 17]}, "input[1]", "is 16 tokens. However, input[1] has 17 tokens"),
@@ -120,7 +129,6 @@ async def test_a_wrong_request_is_refused_by_its_field_before_any_pass():
         ({"dimensions": 0}, "dimensions", "positive"),
         ({"encoding_format": "int8"}, "encoding_format", "base64"),
         ({"truncate_prompt_tokens": 0}, "truncate_prompt_tokens", "at least 1"),
-        ({"truncation_side": "middle"}, "truncation_side", "left"),
         ({"model": "other"}, "model", "does not exist"),
     ]
     async with serving() as rig:

@@ -104,6 +104,8 @@ class DetokenizeRequest(StrictModel):
 class EmbeddingRequest(StrictModel):
     """Body of POST /v1/embeddings. `user` is accepted without effect."""
 
+    lenient_fields = frozenset({"truncation_side"})
+
     model: ModelName | None = optional(MODEL)
     # `http/embeddings/inputs.py` checks it, and names the element that is wrong.
     input: Annotated[
