@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 DEFAULTS = {
     "presence_penalty": 0,
     "frequency_penalty": 0,
@@ -33,6 +35,12 @@ def test_a_response_repeats_the_settings(endpoint):
     assert {name: response[name] for name in settings} == settings
     assert response["reasoning"] == {"effort": "low", "summary": None}
     assert (response["status"], response["completed_at"]) == ("incomplete", None)
+
+
+@pytest.mark.parametrize(("asked", "repeated"), [("minimal", "low"), ("max", "xhigh"), ("off", "none"), ("odd", None)])
+def test_a_repeated_effort_is_one_of_the_specification(endpoint, asked, repeated):
+    body = {"input": "hi", "reasoning": {"effort": asked}, "max_output_tokens": 1}
+    assert endpoint.post("/v1/responses", body).json()["reasoning"]["effort"] == repeated
 
 
 def test_tools_and_formats_get_the_keys_that_the_request_left_out(endpoint):

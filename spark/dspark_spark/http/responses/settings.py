@@ -17,6 +17,8 @@ _DEFAULTS_BY_TYPE: dict[str, dict[str, Any]] = {
     "allowed_tools": {"mode": "auto"},
     "json_schema": {"name": "response", "description": None, "schema": None, "strict": False},
 }
+_STANDARD_EFFORTS = ("none", "low", "medium", "high", "xhigh")
+_NEAREST_EFFORTS = {"minimal": "low", "max": "xhigh"}
 
 
 def begin_response(head: ReplyHead, fields: ResponseRequest, params: SamplingParams) -> ResponseObject:
@@ -34,7 +36,7 @@ def begin_response(head: ReplyHead, fields: ResponseRequest, params: SamplingPar
         presence_penalty=params.presence_penalty,
         frequency_penalty=params.frequency_penalty,
         top_logprobs=fields.top_logprobs or 0,
-        reasoning={"effort": fields.reasoning.effort, "summary": None} if fields.reasoning else None,
+        reasoning={"effort": _standard_effort(fields.reasoning.effort), "summary": None} if fields.reasoning else None,
         text=text | {"format": _with_defaults(text.get("format", {"type": "text"}))},
         tools=[_with_defaults(tool) for tool in given.get("tools", [])],
         tool_choice=_tool_choice(given.get("tool_choice", {"type": "auto"})),
@@ -44,6 +46,11 @@ def begin_response(head: ReplyHead, fields: ResponseRequest, params: SamplingPar
         prompt_cache_key=_string_or_none(fields.prompt_cache_key),
         truncation=fields.truncation or "disabled",
     )
+
+
+def _standard_effort(effort: str | None) -> str | None:
+    """Return the nearest effort that Open Responses has, or None if there is none. A request may name any."""
+    return effort if effort in _STANDARD_EFFORTS else _NEAREST_EFFORTS.get(effort or "")
 
 
 def _with_defaults(given: dict[str, Any]) -> dict[str, Any]:
