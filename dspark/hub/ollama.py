@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
@@ -16,6 +17,7 @@ from urllib.parse import unquote
 
 from dspark.hub import family_names
 from dspark.models.config import ModelConfigError, fields_of, read_json
+from dspark.models.files.lora_advice import explain_gguf_merge
 from dspark.models.files.weight_files import visible_files
 
 if TYPE_CHECKING:
@@ -155,7 +157,9 @@ def _read_layers(root: Path, manifest: Path) -> dict[str, list[Path]]:
 def _weights(name: str, root: Path, manifest: Path) -> Path:
     layers = _read_layers(root, manifest)
     if "adapter" in layers:
-        raise ModelConfigError(f"Ollama's {name} has an adapter, and dspark takes none: merge it into the weights")
+        base = layers.get("model", ["BASE.gguf"])[0]
+        remedy = explain_gguf_merge(shlex.quote(str(base)), shlex.quote(str(layers["adapter"][0])))
+        raise ModelConfigError(f"Ollama's {name} has an adapter, and dspark applies none: {remedy}")
     if "model" not in layers:
         raise ModelConfigError(f"Ollama keeps no GGUF of {name} on this disk: {_suggest_source([name])}")
     blob, *further_parts = layers["model"]

@@ -9,9 +9,9 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from dspark.hub import catalog, hub_cache, lm_studio, local_paths, ollama
+from dspark.models.files.lora_advice import MERGING_GUIDE
 from dspark.models.files.weight_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS, visible_files
 
-MERGING_GUIDE = "docs/guides/models.md#a-lora-adapter"
 ONLY_AN_ADAPTER = (
     "only a LoRA adapter, and dspark applies none: merge it into its base model with PEFT's "
     '`AutoPeftModelForCausalLM.from_pretrained(ADAPTER).merge_and_unload().save_pretrained("merged")`, add the '

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from numbers import Integral
 from typing import Any, Self
 
+from dspark.models.files.lora_advice import MERGE_FIRST
 from dspark.offline.batch import Batch, Row
 from dspark.offline.engine_client import EngineClient
 from dspark.offline.images import inline_images
@@ -190,4 +191,4 @@ def _is_jinja(template: object) -> bool:
 
 def _refuse_adapter(lora_request: object) -> None:
     if lora_request is not None:
-        raise ValueError("lora_request: dspark has no adapters: merge yours into the weights, and load those")
+        raise ValueError(f"lora_request: {MERGE_FIRST}")

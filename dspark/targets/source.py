@@ -30,6 +30,7 @@ from dspark.models.families.family import Family, Fields
 from dspark.models.files import checkpoint_tensors, ngram_table, quantized_tensors, safetensors_file, tensor_names
 from dspark.models.files.gguf_source import embedded_gguf
 from dspark.models.files.gguf_target import GgufSource as GgufSource
+from dspark.models.files.lora_advice import MERGING_GUIDE
 from dspark.models.files.ngram_table import NgramTable
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.target_source import TargetSource
@@ -175,7 +176,7 @@ class LocatedTarget:
         if (path / ADAPTER_CONFIG).is_file() or (listed and ADAPTER_CONFIG in listed.files):
             hub.say_once(
                 f"warning: the LoRA adapter in {self.name} is not applied: unless the weights beside it already "
-                f"include it, merge it into them ({wrong_names.MERGING_GUIDE})"
+                f"include it, merge it into them ({MERGING_GUIDE})"
             )
         return DirectorySource(hub_name or path.resolve().name.lower(), path, digest_whole_files)
 

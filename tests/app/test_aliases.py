@@ -79,6 +79,7 @@ def test_the_words_for_the_models_own_context(word):
         ("spark -dp 2", "belongs to `dspark serve`"),
         ("serve --revision v2", "hf download"),
         ("serve --enable-lora", "no adapters"),
+        ("serve --lora a.gguf", "a-lora-adapter"),
         ("serve --context-shift", "No such option"),
         ("serve --load-format dummy", "those of --target"),
         ("serve --ssl-keyfile key.pem", "plain HTTP"),

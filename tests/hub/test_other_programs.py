@@ -55,7 +55,13 @@ def test_a_gguf_without_a_suffix_is_one_for_every_role(home, by_name):
     assert "engine" in model_doctor.examine(name).choices
 
 
-@pytest.mark.parametrize(("layers", "words"), [(["model", "adapter"], "has an adapter"), (["tensor"], "keeps no GGUF")])
+@pytest.mark.parametrize(
+    ("layers", "words"),
+    [
+        (["model", "adapter"], "has an adapter.*llama-export-lora -m .*sha256.*a-lora-adapter"),
+        (["tensor"], "keeps no GGUF"),
+    ],
+)
 def test_what_is_more_or_less_than_a_gguf_is_refused(home, layers, words):
     pulled(home / ".ollama" / "models", layers=layers)
     with pytest.raises(ModelConfigError, match=words):

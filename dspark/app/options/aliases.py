@@ -10,6 +10,7 @@ import difflib
 from collections.abc import Collection
 
 from dspark.app.options import ignored_options
+from dspark.models.files.lora_advice import MERGE_FIRST
 
 OTHER_NAMES = {
     "--target": ("--model", "-m", "--model-path", "--hf-repo", "-hf"),
@@ -83,7 +84,7 @@ _INSTEAD = {
     "--speculative-algorithm --speculative-method --spec-type": (
         "--spec-method names a method, such as ngram; without one, it follows from --drafter"
     ),
-    "--enable-lora --lora-modules --lora": "dspark has no adapters: merge yours into the weights, and serve those",
+    "--enable-lora --lora-modules --lora --lora-scaled --lora-paths": MERGE_FIRST,
     "--mm-processor-kwargs": ("--image-max-tokens limits the size of an image, and --no-mmproj turns images off"),
     "--mmproj-url -mmu": "download the file and give --mmproj FILE; a hub repository's own mmproj is found by itself",
     "--ssl-keyfile --ssl-certfile --ssl-key-file --ssl-cert-file": (

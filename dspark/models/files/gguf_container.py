@@ -231,7 +231,7 @@ class _LeadingReader(_Reader):
 
 
 def read_leading_metadata(path: Path) -> dict[str, Any]:
-    """Return the architecture and the numbers that precede the vocabulary, which is where converters put them.
+    """Return the architecture, the type and the numbers that precede the vocabulary, where converters put them.
 
     The vocabulary makes up nearly all of a header. Raises ModelConfigError.
     """
@@ -239,7 +239,7 @@ def read_leading_metadata(path: Path) -> dict[str, Any]:
         fields = _LeadingReader(path.with_name(gguf_files(path.name)[0])).fields
         # A description need not be in UTF-8 for the model to run.
         single = {key: field for key, field in fields.items() if field.types[0] not in (_Type.ARRAY, _Type.STRING)}
-        single |= {key: fields[key] for key in fields.keys() & {"general.architecture"}}
+        single |= {key: fields[key] for key in fields.keys() & {"general.architecture", "general.type"}}
         return {key: field.contents() for key, field in single.items()}
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from dspark.models.files.lora_advice import explain_gguf_merge
+
 ReadValue = Callable[[str, Any], Any]
 """A function that takes a key of the metadata and its default."""
 
@@ -20,6 +22,8 @@ def read_pooling(read_value: ReadValue, requested: str | None = None) -> str | N
     An embedding model may have the architecture of a language model, so only this key tells the two apart.
     `requested` is the value of --pooling. It replaces the key, except in a reranker or an image encoder.
     """
+    if _is_adapter(read_value):
+        return None
     is_image_encoder = read_value("general.architecture", "") == "clip"
     if requested and not is_image_encoder and _read_pooling_type(read_value) != _RANK_POOLING:
         return next(name for name in POOLING_TYPES if name.lower() == requested)
@@ -35,6 +39,8 @@ def is_encoder(architecture: str) -> bool:
 
 def describe_other_purpose(read_value: ReadValue, requested_pooling: str | None = None) -> str | None:
     """Return what a GGUF is and what to do instead, or None if it may be a language model or an embedding model."""
+    if _is_adapter(read_value):
+        return f"only a LoRA adapter, and dspark applies none: {explain_gguf_merge()}"
     if read_pooling(read_value, requested_pooling):
         return None
     architecture = str(read_value("general.architecture", ""))
@@ -50,6 +56,10 @@ def describe_other_purpose(read_value: ReadValue, requested_pooling: str | None 
             "converted from a checkpoint of sentence-transformers"
         )
     return None
+
+
+def _is_adapter(read_value: ReadValue) -> bool:
+    return bool(read_value("general.type", "") == "adapter")
 
 
 def _read_pooling_type(read_value: ReadValue) -> int:
