@@ -64,9 +64,15 @@ def join_answers(texts: Sequence[str]) -> str:
     parts = [split_reasoning(text) for text in texts if text]
     if not any(reasoning for reasoning, _ in parts[1:]):
         return "\n".join(filter(None, texts))
-    block, *later_blocks = (reasoning for reasoning, _ in parts if reasoning)
-    pieces = [block]
-    for later in later_blocks:
-        pieces[-1] = pieces[-1].rpartition("</")[0]  # without its closing tag
-        pieces.append(_LEADING_OPENING.sub("", later))
-    return "\n".join(pieces) + "\n".join(answer for _, answer in parts if answer)
+    block = _join_blocks([reasoning for reasoning, _ in parts if reasoning])
+    return block + "\n".join(answer for _, answer in parts if answer)
+
+
+def _join_blocks(blocks: Sequence[str]) -> str:
+    """Return one block of reasoning with the thoughts of all. It ends as the last one does."""
+    if len(blocks) == 1:
+        return blocks[0]
+    thoughts = [_LEADING_OPENING.sub("", block.rpartition("</")[0]) for block in blocks]
+    ending = blocks[-1][blocks[-1].rindex("</") :]
+    opening = ending.strip().replace("/", "")
+    return opening + "\n".join(thoughts) + ending
