@@ -15,7 +15,13 @@ from sphinx.application import Sphinx
 
 from dspark.app import cli, reference
 
-UNLISTED_PAGES = ["dspark/checkpoints/*/README.md", "dspark/native/step/README.md", "spark/dspark_spark/ui/*/README.md"]
+UNLISTED_PAGES = [
+    "dspark/checkpoints/*/README.md",
+    "dspark/native/step/README.md",
+    "spark/dspark_spark/ui/*/README.md",
+    "tests/COMPARISONS.md",
+    "tests/benchmarks/RESULTS.md",
+]
 """The pages that the manual links to, but that have no entry in the sidebar."""
 TESTING_COMMANDS_PAGE = "internals/testing-commands.md"
 """The page under `docs/` that only the site has."""
@@ -46,13 +52,12 @@ def write_testing_commands(app: Sphinx) -> None:
 
 
 def add_sidebar(app: Sphinx, page: str, source: list[str]) -> None:
-    """Build the sidebar from the index page: a group for each section, and an entry for each row of its table."""
+    """Build the sidebar from the index page: a group for each section, and an entry for each page that it links to."""
     if page != root_doc:
         return
     for section in source[0].split("\n## ")[1:]:
         caption = section.splitlines()[0]
-        links = re.findall(r"^\| \[(.+?)\]\((.+?)\)", section, re.MULTILINE)
-        entries = "\n".join(f"{title} <{path}>" for title, path in links)
+        entries = "\n".join(re.findall(r"\]\(([\w./-]+\.md)\)", section))
         source[0] += f"\n```{{toctree}}\n:hidden:\n:caption: {caption}\n\n{entries}\n```\n"
     source[0] += f"\n```{{toctree}}\n:hidden:\n\n{TESTING_COMMANDS_PAGE}\n```\n"
 
