@@ -27,7 +27,8 @@ class LinkLimits:
     ``receive_bytes_max`` covers all connections together, ``queue_bytes_max`` what waits for one slow peer
     (beyond a single frame). A connection must bring its first whole frame within ``first_frame_ms``, and
     another at least every ``idle_ms``. ``spin_us`` is the longest spin before a sleep, 0 for none (see ``busy_poll``).
-    ``staging_bytes`` is what UCX registers for each direction of each link, before its first frame.
+    ``staging_bytes`` is what UCX registers for each direction of each link, before its first frame. Its default
+    holds four dense replies of five drafts at a vocabulary of 150,000.
     """
 
     frame_bytes_max: int = FRAME_BYTES_MAX
