@@ -7,6 +7,7 @@ two passes stay as they are.
 
 At first the gain comes from the prediction and a short trial. If the server answered no chat before the split, trial
 passes stand in for those. If it read no long prompt, pipeline stages are compared with the speed of its own layers.
+Later it comes from the latest 1,024 decode steps and 32 passes of long prompts.
 
 Other work on the server before the split can distort the gain, and so can a later change of its speed. The gain covers
 only requests that ran alone, and leaves out what a further machine gains by drafting.

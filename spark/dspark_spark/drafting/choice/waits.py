@@ -1,5 +1,7 @@
 """Finds a slow remote drafter within a dozen rounds, from how long rounds wait for it and for the local one.
 
+With the same model, their drafts are equally good, so only the waits differ.
+
 The speedup that waits suggest is optimistic, because it charges the local drafter for chains as deep as the remote
 one's. So it can rule a machine out, but is never shown: `throughput` measures the gain, over hundreds of steps.
 
