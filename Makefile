@@ -125,15 +125,16 @@ CORE_TESTS = $(addprefix tests/proto/test_wire_,auth.py dense.py frame.py hello.
 	$(addprefix tests/proto/test_wire_,expected_rows.py rare_frames.py reply_storage.py streamed_replies.py) \
 	tests/proto/test_drafter_parts.py tests/proto/test_verifier_parts.py tests/proto/test_join.py tests/proto/test_join_task.py
 
-# Every line and branch of the protocol's core, with the compiled codec and without it.
+# Every line and branch of the protocol's core, with the compiled codec and without it. The second run skips that
+# codec's own tests.
 coverage: setup
 	$(CACHING) $(BIN)/coverage run -m pytest $(CORE_TESTS)
-	DSPARK_NATIVE=0 $(CACHING) $(BIN)/coverage run --append -m pytest $(CORE_TESTS)
+	TESTS_REQUIRE= DSPARK_NATIVE=0 $(CACHING) $(BIN)/coverage run --append -m pytest $(CORE_TESTS)
 	$(BIN)/coverage report
 
 # What continuous integration runs. The short checks come first, so that their failure shows within minutes.
 # All packages are installed before them, because mypy must not read one that is half there.
-# A test that misses one of the packages in TESTS_REQUIRE fails instead of being skipped.
+# A test that misses one of the packages in TESTS_REQUIRE fails instead of being skipped. .ci/run adds `all` to it.
 ci: export TESTS_REQUIRE += dflash llama_cpp $(if $(filter Linux,$(shell uname -s)),ucxx)
 ci: lint optional $(VENV)/.docs
 	$(MAKE) -j 3 types docs coverage

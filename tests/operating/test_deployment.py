@@ -111,6 +111,7 @@ def test_monitoring_files_name_series_that_exist(deployment, answer, name):
     assert set() < set(series.findall((MONITORING / name).read_text())) <= set(series.findall(pages))
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("promtool"), reason="no promtool here")
 def test_prometheus_fires_every_alert():
     subprocess.run(["promtool", "check", "config", MONITORING / "prometheus.yml"], check=True)

@@ -258,14 +258,13 @@ def test_zmq_message_of_too_many_parts_is_dropped_and_counted() -> None:
 
 
 @pytest.mark.skipif(not socket.has_ipv6, reason="a Python without IPv6")
-@pytest.mark.parametrize("kind", SOCKETS, ids=lambda kind: kind.name)
+@pytest.mark.parametrize("kind", [kind for kind in SOCKETS if kind.scheme != "tls+tcp"], ids=lambda kind: kind.name)
 def test_ipv6_addresses(kind: Kind, keys: Keys) -> None:
+    """TLS is left out, because the tests' certificate names 127.0.0.1."""
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError as error:
         pytest.skip(f"no IPv6 loopback address: {error}")
-    if kind.scheme == "tls+tcp":
-        pytest.skip("the test's certificate names 127.0.0.1")
     kind.server(keys).close()  # skips where it cannot be opened
     server = open_server(f"{kind.scheme}://[::1]:0", kind.server_security(keys))
     assert server.endpoint.startswith(f"{kind.scheme}://[::1]:")

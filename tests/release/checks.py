@@ -310,6 +310,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         ),
     ],
     "Tools and remaining tests": [
+        Tests("slow-operating", "tests/operating", 2, (needs.programs("promtool"),)),
         Tests("slow-bench", "tests/lab/bench", 10),
         Tests("slow-lab", "tests/lab", 8, is_isolated=True),
         # This one takes every marked test that no other line names.

@@ -81,6 +81,7 @@ Some checks need what `make optional` does not install, and `--list` shows what 
 - `client-opencode`: the program of the npm package `opencode-ai` in `DSPARK_TEST_OPENCODE`
 - `slow-page`: Chromium, and the extra `browser`
 - `embeddings-accuracy`: root, HAProxy, and all-MiniLM-L6-v2 as a GGUF in F16 in `DSPARK_TEST_EMBEDDING_GGUF`
+- `slow-operating`: Prometheus's `promtool`
 - `slow-ssh`: root, HAProxy, and OpenSSH's client and server
 - `slow-schedulers`: root, HAProxy, Slurm with MUNGE, and the extra `ray`
 - `slow-kubernetes`: root, HAProxy, conda-forge's `kubernetes-server`, `kubernetes-client` and `etcd`, and the

@@ -225,14 +225,19 @@ def test_ci_installs_ucxx_and_llama_cpp_beside_the_torch_that_is_there_and_requi
 
 
 @pytest.mark.system
-def test_a_skip_for_a_required_package_is_a_failure(tmp_path):
+@pytest.mark.parametrize(
+    ("required", "outcome"),
+    [("ucxx whole_file", "1 failed, 2 skipped, 1 error"), ("all ucxx", "2 failed, 1 skipped, 1 error")],
+)
+def test_a_skip_for_something_required_is_a_failure(tmp_path, required, outcome):
     (tmp_path / "test_a.py").write_text("import pytest\npytest.importorskip('whole_file')")
-    tests = (f"def test_{name}(): pytest.skip('{name} is not installed')" for name in ("ucxx", "other"))
+    tests = [f"def test_{name}(): pytest.skip('{name} is not installed')" for name in ("ucxx", "other")]
+    tests.append("def test_processor(): pytest.skip('needs avx512')")
     (tmp_path / "test_b.py").write_text("\n".join(["import pytest", *tests]))
-    environment = os.environ | {"TESTS_REQUIRE": "ucxx whole_file", "PYTHONPATH": str(ROOT)}
+    environment = os.environ | {"TESTS_REQUIRE": required, "PYTHONPATH": str(ROOT)}
     command = [sys.executable, "-m", "pytest", "-p", "tests.support.required", "--continue-on-collection-errors"]
     said = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True).stdout
-    assert "1 failed, 1 skipped, 1 error" in said
+    assert outcome in said
 
 
 def test_the_ucx_extra_takes_the_cuda_of_torch_and_vllm():
