@@ -10,7 +10,8 @@ An engine is sampled once a second, and its limit is the largest of these times:
 
 - the progress deadline, which is at least 3 s unless it is 0;
 - ten times the expected time of its forward pass;
-- twice the draft deadline, the step deadline of its ranks, and the ten minutes that an RPC server has for a reply;
+- twice the draft deadline, twice the step deadline of its ranks, and twice the ten minutes that an RPC server has for
+  a reply;
 - 50 s, while it takes a measurement for a paired machine.
 
 A thread that gets a fraction of a core counts as having at least a tenth.

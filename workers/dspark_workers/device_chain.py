@@ -14,8 +14,9 @@ The batch size, the context length ("span") and the top-k ("width") are padded t
 shape is warmed up with dummy requests, captured, and replayed with other ones. Graphs are used only if every replay
 equals the eager result bit for bit.
 
-Batches are powers of two up to 32, and a larger one takes several passes. Spans are powers of two from 1,024 on, and
-widths are 1, 64, 256 or the whole vocabulary. For the same logits, the GPU gets the same integers as a CPU.
+Batches are powers of two up to 32, or up to 8 with dense distributions, and a larger one takes several passes. Spans
+are powers of two from 1,024 on, and widths are 1, 64, 256 or the whole vocabulary. For the same logits, the GPU gets
+the same integers as a CPU.
 
 A DSpark, DFlash or DeepSeek-V4 drafter looks for repetitions only in the last 4,096 tokens. With several ranks, only
 its draws run in graphs, and the ranks merge their best logits from GPU to GPU. A draft model's chain is cut by
