@@ -5,15 +5,20 @@ The advice changes no answer of the API. A client that follows it sends the samp
 
 from __future__ import annotations
 
+from dataclasses import replace
+from functools import partial
+
 from dspark.app.serving import default_pair
 from dspark.hub import catalog, family_names, short_names
 from dspark.process import host_memory
 from dspark.startup import catalog_fit
 from dspark.targets.generation_config import AUTO
 from dspark_spark.chat.format_detection import default_variables
-from dspark_spark.chat.reasoning_switches import ReasoningSwitches
+from dspark_spark.chat.reasoning_switches import probe_switches
+from dspark_spark.chat.tools.template_adapter import rendered
 from dspark_spark.http.settings import ChatAdvice, EndpointSettings
 from dspark_spark.requests.defaults import SamplingDefaults
+from dspark_spark.requests.tokenizer import ChatTokenizer
 
 FALLBACK_SAMPLING = {"temperature": 0.8, "top_k": 40, "top_p": 0.95, "min_p": 0.05}
 """llama.cpp's defaults. At the API's temperature of 1 without truncation, the same GGUF would seem worse here."""
@@ -40,10 +45,17 @@ def advise(
     return ChatAdvice(DEMONSTRATION_SAMPLING if is_demonstration else FALLBACK_SAMPLING, note)
 
 
-def is_reasoning_default(settings: EndpointSettings) -> bool:
+def is_reasoning_default(settings: EndpointSettings, tokenizer: ChatTokenizer) -> bool:
     """Return whether a server leaves reasoning on for a request that does not switch it."""
     variables = default_variables(settings.default_chat_template_kwargs)
-    return ReasoningSwitches(defaults=variables, budget=settings.reasoning_budget).is_enabled(None, {}) is not False
+    render = partial(rendered, tokenizer, {"role": "user", "content": "hello"})
+    switches = replace(probe_switches(render), defaults=variables, budget=settings.reasoning_budget)
+    if (is_enabled := switches.is_enabled(None, {})) is not None:
+        return is_enabled
+    # The template decides, and copies of one model differ in that. One without a switch counts as reasoning.
+    prompt_on = render(**variables | dict.fromkeys(switches.names, True))
+    prompt_off = render(**variables | dict.fromkeys(switches.names, False))
+    return prompt_on == prompt_off or render(**variables) != prompt_off
 
 
 def _find_entry_with_sampling(model_name: str, defaults: SamplingDefaults) -> catalog.CatalogModel | None:

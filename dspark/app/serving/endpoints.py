@@ -288,7 +288,7 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
         )
     name = endpoint.http.served_model_name[0] if endpoint.http.served_model_name else spark.model_name
     settings = endpoint_settings(endpoint.http, defaults, spark.facts)
-    reasons_by_default = chat_advice.is_reasoning_default(settings)
+    reasons_by_default = chat_advice.is_reasoning_default(settings, spark.tokenizer)
     advice = chat_advice.advise(
         spark.model_name, endpoint.http.generation_config, defaults, reasons_by_default=reasons_by_default
     )

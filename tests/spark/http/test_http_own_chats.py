@@ -6,12 +6,34 @@ import pytest
 
 from dspark.app.serving import chat_advice
 from dspark.hub import catalog
+from dspark.targets.source import open_target
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.own_chats import BASE_MODEL_DEFAULT_TOKENS
 from dspark_spark.http.settings import ChatAdvice
 from dspark_spark.requests.defaults import SamplingDefaults, check_names, read_defaults
 
 QWEN = "unsloth/Qwen3.5-4B-MTP-GGUF:Q4_K_M"
+
+
+@pytest.fixture
+def tokenizer(packed_pair):
+    return open_target(str(packed_pair.target)).tokenizer()
+
+
+@pytest.mark.parametrize(
+    ("condition", "variables", "reasons"),
+    [
+        ("enable_thinking is true", "{}", False),
+        ("enable_thinking is true", '{"enable_thinking": true}', True),
+        ("enable_thinking is not false", "{}", True),
+        ("thinking is true", "{}", False),
+        ("true", "{}", True),
+    ],
+)
+def test_the_templates_own_default_decides_whether_a_plain_request_reasons(tokenizer, condition, variables, reasons):
+    template = "{{ messages[0].content }}<think>{% if not (" + condition + ") %}</think>{% endif %}"
+    settings = EndpointSettings(default_chat_template_kwargs=variables)
+    assert chat_advice.is_reasoning_default(settings, tokenizer.with_template(template)) is reasons
 
 
 def test_the_advised_sampling_yields_to_what_the_request_has(serve_with):
@@ -28,8 +50,10 @@ def test_the_advised_sampling_yields_to_what_the_request_has(serve_with):
     ("options", "default_top_p"),
     [({}, 0.95), ({"reasoning_budget": 0}, 0.8), ({"default_chat_template_kwargs": '{"enable_thinking": false}'}, 0.8)],
 )
-def test_the_makers_sampling_follows_the_reasoning_switch_and_spares_the_api(serve_with, options, default_top_p):
-    reasons = chat_advice.is_reasoning_default(EndpointSettings(**options))
+def test_the_makers_sampling_follows_the_reasoning_switch_and_spares_the_api(
+    serve_with, tokenizer, options, default_top_p
+):
+    reasons = chat_advice.is_reasoning_default(EndpointSettings(**options), tokenizer)
     advice = chat_advice.advise(QWEN, "auto", SamplingDefaults(), reasons_by_default=reasons)
     with serve_with(EndpointSettings(chat_advice=advice, **options)) as endpoint:
         endpoint.chat()
