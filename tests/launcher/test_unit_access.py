@@ -2,6 +2,8 @@
 
 import os
 import pwd
+import shlex
+import subprocess
 import tempfile
 from pathlib import Path
 
@@ -39,6 +41,7 @@ def write_units(folder, **fields):
     ("key", "path", "obstacle"),
     [
         ("directory", "home", "home"),
+        ("directory", "home/new", "home"),
         ("python", "home/python", "home"),
         ("python", "link", "home"),
         ("api_key_file", "home/keys", "home"),
@@ -62,3 +65,28 @@ def test_open_paths_and_keys_that_systemd_copies_get_no_warning(folder):
     assert write_units(folder, secret_file=str(folder / "home/keys")) == []
     unit = next(folder.glob("units/**/*main*.service")).read_text()
     assert f"ExecStart={folder}/./python " in unit
+
+
+def test_closed_weights_in_an_open_folder_get_one_warning(folder):
+    for name in ("1.safetensors", "2.safetensors"):
+        (folder / name).touch(0o600)
+    (warning,) = write_units(folder, target=str(folder))
+    assert str(folder / "1.safetensors") in warning
+
+
+def test_a_closed_folder_in_a_variable_is_named(folder):
+    (warning,) = write_units(folder, env={"HF_HOME": str(folder / "home/cache")})
+    assert str(folder / "home/cache") in warning
+    assert write_units(folder, env={"PATH": f"{folder}/home:/usr/bin"}) == []
+
+
+@pytest.mark.parametrize("name", ["a$b", "o'neil", 'a"b', "a[1]"])
+def test_an_interpreter_whose_path_systemd_refuses_is_started_by_a_shell(folder, name):
+    (folder / name).write_text('#!/bin/sh\necho "$0" "$1"')
+    (folder / name).chmod(0o755)
+    assert write_units(folder, python=str(folder / name)) == []
+    unit = next(folder.glob("units/**/*main*.service")).read_text()
+    line = unit.partition("ExecStart=")[2].splitlines()[0]
+    words = shlex.split(line.replace("$$", "$").replace("\\'", "'\\''"))  # from systemd's quoting to a shell's
+    assert words[0] == "/bin/sh"
+    assert subprocess.check_output(words, text=True) == f"{folder / name} -P\n"

@@ -49,6 +49,8 @@ _PREPARE_GPU = "ExecStartPre=-+nvidia-modprobe -c 0 -u"
 
 `+` runs it as root, and `-` lets it fail or be missing. Roles without `device: cuda` have it too, for llama.cpp.
 """
+_UNUSABLE_IN_PROGRAM = re.compile(r"""[$'"\\*?\[\x00-\x1f\x7f]""")
+"""systemd refuses or misreads these in the path of a program, however they are quoted, but takes them in arguments."""
 _USERS = f'u {USER} - "dspark" {HOME}\nm {USER} render\nm {USER} video\n'
 """The two groups own the devices of AMD's and Intel's GPUs. systemd-sysusers creates a group that is missing."""
 _TARGET = "[Unit]\nDescription=dspark {name}\nWants={units}\n\n[Install]\nWantedBy=multi-user.target\n"
@@ -140,6 +142,8 @@ def _lines(layout: Layout, replica: Replica, rank: int, site: Site, unit: str) -
     is_dealt = replica.service.kind != VLLM and replica.service.option("--device") == "cuda"
     if is_dealt and words[words.index("--device") + 1] not in ("cuda", "cuda:0"):
         words.insert(words.index("-m") + 1, gpus.__name__)
+    if _UNUSABLE_IN_PROGRAM.search(words[0]):
+        words = ["/bin/sh", "-c", 'exec "$@"', "sh", *words]
     return [*lines, "ExecStart=" + " ".join(_quoted(word.replace("$", "$$")) for word in words)]
 
 

@@ -18,6 +18,8 @@ from pathlib import Path
 from dspark.app.launcher import systemd
 from dspark.app.launcher.cluster import FOLLOWED_FILES, KEY_FILES, Cluster
 
+_MODEL_FILE_SUFFIXES = (".safetensors", ".gguf", ".json", ".jinja", ".model")
+
 
 def list_warnings(cluster: Cluster) -> list[str]:
     """Return a warning for each folder or file that keeps the units' user from something that they need."""
@@ -32,7 +34,7 @@ def _needed_paths(cluster: Cluster) -> Iterator[Path]:
     """Yield whatever may be a path that a unit opens as its user. systemd reads the other keys as root."""
     for replica in cluster.replicas:
         service = replica.service
-        names = cluster.drafters(service)
+        names: list[str] = []
         for flag, values in service.options.items():
             if flag != "--target" and (flag in FOLLOWED_FILES or flag not in KEY_FILES):
                 names += values
@@ -44,14 +46,33 @@ def _needed_paths(cluster: Cluster) -> Iterator[Path]:
             if host.python == sys.executable:  # in a checkout, the package lies outside the environment
                 yield Path(__file__)
             if "--target" in service.options:
-                yield directory / cluster.target(service, host.name)
+                yield from _list_model_paths(directory / cluster.target(service, host.name))
+            for drafter in cluster.drafters(service):
+                yield from _list_model_paths(directory / drafter)
             yield from (directory / name for name in names)
+            yield from _list_paths_in_variables({**service.env, **host.env})
+
+
+def _list_paths_in_variables(variables: dict[str, str]) -> list[Path]:
+    """Return the absolute paths in environment variables, except in PATH, whose search skips closed folders."""
+    values = [value for name, value in variables.items() if name != "PATH"]
+    return [Path(part) for value in values for part in value.split(":") if part.startswith("/")]
+
+
+def _list_model_paths(model: Path) -> list[Path]:
+    """Return a model's path and, for a folder, its files. Of closed files only the first is listed, to warn once."""
+    with suppress(OSError, ValueError):
+        for file in sorted(model.iterdir()):
+            if file.suffix in _MODEL_FILE_SUFFIXES and not file.name.startswith(".") and _find_obstacle(file):
+                return [model, file]
+    return [model]
 
 
 def _find_obstacle(path: Path) -> Path | None:
-    """Return the first closed folder or file on the way to `path`, or None if there is none or `path` is not here."""
-    with suppress(OSError, ValueError):
-        for route in (path, Path(os.path.realpath(path, strict=True))):  # an environment's Python is a link
+    """Return the first closed folder or file on the way to `path`, as far as that way exists here, or None."""
+    for follows_links in (False, True):  # an environment's Python is a link
+        with suppress(OSError, ValueError):
+            route = Path(os.path.realpath(path)) if follows_links else path
             for step in [*reversed(route.parents), route]:
                 if not _is_open(step.stat()):
                     return step
