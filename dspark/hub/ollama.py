@@ -194,13 +194,19 @@ def check_layout(name: str, file: GgufContainer) -> None:
 def _describe_namesakes(name: str) -> str | None:
     """Return the advice to take the catalog's copy of an Ollama model, or None if the catalog has none.
 
-    It has the full name, because Ollama's model keeps the short one. Only Ollama knows which size its tag `latest`
-    stands for, so for that tag it offers the whole family.
+    It has the full name, because Ollama's model keeps the short one. If the catalog lacks the tag's size, or only
+    Ollama knows that size, as for `latest`, it offers the whole family.
     """
     namesake = family_names.find_namesake(name)
-    models = [namesake] if namesake else family_names.list_family(name.lower().removesuffix(":latest"))
+    family, _, tag = name.lower().rpartition("/")[2].partition(":")
+    models = [namesake] if namesake else family_names.list_family(family)
+    if not models:
+        return None
     choices = " or ".join(f"{model.name} ({model.download_bytes / 1e9:.1f} GB)" for model in models)
-    return f"name {choices} instead, which dspark downloads from the Hugging Face hub" if models else None
+    advice = f"name {choices} instead, which dspark downloads from the Hugging Face hub"
+    if namesake is None and tag not in ("", "latest"):
+        advice += f"; for {tag} itself, name a repository of its GGUFs there"
+    return advice
 
 
 def _suggest_source(names: Iterable[str], architecture: str = "") -> str:

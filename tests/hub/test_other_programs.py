@@ -179,3 +179,11 @@ def test_the_folder_of_ollamas_desktop_settings_is_searched(home):
         settings.execute("CREATE TABLE settings (models TEXT)")
         settings.execute("INSERT INTO settings VALUES (?)", [str(home / "large disk")])
     assert names.on_disk("tiny:1b") == blob
+
+
+@pytest.mark.parametrize("name", ["qwen3.5:2b", "qwen3.5:0.8b", "qwen3.5:2b-q8_0", "me/qwen3.5:mine"])
+def test_a_size_that_the_catalog_lacks_leads_to_its_own_family(name):
+    advice = ollama._suggest_source([name], "qwen35")
+    assert "Qwen3.5-4B" in advice
+    assert "Qwen3.8" not in advice
+    assert f"for {name.partition(':')[2]} itself" in advice
