@@ -18,7 +18,7 @@ def _leave_process_1() -> None:
 
 def main() -> None:
     """Import the command line and run it."""
-    if os.getpid() == 1:
+    if 1 in (os.getpid(), os.getppid()):  # the child comes here again if it replaces its program
         _leave_process_1()
     # During the imports there is nothing to clean up, so Ctrl-C may end the process at once, without a traceback.
     handler = signal.getsignal(signal.SIGINT)

@@ -2,7 +2,8 @@
 
 The kernel treats that process specially. It drops every signal for which the process has no handler, and it makes the
 process the parent of all orphans, which stay zombies until it waits for them. So the first process forks: the child
-runs the program like any other process, and the parent only forwards signals and reaps.
+runs the program, and the parent only forwards signals and reaps. SIGINT and SIGTERM then end the program like any other
+process. The other forwarded signals have an effect only if the program handles them, as is usual for process 1.
 
 The program could not reap by itself, because waiting for any child would take exit statuses away from `subprocess`.
 """
@@ -14,6 +15,9 @@ import signal
 import sys
 from contextlib import suppress
 from typing import NoReturn
+
+_CHILD_VARIABLE = "_DSPARK_CHILD_OF_INIT"
+"""The child's process id, by which it knows itself after an exec, which resets its signal handlers."""
 
 
 def fork_if_first_process() -> None:
@@ -28,13 +32,27 @@ def fork_if_first_process() -> None:
                 _act_as_init(child_pid, awaited_signals)
             if not _has_terminal():
                 os.setpgid(0, 0)  # otherwise a signal to the whole group would arrive twice, which ends a drain
+        os.environ[_CHILD_VARIABLE] = str(os.getpid())
+        _drop_unless_handled()
         signal.pthread_sigmask(signal.SIG_SETMASK, earlier_mask)
+    elif sys.platform == "linux" and os.environ.get(_CHILD_VARIABLE) == str(os.getpid()):
+        _drop_unless_handled()
 
 
 if sys.platform == "linux":
     SI_KERNEL = 0x80
     _KEYBOARD_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
-    _FORWARDED_SIGNALS = (*_KEYBOARD_SIGNALS, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+    _OPTIONAL_SIGNALS = (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
+    _FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, *_OPTIONAL_SIGNALS)
+
+    def _drop_unless_handled() -> None:
+        """Give the optional signals a handler that does nothing, which the program may replace.
+
+        SIG_IGN would not do: child processes inherit it, and programs take it as a request not to handle the signal.
+        """
+        for number in _OPTIONAL_SIGNALS:
+            if signal.getsignal(number) == signal.SIG_DFL:
+                signal.signal(number, lambda number, frame: None)
 
     def _has_terminal() -> bool:
         """Return whether there is a controlling terminal, which only its foreground process group may read."""

@@ -53,7 +53,7 @@ def container(program, *arguments, terminal=None):
 
 @pytest.mark.parametrize(
     ("module", "number"),
-    [("dspark.system", signal.SIGTERM), ("typer", signal.SIGTERM), ("typer", signal.SIGINT), ("typer", signal.SIGHUP)],
+    [("dspark.system", signal.SIGTERM), ("typer", signal.SIGTERM), ("typer", signal.SIGINT)],
 )
 def test_a_signal_during_the_imports_ends_the_command(module, number):
     with container(PAUSE_IN_IMPORTS, module) as (unshare, first):
@@ -93,3 +93,18 @@ def test_ctrl_c_in_the_containers_terminal_arrives_once():
         first.resume()
         first.terminate()
         assert unshare.stdout.read() == ""
+
+
+@pytest.mark.parametrize("after_exec", [False, True])
+def test_other_signals_reach_a_handler_and_end_no_program_without_one(after_exec):
+    program = """
+signal.signal(signal.SIGUSR2, lambda number, frame: sys.exit(7))
+print("ready", flush=True)
+time.sleep(20)
+"""
+    if after_exec:
+        program = f"os.execv(sys.executable, [sys.executable, '-c', {FORK + program!r}])"
+    with container(FORK + program) as (unshare, first):
+        for number in (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2):  # pending ones arrive in order
+            first.send_signal(number)
+        assert unshare.wait() == 7
