@@ -6,6 +6,7 @@ import os
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 from dspark.errors import UserError
 
@@ -13,6 +14,18 @@ FALLBACK = "/dev/shm"
 """Docker and Kubernetes leave this writable. It is small and takes RAM, so it comes after all of `tempfile`'s."""
 _NO_FOLDER_MESSAGE = "No usable temporary directory"
 """How `tempfile`'s error begins, which has no class of its own."""
+_PROBE_BYTES = 64 * 1024
+"""Enough for the small files of a server's start. A few bytes would still fit into a disk's last block."""
+
+
+def find_write_error(folder: str | Path) -> str | None:
+    """Try a write in any folder, and return the system's reason if it fails. Nothing is left behind."""
+    try:
+        with tempfile.TemporaryFile(dir=folder) as file:
+            file.write(bytes(_PROBE_BYTES))
+    except OSError as error:
+        return error.strerror or str(error)
+    return None
 
 
 @contextmanager
@@ -21,17 +34,20 @@ def provided() -> Iterator[None]:
 
     If there is none, a command that needs none still runs, and any other raises UserError.
     """
+    fallback_error = None
     try:
         tempfile.gettempdir()
     except FileNotFoundError:
-        if os.access(FALLBACK, os.W_OK):
+        fallback_error = find_write_error(FALLBACK)
+        if fallback_error is None:
             os.environ["TMPDIR"] = FALLBACK
     try:
         yield
     except FileNotFoundError as error:
         if not str(error.strerror).startswith(_NO_FOLDER_MESSAGE):
             raise
+        detail = f" ({FALLBACK}: {fallback_error})" if fallback_error else ""
         raise UserError(
-            "this command needs a temporary folder, and all are read-only or full: set TMPDIR to a writable folder, "
-            "or give the container one, as with `--tmpfs /tmp`"
+            f"this command needs a temporary folder, and all are read-only or full{detail}: "
+            "set TMPDIR to a writable folder, or give the container one, as with `--tmpfs /tmp`"
         ) from None

@@ -24,7 +24,7 @@ from dspark.app.data_parallel.processes import Replica, Router
 from dspark.app.diagnostics import replica_status
 from dspark.app.instances import loaded_model, registry
 from dspark.app.serving import endpoints, ports
-from dspark.process import garbage, progress
+from dspark.process import garbage, progress, temporary_folder
 from dspark_proto.transports.settings_files import SettingsFile
 
 logger = logging.getLogger(__name__)
@@ -63,6 +63,10 @@ def serve(
     with ExitStack() as stack, garbage.freeze_existing_objects():
         instance = registry.find_this_server()
         folder = instance.folder if instance else Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        if reason := temporary_folder.find_write_error(folder):  # the router finds out only after the replicas' loading
+            variable = "XDG_STATE_HOME" if instance else "TMPDIR"
+            remedy = f"make room there, or set {variable} to another folder"
+            logger.warning("the router's files may not fit into %s (%s): %s", folder.parent, reason, remedy)
         ReplicaServer(replicas, endpoint, folder).run()
 
 

@@ -17,7 +17,7 @@ from dspark.app import console, interrupts
 from dspark.app.instances import head_start, registry
 from dspark.app.instances.log_view import LogView
 from dspark.errors import UserError
-from dspark.process import child_processes, handover, logs
+from dspark.process import child_processes, handover, logs, temporary_folder
 from dspark.process.children.child import Child
 from dspark.process.children.link import Event, Message
 from dspark.process.signals import exit_on_signals
@@ -61,6 +61,11 @@ def start_in_background(arguments: Sequence[str], files: Mapping[str, SettingsFi
         with exit_on_signals():
             LogView({log: ""}).follow(until=lambda: server.has_ended or server.ready_message)
         if server.has_ended:
+            if reason := temporary_folder.find_write_error(folder):  # the server's own explanation is lost then
+                console.note(
+                    f"dspark: the server cannot write to {folder.parent} ({reason}): "
+                    "make room there, or set XDG_STATE_HOME to another folder"
+                )
             exit_like(server)
     except BaseException:
         stop(server)
