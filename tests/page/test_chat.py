@@ -201,6 +201,17 @@ def test_a_comparison_claims_only_what_happened(page, second, said):
     assert [body["dspark_speculate"] for body in asked] == [False, True]
 
 
+def test_the_bars_of_a_comparison_have_room_in_any_window(page):
+    answer_with(page, "one", "one")
+    page.fill("#prompt", "hello")
+    page.click("#compare")
+    page.wait_for_selector(".verdict b")
+    for width in (375, 600, 800, 820, 900, 1000, 1200):
+        page.set_viewport_size({"width": width, "height": 800})
+        assert page.evaluate("document.querySelector('.run .bar').clientWidth") >= 60, width
+    assert page.locator(".rate").first.evaluate("node => getComputedStyle(node).display") != "none"
+
+
 def test_the_gain_of_copies_is_called_so(page):
     counts = {"from_workers": {"verified": 0, "accepted": 0}, "from_copies": {"verified": 4, "accepted": 3}}
     speculation = {"verified": 4, "accepted": 3, "mean_tokens_per_step": 2, **counts}
