@@ -163,7 +163,7 @@ def _answer_all() -> None:
         kind, source, schemas, seconds = json.loads(line)
         system.limit_cpu_time(seconds)
         try:
-            definition, unenforced = translated(kind, source, [Schema(*one) for one in schemas])
+            definition, unenforced = translated(kind, source, [Schema.from_fields(one) for one in schemas])
             _walk(new_matcher(tokenizer, definition, bool(schemas)))
             answer = [definition, unenforced, None]
         except (ValueError, OverflowError) as error:

@@ -1,4 +1,4 @@
-"""Arguments between tags and in Gemma's notation: each text of a grammar is read as JSON that fits the schema."""
+"""Arguments in notations other than JSON: each text of a grammar is read as JSON that fits the schema."""
 
 import json
 import random
@@ -10,12 +10,23 @@ import pytest
 from dspark.sampling.grammar import GrammarError, GrammarSpec
 from dspark.sampling.guidance import GrammarCompiler
 from dspark.sampling.schemas.source import Schema, schema_text
-from dspark.sampling.schemas.xml_values import DSML, TAGS, parameter_kinds
-from dspark_spark.chat.tools.arguments import GemmaReader, XmlReader
+from dspark.sampling.schemas.tags import Tags
+from dspark.sampling.schemas.xml_values import LOOKS, parameter_kinds
+from dspark_spark.chat.tools.arguments import GemmaReader, PythonReader, XmlReader
+from dspark_spark.chat.tools.formats import MUSE, QWEN3_CODER
 
+DSML = "\uff5cDSML\uff5c"
+TYPED = (('true">', ("string",)), ('false">', tuple(LOOKS)))
+TAGS = {
+    "xml": QWEN3_CODER.tags,
+    "glm": Tags("<arg_key>", "</arg_key>", "</arg_value>", "</tool_call>", "\n<arg_value>"),
+    "dsml": Tags(f'<{DSML}parameter name="', '" string="', f"</{DSML}parameter>", f"</{DSML}invoke>", "", TYPED),
+    "atem": MUSE.tags,
+    "cdata": Tags("<k=", ">", "</k>", "</f>", has_python_values=True, has_cdata=True),
+}
 END, QUOTE = 256, 257
 ENDS = [text.encode() for tags in TAGS.values() for text in (tags.key_end, tags.value_end, tags.end, DSML)]
-WORDS = [b"\n</parameter>\n", b"\n</parameter", b"null", b"True", b"12", b'<|"|', b">\n", *ENDS]
+WORDS = [b"\n</parameter>\n", b"\n</parameter", b"null", b"True", b"12", b'<|"|', b">\n", b"<![CDATA[", b"]]>", *ENDS]
 PIECES = [*(bytes([byte]) for byte in range(256)), b"", b"", *WORDS]
 
 
@@ -30,7 +41,7 @@ class Vocabulary:
 
 
 COMPILER = GrammarCompiler(Vocabulary(), len(PIECES))
-LIKED = {*b'"]}:/', QUOTE, *range(QUOTE + 1, len(PIECES))}
+LIKED = {*b"\"']}):/=", QUOTE, *range(QUOTE + 1, len(PIECES))}
 TEXT, WHOLE = {"type": "string"}, {"type": "integer"}
 VALUES = [
     True,
@@ -54,12 +65,14 @@ SCHEMAS = [
         ]
     },
 ]
-every_notation = pytest.mark.parametrize("notation", ["gemma", *TAGS])
+every_notation = pytest.mark.parametrize("notation", ["gemma", "python", *TAGS])
 
 
 def compiled(document, notation, strict=True):
     special = (('<|"|>', QUOTE),)
-    schema = Schema("s", schema_text({"type": "object"} | document), strict, True, None, notation, special)
+    schema = Schema(
+        "s", schema_text({"type": "object"} | document), strict, True, None, TAGS.get(notation, notation), special
+    )
     return schema, COMPILER.compile(GrammarSpec("lark", "start: schema_0", schemas=(schema,)))
 
 
@@ -77,7 +90,9 @@ def written(grammar, draw):
 
 
 def read(schema, text, width):
-    reader = XmlReader(TAGS[schema.notation], parameter_kinds(schema)) if schema.notation in TAGS else GemmaReader()
+    readers = {"gemma": GemmaReader, "python": PythonReader}
+    notation = schema.notation
+    reader = readers[notation]() if notation in readers else XmlReader(notation, parameter_kinds(schema))
     held, result = "", ""
     for start in range(0, len(text), width):
         held += text[start : start + width]
@@ -99,7 +114,7 @@ def test_every_text_is_read_as_json_that_fits_however_it_is_cut(document, notati
         assert list(jsonschema.Draft202012Validator(document).iter_errors(json.loads(arguments))) == [], text
 
 
-@every_notation
+@pytest.mark.parametrize("notation", ["gemma", *TAGS])
 def test_what_holds_only_for_json_is_named(notation):
     document = {"properties": {"x": TEXT | {"format": "date"}}, "patternProperties": {"^y": WHOLE}}
     assert set(compiled(document, notation, False)[1].unenforced) == {"s.properties.x.format", "s.patternProperties"}

@@ -96,6 +96,7 @@ def _ask_engines(report: Report, path: Path, options: Options) -> None:
             report.usable = False
         return
     report.choices["engine"] = engine.name
+    _add_chat_format(report, source)
     if state := engine.description.slot_bytes:  # with many slots it can outweigh the keys and values
         token = engine.description.position_bytes
         report.choices["cache"] = (
@@ -109,6 +110,18 @@ def _ask_engines(report: Report, path: Path, options: Options) -> None:
         except UserError as error:
             report.findings.append(str(error))
             report.usable = False
+
+
+def _add_chat_format(report: Report, source: TargetSource) -> None:
+    """Add the formats of tool calls and reasoning that a server would find in the chat template, and its warnings."""
+    from dspark_spark.chat.format_detection import detect_chat_format
+
+    with suppress(UserError):  # a worker needs no tokenizer, and another engine may bring its own
+        tokenizer = source.tokenizer()
+        if tokenizer.has_chat_template:
+            chat_format = detect_chat_format(tokenizer, None, "{}", -1)
+            report.choices |= chat_format.describe()
+            report.findings += chat_format.warnings
 
 
 def _describe_embedding_model(source: TargetSource, options: Options) -> dict[str, str]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from datetime import datetime
 from functools import cached_property
@@ -20,6 +20,7 @@ from jinja2.ext import Extension
 from jinja2.parser import Parser
 from jinja2.runtime import Context
 from jinja2.sandbox import ImmutableSandboxedEnvironment
+from jinja2.utils import Namespace
 
 from dspark.errors import UserError
 
@@ -70,7 +71,7 @@ class ChatTemplate:
         seen = {"tools": None, "documents": None, **self._special_tokens, **more}
         try:
             return self._template.render(messages=messages, add_generation_prompt=add_generation_prompt, **seen)
-        except (TemplateError, TypeError) as error:  # TypeError: a field that is not the text that the template adds to
+        except (TemplateError, TypeError, IndexError) as error:  # a field of another type, or an empty list's `pop`
             raise ChatTemplateError(str(error)) from None
 
     def _unfinished(self, messages: list[dict[str, Any]], more: dict[str, Any]) -> str:
@@ -94,6 +95,14 @@ class _GenerationTag(Extension):
         return nodes.Scope(parser.parse_statements(("name:endgeneration",), drop_needle=True), lineno=line)
 
 
+class _OwnList(list[Any]):
+    """A copy of a list that only the template has, so that it may be changed."""
+
+
+def _namespace(*args: Any, **values: Any) -> Namespace:
+    return Namespace(*args, **{name: _OwnList(one) if isinstance(one, list) else one for name, one in values.items()})
+
+
 class _Sandbox(ImmutableSandboxedEnvironment):
     """Qwen's templates tell a question from a result that a client has wrapped itself by the markers at its ends.
 
@@ -101,6 +110,10 @@ class _Sandbox(ImmutableSandboxedEnvironment):
     """
 
     uncover: Callable[[str], str]
+
+    def is_safe_attribute(self, obj: Any, attr: str, value: Any) -> bool:
+        """Let a template change a list of its own namespace, as Kimi's do."""
+        return (isinstance(obj, _OwnList) and attr in ("append", "pop")) or super().is_safe_attribute(obj, attr, value)
 
     def call(self, context: Context, function: Any, /, *args: Any, **kwargs: Any) -> Any:
         if args in _AROUND_RESULTS and isinstance(text := getattr(function, "__self__", None), str):
@@ -113,6 +126,7 @@ def _environment(uncover: Callable[[str], str]) -> _Sandbox:
     environment = _Sandbox(trim_blocks=True, lstrip_blocks=True, extensions=[_GenerationTag, "jinja2.ext.loopcontrols"])
     environment.uncover = uncover
     environment.filters["tojson"] = _to_json
+    environment.globals["namespace"] = _namespace
     environment.globals["raise_exception"] = _refuse
     environment.globals["strftime_now"] = lambda pattern: (fixed_time.get() or datetime.now()).strftime(pattern)
     return environment
@@ -129,5 +143,6 @@ def _to_json(
     separators: tuple[str, str] | None = None,
     sort_keys: bool = False,
 ) -> str:
-    """jinja's own filter writes `<` as `\\u003c`, for web pages."""
+    """jinja's own filter writes `<` as `\\u003c`, for web pages. Filters such as `map` give iterators."""
+    value = list(value) if isinstance(value, Iterator) else value
     return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)

@@ -24,6 +24,7 @@ _USUAL_ENDS = TURN_ENDS | {
     "<|end|>",
     "<eos>",
 }
+_SOLAR_ENDS = frozenset({"<|calls|>", "<|flush|>"})
 _HARMONY = frozenset({"<|start|>", "<|channel|>", "<|constrain|>", "<|message|>", "<|end|>", "<|return|>", "<|call|>"})
 
 
@@ -88,10 +89,14 @@ def _check(meta: GgufTokenizer) -> None:
 def end_ids(meta: GgufTokenizer) -> tuple[int, ...]:
     """The ends that the file names, then the usual ones: a GGUF has no generation_config.json, which would list them.
 
-    A usual end that serves as the token for unknown text is none. gpt-oss's `<|end|>` ends only one message of a turn.
+    A usual end that serves as the token for unknown text is none. gpt-oss's `<|end|>` ends only one message of a turn,
+    and so does Solar's.
     """
     unknown = meta.other_tokens.get("unk_token")
-    ends = _USUAL_ENDS - {"<|end|>"} if _HARMONY.issubset(meta.tokens) else _USUAL_ENDS
+    texts = set(meta.tokens)
+    ends = _USUAL_ENDS - {"<|end|>"} if texts >= _HARMONY else _USUAL_ENDS
+    if texts >= _SOLAR_ENDS:
+        ends = (ends - {"<|end|>"}) | _SOLAR_ENDS
     usual = (token for token, text in enumerate(meta.tokens) if text in ends and token != unknown)
     return (meta.eos_id, *meta.other_eos_ids, *usual)
 

@@ -162,6 +162,7 @@ class ChatTokenizer:
         """Ids of the conversation. Only the template writes control tokens: spelled out in a message they are text.
 
         For a template that leaves some out, a message may have `appended`: texts and ids that follow its content.
+        With `has_null_content`, the template sees None in place of the content.
         Raises ChatTemplateError.
         """
         text = self._render_covered(messages, add_generation_prompt, kwargs)
@@ -201,6 +202,8 @@ class ChatTokenizer:
         for message in covered:
             for part in message.pop("appended", ()):
                 message["content"] += self.special_texts[part] if isinstance(part, int) else part
+            if message.pop("has_null_content", False):
+                message["content"] = None
         more = {name: self._control.cover(value) for name, value in variables.items()}
         try:
             return reveal_tags(self.apply_chat_template(covered, add_generation_prompt=add_generation_prompt, **more))

@@ -10,10 +10,12 @@ from typing import Any
 from dspark.sampling.schemas import terminals, xml_values
 from dspark.sampling.schemas.parts import Path
 from dspark.sampling.schemas.pieces import BREAKS, Pieces, as_lark, until_token
+from dspark.sampling.schemas.python_values import PythonWriter
 from dspark.sampling.schemas.shapes import Array, Node, Object, Scalar, Shapes
 from dspark.sampling.schemas.source import Schema
+from dspark.sampling.schemas.tags import CDATA_END, CDATA_START
 from dspark.sampling.schemas.writer import GrammarBuilder, JsonWriter
-from dspark.sampling.schemas.xml_values import ALL_KINDS, LOOKS, TAGS
+from dspark.sampling.schemas.xml_values import ALL_KINDS, LOOKS
 
 GEMMA_QUOTE = '<|"|>'
 GEMMA_WORD = r"[^{}\[\],:<]+"
@@ -86,17 +88,19 @@ class GemmaWriter(_RawWriter):
 class XmlWriter(_RawWriter):
     """Writes each key and its value between the `Tags` of the notation.
 
-    An array or object as a value is JSON. The end of any other value is part of its terminal: the lexer never goes back
-    from a longer match, and a string would always offer one.
+    An array or object as a value is JSON or Python. The end of any other value is part of its terminal: the lexer never
+    goes back from a longer match, and a string would always offer one.
     """
 
     def __init__(self, grammar: GrammarBuilder, schema: Schema, shapes: Shapes, unenforced: list[Path]) -> None:
         super().__init__(grammar, schema, shapes, unenforced)
-        self._tags = TAGS[schema.notation]
+        assert not isinstance(schema.notation, str)
+        self._tags = schema.notation
         self._special = dict(schema.special)
         self._punctuation = {"{": "", ",": "", "}": self._frame((BREAKS, self._tags.end))}
         self._key_start = self._frame((BREAKS, self._tags.key_start))
-        self._json = JsonWriter(grammar, schema, shapes, unenforced)
+        container_writer = PythonWriter if self._tags.has_python_values else JsonWriter
+        self._json = container_writer(grammar, schema, shapes, unenforced)
         self._kinds = xml_values.kinds_in(shapes)
 
     def _frame(self, pieces: Pieces) -> str:
@@ -114,7 +118,7 @@ class XmlWriter(_RawWriter):
 
     def _others(self, shape: Object) -> list[str]:
         def key() -> str:
-            name = self._with_end(self._other_key(shape, rf"[^{tags.key_end[0]}\n]+"), tags.key_end)
+            name = self._with_end(self._other_key(shape, rf"[^\x{{{ord(tags.key_end[0]):x}}}\n]+"), tags.key_end)
             return f"{self._key_start} {name}"
 
         tags = self._tags
@@ -140,8 +144,21 @@ class XmlWriter(_RawWriter):
             return ""
         if isinstance(option, Scalar) and not _is_multiple(option):
             body = self._unquoted(option, kinds)
+            if body and self._tags.has_cdata:
+                body = self._with_cdata(body, option)
             return body and self._with_end(body, end)
         return f"{self._json.rule(Node([option]))} {as_lark((end,), self._special)}"
+
+    def _with_cdata(self, body: str, scalar: Scalar) -> str:
+        """Extend a scalar's terminal by its strings in a CDATA section."""
+        plain = f"(({body}) & ~({_text(CDATA_START)} {_ANY}))"
+        if scalar.conditions is not None:
+            inner = " & ".join(self._raw_string(scalar.conditions, CDATA_END))
+        else:
+            inner = " | ".join(
+                _text(one) for one in scalar.values or () if isinstance(one, str) and CDATA_END not in one
+            )
+        return f"{plain} | {_text(CDATA_START)} ({inner}) {_text(CDATA_END)}" if inner else plain
 
     def _unquoted(self, scalar: Scalar, kinds: frozenset[str]) -> str:
         """Return a scalar's terminal, without the strings that would be parsed as another type.

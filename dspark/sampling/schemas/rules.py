@@ -6,12 +6,12 @@ from collections.abc import Sequence
 
 from dspark.sampling.schemas.notations import GemmaWriter, XmlWriter
 from dspark.sampling.schemas.parts import dotted
+from dspark.sampling.schemas.python_values import PythonCallWriter
 from dspark.sampling.schemas.shapes import read_shapes
 from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.writer import GrammarBuilder, JsonWriter, refused
-from dspark.sampling.schemas.xml_values import TAGS
 
-_WRITERS = {"json": JsonWriter, "gemma": GemmaWriter, **dict.fromkeys(TAGS, XmlWriter)}
+_WRITERS = {"json": JsonWriter, "gemma": GemmaWriter, "python": PythonCallWriter}
 
 
 def schema_rules(schemas: Sequence[Schema]) -> tuple[str, list[str]]:
@@ -24,7 +24,8 @@ def schema_rules(schemas: Sequence[Schema]) -> tuple[str, list[str]]:
     for index, schema in enumerate(schemas):
         try:
             shapes, unenforced_paths = read_shapes(schema)
-            start = _WRITERS[schema.notation](grammar, schema, shapes, unenforced_paths).rule(shapes.root)
+            writer = _WRITERS[schema.notation] if isinstance(schema.notation, str) else XmlWriter
+            start = writer(grammar, schema, shapes, unenforced_paths).rule(shapes.root)
             if schema.strict and (paths := refused(unenforced_paths)):
                 raise ValueError(f"no grammar can hold {dotted(paths[0])[1:]}; remove it, or send strict: false")
         except ValueError as error:

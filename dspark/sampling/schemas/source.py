@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
-from typing import Literal
+from dataclasses import dataclass, replace
+from typing import Any, Literal
 
-Notation = Literal["json", "gemma", "xml", "glm", "dsml", "atem"]
+from dspark.sampling.schemas.tags import Tags
+
+Notation = Literal["json", "gemma", "python"] | Tags
 
 _ANNOTATIONS = {"title", "description", "markdownDescription", "default", "examples", "example", "$comment"}
 _NAMED = {"properties", "patternProperties", "$defs", "definitions", "dependentSchemas"}
@@ -37,6 +39,13 @@ class Schema:
     """The notation in which the model writes a call's arguments."""
     special: tuple[tuple[str, int], ...] = ()
     """The special tokens of that notation, each with its id."""
+
+    @classmethod
+    def from_fields(cls, fields: list[Any]) -> Schema:
+        """Rebuild a schema from its `astuple`, which has passed through JSON."""
+        schema = cls(*fields)
+        notation: Any = schema.notation
+        return schema if isinstance(notation, str) else replace(schema, notation=Tags(*notation))
 
 
 def schema_text(schema: object) -> str:

@@ -8,12 +8,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 
-from dspark.sampling.schemas.pieces import BREAKS, Pieces
 from dspark.sampling.schemas.shapes import Array, Node, Object, Scalar, Shapes, read_shapes
 from dspark.sampling.schemas.source import Schema
 
-DSML = "\uff5cDSML\uff5c"
-"""The marker in each of DeepSeek's tags. Its bars are full-width characters."""
 PYTHON_WORDS = {"True": "true", "False": "false", "None": "null"}
 """Templates print the values of earlier calls as Python does, and models follow them."""
 LOOKS = {
@@ -27,38 +24,6 @@ LOOKS = {
 ALL_KINDS = frozenset({"string", *LOOKS})
 _FIRST_CHARACTERS = {"null": "nN", "boolean": "tfTF", "number": "-0123456789", "array": "[", "object": "{"}
 _KINDS = {type(None): "null", bool: "boolean", str: "string"}
-
-
-@dataclass(frozen=True, slots=True)
-class Tags:
-    """The tags of one XML-like notation.
-
-    Arguments have the form `(key_start KEY key_end value_start VALUE value_end)* end`, with `BREAKS` before `key_start`
-    and `end`. If the notation says which values are strings, `string_start` replaces `value_start` before those.
-    """
-
-    key_start: str
-    key_end: str
-    value_start: Pieces
-    value_end: str
-    end: str
-    string_start: str = ""
-
-    def starts(self, kinds: frozenset[str]) -> list[tuple[Pieces, frozenset[str]]]:
-        """How a value of these kinds may begin, and the kinds that it can then have."""
-        if not self.string_start:
-            return [(self.value_start, kinds)]
-        return [((self.string_start,), frozenset({"string"})), (self.value_start, ALL_KINDS - {"string"})]
-
-
-TAGS = {
-    "xml": Tags("<parameter=", ">\n", (), "\n</parameter>", "</function>"),
-    "glm": Tags("<arg_key>", "</arg_key>", (BREAKS, "<arg_value>"), "</arg_value>", "</tool_call>"),
-    "dsml": Tags(
-        f'<{DSML}parameter name="', '" string="', ('false">',), f"</{DSML}parameter>", f"</{DSML}invoke>", 'true">'
-    ),
-    "atem": Tags('<atem:parameter name="', '">', (), "</atem:parameter>", "</atem:invoke>"),
-}
 
 
 @dataclass(frozen=True, slots=True)

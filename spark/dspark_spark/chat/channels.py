@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dspark_spark.chat.markers import split_at_marker
-from dspark_spark.chat.reasoning import ANSWER, ParserState, Phase, ReasoningParser, Spans
+from dspark_spark.chat.reasoning import ANSWER, IN_CALL, ParserState, Phase, ReasoningParser, Spans
 from dspark_spark.chat.tools.formats import ToolCallFormat
 from dspark_spark.chat.tools.grammar import argument_schemas
 from dspark_spark.chat.tools.selection import ToolSelection
@@ -28,15 +28,6 @@ from dspark_spark.requests.tokenizer import ChatTokenizer
 
 START = "<|start|>"
 MESSAGE = "<|message|>"
-
-
-class _InCall:
-    """The final parser state, in which all further text belongs to a tool call."""
-
-    phase = Phase.ANSWER
-
-    def after(self, text: str, is_last: bool = False) -> tuple[ParserState, Spans]:
-        return self, [(Phase.CALL, text)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +79,7 @@ class ChannelState:
                 return replace(state, pending=before + rest), [*spans, (Phase.GAP, before if is_last else "")]
             elif self.constrained and (found := parser.call_start(before)) >= 0:
                 spans.append((Phase.GAP, before[:found]))
-                state = _InCall()
+                state = IN_CALL
                 rest = before[found:] + marker + rest
             else:
                 spans.append((Phase.GAP, before + marker))
@@ -210,7 +201,7 @@ class ChannelGrammar:
         header_state = self.header_state.after(token)
         if token != ids[MESSAGE]:
             return replace(self, state=state, header_state=header_state)
-        if isinstance(state, _InCall):
+        if state is IN_CALL:
             return header_state
         if state is ANSWER and self.answer is not None:
             return self.answer

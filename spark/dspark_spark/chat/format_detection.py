@@ -10,7 +10,7 @@ from dspark.errors import UserError
 from dspark_spark.chat.conversation import RESERVED_VARIABLES
 from dspark_spark.chat.reasoning import ReasoningParser
 from dspark_spark.chat.reasoning_detection import detect_reasoning_parser, has_unknown_reasoning_format
-from dspark_spark.chat.tools.template_adapter import TemplateAdapter, probe_template, rendered
+from dspark_spark.chat.tools.template_adapter import TemplateAdapter, probe_template, rendered, with_derived_format
 from dspark_spark.requests.tokenizer import ChatTokenizer
 
 _OPTION = "--default-chat-template-kwargs"
@@ -27,6 +27,24 @@ class ChatFormat:
     adapter: TemplateAdapter
     reasoning_parser: ReasoningParser | None
     warnings: list[str]
+
+    def describe(self) -> dict[str, str]:
+        """Describe the formats of tool calls and of reasoning in one line each, for `dspark doctor`."""
+        adapter = self.adapter
+        call_format = adapter.call_format
+        calls = call_format.name
+        if not adapter.knows_tools:
+            calls += ", which dspark explains to the model"
+        elif call_format.sample:
+            calls += f", as the chat template writes them: {call_format.sample!r}"
+        parser = self.reasoning_parser
+        if parser is None or (adapter.layout and adapter.layout.frame and not adapter.layout.reasoning):
+            reasoning = "none is separated"
+        elif parser.stray_markers:
+            reasoning = "between {!r} and {!r}".format(*parser.stray_markers)
+        else:
+            reasoning = "in messages of its own"
+        return {"tool calls": calls, "reasoning": reasoning}
 
 
 def default_variables(option_value: str) -> dict[str, Any]:
@@ -51,10 +69,16 @@ def detect_chat_format(tokenizer: ChatTokenizer, parser_name: str | None, variab
     adapter = probe_template(tokenizer)
     defaults = default_variables(variables)
     adapter = replace(adapter, switches=replace(adapter.switches, defaults=defaults, budget=budget))
-    reasoning_parser = detect_reasoning_parser(tokenizer, parser_name, adapter.shown_tokens)
+    reasoning_parser = detect_reasoning_parser(tokenizer, parser_name, adapter.shown_tokens, adapter.layout)
+    is_reasoning_unknown = parser_name != "none" and has_unknown_reasoning_format(tokenizer, reasoning_parser)
+    if is_reasoning_unknown and adapter.layout is None:
+        adapter = with_derived_format(tokenizer, adapter)
+        reasoning_parser = detect_reasoning_parser(tokenizer, parser_name, adapter.shown_tokens, adapter.layout)
+        is_reasoning_unknown = has_unknown_reasoning_format(tokenizer, reasoning_parser)
     warnings = []
     try:
-        tokenizer.encode_chat([_QUESTION], add_generation_prompt=True, add_special=False, **defaults)
+        no_tools = adapter.for_template([_QUESTION], ())[1]
+        tokenizer.encode_chat([_QUESTION], add_generation_prompt=True, add_special=False, **no_tools, **defaults)
     except ValueError as error:
         if rendered(tokenizer, _QUESTION):
             raise UserError(f"{_OPTION}: the chat template refuses them: {error}") from None
@@ -66,7 +90,7 @@ def detect_chat_format(tokenizer: ChatTokenizer, parser_name: str | None, variab
             "the chat template has a format of tool calls that dspark does not know: the model is asked to write "
             "Hermes's format instead, and may call tools badly"
         )
-    if parser_name != "none" and has_unknown_reasoning_format(tokenizer, reasoning_parser):
+    if is_reasoning_unknown:
         warnings.append(
             "the chat template has a reasoning format that dspark does not know: reasoning stays in `content`"
         )

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
+
+TAG = re.compile(r'<[^<>\s"]+>|\[/?[A-Z][A-Z_ ]{2,}\]')
+"""The usual shapes of a piece of markup, such as `<|end|>` or `[ARGS]`."""
 
 
 def split_at_marker(text: str, markers: Sequence[str], is_last: bool = False) -> tuple[str, str, str]:
@@ -27,3 +31,26 @@ def as_bytes(text: str) -> str:
 
 def from_bytes(text: str) -> str:
     return text.encode("latin-1").decode("utf-8", "replace")
+
+
+def split_at_longest_marker(text: str, markers: Sequence[str], is_last: bool) -> tuple[str, str, str]:
+    """Split `text` at the first of `markers`, of which some may begin with others.
+
+    If there is none for certain, the third part is the suffix that may be the beginning of one, even with `is_last`.
+    """
+    first_characters = "".join({marker[0] for marker in markers})
+    for found in re.finditer(f"[{re.escape(first_characters)}]", text) if markers else ():
+        index = found.start()
+        whole = max((marker for marker in markers if text.startswith(marker, index)), key=len, default="")
+        size = len(text) - index
+        may_grow = any(size < len(marker) and marker.startswith(text[index:]) for marker in markers)
+        if may_grow and not (is_last and whole):
+            return text[:index], "", text[index:]
+        if whole:
+            return text[:index], whole, text[index + len(whole) :]
+    return text, "", ""
+
+
+def is_cut_marker(text: str, marker: str) -> bool:
+    """Return whether `text` is a beginning of `marker` with a whole tag, which is markup even if nothing follows."""
+    return marker.startswith(text) and TAG.match(text) is not None

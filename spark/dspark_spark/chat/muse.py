@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dspark_spark.chat.channels import MESSAGE, START, ChannelReasoningParser, ChannelState
 from dspark_spark.chat.reasoning import ParserState
 from dspark_spark.chat.tools.formats import MUSE
-from dspark_spark.chat.tools.grammar import call_rules
+from dspark_spark.chat.tools.grammar import selection_rules
 from dspark_spark.chat.tools.selection import ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.requests.errors import bad_request
@@ -65,7 +65,7 @@ class MuseReasoningParser(ChannelReasoningParser):
             if tool.name in _NO_FUNCTIONS:
                 path = f"{tool.path}.name"
                 raise bad_request(f"{path}: to this model {tool.name!r} names no function; rename it", path)
-        rules = [] if selection is None else call_rules(adapter, selection)
+        rules = [] if selection is None else selection_rules(adapter, selection)
         if selection is not None and selection.required:
             return [*rules, f'start: "{_TO}" ("self" {message} | calls) | {later} "{_TO}" calls']
         names = ("self", "user") if has_answer else _NO_FUNCTIONS

@@ -61,7 +61,8 @@ class OutputParser:
         self.answer_start = 0
         self._state: ParserState = output_spec.reasoning.start if output_spec.reasoning else ANSWER
         self._answering = False
-        self._call_phase = Phase.CALL if output_spec.calls and output_spec.calls.in_header else Phase.ANSWER
+        calls = output_spec.calls
+        self._call_phase = Phase.CALL if calls and (calls.in_header or calls.frame) else Phase.ANSWER
         self._open_call: list[str] = []
         self._budget = output_spec.budget
         self._stray_markers: tuple[str, ...] = ()

@@ -2,13 +2,14 @@
 
 A reasoning model's output is an opening marker such as `<think>`, the reasoning, a closing marker, up to two line
 breaks, and the answer. One immutable state machine, `MarkerState`, tracks that for the output parser, the grammar and
-the count of reasoning tokens, so they always agree. `channels` has its counterpart for gpt-oss and Muse.
+the count of reasoning tokens, so they always agree. `channels` has its counterpart for gpt-oss and Muse, and
+`content_frames` takes over after the reasoning where the answer has markers too.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
@@ -20,7 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dspark_spark.chat.calls_in_reasoning import CallWatch, call_watch
-from dspark_spark.chat.markers import from_bytes, split_at_marker
+from dspark_spark.chat.markers import TAG, as_bytes, from_bytes, is_cut_marker, split_at_marker
 from dspark_spark.chat.tools.formats import ToolCallFormat
 from dspark_spark.engine.api import Grammar, GrammarError, SubstitutedToken
 from dspark_spark.requests.tokenizer import ChatTokenizer, spelled
@@ -35,17 +36,24 @@ _TAIL_TOKENS = 16
 class ReasoningMarkers:
     """The markers around reasoning.
 
-    `name` follows the opening one. With `may_recur`, they may also occur in the answer.
+    `name` follows the opening one. With `may_recur`, they may also occur in the answer. With `may_skip`, a
+    model that does not reason begins with the closing one.
     """
 
     opening: str
     close: str
     name: str = ""
     may_recur: bool = False
+    may_skip: bool = False
 
     @property
     def open(self) -> str:
         return self.opening + self.name
+
+    @property
+    def starts(self) -> tuple[str, ...]:
+        """The markers with which an output may begin."""
+        return (self.open, self.close) if self.may_skip else (self.open,)
 
 
 THINK = ReasoningMarkers("<think>", "</think>")
@@ -63,7 +71,7 @@ class Phase(Enum):
     """Reasoning has ended. Text in this phase is a marker or whitespace."""
     ANSWER = auto()
     CALL = auto()
-    """A span that a message header has identified as a tool call."""
+    """A span that a message header or the content's frame has identified as a tool call."""
     OPEN_CALL = auto()
     """A span inside reasoning. It is a tool call if the turn ends there, and reasoning if more reasoning follows."""
 
@@ -87,7 +95,8 @@ class MarkerState:
     """The parser state for reasoning between two markers.
 
     `pending` is text that may be the beginning of a marker. `breaks` counts the line breaks since the closing marker.
-    `watch` looks for tool calls inside the reasoning, if calls are allowed.
+    `watch` looks for tool calls inside the reasoning, if calls are allowed. `answer` is the state that takes over after
+    the reasoning, if the answer has markers of its own.
     """
 
     phase: Phase
@@ -95,12 +104,13 @@ class MarkerState:
     pending: str = ""
     breaks: int = 0
     watch: CallWatch | None = None
+    answer: ParserState | None = None
 
     @property
     def in_call(self) -> bool:
         return self.watch is not None and self.watch.in_call
 
-    def after(self, text: str, is_last: bool = False) -> tuple[MarkerState, Spans]:
+    def after(self, text: str, is_last: bool = False) -> tuple[ParserState, Spans]:
         phase = self.phase
         markers = self.markers
         rest = self.pending + text
@@ -108,20 +118,20 @@ class MarkerState:
         spans: Spans = []
         if phase is Phase.START:
             lead = _line_breaks(rest, len(_GAP))
-            if rest.startswith(markers.open, lead):
-                spans.append((phase, rest[: lead + len(markers.open)]))
-                phase = Phase.REASONING
-                rest = rest[lead + len(markers.open) :]
-            elif not is_last and markers.open.startswith(rest[lead:]):
-                return MarkerState(phase, markers, rest, watch=self.watch), []
+            if start := next((marker for marker in markers.starts if rest.startswith(marker, lead)), None):
+                spans.append((phase, rest[: lead + len(start)]))
+                phase = Phase.REASONING if start == markers.open else Phase.GAP
+                rest = rest[lead + len(start) :]
+            elif not is_last and any(marker.startswith(rest[lead:]) for marker in markers.starts):
+                return MarkerState(phase, markers, rest, watch=self.watch, answer=self.answer), []
         if phase is Phase.REASONING:
-            reasoning, close, rest = split_at_marker(rest, (markers.close,), is_last)
+            reasoning, close, rest = self._split_at_close(rest, is_last)
             watch, parts = self.watch.after(reasoning) if self.watch else (None, [(False, reasoning)])
             spans += [(Phase.OPEN_CALL if is_call else phase, part) for is_call, part in parts]
             if watch and (close or is_last):
                 spans.append((phase, watch.pending))
             if not close:
-                return MarkerState(phase, markers, rest, watch=None if is_last else watch), spans
+                return MarkerState(phase, markers, rest, watch=None if is_last else watch, answer=self.answer), spans
             phase = Phase.GAP
             spans.append((phase, close))
         if phase is Phase.GAP:
@@ -130,14 +140,38 @@ class MarkerState:
             rest = rest[count:]
             breaks += count
             if not rest and breaks < len(_GAP):
-                return MarkerState(phase, markers, breaks=breaks), spans
-        if not markers.may_recur:
-            return ANSWER, [*spans, (Phase.ANSWER, rest)]
-        return _parse_answer_with_markers(rest, markers, spans, is_last)
+                return MarkerState(phase, markers, breaks=breaks, answer=self.answer), spans
+        return self._begin_answer(rest, spans, is_last)
+
+    def _split_at_close(self, text: str, is_last: bool) -> tuple[str, str, str]:
+        """Split `text` at the closing marker. If that has several tags, the output may end after the first."""
+        reasoning, close, rest = split_at_marker(text, (self.markers.close,))
+        if close or not is_last:
+            return reasoning, close, rest
+        return (reasoning, rest, "") if is_cut_marker(rest, self.markers.close) else (text, "", "")
+
+    def _begin_answer(self, text: str, spans: Spans, is_last: bool) -> tuple[ParserState, Spans]:
+        if self.answer is not None:
+            state, more = self.answer.after(text, is_last) if text else (self.answer, [])
+            return state, spans + more
+        if not self.markers.may_recur:
+            return ANSWER, [*spans, (Phase.ANSWER, text)]
+        return _parse_answer_with_markers(text, self.markers, spans, is_last)
 
 
 ANSWER = MarkerState(Phase.ANSWER)
 """The final state, in which all further text is the answer."""
+
+
+class _InCall:
+    phase = Phase.ANSWER
+
+    def after(self, text: str, is_last: bool = False) -> tuple[ParserState, Spans]:
+        return self, [(Phase.CALL, text)]
+
+
+IN_CALL: ParserState = _InCall()
+"""The final state in which all further text belongs to tool calls."""
 
 
 def _parse_answer_with_markers(
@@ -172,11 +206,14 @@ class ReasoningParser(ABC):
     """The markers that a model may write into its answer if it has not noticed that its reasoning was closed."""
 
     def __init__(
-        self, tokenizer: ChatTokenizer, markers: Container[str], call_tokens: Mapping[int, bytes] | None = None
+        self, tokenizer: ChatTokenizer, markers: Iterable[str], call_tokens: Mapping[int, bytes] | None = None
     ) -> None:
         self._tokenizer = tokenizer
         self.ends = list(tokenizer.eos_ids)
-        self.special_markers = {i: text.encode() for i, text in tokenizer.special_texts.items() if text in markers}
+        special = tokenizer.special_texts
+        marker_ids = (token for marker in markers for token in tokenizer.encode(marker, False))
+        self.special_markers = {token: special[token].encode() for token in marker_ids if token in special}
+        self._last_characters = {">", "]"}
         """The markers that are special tokens, which the detokenizer would otherwise skip."""
         self._special_texts = {**(call_tokens or {}), **self.special_markers}
 
@@ -194,7 +231,8 @@ class ReasoningParser(ABC):
     @cached_property
     def closing(self) -> dict[int, str]:
         """The tokens that can end a marker."""
-        return {token: piece for token, piece in enumerate(self._pieces) if ">" in piece or "]" in piece}
+        last_characters = self._last_characters
+        return {token: piece for token, piece in enumerate(self._pieces) if not last_characters.isdisjoint(piece)}
 
     def piece(self, token: int) -> str:
         return (self._special_texts.get(token) or self._tokenizer.decode_bytes((token,))).decode("latin-1")
@@ -236,13 +274,14 @@ class ReasoningParser(ABC):
     def _ids(self, text: str) -> tuple[int, ...]:
         """Tokenize `text`, and drop the leading space of SentencePiece if that is a token of its own."""
         ids = self._tokenizer.encode(text, False)
-        return tuple(ids[1:] if self.piece(ids[0]) == " " else ids)
+        return tuple(ids[1:] if ids and self.piece(ids[0]) == " " else ids)
 
 
 class MarkerReasoningParser(ReasoningParser):
     """The parser for reasoning between two markers.
 
-    `is_known_to_reason` is False if the model only appears to reason.
+    `is_known_to_reason` is False if the model only appears to reason. `other_markers` may have further special tokens
+    that the parser must see.
     """
 
     def __init__(
@@ -251,19 +290,21 @@ class MarkerReasoningParser(ReasoningParser):
         markers: ReasoningMarkers = THINK,
         is_known_to_reason: bool = True,
         call_tokens: Mapping[int, bytes] | None = None,
+        other_markers: Iterable[str] = (),
     ) -> None:
         self.stray_markers = (markers.opening, markers.close)
-        super().__init__(tokenizer, self.stray_markers, call_tokens)
+        super().__init__(tokenizer, (*self.stray_markers, *other_markers), call_tokens)
         self._is_known_to_reason = is_known_to_reason
-        self._markers = markers
-        self.opening_marker = markers.opening
+        self._markers = replace(markers, opening=as_bytes(markers.opening), close=as_bytes(markers.close))
+        self._last_characters |= {self._markers.opening[-1], self._markers.close[-1]}
+        self.opening_marker = self._markers.opening
         self._masks: dict[tuple[str, bool], NDArray[np.bool_]] = {}
         self._cut = self._ids(_CUT)
 
     @cached_property
     def _close(self) -> tuple[int, ...]:
         close = self._markers.close
-        return (self._pieces.index(close),) if close in self._pieces else self._ids(close)
+        return (self._pieces.index(close),) if close in self._pieces else tuple(self.ids_of(close))
 
     @cached_property
     def _close_suffixes(self) -> dict[str, tuple[int, ...]]:
@@ -271,7 +312,7 @@ class MarkerReasoningParser(ReasoningParser):
         close = self._markers.close
         if close in self._pieces:
             return {}
-        suffixes = {close[:size]: self._ids(close[size:]) for size in range(1, len(close))}
+        suffixes = {close[:size]: tuple(self.ids_of(close[size:])) for size in range(1, len(close))}
         return {pending: ids for pending, ids in suffixes.items() if pending + "".join(map(self.piece, ids)) == close}
 
     @cached_property
@@ -281,18 +322,24 @@ class MarkerReasoningParser(ReasoningParser):
 
     @cached_property
     def opening(self) -> dict[str, list[int]]:
-        """The tokens that continue the opening marker, by the prefix of it that has been generated."""
+        """The tokens that continue the output's first marker, by the prefix of it that has been generated."""
         pieces = self._pieces
-        whole = self._markers.open
-        ending = {token: piece for token, piece in enumerate(pieces) if whole[-1] in piece}
-        parts = {token: piece for token, piece in enumerate(pieces) if piece and piece in whole}
-        # Where the model has a token for the marker, it need not be able to spell it.
-        unspelled = len(self._markers.opening) if self._markers.opening in pieces else 0
-        return {
-            whole[:size]: [token for token, piece in ending.items() if piece.startswith(whole[size:])]
-            + [i for i, piece in parts.items() if whole.startswith(piece, size) and size + len(piece) >= unspelled]
-            for size in range(len(whole))
-        }
+        tokens: dict[str, list[int]] = {}
+        for whole in self._markers.starts:
+            ending = {token: piece for token, piece in enumerate(pieces) if whole[-1] in piece}
+            parts = {token: piece for token, piece in enumerate(pieces) if piece and piece in whole}
+            # Where the model has a token for the marker or its first tag, it need not be able to spell it.
+            tag = found[0] if (found := TAG.match(whole)) else whole
+            unspelled = len(tag) if tag in pieces else 0
+            for size in range(len(whole)):
+                allowed = tokens.setdefault(whole[:size], [])
+                allowed += [token for token, piece in ending.items() if piece.startswith(whole[size:])]
+                allowed += [
+                    token
+                    for token, piece in parts.items()
+                    if whole.startswith(piece, size) and size + len(piece) >= unspelled
+                ]
+        return tokens
 
     @cached_property
     def completing_opening(self) -> dict[str, list[int]]:
@@ -309,11 +356,11 @@ class MarkerReasoningParser(ReasoningParser):
         continued_text: str | None,
         constrained: bool = False,
         calls: ToolCallFormat | None = None,
-    ) -> MarkerState:
+    ) -> ParserState:
         """Return the initial state. The template may have opened the reasoning, or written an empty one."""
         # A grammar allows no markers in the answer.
         markers = replace(self._markers, may_recur=False) if constrained or calls else self._markers
-        tail = spelled(self._tokenizer, prompt[-_TAIL_TOKENS:]).decode("latin-1").rstrip()
+        tail = self._tail(prompt, len(markers.open + markers.close))
         if tail.endswith(markers.open.rstrip()) or (
             continued_text and continued_text.rfind(markers.open) > continued_text.rfind(markers.close)
         ):
@@ -321,6 +368,10 @@ class MarkerReasoningParser(ReasoningParser):
         if tail.endswith(markers.close) or continued_text:
             return MarkerState(Phase.ANSWER, markers) if markers.may_recur else ANSWER
         return MarkerState(Phase.START, markers, watch=call_watch(calls))
+
+    def _tail(self, prompt: Sequence[int], marker_bytes: int) -> str:
+        """Return the end of the prompt without its final white space. It is long enough for markers of this size."""
+        return spelled(self._tokenizer, prompt[-marker_bytes - _TAIL_TOKENS :]).rstrip().decode("latin-1")
 
     def is_reasoning(self, state: ParserState) -> bool:
         assert isinstance(state, MarkerState)
@@ -400,7 +451,7 @@ class ReasoningGrammar:
         first = self.answer.allowed()
         if state.phase is Phase.REASONING:
             mask = parser.reasoning_mask(state, first.size)
-            if state.watch and state.watch.may_be_complete and _advance_grammar(self.call, parser.ends[:1]):
+            if state.watch and state.watch.may_be_complete and advance_grammar(self.call, parser.ends[:1]):
                 mask = mask.copy()
                 mask[parser.ends] = True
             return mask
@@ -419,9 +470,10 @@ class ReasoningGrammar:
         if self.call is not None and token in self.parser.ends:
             return self.call.after(token)
         state, spans = self.state.after(piece)
-        if not piece or any(text for phase, text in spans if phase is Phase.ANSWER):
+        is_in_frame = not isinstance(state, MarkerState) and self.state.answer not in (None, state)
+        if not piece or is_in_frame or any(text for phase, text in spans if phase is Phase.ANSWER):
             return (self.direct or self.answer).after(token)
-        if state.phase is Phase.ANSWER:
+        if not isinstance(state, MarkerState) or state.phase is Phase.ANSWER:
             return self.answer
         direct = self.direct if state.phase is Phase.START else None
         direct = direct.after(token) if direct is not None and direct.allowed()[token] else None
@@ -436,14 +488,14 @@ class ReasoningGrammar:
         if state.watch is None or not state.in_call:
             return None
         if all(phase is Phase.OPEN_CALL for phase, _ in spans):
-            return _advance_grammar(self.call, (token,))
+            return advance_grammar(self.call, (token,))
         # The marker may have begun within a token.
         call_spans = reversed(list(takewhile(lambda one: one[0] is Phase.OPEN_CALL, reversed(spans))))
         text = "".join(part for _, part in call_spans) + state.watch.pending + state.pending
-        return _advance_grammar(self.answer, self.parser.ids_of(text))
+        return advance_grammar(self.answer, self.parser.ids_of(text))
 
 
-def _advance_grammar(grammar: Grammar | None, tokens: Iterable[int]) -> Grammar | None:
+def advance_grammar(grammar: Grammar | None, tokens: Iterable[int]) -> Grammar | None:
     """Return the grammar's state after `tokens`, or None if it does not allow them."""
     with suppress(GrammarError):
         for token in tokens:

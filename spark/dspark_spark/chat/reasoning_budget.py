@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from dspark_spark.chat.markers import as_bytes, split_at_marker
 from dspark_spark.chat.reasoning import (
     ANSWER,
+    IN_CALL,
     MarkerReasoningParser,
     ParserState,
     Phase,
@@ -56,7 +57,7 @@ class ReasoningBudget:
     def after(self, token: int) -> ReasoningBudget | None:
         """Return the budget after committing `token`, or None once no more reasoning can follow."""
         state = self.state.after(self.parser.piece(token))[0]
-        if state is ANSWER:
+        if state is ANSWER or state is IN_CALL:
             return None
         if self.forced:
             return replace(self, state=state, forced=self.forced[1:])
@@ -85,7 +86,7 @@ def make_reopening_ban(
     """
     if budget is None or budget.tokens_left >= max_tokens or not isinstance(budget.parser, MarkerReasoningParser):
         return None
-    return ReopeningBan(budget.parser, budget, tuple(map(as_bytes, calls.markers)) if calls else ())
+    return ReopeningBan(budget.parser, budget, tuple(map(as_bytes, calls.triggers)) if calls else ())
 
 
 @dataclass(frozen=True, slots=True)

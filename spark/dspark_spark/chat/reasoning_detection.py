@@ -10,8 +10,10 @@ from collections.abc import Mapping
 from functools import partial
 
 from dspark_spark.chat.channels import ChannelReasoningParser
+from dspark_spark.chat.content_frames import FramedReasoningParser
+from dspark_spark.chat.derivation.description import REASONING_KEYS, Layout
 from dspark_spark.chat.harmony import HarmonyReasoningParser
-from dspark_spark.chat.messages import REASONING_KEY, plain_call
+from dspark_spark.chat.messages import plain_call
 from dspark_spark.chat.muse import MuseReasoningParser
 from dspark_spark.chat.reasoning import GEMMA, MISTRAL, THINK, MarkerReasoningParser, ReasoningMarkers, ReasoningParser
 from dspark_spark.chat.tools.formats import HARMONY, MUSE
@@ -22,21 +24,26 @@ _QUESTION = {"role": "user", "content": "hello"}
 
 
 def detect_reasoning_parser(
-    tokenizer: ChatTokenizer, parser_name: str | None, call_tokens: Mapping[int, bytes] | None = None
+    tokenizer: ChatTokenizer,
+    parser_name: str | None,
+    call_tokens: Mapping[int, bytes] | None = None,
+    layout: Layout | None = None,
 ) -> ReasoningParser | None:
     """Return the model's reasoning parser, or None if reasoning is not parsed.
 
     `parser_name` is the value of `--reasoning-parser`. `call_tokens` maps the special tokens of tool calls to their
-    texts.
+    texts. `layout` has the markers that were derived from the template.
     """
     template = tokenizer.template_source
     special = set(tokenizer.special_texts.values())
     in_template = {text for text in special if text in template}
-    # No option turns these two off: their calls could not be read without their headers.
+    # No option turns these three off: their calls could not be read without their headers.
     if "<|channel|>" in in_template and special.issuperset(HARMONY.tokens):
         return HarmonyReasoningParser(tokenizer)
     if in_template.issuperset(MUSE.tokens):
         return MuseReasoningParser(tokenizer)
+    if layout is not None and layout.frame is not None:
+        return FramedReasoningParser(tokenizer, layout.reasoning, layout.frame, dict(call_tokens or {}))
     if parser_name == "none":
         return None
     tag_parser = partial(MarkerReasoningParser, tokenizer, call_tokens=call_tokens)
@@ -44,6 +51,8 @@ def detect_reasoning_parser(
         return tag_parser(GEMMA)
     if parser_name is not None:
         return tag_parser(MISTRAL if parser_name == "mistral" else THINK)
+    if layout is not None and layout.reasoning is not None and layout.keeps_reasoning:
+        return tag_parser(layout.reasoning)
     if in_template >= {MISTRAL.opening, MISTRAL.close}:
         return tag_parser(MISTRAL, _prompts_reasoning(tokenizer, MISTRAL))
     if THINK.opening in template or THINK.close in template:
@@ -67,7 +76,7 @@ def has_unknown_reasoning_format(tokenizer: ChatTokenizer, reasoning_parser: Rea
         return False
     word = "sample_thought"
     call = plain_call("a" * 9, "f", {})
-    answer = {"role": "assistant", "content": "", REASONING_KEY: word, "thinking": word}
+    answer = {"role": "assistant", "content": "", **dict.fromkeys(REASONING_KEYS, word)}
     # Some templates keep reasoning only next to a tool call, and some refuse calls.
     for message in (answer | {"tool_calls": [call]}, answer):
         _, found, after = rendered(tokenizer, _QUESTION, message, enable_thinking=True).partition(word)

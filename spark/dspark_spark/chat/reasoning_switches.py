@@ -22,6 +22,7 @@ class ReasoningSwitches:
 
     `names` are the variables that turn reasoning on and off. `efforts` maps the APIs' effort levels to values of the
     variable `effort_name`. `defaults` and `budget` are the server's settings for requests that specify nothing.
+    `off_variables` turn reasoning off in a template that has none of the usual switches.
     """
 
     names: tuple[str, ...] = SWITCHES[:1]
@@ -29,6 +30,7 @@ class ReasoningSwitches:
     efforts: Mapping[str, str] = field(default_factory=dict)
     defaults: Mapping[str, Any] = field(default_factory=dict)
     budget: int = -1
+    off_variables: Mapping[str, Any] = field(default_factory=dict)
 
     @property
     def has_effort_off(self) -> bool:
@@ -61,6 +63,8 @@ class ReasoningSwitches:
         enable_reasoning = self.is_enabled(requested, request_variables)
         if enable_reasoning is not None:
             chosen |= {name: enable_reasoning for name in SWITCHES if name in self.names or name in chosen}
+        if enable_reasoning is False:
+            chosen |= self.off_variables
         if template_effort := self.efforts.get("none" if enable_reasoning is False else effort or ""):
             chosen[self.effort_name] = template_effort
         elif enable_reasoning and self.has_effort_off and chosen.get(self.effort_name) == _OFF:

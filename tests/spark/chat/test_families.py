@@ -198,7 +198,7 @@ def test_muse_cannot_call_a_function_with_the_name_of_another_recipient(model_of
 def test_other_tags_around_a_function_are_not_qwens():
     assert (
         probe_template(tokenizer_of(TEMPLATES["qwen3_coder"].replace("tool_call>", "own>"))).call_format.name
-        == "hermes"
+        == "derived"
     )
 
 

@@ -50,6 +50,7 @@ def written(family, *calls):
 
 def template(family):
     call = written(family, ("{{ c.function.name }}", "{{ c.function.arguments | tojson }}"))
+    call = call.replace("a1b2c3d4e", "{{ c.id }}")
     wrong = {"hermes": "false", "llama3_json": "loop.length > 1"}.get(family, "c.id | length != 9")
     return (
         "{{ tools | tojson }}{% for m in messages %}{{ m.content }}{% for c in m.tool_calls %}"

@@ -6,6 +6,8 @@ import json
 import re
 from typing import NamedTuple, Protocol
 
+from dspark.sampling.schemas.python_values import PYTHON_WORD
+from dspark.sampling.schemas.tags import CDATA_END, CDATA_START, Tags
 from dspark_spark.chat.markers import split_at_marker
 from dspark_spark.engine.api import GEMMA_QUOTE, GEMMA_WORD, pieces, xml_values
 
@@ -83,44 +85,101 @@ class GemmaReader:
         return ArgumentDelta(len(word), _string(word) if is_key else xml_values.PYTHON_WORDS.get(word, word), is_key)
 
 
+class PythonReader:
+    """Converts a Python list, a dictionary, or the keyword arguments of a call with their parentheses."""
+
+    _WORD = re.compile(f"({PYTHON_WORD})(.)", re.DOTALL)
+    _ESCAPE = re.compile(r"\\(?:x(..)|u....|[^xu])")
+    _SIGNS = {"(": "{", ")": "}", "=": ": "}  # noqa: RUF012 (never changed)
+
+    def __init__(self) -> None:
+        self.complete = False
+        self._quote = ""
+        self._depth = 0
+
+    def read(self, text: str) -> ArgumentDelta | None:
+        sign = text[0]
+        if self._quote:
+            return self._read_string(text)
+        if sign in "'\"":
+            self._quote = sign
+            return ArgumentDelta(1, '"', is_markup=True)
+        if sign in "()[]{}=,: \t\r\n":
+            if sign in "()[]{}":
+                self._depth += 1 if sign in "([{" else -1
+                self.complete = not self._depth
+            return ArgumentDelta(1, self._SIGNS.get(sign, sign), is_markup=True)
+        found = self._WORD.match(text)
+        if found is None or re.fullmatch(PYTHON_WORD, found[2]):
+            return None
+        word = found[1]
+        is_key = found[2] == "="
+        return ArgumentDelta(len(word), _string(word) if is_key else xml_values.PYTHON_WORDS.get(word, word), is_key)
+
+    def _read_string(self, text: str) -> ArgumentDelta | None:
+        if text[0] == self._quote:
+            self._quote = ""
+            return ArgumentDelta(1, '"', is_markup=True)
+        if text[0] != "\\":
+            return _string_step(re.split(rf"[\\{self._quote}]", text, maxsplit=1)[0])
+        if (found := self._ESCAPE.match(text)) is None:
+            return None
+        in_json = f"\\u00{found[1]}" if found[1] else found[0].replace("\\'", "'")
+        return ArgumentDelta(found.end(), in_json)
+
+
 class XmlReader:
     """Converts XML-like notations.
 
     A value is streamed if its type is certain, and otherwise buffered until it is complete.
     """
 
-    def __init__(self, tags: xml_values.Tags, parameters: xml_values.ParameterKinds) -> None:
+    def __init__(self, tags: Tags, parameters: xml_values.ParameterKinds) -> None:
         self.complete = False
         self._tags = tags
         self._parameters = parameters
         self._opening = "{"
         self._kinds: frozenset[str] | None = None
         self._streaming: str | None = None
-        self._container: JsonReader | None = None
+        self._container: ArgumentReader | None = None
+        self._value_end = tags.value_end
 
     def read(self, text: str) -> ArgumentDelta | None:
         if self._kinds is None:
             return self._tag(text)
         if self._container is not None and not self._container.complete:
             return self._container.read(text)  # its strings may spell the end of the value
-        value, end, _ = split_at_marker(text, (self._tags.value_end,))
+        if self._tags.has_cdata and not self._streaming and CDATA_START.startswith(text[: len(CDATA_START)]):
+            return self._open_cdata(text)
+        return self._value(text, self._kinds)
+
+    def _open_cdata(self, text: str) -> ArgumentDelta | None:
+        if len(text) < len(CDATA_START):
+            return None
+        self._streaming = "string"
+        self._value_end = CDATA_END + self._tags.value_end
+        return ArgumentDelta(len(CDATA_START), '"', is_markup=True)
+
+    def _value(self, text: str, kinds: frozenset[str]) -> ArgumentDelta | None:
+        value, end, _ = split_at_marker(text, (self._value_end,))
         if end and not value and self._streaming:
             closing = '"' if self._streaming == "string" else ""
             self._kinds = None
             self._streaming = None
+            self._value_end = self._tags.value_end
             return ArgumentDelta(len(end), closing, is_markup=True)
         if self._streaming:
             return _string_step(value)
-        if value and xml_values.is_string(value[0], self._kinds):
+        if value and xml_values.is_string(value[0], kinds):
             self._streaming = "string"
             return ArgumentDelta(0, '"')
-        if value[:1] in ("[", "{") and self._kinds != xml_values.ALL_KINDS:
+        if value[:1] in ("[", "{") and kinds != xml_values.ALL_KINDS:
             self._streaming = "json"
-            self._container = JsonReader()
+            self._container = PythonReader() if self._tags.has_python_values else JsonReader()
             return self._container.read(text)
         if end:
             self._streaming = "json"
-            return ArgumentDelta(len(value), xml_values.as_json(value, self._kinds))
+            return ArgumentDelta(len(value), xml_values.as_json(value, kinds))
         return None
 
     def _tag(self, text: str) -> ArgumentDelta | None:

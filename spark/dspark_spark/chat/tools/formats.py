@@ -1,20 +1,33 @@
-"""The tool call formats of model families. The grammar, the parser and template detection share this description."""
+"""The tool call formats of model families. The grammar, the parser and template detection share this description.
+
+Most formats are derived from the chat template (see `derivation`). Those here are written by hand, because their models
+write more than their templates show, or because their calls are part of a message header.
+"""
 
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, replace
+from dataclasses import astuple, dataclass, replace
 from functools import cached_property
 
-from dspark_spark.engine.api import GEMMA_QUOTE, Notation, pieces, xml_values
+from dspark.sampling.schemas.tags import Tags
+from dspark_spark.engine.api import GEMMA_QUOTE, Notation, pieces
 from dspark_spark.requests.field_types import NAME
 
 Pieces = pieces.Pieces
 _GAP = pieces.GAP
 _BREAKS = pieces.BREAKS
-_DSML = xml_values.DSML
 SAME_NAME = re.compile(NAME)
 """A placeholder in `before_arguments` for a repetition of the function's name."""
+
+
+@dataclass(frozen=True, slots=True)
+class ContentFrame:
+    """The markers around a model's content: `opening CONTENT close`, or `opening CONTENT before_calls CALLS`."""
+
+    opening: str
+    close: str
+    before_calls: str = ""
 
 
 @dataclass(frozen=True)
@@ -26,7 +39,7 @@ class ToolCallFormat:
 
     name: str
     markers: tuple[str, ...]
-    """The texts that end the content and begin the calls."""
+    """The texts that end the content and begin the calls. With a `frame` there is one, which may be empty."""
     opening: Pieces
     before_arguments: Pieces
     between: Pieces | None
@@ -57,10 +70,19 @@ class ToolCallFormat:
     """Whether a model may go from its reasoning straight to a call (see `calls_in_reasoning`)."""
     sorts_results: bool = False
     """Whether the model expects results in the order of their calls, whatever order the client sends."""
+    frame: ContentFrame | None = None
+    """The markers around the content, if it has any (see `content_frames`)."""
+    sample: str = ""
+    """A call as the template writes it, if the format was derived from that."""
 
     @property
-    def tags(self) -> xml_values.Tags | None:
-        return xml_values.TAGS.get(self.notation)
+    def tags(self) -> Tags | None:
+        return None if isinstance(self.notation, str) else self.notation
+
+    @property
+    def triggers(self) -> tuple[str, ...]:
+        """The texts that lead from the content to the calls."""
+        return (self.frame.before_calls + self.markers[0],) if self.frame else self.markers
 
     @cached_property
     def first_head(self) -> re.Pattern[str]:
@@ -71,27 +93,27 @@ class ToolCallFormat:
     @cached_property
     def next_head(self) -> re.Pattern[str]:
         """The pattern from the end of one call's arguments to the start of the next call's."""
-        return self._head(self.between or (re.compile("(?!)"),))
+        return self._head((re.compile("(?!)"),) if self.between is None else self.between)
 
     @property
     def literals(self) -> set[str]:
         """The format's literal texts, which may contain special tokens."""
         outer = (*self.markers, *self.opening, *self.before_arguments, *(self.between or ()), *self.closing)
-        tags = self.tags
-        inner = (tags.key_start, tags.key_end, *tags.value_start, tags.value_end, tags.end) if tags else ()
-        return {piece for piece in (*outer, *inner, *self.tokens, self.lead) if isinstance(piece, str)}
+        inner = self.tags.literals if self.tags else ()
+        frame = astuple(self.frame) if self.frame else ()
+        return {piece for piece in (*outer, *inner, *frame, *self.tokens, self.lead) if isinstance(piece, str)}
 
     def is_in(self, history: str, name: str) -> bool:
         """Whether the text has a call of this function, with 1 for its parameter `x`."""
         tags = self.tags
-        value = pieces.as_regex(
-            (tags.key_start, "x", tags.key_end, *tags.value_start, "1", tags.value_end) if tags else ()
-        )
-        return name in self.first_head.findall(history) and re.search(value, history) is not None
+        value = f"{tags.key_start}x{tags.key_end}1{tags.value_end}" if tags else ""
+        return name in self.first_head.findall(history) and value in history
 
     def _head(self, before_name: Pieces) -> re.Pattern[str]:
         # Only the arguments show that a name or white space before them is whole.
-        arguments = re.compile(r"(?=[\n<])" if self.tags else r"(?=\{)")
+        tags = self.tags
+        first_characters = f"\n{tags.key_start[0]}{tags.end[0]}" if tags else "(" if self.notation == "python" else "{"
+        arguments = re.compile(f"(?=[{re.escape(first_characters)}])")
         return re.compile(pieces.as_regex((*before_name, re.compile(f"({NAME})"), *self.before_arguments, arguments)))
 
 
@@ -99,18 +121,9 @@ def _key(name: str) -> Pieces:
     return _GAP, f'"{name}"', pieces.COLON
 
 
-def _deepseek(name: str, block: str) -> ToolCallFormat:
-    invoke = (_BREAKS, f'<{_DSML}invoke name="')
-    end = f"</{_DSML}{block}>"
-    return ToolCallFormat(
-        name, (f"<{_DSML}{block}>",), invoke, ('">',), invoke, (_BREAKS, end), notation="dsml", end=end
-    )
-
-
 _NAMED = (_GAP, "{", *_key("name"), '"')
 _ARGUMENTS = ('",', *_key("arguments"))
 _ID = re.compile("[A-Za-z0-9]{9}")
-_CALLS = ("[TOOL_CALLS]",)
 _ITEM_END = (re.compile(f'(?:, ?"id": ?"{_ID.pattern}")?'), _GAP, "}")
 _LIST = ((_GAP, "[", *_NAMED), _ARGUMENTS, (*_ITEM_END, ",", *_NAMED), (*_ITEM_END, _GAP, "]"))
 _CLOSED = ("</tool_call>", _BREAKS)
@@ -144,7 +157,7 @@ MUSE = ToolCallFormat(
     before_arguments=("<|message|>", "<atem:function_calls>", _BREAKS, '<atem:invoke name="', SAME_NAME, '">'),
     between=(*_MUSE_END, "<|eom|>", "<|start|>", "assistant to="),
     closing=_MUSE_END,
-    notation="atem",
+    notation=Tags('<atem:parameter name="', '">', "</atem:parameter>", "</atem:invoke>"),
     tokens=("<|start|>", "<|message|>", "<|eom|>"),
     in_header=True,
 )
@@ -156,7 +169,7 @@ QWEN3_CODER = ToolCallFormat(
     before_arguments=(">",),
     between=(_BREAKS, *_CLOSED, "<tool_call>", _BREAKS, "<function="),
     closing=(_BREAKS, *_CLOSED),
-    notation="xml",
+    notation=Tags("<parameter=", ">\n", "\n</parameter>", "</function>"),
     end="</tool_call>",
 )
 QWEN4 = replace(
@@ -181,15 +194,8 @@ FORMATS = (
         first_only=True,
         lead="<|python_tag|>",
     ),
-    ToolCallFormat("mistral", _CALLS, *_LIST, short_ids=True),
-    ToolCallFormat("mistral_v11", _CALLS, (), ("[CALL_ID]", _ID, "[ARGS]"), _CALLS, short_ids=True),
-    ToolCallFormat("mistral_v13", _CALLS, (), ("[ARGS]",), _CALLS, short_ids=True),
+    ToolCallFormat("mistral", ("[TOOL_CALLS]",), *_LIST, short_ids=True),
     QWEN3_CODER,
-    ToolCallFormat(
-        "glm", ("<tool_call>",), (), (), (_BREAKS, "<tool_call>"), (_BREAKS,), notation="glm", end="</tool_call>"
-    ),
-    _deepseek("deepseek_v4", "tool_calls"),
-    _deepseek("deepseek_v32", "function_calls"),
     ToolCallFormat(
         "gemma4",
         markers=("<|tool_call>",),

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from dataclasses import dataclass, replace
-from functools import partial
 
 import numpy as np
 from numpy.typing import NDArray
 
-from dspark_spark.chat.tools.formats import SAME_NAME
+from dspark_spark.chat.tools.call_rules import call_rules, start_rules
 from dspark_spark.chat.tools.selection import ToolDefinition, ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.engine.api import (
@@ -19,13 +17,12 @@ from dspark_spark.engine.api import (
     GrammarSpec,
     Schema,
     SubstitutedToken,
-    pieces,
     schema_text,
     xml_values,
 )
 from dspark_spark.requests.errors import bad_request
 from dspark_spark.requests.structured import ANY_OBJECT, Constraint
-from dspark_spark.requests.tokenizer import ChatTokenizer
+from dspark_spark.requests.tokenizer import ChatTokenizer, spelled
 
 _PROPERTY_KEYWORDS = {"$ref", "allOf", "anyOf", "oneOf", "required", "patternProperties", "minProperties"}
 _OPENINGS = (b'{"', b"{", b"[", b'"')
@@ -46,24 +43,31 @@ async def call_grammar(
     if answer is not None and not selection.required and (answer.schema is None or call_format.first_only):
         message = f'{answer.param}: such an answer cannot be told from a call; remove it, or send tool_choice "none"'
         raise bad_request(message, answer.param)
+    frame = call_format.frame
+    for tool in selection.allowed if frame and call_format.markers == ("",) else ():
+        if frame and tool.name == frame.opening.strip():
+            path = f"{tool.path}.name"
+            raise bad_request(f"{path}: to this model {tool.name!r} names no function; rename it", path)
     schemas = await argument_schemas(adapter, selection)
     answer_rule = None
     if answer is not None and not selection.required:
         answer_rule = f"schema_{len(schemas)}"
         schemas = schemas + answer.spec.schemas
     rules = [
-        *_start_rules(adapter, selection.required, answer_rule, answer is not None),
-        *call_rules(adapter, selection),
+        *start_rules(call_format, adapter.special, selection.required, answer_rule, answer is not None),
+        *selection_rules(adapter, selection),
     ]
     grammar = await Constraint("tools", GrammarSpec("lark", "\n".join(rules), schemas=schemas)).compile(engine)
+    if answer is not None and frame is not None and frame.opening:
+        return grammar, grammar.unenforced  # the model chooses between two markers, so no mask biases it
     if answer is not None and not selection.required:
         opening = _opening(tokenizer, await answer.compile(engine), grammar)
         return grammar if opening is None else CallOrAnswer(grammar, opening), grammar.unenforced
     if selection.required or call_format.first_only:
         return grammar, grammar.unenforced
-    return FreeText(
-        tokenizer, tuple(marker.encode() for marker in call_format.markers), grammar, grammar
-    ), grammar.unenforced
+    ends = (*call_format.triggers, *([frame.close] if frame and frame.close else []))
+    text = FreeText(tokenizer, tuple(marker.encode() for marker in ends), grammar, grammar)
+    return BeforeFreeText(text, frame.opening.encode()) if frame and frame.opening else text, grammar.unenforced
 
 
 async def argument_schemas(adapter: TemplateAdapter, selection: ToolSelection) -> tuple[Schema, ...]:
@@ -101,56 +105,11 @@ def _arguments(adapter: TemplateAdapter, tool: ToolDefinition) -> Schema:
     )
 
 
-def _start_rules(adapter: TemplateAdapter, required: bool, answer_rule: str | None, only_at_start: bool) -> list[str]:
-    """Return the Lark rules up to the marker. With `only_at_start`, the parser accepts no text before it."""
-    call_format = adapter.call_format
-    special = adapter.special
-    lead = f"<[{special[call_format.lead]}]>? " if call_format.lead and call_format.lead in special else ""
-    calls = f"{lead}({' | '.join(pieces.as_lark((marker,), special) for marker in call_format.markers)}) calls"
-    if required:
-        return [
-            f"start: {'' if only_at_start or call_format.first_only else pieces.as_lark((pieces.BREAKS,), {})} {calls}"
-        ]
-    if answer_rule is not None:
-        return [f"start: {calls} | {answer_rule}"]
-    terminals = ["ANY: /(?s:.*)/", f"MARKER: {' | '.join(map(json.dumps, call_format.markers))}"]
-    if call_format.first_only:
-        return [f"start: {calls} | TEXT", "TEXT: ANY & ~(MARKER ANY)", *terminals]
-    parts = {marker: pieces.until_token(marker, special) for marker in call_format.markers}
-    tokens = [marker for marker, (_, rest) in parts.items() if rest]
-    if not tokens:
-        return ["start: ANY | to_marker calls", "to_marker[lazy]: ANY MARKER", *terminals]
-    # The parser could not tell such a token from its letters.
-    terminals.append(f"TEXT: /(?s:.+)/ & ~(ANY ({' | '.join(map(json.dumps, tokens))}) ANY)")
-    alternatives = ["TEXT?"]
-    for number, (letters, rest) in enumerate(parts[marker] for marker in tokens):
-        terminals += [f"BEFORE_{number}: TEXT? {json.dumps(letters)}"] if letters else []
-        alternatives.append(f"{f'BEFORE_{number}' if letters else 'TEXT?'} {pieces.as_lark((rest,), special)} calls")
-    if spelled := " | ".join(json.dumps(marker) for marker in call_format.markers if marker not in tokens):
-        alternatives.append("to_marker calls")
-        terminals.append(f"to_marker[lazy]: TEXT? ({spelled})")
-    return [f"start: {' | '.join(alternatives)}", *terminals]
-
-
-def call_rules(adapter: TemplateAdapter, selection: ToolSelection) -> list[str]:
-    """Return the Lark rules of `calls`, which is all that follows the marker."""
-    call_format = adapter.call_format
-    lark = partial(pieces.as_lark, special=adapter.special)
+def selection_rules(adapter: TemplateAdapter, selection: ToolSelection) -> list[str]:
+    """Return the Lark rules of `calls` for a request's tools."""
     # A model that never learned calls does not know when to stop making them.
-    parallel = adapter.lists_tools if selection.parallel is None else selection.parallel
-    more = f"({lark(call_format.between)} call)*" if parallel and call_format.between else ""
-    after_name = call_format.before_arguments
-    heads = (
-        lark((tool.name, *(tool.name if piece is SAME_NAME else piece for piece in after_name)))
-        if SAME_NAME in after_name
-        else f"{json.dumps(tool.name)} behind_name"
-        for tool in selection.allowed
-    )
-    return [
-        f"calls: {lark(call_format.opening)} call {more} {lark(call_format.closing)}",
-        "call: " + " | ".join(f"{head} schema_{index}" for index, head in enumerate(heads)),
-        *([] if SAME_NAME in after_name else [f"behind_name: {lark(after_name)}"]),
-    ]
+    parallel = adapter.knows_tools if selection.parallel is None else selection.parallel
+    return call_rules(adapter.call_format, adapter.special, [tool.name for tool in selection.allowed], parallel)
 
 
 class CallOrAnswer:
@@ -218,3 +177,29 @@ class FreeText:
         if in_marker or text.decode("utf-8", "replace").endswith("\ufffd"):
             return replace(self, current=self.current.after(token), pending=text)
         return replace(self, current=self.start, pending=b"") if self.pending else self
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class BeforeFreeText:
+    """A grammar state before the marker that opens the content. `text` takes over after the `missing` bytes of that."""
+
+    text: FreeText
+    missing: bytes
+
+    @property
+    def costly(self) -> bool:
+        return self.text.costly
+
+    def prepare(self) -> bool:
+        return self.text.prepare()
+
+    def allowed(self) -> NDArray[np.bool_]:
+        return self.text.allowed()
+
+    def after(self, token: int) -> Grammar:
+        state = self.text.current.after(token)
+        piece = spelled(self.text.tokenizer, (token,))
+        if not self.missing.startswith(piece):
+            return state
+        text = replace(self.text, start=state, current=state)
+        return text if piece == self.missing else BeforeFreeText(text, self.missing[len(piece) :])

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from dspark_spark.chat.markers import split_at_marker
-from dspark_spark.chat.tools.arguments import ArgumentReader, GemmaReader, JsonReader, XmlReader
+from dspark_spark.chat.tools.arguments import ArgumentReader, GemmaReader, JsonReader, PythonReader, XmlReader
 from dspark_spark.chat.tools.formats import ToolCallFormat
 from dspark_spark.engine.api import xml_values
 
@@ -115,6 +115,8 @@ class ToolParser:
     def _reader_of(self, call_format: ToolCallFormat, name: str) -> ArgumentReader:
         if call_format.tags is not None:
             return XmlReader(call_format.tags, self._kinds[name])
+        if call_format.notation == "python":
+            return PythonReader()
         return GemmaReader() if call_format.notation == "gemma" else JsonReader()
 
     def _arguments(self) -> str:

@@ -9,12 +9,18 @@ from __future__ import annotations
 import hashlib
 import json
 import math
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import groupby, zip_longest
 from typing import Any
 
+from dspark.models.text.control_text import any_of
+from dspark.process import derived_cache
+from dspark_spark.chat import message_order
+from dspark_spark.chat.derivation.derive import cache_key, derive_format
+from dspark_spark.chat.derivation.description import DerivedFormat, Dialect, Layout
 from dspark_spark.chat.image_templates import ImageSupport, probe_image_support
 from dspark_spark.chat.message_order import RETURNED, SAMPLE_FUNCTION, OrderFix, find_order_fixes, move_system_into_user
 from dspark_spark.chat.messages import REASONING_KEY, PlainMessage, lines, merge_adjacent
@@ -24,17 +30,19 @@ from dspark_spark.chat.tools.schema_rendering import probe_hidden_features, rewr
 from dspark_spark.chat.tools.selection import ToolDefinition
 from dspark_spark.requests.tokenizer import APPENDED, ChatTokenizer, spelled
 
-_INSTRUCTIONS = """You can call these functions:
+_LISTING = """You can call these functions:
 <tools>
 {tools}
 </tools>
 To call a function, answer in this form:
-<tool_call>
-{{"name": "the function's name", "arguments": {{"a parameter": "its value"}}}}
-</tool_call>
 """
+_HERMES_EXAMPLE = """<tool_call>
+{"name": "the function's name", "arguments": {"a parameter": "its value"}}
+</tool_call>"""
 _GRANITE_INSTRUCTIONS = "To use the tools that are listed below, answer with "
 """The text before the call marker. Granite 3's template explains calls only if the request has no system message."""
+_ORDER_CACHE_KIND = "chat-order"
+_QUESTION = {"role": "user", "content": "hello"}
 _IN_WORDS = "If no function is needed, answer in words."
 _IN_JSON = "If no function is needed, answer with JSON that fits this schema: {schema}"
 _AFTER_RESULTS = "Explain the result, unless you need more."
@@ -67,6 +75,17 @@ class TemplateAdapter:
     """The rewrites for a request with tools, for which many templates take another path."""
     image_support: ImageSupport | None = None
     """How the template writes image parts, if it takes them."""
+    layout: Layout | None = None
+    """The markers of reasoning and content, if they were derived from the template."""
+    dialect: Dialect = field(default_factory=Dialect)
+    """The shape in which the template wants earlier answers."""
+    needs_tool_list: bool = False
+    """Whether the template refuses a request without tools unless it gets an empty list."""
+
+    @property
+    def knows_tools(self) -> bool:
+        """Whether the format of calls is the model's own."""
+        return self.lists_tools or self.writes_calls
 
     @property
     def shown_tokens(self) -> dict[int, bytes]:
@@ -84,29 +103,36 @@ class TemplateAdapter:
         messages = self._rewrite_earlier_calls(messages)
         if self.alternates:
             messages = merge_adjacent(messages, ("user",))
+        messages = [self.dialect.rewrite(message) for message in messages]
         if not functions:
-            return messages, {}
+            return messages, {"tools": []} if self.needs_tool_list else {}
         text = "" if answer is None else _IN_JSON.format(schema=_json(answer))
         variables = {}
+        appended: tuple[str | int, ...] = ()
         if self.lists_tools:
             tools = [
                 {"type": "function", "function": _function_spec(rewrite_schema(one, self.hidden))} for one in functions
             ]
             variables["tools"] = _defaults_as_text(tools) if call_format is HARMONY else tools
         else:
-            listing = "\n".join(_json(_function_spec(one)) for one in functions)
-            text = _INSTRUCTIONS.format(tools=listing) + (text or _IN_WORDS)
+            listing = _LISTING.format(tools="\n".join(_json(_function_spec(one)) for one in functions))
+            if call_format.sample:
+                appended = (*_with_token_ids(call_format.sample, self.special), f"\n{text or _IN_WORDS}")
+                text = listing
+            else:
+                text = f"{listing}{_HERMES_EXAMPLE}\n{text or _IN_WORDS}"
         if text and (messages[0]["role"] == "system" or move_system_into_user in order_fixes):
             messages = [{**messages[0], "content": f"{messages[0]['content']}\n\n{text}"}, *messages[1:]]
         elif text:
             messages = [{"role": "system", "content": text}, *messages]
         if call_format is GRANITE and messages[0]["role"] == "system":
-            words = (
+            appended = (
                 f"\n\n{_GRANITE_INSTRUCTIONS}",
                 self.special[call_format.markers[0]],
                 " and a JSON list of your calls.",
             )
-            messages = [{**messages[0], APPENDED: words}, *messages[1:]]
+        if appended:
+            messages = [{**messages[0], APPENDED: appended}, *messages[1:]]
         return messages, variables
 
     def _rewrite_earlier_calls(self, messages: list[PlainMessage]) -> list[PlainMessage]:
@@ -123,16 +149,34 @@ class TemplateAdapter:
         if self.nests_results:
             return _nested_results(messages)
         if call_format.short_ids:
-            return [_with_short_ids(message) for message in messages]
-        if call_format.between is None:
-            return _single_calls(messages)
-        return messages
+            messages = [_with_short_ids(message) for message in messages]
+        return _single_calls(messages) if call_format.between is None else messages
 
 
 def probe_template(tokenizer: ChatTokenizer) -> TemplateAdapter:
     """Detect the template's tool call format, and then the message orders and image parts that it accepts."""
     adapter = _detect_tool_format(tokenizer)
+    if adapter.lists_tools and not rendered(tokenizer, _QUESTION):
+        adapter = replace(adapter, needs_tool_list=bool(rendered(tokenizer, _QUESTION, tools=[])))
+    plain, with_tools = _order_fixes(tokenizer, adapter)
+    image_support = probe_image_support(partial(rendered, tokenizer))
+    return replace(adapter, order_fixes=plain, order_fixes_with_tools=with_tools, image_support=image_support)
 
+
+def _order_fixes(tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> list[tuple[OrderFix, ...]]:
+    """Return the order fixes without and with tools. Those of a derived format are cached, as that format is."""
+    if adapter.layout is None or adapter.has_unknown_format:
+        return _probe_order_fixes(tokenizer, adapter)
+    key = cache_key(tokenizer)
+    if stored := derived_cache.load(_ORDER_CACHE_KIND, key):
+        return [tuple(getattr(message_order, name) for name in names) for names in json.loads(stored)]
+    found = _probe_order_fixes(tokenizer, adapter)
+    names = [[fix.__name__ for fix in fixes] for fixes in found]
+    derived_cache.store(_ORDER_CACHE_KIND, key, json.dumps(names).encode())
+    return found
+
+
+def _probe_order_fixes(tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> list[tuple[OrderFix, ...]]:
     def prompt_of(
         functions: Sequence[ToolDefinition], sample: list[PlainMessage], order_fixes: tuple[OrderFix, ...]
     ) -> str:
@@ -141,10 +185,7 @@ def probe_template(tokenizer: ChatTokenizer) -> TemplateAdapter:
         ).for_template(sample, functions)
         return rendered(tokenizer, *messages, **variables)
 
-    plain = find_order_fixes(partial(prompt_of, ()))
-    with_tools = find_order_fixes(partial(prompt_of, (ToolDefinition(SAMPLE_FUNCTION),)))
-    image_support = probe_image_support(partial(rendered, tokenizer))
-    return replace(adapter, order_fixes=plain, order_fixes_with_tools=with_tools, image_support=image_support)
+    return [find_order_fixes(partial(prompt_of, functions)) for functions in ((), (ToolDefinition(SAMPLE_FUNCTION),))]
 
 
 def rendered(tokenizer: ChatTokenizer, *messages: PlainMessage, **variables: Any) -> str:
@@ -157,10 +198,10 @@ def rendered(tokenizer: ChatTokenizer, *messages: PlainMessage, **variables: Any
 
 
 def _detect_tool_format(tokenizer: ChatTokenizer) -> TemplateAdapter:
-    """Detect the template's format. If it is unknown, fall back to Hermes's, explained in the system message."""
+    """Detect the template's format. If that fails, fall back to Hermes's, explained in the system message."""
     prompt = partial(rendered, tokenizer)
     name = SAMPLE_FUNCTION
-    user = {"role": "user", "content": "hello"}
+    user = _QUESTION
     tools = [{"type": "function", "function": _function_spec(ToolDefinition(name))}]
     call = {"id": "a" * 9, "type": "function", "function": {"name": name, "arguments": {"x": 1}}}
     call_message = {"role": "assistant", "content": "", "tool_calls": [call]}
@@ -191,7 +232,48 @@ def _detect_tool_format(tokenizer: ChatTokenizer) -> TemplateAdapter:
         return replace(plain, lists_tools=True)
     # DeepSeek-R1's lists no tools, and writes only calls of a shape that the sample does not have.
     has_own_calls = "tool_calls" in tokenizer.template_source and not HERMES.is_in(history, name)
-    return replace(plain, has_unknown_format=name in listing or has_own_calls)
+    if name not in listing and not has_own_calls:
+        return plain
+    return with_derived_format(tokenizer, replace(plain, has_unknown_format=True))
+
+
+def with_derived_format(tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> TemplateAdapter:
+    """Fill in what can be derived from the template: its layout, and its calls if their format is unknown so far."""
+    derived = derive_format(tokenizer)
+    layout = derived.layout
+    if adapter.has_unknown_format and derived.calls is not None:
+        adapter = _with_derived_calls(adapter, derived)
+    elif layout.frame is not None:
+        if adapter.call_format.first_only or adapter.call_format.in_header:
+            return adapter
+        frame = replace(layout.frame, before_calls="")
+        adapter = replace(adapter, call_format=replace(adapter.call_format, frame=frame))
+    ids = {text: token for token, text in tokenizer.special_texts.items() if text.strip()}
+    has_own_tokens = adapter.writes_calls or layout.frame is not None
+    return replace(
+        adapter,
+        layout=layout,
+        dialect=derived.dialect,
+        special=_format_tokens(tokenizer, adapter.call_format, ids) if has_own_tokens else adapter.special,
+        switches=replace(adapter.switches, off_variables=derived.off_variables),
+    )
+
+
+def _with_derived_calls(adapter: TemplateAdapter, derived: DerivedFormat) -> TemplateAdapter:
+    assert derived.calls is not None
+    return replace(
+        adapter,
+        call_format=derived.calls.as_format(derived.layout.frame),
+        lists_tools=derived.lists_tools,
+        writes_calls=True,
+        has_unknown_format=False,
+        hidden=derived.hidden,
+    )
+
+
+def _with_token_ids(text: str, special: Mapping[str, int]) -> list[str | int]:
+    """Split `text` into plain texts and the ids of its special tokens."""
+    return [special.get(part, part) for part in re.split(f"({any_of(special)})", text)]
 
 
 def _format_tokens(

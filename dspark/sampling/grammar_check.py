@@ -1,0 +1,32 @@
+"""Checks a text against one of dspark's own grammars, without a model's vocabulary and without a child process.
+
+A client's grammar must not come here, because only `grammar_trial` bounds the work on it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from llguidance import LLTokenizer, TokenizerWrapper
+
+from dspark.sampling.grammar import GrammarSpec
+from dspark.sampling.grammar_trial import Vocabulary, new_matcher, translated
+
+FIRST_SPECIAL_ID = 256
+"""The vocabulary has one token for each byte, and then the special tokens."""
+
+
+def accepts(spec: GrammarSpec, special_count: int, texts: Iterable[Sequence[int]]) -> bool:
+    """Return whether the Lark grammar `spec` compiles, and has each of `texts` as a complete text."""
+    pieces = [bytes([byte]) for byte in range(FIRST_SPECIAL_ID)] + [b""] * (special_count + 1)
+    tokenizer = LLTokenizer(TokenizerWrapper(Vocabulary(pieces, eos=len(pieces) - 1)))
+    try:
+        definition, _ = translated("lark", spec.source, spec.schemas)
+    except ValueError:
+        return False
+    first = new_matcher(tokenizer, definition, has_schemas=True)
+    for tokens in texts:
+        matcher = first.deep_copy()
+        if not (matcher.consume_tokens(list(tokens)) and matcher.is_accepting()):
+            return False
+    return True

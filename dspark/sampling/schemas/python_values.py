@@ -1,0 +1,82 @@
+"""Grammar rules for tool call arguments in Python's syntax.
+
+Templates mix Python's spellings with JSON's, and models follow them, so both are allowed. Only a string with a pattern,
+a format or a length must be spelled as in JSON, because llguidance checks those conditions.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+
+from dspark.sampling.schemas import terminals
+from dspark.sampling.schemas.parts import Path
+from dspark.sampling.schemas.pieces import GAP, as_lark
+from dspark.sampling.schemas.shapes import Node, Object, Scalar, Shapes
+from dspark.sampling.schemas.source import Schema
+from dspark.sampling.schemas.writer import GrammarBuilder, JsonWriter
+
+PYTHON_WORD = r"""[^ \t\r\n=,:()\[\]{}'"]+"""
+"""A keyword argument's name, or a number and the like."""
+_ESCAPE = r"""\\(['"\\bfnrt]|x[0-9a-fA-F]{2}|u([0-9a-cA-CefEF][0-9a-fA-F]|[dD][0-7])[0-9a-fA-F]{2})"""
+_CONTROL = r"\x00-\x08\x0B-\x1F\x7F"
+"""The characters that need an escape. Some templates write tabs and line breaks without one."""
+_SINGLE_QUOTED = rf"'([^'\\{_CONTROL}]|{_ESCAPE})*'"
+_DOUBLE_QUOTED = rf'"([^"\\{_CONTROL}]|{_ESCAPE})*"'
+_ANY_STRING = f"/{_SINGLE_QUOTED}/ | /{_DOUBLE_QUOTED}/"
+_PLAIN_KEY = r"/'[^'\\\x00-\x1F\x7F]*'/"
+
+
+class PythonWriter(JsonWriter):
+    """Writes values as Python prints them, or as JSON."""
+
+    def _scalar(self, scalar: Scalar) -> list[str]:
+        if scalar.conditions == []:
+            return [self._grammar.terminal(f"{terminals.ANY_STRING} | {_ANY_STRING}")]
+        if scalar.values is not None:
+            return [self._grammar.terminal(" | ".join(map(self._literal, scalar.values)))]
+        return super()._scalar(scalar)
+
+    def _literal(self, value: object) -> str:
+        printed = repr(value)
+        if isinstance(value, str) and not re.fullmatch(f"{_SINGLE_QUOTED}|{_DOUBLE_QUOTED}", printed):
+            return terminals.literal(value)
+        return f"({terminals.literal(value)} | {_text(printed)})"
+
+    def _others(self, shape: Object) -> list[str]:
+        in_json = super()._others(shape)
+        if shape.key_rules or not in_json:
+            return in_json
+        key = self._grammar.terminal(_PLAIN_KEY + _excluding([f"'{name}'" for name in shape.listed]))
+        return in_json + [f"{key} {self._punctuation[':']} {self._name(value)}" for _, value in shape.others]
+
+
+class PythonCallWriter(JsonWriter):
+    """Writes the arguments of a Python call: `(key='text', other=[1, True])`."""
+
+    def __init__(self, grammar: GrammarBuilder, schema: Schema, shapes: Shapes, unenforced: list[Path]) -> None:
+        super().__init__(grammar, schema, shapes, unenforced)
+        self._punctuation["{"] = grammar.terminal(as_lark(("(", GAP), {}))
+        self._punctuation["}"] = grammar.terminal(as_lark((GAP, ")"), {}))
+        self._values = PythonWriter(grammar, schema, shapes, unenforced)
+
+    def _empty_object(self) -> str:
+        return f'{self._punctuation["{"]} ")"'
+
+    def _members(self, listed: dict[str, Node]) -> dict[str, str]:
+        keys = {name: name if re.fullmatch(PYTHON_WORD, name) else _text(name) for name in listed}
+        return {name: f"{_text(keys[name] + '=')} {self._values.rule(node)}" for name, node in listed.items()}
+
+    def _others(self, shape: Object) -> list[str]:
+        self.unenforced += shape.key_rules
+        values = [value for key, value in shape.others if self._shapes.possible >= {key, value}]
+        key = f'(/{PYTHON_WORD}/{_excluding(list(shape.listed))}) "="'
+        return [f"{self._grammar.terminal(key)} {self._values.rule(value)}" for value in values]
+
+
+def _excluding(texts: list[str]) -> str:
+    return f" & ~({' | '.join(map(_text, texts))})" if texts else ""
+
+
+def _text(text: str) -> str:
+    return json.dumps(text, ensure_ascii=False)

@@ -1,0 +1,44 @@
+"""The description of an XML-like notation for tool call arguments. It is plain data, so that JSON can carry it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from dspark.sampling.schemas.pieces import BREAKS, Pieces
+
+CDATA_START = "<![CDATA["
+CDATA_END = "]]>"
+
+
+@dataclass(frozen=True, slots=True)
+class Tags:
+    """The tags of one notation, whose arguments have the form `(key_start KEY key_end START VALUE value_end)* end`.
+
+    `BREAKS` may come before `key_start` and `end`.
+    """
+
+    key_start: str
+    key_end: str
+    value_end: str
+    end: str
+    value_start: str = ""
+    """The text before every value. A line break at its beginning stands for `BREAKS`."""
+    typed_starts: tuple[tuple[str, tuple[str, ...]], ...] = ()
+    """The texts that replace `value_start` if the notation states types, each with the JSON types that it announces."""
+    has_python_values: bool = False
+    """Whether arrays and objects may be written as Python prints them."""
+    has_cdata: bool = False
+    """Whether a string may be in a CDATA section."""
+
+    @property
+    def literals(self) -> tuple[str, ...]:
+        starts = (start for start, _ in self.typed_starts)
+        return self.key_start, self.key_end, self.value_start, *starts, self.value_end, self.end
+
+    def starts(self, kinds: frozenset[str]) -> list[tuple[Pieces, frozenset[str]]]:
+        """Return the ways in which a value of these kinds may begin, each with the kinds that it can then have."""
+        if self.typed_starts:
+            return [((start,), frozenset(announced)) for start, announced in self.typed_starts]
+        if self.value_start.startswith("\n"):
+            return [((BREAKS, self.value_start.lstrip("\n")), kinds)]
+        return [((self.value_start,) if self.value_start else (), kinds)]

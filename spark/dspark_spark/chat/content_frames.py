@@ -1,0 +1,247 @@
+"""Parser and grammar for models that put their content between markers, as Cohere's and Inkling do:
+
+    reasoning <|content_text|>the answer<|end_message|><|message_model|> calls
+
+The markers are a `ContentFrame`. They are dropped from every answer, with or without tools.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dspark_spark.chat.markers import as_bytes, is_cut_marker, split_at_longest_marker, split_at_marker
+from dspark_spark.chat.reasoning import (
+    IN_CALL,
+    THINK,
+    MarkerReasoningParser,
+    MarkerState,
+    ParserState,
+    Phase,
+    ReasoningMarkers,
+    Spans,
+    advance_grammar,
+)
+from dspark_spark.chat.tools.formats import ContentFrame, ToolCallFormat
+from dspark_spark.engine.api import Grammar, GrammarError
+from dspark_spark.requests.tokenizer import ChatTokenizer
+
+
+class _Place(Enum):
+    BEFORE = auto()
+    OPENED = auto()
+    """The content has been opened, and is still empty."""
+    TEXT = auto()
+    LATE_REASONING = auto()
+    """Reasoning has begun after the content. The APIs cannot represent that, so it is dropped."""
+
+
+@dataclass(frozen=True, slots=True)
+class ContentState:
+    """The parser state after the reasoning and before any tool call. All its texts are encoded by `as_bytes`.
+
+    `call_marker` is None if no calls are allowed, and empty if a call begins with its name. `is_structured` says that
+    the content follows a grammar, so that a marker within it is part of a string. `reasoning` is None unless the model
+    can return to its reasoning.
+    """
+
+    frame: ContentFrame
+    call_marker: str | None
+    is_structured: bool
+    reasoning: ReasoningMarkers | None
+    place: _Place = _Place.BEFORE
+    pending: str = ""
+
+    @property
+    def phase(self) -> Phase:
+        return Phase.GAP if self.place in (_Place.BEFORE, _Place.OPENED) else Phase.ANSWER
+
+    def after(self, text: str, is_last: bool = False) -> tuple[ParserState, Spans]:
+        state: ParserState = self
+        rest = self.pending + text
+        spans: Spans = []
+        while isinstance(state, ContentState):
+            step = state._step(rest, is_last)
+            if step is None:
+                return replace(state, pending=rest), spans
+            state, phase, size = step
+            spans += [(phase, rest[:size])] if size else []
+            rest = rest[size:]
+        return state, spans + state.after(rest, is_last)[1]
+
+    def _step(self, text: str, is_last: bool) -> tuple[ParserState, Phase, int] | None:
+        """Return the next state, with the phase and size of the span that leads there, or None to await more text."""
+        if not text:
+            return None
+        if self.place is _Place.BEFORE:
+            return self._step_before(text, is_last)
+        if self.place is _Place.LATE_REASONING:
+            assert self.reasoning is not None
+            dropped, close, _ = split_at_marker(text, (self.reasoning.close,), is_last)
+            state = replace(self, place=_Place.TEXT) if close else self
+            return (state, Phase.GAP, len(dropped + close)) if dropped or close else None
+        if self.is_structured and self.place is _Place.TEXT:
+            return self._step_structured(text, is_last)
+        return self._step_in_content(text, is_last)
+
+    def _step_before(self, text: str, is_last: bool) -> tuple[ParserState, Phase, int] | None:
+        opening = self.frame.opening
+        marker = self.call_marker
+        if text.startswith(opening):
+            return replace(self, place=_Place.OPENED), Phase.GAP, len(opening)
+        if text.startswith("\n"):
+            return self, Phase.GAP, 1
+        if opening.startswith(text) or (marker and marker != text and marker.startswith(text)):
+            if not is_last:
+                return None
+        elif marker is not None and text.startswith(marker):
+            return IN_CALL, Phase.GAP, 0
+        return replace(self, place=_Place.TEXT), Phase.GAP, 0
+
+    def _step_in_content(self, text: str, is_last: bool) -> tuple[ParserState, Phase, int] | None:
+        frame = self.frame
+        to_calls = None if self.call_marker is None else frame.before_calls + self.call_marker
+        markers = [to_calls, frame.close]
+        if self.call_marker is None and not self.is_structured:
+            # Without a grammar, the model may go on with further parts. Plain words among these markers stay text.
+            others = [frame.opening, *((self.reasoning.open, self.reasoning.close) if self.reasoning else ())]
+            markers += [one for one in others if is_cut_marker(one, one)]
+        sought = [marker for marker in markers if marker]
+        content, marker, rest = split_at_longest_marker(text, sought, is_last)
+        if content:
+            return replace(self, place=_Place.TEXT), Phase.ANSWER, len(content)
+        if marker == to_calls:
+            return IN_CALL, Phase.GAP, len(frame.before_calls)
+        if marker:
+            reasons = self.reasoning is not None and marker == self.reasoning.open
+            return replace(self, place=_Place.LATE_REASONING) if reasons else self, Phase.GAP, len(marker)
+        if not is_last:
+            return None
+        return self, Phase.GAP if any(is_cut_marker(rest, one) for one in sought) else Phase.ANSWER, len(rest)
+
+    def _step_structured(self, text: str, is_last: bool) -> tuple[ParserState, Phase, int] | None:
+        """Pass on the text, except for a closing marker at its very end."""
+        close = self.frame.close
+        first_possible = max(len(text) - len(close), 0)
+        size = next(index for index in range(first_possible, len(text) + 1) if close.startswith(text[index:]))
+        if size:
+            return self, Phase.ANSWER, size
+        return (self, Phase.GAP if is_cut_marker(text, close) else Phase.ANSWER, len(text)) if is_last else None
+
+
+class FramedReasoningParser(MarkerReasoningParser):
+    """The parser for a model whose content has a frame. `markers` is None if the model does not reason."""
+
+    def __init__(
+        self,
+        tokenizer: ChatTokenizer,
+        markers: ReasoningMarkers | None,
+        frame: ContentFrame,
+        call_tokens: dict[int, bytes],
+    ) -> None:
+        super().__init__(tokenizer, markers or THINK, True, call_tokens, (frame.opening, frame.close))
+        self._can_reason = markers is not None
+        self._frame = ContentFrame(*map(as_bytes, (frame.opening, frame.close, frame.before_calls)))
+
+    def initial_state(
+        self,
+        prompt: Sequence[int],
+        continued_text: str | None,
+        constrained: bool = False,
+        calls: ToolCallFormat | None = None,
+    ) -> ParserState:
+        markers = self._markers
+        frame = self._frame
+        call_marker = None if calls is None else as_bytes(calls.markers[0])
+        content = ContentState(frame, call_marker, constrained, markers if self._can_reason else None)
+        tail = self._tail(prompt, len(markers.open + markers.close + frame.opening))
+        if continued_text is not None or (frame.opening and tail.endswith(frame.opening.rstrip())):
+            return replace(content, place=_Place.OPENED)
+        # The closing marker alone says nothing: in some formats it is also the header of every turn.
+        is_closed = tail.endswith(markers.close) and tail.removesuffix(markers.close).rstrip().endswith(markers.open)
+        if is_closed or not self._can_reason:
+            return content
+        return MarkerState(Phase.REASONING if tail.endswith(markers.open) else Phase.START, markers, answer=content)
+
+    def is_reasoning(self, state: ParserState) -> bool:
+        if isinstance(state, ContentState):
+            return state.place is _Place.LATE_REASONING
+        return isinstance(state, MarkerState) and super().is_reasoning(state)
+
+    def closing_tokens(self, state: ParserState, token: int) -> tuple[int, ...]:
+        if isinstance(state, ContentState):
+            state = MarkerState(Phase.REASONING, self._markers, state.pending)
+        return super().closing_tokens(state, token)
+
+    def before(self, start: ParserState, grammar: Grammar) -> Grammar:
+        """Wrap `grammar` so that it fits the output from `start` on. A grammar with tools has the frame already."""
+        content = start.answer if isinstance(start, MarkerState) else start
+        assert isinstance(content, ContentState)
+        opening = tuple(self.ids_of(self._frame.opening))
+        is_opened = content.place is _Place.OPENED
+        if content.call_marker is None:
+            close = tuple(self.ids_of(self._frame.close.rstrip()))
+            grammar = _FixedTokens.before(() if is_opened else opening, _MayClose(grammar, close, self.ends[0]))
+        elif is_opened:
+            grammar = advance_grammar(grammar, opening) or grammar
+        return super().before(start, grammar) if isinstance(start, MarkerState) else grammar
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _FixedTokens:
+    """A grammar state that allows only `tokens`, and then goes on with `following`."""
+
+    tokens: tuple[int, ...]
+    following: Grammar
+    costly: bool = False
+
+    @classmethod
+    def before(cls, tokens: tuple[int, ...], following: Grammar) -> Grammar:
+        return cls(tokens, following) if tokens else following
+
+    def prepare(self) -> bool:
+        return self.following.prepare()
+
+    def allowed(self) -> NDArray[np.bool_]:
+        mask = np.zeros_like(self.following.allowed())
+        mask[self.tokens[0]] = True
+        return mask
+
+    def after(self, token: int) -> Grammar:
+        if token != self.tokens[0]:
+            raise GrammarError(f"token {token} is not allowed within a marker")
+        return self.before(self.tokens[1:], self.following)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _MayClose:
+    """A state of an answer's grammar, which also allows the tokens `close` wherever it allows the EOS token `end`."""
+
+    answer: Grammar
+    close: tuple[int, ...]
+    end: int
+
+    @property
+    def costly(self) -> bool:
+        return self.answer.costly
+
+    def prepare(self) -> bool:
+        return self.answer.prepare()
+
+    def allowed(self) -> NDArray[np.bool_]:
+        mask = self.answer.allowed()
+        if self.close and mask[self.end]:
+            mask = mask.copy()
+            mask[self.close[0]] = True
+        return mask
+
+    def after(self, token: int) -> Grammar:
+        mask = self.answer.allowed()
+        if self.close[:1] == (token,) and mask[self.end] and not mask[token]:
+            return _FixedTokens.before(self.close[1:], self.answer.after(self.end))
+        following = self.answer.after(token)
+        return following if token == self.end else replace(self, answer=following)

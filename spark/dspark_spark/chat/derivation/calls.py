@@ -1,0 +1,109 @@
+"""Finds the markup around tool calls, by taking the known names and arguments out of sample answers."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+
+from dspark_spark.chat.derivation.description import ID, NAME, NUMBER, PLACEHOLDER, CallSyntax, DerivationError, Layout
+from dspark_spark.chat.derivation.layout import without_reasoning
+from dspark_spark.chat.derivation.notation import find_notation
+from dspark_spark.chat.derivation.samples import CALL_IDS, CONTENT, FUNCTIONS, TWO_TEXTS, Sampler, sample_answer
+from dspark_spark.chat.tools.formats import ContentFrame
+
+_MAX_MARKUP_CHARS = 200
+"""A longer text around a call is the template's own prose, which the model does not write."""
+_MIN_MARKER_CHARS = 3
+"""A shorter marker would turn ordinary answers into calls."""
+_CALLS = [(name, TWO_TEXTS) for name in FUNCTIONS]
+_EXAMPLE = {FUNCTIONS[0]: "function_name", "arg_a": "a_parameter", "arg_b": "another", "Text7qa": "its value"}
+
+
+def find_calls(sampler: Sampler, layout: Layout) -> tuple[CallSyntax, Layout]:
+    """Return the syntax of calls, and `layout` with the way from its content to calls. Raises DerivationError."""
+    notation, arguments = find_notation(sampler)
+    frame = layout.frame
+
+    def markup_of(count: int) -> list[str]:
+        turn = without_reasoning(sampler.turn(calls=_CALLS[:count]), layout.reasoning)
+        return turn.removeprefix(frame.opening if frame else "").lstrip().split(arguments)
+
+    parts = markup_of(2)
+    is_parallel = len(parts) == 3 and FUNCTIONS[1] in parts[1]
+    parts = parts if is_parallel else markup_of(1)
+    head, name, before_arguments = parts[0].partition(FUNCTIONS[0])
+    between = parts[1].partition(FUNCTIONS[1])[0] if is_parallel else None
+    closing = parts[-1]
+    if not name or len(parts) < 2 or max(map(len, parts)) > _MAX_MARKUP_CHARS:
+        raise DerivationError("a call does not have its name before its arguments")
+    sample = _example(parts[0] + arguments + closing)
+    if not isinstance(notation, str):
+        # The notation itself allows line breaks before its first tag, and models vary those after its last one.
+        before_arguments = before_arguments.rstrip("\n")
+        between = None if between is None else "\n" + between.lstrip("\n")
+        closing = "\n" + closing.lstrip("\n")
+    if frame is not None:
+        frame = replace(frame, before_calls=_find_before_calls(sampler, layout, frame, head))
+    head = _with_placeholders(head)
+    marker = _find_marker(sampler, head, frame)
+    syntax = CallSyntax(
+        marker,
+        opening=head[len(marker) :],
+        before_arguments=_with_placeholders(before_arguments),
+        between=None if between is None else _with_placeholders(between),
+        closing=_with_placeholders(closing),
+        notation=notation,
+        short_ids=_needs_short_ids(sampler),
+        sample=sample,
+    )
+    if NAME in f"{syntax.between}{syntax.closing}":
+        raise DerivationError("a call repeats its name after its arguments")
+    return syntax, replace(layout, frame=frame)
+
+
+def _with_placeholders(markup: str) -> str:
+    markup = re.sub("|".join(CALL_IDS), ID, re.sub("|".join(FUNCTIONS), NAME, markup))
+    # A digit is a call's position unless it is part of a word or of a tag's name.
+    return re.sub(r"(?<![\w<|])[0-2](?![\w|])", NUMBER, markup)
+
+
+def _find_marker(sampler: Sampler, head: str, frame: ContentFrame | None) -> str:
+    """Return the beginning of `head` that shows that calls follow: up to its first tag that the frame does not have."""
+    fixed = PLACEHOLDER.split(head)[0]
+    marker = ""
+    for atom in sampler.atoms(fixed):
+        marker += atom
+        is_shared = frame is not None and (frame.opening.startswith(marker) or frame.close.startswith(marker))
+        if sampler.is_tag(atom) and not is_shared:
+            return marker
+    marker = fixed.rstrip()
+    # After a marker for content, all other beginnings can be calls.
+    trigger = frame.before_calls + marker if frame and frame.opening else marker
+    if len(trigger) < _MIN_MARKER_CHARS:
+        raise DerivationError("nothing tells a call from the content")
+    return marker
+
+
+def _find_before_calls(sampler: Sampler, layout: Layout, frame: ContentFrame, head: str) -> str:
+    """Return the text between the content and the `head` of the first call."""
+    to_name, name, _ = sampler.turn(content=CONTENT, calls=_CALLS[:1]).partition(CONTENT)[2].partition(FUNCTIONS[0])
+    if name:
+        return to_name.removesuffix(head).strip("\n")
+    if not frame.opening:
+        return ""
+    # The template drops content next to calls. The model would end it as it ends its other parts.
+    reasoning_close = layout.reasoning.close if layout.reasoning else ""
+    return reasoning_close if frame.close and reasoning_close.startswith(frame.close) else frame.close
+
+
+def _needs_short_ids(sampler: Sampler) -> bool:
+    answer = sample_answer(calls=_CALLS[:1])
+    answer["tool_calls"][0]["id"] = "call_of_another_length"
+    return not sampler.render(answer)
+
+
+def _example(call: str) -> str:
+    """Reword the sample call so that it explains the format to a reader."""
+    for word, plain in (_EXAMPLE | {"Text7qb": "its value"}).items():
+        call = call.replace(word, plain)
+    return call.strip()

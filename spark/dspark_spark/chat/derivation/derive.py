@@ -1,0 +1,75 @@
+"""Runs the derivation within a time limit, and keeps its result in the derived cache."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import replace
+
+import msgspec
+
+from dspark.process import derived_cache
+from dspark_spark.chat.derivation.description import DerivationError, DerivedFormat
+from dspark_spark.chat.tools.schema_rendering import probe_hidden_features
+from dspark_spark.chat.tools.selection import ToolDefinition
+from dspark_spark.requests.tokenizer import ChatTokenizer
+
+MAX_CPU_SECONDS = 5.0
+_CACHE_KIND = "chat-format"
+_REVISION = 1
+"""Raise this with every change between two releases to the derivation, its description or the order fixes."""
+
+
+def derive_format(tokenizer: ChatTokenizer) -> DerivedFormat:
+    """Return what can be derived from the chat template and verified. That is nothing if it takes too long."""
+    key = cache_key(tokenizer)
+    if stored := derived_cache.load(_CACHE_KIND, key):
+        with suppress(msgspec.DecodeError):
+            return msgspec.json.decode(stored, type=DerivedFormat)
+    try:
+        derived = _derive(tokenizer)
+    except TimeoutError:
+        return DerivedFormat()
+    derived_cache.store(_CACHE_KIND, key, msgspec.json.encode(derived))
+    return derived
+
+
+def cache_key(tokenizer: ChatTokenizer) -> bytes:
+    """Return all that the result depends on. The last item shows a space that SentencePiece puts before a text."""
+    special_tokens = sorted(tokenizer.special_texts.items())
+    vocabulary = [special_tokens, tokenizer.eos_ids, dict(tokenizer.named_tokens), tokenizer.encode("a", False)]
+    return json.dumps([_REVISION, tokenizer.template_source, *vocabulary], default=str).encode()
+
+
+def _derive(tokenizer: ChatTokenizer) -> DerivedFormat:
+    # A start that finds its format in the cache need not import these, nor llguidance.
+    from dspark_spark.chat.derivation.calls import find_calls
+    from dspark_spark.chat.derivation.layout import find_layout, find_off_variables
+    from dspark_spark.chat.derivation.samples import FUNCTIONS, Sampler
+    from dspark_spark.chat.derivation.verification import are_calls_right, is_layout_right
+
+    sampler = Sampler(tokenizer, MAX_CPU_SECONDS)
+    sampler.find_dialect()
+    layout = find_layout(sampler)
+    if not is_layout_right(sampler, layout):
+        return DerivedFormat()
+    off_variables = find_off_variables(sampler) if layout.reasoning else {}
+    lists_tools = FUNCTIONS[1] in sampler.as_text(sampler.render(None))
+    # A closing marker alone is more likely an end of the turn that the model's files do not name.
+    has_frame = layout.frame is not None and bool(layout.frame.opening)
+    without_calls = DerivedFormat(
+        layout if has_frame else replace(layout, frame=None), dialect=sampler.dialect, off_variables=off_variables
+    )
+    try:
+        calls, layout = find_calls(sampler, layout)
+    except DerivationError:
+        return without_calls
+    if not are_calls_right(sampler, layout, calls.as_format(layout.frame)):
+        return without_calls
+
+    def listing(tool: ToolDefinition) -> str:
+        function = {"name": tool.name, "description": tool.description, "parameters": tool.parameters}
+        return sampler.as_text(sampler.render(None, tools=[{"type": "function", "function": function}]))
+
+    hidden = probe_hidden_features(listing) if lists_tools else frozenset()
+    return replace(without_calls, layout=layout, calls=calls, lists_tools=lists_tools, hidden=hidden)

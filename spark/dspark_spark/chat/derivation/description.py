@@ -1,0 +1,148 @@
+"""The result of a derivation. It is plain data, from which the parser, the grammar and the budget are built."""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import dataclass, field, replace
+
+from dspark.sampling.schemas.tags import Tags
+from dspark_spark.chat.markers import TAG
+from dspark_spark.chat.messages import REASONING_KEY, PlainMessage
+from dspark_spark.chat.reasoning import ReasoningMarkers
+from dspark_spark.chat.tools.formats import SAME_NAME, ContentFrame, Pieces, ToolCallFormat
+from dspark_spark.engine.api import Notation, pieces
+
+REASONING_KEYS = (REASONING_KEY, "reasoning", "thinking")
+"""The keys under which templates look for the reasoning of an earlier answer."""
+NAME = "\u27e8name\u27e9"
+ID = "\u27e8id\u27e9"
+NUMBER = "\u27e8number\u27e9"
+"""The placeholders in markup: for a repetition of the function's name, the call's id, and its position."""
+PLACEHOLDER = re.compile(f"{NAME}|{ID}|{NUMBER}")
+_NULL_CONTENT = "has_null_content"
+"""The key that makes the tokenizer hand None to the template. Until then, every message's content is a string."""
+_DSML = "\uff5cDSML\uff5c"
+
+
+class DerivationError(Exception):
+    """The template's output does not fit any format that can be described."""
+
+
+@dataclass(frozen=True, slots=True)
+class Dialect:
+    """The shape in which a template wants an earlier answer."""
+
+    has_null_content: bool = False
+    """Whether calls without content must have None for it."""
+    has_text_arguments: bool = False
+    """Whether arguments must be JSON text."""
+    reasoning_key: str = REASONING_KEY
+    needs_reasoning: bool = False
+    """Whether every answer must have reasoning, even if that is empty."""
+
+    def rewrite(self, message: PlainMessage) -> PlainMessage:
+        if self.needs_reasoning and message["role"] == "assistant":
+            message = {REASONING_KEY: ""} | message
+        if self.reasoning_key != REASONING_KEY and REASONING_KEY in message:
+            message = message | {self.reasoning_key: message[REASONING_KEY]}
+        if "tool_calls" not in message:
+            return message
+        if self.has_text_arguments:
+            message = message | {"tool_calls": [_with_text_arguments(call) for call in message["tool_calls"]]}
+        return message | {_NULL_CONTENT: True} if self.has_null_content and not message["content"] else message
+
+
+def _with_text_arguments(call: PlainMessage) -> PlainMessage:
+    function = call["function"]
+    return call | {"function": function | {"arguments": json.dumps(function["arguments"], ensure_ascii=False)}}
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """The markers of an answer's reasoning and content. Each is None if there are none."""
+
+    reasoning: ReasoningMarkers | None = None
+    frame: ContentFrame | None = None
+    keeps_reasoning: bool = False
+    """Whether the template writes earlier reasoning, rather than only naming its markers."""
+
+
+@dataclass(frozen=True, slots=True)
+class CallSyntax:
+    """The markup of tool calls as the template writes it, with placeholders. `ToolCallFormat` explains the fields."""
+
+    marker: str
+    opening: str
+    before_arguments: str
+    between: str | None
+    closing: str
+    notation: Notation
+    short_ids: bool
+    sample: str
+
+    @property
+    def name(self) -> str:
+        """The name under which clients know this format, or else "derived"."""
+        key_start = self.notation.key_start if isinstance(self.notation, Tags) else ""
+        names = {
+            ("[TOOL_CALLS]", f"[CALL_ID]{ID}[ARGS]", ""): "mistral_v11",
+            ("[TOOL_CALLS]", "[ARGS]", ""): "mistral_v13",
+            ("<tool_call>", "", "<arg_key>"): "glm",
+            (f"<{_DSML}tool_calls>", '">', f'<{_DSML}parameter name="'): "deepseek_v4",
+            (f"<{_DSML}function_calls>", '">', f'<{_DSML}parameter name="'): "deepseek_v32",
+        }
+        return names.get((self.marker, self.before_arguments, key_start), "derived")
+
+    def as_format(self, frame: ContentFrame | None) -> ToolCallFormat:
+        # Mistral's models have seen no other ids, whether or not their templates check that.
+        syntax = replace(self, short_ids=True) if self.name.startswith("mistral") else self
+        last_tags = TAG.findall((self.notation.end if isinstance(self.notation, Tags) else "") + self.closing)
+        return ToolCallFormat(
+            self.name,
+            markers=(self.marker,),
+            opening=syntax._as_pieces(self.opening),
+            before_arguments=syntax._as_pieces(self.before_arguments),
+            between=None if self.between is None else syntax._as_pieces(self.between),
+            closing=syntax._as_pieces(self.closing),
+            first_only=frame is None and re.match(r"\[?\s*\{", self.marker) is not None,
+            short_ids=syntax.short_ids,
+            notation=self.notation,
+            end=last_tags[-1] if last_tags else "",
+            frame=frame,
+            sample=self.sample,
+        )
+
+    def _as_pieces(self, markup: str) -> Pieces:
+        """Convert markup to pieces. Its line breaks and the white space within JSON may vary, as they do in models."""
+        patterns = {
+            NAME: SAME_NAME,
+            ID: re.compile("[A-Za-z0-9]{9}" if self.short_ids else "[A-Za-z0-9_-]{1,64}"),
+            NUMBER: re.compile("[0-9]{1,6}"),
+        }
+        json_gap = r"(?<=[{\[,:])\s+|\s+(?=[{\[}\]])" if self.notation == "json" else "(?!)"
+        found: list[str | re.Pattern[str]] = []
+        for index, part in enumerate(re.split(rf"({PLACEHOLDER.pattern}|{json_gap}|\n+)", markup)):
+            if index % 2 == 0:
+                found += [part] if part else []
+            elif part in patterns:
+                found.append(patterns[part])
+            elif pieces.BREAKS.fullmatch(part):
+                found.append(pieces.BREAKS)
+            else:
+                found.append(pieces.GAP if pieces.GAP.fullmatch(part) else part)
+        return tuple(found)
+
+
+@dataclass(frozen=True, slots=True)
+class DerivedFormat:
+    """All that was derived from one template. `calls` is None if no format of calls has passed the verification."""
+
+    layout: Layout = field(default_factory=Layout)
+    calls: CallSyntax | None = None
+    dialect: Dialect = field(default_factory=Dialect)
+    lists_tools: bool = False
+    hidden: frozenset[str] = frozenset()
+    """The JSON Schema features that the template leaves out."""
+    off_variables: dict[str, str | int | bool] = field(default_factory=dict)
+    """The template variables that turn reasoning off, if the usual switches do not."""

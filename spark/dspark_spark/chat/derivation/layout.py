@@ -1,0 +1,87 @@
+"""Finds the markers of reasoning and content, by comparing answers with and without a thought."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+
+from dspark_spark.chat.derivation.description import Layout
+from dspark_spark.chat.derivation.samples import CONTENT, FUNCTIONS, OFF, THOUGHT, TWO_TEXTS, Sampler, sample_answer
+from dspark_spark.chat.reasoning import MISTRAL, THINK, ReasoningMarkers
+from dspark_spark.chat.tools.formats import ContentFrame
+
+_CALLS = [(FUNCTIONS[0], TWO_TEXTS)]
+_OTHER_SWITCHES: dict[str, str | int | bool] = {"thinking_mode": "disabled", "thinking_budget": 0, "reasoning": False}
+
+
+def find_layout(sampler: Sampler) -> Layout:
+    """Return the template's layout. The frame's `before_calls` is left to `calls`."""
+    reasoning = _find_reasoning(sampler)
+    before, content, close = without_reasoning(sampler.turn(content=CONTENT), reasoning).partition(CONTENT)
+    opening = before.lstrip("\n") if before.strip() else ""
+    close = close if close.strip() else ""
+    frame = ContentFrame(opening, close) if content and (opening or close) else None
+    return Layout(reasoning, frame, keeps_reasoning=bool(_find_close(sampler)))
+
+
+def without_reasoning(turn: str, markers: ReasoningMarkers | None) -> str:
+    """Remove the empty reasoning with which a template may begin an answer that has none."""
+    if markers is None:
+        return turn
+    return re.sub(rf"\A\s*(?:{re.escape(markers.open)})?\s*{re.escape(markers.close)}\n{{0,2}}", "", turn)
+
+
+def find_off_variables(sampler: Sampler) -> dict[str, str | int | bool]:
+    """Return the variables that turn reasoning off, if the usual switches change nothing."""
+    usual = sampler.render(None)
+    if sampler.render(None, **OFF) != usual:
+        return {}
+    switches = ({name: value} for name, value in _OTHER_SWITCHES.items())
+    return next((switch for switch in switches if sampler.render(None, **switch) not in ([], usual)), {})
+
+
+def _find_reasoning(sampler: Sampler) -> ReasoningMarkers | None:
+    """Return the markers around a thought. A template that never writes one may still name the usual markers."""
+    source = sampler.tokenizer.template_source
+    usual = next((markers for markers in (THINK, MISTRAL) if markers.close in source), None)
+    close = _find_close(sampler)
+    if not close or (usual is not None and close.startswith(usual.close)):
+        return usual
+    opening = _find_opening(sampler, close)
+    if not opening or opening.endswith(close):
+        return usual
+    markers = ReasoningMarkers(opening, close)
+    is_prompted = sampler.after_question().rstrip().endswith(opening)
+    return replace(markers, may_skip=not is_prompted and sampler.turn(content=CONTENT).lstrip().startswith(close))
+
+
+def _find_close(sampler: Sampler) -> str:
+    """Return the text after a thought, without the markup that belongs to the content or the call after it."""
+    to_content, has_content, _ = sampler.turn(THOUGHT, CONTENT).partition(THOUGHT)[2].partition(CONTENT)
+    to_call = sampler.turn(THOUGHT, calls=_CALLS).partition(THOUGHT)[2].partition(FUNCTIONS[0])[0].strip()
+    to_content = to_content.strip() if has_content else ""
+    content_opening = sampler.turn(content=CONTENT).partition(CONTENT)[0].strip()
+    if content_opening and content_opening != to_content and to_content.endswith(content_opening):
+        return to_content.removesuffix(content_opening).strip()
+    if to_content:
+        return sampler.common_prefix(to_content, to_call).strip() or to_content
+    return next(filter(sampler.is_tag, sampler.atoms(to_call)[:1]), "")
+
+
+def _find_opening(sampler: Sampler, close: str) -> str:
+    """Return the shortest text before a thought that some prompt or answer without reasoning lacks."""
+    thoughtful = (sample_answer(THOUGHT, CONTENT), sample_answer(THOUGHT, calls=_CALLS))
+    written = next(text for text in map(sampler.after_question, thoughtful) if THOUGHT in text)
+    prompt = sampler.after_question()
+    # Only the prompt has the opening marker in some templates. In others it has a whole, empty reasoning.
+    lead = max(written.partition(THOUGHT)[0].rstrip(), prompt.rstrip().removesuffix(close).rstrip(), key=len)
+    others = (prompt, sampler.after_question(**OFF), sampler.after_question(sample_answer(content=CONTENT)))
+    shared = [sampler.common_prefix(lead, other) for other in others]
+    before = max((prefix for prefix in shared if prefix != lead), key=len, default=None)
+    if before is None:
+        return next(filter(sampler.is_tag, sampler.atoms(lead)[-1:]), "")
+    before = min(before, sampler.header, key=len)  # all that the model writes before a thought is part of the marker
+    opening = lead[len(before) :]
+    last_shared = "".join(sampler.atoms(before)[-1:])
+    # A word can be the inside of a marker with several tags, such as `<|open|>think<|sep|>`.
+    return last_shared + opening if opening[0].isalnum() and sampler.is_tag(last_shared) else opening.strip()

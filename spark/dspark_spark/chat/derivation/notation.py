@@ -1,0 +1,104 @@
+"""Finds the notation of a call's arguments: JSON, a Python call, or keys and values between tags."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from dspark.sampling.schemas.tags import CDATA_START, Tags
+from dspark_spark.chat.derivation.description import DerivationError
+from dspark_spark.chat.derivation.samples import FUNCTIONS, TWO_TEXTS, VALUES, Sampler
+from dspark_spark.engine.api import Notation
+
+_KINDS = {str: "string", int: "number", float: "number", bool: "boolean", list: "array", dict: "object"}
+_PYTHON_CALL = re.compile(r"""\(\s*arg_a=(['"])Text7qa\1,\s*arg_b=(['"])Text7qb\2\s*\)""")
+
+
+def find_notation(sampler: Sampler) -> tuple[Notation, str]:
+    """Return the notation, and the text of the arguments `TWO_TEXTS` in it. Raises DerivationError."""
+    text = sampler.turn(calls=[(FUNCTIONS[0], TWO_TEXTS)])
+    for brace in re.finditer(r"\{", text):
+        with suppress(ValueError):
+            value, end = json.JSONDecoder().raw_decode(text, brace.start())
+            if value == TWO_TEXTS:
+                return "json", text[brace.start() : end]
+    if found := _PYTHON_CALL.search(text):
+        return "python", found[0]
+    return _find_tags(sampler, text)
+
+
+def _find_tags(sampler: Sampler, text: str) -> tuple[Tags, str]:
+    """Find the tags in a call, which is `NAME to_key KEY to_value VALUE to_next KEY to_value VALUE rest`."""
+    found = re.search(f".*{FUNCTIONS[0]}(.*?)arg_a(.+?)Text7qa(.+?)arg_b.+?Text7qb(.*)", text, re.DOTALL)
+    if found is None:
+        raise DerivationError("the arguments are not written as keys and values after the name")
+    to_key, to_value, to_next, rest = found.groups()
+    without_arguments = sampler.turn(calls=[(FUNCTIONS[0], {})]).rpartition(FUNCTIONS[0])[2]
+    after_name = sampler.common_prefix(to_key, without_arguments)
+    # The tag of a key and the tag that ends the call may begin alike, so the text between two arguments decides.
+    value_end = sampler.common_prefix(to_next, rest)
+    key_start = to_key[len(after_name) :]
+    shared = _shared_beginning(sampler, after_name, value_end, key_start, to_next)
+    key_start = (shared + key_start).lstrip("\n")
+    value_end = to_next.removesuffix(key_start).rstrip("\n")
+    end = _find_end(sampler, rest.removeprefix(value_end))
+    if not (key_start and value_end and end and to_next.endswith(key_start)):
+        raise DerivationError("the arguments have no tags")
+    starts, has_python_values = _find_value_starts(sampler, value_end)
+    key_end = sampler.common_prefix(*starts)
+    arguments = text[found.start(2) - len(key_start + "arg_a") : found.start(4) + rest.index(end, len(value_end))] + end
+    has_cdata = CDATA_START in sampler.turn(calls=[(FUNCTIONS[0], {"arg_a": "<&\n"})])
+    if len(starts) > 1:
+        typed = tuple((start[len(key_end) :], tuple(sorted(kinds))) for start, kinds in starts.items())
+        if not key_end or not all(start for start, _ in typed):
+            raise DerivationError("the type of a value cannot be told from its beginning")
+        return Tags(key_start, key_end, value_end, end, "", typed, has_python_values, has_cdata), arguments
+    key_end, value_start = _split_between_tags(sampler, to_value)
+    return Tags(key_start, key_end, value_end, end, value_start, (), has_python_values, has_cdata), arguments
+
+
+def _shared_beginning(sampler: Sampler, after_name: str, value_end: str, key_start: str, to_next: str) -> str:
+    """Return the beginning that a key's tag shares with the tag that ends the call, such as its indentation."""
+    last = "".join(sampler.atoms(after_name)[-1:])
+    is_prefix = sampler.is_tag(last) and value_end.startswith(last) and to_next.endswith(last + key_start)
+    return last if is_prefix else ""
+
+
+def _find_end(sampler: Sampler, after_arguments: str) -> str:
+    """Return the tags that end each call's arguments, without those that end all calls."""
+    two_calls = sampler.turn(calls=[(name, {}) for name in FUNCTIONS]).partition(FUNCTIONS[1])[0]
+    line = after_arguments.lstrip("\n").partition("\n")[0]
+    atoms = sampler.atoms(line)
+    prefixes = ("".join(atoms[:count]) for count in range(len(atoms), 0, -1) if sampler.is_tag(atoms[count - 1]))
+    return next((prefix for prefix in prefixes if prefix in two_calls.rpartition(FUNCTIONS[0])[2]), line)
+
+
+def _find_value_starts(sampler: Sampler, value_end: str) -> tuple[dict[str, set[str]], bool]:
+    """Return each text between a key and its value with the JSON types that follow it, and whether any is Python."""
+    text = sampler.turn(calls=[(FUNCTIONS[0], VALUES)])
+    starts: dict[str, set[str]] = {}
+    has_python_values = False
+    for key, value in VALUES.items():
+        written = text.partition(key)[2].partition(value_end)[0]
+        spelling = next((one for one in _spellings(value) if written.endswith(one)), None)
+        if spelling is None and value is None:
+            continue  # templates leave a null out, or write nothing for it
+        if spelling is None:
+            raise DerivationError(f"the template writes {value!r} in an unknown way")
+        starts.setdefault(written.removesuffix(spelling), set()).add(_KINDS.get(type(value), "null"))
+        has_python_values |= isinstance(value, list | Mapping) and spelling == repr(value)
+    return starts, has_python_values
+
+
+def _spellings(value: Any) -> list[str]:
+    return [str(value), json.dumps(value), json.dumps(value, separators=(",", ":"))]
+
+
+def _split_between_tags(sampler: Sampler, to_value: str) -> tuple[str, str]:
+    """Split the text between a key and its value. Line breaks may come between its tags, if it has two."""
+    first, *others = sampler.atoms(to_value)
+    second = "".join(others).lstrip("\n")
+    return (first, f"\n{second}") if sampler.is_tag(first) and sampler.is_tag(second) else (to_value, "")

@@ -1,0 +1,178 @@
+"""Renders sample answers with a chat template, and cuts out the text that the model itself would have written."""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import cached_property
+from itertools import takewhile
+from typing import Any
+
+from dspark.models.text.control_text import any_of
+from dspark_spark.chat.derivation.description import REASONING_KEYS, Dialect
+from dspark_spark.chat.markers import TAG
+from dspark_spark.chat.messages import REASONING_KEY, PlainMessage, plain_call
+from dspark_spark.requests.tokenizer import ChatTokenizer, spelled
+
+QUESTION = "Question7q."
+THOUGHT = "Thought7q."
+CONTENT = "Content7q."
+FUNCTIONS = ("first_function", "second_function")
+CALL_IDS = ("callid7qa", "callid7qb", "callid7qc")
+"""The ids of sample calls. They have nine characters, as Mistral's templates demand."""
+VALUES: dict[str, Any] = {
+    "arg_a": "Text7qa",
+    "arg_b": "Text7qb",
+    "arg_c": 7301,
+    "arg_d": 7302.5,
+    "arg_e": True,
+    "arg_f": ["Text7qc"],
+    "arg_g": {"inner": "Text7qd"},
+    "arg_h": None,
+}
+"""A value of each type. The keys are in alphabetical order, since some templates sort them."""
+TWO_TEXTS = {key: VALUES[key] for key in ("arg_a", "arg_b")}
+ON = {"enable_thinking": True, "thinking": True}
+OFF = dict.fromkeys(ON, False)
+
+Call = tuple[str, dict[str, Any]]
+_TYPES = {str: "string", int: "integer", float: "number", bool: "boolean", type(None): "null"}
+
+
+def schema_of(value: object) -> dict[str, Any]:
+    """Return the JSON schema of values like this one. Templates expect a description for every property."""
+    if isinstance(value, dict):
+        properties = {key: schema_of(item) | {"description": "A parameter."} for key, item in value.items()}
+        return {"type": "object", "properties": properties, "required": []}
+    if isinstance(value, list):
+        return {"type": "array", "items": schema_of(value[0])}
+    return {"type": _TYPES[type(value)]}
+
+
+def as_tools(names: Sequence[str], parameters: dict[str, Any]) -> list[dict[str, Any]]:
+    functions = ({"name": name, "description": "A function.", "parameters": parameters} for name in names)
+    return [{"type": "function", "function": function} for function in functions]
+
+
+class Sampler:
+    """Renders samples with one template. Raises TimeoutError once this thread has used `max_cpu_seconds` on them.
+
+    Processor time is the measure, so that a busy machine derives the same format as an idle one.
+    """
+
+    def __init__(self, tokenizer: ChatTokenizer, max_cpu_seconds: float) -> None:
+        self.tokenizer = tokenizer
+        self.dialect = Dialect()
+        self.tools = as_tools(FUNCTIONS, schema_of(VALUES))
+        self._deadline = time.thread_time() + max_cpu_seconds
+        self._cache: dict[str, list[int]] = {}
+
+    def render(self, answer: PlainMessage | None, **variables: Any) -> list[int]:
+        """Return the ids of the question with `answer`, or else of its prompt. They are empty for a refusal."""
+        messages = [{"role": "user", "content": QUESTION}, *([self.dialect.rewrite(answer)] if answer else [])]
+        variables = {"tools": self.tools, **ON, **variables}
+        key = json.dumps([messages, variables])
+        if key not in self._cache:
+            if time.thread_time() > self._deadline:
+                raise TimeoutError
+            try:
+                ids = self.tokenizer.encode_chat(
+                    messages, add_generation_prompt=answer is None, add_special=False, **variables
+                )
+            except Exception:  # a template is foreign code, and an odd sample must not end the start
+                ids = []
+            self._cache[key] = ids
+        return self._cache[key]
+
+    def as_text(self, ids: Sequence[int]) -> str:
+        return spelled(self.tokenizer, ids).decode("utf-8", "replace")
+
+    def after_question(self, answer: PlainMessage | None = None, **variables: Any) -> str:
+        return self.as_text(self.render(answer, **variables)).partition(QUESTION)[2]
+
+    @cached_property
+    def header(self) -> str:
+        """The text between the question and every answer."""
+        prompt = self.after_question()
+        answer = self.after_question(sample_answer(content=CONTENT))
+        return prompt if answer.startswith(prompt) else self.common_prefix(prompt, answer)
+
+    def turn_ids(self, answer: PlainMessage) -> tuple[list[int], str]:
+        """Return the ids of the conversation up to the EOS token after `answer`, and the answer's own text."""
+        ids = self.render(answer)
+        before, question, text = self.as_text(ids).partition(QUESTION)
+        header = self.header if text.startswith(self.header) else self.common_prefix(text, self.header)
+        # An answer without reasoning may lack an opening marker, but the model cannot write another header.
+        if not question or len(self.atoms(self.header[len(header) :].strip())) > 1:
+            return [], ""
+        start = len((before + question + header).encode())
+        size = 0
+        for count, token in enumerate(ids):
+            if size >= start and token in self.tokenizer.eos_ids:
+                ids = ids[:count]
+                break
+            size += len(spelled(self.tokenizer, (token,)))
+        return ids, spelled(self.tokenizer, ids)[start:].decode("utf-8", "replace")
+
+    def turn(self, thought: str = "", content: str = "", calls: Sequence[Call] = ()) -> str:
+        """Return the text of an answer, from its header to its EOS token. It is empty if the template refuses it."""
+        return self.turn_ids(sample_answer(thought, content, calls))[1]
+
+    @cached_property
+    def special(self) -> list[str]:
+        """The special tokens that occur in answers."""
+        ids = self.render(sample_answer(THOUGHT, CONTENT)) + self.render(sample_answer(calls=[(FUNCTIONS[0], VALUES)]))
+        texts = self.tokenizer.special_texts
+        return [texts[token] for token in set(ids) if token in texts and texts[token].strip()]
+
+    def atoms(self, text: str) -> list[str]:
+        """Split `text` into special tokens, tags, words and single characters, none of which a marker may cut."""
+        return re.findall(rf'{any_of(self.special)}|{TAG.pattern}|</?[^\s<>"=]*|\w+|.', text, re.DOTALL)
+
+    def is_tag(self, atom: str) -> bool:
+        return atom in self.special or TAG.fullmatch(atom) is not None
+
+    def common_prefix(self, *texts: str) -> str:
+        """Return the longest run of atoms with which all `texts` begin."""
+        columns = zip(*map(self.atoms, texts), strict=False)
+        return "".join(column[0] for column in takewhile(lambda column: len(set(column)) == 1, columns))
+
+    def find_dialect(self) -> None:
+        """Set `dialect` to the plainest one in which the template writes calls and reasoning."""
+        call = sample_answer(calls=[(FUNCTIONS[0], TWO_TEXTS)])
+
+        needs_reasoning = not self.render(sample_answer(content=CONTENT))
+
+        def written(has_null_content: bool, has_text_arguments: bool) -> str:
+            self.dialect = Dialect(has_null_content, has_text_arguments, needs_reasoning=needs_reasoning)
+            text = self.after_question(call)
+            return text if TWO_TEXTS["arg_b"] in text and repr(TWO_TEXTS) not in text else ""
+
+        chosen = Dialect(needs_reasoning=needs_reasoning)
+        for has_text_arguments in (False, True):
+            with_empty = written(False, has_text_arguments)
+            with_null = written(True, has_text_arguments)
+            if with_empty or with_null:
+                # Some templates write an empty content as a part of its own, which the model would not.
+                is_shorter = len(TAG.findall(with_null)) < len(TAG.findall(with_empty))
+                has_null_content = bool(with_null) and (is_shorter or not with_empty)
+                chosen = replace(chosen, has_null_content=has_null_content, has_text_arguments=has_text_arguments)
+                break
+        thoughtful = (sample_answer(THOUGHT, CONTENT), call | {REASONING_KEY: THOUGHT})
+        for key in REASONING_KEYS:
+            self.dialect = replace(chosen, reasoning_key=key)
+            if any(THOUGHT in self.after_question(answer) for answer in thoughtful):
+                return
+        self.dialect = chosen
+
+
+def sample_answer(thought: str = "", content: str = "", calls: Sequence[Call] = ()) -> PlainMessage:
+    answer: PlainMessage = {"role": "assistant", "content": content}
+    if thought:
+        answer[REASONING_KEY] = thought
+    if calls:
+        answer["tool_calls"] = [plain_call(call_id, *call) for call_id, call in zip(CALL_IDS, calls, strict=False)]
+    return answer

@@ -1,0 +1,110 @@
+"""Writes the Lark grammar of an answer with tools, from the description of their format."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from functools import partial
+
+from dspark_spark.chat.tools.formats import SAME_NAME, ContentFrame, ToolCallFormat
+from dspark_spark.engine.api import pieces
+
+_ANY = "ANY: /(?s:.*)/"
+_BREAKS = pieces.as_lark((pieces.BREAKS,), {})
+
+
+def start_rules(
+    call_format: ToolCallFormat,
+    special: Mapping[str, int],
+    required: bool,
+    answer_rule: str | None = None,
+    only_at_start: bool = False,
+) -> list[str]:
+    """Return the rules up to the marker. With `only_at_start`, the parser accepts no text before it.
+
+    `answer_rule` names the rule of an answer without calls, which is otherwise free text.
+    """
+    lead = f"<[{special[call_format.lead]}]>? " if call_format.lead and call_format.lead in special else ""
+    markers = " | ".join(pieces.as_lark((marker,), special) for marker in call_format.markers)
+    calls = f"{lead}({markers}) calls" if markers else "calls"
+    if call_format.frame is not None:
+        return _framed_rules(call_format, call_format.frame, special, calls, required, answer_rule)
+    if required:
+        return [f"start: {'' if only_at_start or call_format.first_only else _BREAKS} {calls}"]
+    if answer_rule is not None:
+        return [f"start: {calls} | {answer_rule}"]
+    if call_format.first_only:
+        return [f"start: {calls} | TEXT", f"TEXT: ANY & ~(({_any_of(call_format.markers)}) ANY)", _ANY]
+    return _free_text_rules("start", call_format.markers, special)
+
+
+def _framed_rules(
+    call_format: ToolCallFormat,
+    frame: ContentFrame,
+    special: Mapping[str, int],
+    calls: str,
+    required: bool,
+    answer_rule: str | None,
+) -> list[str]:
+    """Return the rules up to the marker for a format whose content has a frame."""
+    opening = pieces.as_lark((frame.opening,), special)
+    trigger = call_format.triggers[0]
+    breaks = _BREAKS if opening else ""
+    after_empty_content = f"{opening} {pieces.as_lark((trigger,), special)} calls"
+    if required:
+        return [f"start: {breaks} ({calls} | {after_empty_content})"]
+    if answer_rule is not None:
+        close = f"({_closing(frame.close, special)})?" if frame.close else ""
+        return [f"start: {breaks} ({calls} | {after_empty_content} | {opening} {answer_rule} {close})"]
+    start = f"start: {breaks} ({calls} | {opening} content)" if opening else "start: content"
+    return [start, *_free_text_rules("content", (trigger,), special, frame.close)]
+
+
+def _free_text_rules(name: str, markers: Sequence[str], special: Mapping[str, int], close: str = "") -> list[str]:
+    """Return the rule `name` for free text, which may end with `close`, or with one of `markers` and the calls."""
+    parts = {marker: pieces.until_token(marker, special) for marker in (*markers, close)}
+    tokens = [marker for marker, (_, rest) in parts.items() if rest]
+    if not tokens:
+        return [f"{name}: ANY | to_marker calls", f"to_marker[lazy]: ANY ({_any_of(markers)})", _ANY]
+    # The parser could not tell such a token from its letters.
+    terminals = [_ANY, f"TEXT: /(?s:.+)/ & ~(ANY ({_any_of(tokens)}) ANY)"]
+    alternatives = ["TEXT?"]
+    for number, marker in enumerate(tokens):
+        letters, rest = parts[marker]
+        terminals += [f"BEFORE_{number}: TEXT? {json.dumps(letters)}"] if letters else []
+        ending = f"{pieces.as_lark((rest,), special)} calls" if marker in markers else _closing(rest, special)
+        alternatives.append(f"{f'BEFORE_{number}' if letters else 'TEXT?'} {ending}")
+    if spelled := _any_of([marker for marker in markers if marker not in tokens]):
+        alternatives.append("to_marker calls")
+        terminals.append(f"to_marker[lazy]: TEXT? ({spelled})")
+    return [f"{name}: {' | '.join(alternatives)}", *terminals]
+
+
+def _closing(close: str, special: Mapping[str, int]) -> str:
+    """Write the end of a frame. Line breaks after it are optional, since a model may end its turn before them."""
+    stripped = close.rstrip("\n")
+    return pieces.as_lark((close,) if stripped == close else (stripped, pieces.BREAKS), special)
+
+
+def _any_of(texts: Sequence[str]) -> str:
+    return " | ".join(map(json.dumps, texts))
+
+
+def call_rules(
+    call_format: ToolCallFormat, special: Mapping[str, int], names: Sequence[str], parallel: bool
+) -> list[str]:
+    """Return the rules of `calls`, which is all that follows the marker. `names` are the functions to choose from."""
+    lark = partial(pieces.as_lark, special=special)
+    more = f"({lark(call_format.between)} call)*" if parallel and call_format.between is not None else ""
+    after_name = call_format.before_arguments
+    heads = (
+        lark((name, *(name if piece == SAME_NAME else piece for piece in after_name)))
+        if SAME_NAME in after_name
+        else f"{json.dumps(name)} behind_name"
+        for name in names
+    )
+    return [
+        f"calls: {lark(call_format.opening)} call {more} {lark(call_format.closing)}",
+        "call: " + " | ".join(f"{head} schema_{index}" for index, head in enumerate(heads)),
+        *([] if SAME_NAME in after_name else [f"behind_name: {lark(after_name)}"]),
+    ]
