@@ -1,8 +1,9 @@
 """Tells the reasoning at the start of an earlier answer from an answer that merely mentions its tags.
 
 Many templates drop all text before the last `</think>` of an assistant's message. That is right for reasoning, which
-clients send back inline, and without `<think>` where the prompt had opened it. Such reasoning looks just like an answer
-with a bare `</think>`, so a tag counts as a mention only where it evidently is one.
+clients send back inline, and without `<think>` where the prompt had opened it. Models write the tag at the start of a
+line, or glue it to whatever came last, and then begin their answer. So a tag is a mention only if what follows cannot
+begin an answer, or if it closes a later `<think>`. Code blocks do not matter, since reasoning often leaves one open.
 """
 
 from __future__ import annotations
@@ -14,18 +15,12 @@ _OPENING = r"<(?:\w+:)?think>"
 _CLOSING = r"</(?:\w+:)?think>"
 _TAG = f"(?:{_OPENING}|{_CLOSING})"
 """Some families put a prefix before the word, as in `<seed:think>`."""
-_QUOTED = (
-    r"^[ \t]*```[^`\n]*\n(?s:.*?)^[ \t]*```[ \t]*$",  # a block of code
-    r"`[^`\n]*`",
-    rf"""(?<![\w.!?])["'\u201c\u2018]{_TAG}["'\u201d\u2019]""",
-)
-_IN_A_SENTENCE = (
-    rf"(?<=\S ){_OPENING}.{{0,200}}?{_CLOSING}",
-    rf"(?<=[^\s.!?] ){_TAG}(?!\n)",
-)
-_UNQUOTED_TAGS = re.compile("|".join([*_QUOTED, f"(?P<tag>{_CLOSING})"]), re.MULTILINE)
-_BARE_TAGS = re.compile("|".join([*_QUOTED, *_IN_A_SENTENCE, f"(?P<tag>{_TAG})"]), re.MULTILINE)
-"""Both patterns match the mentions too, in order to pass over them. Only the other tags are in the group `tag`."""
+_PUNCTUATION = r"[,;)\]}\u2019\u201d\u3001\u3002\u300b\u300d\u300f\u3011\uff09\uff0c]|[.:!?](?!\S)"
+"""The marks that no answer begins with, including those of Chinese and Japanese."""
+_SENTENCE_GOES_ON = rf"""["'`*]{{0,2}}(?:{_PUNCTUATION})|(?:["'`]|``|\*\*)(?!\S)| [a-z]"""
+_MENTION = rf"(?<=[^\n]){_CLOSING}(?:{_SENTENCE_GOES_ON})|(?<![!-~])`{_CLOSING}`"
+"""The second form is code in a script without spaces, where a letter follows the backtick."""
+_TAGS = re.compile(rf"{_MENTION}|(?P<opening>\n{_OPENING})|(?P<closing>{_CLOSING})")
 _LEADING_OPENING = re.compile(rf"\A\s*{_OPENING}")
 _ANY_CLOSING = re.compile(_CLOSING)
 _TAG_START = re.compile(f"(?={_TAG})<")
@@ -35,18 +30,30 @@ def split_reasoning(text: str) -> tuple[str, str]:
     """Return the finished reasoning that `text` begins with, if any, and the answer. Together they are the text."""
     if not (first_closing := _ANY_CLOSING.search(text)):
         return "", text
-    if _LEADING_OPENING.match(text):
-        closing = _find_tag(_UNQUOTED_TAGS, text) or first_closing
-    elif (tag := _find_tag(_BARE_TAGS, text)) and _ANY_CLOSING.match(tag[0]):
-        closing = tag
-    else:
+    opening = _LEADING_OPENING.match(text)
+    closing = _find_end_of_reasoning(text, opening.end() if opening else 0)
+    if not (opening or closing):
         return "", text
-    answer = text[closing.end() :].lstrip(" ").lstrip("\n")
+    answer = text[(closing or first_closing).end() :].lstrip(" ").lstrip("\n")
     return text[: len(text) - len(answer)], answer
 
 
-def _find_tag(pattern: re.Pattern[str], text: str) -> re.Match[str] | None:
-    return next((found for found in pattern.finditer(text) if found["tag"]), None)
+def _find_end_of_reasoning(text: str, start: int) -> re.Match[str] | None:
+    """Find the first closing tag that is no mention, and that belongs to no opening tag at the start of a line."""
+    if tag_without_thoughts := _ANY_CLOSING.match(text, start):
+        return tag_without_thoughts
+    is_in_block = False
+    for tag in _TAGS.finditer(text, start):
+        if tag["closing"] and not is_in_block:
+            return tag
+        is_in_block = bool(tag["opening"])
+    return None
+
+
+def replace_thoughts(reasoning: str, thoughts: str) -> str:
+    """Return a block from `split_reasoning` with the same tags around other `thoughts`."""
+    opening = _LEADING_OPENING.match(reasoning)
+    return f"{opening[0] if opening else ''}{thoughts}\n{reasoning[reasoning.rindex('</') :]}"
 
 
 def hide_tags_in_answer(text: str, stand_in: str) -> str:

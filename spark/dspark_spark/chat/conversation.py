@@ -15,7 +15,7 @@ from dspark_spark.chat.image_parts import ImagePart
 from dspark_spark.chat.image_templates import ImageSupport
 from dspark_spark.chat.media import ONLY_TEXT_MODEL, MediaReader
 from dspark_spark.chat.messages import PlainMessage, merge_adjacent, plain_messages, require_field
-from dspark_spark.chat.order_check import adapt_to_order
+from dspark_spark.chat.order_check import adapt_to_order, shorten_dropped_reasoning
 from dspark_spark.chat.tools.selection import Toolbox, ToolSelection
 from dspark_spark.chat.tools.template_adapter import TemplateAdapter
 from dspark_spark.engine.api import SamplingParams
@@ -174,13 +174,16 @@ class Conversation:
         variables |= adapter.switches.variables(self.enable_reasoning, self.effort[1], self.variables)
         others = [*variables.values(), *(one[key] for one in messages for key in _OTHER_PROMPT_KEYS if key in one)]
         texts = [json.dumps(value, ensure_ascii=False) for value in others]
-        if truncated_side:
-            messages = _truncate_texts(messages, max_prompt_bytes(tokenizer, max_context), truncated_side)
-        else:
+        if not truncated_side:
             texts += [message["content"] for message in messages]
         check_size(tokenizer, texts, max_context, self.param)
         if self.continues:
             variables["continue_final_message"] = True
+        budget_bytes = max_prompt_bytes(tokenizer, max_context)
+        if truncated_side and sum(len(message["content"].encode()) for message in messages) > budget_bytes:
+            arguments = {"add_generation_prompt": self.add_generation_prompt, "add_special": False, **variables}
+            messages = shorten_dropped_reasoning(tokenizer, messages, arguments)
+            messages = _truncate_texts(messages, budget_bytes, truncated_side)
         try:
             prompt = self._encode(tokenizer, adapter, messages, variables)
         except ValueError as error:

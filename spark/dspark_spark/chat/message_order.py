@@ -13,7 +13,7 @@ import json
 from collections.abc import Callable
 from itertools import groupby, pairwise, takewhile
 
-from dspark_spark.chat.messages import PlainMessage, lines, merge_adjacent, plain_call
+from dspark_spark.chat.messages import REASONING_KEY, PlainMessage, lines, merge_adjacent, plain_call
 
 Messages = list[PlainMessage]
 OrderFix = Callable[[Messages], Messages]
@@ -23,6 +23,7 @@ RETURNED = "The function returned: "
 """The prefix of a tool result. It is prose, because a small model that sees a result in tags answers in tags."""
 _FROM_SYSTEM = "System message: "
 _WITH_CALL = "You said with this call: "
+_NO_ANSWER = "..."
 _ROLES = {"s": "system", "u": "user", "a": "assistant", "c": "assistant", "w": "assistant", "r": "tool", "x": "tool"}
 
 
@@ -109,9 +110,21 @@ def insert_missing_answer(messages: Messages) -> Messages:
     fixed = messages[:1]
     for before, message in pairwise(messages):
         if message["role"] == "user" and (before["role"] == "tool" or "tool_calls" in before):
-            fixed.append({"role": "assistant", "content": "..."})
+            fixed.append({"role": "assistant", "content": _NO_ANSWER})
         fixed.append(message)
     return fixed
+
+
+def fill_empty_answers(messages: Messages) -> Messages:
+    """Give a text to each earlier answer that has neither text nor calls, such as one that ended within its reasoning.
+
+    The last message stays, because the request may continue it.
+    """
+    fixed: Messages = []
+    for message in messages[:-1]:
+        is_empty = message["role"] == "assistant" and not message["content"] and "tool_calls" not in message
+        fixed.append(message | {"content": _NO_ANSWER} if is_empty else message)
+    return fixed + messages[-1:]
 
 
 def name_unmatched_results(messages: Messages) -> Messages:
@@ -167,7 +180,7 @@ Each letter is a message: (s)ystem, (u)ser, (a)ssistant, tool (c)all, call (w)it
 An x is a result whose id matches no call.
 """
 
-_ALL_FIXES: tuple[OrderFix, ...] = (*_SAMPLES, merge_user_messages, write_as_transcript)
+_ALL_FIXES: tuple[OrderFix, ...] = (*_SAMPLES, fill_empty_answers, merge_user_messages, write_as_transcript)
 """The fixes in the order in which they apply, with those that only a single conversation can show the need for."""
 
 
@@ -183,7 +196,7 @@ def extend_order_fixes(
     # Some fixes help only together, so add them until nothing is lost, and then take out those that were not needed.
     extended = order_fixes
     for added in _ALL_FIXES:
-        if added in extended:
+        if added in extended or added is fill_empty_answers:  # that one is only for templates that refuse
             continue
         extended = tuple(fix for fix in _ALL_FIXES if fix is added or fix in extended)
         if not count_lost(extended):
@@ -216,6 +229,11 @@ def find_order_fixes(prompt_of: Callable[[Messages, tuple[OrderFix, ...]], str])
     for fix, samples in _SAMPLES.items():
         if not all(is_kept(letters, order_fixes) for letters in samples):
             order_fixes += (fix,)
+    # Only a refusal calls for this fix, so that it changes no prompt that the template would have rendered.
+    question, answer, follow_up = _sample("uau")
+    empty_answers = (answer | {"content": ""}, answer | {"content": "", REASONING_KEY: "reasoning"})
+    if not any(prompt_of([question, empty, follow_up], order_fixes) for empty in empty_answers):
+        order_fixes += (fill_empty_answers,)
     return order_fixes
 
 

@@ -4,6 +4,7 @@ from functools import cache
 
 import pytest
 
+from dspark.models.text.inline_reasoning import split_reasoning
 from dspark_spark.chat.conversation import chat_conversation
 from dspark_spark.chat.tools.template_adapter import probe_template
 from dspark_spark.requests.schema import ChatRequest
@@ -21,6 +22,15 @@ MENTIONS = [
     "It writes <think>...</think> first.",
     "The code is 4711.\n<think>\nhm\n</think>\nAnything else?",
     "It begins with `<think>`.",
+    "模型用“</think>”结束思考。",
+    "模型用`</think>`结束思考。",
+    "タグ「</think>」で分割します。",
+    "The closing tag (</think>) ends it.",
+    "Split at **</think>** and go on.",
+    "A tag, e.g. </think> or another.",
+    "Split at ``</think>`` and go on.",
+    "So:\r\n~~~\r\n<think>\r\nhm\r\n</think>\r\n~~~",
+    "So:\n```python\nre.sub(r'.*?</think>', '', text)",
 ]
 REASONING = [
     "<think>\nhm\n</think>\n\n",
@@ -31,6 +41,10 @@ REASONING = [
     "Done. </think> ",
     "They ask about <think> and `</think>`.\n</think>\n\n",
     "</think>",
+    "Try: ```python\nx = 1\n```\nGood.\n</think>\n\n",
+    "So:\n```python\nx = \n</think>\n\n",
+    "Call `foo</think>",
+    "They ask about the tag (<think>).\n</think>\n\n",
 ]
 
 
@@ -40,18 +54,24 @@ def serve(source):
     return tokenizer, probe_template(tokenizer)
 
 
+def conversation_of(*messages):
+    request = ChatRequest.model_validate({"messages": list(messages)})
+    return chat_conversation(request, request.messages)
+
+
 def encode(source, *answers):
     question = {"role": "user", "content": ""}
     messages = [question, *({"role": "assistant", "content": answer} for answer in answers), question]
-    request = ChatRequest.model_validate({"messages": messages})
-    return list(chat_conversation(request, request.messages).prompt(*serve(source), 10**5))
+    return list(conversation_of(*messages).prompt(*serve(source), 10**5))
 
 
 def show(*answers):
     return spelled(serve(CUTTING)[0], encode(CUTTING, *answers)).decode()
 
 
-@pytest.mark.parametrize("answer", ["Yes.", *MENTIONS])
+@pytest.mark.parametrize(
+    "answer", ["Yes.", "```\nx\n```", "`x` is", "**Yes**", "* One", '"Hi"', ".NET", "好", *MENTIONS]
+)
 def test_only_leading_reasoning_is_dropped(answer):
     for reasoning in ["", *REASONING]:
         assert show(reasoning + answer) == answer, reasoning
@@ -66,8 +86,38 @@ def test_consecutive_answers_all_stay_and_their_reasoning_goes(reasoning):
 
 def test_an_empty_block_protects_a_bare_tag():
     assert show("<think></think>It is:\n</think>\nSee?") == "It is:\n</think>\nSee?"
+    assert show("<think></think> it is:\n</think>") == "it is:\n</think>"
 
 
 @pytest.mark.parametrize("answer", MENTIONS)
 def test_a_template_that_cuts_nothing_gets_the_answers_own_tokens(answer):
     assert encode(PLAIN, answer) == serve(PLAIN)[0].encode(answer, False)
+
+
+@pytest.mark.parametrize("unit", ["```python\n", "```py\r\nx\r\n```\r\n", "a <think>", "(</think>) ", "`", "<a", " "])
+def test_long_repetitions_are_split(unit):
+    """Quadratic time would take hours here."""
+    reasoning = "hm" + unit * 100_000 + "\n</think>\n"
+    assert split_reasoning(reasoning + "Done.") == (reasoning, "Done.")
+
+
+@pytest.mark.parametrize("side", ["left", "right"])
+@pytest.mark.parametrize("opening", ["", "<think>"])
+def test_truncation_counts_only_the_reasoning_that_the_template_shows(side, opening):
+    conversation = conversation_of(
+        {"role": "user", "content": "First."},
+        {"role": "assistant", "content": opening + "x " * 3000 + "</think>Answer."},
+        {"role": "user", "content": "Next."},
+    )
+    assert conversation.render(*serve(CUTTING), 64, side).ids == conversation.prompt(*serve(CUTTING), 10**5)
+    kept = slice(-64, None) if side == "left" else slice(64)
+    assert conversation.render(*serve(PLAIN), 64, side).ids[kept] == conversation.prompt(*serve(PLAIN), 10**5)[kept]
+
+
+@pytest.mark.parametrize("fields", [{"content": ""}, {"content": None, "reasoning_content": "hm"}])
+def test_an_answer_without_text_is_filled_only_for_a_template_that_refuses_it(fields):
+    refusing = "{% for m in messages %}{{ m.content or raise_exception('empty') }}{% endfor %}"
+    question = {"role": "user", "content": "Q"}
+    conversation = conversation_of(question, {"role": "assistant", **fields}, question)
+    for source, expected in ((refusing, b"Q...Q"), (PLAIN, b"QQ")):
+        assert spelled(serve(source)[0], conversation.prompt(*serve(source), 10**5)) == expected
