@@ -165,7 +165,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         Tests("quantised-checkpoints", "tests/models/test_makers_libraries.py", 5, QUANTISERS),
         Tests("published-weights", "tests/models/test_published_weights.py", 5, resource=MEMORY),
         Tests("published-models", "tests/e2e/test_published_models.py", 6, resource=MEMORY),
-        Tests("published-templates", "tests/spark/chat/test_published_templates.py", 1, (TEMPLATES,)),
+        Tests("published-templates", "tests/spark/chat/test_published_templates.py", 3, (TEMPLATES,)),
         Tests("published-orders", "tests/spark/chat/test_no_lost_message.py", 2, (TEMPLATES,)),
     ],
     "Comparisons with other implementations": [

@@ -8,13 +8,13 @@ from pathlib import Path
 PROOF_DATA = Path(__file__).resolve().parents[2] / "docs/reports/losslessness.json"
 
 
-def split_cells(line):
+def split_cells(line: str) -> list[str]:
     return [cell.strip() for cell in re.split(r"(?<!\\)\|", line)[1:-1]]
 
 
-def parse_report(markdown):
+def parse_report(markdown: str) -> dict[str, list[str | dict[str, str]]]:
     """Return the paragraphs and the rows of each section, by its heading. A row maps its columns' names to cells."""
-    sections = {}
+    sections: dict[str, list[str | dict[str, str]]] = {}
     for section in re.split(r"^#+ ", markdown, flags=re.MULTILINE)[1:]:
         heading, *blocks = section.strip().split("\n\n")
         entries = sections.setdefault(heading, [])

@@ -24,8 +24,8 @@ started N times, in an order that rotates, and answers an equal share of the rep
 Repetitions with the same number have the same prompts, but lie minutes apart, so a change in the machine's speed no
 longer cancels. The quartiles of a run with several starts show how much that matters.
 
-In this mode llama.cpp reads the model into its own memory, because its repacked weights would push the mapped ones out.
-Memory that a peer allocates gets huge pages.
+With `--starts`, llama.cpp reads the model into its own memory, because its repacked weights would push the mapped ones
+out. Memory that a peer allocates gets huge pages.
 
 `peers_report` lists the keys of the result.
 """

@@ -7,7 +7,7 @@
   per second or error
 - `chat_sampling`: the parameters of the `chat` cases
 - `excluded_peers`: the servers that do not count, because they write other text
-- `ratio_prefill_330`, `ratio_prefill_1250`: the same for prompt tokens
+- `ratio_prefill_330`, `ratio_prefill_1250`: dspark's prefill speed over the peer's, at those prompt lengths
 - `ratio_prefill`: the lower of those two
 - `tok_s_CASE`, `ttft_ms_CASE`: dspark's rate, and its TTFT
 - `peer_tok_s_CASE`, `peer_ttft_ms_CASE`: the same for the peer

@@ -10,7 +10,7 @@ Each of these counts of the result must be zero:
   were not due.
 - `wrong_context`: The drafter or the target computed from other tokens than the committed ones, or from a wrong
   recurrent state.
-- `half_commits`: A rank other than 0 did so.
+- `half_commits`: A rank other than 0 computed from other tokens than the committed ones, or from a wrong state.
 - `keys_reused`: Two draws used the same random number.
 - `double_leases`: A round wrote into another round's staging block.
 - `quarantined_used`: The verifier asked a worker again that it had caught lying.

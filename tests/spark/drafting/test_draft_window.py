@@ -2,6 +2,9 @@
 
 `dspark_spark.drafting.kept_contexts` draws the intervals that these tests name: opening, unread, needed and held.
 A *hit* is a request whose prefix is cached, and a *miss* is the same request on a new server.
+
+Each fixture is a target with one kind of drafter: `block` has a DSpark drafter, `model` a draft model, `translated` a
+draft model with another tokenizer, and `head` an MTP head. A worker with `bare_tokens` takes tokens without their taps.
 """
 
 import math
@@ -50,7 +53,7 @@ def in_whole_blocks(token_count):
     return token_count // BLOCK * BLOCK
 
 
-def served(parts, window=WINDOW, worker_limit=None, slots=2, files=None, **hello):
+def build_server(parts, window=WINDOW, worker_limit=None, slots=2, files=None, **hello):
     """Return an engine with a prefix cache, and a worker whose slots hold `worker_limit` positions or one window."""
     parts = replace(parts, drafter=replace(parts.drafter, config=with_draft_window(parts.drafter.config, window)))
     settings = plain_settings(slots, MAX_CONTEXT, prefill_chunk=96, enable_prefix_caching=True, prefix_cache_gib=0.1)
@@ -83,8 +86,8 @@ def has_no_pause(rig, answer):
 @pytest.mark.parametrize("first_prompt", [100, 500])
 def test_a_later_turn_gets_the_drafts_of_a_miss_for_few_bytes(request, monkeypatch, kind, window, first_prompt):
     parts = request.getfixturevalue(kind)
-    hit = served(parts, window)
-    miss = served(parts, window)
+    hit = build_server(parts, window)
+    miss = build_server(parts, window)
     first_answer = hit.answer(TEXT[:first_prompt]).ids
     turn = [*TEXT[:first_prompt], *first_answer, *TEXT[first_prompt : first_prompt + 20]]
     answer_tokens = 80
@@ -112,7 +115,7 @@ def test_a_later_turn_gets_the_drafts_of_a_miss_for_few_bytes(request, monkeypat
 @pytest.mark.parametrize(("first", "later"), [(200, 200), (600, 600), (400, 800)])
 def test_a_hit_on_disk_gets_the_drafts_of_a_miss(block, monkeypatch, tmp_path, first, later):
     def answer(length, folder):
-        rig = served(block, files=PrefixFiles(tmp_path / folder, 1 << 30, "tiny"))
+        rig = build_server(block, files=PrefixFiles(tmp_path / folder, 1 << 30, "tiny"))
         rig.answer([1], max_tokens=3)  # the link is up after this
         drafts = record_drafts(rig, monkeypatch)
         cached = rig.answer(TEXT[:length]).last.cached_tokens
@@ -130,7 +133,7 @@ def test_a_hit_on_disk_gets_the_drafts_of_a_miss(block, monkeypatch, tmp_path, f
 def test_a_recurrent_target_goes_on_from_memory_after_a_hit_on_disk_that_brought_only_a_window_of_taps(block, tmp_path):
     def start_server():
         recurrent = replace(block, model=StrictStates(block.model, MAX_CONTEXT))
-        return served(recurrent, files=PrefixFiles(tmp_path, 1 << 30, ""))
+        return build_server(recurrent, files=PrefixFiles(tmp_path, 1 << 30, ""))
 
     prompt = TEXT[:LONG_PROMPT]
     writer = start_server()
@@ -163,8 +166,8 @@ def test_the_memory_for_taps_goes_by_the_pool_and_not_by_the_slots(block):
 @pytest.mark.parametrize("kind", ["block", "model", "head"])
 def test_a_worker_that_takes_over_drafts_as_for_a_new_request(request, monkeypatch, kind):
     parts = request.getfixturevalue(kind)
-    fresh = served(parts)
-    rig = served(parts)
+    fresh = build_server(parts)
+    rig = build_server(parts)
     prompt = TEXT[:300]
     answer_tokens = 300
     reader = rig.ask(prompt, max_tokens=answer_tokens)
@@ -187,7 +190,7 @@ def test_a_worker_that_takes_over_drafts_as_for_a_new_request(request, monkeypat
 @pytest.mark.parametrize("kind", ["block", "model", "translated", "head"])
 @pytest.mark.parametrize("bare_tokens", [True, False])
 def test_a_request_that_outgrows_the_worker_keeps_its_drafts(request, kind, bare_tokens):
-    rig = served(request.getfixturevalue(kind), NO_WINDOW, worker_limit=96, bare_tokens=bare_tokens)
+    rig = build_server(request.getfixturevalue(kind), NO_WINDOW, worker_limit=96, bare_tokens=bare_tokens)
     first = rig.answer(TEXT[:70], max_tokens=110)
     later = rig.answer([*TEXT[:70], *first.ids, 5, 6], max_tokens=70)
     assert has_no_pause(rig, first)
@@ -195,8 +198,8 @@ def test_a_request_that_outgrows_the_worker_keeps_its_drafts(request, kind, bare
     assert first.ids == rig.answer(TEXT[:70], max_tokens=110, speculate=False).ids
 
 
-def test_a_draft_model_with_its_own_reach_drafts_right_after_a_slide(model):
-    rig = served(model, model.drafter.config.draft_window)
+def test_a_draft_model_with_its_own_window_drafts_right_after_a_slide(model):
+    rig = build_server(model, model.drafter.config.draft_window)
     reader = rig.ask(TEXT[: model.drafter.config.draft_window - 30], max_tokens=60)
     while not reader.ids:
         rig.engine.step()
@@ -206,7 +209,7 @@ def test_a_draft_model_with_its_own_reach_drafts_right_after_a_slide(model):
 
 
 def test_an_opening_keeps_to_the_pace_of_the_link(block):
-    rig = served(block)
+    rig = build_server(block)
     rig.answer(TEXT[:500], max_tokens=4)
     allowed_rows = 10  # fewer than the opening has
     rig.link.pace(allowed_rows)
@@ -217,7 +220,7 @@ def test_an_opening_keeps_to_the_pace_of_the_link(block):
 
 
 def test_a_block_drafter_knows_the_whole_text_and_the_verifier_keeps_only_the_window(block, monkeypatch):
-    rig = served(block)
+    rig = build_server(block)
     store = rig.engine.core.contexts.client.taps.store
     row_bytes = store.rows[0].nbytes
     rounds = []
@@ -240,7 +243,7 @@ def test_a_block_drafter_knows_the_whole_text_and_the_verifier_keeps_only_the_wi
 
 
 def test_the_opening_stays_in_the_window_of_a_draft_model(model, monkeypatch):
-    rig = served(model)
+    rig = build_server(model)
     contexts = rig.wire.worker._chains.drafter._contexts
     windows = []
 
@@ -261,7 +264,7 @@ def test_the_opening_stays_in_the_window_of_a_draft_model(model, monkeypatch):
 
 def test_the_opening_stays_in_the_window_of_a_block_drafter(block):
     def read_first_taps(prompt_tokens):
-        rig = served(block)
+        rig = build_server(block)
         rig.answer(TEXT[:prompt_tokens], max_tokens=4)
         (taps,) = rig.wire.worker._leases._state._kept.values()
         return taps[:OPENING]
@@ -270,7 +273,7 @@ def test_the_opening_stays_in_the_window_of_a_block_drafter(block):
 
 
 def test_a_hit_ends_where_its_needed_taps_are_not_cached(block):
-    rig = served(block)
+    rig = build_server(block)
     rig.answer(TEXT[:700])
     shared = TEXT[: 25 * BLOCK]
     prompt = [*shared, 1, 2]
@@ -281,14 +284,15 @@ def test_a_hit_ends_where_its_needed_taps_are_not_cached(block):
 
 
 def test_a_worker_without_bare_tokens_gets_the_window_alone(block):
-    rig = served(block, worker_limit=MAX_CONTEXT, bare_tokens=False)
-    assert has_no_pause(rig, rig.answer(TEXT[:700]))
-    assert rig.wire.worker.counters.context_rows < WINDOW + 24
+    rig = build_server(block, worker_limit=MAX_CONTEXT, bare_tokens=False)
+    answer_tokens = 24
+    assert has_no_pause(rig, rig.answer(TEXT[:700], max_tokens=answer_tokens))
+    assert rig.wire.worker.counters.context_rows < WINDOW + answer_tokens
 
 
 def test_an_mtp_head_that_has_lost_a_chat_gets_it_again(head, monkeypatch):
-    rig = served(head, NO_WINDOW)
-    fresh = served(head, NO_WINDOW)
+    rig = build_server(head, NO_WINDOW)
+    fresh = build_server(head, NO_WINDOW)
     turn = [*TEXT[:200], *rig.answer(TEXT[:200]).ids, 5, 6]
     for line in rig.wire.worker._chains.drafter._contexts._lines:
         line.tokens = []  # as for another verifier's requests
@@ -302,7 +306,11 @@ def test_an_mtp_head_that_has_lost_a_chat_gets_it_again(head, monkeypatch):
 
 
 def test_an_mtp_head_is_spared_only_what_it_can_have_kept(head):
-    rig = served(head, NO_WINDOW)
+    """Three chats take turns in two slots, so some turns find their context on the worker and some do not.
+
+    No step may fail for lack of a context. The same text under another cache salt is sent whole.
+    """
+    rig = build_server(head, NO_WINDOW)
     chats = [TEXT[start : start + 100] for start in (0, 100, 200)]
     for number in (0, 1, 0, 2, 1, 0, 0, 2):
         chats[number] += [*rig.answer(chats[number], max_tokens=12).ids, 5]
@@ -313,16 +321,16 @@ def test_an_mtp_head_is_spared_only_what_it_can_have_kept(head):
 
 
 @pytest.mark.parametrize("kind", ["block", "model", "head"])
-def test_a_footprint_is_that_of_the_reach(request, kind):
+def test_a_footprint_is_that_of_the_window(request, kind):
     spec = request.getfixturevalue(kind).drafter.config
-    whole, short = (with_draft_window(spec, reach).footprint(Options()) for reach in (NO_WINDOW, WINDOW))
+    whole, short = (with_draft_window(spec, window).footprint(Options()) for window in (NO_WINDOW, WINDOW))
     assert (whole.max_context, short.max_context) == (spec.max_context, WINDOW)
     # The worker keeps the taps that stay in the window when it slides.
     kept_tap_bytes = (WINDOW - WINDOW_STEP) * spec.tap_width * BYTES_PER_TAP_VALUE
     assert short.slot_bytes - whole.slot_bytes == kept_tap_bytes
 
 
-def test_the_reach_is_the_drafter_s_own_unless_one_is_given(sibling_pair, packed_pair):
+def test_the_window_is_the_drafter_s_own_unless_one_is_given(sibling_pair, packed_pair):
     max_context = 2000
     draft_model_default = 768
 
@@ -348,7 +356,7 @@ def test_the_other_kinds_draft_after_a_hit_on_disk_as_after_a_miss(request, monk
     monkeypatch.setattr(parts.model, "description", replace(parts.model.description, layout="tiny"))
 
     def answer_on_a_new_server():
-        rig = served(parts, window, files=PrefixFiles(tmp_path, 1 << 30, "tiny"))
+        rig = build_server(parts, window, files=PrefixFiles(tmp_path, 1 << 30, "tiny"))
         rig.answer([1], max_tokens=3)  # the link is up after this
         drafts = record_drafts(rig, monkeypatch)
         answer = rig.answer(TEXT[:LONG_PROMPT], max_tokens=12)

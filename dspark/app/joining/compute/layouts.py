@@ -4,7 +4,8 @@ Two ranks speed up chats and prompts, but exchange in every layer, so they need 
 prompts, but take any number of machines and almost any link.
 
 A layout must make a turn 1.1 times as fast, while a chat keeps 0.9 of its speed. So must each further pipeline stage,
-and a layout that is to replace the current one.
+and a layout that is to replace the current one. Of two ranks and the best pipeline stages, the faster layout wins, and
+the kind that a machine had last gets a bonus of a tenth.
 """
 
 from __future__ import annotations

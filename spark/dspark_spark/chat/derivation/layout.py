@@ -75,7 +75,7 @@ def _find_opening(sampler: Sampler, close: str) -> str:
     prompt = sampler.after_question()
     # Only the prompt has the opening marker in some templates. In others it has a whole, empty reasoning.
     lead = max(written.partition(THOUGHT)[0].rstrip(), prompt.rstrip().removesuffix(close).rstrip(), key=len)
-    others = (prompt, sampler.after_question(**OFF), sampler.after_question(sample_answer(content=CONTENT)))
+    others = (prompt, sampler.after_question(None, **OFF), sampler.after_question(sample_answer(content=CONTENT)))
     shared = [sampler.common_prefix(lead, other) for other in others]
     before = max((prefix for prefix in shared if prefix != lead), key=len, default=None)
     if before is None:

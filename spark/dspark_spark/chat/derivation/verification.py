@@ -88,7 +88,7 @@ def _parses(
     else:
         prompt = ""
         turn = without_reasoning(turn, markers)
-    parser = None
+    parser: MarkerReasoningParser | None = None
     if layout.frame is not None:
         parser = FramedReasoningParser(tokenizer, markers, layout.frame, {})
     elif markers is not None:
