@@ -17,7 +17,7 @@ from dspark.system.files import (
     supports_sparse_files,
     try_lock,
 )
-from dspark.system.init_process import fork_if_first_process
+from dspark.system.init_process import fork_if_first_process, is_duplicate_signal
 from dspark.system.libraries import find_exporting_library
 from dspark.system.memory import (
     MUST_COMMIT,
@@ -100,6 +100,7 @@ __all__ = [
     "find_interpreter",
     "fork_if_first_process",
     "identify_process",
+    "is_duplicate_signal",
     "is_in_foreground",
     "is_owned_by_user",
     "is_parent_alive",

@@ -13,11 +13,14 @@ from __future__ import annotations
 import os
 import signal
 import sys
+import time
 from contextlib import suppress
 from typing import NoReturn
 
 _CHILD_VARIABLE = "_DSPARK_CHILD_OF_INIT"
 """The child's process id, by which it knows itself after an exec, which resets its signal handlers."""
+_DUPLICATE_WITHIN_S = 1.0
+_first_sigterm_at_s: float | None = None
 
 
 def fork_if_first_process() -> None:
@@ -35,8 +38,26 @@ def fork_if_first_process() -> None:
         os.environ[_CHILD_VARIABLE] = str(os.getpid())
         _drop_unless_handled()
         signal.pthread_sigmask(signal.SIG_SETMASK, earlier_mask)
-    elif sys.platform == "linux" and os.environ.get(_CHILD_VARIABLE) == str(os.getpid()):
+    elif sys.platform == "linux" and _is_child_of_init():
         _drop_unless_handled()
+
+
+def is_duplicate_signal(number: int) -> bool:
+    """Return whether a signal only repeats the first SIGTERM. A handler that counts signals calls this for each.
+
+    systemd and `pkill` signal every process, so the child of process 1 gets its own SIGTERM and a forwarded one.
+    """
+    global _first_sigterm_at_s
+    if number != signal.SIGTERM or not _is_child_of_init():
+        return False
+    if _first_sigterm_at_s is None:
+        _first_sigterm_at_s = time.monotonic()
+        return False
+    return time.monotonic() - _first_sigterm_at_s < _DUPLICATE_WITHIN_S
+
+
+def _is_child_of_init() -> bool:
+    return os.environ.get(_CHILD_VARIABLE) == str(os.getpid())
 
 
 if sys.platform == "linux":

@@ -108,3 +108,20 @@ time.sleep(20)
         for number in (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2):  # pending ones arrive in order
             first.send_signal(number)
         assert unshare.wait() == 7
+
+
+def test_a_sigterm_to_every_process_counts_once_and_a_later_one_counts_again():
+    program = """
+time.monotonic = lambda: now_s
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+print("ready", flush=True)
+for now_s in (100.0, 100.1, 102.0):
+    print(system.is_duplicate_signal(signal.sigwait({signal.SIGTERM})), flush=True)
+"""
+    with container(FORK + program) as (unshare, first):
+        (child,) = first.children()
+        verdicts = []
+        for process in (first, child, first):
+            process.terminate()
+            verdicts.append(unshare.stdout.readline().strip())
+    assert verdicts == ["False", "True", "False"]

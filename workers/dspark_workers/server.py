@@ -17,6 +17,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from dspark import system
 from dspark.drafters.answers.folder import AnswerFile
 from dspark.drafters.answers.memory import AnswerMemory
 from dspark.drafters.draft_model import ModelSpec, takes_shortlist
@@ -339,8 +340,9 @@ def _run(worker: Worker, settings: WorkerSettings, health: Health, on_ready: Cal
     stop = threading.Event()
     abort = threading.Event()
 
-    def ask_to_stop(_number: int, _frame: object) -> None:
-        (abort if stop.is_set() else stop).set()
+    def ask_to_stop(number: int, _frame: object) -> None:
+        if not system.is_duplicate_signal(number):
+            (abort if stop.is_set() else stop).set()
 
     signal.signal(signal.SIGTERM, ask_to_stop)
     signal.signal(signal.SIGINT, ask_to_stop)

@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from dspark import system
 from dspark.app.launcher import likeness, membership, offers, state
 from dspark.app.launcher.backends import Backend
 from dspark.app.launcher.cluster import Cluster
@@ -109,7 +110,11 @@ class Supervisor:
     def _take_signals(self) -> None:
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # nohup
-                asyncio.get_running_loop().add_signal_handler(number, self._phase.cancel)
+                asyncio.get_running_loop().add_signal_handler(number, self._cancel_phase, number)
+
+    def _cancel_phase(self, signal_number: int) -> None:
+        if not system.is_duplicate_signal(signal_number):
+            self._phase.cancel()
 
     def _say(self, text: str) -> None:
         self._folder.append(state.LAUNCHER, f"{time.strftime('%Y-%m-%d %H:%M:%S')} {text}")

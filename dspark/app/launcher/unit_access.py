@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import pwd
+import re
 import stat
 import sys
 from collections.abc import Iterator
@@ -42,7 +43,7 @@ def _needed_paths(cluster: Cluster) -> Iterator[Path]:
             directory = Path(systemd.working_directory(host))
             yield directory
             if "/" in host.python:
-                yield directory / host.python
+                yield directory / re.sub("^~/", f"{systemd.HOME}/", host.python)
             if host.python == sys.executable:  # in a checkout, the package lies outside the environment
                 yield Path(__file__)
             if "--target" in service.options:

@@ -35,10 +35,11 @@ def advise(
     if generation_config != AUTO or defaults.is_sampling_chosen_by_operator:
         return ChatAdvice({}, note)
     if entry := _find_entry_with_sampling(model_name, defaults):
-        sampling = _leave_to_operator(entry.sampling, defaults)
+        kept_names = defaults.operator_names if _is_own_repository(model_name, entry) else defaults.chosen_names
+        sampling = _without(entry.sampling, kept_names)
         if entry.sampling_without_reasoning is None:
             return ChatAdvice(sampling, note)
-        by_reasoning = {"on": sampling, "off": _leave_to_operator(entry.sampling_without_reasoning, defaults)}
+        by_reasoning = {"on": sampling, "off": _without(entry.sampling_without_reasoning, kept_names)}
         return ChatAdvice(by_reasoning["on" if reasons_by_default else "off"], note, by_reasoning)
     if defaults.is_sampling_chosen:
         return ChatAdvice({}, note)
@@ -67,13 +68,16 @@ def _find_entry_with_sampling(model_name: str, defaults: SamplingDefaults) -> ca
     entry = family_names.find_namesake(model_name)
     if entry is None or not entry.sampling:
         return None
-    is_same_repository = model_name.partition(":")[0].lower() == entry.name.partition(":")[0].lower()
-    return entry if is_same_repository or not defaults.is_sampling_chosen else None
+    return entry if _is_own_repository(model_name, entry) or not defaults.is_sampling_chosen else None
 
 
-def _leave_to_operator(sampling: dict[str, float], defaults: SamplingDefaults) -> dict[str, float]:
-    """Return `sampling` without the parameters that the operator has set, such as a penalty."""
-    return {name: value for name, value in sampling.items() if name not in defaults.operator_names}
+def _is_own_repository(model_name: str, entry: catalog.CatalogModel) -> bool:
+    return model_name.partition(":")[0].lower() == entry.name.partition(":")[0].lower()
+
+
+def _without(sampling: dict[str, float], names: frozenset[str]) -> dict[str, float]:
+    """Return `sampling` without some parameters, such as a penalty that the operator has set."""
+    return {name: value for name, value in sampling.items() if name not in names}
 
 
 def _write_demonstration_note() -> str:

@@ -139,6 +139,8 @@ class EndpointServer(uvicorn.Server):
 
     def handle_exit(self, sig: int, frame: FrameType | None) -> None:
         """uvicorn would raise the signal again after the drain and end the process with it; ours returns."""
+        if system.is_duplicate_signal(sig):
+            return
         if self.should_exit and self.interruption is None:
             self.force_exit = True
         self.should_exit = True

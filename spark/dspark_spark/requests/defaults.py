@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 
 from pydantic import ValidationError
 
@@ -35,6 +35,8 @@ class SamplingDefaults:
     """Whether the operator or the model has set the temperature or a truncation, even to OpenAI's value."""
     operator_names: frozenset[str] = field(default=frozenset(), compare=False)
     """The parameters that the operator has set, as opposed to the model's files."""
+    chosen_names: frozenset[str] = field(default=frozenset(), compare=False)
+    """The parameters that the operator or the model's files have set."""
 
     @property
     def is_sampling_chosen_by_operator(self) -> bool:
@@ -73,7 +75,8 @@ def read_defaults(
         raise UserError(f"{where}: {problem['loc'][0]} {problem['input']!r}: {problem['msg']}") from None
     is_chosen = any(name in known for name in _SAMPLER_NAMES)
     typed_names = frozenset(_OTHER_NAMES.get(name, name) for name in typed or {})
-    return SamplingDefaults(**known, is_sampling_chosen=is_chosen, operator_names=typed_names)  # type: ignore[arg-type]
+    values = SamplingDefaults(**known)  # type: ignore[arg-type]
+    return replace(values, is_sampling_chosen=is_chosen, operator_names=typed_names, chosen_names=frozenset(known))
 
 
 def check_names(config: Mapping[str, object], where: str) -> None:

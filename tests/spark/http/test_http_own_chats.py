@@ -70,6 +70,7 @@ def test_the_makers_sampling_follows_the_reasoning_switch_and_spares_the_api(
         (QWEN, {"top_k": 5}, {}, {"temperature", "top_k", "top_p", "presence_penalty"}),
         ("qwen3.5-4b-q8_0", {}, {}, {"temperature", "top_k", "top_p", "presence_penalty"}),
         ("qwen3.5-4b-q8_0", {"top_k": 5}, {}, set()),
+        ("qwen3.5-4b-q8_0", {"presence_penalty": 0}, {}, {"temperature", "top_k", "top_p"}),
         (QWEN, {}, {"presence_penalty": 0}, {"temperature", "top_k", "top_p"}),
         (QWEN, {}, {"temperature": 1}, set()),
     ],
