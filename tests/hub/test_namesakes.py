@@ -74,7 +74,8 @@ def write_unreadable_model(home, name, layers):
         ("qwen3.5:4b", [QWEN]),
         ("qwen3.5:9b-q8_0", [LARGER_QWEN]),
         ("qwen3.5:latest", [QWEN, LARGER_QWEN]),
-        ("qwen3.5:2b", []),
+        ("qwen3.5:2b", [QWEN, LARGER_QWEN]),
+        ("unheard-of:2b", []),
     ],
 )
 def test_a_refusal_names_the_catalogs_copy(home, layers, name, offered):
