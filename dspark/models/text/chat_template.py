@@ -6,11 +6,13 @@ Templates are foreign code: they run in jinja's immutable sandbox and see plain 
 from __future__ import annotations
 
 import json
+import re
+import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from datetime import datetime
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 from jinja2 import nodes
@@ -25,9 +27,12 @@ from jinja2.utils import Namespace
 from dspark.errors import UserError
 
 _AROUND_RESULTS = (("<tool_response>",), ("</tool_response>",))
+_ESCAPED_IN_ASCII_JSON = re.compile("[^\x00-\x7e]")
 
 fixed_time: ContextVar[datetime | None] = ContextVar("fixed_time", default=None)
 """The time that templates see in place of the clock's. A stream that moves to another replica must keep its prompt."""
+cpu_deadline: ContextVar[float | None] = ContextVar("cpu_deadline", default=None)
+"""The `time.thread_time` after which a template's next call of a function, such as `range`, raises TimeoutError."""
 
 
 class ChatTemplateError(UserError):
@@ -116,6 +121,9 @@ class _Sandbox(ImmutableSandboxedEnvironment):
         return (isinstance(obj, _OwnList) and attr in ("append", "pop")) or super().is_safe_attribute(obj, attr, value)
 
     def call(self, context: Context, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+        deadline = cpu_deadline.get()
+        if deadline is not None and time.thread_time() > deadline:
+            raise TimeoutError
         if args in _AROUND_RESULTS and isinstance(text := getattr(function, "__self__", None), str):
             name = function.__name__
             function = getattr(self.uncover(text), name) if name in ("startswith", "endswith") else function
@@ -125,7 +133,7 @@ class _Sandbox(ImmutableSandboxedEnvironment):
 def _environment(uncover: Callable[[str], str]) -> _Sandbox:
     environment = _Sandbox(trim_blocks=True, lstrip_blocks=True, extensions=[_GenerationTag, "jinja2.ext.loopcontrols"])
     environment.uncover = uncover
-    environment.filters["tojson"] = _to_json
+    environment.filters["tojson"] = partial(_to_json, uncover)
     environment.globals["namespace"] = _namespace
     environment.globals["raise_exception"] = _refuse
     environment.globals["strftime_now"] = lambda pattern: (fixed_time.get() or datetime.now()).strftime(pattern)
@@ -137,6 +145,7 @@ def _refuse(message: str) -> str:
 
 
 def _to_json(
+    uncover: Callable[[str], str],
     value: Any,
     ensure_ascii: bool = False,
     indent: int | None = None,
@@ -145,4 +154,11 @@ def _to_json(
 ) -> str:
     """jinja's own filter writes `<` as `\\u003c`, for web pages. Filters such as `map` give iterators."""
     value = list(value) if isinstance(value, Iterator) else value
-    return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)
+    text = json.dumps(value, ensure_ascii=False, indent=indent, separators=separators, sort_keys=sort_keys)
+
+    def escape(found: re.Match[str]) -> str:
+        # A cover must stay one, or its own escape would reach the prompt. An escaped character needs no cover.
+        character = uncover(found[0])
+        return json.dumps(character)[1:-1] if _ESCAPED_IN_ASCII_JSON.match(character) else found[0]
+
+    return _ESCAPED_IN_ASCII_JSON.sub(escape, text) if ensure_ascii else text

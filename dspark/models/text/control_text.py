@@ -23,10 +23,11 @@ _FIRST_COVER = 0xD800
 _LAST_COVER = 0xDFFE
 _HIDDEN_BRACKET = "\udfff"
 _COVERS = re.compile("[\ud800-\udfff]")
+_ESCAPED_BACKSLASH_OR_COVER = re.compile(r"\\\\|\\u(d[89a-f][0-9a-f]{2})")
 # Roles whose text the operator or the model wrote: there a token that is plain text by its flag stays a token.
 _TRUSTED_ROLES = frozenset({"system", "developer", "assistant"})
 _BRACKETED = re.compile(r"<.+>|\[.+\]")
-_HTML = re.compile(
+HTML_TAG = re.compile(
     "</?(a|b|blockquote|body|br|caption|code|div|em|footer|h[1-6]|head|header|hr|html|i|iframe|img|li|ol|p|pre|s|span"
     "|strong|sub|sup|table|tbody|td|tfoot|th|thead|tr|u|ul)>"
 )
@@ -39,7 +40,18 @@ def find_markers(tokens: Iterable[str], template: str, named: Iterable[object]) 
     tags. A tag such as `<s>` is a marker if the template writes it, directly or as one of the `named` tokens.
     """
     written = " ".join([template, *map(str, named)])
-    return {text for text in tokens if _BRACKETED.fullmatch(text) and (not _HTML.fullmatch(text) or text in written)}
+    bracketed = filter(_BRACKETED.fullmatch, tokens)
+    return {text for text in bracketed if not HTML_TAG.fullmatch(text) or text in written}
+
+
+class _CoveredText(str):
+    """A string whose covers survive when a template prints a list or a dict, for which Python would escape them."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        escaped = super().__repr__()
+        return _ESCAPED_BACKSLASH_OR_COVER.sub(lambda found: chr(int(found[1], 16)) if found[1] else found[0], escaped)
 
 
 class ControlText:
@@ -81,7 +93,8 @@ class ControlText:
 
     def _covered(self, value: Any, pattern: re.Pattern[str]) -> Any:
         if isinstance(value, str):
-            return self._covered_end(pattern.sub(lambda found: found[0].translate(self._cover), value))
+            text = self._covered_end(pattern.sub(lambda found: found[0].translate(self._cover), value))
+            return _CoveredText(text) if has_covers(text) else text
         if isinstance(value, Mapping):
             return {self._covered(key, pattern): self._covered(item, pattern) for key, item in value.items()}
         if isinstance(value, (list, tuple)):

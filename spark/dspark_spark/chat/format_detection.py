@@ -66,8 +66,8 @@ def detect_chat_format(tokenizer: ChatTokenizer, parser_name: str | None, variab
     `parser_name`, `variables` and `budget` are the server's reasoning parser, default template kwargs and reasoning
     budget.
     """
-    adapter = probe_template(tokenizer)
     defaults = default_variables(variables)
+    adapter = probe_template(tokenizer, defaults)
     adapter = replace(adapter, switches=replace(adapter.switches, defaults=defaults, budget=budget))
     reasoning_parser = detect_reasoning_parser(tokenizer, parser_name, adapter.shown_tokens, adapter.layout)
     is_reasoning_unknown = parser_name != "none" and has_unknown_reasoning_format(tokenizer, reasoning_parser)

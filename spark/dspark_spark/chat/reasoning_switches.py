@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 SWITCHES = ("enable_thinking", "thinking")
+OTHER_SWITCHES: dict[str, str | int | bool] = {"thinking_mode": "disabled", "thinking_budget": 0, "reasoning": False}
+"""Rarer variables, each with the value that turns reasoning off."""
 _EFFORT_NAMES = ("reasoning_effort", "reasoning_strength")
 _EFFORT_LEVELS = ("none", "minimal", "low", "medium", "high", "xhigh", "max")
 _MIDDLE = _EFFORT_LEVELS.index("medium")
@@ -70,6 +72,12 @@ class ReasoningSwitches:
         elif enable_reasoning and self.has_effort_off and chosen.get(self.effort_name) == _OFF:
             del chosen[self.effort_name]  # the request overrides the server's default, and names no effort
         return chosen | dict(request_variables)
+
+
+def without_switches(variables: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the variables that do not steer reasoning. A format must be detected with its reasoning turned on."""
+    switches = {*SWITCHES, *OTHER_SWITCHES, *_EFFORT_NAMES}
+    return {name: value for name, value in variables.items() if name not in switches}
 
 
 def probe_switches(prompt: Callable[..., str]) -> ReasoningSwitches:

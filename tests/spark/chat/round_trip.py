@@ -48,6 +48,7 @@ TOOLS = [
 AWKWARD = {"path": "a \"é\" <b> & 'c'\\\n}", "code": "12", "depth": 2, "hidden": True, "skip": ["x", "]y"]}
 CALLS = [("list_files", AWKWARD | {"order": {"by": "size"}}), ("list", {})]
 ASKED = [{"role": "user", "content": QUESTION}]
+THOUGHTFUL = {"role": "assistant"} | dict.fromkeys(("reasoning_content", "reasoning", "thinking"), THOUGHT)
 
 
 class Judge:
@@ -66,7 +67,12 @@ class Judge:
         )
 
     def verdict(self, source):
-        """Return the verdict on a template, with its format, warning or fault."""
+        """Return the verdict on a template, with its format, warning or fault.
+
+        "parsed" means that the template's own calls came back. "parsed, no calls" is for a template that writes none,
+        whose answers came back, as did calls in the form that its prompt asks for. "unjudged" is for one that writes
+        calls which this module cannot cut out.
+        """
         tokenizer = self.tokenizer(source)
         chat_format = detect_chat_format(tokenizer, None, "{}", -1)
         if chat_format.warnings:
@@ -74,6 +80,9 @@ class Judge:
         adapter = chat_format.adapter
         if self.special and not (adapter.lists_tools or adapter.writes_calls):
             return "parsed", ""  # the server's own explanation spells the tags, and the other judge has that case
+        has_own_calls = _with_answer(tokenizer, "", CALLS[:1]) is not None
+        if not has_own_calls and (adapter.writes_calls or _shows_arguments(tokenizer)):
+            return "unjudged", f"{adapter.call_format.name} (no rendering of a call is usable as a script)"
         write = partial(own_text, tokenizer, adapter.call_format.name)
         # The template decides whether there are two calls, not the format that the server has found.
         has_two = adapter.writes_calls and len(re.findall(r"\blist\b", write("", CALLS) or "")) > 0
@@ -89,7 +98,9 @@ class Judge:
             return "wrong", fault
         if is_limited:
             return "partly", "harmony (one call, although the template writes two)"
-        detail = "" if has_two else " (one call)" if adapter.writes_calls else " (the template writes no calls)"
+        if not has_own_calls:
+            return "parsed, no calls", adapter.call_format.name
+        detail = "" if has_two else " (one call)"
         return "parsed", adapter.call_format.name + detail + ("" if has_escapes else " (the template escapes nothing)")
 
     def _find_fault(self, tokenizer, write, answers):
@@ -149,18 +160,27 @@ def _after_question(tokenizer, *said, reasons=True):
     return None
 
 
-def _with_answer(tokenizer, words, calls):
-    """Render an answer in the first shape in which the template writes its calls."""
-    said = {"role": "assistant", "content": words} | dict.fromkeys(
-        ("reasoning_content", "reasoning", "thinking"), THOUGHT
-    )
-    for convert in (dict, partial(json.dumps, ensure_ascii=False)) if calls else ():
+def _renderings(tokenizer, words, calls):
+    """Render an answer with calls in each shape that the template takes."""
+    for convert in (dict, partial(json.dumps, ensure_ascii=False)):
         made = [plain_call(f"{number}" * 9, name, convert(values)) for number, (name, values) in enumerate(calls, 3)]
         for content in (words,) if words else (None, ""):
-            text = _after_question(tokenizer, said | {"content": content, "tool_calls": made})
-            if text and NAMES[0] in text and "None" not in text and repr(calls[0][1]) not in text:
-                return text
-    return None if calls else _after_question(tokenizer, said)
+            if text := _after_question(tokenizer, THOUGHTFUL | {"content": content, "tool_calls": made}):
+                yield text
+
+
+def _shows_arguments(tokenizer):
+    return any("a_rare_path" in text for text in _renderings(tokenizer, "", [(NAMES[0], {"path": "a_rare_path"})]))
+
+
+def _with_answer(tokenizer, words, calls):
+    """Render an answer in the first shape in which the template writes its calls."""
+    if not calls:
+        return _after_question(tokenizer, THOUGHTFUL | {"content": words})
+    for text in _renderings(tokenizer, words, calls):
+        if NAMES[0] in text and "None" not in text and repr(calls[0][1]) not in text:
+            return text
+    return None
 
 
 def own_text(tokenizer, call_format, words, calls):

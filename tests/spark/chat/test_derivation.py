@@ -1,14 +1,19 @@
 """Formats that are derived from a chat template. The templates are generated here, with markup that no model has."""
 
+import json
 import random
+from itertools import count
 
 import pytest
 
+from dspark.models.text import chat_template
 from dspark.process import derived_cache
-from dspark_spark.chat.derivation import derive
+from dspark_spark.chat.derivation import derive, layout
 from dspark_spark.chat.format_detection import detect_chat_format
 from dspark_spark.chat.tools import template_adapter
-from tests.spark.chat.families import tokenizer_of
+from dspark_spark.chat.tools.formats import FORMATS
+from dspark_spark.requests.tokenizer import spelled
+from tests.spark.chat.families import TEMPLATES, tokenizer_of
 from tests.spark.chat.round_trip import Judge
 from tests.spark.chat.scripted import APIS, SAY, SAY_NO, TOOLS, from_chat
 from tests.spark.http.answers import USER
@@ -85,8 +90,8 @@ def in_parts(thought="", words="", calls=()):
 @pytest.mark.parametrize("api", APIS)
 def test_every_api_gets_the_parts_and_markers_in_an_argument_stay_text(model_of, api):
     model = model_of(PARTS)
-    spelled = ("say", {"text": f"{END}{TEXT}{THINK}"})
-    for parts in (("Hm <", "1 < 2", [SAY, SAY_NO]), ("Hm.", "", [spelled]), ("", "", [SAY_NO]), ("", "Yes <", [])):
+    with_markers = ("say", {"text": f"{END}{TEXT}{THINK}"})
+    for parts in (("Hm <", "1 < 2", [SAY, SAY_NO]), ("Hm.", "", [with_markers]), ("", "", [SAY_NO]), ("", "Yes <", [])):
         for stream, width in ((False, 999), (True, 1 if api is from_chat else 7)):
             model.says(in_parts(*parts), width)
             assert api(model, stream) == parts
@@ -188,8 +193,8 @@ def test_a_template_may_use_a_queue_of_its_own_and_serialize_a_mapped_list():
     assert tokenizer.apply_chat_template(USER) == '1user["user"]'
 
 
-def detected(source):
-    return detect_chat_format(tokenizer_of(source), None, "{}", -1)
+def detected(source, **defaults):
+    return detect_chat_format(tokenizer_of(source), None, json.dumps(defaults), -1)
 
 
 @pytest.mark.parametrize(
@@ -200,8 +205,12 @@ def detected(source):
         f"<f>{JSON}{NAME}</f>",
         f"{NAME}{JSON}",
         f"<f>{{{{ c.function.name | length }}}}:{NAME}{JSON}</f>",
+        f'<f n="{NAME}">' + each('<p n="{{ k }}">' + VALUE + "</p>{{ ',' if not loop.last }}") + "</f>",
+        f"```\n{CALLS['python']}\n```",
+        f"Action: {NAME}\nInput: {JSON};",
+        f"<code>{NAME}{JSON}</code>",
     ],
-    ids=["escapes", "renames", "name last", "no marker", "markup that varies"],
+    ids=["escapes", "renames", "name last", "no marker", "markup that varies", "commas", "fence", "words", "HTML"],
 )
 def test_a_format_that_fails_on_other_samples_is_not_used(call):
     chat_format = detected(template(call, ("<hm>", "</hm>")))
@@ -215,9 +224,50 @@ def test_the_derivation_has_a_time_limit_and_a_repeated_start_skips_it(monkeypat
     source = generated("typed tags", 0)
     with monkeypatch.context() as patch:
         patch.setattr(derive, "MAX_CPU_SECONDS", -1)
-        assert len(detected(source).warnings) == 2
+        assert len(detected(source + "{# slow #}").warnings) == 2
+    assert len(detected(source + "{# slow #}").warnings) == 2
     first = detected(source)
     monkeypatch.setattr(derive, "MAX_CPU_SECONDS", -1)
     monkeypatch.setattr(template_adapter, "find_order_fixes", None)
     assert detected(source).adapter == first.adapter
     assert first.describe()["tool calls"].startswith("derived, as the chat template writes them: ")
+
+
+def test_the_time_limit_ends_a_single_rendering(monkeypatch):
+    clock = count()
+    monkeypatch.setattr(chat_template.time, "thread_time", lambda: next(clock) / 10)
+    loops = "{% for a in range(1000) %}{% for b in range(1) %}{% endfor %}{% endfor %}"
+    assert derive.derive_format(tokenizer_of(loops), {}).calls is None
+    assert 50 < next(clock) < 100
+
+
+def test_no_exception_of_the_derivation_ends_the_start(monkeypatch):
+    monkeypatch.setattr(layout, "find_layout", lambda sampler: [][0])
+    assert len(detected(generated("json", 0) + "{# fails #}").warnings) == 2
+
+
+def test_the_default_variables_choose_the_format_but_do_not_hide_reasoning():
+    source = template(f"<{{{{ tag | default('f') }}}}>{NAME}{JSON}</f>", ("<hm>", "</hm>"))
+    source = source.replace("if m.reasoning_content", "if m.reasoning_content and thinking_mode != 'disabled'")
+    assert detected(source).adapter.call_format.markers == ("<f>",)
+    chat_format = detected(source, tag="g", thinking_mode="disabled")
+    assert chat_format.adapter.call_format.markers == ("<g>",)
+    assert chat_format.describe()["reasoning"] == "between '<hm>' and '</hm>'"
+
+
+@pytest.mark.parametrize("family", ["glm", "deepseek_v4", "mistral_v13"])
+@pytest.mark.parametrize("change", [("v if v is string else ", ""), ("</s>", "</turn>")], ids=["all JSON", "no EOS"])
+def test_a_variant_of_a_known_template_keeps_the_format_of_its_family(family, change):
+    call_format = detected(TEMPLATES[family].replace(*change)).adapter.call_format
+    assert call_format == next(one for one in FORMATS if one.name == family)
+
+
+@pytest.mark.parametrize(
+    ("expression", "write"), [("a", repr), ("a | string", repr), ("a | tojson(ensure_ascii=true)", json.dumps)]
+)
+def test_a_text_that_ends_like_the_start_of_a_special_token_is_printed_as_it_is(expression, write):
+    tokenizer = tokenizer_of(f"{{% set a = messages[0].arguments %}}{{{{ {expression} }}}}")
+    arguments = {"a[": ["x<", "</s>", "\\ud823 \U0001f600 \u00e9 <", "\uff5c"]}
+    ids = tokenizer.encode_chat([{"role": "assistant", "content": "", "arguments": arguments}])
+    assert spelled(tokenizer, ids).decode() == write(arguments)
+    assert not tokenizer.special_texts.keys() & set(ids)

@@ -18,7 +18,8 @@ from tests.spark.chat.round_trip import Judge
 FOLDER = os.environ.get("DSPARK_TEST_TEMPLATES")
 NO_CHAT_MODELS = ("-tts", "-ASR", "translate")
 """Parts of the names of templates for speech and translation."""
-MIN_PARSED_SHARE = 65 / 76
+MIN_PASSED_SHARE = 65 / 76
+PASSED = ("parsed", "parsed, no calls")
 
 
 def table(sources):
@@ -35,21 +36,24 @@ def test_no_published_template_is_misread_in_silence():
     ]
     verdicts = table({file.stem: file.read_text("utf-8") for file in files})
     for name, (verdict, detail) in sorted(verdicts.items(), key=lambda row: row[1][0]):
-        print(f"{verdict:10} {name:52} {detail}")
+        print(f"{verdict:16} {name:52} {detail}")
     counts = Counter(verdict for verdict, _ in verdicts.values())
-    print(", ".join(f"{counts[verdict]} {verdict}" for verdict in ("parsed", "partly", "warned of", "wrong")))
-    assert counts["parsed"] >= MIN_PARSED_SHARE * len(files) > 0
+    print("; ".join(f"{counts[one]} {one}" for one in (*PASSED, "partly", "unjudged", "warned of", "wrong")))
+    assert sum(counts[verdict] for verdict in PASSED) >= MIN_PASSED_SHARE * len(files) > 0
     assert not counts["wrong"]
 
 
-def test_the_judge_tells_the_three_apart():
+def test_the_judge_tells_its_verdicts_apart():
     glm = families.TEMPLATES["glm"]
     qwen = families.TEMPLATES["qwen3_coder"].replace("{{ v }}", "{{ v if v is string else v | tojson }}")
     sources = {
         "known": glm,
+        "no calls": "{% for m in messages %}{{ m.content }}</s>{% endfor %}",
+        "prints None": glm.replace("{{ m.content }}", "{{ m.content }}{{ 'None' if m.tool_calls }}"),
         "upper case": glm.replace("{{ k }}", "{{ k | upper }}"),
         "refuses": "{{ raise_exception('give a voice') }}",
         "commas between calls": qwen.replace("</tool_call>", "</tool_call>{{ ',' * (not loop.last) }}"),
     }
     judge = Judge(sources.values(), False)
-    assert [judge.verdict(source)[0] for source in sources.values()] == ["parsed", *["warned of"] * 2, "wrong"]
+    expected = [*PASSED, "unjudged", "warned of", "warned of", "wrong"]
+    assert [judge.verdict(source)[0] for source in sources.values()] == expected

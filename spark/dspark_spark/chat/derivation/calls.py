@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 
+from dspark.models.text.control_text import HTML_TAG
 from dspark_spark.chat.derivation.description import ID, NAME, NUMBER, PLACEHOLDER, CallSyntax, DerivationError, Layout
 from dspark_spark.chat.derivation.layout import without_reasoning
 from dspark_spark.chat.derivation.notation import find_notation
@@ -15,6 +16,9 @@ _MAX_MARKUP_CHARS = 200
 """A longer text around a call is the template's own prose, which the model does not write."""
 _MIN_MARKER_CHARS = 3
 """A shorter marker would turn ordinary answers into calls."""
+_JSON_WITH_KEY = r'\[?\s*\{\s*"\w+"'
+_WORD_BEFORE_JSON = re.compile(r'\w\[?\{\s*"\w+"')
+_TAG_NAME = re.compile(r'<[^\s<>"=]+')
 _CALLS = [(name, TWO_TEXTS) for name in FUNCTIONS]
 _EXAMPLE = {FUNCTIONS[0]: "function_name", "arg_a": "a_parameter", "arg_b": "another", "Text7qa": "its value"}
 
@@ -46,6 +50,8 @@ def find_calls(sampler: Sampler, layout: Layout) -> tuple[CallSyntax, Layout]:
         frame = replace(frame, before_calls=_find_before_calls(sampler, layout, frame, head))
     head = _with_placeholders(head)
     marker = _find_marker(sampler, head, frame)
+    if _may_occur_in_prose(sampler, marker, frame):
+        raise DerivationError("ordinary answers may contain the marker of calls")
     syntax = CallSyntax(
         marker,
         opening=head[len(marker) :],
@@ -82,6 +88,25 @@ def _find_marker(sampler: Sampler, head: str, frame: ContentFrame | None) -> str
     if len(trigger) < _MIN_MARKER_CHARS:
         raise DerivationError("nothing tells a call from the content")
     return marker
+
+
+def _may_occur_in_prose(sampler: Sampler, marker: str, frame: ContentFrame | None) -> bool:
+    """Return whether an ordinary answer may contain the text that leads to calls, as it may a code fence or `Action:`.
+
+    The grammar forces a call after that text. So it must have a special token, a tag that is not HTML's, or a word that
+    is joined to JSON. The first key of a JSON call will do too, since that counts only at the start of an answer.
+    """
+    trigger = frame.before_calls + marker if frame else marker
+    if _WORD_BEFORE_JSON.search(trigger) or (frame is None and re.match(_JSON_WITH_KEY, trigger)):
+        return False
+
+    def is_markup(atom: str) -> bool:
+        if atom in sampler.special:
+            return True
+        is_tag = sampler.is_tag(atom) or _TAG_NAME.fullmatch(atom) is not None
+        return is_tag and HTML_TAG.fullmatch(atom.removesuffix(">") + ">") is None
+
+    return not any(map(is_markup, sampler.atoms(trigger)))
 
 
 def _find_before_calls(sampler: Sampler, layout: Layout, frame: ContentFrame, head: str) -> str:

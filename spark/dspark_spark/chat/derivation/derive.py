@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import json
+import logging
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
+from typing import Any
 
 import msgspec
 
@@ -14,41 +17,47 @@ from dspark_spark.chat.tools.schema_rendering import probe_hidden_features
 from dspark_spark.chat.tools.selection import ToolDefinition
 from dspark_spark.requests.tokenizer import ChatTokenizer
 
+logger = logging.getLogger(__name__)
+
 MAX_CPU_SECONDS = 5.0
 _CACHE_KIND = "chat-format"
-_REVISION = 1
+_REVISION = 2
 """Raise this with every change between two releases to the derivation, its description or the order fixes."""
 
 
-def derive_format(tokenizer: ChatTokenizer) -> DerivedFormat:
-    """Return what can be derived from the chat template and verified. That is nothing if it takes too long."""
-    key = cache_key(tokenizer)
+def derive_format(tokenizer: ChatTokenizer, variables: Mapping[str, Any]) -> DerivedFormat:
+    """Return what can be derived from the chat template with these variables, and verified.
+
+    That is nothing if the derivation fails or takes too long. Such a result is cached too, so only one start waits.
+    """
+    key = cache_key(tokenizer, variables)
     if stored := derived_cache.load(_CACHE_KIND, key):
         with suppress(msgspec.DecodeError):
             return msgspec.json.decode(stored, type=DerivedFormat)
     try:
-        derived = _derive(tokenizer)
-    except TimeoutError:
-        return DerivedFormat()
+        derived = _derive(tokenizer, variables)
+    except Exception:  # a template can write anything, and the server works without a derived format
+        logger.debug("no format could be derived from the chat template", exc_info=True)
+        derived = DerivedFormat()
     derived_cache.store(_CACHE_KIND, key, msgspec.json.encode(derived))
     return derived
 
 
-def cache_key(tokenizer: ChatTokenizer) -> bytes:
+def cache_key(tokenizer: ChatTokenizer, variables: Mapping[str, Any]) -> bytes:
     """Return all that the result depends on. The last item shows a space that SentencePiece puts before a text."""
     special_tokens = sorted(tokenizer.special_texts.items())
     vocabulary = [special_tokens, tokenizer.eos_ids, dict(tokenizer.named_tokens), tokenizer.encode("a", False)]
-    return json.dumps([_REVISION, tokenizer.template_source, *vocabulary], default=str).encode()
+    return json.dumps([_REVISION, tokenizer.template_source, dict(variables), *vocabulary], default=str).encode()
 
 
-def _derive(tokenizer: ChatTokenizer) -> DerivedFormat:
+def _derive(tokenizer: ChatTokenizer, variables: Mapping[str, Any]) -> DerivedFormat:
     # A start that finds its format in the cache need not import these, nor llguidance.
     from dspark_spark.chat.derivation.calls import find_calls
     from dspark_spark.chat.derivation.layout import find_layout, find_off_variables
     from dspark_spark.chat.derivation.samples import FUNCTIONS, Sampler
     from dspark_spark.chat.derivation.verification import are_calls_right, is_layout_right
 
-    sampler = Sampler(tokenizer, MAX_CPU_SECONDS)
+    sampler = Sampler(tokenizer, variables, MAX_CPU_SECONDS)
     sampler.find_dialect()
     layout = find_layout(sampler)
     if not is_layout_right(sampler, layout):

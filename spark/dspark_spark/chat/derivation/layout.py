@@ -8,10 +8,10 @@ from dataclasses import replace
 from dspark_spark.chat.derivation.description import Layout
 from dspark_spark.chat.derivation.samples import CONTENT, FUNCTIONS, OFF, THOUGHT, TWO_TEXTS, Sampler, sample_answer
 from dspark_spark.chat.reasoning import MISTRAL, THINK, ReasoningMarkers
+from dspark_spark.chat.reasoning_switches import OTHER_SWITCHES
 from dspark_spark.chat.tools.formats import ContentFrame
 
 _CALLS = [(FUNCTIONS[0], TWO_TEXTS)]
-_OTHER_SWITCHES: dict[str, str | int | bool] = {"thinking_mode": "disabled", "thinking_budget": 0, "reasoning": False}
 
 
 def find_layout(sampler: Sampler) -> Layout:
@@ -36,7 +36,7 @@ def find_off_variables(sampler: Sampler) -> dict[str, str | int | bool]:
     usual = sampler.render(None)
     if sampler.render(None, **OFF) != usual:
         return {}
-    switches = ({name: value} for name, value in _OTHER_SWITCHES.items())
+    switches = ({name: value} for name, value in OTHER_SWITCHES.items())
     return next((switch for switch in switches if sampler.render(None, **switch) not in ([], usual)), {})
 
 

@@ -32,7 +32,7 @@ def find_notation(sampler: Sampler) -> tuple[Notation, str]:
 
 def _find_tags(sampler: Sampler, text: str) -> tuple[Tags, str]:
     """Find the tags in a call, which is `NAME to_key KEY to_value VALUE to_next KEY to_value VALUE rest`."""
-    found = re.search(f".*{FUNCTIONS[0]}(.*?)arg_a(.+?)Text7qa(.+?)arg_b.+?Text7qb(.*)", text, re.DOTALL)
+    found = re.match(f".*{FUNCTIONS[0]}(.*?)arg_a(.+?)Text7qa(.+?)arg_b.+?Text7qb(.*)", text, re.DOTALL)
     if found is None:
         raise DerivationError("the arguments are not written as keys and values after the name")
     to_key, to_value, to_next, rest = found.groups()
@@ -47,6 +47,8 @@ def _find_tags(sampler: Sampler, text: str) -> tuple[Tags, str]:
     end = _find_end(sampler, rest.removeprefix(value_end))
     if not (key_start and value_end and end and to_next.endswith(key_start)):
         raise DerivationError("the arguments have no tags")
+    if end not in rest[len(value_end) :]:
+        raise DerivationError("the last argument ends differently from the others")
     starts, has_python_values = _find_value_starts(sampler, value_end)
     key_end = sampler.common_prefix(*starts)
     arguments = text[found.start(2) - len(key_start + "arg_a") : found.start(4) + rest.index(end, len(value_end))] + end

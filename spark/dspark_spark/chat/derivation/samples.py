@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from itertools import takewhile
 from typing import Any
 
+from dspark.models.text.chat_template import cpu_deadline
 from dspark.models.text.control_text import any_of
 from dspark_spark.chat.derivation.description import REASONING_KEYS, Dialect
 from dspark_spark.chat.markers import TAG
@@ -37,6 +38,8 @@ VALUES: dict[str, Any] = {
 TWO_TEXTS = {key: VALUES[key] for key in ("arg_a", "arg_b")}
 ON = {"enable_thinking": True, "thinking": True}
 OFF = dict.fromkeys(ON, False)
+_MAX_ANSWER_CHARS = 30_000
+"""A longer text for a sample answer counts as a refusal. This bounds the time for comparing and parsing it."""
 
 Call = tuple[str, dict[str, Any]]
 _TYPES = {str: "string", int: "integer", float: "number", bool: "boolean", type(None): "null"}
@@ -60,30 +63,37 @@ def as_tools(names: Sequence[str], parameters: dict[str, Any]) -> list[dict[str,
 class Sampler:
     """Renders samples with one template. Raises TimeoutError once this thread has used `max_cpu_seconds` on them.
 
-    Processor time is the measure, so that a busy machine derives the same format as an idle one.
+    Processor time is the measure, so that a busy machine derives the same format as an idle one. `defaults` are the
+    server's template variables.
     """
 
-    def __init__(self, tokenizer: ChatTokenizer, max_cpu_seconds: float) -> None:
+    def __init__(self, tokenizer: ChatTokenizer, defaults: Mapping[str, Any], max_cpu_seconds: float) -> None:
         self.tokenizer = tokenizer
         self.dialect = Dialect()
         self.tools = as_tools(FUNCTIONS, schema_of(VALUES))
+        self._defaults = defaults
         self._deadline = time.thread_time() + max_cpu_seconds
         self._cache: dict[str, list[int]] = {}
 
     def render(self, answer: PlainMessage | None, **variables: Any) -> list[int]:
         """Return the ids of the question with `answer`, or else of its prompt. They are empty for a refusal."""
         messages = [{"role": "user", "content": QUESTION}, *([self.dialect.rewrite(answer)] if answer else [])]
-        variables = {"tools": self.tools, **ON, **variables}
+        variables = {**self._defaults, "tools": self.tools, **ON, **variables}
         key = json.dumps([messages, variables])
+        if time.thread_time() > self._deadline:
+            raise TimeoutError
         if key not in self._cache:
-            if time.thread_time() > self._deadline:
-                raise TimeoutError
+            deadline_token = cpu_deadline.set(self._deadline)
             try:
                 ids = self.tokenizer.encode_chat(
                     messages, add_generation_prompt=answer is None, add_special=False, **variables
                 )
+            except TimeoutError:
+                raise
             except Exception:  # a template is foreign code, and an odd sample must not end the start
                 ids = []
+            finally:
+                cpu_deadline.reset(deadline_token)
             self._cache[key] = ids
         return self._cache[key]
 
@@ -104,6 +114,8 @@ class Sampler:
         """Return the ids of the conversation up to the EOS token after `answer`, and the answer's own text."""
         ids = self.render(answer)
         before, question, text = self.as_text(ids).partition(QUESTION)
+        if len(text) > _MAX_ANSWER_CHARS:
+            return [], ""
         header = self.header if text.startswith(self.header) else self.common_prefix(text, self.header)
         # An answer without reasoning may lack an opening marker, but the model cannot write another header.
         if not question or len(self.atoms(self.header[len(header) :].strip())) > 1:

@@ -24,7 +24,7 @@ from dspark_spark.chat.derivation.description import DerivedFormat, Dialect, Lay
 from dspark_spark.chat.image_templates import ImageSupport, probe_image_support
 from dspark_spark.chat.message_order import RETURNED, SAMPLE_FUNCTION, OrderFix, find_order_fixes, move_system_into_user
 from dspark_spark.chat.messages import REASONING_KEY, PlainMessage, lines, merge_adjacent
-from dspark_spark.chat.reasoning_switches import ReasoningSwitches, probe_switches
+from dspark_spark.chat.reasoning_switches import ReasoningSwitches, probe_switches, without_switches
 from dspark_spark.chat.tools.formats import FORMATS, GRANITE, HARMONY, HERMES, QWEN3_CODER, QWEN4, ToolCallFormat
 from dspark_spark.chat.tools.schema_rendering import probe_hidden_features, rewrite_schema
 from dspark_spark.chat.tools.selection import ToolDefinition
@@ -81,6 +81,8 @@ class TemplateAdapter:
     """The shape in which the template wants earlier answers."""
     needs_tool_list: bool = False
     """Whether the template refuses a request without tools unless it gets an empty list."""
+    probe_variables: Mapping[str, Any] = field(default_factory=dict)
+    """The server's default variables with which the template is probed, since they may change its format."""
 
     @property
     def knows_tools(self) -> bool:
@@ -153,11 +155,15 @@ class TemplateAdapter:
         return _single_calls(messages) if call_format.between is None else messages
 
 
-def probe_template(tokenizer: ChatTokenizer) -> TemplateAdapter:
-    """Detect the template's tool call format, and then the message orders and image parts that it accepts."""
-    adapter = _detect_tool_format(tokenizer)
-    if adapter.lists_tools and not rendered(tokenizer, _QUESTION):
-        adapter = replace(adapter, needs_tool_list=bool(rendered(tokenizer, _QUESTION, tools=[])))
+def probe_template(tokenizer: ChatTokenizer, defaults: Mapping[str, Any] | None = None) -> TemplateAdapter:
+    """Detect the template's tool call format, and then the message orders and image parts that it accepts.
+
+    `defaults` are the server's template variables.
+    """
+    variables = without_switches(defaults or {})
+    adapter = _detect_tool_format(tokenizer, variables)
+    if adapter.lists_tools and not rendered(tokenizer, _QUESTION, **variables):
+        adapter = replace(adapter, needs_tool_list=bool(rendered(tokenizer, _QUESTION, tools=[], **variables)))
     plain, with_tools = _order_fixes(tokenizer, adapter)
     image_support = probe_image_support(partial(rendered, tokenizer))
     return replace(adapter, order_fixes=plain, order_fixes_with_tools=with_tools, image_support=image_support)
@@ -167,7 +173,7 @@ def _order_fixes(tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> list[tup
     """Return the order fixes without and with tools. Those of a derived format are cached, as that format is."""
     if adapter.layout is None or adapter.has_unknown_format:
         return _probe_order_fixes(tokenizer, adapter)
-    key = cache_key(tokenizer)
+    key = cache_key(tokenizer, adapter.probe_variables)
     if stored := derived_cache.load(_ORDER_CACHE_KIND, key):
         return [tuple(getattr(message_order, name) for name in names) for names in json.loads(stored)]
     found = _probe_order_fixes(tokenizer, adapter)
@@ -183,23 +189,23 @@ def _probe_order_fixes(tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> li
         messages, variables = replace(
             adapter, order_fixes=order_fixes, order_fixes_with_tools=order_fixes
         ).for_template(sample, functions)
-        return rendered(tokenizer, *messages, **variables)
+        return rendered(tokenizer, *messages, **adapter.probe_variables, **variables)
 
     return [find_order_fixes(partial(prompt_of, functions)) for functions in ((), (ToolDefinition(SAMPLE_FUNCTION),))]
 
 
-def rendered(tokenizer: ChatTokenizer, *messages: PlainMessage, **variables: Any) -> str:
+def rendered(tokenizer: ChatTokenizer, /, *messages: PlainMessage, **variables: Any) -> str:
     """Render a prompt as text, or return an empty string if the template refuses the messages."""
     try:
         ids = tokenizer.encode_chat(messages, add_generation_prompt=True, add_special=False, **variables)
-    except ValueError:
+    except Exception:  # a template is foreign code, and an odd sample must not end the start
         return ""
     return spelled(tokenizer, ids).decode("utf-8", "replace")
 
 
-def _detect_tool_format(tokenizer: ChatTokenizer) -> TemplateAdapter:
+def _detect_tool_format(tokenizer: ChatTokenizer, variables: Mapping[str, Any]) -> TemplateAdapter:
     """Detect the template's format. If that fails, fall back to Hermes's, explained in the system message."""
-    prompt = partial(rendered, tokenizer)
+    prompt = partial(rendered, tokenizer, **variables)
     name = SAMPLE_FUNCTION
     user = _QUESTION
     tools = [{"type": "function", "function": _function_spec(ToolDefinition(name))}]
@@ -208,7 +214,8 @@ def _detect_tool_format(tokenizer: ChatTokenizer) -> TemplateAdapter:
     result = {"role": "tool", "content": "2", "tool_call_id": call["id"], "name": name}
     listing = prompt(user, tools=tools)
     history = prompt(user, call_message, result, tools=tools)
-    plain = TemplateAdapter(alternates=not prompt(user, user), switches=probe_switches(partial(prompt, user)))
+    switches = probe_switches(partial(prompt, user))
+    plain = TemplateAdapter(alternates=not prompt(user, user), switches=switches, probe_variables=variables)
     ids = {text: token for token, text in tokenizer.special_texts.items() if text.strip()}
     # Of the templates with Qwen3-Coder's calls, only Qwen4's knows the effort "off".
     candidates = [QWEN4 if one is QWEN3_CODER and plain.switches.has_effort_off else one for one in FORMATS]
@@ -239,7 +246,7 @@ def _detect_tool_format(tokenizer: ChatTokenizer) -> TemplateAdapter:
 
 def with_derived_format(tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> TemplateAdapter:
     """Fill in what can be derived from the template: its layout, and its calls if their format is unknown so far."""
-    derived = derive_format(tokenizer)
+    derived = derive_format(tokenizer, adapter.probe_variables)
     layout = derived.layout
     if adapter.has_unknown_format and derived.calls is not None:
         adapter = _with_derived_calls(adapter, derived)
