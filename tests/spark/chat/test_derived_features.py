@@ -1,0 +1,155 @@
+"""Derived formats in the Responses and Messages APIs, under a reasoning budget, and in a stream that moves."""
+
+import json
+import re
+
+import pytest
+
+from dspark_spark.requests import relay_protocol
+from tests.spark.chat.scripted import FUNCTIONS, TOOLS, from_messages, from_responses
+from tests.spark.http.answers import USER
+
+SECRET = "the secret of the relay"
+TIMES = re.compile(rb'"timings":\{[^}]*\}|"completed_at":\d+')
+"""The fields of a stream that depend on the clock."""
+NAME = "{{ c.function.name }}"
+JSON = "{{ c.function.arguments | tojson }}"
+TAGGED = (
+    "{% for k, v in c.function.arguments | items %}"
+    '<p n="{{ k }}">{{ v if v is string else v | tojson }}</p>{% endfor %}'
+)
+MARKUP = {
+    "tags": (("<hm>", "</hm>"), ("", ""), f'<act><f n="{NAME}">{TAGGED}</f></act>'),
+    "numbered calls": (
+        ("<hm>", "</hm>"),
+        ("", ""),
+        f"<|start|>do.{NAME}:{{{{ loop.index0 }}}}<|message|>{JSON}<|end|>",
+    ),
+    "framed content": (
+        ("<|start|><|channel>", "<|end|>"),
+        ("<|start|><|message|>", "<|end|>"),
+        f"<|start|>{NAME}<|constrain|>{JSON}<|end|>",
+    ),
+}
+"""Each format's markers of reasoning, its markers of content, and its call. No model has these."""
+CALLS = [("say", {"text": "a < b", "count": 12}), ("say_no", {})]
+RESPONSES_TOOLS = [{"type": "function"} | function for function in FUNCTIONS]
+MESSAGES_TOOLS = [{"name": one["name"], "input_schema": one.get("parameters")} for one in FUNCTIONS]
+REQUESTS = {
+    "/v1/chat/completions": {"messages": USER, "tools": TOOLS},
+    "/v1/responses": {"input": "hi", "tools": RESPONSES_TOOLS},
+    "/v1/messages": {"messages": USER, "tools": MESSAGES_TOOLS, "max_tokens": 999},
+}
+
+
+@pytest.fixture(params=MARKUP)
+def format_name(request):
+    return request.param
+
+
+@pytest.fixture
+def model(model_of, format_name):
+    thought, content, call = MARKUP[format_name]
+    template = (
+        "{{ tools | tojson }}{% for m in messages %}{{ m.role }}:"
+        f"{{% if m.reasoning_content %}}{thought[0]}{{{{ m.reasoning_content }}}}{thought[1]}{{% endif %}}"
+        "{% if m.role != 'assistant' %}{{ m.content }}"
+        f"{{% elif m.content %}}{content[0]}{{{{ m.content }}}}{content[1]}{{% endif %}}"
+        f"{{% for c in m.tool_calls %}}{call}{{% endfor %}}</s>{{% endfor %}}"
+        "{% if add_generation_prompt %}assistant:{% endif %}"
+    )
+    return model_of(template, relay_secret=SECRET)
+
+
+def write_turn(model, thought, words, calls):
+    """Return the tokens that the template writes for an answer."""
+    made = [{"function": {"name": name, "arguments": arguments}} for name, arguments in calls]
+    answer = {"role": "assistant", "content": words, "reasoning_content": thought, "tool_calls": made}
+    ids = model.tokenizer.encode_chat([answer], add_generation_prompt=False)
+    return ids[len(model.tokenizer.encode("nullassistant:")) :]
+
+
+def contains(ids, part):
+    return any(list(ids[start : start + len(part)]) == list(part) for start in range(len(ids)))
+
+
+@pytest.mark.parametrize("api", [from_responses, from_messages])
+@pytest.mark.parametrize("stream", [False, True])
+def test_an_answer_comes_back_in_its_parts(model, api, stream):
+    for parts in (("Hm <", "1 < 2", CALLS), ("", "Yes <", [])):
+        model.says(write_turn(model, *parts), 2)
+        assert api(model, stream) == parts
+
+
+def test_responses_items_return_to_the_prompt_as_the_model_wrote_them(model):
+    turn = write_turn(model, "Hm.", "Wait.", CALLS)
+    model.says(turn, 999)
+    request = REQUESTS["/v1/responses"]
+    items = model.post("/v1/responses", request)["output"]
+    call_ids = [item["call_id"] for item in items if item["type"] == "function_call"]
+    results = [{"type": "function_call_output", "call_id": call_id, "output": "done"} for call_id in call_ids]
+    model.post("/v1/responses", request | {"input": [*USER, *items, *results]})
+    assert contains(model.engine.requests[-1].prompt_ids, turn)
+    assert model.prompt.count("tool:done") == len(CALLS)
+
+
+def test_messages_blocks_return_to_the_prompt_as_the_model_wrote_them(model):
+    turn = write_turn(model, "Hm.", "Wait.", CALLS)
+    model.says(turn, 999)
+    request = REQUESTS["/v1/messages"]
+    blocks = model.post("/v1/messages", request)["content"]
+    call_ids = [block["id"] for block in blocks if block["type"] == "tool_use"]
+    results = [{"type": "tool_result", "tool_use_id": call_id, "content": "done"} for call_id in call_ids]
+    history = [*USER, {"role": "assistant", "content": blocks}, {"role": "user", "content": results}]
+    model.post("/v1/messages", request | {"messages": history})
+    assert contains(model.engine.requests[-1].prompt_ids, turn)
+    assert model.prompt.count("tool:done") == len(CALLS)
+
+
+def test_a_budget_ends_the_reasoning_and_a_call_may_follow(model, format_name):
+    opening, close = MARKUP[format_name][0]
+    encode = model.tokenizer.encode
+    thinking = {"type": "enabled", "budget_tokens": 2}
+    model.says("</s>")
+    from_messages(model, False, thinking=thinking)
+    forcer = model.engine.requests[-1].params.token_forcer
+    expected = [*encode(opening), *model.letters("ab\n"), *encode(close)]
+    committed = []
+    for token in [*encode(opening), *model.letters("ab" + "c" * 20)][: len(expected)]:
+        committed.append(forcer.substitute(token))
+        forcer = forcer.after(committed[-1])
+    assert committed == expected
+    output = [*committed, *write_turn(model, "", "", CALLS)]
+    assert model.allows(output)
+    model.says(output, 2)
+    thought, words, calls = from_messages(model, True, thinking=thinking)
+    assert (thought.strip(), words, calls) == ("ab", "", CALLS)
+
+
+def read_frames(model, path, journal=b""):
+    """Stream a request as the relay does, and return each frame with the entry that follows it."""
+    headers = {relay_protocol.SECRET_HEADER: SECRET.encode(), b"content-type": b"application/json"}
+    if journal:
+        headers[relay_protocol.JOURNAL_BYTES_HEADER] = b"%d" % len(journal)
+    body = json.dumps(REQUESTS[path] | {"stream": True}).encode()
+    response = model.endpoint.http.post(path, content=body + journal, headers=headers).raise_for_status()
+    frames = []
+    frame = b""
+    for line in response.content.splitlines(keepends=True):
+        if not line.startswith(b":"):
+            frame += TIMES.sub(b"", line)
+        elif line != relay_protocol.format_entry(relay_protocol.PING):
+            frames.append((frame, line[1:]))
+            frame = b""
+    return frames
+
+
+@pytest.mark.parametrize("path", REQUESTS)
+def test_a_moved_stream_goes_on_with_the_same_frames(model, path):
+    model.says(write_turn(model, "Hm <", "1 < 2", CALLS), 2)
+    rounds = model.engine.script
+    whole = read_frames(model, path)
+    for done in (1, 2, 4, 6, len(rounds) // 2, len(rounds) - 2):
+        model.engine.script = rounds[done:]
+        journal = b"".join(entry for _, entry in whole[: 1 + done])
+        assert read_frames(model, path, journal) == whole[1 + done :]
