@@ -11,7 +11,6 @@ from dspark.process import derived_cache
 from dspark_spark.chat.derivation import derive, layout
 from dspark_spark.chat.format_detection import detect_chat_format
 from dspark_spark.chat.tools import template_adapter
-from dspark_spark.chat.tools.formats import FORMATS
 from dspark_spark.requests.tokenizer import spelled
 from tests.spark.chat.families import TEMPLATES, tokenizer_of
 from tests.spark.chat.round_trip import Judge
@@ -256,10 +255,19 @@ def test_the_default_variables_choose_the_format_but_do_not_hide_reasoning():
 
 
 @pytest.mark.parametrize("family", ["glm", "deepseek_v4", "mistral_v13"])
-@pytest.mark.parametrize("change", [("v if v is string else ", ""), ("</s>", "</turn>")], ids=["all JSON", "no EOS"])
-def test_a_variant_of_a_known_template_keeps_the_format_of_its_family(family, change):
-    call_format = detected(TEMPLATES[family].replace(*change)).adapter.call_format
-    assert call_format == next(one for one in FORMATS if one.name == family)
+@pytest.mark.parametrize("end", ["</turn>", "</turn>\n", "<|end|>", "<|end|>\n<|start|>"])
+def test_an_end_of_the_turn_that_is_no_eos_token_is_no_part_of_the_format(family, end):
+    usual = detected(TEMPLATES[family]).adapter
+    adapter = detected(TEMPLATES[family].replace("</s>", end)).adapter
+    assert adapter.call_format.name == family
+    assert adapter.call_format.frame is None
+    assert (adapter.call_format, adapter.layout) == (usual.call_format, usual.layout)
+
+
+def test_a_template_that_quotes_strings_between_tags_gets_a_warning_and_the_fallback():
+    chat_format = detected(TEMPLATES["glm"].replace("v if v is string else ", ""))
+    assert chat_format.adapter.call_format.name == "hermes"
+    assert ["tool calls" in warning for warning in chat_format.warnings] == [True]
 
 
 @pytest.mark.parametrize(

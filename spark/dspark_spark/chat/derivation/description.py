@@ -22,6 +22,7 @@ NUMBER = "\u27e8number\u27e9"
 PLACEHOLDER = re.compile(f"{NAME}|{ID}|{NUMBER}")
 _NULL_CONTENT = "has_null_content"
 """The key that makes the tokenizer hand None to the template. Until then, every message's content is a string."""
+_DSML = "\uff5cDSML\uff5c"
 
 
 class DerivationError(Exception):
@@ -80,12 +81,25 @@ class CallSyntax:
     short_ids: bool
     sample: str
 
+    @property
+    def name(self) -> str:
+        """The name under which clients know this format, or else "derived"."""
+        key_start = self.notation.key_start if isinstance(self.notation, Tags) else ""
+        names = {
+            ("[TOOL_CALLS]", f"[CALL_ID]{ID}[ARGS]", ""): "mistral_v11",
+            ("[TOOL_CALLS]", "[ARGS]", ""): "mistral_v13",
+            ("<tool_call>", "", "<arg_key>"): "glm",
+            (f"<{_DSML}tool_calls>", '">', f'<{_DSML}parameter name="'): "deepseek_v4",
+            (f"<{_DSML}function_calls>", '">', f'<{_DSML}parameter name="'): "deepseek_v32",
+        }
+        return names.get((self.marker, self.before_arguments, key_start), "derived")
+
     def as_format(self, frame: ContentFrame | None) -> ToolCallFormat:
         # Mistral's models have seen no other ids, whether or not their templates check that.
         syntax = replace(self, short_ids=True) if self.marker == "[TOOL_CALLS]" else self
         last_tags = TAG.findall((self.notation.end if isinstance(self.notation, Tags) else "") + self.closing)
         return ToolCallFormat(
-            "derived",
+            self.name,
             markers=(self.marker,),
             opening=syntax._as_pieces(self.opening),
             before_arguments=syntax._as_pieces(self.before_arguments),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import sys
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -42,6 +43,8 @@ _MAX_ANSWER_CHARS = 30_000
 """A longer text for a sample answer counts as a refusal. This bounds the time for comparing and parsing it."""
 
 Call = tuple[str, dict[str, Any]]
+SpelledToken = tuple[int, bytes]
+"""A token's id and its text."""
 _TYPES = {str: "string", int: "integer", float: "number", bool: "boolean", type(None): "null"}
 
 
@@ -110,28 +113,52 @@ class Sampler:
         answer = self.after_question(sample_answer(content=CONTENT))
         return prompt if answer.startswith(prompt) else self.common_prefix(prompt, answer)
 
-    def turn_ids(self, answer: PlainMessage) -> tuple[list[int], str]:
-        """Return the ids of the conversation up to the EOS token after `answer`, and the answer's own text."""
+    def turn(self, thought: str = "", content: str = "", calls: Sequence[Call] = ()) -> str:
+        """Return the text of an answer, from its header to the end of its turn. It is empty for a refusal."""
+        return _text_of(self.turn_tokens(thought, content, calls))
+
+    def turn_tokens(self, thought: str = "", content: str = "", calls: Sequence[Call] = ()) -> list[SpelledToken]:
+        """Return the tokens of `turn`. The first and the last have only the bytes that belong to it."""
+        tokens, has_eos = self._until_eos(sample_answer(thought, content, calls))
+        if has_eos:
+            return tokens
+        written = b"".join(piece for _, piece in tokens)
+        return _slice_bytes(tokens, 0, len(written.removesuffix(self._end_without_eos.encode())))
+
+    def _until_eos(self, answer: PlainMessage) -> tuple[list[SpelledToken], bool]:
+        """Return the tokens between the header of `answer` and the next EOS token, and whether there is one."""
         ids = self.render(answer)
         before, question, text = self.as_text(ids).partition(QUESTION)
         if len(text) > _MAX_ANSWER_CHARS:
-            return [], ""
+            return [], False
         header = self.header if text.startswith(self.header) else self.common_prefix(text, self.header)
         # An answer without reasoning may lack an opening marker, but the model cannot write another header.
         if not question or len(self.atoms(self.header[len(header) :].strip())) > 1:
-            return [], ""
-        start = len((before + question + header).encode())
-        size = 0
-        for count, token in enumerate(ids):
-            if size >= start and token in self.tokenizer.eos_ids:
-                ids = ids[:count]
-                break
-            size += len(spelled(self.tokenizer, (token,)))
-        return ids, spelled(self.tokenizer, ids)[start:].decode("utf-8", "replace")
+            return [], False
+        conversation = [(token, spelled(self.tokenizer, (token,))) for token in ids]
+        tokens = _slice_bytes(conversation, len((before + question + header).encode()), sys.maxsize)
+        before_eos = list(takewhile(lambda token: token[0] not in self.tokenizer.eos_ids, tokens))
+        return before_eos, len(before_eos) < len(tokens)
 
-    def turn(self, thought: str = "", content: str = "", calls: Sequence[Call] = ()) -> str:
-        """Return the text of an answer, from its header to its EOS token. It is empty if the template refuses it."""
-        return self.turn_ids(sample_answer(thought, content, calls))[1]
+    @cached_property
+    def _end_without_eos(self) -> str:
+        """The text that ends both a plain answer and calls in a template that writes none of the model's EOS tokens.
+
+        It is the end of the turn, and the model may write its own EOS token instead. So it is no part of the format.
+        """
+        tokens, has_eos = self._until_eos(sample_answer(content=CONTENT))
+        if has_eos:
+            return ""
+        after_content = self.atoms(_text_of(tokens).partition(CONTENT)[2])
+        calls = [(name, TWO_TEXTS) for name in FUNCTIONS]
+        tokens = self._until_eos(sample_answer(calls=calls))[0] or self._until_eos(sample_answer(calls=calls[:1]))[0]
+        after_first_call = _text_of(tokens).partition(TWO_TEXTS["arg_b"])[2]
+        for index, atom in enumerate(after_content):
+            end = "".join(after_content[index:])
+            # A tag that also stands between two calls closes only a part of the turn.
+            if self.is_tag(atom) and after_first_call.endswith(end) and after_first_call.count(atom) == 1:
+                return end
+        return ""
 
     @cached_property
     def special(self) -> list[str]:
@@ -179,6 +206,21 @@ class Sampler:
             if any(THOUGHT in self.after_question(answer) for answer in thoughtful):
                 return
         self.dialect = chosen
+
+
+def _text_of(tokens: Sequence[SpelledToken]) -> str:
+    return b"".join(piece for _, piece in tokens).decode("utf-8", "replace")
+
+
+def _slice_bytes(tokens: Sequence[SpelledToken], start: int, stop: int) -> list[SpelledToken]:
+    """Return the tokens within this range of bytes. A token that crosses a bound keeps the bytes inside it."""
+    kept: list[SpelledToken] = []
+    offset = 0
+    for token, piece in tokens:
+        if inside := piece[max(start - offset, 0) : max(stop - offset, 0)]:
+            kept.append((token, inside))
+        offset += len(piece)
+    return kept
 
 
 def sample_answer(thought: str = "", content: str = "", calls: Sequence[Call] = ()) -> PlainMessage:

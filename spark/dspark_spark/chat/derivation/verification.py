@@ -11,13 +11,12 @@ from dspark.sampling import grammar_check
 from dspark_spark.chat.content_frames import FramedReasoningParser
 from dspark_spark.chat.derivation.description import Layout
 from dspark_spark.chat.derivation.layout import without_reasoning
-from dspark_spark.chat.derivation.samples import Call, Sampler, as_tools, sample_answer, schema_of
+from dspark_spark.chat.derivation.samples import Call, Sampler, as_tools, schema_of
 from dspark_spark.chat.output_parser import OutputParser, OutputSpec
 from dspark_spark.chat.reasoning import MarkerReasoningParser, RequestReasoning
 from dspark_spark.chat.tools.call_rules import call_rules, start_rules
 from dspark_spark.chat.tools.formats import ToolCallFormat
 from dspark_spark.engine.api import GrammarSpec, Schema, schema_text, xml_values
-from dspark_spark.requests.tokenizer import spelled
 
 _THOUGHT = "Is 1 < 2?\nI think so, caf\u00e9."
 _CONTENT = 'Well: {"a": [1]} is <b>JSON</b>.'
@@ -112,14 +111,14 @@ def _answer_tokens(
     sampler: Sampler, layout: Layout, special_ids: dict[str, int], thought: str, content: str, calls: Sequence[Call]
 ) -> list[int]:
     """Return what follows an answer's reasoning, in the vocabulary of `grammar_check`."""
-    ids, turn = sampler.turn_ids(sample_answer(thought, content, calls))
+    turn = sampler.turn(thought, content, calls)
     missing = len(without_reasoning(turn.replace(_THOUGHT, ""), layout.reasoning).encode())
     special_texts = sampler.tokenizer.special_texts
     tokens: list[int] = []
-    for token in reversed(ids):
+    for token, spelling in reversed(sampler.turn_tokens(thought, content, calls)):
         if missing <= 0:
             break
-        piece = spelled(sampler.tokenizer, (token,))[-missing:]
+        piece = spelling[-missing:]
         missing -= len(piece)
         special_id = special_ids.get(special_texts.get(token, ""))
         tokens += reversed(piece) if special_id is None else [special_id]

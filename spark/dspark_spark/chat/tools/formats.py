@@ -1,8 +1,7 @@
 """The tool call formats of model families. The grammar, the parser and template detection share this description.
 
 Most formats are derived from the chat template (see `derivation`). Those here are written by hand, because their models
-write more than their templates show, or because their calls are part of a message header. Those of GLM, DeepSeek and
-Mistral also serve variants of their templates for which the derivation finds no format, or a stricter one.
+write more than their templates show, or because their calls are part of a message header.
 """
 
 from __future__ import annotations
@@ -18,8 +17,6 @@ from dspark_spark.requests.field_types import NAME
 Pieces = pieces.Pieces
 _GAP = pieces.GAP
 _BREAKS = pieces.BREAKS
-_DSML = "\uff5cDSML\uff5c"
-"""The marker in each of DeepSeek's tags. Its bars are full-width characters."""
 SAME_NAME = re.compile(NAME)
 """A placeholder in `before_arguments` for a repetition of the function's name."""
 
@@ -109,13 +106,8 @@ class ToolCallFormat:
     def is_in(self, history: str, name: str) -> bool:
         """Whether the text has a call of this function, with 1 for its parameter `x`."""
         tags = self.tags
-        if name not in self.first_head.findall(history):
-            return False
-        if tags is None:
-            return True
-        number_starts = (start for start, kinds in tags.starts(frozenset({"number"})) if "number" in kinds)
-        arguments = ((tags.key_start, "x", tags.key_end, *start, "1", tags.value_end) for start in number_starts)
-        return any(re.search(pieces.as_regex(argument), history) for argument in arguments)
+        value = f"{tags.key_start}x{tags.key_end}1{tags.value_end}" if tags else ""
+        return name in self.first_head.findall(history) and value in history
 
     def _head(self, before_name: Pieces) -> re.Pattern[str]:
         # Only the arguments show that a name or white space before them is whole.
@@ -129,23 +121,9 @@ def _key(name: str) -> Pieces:
     return _GAP, f'"{name}"', pieces.COLON
 
 
-def _deepseek(name: str, block: str) -> ToolCallFormat:
-    invoke = (_BREAKS, f'<{_DSML}invoke name="')
-    end = f"</{_DSML}{block}>"
-    tags = Tags(
-        key_start=f'<{_DSML}parameter name="',
-        key_end='" string="',
-        value_end=f"</{_DSML}parameter>",
-        end=f"</{_DSML}invoke>",
-        typed_starts=(('true">', ("string",)), ('false">', ("array", "boolean", "null", "number", "object"))),
-    )
-    return ToolCallFormat(name, (f"<{_DSML}{block}>",), invoke, ('">',), invoke, (_BREAKS, end), notation=tags, end=end)
-
-
 _NAMED = (_GAP, "{", *_key("name"), '"')
 _ARGUMENTS = ('",', *_key("arguments"))
 _ID = re.compile("[A-Za-z0-9]{9}")
-_CALLS = ("[TOOL_CALLS]",)
 _ITEM_END = (re.compile(f'(?:, ?"id": ?"{_ID.pattern}")?'), _GAP, "}")
 _LIST = ((_GAP, "[", *_NAMED), _ARGUMENTS, (*_ITEM_END, ",", *_NAMED), (*_ITEM_END, _GAP, "]"))
 _CLOSED = ("</tool_call>", _BREAKS)
@@ -216,22 +194,8 @@ FORMATS = (
         first_only=True,
         lead="<|python_tag|>",
     ),
-    ToolCallFormat("mistral", _CALLS, *_LIST, short_ids=True),
-    ToolCallFormat("mistral_v11", _CALLS, (), ("[CALL_ID]", _ID, "[ARGS]"), _CALLS, short_ids=True),
-    ToolCallFormat("mistral_v13", _CALLS, (), ("[ARGS]",), _CALLS, short_ids=True),
+    ToolCallFormat("mistral", ("[TOOL_CALLS]",), *_LIST, short_ids=True),
     QWEN3_CODER,
-    ToolCallFormat(
-        "glm",
-        markers=("<tool_call>",),
-        opening=(),
-        before_arguments=(),
-        between=(_BREAKS, "<tool_call>"),
-        closing=(_BREAKS,),
-        notation=Tags("<arg_key>", "</arg_key>", "</arg_value>", "</tool_call>", value_start="\n<arg_value>"),
-        end="</tool_call>",
-    ),
-    _deepseek("deepseek_v4", "tool_calls"),
-    _deepseek("deepseek_v32", "function_calls"),
     ToolCallFormat(
         "gemma4",
         markers=("<|tool_call>",),
