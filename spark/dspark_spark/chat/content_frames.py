@@ -31,6 +31,21 @@ from dspark_spark.engine.api import Grammar, GrammarError
 from dspark_spark.requests.tokenizer import ChatTokenizer
 
 
+def with_further_parts(call_format: ToolCallFormat, reasoning: ReasoningMarkers | None) -> ToolCallFormat:
+    """Allow more content or reasoning after the marker of calls, if their openings begin with it too.
+
+    Otherwise a model that wrote this header for a second text could only call a tool.
+    """
+    frame = call_format.frame
+    marker = call_format.markers[0]
+    if frame is None or not frame.before_calls or frame.opening == marker or not frame.opening.startswith(marker):
+        return call_format
+    parts = [frame.opening]
+    if reasoning is not None and reasoning.close == frame.before_calls and reasoning.open.startswith(marker):
+        parts.append(reasoning.open)
+    return replace(call_format, further_parts=tuple(parts))
+
+
 class _Place(Enum):
     BEFORE = auto()
     OPENED = auto()
@@ -46,13 +61,14 @@ class ContentState:
 
     `call_marker` is None if no calls are allowed, and empty if a call begins with its name. `is_structured` says that
     the content follows a grammar, so that a marker within it is part of a string. `reasoning` is None unless the model
-    can return to its reasoning.
+    can return to its reasoning. `further_parts` are the openings that may stand in place of a call.
     """
 
     frame: ContentFrame
     call_marker: str | None
     is_structured: bool
     reasoning: ReasoningMarkers | None
+    further_parts: tuple[str, ...] = ()
     place: _Place = _Place.BEFORE
     pending: str = ""
 
@@ -83,7 +99,9 @@ class ContentState:
             assert self.reasoning is not None
             dropped, close, _ = split_at_marker(text, (self.reasoning.close,), is_last)
             state = replace(self, place=_Place.TEXT) if close else self
-            return (state, Phase.GAP, len(dropped + close)) if dropped or close else None
+            # Where calls may follow, the closing marker is also the beginning of the next part's header.
+            size = len(dropped if self.further_parts else dropped + close)
+            return (state, Phase.GAP, size) if dropped or close else None
         if self.is_structured and self.place is _Place.TEXT:
             return self._step_structured(text, is_last)
         return self._step_in_content(text, is_last)
@@ -93,9 +111,12 @@ class ContentState:
         marker = self.call_marker
         if text.startswith(opening):
             return replace(self, place=_Place.OPENED), Phase.GAP, len(opening)
+        if self.reasoning and self.reasoning.open in self.further_parts and text.startswith(self.reasoning.open):
+            return replace(self, place=_Place.LATE_REASONING), Phase.GAP, len(self.reasoning.open)
         if text.startswith("\n"):
             return self, Phase.GAP, 1
-        if opening.startswith(text) or (marker and marker != text and marker.startswith(text)):
+        may_open = any(part.startswith(text) for part in (opening, *self.further_parts))
+        if may_open or (marker and marker != text and marker.startswith(text)):
             if not is_last:
                 return None
         elif marker is not None and text.startswith(marker):
@@ -105,7 +126,7 @@ class ContentState:
     def _step_in_content(self, text: str, is_last: bool) -> tuple[ParserState, Phase, int] | None:
         frame = self.frame
         to_calls = None if self.call_marker is None else frame.before_calls + self.call_marker
-        markers = [to_calls, frame.close]
+        markers = [to_calls, frame.close, *(frame.before_calls + part for part in self.further_parts)]
         if self.call_marker is None and not self.is_structured:
             # Without a grammar, the model may go on with further parts. Plain words among these markers stay text.
             others = [frame.opening, *((self.reasoning.open, self.reasoning.close) if self.reasoning else ())]
@@ -117,7 +138,7 @@ class ContentState:
         if marker == to_calls:
             return IN_CALL, Phase.GAP, len(frame.before_calls)
         if marker:
-            reasons = self.reasoning is not None and marker == self.reasoning.open
+            reasons = self.reasoning is not None and marker.endswith(self.reasoning.open)
             return replace(self, place=_Place.LATE_REASONING) if reasons else self, Phase.GAP, len(marker)
         if not is_last:
             return None
@@ -144,6 +165,7 @@ class FramedReasoningParser(MarkerReasoningParser):
         call_tokens: dict[int, bytes],
     ) -> None:
         super().__init__(tokenizer, markers or THINK, True, call_tokens, (frame.opening, frame.close))
+        self.derived_markers = (*self.stray_markers, frame.opening, frame.close, frame.before_calls)
         self._can_reason = markers is not None
         self._frame = ContentFrame(*map(as_bytes, (frame.opening, frame.close, frame.before_calls)))
 
@@ -157,7 +179,8 @@ class FramedReasoningParser(MarkerReasoningParser):
         markers = self._markers
         frame = self._frame
         call_marker = None if calls is None else as_bytes(calls.markers[0])
-        content = ContentState(frame, call_marker, constrained, markers if self._can_reason else None)
+        further_parts = () if calls is None else tuple(map(as_bytes, calls.further_parts))
+        content = ContentState(frame, call_marker, constrained, markers if self._can_reason else None, further_parts)
         tail = self._tail(prompt, len(markers.open + markers.close + frame.opening))
         if continued_text is not None or (frame.opening and tail.endswith(frame.opening.rstrip())):
             return replace(content, place=_Place.OPENED)

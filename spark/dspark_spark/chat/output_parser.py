@@ -40,6 +40,13 @@ class OutputSpec:
     kinds: Mapping[str, xml_values.ParameterKinds] = field(default_factory=dict)
     budget: ReasoningBudget | None = None
 
+    @property
+    def derived_markers(self) -> tuple[str, ...]:
+        """The markers by which this parse differs from that of a server that has not derived the format."""
+        of_reasoning = self.reasoning.parser.derived_markers if self.reasoning else ()
+        of_calls = self.calls.markers if self.calls and self.calls.name == "derived" else ()
+        return (*of_reasoning, *of_calls)
+
     def tool(self, name: str) -> ToolDefinition:
         """Return the tool that a call names."""
         allowed = self.selection.allowed if self.selection else ()

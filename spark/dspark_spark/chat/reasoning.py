@@ -204,6 +204,8 @@ class ReasoningParser(ABC):
 
     stray_markers: tuple[str, ...] = ()
     """The markers that a model may write into its answer if it has not noticed that its reasoning was closed."""
+    derived_markers: tuple[str, ...] = ()
+    """The markers, if a server without the derivation would parse the same output differently."""
 
     def __init__(
         self, tokenizer: ChatTokenizer, markers: Iterable[str], call_tokens: Mapping[int, bytes] | None = None
@@ -281,7 +283,7 @@ class MarkerReasoningParser(ReasoningParser):
     """The parser for reasoning between two markers.
 
     `is_known_to_reason` is False if the model only appears to reason. `other_markers` may have further special tokens
-    that the parser must see.
+    that the parser must see. `is_derived` says that only the derivation has found `markers`.
     """
 
     def __init__(
@@ -291,9 +293,11 @@ class MarkerReasoningParser(ReasoningParser):
         is_known_to_reason: bool = True,
         call_tokens: Mapping[int, bytes] | None = None,
         other_markers: Iterable[str] = (),
+        is_derived: bool = False,
     ) -> None:
         self.stray_markers = (markers.opening, markers.close)
         super().__init__(tokenizer, (*self.stray_markers, *other_markers), call_tokens)
+        self.derived_markers = self.stray_markers if is_derived else ()
         self._is_known_to_reason = is_known_to_reason
         self._markers = replace(markers, opening=as_bytes(markers.opening), close=as_bytes(markers.close))
         self._last_characters |= {self._markers.opening[-1], self._markers.close[-1]}
@@ -365,6 +369,10 @@ class MarkerReasoningParser(ReasoningParser):
             continued_text and continued_text.rfind(markers.open) > continued_text.rfind(markers.close)
         ):
             return MarkerState(Phase.REASONING, markers, watch=call_watch(calls))
+        if self.derived_markers and continued_text is None and tail.endswith(markers.close):
+            # Some templates leave the line break after an empty reasoning to the model.
+            has_gap = spelled(self._tokenizer, prompt[-1:])[-1:].isspace()
+            return ANSWER if has_gap else MarkerState(Phase.GAP, markers)
         if tail.endswith(markers.close) or continued_text:
             return MarkerState(Phase.ANSWER, markers) if markers.may_recur else ANSWER
         return MarkerState(Phase.START, markers, watch=call_watch(calls))

@@ -86,7 +86,9 @@ def make_reopening_ban(
     """
     if budget is None or budget.tokens_left >= max_tokens or not isinstance(budget.parser, MarkerReasoningParser):
         return None
-    return ReopeningBan(budget.parser, budget, tuple(map(as_bytes, calls.triggers)) if calls else ())
+    # A header that may also lead to more reasoning must not end the ban.
+    call_markers = calls.triggers if calls and not calls.further_parts else ()
+    return ReopeningBan(budget.parser, budget, tuple(map(as_bytes, call_markers)))
 
 
 @dataclass(frozen=True, slots=True)

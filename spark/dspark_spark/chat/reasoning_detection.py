@@ -51,13 +51,14 @@ def detect_reasoning_parser(
         return tag_parser(GEMMA)
     if parser_name is not None:
         return tag_parser(MISTRAL if parser_name == "mistral" else THINK)
-    if layout is not None and layout.reasoning is not None and layout.keeps_reasoning:
-        return tag_parser(layout.reasoning)
+    usual: ReasoningMarkers | None = None
     if in_template >= {MISTRAL.opening, MISTRAL.close}:
-        return tag_parser(MISTRAL, _prompts_reasoning(tokenizer, MISTRAL))
-    if THINK.opening in template or THINK.close in template:
-        return tag_parser(THINK, _prompts_reasoning(tokenizer, THINK))
-    return None
+        usual = MISTRAL
+    elif THINK.opening in template or THINK.close in template:
+        usual = THINK
+    if layout is not None and layout.reasoning is not None and layout.keeps_reasoning:
+        return tag_parser(layout.reasoning, is_derived=layout.reasoning != usual)
+    return None if usual is None else tag_parser(usual, _prompts_reasoning(tokenizer, usual))
 
 
 def _prompts_reasoning(tokenizer: ChatTokenizer, markers: ReasoningMarkers) -> bool:

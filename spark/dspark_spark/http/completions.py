@@ -380,7 +380,8 @@ class CompletionRoutes:
         settings = self.settings
         entries: list[DeltaEntry | None] = []
         if journal := find_journal(request.scope):
-            reply_options = (settings.reasoning_parser, settings.reasoning_budget)
+            # Only derived markers extend the options, so that other journals keep the digest of earlier releases.
+            reply_options = (settings.reasoning_parser, settings.reasoning_budget, *job.output_spec.derived_markers)
             journal.check_job(digest_job(self.engine.describe(), requests, reply_options))
             if journal.is_resumed:
                 entries = await asyncio.to_thread(journal.take_entries, len(requests))

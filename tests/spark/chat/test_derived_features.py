@@ -5,8 +5,9 @@ import re
 
 import pytest
 
+from dspark_spark.http import completions
 from dspark_spark.requests import relay_protocol
-from tests.spark.chat.scripted import FUNCTIONS, TOOLS, from_messages, from_responses
+from tests.spark.chat.scripted import FUNCTIONS, TOOLS, from_chat, from_messages, from_responses
 from tests.spark.http.answers import USER
 
 SECRET = "the secret of the relay"
@@ -49,8 +50,11 @@ def format_name(request):
 
 @pytest.fixture
 def model(model_of, format_name):
-    thought, content, call = MARKUP[format_name]
-    template = (
+    return model_of(make_template(*MARKUP[format_name]), relay_secret=SECRET)
+
+
+def make_template(thought, content, call):
+    return (
         "{{ tools | tojson }}{% for m in messages %}{{ m.role }}:"
         f"{{% if m.reasoning_content %}}{thought[0]}{{{{ m.reasoning_content }}}}{thought[1]}{{% endif %}}"
         "{% if m.role != 'assistant' %}{{ m.content }}"
@@ -58,7 +62,6 @@ def model(model_of, format_name):
         f"{{% for c in m.tool_calls %}}{call}{{% endfor %}}</s>{{% endfor %}}"
         "{% if add_generation_prompt %}assistant:{% endif %}"
     )
-    return model_of(template, relay_secret=SECRET)
 
 
 def write_turn(model, thought, words, calls):
@@ -126,6 +129,43 @@ def test_a_budget_ends_the_reasoning_and_a_call_may_follow(model, format_name):
     assert (thought.strip(), words, calls) == ("ab", "", CALLS)
 
 
+def test_results_reach_the_template_in_the_order_of_their_calls(model):
+    calls = [{"id": name, "type": "function", "function": {"name": name, "arguments": "{}"}} for name, _ in CALLS]
+    results = [{"role": "tool", "tool_call_id": name, "content": f"of {name}."} for name, _ in reversed(CALLS)]
+    model.says("</s>")
+    model.ask(messages=[*USER, {"role": "assistant", "tool_calls": calls}, *results])
+    assert "tool:of say.</s>tool:of say_no.</s>" in model.prompt
+
+
+@pytest.mark.parametrize("format_name", ["framed content"])
+@pytest.mark.parametrize("calls", [[], CALLS])
+@pytest.mark.parametrize(
+    ("parts", "expected"),
+    [
+        ([("", "One."), ("", "Two.")], ("", "One.Two.")),
+        ([("Hm.", "One."), ("Late.", "Two.")], ("Hm.", "One.Two.")),
+        ([("", "One."), ("Late.", "")], ("", "One.")),
+        ([("Hm.", ""), ("Late.", "One.")], ("Hm.", "One.")),
+    ],
+)
+def test_the_header_of_a_call_may_also_begin_another_part(model, parts, expected, calls):
+    output = [token for thought, words in parts for token in write_turn(model, thought, words, [])[:-1]]
+    output += write_turn(model, "", "", calls)
+    model.says(output, 1)
+    assert from_chat(model, True) == (*expected, calls)
+    assert model.allows(output)
+
+
+def test_the_line_break_after_a_prompted_empty_reasoning_is_dropped(model_of):
+    model = model_of(
+        "{% for m in messages %}{{ m.role }}:{% if m.reasoning_content %}<hm>{{ m.reasoning_content }}</hm>\n"
+        "{% endif %}{{ m.content }}</s>{% endfor %}"
+        "{% if add_generation_prompt %}assistant:{% if enable_thinking is false %}<hm></hm>{% endif %}{% endif %}"
+    )
+    model.says("\nYes.</s>", 1)
+    assert from_chat(model, True, tools=None, reasoning_effort="none") == ("", "Yes.", [])
+
+
 def read_frames(model, path, journal=b""):
     """Stream a request as the relay does, and return each frame with the entry that follows it."""
     headers = {relay_protocol.SECRET_HEADER: SECRET.encode(), b"content-type": b"application/json"}
@@ -153,3 +193,24 @@ def test_a_moved_stream_goes_on_with_the_same_frames(model, path):
         model.engine.script = rounds[done:]
         journal = b"".join(entry for _, entry in whole[: 1 + done])
         assert read_frames(model, path, journal) == whole[1 + done :]
+
+
+@pytest.mark.parametrize(
+    ("thought", "content", "is_derived"),
+    [
+        (("<hm>", "</hm>"), ("", ""), True),
+        (("<think>", "</think>"), ("<say>", "</say>"), True),
+        (("<think>", "</think>"), ("", ""), False),
+    ],
+)
+def test_a_journal_names_the_markers_that_only_the_derivation_finds(
+    model_of, monkeypatch, thought, content, is_derived
+):
+    model = model_of(make_template(thought, content, MARKUP["tags"][2]), relay_secret=SECRET)
+    seen = []
+    monkeypatch.setattr(completions, "digest_job", lambda facts, requests, options: seen.append(options) or "digest")
+    monkeypatch.setitem(REQUESTS, "/v1/chat/completions", {"messages": USER})
+    model.says("</s>")
+    read_frames(model, "/v1/chat/completions")
+    options_of_earlier_releases = (None, -1)
+    assert (seen != [options_of_earlier_releases]) == is_derived

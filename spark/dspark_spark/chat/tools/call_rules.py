@@ -56,26 +56,38 @@ def _framed_rules(
     if answer_rule is not None:
         close = f"({_closing(frame.close, special)})?" if frame.close else ""
         return [f"start: {breaks} ({calls} | {after_empty_content} | {opening} {answer_rule} {close})"]
-    start = f"start: {breaks} ({calls} | {opening} content)" if opening else "start: content"
-    return [start, *_free_text_rules("content", (trigger,), special, frame.close)]
+    if not opening:
+        return ["start: content", *_free_text_rules("content", (trigger,), special, frame.close)]
+    # A later reasoning ends as content does, so both have one rule.
+    parts = call_format.further_parts
+    first_parts = [f"{pieces.as_lark((part,), special)} content" for part in parts or (frame.opening,)]
+    after_header = (part.removeprefix(call_format.markers[0]) for part in parts)
+    next_parts = [f"{pieces.as_lark((rest,), special)} content" for rest in after_header]
+    return [
+        f"start: {breaks} ({' | '.join([calls, *first_parts])})",
+        f"next_part: {' | '.join(['calls', *next_parts])}",
+        *_free_text_rules("content", (trigger,), special, frame.close, "next_part"),
+    ]
 
 
-def _free_text_rules(name: str, markers: Sequence[str], special: Mapping[str, int], close: str = "") -> list[str]:
-    """Return the rule `name` for free text, which may end with `close`, or with one of `markers` and the calls."""
+def _free_text_rules(
+    name: str, markers: Sequence[str], special: Mapping[str, int], close: str = "", following: str = "calls"
+) -> list[str]:
+    """Return the rule `name` for free text. It may end with `close`, or with a marker and the rule `following`."""
     parts = {marker: pieces.until_token(marker, special) for marker in (*markers, close)}
     tokens = [marker for marker, (_, rest) in parts.items() if rest]
     if not tokens:
-        return [f"{name}: ANY | to_marker calls", f"to_marker[lazy]: ANY ({_any_of(markers)})", _ANY]
+        return [f"{name}: ANY | to_marker {following}", f"to_marker[lazy]: ANY ({_any_of(markers)})", _ANY]
     # The parser could not tell such a token from its letters.
     terminals = [_ANY, f"TEXT: /(?s:.+)/ & ~(ANY ({_any_of(tokens)}) ANY)"]
     alternatives = ["TEXT?"]
     for number, marker in enumerate(tokens):
         letters, rest = parts[marker]
         terminals += [f"BEFORE_{number}: TEXT? {json.dumps(letters)}"] if letters else []
-        ending = f"{pieces.as_lark((rest,), special)} calls" if marker in markers else _closing(rest, special)
+        ending = f"{pieces.as_lark((rest,), special)} {following}" if marker in markers else _closing(rest, special)
         alternatives.append(f"{f'BEFORE_{number}' if letters else 'TEXT?'} {ending}")
     if spelled := _any_of([marker for marker in markers if marker not in tokens]):
-        alternatives.append("to_marker calls")
+        alternatives.append(f"to_marker {following}")
         terminals.append(f"to_marker[lazy]: TEXT? ({spelled})")
     return [f"{name}: {' | '.join(alternatives)}", *terminals]
 

@@ -72,6 +72,8 @@ class ToolCallFormat:
     """Whether the model expects results in the order of their calls, whatever order the client sends."""
     frame: ContentFrame | None = None
     """The markers around the content, if it has any (see `content_frames`)."""
+    further_parts: tuple[str, ...] = ()
+    """The openings of content and reasoning that begin with the marker, which then is only a header of any part."""
     sample: str = ""
     """A call as the template writes it, if the format was derived from that."""
 
@@ -100,7 +102,7 @@ class ToolCallFormat:
         """The format's literal texts, which may contain special tokens."""
         outer = (*self.markers, *self.opening, *self.before_arguments, *(self.between or ()), *self.closing)
         inner = self.tags.literals if self.tags else ()
-        frame = astuple(self.frame) if self.frame else ()
+        frame = (*astuple(self.frame), *self.further_parts) if self.frame else ()
         return {piece for piece in (*outer, *inner, *frame, *self.tokens, self.lead) if isinstance(piece, str)}
 
     def is_in(self, history: str, name: str) -> bool:

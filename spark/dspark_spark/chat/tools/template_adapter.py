@@ -19,6 +19,7 @@ from typing import Any
 from dspark.models.text.control_text import any_of
 from dspark.process import derived_cache
 from dspark_spark.chat import message_order
+from dspark_spark.chat.content_frames import with_further_parts
 from dspark_spark.chat.derivation.derive import cache_key, derive_format
 from dspark_spark.chat.derivation.description import DerivedFormat, Dialect, Layout
 from dspark_spark.chat.image_templates import ImageSupport, probe_image_support
@@ -268,9 +269,12 @@ def with_derived_format(tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> T
 
 def _with_derived_calls(adapter: TemplateAdapter, derived: DerivedFormat) -> TemplateAdapter:
     assert derived.calls is not None
+    call_format = with_further_parts(derived.calls.as_format(derived.layout.frame), derived.layout.reasoning)
+    # Many templates pair results with calls by position. Formats with a name keep the prompts of earlier releases.
+    sorts_results = call_format.name == "derived"
     return replace(
         adapter,
-        call_format=derived.calls.as_format(derived.layout.frame),
+        call_format=replace(call_format, sorts_results=sorts_results),
         lists_tools=derived.lists_tools,
         writes_calls=True,
         has_unknown_format=False,
