@@ -35,6 +35,7 @@ ALLOWED_BYPASSES = {
     "dspark/process/styled_console.py": "it escapes the text between its own sequences",
     "dspark/process/live_line.py": "it escapes the line that it redraws",
     "dspark/system/processes.py": "it only sets the encoding",
+    "dspark/system/init_process.py": "it only asks whether there is a terminal",
     "dspark/process/handover.py": "its relay writes to a pipe",
     "dspark/hub/download_process.py": "it writes JSON to its parent's pipe",
     "dspark/app/launcher/agent.py": "it writes JSON to the launcher's pipe",
