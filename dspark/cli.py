@@ -18,7 +18,8 @@ def _leave_process_1() -> None:
 
 def main() -> None:
     """Import the command line and run it."""
-    if 1 in (os.getpid(), os.getppid()):  # the child comes here again if it replaces its program
+    # The child comes here again if it replaces its program. `dspark.system.init_process` has set its variable.
+    if os.getpid() == 1 or "_DSPARK_CHILD_OF_INIT" in os.environ:
         _leave_process_1()
     # During the imports there is nothing to clean up, so Ctrl-C may end the process at once, without a traceback.
     handler = signal.getsignal(signal.SIGINT)
