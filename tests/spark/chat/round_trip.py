@@ -47,6 +47,7 @@ TOOLS = [
 ]
 AWKWARD = {"path": "a \"é\" <b> & 'c'\\\n}", "code": "12", "depth": 2, "hidden": True, "skip": ["x", "]y"]}
 CALLS = [("list_files", AWKWARD | {"order": {"by": "size"}}), ("list", {})]
+MASKED_TURN_END = "after a call, the grammar wants an EOS token in place of the text that ends the template's turns"
 ASKED = [{"role": "user", "content": QUESTION}]
 THOUGHTFUL = {"role": "assistant"} | dict.fromkeys(("reasoning_content", "reasoning", "thinking"), THOUGHT)
 
@@ -95,7 +96,7 @@ class Judge:
         if adapter.writes_calls and NAMES[0] in (write(WORDS, calls) or "").partition(WORDS)[2]:
             answers.append((WORDS, calls, "auto"))
         if fault := self._find_fault(tokenizer, write, answers):
-            return "wrong", fault
+            return "partly" if fault == MASKED_TURN_END else "wrong", fault
         if is_limited:
             return "partly", "harmony (one call, although the template writes two)"
         if not has_own_calls:
@@ -115,6 +116,8 @@ class Judge:
                 thought, content, _ = ask()
                 if (thought.strip(), content.strip()) != ("", WORDS):
                     return f"{text!r} is read as {(thought, content)}"
+            turn_end = write(WORDS, []).partition(WORDS)[2]
+            is_turn_end_masked = False
             for words, made, choice in answers:
                 text = write(words, made)
                 model.says(text, 1)
@@ -122,8 +125,10 @@ class Judge:
                 if (thought.strip(), content.strip(), parsed) != (THOUGHT if THOUGHT in text else "", words, made):
                     return f"{text!r} is read as {(thought, content, parsed)}"
                 if choice != "none" and not model.allows(text):
-                    return f"{text!r} is masked under {choice!r}"
-        return None
+                    if not (made and text.endswith(turn_end) and model.allows(f"{text.removesuffix(turn_end)}</s>")):
+                        return f"{text!r} is masked under {choice!r}"
+                    is_turn_end_masked = True
+        return MASKED_TURN_END if is_turn_end_masked else None
 
 
 def ends_of(source):
