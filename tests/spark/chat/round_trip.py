@@ -47,7 +47,7 @@ TOOLS = [
 ]
 AWKWARD = {"path": "a \"é\" <b> & 'c'\\\n}", "code": "12", "depth": 2, "hidden": True, "skip": ["x", "]y"]}
 CALLS = [("list_files", AWKWARD | {"order": {"by": "size"}}), ("list", {})]
-MASKED_TURN_END = "after a call, the grammar wants an EOS token in place of the text that ends the template's turns"
+MASKED_TURN_END = "the grammar wants an EOS token in place of the text that ends the template's turns"
 ASKED = [{"role": "user", "content": QUESTION}]
 THOUGHTFUL = {"role": "assistant"} | dict.fromkeys(("reasoning_content", "reasoning", "thinking"), THOUGHT)
 
@@ -117,6 +117,8 @@ class Judge:
                 if (thought.strip(), content.strip()) != ("", WORDS):
                     return f"{text!r} is read as {(thought, content)}"
             turn_end = write(WORDS, []).partition(WORDS)[2]
+            # If calls begin with that text, the grammar has not masked it, but forces a call after it.
+            begins_calls = turn_end.removesuffix("</s>") in write("", CALLS[:1]).partition(NAMES[0])[0]
             is_turn_end_masked = False
             for words, made, choice in answers:
                 text = write(words, made)
@@ -125,7 +127,7 @@ class Judge:
                 if (thought.strip(), content.strip(), parsed) != (THOUGHT if THOUGHT in text else "", words, made):
                     return f"{text!r} is read as {(thought, content, parsed)}"
                 if choice != "none" and not model.allows(text):
-                    if not (made and text.endswith(turn_end) and model.allows(f"{text.removesuffix(turn_end)}</s>")):
+                    if begins_calls or not model.allows(f"{text.removesuffix(turn_end)}</s>"):
                         return f"{text!r} is masked under {choice!r}"
                     is_turn_end_masked = True
         return MASKED_TURN_END if is_turn_end_masked else None

@@ -152,11 +152,11 @@ class Sampler:
         after_content = self.atoms(_text_of(tokens).partition(CONTENT)[2])
         calls = [(name, TWO_TEXTS) for name in FUNCTIONS]
         tokens = self._until_eos(sample_answer(calls=calls))[0] or self._until_eos(sample_answer(calls=calls[:1]))[0]
-        after_first_call = _text_of(tokens).partition(TWO_TEXTS["arg_b"])[2]
+        with_calls = _text_of(tokens)
         for index, atom in enumerate(after_content):
             end = "".join(after_content[index:])
-            # A tag that also stands between two calls closes only a part of the turn.
-            if self.is_tag(atom) and after_first_call.endswith(end) and after_first_call.count(atom) == 1:
+            # A tag that also stands before or between calls closes only a part of the turn.
+            if self.is_tag(atom) and with_calls.endswith(end) and with_calls.count(atom) == 1:
                 return end
         return ""
 
