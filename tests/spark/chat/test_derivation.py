@@ -264,6 +264,11 @@ def test_an_end_of_the_turn_that_is_no_eos_token_is_no_part_of_the_format(family
     assert (adapter.call_format, adapter.layout) == (usual.call_format, usual.layout)
 
 
+def test_a_tag_that_ends_the_turn_and_also_begins_calls_does_not_force_a_call_by_itself():
+    source = template(f"<|part|>call<|body|>{NAME}{JSON}").replace("</s>", "<|part|>")
+    assert "<|part|>" not in detected(source).adapter.call_format.triggers
+
+
 def test_a_template_that_quotes_strings_between_tags_gets_a_warning_and_the_fallback():
     chat_format = detected(TEMPLATES["glm"].replace("v if v is string else ", ""))
     assert chat_format.adapter.call_format.name == "hermes"
