@@ -265,8 +265,10 @@ def test_an_end_of_the_turn_that_is_no_eos_token_is_no_part_of_the_format(family
 
 
 def test_a_tag_that_ends_the_turn_and_also_begins_calls_does_not_force_a_call_by_itself():
-    source = template(f"<|part|>call<|body|>{NAME}{JSON}").replace("</s>", "<|part|>")
-    assert "<|part|>" not in detected(source).adapter.call_format.triggers
+    call = f"<|part|>call<|body|>{NAME}{JSON}"
+    source = template(call, ("<hm>", "</hm>")).replace("</s>", "<|part|>")
+    source = source.replace("in m.tool_calls", "in (m.tool_calls or [])[:1]")  # no second call shows the tag again
+    assert detected(source).adapter.call_format.triggers == ("<|part|>call<|body|>",)
 
 
 def test_a_template_that_quotes_strings_between_tags_gets_a_warning_and_the_fallback():
