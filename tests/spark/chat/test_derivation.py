@@ -218,6 +218,14 @@ def test_a_format_that_fails_on_other_samples_is_not_used(call):
     assert chat_format.describe()["reasoning"] == "between '<hm>' and '</hm>'"
 
 
+def test_reasoning_markers_that_fail_on_other_samples_are_not_used(monkeypatch, tmp_path):
+    monkeypatch.setenv(derived_cache.FOLDER_VARIABLE, str(tmp_path))
+    source = template(f"<f>{NAME}{JSON}</f>", ("<hm>", "</hm>"))
+    assert detected(source).describe()["reasoning"] == "between '<hm>' and '</hm>'"
+    escaping_source = source.replace("{{ m.reasoning_content }}", "{{ m.reasoning_content | e }}")
+    assert detected(escaping_source).describe()["reasoning"] == "none is separated"
+
+
 def test_the_derivation_has_a_time_limit_and_a_repeated_start_skips_it(monkeypatch, tmp_path):
     monkeypatch.setenv(derived_cache.FOLDER_VARIABLE, str(tmp_path))
     source = generated("typed tags", 0)
