@@ -2,6 +2,7 @@
 
 import json
 import random
+from dataclasses import replace
 from itertools import count
 
 import pytest
@@ -12,7 +13,7 @@ from dspark_spark.chat.derivation import derive, layout
 from dspark_spark.chat.format_detection import detect_chat_format
 from dspark_spark.chat.tools import template_adapter
 from dspark_spark.requests.tokenizer import spelled
-from tests.spark.chat.families import TEMPLATES, tokenizer_of
+from tests.spark.chat.families import TEMPLATES, tokenizer_of, written
 from tests.spark.chat.round_trip import Judge
 from tests.spark.chat.scripted import APIS, SAY, SAY_NO, TOOLS, from_chat
 from tests.spark.http.answers import USER
@@ -280,9 +281,57 @@ def test_a_tag_that_ends_the_turn_and_also_begins_calls_does_not_force_a_call_by
 
 
 def test_a_template_that_quotes_strings_between_tags_gets_a_warning_and_the_fallback():
-    chat_format = detected(TEMPLATES["glm"].replace("v if v is string else ", ""))
+    source = template(f"<f>{CALLS['tags']}", ("<hm>", "</hm>"))
+    assert detected(source).warnings == []
+    chat_format = detected(source.replace("v if v is string else ", ""))
     assert chat_format.adapter.call_format.name == "hermes"
     assert ["tool calls" in warning for warning in chat_format.warnings] == [True]
+
+
+NAMED_TEMPLATES = {
+    "glm": TEMPLATES["glm"],
+    "deepseek_v4": TEMPLATES["deepseek_v4"],
+    "deepseek_v32": TEMPLATES["deepseek_v4"].replace("tool_calls>", "function_calls>"),
+    "mistral_v13": TEMPLATES["mistral_v13"],
+    "mistral_v11": TEMPLATES["mistral_v13"].replace("[ARGS]", "[CALL_ID]{{ c.id }}[ARGS]"),
+}
+
+
+@pytest.mark.parametrize("name", NAMED_TEMPLATES)
+def test_a_named_format_is_the_same_when_the_derivation_runs_out_of_time(name, monkeypatch):
+    derived = detected(NAMED_TEMPLATES[name]).adapter
+    monkeypatch.setattr(derive, "MAX_CPU_SECONDS", -1)
+    late = detected(NAMED_TEMPLATES[name] + "{# slow #}")
+    assert derived.call_format.name == name
+    assert derived.call_format.sample
+    assert late.adapter.call_format == replace(derived.call_format, sample="")
+    assert late.adapter.special == derived.special
+    assert late.warnings == []
+
+
+@pytest.mark.parametrize("name", NAMED_TEMPLATES)
+@pytest.mark.parametrize(
+    ("published", "edited"),
+    [
+        ("c.function.name }}", "c.function.name | replace('-', '_') }}"),
+        ("in m.tool_calls", "in (m.tool_calls or [])[:1]"),
+        ("{{ m.content }}", "{{ m.content | e }}"),
+    ],
+    ids=["renames", "writes one call", "escapes"],
+)
+def test_an_edited_template_keeps_its_named_format(name, published, edited):
+    source = NAMED_TEMPLATES[name]
+    assert published in source
+    chat_format = detected(source.replace(published, edited))
+    assert chat_format.adapter.call_format.name == name
+    assert chat_format.adapter.call_format.between is not None
+    assert chat_format.warnings == []
+
+
+def test_glm_s_calls_are_read_although_its_template_quotes_strings(model_of):
+    model = model_of(TEMPLATES["glm"].replace("v if v is string else ", ""))
+    model.says(written("glm", calls=[SAY, SAY_NO]))
+    assert from_chat(model, False) == ("", "", [SAY, SAY_NO])
 
 
 @pytest.mark.parametrize(

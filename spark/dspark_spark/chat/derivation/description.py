@@ -78,21 +78,19 @@ class CallSyntax:
     between: str | None
     closing: str
     notation: Notation
-    short_ids: bool
-    sample: str
+    short_ids: bool = False
+    sample: str = ""
 
     @property
     def name(self) -> str:
         """The name under which clients know this format, or else "derived"."""
+        return next((name for name, known in NAMED_SYNTAXES.items() if known._head == self._head), "derived")
+
+    @property
+    def _head(self) -> tuple[str, str, str]:
+        """The markup that tells one family from another, from the marker to the first key."""
         key_start = self.notation.key_start if isinstance(self.notation, Tags) else ""
-        names = {
-            ("[TOOL_CALLS]", f"[CALL_ID]{ID}[ARGS]", ""): "mistral_v11",
-            ("[TOOL_CALLS]", "[ARGS]", ""): "mistral_v13",
-            ("<tool_call>", "", "<arg_key>"): "glm",
-            (f"<{_DSML}tool_calls>", '">', f'<{_DSML}parameter name="'): "deepseek_v4",
-            (f"<{_DSML}function_calls>", '">', f'<{_DSML}parameter name="'): "deepseek_v32",
-        }
-        return names.get((self.marker, self.before_arguments, key_start), "derived")
+        return self.marker, self.before_arguments, key_start
 
     def as_format(self, frame: ContentFrame | None) -> ToolCallFormat:
         # Mistral's models have seen no other ids, whether or not their templates check that.
@@ -132,6 +130,28 @@ class CallSyntax:
             else:
                 found.append(pieces.GAP if pieces.GAP.fullmatch(part) else part)
         return tuple(found)
+
+
+def _dsml_syntax(block: str) -> CallSyntax:
+    invoke = f'\n<{_DSML}invoke name="'
+    starts = (('true">', ("string",)), ('false">', ("array", "boolean", "null", "number", "object")))
+    tags = Tags(f'<{_DSML}parameter name="', '" string="', f"</{_DSML}parameter>", f"</{_DSML}invoke>", "", starts)
+    return CallSyntax(f"<{_DSML}{block}>", invoke, '">', invoke, f"\n</{_DSML}{block}>", tags)
+
+
+_GLM_TAGS = Tags("<arg_key>", "</arg_key>", "</arg_value>", "</tool_call>", "\n<arg_value>")
+NAMED_SYNTAXES = {
+    "mistral_v11": CallSyntax("[TOOL_CALLS]", "", f"[CALL_ID]{ID}[ARGS]", "[TOOL_CALLS]", "", "json"),
+    "mistral_v13": CallSyntax("[TOOL_CALLS]", "", "[ARGS]", "[TOOL_CALLS]", "", "json"),
+    "glm": CallSyntax("<tool_call>", "", "", "\n<tool_call>", "\n", _GLM_TAGS),
+    "deepseek_v4": _dsml_syntax("tool_calls"),
+    "deepseek_v32": _dsml_syntax("function_calls"),
+}
+"""The derived syntaxes that clients know by a name, as the makers' own templates give them.
+
+Each also stands in if a template has its markup but the derivation fails or runs out of time. People edit these
+templates, and the model still writes what it was trained on.
+"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -107,9 +107,13 @@ class ToolCallFormat:
 
     def is_in(self, history: str, name: str) -> bool:
         """Whether the text has a call of this function, with 1 for its parameter `x`."""
-        tags = self.tags
-        value = f"{tags.key_start}x{tags.key_end}1{tags.value_end}" if tags else ""
-        return name in self.first_head.findall(history) and value in history
+        if name not in self.first_head.findall(history):
+            return False
+        if (tags := self.tags) is None:
+            return True
+        start = next(start for start, kinds in tags.starts(frozenset({"number"})) if "number" in kinds)
+        parameter = pieces.as_regex((tags.key_start, "x", tags.key_end, *start, "1", tags.value_end))
+        return re.search(parameter, history) is not None
 
     def _head(self, before_name: Pieces) -> re.Pattern[str]:
         # Only the arguments show that a name or white space before them is whole.
