@@ -49,6 +49,9 @@ VARIABLES = {
     "DSPARK_PROGRESS_DEADLINE_S": "This is the default of `--progress-deadline-s`. It also holds for `run`, `join` "
     "and `worker`.",
     "DSPARK_NATIVE": "`0` turns off all compiled code, so that Python and torch do its work.",
+    "DSPARK_MAX_CPU_ISA": "It names the best instruction set that dspark's own kernels may use: `plain`, then `avx2`, "
+    "`avx_vnni`, `avx512` and `avx512_vnni` on x86, or `neon_dotprod` and `neon_i8mm` on ARM. A set of the other "
+    "architecture limits nothing.",
     "DSPARK_LLAMA_CPP": "`0` makes dspark behave as if llama.cpp were not installed.",
     "DSPARK_LLAMA_INDEX": "It names a mirror of the index of llama-cpp-python's wheels.",
     "DSPARK_ADDONS": "It names the folder of the packages that `dspark install` adds.",

@@ -14,6 +14,7 @@ import os
 from collections.abc import Callable
 from functools import cache
 
+from dspark.errors import UserError
 from dspark.native import kernels
 from dspark.native.loader import VARIABLE, Library, Signatures
 from dspark.process import topology
@@ -24,6 +25,7 @@ BLOCK = 32
 MAX_HEAD_DIM = 512
 PANEL_COLUMNS = (8, 16, 16, 32, 32, 8, 8)  # `PANEL_COLUMNS` in the code of each of the INSTRUCTIONS
 INSTRUCTIONS = ("plain", "avx2", "avx_vnni", "avx512", "avx512_vnni", "neon_dotprod", "neon_i8mm")
+LIMIT_VARIABLE = "DSPARK_MAX_CPU_ISA"
 
 _SIZE = ctypes.c_size_t
 _POINTER = ctypes.c_void_p
@@ -477,15 +479,34 @@ def threads() -> int:
 
 
 def usable_instructions() -> tuple[str, ...]:
-    """Instruction sets for which there is code and which this processor has, the best one last."""
+    """Return the instruction sets that the library, this processor and `LIMIT_VARIABLE` allow, the best one last."""
     native = library()
     bits = native.dspark_step_instructions() if native else 0
-    return tuple(name for i, name in enumerate(INSTRUCTIONS) if bits >> i & 1)
+    excluded = _list_sets_above_limit()
+    return tuple(name for i, name in enumerate(INSTRUCTIONS) if bits >> i & 1 and name not in excluded)
+
+
+def _list_sets_above_limit() -> tuple[str, ...]:
+    """Return the instruction sets that `LIMIT_VARIABLE` excludes. Raises UserError if it names no set.
+
+    A limit for x86 does not affect ARM, nor the reverse, so all machines of a cluster can have the same environment.
+    """
+    limit = _read_limit()
+    if not limit:
+        return ()
+    if limit not in INSTRUCTIONS:
+        raise UserError(f"{LIMIT_VARIABLE}={limit} names no instruction set: give one of {', '.join(INSTRUCTIONS)}")
+    above = INSTRUCTIONS[INSTRUCTIONS.index(limit) + 1 :]
+    return tuple(name for name in above if name.startswith("avx")) if limit.startswith("avx") else above
+
+
+def _read_limit() -> str:
+    return os.environ.get(LIMIT_VARIABLE, "").strip().lower()
 
 
 def why_slow() -> str | None:
     """Why no vector kernels will run, unless the user has turned them off."""
-    if len(usable_instructions()) > 1 or os.environ.get(VARIABLE) == "0":
+    if len(usable_instructions()) > 1 or os.environ.get(VARIABLE) == "0" or _read_limit() == "plain":
         return None
     if library() is not None:
         return "this processor has neither AVX2 nor ARM's dot products, so the kernels run at a fraction of their speed"
