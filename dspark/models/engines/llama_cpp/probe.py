@@ -96,14 +96,16 @@ def try_head(path: Path, identity: str) -> None:
 
 
 def _ask_about_drafter(path: Path, identity: str, question: list[str]) -> None:
-    try:
-        _ask_cached(path, identity, question, {"cells"})
-    except ModelConfigError as error:
-        raise ModelConfigError(str(error).replace("cannot be served", "cannot draft")) from None
+    _ask_cached(path, identity, question, {"cells"}, failure="cannot draft")
 
 
-def _ask_cached(path: Path, identity: str, question: list[str], fields: set[str]) -> dict[str, Any]:
-    """Return the cached answer if it has exactly these `fields`, and otherwise ask a child process."""
+def _ask_cached(
+    path: Path, identity: str, question: list[str], fields: set[str], failure: str = "cannot be served"
+) -> dict[str, Any]:
+    """Return the cached answer if it has exactly these `fields`, and otherwise ask a child process.
+
+    `failure` follows the file's name in the error if the child gives no answer.
+    """
     with path.open("rb") as file:  # the identity covers less than a header with a large vocabulary
         header = hashlib.sha256(file.read(1 << 24)).hexdigest()
     release = library.PINNED + user_build.identify()
@@ -113,14 +115,14 @@ def _ask_cached(path: Path, identity: str, question: list[str], fields: set[str]
         answer = json.loads(cache_file.read_bytes())
         if isinstance(answer, dict) and answer.keys() == fields:
             return answer
-    answer, is_repeatable = _ask_child(path, question)
+    answer, is_repeatable = _ask_child(path, question, failure)
     if is_repeatable:
         with suppress(OSError):  # a full or read-only cache costs only the time to ask again
             put_bytes(cache_file, json.dumps(answer).encode())
     return answer
 
 
-def _ask_child(path: Path, question: list[str]) -> tuple[dict[str, Any], bool]:
+def _ask_child(path: Path, question: list[str], failure: str) -> tuple[dict[str, Any], bool]:
     """Run the child. Return its last answer, and whether another run would give the same."""
     command = [sys.executable, "-P", "-m", __name__, str(path), *question]
     try:
@@ -138,7 +140,7 @@ def _ask_child(path: Path, question: list[str]) -> tuple[dict[str, Any], bool]:
     if crash:
         exceptions = [line.partition(":")[2].strip() for line in lines if line.strip().startswith("what()")]
         reason = f"llama.cpp has crashed ({'; '.join([crash, *exceptions])})"
-    raise ModelConfigError(f"{path} cannot be served, {reason}: fetch or convert the file again")
+    raise ModelConfigError(f"{path} {failure}, {reason}: fetch or convert the file again")
 
 
 def _print_answer(answer: dict[str, Any]) -> None:
