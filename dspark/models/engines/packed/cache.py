@@ -17,8 +17,8 @@ from dspark.native.step_library import padded
 class PackedCache:
     """Keys and values of every position, and the `states` of recurrent layers or of those that keep a window.
 
-    `Rows` explains `number_bytes` and `columns`. `window` is that of the network's ring buffers, or 0. With `is_int16`,
-    numbers of two bytes are integers instead of fp16, in the same memory.
+    `Rows` explains `number_bytes`, `columns` and `has_signed_keys`. `window` is that of the network's ring buffers, or
+    0. With `is_int16`, numbers of two bytes are integers instead of fp16, in the same memory.
     """
 
     def __init__(
@@ -31,10 +31,14 @@ class PackedCache:
         columns: int,
         window: int = 0,
         is_int16: bool = False,
+        has_signed_keys: bool = False,
     ) -> None:
         self.slots = slots
         self.length = padded(length)
-        self._rows = Rows(config.kv_layers(window > 0), slots, self.length, number_bytes, columns, config.indexer)
+        layers = config.kv_layers(window > 0)
+        self._rows = Rows(
+            layers, slots, self.length, number_bytes, columns, config.indexer, has_signed_keys=has_signed_keys
+        )
         self.description = self._rows.description
         self.description.is_int16 = is_int16
         self.states: PackedStates | PackedRings | None = None
@@ -44,7 +48,8 @@ class PackedCache:
             self.ngram_context = self.states.ngram_context
         elif window:
             ring = min(padded(window + config.ring_spare_tokens), self.length)
-            rows = Rows(config.kv_layers(True, in_rings=True), slots, ring, number_bytes, columns)
+            layers = config.kv_layers(True, in_rings=True)
+            rows = Rows(layers, slots, ring, number_bytes, columns, has_signed_keys=has_signed_keys)
             rows.description.is_int16 = is_int16
             self.states = PackedRings(rows, slots, self.length, window, config.ring_spare_tokens)
             self.description.rings = ctypes.addressof(rows.description)

@@ -71,9 +71,8 @@ class PackedEngine(DecoderEngine):
         self.description = Description.of_decoder(self._config, self._kv_bytes, compiled=True)
         self.dtype = options.dtype
         self.kernels = best_instructions()
-        columns = step_library.PANEL_COLUMNS[step_library.INSTRUCTIONS.index(self.kernels)]
         # The 16 is in the keys of released prefix files, and stays. Changes are counted by `arithmetic.VERSION`.
-        self.layout = f"packed 16, panels of {columns}"
+        self.layout = "packed 16, panels of 16"
         if source.config.hadamard_rotation:  # dspark 0.6.0 ignored it, so the prefixes that it has stored are wrong
             self.layout += ", Hadamard rotation"
         self._int16_kv = _prefers_int16_kv(source.config, options, self.kernels)

@@ -1,4 +1,8 @@
-"""The memory of keys and values in the compiled pass; `native/step/attention/kv_cache.h` has their layout."""
+"""The memory of keys and values in the compiled pass; `native/step/attention/kv_cache.h` has their layout.
+
+That layout depends on the instruction set. Saved KV entries always have AVX2's, so that they pass between processors:
+panels of 16 columns, and 8-bit keys with an offset of 128.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +20,11 @@ from dspark.system import MUST_COMMIT, address_of, commit, decommit, sparse_memo
 
 _COMMITTED_AT_ONCE = 512
 """The number of positions committed at a time. Each stripe takes a system call, and a large model has thousands."""
+_SAVED_COLUMNS = 16
+_KEY_OFFSET = np.uint8(128)
+
+ViewPairs = list[tuple[np.ndarray, np.ndarray]]
+"""Views of the cache, each with the view of saved bytes that has the same elements."""
 
 
 def _index_shapes(indexer: Indexer, layers: Sequence[LayerSizes], slots: int, length: int) -> list[tuple[int, ...]]:
@@ -24,11 +33,38 @@ def _index_shapes(indexer: Indexer, layers: Sequence[LayerSizes], slots: int, le
     return [(*per_position, indexer.head_dim), (*per_position, indexer.head_dim // indexer.block_tokens)]
 
 
+def _count_padded(start: int, end: int, unit_positions: int) -> int:
+    """Return the number of the positions [start, end), widened to whole units."""
+    return end + -end % unit_positions - (start - start % unit_positions)
+
+
+def _pair_runs(
+    panels: np.ndarray, first_run: int, saved_panels: np.ndarray, first_saved_run: int, run_count: int
+) -> ViewPairs:
+    """Pair `run_count` runs of columns in panels of two widths. A *run* is as wide as the narrower panel.
+
+    Both arrays are [..., panels, inputs, runs of a panel]. No single view has the wider panels' runs in order, so there
+    is one pair for each place in such a panel.
+    """
+    step = max(panels.shape[-1], saved_panels.shape[-1])
+
+    def select(array: np.ndarray, first: int, count: int) -> np.ndarray:
+        panel, place = divmod(first, array.shape[-1])
+        return array[..., panel :: step // array.shape[-1], :, place][..., :count, :]
+
+    counts = [len(range(phase, run_count, step)) for phase in range(step)]
+    return [
+        (select(panels, first_run + phase, count), select(saved_panels, first_saved_run + phase, count))
+        for phase, count in enumerate(counts)
+    ]
+
+
 class Rows:
     """The KV entries of some layers, for all slots. Memory is taken as positions are written.
 
     `length` is a multiple of `BLOCK`, and `columns` is the width of a panel. `number_bytes` is 4 for fp32, 2 for fp16
-    or 16-bit integers, or 1 for 8-bit codes with a scale for each position and head.
+    or 16-bit integers, or 1 for 8-bit codes with a scale for each position and head. `has_signed_keys` says that the
+    instruction set stores 8-bit keys without their offset.
 
     With an `indexer`, keys and values lie position by position, and the entries include the indexer's keys.
     """
@@ -41,9 +77,15 @@ class Rows:
         number_bytes: int,
         columns: int,
         indexer: Indexer | None = None,
+        *,
+        has_signed_keys: bool = False,
     ) -> None:
         self.length = length
+        self._columns = columns
         self._unit_positions = indexer.block_tokens if indexer else columns
+        self._saved_unit_positions = indexer.block_tokens if indexer else _SAVED_COLUMNS
+        self._has_other_panels = not indexer and columns != _SAVED_COLUMNS
+        self._lacks_key_offset = has_signed_keys and number_bytes == 1 and not indexer
         size = slots * length * number_bytes * sum(layer.kv_heads * layer.head_dim for layer in layers)
         whole = slots * length * kv_bytes_per_token(layers, number_bytes)
         index_dtype = np.dtype(f"u{max(2, number_bytes)}")
@@ -59,6 +101,7 @@ class Rows:
         for head_dim, alike in groupby(layers, lambda layer: layer.head_dim):
             view, keys = np.split(keys, [sum(layer.kv_heads for layer in alike) * length * head_dim], axis=1)
             parts.append(view.reshape(slots, -1, length, head_dim))
+        self._key_part_count = sum(1 for part in parts if part.size)
         value_stripe = layers[0].head_dim if indexer else columns
         parts += [values.reshape(slots, -1, length, value_stripe), scales.view("f4").reshape(slots, -1, length)]
         if indexer:
@@ -92,49 +135,107 @@ class Rows:
         """
         if MUST_COMMIT:
             self.commit_memory(slot, end)
-        first = (start - start % self._unit_positions) % self.length
-        count = self._padded_count(start, end)
-        spans = [(first, first + count)]
-        if first + count > self.length:
-            spans.append((0, first + count - self.length))
-        return [part[slot, :, begin:stop] for begin, stop in spans for part in self._parts]
+        spans = self._list_spans(start, end, self._unit_positions)
+        return [part[slot, :, span.start : span.stop] for span in spans for part in self._parts]
 
     def save(self, slot: int, start: int, end: int) -> Bytes:
         """Copy KV entries in the order of their positions, which is independent of `length`. Raises MemoryError."""
         data = saved.allocate(self.saved_bytes(start, end))
         for view, copy in self._pair_views(data, slot, start, end, end):
             copy[...] = view
+        if self._lacks_key_offset:
+            self._toggle_key_offset(data, start, end)
         return data
 
     def restore(self, data: Bytes, slot: int, start: int, end: int, saved_end: int) -> None:
         """Load the positions [start, end). Raises ValueError unless `data` has the size for [start, saved_end)."""
+        if self._lacks_key_offset:
+            data = saved.concatenate([np.frombuffer(data, np.uint8)])  # the caller may restore its bytes again
+            self._toggle_key_offset(data, start, saved_end)
         for view, copy in self._pair_views(data, slot, start, end, saved_end):
             view[...] = copy
 
     def saved_bytes(self, start: int, end: int) -> int:
-        return self._padded_count(start, end) * sum(part[0, :, 0].nbytes for part in self._parts)
+        count = _count_padded(start, end, self._saved_unit_positions)
+        return count * sum(part[0, :, 0].nbytes for part in self._parts)
 
     def free(self, slot: int, keep: int = 0) -> None:
         """Free the pages after the first `keep` positions. A page shared with those, or with another slot, stays."""
-        self._committed[slot] = min(self._committed[slot], self._padded_count(0, keep))
+        kept_positions = _count_padded(0, keep, self._unit_positions)
+        self._committed[slot] = min(self._committed[slot], kept_positions)
         for part in self._parts:
             rows = part[slot]
-            kept = self._padded_count(0, keep) * part.strides[2]
+            kept = kept_positions * part.strides[2]
             first = rows.ctypes.data - address_of(self._memory)
             size = rows[0].nbytes if keep else rows.nbytes
             for begin in range(first, first + rows.nbytes, size):
                 decommit(self._memory, begin + kept, size - kept)
 
-    def _padded_count(self, start: int, end: int) -> int:
-        return end + -end % self._unit_positions - (start - start % self._unit_positions)
+    def _list_spans(self, start: int, end: int, unit_positions: int) -> list[range]:
+        """Return where the positions [start, end) lie, in whole units. There are two spans if a ring buffer wraps."""
+        first = (start - start % unit_positions) % self.length
+        stop = first + _count_padded(start, end, unit_positions)
+        return [range(first, stop)] if stop <= self.length else [range(first, self.length), range(stop - self.length)]
 
-    def _pair_views(self, data: Bytes, slot: int, start: int, end: int, saved_end: int) -> list[tuple[np.ndarray, ...]]:
-        """Pair each of the `views` with its part of `data`."""
-        count = self._padded_count(start, saved_end)
-        views = self.views(slot, start, end)
-        copies = saved.split_arrays(
-            data, [((part.shape[1], count, *part.shape[3:]), part.dtype) for part in self._parts]
+    def _split_saved(self, data: Bytes, start: int, end: int) -> list[np.ndarray]:
+        """Return the saved bytes of each part. Raises ValueError unless `data` has the size for these positions."""
+        count = _count_padded(start, end, self._saved_unit_positions)
+        return saved.split_arrays(data, [((part.shape[1], count, *part.shape[3:]), part.dtype) for part in self._parts])
+
+    def _toggle_key_offset(self, data: Bytes, start: int, end: int) -> None:
+        for keys in self._split_saved(data, start, end)[: self._key_part_count]:
+            keys ^= _KEY_OFFSET
+
+    def _pair_views(self, data: Bytes, slot: int, start: int, end: int, saved_end: int) -> ViewPairs:
+        """Pair the memory of the positions [start, end) with their bytes in `data`, which go on until `saved_end`."""
+        if MUST_COMMIT:
+            self.commit_memory(slot, end)
+        copies = self._split_saved(data, start, saved_end)
+        pairs: ViewPairs = []
+        offset = 0
+        for span in filter(None, self._list_spans(start, end, self._saved_unit_positions)):
+            for index, (part, copy) in enumerate(zip(self._parts, copies, strict=True)):
+                if self._has_other_panels and index < self._key_part_count:
+                    pairs += self._pair_keys(part[slot], span, copy, offset)
+                elif self._has_other_panels and index == self._key_part_count:
+                    pairs += self._pair_values(part[slot], span, copy, offset)
+                else:
+                    pairs.append((part[slot, :, span.start : span.stop], copy[:, offset : offset + len(span)]))
+            offset += len(span)
+        return pairs
+
+    def _pair_keys(self, keys: np.ndarray, span: range, copy: np.ndarray, offset: int) -> ViewPairs:
+        """Pair a span of keys with the saved ones from position `offset` on. A panel's columns are positions."""
+        heads, _, head_dim = keys.shape
+        inputs = head_dim // self._group_size
+        panels = self._view_panels(keys, inputs, self._columns)
+        saved_panels = self._view_panels(copy, inputs, _SAVED_COLUMNS)
+        run_columns = min(self._columns, _SAVED_COLUMNS)
+        return _pair_runs(
+            panels.reshape(heads, -1, *panels.shape[1:]),
+            span.start // run_columns,
+            saved_panels.reshape(heads, -1, *saved_panels.shape[1:]),
+            offset // run_columns,
+            len(span) // run_columns,
         )
-        before = views[0].shape[1] if views else 0  # the wrap
-        copies += [copy[:, before:] for copy in copies]
-        return [(view, copy[:, : view.shape[1]]) for view, copy in zip(views, copies, strict=False)]
+
+    def _pair_values(self, values: np.ndarray, span: range, copy: np.ndarray, offset: int) -> ViewPairs:
+        """Do the same for values, whose panels have the heads' dimensions as columns, and positions as inputs."""
+        group_size = self._group_size
+        panels = self._view_panels(values, self.length // group_size, self._columns)
+        saved_panels = self._view_panels(copy, copy.shape[1] // group_size, _SAVED_COLUMNS)
+        panels = panels[:, span.start // group_size : span.stop // group_size]
+        saved_panels = saved_panels[:, offset // group_size : (offset + len(span)) // group_size]
+        return _pair_runs(panels, 0, saved_panels, 0, run_count=panels.shape[0] * panels.shape[2])
+
+    @property
+    def _group_size(self) -> int:
+        """The number of inputs that are adjacent in a column, which `kv_cache.h` calls G."""
+        number_bytes: int = self.description.element_bytes
+        return 4 // number_bytes if number_bytes == 1 or self.description.is_int16 else 1
+
+    def _view_panels(self, array: np.ndarray, inputs: int, columns: int) -> np.ndarray:
+        """View contiguous memory as [panels, inputs, runs of a panel]. A run is one element, which copies quickly."""
+        run_columns = min(self._columns, _SAVED_COLUMNS)
+        run_bytes = run_columns * self._group_size * array.itemsize
+        return array.reshape(-1).view(f"V{run_bytes}").reshape(-1, inputs, columns // run_columns)

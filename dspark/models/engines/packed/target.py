@@ -30,7 +30,7 @@ from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.saved import Saved
 from dspark.models.segments import Segment
 from dspark.models.shapes import check_target
-from dspark.native.step_library import PANEL_COLUMNS
+from dspark.native.step_library import INSTRUCTIONS, PANEL_COLUMNS
 
 _PROJECTIONS = frozenset({"q", "k", "v", "out", "gate", "up", "down", "attention_gate", "qkv", "z", "mixer", "ngrams"})
 """The indexer is not among them, because its rounding decides which positions a token attends to."""
@@ -111,6 +111,7 @@ class PackedTarget:
         self.has_kv_transforms = kv_bytes == 1 and self._network.add_kv_transforms()
         self._network.forget_file()
         self._columns = PANEL_COLUMNS[self._network.panels.code]
+        self._has_signed_keys = INSTRUCTIONS[self._network.panels.code].startswith("neon")
 
     def new_cache(self, slots: int, length: int, pool: int | None = None) -> PackedCache:
         """Create a KV cache. `pool` is not needed: each slot reserves addresses, and only written pages take memory."""
@@ -122,6 +123,7 @@ class PackedTarget:
             columns=self._columns,
             window=self.description.window,
             is_int16=self.int16_kv,
+            has_signed_keys=self._has_signed_keys,
         )
 
     def copy_kv(self, cache: PackedCache, source: int, slot: int, count: int, start: int = 0) -> None:

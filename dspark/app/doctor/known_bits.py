@@ -1,0 +1,98 @@
+"""Checks that the packed engine computes the same bits here as on every other processor.
+
+A few tiny networks run a prefill and some short passes. Their logits, taps, KV entries and states must have known
+digests. `tests/native/bit_matrix.py` does the same for all families and formats. This needs no torch.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass
+
+import numpy as np
+from gguf import GGMLQuantizationType as Kind
+
+from dspark.models.engines.packed import quantize
+from dspark.models.engines.packed.target import PackedTarget
+from dspark.models.files.stored_tensor import format_name
+from dspark.models.segments import FINAL_NORM, Segment
+from dspark.random_models import hashed_networks
+
+_KV_BYTES = {"int16": 2, "f16": 2, "int8": 1, "fp32": 4}
+KV_FORMATS = tuple(_KV_BYTES)
+_SHORT_PASS_TOKENS = (5, 1, 2, 3)
+"""The passes after the prefill, for each of which the matmuls have another kernel."""
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """One of the `hashed_networks`, and how it runs."""
+
+    family: str
+    weight_format: int
+    kv_format: str = "int16"
+    quantization: str = quantize.NONE
+    """The value of `--quantization`, for weights in floats."""
+    has_int8_activations: bool = True
+    is_long: bool = False
+    """Whether the text is longer than one split of attention. The network is then too narrow for K-quants."""
+
+    def __str__(self) -> str:
+        weights = format_name(self.weight_format)
+        if self.quantization != quantize.NONE:
+            weights += f" as {self.quantization}"
+        activations = "" if self.has_int8_activations else ", wide activations"
+        length = ", long" if self.is_long else ""
+        return f"{self.family} in {weights}{activations}, {self.kv_format} KV cache{length}"
+
+
+KNOWN_DIGESTS = {
+    Case("Llama", Kind.BF16, quantization="int8", is_long=True): "017cef7c2e3584d9",
+    Case("Qwen2", Kind.Q6_K, "int8"): "f16a8416cfdc006d",
+    Case("Qwen3Moe", Kind.MXFP4, "f16"): "c011a60eac956296",
+    Case("Gemma4", Kind.Q4_K): "1e275f4586644256",
+    Case("Qwen4Moe", Kind.BF16, "fp32"): "2ae3c705d1633c7b",
+}
+"""`python -m tests.native.bit_matrix --record` prints these. Change them only with `engines/arithmetic.py`."""
+
+
+def list_differences(instructions: str) -> list[Case]:
+    """Return the known cases for which this instruction set computes other bits."""
+    return [case for case, known in KNOWN_DIGESTS.items() if compute_digest(case, instructions) != known]
+
+
+def compute_digest(case: Case, instructions: str) -> str:
+    """Run a case, and return a digest of all that it computes and would store."""
+    token_count = 544 if case.is_long else 32  # whole panels, so that no saved byte is padding
+    tokens = [position * position // 3 % hashed_networks.VOCAB_SIZE for position in range(token_count)]
+    model = _load(case, instructions, token_count)
+    cache = model.new_cache(1, token_count)
+    digest = hashlib.sha256()
+    start = 0
+    for count in (token_count - sum(_SHORT_PASS_TOKENS), *_SHORT_PASS_TOKENS):
+        result = model.forward(cache, [Segment(0, start, tokens[start : start + count])], tap_layers=(0, FINAL_NORM))
+        if not np.isfinite(result.logits).all():
+            return "not finite"
+        digest.update(result.logits.tobytes())
+        digest.update(result.taps.tobytes())
+        start += count
+    digest.update(b"".join(model.save_kv(cache, 0, token_count)))
+    if cache.states:
+        digest.update(b"".join(model.save_state(cache, 0, token_count)))
+    return digest.hexdigest()[:16]
+
+
+def _load(case: Case, instructions: str, positions: int) -> PackedTarget:
+    config = hashed_networks.make_config(case.family, width=64 if case.is_long else 256)
+    tensors = hashed_networks.make_tensors(config, case.weight_format)
+    return PackedTarget(
+        config,
+        dict(quantize.quantized(tensors.items(), case.quantization)),
+        max_positions=positions,
+        instructions=instructions,
+        narrow=case.has_int8_activations,
+        threads=1,
+        kv_bytes=_KV_BYTES[case.kv_format],
+        int16_kv=case.kv_format == "int16" and not config.indexer,
+        ngram_table=hashed_networks.make_ngram_table(config),
+    )
