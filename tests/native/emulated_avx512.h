@@ -59,7 +59,6 @@ BINARY(unpacklo_epi64, __m512i, int)
 BINARY(unpackhi_epi64, __m512i, int)
 BINARY(madd_epi16, __m512i, int)
 BINARY(maddubs_epi16, __m512i, int)
-BINARY(mulhrs_epi16, __m512i, int)
 WIDENING(cvtph_ps, __m512, float)
 WIDENING(cvtepu16_epi32, __m512i, int)
 WIDENING(cvtepi8_epi16, __m512i, int)
@@ -76,6 +75,8 @@ EMULATION __m512 emulated_fmadd_ps(__m512 a, __m512 b, __m512 c)
 {
     return BY_HALVES(float, _mm256_fmadd_ps(HALF(float, a), HALF(float, b), HALF(float, c)));
 }
+
+EMULATION __m512 emulated_broadcast_f32x8(__m256 v) { return BY_HALVES(float, v); }
 
 EMULATION __m512i emulated_set1_epi16(short value) { return BY_HALVES(int, _mm256_set1_epi16(value)); }
 

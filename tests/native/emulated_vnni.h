@@ -20,6 +20,7 @@ EMULATE(dot_of_32_bytes, 32, "avx2", unsigned char, signed char)
 EMULATE(dot_of_16_shorts, 32, "avx2", short, short)
 EMULATE(dot_of_64_bytes, 64, "avx512f", unsigned char, signed char)
 EMULATE(dot_of_32_shorts, 64, "avx512f", short, short)
+#define EMULATES_VNNI
 #define _mm256_dpbusd_avx_epi32 dot_of_32_bytes
 #define _mm256_dpwssd_avx_epi32 dot_of_16_shorts
 #define _mm512_dpbusd_epi32 dot_of_64_bytes

@@ -15,7 +15,6 @@ HEADERS = sorted(path.relative_to(STEP).as_posix() for path in STEP.rglob("*.h")
 AVX2 = ["-march=haswell", "-DLANES=8", "-DTILE_ROWS=6", '-DSIMD_BACKEND="x86.h"', '-DTARGET_FEATURES="avx2"']
 FOR_ONE_PROCESSOR = {
     "simd/x86.h": ("x86_64", AVX2),
-    "matmul/interleaved_k_quants.h": ("x86_64", AVX2),
     "isa/with_features.h": ("x86_64", AVX2),
     "simd/neon.h": ("aarch64", ["-march=armv8.2-a+dotprod"]),
 }

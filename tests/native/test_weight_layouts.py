@@ -1,12 +1,13 @@
 """The byte diagrams of packed weights are true: a reader that follows them recovers the weights of the GGUF tensor.
 
 The order and the sizes of the fields are parsed from the table in `weight_layout.h`. The order of the bits is written
-here from its other diagrams, and from those in `interleaved_k_quants.h`.
+here from its other diagrams, and from those in `gemm_k_quants.h`.
 """
 
 import ctypes
 import io
 import re
+from functools import partial
 
 import gguf
 import numpy as np
@@ -38,7 +39,9 @@ CODEBOOKS = {
 ZERO_POINTS = {"Q4_0": 8, "Q6_K": 32, "Q8_0": 128, "Q2_G128": 1, "Q2_G64": 1}
 GGUF_TYPES = {"TQ": Kind.TQ2_0, "Q2_G128": NewerFormat.PQ2_0, "Q2_G64": NewerFormat.Q2_0}
 BLOCKS_PER_HEADER = {"Q2_G128": 4, "Q2_G64": 2}
-COLUMN = 5
+COLUMN = 6
+INTERLEAVING_SETS = ("plain", "avx2", "avx512")
+"""The instruction sets that multiply as PMADDUBSW does."""
 
 
 class PackedColumn:
@@ -47,21 +50,36 @@ class PackedColumn:
     def __init__(self, tensor, instructions, int8):
         panels = Panels({"w": tensor}, instructions)
         matrix = panels.matrix("w", narrow=int8)
+        self.instructions = instructions
         self.columns = step_library.PANEL_COLUMNS[panels.code]
         self.panel = io.BytesIO(ctypes.string_at(matrix.panels, self.columns * matrix.column_bytes))
 
+    def read_columns(self, size, count):
+        """Return the bytes of the next `count` fields of all columns, as [columns, count, size]."""
+        data = np.frombuffer(self.panel.read(count * self.columns * size), np.uint8)
+        return data.reshape(count, self.columns, size).transpose(1, 0, 2).copy()
+
     def read(self, size, count=1):
         """Return the bytes of the next `count` fields, as [count, size]."""
-        data = np.frombuffer(self.panel.read(count * self.columns * size), np.uint8)
-        return data.reshape(count, self.columns, size)[:, COLUMN].copy()
+        return self.read_columns(size, count)[COLUMN]
 
-    def read_fields(self, diagram):
+    def read_quants(self, word_count, decode):
+        """Return the quants in the next words. `decode` takes one lane's words, and returns their quants."""
+        lanes = np.array([decode(words) for words in self.read_columns(4, word_count)])
+        if self.instructions != "neon_i8mm":
+            return lanes[COLUMN]
+        first_lane = COLUMN - COLUMN % 4
+        zipped = lanes[first_lane : first_lane + 4].reshape(4, -1, 2, 4)  # [lane, octet, group in octet, input]
+        octets = zipped.transpose(1, 2, 0, 3).reshape(-1, 4, 8)  # [octet, column, input]
+        return octets[:, COLUMN % 4].ravel()
+
+    def read_fields(self, diagram, decode=None):
         fields = {}
         for name, count, size in re.findall(r"(\w+):(?:(\d)x)?(\d)", diagram):
-            data = self.read(int(size), int(count or 1))
             if count:
-                fields[name] = data
+                fields[name] = self.read_quants(int(count), decode)
             else:
+                data = self.read(int(size))
                 dtype = {"d": np.float16, "dmin": np.float16, "sc": np.int8}.get(name.rstrip("01"), np.uint8)
                 fields[name] = data.view(dtype).item()
             if name.endswith("1"):
@@ -81,14 +99,18 @@ def quants_in(words, int8):
     return np.concatenate(groups).astype(int)
 
 
-def block_weights(layout, fields, int8, unsigned):
+def indices_in(words, int8):
+    """Return the 32 codebook indices in `words`."""
+    return quants_in(words if int8 else words[:, [0, 2, 1, 3]], int8=True)
+
+
+def block_weights(layout, fields, unsigned):
+    quants = fields["qs"]
     if layout in CODEBOOKS:
-        words = fields["qs"] if int8 else fields["qs"][:, [0, 2, 1, 3]]
         scale = 2.0 ** (fields["e"] - 127) if "e" in fields else fields["d"] * fields.get("sc", 1)
-        return scale * CODEBOOKS[layout][quants_in(words, int8=True)]
-    quants = quants_in(fields["qs"], int8)
+        return scale * CODEBOOKS[layout][quants]
     if "qh" in fields:
-        quants |= quants_in(fields["qh"], int8) << 4
+        quants |= fields["qh"] << 4
     if layout == "Q8_0" and not unsigned:
         return fields["d"] * quants.astype(np.int8)
     if layout in ZERO_POINTS:
@@ -100,35 +122,47 @@ def block_weights(layout, fields, int8, unsigned):
     return fields["d"] * quants + fields["dmin"]
 
 
-def deinterleave(quants):
-    """Return [2 sub-blocks, their quants] from groups that have two quants of each."""
-    return np.reshape(quants, (-1, 2, 2)).transpose(1, 0, 2).reshape(2, -1).astype(int)
+def sub_blocks(column, quants):
+    """Return [2 sub-blocks, their quants]. With PMADDUBSW, each group has two quants of each."""
+    if column.instructions in INTERLEAVING_SETS:
+        quants = np.reshape(quants, (-1, 2, 2)).transpose(1, 0, 2)
+    return np.reshape(quants, (2, -1))
 
 
-def read_interleaved_q4_k(column, header):
+def read_q4_k_for_int8(column, header):
     for _ in range(4):
         scales = column.read(2).T
-        first_groups = quants_in(column.read(4, 4), int8=True)
+        first_groups = column.read_quants(4, partial(quants_in, int8=True))
         mins = column.read(2).T
-        last_groups = quants_in(column.read(4, 4), int8=True)
-        yield header["d"] * scales * deinterleave([first_groups, last_groups]) - header["dmin"] * mins
+        last_groups = column.read_quants(4, partial(quants_in, int8=True))
+        yield header["d"] * scales * sub_blocks(column, [first_groups, last_groups]) - header["dmin"] * mins
 
 
-def read_interleaved_q6_k(column, header):
+def unsigned_six_bits(words):
+    a, b, c = words.view(np.uint32)
+    return (np.concatenate([a, b, c, a >> 2 ^ b >> 4 ^ c >> 6]).view(np.uint8) & 63).astype(int) - 32
+
+
+def signed_six_bits(words):
+    a, b, c = words
+    fourth = (a & 3) << 2 | (b & 3) << 4 | (c & 3) << 6
+    return np.concatenate([a, b, c, fourth]).view(np.int8) >> 2
+
+
+def read_q6_k_for_int8(column, header):
+    decode = signed_six_bits if column.instructions.startswith("neon") else unsigned_six_bits
     for _ in range(8):
         scales = column.read(2).view(np.int8).T
-        words = column.read(4, 6).view(np.uint32).reshape(2, 3)
-        groups = np.array([[a, b, c, a >> 2 ^ b >> 4 ^ c >> 6] for a, b, c in words], np.uint32)
-        yield header["d"] * scales * (deinterleave(groups.view(np.uint8) & 63) - 32)
+        yield header["d"] * scales * sub_blocks(column, [column.read_quants(3, decode) for _ in range(2)])
 
 
-INTERLEAVED = {"Q4_K": read_interleaved_q4_k, "Q6_K": read_interleaved_q6_k}
+WITH_INTEGER_SCALES = {"Q4_K": read_q4_k_for_int8, "Q6_K": read_q6_k_for_int8}
 
 
 def test_every_layout_with_kernels_has_a_diagram():
-    assert set(re.findall(r"(?:_LAYOUT\(X, |\[FORMAT_(?!COUNT))([A-Z]\w+)", (MATMUL / "matmul.h").read_text())) == set(
-        DIAGRAMS
-    )
+    assert set(
+        re.findall(r"(?:_LAYOUT\(X, | X\((?=\w+, 1)|\[FORMAT_(?!COUNT))([A-Z]\w+)", (MATMUL / "matmul.h").read_text())
+    ) == set(DIAGRAMS)
 
 
 @pytest.mark.parametrize("instructions", step_library.usable_instructions())
@@ -138,15 +172,17 @@ def test_quantised_weights_are_where_the_diagrams_say(layout, int8, instructions
     tensor, values = stored(GGUF_TYPES.get(layout) or Kind[layout])
     column = PackedColumn(tensor, instructions, int8)
     header_diagram, block_diagram = DIAGRAMS[layout]
-    unsigned = int8 and not instructions.startswith("neon")
+    is_neon = instructions.startswith("neon")
+    unsigned = int8 and not is_neon
+    decode = partial(indices_in if layout in CODEBOOKS else quants_in, int8=int8 or is_neon)
     block_count = BLOCKS_PER_HEADER.get(layout, 8)
     for super_block in values[COLUMN].reshape(-1, 32 * block_count):
         header = column.read_fields(header_diagram)
-        if int8 and layout in INTERLEAVED and instructions in ("avx2", "avx512"):
-            found = list(INTERLEAVED[layout](column, header))
+        if int8 and layout in WITH_INTEGER_SCALES:
+            found = list(WITH_INTEGER_SCALES[layout](column, header))
         else:
-            blocks = [header | column.read_fields(block_diagram) for _ in range(block_count)]
-            found = [block_weights(layout, fields, int8, unsigned) for fields in blocks]
+            blocks = [header | column.read_fields(block_diagram, decode) for _ in range(block_count)]
+            found = [block_weights(layout, fields, unsigned) for fields in blocks]
         np.testing.assert_allclose(np.ravel(found), super_block, rtol=1e-6)
     assert column.panel.read() == b""
 

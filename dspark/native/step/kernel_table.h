@@ -5,7 +5,6 @@
 #define DSPARK_STEP_KERNEL_TABLE_H
 
 #include "forward.h"
-#include "matmul/decode_weights.h"
 #include "matmul/dequantize.h"
 #include "matmul/peak_benchmark.h"
 #include "matmul/row_major_matmul.h"
@@ -21,8 +20,7 @@ const kernel_table KERNEL_TABLE_NAME = {
     .sum_experts = run_experts,
     .benchmark_multiply = benchmark_multiply,
     .panel_columns = PANEL_COLUMNS,
-    .interleaves_k_quants = INTERLEAVE_K_QUANTS,
-    .q8_is_unsigned = HAS_UNSIGNED_OFFSET(FORMAT_Q8_0, /*INT8=*/1),
+    .dot_instruction = DOT_INSTRUCTION,
 };
 
 #endif

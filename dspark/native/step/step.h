@@ -377,6 +377,14 @@ typedef struct {
     int64_t in_floats; /* whether they are fp32 instead of int8 */
 } peak_benchmark;
 
+/* The instruction with which kernels multiply bytes. It decides the order and the sign of packed quants. */
+enum dot_instruction {
+    DOT_PMADDUBSW, /* x86 without VNNI, which plain C imitates */
+    DOT_VPDPBUSD,  /* x86 with VNNI */
+    DOT_SDOT,      /* NEON with dotprod */
+    DOT_SMMLA      /* NEON with i8mm */
+};
+
 /* The kernels of one instruction set. A function that returns a size returns 0 on success. If its scratch memory is too
  * small, it computes nothing and returns the bytes that it needs. */
 typedef struct {
@@ -388,8 +396,7 @@ typedef struct {
     void (*benchmark_multiply)(void *peak_benchmark, int thread_index, int thread_count);
     /* These tell matmul/pack.c which variant of the weight layouts the kernels read. */
     int panel_columns;
-    int interleaves_k_quants;
-    int q8_is_unsigned;
+    enum dot_instruction dot_instruction;
 } kernel_table;
 
 /* The kernels of each instruction set, in the order of INSTRUCTIONS in step_library.py. */

@@ -22,26 +22,35 @@
 enum activation_encoding {
     ACT_INT16,
     ACT_INT8,
-    ACT_INT8_BOUNDED,  /* for unsigned weights of more than 6 bits; see `bounded_amax` */
-    ACT_INT8_FOR_Q6_K, /* with the halves of each block interleaved, as in interleaved_k_quants.h */
-    ACT_INT8_FOR_Q4_K, /* with each pair of blocks interleaved in the same way */
-    ENCODING_COUNT = INTERLEAVE_K_QUANTS ? ACT_INT8_FOR_Q4_K + 1 : ACT_INT8_FOR_Q6_K
+    ACT_INT8_BOUNDED,  /* for weights of more than 6 bits; see `bounded_amax` */
+    ACT_INT8_FOR_Q6_K, /* for the two kernels of gemm_k_quants.h */
+    ACT_INT8_FOR_Q4_K,
+    ENCODING_COUNT
 };
 
 /* Return the encoding of the activations that a quantised matrix reads. */
 INLINE int encoding_for(int64_t format, int64_t int8_activations)
 {
-    if (is_interleaved(format, int8_activations, INTERLEAVE_K_QUANTS))
+    if (has_integer_scales(format, int8_activations))
         return format == FORMAT_Q6_K ? ACT_INT8_FOR_Q6_K : ACT_INT8_FOR_Q4_K;
-#ifdef UNSIGNED_WEIGHTS
     if (int8_activations && (format == FORMAT_Q8_0 || codebooks[format].max_magnitude > zero_point(FORMAT_Q6_K)))
         return ACT_INT8_BOUNDED;
-#endif
     return int8_activations ? ACT_INT8 : ACT_INT16;
 }
 
 /* Return the offset that makes signed weights unsigned for `dot_i8`, when they are multiplied with this encoding. */
 INLINE int unsigned_offset(int encoding) { return encoding == ACT_INT8_BOUNDED ? 128 : zero_point(FORMAT_Q6_K); }
+
+/* With VNNI, each int16 of a pair of sums is raised by 2^15, so that a negative one borrows nothing from the other. */
+#define PAIRED_SUM_BIAS ((int32_t)0x80008000)
+
+/* Return the accumulator with which `dot_sub_block_pair` in gemm_k_quants.h starts its two sums from these values. */
+INLINE int32_t start_of_paired_sums(int32_t first, int32_t second)
+{
+    if (DOT_INSTRUCTION == DOT_VPDPBUSD)
+        return (int32_t)((uint32_t)first << 16 | (second & 0xffff)) ^ PAIRED_SUM_BIAS;
+    return (int32_t)((uint32_t)second << 16 | (first & 0xffff));
+}
 
 /* One block of 32 inputs for all rows of a tile. They are stored together, so that one pointer addresses them all. */
 typedef struct {
@@ -52,9 +61,11 @@ typedef struct {
         float unit[TILE_ROWS];            /* only in ACT_INT8_FOR_Q4_K: the result of `min_scale_unit` */
     };
     /* For each half of the block, this is -unsigned_offset * the sum of its quants. An accumulator that starts from it
-     * cancels the offset of the weights. `store_block_header` says what the interleaved encodings keep here. */
+     * cancels the offset of the weights. `store_block_header` says what the K-quants' encodings keep here. */
     int32_t offset_correction[2][TILE_ROWS];
-    char quants[]; /* [TILE_ROWS, BLOCK] of int8 or int16 */
+    /* This is [TILE_ROWS, BLOCK] of int8 or int16. On NEON, a row of int16 is stored as its 32 high bytes, and then its
+     * 32 low bytes minus 128. */
+    char quants[];
 } activation_block;
 
 INLINE int64_t row_quant_bytes(int int8_activations) { return int8_activations ? BLOCK : 2 * BLOCK; }
@@ -68,13 +79,17 @@ INLINE const activation_block *int8_block_at(const char *tile, int index)
     return (const activation_block *)(tile + index * activation_block_bytes(/*int8_activations=*/1));
 }
 
+/* The rows of a tile, rounded up to whole vectors. */
+#define TILE_LANES (TILE_ROWS > LANES ? TILE_ROWS : LANES)
+
 /* The eight block scales of a super-block in ACT_INT8_FOR_Q4_K, rounded to integer multiples of one unit. That lets the
- * kernel sum a whole super-block in integers. Lane r belongs to row r, and its two int16 to the two blocks of a
- * pair. */
+ * kernel sum a whole super-block in integers. Each int32 is two int16, for the two blocks of a pair. */
 typedef struct {
-    vec_f32 unit;
-    vec_i32 multiples[4]; /* round(block scale / unit) */
-    vec_i32 sums[4];      /* the sum of a block's quants * its multiple / 64 */
+    float unit[TILE_LANES];
+    int32_t multiples[4][TILE_LANES]; /* round(block scale / unit) */
+    /* The sum of a block's quants * its multiple / 64, rounded half up. On NEON, each is 256 * high + low in signed
+     * bytes, and the four words are the high bytes of blocks 0 to 3 and 4 to 7, and then the low bytes. */
+    int32_t sums[4][TILE_LANES];
 } super_block_scales;
 
 /* A view of a matmul's input. Encodings that no consumer needs are NULL, and are not written. */
@@ -106,9 +121,8 @@ static activations alloc_activations(arena *scratch, int64_t row_count, int64_t 
 static activations alloc_activations_with_super_scales(arena *scratch, int64_t row_count, int64_t in_features)
 {
     activations out = alloc_activations(scratch, row_count, in_features);
-    if (INTERLEAVE_K_QUANTS)
-        out.super_scales = arena_alloc(scratch, ceil_div(row_count, TILE_ROWS) * (in_features / SUPER_BLOCK) *
-                                                    (int64_t)sizeof(super_block_scales));
+    out.super_scales = arena_alloc(scratch, ceil_div(row_count, TILE_ROWS) * (in_features / SUPER_BLOCK) *
+                                                (int64_t)sizeof(super_block_scales));
     return out;
 }
 

@@ -48,6 +48,9 @@ INLINE vec_i32 extract_bit_plane(const int INT8, const int BITS, const char *wor
     /* The int16 kernels are not unrolled, so `group` is not a constant there, and two shifts avoid a branch. */
     if (!INT8)
         return ((vec_i32)(word >> src_bit) & mask) << dst_bit;
+    /* NEON can shift bytes, so their top bits need no mask. */
+    if (is_neon(DOT_INSTRUCTION) && src_bit + BITS == 8 && dst_bit == 0)
+        return (vec_i32)((vec_u8)word >> (8 - BITS));
     return move_bits(word, src_bit, dst_bit) & (mask << dst_bit);
 }
 
@@ -63,6 +66,8 @@ INLINE vec_i32 extract_codebook_indices(const int BITS, const char *words, unsig
         const vec_u16 high = load_word(words, /*index=*/2);
         return ((vec_i32)(low >> 6) & 0x03030303) | ((vec_i32)(high >> (4 + group % 2)) & 0x04040404);
     }
+    if (is_neon(DOT_INSTRUCTION) && BITS != 3)
+        return extract_bit_plane(/*INT8=*/1, BITS, words, group, /*dst_bit=*/0);
     const unsigned groups_per_word = 8 / BITS;
     const vec_u16 word = load_word(words, group / groups_per_word);
     return (vec_i32)(word >> (group % groups_per_word * BITS)) & (((1 << BITS) - 1) * 0x01010101);
@@ -108,6 +113,21 @@ INLINE vec_i32 load_weight_group(const int LAYOUT, const int INT8, vec_i32 looku
         return quants;
     /* For bytes, (q + 96) ^ 128 equals q - 32, and cannot carry into the next byte. */
     return INT8 ? (vec_i32)((vec_u16)quants + 0x0101 * (128 - 32)) ^ sign_bits : (vec_i32)((vec_u16)quants - 32);
+}
+
+/* Return one of the four groups in the three words at `words`, in the layout that gemm_k_quants.h draws for Q6_K. The
+ * quants are signed on NEON. Elsewhere they are unsigned, and the caller has to mask their top two bits. */
+INLINE vec_i32 decode_six_bits(const char *words, unsigned group)
+{
+    const vec_u32 a = (vec_u32)load_word(words, /*index=*/0);
+    const vec_u32 b = (vec_u32)load_word(words, /*index=*/1);
+    const vec_u32 c = (vec_u32)load_word(words, /*index=*/2);
+#ifdef NEON_VECTORS
+    const int8x16_t fourth = vsliq_n_s8(vsliq_n_s8(vshlq_n_s8((int8x16_t)a, 2), (int8x16_t)b, 4), (int8x16_t)c, 6);
+    return (vec_i32)vshrq_n_s8(group < 3 ? (int8x16_t)load_word(words, group) : fourth, 2);
+#else
+    return group < 3 ? (vec_i32)load_word(words, group) : (vec_i32)FOURTH_GROUP(a, b, c);
+#endif
 }
 
 /* Load the factors of weight = scale * (quant - zero_point) + min. `half` matters only with `has_half_block_scales`. */

@@ -23,7 +23,8 @@ typedef void float_kernel(int row_count, const char *panel, const float *x, int6
                           output_tile y);
 
 /* Each layout gets an int16 and an int8 kernel, as X(layout, INT8, dispatch macro). Less common layouts are specialised
- * for fewer row counts, to save compile time. Low-bit weights are seldom worth int16 activations. */
+ * for fewer row counts, to save compile time. Low-bit weights are seldom worth int16 activations. MXFP4 is
+ * common in large MoE models, whose verification would pay for a full tile at five rows. */
 #define COMMON_LAYOUT(X, name)                                                                                         \
     X(name, 0, DISPATCH_ROWS)                                                                                          \
     X(name, 1, DISPATCH_ROWS)
@@ -41,7 +42,8 @@ typedef void float_kernel(int row_count, const char *panel, const float *x, int6
     COMMON_LAYOUT(X, Q4_K)                                                                                             \
     COMMON_LAYOUT(X, Q5_K)                                                                                             \
     COMMON_LAYOUT(X, Q6_K)                                                                                             \
-    LOW_BIT_LAYOUT(X, MXFP4)                                                                                           \
+    X(MXFP4, 0, DISPATCH_1_OR_FULL)                                                                                    \
+    X(MXFP4, 1, DISPATCH_ROWS)                                                                                         \
     LOW_BIT_LAYOUT(X, IQ4_NL)                                                                                          \
     LOW_BIT_LAYOUT(X, IQ4_XS)                                                                                          \
     LOW_BIT_LAYOUT(X, Q3_K)                                                                                            \

@@ -58,6 +58,20 @@ INLINE block_quants transpose_quants(const unpacked_block *columns)
     return out;
 }
 
+/* Gather the quants of four adjacent `columns` in the order in which `dot` multiplies them. */
+INLINE block_quants gather_quants(const unpacked_block *columns, enum dot_instruction dot)
+{
+    const block_quants quants = transpose_quants(columns);
+    if (dot != DOT_SMMLA)
+        return quants;
+    block_quants zipped;
+    UNROLLED_BY(4) for (int group = 0; group < BLOCK / 4; group += 2) {
+        zipped.groups[group] = zip_low(quants.groups[group], quants.groups[group + 1]);
+        zipped.groups[group + 1] = zip_high(quants.groups[group], quants.groups[group + 1]);
+    }
+    return zipped;
+}
+
 /* Interleave four groups of `first` with four groups of `second`, two quants at a time. */
 INLINE block_quants interleave_groups(const u32x4 *first, const u32x4 *second)
 {
@@ -106,7 +120,7 @@ INLINE void pack_three_bits(const u32x4 *groups, uint32_t *words, int panel_colu
         store_words(words + w * panel_columns, groups[2 * w] | groups[2 * w + 1] << 3 | (top_bits[w] & 0xc0c0c0c0));
 }
 
-/* Write the quants of interleaved Q6_K, with top bits from which FOURTH_GROUP recovers every fourth group. */
+/* Write the quants of Q6_K, with top bits from which FOURTH_GROUP recovers every fourth group. */
 INLINE void pack_six_bits(const u32x4 *groups, uint32_t *words, int panel_columns)
 {
     UNROLLED_BY(2) for (int half = 0; half < 2; half++, groups += 4) {
@@ -115,6 +129,17 @@ INLINE void pack_six_bits(const u32x4 *groups, uint32_t *words, int panel_column
         UNROLLED_BY(3) for (int w = 0; w < 3; w++, words += panel_columns)
             store_words(words, groups[w] | (missing << (2 + 2 * w) & ~(uint32_t)LOW_SIX_BITS));
     }
+}
+
+/* Write the quants of Q6_K for NEON: signed, in the top six bits of each byte, above two bits of every fourth group. */
+INLINE void pack_signed_six_bits(const u32x4 *groups, uint32_t *words, int panel_columns)
+{
+    /* In six bits, subtracting the zero point flips the top one. */
+    const uint32_t sign_bits = 0x20202020;
+    UNROLLED_BY(2) for (int half = 0; half < 2; half++, groups += 4)
+        UNROLLED_BY(3)
+        for (int w = 0; w < 3; w++, words += panel_columns)
+            store_words(words, (groups[w] ^ sign_bits) << 2 | ((groups[3] ^ sign_bits) >> 2 * w & 0x03030303));
 }
 
 /* Write all quants of one block in four columns. */
@@ -144,7 +169,7 @@ INLINE void pack_f16_fields(const int FIELD_COUNT, const unpacked_block *columns
 
 /* Write one block of all `columns`. */
 INLINE void pack_block(const int LAYOUT, int int8_activations, const unpacked_block *columns, char *dst,
-                       int panel_columns)
+                       int panel_columns, enum dot_instruction dot)
 {
     /* A block's own scales are bytes if the fp16 fields are in a header, and in MXFP4, which has none. */
     if (super_scale_bytes(LAYOUT) || LAYOUT == FORMAT_MXFP4) {
@@ -156,29 +181,34 @@ INLINE void pack_block(const int LAYOUT, int int8_activations, const unpacked_bl
     }
     uint32_t *words = (uint32_t *)(dst + scale_bytes(LAYOUT) * panel_columns);
     for (int64_t column = 0; column < panel_columns; column += 4) {
-        if (int8_activations)
-            pack_quants(LAYOUT, /*INT8=*/1, transpose_quants(columns + column), words + column, panel_columns);
+        const block_quants quants = gather_quants(columns + column, dot);
+        if (has_int8_order(int8_activations, dot))
+            pack_quants(LAYOUT, /*INT8=*/1, quants, words + column, panel_columns);
         else
-            pack_quants(LAYOUT, /*INT8=*/0, transpose_quants(columns + column), words + column, panel_columns);
+            pack_quants(LAYOUT, /*INT8=*/0, quants, words + column, panel_columns);
     }
 }
 
-/* Write one block of Q6_K in the layout of interleaved_k_quants.h. */
-INLINE void pack_interleaved_q6_k(const unpacked_block *columns, char *dst, int panel_columns)
+/* Write one block of Q6_K in the layout of gemm_k_quants.h. */
+INLINE void pack_q6_k_block(const unpacked_block *columns, char *dst, int panel_columns, enum dot_instruction dot)
 {
     for (int64_t column = 0; column < panel_columns; column++)
         memcpy(dst + 2 * column, columns[column].sub_scales, 2);
     uint32_t *words = (uint32_t *)(dst + scale_bytes(FORMAT_Q6_K) * panel_columns);
     for (int64_t column = 0; column < panel_columns; column += 4) {
-        const block_quants quants = transpose_quants(columns + column);
-        const block_quants interleaved = interleave_groups(quants.groups, quants.groups + 4);
-        pack_six_bits(interleaved.groups, words + column, panel_columns);
+        block_quants quants = gather_quants(columns + column, dot);
+        if (dot == DOT_PMADDUBSW)
+            quants = interleave_groups(quants.groups, quants.groups + 4);
+        if (is_neon(dot))
+            pack_signed_six_bits(quants.groups, words + column, panel_columns);
+        else
+            pack_six_bits(quants.groups, words + column, panel_columns);
     }
 }
 
-/* Write the first or the second HALF of a pair of Q4_K blocks, A and B, in the layout of interleaved_k_quants.h. */
-INLINE void pack_interleaved_q4_k(const int HALF, const unpacked_block *a_columns, const unpacked_block *b_columns,
-                                  char *dst, int panel_columns)
+/* Write the first or the second HALF of a pair of Q4_K blocks, A and B, in the layout of gemm_k_quants.h. */
+INLINE void pack_q4_k_block(const int HALF, const unpacked_block *a_columns, const unpacked_block *b_columns, char *dst,
+                            int panel_columns, enum dot_instruction dot)
 {
     uint32_t *words = (uint32_t *)(dst + scale_bytes(FORMAT_Q4_K) * panel_columns);
     for (int64_t column = 0; column < panel_columns; column += 4) {
@@ -186,10 +216,15 @@ INLINE void pack_interleaved_q4_k(const int HALF, const unpacked_block *a_column
             dst[2 * (column + i)] = (char)a_columns[column + i].sub_scales[HALF];
             dst[2 * (column + i) + 1] = (char)b_columns[column + i].sub_scales[HALF];
         }
-        const block_quants a = transpose_quants(a_columns + column);
-        const block_quants b = transpose_quants(b_columns + column);
-        const block_quants interleaved = interleave_groups(a.groups + 4 * HALF, b.groups + 4 * HALF);
-        pack_quants(FORMAT_Q4_K, /*INT8=*/1, interleaved, words + column, panel_columns);
+        block_quants quants;
+        if (dot == DOT_PMADDUBSW) {
+            const block_quants a = transpose_quants(a_columns + column);
+            const block_quants b = transpose_quants(b_columns + column);
+            quants = interleave_groups(a.groups + 4 * HALF, b.groups + 4 * HALF);
+        } else {
+            quants = gather_quants((HALF ? b_columns : a_columns) + column, dot);
+        }
+        pack_quants(FORMAT_Q4_K, /*INT8=*/1, quants, words + column, panel_columns);
     }
 }
 
@@ -199,7 +234,9 @@ typedef struct {
     const uint8_t *grid;  /* See `grid_point` in gguf_blocks.h. */
     size_t row_bytes;
     int gguf_type;
-    int panel_columns, interleaves_k_quants, q8_is_unsigned; /* copied from the `kernel_table` */
+    /* These two are copied from the `kernel_table`. */
+    int panel_columns;
+    enum dot_instruction dot;
 } pack_job;
 
 /* Prefetch what the next panel will read in place of these bytes. A panel reads too many rows at once for the hardware
@@ -231,7 +268,7 @@ INLINE void pack_float_panel(const int FIELD_BYTES, const pack_job *job, const u
 INLINE void unpack_column(const int GGUF_TYPE, const int bytes_per_256, const pack_job *job, const uint8_t *src,
                           int block_count, unpacked_block blocks[][MAX_PANEL_COLUMNS], int64_t column)
 {
-    const uint64_t sign_flip = job->weight->int8_activations && job->q8_is_unsigned ? 128 * ONE_PER_BYTE : 0;
+    const uint64_t sign_flip = job->weight->int8_activations && !is_neon(job->dot) ? 128 * ONE_PER_BYTE : 0;
     /* Unrolling turns the offsets and shifts that depend on the block's number into constants. */
     UNROLLED_BY(8) for (int b = 0; b < BLOCKS_AT_ONCE; b++) {
         if (b == block_count)
@@ -248,6 +285,7 @@ INLINE void pack_quantized_panel(const int GGUF_TYPE, const int bytes_per_256, c
                                  const uint8_t *rows, int row_count, char *dst)
 {
     const int panel_columns = job->panel_columns;
+    const enum dot_instruction dot = job->dot;
     const int int8_activations = (int)job->weight->int8_activations;
     unpacked_block blocks[BLOCKS_AT_ONCE][MAX_PANEL_COLUMNS];
     /* Prefetching is fastest in the order of memory, so this cursor runs through the rows one after the other. */
@@ -266,14 +304,14 @@ INLINE void pack_quantized_panel(const int GGUF_TYPE, const int bytes_per_256, c
                 pack_f16_fields(super_scale_bytes(LAYOUT) / 2, blocks[b], dst, panel_columns);
                 dst += super_scale_bytes(LAYOUT) * panel_columns;
             }
-            if (!is_interleaved(LAYOUT, int8_activations, job->interleaves_k_quants))
-                pack_block(LAYOUT, int8_activations, blocks[b], dst, panel_columns);
+            if (!has_integer_scales(LAYOUT, int8_activations))
+                pack_block(LAYOUT, int8_activations, blocks[b], dst, panel_columns, dot);
             else if (LAYOUT == FORMAT_Q6_K)
-                pack_interleaved_q6_k(blocks[b], dst, panel_columns);
+                pack_q6_k_block(blocks[b], dst, panel_columns, dot);
             else if (b % 2 == 0)
-                pack_interleaved_q4_k(/*HALF=*/0, blocks[b], blocks[b + 1], dst, panel_columns);
+                pack_q4_k_block(/*HALF=*/0, blocks[b], blocks[b + 1], dst, panel_columns, dot);
             else
-                pack_interleaved_q4_k(/*HALF=*/1, blocks[b - 1], blocks[b], dst, panel_columns);
+                pack_q4_k_block(/*HALF=*/1, blocks[b - 1], blocks[b], dst, panel_columns, dot);
         }
     }
 }
@@ -352,8 +390,8 @@ EXPORT void dspark_step_pack(int instruction_set, matrix *weight, int gguf_type,
     weight->format = packers[gguf_type].format;
     weight->int8_activations = weight->int8_activations && !is_float(weight->format);
     weight->column_bytes = column_bytes(layout_of(weight->format), weight->in_features);
-    dspark_threadpool_run(pack_share,
-                          &(pack_job){weight, rows, grid, row_bytes, gguf_type, kernels->panel_columns,
-                                      kernels->interleaves_k_quants, kernels->q8_is_unsigned},
-                          threads);
+    dspark_threadpool_run(
+        pack_share,
+        &(pack_job){weight, rows, grid, row_bytes, gguf_type, kernels->panel_columns, kernels->dot_instruction},
+        threads);
 }

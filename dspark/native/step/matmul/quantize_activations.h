@@ -1,7 +1,8 @@
 /* Quantises fp32 rows into the matmul inputs of activations.h. The entry points are `quantize_row` and `quantize_tile`.
  *
- * A block's scale is amax / 127, or amax / 32767 for int16. Normally amax is the block's largest magnitude. Where int8
- * products accumulate in 16 bits (INT16_ACCUMULATORS), amax is raised just enough that no weights can overflow a sum.
+ * A block's scale is amax / 127, or amax / 32767 for int16. Normally amax is the block's largest magnitude. AVX2
+ * accumulates int8 products in 16 bits, so amax is raised just enough that no weights can overflow such a sum. All
+ * instruction sets do that, in order to get the same quants.
  */
 #ifndef DSPARK_STEP_MATMUL_QUANTIZE_ACTIVATIONS_H
 #define DSPARK_STEP_MATMUL_QUANTIZE_ACTIVATIONS_H
@@ -39,7 +40,6 @@ INLINE f32x4 sum_per_accumulator(const vec_f32 v[BLOCK / LANES])
  * uses 251, because rounding may add a half to each. This costs about one of the eight bits. */
 INLINE float bounded_amax(const float *x)
 {
-#ifdef INT16_ACCUMULATORS
     vec_f32 magnitudes[BLOCK / LANES];
     vec_i32 max_bits = {0};
     UNROLLED for (int i = 0; i < BLOCK; i += LANES) {
@@ -50,9 +50,6 @@ INLINE float bounded_amax(const float *x)
     }
     const f32x4 sums = sum_per_accumulator(magnitudes) * (127 / 251.0f);
     return reduce_abs_max(vec_max_i32(max_bits, (vec_i32)(vec_f32){sums[0], sums[1], sums[2], sums[3]}));
-#else
-    return abs_max(x, BLOCK);
-#endif
 }
 
 INLINE float sum_of_four(f32x4 sums) { return (sums[0] + sums[1]) + (sums[2] + sums[3]); }
@@ -74,7 +71,7 @@ INLINE float max_one_sided_sum(const float *x)
 
 /* Return the value that maps to the largest quant in this encoding.
  *
- * An int16 accumulator of interleaved Q6_K sums 16 weights of magnitude up to 32, so the quants' magnitudes may sum to
+ * An int16 accumulator of Q6_K sums 16 weights of magnitude up to 32, so the quants' magnitudes may sum to
  * 1,023. One of Q4_K sums 32 weights from 0 to 15, so the quants of one sign may sum to 2,184. The constants leave a
  * margin for rounding. Only a block of nearly equal magnitudes reaches these limits. */
 INLINE float safe_amax(const int encoding, const float *x, float one_sided_sum)
@@ -117,10 +114,14 @@ INLINE f32x4 quantize_block(const int encoding, char *quants, const float *x, fl
     UNROLLED for (int i = 0; i < BLOCK; i += LANES) {
         const vec_i32 quant = round_to_i32(load(x + i) * inverse_scale);
         rounded[i / LANES] = i32_to_f32(quant);
-        if (encoding == ACT_INT16)
-            store_i16(quants + 2 * i, quant);
-        else
+        if (encoding != ACT_INT16) {
             store_i8(quants + i, quant);
+        } else if (is_neon(DOT_INSTRUCTION)) {
+            store_i8(quants + i, quant >> 8);
+            store_i8(quants + BLOCK + i, (quant & 255) - 128);
+        } else {
+            store_i16(quants + 2 * i, quant);
+        }
     }
     return sum_per_accumulator(rounded);
 }
@@ -131,7 +132,9 @@ INLINE f32x4 store_block_quants(const int encoding, char *block, int64_t r, int 
 {
     char quants[BLOCK];
     char *dst = ((activation_block *)block)->quants + r * row_quant_bytes(encoding);
-    const f32x4 sums = quantize_block(encoding, encoding < ACT_INT8_FOR_Q6_K ? dst : quants, x, inverse_scale);
+    if (DOT_INSTRUCTION != DOT_PMADDUBSW || encoding < ACT_INT8_FOR_Q6_K)
+        return quantize_block(encoding, dst, x, inverse_scale);
+    const f32x4 sums = quantize_block(encoding, quants, x, inverse_scale);
     if (encoding == ACT_INT8_FOR_Q6_K)
         interleave_byte_pairs(dst, quants, quants + BLOCK / 2);
     /* A pair of blocks shares its two `activation_block`: inputs 0 to 15 go to the first, and the rest to the second.
@@ -145,20 +148,19 @@ INLINE f32x4 store_block_quants(const int encoding, char *block, int64_t r, int 
 }
 
 /* Write the scale and the sums of row `r` of an `activation_block`. */
-INLINE void store_block_header(const int encoding, char *block, int64_t r, int index_in_pair, float one_sided_sum,
-                               float scale, f32x4 sums)
+INLINE void store_block_header(const int encoding, char *block, int64_t r, float one_sided_sum, float scale, f32x4 sums)
 {
     activation_block *dst = (activation_block *)block;
     dst->scale[r] = scale;
-    /* Q4_K needs no offset, so the pair's first `offset_correction` holds 8 * the quant sum of each block, as two
-     * int16. In interleaved Q6_K, one accumulator covers both halves of the block. */
+    /* Q4_K needs no offset, so `offset_correction` holds the sum of the quants. In Q6_K, one accumulator covers both
+     * halves of the block. */
     if (encoding == ACT_INT8_FOR_Q4_K) {
-        const int16_t sum = (int16_t)(int32_t)(8 * sum_of_four(sums));
-        activation_block *pair = (activation_block *)(block - index_in_pair * activation_block_bytes(encoding));
-        memcpy((char *)&pair->offset_correction[0][r] + index_in_pair * sizeof sum, &sum, sizeof sum);
+        dst->offset_correction[0][r] = (int32_t)sum_of_four(sums);
         dst->unit[r] = min_scale_unit(one_sided_sum, scale);
     } else if (encoding == ACT_INT8_FOR_Q6_K) {
-        dst->offset_correction[0][r] = offset_correction_for(encoding, sums[0] + sums[1], sums[2] + sums[3]);
+        const int32_t first = (int32_t)(sums[0] + sums[1]) * -zero_point(FORMAT_Q6_K);
+        const int32_t second = (int32_t)(sums[2] + sums[3]) * -zero_point(FORMAT_Q6_K);
+        dst->offset_correction[0][r] = start_of_paired_sums(first, second);
     } else {
         dst->sum[r] = scale * sum_of_four(sums);
         dst->q4_0_correction[r] = dst->sum[r] * -(float)zero_point(FORMAT_Q4_0);
@@ -202,8 +204,8 @@ INLINE void quantize_blocks(const activations *buffer, int64_t row, int64_t firs
                                          x + b * BLOCK, inverse_scales[b]);
         }
         for (int64_t b = 0; b < block_count; b++)
-            store_block_header(encoding, dst + b * block_stride, r + b * ROW_STEP, index_in_pair[b % 2],
-                               one_sided_sums[b], amax[b] * (1 / max_quant), sums[b]);
+            store_block_header(encoding, dst + b * block_stride, r + b * ROW_STEP, one_sided_sums[b],
+                               amax[b] * (1 / max_quant), sums[b]);
     }
 }
 
@@ -227,45 +229,66 @@ static void quantize_tile(const activations *buffer, int64_t row, int64_t first_
     quantize_blocks(buffer, row, first_input, x, row_count, /*ROW_STEP=*/1);
 }
 
-#if INTERLEAVE_K_QUANTS
-/* Compute the `super_block_scales` of one tile from its block scales. */
-static void compute_super_scales(int row_count, const char *tile, int64_t super_block_count, super_block_scales *dst)
+/* Store the low halves of two vectors' lanes as pairs of int16. */
+INLINE void store_int16_pairs(int32_t *dst, vec_i32 first, vec_i32 second)
+{
+    store((float *)dst, (vec_f32)((first & 0xffff) | second << 16));
+}
+
+/* Store `super_block_scales.sums` for the LANES rows from `r` on. */
+INLINE void store_super_sums(super_block_scales *dst, int r, const vec_i32 sums[8])
+{
+    UNROLLED for (int word = 0; word < 4; word++) {
+        if (!is_neon(DOT_INSTRUCTION)) {
+            store_int16_pairs(dst->sums[word] + r, sums[2 * word], sums[2 * word + 1]);
+            continue;
+        }
+        vec_i32 bytes = {0};
+        UNROLLED for (int i = 0; i < 4; i++) {
+            const vec_i32 sum = sums[word % 2 * 4 + i];
+            bytes |= ((word < 2 ? (sum + 128) >> 8 : sum) & 255) << 8 * i;
+        }
+        store((float *)dst->sums[word] + r, (vec_f32)bytes);
+    }
+}
+
+/* Compute the `super_block_scales` of the LANES rows from `r` on, from the eight blocks at `tile`. */
+INLINE void compute_super_scales(int row_count, int r, const char *tile, super_block_scales *dst)
 {
     static const int32_t lanes[] = {0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15};
     /* The lanes of unused rows are masked, because they may hold subnormal numbers, which are slow. */
-    const vec_i32 is_used_row = (vec_i32)load(lanes) < row_count;
-    for (; super_block_count > 0;
-         super_block_count--, dst++, tile += 8 * activation_block_bytes(/*int8_activations=*/1)) {
-        vec_i32 max_unit = (vec_i32)load(int8_block_at(tile, /*index=*/0)->unit);
-        UNROLLED for (int b = 1; b < 8; b++)
-            max_unit = vec_max_i32(max_unit, (vec_i32)load(int8_block_at(tile, b)->unit));
-        dst->unit = (vec_f32)vec_max_i32(max_unit & is_used_row, (vec_i32)broadcast(MIN_INVERTIBLE / 0x1p16f));
-        const vec_f32 inverse_unit = 1 / dst->unit;
-        UNROLLED for (int pair = 0; pair < 4; pair++) {
-            /* ROUNDING_MAGIC leaves each multiple in the low bits of its lane. */
-            vec_i32 rounded[2];
-            UNROLLED for (int i = 0; i < 2; i++) {
-                const vec_i32 scale = (vec_i32)load(int8_block_at(tile, 2 * pair + i)->scale) & is_used_row;
-                rounded[i] = (vec_i32)fmadd((vec_f32)scale, inverse_unit, broadcast(ROUNDING_MAGIC));
-            }
-            dst->multiples[pair] = (rounded[0] & 0xffff) | rounded[1] << 16;
-            dst->sums[pair] =
-                mulhrs_i16(dst->multiples[pair] << 6, (vec_i32)load(int8_block_at(tile, 2 * pair)->offset_correction));
-        }
+    const vec_i32 is_used_row = (vec_i32)load(lanes + r) < row_count;
+    vec_i32 max_unit = (vec_i32)load(int8_block_at(tile, /*index=*/0)->unit + r);
+    UNROLLED for (int b = 1; b < 8; b++)
+        max_unit = vec_max_i32(max_unit, (vec_i32)load(int8_block_at(tile, b)->unit + r));
+    const vec_f32 unit = (vec_f32)vec_max_i32(max_unit & is_used_row, (vec_i32)broadcast(MIN_INVERTIBLE / 0x1p16f));
+    const vec_f32 inverse_unit = 1 / unit;
+    vec_i32 multiples[8], sums[8];
+    UNROLLED for (int b = 0; b < 8; b++) {
+        const activation_block *block = int8_block_at(tile, b);
+        const vec_f32 scale = (vec_f32)((vec_i32)load(block->scale + r) & is_used_row);
+        /* ROUNDING_MAGIC leaves each multiple in the low bits of its lane. */
+        multiples[b] = (vec_i32)fmadd(scale, inverse_unit, broadcast(ROUNDING_MAGIC)) & 0xffff;
+        const vec_u32 product = (vec_u32)multiples[b] * (vec_u32)load(block->offset_correction[0] + r);
+        sums[b] = (vec_i32)(product + 32) >> 6;
     }
+    store(dst->unit + r, unit);
+    UNROLLED for (int pair = 0; pair < 4; pair++)
+        store_int16_pairs(dst->multiples[pair] + r, multiples[2 * pair], multiples[2 * pair + 1]);
+    store_super_sums(dst, r, sums);
 }
-#endif
 
 /* Compute the `super_block_scales` of rows that are completely quantised, if the buffer needs them. */
-INLINE void store_super_scales(const activations *buffer, int64_t row, int64_t end_row)
+static void store_super_scales(const activations *buffer, int64_t row, int64_t end_row)
 {
-#if INTERLEAVE_K_QUANTS
-    for (; buffer->super_scales && row < end_row; row += TILE_ROWS)
-        compute_super_scales((int)min_i64(TILE_ROWS, end_row - row),
-                             activation_block_at(buffer, ACT_INT8_FOR_Q4_K, row, /*input=*/0),
-                             buffer->in_features / SUPER_BLOCK, super_scales_at(buffer, row));
-#endif
-    (void)buffer, (void)row, (void)end_row;
+    for (; buffer->super_scales && row < end_row; row += TILE_ROWS) {
+        const int row_count = (int)min_i64(TILE_ROWS, end_row - row);
+        const char *tile = activation_block_at(buffer, ACT_INT8_FOR_Q4_K, row, /*input=*/0);
+        super_block_scales *dst = super_scales_at(buffer, row);
+        for (int i = 0; i < buffer->in_features / SUPER_BLOCK; i++)
+            for (int r = 0; r < row_count; r += LANES)
+                compute_super_scales(row_count, r, (const char *)int8_block_at(tile, 8 * i), dst + i);
+    }
 }
 
 /* Prefetch the cache lines that `quantize_tile` will write. For interleaved Q4_K, those are in both blocks of a
@@ -277,7 +300,7 @@ INLINE void prefetch_tile_for_write(const activations *buffer, int64_t row, int6
             continue;
         const int64_t lines = (sizeof(activation_block) + row_count * row_quant_bytes(encoding)) / CACHE_LINE_BYTES + 2;
         prefetch_for_write(activation_block_at(buffer, encoding, row, first_input), lines, CACHE_LINE_BYTES);
-        if (encoding == ACT_INT8_FOR_Q4_K)
+        if (encoding == ACT_INT8_FOR_Q4_K && DOT_INSTRUCTION == DOT_PMADDUBSW)
             prefetch_for_write(activation_block_at(buffer, encoding, row, first_input ^ BLOCK), lines,
                                CACHE_LINE_BYTES);
     }

@@ -5,7 +5,9 @@
  * and need no second copy. They are converted to fp32 exactly, except that FP8's two NaNs count as +-480, and a scale
  * of 2^-127 as zero.
  *
- * A row's result has the same bits with any other rows and any number of threads.
+ * An output is summed in eight *ways*, each of which takes every eighth input. A vector holds half the ways of one
+ * output, all of them, or those of two outputs. So a row's result has the same bits with any vector width, any other
+ * rows and any number of threads.
  */
 #ifndef DSPARK_STEP_MATMUL_ROW_MAJOR_MATMUL_H
 #define DSPARK_STEP_MATMUL_ROW_MAJOR_MATMUL_H
@@ -21,6 +23,9 @@
 /* A *band* of outputs is multiplied with one chunk of the inputs at a time, so that the chunk stays in the L1 cache. */
 #define BAND_OUTPUTS 8
 #define CHUNK_INPUTS 1024
+#define OUTPUT_WAYS 8
+/* The vectors that hold the ways of a band, output after output. */
+#define BAND_VECTORS (BAND_OUTPUTS * OUTPUT_WAYS / LANES)
 
 typedef struct {
     const row_major_matmul_args *args;
@@ -39,15 +44,38 @@ INLINE int64_t claim_size(const openmp_threads *openmp, int64_t count, int64_t m
  *
  * The result is forced into memory. Converting fp16 from there is free beside the multiplications, while converting it
  * from a register would take a quarter of their time. */
-INLINE void fp8_to_f16(const int output_count, const uint8_t *const weight_rows[4], int64_t first_input,
-                       vec_u16 dst[4][32 / LANES])
+INLINE void fp8_to_f16(const int output_count, const uint8_t *const weight_rows[], int64_t first_input,
+                       vec_u16 dst[BAND_OUTPUTS][32 / LANES])
 {
     UNROLLED for (int j = 0; j < output_count; j++) {
         UNROLLED for (int v = 0; v < 32 / LANES; v++)
             /* The shift leaves the extended sign in bits 15 and 14, and the mask clears bit 14. */
             dst[j][v] = load_i8_as_i16(weight_rows[j] + first_input + 2 * LANES * v) << 7 & 0xbfff;
     }
-    __asm__("" : "+m"(*(char (*)[4 * 128]) dst));
+    __asm__("" : "+m"(*(char (*)[BAND_OUTPUTS * 128]) dst));
+}
+
+/* Load the fp16 or bf16 weights for vector `j` of the ways. They begin at `input` in each of `rows`. */
+INLINE vec_f32 load_way_weights(const int IS_F16, const uint8_t *const rows[], int j, int64_t input)
+{
+#if LANES > OUTPUT_WAYS
+    const half_vec_u16 both = load_two_eights(rows[2 * j] + 2 * input, rows[2 * j + 1] + 2 * input);
+    const void *src = &both;
+#else
+    const void *src = rows[j * LANES / OUTPUT_WAYS] + 2 * (input + j * LANES % OUTPUT_WAYS);
+#endif
+    return IS_F16 ? load_f16(src) : load_bf16(src);
+}
+
+/* Load those of the eight inputs at `x` that vector `j` of the ways takes. */
+INLINE vec_f32 load_way_inputs(const float *x, int j)
+{
+#if LANES > OUTPUT_WAYS
+    (void)j;
+    return load_eight_twice(x);
+#else
+    return load(x + j * LANES % OUTPUT_WAYS);
+#endif
 }
 
 /* Return the scale of the square that holds this weight, times 256 to make up for `fp8_to_f16`. */
@@ -58,16 +86,17 @@ INLINE vec_f32 load_fp8_scale(const uint64_t scale_block, const row_major_matrix
     return (vec_f32)((vec_i32){0} + (exponent << 23)) * 256.0f;
 }
 
-/* Add the products of one band with ROWS rows, over the inputs [input_begin, input_end), to totals[output][row].
+/* Add the products of one band with ROWS rows, over the inputs [input_begin, input_end), to totals[row].
  *
  * SCALE_BLOCK is the matrix's `scale_block` as a constant, so 0 means bf16. The scale of a large block is applied to
  * its sums, and that of a small block to its weights. */
 INLINE void gemm_row_major(const int ROWS, const int SCALE_BLOCK, const row_major_matmul_args *args, const float *x,
                            int64_t first_output, int64_t input_begin, int64_t input_end,
-                           vec_f32 totals[BAND_OUTPUTS][TILE_ROWS])
+                           vec_f32 totals[TILE_ROWS][BAND_VECTORS])
 {
     /* This gives enough accumulators to keep the FMA units busy, and no more than there are registers. */
-    const int outputs_at_once = ROWS <= 2 ? 4 : 2;
+    const int vectors_at_once = ROWS <= 2 ? 4 : 2;
+    const int outputs_at_once = vectors_at_once * LANES / OUTPUT_WAYS;
     const int weight_bytes = SCALE_BLOCK ? 1 : 2;
     const row_major_matrix *weight = &args->weight;
     const int64_t in_features = args->in_features;
@@ -76,12 +105,12 @@ INLINE void gemm_row_major(const int ROWS, const int SCALE_BLOCK, const row_majo
     const uint8_t *next_band =
         weight->data + (first_output + BAND_OUTPUTS) * weight->stride + input_begin * weight_bytes * BAND_OUTPUTS;
     for (int o = 0; o < BAND_OUTPUTS; o += outputs_at_once) {
-        const uint8_t *weight_rows[4];
+        const uint8_t *weight_rows[BAND_OUTPUTS];
         UNROLLED for (int j = 0; j < outputs_at_once; j++)
             weight_rows[j] = weight->data + min_i64(first_output + o + j, args->out_features - 1) * weight->stride;
         for (int64_t start = input_begin; start < input_end; start += inputs_per_sum) {
             vec_f32 acc[4][TILE_ROWS];
-            UNROLLED for (int j = 0; j < outputs_at_once; j++)
+            UNROLLED for (int j = 0; j < vectors_at_once; j++)
                 EACH_ROW(r, ROWS)
                     acc[j][r] = (vec_f32){0};
             /* Each iteration consumes one cache line of weights for each output. */
@@ -89,7 +118,10 @@ INLINE void gemm_row_major(const int ROWS, const int SCALE_BLOCK, const row_majo
                  line_start += CACHE_LINE_BYTES / weight_bytes) {
                 UNROLLED for (int j = 0; j < outputs_at_once; j++, next_band += CACHE_LINE_BYTES)
                     __builtin_prefetch(next_band);
-                vec_u16 f16_weights[4][32 / LANES];
+                vec_u16 f16_weights[BAND_OUTPUTS][32 / LANES];
+                const uint8_t *f16_rows[BAND_OUTPUTS];
+                UNROLLED for (int j = 0; j < outputs_at_once; j++)
+                    f16_rows[j] = (const uint8_t *)f16_weights[j];
                 vec_f32 small_block_scales[2];
                 UNROLLED for (int block = 0; block < 2; block++)
                     small_block_scales[block] =
@@ -97,41 +129,56 @@ INLINE void gemm_row_major(const int ROWS, const int SCALE_BLOCK, const row_majo
                                              : broadcast(1.0f);
                 if (SCALE_BLOCK)
                     fp8_to_f16(outputs_at_once, weight_rows, line_start, f16_weights);
-                UNROLLED for (int step = 0; step < CACHE_LINE_BYTES / weight_bytes; step += LANES) {
+                UNROLLED for (int step = 0; step < CACHE_LINE_BYTES / weight_bytes; step += OUTPUT_WAYS) {
                     const int64_t i = line_start + step;
                     vec_f32 weights[4];
-                    UNROLLED for (int j = 0; j < outputs_at_once; j++)
-                        weights[j] = SCALE_BLOCK ? load_f16((const char *)f16_weights[j] + 2 * step)
-                                                 : load_bf16(weight_rows[j] + 2 * i);
-                    UNROLLED for (int j = 0; j < outputs_at_once; j++)
+                    UNROLLED for (int j = 0; j < vectors_at_once; j++)
+                        weights[j] = SCALE_BLOCK ? load_way_weights(/*IS_F16=*/1, f16_rows, j, step)
+                                                 : load_way_weights(/*IS_F16=*/0, weight_rows, j, i);
+                    UNROLLED for (int j = 0; j < vectors_at_once; j++)
                         if (SCALE_BLOCK == BLOCK)
                             weights[j] *= small_block_scales[step / BLOCK];
                     EACH_ROW(r, ROWS) {
-                        vec_f32 value = load(x + r * in_features + i);
-                        PIN_REGISTER(value);
-                        UNROLLED for (int j = 0; j < outputs_at_once; j++)
+                        vec_f32 value;
+                        UNROLLED for (int j = 0; j < vectors_at_once; j++) {
+                            if (j == 0 || LANES < OUTPUT_WAYS) {
+                                value = load_way_inputs(x + r * in_features + i, j);
+                                PIN_REGISTER(value);
+                            }
                             acc[j][r] = fmadd(weights[j], value, acc[j][r]);
+                        }
                     }
                 }
             }
             const vec_f32 scale = SCALE_BLOCK == FP8_LARGE_BLOCK
                                       ? load_fp8_scale(FP8_LARGE_BLOCK, weight, first_output, start)
                                       : broadcast(1.0f);
-            UNROLLED for (int j = 0; j < outputs_at_once; j++)
-                EACH_ROW(r, ROWS)
-                    totals[o + j][r] = fmadd(acc[j][r], scale, totals[o + j][r]);
+            UNROLLED for (int j = 0; j < vectors_at_once; j++)
+                EACH_ROW(r, ROWS) {
+                    vec_f32 *total = &totals[r][o * OUTPUT_WAYS / LANES + j];
+                    *total = fmadd(acc[j][r], scale, *total);
+                }
         }
     }
+}
+
+/* Add up the ways of one output of a band, by halves. */
+INLINE float sum_of_output(const vec_f32 totals[BAND_VECTORS], int output)
+{
+    float __attribute__((vector_size(16))) halves[2];
+    memcpy(halves, (const char *)totals + output * sizeof halves, sizeof halves);
+    halves[0] += halves[1];
+    return (halves[0][0] + halves[0][2]) + (halves[0][1] + halves[0][3]);
 }
 
 /* Compute one band of outputs for one tile of rows, and store it in `y`. */
 static void multiply_band(const row_major_matmul_args *args, int64_t first_output, int64_t row, int row_count)
 {
-    vec_f32 totals[BAND_OUTPUTS][TILE_ROWS];
+    vec_f32 totals[TILE_ROWS][BAND_VECTORS];
     const float *x = args->x + row * args->in_features;
     for (int r = 0; r < row_count; r++) {
-        UNROLLED for (int o = 0; o < BAND_OUTPUTS; o++)
-            totals[o][r] = (vec_f32){0};
+        UNROLLED for (int j = 0; j < BAND_VECTORS; j++)
+            totals[r][j] = (vec_f32){0};
     }
     for (int64_t input_begin = 0; input_begin < args->in_features; input_begin += CHUNK_INPUTS) {
         const int64_t input_end = min_i64(input_begin + CHUNK_INPUTS, args->in_features);
@@ -147,7 +194,7 @@ static void multiply_band(const row_major_matmul_args *args, int64_t first_outpu
     }
     for (int r = 0; r < row_count; r++)
         for (int o = 0; o < min_i64(BAND_OUTPUTS, args->out_features - first_output); o++)
-            args->y[(row + r) * args->out_features + first_output + o] = reduce_sum(totals[o][r]);
+            args->y[(row + r) * args->out_features + first_output + o] = sum_of_output(totals[r], o);
 }
 
 /* Claim and compute bands until none is left. Every thread runs this. The rows are cut into tiles of even size. */

@@ -66,9 +66,14 @@
  * Codebook indices are looked up bytewise, so they always have the int8 order. For int16 activations, bytes 1 and 2 of
  * each word are swapped, so that the even bytes are one group and the odd bytes the next.
  *
- * With int8 activations and UNSIGNED_WEIGHTS, Q8_0 stores q + 128, so that the kernel need not add it.
+ * With int8 activations, Q4_K and Q6_K have the layouts that gemm_k_quants.h draws.
  *
- * With int8 activations and INTERLEAVE_K_QUANTS, Q4_K and Q6_K have the layouts that interleaved_k_quants.h draws.
+ * The other variants depend on the `enum dot_instruction`:
+ *
+ *   - On x86 and in plain C, Q8_0 stores q + 128 for int8 activations, so that the kernel need not add it.
+ *   - NEON multiplies int16 activations byte by byte, so its quants always have the int8 order.
+ *   - SMMLA multiplies eight inputs of two columns. So in each four columns, every two groups g and h are zipped before
+ *     they are packed into words:   g0 g1 g2 g3, h0 h1 h2 h3   become   g0 h0 g1 h1, g2 h2 g3 h3.
  *
  * tests/native/test_weight_layouts.py decodes packed matrices by these diagrams.
  */
@@ -188,14 +193,24 @@ INLINE int block_bytes(int64_t layout)
 
 /* Return the number of consecutive inputs that one dot product instruction multiplies in each lane. */
 INLINE int group_size(int int8_activations) { return int8_activations ? 4 : 2; }
-INLINE int is_interleaved(int64_t layout, int64_t int8_activations, int interleaves_k_quants)
+
+INLINE int is_neon(enum dot_instruction dot) { return dot == DOT_SDOT || dot == DOT_SMMLA; }
+
+/* Return whether quants have the order for int8 activations. */
+INLINE int has_int8_order(int64_t int8_activations, enum dot_instruction dot)
 {
-    return interleaves_k_quants && int8_activations && (layout == FORMAT_Q4_K || layout == FORMAT_Q6_K);
+    return int8_activations || is_neon(dot);
 }
 
-/* Interleaved Q6_K stores four groups of 6-bit quants in three words. Each word holds one group in the low 6 bits of
- * its bytes. The packer chooses the top 2 bits so that this XOR has the fourth group in its low 6 bits, which saves
- * masking each word. */
+/* Return whether a matrix has the arithmetic and the layout of gemm_k_quants.h. */
+INLINE int has_integer_scales(int64_t layout, int64_t int8_activations)
+{
+    return int8_activations && (layout == FORMAT_Q4_K || layout == FORMAT_Q6_K);
+}
+
+/* There, except on NEON, Q6_K stores four groups of 6-bit quants in three words. Each word holds one group in the low 6
+ * bits of its bytes. The packer chooses the top 2 bits so that this XOR has the fourth group in its low 6 bits, which
+ * saves masking each word. */
 #define LOW_SIX_BITS 0x3f3f3f3f
 #define FOURTH_GROUP(a, b, c) ((((c) >> 2 ^ (b)) >> 2 ^ (a)) >> 2)
 

@@ -8,6 +8,13 @@
 #include "../common.h"
 #include "vectors.h"
 
+#define NEON_VECTORS
+#ifdef HAS_I8MM
+#define DOT_INSTRUCTION DOT_SMMLA
+#else
+#define DOT_INSTRUCTION DOT_SDOT
+#endif
+
 #define PIN_REGISTER(v) __asm__ volatile("" : "+w"(v))
 
 INLINE float reduce_sum(vec_f32 v) { return vaddvq_f32(v); }
@@ -47,19 +54,24 @@ INLINE vec_i32 dot_i16(vec_i32 acc, vec_i32 w, vec_i32 x)
 INLINE vec_i32 dot_i8(vec_i32 acc, vec_i32 w, vec_i32 x) { return vdotq_s32(acc, (int8x16_t)w, (int8x16_t)x); }
 INLINE vec_i32 widen_dot_i8(vec_i32 acc) { return acc; }
 
-#ifdef HAS_I8MM
-
-/* Multiply eight inputs of two rows with four columns. `acc_low` accumulates columns 0 and 1 of both rows, and
- * `acc_high` columns 2 and 3. */
-INLINE void mmla_i8(vec_i32 *acc_low, vec_i32 *acc_high, vec_i32 w_group0, vec_i32 w_group1, const void *x_row0,
-                    const void *x_row1)
+/* Like `dot_i8`, with the four bytes in one lane of `x` for all lanes of `w`. That saves a broadcast. */
+INLINE vec_i32 dot_i8_by_lane(vec_i32 acc, vec_i32 w, vec_i32 x, int lane)
 {
-    const int8x16_t x = vcombine_s8(vld1_s8(x_row0), vld1_s8(x_row1));
-    *acc_low = vmmlaq_s32(*acc_low, x, (int8x16_t)vzip1q_s32(w_group0, w_group1));
-    *acc_high = vmmlaq_s32(*acc_high, x, (int8x16_t)vzip2q_s32(w_group0, w_group1));
+    /* The intrinsic needs a literal. */
+    switch (lane) {
+    case 0:
+        return vdotq_laneq_s32(acc, (int8x16_t)w, (int8x16_t)x, 0);
+    case 1:
+        return vdotq_laneq_s32(acc, (int8x16_t)w, (int8x16_t)x, 1);
+    case 2:
+        return vdotq_laneq_s32(acc, (int8x16_t)w, (int8x16_t)x, 2);
+    default:
+        return vdotq_laneq_s32(acc, (int8x16_t)w, (int8x16_t)x, 3);
+    }
 }
 
-/* Reorder the accumulators of `mmla_i8`, so that `acc_low` holds the first row and `acc_high` the second. */
+/* Reorder the sums of two SMMLA, which are columns 0 and 1 of two rows in `acc_low`, and columns 2 and 3 in `acc_high`.
+ * Then `acc_low` holds the first row, and `acc_high` the second. */
 INLINE void unzip_mmla_sums(vec_i32 *acc_low, vec_i32 *acc_high)
 {
     const int64x2_t a = (int64x2_t)*acc_low;
@@ -67,6 +79,5 @@ INLINE void unzip_mmla_sums(vec_i32 *acc_low, vec_i32 *acc_high)
     *acc_low = (vec_i32)vzip1q_s64(a, b);
     *acc_high = (vec_i32)vzip2q_s64(a, b);
 }
-#endif
 
 #endif

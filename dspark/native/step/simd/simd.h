@@ -24,7 +24,7 @@
  *   UNSIGNED_WEIGHTS     The bytes of `w` are unsigned, as on x86.
  *   INT16_ACCUMULATORS   Each lane of `acc` is two int16 sums, and each gets two of the four products (PMADDUBSW).
  *                        A sum may wrap around on the way, but each pair of products and the result must fit.
- *   INTERLEAVE_K_QUANTS  It has the two further operations that matmul/interleaved_k_quants.h needs.
+ *   DOT_INSTRUCTION      This is its `enum dot_instruction`, which selects the variant of the weights' layouts.
  *
  * The build sets -ffp-contract=off, so `fmadd` is the only fused operation. If the compiler could choose, a row's bits
  * would depend on how many rows its kernel was specialised for.
@@ -38,8 +38,8 @@
 #ifndef PIN_INT_ACCUMULATOR
 #define PIN_INT_ACCUMULATOR PIN_REGISTER
 #endif
-#ifndef INTERLEAVE_K_QUANTS
-#define INTERLEAVE_K_QUANTS 0
+#ifdef INT16_ACCUMULATORS
+#define DOT_INSTRUCTION DOT_PMADDUBSW
 #endif
 
 #endif

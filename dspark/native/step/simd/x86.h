@@ -21,6 +21,13 @@ INLINE float reduce_max(vec_f32 v) { return _mm512_reduce_max_ps(v); }
 INLINE __m128i load_bytes(const void *src) { return _mm_loadu_si128(src); }
 INLINE void store_i16(void *dst, vec_i32 v) { _mm256_storeu_si256(dst, _mm512_cvtepi32_epi16((native_int)v)); }
 INLINE void store_i8(void *dst, vec_i32 v) { _mm_storeu_si128(dst, _mm512_cvtepi32_epi8((native_int)v)); }
+/* Load eight floats into both halves of a vector. */
+INLINE vec_f32 load_eight_twice(const float *src) { return _mm512_broadcast_f32x8(_mm256_loadu_ps(src)); }
+/* Load eight 16-bit numbers from each of two places. */
+INLINE half_vec_u16 load_two_eights(const void *first, const void *second)
+{
+    return (half_vec_u16)_mm256_inserti128_si256(_mm256_castsi128_si256(load_bytes(first)), load_bytes(second), 1);
+}
 #else
 #define X86(name) _mm256_##name
 #define VNNI(name) _mm256_##name##_avx_epi32
@@ -89,18 +96,37 @@ INLINE void store_f16(void *dst, vec_f32 v)
 
 #define UNSIGNED_WEIGHTS
 #ifdef HAS_INT8_DOT
+#define DOT_INSTRUCTION DOT_VPDPBUSD
 INLINE vec_i32 dot_i16(vec_i32 acc, vec_i32 w, vec_i32 x)
 {
-    return (vec_i32)VNNI(dpwssd)((native_int)acc, (native_int)w, (native_int)x);
+    /* A recent clang would split the intrinsic into VPMADDWD and VPADDD, which takes Intel's cores half as long
+     * again. */
+#if defined(__clang__) && !defined(EMULATES_VNNI) && LANES == 16
+    __asm__("vpdpwssd %2, %1, %0" : "+v"(acc) : "v"(w), "v"(x));
+#elif defined(__clang__) && !defined(EMULATES_VNNI)
+    __asm__("%{vex%} vpdpwssd %2, %1, %0" : "+x"(acc) : "x"(w), "x"(x));
+#else
+    acc = (vec_i32)VNNI(dpwssd)((native_int)acc, (native_int)w, (native_int)x);
+#endif
+    return acc;
 }
 INLINE vec_i32 dot_i8(vec_i32 acc, vec_i32 w, vec_i32 x)
 {
     return (vec_i32)VNNI(dpbusd)((native_int)acc, (native_int)w, (native_int)x);
 }
 INLINE vec_i32 widen_dot_i8(vec_i32 acc) { return acc; }
+
+/* Swap the two int16 of each lane. Only AVX-512 can rotate. */
+INLINE vec_i32 swap_int16_pairs(vec_i32 v)
+{
+#if LANES == 16
+    return (vec_i32)((vec_u32)v << 16 | (vec_u32)v >> 16);
+#else
+    return lookup_bytes(v, (vec_i32){0, 1, 2, 3, 0, 1, 2, 3} * 0x04040404 + 0x01000302);
+#endif
+}
 #else
 #define INT16_ACCUMULATORS
-#define INTERLEAVE_K_QUANTS 1
 INLINE vec_i32 dot_i16(vec_i32 acc, vec_i32 w, vec_i32 x)
 {
     return (vec_i32)((vec_u32)acc + (vec_u32)X86(madd_epi16)((native_int)w, (native_int)x));
@@ -109,16 +135,7 @@ INLINE vec_i32 dot_i8(vec_i32 acc, vec_i32 w, vec_i32 x)
 {
     return (vec_i32)((vec_u16)acc + (vec_u16)X86(maddubs_epi16)((native_int)w, (native_int)x));
 }
-
-/* Like `widen_dot_i8`, but first multiply each int16 sum by the matching int16 of `scales`, at no extra cost. */
-INLINE vec_i32 widen_and_scale_dot_i8(vec_i32 acc, vec_i32 scales)
-{
-    return (vec_i32)X86(madd_epi16)((native_int)acc, (native_int)scales);
-}
-INLINE vec_i32 widen_dot_i8(vec_i32 acc) { return widen_and_scale_dot_i8(acc, (vec_i32)X86(set1_epi16)(1)); }
-
-/* Return round(a * b / 2^15) for each int16. */
-INLINE vec_i32 mulhrs_i16(vec_i32 a, vec_i32 b) { return (vec_i32)X86(mulhrs_epi16)((native_int)a, (native_int)b); }
+INLINE vec_i32 widen_dot_i8(vec_i32 acc) { return dot_i16((vec_i32){0}, acc, (vec_i32)X86(set1_epi16)(1)); }
 #endif
 
 #endif

@@ -34,7 +34,7 @@ INLINE void prefetch_next_matmul(const thread_context *ctx, const matrix *next, 
 
 /* Return a view of `x` for multiplying the rows [row, end_row) with `weight`.
  *
- * Interleaved Q4_K needs `super_block_scales`, which are missing if several threads wrote parts of each row. Each
+ * Q4_K needs `super_block_scales`, which are missing if several threads wrote parts of each row. Each
  * thread then computes them for itself, which is faster than another stage. They stay valid until its next call. */
 static activations with_super_scales(const thread_context *ctx, const activations *x, const matrix *weight, int64_t row,
                                      int64_t end_row)

@@ -26,11 +26,8 @@ static size_t alloc_thread_scratch(thread_context *ctx, void *base)
         ctx->gathered =
             alloc_activations_with_super_scales(&scratch, chunk_rows(ctx->net->hidden_size), ctx->net->hidden_size);
     /* This size is an upper bound for a chunk or an expert batch of any matrix. */
-    if (INTERLEAVE_K_QUANTS)
-        ctx->super_scales = ALLOC_ARRAY(&scratch,
-                                        (CHUNK_BYTES / 3 + chunk_rows(ctx->net->hidden_size) * ctx->max_in_features) /
-                                            (TILE_ROWS * SUPER_BLOCK),
-                                        super_block_scales);
+    const int64_t chunk_inputs = CHUNK_BYTES / 3 + chunk_rows(ctx->net->hidden_size) * ctx->max_in_features;
+    ctx->super_scales = ALLOC_ARRAY(&scratch, chunk_inputs / (TILE_ROWS * SUPER_BLOCK), super_block_scales);
     ctx->row_buffer =
         ALLOC_ARRAY(&scratch, max_i64(ctx->net->hidden_size, ctx->net->per_layer_embedding.in_features), float);
     const int64_t queries = ctx->net->sparse.layers ? ctx->net->heads : MAX_QUERY_BATCH;
