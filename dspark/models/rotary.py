@@ -1,6 +1,7 @@
 """The angles of rotary embedding, with the scalings that lengthen a context. Every network takes its tables from here.
 
-Field names and formulas are those of transformers' `modeling_rope_utils`.
+Field names and formulas are those of transformers' `modeling_rope_utils`. The elementary functions are
+those of `portable_math`, so that all machines get the same tables.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from dspark.models.config import DecoderConfig, ModelConfigError, RopeScaling, positive
+from dspark.native.portable_math import cos_and_sin, log, power
 
 _ORIGINAL = "original_max_position_embeddings"
 _ZERO_FREQUENCY_DIVISOR = 1e20
@@ -23,9 +25,15 @@ def tables(
     head_dim: int, theta: float, positions: int, scaling: RopeScaling | None, first: int = 0
 ) -> tuple[np.ndarray, np.ndarray]:
     """cos and sin in float64, each [positions - first, head_dim / 2]."""
-    divisors, amplitude = (scaling.divisors, scaling.amplitude) if scaling else ((1.0,), 1.0)
-    angle = np.arange(first, positions, dtype=np.float64)[:, None] * (_frequencies(head_dim, theta) / divisors)
-    return np.cos(angle) * amplitude, np.sin(angle) * amplitude
+    amplitude = scaling.amplitude if scaling else 1.0
+    angles = np.arange(first, positions, dtype=np.float64)[:, None] * scaled_frequencies(head_dim, theta, scaling)
+    cosines, sines = cos_and_sin(angles)
+    return cosines * amplitude, sines * amplitude
+
+
+def scaled_frequencies(head_dim: int, theta: float, scaling: RopeScaling | None) -> np.ndarray:
+    """Return the angle by which each pair of a head turns from one position to the next."""
+    return _frequencies(head_dim, theta) / (scaling.divisors if scaling else (1.0,))
 
 
 def configured(config: DecoderConfig, raw: Mapping[str, Any], *, partial: bool = False) -> DecoderConfig:
@@ -71,7 +79,7 @@ def scaled(config: DecoderConfig, divisors: np.ndarray, amplitude: float = 1.0) 
 
 
 def _frequencies(head_dim: int, theta: float) -> np.ndarray:
-    return theta ** (-np.arange(0, head_dim, 2, dtype=np.float64) / head_dim)
+    return np.array([power(float(theta), -dim / head_dim) for dim in range(0, head_dim, 2)])
 
 
 def _blend(kept: np.ndarray, factor: float) -> np.ndarray:
@@ -105,10 +113,10 @@ def _yarn(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
 
     def index(turns: float) -> float:
         """Return the index of the frequency that makes so many rotations within the original context."""
-        return config.rotated_numbers * math.log(original / (turns * math.tau)) / (2 * math.log(config.rope_theta))
+        return config.rotated_numbers * log(original / (turns * math.tau)) / (2 * log(config.rope_theta))
 
     def gain(weight: float) -> float:
-        return 1 + 0.1 * weight * math.log(max(factor, 1))
+        return 1 + 0.1 * weight * log(max(factor, 1))
 
     low = index(positive(rope, "beta_fast", 32))
     high = index(positive(rope, "beta_slow", 1))
@@ -128,7 +136,7 @@ def _longrope(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
     """Apply LongRoPE within the original context. Beyond it, the model changes the angles of its cached keys too."""
     original = positive(rope, _ORIGINAL)
     factor = positive(rope, "factor", config.max_context / original)
-    amplitude = positive(rope, "attention_factor", math.sqrt(1 + math.log(max(factor, 1)) / math.log(original)))
+    amplitude = positive(rope, "attention_factor", math.sqrt(1 + log(max(factor, 1)) / log(original)))
     return scaled(replace(config, max_context=int(original)), np.array(rope["short_factor"], np.float64), amplitude)
 
 

@@ -16,6 +16,7 @@
 #include <math.h>
 
 #include "rows.h"
+#include "step/scalar_math.h"
 
 enum {
     SUFFIX_TOKENS = 16,     /* how many of the latest tokens are compared at a match */
@@ -172,7 +173,7 @@ static float log_linear(const float *weights, const float *features, float offse
 {
     for (int i = 0; i < FEATURES; i++)
         offset += weights[i] * features[i];
-    return expf(offset);
+    return portable_expf(offset);
 }
 
 /* Select the continuations with the largest weights as candidates, and compute their boosts and masses. */
@@ -188,11 +189,11 @@ static void score_candidates(Search *search, float offset, Candidates *candidate
             next = search->continuations[i].weight > next->weight ? search->continuations + i : next;
         const float features[FEATURES] = {
             1,
-            log1pf((float)next->bigram_matches),
-            logf((float)next->match_length),
-            logf((float)next->equal_tokens),
-            logf(next->weight / (search->total_weight + UNSEEN_TOKENS_WEIGHT)),
-            logf((float)search->continuation_count),
+            portable_log1pf((float)next->bigram_matches),
+            portable_logf((float)next->match_length),
+            portable_logf((float)next->equal_tokens),
+            portable_logf(next->weight / (search->total_weight + UNSEEN_TOKENS_WEIGHT)),
+            portable_logf((float)search->continuation_count),
         };
         const float odds = log_linear(ODDS_WEIGHTS, features, 0);
         candidates->tokens[n] = next->token;
@@ -293,18 +294,18 @@ EXPORT int64_t dspark_recall_mix(Recall *recall, const float *logits, double con
         return -1;
     /* The calibrated confidence serves as the probability of the drafter's top token, which saves a softmax. */
     const double top_probability =
-        1 / (1 + exp(-fmax(fmin(confidence_logit, MAX_CONFIDENCE_LOGIT), -MAX_CONFIDENCE_LOGIT)));
+        portable_sigmoid(fmax(fmin(confidence_logit, MAX_CONFIDENCE_LOGIT), -MAX_CONFIDENCE_LOGIT));
     double total = 1;
     double best = top_probability;
     double best_unlisted = 0;
     int64_t unlisted_token = -1;
     for (int32_t n = 0; n < candidates->count; n++) {
         const int64_t index = find_logit_index(recall, candidates->tokens[n]);
-        const double probability = index < 0 ? 0 : top_probability * exp(logits[index] - max_logit);
+        const double probability = index < 0 ? 0 : top_probability * portable_exp(logits[index] - max_logit);
         const double gain = probability * candidates->boosts[n] + candidates->masses[n];
         total += gain;
         if (index >= 0) {
-            recall->mixed_logits[index] = max_logit + (float)log((probability + gain) / top_probability);
+            recall->mixed_logits[index] = max_logit + (float)portable_log((probability + gain) / top_probability);
             best = fmax(best, probability + gain);
         } else if (gain > best_unlisted) {
             best_unlisted = gain;
@@ -315,7 +316,7 @@ EXPORT int64_t dspark_recall_mix(Recall *recall, const float *logits, double con
     const int is_forced = best_unlisted > best * (recall->is_sampled ? 3 : 1);
     best = is_forced ? best_unlisted : best;
     recall->source.confidence_logit =
-        fmax(fmin(log(best / (total - best)), MAX_CONFIDENCE_LOGIT), -MAX_CONFIDENCE_LOGIT);
+        fmax(fmin(portable_log(best / (total - best)), MAX_CONFIDENCE_LOGIT), -MAX_CONFIDENCE_LOGIT);
     return is_forced ? unlisted_token : -1;
 }
 

@@ -10,6 +10,7 @@
 #include <math.h>
 
 #include "rows.h"
+#include "step/scalar_math.h"
 
 /* --- the sampler: dspark/sampling/chain_draws.py ---------------------------------------------------------- */
 
@@ -51,8 +52,7 @@ EXPORT int64_t dspark_chain(const Sampler *sampler, DraftSource *source, int64_t
             counts[j] = 0;
         }
         sampler->entries[i] = entries;
-        /* (1 + tanh(x / 2)) / 2 is sigmoid(x). */
-        sampler->confidences[i] = llrint(TOTAL_COUNTS * (1 + tanh(source->confidence_logit / 2)) / 2);
+        sampler->confidences[i] = llrint(TOTAL_COUNTS * portable_sigmoid(source->confidence_logit));
         sampler->chain[i + 1] = ids[sample_draft_index(counts, entries, philox_inputs, i)];
     }
     return 0;

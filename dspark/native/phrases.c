@@ -16,6 +16,7 @@
 #include <math.h>
 
 #include "rows.h"
+#include "step/scalar_math.h"
 
 enum {
     ORDERS = 4,             /* the corpus is searched for 1-grams (order 0) to 4-grams (order 3) */
@@ -291,15 +292,15 @@ static void write_token_features(const Phrases *phrases, const Search *search, c
     const int32_t index = phrases->logit_indices[next->token];
     const float relative = index < 0 ? UNLISTED_LOGIT : fmaxf(logits[index] - phrases->max_logit, MIN_RELATIVE_LOGIT);
     *features++ = relative / 4;
-    *features++ = expf(relative);
+    *features++ = portable_expf(relative);
     *features++ = index < 0;
-    *features++ = log1pf((float)next->match_length);
+    *features++ = portable_log1pf((float)next->match_length);
     *features++ = next->token == search->lookup_token;
     *features++ = (float)next->text_matches / (float)(search->text_matches + 1);
-    *features++ = log1pf((float)next->occurrences);
+    *features++ = portable_log1pf((float)next->occurrences);
     *features++ = next->occurrences ? 1 / sqrtf((float)next->distance) : 0;
     *features++ = (phrases->surprisal[next->token] - 8) / 3;
-    *features++ = log1pf(next->similarity) / 2;
+    *features++ = portable_log1pf(next->similarity) / 2;
     *features++ = 2 * sqrtf(next->topic_score / (search->topic_score + 2));
     for (int order = 0; order < ORDERS; order++)
         *features++ = 2 * sqrtf((float)next->corpus_matches[order] / (float)(search->examined[order] + 1));
@@ -335,14 +336,15 @@ EXPORT int64_t dspark_phrase_candidates(Phrases *phrases, const float *logits, c
         chain_length > 1,
         chain_length > 2,
         (float)head_logit / 2,
-        log1pf(fminf(values[0] - values[1], -MIN_RELATIVE_LOGIT)),
-        log1pf((float)search.text_matches) / 2,
-        log1pf((float)search.longest_match),
-        log1pf(search.topic_score / (float)(1 + search.examined[1] + search.examined[2] + search.examined[3])),
+        portable_log1pf(fminf(values[0] - values[1], -MIN_RELATIVE_LOGIT)),
+        portable_log1pf((float)search.text_matches) / 2,
+        portable_log1pf((float)search.longest_match),
+        portable_log1pf(search.topic_score / (float)(1 + search.examined[1] + search.examined[2] + search.examined[3])),
         (phrases->surprisal[search.text[search.length - 1]] - 8) / 3,
     };
     for (int order = 0; order < ORDERS; order++)
-        position_features[FEATURES - TOKEN_FEATURES - ORDERS + order] = log1pf((float)search.total_matches[order]) / 3;
+        position_features[FEATURES - TOKEN_FEATURES - ORDERS + order] =
+            portable_log1pf((float)search.total_matches[order]) / 3;
     const int32_t count = select_candidates(&search, top_count, candidates);
     for (int32_t i = 0; i < count; i++) {
         phrases->tokens[i] = candidates[i]->token;
@@ -401,6 +403,6 @@ EXPORT int64_t dspark_phrase_rescore(Phrases *phrases, float *logits, const int6
     const float lead = fminf(best - runner_up, -MIN_RELATIVE_LOGIT);
     phrases->confidence_logit = run_mlp(phrases->hidden_weights, phrases->output_weights + (2 + is_sampled) * HIDDEN,
                                         phrases->features + winner * FEATURES) +
-                                phrases->lead_weights[is_sampled] * log1pf(lead);
+                                phrases->lead_weights[is_sampled] * portable_log1pf(lead);
     return phrases->logit_indices[phrases->tokens[winner]] < 0 && lead > margin ? phrases->tokens[winner] : -1;
 }

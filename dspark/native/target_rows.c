@@ -9,56 +9,16 @@
  * The result has the same bits as the numpy reference (exponential.py, processors.py and tickets.py in
  * dspark/sampling/), on any machine and with any number of threads. Two things ensure that:
  *
- * - exp() is implemented here from basic IEEE 754 operations, because libm's differs between machines.
+ * - step/scalar_math.h builds exp() from basic IEEE 754 operations, because libm's differs between machines.
  * - Weights are added in the order of numpy's pairwise sum, which depends only on their number.
  *   dspark/sampling/collectives.py follows the same tree across tensor-parallel ranks.
  *
  * The conventions of rows.h apply. dspark/native/kernels.py calls the exported functions. */
 
 #include "rows.h"
+#include "step/scalar_math.h"
 
 /* --- exponentials --------------------------------------------------------------------------------------- */
-
-/* The constants of dspark/sampling/exponential.py. */
-#define MIN_EXP_INPUT -708.0
-#define LOG2_E 0x1.71547652b82fep+0
-#define LN2_HIGH 0x1.62e42feep-1
-#define LN2_LOW 0x1.a39ef35793c76p-33
-#define ROUNDING_SHIFT 0x1.8p+52
-
-static inline uint64_t bits_of(double value)
-{
-    uint64_t bits;
-    memcpy(&bits, &value, sizeof bits);
-    return bits;
-}
-
-/* Return exp(x) for x <= 0, within 1.01 ulp. The result is 0 below MIN_EXP_INPUT, and NaN for NaN.
- *
- * With x = n * ln 2 + r, exp(x) is 2**n * exp(r). Adding ROUNDING_SHIFT rounds x / ln 2 to the integer n and leaves it
- * in the lowest mantissa bits. From there it is shifted into the exponent field of exp(r). */
-static inline double exponential(double x)
-{
-    const double shifted = x * LOG2_E + ROUNDING_SHIFT;
-    const double n = shifted - ROUNDING_SHIFT;
-    const double r = (x - n * LN2_HIGH) - n * LN2_LOW;
-    const double r2 = r * r;
-    const double r4 = r2 * r2;
-    /* The Taylor series of exp(r) is evaluated in pairs of terms (Estrin's scheme), for short dependency chains. */
-    const double from_2 = 1.0 / 2.0 + r * (1.0 / 6.0);
-    const double from_4 = 1.0 / 24.0 + r * (1.0 / 120.0);
-    const double from_6 = 1.0 / 720.0 + r * (1.0 / 5040.0);
-    const double from_8 = 1.0 / 40320.0 + r * (1.0 / 362880.0);
-    const double from_10 = 1.0 / 3628800.0 + r * (1.0 / 39916800.0);
-    const double from_12 = 1.0 / 479001600.0 + r * (1.0 / 6227020800.0);
-    const double upper = (from_6 + r2 * from_8) + r4 * (from_10 + r2 * from_12);
-    const double series = 1.0 + (r + r2 * ((from_2 + r2 * from_4) + r4 * upper));
-    const uint64_t in_range_mask = (uint64_t)(x < MIN_EXP_INPUT) - 1;
-    const uint64_t bits = (bits_of(series) + (bits_of(shifted) << 52)) & in_range_mask;
-    double result;
-    memcpy(&result, &bits, sizeof result);
-    return result;
-}
 
 /* Replace each value, which must be <= 0, by its exponential. Returns 0. */
 MULTIVERSIONED static int64_t exp_in_place(double *values, int64_t length)

@@ -21,6 +21,7 @@ from typing import NamedTuple, TypeAlias
 
 import numpy as np
 
+from dspark.native import portable_math
 from dspark.sampling.row import Float64s, Int64s
 
 Breakers: TypeAlias = Mapping[int, frozenset[tuple[int, ...]]]
@@ -92,8 +93,8 @@ class DryState:
         ids, id_indices = np.unique(self.recent[ages], return_inverse=True)
         longest = np.zeros(ids.size, np.int64)
         np.maximum.at(longest, id_indices, lengths[ages])
-        with np.errstate(over="ignore"):
-            amounts = penalty.multiplier * np.float64(penalty.base) ** (longest - penalty.allowed_length)
+        exponents = (longest - penalty.allowed_length).tolist()
+        amounts = np.array([penalty.multiplier * portable_math.power(penalty.base, exponent) for exponent in exponents])
         is_penalised = [() not in penalty.breakers.get(token, ()) for token in ids.tolist()]
         return ids[is_penalised], amounts[is_penalised].clip(-_MAX_PENALTY, _MAX_PENALTY)
 

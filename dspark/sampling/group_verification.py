@@ -35,7 +35,6 @@ and rank 0 must find the reason.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -44,6 +43,7 @@ from typing import Any, Protocol, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from dspark.native import portable_math
 from dspark.sampling.dyadic import Float32s, Int64s
 from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logit_edits import BlockStates, EditState
@@ -269,7 +269,7 @@ def _weigh_candidates(candidates: Candidates, policy: SamplingPolicy) -> Int64s 
         return target_row(candidates.logits, policy)
     truncation_temperature = 1.0 if policy.uses_xtc else policy.temperature
     scaled_ceiling = (candidates.ceiling - peak) / truncation_temperature
-    if policy.min_p > 0 and scaled_ceiling < math.log(policy.min_p):
+    if policy.min_p > 0 and scaled_ceiling < portable_math.log(float(policy.min_p)):
         return target_row(candidates.logits, policy)
     if not _has_only_top_p(policy):
         return None

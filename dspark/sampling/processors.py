@@ -28,7 +28,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from dspark.native import kernels
+from dspark.native import kernels, portable_math
 from dspark.sampling.dyadic import Float32s, Float64s, Int64s, cool, softmax64, top_indices
 from dspark.sampling.exponential import exponentiate
 from dspark.sampling.logit_edits import EditState, PolicyError
@@ -246,7 +246,7 @@ def _survivors(logits: Float32s, scaled: Float64s, policy: SamplingPolicy) -> In
     """Ids that min_p, then top_k, then top_p leave; None when none is on. Temperature keeps the order top_k needs."""
     survivors: Indices | None = None
     if policy.min_p > 0:
-        survivors = np.flatnonzero(scaled >= math.log(policy.min_p))
+        survivors = np.flatnonzero(scaled >= portable_math.log(float(policy.min_p)))
     if 0 < policy.top_k < logits.size:
         survivors = _narrowed(survivors, top_indices(_among(survivors, logits), policy.top_k))
     if policy.top_p < 1:

@@ -78,6 +78,16 @@ EMULATION __m512 emulated_fmadd_ps(__m512 a, __m512 b, __m512 c)
 
 EMULATION __m512 emulated_broadcast_f32x8(__m256 v) { return BY_HALVES(float, v); }
 
+EMULATION __m512 emulated_shuffle_f32x4(__m512 a, __m512 b, int selectors)
+{
+    wide result;
+    for (int i = 0; i < 16; i++) {
+        const int quarter = selectors >> i / 4 * 2 & 3;
+        result.float_lanes[i] = (i < 8 ? a : b)[4 * quarter + i % 4];
+    }
+    return result.floats;
+}
+
 EMULATION __m512i emulated_set1_epi16(short value) { return BY_HALVES(int, _mm256_set1_epi16(value)); }
 
 EMULATION __m256i emulated_cvtps_ph(__m512 v, int rounding)

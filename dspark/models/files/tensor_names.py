@@ -12,6 +12,7 @@ import numpy as np
 from dspark.models.config import DecoderConfig, DeltaNet, ModelConfigError
 from dspark.models.files import expert_tensors
 from dspark.models.files.stored_tensor import Stack, StoredTensor, as_floats, from_floats
+from dspark.native import portable_math
 
 Part = Callable[[StoredTensor], StoredTensor]
 """Takes one of the network's tensors out of a file's."""
@@ -178,8 +179,9 @@ def _kernel(tensor: StoredTensor) -> StoredTensor:
 
 
 def _decay(logarithms: StoredTensor) -> StoredTensor:
+    rates = [portable_math.exp(logarithm) for logarithm in as_floats(logarithms).ravel().tolist()]
     with np.errstate(over="ignore"):
-        return from_floats(-np.exp(as_floats(logarithms).reshape(logarithms.shape)))
+        return from_floats(-np.array(rates).astype(np.float32).reshape(logarithms.shape))
 
 
 def _rows(rows: slice) -> Part:

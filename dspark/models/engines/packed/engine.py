@@ -23,15 +23,13 @@ from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.target_source import TargetSource
 from dspark.native import step_library
 
-_FAST_INT16_INSTRUCTIONS = ("avx2", "avx_vnni", "avx512", "avx512_vnni")
-"""The instruction sets that multiply two pairs of 16-bit integers in each lane. NEON multiplies one, as for floats."""
 _KV_FORMATS_BY_BYTES = {1: "int8", 2: "f16", 4: "fp32"}
 
 
-def _prefers_int16_kv(config: DecoderConfig, options: Options, instructions: str) -> bool:
+def _prefers_int16_kv(config: DecoderConfig, options: Options) -> bool:
     """Return whether the KV cache holds 16-bit integers instead of fp16. Block-sparse attention cannot read those."""
     is_default = options.dtype == PACKED and options.kv_cache_dtype == AUTO
-    return is_default and instructions in _FAST_INT16_INSTRUCTIONS and not config.indexer
+    return is_default and not config.indexer
 
 
 def _fit_rings_to_images(config: DecoderConfig, options: Options) -> DecoderConfig:
@@ -75,7 +73,7 @@ class PackedEngine(DecoderEngine):
         self.layout = "packed 16, panels of 16"
         if source.config.hadamard_rotation:  # dspark 0.6.0 ignored it, so the prefixes that it has stored are wrong
             self.layout += ", Hadamard rotation"
-        self._int16_kv = _prefers_int16_kv(source.config, options, self.kernels)
+        self._int16_kv = _prefers_int16_kv(source.config, options)
         self.kv_cache_format = "int16" if self._int16_kv else _KV_FORMATS_BY_BYTES[self._kv_bytes]
         if self._int16_kv:
             self.layout += f", 16-bit attention {arithmetic.INT16_ATTENTION_VERSION}"

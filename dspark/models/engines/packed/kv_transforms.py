@@ -9,6 +9,8 @@ their bits.
 The sizes of the channels are estimated at load, by sending fixed random inputs through the input norm, the key
 projection and the key norm. Channel scales are for large rows of the projection and large weights of the key norm,
 centres for a large bias, and the Walsh-Hadamard transform for outliers that depend on the text.
+
+NumPy's complex arithmetic and BLAS are avoided here, because their last bits depend on the processor.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ import numpy as np
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.packed.rotations import Rotations
 from dspark.models.engines.packed.weights import Panels
+from dspark.native.portable_math import cos_and_sin
 from dspark.native.step_library import BLOCK, DecoderLayer, KvTransform, Matrix, Network
 
 _KV_SPLIT = 512
@@ -61,16 +64,18 @@ class KvTransforms:
             layer.kv_transforms = ctypes.addressof(transforms)
 
     def _build(self, variance: np.ndarray, bias: np.ndarray, frequencies: np.ndarray) -> KvTransform:
-        """Build one head's transform. Each argument has an element for each RoPE pair."""
+        """Build one head's transform. Each argument has an entry for each RoPE pair, which in `bias` is two numbers."""
         self.head_count += 1
-        mean_square = variance + np.abs(bias) ** 2
-        if np.linalg.norm(bias) <= _CENTRING_RATIO * np.sqrt(variance.sum()):
-            return KvTransform(self._keep(_channel_scales(mean_square)))
-        rotated = bias * np.exp(1j * np.outer(np.arange(_KV_SPLIT), frequencies))
-        blocks = rotated.reshape(-1, BLOCK, len(bias))
+        bias_square = np.square(bias).sum(axis=1)
+        if np.sqrt(bias_square.sum()) <= _CENTRING_RATIO * np.sqrt(variance.sum()):
+            return KvTransform(self._keep(_channel_scales(variance + bias_square)))
+        cosine, sine = cos_and_sin(np.outer(np.arange(_KV_SPLIT), frequencies))
+        first, second = bias.T
+        rotated = np.stack([first * cosine - second * sine, first * sine + second * cosine], axis=2)
+        blocks = rotated.reshape(-1, BLOCK, *bias.shape)
         # Where RoPE turns fast, much of the bias remains after centring.
-        scales = _channel_scales(variance + blocks[0].var(axis=0))
-        centres = blocks.mean(axis=1).view(np.float64)
+        scales = _channel_scales(variance + blocks[0].var(axis=0).sum(axis=1))
+        centres = blocks.mean(axis=1).reshape(len(blocks), -1)
         return KvTransform(self._keep(scales), self._keep(centres / scales))
 
     def _keep(self, values: np.ndarray) -> int:
@@ -80,10 +85,10 @@ class KvTransforms:
 
 
 def _estimate_keys(layer: DecoderLayer, panels: Panels, config: DecoderConfig) -> tuple[np.ndarray, np.ndarray]:
-    """Return the variance of a layer's keys on random inputs, and their bias, each as [KV heads, RoPE pairs].
+    """Return the variance of a layer's keys on random inputs as [KV heads, RoPE pairs], and their bias.
 
-    A pair is one complex number. A bias that cannot be centred counts as variance: a norm makes it vary, and the
-    kernels of block-sparse attention know no centres.
+    The bias has two numbers for each pair. One that cannot be centred counts as variance: a norm makes it vary, and
+    the kernels of block-sparse attention know no centres.
     """
     inputs = _random_signs(layer.k.in_features)
     if layer.input_norm:
@@ -98,7 +103,7 @@ def _estimate_keys(layer: DecoderLayer, panels: Panels, config: DecoderConfig) -
         keys /= np.sqrt(np.mean(keys**2, axis=2, keepdims=True) + config.rms_eps)
         keys *= _read_vector(layer.k_norm, layer.head_dim)
     variances = np.mean(keys**2, axis=0).reshape(layer.kv_heads, -1, 2).sum(axis=2)
-    return variances, bias.view(np.complex128).reshape(variances.shape)
+    return variances, bias.reshape(*variances.shape, 2)
 
 
 def _has_outliers(variance: np.ndarray) -> bool:

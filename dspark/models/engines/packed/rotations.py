@@ -45,8 +45,7 @@ class Rotations:
         angles = np.zeros(head_dim // 2)
         for _, table, width, theta, scaling in self._tables:
             if table.ctypes.data == cosine_address:
-                cosine, sine = rotary.tables(width, theta, 2, scaling)
-                angles[: width // 2] = np.arctan2(sine[1], cosine[1])
+                angles[: width // 2] = rotary.scaled_frequencies(width, theta, scaling)
         return angles
 
     def gather(self, positions: np.ndarray) -> np.ndarray:

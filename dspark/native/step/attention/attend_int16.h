@@ -1,4 +1,4 @@
-/* The attention kernel for an int16 KV cache, which is the default on x86, where int16 dot products are faster than
+/* The attention kernel for an int16 KV cache, which is the default, because integer dot products are faster than
  * fp32. It has the interface of `attend_floats`. kv_cache.h draws the layouts, and kv_int16.h explains the scales.
  *
  * Queries and softmax weights are quantised to int16 too. All scales are coarse enough that an int32 sum cannot
@@ -15,6 +15,7 @@
 #include "../matmul/tile.h"
 #include "../simd/prefetch.h"
 #include "../simd/simd.h"
+#include "../simd/sums.h"
 #include "../simd/vector_math.h"
 #include "kv_cache.h"
 #include "kv_int16.h"
@@ -91,11 +92,9 @@ static float softmax_weight_scale(const float *weights, int64_t block_count)
             largest[v] = vec_max(largest[v], load(weights + v * LANES));
         }
     }
-    UNROLLED for (int v = 1; v < BLOCK / LANES; v++) {
-        totals[0] += totals[v];
+    UNROLLED for (int v = 1; v < BLOCK / LANES; v++)
         largest[0] = vec_max(largest[0], largest[v]);
-    }
-    return max_keeping_nan(reduce_sum(totals[0]) * (1.0f / MAX_WEIGHT_TOTAL),
+    return max_keeping_nan(add_partial_sums(BLOCK, totals) * (1.0f / MAX_WEIGHT_TOTAL),
                            reduce_max(largest[0]) * (1.0f / INT16_MAX));
 }
 

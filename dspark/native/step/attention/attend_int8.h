@@ -101,8 +101,8 @@ INLINE void clear_tile(output_tile y)
 
 /* Return the softmax weight that maps to the quant 127 in this block.
  *
- * An int16 accumulator sums eight products with values of up to 127, so its eight quants may sum to 258. The code uses
- * 253, because rounding may add a half to each. */
+ * An int16 accumulator of AVX2 sums eight products with values of up to 127, so its eight quants may sum to 258. The
+ * code uses 253, because rounding may add a half to each. All instruction sets keep this bound, for equal bits. */
 INLINE float softmax_block_amax(const float *block)
 {
     vec_f32 weights[BLOCK / LANES];
@@ -111,10 +111,8 @@ INLINE float softmax_block_amax(const float *block)
         weights[i] = load(block + i * LANES);
         largest = vec_max_i32(largest, (vec_i32)weights[i] & 0x7fffffff);
     }
-#ifdef INT16_ACCUMULATORS
     const f32x4 totals = sum_per_accumulator(weights) * (127 / 253.0f);
     largest = vec_max_i32(largest, (vec_i32)(vec_f32){totals[0], totals[1], totals[2], totals[3]});
-#endif
     return reduce_abs_max(largest);
 }
 

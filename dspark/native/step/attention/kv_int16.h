@@ -17,6 +17,7 @@
 
 #include "../common.h"
 #include "../simd/simd.h"
+#include "../simd/sums.h"
 #include "../simd/vector_math.h"
 
 /* The largest Euclidean norm of a key's or a query's quants. By Cauchy-Schwarz, their dot product then fits in
@@ -28,14 +29,7 @@
 /* A scale is 2^(exponent - EXPONENT_BIAS), except that the highest exponent stands for NaN. */
 enum { EXPONENT_BIAS = 32, NAN_EXPONENT = 63, FP32_BIAS = 127 };
 
-INLINE float euclidean_norm(const float *x, int64_t count)
-{
-    vec_f32 squares[2] = {{0}};
-    for (int64_t i = 0; i < count; i += PANEL_COLUMNS)
-        EACH_VECTOR(v)
-            squares[v] = fmadd(load(x + i + v * LANES), load(x + i + v * LANES), squares[v]);
-    return sqrtf(reduce_sum(squares[0] + squares[1]));
-}
+INLINE float euclidean_norm(const float *x, int64_t count) { return sqrtf(sum_of_squares(x, count)); }
 
 /* Return the scales of LANES heads, given the first two quants of each. A true comparison sets all bits, which is
  * NaN. */

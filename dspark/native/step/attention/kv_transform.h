@@ -18,6 +18,7 @@
 
 #include "../common.h"
 #include "../simd/simd.h"
+#include "../simd/sums.h"
 #include "../simd/vector_math.h"
 #include "../simd/walsh_hadamard.h"
 #include "../step.h"

@@ -10,36 +10,81 @@
 #include "../common.h"
 #include "../matmul/gemm_float.h"
 #include "../simd/simd.h"
+#include "../simd/sums.h"
 #include "../step.h"
 #include "kv_cache.h"
 #include "softmax.h"
 
 /* The dot products of this many queries and keys are accumulated in registers at once. */
 #define QUERY_TILE 4
-#define KEY_TILE 3
+#define KEY_TILE (LANES == 16 ? 6 : 3)
+
+/* Load LANES elements of a key, from dimension `dim` on. */
+INLINE vec_f32 load_key(const int FORMAT, const char *key, int64_t dim)
+{
+    return load_float_weights(FORMAT, key + dim * element_size(FORMAT), /*index_in_pair=*/0, /*v=*/0);
+}
 
 /* Compute the dot products of KEY_TILE keys with the first QUERY_TILE queries. If `query_count` is smaller, the last
- * query is repeated. A result's bits do not depend on its place in the tile. */
+ * query is repeated. Each has eight partial sums, like `dot`, so its bits do not depend on its place in the tile. */
+#if LANES == 16
 INLINE void dot_queries_with_keys(const int FORMAT, const char *const keys[KEY_TILE], const float *queries,
                                   int64_t query_count, int64_t head_dim, float dots[QUERY_TILE][KEY_TILE])
 {
-    vec_f32 sums[QUERY_TILE][KEY_TILE] = {{{0}}};
+    /* Eight partial sums fill only half a vector, so each vector serves a pair of keys. */
+    enum { PAIRS = KEY_TILE / 2, LOW_HALVES = 0x44, HIGH_HALVES = 0xee };
+    vec_f32 sums[QUERY_TILE][PAIRS] = {{{0}}};
     for (int64_t i = 0; i < head_dim; i += LANES) {
-        vec_f32 key[KEY_TILE];
-        UNROLLED for (int k = 0; k < KEY_TILE; k++)
-            key[k] = load_float_weights(FORMAT, keys[k] + i * element_size(FORMAT), /*index_in_pair=*/0, /*v=*/0);
-        UNROLLED for (int q = 0; q < QUERY_TILE; q++) {
-            vec_f32 query = load(queries + min_i64(q, query_count - 1) * head_dim + i);
-            PIN_REGISTER(query);
+        vec_f32 key_pairs[2][PAIRS];
+        UNROLLED for (int pair = 0; pair < PAIRS; pair++) {
+            const vec_f32 first = load_key(FORMAT, keys[2 * pair], i);
+            const vec_f32 second = load_key(FORMAT, keys[2 * pair + 1], i);
+            key_pairs[0][pair] = X86(shuffle_f32x4)(first, second, LOW_HALVES);
+            key_pairs[1][pair] = X86(shuffle_f32x4)(first, second, HIGH_HALVES);
+        }
+        UNROLLED for (int half = 0; half < 2; half++) {
+            UNROLLED for (int q = 0; q < QUERY_TILE; q++) {
+                const float *eight = queries + min_i64(q, query_count - 1) * head_dim + i + 8 * half;
+                vec_f32 query = X86(broadcast_f32x8)(_mm256_loadu_ps(eight));
+                PIN_REGISTER(query);
+                UNROLLED for (int pair = 0; pair < PAIRS; pair++)
+                    sums[q][pair] = fmadd(key_pairs[half][pair], query, sums[q][pair]);
+            }
+        }
+    }
+    UNROLLED for (int q = 0; q < QUERY_TILE; q++) {
+        UNROLLED for (int pair = 0; pair < PAIRS; pair++) {
+            const vec_f32 totals = add_eight_sums((eight_sums){{sums[q][pair]}});
+            dots[q][2 * pair] = totals[0];
+            dots[q][2 * pair + 1] = totals[8];
+        }
+    }
+}
+#else
+INLINE void dot_queries_with_keys(const int FORMAT, const char *const keys[KEY_TILE], const float *queries,
+                                  int64_t query_count, int64_t head_dim, float dots[QUERY_TILE][KEY_TILE])
+{
+    eight_sums sums[QUERY_TILE][KEY_TILE] = {{{{{0}}}}};
+    for (int64_t first = 0; first < head_dim; first += 8) {
+        UNROLLED for (int v = 0; v < VECTORS_PER_EIGHT; v++) {
+            const int64_t i = first + v * LANES;
+            vec_f32 key[KEY_TILE];
             UNROLLED for (int k = 0; k < KEY_TILE; k++)
-                sums[q][k] = fmadd(key[k], query, sums[q][k]);
+                key[k] = load_key(FORMAT, keys[k], i);
+            UNROLLED for (int q = 0; q < QUERY_TILE; q++) {
+                vec_f32 query = load(queries + min_i64(q, query_count - 1) * head_dim + i);
+                PIN_REGISTER(query);
+                UNROLLED for (int k = 0; k < KEY_TILE; k++)
+                    sums[q][k].vectors[v] = fmadd(key[k], query, sums[q][k].vectors[v]);
+            }
         }
     }
     UNROLLED for (int q = 0; q < QUERY_TILE; q++) {
         UNROLLED for (int k = 0; k < KEY_TILE; k++)
-            dots[q][k] = reduce_sum(sums[q][k]);
+            dots[q][k] = add_eight_sums(sums[q][k])[0];
     }
 }
+#endif
 
 /* The values of this many positions stay in the L1 cache while all queries and dimensions use them. */
 #define VALUE_CHUNK 32

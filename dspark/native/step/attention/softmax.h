@@ -11,6 +11,7 @@
 
 #include "../common.h"
 #include "../simd/simd.h"
+#include "../simd/sums.h"
 #include "../simd/vector_math.h"
 
 /* At this size, a tile's scores fit in the L1 cache. It affects the bits, so a change needs a new
@@ -70,7 +71,7 @@ INLINE void softmax_split(const int FOR_INTEGERS, float *scores, range visible, 
                           scale_ring value_scales, attention_partial *out)
 {
     const float max_score = mask_scores(scores, visible, sink);
-    vec_f32 sum_exp = {0};
+    eight_sums sum_exp = {{{0}}};
     for (int64_t i = 0, scale_index = value_scales.first; i < visible.end; i += BLOCK) {
         vec_f32 weights[BLOCK / LANES];
         UNROLLED for (int v = 0; v < BLOCK / LANES; v++)
@@ -84,7 +85,7 @@ INLINE void softmax_split(const int FOR_INTEGERS, float *scores, range visible, 
             exp_in_place(BLOCK / LANES, weights);
         UNROLLED for (int v = 0; v < BLOCK / LANES; v++) {
             vec_f32 weight = (vec_f32)((vec_i32)weights[v] & is_counted[v]);
-            sum_exp += weight;
+            add_to_sums(&sum_exp, v, weight);
             /* The scale is masked too, because a position that is not visible may hold anything. */
             if (FOR_INTEGERS)
                 weight *= (vec_f32)((vec_i32)load(value_scales.scales + scale_index + v * LANES) & is_counted[v]);
@@ -96,7 +97,7 @@ INLINE void softmax_split(const int FOR_INTEGERS, float *scores, range visible, 
     for (int64_t i = round_up(visible.end, BLOCK); i < count; i += LANES)
         store(scores + i, (vec_f32){0});
     out->max_score = max_score;
-    out->sum_exp = reduce_sum(sum_exp);
+    out->sum_exp = add_eight_sums(sum_exp)[0];
 }
 
 static void softmax_for_floats(float *scores, range visible, int64_t count, float sink, attention_partial *out)

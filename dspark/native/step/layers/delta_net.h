@@ -24,8 +24,10 @@
 #include "../matmul/quantize_activations.h"
 #include "../matmul/tile.h"
 #include "../matmul/weight_layout.h"
+#include "../scalar_math.h"
 #include "../simd/prefetch.h"
 #include "../simd/simd.h"
+#include "../simd/sums.h"
 #include "../simd/vector_math.h"
 #include "../stages/context.h"
 #include "../stages/hadamard_rotation.h"
@@ -174,9 +176,9 @@ static delta_row prepare_delta_row(const thread_context *ctx, const segment *seg
     const delta_inputs inputs = delta_inputs_at(ctx, seg, position);
     /* The decay is exp(-exp(A_log) * softplus(a + dt_bias)), and beta is sigmoid(b). */
     const float a = inputs.a[head] + delta->dt[head];
-    const float log_decay = delta->decay[head] * (a > 20 ? a : log1pf(expf(a)));
-    row.decay = log_decay < MIN_EXP_ARGUMENT ? 0 : expf(log_decay);
-    row.beta = 1 / (1 + expf(-inputs.b[head]));
+    const float log_decay = delta->decay[head] * (a > 20 ? a : portable_log1pf(portable_expf(a)));
+    row.decay = log_decay < MIN_EXP_ARGUMENT ? 0 : portable_expf(log_decay);
+    row.beta = 1 / (1 + portable_expf(-inputs.b[head]));
     row.query_dot_key = dot(row.query, row.key, sizes->key_dim);
     return row;
 }

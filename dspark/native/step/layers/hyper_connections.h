@@ -28,6 +28,7 @@
 #include "../matmul/weight_layout.h"
 #include "../simd/prefetch.h"
 #include "../simd/simd.h"
+#include "../simd/sums.h"
 #include "../simd/vector_math.h"
 #include "../stages/context.h"
 #include "../stages/parallel_matmul.h"

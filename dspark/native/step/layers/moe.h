@@ -22,6 +22,7 @@
 #include "../matmul/weight_layout.h"
 #include "../simd/prefetch.h"
 #include "../simd/simd.h"
+#include "../simd/sums.h"
 #include "../simd/vector_math.h"
 #include "../stages/context.h"
 #include "../stages/input_norm.h"
@@ -244,14 +245,11 @@ static void moe_down(const thread_context *ctx)
 static float shared_expert_weight(const thread_context *ctx, const decoder_layer *layer, int64_t row)
 {
     const float *x = sublayer_input(ctx, row);
-    vec_f32 score = {0};
     if (layer->ffn_norm) {
         rms_norm(x, layer->ffn_norm, ctx->net->hidden_size, (float)ctx->net->epsilon, ctx->row_buffer);
         x = ctx->row_buffer;
     }
-    for (int64_t i = 0; i < ctx->net->hidden_size; i += LANES)
-        score = fmadd(load(x + i), load(layer->experts.shared_gate + i), score);
-    return 1 / (1 + scalar_exp(-reduce_sum(score)));
+    return 1 / (1 + scalar_exp(-dot(x, layer->experts.shared_gate, ctx->net->hidden_size)));
 }
 
 /* Write the weighted sum of the outputs of a row's routed experts. */

@@ -18,6 +18,7 @@
 #include "../matmul/activations.h"
 #include "../matmul/quantize_activations.h"
 #include "../simd/simd.h"
+#include "../simd/sums.h"
 #include "../simd/vector_math.h"
 #include "../stages/context.h"
 #include "../stages/parallel_matmul.h"

@@ -1,10 +1,13 @@
-/* The SIMD backend without intrinsics, in the compiler's generic vectors of four lanes. simd.h documents the
+/* The SIMD backend for any processor, in the compiler's generic vectors of four lanes. simd.h documents the
  * operations. Its int8 dot product imitates AVX2, with unsigned weights and int16 accumulators.
  */
 #ifndef DSPARK_STEP_SIMD_PLAIN_H
 #define DSPARK_STEP_SIMD_PLAIN_H
 
 #include <string.h>
+#ifdef __SSE2__
+#include <emmintrin.h>
+#endif
 
 #include "../common.h"
 #include "vectors.h"
@@ -44,7 +47,60 @@ INLINE void store_i8(void *dst, vec_i32 v)
     const quarter_vec_i8 out = __builtin_convertvector(v, quarter_vec_i8);
     memcpy(dst, &out, sizeof out);
 }
-INLINE vec_f32 fmadd(vec_f32 a, vec_f32 b, vec_f32 c) { return a * b + c; }
+
+#if defined(__FP_FAST_FMAF) || defined(__ARM_FEATURE_FMA) || defined(__FMA__)
+INLINE vec_f32 fmadd(vec_f32 a, vec_f32 b, vec_f32 c)
+{
+    UNROLLED for (int lane = 0; lane < LANES; lane++)
+        c[lane] = __builtin_fmaf(a[lane], b[lane], c[lane]);
+    return c;
+}
+#else
+/* Without the instruction, a fused multiply-add is computed in doubles, where the product of two floats is exact. The
+ * C library's fmaf would be many times slower, and is wrong in some. */
+
+/* Return a * b + c, rounded only once. An inexact sum is first moved to its neighbour with an odd mantissa, which is
+ * never halfway between two floats (Boldo and Melquiond, "Emulation of FMA and correctly rounded sums", 2008). */
+INLINE float fused_multiply_add(float a, float b, float c)
+{
+    const double product = (double)a * b;
+    double sum = product + c;
+    const double added = sum - product;
+    const double error = (product - (sum - added)) + (c - added);
+    uint64_t bits;
+    memcpy(&bits, &sum, sizeof bits);
+    /* Both comparisons are false for the NaN that an infinite sum leaves. */
+    if ((error < 0 || error > 0) && bits % 2 == 0)
+        bits += (error > 0) == (sum > 0) ? 1 : -1;
+    memcpy(&sum, &bits, sizeof sum);
+    return (float)sum;
+}
+
+static __attribute__((noinline, unused)) vec_f32 fmadd_by_lanes(vec_f32 a, vec_f32 b, vec_f32 c)
+{
+    for (int lane = 0; lane < LANES; lane++)
+        c[lane] = fused_multiply_add(a[lane], b[lane], c[lane]);
+    return c;
+}
+
+#ifdef __SSE2__
+/* Rounding to a double and then to a float can only go wrong if the double is halfway between two floats, and then its
+ * lowest 28 bits are zero. This is not inlined, because the kernels call it in thousands of places. */
+static __attribute__((noinline, unused)) vec_f32 fmadd(vec_f32 a, vec_f32 b, vec_f32 c)
+{
+    const __m128d low = _mm_cvtps_pd(a) * _mm_cvtps_pd(b) + _mm_cvtps_pd(c);
+    const __m128d high =
+        _mm_cvtps_pd(_mm_movehl_ps(a, a)) * _mm_cvtps_pd(_mm_movehl_ps(b, b)) + _mm_cvtps_pd(_mm_movehl_ps(c, c));
+    const vec_u32 low_words = (vec_u32)_mm_shuffle_ps((__m128)low, (__m128)high, _MM_SHUFFLE(2, 0, 2, 0));
+    if (_mm_movemask_ps((__m128)(low_words << 4 == 0)))
+        return fmadd_by_lanes(a, b, c);
+    return _mm_movelh_ps(_mm_cvtpd_ps(low), _mm_cvtpd_ps(high));
+}
+#else
+#define fmadd fmadd_by_lanes
+#endif
+#endif
+
 INLINE vec_f32 vec_max(vec_f32 a, vec_f32 b)
 {
     const vec_i32 a_is_greater = a > b;
@@ -103,9 +159,13 @@ INLINE void store_f16(void *dst, vec_f32 v)
 /* Below, shifting left and back sign-extends the low half of an element, and shifting right the high half. */
 INLINE vec_i32 dot_i16(vec_i32 acc, vec_i32 w, vec_i32 x)
 {
+#ifdef __SSE2__
+    return (vec_i32)((vec_u32)acc + (vec_u32)_mm_madd_epi16((__m128i)w, (__m128i)x));
+#else
     const vec_i32 low = (w << 16 >> 16) * (x << 16 >> 16);
     const vec_i32 high = (w >> 16) * (x >> 16);
     return (vec_i32)((vec_u32)acc + (vec_u32)low + (vec_u32)high);
+#endif
 }
 INLINE vec_i32 dot_i8(vec_i32 acc, vec_i32 w, vec_i32 x)
 {

@@ -1,4 +1,4 @@
-/* Elementwise functions and reductions in fp32: rounding, exp, activation functions, dot products and RMSNorm.
+/* Elementwise functions and reductions in fp32: rounding, exp, activation functions and RMSNorm.
  *
  * Array lengths are multiples of the vector width or more, so no loop needs a scalar tail.
  */
@@ -9,6 +9,7 @@
 
 #include "../common.h"
 #include "simd.h"
+#include "sums.h"
 
 /* Adding 1.5 * 2^23 to a float rounds it to an integer, which then stands in the low bits of the mantissa. */
 #define ROUNDING_MAGIC 12582912.0f
@@ -108,11 +109,7 @@ INLINE float max_keeping_nan(float a, float b) { return a < b ? b : a; }
 /* Compute out = x / sqrt(mean(x^2) + epsilon) * weight. `out` may be `x`. */
 static void rms_norm(const float *x, const float *weight, int64_t width, float epsilon, float *out)
 {
-    vec_f32 squares[2] = {{0}};
-    for (int64_t i = 0; i < width; i += PANEL_COLUMNS)
-        EACH_VECTOR(v)
-            squares[v] = fmadd(load(x + i + v * LANES), load(x + i + v * LANES), squares[v]);
-    const float scale = 1 / sqrtf(reduce_sum(squares[0] + squares[1]) / (float)width + epsilon);
+    const float scale = 1 / sqrtf(sum_of_squares(x, width) / (float)width + epsilon);
     for (int64_t i = 0; i < width; i += LANES)
         store(out + i, load(x + i) * scale * load(weight + i));
 }
@@ -139,26 +136,5 @@ INLINE void add_scaled(float *x, const float *addend, float scale, int64_t count
 }
 
 INLINE float scalar_exp(float x) { return vec_exp(broadcast(x))[0]; }
-
-INLINE float dot(const float *x, const float *y, int64_t count)
-{
-    vec_f32 sum = {0};
-    for (int64_t i = 0; i < count; i += LANES)
-        sum = fmadd(load(x + i), load(y + i), sum);
-    return reduce_sum(sum);
-}
-
-/* Return a dot product like `dot`, with enough accumulators for long vectors. `count` is a multiple of BLOCK. */
-INLINE float long_dot(const float *x, const float *y, int64_t count)
-{
-    vec_f32 sums[BLOCK / LANES] = {{0}};
-    for (int64_t first = 0; first < count; first += BLOCK) {
-        UNROLLED for (int i = 0; i < BLOCK; i += LANES)
-            sums[i / LANES] = fmadd(load(x + first + i), load(y + first + i), sums[i / LANES]);
-    }
-    UNROLLED for (int i = 1; i < BLOCK / LANES; i++)
-        sums[0] += sums[i];
-    return reduce_sum(sums[0]);
-}
 
 #endif

@@ -70,6 +70,15 @@ INLINE vec_i32 load_u16_as_i32(const void *src)
 }
 INLINE vec_f32 i32_to_f32(vec_i32 v) { return __builtin_convertvector(v, vec_f32); }
 
+/* Swap each lane with the one whose index differs in the bit DISTANCE. The compiler makes one shuffle of this. */
+INLINE vec_f32 swap_lanes(vec_f32 v, const int DISTANCE)
+{
+    vec_f32 swapped = {0};
+    UNROLLED for (int lane = 0; lane < LANES; lane++)
+        swapped[lane] = v[(lane ^ DISTANCE) % LANES];
+    return swapped;
+}
+
 /* Swap lanes 0 and 1, lanes 2 and 3, and so on. */
 INLINE vec_f32 swap_lane_pairs(vec_f32 v) { return (vec_f32)((vec_u64)v << 32 | (vec_u64)v >> 32); }
 

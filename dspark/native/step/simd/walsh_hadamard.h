@@ -11,16 +11,13 @@
 #include "../common.h"
 #include "simd.h"
 
-/* Do the step for a distance below LANES. The compiler turns the loop into one shuffle and a constant. */
+/* Do the step for a distance below LANES. The compiler turns the loop into a constant. */
 INLINE vec_f32 butterfly_lanes(vec_f32 x, const int DISTANCE)
 {
-    vec_f32 partners = {0};
     vec_f32 signs = {0};
-    UNROLLED for (int lane = 0; lane < LANES; lane++) {
-        partners[lane] = x[lane ^ DISTANCE];
+    UNROLLED for (int lane = 0; lane < LANES; lane++)
         signs[lane] = lane & DISTANCE ? -1.0f : 1.0f;
-    }
-    return fmadd(x, signs, partners);
+    return fmadd(x, signs, swap_lanes(x, DISTANCE));
 }
 
 /* Transform each block of `x` in place. `block_size` is a power of two, and both it and LANES divide `count`. */
