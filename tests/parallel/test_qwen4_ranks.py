@@ -83,4 +83,4 @@ def test_ranks_with_different_instruction_sets_choose_the_same_experts(two_ranks
             stored[name] = from_floats(as_floats(tensor)[:1] * (1 + 2e-7 * rng.standard_normal(tensor.shape, "f4")))
     with two_ranks(CONFIG, stored, instructions=(None, instructions)) as forward:
         first, second = forward(Segment(0, 0, PROMPT), tap_layers=[FINAL_NORM])
-    assert relative_error(widened(first.taps), widened(second.taps)) < 0.05
+    assert np.array_equal(first.taps, second.taps)

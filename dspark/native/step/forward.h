@@ -181,8 +181,6 @@ static void run_layers(thread_context *ctx)
         if (!connected)
             return;
     }
-    if (uses_all_reduce(ctx) && net->stream_count && net->expert_count && !compare_instruction_sets(ctx))
-        return;
     if (net->mtp_projection.out_features) {
         run_row_stage(ctx, mtp_norm_inputs);
         run_stage(ctx, mtp_input_projection, threads_for_matmul(ctx, &net->mtp_projection));

@@ -45,7 +45,7 @@ INLINE void dot_queries_with_keys(const int FORMAT, const char *const keys[KEY_T
         UNROLLED for (int half = 0; half < 2; half++) {
             UNROLLED for (int q = 0; q < QUERY_TILE; q++) {
                 const float *eight = queries + min_i64(q, query_count - 1) * head_dim + i + 8 * half;
-                vec_f32 query = X86(broadcast_f32x8)(_mm256_loadu_ps(eight));
+                vec_f32 query = load_eight_twice(eight);
                 PIN_REGISTER(query);
                 UNROLLED for (int pair = 0; pair < PAIRS; pair++)
                     sums[q][pair] = fmadd(key_pairs[half][pair], query, sums[q][pair]);

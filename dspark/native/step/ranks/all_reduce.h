@@ -39,8 +39,6 @@ _Static_assert(SLICE_ROWS % TILE_ROWS == 0, "a slice begins at a tile of the act
 
 #define BF16_NAN 0x7fc0
 #define FNV_PRIME 0x100000001b3
-#define STRINGIFY(name) #name
-#define EXPAND_AND_STRINGIFY(macro) STRINGIFY(macro)
 
 INLINE float read_scale(const char *block)
 {
@@ -288,26 +286,12 @@ static int receive_attention_and_send_ffn(thread_context *ctx, const decoder_lay
     return receive_attention(ctx, layer) && send_ffn(ctx, layer);
 }
 
-/* Replace the router's scores by those of rank 0. */
-static int broadcast_router_scores(thread_context *ctx)
-{
-    const rank_group *group = ctx->pass->group;
-    const int64_t count = ctx->pass->rows * round_up(ctx->net->expert_count, BLOCK);
-    memcpy(ctx->shards + group->rank * count, ctx->routing.scores, (size_t)count * sizeof(float));
-    if (group->gather(group->context, ctx->shards, count * 4))
-        return 0;
-    memcpy(ctx->routing.scores, ctx->shards, (size_t)count * sizeof(float));
-    return 1;
-}
-
 /* Route the rows, compute this rank's shard of the experts, and begin their all-reduce. */
 static int send_moe(thread_context *ctx, const decoder_layer *layer)
 {
     uint64_t *digest = ctx->pass->group->routing_digest;
     run_row_stage(ctx, norm_for_router);
     run_stage(ctx, moe_router_reproducibly, threads_for_matmul(ctx, &layer->experts.router));
-    if (ctx->kernels_differ && !broadcast_router_scores(ctx))
-        return 0;
     run_moe_after_router(ctx, layer);
     /* Python compares this hash between the ranks after the pass. */
     for (int64_t choice = 0; choice < ctx->pass->rows * ctx->net->active_experts; choice++)
@@ -325,23 +309,6 @@ static int all_reduce_embeddings(thread_context *ctx)
 {
     const all_reduce_spec spec = {.quant_bytes = 2, .scale = 1};
     return send_sums(ctx, quantize_embeddings, spec) && receive_sums(ctx, spec);
-}
-
-/* Set `ctx->kernels_differ` if the ranks use different instruction sets. Every rank computes the hyper-connection
- * mixers itself, so the routers' inputs then differ in their rounding, and each layer needs
- * `broadcast_router_scores`. */
-static int compare_instruction_sets(thread_context *ctx)
-{
-    static const char own_name[BLOCK] = EXPAND_AND_STRINGIFY(KERNEL_TABLE_NAME);
-    const rank_group *group = ctx->pass->group;
-    char *names = (char *)ctx->shards;
-    memcpy(names + group->rank * BLOCK, own_name, BLOCK);
-    if (group->gather(group->context, names, BLOCK))
-        return 0;
-    for (int64_t rank = 0; rank < group->size; rank++)
-        if (memcmp(names + rank * BLOCK, own_name, BLOCK))
-            ctx->kernels_differ = 1;
-    return 1;
 }
 
 /* Begin a layer's first all-reduce. The residual stream lacks its result until `run_ffn_with_all_reduce`. */

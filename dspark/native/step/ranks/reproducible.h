@@ -1,10 +1,10 @@
-/* RMSNorm, residual addition and the MoE router, with the same bits on every instruction set. Nothing here is fused,
- * and no order of summation depends on LANES.
+/* RMSNorm, residual addition and the MoE router for all_reduce.h.
  *
- * Under tensor parallelism, each rank holds a shard of every expert and runs the router itself. Ranks on different CPUs
- * must select the same experts, even if two scores differ only in their last bit. So all_reduce.h uses these functions
- * for the router and for every update of the residual stream. Hyper-connection mixers would be too slow this way, and
- * `compare_instruction_sets` in all_reduce.h handles them.
+ * Under tensor parallelism, each rank holds a shard of every expert and runs the router itself. All ranks must select
+ * the same experts, even if two scores differ only in their last bit, so no order of summation depends on LANES.
+ *
+ * Unlike their counterparts in a single rank's pass, these functions fuse no multiplication with an addition. Using
+ * those instead would change the texts of ranks, and would need a new version of the arithmetic.
  */
 #ifndef DSPARK_STEP_RANKS_REPRODUCIBLE_H
 #define DSPARK_STEP_RANKS_REPRODUCIBLE_H

@@ -17,7 +17,6 @@ typedef int8_t quarter_vec_i8 __attribute__((vector_size(LANES)));
 #define PLAIN_VECTORS
 #define PIN_REGISTER(v) (void)(v)
 
-INLINE float reduce_sum(vec_f32 v) { return (v[0] + v[2]) + (v[1] + v[3]); }
 #define SCALAR_MAX(a, b) ((a) > (b) ? (a) : (b))
 INLINE float reduce_max(vec_f32 v) { return SCALAR_MAX(SCALAR_MAX(v[0], v[2]), SCALAR_MAX(v[1], v[3])); }
 INLINE int32_t reduce_max_i32(vec_i32 v) { return SCALAR_MAX(SCALAR_MAX(v[0], v[2]), SCALAR_MAX(v[1], v[3])); }

@@ -107,7 +107,6 @@ struct thread_context {
     all_reduce_spec all_reduce;
     int64_t slice_start; /* the row of the whole pass at which `residual` begins; see `run_slices` */
     int overlaps;        /* whether other slices are computed while this one's sums are in transit */
-    int kernels_differ;  /* whether the ranks use different instruction sets */
     norm_request norm;
     const stream_mixer *mixer;
     const float *output_norm; /* the RMSNorm weight for the current sublayer's output, or NULL */

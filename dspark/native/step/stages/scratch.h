@@ -141,10 +141,6 @@ static size_t alloc_pass_scratch(thread_context *ctx, int max_threads)
         ctx->quantized_sums =
             arena_alloc(&scratch, pass->group->size * pass->rows * max_all_reduce_row_bytes(net->hidden_size));
         ctx->rounding_errors = ALLOC_ARRAY(&scratch, pass->rows * net->hidden_size, float);
-        /* `broadcast_router_scores` needs this buffer. */
-        if (net->stream_count)
-            ctx->shards =
-                ALLOC_ARRAY(&scratch, pass->group->size * pass->rows * round_up(net->expert_count, BLOCK), float);
     }
 
     if (uses_all_gather(ctx)) {
