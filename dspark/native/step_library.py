@@ -19,7 +19,7 @@ from dspark.native import kernels
 from dspark.native.loader import VARIABLE, Library, Signatures
 from dspark.process import topology
 
-INTERFACE = 27
+INTERFACE = 28
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
 MAX_HEAD_DIM = 512
@@ -151,6 +151,16 @@ class KvTransform(ctypes.Structure):
     )
 
 
+class BlockConvolution(ctypes.Structure):
+    __slots__ = ()
+    _fields_ = (
+        ("projection", Matrix),
+        ("base", _POINTER),
+        ("kernel_size", _LONG),
+        ("group_size", _LONG),
+    )
+
+
 class DecoderLayer(ctypes.Structure):
     __slots__ = ()
     _fields_ = (
@@ -191,6 +201,10 @@ class DecoderLayer(ctypes.Structure):
         ("ffn_mixer", StreamMixer),
         ("indexer", IndexerWeights),
         ("kv_transforms", _POINTER),
+        ("non_causal", _LONG),
+        ("anchored_window", _LONG),
+        ("attention_convolution", BlockConvolution),
+        ("ffn_convolution", BlockConvolution),
     )
 
 
@@ -214,7 +228,6 @@ class Network(ctypes.Structure):
         ("full_kv_elements", _LONG),
         ("ring_kv_heads", _LONG),
         ("ring_kv_elements", _LONG),
-        ("non_causal", _LONG),
         ("gelu", _LONG),
         ("expert_count", _LONG),
         ("active_experts", _LONG),

@@ -42,7 +42,7 @@ def load_drafter(
     options = Options(device=device, dtype=dtype)
     DecoderEngine.check_options(options)
     config, stored = find_tensors(checkpoint, source)
-    if options.packed and packed_drafter.is_supported(config, max_positions):
+    if options.packed and packed_drafter.is_supported(config):
         with add_path_to_errors(checkpoint.directory):
             return PackedDrafter(config, stored, max_positions=max_positions, share=share)
     from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork

@@ -89,7 +89,7 @@ class CheckpointSpec:
             slot_bytes=position_bytes * (config.tail or 0),
             table_bytes=0 if config.tail is None else 8 * config.head_dim,
             cache_grows=options.packed,
-            has_kv_pool=options.packed and options.ranks == 1 and packed_drafter.is_supported(config, None),
+            has_kv_pool=options.packed and options.ranks == 1 and packed_drafter.is_supported(config),
             on_gpu=options.device != "cpu",
         )
         return limit_to_window(self, whole)

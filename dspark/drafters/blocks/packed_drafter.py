@@ -1,9 +1,10 @@
-"""The DSpark drafter's network on the packed engine, which is dspark's C code for CPUs.
+"""The network of DSpark and DFlash drafters on the packed engine, which is dspark's C code for CPUs.
 
 It replaces torch's `DrafterNetwork`, whose module explains the architecture. It turns the target's hidden states (taps)
-into KV entries, computes all draft positions (a block) in one pass, and applies the Markov head for each draft.
+into KV entries, computes all draft positions (a block) in one pass, and applies the Markov head or DFlash 2's
+selector for each draft.
 
-The checkpoint's matrices are quantised to 8 bits while they load. That changes the acceptance rate a little, but not
+Matrices in floats are quantised to 8 bits while they load. That changes the acceptance rate a little, but not
 the output, because the verifier receives the very distribution that each draft was sampled from.
 """
 
@@ -18,14 +19,17 @@ import gguf
 import numpy as np
 
 from dspark.drafters.blocks.drafter_config import DrafterConfig
+from dspark.drafters.blocks.packed_layers import BlockCache, complete_layers, decoder_config, engine_name
+from dspark.drafters.blocks.packed_selector import CODEBOOKS, PackedSelector
 from dspark.drafters.blocks.shapes import check_drafter
+from dspark.models.config import ModelConfigError
 from dspark.models.engines.packed import network as packed_network
 from dspark.models.engines.packed.assembly import Names
-from dspark.models.engines.packed.cache import PackedCache
 from dspark.models.engines.packed.network import PackedNetwork
+from dspark.models.engines.packed.quantize import in_floats
 from dspark.models.engines.packed.weights import Buffer
 from dspark.models.engines.shares import Share
-from dspark.models.files.stored_tensor import TERNARY_FORMATS, StoredTensor, as_floats
+from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.models.segments import Segment
 from dspark.models.shapes import EMBED
 from dspark.native import step_library
@@ -40,18 +44,12 @@ WAITING_PROMPT_ROWS = 256
 """The capacity for one chunk of a prompt's taps, in addition to a round's taps of every request."""
 
 
-def is_supported(config: DrafterConfig, max_positions: int | None = None) -> bool:
+def is_supported(config: DrafterConfig) -> bool:
     """Return whether the C kernels support this drafter, and this machine has the library."""
-    positions = max_positions or config.max_context
-    if config.window_slides:
-        positions += config.block_rows
     return (
         packed_network.is_supported(config.decoder)
         and not (config.markov_rank % BLOCK or config.tap_width % BLOCK)
-        and config.qwen_arithmetic
         and config.markov_head == "vanilla"
-        and len(config.causal) in (0, config.layers)
-        and all(window >= positions for window in config.windows if window)
     )
 
 
@@ -83,23 +81,31 @@ class PackedDrafter:
     ) -> None:
         check_drafter(config, stored, embedding=True)
         if share is not None:
+            if config.convolution:
+                raise ModelConfigError("ranks cannot share DFlash 2's convolutions: give --tensor-parallel-size 1")
             config = share.sizes(config)
             stored = share.packed(stored)
         self.config = config
-        packed = {name: _mark_for_q8(name, tensor) for name, tensor in stored.items() if name not in _CONFIDENCE}
+        packed = {
+            engine_name(config, name): _mark_for_q8(name, tensor)
+            for name, tensor in stored.items()
+            if name not in (*_CONFIDENCE, *CODEBOOKS)
+        }
         self._network = PackedNetwork(
-            config.decoder,
+            decoder_config(config),
             packed,
             Names("layers.", EMBED, "norm.weight", "lm_head.weight"),
             positions=(max_positions or config.max_context) + config.block_rows,
-            whole_block=not config.causal,
+            rings=bool(config.windows),
             narrow=_NARROW,
             instructions=instructions,
             share=share,
         )
+        complete_layers(self._network, config)
         self._taps_to_hidden = self._network.panels.matrix("fc.weight")
         self._hidden_norm = self._network.vector("hidden_norm.weight")
         self._markov = _MarkovHead(self._network) if config.markov_rank else None
+        self._selector = PackedSelector(self._network, stored, config.selector.candidates) if config.selector else None
         self._confidence = _fold_confidence_head(config, stored)
         self.native_heads = (
             self._markov.with_confidence(*self._confidence) if self._markov and self._confidence else None
@@ -109,15 +115,15 @@ class PackedDrafter:
     def new_contexts(self, slots: int, length: int) -> PackedContexts:
         """Allocate the KV cache for `slots` contexts of `length` tokens."""
         columns = PANEL_COLUMNS[self._network.panels.code]
-        cache = PackedCache(self.config.decoder, slots, length + self.config.block_rows, columns=columns)
+        cache = BlockCache(self._network.config, slots, length + self.config.block_rows, columns=columns)
         return PackedContexts(self, cache, min(length, self._network.positions))
 
-    def extend(self, cache: PackedCache, places: Sequence[tuple[int, int, int]], taps: np.ndarray) -> None:
+    def extend(self, cache: BlockCache, places: Sequence[tuple[int, int, int]], taps: np.ndarray) -> None:
         """Write KV entries for each (slot, first position, count) in `places`. `taps` holds bf16 values as uint16."""
         self._network.extend(cache, places, taps, self._taps_to_hidden, self._hidden_norm)
 
     def blocks(
-        self, cache: PackedCache, places: Sequence[tuple[int, int, int]], depths: Sequence[int]
+        self, cache: BlockCache, places: Sequence[tuple[int, int, int]], depths: Sequence[int]
     ) -> list[tuple[np.ndarray, np.ndarray]]:
         """Run the forward pass for each (slot, context length, last committed token) in `places`.
 
@@ -135,8 +141,11 @@ class PackedDrafter:
     def draft_logits(
         self, block: tuple[np.ndarray, np.ndarray], previous: Sequence[int], best: int = 0, also: int = -1
     ) -> np.ndarray:
-        """Return the logits after the tokens `previous`: that position's base logits plus the Markov head's bias."""
-        base: np.ndarray = block[0][len(previous) - 1]
+        """Return the logits after the tokens `previous`: the base logits, as Markov head or selector change them."""
+        row = len(previous) - 1
+        base: np.ndarray = block[0][row]
+        if self._selector is not None:
+            return self._selector.logits(base, block[1][row], previous[-1])
         if self._markov is None:
             return base.copy()  # the caller writes to it
         return self._markov.logits(base, previous[-1])
@@ -214,7 +223,7 @@ class PackedContexts:
     and values are then read once for all requests.
     """
 
-    def __init__(self, drafter: PackedDrafter, cache: PackedCache, length: int) -> None:
+    def __init__(self, drafter: PackedDrafter, cache: BlockCache, length: int) -> None:
         self._drafter = drafter
         self._cache = cache
         self._length = length
@@ -225,6 +234,15 @@ class PackedContexts:
 
     def extend(self, slot: int, first: int, taps: np.ndarray) -> None:
         """Add the taps of the positions from `first` on. Raises ValueError if they do not fit the slot."""
+        tail = self._drafter.config.tail
+        if tail is not None and first >= 0 and len(taps) > tail:  # no block will attend to the earlier ones
+            first += len(taps) - tail
+            taps = taps[-tail:]
+        step = self._cache.max_extension
+        for start in range(0, len(taps) or 1, step):
+            self._add(slot, first + start, taps[start : start + step])
+
+    def _add(self, slot: int, first: int, taps: np.ndarray) -> None:
         count = len(taps)
         if slot in self._pending or self._pending_rows + count > len(self._taps):
             self.catch_up()
@@ -260,8 +278,8 @@ class PackedContexts:
 def _mark_for_q8(name: str, tensor: StoredTensor) -> StoredTensor:
     """Mark a matrix for quantisation to Q8_0.
 
-    The target's embedding keeps its stored format. So does a ternary LM head, which would grow fourfold.
+    The target's embedding keeps its stored format. So does a matrix that is quantised already, which would only grow.
     """
-    if len(tensor.shape) != 2 or name == EMBED or tensor.kind in TERNARY_FORMATS:
+    if len(tensor.shape) != 2 or name == EMBED or not in_floats(tensor):
         return tensor
     return replace(tensor, packed_kind=int(gguf.GGMLQuantizationType.Q8_0))

@@ -16,6 +16,7 @@
 #include <string.h>
 
 #include "layers/attention.h"
+#include "layers/block_convolution.h"
 #include "layers/delta_net.h"
 #include "layers/embedding.h"
 #include "layers/ffn.h"
@@ -140,6 +141,10 @@ static int run_ffn(thread_context *ctx, const decoder_layer *layer)
 /* Run one decoder layer. */
 static int run_layer(thread_context *ctx, const decoder_layer *layer, pass_args *reduced_pass)
 {
+    if (layer->attention_convolution.kernel_size) {
+        run_convolved_layer(ctx, layer);
+        return 1;
+    }
     const int drops_rows = can_drop_rows(ctx);
     const int cache_only = drops_rows && !ctx->pass->logit_count;
     const int is_delta_net = layer->delta.qkv.out_features > 0;

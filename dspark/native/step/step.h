@@ -138,6 +138,13 @@ typedef struct {
     const float *centres;        /* [KV_SPLIT / BLOCK, head_dim], or NULL if the keys are not centred */
 } kv_transform;
 
+/* DFlash 2's convolutions before and after one sublayer. See layers/block_convolution.h. Other models have all 0. */
+typedef struct {
+    matrix projection; /* Its output features are [2, kernel_size, hidden_size / group_size]. */
+    const float *base; /* [2, kernel_size, hidden_size], with the row's own weights first */
+    int64_t kernel_size, group_size;
+} block_convolution;
+
 /* The weights and sizes of one decoder layer. Every `*_norm` is an RMSNorm weight, or NULL if the model has none there.
  * A layer without `k` reads the KV cache of an earlier layer. One with `k` but without `v` uses its keys as values. */
 typedef struct {
@@ -168,6 +175,10 @@ typedef struct {
     stream_mixer attention_mixer, ffn_mixer; /* With several streams, these replace `input_norm` and `ffn_norm`. */
     indexer_weights indexer;
     const kv_transform *kv_transforms; /* [kv_heads], or NULL, as it must be unless the KV cache is int8 */
+    /* The remaining fields are for block drafters. */
+    int64_t non_causal;      /* whether the new rows of a request also attend to those after them */
+    int64_t anchored_window; /* whether `window` counts the positions before the first new row, for all rows alike */
+    block_convolution attention_convolution, ffn_convolution;
 } decoder_layer;
 
 /* A whole model, one rank's shard of it, or the consecutive layers of one pipeline stage. */
@@ -190,8 +201,7 @@ typedef struct {
     int64_t full_kv_heads, full_kv_elements;
     /* These are the same sums over the layers that cache a sliding window in a ring buffer. */
     int64_t ring_kv_heads, ring_kv_elements;
-    int64_t non_causal; /* whether all new rows of a request attend to each other, as in a block drafter */
-    int64_t gelu;       /* whether the FFN is GeGLU instead of SwiGLU */
+    int64_t gelu; /* whether the FFN is GeGLU instead of SwiGLU */
     int64_t expert_count;
     int64_t active_experts; /* the router's top-k */
     int64_t softmax_of_all; /* whether the router's softmax covers all experts instead of the top-k */

@@ -55,11 +55,20 @@ class DFlash:
         return hidden, self.model.compute_logits(hidden, lambda rows: rows @ self.head.T)
 
     @torch.no_grad()
+    def block(self, taps, anchor):
+        """Hidden rows and base logits of one request's drafts."""
+        positions = torch.arange(len(taps) + self.model.block_size)
+        (hidden,), (base,) = self.rows(taps[None], torch.tensor([anchor]), positions[None])
+        return hidden, base
+
     def logits(self, taps, previous):
-        previous, positions = torch.tensor(previous), torch.arange(len(taps) + self.model.block_size)
-        (hidden,), (base,) = self.rows(taps[None], previous[:1], positions[None])
-        if not self.second:
-            return base
+        hidden, base = self.block(taps, previous[0])
+        return self.select(hidden, base, previous) if self.second else base
+
+    @torch.no_grad()
+    def select(self, hidden, base, previous):
+        """Log-probabilities after DFlash 2's selector."""
+        previous = torch.tensor(previous)
         _, candidates, q = self.model.candidate_selector.select(hidden[:, None], base[:, None], previous, 1.0)
         return torch.zeros_like(base).scatter(1, candidates[:, 0], q[:, 0]).log()
 

@@ -15,6 +15,7 @@ from dspark.drafters.blocks.stored_drafter import StoredDrafter, target_embeddin
 from dspark.errors import UserError
 from dspark.models.engines.on_torch.loading import as_tensor
 from dspark.models.shapes import EMBED, HEAD
+from dspark.native import step_library
 from dspark.random_models.tiny_pair import draft_ids, drafter_weights, write_target
 from dspark.targets.source import open_target
 from dspark.training import portable
@@ -23,6 +24,7 @@ from tests.drafters.blocks.outside_drafters import DFlash, Gemma4
 from tests.drafters.blocks.plain_drafter import plain_draft
 from tests.support.drafts import compatibility
 
+IS_COMPILED = step_library.library() is not None
 LAYERS = {
     "model_type": "qwen3",
     "hidden_size": 64,
@@ -129,6 +131,7 @@ def test_a_layout_drafts_like_the_plain_implementation(case, dtype, source, tmp_
     offered = compatibility(source, source.tokenizer(), tmp_path, stored.config)
     assert (offered.tap_layers, offered.tap_width, stored.config.block_size) == ((0, 2), 64, 7)
     drafter, worst = load_drafter(stored, source, device="cpu", dtype=dtype, max_positions=32), 0
+    assert isinstance(drafter, PackedDrafter) == (dtype == "packed" and IS_COMPILED and "head" not in meaning)
     bound = 0.08 if isinstance(drafter, PackedDrafter) else 1e-5  # weights and activations of 8 bits
     for end, previous, logits, confidences in rounds(drafter, stored.draft_ids):
         plain, confidence_logits = plain_draft(

@@ -40,9 +40,21 @@ from tests.support.drafts import GivenBlocks
 
 pytestmark = pytest.mark.system
 
+ROWS = TAPS.view(torch.uint16).numpy()
 WINDOW = {"layer_types": ["sliding_attention"] * 2, "sliding_window": 6, "use_sliding_window": True}
 SCALES = {"input_embedding_scale": 3.0, "output_multiplier": 0.5, "final_logit_softcapping": 4.0}
 YARN = {"rope_type": "yarn", "rope_theta": 500.0, "factor": 4.0, "original_max_position_embeddings": 128}
+
+
+def dflash2(target, nested=(), **fields):
+    """Make a DFlash 2 with kernels below 1. Larger ones sharpen attention until any rounding changes its result."""
+    theirs = DFlash(target, SECOND | dict(nested), **fields)
+    for name, weight in theirs.model.state_dict().items():
+        if "kernel_projection" in name:
+            weight.mul_(0.25)
+    return theirs
+
+
 CASES = {
     "dflash": DFlash,
     "causal windows": lambda target: DFlash(target, **WINDOW),
@@ -53,8 +65,10 @@ CASES = {
     "scales": lambda target: DFlash(target, SCALES),
     "multiplier": lambda target: DFlash(target, output_multiplier=0.5),
     "yarn": lambda target: DFlash(target, rope_parameters=YARN),
-    "dflash 2": lambda target: DFlash(target, SECOND),
-    "dflash 2, all fields": lambda target: DFlash(target, SECOND | SCALES, **WINDOW, is_causal=False),
+    "dflash 2": dflash2,
+    "dflash 2, all fields": lambda target: dflash2(target, SCALES, **WINDOW, is_causal=False),
+    "dflash 2, published kernels": lambda target: dflash2(target, {"conv_kernel_size": 2}, **WINDOW),
+    "dflash 2, small groups": lambda target: dflash2(target, {"conv_group_size": 4}),
     "gemma 4": Gemma4,
     "gemma 4 with values": lambda target: Gemma4(attention_k_eq_v=False),
 }
@@ -87,6 +101,8 @@ def loaded(directory, target, dtype="fp32", device="cpu", **more):
 
 def worst_error(ours, theirs):
     """Infinite if the tokens that can be drafted differ."""
+    if isinstance(ours, PackedDrafter) and ours.config.selector:
+        return worst_error_of_packed_selector(ours, theirs)
     errors = []
     for end, previous, logits, _ in rounds(ours, np.arange(VOCAB)):
         wanted = theirs.logits(TAPS[:end].float(), previous).numpy()
@@ -98,16 +114,44 @@ def worst_error(ours, theirs):
     return max(errors)
 
 
+def worst_error_of_packed_selector(ours, theirs):
+    """Rounding changes which tokens are the best sixteen, so network and selector are compared one after the other."""
+    errors, contexts = [], ours.new_contexts(1, 24)
+    previous = [5, 200, 17, 17, 3, 287, 0]
+    for first, end in ((0, 3), (3, 13), (13, 23)):
+        contexts.extend(0, first, ROWS[first:end])
+        [block] = contexts.blocks([(0, end, previous[0])], [7])
+        errors.append(difference(block[0], theirs.block(TAPS[:end].float(), previous[0])[1].numpy()))
+        logits = torch.tensor(np.array([ours.draft_logits(block, previous[: row + 1]) for row in range(7)]))
+        wanted = theirs.select(torch.tensor(block[1]), torch.tensor(block[0]), previous)
+        possible = wanted.isfinite()
+        errors.append(difference(logits.log_softmax(-1)[possible].numpy(), wanted[possible].numpy()))
+        errors.append(0 if logits.isfinite().equal(possible) else np.inf)
+    return max(errors)
+
+
 @pytest.mark.parametrize("dtype", ["fp32", "packed"])
 @pytest.mark.parametrize("case", CASES)
 def test_logits_are_those_of_their_code(case, dtype, made, target):
     theirs, directory = made(case)
     ours = loaded(directory, target, dtype)
-    packed = dtype == "packed" and step_library.library() is not None and case in ("dflash", "yarn")
+    packed = dtype == "packed" and step_library.library() is not None
     error = worst_error(ours, theirs)
     print(f"{case}, {type(ours).__name__}: {error:.1e}")
     assert isinstance(ours, PackedDrafter) == packed
-    assert error < (0.08 if packed else 2e-5)
+    packed_bound = 0.2 if ours.config.convolution else 0.08  # a dynamic kernel multiplies two rounded values
+    assert error < (packed_bound if packed else 2e-5)
+
+
+@pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
+@pytest.mark.parametrize("case", CASES)
+def test_without_rounding_to_8_bits_the_packed_network_is_theirs(case, made, target, monkeypatch):
+    """What remains is the KV cache in fp16. A small mistake would hide behind the error of 8 bits."""
+    monkeypatch.setattr("dspark.drafters.blocks.packed_drafter._mark_for_q8", lambda name, tensor: tensor)
+    theirs, directory = made(case)
+    error = worst_error(loaded(directory, target, "packed"), theirs)
+    print(f"{case}, packed in floats: {error:.1e}")
+    assert error < 0.01
 
 
 @pytest.mark.parametrize("case", ["dflash", "dflash 2"])
@@ -225,14 +269,17 @@ def test_a_workers_round_in_graphs_drafts_what_the_host_drafts(case, made, targe
     assert max(distance(*pair) for pair in zip(*proposals, strict=True)) < 1e-3
 
 
+@pytest.mark.parametrize("dtype", ["fp32", "packed"])
 @pytest.mark.parametrize("case", ["open windows", "scales", "gemma 4"])
-def test_two_ranks_compute_the_logits_of_one(case, made, target):
+def test_two_ranks_compute_the_logits_of_one(case, dtype, made, target, monkeypatch):
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")  # ranks in one process would wait for each other's thread pool
     directory = made(case)[1]
 
     def base(group=None):
-        contexts = loaded(directory, target, share=group and Share.of(read(directory), group)).new_contexts(1, 24)
-        contexts.extend(0, 0, TAPS)
-        return contexts.blocks([(0, 23, 5)], [7])[0][0]
+        network = loaded(directory, target, dtype, share=group and Share.of(read(directory), group))
+        contexts = network.new_contexts(1, 24)
+        contexts.extend(0, 0, ROWS)
+        return torch.tensor(np.array(contexts.blocks([(0, 23, 5)], [7])[0][0]))
 
     with groups_of(2) as groups:
         torch.testing.assert_close(torch.cat(on_all(groups, base), dim=1), base(), atol=1e-4, rtol=1e-4)
@@ -289,6 +336,7 @@ def test_other_spellings_mean_the_same(made):
     speculators |= {"block_size": 8, "mask_token_id": MASK}
     assert from_json(speculators | {"speculators_model_type": "dflash"}) == unscaled(plain)
     assert from_json(speculators | SECOND | {"speculators_model_type": "dflash2"}) == unscaled(second)
+    assert from_json(second | {"projector_type": "dflash2"}) == from_json(second)
     deepspec = {"architectures": ["Qwen3DSparkModel"], "markov_rank": 0, "enable_confidence_head": False}
     deepspec |= layers | plain["dflash_config"] | {"block_size": 7}
     assert from_json(deepspec) == replace(unscaled(plain), first_row=0)
@@ -304,6 +352,7 @@ def test_other_spellings_mean_the_same(made):
         ("dflash", {"is_neox_style": False}),
         ("dflash", {"use_aux_hidden_state": False}),
         ("dflash", {"projector_type": "domino"}),
+        ("dflash", {"projector_type": "dflash2"}),
         ("dflash", {"logit_scale": 2}),
         ("dflash", {"output_multiplier": "2"}),
         ("dflash 2", {"conv_group_size": 48}),

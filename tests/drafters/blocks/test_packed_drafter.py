@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from itertools import pairwise
 from unittest.mock import Mock
 
+import gguf
 import numpy as np
 import pytest
 import torch
+from gguf import GGMLQuantizationType as Kind
 
 from dspark.drafters.blocks import packed_drafter
+from dspark.drafters.blocks.drafter_config import Convolution, DrafterConfig, Selector
 from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
 from dspark.drafters.blocks.packed_drafter import PackedDrafter
+from dspark.drafters.blocks.packed_selector import best_tokens
 from dspark.models.families import from_hf
+from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.shapes import EMBED
 from dspark.native import step_library
 from dspark.random_models.tiny_pair import drafter_config, drafter_weights, hf_config, target_weights
@@ -173,6 +180,83 @@ def test_what_does_not_fit_the_slot_is_refused(drafter: PackedDrafter) -> None:
         contexts.blocks([(1, 0, 3)], [4])
     with pytest.raises(ValueError, match="outside the vocabulary"):
         contexts.blocks([(0, 0, TARGET.vocab_size)], [4])
+
+
+DFLASH2 = {"markov_rank": 0, "confidence_head": False, "draft_vocab_size": TARGET.vocab_size, "first_row": 1}
+DFLASH2 |= {"convolution": Convolution(3, 16), "selector": Selector(8, 16)}
+
+
+def random_drafter(instructions=None, **changes):
+    config = drafter_config(TARGET, **{"markov_rank": 32, "max_context": 2048} | changes)
+    weights = drafter_weights(config) | {EMBED: WEIGHTS[EMBED]}
+    stored = {name: from_tensor(tensor) for name, tensor in weights.items()}
+    return PackedDrafter(config, stored, instructions=instructions)
+
+
+@pytest.mark.parametrize("slides", [False, True])
+@pytest.mark.parametrize("windows", [(28, 28), (0, 50), (600, 28)])
+def test_a_ring_buffer_gives_the_bits_of_a_cache_that_keeps_everything(windows, slides, monkeypatch):
+    """Window and block fill the smallest ring exactly. The prompts are longer than a ring, and cross KV splits."""
+    taps = np.tile(ROWS, (40, 1))[np.random.default_rng(0).permutation(1600)]
+    ends = [5, 27, 28, 29, 33, 130, 131, 135, 511, 513, 540, 1500, 1503]
+
+    def run(drafter):
+        contexts, blocks = drafter.new_contexts(2, 1600), []
+        for first, end in pairwise([0, *ends]):
+            contexts.extend(0, first, taps[::-1][first:end])
+            contexts.extend(1, first, taps[first:end])
+            blocks.append(contexts.blocks([(0, end, 4), (1, end, 3)], [1, 4])[1][0].tobytes())
+        return blocks
+
+    in_rings = run(random_drafter(windows=windows, window_slides=slides, causal=(1,)))
+    whole = random_drafter(windows=windows, window_slides=slides, causal=(1,))
+    monkeypatch.setattr(DrafterConfig, "tail", None)
+    whole._network.config = replace(whole._network.config, ring_spare_tokens=2048)
+    assert in_rings == run(whole)
+
+
+def test_a_window_bounds_the_memory_of_a_slot():
+    cache = random_drafter(windows=(28, 28)).new_contexts(1, 2000)._cache
+    assert (cache.saved_bytes(2000), cache.max_extension) == (0, 32)
+
+
+def dflash2_logits(drafter, others):
+    contexts = drafter.new_contexts(1 + others, 48)
+    for slot in range(1 + others):
+        contexts.extend(slot, 0, ROWS[others - slot : 20])
+    places = [(slot, 20 - others + slot, 3 + others - slot) for slot in range(1 + others)]
+    block = contexts.blocks(places, [4] * len(places))[-1]
+    return np.array([drafter.draft_logits(block, [3, 9, 200, 9][:count]) for count in range(1, 5)])
+
+
+def test_a_convolution_reads_no_row_of_another_request():
+    drafter = random_drafter(**DFLASH2)
+    alone = dflash2_logits(drafter, others=0)
+    assert np.isfinite(alone).sum(axis=1).tolist() == [16] * 4
+    for threads in (1, 3):
+        drafter._network.use_threads(threads)
+        assert np.array_equal(dflash2_logits(drafter, others=3), alone)
+
+
+def test_dflash2_has_the_same_bits_with_every_instruction_set():
+    found = {dflash2_logits(random_drafter(one, **DFLASH2), 0).tobytes() for one in step_library.usable_instructions()}
+    assert len(found) == 1
+
+
+def test_candidates_are_the_best_tokens_and_of_equal_ones_the_first():
+    logits = np.array([1, 3, 1, -np.inf, 1, 2, 1], np.float32)
+    assert sorted(best_tokens(logits, 4)) == [0, 1, 2, 5]
+    assert sorted(best_tokens(logits, 7)) == list(range(7))
+    logits[6] = np.nan
+    assert [sorted(best_tokens(logits, count)) for count in (1, 3)] == [[6], [1, 5, 6]]
+
+
+def test_a_quantised_matrix_keeps_its_format():
+    stored = {name: from_tensor(tensor) for name, tensor in WEIGHTS.items()}
+    in_8_bits = PackedDrafter(CONFIG, stored, max_positions=64)._network.panels.size
+    head = WEIGHTS["lm_head.weight"].numpy()
+    stored["lm_head.weight"] = StoredTensor(int(Kind.Q4_0), gguf.quantize(head, Kind.Q4_0), head.shape)
+    assert PackedDrafter(CONFIG, stored, max_positions=64)._network.panels.size < in_8_bits
 
 
 def test_sizes_without_code_are_left_to_torch() -> None:

@@ -62,7 +62,6 @@ class PackedNetwork:
 
     Args:
         stored: the tensors of the checkpoint.
-        whole_block: the new tokens of a request attend to each other in both directions.
         rings: its KV caches keep only the window in sliding-window layers.
         narrow: the projections, and "head", whose activations may have 8 bits.
         instructions: one of `step_library.usable_instructions()`.
@@ -78,7 +77,6 @@ class PackedNetwork:
         names: Names,
         *,
         positions: int,
-        whole_block: bool = False,
         rings: bool = False,
         narrow: frozenset[str] = frozenset(),
         instructions: str | None = None,
@@ -122,7 +120,11 @@ class PackedNetwork:
             )
             self._work.group = ctypes.pointer(group)
         self._network = self._assembly.network(names, positions, rings)
-        self._network.non_causal = whole_block
+
+    def layer(self, index: int) -> step_library.DecoderLayer:
+        """Return the structure that passes read of a layer, so that a block drafter can fill in its own fields."""
+        layer: step_library.DecoderLayer = self._network.layers[index]
+        return layer
 
     def add_kv_transforms(self) -> bool:
         """Prepare the network for 8-bit KV caches, and for no others. Return whether any KV head needs a transform."""

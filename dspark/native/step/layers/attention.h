@@ -48,11 +48,15 @@ static void attention_gate_projection(const thread_context *ctx)
 INLINE range visible_positions(const thread_context *ctx, const segment *seg, int64_t row)
 {
     const decoder_layer *layer = current_layer(ctx);
-    const int64_t end = seg->start_position + (ctx->net->non_causal ? seg->row_count : row + 1);
-    range visible = {layer->window && end > layer->window ? end - layer->window : 0, end};
+    const int64_t position = seg->start_position + row;
+    range visible = {0, layer->non_causal ? seg->start_position + seg->row_count : position + 1};
+    if (layer->window && layer->anchored_window)
+        visible.begin = max_i64(0, seg->start_position - layer->window);
+    else if (layer->window)
+        visible = (range){max_i64(0, position + 1 - layer->window), min_i64(visible.end, position + layer->window)};
     /* An image token also sees the rest of its image. The sliding window still counts back from the token itself. */
     if (ctx->pass->images && layer->bidirectional_images)
-        visible.end = max_i64(end, ctx->pass->images->image_ends[seg->first_row + row]);
+        visible.end = max_i64(visible.end, ctx->pass->images->image_ends[seg->first_row + row]);
     return visible;
 }
 

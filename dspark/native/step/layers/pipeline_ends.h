@@ -15,7 +15,8 @@
 #include "../step.h"
 
 /* The entry of `tap_layers` for the last layer of the previous pipeline stage. A layer's tap is the input of the next
- * layer, which with hyper-connections only that layer's mixer can compute. */
+ * layer, which with hyper-connections only that layer's mixer can compute. In a whole model, and in its first pipeline
+ * stage, this is therefore the tap of the embedding. */
 #define PRECEDING_LAYER (-1)
 
 /* Return the number of floats in a row of all residual streams. */

@@ -109,6 +109,7 @@ struct thread_context {
     int overlaps;        /* whether other slices are computed while this one's sums are in transit */
     norm_request norm;
     const stream_mixer *mixer;
+    const block_convolution *convolution;
     const float *output_norm; /* the RMSNorm weight for the current sublayer's output, or NULL */
 
     /* These are the arguments of the pass. */
@@ -125,9 +126,10 @@ struct thread_context {
     /* All threads share these buffers. */
     float *residual;         /* [rows, hidden_size]: the residual stream */
     float *sublayer_output;  /* [rows, hidden_size]: an output that is not yet added to the residual stream */
+    float *convolved;        /* [rows, hidden_size]: a sublayer's input after DFlash 2's convolution */
     float *per_layer_inputs; /* [rows, layers, width of one input] */
     float *queries;          /* [KV heads, rows, query heads per KV head, head_dim] */
-    float *projected;        /* [rows, width]: attention's gate, DeltaNet's projections, or the n-gram keys */
+    float *projected;        /* [rows, width]: attention's gate, DeltaNet's projections, n-gram keys or kernels */
     float *shards;           /* [ranks, shard_floats]: the all-gather buffer, each [rows, that rank's columns] */
     char *quantized_sums;    /* [slices, ranks, rows of the slice, bytes per row]: the all-reduce buffer */
     float *rounding_errors;  /* [rows, hidden_size]: the error feedback of the 8-bit all-reduce */

@@ -121,6 +121,10 @@ static size_t alloc_pass_scratch(thread_context *ctx, int max_threads)
     projected_width = max_i64(projected_width, net->ngrams.key.out_features);
     intermediate_width = max_i64(intermediate_width, net->ngrams.key.in_features);
     ctx->sublayer_output = ALLOC_ARRAY(&scratch, pass->rows * net->hidden_size, float);
+    if (net->layer_count && net->layers->ffn_convolution.kernel_size) {
+        ctx->convolved = ALLOC_ARRAY(&scratch, pass->rows * net->hidden_size, float);
+        projected_width = round_up(net->layers->ffn_convolution.projection.out_features, BLOCK);
+    }
     ctx->per_layer_inputs = ALLOC_ARRAY(&scratch, pass->rows * net->per_layer_projection.out_features, float);
     ctx->queries = ALLOC_ARRAY(&scratch, pass->rows * attention_width, float);
     ctx->projected = ALLOC_ARRAY(&scratch, pass->rows * projected_width, float);
