@@ -23,7 +23,7 @@ from dspark.models.description import Description
 from dspark.models.engines.engine import AUTO, Options
 from dspark.models.engines.footprint import Footprint
 from dspark.models.engines.shares import Shareable
-from dspark.models.segments import FINAL_NORM, Logits, Taps, Target
+from dspark.models.segments import EMBEDDING_TAP, FINAL_NORM, Logits, Taps, Target
 from dspark.targets.outline import TargetOutline
 from dspark_proto import Compatibility, Lane
 
@@ -35,6 +35,8 @@ NEARLY_GREEDY_TEMPERATURE = 0.5
 """The temperature below which sampling mostly picks the likeliest token."""
 MATCH_SUPPORT = 64
 """The size of the draft distribution when only the drafted ids are sent to the verifier."""
+_EMBEDDING_TAP_IN_HELLO = FINAL_NORM - 1
+"""The number of the embedding's tap in HELLO, which has no negative ones. Peers only compare these numbers."""
 
 
 class ContextError(RuntimeError):
@@ -127,6 +129,11 @@ def drafts_in_passes(spec: DrafterSpec) -> bool:
     Otherwise one pass gives a whole block. A spec can set `in_passes` if its taps do not imply the answer.
     """
     return not spec.tap_width or FINAL_NORM in spec.target_layer_ids or getattr(spec, "in_passes", False)
+
+
+def wire_tap_layers(target_layer_ids: Sequence[int]) -> tuple[int, ...]:
+    """Return the `tap_layers` of a `Compatibility` for a drafter's taps."""
+    return tuple(_EMBEDDING_TAP_IN_HELLO if layer == EMBEDDING_TAP else layer for layer in target_layer_ids)
 
 
 def final_tap_width(target: DecoderConfig | TargetSizes) -> int | None:

@@ -14,6 +14,8 @@ from dspark.models.config import MAX_REPLAY_TOKENS, RING_SPARE_TOKENS, DecoderCo
 
 FINAL_NORM = 0xFFFF
 """The layer number that stands for the tap after the final norm, which is the input of the LM head."""
+EMBEDDING_TAP = -1
+"""The layer number that stands for the tap of the embedding, which is the input of the first layer."""
 PANEL = 32
 """The maximum number of positions that an engine saves as one unit."""
 MAX_WHOLE_SPAN_TOKENS = RING_SPARE_TOKENS
@@ -148,7 +150,7 @@ class Description(TargetSizes):
             cache_grows=compiled,
             has_kv_pool=compiled,
             eos_ids=config.eos_ids,
-            tap_layers=(*range(config.layers), FINAL_NORM),
+            tap_layers=(EMBEDDING_TAP, *range(config.layers), FINAL_NORM),
             head_width=config.residual_width if config.hyper_connections else 0,
             rollback=rollback,
             copies_prefixes=True,

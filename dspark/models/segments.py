@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from dspark.models.description import EMBEDDING_TAP as EMBEDDING_TAP
 from dspark.models.description import FINAL_NORM as FINAL_NORM
 from dspark.models.description import Description
 

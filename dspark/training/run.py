@@ -355,9 +355,12 @@ def parse_taps(text: str, layers: int) -> tuple[int, ...]:
         raise UserError("the target has one layer: nothing can be tapped before its last one")
     if text:
         try:
-            return tuple(sorted({int(part) for part in text.split(",")}))
+            taps = tuple(sorted({int(part) for part in text.split(",")}))
         except ValueError:
             raise UserError(f"--taps {text!r}: give zero-based layer numbers, for example 2,8,14,20,26") from None
+        if taps[0] < 0 or taps[-1] > layers - 2:  # DeepSpec would refuse a checkpoint that reads the last layer
+            raise UserError(f"--taps {text!r}: give layers from 0 to {layers - 2}, which is the last but one")
+        return taps
     last = layers - 2
     first = min(2, last)
     count = min(5, last - first + 1)

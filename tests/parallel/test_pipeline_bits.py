@@ -45,7 +45,7 @@ def chat(target, with_image=True):
     results = []
 
     def forward(*segments, logit_rows=None):
-        taps = [*range(description.layers), FINAL_NORM]
+        taps = [-1, *range(description.layers), FINAL_NORM]
         result = target.forward(cache, segments, tap_layers=taps, logit_rows=logit_rows)
         assert np.isfinite(result.logits).any(axis=1).all()
         results.append((result.logits.tobytes(), result.taps.tobytes(), list(result.best)))

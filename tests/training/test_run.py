@@ -220,6 +220,12 @@ def test_parse_taps(text: str, layers: int, taps: tuple[int, ...]) -> None:
     assert parse_taps(text, layers) == taps
 
 
+@pytest.mark.parametrize("text", ["-1,2", "2,3"])
+def test_training_taps_neither_the_embedding_nor_the_last_layer(text: str) -> None:
+    with pytest.raises(UserError, match="give layers from 0 to 2"):
+        parse_taps(text, 4)
+
+
 def test_a_target_of_one_layer_has_nothing_to_tap() -> None:
     with pytest.raises(UserError, match="one layer"):
         parse_taps("", 1)

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from dspark.app.diagnostics.worker_check import CheckError, Report
+from dspark.drafters.kind import wire_tap_layers
 from dspark_proto import Compatibility, Dtype, HelloParameters, Lane, prefix_digest, spoken_versions
 from dspark_proto.limits import IN_FLIGHT_MIN
 from dspark_proto.transports import Security, open_client
@@ -80,7 +81,7 @@ def agreement(pairs: Sequence[Drafts]) -> list[tuple[int, int]]:
 
 
 def _check_fits(facts: Mapping[str, Any], header: Header, texts: Sequence[Text]) -> None:
-    if (facts["tap_layers"], facts["tap_width"]) != header:
+    if (tuple(facts["tap_layers"]), facts["tap_width"]) != (wire_tap_layers(header.layers), header.width):
         raise CheckError(
             f"it reads layers {facts['tap_layers']} of width {facts['tap_width']}, and vLLM's drafter has read "
             f"{header.layers} of width {header.width}: give both the same model and drafter"

@@ -15,7 +15,6 @@ These are refused too:
 - interleaved rotation, attention sinks or `attention_value_scale`
 - `log_snr_conditioning`, gated queries, or a `dflash_query_causal` that another field contradicts
 - Gemma's experts or inputs per layer
-- taps of the embedding or of the last layer
 - a layout that leaves `sample_from_anchor` open
 """
 
@@ -43,6 +42,7 @@ from dspark.models.config import (
     positive,
     read_json,
 )
+from dspark.models.description import EMBEDDING_TAP
 from dspark.models.files.weight_files import MASK_EMBEDDING
 
 MARKOV_HEADS = ("vanilla", "gated", "rnn")
@@ -68,6 +68,7 @@ class DrafterConfig:
     """The sizes and conventions of a drafter.
 
     `target_layer_ids` are the zero-based, increasing indices of the target layers whose outputs are the taps.
+    The embedding is layer -1, and the last layer's output is taken before the final norm.
     `num_target_layers` is 0 if the checkpoint does not say. `block_size` is the number of drafts in a block, and so the
     largest depth.
 
@@ -130,12 +131,12 @@ class DrafterConfig:
         taps = self.target_layer_ids
         if not taps or list(taps) != sorted(set(taps)):
             raise ModelConfigError(f"target_layer_ids {list(taps)} must be a non-empty strictly increasing list")
-        if taps[0] < 0:
-            raise ModelConfigError(f"target_layer_ids {list(taps)}: a tap of the target's embedding is not supported")
-        if self.num_target_layers and taps[-1] >= self.num_target_layers - 1:
+        if taps[0] < EMBEDDING_TAP:
+            raise ModelConfigError(f"target_layer_ids {list(taps)} must not be below {EMBEDDING_TAP}, the embedding")
+        if self.num_target_layers and taps[-1] >= self.num_target_layers:
             raise ModelConfigError(
-                f"target_layer_ids {list(taps)} must lie in [0, {self.num_target_layers - 2}]: "
-                "the last layer's output is normed in some loaders and is refused"
+                f"target_layer_ids {list(taps)} go beyond the target's last layer, {self.num_target_layers - 1}: "
+                "use a drafter trained for this target"
             )
 
     def _check_attention(self) -> None:

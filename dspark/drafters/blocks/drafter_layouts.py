@@ -11,13 +11,14 @@ A wrong reading would only show as low acceptance. These are the rules:
   `speculative_tokens`.
 - SpecForge: the fields are inside `dflash_config`, and `use_swa` means what it does for DFlash.
 - DFlash: the fields of `dflash_config` win over those beside it. A window slides with each position, and `use_swa`
-  gives every layer one. `input_embedding_scale`, `output_multiplier` and `final_logit_softcapping` are obeyed, on
-  torch. Without the first, an embedding that Z Lab's layout borrows from a Gemma gets Gemma's factor, the square root
-  of its width.
+  gives every layer one. `input_embedding_scale`, `output_multiplier` and `final_logit_softcapping` are obeyed.
+  Without the first, an embedding that Z Lab's layout borrows from a Gemma gets Gemma's factor, the square root of its
+  width.
 - Gemma 4: it has the sizes and the rotation of Gemma's full attention, and the Markov bias is added after the soft cap,
   as in DeepSpec. Outside Gemma, `partial_rotary_factor` is ignored, as in DeepSpec.
 
-In every layout, `dflash_query_causal` is another name for `is_causal`.
+In every layout, `dflash_query_causal` is another name for `is_causal`, and the last layer's tap is not normed. That
+is how vLLM gives it, whereas the last of transformers' `hidden_states` is normed.
 """
 
 from __future__ import annotations
@@ -141,8 +142,9 @@ def _convert_dflash(raw: Fields) -> Fields:
     """Convert Z Lab's layout. `dflash_config` overrides the top-level fields, which are mostly the target's."""
     nested = raw.get("dflash_config") or {}
     fields = {**_DEFAULTS, **_NO_HEADS, "block_size": 16, **raw, **nested, "window_slides": True}
-    for name, wanted in (("markov_rank", 0), ("projector_type", None)):
-        if fields.get(name) != wanted:
+    projectors = (None, "dflash2") if _architecture(raw) == DFLASH2 else (None,)
+    for name, supported in (("markov_rank", (0,)), ("projector_type", projectors)):
+        if fields.get(name) not in supported:
             raise ModelConfigError(f"{name} {fields[name]!r} is not supported in a {_architecture(raw)}")
     if fields.get("is_causal") is None:
         fields["is_causal"] = nested.get("causal")

@@ -19,7 +19,7 @@ from dspark.drafters.blocks.network import BlockNetwork
 from dspark.drafters.blocks.shapes import drafter_shapes
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.draft_window import limit_to_window
-from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors
+from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors, wire_tap_layers
 from dspark.hub.hub import Located, locate_drafter
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, add_path_to_errors
 from dspark.models.engines.engine import Options
@@ -120,7 +120,7 @@ class CheckpointSpec:
             draft_identity=name.draft_identity,
             target_identity=target.identity(),
             tokenizer_hash=tokenizer_hash,
-            tap_layers=self.target_layer_ids,
+            tap_layers=wire_tap_layers(self.target_layer_ids),
             tap_dtype=Dtype.BF16,
             tap_width=self.network.tap_size,
         )

@@ -9,6 +9,7 @@ from typing import Annotated, TypeAlias
 
 from msgspec import Meta, Struct
 
+from dspark.models.segments import EMBEDDING_TAP, FINAL_NORM
 from dspark_spark.ranks import plans
 from dspark_spark.ranks.plans import MAX_SAVED_ARRAYS, Count, Length
 
@@ -17,6 +18,7 @@ MAX_TAPS = 64
 
 Arrays: TypeAlias = Annotated[list[bytes], Meta(min_length=1, max_length=MAX_SAVED_ARRAYS)]
 """One pipeline stage's part of a `Saved`."""
+TapLayer: TypeAlias = Annotated[int, Meta(ge=EMBEDDING_TAP, le=FINAL_NORM)]
 Seconds: TypeAlias = Annotated[float, Meta(ge=0, le=1e9)]
 
 
@@ -44,7 +46,7 @@ class MicroBatch(_Message):
     """Run a pass over `residual`, which is fp32 [tokens, width], and reply with `Rows`."""
 
     plan: plans.Forward
-    tap_layers: Annotated[list[Count], Meta(max_length=MAX_TAPS)]
+    tap_layers: Annotated[list[TapLayer], Meta(max_length=MAX_TAPS)]
     residual: bytes
 
 

@@ -152,8 +152,16 @@ def test_the_flat_name_is_refused_beside_other_layers_than_qwen3s():
 def test_what_a_speculators_config_leaves_open_is_refused(source):
     with pytest.raises(UserError, match="sample_from_anchor is missing"):
         from_json(speculators(3))
-    with pytest.raises(UserError, match="the last layer"):
-        from_json(speculators(7) | {"aux_hidden_state_layer_ids": [1, 4]}).check_target(source.config)
+    with pytest.raises(UserError, match="beyond the target's last layer"):
+        from_json(speculators(7) | {"aux_hidden_state_layer_ids": [1, 5]}).check_target(source.config)
+
+
+def test_a_drafter_may_read_the_embedding_and_the_last_layer(source, tmp_path):
+    publish(tmp_path, speculators(7) | {"aux_hidden_state_layer_ids": [0, 4]}, source)
+    config = read(tmp_path)
+    config.check_target(source.config)
+    assert config.target_layer_ids == (-1, 3)
+    assert compatibility(source, source.tokenizer(), tmp_path, config).tap_layers == (65534, 3)
 
 
 DFLASH = LAYERS | {

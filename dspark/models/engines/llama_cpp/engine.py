@@ -33,7 +33,7 @@ from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_digests import file_digest
 from dspark.models.saved import TRANSFER_BLOCK
-from dspark.models.segments import FINAL_NORM
+from dspark.models.segments import EMBEDDING_TAP, FINAL_NORM
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.native import step_library
 from dspark.process import host_memory, huge_pages, packages
@@ -315,7 +315,7 @@ def _choose_recurrent_slots(facts: probe.Facts, architecture: str) -> type[Recur
 
 
 def _list_tap_layers(facts: probe.Facts, architecture: str) -> tuple[int, ...]:
-    layers = list(range(facts.tapped))
+    layers = [EMBEDDING_TAP, *range(facts.tapped)] if facts.tapped else []
     if layers and architecture in _LAST_LAYER_TAP_ARCHITECTURES:
         layers.append(facts.tapped)
     if architecture in _FINAL_NORM_TAP_ARCHITECTURES:

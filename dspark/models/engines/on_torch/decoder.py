@@ -12,8 +12,8 @@ before any query can see them (causal masks stop at the segment's last token). T
 for recurrent layers (`recurrent_cache`).
 
 Layer indices of taps are zero-based indices of the layer whose *output* is tapped (the native DSpark convention).
-The tap `FINAL_NORM` comes after all others. With several streams, a layer's tap is the mixed input that follows it, as
-in SGLang, and `FINAL_NORM` is all streams before the last mixer.
+`EMBEDDING_TAP` comes before all others, and `FINAL_NORM` after them. With several streams, a layer's tap is the mixed
+input that follows it, as in SGLang, and `FINAL_NORM` is all streams before the last mixer.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from dspark.models.engines.on_torch.rotation import RopeTable
 from dspark.models.engines.on_torch.staging import Staging
 from dspark.models.engines.shares import Share
 from dspark.models.files.ngram_table import NgramTable
-from dspark.models.segments import FINAL_NORM, Segment
+from dspark.models.segments import EMBEDDING_TAP, FINAL_NORM, Segment
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,7 +225,7 @@ class TargetModel:
         x = self._embedded(ids)
         if self._embedding_scale != 1:
             x *= self._embedding_scale
-        taps = []
+        taps = [x.to(torch.bfloat16)] if EMBEDDING_TAP in tap_layers else []
         inputs = self._layer_inputs(ids, x) if self._layer_inputs else None
         for index, layer in enumerate(self._layers):
             layer_input = None if inputs is None else inputs[:, index]

@@ -126,7 +126,7 @@ class TestWithTheLibrary:
         first = register.choose(open_target(str(file)), ON_CPU).description
         monkeypatch.setattr(probe.subprocess, "run", None)
         assert register.choose(open_target(str(file)), ON_CPU).description == first
-        assert first.tap_layers == (0, 1, 2)
+        assert first.tap_layers == (-1, 0, 1, 2)
 
     def test_an_abort_ends_the_process_with_a_named_error(self, tmp_path):
         program = (

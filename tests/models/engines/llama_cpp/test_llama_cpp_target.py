@@ -32,7 +32,7 @@ def test_descriptions(files):
     gemma, lfm, mamba = (load(files[name]).description for name in ARCHITECTURES)
     layer_bytes = 2 * KV_HEADS * HIDDEN // 2 * 4
     assert [one.position_bytes for one in (gemma, lfm, mamba)] == [2 * layer_bytes, 2 * layer_bytes, 0]
-    assert [tuple(one.tap_layers) for one in (gemma, lfm, mamba)] == [(), (0, 1, 2), ()]
+    assert [tuple(one.tap_layers) for one in (gemma, lfm, mamba)] == [(), (-1, 0, 1, 2), ()]
     assert [(one.rollback, one.replays, one.saves_states) for one in (gemma, lfm, mamba)] == [
         (32, False, True),
         (16, False, True),
@@ -206,7 +206,7 @@ def test_a_qwen_gives_the_logits_and_the_final_norm_of_the_packed_engine(tmp_pat
     file, text, found = write_qwen(tmp_path), tokens(random.Random(8), 40), []
     for options in (EXACT, Options("packed", dtype="fp32", threads=1)):
         model = register.choose(open_target(file), options).load(64)
-        cache, taps = model.new_cache(1, 64), {"tap_layers": (1, FINAL_NORM)}
+        cache, taps = model.new_cache(1, 64), {"tap_layers": (-1, 1, FINAL_NORM)}
         model.forward(cache, [Segment(0, 0, text, 40)], logit_rows=[])
         model.forward(cache, [Segment(0, 40, [1, 2, 3, 4])], logit_rows=[])
         result = model.forward(cache, [Segment(0, 42, [5, 6, 7])], logit_rows=[2], **taps)

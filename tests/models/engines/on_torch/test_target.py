@@ -45,7 +45,7 @@ def test_logits_equal_transformers_at_every_position(pair: Pair) -> None:
 
 def test_taps_equal_the_hidden_states_of_transformers(pair: Pair) -> None:
     """The tap of layer i is the output of layer i: transformers' hidden_states[i + 1]. Rounded to bf16 once."""
-    tokens, layers = text(24), (0, 1, 2)
+    tokens, layers = text(24), (-1, 0, 1, 2)
     with torch.inference_mode():
         states = pair.theirs(torch.tensor([tokens]), output_hidden_states=True).hidden_states
     result = pair.ours.forward(pair.ours.new_cache(1, LENGTH), [Segment(0, 0, tokens)], tap_layers=layers)

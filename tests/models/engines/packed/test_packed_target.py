@@ -55,9 +55,9 @@ def reference(source: TargetSource) -> TargetModel:
 @pytest.mark.parametrize("instructions", step_library.usable_instructions())
 def test_logits_and_taps_are_those_of_the_network(source: TargetSource, instructions: str) -> None:
     ours, theirs = packed(source, instructions=instructions), reference(source)
+    segments = [Segment(1, 0, TOKENS), Segment(0, 0, TOKENS[:3])]
     found, wanted = (
-        model.forward(model.new_cache(2, 128), [Segment(1, 0, TOKENS), Segment(0, 0, TOKENS[:3])], tap_layers=(1, 2))
-        for model in (ours, theirs)
+        model.forward(model.new_cache(2, 128), segments, tap_layers=(-1, 1, 2)) for model in (ours, theirs)
     )
     # Keys and values are halves here: their share of the difference.
     assert torch.allclose(torch.from_numpy(found.logits), wanted.logits, atol=0.03)
