@@ -17,12 +17,15 @@ from safetensors.torch import load_file, save_file
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from torch import Tensor
 
-from dspark.drafters.blocks.drafter_config import DrafterConfig
+from dspark.drafters.blocks.drafter_config import DrafterConfig, from_json
+from dspark.drafters.blocks.drafter_layouts import DFLASH2
 from dspark.drafters.blocks.shapes import drafter_shapes
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.on_torch.loading import load_target, read_weights
 from dspark.models.families import from_hf
+from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import Segment
+from dspark.models.shapes import EMBED
 from dspark.random_models import tiny_hybrid
 from dspark.random_models.pair_tokenizer import pair_tokenizer
 from dspark.targets.source import open_target
@@ -226,11 +229,43 @@ def write_drafter(directory: Path, target: Path, seed: int = 1, **changes: objec
     config = drafter_config(source.config, markov_rank=source.config.hidden_size, **changes)
     weights = drafter_weights(config, seed)
     ids = draft_ids(config)
-    model = load_target(source, device="cpu", dtype=torch.float32)
-    lone = [Segment(token, 0, [token]) for token in range(config.vocab_size)]
-    hidden = model.forward(model.new_cache(config.vocab_size, 1), lone).hidden
-    weights["markov_head.markov_w1.weight"] = hidden
+    weights["markov_head.markov_w1.weight"] = _hidden_states_of_lone_tokens(source)
     weights["markov_head.markov_w2.weight"] = dict(read_weights(source))["lm_head.weight"][ids]
     weights["lm_head.weight"] = weights["lm_head.weight"] * 0.05
     write_checkpoint(directory, config, weights, ids, "# tiny\n")
     return directory
+
+
+def write_dflash2(directory: Path, target: Path, seed: int = 1) -> Path:
+    """Write a DFlash 2 drafter for a tiny target, whose drafts are often, and not always, right.
+
+    It has a sliding window, and taps the embedding and the last layer. Its hidden states are all near the same vector,
+    so that the selector's codebooks act as the target's bigram table, among candidates that the noise chooses.
+    """
+    source = open_target(str(target))
+    sizes = source.config
+    block = {"block_size": 5, "mask_token_id": sizes.vocab_size - 1, "target_layer_ids": [-1, sizes.layers - 1]}
+    block |= {"conv_kernel_size": 2, "conv_group_size": 16, "selector_rank": sizes.hidden_size, "selector_top_k": 128}
+    block |= {"use_swa": True, "swa_window_size": 16, "final_logit_softcapping": 30}
+    raw = json.loads((target / "config.json").read_text())
+    raw |= {"architectures": [DFLASH2], "num_hidden_layers": 2, "dflash_config": block}
+    weights = drafter_weights(from_json(raw), seed)
+    for name in weights:
+        if name.endswith(("o_proj.weight", "down_proj.weight", "lm_head.weight", "kernel_projection.weight")):
+            weights[name] = weights[name] * 0.05
+    weights[EMBED] = torch.ones(sizes.vocab_size, sizes.hidden_size)
+    weights["candidate_selector.hidden_projection.weight"] = torch.eye(sizes.hidden_size)
+    weights["candidate_selector.predecessor_codebook"] = _hidden_states_of_lone_tokens(source)
+    weights["candidate_selector.successor_codebook"] = dict(read_weights(source))["lm_head.weight"]
+    directory.mkdir(parents=True, exist_ok=True)
+    (directory / "config.json").write_text(json.dumps(raw))
+    save_file(weights, str(directory / "model.safetensors"), metadata={"format": "pt"})
+    return directory
+
+
+def _hidden_states_of_lone_tokens(source: TargetSource) -> Tensor:
+    """Return the LM head's input [vocabulary, d] for each text of one token."""
+    vocab_size = source.config.vocab_size
+    model = load_target(source, device="cpu", dtype=torch.float32)
+    lone = [Segment(token, 0, [token]) for token in range(vocab_size)]
+    return model.forward(model.new_cache(vocab_size, 1), lone).hidden

@@ -2,7 +2,7 @@
 
 import subprocess
 import sys
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 
 import httpx
 import pytest
@@ -14,6 +14,9 @@ from dspark.app.serving import cores, process_setup
 from dspark.errors import UserError
 from dspark.native import step_library
 from dspark.process import nvidia, packages
+from dspark.random_models.tiny_pair import write_dflash2
+from tests.conftest import TinyPair
+from tests.e2e import roles
 from tests.support.processes import child
 
 COMMAND = "needs torch, which is not installed: run `"
@@ -47,6 +50,24 @@ def test_it_serves_with_drafts(packed_pair, children_lack_it):
         url = server.wait_for(r"ready: (\S+)")
         body = {"model": "m", "prompt": "the", "max_tokens": 20, "ignore_eos": True}
         assert httpx.post(f"{url}/v1/completions", json=body, timeout=60).json()["speculation"]["drafted"] > 0
+
+
+@pytest.mark.system
+@pytest.mark.expensive_except("stages")
+@pytest.mark.parametrize("layout", ["stages", "local", "pool"])
+def test_it_serves_a_dflash2_with_a_window_and_taps_of_both_ends(packed_pair, children_lack_it, tmp_path, layout):
+    drafter = write_dflash2(tmp_path / "dflash2", packed_pair.target)
+    pair, options = TinyPair(packed_pair.target, drafter), ["--max-context", "200"]
+    with ExitStack() as stack:
+        if layout == "pool":
+            for _ in range(2):
+                options += ["--worker", stack.enter_context(roles.worker(pair, "--no-copy", *options[:2]))]
+        else:
+            options += ["--no-copy", "--pipeline-parallel-size", "2" if layout == "stages" else "1"]
+        command = "spark" if layout == "pool" else "serve"
+        client = stack.enter_context(roles.verifier(command, pair, *options, method="dflash", model=str(drafter)))
+        roles.await_workers(client, 2 if layout == "pool" else 1)
+        roles.drafted(client)
 
 
 @pytest.mark.expensive_except("--dtype bf16")

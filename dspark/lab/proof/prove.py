@@ -114,6 +114,7 @@ def _served(options: ProveOptions, subject: Subject, proof: Proof, log: Log) -> 
     from dspark.lab.proof.served_pair import (
         serve,
         tiny_pair,
+        with_dflash2,
         with_draft_model,
         with_mtp_head,
         with_other_tokens,
@@ -149,6 +150,8 @@ def _served(options: ProveOptions, subject: Subject, proof: Proof, log: Log) -> 
             sources.other_tokens(strangers, stranger)
         with worker_process(hybrid := with_mtp_head(pair)) as head:
             sources.mtp_head(hybrid, head)
+        with worker_process(selecting := with_dflash2(pair)) as selector:
+            sources.dflash2(selecting, selector)
         with worker_process(siblings, remembers=True) as learner:
             sources.remembering(siblings, learner)
         sources.without_a_worker(pair)

@@ -86,6 +86,13 @@ def with_other_tokens(pair: Pair) -> Pair:
     return Pair(pair.target, write_stranger(pair.target.with_name("stranger"), pair.target), "draft_model")
 
 
+def with_dflash2(pair: Pair) -> Pair:
+    """The same target, for which a DFlash 2 drafts."""
+    from dspark.random_models.tiny_pair import write_dflash2
+
+    return Pair(pair.target, write_dflash2(pair.target.with_name("dflash2"), pair.target), "dflash")
+
+
 def with_mtp_head(pair: Pair) -> Pair:
     """Another target beside this one, with a recurrent state, for which its own head drafts."""
     from dspark.random_models.tiny_pair import write_target_with_head

@@ -1,4 +1,4 @@
-"""Tiers 2 and 3 for the draft sources other than DSpark: draft models, MTP, prompt lookup and remembered answers.
+"""Tiers 2 and 3 for the other draft sources: draft models, MTP, DFlash 2, prompt lookup and remembered answers.
 
 Invariants: as in ``tier2``. Every series has the same tests, and fails unless its own source was accepted and rejected
 in it. Part of the composition root, as ``served_pair``.
@@ -56,7 +56,21 @@ TRANSLATED = Series("draft model with another tokenizer", copied=False)
 MTP = Series("MTP head of a recurrent target", copied=False)
 REMEMBERING = Series("draft model that remembers answers", copied=False, ahead=True)
 EARLIER = Series("copies from earlier answers", copied=True)
-SERIES = (BESIDE, IN_TURN, AHEAD, BESIDE_MODEL, ALONE, PREDICTED, PAUSING, TRANSLATED, MTP, REMEMBERING, EARLIER)
+DFLASH2 = Series("DFlash 2 with a sliding window", copied=False)
+SERIES = (
+    BESIDE,
+    IN_TURN,
+    AHEAD,
+    BESIDE_MODEL,
+    ALONE,
+    PREDICTED,
+    PAUSING,
+    TRANSLATED,
+    MTP,
+    REMEMBERING,
+    EARLIER,
+    DFLASH2,
+)
 _LONG_TESTS = {
     "places in the target rows, chi2": place_test,
     "places of consecutive tokens, chi2": neighbour_test,
@@ -98,6 +112,11 @@ class Run:
     def mtp_head(self, pair: Pair, worker: Worker) -> None:
         with self._serve(pair, worker, draft_temperature=tier2.DRAFT_TEMPERATURE) as served:
             self.series(served, MTP)
+
+    def dflash2(self, pair: Pair, worker: Worker) -> None:
+        """Test a drafter whose selector leaves most tokens without any probability."""
+        with self._serve(pair, worker, draft_temperature=tier2.DRAFT_TEMPERATURE) as served:
+            self.series(served, DFLASH2)
 
     def remembering(self, pair: Pair, worker: Worker) -> None:
         """Test a worker that remembers answers.

@@ -38,6 +38,7 @@ from dspark.lab.proof.served_pair import (
     Served,
     serve,
     tiny_pair,
+    with_dflash2,
     with_draft_model,
     with_mtp_head,
     with_other_tokens,
@@ -344,6 +345,8 @@ def test_a_short_tier_2_of_the_other_sources(served: Served) -> None:
         run.other_tokens(strangers, worker)
     with worker_process(hybrid := with_mtp_head(served.pair)) as worker:
         run.mtp_head(hybrid, worker)
+    with worker_process(selecting := with_dflash2(served.pair)) as worker:
+        run.dflash2(selecting, worker)
     with worker_process(siblings, remembers=True) as worker:
         run.remembering(siblings, worker)
     run.without_a_worker(served.pair)
