@@ -251,3 +251,17 @@ def test_ucx_proxy(run_here):
     output = run_here("ucx_proxy", "--rounds=4", CASES=wire.CASES[:1], WARM_UP_ROUNDS=1)
     direct_ms, _ = read_figures(output, r"\| 1 \| # \| # \(")
     assert direct_ms > 0
+
+
+def test_packed_drafters(run_here):
+    script = importlib.import_module("tests.benchmarks.bench_packed_drafters")
+
+    def shrink(config):
+        sizes = {"hidden_size": 64, "heads": 2, "kv_heads": 1, "head_dim": 32, "intermediate_size": 64}
+        return replace(config, **sizes, vocab_size=512, draft_vocab_size=512, mask_token_id=0)
+
+    tiny = {name: shrink(getattr(script, name)) for name in ("WINDOWED", "DFLASH", "DFLASH2")}
+    networks = {name: shrink(config) for name, config in script.NETWORKS.items()}
+    output = run_here("packed_drafters", "--rounds=1", **tiny, NETWORKS=networks, LONG_CONTEXT_TOKENS=2500)
+    for what in ("DFlash 2 over DFlash", "2500 tokens over 2048", *(f"{name}, torch over packed" for name in networks)):
+        assert min(read_figures(output, f"^{what}: # ms / # ms = #")) > 0
