@@ -35,7 +35,7 @@ from dspark_proto import Lane
 from tests.drafters.blocks.drafter_rounds import TAPS, difference, rounds
 from tests.drafters.blocks.outside_drafters import MASK, SECOND, SIZES, VOCAB, DFlash, Gemma4, rewrite
 from tests.models.hybrid_files import write_gguf
-from tests.parallel.threads import groups_of, on_all
+from tests.parallel.threads import groups_of, on_all, own_library
 from tests.support.drafts import GivenBlocks
 
 pytestmark = pytest.mark.system
@@ -271,18 +271,21 @@ def test_a_workers_round_in_graphs_drafts_what_the_host_drafts(case, made, targe
 
 @pytest.mark.parametrize("dtype", ["fp32", "packed"])
 @pytest.mark.parametrize("case", ["open windows", "scales", "gemma 4"])
-def test_two_ranks_compute_the_logits_of_one(case, dtype, made, target, monkeypatch):
-    monkeypatch.setenv("OMP_NUM_THREADS", "1")  # ranks in one process would wait for each other's thread pool
+def test_two_ranks_compute_the_logits_of_one(case, dtype, made, target, tmp_path):
     directory = made(case)[1]
 
-    def base(group=None):
-        network = loaded(directory, target, dtype, share=group and Share.of(read(directory), group))
+    def load_shard(group):
+        with own_library(tmp_path / str(group.rank)):
+            return loaded(directory, target, dtype, share=Share.of(read(directory), group))
+
+    def base(network):
         contexts = network.new_contexts(1, 24)
         contexts.extend(0, 0, ROWS)
-        return torch.tensor(np.array(contexts.blocks([(0, 23, 5)], [7])[0][0]))
+        return torch.as_tensor(contexts.blocks([(0, 23, 5)], [7])[0][0])
 
     with groups_of(2) as groups:
-        torch.testing.assert_close(torch.cat(on_all(groups, base), dim=1), base(), atol=1e-4, rtol=1e-4)
+        shards = on_all([load_shard(group) for group in groups], base)
+    torch.testing.assert_close(torch.cat(shards, dim=1), base(loaded(directory, target, dtype)), atol=1e-4, rtol=1e-4)
 
 
 def test_a_selector_is_refused_on_ranks(made):
