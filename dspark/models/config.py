@@ -309,6 +309,8 @@ class DecoderConfig:
     rope_scaling: RopeScaling | None = None
     unrotated_layers: tuple[int, ...] = ()
     qk_norm: bool = False
+    weightless_qk_norm: bool = False
+    """Each head of queries and keys is normed as with `qk_norm`, but the model has no weights for that."""
     qkv_bias: bool = False
     windows: tuple[int, ...] = ()
     """Each layer's sliding window, including the query's position, or 0 for full attention.
@@ -322,8 +324,12 @@ class DecoderConfig:
     unscaled_scores: bool = False
     """Whether the usual factor head_dim ** -0.5 is left out."""
     embedding_scale: float = 1.0
+    embedding_norm: bool = False
+    """The embeddings of tokens and of images are normed, without weights. A drafter borrows them unnormed."""
     output_norms: bool = False
     """Whether the outputs of attention and MLP are normed before they are added."""
+    output_norm_eps: float | None = None
+    """The epsilon of those norms, where it is not `rms_eps`."""
     gelu: bool = False
     """The gate's activation is GELU in its tanh form, not SiLU."""
     experts: Experts | None = None

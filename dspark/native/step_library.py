@@ -19,7 +19,7 @@ from dspark.native import kernels
 from dspark.native.loader import VARIABLE, Library, Signatures
 from dspark.process import topology
 
-INTERFACE = 28
+INTERFACE = 29
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
 MAX_HEAD_DIM = 512
@@ -214,6 +214,7 @@ class Network(ctypes.Structure):
         ("layers", ctypes.POINTER(DecoderLayer)),
         ("norm", _POINTER),
         ("per_layer_inputs_norm", _POINTER),
+        ("embedding_norm", _POINTER),
         ("embedding", Matrix),
         ("lm_head", Matrix),
         ("per_layer_embedding", Matrix),
@@ -234,6 +235,7 @@ class Network(ctypes.Structure):
         ("softmax_of_all", _LONG),
         ("clamped_silu", _LONG),
         ("epsilon", _DOUBLE),
+        ("output_norm_epsilon", _DOUBLE),
         ("embedding_scale", _DOUBLE),
         ("residual_scale", _DOUBLE),
         ("logit_scale", _DOUBLE),

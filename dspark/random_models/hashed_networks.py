@@ -56,8 +56,9 @@ FAMILY_FIELDS: dict[str, dict[str, Any]] = {
     "Phi3": {"rope_scaling": _LONGROPE, "original_max_position_embeddings": 768},
     "Granite": {"embedding_multiplier": 3.0, "attention_multiplier": 0.1, "residual_multiplier": 0.3},
     "GptOss": _WINDOW | {"num_local_experts": 3, "num_experts_per_tok": 2, "rope_scaling": _YARN, "swiglu_limit": 1.0},
+    "MuseGlimmer": _WINDOW | {"post_norm_eps": 0.5, "final_logit_softcapping": 3.0},
 }
-"""What each family's config.json has besides the sizes, by its architecture without `ForCausalLM`."""
+"""What each family's config.json has besides the sizes, by its architecture without the task, such as `ForCausalLM`."""
 
 _SCALE_BYTES: dict[int, tuple[tuple[int, ...], int]] = {
     Kind.Q8_0: ((1,), 0x14),
@@ -96,7 +97,7 @@ _FLOAT_MATRICES = ("mlp.router", "conv1d", "in_proj_a", "in_proj_b", "mixer.inje
 def make_config(family: str, width: int) -> DecoderConfig:
     """Return a config of two layers, in which all large matrices have `width` inputs, a multiple of 64."""
     widths = ("hidden_size", "intermediate_size", "moe_intermediate_size", "shared_expert_intermediate_size")
-    fields = {
+    fields: dict[str, Any] = {
         "architectures": [f"{family}ForCausalLM"],
         "vocab_size": VOCAB_SIZE,
         "num_hidden_layers": 2,
@@ -107,8 +108,11 @@ def make_config(family: str, width: int) -> DecoderConfig:
         "linear_num_value_heads": width // 64,
         **dict.fromkeys((*widths, "hc_lowrank", "hidden_size_per_layer_input"), width),
     }
+    fields |= FAMILY_FIELDS[family]
+    if family == "MuseGlimmer":  # it exists only inside a multimodal model
+        fields = {"architectures": [f"{family}ForConditionalGeneration"], "text_config": fields}
     # With so few spare positions, a ring buffer wraps several times in a short text.
-    return replace(from_hf(fields | FAMILY_FIELDS[family]), ring_spare_tokens=72)
+    return replace(from_hf(fields), ring_spare_tokens=72)
 
 
 def make_tensors(config: DecoderConfig, kind: int) -> dict[str, StoredTensor]:

@@ -91,6 +91,12 @@ def _qwen3_moe_layer(sizes: Metadata, _number: int) -> Shapes:
     return _norms(sizes, "attn_norm") | _attention(sizes) | _norms(sizes, "ffn_norm") | _experts(sizes)
 
 
+def _muse_glimmer_layer(sizes: Metadata, _number: int) -> Shapes:
+    attention = _attention(sizes)
+    norms = _norms(sizes, "attn_norm", "post_attention_norm", "ffn_norm", "post_ffw_norm")
+    return norms | attention | {"attn_gate.weight": attention["attn_q.weight"]} | _mlp(sizes)
+
+
 def _gemma4_layer(sizes: Metadata, number: int) -> Shapes:
     """A layer without a window has larger heads, and takes its values from its keys."""
     slides = sizes["attention.sliding_window_pattern"][number]
@@ -313,6 +319,22 @@ _GPT_OSS_20B = {
     "expert_used_count": 4,
     "expert_feed_forward_length": 2880,
 }
+_MUSE_GLIMMER_30B = {
+    "block_count": 52,
+    "context_length": 131_072,
+    "embedding_length": 6656,
+    "feed_forward_length": 19_968,
+    "attention.head_count": 32,
+    "attention.head_count_kv": 2,
+    "attention.key_length": 128,
+    "attention.value_length": 128,
+    "attention.sliding_window": 2048,
+    "attention.sliding_window_pattern": 4,
+    "attention.layer_norm_rms_epsilon": 1e-5,
+    "rope.freq_base": 5e5,
+    "logit_scale": 26**-0.5,
+    "final_logit_softcapping": 20.0,
+}
 
 
 def _gemma4(layers: int, hidden: int, width: int, heads: int, kv_heads: tuple[int, int], **experts: int) -> Model:
@@ -355,4 +377,5 @@ MODELS = {
     ),
     "gemma-4-31b": _gemma4(60, 5376, 21_504, 32, (4, 16)),
     "gpt-oss-20b": Model("gpt-oss", 201_088, False, _GPT_OSS_20B, _gpt_oss_layer),
+    "muse-glimmer-30b": Model("muse-glimmer", 202_048, False, _MUSE_GLIMMER_30B, _muse_glimmer_layer),
 }

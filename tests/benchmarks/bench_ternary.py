@@ -12,11 +12,9 @@ import multiprocessing
 import os
 import random
 import re
-import statistics
 import tempfile
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
-from functools import partial
 from itertools import islice
 from pathlib import Path
 
@@ -24,30 +22,15 @@ import gguf
 import numpy as np
 from gguf import GGMLQuantizationType as Format
 
-from dspark.lab.bench.timed_passes import milliseconds
-from dspark.models.engines import register
-from dspark.models.engines.engine import Options
 from dspark.models.files.stored_tensor import NewerFormat
-from dspark.models.segments import Segment
-from dspark.native import step_library
 from dspark.random_models import random_gguf
 from dspark.random_models.gguf_writer import announce, byte_vocabulary, new_gguf, stored_bytes
 from dspark.random_models.random_blocks import RandomBlocks
-from dspark.targets.source import open_target
+from tests.benchmarks import bench_engines
 from tests.support.ternary import encode
 
 ALL_LAYERS = 64
-PREFILL_TOKENS = 256
-CONTEXT_TOKENS = 512
-DECODING_REPETITIONS = 10
-"""The repetitions of the short passes after each prefill."""
 EMBEDDING = "token_embd.weight"
-RATIOS = {
-    "decoding speed over llama.cpp": ("llama.cpp, 1 token", "packed, 1 token"),
-    "prefill speed over llama.cpp": ("llama.cpp, prefill", "packed, prefill"),
-    "a one-token pass over reading its weights": ("packed, 1 token", "reading"),
-    "a three-token pass over a one-token pass": ("packed, 3 tokens", "packed, 1 token"),
-}
 
 
 class TernaryBlocks(RandomBlocks):
@@ -114,60 +97,9 @@ def write_model(path, layers, *, is_sparse=False):
     return pq2_0_bytes
 
 
-class Request:
-    """One request on an engine, without a drafter."""
-
-    def __init__(self, path, engine):
-        # In this role llama.cpp takes no snapshots of its recurrent state, as in its own server without drafts.
-        role = "draft model" if engine == "llama.cpp" else None
-        options = Options(engine=engine, threads=step_library.threads(), n_gpu_layers=0, role=role)
-        self.model = register.choose(open_target(str(path)), options).load(CONTEXT_TOKENS)
-        self.cache = self.model.new_cache(1, CONTEXT_TOKENS)
-        self.position = 0
-
-    def prefill(self, token_count):
-        segment = Segment(0, 0, list(range(token_count)), rollback_floor=token_count)
-        self.position = token_count
-        return self.model.forward(self.cache, [segment], logit_rows=[token_count - 1]).logits[0].copy()
-
-    def decode(self, token_count):
-        """Verify a token and its drafts, of which all are accepted."""
-        segment = Segment(0, self.position, list(range(token_count)))
-        self.position += token_count
-        self.model.forward(self.cache, [segment])
-
-
-def measure_speed(path, layers, repetitions):
-    write_model(path, layers)
-    ours = Request(path, "packed")
-    theirs = Request(path, "llama.cpp")
-    print(f"correlation of the engines' logits: {np.corrcoef(ours.prefill(4), theirs.prefill(4))[0, 1]:.5f}")
-    prefills = {
-        "packed, prefill": partial(ours.prefill, PREFILL_TOKENS),
-        "llama.cpp, prefill": partial(theirs.prefill, PREFILL_TOKENS),
-    }
-    short_passes = {
-        "reading": ours.model.read_weights,
-        "packed, 1 token": partial(ours.decode, 1),
-        "packed, 3 tokens": partial(ours.decode, 3),
-        "llama.cpp, 1 token": partial(theirs.decode, 1),
-    }
-    times_ms = {name: [] for name in prefills | short_passes}
-    for arms in [prefills, *[short_passes] * DECODING_REPETITIONS] * repetitions:
-        for name in random.sample(list(arms), len(arms)):
-            if arms is short_passes:
-                arms[name]()  # meanwhile this engine's threads wake up, and the other's stop spinning
-            times_ms[name].append(milliseconds(arms[name]))
-    for name, times in times_ms.items():
-        print(f"{name}: {statistics.median(times):.1f} ms")
-    for name, (numerator, denominator) in RATIOS.items():
-        ratios = np.divide(times_ms[numerator], times_ms[denominator])
-        print("{}: {:.2f} (quartiles {:.2f} to {:.2f})".format(name, *np.percentile(ratios, [50, 25, 75])))
-
-
 def private_bytes_after_a_request(path):
-    request = Request(path, "packed")
-    request.prefill(PREFILL_TOKENS)
+    request = bench_engines.Request(path, "packed")
+    request.prefill(bench_engines.PREFILL_TOKENS)
     request.decode(3)
     return 1024 * int(re.search(r"RssAnon:\s+(\d+)", Path("/proc/self/status").read_text())[1])
 
@@ -189,7 +121,8 @@ def main():
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "ternary-Q2_0.gguf"
         if arguments.figure == "speed":
-            measure_speed(path, arguments.layers, arguments.repetitions)
+            write_model(path, arguments.layers)
+            bench_engines.compare_engines(path, arguments.repetitions)
         else:
             measure_memory(path)
 

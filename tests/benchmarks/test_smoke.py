@@ -17,7 +17,9 @@ from dspark.drafters import draft_model
 from dspark.lab.bench import wire
 from dspark.models.files.gguf_source import embedded_gguf
 from dspark.random_models import random_gguf
+from dspark.random_models.published_sizes import MODELS
 from dspark.targets.source import open_target
+from tests.benchmarks import bench_engines
 from tests.embeddings.models import compute_bert, token_ids, write_bert
 from tests.router.routers import private_network
 from tests.support.processes import ROOT
@@ -234,9 +236,25 @@ def narrow_ternary_model(monkeypatch):
     monkeypatch.setattr(random_gguf, "named", lambda name, layers: narrow)
 
 
-@pytest.mark.usefixtures("narrow_ternary_model", "with_llama_cpp")
+@pytest.fixture
+def short_comparison(monkeypatch):
+    monkeypatch.setattr(bench_engines, "PREFILL_TOKENS", 8)
+    monkeypatch.setattr(bench_engines, "DECODING_REPETITIONS", 1)
+
+
+@pytest.mark.usefixtures("short_comparison", "with_llama_cpp")
+def test_engines(run_here, monkeypatch, tmp_path):
+    model = MODELS["muse-glimmer-30b"]
+    sizes = {"block_count": 4, "embedding_length": 256, "feed_forward_length": 256, "attention.head_count": 4}
+    monkeypatch.setitem(MODELS, "narrow", replace(model, vocab=512, metadata=model.metadata | sizes))
+    output = run_here("engines", "narrow", tmp_path / "narrow.gguf", "--repetitions=1")
+    assert min(read_figures(output, "^correlation of the engines' logits: #")) > 0.99
+    assert read_figures(output, "^prefill speed over llama.cpp: #")
+
+
+@pytest.mark.usefixtures("narrow_ternary_model", "short_comparison", "with_llama_cpp")
 def test_ternary_speed(run_here):
-    output = run_here("ternary", "speed", "--repetitions=1", ALL_LAYERS=4, PREFILL_TOKENS=8, DECODING_REPETITIONS=1)
+    output = run_here("ternary", "speed", "--repetitions=1", ALL_LAYERS=4)
     assert min(read_figures(output, "^correlation of the engines' logits: #")) > 0.99
     assert read_figures(output, "^decoding speed over llama.cpp: #")
 

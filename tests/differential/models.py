@@ -1,5 +1,6 @@
 """The tiny targets and drafters of the differential test. Their weights are random, and drafts are often accepted."""
 
+import json
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -71,6 +72,21 @@ def write_bidirectional(folder):
     return target
 
 
+def write_muse_glimmer(folder):
+    """Write a Muse Glimmer, which differs from Gemma 3's files by a gate and by the multimodal model around it."""
+    target = write_bidirectional(folder)
+    weights = load_file(target / "model.safetensors")
+    weights = {name: weight for name, weight in weights.items() if ".q_norm." not in name and ".k_norm." not in name}
+    weights |= {name.replace("q_proj", "gate_proj"): -weight for name, weight in weights.items() if "q_proj" in name}
+    weights["model.norm.weight"] += 1
+    wrapped = {name.replace("model.", "model.language_model."): weight for name, weight in weights.items()}
+    save_file(wrapped, target / "model.safetensors")
+    text = json.loads((target / "config.json").read_text()) | {"model_type": "muse_glimmer_text"}
+    config = {"architectures": ["MuseGlimmerForConditionalGeneration"], "text_config": text | {"output_multiplier": 1}}
+    (target / "config.json").write_text(json.dumps(config))
+    return target
+
+
 def write_recurrent(folder):
     return tiny_pair.write_target_with_head(folder / "target", max_position_embeddings=MAX_POSITIONS)
 
@@ -118,6 +134,8 @@ MODELS = {
     "window-lookup": with_sliding_window(uses_prompt_lookup=True),
     "bidirectional-dspark": Model(write_bidirectional, tiny_pair.write_drafter, contexts=(1100,)),
     "bidirectional-translated": Model(write_bidirectional, tiny_pair.write_stranger, contexts=(1100,)),
+    "muse-dspark": Model(write_muse_glimmer, tiny_pair.write_drafter, contexts=(1100,)),
+    "muse-dspark-two_ranks": Model(write_muse_glimmer, tiny_pair.write_drafter, contexts=(1100,), ranks=2),
     "recurrent-mtp": Model(write_recurrent),
     "recurrent-mtp-two_ranks": Model(write_recurrent, ranks=2),
     "recurrent-draft_model": Model(write_recurrent, tiny_pair.write_sibling),

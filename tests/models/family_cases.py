@@ -55,6 +55,14 @@ HYBRID = {
     "rope_scaling": {"rope_type": "default", "mrope_section": [2, 1, 1], "mrope_interleaved": True},
 }
 FROM_KEYS = {"attention_k_eq_v": True, "num_global_key_value_heads": 1, "use_bidirectional_attention": "vision"}
+MUSE = {"sliding_window": 9, "qk_scale_factor": 1.7, "output_multiplier": 0.5, "final_logit_softcapping": 3.0}
+MUSE_GGUF = {
+    "attention.sliding_window": 9,
+    "attention.sliding_window_pattern": 4,
+    "attention.value_length": 32,
+    "logit_scale": 0.5,
+    "final_logit_softcapping": 3.0,
+}
 
 
 class Case(NamedTuple):
@@ -171,6 +179,11 @@ CASES = {
         | {"enable_moe_block": True, "num_experts": 6, "top_k_experts": 3, "moe_intermediate_size": 32},
         GEMMA4_GGUF | NARROW_EXPERTS_GGUF | {"attention.head_count_kv": [2, 2, 1, 2, 1]},
     ),
+    # So large an epsilon shows in the logits which norms get which of the two.
+    "muse-glimmer": Case("MuseGlimmer", MUSE | {"rms_norm_eps": 0.01}, MUSE_GGUF, "muse-glimmer"),
+    "muse-glimmer-other": Case(
+        "MuseGlimmer", MUSE | {"num_hidden_layers": 5, "post_norm_eps": 0.5, "rope_theta": 5e5, **LINEAR}
+    ),
 }
 WRAPPERS = {"gemma3": "Gemma3", "mistral": "Mistral3", "gemma4-small": "Gemma4", "gemma4-unified": "Gemma4Unified"}
 WRAPPERS |= {"qwen3.5": "Qwen3_5", "qwen3.5-experts": "Qwen3_5Moe"}
@@ -178,14 +191,29 @@ _WITHOUT_TOWER = {"patch_size": 2, "mm_embed_dim": 16, "mm_posemb_size": 4, "out
 _VISION = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 1}
 
 
+def architecture_of(case):
+    """Return the name of a case's class. Muse Glimmer exists only as a multimodal model."""
+    return case.family + ("ForConditionalGeneration" if case.family == "MuseGlimmer" else "ForCausalLM")
+
+
 def published_config(case):
-    return hf_config(f"{case.family}ForCausalLM", **{"head_dim": 32, "pad_token_id": None, **case.fields})
+    config = hf_config(architecture_of(case), **{"head_dim": 32, "pad_token_id": None, **case.fields})
+    if case.family != "MuseGlimmer":
+        return config
+    return {
+        "architectures": config.pop("architectures"),
+        "model_type": "muse_glimmer",
+        "text_config": config | {"model_type": "muse_glimmer_text"},
+        "vision_config": _VISION | {"patch_size": 2, "pos_emb_height": 2, "pos_emb_width": 2},
+        "out_hidden_size": 64,
+        "projector_hidden_size": 16,
+    }
 
 
 def random_model(case):
     fields = json.loads(json.dumps(published_config(case)))
     del fields["model_type"]
-    kind = getattr(transformers, f"{case.family}ForCausalLM")
+    kind = getattr(transformers, architecture_of(case))
     return randomised(kind(kind.config_class(**fields)))
 
 

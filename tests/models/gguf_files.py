@@ -13,7 +13,7 @@ from dspark.random_models.gguf_writer import byte_vocabulary, new_gguf
 from dspark.random_models.tiny_pair import SPECIALS, hf_config, target_weights
 from dspark.targets.source import open_target
 
-_PAIRED = ("llama", "smollm3", "granite", "granitemoe")
+_PAIRED = ("llama", "smollm3", "granite", "granitemoe", "muse-glimmer")
 KEYS = {
     "context_length": "max_position_embeddings",
     "embedding_length": "hidden_size",
@@ -31,6 +31,7 @@ _OWN_NAMES = {
     "shared_mlp.input_linear.weight": ["ffn_gate_shexp.weight", "ffn_up_shexp.weight"],
     "router.scale": ["ffn_gate_inp.scale"],
     "router.per_expert_scale": ["ffn_down_exps.scale"],
+    "self_attn.gate_proj.weight": ["attn_gate.weight"],
     "layer_scalar": ["layer_output_scale.weight"],
 }
 
@@ -50,7 +51,8 @@ def write_converted(path, architecture, config, tensors, metadata, vocabulary=No
     """
     sizes = {key: config[field] for key, field in KEYS.items() if field in config} | metadata
     sizes = {key: value for key, value in sizes.items() if value is not None}
-    (kind,) = (kind for kind, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture)
+    named_like = "gemma3" if architecture == "muse-glimmer" else architecture  # which the library does not know yet
+    (kind,) = (kind for kind, name in gguf.MODEL_ARCH_NAMES.items() if name == named_like)
     names = gguf.get_tensor_name_map(kind, sizes["block_count"])
     with new_gguf(path, architecture, sizes, vocabulary, **split) as writer:
         if vocabulary is None:
@@ -103,20 +105,34 @@ def write_granite(path):
     return write_converted(path, "granite", config, tensors, scales, vocabulary)
 
 
-def convert(model, path, architecture, metadata):
+def convert(model, path, architecture, metadata, **options):
     """A model of transformers in fp32. A key that ends in .weight is a tensor, by default its angles' divisors."""
-    config, tensors = model.config.to_dict() | {"eos_token_id": 257}, dict(_converted(model, architecture))
+    config = model.config.get_text_config().to_dict() | {"eos_token_id": 257}
+    tensors = dict(_converted(model, architecture))
+    if architecture == "muse-glimmer":
+        tensors = dict(_of_muse_glimmer(tensors, config))
     for name in (key for key in metadata if key.endswith(".weight")):
         plain = 1e4 ** -(torch.arange(0, config["head_dim"], 2) / config["head_dim"])
         tensors[name] = torch.tensor(metadata[name]) if metadata[name] else plain / model.model.rotary_emb.inv_freq
     sizes = {key: value for key, value in metadata.items() if key not in tensors}
-    write_converted(path, architecture, config, tensors.items(), sizes)
+    write_converted(path, architecture, config, tensors.items(), sizes, **options)
+
+
+def _of_muse_glimmer(tensors, config):
+    """Yield the text model's tensors, with the weights that the converter makes up for the norms of q and k."""
+    for name, value in tensors.items():
+        if "vision" not in name:
+            yield name, value + 1 if name.endswith("layernorm.weight") else value
+    for layer in range(config["num_hidden_layers"]):
+        yield f"blk.{layer}.attn_q_norm.weight", torch.full([config["head_dim"]], config["qk_scale_factor"])
+        yield f"blk.{layer}.attn_k_norm.weight", torch.ones(config["head_dim"])
 
 
 def _converted(model, architecture):
     """Yield the tensors as the converter splits them, with GGUF's names where it departs from the library's table."""
-    for name, value in model.state_dict().items():
-        if name == "lm_head.weight" and model.config.tie_word_embeddings:
+    for stored_name, value in model.state_dict().items():
+        name = stored_name.replace("language_model.", "")
+        if name == "lm_head.weight" and model.config.get_text_config().tie_word_embeddings:
             continue
         stems = next((stems for end, stems in _OWN_NAMES.items() if name.endswith(end)), None)
         if architecture == "gemma4" and name.endswith("experts.gate_up_proj"):

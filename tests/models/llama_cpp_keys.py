@@ -24,6 +24,7 @@ def find_keys(sources):
     names = dict(re.findall(r'\{ *(LLM_\w+), *"(?:%s\.)?([^"]+)"', (folder / "llama-arch.cpp").read_text()))
 
     def find_in(code):
+        code = re.sub(r"^\s*//.*", "", code, flags=re.MULTILINE)
         keys = {names[constant] for constant in re.findall(r"LLM_KV_\w+", code)}
         keys.update(re.findall(r'(?:get_key|get_arr|gguf_find_key)\w*\([^;"]*"(?:%s\.)?([\w.]+)"', code))
         if "load_swa_pattern(" in code:

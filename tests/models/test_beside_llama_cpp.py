@@ -62,6 +62,7 @@ CONVERTED = {
     "gemma4-small": {},
     "gemma4-unified": {},
     "gemma4-experts": {},
+    "muse-glimmer": {},
 }
 
 

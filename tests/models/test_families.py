@@ -19,7 +19,7 @@ from dspark.targets.loading import load_for_serving
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
 from dspark.training.writing_targets import TorchWriting
-from tests.models.family_cases import CASES, published_config, random_model
+from tests.models.family_cases import CASES, architecture_of, published_config, random_model
 from tests.models.gguf_files import convert
 from tests.models.tiny_qwen4 import VARIANTS as QWEN4_VARIANTS
 
@@ -103,7 +103,7 @@ def test_every_family_has_a_case():
     # Qwen4 needs a longer text than these cases have, so test_qwen4_logits.py runs its variants.
     qwen4_configs = [transformers.AutoConfig.for_model(model_type) for model_type, _ in QWEN4_VARIANTS.values()]
     qwen4_names = {type(config).__name__.replace("TextConfig", "ForCausalLM") for config in qwen4_configs}
-    assert known == {f"{case.family}ForCausalLM" for case in CASES.values()} | qwen4_names
+    assert known == set(map(architecture_of, CASES.values())) | qwen4_names
 
 
 @needs_native

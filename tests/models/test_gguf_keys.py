@@ -48,6 +48,7 @@ VALUES = {
     "full_attention_interval": (2, 4),
     "hyper_connection.count": (4, 2),
     "hyper_connection.low_rank": (8, 16),
+    "logit_scale": (0.5, 0.25),
     "ple.conv_kernel": (4, 2),
     "ple.eos_token_id": (1, 2),
     "ple.heads_per_ngram": (2, 4),

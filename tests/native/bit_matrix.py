@@ -38,6 +38,7 @@ KNOWN_DIGESTS = {
     "Phi3": "3b1ae6c1f962549f",
     "Granite": "a962f80812bec62a",
     "GptOss": "1a777c5bbf3b9ef9",
+    "MuseGlimmer": "b7fa82bbba9eb6d7",
 }
 WITH_EVERY_FORMAT = ("Llama", "Qwen3Moe")
 """A dense family and one with experts, whose matmuls all others share."""

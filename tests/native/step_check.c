@@ -125,7 +125,7 @@ static int same_in_pieces(int instruction_set, const format *f, int int8_activat
     network n = {&layer,  ones, .embedding = tied, .lm_head = tied,         .layer_count = 1,
                  WIDTH,   4,    VOCABULARY,        .max_positions = LENGTH, 2,
                  2 * HEAD};
-    n.epsilon = 1e-5, n.embedding_scale = n.residual_scale = n.logit_scale = 1;
+    n.epsilon = n.output_norm_epsilon = 1e-5, n.embedding_scale = n.residual_scale = n.logit_scale = 1;
     /* Weights in PQ2_0 are rotated, as in Bonsai. */
     if (f->stored == 142) {
         for (int i = 0; i < 7; i++)
@@ -225,7 +225,7 @@ static int long_same_in_pieces(int instruction_set, int cache_format, float *log
                  4,    VOCABULARY, .max_positions = LONG_LENGTH};
     n.full_kv_heads = n.ring_kv_heads = 1;
     n.full_kv_elements = n.ring_kv_elements = HEAD;
-    n.epsilon = 1e-5;
+    n.epsilon = n.output_norm_epsilon = 1e-5;
     n.embedding_scale = n.residual_scale = n.logit_scale = 1;
 
     const int element_bytes = cache_format == LONG_FP32 ? 4 : cache_format == LONG_BYTES ? 1 : 2;

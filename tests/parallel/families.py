@@ -46,6 +46,18 @@ FAMILIES = {
     "gemma3": GEMMA3,
     "gemma4": GEMMA4,
     "gemma4-moe": replace(GEMMA4, experts=replace(MOE, own_norms=True)),
+    "muse-glimmer": replace(
+        DENSE,
+        embedding_norm=True,
+        weightless_qk_norm=True,
+        attention_gate=True,
+        windows=(9, 0),
+        unrotated_layers=(1,),
+        output_norms=True,
+        output_norm_eps=0.5,
+        logit_scale=0.5,
+        logit_cap=3.0,
+    ),
 }
 PROMPT = [(37 * n * n + 11) % 301 for n in range(101)]
 """Tokens for two whole slices of the prefill's overlap, and a short one."""

@@ -30,6 +30,7 @@ def deepen(config):
 
 FAMILIES = {name: deepen(config) for name, config in families.FAMILIES.items()}
 FAMILIES["smollm3"] = replace(deepen(families.DENSE), unrotated_layers=(3, 7))
+FAMILIES["muse-glimmer"] = replace(FAMILIES["muse-glimmer"], unrotated_layers=(3, 7))
 FAMILIES["mistral"] = replace(deepen(families.DENSE), windows=(9,) * LAYERS)
 FAMILIES["gemma3"] = replace(FAMILIES["gemma3"], image_attention="all_layers")
 FAMILIES["gemma4"] = replace(FAMILIES["gemma4"], image_attention="window_layers")

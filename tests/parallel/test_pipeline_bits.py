@@ -77,7 +77,7 @@ def check_family(name, stage_count, **options):
         assert chat(staged) == chat(whole)
 
 
-@pytest.mark.expensive_except("qwen2-*", "qwen3.5-2", "gemma4-3")
+@pytest.mark.expensive_except("qwen2-*", "qwen3.5-2", "gemma4-3", "muse-glimmer-3")
 @pytest.mark.parametrize("stage_count", [2, 3, 8])
 @pytest.mark.parametrize("name", FAMILIES)
 def test_stages_have_the_bits_of_one_machine(name, stage_count):

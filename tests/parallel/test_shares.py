@@ -22,6 +22,7 @@ NINE = replace(TINY, heads=9, kv_heads=3, intermediate_size=160, vocab_size=301,
 QWEN = replace(NINE, qkv_bias=True, qk_norm=True, tied_embeddings=True)
 GEMMA = replace(NINE, output_norms=True, gelu=True, embedding_scale=8.0, windows=(4, 0))
 GRANITE = replace(NINE, embedding_scale=3.0, query_scale=0.5, residual_scale=0.3, logit_scale=0.25)
+MUSE = replace(GEMMA, embedding_norm=True, weightless_qk_norm=True, attention_gate=True, output_norm_eps=0.5)
 
 
 def logits_of(model):
@@ -30,7 +31,7 @@ def logits_of(model):
     return model.forward(cache, [Segment(1, 21, [149, 150]), Segment(0, 0, [300, 0, 7])]).logits
 
 
-@pytest.mark.expensive_except("config0-*", "config5-*")
+@pytest.mark.expensive_except("config0-*", "config5-*", "config11-*")
 @pytest.mark.parametrize(
     ("config", "size", "backend", "dtype", "quantization", "within"),
     [
@@ -45,6 +46,8 @@ def logits_of(model):
         pytest.param(GRANITE, 2, "shm", "packed", "int8", 0, marks=needs_native),
         (replace(GRANITE, head_dim=16), 2, "auto", "fp32", "none", 1e-4),
         pytest.param(GEMMA, 3, "shm", "packed", "int4", 0, marks=needs_native),
+        pytest.param(MUSE, 2, "shm", "packed", "int4", 0, marks=needs_native),
+        pytest.param(MUSE, 4, "tcp", "fp32", "none", 0, marks=needs_native),
     ],
 )
 def test_shares_give_the_logits_of_the_whole(tmp_path, config, size, backend, dtype, quantization, within):

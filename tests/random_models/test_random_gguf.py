@@ -62,6 +62,7 @@ def test_qwen_3_5_has_the_published_number_of_weights_and_its_head():
         ("gemma-4-12b", 11.9),
         ("gemma-4-26b-a4b", 25.2),
         ("gemma-4-31b", 30.7),
+        ("muse-glimmer-30b", 27.9),
     ],
 )
 def test_the_others_have_their_published_numbers_of_weights(name, billions):

@@ -123,8 +123,10 @@ def needs_compact(config: DecoderConfig | DrafterSizes) -> bool:
     """Return whether ranks can share this model only with the compact exchange."""
     if not isinstance(config, DecoderConfig):
         return False
-    attention = (config.attention_gate, config.sinks, config.output_bias, config.window_heads, config.values_from_keys)
-    return bool(config.experts or config.delta_net or config.hyper_connections or any(attention))
+    attention = (config.sinks, config.output_bias, config.window_heads, config.values_from_keys)
+    # Qwen3.5's MTP head has no DeltaNet layer, and yet keeps the exchange of its model.
+    is_hybrid = config.delta_net or config.mrope_section
+    return bool(config.experts or is_hybrid or config.hyper_connections or any(attention))
 
 
 def compact_code_bytes(config: DecoderConfig, *, narrow: bool) -> int:

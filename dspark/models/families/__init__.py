@@ -29,6 +29,7 @@ _MODULES = (
     "phi3",
     "granite",
     "gpt_oss",
+    "muse_glimmer",
 )
 
 FAMILIES: tuple[Family, ...] = tuple(import_module(f"{__name__}.{module}").FAMILY for module in _MODULES)

@@ -54,6 +54,8 @@ class Family:
     """A directory's tensors within a layer, and their names in `shapes`."""
     norm_offset: float = 0.0
     """The number to add to the norm weights of a model directory. In a GGUF, the converter has already added it."""
+    plain_norms: tuple[str, ...] = ("linear_attn.norm.weight",)
+    """The ends of the names of those norms that get no `norm_offset`. By default that is Gated DeltaNet's."""
     inputs_first: bool = False
     """Whether a directory's experts in floats are [experts, inputs, outputs]."""
     partial_rotation: bool = False

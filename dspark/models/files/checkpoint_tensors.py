@@ -11,8 +11,6 @@ from dspark.models.files import expert_tensors, ngram_table, quantized_tensors, 
 from dspark.models.files.quantized_tensors import Located
 from dspark.models.files.stored_tensor import StoredTensor, as_floats, from_floats
 
-_GATED_NORM = "linear_attn.norm.weight"
-"""The norm that scales by its weights as they are, even in a family whose other norms add 1 to theirs."""
 _ROUTER = "mlp.router.weight"
 """The small matrix that is never rounded. It would choose other experts than on ranks, which keep it in fp32."""
 
@@ -28,7 +26,7 @@ def converted(
         for name, part in tensor_names.parts(stored_name, config, family.renamed).items():
             if only is None or name in only:
                 tensor = part(whole)
-                if family.norm_offset and name.endswith("norm.weight") and not name.endswith(_GATED_NORM):
+                if family.norm_offset and name.endswith("norm.weight") and not name.endswith(family.plain_norms):
                     tensor = from_floats(as_floats(tensor).reshape(tensor.shape) + family.norm_offset)
                 if name.endswith(_ROUTER):
                     tensor = replace(tensor, packed_kind=None)

@@ -43,6 +43,8 @@ OUTSIDE_LAYERS = {
 _IN_LAYER = re.compile(r"(?:blk|model\.layers)\.(\d{1,9})\.(.+?)(?:\.(weight|bias))?")
 _IN_WRAPPER = re.compile(r"(?:language_model\.model|model\.language_model)\.(.+)|(?:language_model\.)?(lm_head\..+)")
 _KEPT = ("self_attn.k_proj", "self_attn.v_proj", "self_attn.k_norm")
+_WITHOUT_GATE = "_without_gate"
+"""A family with gated attention adds this to the name of its query projection if the gate is a tensor of its own."""
 _ALL = slice(None)
 
 
@@ -91,13 +93,15 @@ def _split(stem: str, config: DecoderConfig, layer: int) -> dict[str, Part]:
         return {f"linear_attn.{name}": part for name, part in found.items()}
     if found := _of_qwen4(stem, config):
         return found
+    has_gate_rows = config.attention_gate and not stem.endswith(_WITHOUT_GATE)
+    stem = stem.removesuffix(_WITHOUT_GATE)
     if stem == "self_attn.qkv_proj":
-        k = config.heads * sizes.head_dim * (2 if config.attention_gate else 1)
+        k = config.heads * sizes.head_dim * (2 if has_gate_rows else 1)
         v = k + sizes.kv_heads * sizes.head_dim
         keys_and_values = {"self_attn.k_proj": _rows(slice(k, v)), "self_attn.v_proj": _rows(slice(v, None))}
-        return _of_queries(config, slice(k)) | keys_and_values
+        return _of_queries(config, slice(k), has_gate_rows=has_gate_rows) | keys_and_values
     if stem == "self_attn.q_proj":
-        return _of_queries(config, _ALL)
+        return _of_queries(config, _ALL, has_gate_rows=has_gate_rows)
     if stem == "mlp.gate_up_proj":
         width = sizes.intermediate_size
         return {"mlp.gate_proj": _rows(slice(width)), "mlp.up_proj": _rows(slice(width, None))}
@@ -116,9 +120,9 @@ def _split(stem: str, config: DecoderConfig, layer: int) -> dict[str, Part]:
     return {stem: _rows(_ALL)}
 
 
-def _of_queries(config: DecoderConfig, rows: slice) -> dict[str, Part]:
-    """Split the query projection. With gated attention, each head's gate rows come after its query rows."""
-    if not config.attention_gate:
+def _of_queries(config: DecoderConfig, rows: slice, *, has_gate_rows: bool) -> dict[str, Part]:
+    """Split the query projection. With `has_gate_rows`, each head's query rows are followed by those of its gate."""
+    if not has_gate_rows:
         return {"self_attn.q_proj": _rows(rows)}
     heads = config.heads
     size = config.head_dim

@@ -16,6 +16,7 @@ SPACE = "\u2581"
 TURN_ENDS = frozenset({"<end_of_turn>", "<turn|>", "<|tool_response>", "<|return|>", "<|call|>"})
 """Gemma's and gpt-oss's ends of a turn and of its calls, which a model's files do not always name."""
 _USUAL_ENDS = TURN_ENDS | {
+    "<|eot|>",
     "<|eot_id|>",
     "<|eom_id|>",
     "<|end_of_text|>",

@@ -57,7 +57,7 @@ SPLITS = {
     **dict.fromkeys(("qwen2", "deepseek-r1-qwen"), Split(_words(1))),
     "qwen35": Split(_words(1, r"\p{L}\p{M}")),
     **dict.fromkeys(("tekken", "pixtral"), Split(_cased_words(1), whole_pieces=True, adds_bos=True)),
-    "gpt-4o": Split(_cased_words(3, f"{_CONTRACTION}?"), whole_pieces=True),
+    **dict.fromkeys(("gpt-4o", "llama4"), Split(_cased_words(3, f"{_CONTRACTION}?"), whole_pieces=True)),
 }
 
 

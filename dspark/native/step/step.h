@@ -186,7 +186,8 @@ typedef struct {
     const decoder_layer *layers;
     const float *norm; /* the weight of the final RMSNorm */
     const float *per_layer_inputs_norm;
-    matrix embedding; /* Output feature t holds the embedding of token t. */
+    const float *embedding_norm; /* applied to the embeddings of tokens and of images, or NULL */
+    matrix embedding;            /* Output feature t holds the embedding of token t. */
     matrix lm_head;
     matrix per_layer_embedding, per_layer_projection; /* See layers/per_layer_inputs.h. */
     int64_t layer_count;
@@ -207,6 +208,8 @@ typedef struct {
     int64_t softmax_of_all; /* whether the router's softmax covers all experts instead of the top-k */
     int64_t clamped_silu;   /* whether `swiglu_limit` means DeepSeek's activation instead of gpt-oss's */
     double epsilon;         /* RMSNorm's epsilon */
+    /* This is the epsilon of the layers' `attention_output_norm` and `ffn_output_norm`. */
+    double output_norm_epsilon;
     double embedding_scale;
     double residual_scale; /* a factor on each sublayer's output before the residual addition */
     double logit_scale;

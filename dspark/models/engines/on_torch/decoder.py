@@ -30,7 +30,7 @@ from dspark.models.engines.on_torch.attention import Attention, lay_out
 from dspark.models.engines.on_torch.decoder_layer import DecoderLayer, LayerInputs
 from dspark.models.engines.on_torch.hyper_layer import HyperLayer, Mixer, PassInputs
 from dspark.models.engines.on_torch.kv_cache import KVCache
-from dspark.models.engines.on_torch.layer_weights import LayerWeights
+from dspark.models.engines.on_torch.layer_weights import LayerWeights, Norm
 from dspark.models.engines.on_torch.linear import Linear
 from dspark.models.engines.on_torch.placing import joined_weights
 from dspark.models.engines.on_torch.ragged_attention import RaggedAttention
@@ -88,6 +88,7 @@ class TargetModel:
         )
         self.staging = Staging(self.device, grows=True)
         self._embedding_scale = torch.tensor(config.embedding_scale, dtype=dtype).item()  # rounded, as in training
+        self._embedding_norm = Norm(None, config.rms_eps) if config.embedding_norm else None
         self.embed = weights["model.embed_tokens.weight"]
         model_weights = LayerWeights(weights, "model.", config.rms_eps)
         has_streams = config.hyper_connections is not None
@@ -225,6 +226,8 @@ class TargetModel:
         x = self._embedded(ids)
         if self._embedding_scale != 1:
             x *= self._embedding_scale
+        if self._embedding_norm is not None:
+            x = self._embedding_norm(x)
         taps = [x.to(torch.bfloat16)] if EMBEDDING_TAP in tap_layers else []
         inputs = self._layer_inputs(ids, x) if self._layer_inputs else None
         for index, layer in enumerate(self._layers):

@@ -33,6 +33,8 @@ class SelfAttention:
         self._out = weights.linear("self_attn.o_proj")
         self._q_norm = weights.norm("self_attn.q_norm") if config.qk_norm else None
         self._k_norm = weights.norm("self_attn.k_norm")
+        if config.weightless_qk_norm:
+            self._q_norm = self._k_norm = Norm(None, config.rms_eps)
         self._v_norm = Norm(None, config.rms_eps) if config.value_norm else None
         self._sinks = weights.take("self_attn.sinks").float() if config.sinks else None
         self._gate = weights.linear("self_attn.gate_proj") if config.attention_gate else None
@@ -80,7 +82,10 @@ class DecoderLayer:
         net = config.delta_net if config.is_recurrent(index) else None
         self._mixer = DeltaLayer(net, index, weights) if net else SelfAttention(config, index, weights)
         self._feed_forward = (Mlp if config.experts is None else Mixture)(config, weights, ranks)
-        self._output_norms = weights.norm("attention_output_norm"), weights.norm("mlp_output_norm")
+        self._output_norms = (
+            weights.norm("attention_output_norm", config.output_norm_eps),
+            weights.norm("mlp_output_norm", config.output_norm_eps),
+        )
         self._per_layer_input = _PerLayerInput(config, weights) if config.layer_input_size else None
         self._scalar = weights.take("layer_scalar") if config.layer_scalars else None
 

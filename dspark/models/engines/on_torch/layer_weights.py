@@ -52,10 +52,10 @@ class LayerWeights:
     def take(self, name: str) -> Tensor:
         return self._placed.pop(f"{self._prefix}{name}.weight")
 
-    def norm(self, name: str) -> Callable[[Tensor], Tensor]:
-        """Return a norm, or the identity if the family does not have it."""
+    def norm(self, name: str, eps: float | None = None) -> Callable[[Tensor], Tensor]:
+        """Return a norm, or the identity if the family does not have it. `eps` replaces the model's usual epsilon."""
         weight = self._optional(f"{name}.weight")
-        return (lambda x: x) if weight is None else Norm(weight, self._eps)
+        return (lambda x: x) if weight is None else Norm(weight, eps or self._eps)
 
     def stream_norm(self, name: str, streams: int) -> StreamNorm:
         return StreamNorm(self.take(name).view(streams, -1), self._eps)

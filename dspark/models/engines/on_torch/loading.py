@@ -51,8 +51,8 @@ def read_weights(
             yield name, torch.from_numpy(stored.data.copy()).view(stored.shape[0], -1, 17)
             continue
         tensor = as_tensor(stored)
-        if stored.paired and name.endswith(("q_proj.weight", "k_proj.weight")):
-            pairs = tensor.view(-1, source.config.head_dim // 2, 2, tensor.shape[1])
+        if stored.paired and name.endswith(("q_proj.weight", "k_proj.weight", "q_norm.weight", "k_norm.weight")):
+            pairs = tensor.view(-1, source.config.head_dim // 2, 2, *tensor.shape[1:])
             tensor = pairs.transpose(1, 2).reshape(stored.shape)
         yield name, tensor
 

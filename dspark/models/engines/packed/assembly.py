@@ -112,6 +112,8 @@ class Assembly:
             setattr(network, field, getattr(c, field))
         network.hidden_size = c.hidden_size
         network.epsilon = c.rms_eps
+        network.output_norm_epsilon = c.output_norm_eps or c.rms_eps
+        network.embedding_norm = self._keep(np.ones(c.hidden_size)) if c.embedding_norm else None
         if experts := c.experts:
             network.expert_count = experts.count
             network.active_experts = experts.active
@@ -172,6 +174,8 @@ class Assembly:
             setattr(layer, field, getattr(sizes, field))
         self._fill_vectors(layer, prefix, _VECTORS)
         self._fill_vectors(layer, prefix, {name: f"self_attn.{name}" for name in ("q_norm", "k_norm")}, sizes.head_dim)
+        if c.weightless_qk_norm:
+            layer.q_norm = layer.k_norm = self._keep(np.ones(sizes.head_dim))
         layer.v_norm = self._keep(np.ones(sizes.head_dim)) if c.value_norm else None
         layer.output_scale = as_floats(self._stored[f"{prefix}layer_scalar.weight"]).item() if c.layer_scalars else 1
         for field, name in _MATRICES.items():

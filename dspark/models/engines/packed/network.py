@@ -246,6 +246,8 @@ class PackedNetwork:
             embedding=self._network.embedding,
             hidden_size=self._network.hidden_size,
             embedding_scale=self._network.embedding_scale,
+            embedding_norm=self._network.embedding_norm,
+            epsilon=self._network.epsilon,
         )
         run = self.panels.native.dspark_step_pass
         while needed := run(self.panels.code, without_layers, cache.description, work, None, self.threads):

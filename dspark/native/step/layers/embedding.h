@@ -16,6 +16,13 @@
 #include "../stages/tasks.h"
 #include "../step.h"
 
+/* Norm one embedding in place, if the model does so. The zeros that stand for another rank's token stay zeros. */
+INLINE void norm_embedding(const network *net, float *x)
+{
+    if (net->embedding_norm)
+        rms_norm(x, net->embedding_norm, net->hidden_size, (float)net->epsilon, x);
+}
+
 /* Stage: initialise the residual stream with each row's token embedding or image embedding. */
 static void embed_tokens(const thread_context *ctx)
 {
@@ -25,6 +32,7 @@ static void embed_tokens(const thread_context *ctx)
         const image_inputs *images = ctx->pass->images;
         if (images && images->image_ends[row]) {
             memcpy(x, images->embeddings + row * width, (size_t)width * sizeof(float));
+            norm_embedding(ctx->net, x);
             continue;
         }
         /* A negative id means that another rank holds this token's embedding. The ranks sum their rows afterwards. */
@@ -36,6 +44,7 @@ static void embed_tokens(const thread_context *ctx)
             unrotate_embedding(&ctx->net->embedding, x);
         for (int64_t i = 0; i < width; i += LANES)
             store(x + i, load(x + i) * (float)ctx->net->embedding_scale);
+        norm_embedding(ctx->net, x);
     }
 }
 

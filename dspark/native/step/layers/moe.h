@@ -287,7 +287,7 @@ static void moe_combine(const thread_context *ctx)
         if (layer->down.out_features)
             add_scaled(sum, shared, shared_weight, width);
         if (layer->ffn_output_norm)
-            rms_norm(sum, layer->ffn_output_norm, width, epsilon, sum);
+            rms_norm(sum, layer->ffn_output_norm, width, (float)ctx->net->output_norm_epsilon, sum);
         add_scaled(x, sum, (float)ctx->net->residual_scale, width);
     }
 }

@@ -31,7 +31,7 @@ static void norm_and_add_to_residual(const thread_context *ctx)
 {
     const int64_t width = ctx->net->hidden_size;
     EACH_PASS_ROW(ctx, row) {
-        rms_norm(ctx->sublayer_output + row * width, ctx->output_norm, width, (float)ctx->net->epsilon,
+        rms_norm(ctx->sublayer_output + row * width, ctx->output_norm, width, (float)ctx->net->output_norm_epsilon,
                  ctx->row_buffer);
         add_scaled(ctx->residual + row * width, ctx->row_buffer, (float)ctx->net->residual_scale, width);
     }

@@ -184,12 +184,12 @@ static void add_reduced(const thread_context *ctx)
         sum_over_ranks(ctx, MAIN_SUM, row, total);
         if (spec->shared_norm) {
             sum_over_ranks(ctx, SHARED_SUM, row, shared);
-            rms_norm_reproducibly(ctx->net, total, spec->routed_norm, total);
-            rms_norm_reproducibly(ctx->net, shared, spec->shared_norm, shared);
+            rms_norm_reproducibly(ctx->net, total, spec->routed_norm, ctx->net->epsilon, total);
+            rms_norm_reproducibly(ctx->net, shared, spec->shared_norm, ctx->net->epsilon, shared);
             add_scaled_reproducibly(total, shared, /*scale=*/1, width);
         }
         if (spec->norm)
-            rms_norm_reproducibly(ctx->net, total, spec->norm, total);
+            rms_norm_reproducibly(ctx->net, total, spec->norm, ctx->net->output_norm_epsilon, total);
         add_scaled_reproducibly(ctx->residual + row * width, total, spec->scale, width);
     }
 }

@@ -31,7 +31,7 @@ INLINE void add_scaled_reproducibly(float *x, const float *addend, float scale, 
 }
 
 /* Apply RMSNorm to one row. It keeps BLOCK partial sums, whatever the vector width is. */
-static void rms_norm_reproducibly(const network *net, const float *x, const float *weight, float *out)
+static void rms_norm_reproducibly(const network *net, const float *x, const float *weight, double epsilon, float *out)
 {
     vec_f32 squares[BLOCK / LANES] = {{0}};
     for (int64_t first = 0; first < net->hidden_size; first += BLOCK) {
@@ -41,7 +41,7 @@ static void rms_norm_reproducibly(const network *net, const float *x, const floa
     float total = 0;
     for (int i = 0; i < BLOCK; i++)
         total += squares[i / LANES][i % LANES];
-    const float scale = 1 / sqrtf(total / (float)net->hidden_size + (float)net->epsilon);
+    const float scale = 1 / sqrtf(total / (float)net->hidden_size + (float)epsilon);
     for (int64_t i = 0; i < net->hidden_size; i += LANES)
         store(out + i, load(x + i) * scale * load(weight + i));
 }
@@ -54,7 +54,7 @@ static void norm_for_router(const thread_context *ctx)
     EACH_PASS_ROW(ctx, row) {
         float *input = ctx->sublayer_output + row * net->hidden_size;
         if (weight)
-            rms_norm_reproducibly(net, sublayer_input(ctx, row), weight, input);
+            rms_norm_reproducibly(net, sublayer_input(ctx, row), weight, net->epsilon, input);
         else
             memcpy(input, sublayer_input(ctx, row), (size_t)net->hidden_size * sizeof(float));
     }

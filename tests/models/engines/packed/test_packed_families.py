@@ -21,7 +21,7 @@ pytestmark = [
 TOKENS = [(37 * n * n + 11) % 288 for n in range(70)]
 
 
-@pytest.fixture(scope="module", params=["qwen2-experts", "gpt-oss", "gemma4-small", "gemma4-experts"])
+@pytest.fixture(scope="module", params=["qwen2-experts", "gpt-oss", "gemma4-small", "gemma4-experts", "muse-glimmer"])
 def source(request, tmp_path_factory):
     directory = tmp_path_factory.mktemp(request.param)
     random_model(CASES[request.param]).save_pretrained(directory)
