@@ -187,14 +187,16 @@ def test_no_step_of_a_command_downloads_before_the_verdict(hub, tmp_path, no_wei
     assert "give a JSON object" in str(CliRunner().invoke(cli.app, words).exception)
 
 
-@pytest.mark.parametrize(
-    ("kind", "ranks", "is_refused"), [("spark", 1, True), ("spark", 2, False), ("worker", 1, False)]
-)
-def test_preflight_refuses_only_a_rank_that_its_host_cannot_hold(
-    hub, tmp_path, no_weights, memory, kind, ranks, is_refused
-):
+def test_preflight_brings_no_whole_gguf_to_a_workers_host(hub, tmp_path, no_weights, memory):
     publish_large(hub, tmp_path)
     memory(15 * GIB)
-    demands = {"kind": kind, "ranks": ranks, "options": asdict(Options(ranks=ranks))}
+    assert inspection._target("org/Tiny:Q4_K_M", "worker", 1, False).keys() == {"digest"}
+
+
+@pytest.mark.parametrize(("ranks", "is_refused"), [(1, True), (2, False)])
+def test_preflight_refuses_only_a_rank_that_its_host_cannot_hold(hub, tmp_path, no_weights, memory, ranks, is_refused):
+    publish_large(hub, tmp_path)
+    memory(15 * GIB)
+    demands = {"kind": "spark", "ranks": ranks, "options": asdict(Options(ranks=ranks))}
     with pytest.raises(ModelConfigError, match="not downloaded") if is_refused else pytest.raises(DownloadBegins):
-        inspection._target("org/Tiny:Q4_K_M", kind, ranks, False, demands)
+        inspection._target("org/Tiny:Q4_K_M", "spark", ranks, False, demands)

@@ -52,7 +52,7 @@ from dspark.startup.drafter_choice import default_drafter
 from dspark.startup.memory_use import Memory
 from dspark.startup.speculative import SHIPPED
 from dspark.targets.identity import tokenizer_hash
-from dspark.targets.outline import DirectoryOutline, open_outline, weights_identity
+from dspark.targets.outline import DirectoryOutline, TargetOutline, open_outline, weights_identity
 from dspark.targets.source import locate
 from dspark_proto.transports import memlock
 from dspark_proto.transports.security import read_private, read_secret
@@ -91,7 +91,7 @@ def _service(wanted: Facts, salt: str) -> Facts:
     facts = {"target": target, "drafters": drafters, "keys": keys}
     # Earlier launchers make no demands.
     if "demands" in wanted and not any("error" in one for one in (target, *drafters.values())):
-        facts["options"] = _facts_or_error(_options, wanted, [one["directory"] for one in drafters.values()])
+        facts["options"] = _facts_or_error(_options, wanted, drafters)
     if "error" not in facts.get("options", {}) and not any("error" in one for one in (target, *keys.values())):
         facts["options"] = _facts_or_error(_files, wanted)
     return facts
@@ -124,13 +124,31 @@ def _demands(sent: Facts) -> Demands:
     return Demands(**known)
 
 
-def _options(wanted: Facts, drafters: list[str]) -> Facts:
+def _options(wanted: Facts, drafters: dict[str, Facts]) -> Facts:
     demands = _demands(wanted["demands"])
     if demands.is_spread:
         _can_spread()
     demands.check_target(wanted["target"])
-    demands.check_drafters(wanted["target"], drafters)
+    locations = [facts.get("directory") or _drafter_name(key, wanted) for key, facts in drafters.items()]
+    demands.check_drafters(wanted["target"], locations)
     return {}
+
+
+def _drafter_name(key: str, wanted: Facts) -> str:
+    """Return the name by which the role opens the drafter that `_drafters` reports under `key`."""
+    if wanted.get("chooses"):
+        return _default_drafter(wanted)
+    return mtp.name_of(wanted["target"]) if key == mtp.METHOD else key
+
+
+def _default_drafter(wanted: Facts) -> str:
+    remedy = "a pool's `drafter`; or delete the pool and give the method suffix"
+    return default_drafter(wanted["target"], remedy, outline=_open_outline(wanted))
+
+
+def _open_outline(wanted: Facts) -> TargetOutline:
+    """Open the target as its role will. A worker downloads only the tensors that it reads, even of a GGUF."""
+    return open_outline(wanted["target"], wanted["whole"], in_parts=wanted["kind"] == WORKER)
 
 
 def _facts_or_error(inspector: Callable[..., Facts], *arguments: object) -> Facts:
@@ -161,7 +179,7 @@ def _interfaces() -> dict[str, str]:
 
 def _target(name: str, kind: str, ranks: int, whole: bool, demands: Facts | None = None) -> Facts:
     if kind != SPARK:  # workers and vLLM take any family, and a worker does not have all its weights
-        outline = open_outline(name, whole)
+        outline = open_outline(name, whole, in_parts=kind == WORKER)
         facts: Facts = {"digest": outline.identity()}
         if kind == VLLM and isinstance(outline, DirectoryOutline):
             with suppress(UserError):  # vLLM has yet to download them
@@ -225,7 +243,7 @@ def _drafters(wanted: Facts) -> dict[str, Facts]:
     if not wanted.get("chooses"):
         return {name: _facts_or_error(_drafter, name, wanted) for name in wanted["drafters"]}
     try:
-        name = default_drafter(wanted["target"], "a pool's `drafter`; or delete the pool and give the method suffix")
+        name = _default_drafter(wanted)
     except Exception as error:  # as in `_facts_or_error`
         return {"drafter": {"error": str(error)}}
     # Where a shipped one lies differs from host to host, and so may the target's place.
@@ -248,7 +266,7 @@ def _drafter(name: str, wanted: Facts) -> Facts:
 
 
 def _draft_model(name: str, wanted: Facts) -> tuple[DrafterSpec, Facts]:
-    target = open_outline(wanted["target"], wanted["whole"])
+    target = _open_outline(wanted)
     spec = draft_model.read(name, target.config)
     digest = spec.compatibility(target, tokenizer_hash(target.tokenizer())).draft_identity
     facts = _sharding_error(spec.source, wanted["ranks"] if wanted["kind"] == WORKER else 1, "ranks_per_worker")
@@ -256,7 +274,7 @@ def _draft_model(name: str, wanted: Facts) -> tuple[DrafterSpec, Facts]:
 
 
 def _mtp_head(name: str, wanted: Facts) -> tuple[DrafterSpec, Facts]:
-    target = open_outline(wanted["target"], wanted["whole"], in_parts=wanted["kind"] == WORKER)
+    target = _open_outline(wanted)
     spec = mtp.read(name, target.config)
     if wanted["kind"] == WORKER and wanted["ranks"] > 1:
         raise UserError(mtp.ONE_RANK)
@@ -264,7 +282,7 @@ def _mtp_head(name: str, wanted: Facts) -> tuple[DrafterSpec, Facts]:
 
 
 def _on_llama_cpp(name: str, wanted: Facts) -> tuple[DrafterSpec, Facts]:
-    target = open_outline(wanted["target"], wanted["whole"], in_parts=wanted["kind"] == WORKER)
+    target = _open_outline(wanted)
     spec = on_llama_cpp.read(name, target.config)
     spec.check_runs_in_worker()
     if wanted["kind"] == WORKER and wanted["ranks"] > 1:
@@ -277,12 +295,14 @@ def _inside_a_model(name: str, wanted: Facts) -> tuple[DrafterSpec, Facts]:
 
     Only a worker needs its weights. A snapshot in the hub's cache lacks files, so no directory is reported for it.
     """
-    spec = deepseek_v4.read(name, open_outline(wanted["target"]).config)
+    target = _open_outline(wanted)
+    spec = deepseek_v4.read(name, target.config)
     files = spec.checkpoint.files
     facts: Facts = {"digest": weights_identity(files, wanted["whole"], of_drafter=True)}
     if files.repository is None:
         facts["directory"] = str(files.directory.absolute())
     if wanted["kind"] == WORKER:
+        target.tokenizer()  # that of DeepSeek's GGUFs needs llama.cpp, which is better said before the download
         spec.checkpoint.tensors()
     return spec, facts
 

@@ -161,7 +161,7 @@ class Demands:
         from dspark.targets.identity import tokenizer_hash
         from dspark.targets.outline import open_outline
 
-        outline = open_outline(target)
+        outline = open_outline(target, in_parts=self.kind == WORKER)
         method = self.method if self.method in METHODS else None
         for drafter in drafters:
             wanted = SpeculativeConfig(model=drafter, method=method, num_speculative_tokens=self.depth)

@@ -68,6 +68,11 @@ def test_a_launcher_finds_it_on_a_host(dense):
     assert inspection._drafters(wanted)["drafter"].keys() == {"digest", "bytes", "gpu_bytes"}
     assert "runs on one rank" in inspection._drafters(wanted | {"ranks": 2})["drafter"]["error"]
 
+    # A head has no directory of its own, so the check of the options must open it by name.
+    wanted |= {"keys": {}, "demands": {"kind": WORKER, "ranks": 1, "method": "mtp"}}
+    for choice in ({}, {"chooses": False, "drafters": ["mtp"]}):
+        assert inspection._service(wanted | choice, "salt")["options"] == {}
+
 
 def test_a_gguf_without_its_head_gets_a_hint(dense, tmp_path):
     hint = "this GGUF lacks the MTP head"
