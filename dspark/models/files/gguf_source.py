@@ -84,6 +84,9 @@ class GgufFile:
         hidden, blocks = (self.container.required(f"{self._architecture}.{key}") for key in _SIZES)
         heads = self.container.optional(f"{self._architecture}.nextn_predict_layers", 0)
         tensors = self.container.tensors
+        # Some GGUFs of DeepSeek-V4 announce a head that they lack. llama.cpp then takes all their blocks for layers.
+        if self._architecture in ("deepseek4", "deepseek41") and not any(".nextn." in name for name in tensors):
+            heads = 0
         if "token_embd.weight" not in tensors:
             raise ModelConfigError(f"{self.path} lacks the tensor token_embd.weight: fetch it again")
         vocab = int(tensors["token_embd.weight"].shape[-1])
