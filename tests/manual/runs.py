@@ -20,7 +20,7 @@ from tests.support.processes import ROOT
 
 NOT_RUN = {
     r".*--device cuda": "it needs a GPU",
-    r"dspark spark --nnodes 2|dspark launch deploy/examples/two-sparks": "it needs a second host",
+    r"dspark spark --nnodes 2|dspark launch deploy/examples/(two-sparks|deepseek)": "it needs a second host",
     r"vllm |\S*vllm-cpu-rig|DSPARK_VLLM_RIG=": "it needs vLLM, a download of 1.3 GB",
     r"dspark check .*--replay": "it needs a recording; tests/plugin/test_replay.py makes one and runs it",
     r"dspark plan --target deepseek-ai/": "it needs a download",

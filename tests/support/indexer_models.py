@@ -143,23 +143,28 @@ METADATA = {
 def write_indexer_model(folder, architecture):
     """Write the GGUF of one of the architectures in `METADATA`, and return its path."""
     path = folder / f"{architecture}.gguf"
-    _write(path, architecture, {})
-    generator = np.random.default_rng(0)
-    tensors = {name: _draw(generator, name, shape) for name, shape in _ask_for_shapes(path).items()}
-    _write(path, architecture, tensors)
+    write_tensors(path, architecture, draw_tensors(path, architecture))
     return path
 
 
-def _write(path, architecture, tensors):
-    metadata = _COMMON | METADATA[architecture]
+def draw_tensors(path, architecture, changes=None):
+    """Return random tensors for an architecture's metadata with some `changes`. This overwrites `path`."""
+    write_tensors(path, architecture, {}, changes)
+    generator = np.random.default_rng(0)
+    return {name: _draw(generator, name, shape) for name, shape in _ask_for_shapes(path).items()}
+
+
+def write_tensors(path, architecture, tensors, changes=None, vocabulary=VOCABULARY):
+    """Write a GGUF of these tensors, with the architecture's metadata and some `changes` to it."""
+    metadata = _COMMON | METADATA[architecture] | (changes or {})
     wide_keys = [key for key, value in metadata.items() if isinstance(value, np.ndarray)]
     wide_arrays = {key: metadata.pop(key).tolist() for key in wide_keys}
-    with new_gguf(path, architecture, metadata, VOCABULARY) as writer:
+    with new_gguf(path, architecture, metadata, vocabulary) as writer:
         writer.add_add_bos_token(False)
         for key, values in wide_arrays.items():
             writer.add_key_value(f"{architecture}.{key}", values, GGUFValueType.ARRAY, GGUFValueType.UINT64)
         for name, values in tensors.items():
-            writer.add_tensor(name, values.astype(np.float32))
+            writer.add_tensor(name, values if values.dtype == np.int32 else values.astype(np.float32))
 
 
 def _draw(generator, name, shape):
