@@ -57,6 +57,8 @@ BINARY(max_epi32, __m512i, int)
 BINARY(shuffle_epi8, __m512i, int)
 BINARY(unpacklo_epi64, __m512i, int)
 BINARY(unpackhi_epi64, __m512i, int)
+BINARY(packs_epi32, __m512i, int)
+BINARY(packs_epi16, __m512i, int)
 BINARY(madd_epi16, __m512i, int)
 BINARY(maddubs_epi16, __m512i, int)
 WIDENING(cvtph_ps, __m512, float)
@@ -87,6 +89,8 @@ EMULATION __m512 emulated_shuffle_f32x4(__m512 a, __m512 b, int selectors)
     }
     return result.floats;
 }
+
+EMULATION __m512i emulated_cvtps_epi32(__m512 v) { return BY_HALVES(int, _mm256_cvtps_epi32(HALF(float, v))); }
 
 EMULATION __m512i emulated_set1_epi16(short value) { return BY_HALVES(int, _mm256_set1_epi16(value)); }
 

@@ -22,6 +22,14 @@
 #define PRAGMA(text) PRAGMA_OF(text)
 #define UNROLLED_BY(count) PRAGMA(GCC unroll count)
 
+/* Pick lanes of the vectors `a` and `b` by their numbers. GCC needs the type of an integer vector with as many lanes.
+ */
+#ifdef __clang__
+#define SHUFFLE(index_type, a, b, ...) __builtin_shufflevector(a, b, __VA_ARGS__)
+#else
+#define SHUFFLE(index_type, a, b, ...) __builtin_shuffle(a, b, (index_type){__VA_ARGS__})
+#endif
+
 /* The quantisation block size, like ggml's QK8_0: this many consecutive weights or activations share a scale. It is a
  * multiple of every panel width, so matrices and buffers are padded to it. */
 #define BLOCK 32

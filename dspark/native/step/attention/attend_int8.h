@@ -53,7 +53,7 @@ INLINE void dot_kv_block_part(const int ROWS, const int SIDE, const char *block,
         EACH_VECTOR(v)
             kv_quants[v] = (vec_i32)load(block + (group * PANEL_COLUMNS + v * LANES) * INT8_GROUP);
         EACH_ROW(r, ROWS) {
-            const vec_i32 x = broadcast_word(x_block->quants + r * BLOCK + group * INT8_GROUP);
+            const vec_i32 x = broadcast_word(x_block->quants + quant_offset(ACT_INT8, r, group * INT8_GROUP));
             EACH_VECTOR(v) {
                 acc[r][v] = SIDE == KEY_SIDE ? dot_i8(acc[r][v], kv_quants[v], x) : dot_i8(acc[r][v], x, kv_quants[v]);
                 PIN_INT_ACCUMULATOR(acc[r][v]);
@@ -99,36 +99,12 @@ INLINE void clear_tile(output_tile y)
         }
 }
 
-/* Return the softmax weight that maps to the quant 127 in this block.
- *
- * An int16 accumulator of AVX2 sums eight products with values of up to 127, so its eight quants may sum to 258. The
- * code uses 253, because rounding may add a half to each. All instruction sets keep this bound, for equal bits. */
-INLINE float softmax_block_amax(const float *block)
-{
-    vec_f32 weights[BLOCK / LANES];
-    vec_i32 largest = {0};
-    UNROLLED for (int i = 0; i < BLOCK / LANES; i++) {
-        weights[i] = load(block + i * LANES);
-        largest = vec_max_i32(largest, (vec_i32)weights[i] & 0x7fffffff);
-    }
-    const f32x4 totals = sum_per_accumulator(weights) * (127 / 253.0f);
-    largest = vec_max_i32(largest, (vec_i32)(vec_f32){totals[0], totals[1], totals[2], totals[3]});
-    return reduce_abs_max(largest);
-}
-
-/* Quantise one query's softmax weights into row `r` of a tile. Two loops let the CPU overlap the work on several
- * blocks. */
+/* Quantise one query's softmax weights into row `r` of a tile. */
 static void quantize_softmax_weights(const float *weights, int64_t block_count, char *tile, int r)
 {
-    float amax[KV_SPLIT / BLOCK];
-    for (int b = 0; b < block_count; b++)
-        amax[b] = softmax_block_amax(weights + b * BLOCK);
-    for (int b = 0; b < block_count; b++) {
-        activation_block *dst = (activation_block *)int8_block_at(tile, b);
-        dst->scale[r] = amax[b] * (1 / 127.0f);
-        quantize_block(ACT_INT8, dst->quants + r * BLOCK, weights + b * BLOCK,
-                       amax[b] > MIN_INVERTIBLE ? 127 / amax[b] : 0);
-    }
+    _Static_assert(KV_SPLIT / BLOCK <= MAX_BLOCKS_AT_ONCE, "a split's weights are quantised at once");
+    quantize_blocks(ACT_SOFTMAX_WEIGHTS, /*ROW_STEP=*/0, weights, block_count, tile, r, /*first_input=*/0,
+                    /*prefetcher=*/NULL);
 }
 
 static void accumulate_int8_keys(int row_count, const char *panel, const char *tile, int64_t block_count,

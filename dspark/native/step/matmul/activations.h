@@ -25,7 +25,8 @@ enum activation_encoding {
     ACT_INT8_BOUNDED,  /* for weights of more than 6 bits; see `bounded_amax` */
     ACT_INT8_FOR_Q6_K, /* for the two kernels of gemm_k_quants.h */
     ACT_INT8_FOR_Q4_K,
-    ENCODING_COUNT
+    ENCODING_COUNT,
+    ACT_SOFTMAX_WEIGHTS = ENCODING_COUNT /* only for an int8 KV cache's attention, which has its own buffer */
 };
 
 /* Return the encoding of the activations that a quantised matrix reads. */
@@ -44,12 +45,12 @@ INLINE int unsigned_offset(int encoding) { return encoding == ACT_INT8_BOUNDED ?
 /* With VNNI, each int16 of a pair of sums is raised by 2^15, so that a negative one borrows nothing from the other. */
 #define PAIRED_SUM_BIAS ((int32_t)0x80008000)
 
-/* Return the accumulator with which `dot_sub_block_pair` in gemm_k_quants.h starts its two sums from these values. */
-INLINE int32_t start_of_paired_sums(int32_t first, int32_t second)
+/* Return the accumulators with which `dot_sub_block_pair` in k_quant_sums.h starts its two sums from these values. */
+INLINE vec_i32 start_of_paired_sums(vec_i32 first, vec_i32 second)
 {
     if (DOT_INSTRUCTION == DOT_VPDPBUSD)
-        return (int32_t)((uint32_t)first << 16 | (second & 0xffff)) ^ PAIRED_SUM_BIAS;
-    return (int32_t)((uint32_t)second << 16 | (first & 0xffff));
+        return (first << 16 | (second & 0xffff)) ^ PAIRED_SUM_BIAS;
+    return second << 16 | (first & 0xffff);
 }
 
 /* One block of 32 inputs for all rows of a tile. They are stored together, so that one pointer addresses them all. */
@@ -61,10 +62,10 @@ typedef struct {
         float unit[TILE_ROWS];            /* only in ACT_INT8_FOR_Q4_K: the result of `min_scale_unit` */
     };
     /* For each half of the block, this is -unsigned_offset * the sum of its quants. An accumulator that starts from it
-     * cancels the offset of the weights. `store_block_header` says what the K-quants' encodings keep here. */
+     * cancels the offset of the weights. `compute_sums` says what the K-quants' encodings keep here. */
     int32_t offset_correction[2][TILE_ROWS];
     /* This is [TILE_ROWS, BLOCK] of int8 or int16. On NEON, a row of int16 is stored as its 32 high bytes, and then its
-     * 32 low bytes minus 128. */
+     * 32 low bytes minus 128. SMMLA has its own order, which `quant_offset` gives. */
     char quants[];
 } activation_block;
 
@@ -72,6 +73,18 @@ INLINE int64_t row_quant_bytes(int int8_activations) { return int8_activations ?
 INLINE int64_t activation_block_bytes(int int8_activations)
 {
     return (int64_t)sizeof(activation_block) + TILE_ROWS * row_quant_bytes(int8_activations);
+}
+
+/* This many bytes of a row's quants are always adjacent. */
+#define ADJACENT_QUANT_BYTES (DOT_INSTRUCTION == DOT_SMMLA ? 8 : BLOCK / 2)
+
+/* Return where a `byte` of row `r` is in `activation_block.quants`. For SMMLA, each two rows alternate every eight
+ * bytes. */
+INLINE int64_t quant_offset(int int8_activations, uint64_t r, uint64_t byte)
+{
+    if (DOT_INSTRUCTION == DOT_SMMLA)
+        return (r - r % 2) * row_quant_bytes(int8_activations) + r % 2 * 8 + byte / 8 * 16 + byte % 8;
+    return r * row_quant_bytes(int8_activations) + byte;
 }
 
 INLINE const activation_block *int8_block_at(const char *tile, int index)
@@ -175,14 +188,15 @@ static void copy_quantized_row(const activations *src, int64_t src_row, const ac
         char *out = activation_block_at(dst, encoding, dst_row, /*input=*/0);
         const int64_t src_r = src_row % TILE_ROWS;
         const int64_t dst_r = dst_row % TILE_ROWS;
-        const int64_t bytes = row_quant_bytes(encoding);
+        const int piece_bytes = DOT_INSTRUCTION == DOT_SMMLA ? ADJACENT_QUANT_BYTES : row_quant_bytes(encoding);
         for (int64_t i = 0; i < dst->in_features;
              i += BLOCK, in += activation_block_bytes(encoding), out += activation_block_bytes(encoding)) {
             /* Every field of the block's header is an array of four bytes per row. */
             UNROLLED for (size_t field = 0; field < sizeof(activation_block); field += 4 * TILE_ROWS)
                 memcpy(out + field + 4 * dst_r, in + field + 4 * src_r, 4);
-            memcpy(out + sizeof(activation_block) + dst_r * bytes, in + sizeof(activation_block) + src_r * bytes,
-                   (size_t)bytes);
+            UNROLLED for (int byte = 0; byte < row_quant_bytes(encoding); byte += piece_bytes)
+                memcpy(out + sizeof(activation_block) + quant_offset(encoding, dst_r, byte),
+                       in + sizeof(activation_block) + quant_offset(encoding, src_r, byte), piece_bytes);
         }
     }
 }

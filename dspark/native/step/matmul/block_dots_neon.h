@@ -1,7 +1,7 @@
 /* NEON's integer dot products of one block of weights with a tile of activations. gemm_quantized.h explains the
  * parameters.
  *
- * Sixteen inputs of every row stay in registers while the weights pass by, so nothing is broadcast or loaded twice.
+ * Some inputs of every row stay in registers while the weights pass by, so nothing is broadcast or loaded twice.
  * SDOT takes a group from one lane of a row's register. SMMLA takes eight inputs of two rows and of two columns, and so
  * leaves the sums of rows r and r + 1 *zipped*: acc[r][v] has columns 0 and 1 of both, and acc[r + 1][v] columns 2 and
  * 3. An odd last row gets a partner whose sums are ignored.
@@ -17,10 +17,11 @@
 #include "decode_weights.h"
 #include "weight_layout.h"
 
-/* Return whether NEON's 32 registers hold a second pair of sums for each row, beside the dot products' operands. */
-INLINE int sums_fit_neon_registers(const int ROWS)
+/* Return whether a kernel's running sums should stay in NEON's 32 registers, beside the dot products' accumulators and
+ * operands. With SMMLA's full tile the compiler spills some, which is still faster than keeping all in memory. */
+INLINE int keeps_sums_in_neon_registers(const int ROWS)
 {
-    return is_neon(DOT_INSTRUCTION) && ROWS <= (DOT_INSTRUCTION == DOT_SMMLA ? 4 : 5);
+    return DOT_INSTRUCTION == DOT_SMMLA || (DOT_INSTRUCTION == DOT_SDOT && ROWS <= 6);
 }
 
 #ifdef NEON_VECTORS
@@ -34,36 +35,21 @@ INLINE void clear_accumulators(const int ROWS, vec_i32 acc[][2])
 {
     const int rows = accumulated_rows(ROWS);
     EACH_ROW(r, rows)
-        EACH_VECTOR(v)
-            acc[r][v] = (vec_i32){0};
+        EACH_VECTOR(v) {
+            /* Compilers would copy one register of zeros, which takes an execution port, while this takes none. */
+            vec_i32 zero;
+            __asm__ volatile("movi %0.2d, #0" : "=w"(zero));
+            acc[r][v] = zero;
+        }
 }
 
 #ifdef HAS_I8MM
 
-/* Load 16 inputs of each row. x[r] gets the first eight of rows r and r + 1, and x[r + 1] their last eight. */
-INLINE void load_sixteen_inputs(const int ROWS, const char *inputs, int64_t row_bytes, vec_i32 x[])
-{
-    UNROLLED for (int r = 0; r < ROWS; r += 2, inputs += 2 * row_bytes) {
-        const int64x2_t first = (int64x2_t)load(inputs);
-        if (r + 1 < ROWS) {
-            const int64x2_t second = (int64x2_t)load(inputs + row_bytes);
-            x[r] = (vec_i32)vzip1q_s64(first, second);
-            x[r + 1] = (vec_i32)vzip2q_s64(first, second);
-        } else {
-            x[r] = (vec_i32)first;
-            x[r + 1] = (vec_i32)load(inputs + 8);
-        }
-    }
-}
-
 /* Add the products of `w`, which is one of the four groups that meet `x`, to vector `v` of all rows. */
 INLINE void dot_group(const int ROWS, vec_i32 w, const vec_i32 x[], int group, int v, vec_i32 acc[][2])
 {
-    UNROLLED for (int r = 0; r < ROWS; r += 2) {
-        vec_i32 sum = vmmlaq_s32(acc[r + group % 2][v], (int8x16_t)x[r + group / 2], (int8x16_t)w);
-        PIN_REGISTER(sum);
-        acc[r + group % 2][v] = sum;
-    }
+    UNROLLED for (int r = 0; r < ROWS; r += 2)
+        acc[r + group % 2][v] = mmla_i8(acc[r + group % 2][v], w, x[r + group / 2]);
 }
 
 /* Return vector `v` of row `r`'s sums. */
@@ -85,20 +71,11 @@ INLINE int16x8_t narrow_sums_of_row(vec_i32 acc[][2], int r)
 
 #else
 
-/* These are the same four functions for SDOT. */
-INLINE void load_sixteen_inputs(const int ROWS, const char *inputs, int64_t row_bytes, vec_i32 x[])
-{
-    EACH_ROW(r, ROWS)
-        x[r] = (vec_i32)load(inputs + r * row_bytes);
-}
-
+/* These are the same three functions for SDOT. */
 INLINE void dot_group(const int ROWS, vec_i32 w, const vec_i32 x[], int group, int v, vec_i32 acc[][2])
 {
-    EACH_ROW(r, ROWS) {
-        vec_i32 sum = dot_i8_by_lane(acc[r][v], w, x[r], group);
-        PIN_REGISTER(sum);
-        acc[r][v] = sum;
-    }
+    EACH_ROW(r, ROWS)
+        acc[r][v] = dot_i8_by_lane(acc[r][v], w, x[r], group);
 }
 
 INLINE vec_i32 sums_of_row(vec_i32 acc[][2], int r, int v) { return acc[r][v]; }
@@ -110,33 +87,43 @@ INLINE int16x8_t narrow_sums_of_row(vec_i32 acc[][2], int r)
 
 #endif
 
-/* Add the products of one `half` of a block with signed bytes to `acc`. `inputs` has 32 of them for the first row. */
+/* Add the products of one `half` of a block with signed bytes to `acc`. `inputs` is laid out like a block's quants. */
 INLINE void dot_half_block(const int ROWS, const int LAYOUT, const int INT8, vec_i32 lookup_table, const char *block,
-                           const char *inputs, int64_t row_bytes, int half, vec_i32 acc[][2])
+                           const char *inputs, int half, vec_i32 acc[][2])
 {
-    vec_i32 x[TILE_ROWS];
-    load_sixteen_inputs(ROWS, inputs + half * BLOCK / 2, row_bytes, x);
-    EACH_VECTOR(v) {
-        const char *words = block + scale_bytes(LAYOUT) * PANEL_COLUMNS + v * 4 * LANES;
-        vec_i32 w[4];
-        UNROLLED for (int group = 0; group < 4; group++)
-            w[group] = LAYOUT == FORMAT_Q6_K && INT8
-                           ? decode_six_bits(words + 3 * half * WORD_STRIDE_BYTES, group)
-                           : load_weight_group(LAYOUT, /*INT8=*/1, lookup_table, block, 4 * half + group, v);
-        UNROLLED for (int group = 0; group < 4; group++)
-            dot_group(ROWS, w[group], x, group, v, acc);
-        /* Keep the next loads from moving up, because no registers are free for them. */
-        COMPILER_BARRIER();
+    /* SMMLA needs only eight inputs at once, which saves registers. But Q6_K's groups are decoded in fours. */
+    const int is_six_bits = LAYOUT == FORMAT_Q6_K && INT8;
+    const int groups_at_once = DOT_INSTRUCTION == DOT_SMMLA && !is_six_bits ? 2 : 4;
+    const int rows = accumulated_rows(ROWS);
+    UNROLLED for (int first = 0; first < 4; first += groups_at_once) {
+        /* For SMMLA, x[r] gets the first eight inputs of rows r and r + 1, and x[r + 1] their last eight. */
+        vec_i32 x[TILE_ROWS];
+        EACH_ROW(r, rows) {
+            const int in_pair = r % ROW_STEP_OF_DOT;
+            x[r] = (vec_i32)load(inputs + quant_offset(INT8, r - in_pair, half * BLOCK / 2 + 8 * in_pair));
+        }
+        EACH_VECTOR(v) {
+            const char *words = block + scale_bytes(LAYOUT) * PANEL_COLUMNS + v * 4 * LANES;
+            vec_i32 w[4];
+            UNROLLED for (int i = 0; i < groups_at_once; i++)
+                w[i] = is_six_bits
+                           ? decode_six_bits(words + 3 * half * WORD_STRIDE_BYTES, i)
+                           : load_weight_group(LAYOUT, /*INT8=*/1, lookup_table, block, 4 * half + first + i, v);
+            UNROLLED for (int i = 0; i < groups_at_once; i++)
+                dot_group(ROWS, w[i], x, first + i, v, acc);
+            /* Keep the next loads from moving up, because no registers are free for them. */
+            COMPILER_BARRIER();
+        }
     }
 }
 
 /* Do the same for a whole block, or for its half number `part` if the halves have their own scales. */
 INLINE void dot_bytes(const int ROWS, const int LAYOUT, const int INT8, vec_i32 lookup_table, const char *block,
-                      const char *inputs, int64_t row_bytes, int part, vec_i32 acc[][2])
+                      const char *inputs, int part, vec_i32 acc[][2])
 {
-    dot_half_block(ROWS, LAYOUT, INT8, lookup_table, block, inputs, row_bytes, part, acc);
+    dot_half_block(ROWS, LAYOUT, INT8, lookup_table, block, inputs, part, acc);
     if (!has_half_block_scales(LAYOUT))
-        dot_half_block(ROWS, LAYOUT, INT8, lookup_table, block, inputs, row_bytes, /*half=*/1, acc);
+        dot_half_block(ROWS, LAYOUT, INT8, lookup_table, block, inputs, /*half=*/1, acc);
 }
 
 /* Set `acc` to the dot products of one part of a block, which are still zipped after SMMLA.
@@ -146,23 +133,21 @@ INLINE void dot_bytes(const int ROWS, const int LAYOUT, const int INT8, vec_i32 
 INLINE void accumulate_block_part(const int ROWS, const int LAYOUT, const int INT8, vec_i32 lookup_table,
                                   const char *block, const activation_block *x_block, int part, vec_i32 acc[][2])
 {
-    static const int8_t minus_128[BLOCK] = {[0 ... BLOCK - 1] = -128};
-    const int64_t row_bytes = row_quant_bytes(INT8);
+    static const int8_t minus_128[2 * BLOCK] = {[0 ... 2 * BLOCK - 1] = -128};
     if (part == 0)
         prefetch(block + PREFETCH_DISTANCE, block_bytes(LAYOUT) * PANEL_COLUMNS);
     clear_accumulators(ROWS, acc);
-    dot_bytes(ROWS, LAYOUT, INT8, lookup_table, block, x_block->quants, row_bytes, part, acc);
+    dot_bytes(ROWS, LAYOUT, INT8, lookup_table, block, x_block->quants, part, acc);
     if (INT8)
         return;
     const int rows = accumulated_rows(ROWS);
     vec_i32 offsets[ROW_STEP_OF_DOT][2];
     clear_accumulators(ROW_STEP_OF_DOT, offsets);
-    dot_bytes(ROW_STEP_OF_DOT, LAYOUT, INT8, lookup_table, block, (const char *)minus_128, /*row_bytes=*/0, part,
-              offsets);
+    dot_bytes(ROW_STEP_OF_DOT, LAYOUT, INT8, lookup_table, block, (const char *)minus_128, part, offsets);
     EACH_ROW(r, rows)
         EACH_VECTOR(v)
             acc[r][v] = (acc[r][v] << 8) - offsets[r % ROW_STEP_OF_DOT][v];
-    dot_bytes(ROWS, LAYOUT, INT8, lookup_table, block, x_block->quants + BLOCK, row_bytes, part, acc);
+    dot_bytes(ROWS, LAYOUT, INT8, lookup_table, block, x_block->quants + quant_offset(INT8, /*r=*/0, BLOCK), part, acc);
 }
 
 /* Set `acc` to the dot products of one part of a block, as one int32 for each row and column. */

@@ -37,9 +37,9 @@
 /* Return whether the sums of a whole super-block fit into registers, beside the accumulators of the dot products. */
 INLINE int super_acc_fits_registers(const int ROWS, const int LAYOUT)
 {
-    /* On NEON, Q6_K needs one more register for each row, which keeps the sums of a block's first half. */
+    /* On NEON, Q6_K holds more inputs at once, and the sums of a block's first half. */
     if (is_neon(DOT_INSTRUCTION))
-        return sums_fit_neon_registers(LAYOUT == FORMAT_Q6_K ? ROWS + 1 : ROWS);
+        return LAYOUT == FORMAT_Q6_K ? ROWS <= 4 : keeps_sums_in_neon_registers(ROWS);
     return HAS_32_REGISTERS && ROWS <= 6;
 }
 

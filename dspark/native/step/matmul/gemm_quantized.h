@@ -95,8 +95,8 @@ INLINE void gemm_quantized(const int ROWS, const int LAYOUT, const int INT8, con
                            int64_t block_count, output_tile y, vec_i32 lookup_table,
                            const super_block_scales *super_scales)
 {
-    /* The sums stay in memory where the integer accumulators fill the registers. */
-    const int in_registers = sums_fit_neon_registers(ROWS) && !has_integer_scales(LAYOUT, INT8);
+    /* Sums in `y` stay in memory, which leaves the registers to the integer accumulators. */
+    const int in_registers = keeps_sums_in_neon_registers(ROWS) && !has_integer_scales(LAYOUT, INT8);
     output_tile local;
     vec_f32(*sums)[2] = in_registers ? local : y;
     EACH_ROW(r, ROWS)

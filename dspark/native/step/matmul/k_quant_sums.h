@@ -98,7 +98,7 @@ INLINE void add_q4_k_pair(const int ROWS, const char *blocks, const char *x_tile
     vec_i32 acc[TILE_ROWS][2];
     EACH_ROW(r, ROWS)
         EACH_VECTOR(v)
-            acc[r][v] = (vec_i32){0} + start_of_paired_sums(/*first=*/0, /*second=*/0);
+            acc[r][v] = start_of_paired_sums(/*first=*/(vec_i32){0}, /*second=*/(vec_i32){0});
     dot_sub_block_pair(ROWS, FORMAT_Q4_K, blocks, x_tile, acc);
     const vec_u16 sub_scales[] = {load_sub_scales(blocks, /*v=*/0), load_sub_scales(blocks, /*v=*/1)};
     EACH_ROW(r, ROWS) {

@@ -64,7 +64,13 @@ INLINE void add_q4_k_pair(const int ROWS, const char *blocks, const char *x_tile
             if (r % LANES == 0)
                 PIN_REGISTER(row_multiples[r / LANES]);
             const int16x8_t factors = vmulq_n_s16(scales, row_multiples[r / LANES][r % LANES * 2 + i]);
-            add_widened_products(narrow_sums_of_row(acc, r), factors, sums[r]);
+            vec_i32 row_sums[] = {sums[r][0], sums[r][1]};
+            add_widened_products(narrow_sums_of_row(acc, r), factors, row_sums);
+            EACH_VECTOR(v) {
+                /* Otherwise clang postpones the products until after the next block, and spills their operands. */
+                PIN_REGISTER(row_sums[v]);
+                sums[r][v] = row_sums[v];
+            }
         }
     }
 }

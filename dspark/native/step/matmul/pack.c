@@ -25,15 +25,9 @@
 /* One 32-bit word of each of four adjacent columns. Every x86-64 and ARM64 processor has vectors of this size. */
 typedef uint32_t u32x4 __attribute__((vector_size(16)));
 
-#ifdef __clang__
-#define SHUFFLE(a, b, ...) __builtin_shufflevector(a, b, __VA_ARGS__)
-#else
-#define SHUFFLE(a, b, ...) __builtin_shuffle(a, b, (u32x4){__VA_ARGS__})
-#endif
-
 /* Alternate the first two, or the last two, lanes of `a` and `b`. */
-INLINE u32x4 zip_low(u32x4 a, u32x4 b) { return SHUFFLE(a, b, 0, 4, 1, 5); }
-INLINE u32x4 zip_high(u32x4 a, u32x4 b) { return SHUFFLE(a, b, 2, 6, 3, 7); }
+INLINE u32x4 zip_low(u32x4 a, u32x4 b) { return SHUFFLE(u32x4, a, b, 0, 4, 1, 5); }
+INLINE u32x4 zip_high(u32x4 a, u32x4 b) { return SHUFFLE(u32x4, a, b, 2, 6, 3, 7); }
 
 /* The quants of one block in four columns. `groups[g]` has those of the four inputs from 4 * g on, one per byte. */
 typedef struct {

@@ -80,8 +80,6 @@
 #ifndef DSPARK_STEP_MATMUL_WEIGHT_LAYOUT_H
 #define DSPARK_STEP_MATMUL_WEIGHT_LAYOUT_H
 
-#include <string.h>
-
 #include "../common.h"
 #include "../step.h"
 
@@ -213,19 +211,6 @@ INLINE int has_integer_scales(int64_t layout, int64_t int8_activations)
  * saves masking each word. */
 #define LOW_SIX_BITS 0x3f3f3f3f
 #define FOURTH_GROUP(a, b, c) ((((c) >> 2 ^ (b)) >> 2 ^ (a)) >> 2)
-
-/* Interleave 16 bytes of `first` with 16 bytes of `second`, two bytes at a time. */
-INLINE void interleave_byte_pairs(void *dst, const void *first, const void *second)
-{
-    uint16_t a[BLOCK / 4], b[BLOCK / 4], interleaved[BLOCK / 2];
-    memcpy(a, first, sizeof a);
-    memcpy(b, second, sizeof b);
-    for (int i = 0; i < BLOCK / 4; i++) {
-        interleaved[2 * i] = a[i];
-        interleaved[2 * i + 1] = b[i];
-    }
-    memcpy(dst, interleaved, sizeof interleaved);
-}
 
 /* Return the packed size of one column. */
 INLINE int64_t column_bytes(int64_t layout, int64_t in_features)

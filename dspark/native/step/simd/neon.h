@@ -45,6 +45,12 @@ INLINE void store_i8(void *dst, vec_i32 v)
     const int8x8_t narrowed = vmovn_s16(vcombine_s16(vmovn_s32(v), vmovn_s32(v)));
     memcpy(dst, &narrowed, LANES);
 }
+INLINE vec_i32 round_to_i16(vec_f32 a, vec_f32 b)
+{
+    /* Adding 1.5 * 2^23 leaves the nearest integer in the low bits, and is faster than a conversion. */
+    return (vec_i32)vuzp1q_s16((int16x8_t)(a + 0x1.8p23f), (int16x8_t)(b + 0x1.8p23f));
+}
+INLINE vec_i32 narrow_to_i8(vec_i32 a, vec_i32 b) { return (vec_i32)vuzp1q_s8((int8x16_t)a, (int8x16_t)b); }
 
 /* This reads only the first lane of `x`, which all callers have broadcast. */
 INLINE vec_i32 dot_i16(vec_i32 acc, vec_i32 w, vec_i32 x)
@@ -54,21 +60,32 @@ INLINE vec_i32 dot_i16(vec_i32 acc, vec_i32 w, vec_i32 x)
 INLINE vec_i32 dot_i8(vec_i32 acc, vec_i32 w, vec_i32 x) { return vdotq_s32(acc, (int8x16_t)w, (int8x16_t)x); }
 INLINE vec_i32 widen_dot_i8(vec_i32 acc) { return acc; }
 
+/* The next two are in assembly, so that they stay in their order. With intrinsics, GCC also copies the accumulators. */
+
 /* Like `dot_i8`, with the four bytes in one lane of `x` for all lanes of `w`. That saves a broadcast. */
+#define SDOT_CASE(LANE)                                                                                                \
+    case LANE:                                                                                                         \
+        __asm__ volatile("sdot %0.4s, %1.16b, %2.4b[" #LANE "]" : "+w"(acc) : "w"(w), "w"(x));                         \
+        break;
 INLINE vec_i32 dot_i8_by_lane(vec_i32 acc, vec_i32 w, vec_i32 x, int lane)
 {
-    /* The intrinsic needs a literal. */
     switch (lane) {
-    case 0:
-        return vdotq_laneq_s32(acc, (int8x16_t)w, (int8x16_t)x, 0);
-    case 1:
-        return vdotq_laneq_s32(acc, (int8x16_t)w, (int8x16_t)x, 1);
-    case 2:
-        return vdotq_laneq_s32(acc, (int8x16_t)w, (int8x16_t)x, 2);
-    default:
-        return vdotq_laneq_s32(acc, (int8x16_t)w, (int8x16_t)x, 3);
+        SDOT_CASE(0)
+        SDOT_CASE(1)
+        SDOT_CASE(2)
+        SDOT_CASE(3)
     }
+    return acc;
 }
+
+#ifdef HAS_I8MM
+/* Add the four dot products of two rows in `x` with two columns in `w`, each of eight bytes, row after row. */
+INLINE vec_i32 mmla_i8(vec_i32 acc, vec_i32 w, vec_i32 x)
+{
+    __asm__ volatile("smmla %0.4s, %1.16b, %2.16b" : "+w"(acc) : "w"(x), "w"(w));
+    return acc;
+}
+#endif
 
 /* Reorder the sums of two SMMLA, which are columns 0 and 1 of two rows in `acc_low`, and columns 2 and 3 in `acc_high`.
  * Then `acc_low` holds the first row, and `acc_high` the second. */
@@ -76,7 +93,8 @@ INLINE void unzip_mmla_sums(vec_i32 *acc_low, vec_i32 *acc_high)
 {
     const int64x2_t a = (int64x2_t)*acc_low;
     const int64x2_t b = (int64x2_t)*acc_high;
-    *acc_low = (vec_i32)vzip1q_s64(a, b);
+    /* From the intrinsic, clang would make a copy and an insertion. */
+    __asm__("zip1 %0.2d, %1.2d, %2.2d" : "=w"(*acc_low) : "w"(a), "w"(b));
     *acc_high = (vec_i32)vzip2q_s64(a, b);
 }
 

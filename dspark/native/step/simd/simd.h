@@ -16,8 +16,12 @@
  *   dot_i8(acc, w, x)           Add the four int8 products in each lane to `acc`.
  *   widen_dot_i8(acc)           Turn the accumulator of a series of `dot_i8` into one int32 per lane.
  *   lookup_bytes(table, index)  Look each byte up in a table of 16, like PSHUFB. The index 128 gives 0.
+ *   round_to_i16(a, b)          Round to int16. Each quad (see quads.h) gets its four lanes of `a`, and then of `b`.
+ *   narrow_to_i8(a, b)          Do the same from int16 to int8. In both, the values must fit.
  *   PIN_REGISTER(v)             Force `v` into a register here. Otherwise the compiler reorders the loop and spills.
  *   PIN_INT_ACCUMULATOR(v)      Do the same for an integer accumulator.
+ *
+ * The backends for VNNI and NEON add a few operations of their own.
  *
  * A backend describes its `dot_i8` with these macros:
  *

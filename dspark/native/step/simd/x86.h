@@ -88,6 +88,11 @@ INLINE vec_i32 lookup_bytes(vec_i32 table, vec_i32 indices)
 {
     return (vec_i32)X86(shuffle_epi8)((native_int)table, (native_int)indices);
 }
+INLINE vec_i32 round_to_i16(vec_f32 a, vec_f32 b)
+{
+    return (vec_i32)X86(packs_epi32)(X86(cvtps_epi32)(a), X86(cvtps_epi32)(b));
+}
+INLINE vec_i32 narrow_to_i8(vec_i32 a, vec_i32 b) { return (vec_i32)X86(packs_epi16)((native_int)a, (native_int)b); }
 INLINE void store_f16(void *dst, vec_f32 v)
 {
     const native_half packed = X86(cvtps_ph)(v, _MM_FROUND_TO_NEAREST_INT);
