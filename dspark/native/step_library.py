@@ -506,7 +506,7 @@ def _list_sets_above_limit() -> tuple[str, ...]:
 
     A limit for x86 does not affect ARM, nor the reverse, so all machines of a cluster can have the same environment.
     """
-    limit = _read_limit()
+    limit = read_limit()
     if not limit:
         return ()
     if limit not in INSTRUCTIONS:
@@ -515,13 +515,14 @@ def _list_sets_above_limit() -> tuple[str, ...]:
     return tuple(name for name in above if name.startswith("avx")) if limit.startswith("avx") else above
 
 
-def _read_limit() -> str:
+def read_limit() -> str:
+    """Return the value of `LIMIT_VARIABLE`, or "" if it is not set."""
     return os.environ.get(LIMIT_VARIABLE, "").strip().lower()
 
 
 def why_slow() -> str | None:
     """Why no vector kernels will run, unless the user has turned them off."""
-    if len(usable_instructions()) > 1 or os.environ.get(VARIABLE) == "0" or _read_limit() == "plain":
+    if len(usable_instructions()) > 1 or os.environ.get(VARIABLE) == "0" or read_limit() == "plain":
         return None
     if library() is not None:
         return "this processor has neither AVX2 nor ARM's dot products, so the kernels run at a fraction of their speed"

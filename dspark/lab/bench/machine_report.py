@@ -107,7 +107,7 @@ def describe_machine() -> Rows:
         ["quota of cores", topology.cpu_quota() or "none"],
         ["threads chosen", step_library.threads()],
         ["memory", f"{free_bytes(steady=True) / 2**30:.0f} GiB"],
-        ["kernels, the last is chosen", ", ".join(step_library.usable_instructions())],
+        ["usable kernels", ", ".join(step_library.usable_instructions())],
         ["sampling kernels", "compiled" if native.choice().library else "numpy"],
     ]
 

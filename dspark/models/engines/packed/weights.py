@@ -11,13 +11,14 @@ disk reads ahead meanwhile, and each piece's pages of the mapped file then leave
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import cache
 
 import gguf
 import numpy as np
 
 from dspark.models.config import ModelConfigError
+from dspark.models.engines.packed.arm_timing import DOTPROD, I8MM, choose_arm_instructions
 from dspark.models.engines.packed.quantize import rows_in
 from dspark.models.files.mapped_pages import read_once
 from dspark.models.files.stored_tensor import NewerFormat, Stack, StoredTensor, block_sizes, format_name
@@ -223,10 +224,25 @@ def packed_kind(tensor: StoredTensor) -> int:
 
 @cache
 def best_instructions() -> str:
-    """The best set of instructions whose products agree with the plain ones on this processor."""
+    """Return the fastest instruction set whose products agree with the plain ones on this processor."""
     plain, *others = step_library.usable_instructions()
     wanted = _known_products(plain)
-    return next((name for name in reversed(others) if np.allclose(_known_products(name), wanted, atol=0.1)), plain)
+    correct = (name for name in reversed(others) if np.allclose(_known_products(name), wanted, atol=0.1))
+    best = next(correct, plain)
+    if best == I8MM and step_library.read_limit() != I8MM and DOTPROD in correct:
+        return choose_arm_instructions(_prepare_timed_matmul)
+    return best
+
+
+def _prepare_timed_matmul(instructions: str) -> Callable[[], np.ndarray]:
+    """Return a function that multiplies five rows, as in verification, with 576 KiB of Q4_K, which fit the L2 cache."""
+    kind = gguf.GGMLQuantizationType.Q4_K
+    shape = (2048, 512)
+    blocks = np.full(gguf.quant_shape_to_byte_shape(shape, kind), 0x2F, np.uint8)
+    panels = Panels({"timed": StoredTensor(int(kind), blocks, shape)}, instructions)
+    matrix = panels.matrix("timed", narrow=True)
+    x = np.ones((5, shape[1]), np.float32)
+    return lambda: panels.product(matrix, x)
 
 
 def _known_products(instructions: str) -> np.ndarray:

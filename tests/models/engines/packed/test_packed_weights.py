@@ -293,7 +293,8 @@ def test_formats_that_nobody_reads_are_refused_by_name() -> None:
 
 
 def test_instructions_that_compute_something_else_are_not_taken(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert best_instructions() == step_library.usable_instructions()[-1]
+    best = step_library.usable_instructions()[-1]
+    assert best_instructions() in ({best, "neon_dotprod"} if best == "neon_i8mm" else {best})
 
     def wrong(instructions: str) -> np.ndarray:
         return np.full(3, 100) * (1 if instructions == "plain" else 1.01)
