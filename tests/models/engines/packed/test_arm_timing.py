@@ -49,4 +49,4 @@ def test_only_an_open_choice_is_timed(usable, wrong, limit, wanted, monkeypatch)
 @pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
 def test_the_timed_matmul_runs():
     product = weights._prepare_timed_matmul(step_library.usable_instructions()[-1])()
-    assert product.size and np.all(product > 0)
+    assert product.min() > 0
