@@ -57,7 +57,10 @@ def detect_reasoning_parser(
     elif THINK.opening in template or THINK.close in template:
         usual = THINK
     if layout is not None and layout.reasoning is not None and layout.keeps_reasoning:
-        return tag_parser(layout.reasoning, is_derived=layout.reasoning != usual)
+        is_derived = layout.reasoning != usual
+        # The model writes the markers that its prompt asks for, even if an edited template writes history in others.
+        if not (is_derived and usual is not None and _prompts_reasoning(tokenizer, usual)):
+            return tag_parser(layout.reasoning, is_derived=is_derived)
     return None if usual is None else tag_parser(usual, _prompts_reasoning(tokenizer, usual))
 
 

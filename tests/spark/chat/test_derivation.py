@@ -10,6 +10,7 @@ import pytest
 from dspark.models.text import chat_template
 from dspark.process import derived_cache
 from dspark_spark.chat.derivation import derive, layout
+from dspark_spark.chat.derivation.description import NAMED_SYNTAXES
 from dspark_spark.chat.format_detection import detect_chat_format
 from dspark_spark.chat.tools import template_adapter
 from dspark_spark.requests.tokenizer import spelled
@@ -266,11 +267,11 @@ def test_the_default_variables_choose_the_format_but_do_not_hide_reasoning():
 @pytest.mark.parametrize("family", ["glm", "deepseek_v4", "mistral_v13"])
 @pytest.mark.parametrize("end", ["</turn>", "</turn>\n", "<|end|>", "<|end|>\n<|start|>"])
 def test_an_end_of_the_turn_that_is_no_eos_token_is_no_part_of_the_format(family, end):
-    usual = detected(TEMPLATES[family]).adapter
-    adapter = detected(TEMPLATES[family].replace("</s>", end)).adapter
-    assert adapter.call_format.name == family
-    assert adapter.call_format.frame is None
-    assert (adapter.call_format, adapter.layout) == (usual.call_format, usual.layout)
+    usual = derive.derive_format(tokenizer_of(TEMPLATES[family]), {})
+    derived = derive.derive_format(tokenizer_of(TEMPLATES[family].replace("</s>", end)), {})
+    assert derived.calls.name == family
+    assert derived.layout.frame is None
+    assert (derived.calls, derived.layout) == (usual.calls, usual.layout)
 
 
 def test_a_tag_that_ends_the_turn_and_also_begins_calls_does_not_force_a_call_by_itself():
@@ -298,15 +299,11 @@ NAMED_TEMPLATES = {
 
 
 @pytest.mark.parametrize("name", NAMED_TEMPLATES)
-def test_a_named_format_is_the_same_when_the_derivation_runs_out_of_time(name, monkeypatch):
-    derived = detected(NAMED_TEMPLATES[name]).adapter
-    monkeypatch.setattr(derive, "MAX_CPU_SECONDS", -1)
-    late = detected(NAMED_TEMPLATES[name] + "{# slow #}")
-    assert derived.call_format.name == name
-    assert derived.call_format.sample
-    assert late.adapter.call_format == replace(derived.call_format, sample="")
-    assert late.adapter.special == derived.special
-    assert late.warnings == []
+def test_a_named_syntax_is_the_one_that_its_template_gives(name):
+    derived = derive.derive_format(tokenizer_of(NAMED_TEMPLATES[name]), {})
+    call_format = derived.calls.as_format(derived.layout.frame)
+    assert replace(call_format, sample="") == NAMED_SYNTAXES[name].as_format(None)
+    assert call_format.name == name
 
 
 @pytest.mark.parametrize("name", NAMED_TEMPLATES)
@@ -316,16 +313,26 @@ def test_a_named_format_is_the_same_when_the_derivation_runs_out_of_time(name, m
         ("c.function.name }}", "c.function.name | replace('-', '_') }}"),
         ("in m.tool_calls", "in (m.tool_calls or [])[:1]"),
         ("{{ m.content }}", "{{ m.content | e }}"),
+        ("{{ m.content }}", "{{ 'Aria: ' if m.role == 'assistant' and m.content }}{{ m.content }}"),
+        ("{{ m.content }}", "{% if m.reasoning %}<think>{{ m.reasoning }}</think>{% endif %}{{ m.content }}"),
+        ("</s>", " </s>"),
     ],
-    ids=["renames", "writes one call", "escapes"],
+    ids=["renames", "writes one call", "escapes", "names the speaker", "keeps reasoning", "space before EOS"],
 )
 def test_an_edited_template_keeps_its_named_format(name, published, edited):
     source = NAMED_TEMPLATES[name]
     assert published in source
+    usual = detected(source).adapter
     chat_format = detected(source.replace(published, edited))
-    assert chat_format.adapter.call_format.name == name
-    assert chat_format.adapter.call_format.between is not None
+    adapter = chat_format.adapter
+    assert adapter.call_format.name == name
+    assert (adapter.call_format, adapter.layout, adapter.dialect) == (usual.call_format, usual.layout, usual.dialect)
     assert chat_format.warnings == []
+
+
+def test_the_markers_that_the_prompt_asks_for_win_over_those_of_the_history():
+    source = template(f"<f>{NAME}{JSON}</f>", ("<hm>", "</hm>"), prompt="<think>")
+    assert detected(source).describe()["reasoning"] == "between '<think>' and '</think>'"
 
 
 def test_glm_s_calls_are_read_although_its_template_quotes_strings(model_of):

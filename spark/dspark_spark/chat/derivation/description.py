@@ -147,10 +147,10 @@ NAMED_SYNTAXES = {
     "deepseek_v4": _dsml_syntax("tool_calls"),
     "deepseek_v32": _dsml_syntax("function_calls"),
 }
-"""The derived syntaxes that clients know by a name, as the makers' own templates give them.
+"""The syntaxes that clients know by a name, as the derivation finds them in the makers' own templates.
 
-Each also stands in if a template has its markup but the derivation fails or runs out of time. People edit these
-templates, and the model still writes what it was trained on.
+A template with such markup gets the syntax from here. People edit these templates, and the model still writes what it
+was trained on, so a grammar that was derived from the edit would mask the model's calls.
 """
 
 

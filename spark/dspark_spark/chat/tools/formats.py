@@ -1,7 +1,8 @@
 """The tool call formats of model families. The grammar, the parser and template detection share this description.
 
 Most formats are derived from the chat template (see `derivation`). Those here are written by hand, because their models
-write more than their templates show, or because their calls are part of a message header.
+write more than their templates show, or because their calls are part of a message header. `NAMED_SYNTAXES` in
+`derivation.description` has five more that are known in advance.
 """
 
 from __future__ import annotations

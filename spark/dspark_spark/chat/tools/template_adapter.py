@@ -220,13 +220,11 @@ def _detect_tool_format(tokenizer: ChatTokenizer, variables: Mapping[str, Any]) 
     ids = {text: token for token, text in tokenizer.special_texts.items() if text.strip()}
     # Of the templates with Qwen3-Coder's calls, only Qwen4's knows the effort "off".
     candidates = [QWEN4 if one is QWEN3_CODER and plain.switches.has_effort_off else one for one in FORMATS]
-    stand_ins = [syntax.as_format(None) for syntax in NAMED_SYNTAXES.values() if syntax.marker in history]
-    for call_format in (*candidates, *stand_ins, GRANITE):
+    named = [syntax.as_format(None) for syntax in NAMED_SYNTAXES.values() if syntax.marker in history]
+    for call_format in (*candidates, *named, GRANITE):
         writes_calls = call_format.markers[0] in history and call_format.is_in(history, name)
         is_known = writes_calls or (call_format is GRANITE and call_format.markers[0] in listing)
         if name in listing and is_known and ids.keys() >= set(call_format.tokens):
-            if call_format in stand_ins and (adapter := _derive_named_format(tokenizer, plain, call_format.name)):
-                return adapter
             return replace(
                 plain,
                 call_format=call_format,
@@ -246,13 +244,6 @@ def _detect_tool_format(tokenizer: ChatTokenizer, variables: Mapping[str, Any]) 
     if name not in listing and not has_own_calls:
         return plain
     return with_derived_format(tokenizer, replace(plain, has_unknown_format=True))
-
-
-def _derive_named_format(tokenizer: ChatTokenizer, plain: TemplateAdapter, name: str) -> TemplateAdapter | None:
-    """Return the derived adapter if it has the whole format of this name, which includes parallel calls."""
-    adapter = with_derived_format(tokenizer, replace(plain, has_unknown_format=True))
-    is_whole = adapter.lists_tools and adapter.call_format.between is not None
-    return adapter if is_whole and adapter.call_format.name == name else None
 
 
 def with_derived_format(tokenizer: ChatTokenizer, adapter: TemplateAdapter) -> TemplateAdapter:
