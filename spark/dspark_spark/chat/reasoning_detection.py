@@ -51,17 +51,21 @@ def detect_reasoning_parser(
         return tag_parser(GEMMA)
     if parser_name is not None:
         return tag_parser(MISTRAL if parser_name == "mistral" else THINK)
-    usual: ReasoningMarkers | None = None
-    if in_template >= {MISTRAL.opening, MISTRAL.close}:
-        usual = MISTRAL
-    elif THINK.opening in template or THINK.close in template:
-        usual = THINK
+    usual = _usual_markers(template, in_template)
+    is_prompted = usual is not None and _prompts_reasoning(tokenizer, usual)
     if layout is not None and layout.reasoning is not None and layout.keeps_reasoning:
         is_derived = layout.reasoning != usual
         # The model writes the markers that its prompt asks for, even if an edited template writes history in others.
-        if not (is_derived and usual is not None and _prompts_reasoning(tokenizer, usual)):
+        if not (is_derived and is_prompted):
             return tag_parser(layout.reasoning, is_derived=is_derived)
-    return None if usual is None else tag_parser(usual, _prompts_reasoning(tokenizer, usual))
+    return None if usual is None else tag_parser(usual, is_prompted)
+
+
+def _usual_markers(template: str, special_in_template: set[str]) -> ReasoningMarkers | None:
+    """Return the well-known markers of reasoning that the template names, if any."""
+    if special_in_template >= {MISTRAL.opening, MISTRAL.close}:
+        return MISTRAL
+    return THINK if THINK.opening in template or THINK.close in template else None
 
 
 def _prompts_reasoning(tokenizer: ChatTokenizer, markers: ReasoningMarkers) -> bool:
