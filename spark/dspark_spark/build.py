@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -45,8 +44,6 @@ from dspark_spark.ranks import group_target
 if TYPE_CHECKING:
     from dspark.models.engines.packed.engine import PackedEngine
     from dspark_spark.stages.pipeline import Pipeline
-
-logger = logging.getLogger(__name__)
 
 
 class LocalDrafterError(ModelConfigError):
@@ -142,7 +139,6 @@ class TargetLoading:
         self.group_facts.update(pipeline_stages=model.report)
         if kernels := describe_mixed_kernels(model.stages):
             self.facts.update(stage_kernels=kernels)
-            logger.warning("the stages' CPUs differ, so a text can differ from that of one machine: %s", kernels)
         return model
 
 

@@ -17,12 +17,9 @@ ARCHIVE = "real-prefixes.zip"
 REQUEST = {"prompt": [5 + n * n % 191 for n in range(90)], "max_tokens": 1, "temperature": 0, "logprobs": 3}
 HIT = 80
 
-# Files are bound to the processor's instructions, so each server reports those that every processor has.
+# llama.cpp's files are bound to the processor's instructions, so its server reports none.
 ON_ANY_PROCESSOR = {
-    "packed": """
-from dspark.native import step_library
-step_library.usable_instructions = lambda: ("plain",)
-""",
+    "packed": "",
     "llama.cpp": """
 import llama_cpp, dspark_spark.build
 llama_cpp.llama_print_system_info = llama_cpp.llama_cpp.llama_print_system_info = lambda: b""
@@ -31,13 +28,13 @@ dspark_spark.build.file_digest = lambda *_, **__: "the same weights, whichever v
 }
 
 
-def complete(release, engine, folder, scratch, prelude=""):
+def complete(release, engine, folder, scratch, prelude="", model=None):
     """Start a server on the folder for one request, and return its hit and the logprobs of its first token.
 
-    `release` is the release's recorded folder, which has the packed engine's model.
+    `release` is the release's recorded folder, which has the packed engine's model unless `model` gives other options.
     """
     if engine == "packed":  # a recurrent model with an MTP head has all three kinds of files
-        model = [release / "head", "--drafter", f"mtp:{release / 'head'}"]
+        model = model or [release / "head", "--drafter", f"mtp:{release / 'head'}"]
     else:
         model = [write_gguf(scratch / "model.gguf", "lfm2"), "--n-gpu-layers", "0"]
     program = f"{prelude}\n{ON_ANY_PROCESSOR[engine]}\nfrom dspark.cli import main\nmain()"

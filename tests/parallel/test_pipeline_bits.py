@@ -150,7 +150,7 @@ def test_the_cuts_can_move_on_the_same_connections_and_name_another_layout():
     assert len(layouts) == 2
 
 
-def test_a_stage_with_other_kernels_changes_the_facts_of_the_fingerprint():
+def test_the_facts_name_the_stages_kernels_if_they_differ():
     engine = open_engine(source_named("qwen3.5"))
     other = open_engine(engine.source)
     loading = TargetLoading(engine, POSITIONS, "vocabulary", CacheShape(1, POSITIONS, POSITIONS))

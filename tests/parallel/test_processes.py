@@ -16,7 +16,6 @@ import pytest
 from dspark.app.diagnostics import pool_table
 from dspark.app.serving.local_worker import free_port
 from dspark.lab.chaos.processes import RestartableProcess, process_tree
-from dspark.models.engines.packed.weights import best_instructions
 from dspark.random_models.tiny_pair import write_drafter, write_target, write_target_with_head
 from tests.conftest import TinyPair
 from tests.parallel.threads import needs_native
@@ -127,10 +126,9 @@ def test_nodes_that_are_all_told_to_stop_finish_their_stream(start):
 @pytest.mark.expensive
 def test_nodes_with_different_kv_cache_formats_both_end_with_the_remedy(start):
     group = (*ALONE, "--nnodes", 2, "--master-addr", "127.0.0.1", "--master-port", free_port())
-    other_format = "f16" if best_instructions().startswith("avx") else "int8"
-    for rank in (start("spark", *group), start("spark", *group, "--node-rank", 1, "--kv-cache-dtype", other_format)):
+    for rank in (start("spark", *group), start("spark", *group, "--node-rank", 1, "--kv-cache-dtype", "f16")):
         assert rank.ended(300) == 2
-        refusal = f"KV cache's format: rank 1 on .* has {other_format}, rank 0 .* give all nodes --kv-cache-dtype f16"
+        refusal = "KV cache's format: rank 1 on .* has f16, rank 0 .* give all nodes the same --kv-cache-dtype"
         assert re.search(refusal, rank.with_last_lines("said"))
 
 

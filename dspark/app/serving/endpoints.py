@@ -218,6 +218,12 @@ def ignored_by_tokenizer(target: SourceOutline) -> list[str]:
     return ignored_keys.of_tokenizer(target.gguf.container, by_llama_cpp=by_llama_cpp, has_fim_tokens=has_fim_tokens)
 
 
+def _select_deciding_facts(engine_facts: Mapping[str, object]) -> dict[str, object]:
+    """Return the facts that can change an answer. The packed engine's instruction sets cannot."""
+    omitted = ("kernels", "stage_kernels") if engine_facts.get("engine") == "packed" else ()
+    return {name: value for name, value in engine_facts.items() if name not in omitted}
+
+
 def endpoint_settings(http: Http, defaults: SamplingDefaults, engine_facts: Mapping[str, object]) -> EndpointSettings:
     """Return the settings of the HTTP application.
 
@@ -243,7 +249,7 @@ def endpoint_settings(http: Http, defaults: SamplingDefaults, engine_facts: Mapp
         nonlocal hashed_facts, digest
         if engine_facts != hashed_facts:  # every chunk of a stream asks
             hashed_facts = dict(engine_facts)
-            digest = fingerprint(__version__, {**hashed_facts, **default_facts})
+            digest = fingerprint(__version__, {**_select_deciding_facts(hashed_facts), **default_facts})
         return digest
 
     return EndpointSettings(

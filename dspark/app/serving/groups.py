@@ -48,8 +48,8 @@ _SUPPRESSED_TOKENS = "--target (digest of its suppressed tokens)"
 _TORCH_VERSION = "torch's version"
 _REMEDIES = {
     _ARITHMETIC: "install the same commit on all nodes",
-    _KV_CACHE_FORMAT: "give all nodes --kv-cache-dtype f16, or all int8. The default is int16 only on x86 with AVX2, "
-    "and only without --cache-type-k and --cache-type-v",
+    _KV_CACHE_FORMAT: "give all nodes the same --kv-cache-dtype. The default is int16 only without --cache-type-k and "
+    "--cache-type-v",
     _SUPPRESSED_TOKENS: "give all nodes the same files of the model, including generation_config.json",
 }
 

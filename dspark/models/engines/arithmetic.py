@@ -3,6 +3,8 @@
 A stored prefix must have the bits that computing it again would give. Its key therefore covers this version and not the
 package's, so that an upgrade keeps the files unless it really computes something else.
 
+The packed engine has one arithmetic on all processors, so its files are not bound to an instruction set.
+
 Raise `VERSION` with any change to the bits or the byte layout of saved KV entries, states or taps, in any engine.
 `tests/models/engines/test_arithmetic.py` has the known bits of the current version. A new release of llama.cpp or torch
 needs no new version, because the key covers theirs too.
@@ -17,13 +19,23 @@ That is the packed engine's attention over a KV cache of 8 bits, in models witho
 """
 
 INT16_ATTENTION_VERSION = 1
-"""The same for `attend_int16.h` and `kv_int16.h`, the default KV cache of that engine on x86."""
+"""The same for `attend_int16.h` and `kv_int16.h`, the default KV cache of that engine."""
 
-KV_TRANSFORM_VERSION = 1
+KV_TRANSFORM_VERSION = 2
 """The same for `kv_transform.h` and `kv_transforms.py`. It binds only the 8-bit caches that have such a transform."""
 
-ALL_VERSIONS = (VERSION, BYTE_ATTENTION_VERSION, INT16_ATTENTION_VERSION, KV_TRANSFORM_VERSION)
+DELTA_NET_VERSION = 2
+"""The same for `layers/delta_net.h` and the decays that are computed at load. It binds only models with such layers."""
+
+ALL_VERSIONS = (VERSION, BYTE_ATTENTION_VERSION, INT16_ATTENTION_VERSION, KV_TRANSFORM_VERSION, DELTA_NET_VERSION)
 """Ranks compare these, because all checkouts between two releases report the same version of dspark."""
 
 LABEL = "dspark 0.5.0.dev0" if VERSION == 1 else f"arithmetic {VERSION}"
 """The version as `Description.layout` spells it. The first release with such files put its own version there."""
+
+PACKED_KERNELS_LABEL = "avx2"
+"""What the packed engine's layout has in place of its instruction set.
+
+Up to 0.8.0, each set had its own bits and byte layout, and its name in the keys. All sets now have those of AVX2. So
+the files that AVX2 wrote then hit everywhere, and those of the other sets hit nowhere.
+"""

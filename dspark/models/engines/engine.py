@@ -161,6 +161,8 @@ class ModelEngine(ABC):
     """The number format of the KV cache, on which ranks must agree. It may be empty if `dtype` decides it."""
     kernels: str
     """Everything else that decides the last bits of the logits, such as CPU features or a library's version."""
+    portable_kernels = ""
+    """If all `kernels` of the engine give the same bits and saved bytes, this stands for them in its layout."""
     layout = ""
     """What the bytes of saved KV entries depend on, besides `dtype`, `kernels` and the options.
 
@@ -246,7 +248,8 @@ class ModelEngine(ABC):
         self.source.close()
         if self.layout:
             options = self.options
-            layout_parts = [self.layout, self.kernels, self.dtype, options.quantization, options.cache_bits]
+            kernels = self.portable_kernels or self.kernels
+            layout_parts = [self.layout, kernels, self.dtype, options.quantization, options.cache_bits]
             layout_parts.append(f"window {model.description.window}")
             model.description = replace(model.description, layout="; ".join((arithmetic.LABEL, *layout_parts)))
         return suppressing(model, suppressed, self.description.vocab_size, predicted)

@@ -61,7 +61,7 @@ class Pipeline:
             replies = wait_for_replies()
             self._start()
         layouts = [reply.layout for reply in replies]
-        # Another cut gives each pipeline stage other bytes of a stored prefix, and another machine may give other bits.
+        # Another cut gives each pipeline stage other bytes of a stored prefix.
         digest = hashlib.blake2b(repr((list(layers), layouts)).encode(), digest_size=8).hexdigest()
         description = replace(
             last.whole,

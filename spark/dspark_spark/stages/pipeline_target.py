@@ -57,7 +57,7 @@ class StageRecord:
 
 
 def describe_mixed_kernels(stages: Sequence[StageRecord]) -> str | None:
-    """Return each range of layers with its instruction set, or None if all have the host's, and so its bits."""
+    """Return each range of layers with its instruction set, or None if all have the host's."""
     if len({stage.kernels for stage in stages}) == 1:
         return None
     return ", ".join(f"layers {stage.layers[0]}-{stage.layers[-1]} {stage.kernels}" for stage in stages)

@@ -3,7 +3,8 @@
 If the known bits change, raise `arithmetic.VERSION`, and only then record them anew with
 `python -m tests.models.engines.test_arithmetic`. If only the bits with an 8-bit KV cache change, and not Qwen4's, raise
 `arithmetic.BYTE_ATTENTION_VERSION` instead, and if only those with the default KV cache, `INT16_ATTENTION_VERSION`.
-If only the 8-bit ones of the model with key biases change, raise `KV_TRANSFORM_VERSION`.
+If only the 8-bit ones of the model with key biases change, raise `KV_TRANSFORM_VERSION`, and if only those of the
+recurrent models, `DELTA_NET_VERSION`. `tests/native/bit_matrix.py` and `dspark doctor` have known bits too.
 """
 
 import hashlib
@@ -51,29 +52,19 @@ FLOAT_CACHES = [{**options, "kv_cache_dtype": "f16"} for options in OPTIONS]
 BYTE_CACHE = {"kv_cache_dtype": "int8"}
 TOKENS = [n * n % 251 for n in range(544)]  # more than one of attention's spans
 
-KNOWN_VERSIONS = (1, 2, 1, 1)
+KNOWN_VERSIONS = (1, 2, 1, 2, 2)
 KNOWN_BITS = {
-    ("plain", "dense"): ("0bf4af062261fcca", "6b1214f3c2279bf1", "eb442c1cd861f4b1"),
-    ("plain", "window"): ("a4e9f0c6fdcfe2f2", "8ca89806890e8393", "baf6db816247ef82"),
-    ("plain", "key biases"): ("aa30b28e2131425b", "c48149b194ceaa2c", "f3f2529baca56581"),
-    ("plain", "recurrent MoE"): ("c5c658a4af38b4bb", "91a7d38a7b98e61c", "dfefb283b49212b8"),
-    ("plain", "Qwen4"): ("cb3383e1625c6d99", "d6bdfc35d896d8b3", "feb7329119e12b2e"),
-    ("avx2", "dense"): ("09ef6e472a2dbe1a", "c243c79a31f5a45f", "49127b8de448dc88"),
-    ("avx2", "window"): ("083d70b91232dd95", "1300be80bfed88c6", "d3b2563b8b7fee8b"),
-    ("avx2", "key biases"): ("6b365124c8d243d6", "dd297f5e5dccd01e", "c2c84f564db7a6cc"),
-    ("avx2", "recurrent MoE"): ("d82f77d0ed73c04a", "59599f92befdfaed", "921cefead7d7cf95"),
-    ("avx2", "Qwen4"): ("543569c9c340248a", "e5cbc8abd0b84139", "1cba0ba8bdcd9916"),
+    "dense": ("09ef6e472a2dbe1a", "c243c79a31f5a45f", "49127b8de448dc88"),
+    "window": ("083d70b91232dd95", "1300be80bfed88c6", "d3b2563b8b7fee8b"),
+    "key biases": ("6b365124c8d243d6", "dd297f5e5dccd01e", "c2c84f564db7a6cc"),
+    "recurrent MoE": ("b004deaf025ed240", "e2c65b9a06c97c04", "93e1fc72b20ebc9e"),
+    "Qwen4": ("0278728ed39eb6f0", "66f12a35bd71a1e2", "8a4974303ddb06b0"),
 }
-"""Three digests by instructions and model: with `FLOAT_CACHES`, with `BYTE_CACHE`, and with the default options.
-
-Every processor has the plain code, whose source the other sets share.
-"""
+"""Three digests of each model's files: with `FLOAT_CACHES`, with `BYTE_CACHE`, and with the default options."""
 
 
 def make_weights(name, shape):
-    """Return weights that depend on no random generator, and give the C library's `expf` only trivial arguments."""
-    if any(part in name for part in ("A_log", "dt_bias", "in_proj_a", "in_proj_b")):
-        return np.full(shape, 2.0**-60, np.float32)
+    """Return weights that depend on no random generator."""
     integers = np.frombuffer(hashlib.shake_128(name.encode()).digest(2 * math.prod(shape)), "<i2")
     values = integers.reshape(shape).astype(np.float32) / 2**17
     if name.endswith("k_proj.bias"):
@@ -136,24 +127,15 @@ def all_digests(path, instructions):
     return tuple(digest_saved_bytes(path, instructions, options) for options in (FLOAT_CACHES, [BYTE_CACHE], [{}]))
 
 
-@pytest.mark.parametrize(("instructions", "name"), KNOWN_BITS)
-def test_this_version_of_the_arithmetic_has_known_bits(tmp_path, instructions, name):
-    if instructions not in usable_instructions():
-        pytest.skip(f"needs {instructions}")
-    found = all_digests(write_model(tmp_path, name), instructions)
-    versions = (
-        arithmetic.VERSION,
-        arithmetic.BYTE_ATTENTION_VERSION,
-        arithmetic.INT16_ATTENTION_VERSION,
-        arithmetic.KV_TRANSFORM_VERSION,
-    )
-    assert (versions, found) == (KNOWN_VERSIONS, KNOWN_BITS[instructions, name])
+@pytest.mark.parametrize("name", KNOWN_BITS)
+def test_this_version_of_the_arithmetic_has_known_bits(tmp_path, name):
+    found = all_digests(write_model(tmp_path, name), weights.best_instructions())
+    assert (arithmetic.ALL_VERSIONS, found) == (KNOWN_VERSIONS, KNOWN_BITS[name])
 
 
 def test_each_fact_of_the_arithmetic_changes_the_layout(tmp_path, monkeypatch):
     path = write_model(tmp_path, "window")
     changes = [*OPTIONS, BYTE_CACHE, {"positions": 64}]  # short slots keep no ring
-    changes += [{"instructions": name} for name in usable_instructions()[1:]]
     layouts = [load_packed(path, **change).description.layout for change in changes]
     monkeypatch.setattr(arithmetic, "BYTE_ATTENTION_VERSION", 999)
     layouts.append(load_packed(path, **BYTE_CACHE).description.layout)
@@ -162,33 +144,45 @@ def test_each_fact_of_the_arithmetic_changes_the_layout(tmp_path, monkeypatch):
     assert len(set(layouts)) == len(layouts)
 
 
-@pytest.mark.skipif("avx2" not in usable_instructions(), reason="needs AVX2")
-def test_only_the_default_on_x86_has_integers_and_their_version(tmp_path, monkeypatch):
+def test_only_the_default_has_integers_and_their_version(tmp_path, monkeypatch):
     path = write_model(tmp_path, "dense")
     monkeypatch.setattr(arithmetic, "INT16_ATTENTION_VERSION", 999)
-    default = load_packed(path, "avx2")
+    default = load_packed(path)
     assert default.int16_kv
     assert "16-bit attention 999" in default.description.layout
-    for change in ({"kv_cache_dtype": "f16"}, BYTE_CACHE, {"dtype": "packed16"}, {"instructions": "plain"}):
-        other = load_packed(path, **{"instructions": "avx2", **change})
+    for change in ({"kv_cache_dtype": "f16"}, BYTE_CACHE, {"dtype": "packed16"}):
+        other = load_packed(path, **change)
         assert not other.int16_kv
         assert "16-bit attention" not in other.description.layout
 
 
-@pytest.mark.parametrize(("name", "addition"), [("dense", ""), ("key biases", ", KV transforms 1")])
+@pytest.mark.parametrize(("name", "addition"), [("dense", ""), ("key biases", ", KV transforms 2")])
 def test_only_a_model_with_kv_transforms_has_their_version(tmp_path, name, addition):
     path = write_model(tmp_path, name)
-    assert f"panels of 8, 8-bit attention 2{addition};" in load_packed(path, **BYTE_CACHE).description.layout
-    assert "panels of 8;" in load_packed(path).description.layout
+    assert f"panels of 16, 8-bit attention 2{addition};" in load_packed(path, **BYTE_CACHE).description.layout
+    assert "panels of 16;" in load_packed(path, kv_cache_dtype="f16").description.layout
+
+
+@pytest.mark.parametrize("instructions", usable_instructions())
+def test_every_instruction_set_has_the_layout_that_avx2_had_in_0_8_0(tmp_path, instructions):
+    layout = load_packed(write_model(tmp_path, "dense"), instructions).description.layout
+    assert (
+        layout == "dspark 0.5.0.dev0; packed 16, panels of 16, 16-bit attention 1; avx2; packed; none; auto; window 0"
+    )
+
+
+@pytest.mark.parametrize("options", [{"engine": "packed"}, {"engine": "torch", "dtype": "fp32"}])
+def test_a_recurrent_model_has_the_version_of_its_layers(tmp_path, options):
+    assert ", Gated DeltaNet 2;" in load(write_model(tmp_path, "recurrent MoE"), **options).description.layout
 
 
 def test_what_changes_no_bit_leaves_the_layout_as_it_was_released(tmp_path, monkeypatch):
     path = write_model(tmp_path, "window")
     monkeypatch.setattr("dspark.native.step_library.INTERFACE", 999)
     packed = load_packed(path, positions=2048, kv_cache_dtype="f16").description.layout
-    assert packed == "dspark 0.5.0.dev0; packed 16, panels of 8; plain; packed; none; auto; window 64"
+    assert packed == "dspark 0.5.0.dev0; packed 16, panels of 16; avx2; packed; none; auto; window 64"
     sparse = load_packed(write_model(tmp_path / "sparse", "Qwen4"), **BYTE_CACHE).description.layout
-    assert sparse == "dspark 0.5.0.dev0; packed 16, panels of 8; plain; packed; none; int8; window 0"
+    assert sparse == "dspark 0.5.0.dev0; packed 16, panels of 16, Gated DeltaNet 2; avx2; packed; none; int8; window 0"
     on_torch = load(path, engine="torch", dtype="fp32").description.layout
     kernels = weights.best_instructions()
     assert on_torch == f"dspark 0.5.0.dev0; torch {torch_version()} on cpu; {kernels}; fp32; none; auto; window 0"
@@ -203,8 +197,7 @@ def test_the_options_of_llama_cpp_change_the_layout(tmp_path):
 
 
 if __name__ == "__main__":
-    for usable in usable_instructions():
-        for model_name in [*CONFIGS, "Qwen4"]:
-            with tempfile.TemporaryDirectory() as temporary:
-                bits = all_digests(write_model(Path(temporary), model_name), usable)
-            print(f"    {(usable, model_name)}: {bits},".replace("'", '"'))
+    for model_name in KNOWN_BITS:
+        with tempfile.TemporaryDirectory() as temporary:
+            bits = all_digests(write_model(Path(temporary), model_name), weights.best_instructions())
+        print(f"    {model_name!r}: {bits},".replace("'", '"'))

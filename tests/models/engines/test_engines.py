@@ -50,7 +50,7 @@ def test_the_first_engine_that_can_takes_it_and_loads_what_it_described(request,
     model = engine.load(16)
     assert (engine.name, engine.dtype, type(model).__name__) == chosen
     assert model.description == replace(engine.description, layout=model.description.layout)
-    assert f"; {engine.kernels}; {engine.dtype}; " in model.description.layout
+    assert f"; {engine.portable_kernels or engine.kernels}; {engine.dtype}; " in model.description.layout
 
 
 @pytest.mark.parametrize(

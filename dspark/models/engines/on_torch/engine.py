@@ -10,6 +10,7 @@ import math
 
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
+from dspark.models.engines import arithmetic
 from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.engine import AUTO, Options
 from dspark.models.engines.on_torch.fp4_experts import stays_coded
@@ -36,6 +37,10 @@ class TorchEngine(DecoderEngine):
         has_native_products = (options.device, self.dtype) == ("cpu", "fp32") and step_library.library() is not None
         self.kernels = best_instructions() if has_native_products else "torch"
         self.layout = f"torch {packages.torch_version()} on {options.device.partition(':')[0]}"
+        if self.kernels == "plain":  # up to 0.8.0, those products were rounded before they were added
+            self.layout += ", fused multiply-add"
+        if source.config.delta_net and source.path.is_dir():  # a GGUF has its decays, which are otherwise computed here
+            self.layout += f", Gated DeltaNet {arithmetic.DELTA_NET_VERSION}"
 
     @staticmethod
     def check_options(options: Options) -> None:

@@ -44,7 +44,7 @@ class PackedCache:
         self.states: PackedStates | PackedRings | None = None
         self.ngram_context: NgramContext | None = None
         if config.delta_net:
-            self.states = PackedStates(config, slots, self.description)
+            self.states = PackedStates(config, slots, self.description, columns)
             self.ngram_context = self.states.ngram_context
         elif window:
             ring = min(padded(window + config.ring_spare_tokens), self.length)

@@ -47,6 +47,7 @@ def _count_packed_bytes(tensor: StoredTensor) -> int:
 class PackedEngine(DecoderEngine):
     reads_ternary_formats = True
     supports_pipeline_parallel = True
+    portable_kernels = arithmetic.PACKED_KERNELS_LABEL
 
     def __init__(self, source: TargetSource, options: Options) -> None:
         super().__init__(source, options)
@@ -69,7 +70,7 @@ class PackedEngine(DecoderEngine):
         self.description = Description.of_decoder(self._config, self._kv_bytes, compiled=True)
         self.dtype = options.dtype
         self.kernels = best_instructions()
-        # The 16 is in the keys of released prefix files, and stays. Changes are counted by `arithmetic.VERSION`.
+        # This text is in the keys of released prefix files, and stays. Changes are counted by `arithmetic.VERSION`.
         self.layout = "packed 16, panels of 16"
         if source.config.hadamard_rotation:  # dspark 0.6.0 ignored it, so the prefixes that it has stored are wrong
             self.layout += ", Hadamard rotation"
@@ -79,6 +80,8 @@ class PackedEngine(DecoderEngine):
             self.layout += f", 16-bit attention {arithmetic.INT16_ATTENTION_VERSION}"
         if self._kv_bytes == 1 and not source.config.indexer:
             self.layout += f", 8-bit attention {arithmetic.BYTE_ATTENTION_VERSION}"
+        if source.config.delta_net:
+            self.layout += f", Gated DeltaNet {arithmetic.DELTA_NET_VERSION}"
         self._layout_before_load = self.layout
 
     @staticmethod

@@ -14,17 +14,14 @@ import numpy as np
 
 from dspark.models import saved
 from dspark.models.config import Indexer, LayerSizes, kv_bytes_per_token
+from dspark.models.engines.packed.saved_panels import SAVED_COLUMNS, ViewPairs, pair_runs, view_runs
 from dspark.models.saved import Bytes
 from dspark.native import step_library
 from dspark.system import MUST_COMMIT, address_of, commit, decommit, sparse_memory
 
 _COMMITTED_AT_ONCE = 512
 """The number of positions committed at a time. Each stripe takes a system call, and a large model has thousands."""
-_SAVED_COLUMNS = 16
 _KEY_OFFSET = np.uint8(128)
-
-ViewPairs = list[tuple[np.ndarray, np.ndarray]]
-"""Views of the cache, each with the view of saved bytes that has the same elements."""
 
 
 def _index_shapes(indexer: Indexer, layers: Sequence[LayerSizes], slots: int, length: int) -> list[tuple[int, ...]]:
@@ -36,27 +33,6 @@ def _index_shapes(indexer: Indexer, layers: Sequence[LayerSizes], slots: int, le
 def _count_padded(start: int, end: int, unit_positions: int) -> int:
     """Return the number of the positions [start, end), widened to whole units."""
     return end + -end % unit_positions - (start - start % unit_positions)
-
-
-def _pair_runs(
-    panels: np.ndarray, first_run: int, saved_panels: np.ndarray, first_saved_run: int, run_count: int
-) -> ViewPairs:
-    """Pair `run_count` runs of columns in panels of two widths. A *run* is as wide as the narrower panel.
-
-    Both arrays are [..., panels, inputs, runs of a panel]. No single view has the wider panels' runs in order, so there
-    is one pair for each place in such a panel.
-    """
-    step = max(panels.shape[-1], saved_panels.shape[-1])
-
-    def select(array: np.ndarray, first: int, count: int) -> np.ndarray:
-        panel, place = divmod(first, array.shape[-1])
-        return array[..., panel :: step // array.shape[-1], :, place][..., :count, :]
-
-    counts = [len(range(phase, run_count, step)) for phase in range(step)]
-    return [
-        (select(panels, first_run + phase, count), select(saved_panels, first_saved_run + phase, count))
-        for phase, count in enumerate(counts)
-    ]
 
 
 class Rows:
@@ -83,8 +59,8 @@ class Rows:
         self.length = length
         self._columns = columns
         self._unit_positions = indexer.block_tokens if indexer else columns
-        self._saved_unit_positions = indexer.block_tokens if indexer else _SAVED_COLUMNS
-        self._has_other_panels = not indexer and columns != _SAVED_COLUMNS
+        self._saved_unit_positions = indexer.block_tokens if indexer else SAVED_COLUMNS
+        self._has_other_panels = not indexer and columns != SAVED_COLUMNS
         self._lacks_key_offset = has_signed_keys and number_bytes == 1 and not indexer
         size = slots * length * number_bytes * sum(layer.kv_heads * layer.head_dim for layer in layers)
         whole = slots * length * kv_bytes_per_token(layers, number_bytes)
@@ -209,9 +185,9 @@ class Rows:
         heads, _, head_dim = keys.shape
         inputs = head_dim // self._group_size
         panels = self._view_panels(keys, inputs, self._columns)
-        saved_panels = self._view_panels(copy, inputs, _SAVED_COLUMNS)
-        run_columns = min(self._columns, _SAVED_COLUMNS)
-        return _pair_runs(
+        saved_panels = self._view_panels(copy, inputs, SAVED_COLUMNS)
+        run_columns = min(self._columns, SAVED_COLUMNS)
+        return pair_runs(
             panels.reshape(heads, -1, *panels.shape[1:]),
             span.start // run_columns,
             saved_panels.reshape(heads, -1, *saved_panels.shape[1:]),
@@ -223,10 +199,10 @@ class Rows:
         """Do the same for values, whose panels have the heads' dimensions as columns, and positions as inputs."""
         group_size = self._group_size
         panels = self._view_panels(values, self.length // group_size, self._columns)
-        saved_panels = self._view_panels(copy, copy.shape[1] // group_size, _SAVED_COLUMNS)
+        saved_panels = self._view_panels(copy, copy.shape[1] // group_size, SAVED_COLUMNS)
         panels = panels[:, span.start // group_size : span.stop // group_size]
         saved_panels = saved_panels[:, offset // group_size : (offset + len(span)) // group_size]
-        return _pair_runs(panels, 0, saved_panels, 0, run_count=panels.shape[0] * panels.shape[2])
+        return pair_runs(panels, 0, saved_panels, 0, run_count=panels.shape[0] * panels.shape[2])
 
     @property
     def _group_size(self) -> int:
@@ -235,7 +211,4 @@ class Rows:
         return 4 // number_bytes if number_bytes == 1 or self.description.is_int16 else 1
 
     def _view_panels(self, array: np.ndarray, inputs: int, columns: int) -> np.ndarray:
-        """View contiguous memory as [panels, inputs, runs of a panel]. A run is one element, which copies quickly."""
-        run_columns = min(self._columns, _SAVED_COLUMNS)
-        run_bytes = run_columns * self._group_size * array.itemsize
-        return array.reshape(-1).view(f"V{run_bytes}").reshape(-1, inputs, columns // run_columns)
+        return view_runs(array, inputs, columns, min(self._columns, SAVED_COLUMNS), self._group_size)

@@ -1,6 +1,7 @@
 """The recurrent states of the compiled pass, and the recent inputs that it reads again after a rollback.
 
-`native/step/layers/delta_net.h` and `layers/ngram_embedding.h` read them.
+`native/step/layers/delta_net.h` and `layers/ngram_embedding.h` read them. A state lies in panels whose width depends
+on the instruction set, but is saved in those of `saved_panels`, so that it passes between processors.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import numpy as np
 
 from dspark.models import saved
 from dspark.models.config import MAX_REPLAY_TOKENS, DecoderConfig
+from dspark.models.engines.packed.saved_panels import SAVED_COLUMNS, ViewPairs, pair_runs, view_runs
 from dspark.models.ngram_context import NgramContext
 from dspark.models.rollback import RollbackTracker
 from dspark.models.saved import Saved
@@ -19,11 +21,13 @@ from dspark.system import Memory, anonymous_memory, decommit
 class PackedStates:
     """The recurrent states of all slots, whose addresses are written to `into`. A slot takes memory on first use."""
 
-    def __init__(self, config: DecoderConfig, slots: int, into: KvCache) -> None:
+    def __init__(self, config: DecoderConfig, slots: int, into: KvCache, columns: int) -> None:
         net = config.delta_net
         assert net is not None
         self.tracker = RollbackTracker(slots)
         self._slots = slots
+        self._columns = columns
+        self._key_dim = net.key_dim
         self._memories: list[Memory] = []
         layers = len(net.layers)
         self._states = self._allocate(layers * net.value_heads * net.key_dim * net.value_dim, huge=True)
@@ -45,10 +49,15 @@ class PackedStates:
     def save(self, slot: int, position: int) -> Saved:
         """Copy a slot's states as they are, together with the inputs that lead from there to `position`."""
         state_position = self.tracker.state_position(slot, position)
-        parts = [self._states[slot]]
+        parts = []
         for ring in self._rings:
             parts += [ring[slot, row : row + 1] for row in _needed_rows(ring, state_position, position)]
-        return [saved.encode_header(state_position, position), saved.concatenate(parts)]
+        states = self._states[slot]
+        data = saved.allocate(states.nbytes + sum(part.nbytes for part in parts))
+        saved_states, *copies = saved.split_arrays(data, [(part.shape, part.dtype) for part in (states, *parts)])
+        for view, copy in (*self._pair_states(slot, saved_states), *zip(parts, copies, strict=True)):
+            copy[...] = view
+        return [saved.encode_header(state_position, position), data]
 
     def restore(self, copy: Saved, slot: int) -> None:
         state_position, position = saved.decode_header(copy, 2)
@@ -56,7 +65,9 @@ class PackedStates:
         needed = [(ring, _needed_rows(ring, state_position, position)) for ring in self._rings]
         layouts = [(self._states.shape[1:], self._states.dtype)]
         layouts += [((len(rows), *ring.shape[2:]), ring.dtype) for ring, rows in needed]
-        self._states[slot], *ring_parts = saved.split_arrays(copy[1], layouts)
+        saved_states, *ring_parts = saved.split_arrays(copy[1], layouts)
+        for view, saved_view in self._pair_states(slot, saved_states):
+            view[...] = saved_view
         for (ring, rows), part in zip(needed, ring_parts, strict=True):
             ring[slot, rows] = part
         self.tracker.reset(slot, state_position, position)
@@ -65,6 +76,14 @@ class PackedStates:
         for memory in self._memories:
             slot_bytes = len(memory) // self._slots
             decommit(memory, slot * slot_bytes, slot_bytes)
+
+    def _pair_states(self, slot: int, saved_states: np.ndarray) -> ViewPairs:
+        if self._columns == SAVED_COLUMNS or not saved_states.size:
+            return [(self._states[slot], saved_states)]
+        run_columns = min(self._columns, SAVED_COLUMNS)
+        panels = view_runs(self._states[slot], self._key_dim, self._columns, run_columns)
+        saved_panels = view_runs(saved_states, self._key_dim, SAVED_COLUMNS, run_columns)
+        return pair_runs(panels, 0, saved_panels, 0, run_count=panels.shape[0] * panels.shape[2])
 
     def _allocate(self, slot_floats: int, *, huge: bool = False) -> np.ndarray:
         """Return an array [slots, slot_floats], whose memory `free` gives back."""

@@ -1,4 +1,4 @@
-"""Saved KV entries have one byte layout, whatever layout an instruction set gives the cache."""
+"""Saved KV entries and states have one byte layout, whatever layout an instruction set gives the cache."""
 
 from itertools import product
 
@@ -7,6 +7,10 @@ import pytest
 
 from dspark.models.config import LayerSizes
 from dspark.models.engines.packed.rows import Rows
+from dspark.models.engines.packed.target import PackedTarget
+from dspark.models.segments import Segment
+from dspark.native.step_library import usable_instructions
+from dspark.random_models import hashed_networks
 
 LAYERS = [LayerSizes(2, 32, 0, 0, 1.0, 0), LayerSizes(1, 64, 0, 0, 1.0, 1)]
 LENGTH = 96
@@ -50,3 +54,25 @@ def test_every_layout_saves_and_restores_the_bytes_of_avx2(kv_format, columns, s
         rows.restore(np.frombuffer(wanted, np.uint8), 0, start, restored_end, end)
         part = fill(kv_format, 16).save(1, start, restored_end)
         assert rows.save(0, start, restored_end).tobytes() == part.tobytes()
+
+
+@pytest.mark.parametrize("family", ["Qwen3_5", "Qwen4", "Gemma3"])
+@pytest.mark.parametrize("kv_bytes", [1, 2])
+def test_a_text_goes_on_with_the_same_bits_on_another_set(family, kv_bytes):
+    """These families have recurrent states, an indexer and ring buffers. Each set restores what the last saved."""
+    config = hashed_networks.make_config(family, 64)
+    tensors = hashed_networks.make_tensors(config, 0)
+    tokens = [position * 7 % 64 for position in range(140)]
+    all_logits = set()
+    kept = None
+    for instructions in (*usable_instructions()[::-1], *usable_instructions()[-1:]):
+        model = PackedTarget(config, tensors, instructions=instructions, kv_bytes=kv_bytes, threads=1)
+        cache = model.new_cache(1, 1024)
+        if kept:
+            model.restore_kv(cache, kept[0], 0, 137)
+            model.restore_state(cache, kept[1], 0)
+        else:
+            model.forward(cache, [Segment(0, 0, tokens[:137])])
+        kept = (model.save_kv(cache, 0, 137), model.save_state(cache, 0, 137))
+        all_logits.add(model.forward(cache, [Segment(0, 137, tokens[137:])]).logits.tobytes())
+    assert len(all_logits) <= 1
