@@ -21,12 +21,15 @@ By default each server computes 24,000 prompt tokens, which is nearly all of the
 - Private memory is the resident memory that no file backs, after the long prompt. It is divided by the size of the file
   without its n-gram table, and again without the MTP head too, since no server loads that here. llama.cpp keeps some
   weights mapped, so compare the engines by their resident memory.
+- Before each of dspark's turns, the benchmark reads 512 MiB on a pass's threads. dspark decodes at nearly that rate, so
+  if a point of its curve dips together with the rate, the machine is at fault, as a virtual one often is.
 - A round with two MTP drafts is timed by `bench step --mtp` after the short prompt, if the file has a head.
 
 With fewer layers than the real model, the LM head and the MTP head take a larger part of each step.
 
 `--json` prints `cases`, with each row's `tok_s`, `ratio_quartiles` and `cached_tokens`, and `memory` and `mtp_round`.
 `curves` has the same figures for each `context`, under `decoding` and `prefill`. `raw` has every repetition.
+`read_gb_s` has the median rate of reading memory for each point of decoding, by its context.
 """
 
 from __future__ import annotations
@@ -35,10 +38,13 @@ import json
 import statistics
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+import numpy as np
 
 from dspark import __version__
 from dspark.app.serving import cores
@@ -55,6 +61,7 @@ from dspark.lab.bench.streamed_completions import call
 from dspark.lab.chaos.processes import private_kib, process_tree
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import GgufFile
+from dspark.native import step_library
 from dspark.random_models.published_sizes import NGRAM_TABLE
 from dspark.reports import tables
 
@@ -64,6 +71,8 @@ _MTP_REPETITIONS = 60
 _PROMPT_OFFSET_TOKENS = 61
 """How far apart two fresh prompts begin in the text, so that they share no prefix."""
 _MIB = 2**20
+_PROBE_BYTES = 512 * _MIB
+"""More than the caches of most processors hold."""
 _Measured = Mapping[str, Sequence[Repetition]]
 """The repetitions of one case, by the name of each server. dspark comes first."""
 
@@ -135,6 +144,27 @@ class _Excerpts(Prompts):
         return [self._text[at % len(self._text)] for at in range(start, start + length)]
 
 
+class _BandwidthProbe:
+    """Measures how fast the machine reads memory at the moment."""
+
+    def __init__(self) -> None:
+        self._memory = np.ones(_PROBE_BYTES, np.uint8)
+        self._rates_gb_s: list[float] = []
+
+    def measure(self) -> None:
+        if (native := step_library.library()) is not None:
+            started_s = time.perf_counter()
+            native.dspark_step_benchmark_read(self._memory.ctypes.data, self._memory.size, step_library.threads())
+            self._rates_gb_s.append(self._memory.size / (time.perf_counter() - started_s) / 1e9)
+            step_library.park_threads()
+
+    def take_median(self) -> float | None:
+        """Return the median of the rates since the last call, in GB/s, or None without the compiled library."""
+        rates = self._rates_gb_s
+        self._rates_gb_s = []
+        return round(statistics.median(rates), 1) if rates else None
+
+
 def run(options: LongContextOptions, log: Callable[[str], None]) -> dict[str, Any]:
     """Run the benchmark, and return the result object. The module's docstring lists its keys."""
     file = GgufFile(options.model)
@@ -148,11 +178,13 @@ def run(options: LongContextOptions, log: Callable[[str], None]) -> dict[str, An
         runner.start(own, peer)
         dtype = own.facts()["dtype"]
         prompts = _Excerpts(call(own.url, "/tokenize", {"prompt": OWN_TEXT.read_text("utf-8")})["tokens"], options)
-        arms = [Arm(name, server) for name, server in servers.items()]
-        measured = {
-            case: runner.measure(case, arms, prompts, repetitions, logged_rate=_rate_of(case))
-            for case, repetitions in prompts.plan().items()
-        }
+        probe = _BandwidthProbe()
+        arms = [Arm(OWN, own, prepare=probe.measure), Arm(kind.engine, peer)]
+        measured = {}
+        read_gb_s = {}
+        for case, repetitions in prompts.plan().items():
+            measured[case] = runner.measure(case, arms, prompts, repetitions, logged_rate=_rate_of(case))
+            read_gb_s[case] = probe.take_median()
         memory = {name: _measure_memory(server, file) for name, server in servers.items()}
     return {
         "model": options.model.name,
@@ -167,6 +199,7 @@ def run(options: LongContextOptions, log: Callable[[str], None]) -> dict[str, An
         "serve_arguments": list(options.serve_arguments),
         "cases": _summarize_cases(prompts, measured),
         "curves": _curves(prompts, measured),
+        "read_gb_s": {str(case.prefill): rate for case, rate in read_gb_s.items() if case.answered},
         "memory": memory,
         "mtp_round": _measure_mtp_round(options, log) if has_head(file) else None,
         **runner.record.shared_keys(),
@@ -266,7 +299,18 @@ def as_table(result: Mapping[str, Any]) -> str:
         f"dspark {result['version']} ({result['dtype']}), {peer} {result['peer_version']}; medians, without drafts"
     )
     failures = [f"the MTP round was not measured: {mtp_round['error']}"] if "error" in mtp_round else []
-    return "\n".join([heading, "", tables.as_columns(rows), "", *failures, *remarks(result)])
+    return "\n".join(
+        [heading, "", tables.as_columns(rows), "", _format_points(result), "", *failures, *remarks(result)]
+    )
+
+
+def _format_points(result: Mapping[str, Any]) -> str:
+    """Format each point of dspark's decoding beside the rate at which the machine read memory at that time."""
+    rows = [["context", f"{OWN} decodes, tokens/s", "reading memory, GB/s"]]
+    for point in result["curves"]["decoding"]:
+        read_gb_s = result["read_gb_s"][str(point["context"])]
+        rows.append([f"{point['context']:,}", shown(point["tok_s"][OWN], 1), shown(read_gb_s, 1)])
+    return tables.as_columns(rows)
 
 
 def _quartile_cells(quartiles: Sequence[float]) -> list[str]:

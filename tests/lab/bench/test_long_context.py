@@ -108,6 +108,9 @@ def test_a_run_fills_the_table_and_computes_the_long_prompt_once(options):
     assert min(extension) > 150
     assert min(long) > 450
     assert result["memory"]["dspark"]["private_mib"] < result["memory"]["dspark"]["resident_mib"]
+    assert list(result["read_gb_s"]) == ["20", "200", "400", "500"]
+    assert min(result["read_gb_s"].values()) > 0
     table = long_context.as_table(result)
+    assert "reading memory, GB/s" in table
     assert "decoding after 500, tokens/s" in table
     assert "a round with 2 MTP drafts" in table
