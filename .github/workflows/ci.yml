@@ -34,13 +34,14 @@ jobs:
           mkdir -p ~/.cache
           apt-get update -qq
           apt-get install -y -qq --no-install-recommends iproute2
-      - name: Cache pip's downloads, the wheel of llama.cpp and mypy's results
+      - name: Cache pip's downloads, the wheel of llama.cpp, Python for ARM and mypy's results
         uses: actions/cache@v5
         with:
           path: |
             ~/.cache/pip
             ~/.cache/dspark/wheels
+            ~/.cache/dspark/arm-python
             ~/.cache/dspark/mypy
-          key: ci-${{ runner.arch }}-${{ hashFiles('pyproject.toml', 'deploy/setup.sh', '.ci/llama*', '.github/workflows/ci.yml') }}
+          key: ci-${{ runner.arch }}-${{ hashFiles('pyproject.toml', 'deploy/setup.sh', '.ci/llama*', 'tests/native/install_arm_python.sh', '.github/workflows/ci.yml') }}
           restore-keys: ci-${{ runner.arch }}-
       - run: .ci/run

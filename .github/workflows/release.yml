@@ -59,6 +59,8 @@ jobs:
           python -m pip install uv
           uv tool install ./cpu
           uv tool dir --bin >> "$GITHUB_PATH"
+      - name: The kernels give the known bits, or this fails
+        run: dspark doctor
       - run: dspark install embedded
       - run: python -P tests/support/first_answer.py dspark embedded
       - name: Install llama.cpp, which ends with a checked computation

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import subprocess
+import sys
 import tomllib
 from collections.abc import Sequence
 from pathlib import Path
@@ -40,6 +41,27 @@ def compiled(folder: Path, *options: str, sources: Sequence[Path] | None = None)
     result = subprocess.run(command, capture_output=True, text=True, timeout=120)
     assert result.returncode == 0, result.stderr
     return target
+
+
+def build_step(folder, *compiler, level="-O2", unoptimised=(), step=NATIVE / "step"):
+    """Build the packed pass as a shared library. The sets in `unoptimised` are for linking only, and take no time."""
+    flags = [*extension("dspark.native._step")["extra-compile-args"], "-Werror", "-fPIC", f"-I{NATIVE / 'step'}"]
+    for source in step.rglob("*.c"):
+        is_unoptimised = source.stem.removeprefix("step_") in unoptimised
+        speed = ["-O0", "-Dalways_inline=unused", "-w"] if is_unoptimised else [level]
+        subprocess.run([*compiler, *flags, *speed, "-c", source], cwd=folder, check=True)
+    library = folder / "_step.so"
+    subprocess.run([*compiler, "-shared", *folder.glob("*.o"), "-lm", "-lpthread", "-o", library], check=True)
+    return library
+
+
+def check_known_bits(library, *arguments, python=(sys.executable,)):
+    """Run `bit_matrix` on a library, which must have the known digests. Return the instruction sets that ran."""
+    command = [*python, "-m", "tests.native.bit_matrix", "--library", library, *arguments]
+    ended = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True)
+    print(ended.stdout)
+    assert ended.returncode == 0
+    return {line.split()[0] for line in ended.stdout.splitlines()}
 
 
 def digests(*command):

@@ -12,7 +12,7 @@ import pytest
 
 from dspark.app.serving.cores import cpu_flags
 from dspark.native.step_library import STEP, usable_instructions
-from tests.native.compiler import NATIVE, ROOT, digests, extension, package_sources
+from tests.native.compiler import NATIVE, ROOT, check_known_bits, digests, extension, package_sources
 
 pytestmark = [
     pytest.mark.system,
@@ -47,6 +47,8 @@ def test_passes_and_products_have_the_same_bits(tmp_path, unoptimised):
         results.append(digests(program))
     assert {instructions for instructions, *_ in results[1]} == set(usable_instructions())
     assert results[0] == results[1]
+    arguments = ["--doctor", usable_instructions()[:2][-1]] if unoptimised else []
+    assert check_known_bits(library, *arguments)
 
 
 @pytest.mark.parametrize(

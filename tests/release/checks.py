@@ -154,6 +154,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         Tests("slow-drafters", "tests/drafters", 2),
         Tests("slow-startup", "tests/startup", 2, (LLAMA_CPP,)),
         Tests("slow-e2e", "tests/e2e", 12),
+        Tests("unlike-processors", "tests/e2e/test_unlike_processors.py", 3, markers=EVERY_TEST),
         Tests("slow-embedded", "tests/e2e/test_embedded.py", 3),
     ],
     "Models and kernels": [
@@ -295,9 +296,9 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         Tests(
             "emulated-processors",
             "tests/native/test_other_processors.py",
-            35,
+            45,
             ARM_EMULATION,
-            preparation="make wheels PLATFORMS=manylinux_2_17_aarch64",
+            preparation="make wheels PLATFORMS=manylinux_2_17_aarch64 && tests/native/install_arm_python.sh",
             resource=INSTALLATION,
         ),
         Check(

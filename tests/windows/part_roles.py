@@ -121,6 +121,11 @@ def test_doctor_finds_the_kernels_a_fine_clock_and_working_transports(wine):
     facts = json.loads(said[said.index("{") :])["facts"]
     assert (facts["system"].split()[0], facts["clock_resolution_ns"] <= 1000) == ("Windows", True)
     assert facts["target_pass"] not in ("plain", "torch")
+    assert facts["known_bits"]
+
+
+def test_every_instruction_set_and_family_has_the_known_bits(wine):
+    assert "avx2" in wine.run("-m", "tests.native.bit_matrix")
 
 
 def test_the_report_has_the_processor_and_its_figures(wine):

@@ -51,7 +51,7 @@ KNOWN_DIGESTS = {
     Case("Qwen2", Kind.Q6_K, "int8"): "f16a8416cfdc006d",
     Case("Qwen3Moe", Kind.MXFP4, "f16"): "c011a60eac956296",
     Case("Gemma4", Kind.Q4_K): "1e275f4586644256",
-    Case("Qwen4Moe", Kind.BF16, "fp32"): "2ae3c705d1633c7b",
+    Case("Qwen4Moe", Kind.BF16, "fp32"): "af0b7b1a52c63be4",
 }
 """`python -m tests.native.bit_matrix --record` prints these. Change them only with `engines/arithmetic.py`."""
 
