@@ -17,53 +17,18 @@
 #include "../simd/simd.h"
 #include "../simd/sums.h"
 #include "../simd/vector_math.h"
+#include "gemm_kv_int16.h"
 #include "kv_cache.h"
 #include "kv_int16.h"
 #include "query_tiles.h"
 #include "softmax.h"
 #include "tree_mask.h"
 
-/* The size of one pair of inputs for all columns of a panel. One lane of a dot product multiplies such a pair. */
-#define PAIR_BYTES (2 * 2 * PANEL_COLUMNS)
-/* A tile's quants are stored as [inputs / BLOCK, TILE_ROWS, BLOCK], so that one pointer addresses all its rows. */
-#define TILE_BLOCK_QUANTS (TILE_ROWS * BLOCK)
 /* The largest sum of a query's quantised softmax weights in one split, before rounding adds up to a half to each. */
 #define MAX_WEIGHT_TOTAL 520000
 _Static_assert((MAX_WEIGHT_TOTAL + KV_SPLIT) * (int64_t)(MAX_VALUE_QUANT + 8) < INT32_MAX, "a sum of values must fit");
 
-typedef vec_i32 integer_sums[TILE_ROWS][2];
-
 static const integer_sums zero_sums;
-
-/* Compute sums = initial + quants @ panel^T, for ROWS rows of quantised queries or softmax weights. */
-INLINE void gemm_kv_int16(const int ROWS, const char *panel, const int16_t *quants, int64_t block_count,
-                          prefetch_stream stream, const integer_sums initial, integer_sums sums)
-{
-    integer_sums acc;
-    EACH_ROW(r, ROWS)
-        EACH_VECTOR(v)
-            acc[r][v] = initial[r][v];
-    for (; block_count > 0; block_count--, quants += TILE_BLOCK_QUANTS - BLOCK) {
-        UNROLLED_BY(4)
-        for (int pair = 0; pair < BLOCK / 2; pair++, panel += PAIR_BYTES, quants += 2) {
-            vec_i32 kv_quants[2];
-            prefetch(stream.next, PAIR_BYTES);
-            stream.next += stream.step_bytes;
-            EACH_VECTOR(v)
-                kv_quants[v] = (vec_i32)load(panel + v * PAIR_BYTES / 2);
-            EACH_ROW(r, ROWS) {
-                const vec_i32 x = broadcast_word(quants + r * BLOCK);
-                EACH_VECTOR(v) {
-                    acc[r][v] = dot_i16(acc[r][v], kv_quants[v], x);
-                    PIN_INT_ACCUMULATOR(acc[r][v]);
-                }
-            }
-        }
-    }
-    EACH_ROW(r, ROWS)
-        EACH_VECTOR(v)
-            sums[r][v] = acc[r][v];
-}
 
 static void accumulate_int16(int row_count, const char *panel, const int16_t *quants, int64_t block_count,
                              prefetch_stream stream, const integer_sums initial, integer_sums sums)
@@ -71,14 +36,12 @@ static void accumulate_int16(int row_count, const char *panel, const int16_t *qu
     DISPATCH_ROWS(row_count, gemm_kv_int16, panel, quants, block_count, stream, initial, sums)
 }
 
-/* Quantise `x` with the given scale into one row of a tile. */
-static void quantize_int16_row(const float *x, int64_t block_count, float scale, int16_t *row)
+/* Quantise `x` with the given scale into row `r` of a tile. */
+static void quantize_int16_row(const float *x, int64_t block_count, float scale, int16_t *tile, int r)
 {
     const float inverse_scale = scale > MIN_INVERTIBLE ? 1 / scale : 0;
-    for (; block_count > 0; block_count--, x += BLOCK, row += TILE_BLOCK_QUANTS) {
-        UNROLLED for (int i = 0; i < BLOCK; i += LANES)
-            store_i16(row + i, round_to_i32(load(x + i) * inverse_scale));
-    }
+    for (; block_count > 0; block_count--, x += BLOCK, tile += TILE_BLOCK_QUANTS)
+        store_int16_block(tile, r, x, inverse_scale);
 }
 
 /* Return the scale for one query's softmax weights in a split. It is NaN if any weight is not finite. */
@@ -137,7 +100,7 @@ static void attend_int16(const kv_head_view *kv, const float *queries, int query
         for (int query = first_query; query < first_query + row_count; query++) {
             const float *x = queries + query * head_dim;
             scales[query] = euclidean_norm(x, head_dim) * (1.0f / MAX_QUANT_NORM);
-            quantize_int16_row(x, head_dim / BLOCK, scales[query], quants[tile] + (query - first_query) * BLOCK);
+            quantize_int16_row(x, head_dim / BLOCK, scales[query], quants[tile], query - first_query);
         }
 
     /* Compute the scores Q @ K^T, one panel of positions at a time. */
@@ -176,7 +139,7 @@ static void attend_int16(const kv_head_view *kv, const float *queries, int query
             softmax_for_integers(weights, visible_from_base, block_count * BLOCK, sinks[query], value_scale_ring,
                                  out[query]);
             scales[query] = softmax_weight_scale(weights, block_count);
-            quantize_int16_row(weights, block_count, scales[query], quants[tile] + (query - first_query) * BLOCK);
+            quantize_int16_row(weights, block_count, scales[query], quants[tile], query - first_query);
         }
 
     /* Multiply the weights with V, one panel of dimensions at a time. A ring buffer may wrap within the split. */

@@ -32,6 +32,33 @@ INLINE vec_f32 load_float_weights(const int FORMAT, const char *src, int index_i
     return FORMAT == FORMAT_F32 ? load(src) : FORMAT == FORMAT_F16 ? load_f16(src) : load_i8_as_f32(src);
 }
 
+#ifdef NEON_VECTORS
+/* Add the products of four inputs to `acc`. NEON's FMLA takes one lane of a register, so a row needs only one load. */
+INLINE void accumulate_four_inputs(const int ROWS, const int FORMAT, const char *panel, const float *x,
+                                   int64_t x_stride, output_tile acc)
+{
+    const int input_bytes = element_size(FORMAT) * PANEL_COLUMNS;
+    vec_f32 w[4][2];
+    prefetch(panel + PREFETCH_DISTANCE, 4 * input_bytes);
+    UNROLLED for (int j = 0; j < 4; j++) {
+        const int index_in_pair = FORMAT == FORMAT_BF16 ? j % 2 : 0;
+        EACH_VECTOR(v)
+            w[j][v] = load_float_weights(FORMAT, panel + (j - index_in_pair) * input_bytes, index_in_pair, v);
+    }
+    EACH_ROW(r, ROWS) {
+        const vec_f32 inputs = load(x + r * x_stride);
+        EACH_VECTOR(v) {
+            vec_f32 sum = vfmaq_laneq_f32(acc[r][v], w[0][v], inputs, 0);
+            sum = vfmaq_laneq_f32(sum, w[1][v], inputs, 1);
+            sum = vfmaq_laneq_f32(sum, w[2][v], inputs, 2);
+            sum = vfmaq_laneq_f32(sum, w[3][v], inputs, 3);
+            PIN_REGISTER(sum);
+            acc[r][v] = sum;
+        }
+    }
+}
+#endif
+
 /* Compute y = x @ panel^T, or add that to `y` if ACCUMULATE is set. */
 INLINE void gemm_float(const int ROWS, const int FORMAT, const int ACCUMULATE, const char *panel, const float *x,
                        int64_t x_stride, int64_t in_features, output_tile y)
@@ -42,7 +69,12 @@ INLINE void gemm_float(const int ROWS, const int FORMAT, const int ACCUMULATE, c
     EACH_ROW(r, ROWS)
         EACH_VECTOR(v)
             acc[r][v] = ACCUMULATE ? y[r][v] : (vec_f32){0};
-    for (int64_t i = 0; i < in_features; i += inputs_per_step, panel += step_bytes) {
+    int64_t i = 0;
+#ifdef NEON_VECTORS
+    for (; i + 4 <= in_features; i += 4, panel += 4 / inputs_per_step * step_bytes)
+        accumulate_four_inputs(ROWS, FORMAT, panel, x + i, x_stride, acc);
+#endif
+    for (; i < in_features; i += inputs_per_step, panel += step_bytes) {
         prefetch(panel + PREFETCH_DISTANCE, step_bytes);
         UNROLLED for (int j = 0; j < inputs_per_step; j++) {
             vec_f32 w[2];
