@@ -4,6 +4,7 @@ import importlib
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 from dataclasses import replace
@@ -125,6 +126,17 @@ def test_guesses(run_here, packed_pair, tmp_path, monkeypatch):
     rounds_length_and_drafts = read_figures(output, "^English +lookup +# +# +#")
     assert read_figures(output, "^English +n-grams +# +# +#") == rounds_length_and_drafts
     assert min(rounds_length_and_drafts) > 0
+
+
+@pytest.mark.skipif(
+    not (shutil.which("qemu-x86_64") and shutil.which("x86_64-linux-gnu-gcc")), reason="needs qemu-user and GCC"
+)
+def test_kernel_model(run_here):
+    """QEMU has neither AVX-512 nor VNNI, so this traces instructions that the processor lacks."""
+    output = run_here("kernel_model", "vnni", "--kernels=Q8_0", "--rows=1,5", "--cores=zen4")
+    (one_row,) = read_figures(output, "^Q8_0 +1 +#")
+    (five_rows,) = read_figures(output, "^Q8_0 +5 +#")
+    assert one_row > five_rows > 256 / 64, "one instruction multiplies 64 bytes"
 
 
 def test_kv_cache_quality(run_here, tmp_path):
