@@ -14,7 +14,7 @@ from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.families import from_hf
 from dspark.models.files.gguf_source import GgufFile
-from dspark.models.segments import Segment
+from dspark.models.segments import EMBEDDING_TAP, Segment
 from dspark.native import step_library
 from dspark.random_models.gguf_writer import new_gguf
 from dspark.targets.source import open_target
@@ -28,7 +28,7 @@ CASE = CASES["muse-glimmer"]
 TOKENS = [(37 * n * n + 11) % 256 for n in range(30)]
 MARKS = ["<|end_of_text|>", "<|eot|>", "<|eom|>", "<|start|>", "<|message|>", *(f"<|{n}|>" for n in range(26))]
 VOCABULARY = gguf_files.vocabulary_with(MARKS, "llama4", None, 256)
-TAP_LAYERS = (0, 2)
+TAP_LAYERS = (EMBEDDING_TAP, 0, 2)
 
 
 @pytest.fixture(scope="module")
