@@ -20,7 +20,7 @@ pytestmark = pytest.mark.skipif(not usable_instructions(), reason="no compiled p
 
 
 def test_every_family_has_a_digest_of_its_own():
-    families = {family.architecture.removesuffix("ForCausalLM") for family in FAMILIES}
+    families = {family.architecture.partition("For")[0] for family in FAMILIES}
     assert set(FAMILY_FIELDS) == set(bit_matrix.KNOWN_DIGESTS) == families
     assert len(set(bit_matrix.KNOWN_DIGESTS.values())) == len(families)
 
