@@ -62,7 +62,6 @@ CONVERTED = {
     "gemma4-small": {},
     "gemma4-unified": {},
     "gemma4-experts": {},
-    "muse-glimmer": {},
 }
 
 
@@ -87,7 +86,7 @@ def converted(name, directory):
         options = ["--fuse-gate-up-exps", "--fuse-qkv"]
     else:
         case = CASES[name.removesuffix("-mxfp4")]
-        case = case._replace(fields=case.fields | CONVERTED[name] | sizes)
+        case = case._replace(fields=case.fields | CONVERTED.get(name, {}) | sizes)
         model = wrapped_model(name, case) if name in WRAPPERS else random_model(case)
         in_mxfp4(model, directory) if "mxfp4" in name else model.save_pretrained(directory)
     tokenizer.save_pretrained(directory)
@@ -150,6 +149,11 @@ def test_log_probabilities_are_those_of_llama_cpp(name, tmp_path):
     print(f"\n{name}: {len(errors)} positions, median {error:.1e}, largest {max(errors) / np.abs(logits).max():.1e}")
     assert len(errors) >= 8
     assert error < (2e-2 if "mxfp4" in name else 2e-3)  # beside MXFP4 it rounds activations to 8 bits
+
+
+def test_a_converted_muse_glimmer_gives_the_logits_of_its_checkpoint(tmp_path):
+    """`test_muse_glimmer.py` compares such a file with llama.cpp's own logits."""
+    np.testing.assert_allclose(logits_of(converted("muse-glimmer", tmp_path)), logits_of(tmp_path), atol=1e-4)
 
 
 def test_the_vocabulary_of_qwen_3_5_cuts_texts_as_published():
