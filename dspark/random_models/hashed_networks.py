@@ -88,7 +88,7 @@ _SCALE_BYTES: dict[int, tuple[tuple[int, ...], int]] = {
     NewerFormat.PQ2_0: ((1,), 0x2C),
     NewerFormat.PTQ1_0: ((27,), 0x2C),
 }
-"""For each quantised format, the bytes of a block with its scales' exponents, and a value that keeps them small."""
+"""The bytes of each quantised format's block that hold its scales' exponents, and a value that keeps those small."""
 QUANTIZED_FORMATS = tuple(_SCALE_BYTES)
 _FLOAT_MATRICES = ("mlp.router", "conv1d", "in_proj_a", "in_proj_b", "mixer.inject")
 """The small matrices that files keep in floats."""
