@@ -1,4 +1,4 @@
-/* The instructions of AVX-512 that simd/x86.h uses, each as two of AVX2. Sums over lanes may take another order. */
+/* The instructions of AVX-512 that simd/x86.h uses, each as two of AVX2. */
 #pragma GCC target("avx2,fma,f16c")
 #include <immintrin.h>
 
@@ -68,7 +68,6 @@ FROM_BYTES(cvtepi8_epi32)
 FROM_BYTES(cvtepu8_epi32)
 NARROWING(cvtepi32_epi16, __m256i, short)
 NARROWING(cvtepi32_epi8, __m128i, signed char)
-REDUCTION(reduce_add_ps, __m512, float, total + lane)
 REDUCTION(reduce_max_ps, __m512, float, total > lane ? total : lane)
 REDUCTION(reduce_max_epi32, __m512i, int, total > lane ? total : lane)
 // clang-format on

@@ -40,6 +40,21 @@ INLINE int64_t claim_size(const openmp_threads *openmp, int64_t count, int64_t m
     return round_up(count / (8 * openmp->threads) + 1, multiple);
 }
 
+/* Load 2 * LANES of the 64 FP8 weights from `first_input` on, sign-extended, for dst[j][v] in `fp8_to_f16`. */
+INLINE vec_u16 load_fp8(const uint8_t *const weight_rows[], int64_t first_input, int j, int v)
+{
+#if LANES > OUTPUT_WAYS
+    /* A vector takes eight weights of each of two outputs, and pairing them is cheapest while they are bytes. */
+    uint64_t __attribute__((vector_size(32))) a, b, paired;
+    memcpy(&a, weight_rows[j & ~1] + first_input + j % 2 * sizeof a, sizeof a);
+    memcpy(&b, weight_rows[j | 1] + first_input + j % 2 * sizeof b, sizeof b);
+    paired = v ? SHUFFLE(__typeof__(a), a, b, 1, 5, 3, 7) : SHUFFLE(__typeof__(a), a, b, 0, 4, 2, 6);
+    return load_i8_as_i16(&paired);
+#else
+    return load_i8_as_i16(weight_rows[j] + first_input + 2 * LANES * v);
+#endif
+}
+
 /* Move the bit fields of 64 FP8 weights per output into fp16 numbers, which then have 1/256 of their values.
  *
  * The result is forced into memory. Converting fp16 from there is free beside the multiplications, while converting it
@@ -50,21 +65,30 @@ INLINE void fp8_to_f16(const int output_count, const uint8_t *const weight_rows[
     UNROLLED for (int j = 0; j < output_count; j++) {
         UNROLLED for (int v = 0; v < 32 / LANES; v++)
             /* The shift leaves the extended sign in bits 15 and 14, and the mask clears bit 14. */
-            dst[j][v] = load_i8_as_i16(weight_rows[j] + first_input + 2 * LANES * v) << 7 & 0xbfff;
+            dst[j][v] = load_fp8(weight_rows, first_input, j, v) << 7 & 0xbfff;
     }
     __asm__("" : "+m"(*(char (*)[BAND_OUTPUTS * 128]) dst));
 }
 
-/* Load the fp16 or bf16 weights for vector `j` of the ways. They begin at `input` in each of `rows`. */
-INLINE vec_f32 load_way_weights(const int IS_F16, const uint8_t *const rows[], int j, int64_t input)
+/* Load the weights for vector `j` of the ways from the result of `fp8_to_f16`, from its `input` on. */
+INLINE vec_f32 load_way_f16(vec_u16 weights[BAND_OUTPUTS][32 / LANES], int j, int input)
 {
 #if LANES > OUTPUT_WAYS
-    const half_vec_u16 both = load_two_eights(rows[2 * j] + 2 * input, rows[2 * j + 1] + 2 * input);
-    const void *src = &both;
+    return load_f16((const char *)&weights[2 * j + input / 32][input / 8 % 2] + input / 16 % 2 * sizeof(half_vec_u16));
 #else
-    const void *src = rows[j * LANES / OUTPUT_WAYS] + 2 * (input + j * LANES % OUTPUT_WAYS);
+    return load_f16((const char *)weights[j * LANES / OUTPUT_WAYS] + 2 * (input + j * LANES % OUTPUT_WAYS));
 #endif
-    return IS_F16 ? load_f16(src) : load_bf16(src);
+}
+
+/* Do the same from rows of bf16. */
+INLINE vec_f32 load_way_bf16(const uint8_t *const weight_rows[], int j, int64_t input)
+{
+#if LANES > OUTPUT_WAYS
+    const half_vec_u16 both = load_two_eights(weight_rows[2 * j] + 2 * input, weight_rows[2 * j + 1] + 2 * input);
+    return load_bf16(&both);
+#else
+    return load_bf16(weight_rows[j * LANES / OUTPUT_WAYS] + 2 * (input + j * LANES % OUTPUT_WAYS));
+#endif
 }
 
 /* Load those of the eight inputs at `x` that vector `j` of the ways takes. */
@@ -119,9 +143,6 @@ INLINE void gemm_row_major(const int ROWS, const int SCALE_BLOCK, const row_majo
                 UNROLLED for (int j = 0; j < outputs_at_once; j++, next_band += CACHE_LINE_BYTES)
                     __builtin_prefetch(next_band);
                 vec_u16 f16_weights[BAND_OUTPUTS][32 / LANES];
-                const uint8_t *f16_rows[BAND_OUTPUTS];
-                UNROLLED for (int j = 0; j < outputs_at_once; j++)
-                    f16_rows[j] = (const uint8_t *)f16_weights[j];
                 vec_f32 small_block_scales[2];
                 UNROLLED for (int block = 0; block < 2; block++)
                     small_block_scales[block] =
@@ -133,8 +154,8 @@ INLINE void gemm_row_major(const int ROWS, const int SCALE_BLOCK, const row_majo
                     const int64_t i = line_start + step;
                     vec_f32 weights[4];
                     UNROLLED for (int j = 0; j < vectors_at_once; j++)
-                        weights[j] = SCALE_BLOCK ? load_way_weights(/*IS_F16=*/1, f16_rows, j, step)
-                                                 : load_way_weights(/*IS_F16=*/0, weight_rows, j, i);
+                        weights[j] =
+                            SCALE_BLOCK ? load_way_f16(f16_weights, j, step) : load_way_bf16(weight_rows, j, i);
                     UNROLLED for (int j = 0; j < vectors_at_once; j++)
                         if (SCALE_BLOCK == BLOCK)
                             weights[j] *= small_block_scales[step / BLOCK];

@@ -17,7 +17,6 @@
 
 #define PIN_REGISTER(v) __asm__ volatile("" : "+w"(v))
 
-INLINE float reduce_sum(vec_f32 v) { return vaddvq_f32(v); }
 INLINE float reduce_max(vec_f32 v) { return vmaxvq_f32(v); }
 INLINE int32_t reduce_max_i32(vec_i32 v) { return vmaxvq_s32(v); }
 INLINE vec_f32 fmadd(vec_f32 a, vec_f32 b, vec_f32 c) { return vfmaq_f32(c, a, b); }

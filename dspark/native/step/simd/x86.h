@@ -15,7 +15,6 @@
 #define VNNI(name) _mm512_##name##_epi32
 typedef __m512i native_int;
 typedef __m256i native_half;
-INLINE float reduce_sum(vec_f32 v) { return _mm512_reduce_add_ps(v); }
 INLINE int32_t reduce_max_i32(vec_i32 v) { return _mm512_reduce_max_epi32((native_int)v); }
 INLINE float reduce_max(vec_f32 v) { return _mm512_reduce_max_ps(v); }
 INLINE __m128i load_bytes(const void *src) { return _mm_loadu_si128(src); }
@@ -38,11 +37,6 @@ typedef __m128i native_half;
     v = combine(v, (__typeof__(v))_mm256_permute4x64_epi64((native_int)v, 0x4e));                                      \
     v = combine(v, (__typeof__(v))_mm256_shuffle_epi32((native_int)v, 0x4e));                                          \
     v = combine(v, (__typeof__(v))_mm256_shuffle_epi32((native_int)v, 0xb1))
-INLINE float reduce_sum(vec_f32 v)
-{
-    REDUCE_LANES(v, _mm256_add_ps);
-    return v[0];
-}
 INLINE int32_t reduce_max_i32(vec_i32 v)
 {
     native_int w = (native_int)v;
