@@ -32,7 +32,7 @@ from dspark.drafters.blocks.shapes import draft_ids, drafter_shapes
 from dspark.drafters.kind import DraftPolicy, LoadSettings
 from dspark.lab.bench.drafter_round import DSPARK_QWEN3_4B
 from dspark.models.files.stored_tensor import Stack, StoredTensor, from_floats
-from dspark.models.shapes import EMBED
+from dspark.models.shapes import EMBED, HEAD
 from dspark.native import step_library
 from dspark_proto import Lane
 
@@ -111,6 +111,10 @@ class TorchWeights(Mapping):
         if len(shape) != 2:
             return torch.ones(shape)
         rows = torch.from_numpy(random_rows(math.gcd(shape[0], 256), shape[1]))
+        if name == HEAD:  # zeros take no memory until they are written, and as much time in a product
+            head = torch.from_numpy(np.zeros(shape, np.float32))
+            head[: len(rows)] = rows
+            return head
         return rows[:1].expand(shape) if name == EMBED else rows.repeat(shape[0] // len(rows), 1)
 
     def __iter__(self):
