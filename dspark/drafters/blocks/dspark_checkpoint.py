@@ -82,6 +82,7 @@ class CheckpointSpec:
         value_bytes = 4 if options.dtype == "fp32" else 2
         parameters = sum(map(math.prod, drafter_shapes(config).values())) + config.vocab_size * config.hidden_size
         position_bytes = 2 * config.layers * config.kv_heads * config.head_dim * value_bytes
+        is_packed = options.packed and packed_drafter.is_supported(config)
         whole = Footprint(
             max_context=config.max_context,
             weight_bytes=value_bytes * parameters,
@@ -89,7 +90,7 @@ class CheckpointSpec:
             slot_bytes=position_bytes * (config.tail or 0),
             table_bytes=0 if config.tail is None else 8 * config.head_dim,
             cache_grows=options.packed,
-            has_kv_pool=options.packed and options.ranks == 1 and packed_drafter.is_supported(config),
+            has_kv_pool=is_packed and options.ranks == 1 and config.tail is None,  # windows take no part of a pool
             on_gpu=options.device != "cpu",
         )
         return limit_to_window(self, whole)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from itertools import pairwise
+from pathlib import Path
 from unittest.mock import Mock
 
 import gguf
@@ -14,9 +15,11 @@ from gguf import GGMLQuantizationType as Kind
 
 from dspark.drafters.blocks import packed_drafter
 from dspark.drafters.blocks.drafter_config import Convolution, DrafterConfig, Selector
+from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
 from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
 from dspark.drafters.blocks.packed_drafter import PackedDrafter
 from dspark.drafters.blocks.packed_selector import best_tokens
+from dspark.models.engines.engine import Options
 from dspark.models.families import from_hf
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.shapes import EMBED
@@ -218,6 +221,12 @@ def test_a_ring_buffer_gives_the_bits_of_a_cache_that_keeps_everything(windows, 
 def test_a_window_bounds_the_memory_of_a_slot():
     cache = random_drafter(windows=(28, 28)).new_contexts(1, 2000)._cache
     assert (cache.saved_bytes(2000), cache.max_extension) == (0, 32)
+
+
+@pytest.mark.parametrize(("windows", "has_pool"), [((), True), ((0, 28), True), ((28, 28), False)])
+def test_only_a_cache_that_grows_with_the_context_is_limited_by_the_pool(windows, has_pool):
+    spec = CheckpointSpec(Path(), replace(CONFIG, windows=windows))
+    assert spec.footprint(Options(device="cpu", dtype="packed")).has_kv_pool == has_pool
 
 
 def dflash2_logits(drafter, others):
