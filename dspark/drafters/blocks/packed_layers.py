@@ -62,8 +62,7 @@ def complete_layers(network: PackedNetwork, config: DrafterConfig) -> None:
             group_size=config.convolution.group,
         )
 
-    for index in range(config.layers):
-        layer = network.layer(index)
+    for index, layer in enumerate(network.layers):
         layer.non_causal = index not in config.causal
         layer.anchored_window = not config.window_slides
         if config.convolution:

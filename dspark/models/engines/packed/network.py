@@ -120,11 +120,8 @@ class PackedNetwork:
             )
             self._work.group = ctypes.pointer(group)
         self._network = self._assembly.network(names, positions, rings)
-
-    def layer(self, index: int) -> step_library.DecoderLayer:
-        """Return the structure that passes read of a layer, so that a block drafter can fill in its own fields."""
-        layer: step_library.DecoderLayer = self._network.layers[index]
-        return layer
+        self.layers: list[step_library.DecoderLayer] = [self._network.layers[index] for index in range(config.layers)]
+        """The structures that passes read of the layers, in which a block drafter fills in its own fields."""
 
     def add_kv_transforms(self) -> bool:
         """Prepare the network for 8-bit KV caches, and for no others. Return whether any KV head needs a transform."""
