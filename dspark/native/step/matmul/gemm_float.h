@@ -33,7 +33,11 @@ INLINE vec_f32 load_float_weights(const int FORMAT, const char *src, int index_i
 }
 
 #ifdef NEON_VECTORS
-/* Add the products of four inputs to `acc`. NEON's FMLA takes one lane of a register, so a row needs only one load. */
+/* Compute sum += w * x[lane]. From the intrinsic, GCC 12 makes a broadcast and a full multiplication. */
+#define FMADD_BY_LANE(sum, w, x, lane)                                                                                 \
+    __asm__ volatile("fmla %0.4s, %1.4s, %2.s[" #lane "]" : "+w"(sum) : "w"(w), "w"(x))
+
+/* Add the products of four inputs to `acc`, with one load for each row. */
 INLINE void accumulate_four_inputs(const int ROWS, const int FORMAT, const char *panel, const float *x,
                                    int64_t x_stride, output_tile acc)
 {
@@ -48,11 +52,11 @@ INLINE void accumulate_four_inputs(const int ROWS, const int FORMAT, const char 
     EACH_ROW(r, ROWS) {
         const vec_f32 inputs = load(x + r * x_stride);
         EACH_VECTOR(v) {
-            vec_f32 sum = vfmaq_laneq_f32(acc[r][v], w[0][v], inputs, 0);
-            sum = vfmaq_laneq_f32(sum, w[1][v], inputs, 1);
-            sum = vfmaq_laneq_f32(sum, w[2][v], inputs, 2);
-            sum = vfmaq_laneq_f32(sum, w[3][v], inputs, 3);
-            PIN_REGISTER(sum);
+            vec_f32 sum = acc[r][v];
+            FMADD_BY_LANE(sum, w[0][v], inputs, 0);
+            FMADD_BY_LANE(sum, w[1][v], inputs, 1);
+            FMADD_BY_LANE(sum, w[2][v], inputs, 2);
+            FMADD_BY_LANE(sum, w[3][v], inputs, 3);
             acc[r][v] = sum;
         }
     }
