@@ -13,6 +13,16 @@ TESTED_ALTERNATIVE = "The tested choice is `dspark run HuggingFaceTB/SmolLM2-1.7
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class PublishedDrafter:
+    """A drafter that was trained for a model of the catalog, and lies in another repository."""
+
+    name: str
+    method: str
+    """Its method as its authors spell it, such as "DFlash 2"."""
+    download_bytes: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class CatalogModel:
     """One entry of `catalog.toml`."""
 
@@ -26,7 +36,10 @@ class CatalogModel:
     footprint: dict[str, Any]
     """The fields of the model's `Footprint` that follow from its architecture."""
     expert_fraction: float = 0
-    """The fraction of the weights that belongs to MoE experts."""
+    """The fraction of the loaded weights that belongs to MoE experts."""
+    on_disk_bytes: int = 0
+    """The part of the download that is never loaded, which is an n-gram table."""
+    drafter: PublishedDrafter | None = None
     recommended_on: Literal["any", "GPU"] | None = None
     """The hardware on which the model may be the recommendation. With "GPU", all of it must fit into VRAM."""
     sampling: dict[str, float] = field(default_factory=dict)
@@ -42,4 +55,9 @@ class CatalogModel:
 @cache
 def read() -> tuple[CatalogModel, ...]:
     entries = tomllib.loads(Path(__file__).with_suffix(".toml").read_text("utf-8"))["model"]
-    return tuple(CatalogModel(**entry) for entry in entries)
+    return tuple(map(_read_entry, entries))
+
+
+def _read_entry(entry: dict[str, Any]) -> CatalogModel:
+    drafter = PublishedDrafter(**entry["drafter"]) if "drafter" in entry else None
+    return CatalogModel(**entry | {"drafter": drafter})

@@ -9,7 +9,8 @@ import re
 
 from dspark.hub import catalog
 
-SIZE = r"e?\d+(?:\.\d+)?[bm]"
+SIZE = r"e?\d+(?:\.\d+)?[bm]|(?:(?<=inkling-2[-:])|(?<=inkling2[-:]))mini"
+"""The word for a model's size. Inkling 2 has no number. In other families, `mini` is part of the family's name."""
 _NEUTRAL_WORD = r"instruct|it|chat|gguf|mtp|a[\d.]+[bm]|v[\d.]+|\d{4}"
 """The words that may follow the size. Any other, such as `Base` or `DFlash`, makes it another model or a drafter."""
 _FORMAT_WORD = r"ud|i?q\d\w*|b?f16|(mx|nv)?fp\d+|int\d|qat|mlx|cloud"

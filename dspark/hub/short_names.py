@@ -16,7 +16,7 @@ from functools import lru_cache
 from dspark.hub import catalog, choices, hub_cache, stores
 from dspark.hub.family_names import SIZE, normalize, shorten
 
-_SHORT_NAME = re.compile(rf"[a-z][\w.-]{{0,95}}(:{SIZE})?", re.IGNORECASE)
+_SHORT_NAME = re.compile(rf"[a-z][\w.-]{{0,95}}(:(?:{SIZE}))?", re.IGNORECASE)
 _RESERVED_WORDS = ("embedded", "mtp", "ngram", "suffix")
 _MAX_REMEMBERED_NAMES = 8192
 

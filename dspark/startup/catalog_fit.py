@@ -57,7 +57,7 @@ def recommend(free_ram_bytes: int, gpus: Sequence[Device] = ()) -> CatalogModel 
 
 
 def _estimate_footprint(model: CatalogModel, gpus: Sequence[Device]) -> Footprint:
-    weight_bytes = model.download_bytes
+    weight_bytes = model.download_bytes - model.on_disk_bytes
     footprint = Footprint(weight_bytes=weight_bytes, has_kv_pool=True, **model.footprint)
     if not gpus or not model.is_gguf:
         return replace(footprint, cache_grows=True)

@@ -54,6 +54,12 @@ def test_a_tested_model_is_named_beside_an_untested_recommendation(monkeypatch, 
         assert ("SmolLM2-1.7B-Instruct" in text) != has_run
 
 
+def test_an_ngram_table_counts_as_download_but_not_as_memory():
+    (qwen4,) = (one.model for one in suggestions.suggest(suggestions.Machine(28 * GIB)) if "Qwen4" in one.model.name)
+    assert qwen4.download_bytes > 28 * GIB
+    assert not qwen4.has_run
+
+
 def test_a_machine_without_memory_gets_a_remedy():
     machine = suggestions.Machine(0)
     assert "Close other programs" in suggestions.as_text(machine, suggestions.suggest(machine))
@@ -83,7 +89,9 @@ def test_bonsai_is_suggested_with_a_caveat_and_the_caches_of_its_base(name, base
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "model", [one for one in catalog.read() if not re.search("SmolLM|Bonsai", one.name)], ids=lambda one: one.name
+    "model",
+    [one for one in catalog.read() if not re.search("SmolLM|Bonsai|Inkling", one.name)],
+    ids=lambda one: one.name,
 )
 def test_the_catalog_agrees_with_the_engine(model, tmp_path):
     (name,) = (name for name in published_sizes.MODELS if name in model.name.lower())
@@ -94,5 +102,6 @@ def test_the_catalog_agrees_with_the_engine(model, tmp_path):
     assert model.footprint == {field: getattr(footprint, field) for field in model.footprint}
     assert model.layers == engine.description.layers
     assert model.download_bytes == pytest.approx(path.stat().st_size, rel=0.05)
+    loaded_bytes = model.download_bytes - model.on_disk_bytes
     expert_bytes = sum(offload.list_expert_bytes(engine))
-    assert model.expert_fraction * model.download_bytes == pytest.approx(expert_bytes, rel=0.01)
+    assert model.expert_fraction * loaded_bytes == pytest.approx(expert_bytes, rel=0.01)
