@@ -51,6 +51,37 @@ class ZeroAcceptance:
         self._alarms.set(self.NAME, self._reason if self._rejected_in_a_row >= PROPOSALS else None)
 
 
+class PoorFit:
+    """Warns once if hardly any first draft has been accepted since the start.
+
+    A drafter for another target still guesses common words and repetitions, so it can escape `ZeroAcceptance`. This is
+    no alarm, because it is a fault of the set-up, which does not end while the server runs.
+    """
+
+    WARNED_BELOW = 0.1
+
+    def __init__(self, alarms: Alarms) -> None:
+        self._alarms = alarms
+        self._proposals = 0
+        self._accepted = 0
+        self._is_said = False
+
+    def record(self, proposals: int, accepted: int) -> None:
+        """Record that `proposals` were verified, of which `accepted` had their first draft accepted."""
+        self._proposals += proposals
+        self._accepted += accepted
+        if self._is_said or self._proposals < PROPOSALS or self._accepted >= self.WARNED_BELOW * self._proposals:
+            return
+        self._is_said = True
+        if ZeroAcceptance.NAME not in self._alarms.raised:  # which has just said the same
+            logger.warning(
+                "only %d of %d proposals had an accepted draft, so the drafter probably does not fit the target: "
+                "answers are right but no faster; name another drafter with --drafter",
+                self._accepted,
+                self._proposals,
+            )
+
+
 class FadingAcceptance:
     """Compares the latest windows with the first ones; a moving reference would follow a slow decline.
 
@@ -200,6 +231,7 @@ class AlarmRules:
     def __init__(self, alarms: Alarms) -> None:
         self._pool = DegradedPool(alarms)
         self._zero = ZeroAcceptance(alarms)
+        self._poor_fit = PoorFit(alarms)
         self._fading = FadingAcceptance(alarms)
         self._paused = PausedSpeculation(alarms)
 
@@ -212,5 +244,6 @@ class AlarmRules:
         """Record a step that verified `proposals`, of which `accepted` had their first draft accepted."""
         if proposals:
             self._zero.record(proposals, accepted)
+            self._poor_fit.record(proposals, accepted)
             self._fading.record(proposals, accepted, now_s)
         self._paused.stepped(proposals, target_only, now_s)

@@ -30,10 +30,20 @@ def test_an_alarm_is_logged_when_it_is_raised_and_when_it_is_over(caplog: pytest
     assert over == "alarm zero_acceptance is over"
 
 
-def test_an_accepted_draft_now_and_then_is_no_alarm(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_accepted_draft_now_and_then_is_no_alarm_but_one_warning(caplog: pytest.LogCaptureFixture) -> None:
     rules = Metrics(4).rules
     for turn in range(1000):
         rules.record_step(1, int(turn % PROPOSALS == 0), {}, 0)
+    (warning,) = caplog.messages
+    assert warning.startswith(
+        f"only 1 of {PROPOSALS} proposals had an accepted draft, so the drafter probably does not"
+    )
+
+
+def test_a_weak_drafter_is_not_called_unfit(caplog: pytest.LogCaptureFixture) -> None:
+    rules = Metrics(4).rules
+    for turn in range(1000):
+        rules.record_step(1, int(turn % 6 == 5), {}, 0)
     assert caplog.messages == []
 
 
