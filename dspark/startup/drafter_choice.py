@@ -3,9 +3,9 @@
 The first of these that is available is used:
 
 1. a DSpark drafter inside the target's checkpoint;
-2. the DSpark drafter that ships with dspark for this target;
-3. the target's MTP head;
-4. a drafter that comes with the target and that only llama.cpp can run;
+2. the target's MTP head;
+3. another drafter in or beside the target's GGUF: DSpark or DFlash, or one that only llama.cpp can run;
+4. the DSpark drafter that ships with dspark for this target;
 5. a small draft model: a sibling from the target's family, or else the universal one (see `siblings`);
 6. prompt lookup, which needs no model.
 
@@ -21,7 +21,7 @@ universal draft model only if it has a worker.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -33,11 +33,11 @@ from dspark.drafters.mtp.stored import NoHeadError
 from dspark.drafters.on_llama_cpp import finding
 from dspark.drafters.on_llama_cpp import kind as on_llama_cpp
 from dspark.drafters.on_llama_cpp.kind import GraphSpec
-from dspark.hub import hub
+from dspark.hub import family_names, gguf_names, hub
 from dspark.models import families
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
-from dspark.models.engines.engine import ModelEngine
+from dspark.models.engines.engine import LLAMA, ModelEngine
 from dspark.models.segments import FINAL_NORM
 from dspark.startup.siblings import Sibling, sibling_of, small_models
 from dspark.startup.speculative import (
@@ -88,6 +88,7 @@ def choose(
     worker_origin: WorkerOrigin = WorkerOrigin.CALLER,
     outline: TargetOutline | None = None,
     target_engine: ModelEngine | None = None,
+    skipped_methods: frozenset[str] = frozenset(),
 ) -> tuple[SpeculativeConfig, DrafterSpec | None]:
     """Choose a verifier's drafter, and tell the user through `say`.
 
@@ -95,7 +96,9 @@ def choose(
         wanted: the user's config. It is returned as it is if it names a model or a method, or turns speculation off.
         worker_origin: who starts the workers, if anybody.
         outline: the target, if the caller has already opened it.
-        target_engine: the target's llama.cpp engine, if the drafter may run in the target's process.
+        target_engine: the target's engine, if a companion file may draft for it. That is llama.cpp with the drafter
+            in the target's process, or the packed engine with local workers.
+        skipped_methods: the methods whose companion files have turned out not to fit the memory.
 
     Returns:
         The config with a model or a method filled in, and the drafter's spec if the choice had to read it.
@@ -115,6 +118,7 @@ def choose(
             chosen_separately=worker_origin is WorkerOrigin.USER,
             without_workers=worker_origin is WorkerOrigin.NONE,
             target_engine=target_engine,
+            skipped_methods=skipped_methods,
         )
         return wanted.model_copy(update={"model": model}), spec
     except DraftModelUnavailableError as error:
@@ -124,6 +128,19 @@ def choose(
             raise
         say(f"{_DRAFTS_COME_FROM} prompt lookup, because {error}")
     return wanted.model_copy(update={"method": SUFFIX}), None
+
+
+def describe_published_drafter(target_name: str) -> str | None:
+    """Return the line on a drafter that the catalog knows for this model in another repository, or None."""
+    name = Path(target_name).name
+    entry = family_names.find_namesake(gguf_names.short_name(name) if name.endswith(".gguf") else name)
+    if entry is None or entry.drafter is None:
+        return None
+    drafter = entry.drafter
+    return (
+        f"a {drafter.method} drafter is published for this model, and may be faster: try it with --drafter "
+        f"{drafter.name} (a download of {drafter.download_bytes / 1e9:.1f} GB, which dspark has not tested)"
+    )
 
 
 def default_drafter(
@@ -178,6 +195,7 @@ def _find_default_drafter(
     revision: str | None = None,
     without_workers: bool = False,
     target_engine: ModelEngine | None = None,
+    skipped_methods: frozenset[str] = frozenset(),
 ) -> tuple[str, DrafterSpec | None]:
     """Return the name of the default drafter, and its spec if that had to be read. Raise NoDrafterError for none."""
     # 1. A DSpark drafter inside the checkpoint.
@@ -186,25 +204,26 @@ def _find_default_drafter(
         reporter.announce("the DSpark drafter in the target's checkpoint")
         return built_in, None
 
-    # 2. A DSpark drafter that ships with dspark.
+    # 2. The MTP head.
     target = outline or open_outline(target_name)
-    shipped = SHIPPED.get(model_fingerprint(target))
-    if shipped is not None:
-        reporter.announce("the bundled DSpark drafter for this model")
-        return str(shipped), None
-
-    # 3. The MTP head.
     head = _find_mtp_head(target_name, target, reporter.say, revision, chosen_separately=chosen_separately)
     if head is not None:
         reporter.announce(f"the MTP head in the target's {head.place}")
         return head.location.as_posix(), head
 
-    # 4. A drafter on llama.cpp. A separately started peer may be of an earlier release, or lack llama.cpp.
+    # 3. Another drafter in or beside the GGUF. A separately started peer may be of an earlier release, or lack it.
     if not without_workers and not chosen_separately:
-        graph = _find_llama_cpp_drafter(target_name, target, reporter.say, revision, target_engine)
+        methods = [one for one in _list_companion_methods(target_name, target_engine) if one not in skipped_methods]
+        graph = _find_gguf_drafter(methods, target_name, target, reporter.say, revision, target_engine)
         if graph is not None:
             reporter.announce(f"the {graph.words}")
             return graph.location.as_posix(), graph
+
+    # 4. A DSpark drafter that ships with dspark.
+    shipped = SHIPPED.get(model_fingerprint(target))
+    if shipped is not None:
+        reporter.announce("the bundled DSpark drafter for this model")
+        return str(shipped), None
 
     # 5. A small draft model.
     *preferred, last_resort = _list_draft_models(target, reporter.option, only_sibling=without_workers)
@@ -255,28 +274,48 @@ def _find_mtp_head(
     return head
 
 
-def _find_llama_cpp_drafter(
+def _list_companion_methods(target_name: str, target_engine: ModelEngine | None) -> tuple[str, ...]:
+    """Return the methods of the drafters that may come with a GGUF on this engine, the best first."""
+    if target_engine is None:
+        return (mtp.METHOD,)
+    gives_layer_taps = any(layer != FINAL_NORM for layer in target_engine.description.tap_layers)
+    if not gives_layer_taps and hub.NAME.fullmatch(target_name) and not hub.on_disk(target_name):
+        return (mtp.METHOD,)  # any other would be downloaded only to be refused
+    return finding.METHODS if target_engine.name == LLAMA else (mtp.METHOD, *finding.BLOCK_METHODS)
+
+
+def _find_gguf_drafter(
+    methods: Sequence[str],
     target_name: str,
     target: TargetOutline,
     say: Callable[[str], None],
     revision: str | None,
     target_engine: ModelEngine | None,
 ) -> GraphSpec | None:
-    """Return a drafter that comes with the target and that only llama.cpp can run, or None.
-
-    Without `target_engine` the drafter runs outside the target's process, where only an MTP head is considered.
-    """
-    methods = finding.METHODS if target_engine else (mtp.METHOD,)
+    """Return the first usable drafter of these methods that comes with the target, or None. Warn of the others."""
+    shares_process = target_engine is not None and target_engine.name == LLAMA
     for method in methods:
         try:
-            if finding.may_bundle(method, target, apart=target_engine is None):
-                spec = on_llama_cpp.read_bundled(method, target_name, target, revision)
-                return spec.colocate_with(target_engine) if target_engine else spec
+            if finding.may_bundle(method, target, apart=not shares_process):
+                return _place(on_llama_cpp.read_bundled(method, target_name, target, revision), target_engine)
         except NoHeadError:
             continue
         except ModelConfigError as error:
             say(f"warning: the target's own {method} drafter is not used, because {error}")
     return None
+
+
+def _place(spec: GraphSpec, target_engine: ModelEngine | None) -> GraphSpec:
+    """Return the spec of a chosen drafter for the place where it will run. Raises ModelConfigError if it cannot."""
+    if target_engine is None:
+        return spec
+    if target_engine.name == LLAMA:
+        return spec.colocate_with(target_engine)
+    if spec.in_passes:
+        spec.check_library()
+    else:
+        spec.check_runs_packed_for(target_engine)
+    return spec
 
 
 def _list_draft_models(target: TargetOutline, option: str, *, only_sibling: bool) -> list[Sibling]:

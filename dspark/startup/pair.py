@@ -13,7 +13,7 @@ from dspark.drafters.on_llama_cpp.kind import GraphSpec
 from dspark.drafters.register import kind_of
 from dspark.images.interface import NoImageEncoder
 from dspark.models.config import ModelConfigError
-from dspark.models.engines.engine import LLAMA, ModelEngine
+from dspark.models.engines.engine import LLAMA, PACKED, ModelEngine
 from dspark.models.segments import FINAL_NORM
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.startup import drafter_choice
@@ -49,6 +49,8 @@ class Pair:
     """Whether this machine has memory for the drafter. If not, only other machines run it."""
     local_workers: int = 0
     """The argument of this name that `find_pair` was given."""
+    skipped_methods: frozenset[str] = frozenset()
+    """The argument of this name that `find_pair` was given."""
     encoder: EncoderChoice = field(default_factory=NoImageEncoder)
     """The target's image encoder, or the reason why it has none."""
 
@@ -65,6 +67,14 @@ class Pair:
         """The drafter, if llama.cpp runs it in the target's process."""
         spec = self.drafter.config if self.drafter else None
         return spec if isinstance(spec, GraphSpec) and spec.beside and self.drafts_locally else None
+
+    @property
+    def companion_method(self) -> str | None:
+        """The method of the drafter, if dspark has chosen it from a companion file and it is no MTP head."""
+        spec = self.drafter.config if self.drafter else None
+        if self.is_named or not isinstance(spec, GraphSpec) or spec.graph.is_head:
+            return None
+        return spec.location.as_posix().partition(":")[0]
 
     @property
     def larger_models(self) -> list[LargerModel]:
@@ -95,10 +105,12 @@ def find_pair(
     *,
     worker_origin: WorkerOrigin,
     local_workers: int = 0,
+    skipped_methods: frozenset[str] = frozenset(),
 ) -> Pair:
     """Choose and read the target's drafter. Raises ModelConfigError if a required drafter cannot be used.
 
     `local_workers` counts the caller's workers that llama.cpp may compute. A single one can share the target's process.
+    A companion file of one of the `skipped_methods` is not chosen.
     """
     name = target.located.name
     engine = target.engine
@@ -111,15 +123,22 @@ def find_pair(
 
     # A remote worker chooses without the target's engine, and both sides must arrive at the same drafter.
     may_share_process = engine.name == LLAMA and local_workers == 1 and not has_user_workers
+    may_take_companion = may_share_process or (engine.name == PACKED and local_workers > 0)
     chosen, spec = drafter_choice.choose(
         requested,
         name,
         say,
         worker_origin=worker_origin,
         outline=target.outline,
-        target_engine=engine if may_share_process else None,
+        target_engine=engine if may_take_companion else None,
+        skipped_methods=skipped_methods,
     )
     is_named = chosen == requested
+    has_block_companion = isinstance(spec, GraphSpec) and not spec.in_passes
+    # After a companion that was too large, a larger download would be no advice.
+    may_advise = not (is_named or has_user_workers or has_block_companion or skipped_methods)
+    if may_advise and (advice := drafter_choice.describe_published_drafter(name)):
+        say(advice)
     if chosen.model and spec is None and not is_named and not has_user_workers:
         try:
             spec = kind_of(chosen.model).read(chosen.model, engine.description)
@@ -136,7 +155,9 @@ def find_pair(
         return Pair(target, chosen, None)
 
     drafter = replace(drafter, depth=min(drafter.depth, max_depth))
-    pair = Pair(target, chosen, drafter, is_named=is_named, local_workers=local_workers)
+    pair = Pair(
+        target, chosen, drafter, is_named=is_named, local_workers=local_workers, skipped_methods=skipped_methods
+    )
     return _adapt_to_target(pair, say, has_user_workers=has_user_workers)
 
 

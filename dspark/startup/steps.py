@@ -69,10 +69,18 @@ def choose(
     *,
     worker_origin: WorkerOrigin = WorkerOrigin.CALLER,
     local_workers: int = 0,
+    skipped_methods: frozenset[str] = frozenset(),
 ) -> Pair:
     """Choose the target's drafter. `find_pair` explains the arguments."""
     with target.located.files.named():
-        pair = find_pair(target, requested, say, worker_origin=worker_origin, local_workers=local_workers)
+        pair = find_pair(
+            target,
+            requested,
+            say,
+            worker_origin=worker_origin,
+            local_workers=local_workers,
+            skipped_methods=skipped_methods,
+        )
     engine = pair.engine
     if pair.drafter and engine.gpus and engine.description.verifies_separately:  # its snapshots can follow the depth
         return replace(pair, target=describe(target.located, replace(engine.options, draft_depth=pair.drafter.depth)))
@@ -101,13 +109,7 @@ def fit(
     caches_prefixes = request.enable_prefix_caching and pair.engine.description.copies_prefixes
 
     target = pair.engine.footprint()
-    try:
-        workers = (
-            [pair.drafter.config.footprint(worker_options)] * worker_count if pair.drafter and worker_count else []
-        )
-    except ModelConfigError as error:  # no engine takes the drafter with these options
-        pair = _replace_failed_drafter(pair, error, say)
-        workers = []
+    pair, workers = _measure_workers(pair, worker_options, worker_count, say)
     drafter_cost = _drafter_cost(pair, target, workers, device_count, caches_prefixes, has_remote_workers)
     if free is None:
         free = memory.memory_for([target, *workers], pair.engine.options.device, device_count)
@@ -122,6 +124,17 @@ def fit(
 
     plan_with = partial(make_plan, target, free, request, drafter_cost, int8_footprint)
     encoder, plan = encoder_choice.place(pair.encoder, target, plan_with, say)
+    if plan.drafter_fallback is DrafterFallback.PROMPT_LOOKUP and pair.companion_method:
+        return fit(
+            _choose_after_companion(pair, workers, say),
+            request,
+            say,
+            worker_options=worker_options,
+            worker_count=worker_count,
+            has_remote_workers=has_remote_workers,
+            device_count=device_count,
+            free=free,
+        )
     pair = replace(pair, encoder=encoder)
     if plan.has_int8_kv_cache:
         quantised = int8_target()
@@ -136,6 +149,27 @@ def fit(
     for warning in _list_warnings(pair, plan, request, free):
         say(f"warning: {warning}")
     return pair, plan
+
+
+def _measure_workers(pair: Pair, options: Options, count: int, say: Say) -> tuple[Pair, list[Footprint]]:
+    """Return the pair and the footprint of each local worker. A drafter that no engine takes is replaced."""
+    if pair.drafter is None or count == 0:
+        return pair, []
+    try:
+        return pair, [pair.drafter.config.footprint(options)] * count
+    except ModelConfigError as error:
+        return _replace_failed_drafter(pair, error, say), []
+
+
+def _choose_after_companion(pair: Pair, workers: Sequence[Footprint], say: Say) -> Pair:
+    """Return the pair with the next choice of a drafter, because its companion file does not fit the memory."""
+    method = pair.companion_method
+    assert method is not None
+    say(f"warning: the target's own {method} drafter is not used, because {_explain_dropped_drafter(pair, workers)}")
+    requested = pair.speculative.model_copy(update={"model": None})
+    skipped_methods = pair.skipped_methods | {method}
+    following = choose(pair.target, requested, say, local_workers=pair.local_workers, skipped_methods=skipped_methods)
+    return replace(following, encoder=pair.encoder)
 
 
 def _adapt_request(request: MemoryRequest, description: Description) -> MemoryRequest:
@@ -229,7 +263,8 @@ def _drafter_cost(
             finished_tokens = max_cached_taps(spec, target.max_context, pair.engine.description.saves_states)
             max_tap_tokens = (max_tap_tokens + finished_tokens) // 2
 
-    is_worth_dropping = pair.in_process is not None or pair.drafter.in_passes  # the bundled DSpark drafters are tiny
+    # The DSpark drafters that ship with dspark are tiny.
+    is_worth_dropping = pair.companion_method is not None or pair.in_process is not None or pair.drafter.in_passes
     return DrafterCost(
         workers=workers * device_count,
         tap_bytes_per_token=tap_bytes_per_token,

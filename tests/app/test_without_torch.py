@@ -18,20 +18,9 @@ from dspark.random_models.tiny_pair import write_dflash2
 from tests.conftest import TinyPair
 from tests.e2e import roles
 from tests.support.processes import child
+from tests.support.without_torch import children_lack_torch  # noqa: F401 (a fixture)
 
 COMMAND = "needs torch, which is not installed: run `"
-HIDING = """
-from importlib import machinery, metadata
-find, named = machinery.PathFinder.find_spec, metadata.distribution
-machinery.PathFinder.find_spec = lambda name, *more: None if name == "torch" else find(name, *more)
-metadata.distribution = lambda name: named("no torch" if name == "torch" else name)
-"""
-
-
-@pytest.fixture
-def children_lack_it(tmp_path, monkeypatch):
-    (tmp_path / "sitecustomize.py").write_text(HIDING)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
 
 
 @pytest.fixture
@@ -45,7 +34,8 @@ def serve(pair, *more):
 
 
 @pytest.mark.system
-def test_it_serves_with_drafts(packed_pair, children_lack_it):
+@pytest.mark.usefixtures("children_lack_torch")
+def test_it_serves_with_drafts(packed_pair):
     with child(*serve(packed_pair, "--fixed-depth", "--served-model-name", "m")) as server:
         url = server.wait_for(r"ready: (\S+)")
         body = {"model": "m", "prompt": "the", "max_tokens": 20, "ignore_eos": True}
@@ -73,7 +63,8 @@ def test_it_serves_a_dflash2_with_a_window_and_taps_of_both_ends(packed_pair, ch
 @pytest.mark.expensive_except("--dtype bf16")
 @pytest.mark.system
 @pytest.mark.parametrize("way", ["--dtype bf16", "--dtype fp32", "--device cuda", "train", "unnamed drafter"])
-def test_what_needs_it_names_the_command(packed_pair, children_lack_it, tmp_path, way):
+@pytest.mark.usefixtures("children_lack_torch")
+def test_what_needs_it_names_the_command(packed_pair, tmp_path, way):
     """The worker is the process that needs torch for fp32."""
     commands = {
         "train": ("train", "--target", packed_pair.target, "--output", tmp_path / "run"),

@@ -6,6 +6,9 @@ there the file must also have the model's final norm, which the converter copies
 On the hub, the file in the nearest folder and in the most similar format wins. On disk, it lies in the model's folder,
 or in an `MTP/` in or beside that. Qwen4 has no final norm, so its file must be named `mtp-MODEL`. A GGUF that has the
 head itself, as its last block with the tensors `nextn.*`, needs no companion.
+
+The companions of other methods are found in the same way, by their own prefix and in their own folder, as in
+`dspark/dspark-MODEL-Q8_0.gguf`.
 """
 
 from __future__ import annotations
@@ -27,7 +30,6 @@ from dspark.process import shared_files
 from dspark.targets.outline import SourceOutline
 
 _MTP = "mtp"
-_HEADS = "[Mm][Tt][Pp]/*.gguf"
 _NORM = frozenset({"model.norm.weight"})
 _TAG = re.compile(r"[-.]([A-Z0-9_]+)(-MTP)?\.GGUF$")
 
@@ -58,20 +60,33 @@ def find_companion(
         found = _on_hub(model.name.partition(":")[0], model.path, method)
         return GgufFile(found) if found else None
     folder = model.path.absolute().parent  # the parts of a large model have a folder of their own, beside `MTP/`
-    near = [*folder.glob("*.gguf"), *(file for one in (folder, folder.parent) for file in one.glob(_HEADS))]
+    in_own_folder = "".join(f"[{letter.upper()}{letter}]" for letter in method) + "/*.gguf"
+    near = [*folder.glob("*.gguf"), *(file for one in (folder, folder.parent) for file in one.glob(in_own_folder))]
+    damage = None
     for name in ranked(map(Path.as_posix, near), (folder / model.path.name).as_posix(), method):
-        with suppress(ModelConfigError):  # any file may lie there, also one that is still being written
+        try:
             file = GgufFile(Path(name))
             if belongs(file) if belongs else is_head_of(model, file):
                 return file
+        except ModelConfigError as error:
+            # Any file may lie there, so only one with this model's name is worth a message.
+            if damage is None and is_named_after(Path(name).name, model.path.name, method):
+                damage = error
+    if damage is not None:
+        raise damage
     return None
+
+
+def is_named_after(name: str, model_name: str, method: str) -> bool:
+    """Return whether a file is called `METHOD-MODEL`, in any quantisation."""
+    return stem(name) == f"{method}-{stem(model_name)}"
 
 
 def ranked(names: Iterable[str], model: str, method: str = _MTP) -> list[str]:
     """Return the names that could be the model's companion, best first.
 
-    A candidate lies in the model's folder or above it, or in an `MTP/` there. The nearest comes first, and ties go to
-    a file that is named after the model, and then to the quantisation that is most like the model's.
+    A candidate lies in the model's folder or above it, or in the method's folder there. The nearest comes first, and
+    ties go to a file that is named after the model, and then to the quantisation that is most like the model's.
     """
     folders: list[PurePosixPath | None] = list(PurePosixPath(model).parents)
     tag, bits = _quantization_of(model)
@@ -82,11 +97,14 @@ def ranked(names: Iterable[str], model: str, method: str = _MTP) -> list[str]:
             return None
         if method == _MTP and gguf_names.in_head_folder(name):
             return path.parent.parent
-        return path.parent if f"{method}-" in path.name else None
+        if f"{method}-" not in path.name:
+            return None
+        is_in_own_folder = path.parent.name.lower() == method and path.parent not in folders
+        return path.parent.parent if is_in_own_folder else path.parent
 
     def rank(name: str) -> tuple[int, bool, bool, int, str]:
         candidate_tag, candidate_bits = _quantization_of(name)
-        is_named_otherwise = stem(PurePosixPath(name).name) != f"{method}-{stem(PurePosixPath(model).name)}"
+        is_named_otherwise = not is_named_after(PurePosixPath(name).name, PurePosixPath(model).name, method)
         distance = folders.index(folder_of(name))
         return distance, is_named_otherwise, candidate_tag != tag, abs(candidate_bits - bits), name
 
@@ -113,7 +131,7 @@ def is_head_of(model: SourceOutline, file: GgufFile) -> bool:
         [as_floats(norm) for _, norm in found] for found in (file.outside_layers(_NORM), model.stored(_NORM))
     )
     if not (head_norm and model_norm):  # such a model has no last norm, or keeps it from its head's file
-        return has_head(file) and stem(file.path.name) == f"{_MTP}-{stem(model.path.name)}"
+        return has_head(file) and is_named_after(file.path.name, model.path.name, _MTP)
     return has_head(file) and np.array_equal(head_norm, model_norm)
 
 
@@ -127,9 +145,9 @@ def _on_hub(repository: str, model: Path, method: str = _MTP) -> Path | None:
     name = "/".join(model.parts[at + 1 :])
     snapshot = hub_api.folder_of(repository) / "snapshots" / commit
     cached = (file.relative_to(snapshot).as_posix() for file in snapshot.rglob("*.gguf"))
-    # Earlier versions of dspark did not search `MTP/`, so their notes `mtp-*` may wrongly say that there is no head.
-    # The prefix `head-` keeps those from being read.
-    kind = "head" if method == _MTP else method
+    # Earlier versions of dspark did not search the method's folder, so their notes `METHOD-*` may wrongly say that
+    # there is no companion. Other prefixes keep those from being read.
+    kind = "head" if method == _MTP else f"companion-{method}"
     note = hub_api.folder_of(repository) / "dspark-chosen" / f"{kind}-{commit}-{name.replace('/', '--')}"
     try:
         chosen = note.read_text("utf-8")

@@ -26,7 +26,9 @@ from dspark.models.files.weight_files import is_gguf
 from dspark.targets.outline import SourceOutline, TargetOutline, open_outline
 
 MTP = "mtp"
-METHODS = (MTP, "dspark", "dflash", "eagle3")
+BLOCK_METHODS = ("dspark", "dflash")
+"""The methods that the packed engine computes too."""
+METHODS = (MTP, *BLOCK_METHODS, "eagle3")
 """The methods in the order in which a bundled drafter is looked for. A companion file is named `METHOD-*.gguf`."""
 
 
@@ -81,6 +83,8 @@ def find_bundled(method: str, model: TargetOutline) -> DrafterFile:
     if method == MTP and graph.form_of(model.gguf) is Form.HEAD:
         return DrafterFile(model.gguf, "GGUF", model)
     file = companion.find_companion(model, method, _companion_filter(method, model))
+    if file is not None and method != MTP and graph.form_of(file) is None:
+        raise ModelConfigError(f"{file.path} is a GGUF of {graph.architecture_of(file)}, and no drafter")
     if file is None or graph.form_of(file) is None:
         raise NoHeadError(
             f"{model.name} has no {drafter_name}, neither in its GGUF nor in a file {method}-*.gguf beside it: "
@@ -95,7 +99,7 @@ def _companion_filter(method: str, model: SourceOutline) -> Callable[[GgufFile],
     An assistant is recognised by its hidden size. The other drafters have to be recognised by their names.
     """
     if method != MTP:
-        return lambda file: companion.stem(file.path.name) == f"{method}-{companion.stem(model.path.name)}"
+        return lambda file: companion.is_named_after(file.path.name, model.path.name, method)
     if model.gguf is not None and graph.architecture_of(model.gguf) in MTP_ARCHITECTURES:
         return partial(companion.is_head_of, model)
     return lambda file: (

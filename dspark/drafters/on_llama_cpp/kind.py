@@ -1,4 +1,6 @@
-"""The drafter kind for everything that llama.cpp computes. It accepts any method, since a GGUF says what it holds.
+"""The drafter kind for the GGUFs that llama.cpp defines. It accepts any method, since a GGUF says what it holds.
+
+A worker on a CPU computes DSpark and DFlash on the packed engine (see `on_packed`), and llama.cpp computes the rest.
 
 Qwen's MTP heads also belong to the kind `mtp`. They have the same identity in both kinds, so a verifier and its worker
 need not use the same one.
@@ -19,11 +21,12 @@ from typing import NoReturn
 import numpy as np
 
 from dspark.drafters import ignored
+from dspark.drafters.blocks.gguf_drafter import GgufDrafter
 from dspark.drafters.draft_window import MIN_DRAFT_WINDOW, limit_to_window
 from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors
 from dspark.drafters.mtp import companion
 from dspark.drafters.mtp import kind as mtp
-from dspark.drafters.on_llama_cpp import finding, graph, known_keys, loading, standalone
+from dspark.drafters.on_llama_cpp import finding, graph, known_keys, loading, on_packed, standalone
 from dspark.drafters.on_llama_cpp.finding import DrafterFile
 from dspark.drafters.on_llama_cpp.graph import Form, Graph
 from dspark.models import families
@@ -49,7 +52,7 @@ DEFAULT_PASSES = 3
 
 @dataclass(frozen=True, slots=True)
 class GraphSpec:
-    """The `DrafterSpec` of a drafter that llama.cpp computes."""
+    """The `DrafterSpec` of a drafter in one of llama.cpp's layouts."""
 
     location: Path
     found: DrafterFile
@@ -59,8 +62,16 @@ class GraphSpec:
     draft_window: int | None
     beside: ModelEngine | None = None
     """The target's engine, if the drafter runs in the target's process."""
+    packed: GgufDrafter | None = None
+    """The drafter as the packed engine reads it, if that can compute it."""
+    packed_obstacle: str = ""
+    """Why the packed engine cannot compute this DSpark or DFlash drafter."""
     default_support: None = None
-    tail: None = None
+
+    @property
+    def tail(self) -> int | None:
+        # With a draft context window, a tail would change how that slides, and earlier releases know no tail here.
+        return self.packed.config.tail if self.packed and self.draft_window is None else None
 
     @property
     def vocab_size(self) -> int:
@@ -115,12 +126,33 @@ class GraphSpec:
         """
         spec = replace(self, beside=target)
         drafter = self.graph
-        if missing := [layer for layer in drafter.taps if layer not in target.description.tap_layers]:
-            raise ModelConfigError(f"it reads layers {missing}, of which the engine {LLAMA} gives no taps")
+        self._check_taps(target)
         paths = target.source.path, drafter.file.path
         identity = "".join(file_digest(gguf_paths(path)) for path in paths)
         probe.check_drafter(*paths, identity, is_head=drafter.is_head)
         return spec
+
+    def check_runs_packed_for(self, target: ModelEngine) -> None:
+        """Raise ModelConfigError unless the packed engine can compute the drafter from this target's taps."""
+        if self.packed is None:
+            raise ModelConfigError(self.packed_obstacle)
+        self._check_taps(target)
+
+    def _check_taps(self, target: ModelEngine) -> None:
+        if missing := [layer for layer in self.graph.taps if layer not in target.description.tap_layers]:
+            raise ModelConfigError(f"it reads layers {missing}, of which the engine {target.name} gives no taps")
+
+    def runs_packed(self, options: Options) -> bool:
+        """Return whether a worker with these options computes the drafter on the packed engine."""
+        return self.packed is not None and self.beside is None and on_packed.is_preferred(self.graph, options)
+
+    def check_library(self) -> None:
+        """Raise ModelConfigError unless llama.cpp is installed."""
+        if reason := llama_install.obstacle():
+            message = f"the {self.graph.form.value} {self.location} needs the engine {LLAMA}, but {reason}"
+            if self.packed_obstacle:
+                message += f"; the packed engine refuses it, because {self.packed_obstacle}"
+            raise ModelConfigError(message)
 
     def try_pass(self) -> None:
         """Run a pass of a downloaded MTP head in a child process. Raises ModelConfigError if llama.cpp aborts.
@@ -132,7 +164,9 @@ class GraphSpec:
             probe.try_head(paths[0], file_digest(paths))
 
     def footprint(self, options: Options) -> Footprint:
-        _require_library(self)
+        if self.packed and self.runs_packed(options):
+            return limit_to_window(self, on_packed.footprint(self.graph, self.packed, options, self.embedding_bytes))
+        self.check_library()
         return limit_to_window(self, loading.footprint(self.graph, options, self.beside, self.embedding_bytes))
 
     def download(self) -> None:
@@ -230,10 +264,14 @@ def load(location: Path, target: TargetOutline, settings: LoadSettings) -> Draft
     spec = read(location.as_posix(), target.config)
     if settings.beside is None:
         spec.check_runs_in_worker()
-    _require_library(spec)
+    runs_packed = settings.beside is None and spec.runs_packed(settings.options)
+    if not runs_packed:
+        spec.check_library()
     if spec.found.located is not None:
         spec.download()
         spec = read(location.as_posix(), target.config)
+    if runs_packed:
+        return on_packed.load(on_packed.read(spec.graph), target, settings)
     if spec.found.model is not None:
         spec.found.model.fetch(tuple(spec.graph.tensor_bytes()))
     return loading.load(spec.graph, target, settings)
@@ -241,16 +279,11 @@ def load(location: Path, target: TargetOutline, settings: LoadSettings) -> Draft
 
 def sizes(location: Path) -> NoReturn:
     """Refuse tensor parallelism, which is what a drafter's sizes are asked for."""
-    raise ModelConfigError(f"{LLAMA} computes {location}, on one rank: give its worker --tensor-parallel-size 1")
+    raise ModelConfigError(f"the drafter {location} runs on one rank: give its worker --tensor-parallel-size 1")
 
 
 def follow(location: Path, target: TargetOutline, settings: LoadSettings) -> None:
     sizes(location)
-
-
-def _require_library(spec: GraphSpec) -> None:
-    if reason := llama_install.obstacle():
-        raise ModelConfigError(f"the {spec.graph.form.value} {spec.location} needs the engine {LLAMA}, but {reason}")
 
 
 def _build_spec(where: str, found: DrafterFile, target: DecoderConfig | TargetSizes) -> GraphSpec:
@@ -258,4 +291,10 @@ def _build_spec(where: str, found: DrafterFile, target: DecoderConfig | TargetSi
     drafter.check_target(target)
     ignored.warn_of_fields(found.file.path, known_keys.ignored_keys(drafter))
     draft_window = MIN_DRAFT_WINDOW if drafter.form is Form.ASSISTANT else None  # it reads one tap
-    return GraphSpec(Path(where), found, drafter, 2 * target.vocab_size * target.hidden_size, draft_window)
+    spec = GraphSpec(Path(where), found, drafter, 2 * target.vocab_size * target.hidden_size, draft_window)
+    if drafter.in_passes:
+        return spec
+    try:
+        return replace(spec, packed=on_packed.read(drafter))
+    except ModelConfigError as error:
+        return replace(spec, packed_obstacle=str(error))

@@ -74,7 +74,7 @@ def read(family: Family, prefix: str, metadata: Fields, tensors: Mapping[str, gg
         "vocab_size": int(tensors["token_embd.weight"].shape[1]),
         "tie_word_embeddings": "output.weight" not in tensors,
         "original_max_position_embeddings": metadata.get("rope.scaling.original_context_length"),
-        "rope_scaling": _scaling(metadata, prefix),
+        "rope_scaling": read_rope_scaling(metadata, prefix),
     }
     if _SHORT in tensors:
         if raw["rope_scaling"].get("rope_type") == "linear":
@@ -103,8 +103,8 @@ def _alike(value: object) -> bool:
     return isinstance(value, list) and len(set(value)) == 1
 
 
-def _scaling(metadata: Fields, prefix: str) -> Fields:
-    """A factor without a type is linear; `rope.scale_linear` is its older key."""
+def read_rope_scaling(metadata: Fields, prefix: str) -> Fields:
+    """Return the field `rope_scaling`. A factor without a type is linear; `rope.scale_linear` is its older key."""
     rope = {"rope_type": "linear", "factor": metadata.get("rope.scale_linear")}
     for key, value in metadata.items():
         group, _, name = key.rpartition(".")

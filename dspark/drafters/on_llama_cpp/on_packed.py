@@ -1,0 +1,66 @@
+"""Runs the GGUF of a DSpark or DFlash drafter on the packed engine, so that a worker on a CPU needs no llama.cpp.
+
+The drafter has the same `GraphSpec`, and so the same identity in HELLO, on both engines. So each worker of a pool
+chooses its engine by itself.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+from dspark.drafters.blocks import loading as blocks
+from dspark.drafters.blocks import packed_drafter
+from dspark.drafters.blocks.checkpoint_network import load_drafter
+from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
+from dspark.drafters.blocks.gguf_drafter import GgufDrafter
+from dspark.drafters.kind import Drafter, LoadSettings
+from dspark.drafters.on_llama_cpp.graph import Graph
+from dspark.models.config import ModelConfigError
+from dspark.models.engines.engine import LLAMA, PACKED, Options
+from dspark.models.engines.footprint import Footprint
+from dspark.models.engines.llama_cpp import llama_install, offload
+from dspark.models.files.gguf_target import GgufSource
+from dspark.targets.outline import TargetOutline
+
+_MAX_BYTES_PER_WEIGHT = 34 / 32
+"""The size of a weight in Q8_0, to which a matrix in floats is quantised while it loads."""
+
+
+def read(graph: Graph) -> GgufDrafter:
+    """Read a block drafter for the packed engine. Raises ModelConfigError if that cannot compute it."""
+    stored = GgufDrafter(graph.file.container, graph.taps, graph.vocab_size)
+    if not packed_drafter.is_supported(stored.config):
+        raise ModelConfigError(f"{graph.file.path}: the packed engine has no kernels for this drafter on this machine")
+    return stored
+
+
+def is_preferred(graph: Graph, options: Options) -> bool:
+    """Return whether a worker with these options takes the packed engine for a drafter that both engines can compute.
+
+    It does so unless it would run a whole model on llama.cpp.
+    """
+    if not options.packed or options.device != "cpu":
+        return False
+    if options.engine == LLAMA or replace(options, role="draft model").needs_llama:
+        return False
+    if options.engine == PACKED:
+        return True
+    path = graph.file.path
+    return not (llama_install.built_for_gpus() and offload.gpu_reason(GgufSource(str(path), path), options))
+
+
+def footprint(graph: Graph, stored: GgufDrafter, options: Options, embedding_bytes: int) -> Footprint:
+    """Return a worker's memory for a context of any length. Each borrowed matrix counts as `embedding_bytes`."""
+    own_bytes = sum(
+        min(int(tensor.n_bytes), math.ceil(_MAX_BYTES_PER_WEIGHT * int(tensor.n_elements)))
+        for tensor in graph.file.container.tensors.values()
+    )
+    as_checkpoint = CheckpointSpec(graph.file.path, stored.config).footprint(options)
+    return replace(as_checkpoint, weight_bytes=own_bytes + len(graph.borrowed_tensors) * embedding_bytes)
+
+
+def load(stored: GgufDrafter, target: TargetOutline, settings: LoadSettings) -> Drafter:
+    """Load the drafter, with the matrices that it borrows from the target. Raises ModelConfigError."""
+    network = load_drafter(stored, target, device=settings.device, dtype=settings.dtype, max_positions=settings.length)
+    return blocks.lead(network, stored.config, stored.draft_ids, settings)
