@@ -189,11 +189,12 @@ def _check_compress_ratios(file: GgufFile, head_blocks: range) -> None:
 def _read_tap_layers(file: GgufFile, architecture: str) -> tuple[int, ...]:
     """Return the tapped layers.
 
-    The GGUF numbers a tap by the layer that it enters, dspark by the one that it leaves.
+    The GGUF numbers a tap by the layer that it enters, dspark by the one that it leaves. So the embedding's is 0
+    there, and -1 here.
     """
     layers = [int(layer) for layer in file.container.required(f"{architecture}.target_layers")]
-    if not layers or layers[0] < 1 or layers != sorted(set(layers)):
-        raise ModelConfigError(f"target_layers is {layers}, and dspark takes only ascending layers from 1 on")
+    if not layers or layers[0] < 0 or layers != sorted(set(layers)):
+        raise ModelConfigError(f"target_layers is {layers}, and dspark takes only ascending layers from 0 on")
     return tuple(layer - 1 for layer in layers)
 
 

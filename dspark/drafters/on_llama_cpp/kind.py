@@ -23,7 +23,7 @@ import numpy as np
 from dspark.drafters import ignored
 from dspark.drafters.blocks.gguf_drafter import GgufDrafter
 from dspark.drafters.draft_window import MIN_DRAFT_WINDOW, limit_to_window
-from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors
+from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors, wire_tap_layers
 from dspark.drafters.mtp import companion
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.on_llama_cpp import finding, graph, known_keys, loading, on_packed, standalone
@@ -199,7 +199,7 @@ class GraphSpec:
             draft_identity=file_digest(gguf_paths(located.path if located else file.path), whole),
             target_identity=target.identity(),
             tokenizer_hash=tokenizer_hash,
-            tap_layers=self.target_layer_ids,
+            tap_layers=wire_tap_layers(self.target_layer_ids),
             tap_dtype=Dtype.BF16,
             tap_width=self.tap_width // len(self.target_layer_ids),
         )

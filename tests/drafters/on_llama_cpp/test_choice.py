@@ -93,8 +93,8 @@ def test_a_drafter_that_llama_cpp_cannot_load_is_passed_over_unless_it_is_named(
 @pytest.mark.parametrize(
     ("sizes", "words"),
     [
-        ({"target_layers": [0, 1, 2]}, "only ascending layers from 1 on"),
-        ({"target_layers": [2, 1, 3]}, "only ascending layers from 1 on"),
+        ({"target_layers": [-1, 1, 2]}, "only ascending layers from 0 on"),
+        ({"target_layers": [2, 1, 3]}, "only ascending layers from 0 on"),
         ({"target_layers": [1, 2, 9]}, r"reads layers \[8\], and the target has 4"),
         ({"target_layers": [1, 2, 4]}, r"layers \[3\], of which the engine llama.cpp gives no taps"),
         ({"target_layers": "all"}, "wrong type"),

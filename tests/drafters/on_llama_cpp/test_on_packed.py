@@ -23,7 +23,7 @@ from dspark.targets.outline import open_outline
 from dspark.targets.source import locate
 from dspark_proto import Lane
 from tests.drafters.on_llama_cpp import tiny
-from tests.drafters.on_llama_cpp.served import letters
+from tests.drafters.on_llama_cpp.served import agreement, conversation, letters, served
 from tests.drafters.packed_serving import served_with_worker
 from tests.hub.local_hub import hub  # noqa: F401
 
@@ -109,13 +109,12 @@ def test_the_logits_are_those_of_llama_cpp(name, change, sizes, files, tmp_path)
     drafter = changed(drafter, tmp_path / "drafter.gguf", change, **sizes)
     path, theirs = draft(target, drafter, "llama.cpp")
     # The packed engine rounds to 8 bits, which the sharp attention of these tiny layers magnifies.
-    for engine, dtype, max_error in (("torch", "fp32", 0.02), ("packed", "packed", 0.35)):
+    for engine, dtype, max_error in (("torch", "fp32", 0.01), ("packed", "packed", 0.35)):
         _, ours = draft(target, drafter, engine, dtype, path)
         in_both = np.isfinite(theirs) & np.isfinite(ours)  # DFlash 2's last candidate may differ
         assert in_both.sum() >= 0.7 * np.isfinite(theirs).sum()
         error = np.linalg.norm(ours[in_both] - theirs[in_both]) / np.linalg.norm(theirs[in_both])
-        print(f"relative error {engine} {error:.4f}")
-        assert error < max_error
+        assert error < max_error, engine
 
 
 def quantised(source, path, format_name):
@@ -141,12 +140,28 @@ def test_a_quantised_companion_drafts_in_a_worker_without_llama_cpp(name, format
 
 
 @pytest.mark.usefixtures("without_llama_cpp")
-def test_a_window_lets_the_verifier_forget_older_taps(files, tmp_path):
+def test_a_drafter_with_a_window_reads_the_embedding_and_the_last_layer(files, tmp_path):
     target, drafter = files("dspark")
-    drafter = changed(drafter, tmp_path / "dspark-llama-F32.gguf", **WINDOW)
+    drafter = changed(drafter, tmp_path / "dspark-llama-F32.gguf", target_layers=[0, 2, tiny.LAYERS], **WINDOW)
     with served_with_worker(shutil.copy(target, tmp_path), drafter, dtype="packed") as server:
+        assert server.pair.drafter.config.target_layer_ids == (-1, 1, tiny.LAYERS - 1)
         assert server.pair.drafter.config.tail == WINDOW["attention.sliding_window"]
         assert server.answers(letters(1, 300))[0].last.stats.accepted >= 5
+
+
+@pytest.mark.system
+@pytest.mark.usefixtures("with_llama_cpp", "unprobed")
+def test_llama_cpp_drafts_alike_from_only_the_taps_in_the_window(files, tmp_path, monkeypatch):
+    def list_rounds():
+        with served(target, {"model": str(drafter)}) as server:
+            return [answer.rounds for answer in conversation(server)[1]]
+
+    target, drafter = files("dspark")
+    drafter = changed(drafter, tmp_path / "drafter.gguf", **WINDOW)
+    with_tail = list_rounds()
+    monkeypatch.setattr(kind.GraphSpec, "tail", None)
+    same, compared = agreement(with_tail, list_rounds())
+    assert same >= 0.9 * compared > 50
 
 
 def choose(target, **how):
