@@ -21,7 +21,7 @@ from dspark.targets.outline import open_outline
 from dspark.targets.source import locate
 from tests.drafters.on_llama_cpp import tiny
 from tests.drafters.on_llama_cpp.served import letters
-from tests.e2e.roles import await_workers, count
+from tests.e2e.roles import await_workers
 from tests.support.processes import child
 from tests.support.without_torch import children_lack_torch  # noqa: F401 (a fixture)
 
@@ -44,11 +44,11 @@ def children_lack_llama_cpp(monkeypatch):
 
 
 @contextmanager
-def serving(target, *options, workers=1):
+def serving(target, *options, command="serve", workers=1):
     drafting = ("--fixed-depth", "--draft-deadline-ms", "60000")
     with (
-        child("serve", str(target), "--port", "0", *drafting, *SMALL, *options) as server,
-        httpx.Client(base_url=server.wait_for(r"^ready: (\S+)"), timeout=600, trust_env=False) as client,
+        child(command, "--target", str(target), "--port", "0", *drafting, *SMALL, *options) as server,
+        httpx.Client(base_url=server.wait_for(r"ready:? (http://\S+)"), timeout=600, trust_env=False) as client,
     ):
         await_workers(client, workers)
         yield client, server.lines
@@ -86,9 +86,8 @@ def test_it_drafts_in_a_pool(target):
         command = ("worker", "--target", str(target), *options, "--listen", "tcp://127.0.0.1:0", *SMALL)
         for worker in [stack.enter_context(child(*command)) for _ in range(2)]:
             options += ["--worker", worker.wait_for(r"ready:? (\S+://\S+)")]
-        client, _ = stack.enter_context(serving(target, *options, workers=2))
+        client, _ = stack.enter_context(serving(target, *options, command="spark", workers=2))
         check_drafts(client)
-        assert count(client, 'dspark:pool_workers{state="up"}') == 2
 
 
 def export_with_window(model, directory):

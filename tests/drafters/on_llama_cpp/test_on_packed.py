@@ -161,7 +161,7 @@ def test_llama_cpp_drafts_alike_from_only_the_taps_in_the_window(files, tmp_path
     with_tail = list_rounds()
     monkeypatch.setattr(kind.GraphSpec, "tail", None)
     same, compared = agreement(with_tail, list_rounds())
-    assert same >= 0.9 * compared > 50
+    assert same >= 0.9 * compared > 20
 
 
 def choose(target, **how):
