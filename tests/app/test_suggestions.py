@@ -101,7 +101,8 @@ def test_the_catalog_agrees_with_the_engine(model, tmp_path):
     footprint = engine.footprint()
     assert model.footprint == {field: getattr(footprint, field) for field in model.footprint}
     assert model.layers == engine.description.layers
-    assert model.download_bytes == pytest.approx(path.stat().st_size, rel=0.05)
+    tolerance = 0.05 if model.name.endswith(("Q4_K_M", "MXFP4")) else 0.1  # the written file is in Q4_K_M
+    assert model.download_bytes == pytest.approx(path.stat().st_size, rel=tolerance)
     loaded_bytes = model.download_bytes - model.on_disk_bytes
     expert_bytes = sum(offload.list_expert_bytes(engine))
     assert model.expert_fraction * loaded_bytes == pytest.approx(expert_bytes, rel=0.01)

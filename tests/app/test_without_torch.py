@@ -45,7 +45,8 @@ def test_it_serves_with_drafts(packed_pair):
 @pytest.mark.system
 @pytest.mark.expensive_except("stages")
 @pytest.mark.parametrize("layout", ["stages", "local", "pool"])
-def test_it_serves_a_dflash2_with_a_window_and_taps_of_both_ends(packed_pair, children_lack_it, tmp_path, layout):
+@pytest.mark.usefixtures("children_lack_torch")
+def test_it_serves_a_dflash2_with_a_window_and_taps_of_both_ends(packed_pair, tmp_path, layout):
     drafter = write_dflash2(tmp_path / "dflash2", packed_pair.target)
     pair, options = TinyPair(packed_pair.target, drafter), ["--max-context", "200"]
     with ExitStack() as stack:
