@@ -50,6 +50,14 @@ class ModelConfigError(UserError):
     """A model directory or file describes something that cannot be served; the text names the field and the remedy."""
 
 
+class UnsupportedError(ModelConfigError):
+    """A config is whole, but asks for something that dspark's own engines do not compute."""
+
+
+class UnsupportedQuantizationError(UnsupportedError):
+    """A config states a quantisation that dspark's own engines do not read."""
+
+
 class EmbeddingModelError(ModelConfigError):
     """A GGUF that was to generate text is an embedding model. A command that can serve those catches this."""
 
@@ -175,7 +183,7 @@ class HyperConnections:
     def __post_init__(self) -> None:
         check_sizes(hc_count=self.streams, hc_lowrank=self.rank)
         if self.streams < 2:
-            raise ModelConfigError(f"hc_count {self.streams} is not supported: a mixer needs at least two streams")
+            raise UnsupportedError(f"hc_count {self.streams} is not supported: a mixer needs at least two streams")
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,7 +265,7 @@ class Indexer:
     def __post_init__(self) -> None:
         check_sizes(indexer_n_heads=self.heads, indexer_head_dim=self.head_dim, indexer_budget=self.budget_tokens)
         if self.block_tokens not in _INDEXER_BLOCK_TOKENS:
-            raise ModelConfigError(
+            raise UnsupportedError(
                 f"indexer_compress_ratio {self.block_tokens} is not supported: only {_INDEXER_BLOCK_TOKENS} are"
             )
         for field, size in (("indexer_budget", self.budget_tokens), ("indexer_head_dim", self.head_dim)):

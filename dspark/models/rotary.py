@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from dspark.models.config import DecoderConfig, ModelConfigError, RopeScaling, positive
+from dspark.models.config import DecoderConfig, ModelConfigError, RopeScaling, UnsupportedError, positive
 from dspark.native.portable_math import cos_and_sin, log, power
 
 _ORIGINAL = "original_max_position_embeddings"
@@ -57,13 +57,13 @@ def configured(config: DecoderConfig, raw: Mapping[str, Any], *, partial: bool =
     )
     if kind != "proportional" and (rope.get("partial_rotary_factor") or 1.0) != 1.0:
         if not partial:
-            raise ModelConfigError("partial_rotary_factor is not supported: only rotary embedding of whole heads is")
+            raise UnsupportedError("partial_rotary_factor is not supported: only rotary embedding of whole heads is")
         # At least one, because 0 stands for a whole head.
         config = replace(config, rotary_dim=max(1, int(config.head_dim * positive(rope, "partial_rotary_factor"))))
     if kind is None:
         return config
     if kind not in _SCALINGS:
-        raise ModelConfigError(f"rope_type {kind!r} is not supported: only {', '.join(_SCALINGS)} are")
+        raise UnsupportedError(f"rope_type {kind!r} is not supported: only {', '.join(_SCALINGS)} are")
     return _SCALINGS[kind](config, rope)
 
 

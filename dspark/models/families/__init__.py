@@ -8,7 +8,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from dspark.models.config import DecoderConfig, ModelConfigError
+from dspark.models.config import DecoderConfig, ModelConfigError, UnsupportedError, UnsupportedQuantizationError
 from dspark.models.families import gguf_advice, quantization_config
 from dspark.models.families.family import Family
 
@@ -52,7 +52,7 @@ def of_directory(raw: Mapping[str, Any]) -> Family:
             f"`dspark worker` as its drafter (docs/guides/vllm.md); {_gguf_advice(raw)}"
         )
     if architecture not in _IN_DIRECTORIES:
-        raise ModelConfigError(f"architectures {architecture!r} is not supported in safetensors; {_gguf_advice(raw)}")
+        raise UnsupportedError(f"architectures {architecture!r} is not supported in safetensors; {_gguf_advice(raw)}")
     return _IN_DIRECTORIES[architecture]
 
 
@@ -85,7 +85,7 @@ def of_gguf(architecture: str) -> Family:
     """The family that a GGUF names. Raises ModelConfigError."""
     known = {name: family for family in FAMILIES for name in family.gguf_architectures}
     if architecture not in known:
-        raise ModelConfigError(
+        raise UnsupportedError(
             f"general.architecture {architecture!r} is not supported: the target must be one of {', '.join(known)}"
         )
     return known[architecture]
@@ -116,10 +116,8 @@ def _advising_a_gguf(raw: Mapping[str, Any]) -> Iterator[None]:
     """Add to the refusal of a checkpoint whether a GGUF of it would run."""
     try:
         yield
-    except ModelConfigError as error:
-        if "not supported" not in str(error):  # a damaged file needs no other format
-            raise
-        is_only_quantized = str(error).startswith((quantization_config.FIELD, quantization_config.MODELOPT_FILE))
+    except UnsupportedError as error:  # a damaged file needs no other format
+        is_only_quantized = isinstance(error, UnsupportedQuantizationError)
         raise ModelConfigError(f"{error}; {_gguf_advice(raw, is_only_quantized=is_only_quantized)}") from None
 
 
@@ -129,5 +127,5 @@ def _read(family: Family, raw: Mapping[str, Any]) -> DecoderConfig:
     if not isinstance(text := raw.get("text_config"), dict):
         raise ModelConfigError("config.json lacks the field 'text_config': is this a complete model?")
     if text.get("model_type", kind) != kind:
-        raise ModelConfigError(f"text_config.model_type {text['model_type']!r} is not supported: only {kind} is")
+        raise UnsupportedError(f"text_config.model_type {text['model_type']!r} is not supported: only {kind} is")
     return family.read({field: raw.get(field) for field in _OF_WRAPPER} | text)

@@ -11,7 +11,16 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from dspark.models import rotary
-from dspark.models.config import DecoderConfig, Experts, ModelConfigError, fields_of, integer, merged_ids, number
+from dspark.models.config import (
+    DecoderConfig,
+    Experts,
+    ModelConfigError,
+    UnsupportedError,
+    fields_of,
+    integer,
+    merged_ids,
+    number,
+)
 from dspark.models.families import quantization_config
 
 Fields = Mapping[str, Any]
@@ -78,12 +87,12 @@ class Family:
         raw = {**self.defaults, **stated}
         for name, remedy in _REFUSED.items():
             if raw.get(name) and name not in self.handled_fields:
-                raise ModelConfigError(f"{name} is not supported: {remedy}")
+                raise UnsupportedError(f"{name} is not supported: {remedy}")
         if quantization_config.FIELD not in self.handled_fields:
             quantization_config.schemes_in(raw.get(quantization_config.FIELD))
         name, computed = self.activation
         if raw.get(name, computed) != computed:
-            raise ModelConfigError(f"{name} {raw[name]!r} is not supported: only {computed} is")
+            raise UnsupportedError(f"{name} {raw[name]!r} is not supported: only {computed} is")
         with fields_of("config.json"):
             return self.configure(rotary.configured(_sizes(raw), raw, partial=self.partial_rotation), raw)
 

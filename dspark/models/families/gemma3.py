@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from dspark.models.config import DecoderConfig, ModelConfigError, positive
+from dspark.models.config import DecoderConfig, UnsupportedError, positive
 from dspark.models.families.family import Family, Fields, windows
 
 DEFAULTS = {
@@ -26,7 +26,7 @@ GGUF_NORMS = {"post_attention_norm": "attention_output_norm", "post_ffw_norm": "
 def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     local = (raw.get("rope_parameters") or {}).get("sliding_attention") or {}
     if local.get("rope_type", "default") != "default":
-        raise ModelConfigError("rope_parameters.sliding_attention.rope_type is not supported: only default is")
+        raise UnsupportedError("rope_parameters.sliding_attention.rope_type is not supported: only default is")
     pattern = positive(raw, "sliding_window_pattern", 6)
     return replace(
         config,

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from dspark.models import rotary
-from dspark.models.config import DecoderConfig, ModelConfigError, integer, positive
+from dspark.models.config import DecoderConfig, UnsupportedError, integer, positive
 from dspark.models.families import gemma3
 from dspark.models.families.family import GGUF_EXPERTS, Family, Fields, experts
 
@@ -21,7 +21,7 @@ _ROPE = {
 
 def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     if raw.get("use_bidirectional_attention") not in (None, "vision"):
-        raise ModelConfigError("use_bidirectional_attention is not supported: use a model that generates text")
+        raise UnsupportedError("use_bidirectional_attention is not supported: use a model that generates text")
     config = gemma3.configure(config, raw)
     config = replace(config, windows=(*config.windows[:-1], 0) if any(config.windows[:-1]) else ())
     local = (config.kv_heads, config.head_dim)
@@ -61,7 +61,7 @@ def _full_heads(config: DecoderConfig, raw: Fields) -> tuple[int, int]:
         if full.keys() - heads.keys() or any(
             table.get(i, {}) != ({} if config.window(i) else full) for i in range(config.layers)
         ):
-            raise ModelConfigError(
+            raise UnsupportedError(
                 "per_layer_config is not supported, except for the heads of all full_attention layers"
             )
         heads |= full

@@ -5,7 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 from dspark.models import rotary
-from dspark.models.config import DecoderConfig, ModelConfigError, positive
+from dspark.models.config import (
+    DecoderConfig,
+    UnsupportedError,
+    UnsupportedQuantizationError,
+    positive,
+)
 from dspark.models.families.family import GGUF_EXPERTS, Family, Fields, experts, windows
 
 _YARN = {"rope_type": "yarn", "factor": 32.0, "truncate": False, "original_max_position_embeddings": 4096}
@@ -13,9 +18,11 @@ _YARN = {"rope_type": "yarn", "factor": 32.0, "truncate": False, "original_max_p
 
 def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     if (method := (raw.get("quantization_config") or {}).get("quant_method", "mxfp4")) != "mxfp4":
-        raise ModelConfigError(f"quantization_config.quant_method {method!r} is not supported: only mxfp4 is")
+        raise UnsupportedQuantizationError(
+            f"quantization_config.quant_method {method!r} is not supported: only mxfp4 is"
+        )
     if raw.get("swiglu_alpha", 1.702) != 1.702:
-        raise ModelConfigError("swiglu_alpha is not supported: only 1.702 is")
+        raise UnsupportedError("swiglu_alpha is not supported: only 1.702 is")
     if "rope_scaling" not in raw and not raw.get("rope_parameters"):
         config = rotary.configured(config, {**raw, "rope_scaling": _YARN})
     return replace(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from dspark.models.config import DecoderConfig, ModelConfigError, integer, positive
+from dspark.models.config import DecoderConfig, UnsupportedError, integer, positive
 from dspark.models.families.family import GGUF_EXPERTS, Family, Fields, experts
 
 _HYBRID = "GraniteMoeHybridForCausalLM"
@@ -14,7 +14,7 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     rotates = raw.get("rotates", True)
     if _HYBRID in raw.get("architectures", ()):
         if set(raw.get("layer_types") or ["mamba"]) - {"attention", "full_attention"}:
-            raise ModelConfigError("layer_types: Mamba layers are not supported: use a Granite without -h- in its name")
+            raise UnsupportedError("layer_types: Mamba layers are not supported: use a Granite without -h- in its name")
         rotates = raw.get("position_embedding_type") == "rope"
     shared = integer(raw, "shared_intermediate_size") if raw.get("shared_intermediate_size") else 0
     mixture = experts(raw) if raw.get("num_local_experts") or raw.get("num_experts") else None

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from dspark.models.config import DecoderConfig, ModelConfigError, check_sizes, positive
+from dspark.models.config import DecoderConfig, ModelConfigError, UnsupportedError, check_sizes, positive
 from dspark.models.families import gemma3
 from dspark.models.families.family import Family, Fields, windows
 
@@ -51,7 +51,7 @@ def _find_unrotated_layers(config: DecoderConfig, raw: Fields) -> tuple[int, ...
         raise ModelConfigError(f"layer_rope_theta has {len(bases)} entries for {config.layers} layers")
     # transformers documents that another base replaces rope_theta, but computes with rope_theta all the same.
     if set(bases) - {0, config.rope_theta}:
-        raise ModelConfigError(f"layer_rope_theta is not supported with other values than 0 and {config.rope_theta:g}")
+        raise UnsupportedError(f"layer_rope_theta is not supported with other values than 0 and {config.rope_theta:g}")
     return tuple(layer for layer, base in enumerate(bases) if not base)
 
 

@@ -11,7 +11,7 @@ from enum import Enum
 from pathlib import Path
 from typing import Any
 
-from dspark.models.config import ModelConfigError, read_json
+from dspark.models.config import ModelConfigError, UnsupportedQuantizationError, read_json
 
 FIELD = "quantization_config"
 MODELOPT_FILE = "hf_quant_config.json"
@@ -59,7 +59,9 @@ def schemes_in(stated: object, field: str = FIELD) -> set[Scheme]:
     if str(method).startswith("modelopt") or (method is None and stated.keys() & {"quant_algo", "quantization"}):
         return _of_modelopt(stated, field)
     if method is None:
-        raise ModelConfigError(f"{field} without a quant_method, as MLX writes it, is not supported: {_SUPPORTED}")
+        raise UnsupportedQuantizationError(
+            f"{field} without a quant_method, as MLX writes it, is not supported: {_SUPPORTED}"
+        )
     raise _refusal(f"{field}.quant_method", method)
 
 
@@ -103,7 +105,9 @@ def _of_fp8(stated: Mapping[str, Any], field: str) -> Scheme:
 
 def _of_blocks(block_size: object, field: str) -> Scheme:
     if _as_block_size(block_size) is None:
-        raise ModelConfigError(f"{field} {block_size!r} is not supported: it must be two sizes, as in [128, 128]")
+        raise UnsupportedQuantizationError(
+            f"{field} {block_size!r} is not supported: it must be two sizes, as in [128, 128]"
+        )
     return Scheme.FP8_PER_BLOCK
 
 
@@ -144,7 +148,9 @@ def _of_modelopt_module(stated: object, field: str) -> Scheme:
 
 def _of_compressed_tensors(stated: Mapping[str, Any], field: str) -> set[Scheme]:
     if stated.get("transform_config"):  # its rotations are folded into the weights, and some must be undone at run time
-        raise ModelConfigError(f"{field}.transform_config is not supported: dspark applies none of its rotations")
+        raise UnsupportedQuantizationError(
+            f"{field}.transform_config is not supported: dspark applies none of its rotations"
+        )
     sparsity = _as_object(stated.get("sparsity_config") or {}, f"{field}.sparsity_config")
     if sparsity.get("format", "dense") != "dense":
         raise _refusal(f"{field}.sparsity_config.format", sparsity["format"])
@@ -186,4 +192,4 @@ def _as_object(value: object, field: str) -> Mapping[str, Any]:
 
 
 def _refusal(field: str, value: object) -> ModelConfigError:
-    return ModelConfigError(f"{field} {value!r} is not supported: {_SUPPORTED}")
+    return UnsupportedQuantizationError(f"{field} {value!r} is not supported: {_SUPPORTED}")

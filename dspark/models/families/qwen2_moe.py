@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from dspark.models.config import DecoderConfig, Experts, ModelConfigError, integer
+from dspark.models.config import DecoderConfig, Experts, UnsupportedError, integer
 from dspark.models.families.family import GGUF_EXPERTS, Family, Fields, experts, refuse_windows
 
 
@@ -21,7 +21,7 @@ def mixture(raw: Fields) -> Experts:
     """Read the MoE configuration of a Qwen model. All of them have experts in every layer."""
     refuse_windows(raw)
     if raw.get("mlp_only_layers") or raw.get("decoder_sparse_step", 1) != 1:
-        raise ModelConfigError("mlp_only_layers, decoder_sparse_step: layers without experts are not supported")
+        raise UnsupportedError("mlp_only_layers, decoder_sparse_step: layers without experts are not supported")
     return experts(raw, width="moe_intermediate_size", softmax_of_all=not raw.get("norm_topk_prob"))
 
 

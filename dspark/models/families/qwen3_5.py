@@ -6,7 +6,15 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from dspark.models.config import DecoderConfig, DeltaNet, ModelConfigError, check_sizes, integer, number
+from dspark.models.config import (
+    DecoderConfig,
+    DeltaNet,
+    ModelConfigError,
+    UnsupportedError,
+    check_sizes,
+    integer,
+    number,
+)
 from dspark.models.families.family import Family, Fields
 
 _LINEAR = "linear_attention"
@@ -24,9 +32,9 @@ _MROPE_SECTION = (11, 11, 10)
 
 def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     if not raw.get("attn_output_gate", True):
-        raise ModelConfigError("attn_output_gate false is not supported: use a model with the gate")
+        raise UnsupportedError("attn_output_gate false is not supported: use a model with the gate")
     if raw.get("output_gate_type") not in (None, "silu", "swish"):
-        raise ModelConfigError(f"output_gate_type {raw['output_gate_type']!r} is not supported: only swish is")
+        raise UnsupportedError(f"output_gate_type {raw['output_gate_type']!r} is not supported: only swish is")
     key_heads, value_heads, key_dim, value_dim, convolution = (integer(raw, field) for field in _DELTA_NET)
     layers = recurrent_layers(config.layers, raw)
     tiled = bool(raw.get("tiled_value_heads"))

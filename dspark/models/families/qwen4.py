@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from dspark.models.config import DecoderConfig, HyperConnections, Indexer, ModelConfigError, integer
+from dspark.models.config import DecoderConfig, HyperConnections, Indexer, UnsupportedError, integer
 from dspark.models.families import qwen3_5
 from dspark.models.families.family import Fields
 
@@ -33,9 +33,9 @@ _RENAMED = {
 def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     gate = raw.get("output_gate_type") or "silu"
     if gate not in _GATES:
-        raise ModelConfigError(f"output_gate_type {gate!r} is not supported: only {' and '.join(_GATES)} are")
+        raise UnsupportedError(f"output_gate_type {gate!r} is not supported: only {' and '.join(_GATES)} are")
     if integer(raw, "indexer_kv_heads") != 1:
-        raise ModelConfigError(f"indexer_kv_heads {raw['indexer_kv_heads']} is not supported: only 1 is")
+        raise UnsupportedError(f"indexer_kv_heads {raw['indexer_kv_heads']} is not supported: only 1 is")
     config = qwen3_5.configure(config, {**raw, "output_gate_type": None, "layer_types": _layer_types(raw)})
     return replace(
         config,

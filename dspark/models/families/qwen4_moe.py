@@ -9,6 +9,7 @@ from dspark.models.config import (
     DecoderConfig,
     ModelConfigError,
     Ngrams,
+    UnsupportedError,
     check_sizes,
     integer,
     merged_ids,
@@ -64,7 +65,7 @@ def _ngrams(config: DecoderConfig, raw: Fields) -> Ngrams | None:
     if not layer_ids:
         return None
     if len(layer_ids) > 1:
-        raise ModelConfigError(f"ple_layer_ids {layer_ids} is not supported: only one n-gram table is")
+        raise UnsupportedError(f"ple_layer_ids {layer_ids} is not supported: only one n-gram table is")
     end_ids = merged_ids((), raw.get("eos_token_id"))
     if not end_ids:
         raise ModelConfigError("eos_token_id is missing, and the n-gram table needs it: fetch the model again")
@@ -120,7 +121,7 @@ def _block_tokens(raw: Fields) -> int:
             "when transformers respells layer_types: use another GGUF of this model, or its safetensors"
         )
     if len(of_attention) > 1:
-        raise ModelConfigError(f"qwen4exp.attention.compress_ratios {ratios} is not supported: only one block size is")
+        raise UnsupportedError(f"qwen4exp.attention.compress_ratios {ratios} is not supported: only one block size is")
     return int(of_attention.pop())
 
 
