@@ -90,9 +90,9 @@ def facts_of_node(started, packed_pair, monkeypatch):
         ("avx2", "avx2 --cache-type-k=f16", False),
         ("avx2", "avx2 --kv-cache-dtype=int8", False),
         ("avx2", "avx2 --quantization=int8", False),
-        ("avx2", "neon_dotprod", False),
+        ("avx2", "neon_dotprod", True),
         ("avx2", "avx512 --threads=3", True),
-        ("avx2 --kv-cache-dtype=f16", "neon_dotprod", True),
+        ("avx2 --kv-cache-dtype=f16", "neon_dotprod", False),
         ("avx2 --dtype=packed16", "avx2 --dtype=packed16 --kv-cache-dtype=f16", True),
     ],
 )
