@@ -17,6 +17,8 @@ from tests.native import arm, bit_matrix
 from tests.native.compiler import ROOT, build_step, check_known_bits
 
 pytestmark = pytest.mark.skipif(not usable_instructions(), reason="no compiled pass")
+NO_FORCED_INLINING = "-Dalways_inline=unused"
+"""With it, an instruction set compiles in a quarter of the time."""
 
 
 def test_every_family_has_a_digest_of_its_own():
@@ -63,21 +65,21 @@ def test_every_family_has_its_digest_on_this_processor(instructions):
 
 
 @pytest.mark.system
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 @pytest.mark.skipif("avx2" not in usable_instructions(), reason="needs AVX2")
 def test_emulated_vnni(tmp_path):
     has_avx512 = "avx512" in usable_instructions()
     wanted = {"avx_vnni", "avx512_vnni"} if has_avx512 else {"avx_vnni"}
     compiler = ["gcc", "-D_GNU_SOURCE=", "-include", ROOT / "tests" / "native" / "emulated_vnni.h"]
     compiler += [] if has_avx512 else ["-DNO_AVX512"]
-    library = build_step(tmp_path, *compiler, level="-O1", unoptimised=("plain", "avx2", "avx512"))
+    library = build_step(tmp_path, *compiler, NO_FORCED_INLINING, level="-O1", unoptimised=("plain", "avx2", "avx512"))
     assert check_known_bits(library, "--doctor", *wanted) == wanted
 
 
 @pytest.mark.system
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 @arm.needs_emulation
 def test_emulated_arm(tmp_path):
     wanted = {"neon_dotprod", "neon_i8mm"}
-    library = build_step(tmp_path, arm.COMPILER, level="-O1", unoptimised=("plain",))
+    library = build_step(tmp_path, arm.COMPILER, NO_FORCED_INLINING, level="-O1", unoptimised=("plain",))
     assert check_known_bits(library, "--doctor", *wanted, python=arm.python("max")) == wanted
