@@ -40,6 +40,8 @@ class CatalogModel:
     on_disk_bytes: int = 0
     """The part of the download that is never loaded, which is an n-gram table."""
     drafter: PublishedDrafter | None = None
+    yields_short_name: bool = False
+    """Whether a downloaded model of this family and size keeps the short name, which meant it in an earlier release."""
     recommended_on: Literal["any", "GPU"] | None = None
     """The hardware on which the model may be the recommendation. With "GPU", all of it must fit into VRAM."""
     sampling: dict[str, float] = field(default_factory=dict)
@@ -59,5 +61,6 @@ def read() -> tuple[CatalogModel, ...]:
 
 
 def _read_entry(entry: dict[str, Any]) -> CatalogModel:
-    drafter = PublishedDrafter(**entry["drafter"]) if "drafter" in entry else None
-    return CatalogModel(**entry | {"drafter": drafter})
+    if "drafter" in entry:
+        entry["drafter"] = PublishedDrafter(**entry["drafter"])
+    return CatalogModel(**entry)

@@ -24,7 +24,7 @@ _MAX_REMEMBERED_NAMES = 8192
 def name_to_type(model: catalog.CatalogModel) -> str:
     """Return the short name of a model in the catalog, or its full name if the short one means something else here."""
     name = shorten(model.name)
-    return name if name and is_short(name) else model.name
+    return name if name and is_short(name) and list_meanings(name) == [model.name] else model.name
 
 
 def is_short(name: str) -> bool:
@@ -61,8 +61,9 @@ def _has_short_form(name: str) -> bool:
 
 
 def _list_fixed_meanings(name: str) -> list[str]:
-    """Return the models in the catalog whose FAMILY:SIZE is `name`."""
-    return [model.name for model in catalog.read() if shorten(model.name) == normalize(name)]
+    """Return the models in the catalog whose FAMILY:SIZE is `name`, and that keep it whatever has been downloaded."""
+    names = (model.name for model in catalog.read() if not model.yields_short_name)
+    return [full_name for full_name in names if shorten(full_name) == normalize(name)]
 
 
 def _fits(name: str, full_name: str) -> bool:

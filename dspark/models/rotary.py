@@ -33,7 +33,9 @@ def tables(
 
 def scaled_frequencies(head_dim: int, theta: float, scaling: RopeScaling | None) -> np.ndarray:
     """Return the angle by which each pair of a head turns from one position to the next."""
-    return _frequencies(head_dim, theta) / (scaling.divisors if scaling else (1.0,))
+    divisors = np.array(scaling.divisors if scaling else (1.0,))
+    frequencies: np.ndarray = _frequencies(head_dim, theta) / divisors
+    return frequencies
 
 
 def configured(config: DecoderConfig, raw: Mapping[str, Any], *, partial: bool = False) -> DecoderConfig:

@@ -67,6 +67,14 @@ def test_the_names_of_the_catalog_do_not_depend_on_downloads(download):
     assert short_names.select("qwen3.5:4b", [OTHER_QWEN, QWEN]) == [QWEN]
 
 
+def test_a_new_entry_of_the_catalog_takes_no_name_from_a_downloaded_model(download):
+    downloaded = "other/Muse-Glimmer-30B-GGUF:Q8_0"
+    download(downloaded)
+    assert canonical_name("muse-glimmer:30b") == downloaded
+    assert short_names.select("muse-glimmer:30b", [downloaded]) == [downloaded]
+    assert "unsloth/Muse-Glimmer-30B-GGUF:UD-Q4_K_XL" in map(short_names.name_to_type, catalog.read())
+
+
 def test_a_family_must_have_one_complete_model(download):
     assert canonical_name("smollm2") == "HuggingFaceTB/SmolLM2-360M-Instruct"
     with pytest.raises(UserError, match=f"several models: give {QWEN} or .*9B"):

@@ -76,9 +76,11 @@ def compute_digest(case: Case, instructions: str) -> str:
         digest.update(result.logits.tobytes())
         digest.update(result.taps.tobytes())
         start += count
-    digest.update(b"".join(model.save_kv(cache, 0, token_count)))
+    for part in model.save_kv(cache, 0, token_count):
+        digest.update(part.tobytes())
     if cache.states:
-        digest.update(b"".join(model.save_state(cache, 0, token_count)))
+        for part in model.save_state(cache, 0, token_count):
+            digest.update(part.tobytes())
     return digest.hexdigest()[:16]
 
 

@@ -75,8 +75,9 @@ class PoorFit:
         self._is_said = True
         if ZeroAcceptance.NAME not in self._alarms.raised:  # which has just said the same
             logger.warning(
-                "only %d of %d proposals had an accepted draft, so the drafter probably does not fit the target: "
-                "answers are right but no faster; name another drafter with --drafter",
+                "only %d of %d proposals had an accepted draft, so the drafter probably does not fit the target, "
+                "unless those requests had a grammar or a logit_bias that bans its drafts: answers are right but no "
+                "faster; if other requests gain nothing either, name another drafter with --drafter",
                 self._accepted,
                 self._proposals,
             )
