@@ -10,7 +10,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from dspark.native import portable_math
 from dspark.sampling.dyadic import Float32s
+from dspark.sampling.exponential import exponentiate
 from dspark.sampling.processors import LogitsError
 
 LOWEST = -9999.0
@@ -35,7 +37,7 @@ class LogprobReader:
     """Reads rows of `vocab` logits, in scratch memory of its own. Not thread-safe."""
 
     def __init__(self, vocab: int) -> None:
-        self._weights = np.empty(vocab, np.float32)
+        self._weights = np.empty(vocab, np.float64)
 
     def read(self, logits: Float32s, token: int, top: int) -> TokenLogprob:
         """The logprob of `token`, and of the `top` likeliest tokens. Raises LogitsError."""
@@ -43,8 +45,10 @@ class LogprobReader:
         logit = logits.item(token)
         if not math.isfinite(peak):
             raise LogitsError("the target's logits are not finite")
-        weights = np.subtract(logits, peak, out=self._weights)
-        total = peak + math.log(np.exp(weights, out=weights).sum())
+        # The last bits of NumPy's `exp` depend on the processor, and `best_of` ranks answers by these values.
+        weights = np.subtract(logits, peak, out=self._weights, dtype=np.float64)
+        exponentiate(weights)
+        total = peak + portable_math.log(float(weights.sum()))
         rank = 1 if logit == peak else 1 + int(np.count_nonzero(logits > logit))
         best = tuple((i, max(LOWEST, logits.item(i) - total)) for i in _likeliest(logits, top)) if top else ()
         return TokenLogprob(token, max(LOWEST, logit - total), rank, best)

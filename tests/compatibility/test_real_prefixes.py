@@ -49,4 +49,6 @@ def test_of_the_files_of_0_8_0_those_from_avx2_hit_on_every_set(tmp_path, monkey
     monkeypatch.setenv(LIMIT_VARIABLE, "plain" if reader == "plain" else usable_instructions()[-1])
     model = [release / "target", "--quantization", "int8", "--num-speculative-tokens", "0"]
     hit, logprobs = complete(release, "packed", tmp_path / writer, tmp_path, model=model)
-    assert (hit, logprobs) == (wanted_hit, json.loads((tmp_path / "avx2" / "logprobs.json").read_text()))
+    assert hit == wanted_hit
+    # 0.8.0 took the logprobs' exponentials in fp32.
+    assert logprobs == pytest.approx(json.loads((tmp_path / "avx2" / "logprobs.json").read_text()), abs=2e-6)

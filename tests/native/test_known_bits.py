@@ -50,6 +50,20 @@ def test_the_doctor_reports_one_wrong_bit_with_a_remedy(monkeypatch):
     assert "DSPARK_MAX_CPU_ISA" in report.findings[0]
 
 
+@pytest.mark.parametrize(
+    ("usable", "chosen", "broken"),
+    [(("plain", "avx2"), "plain", "avx2"), (("plain", "neon_dotprod", "neon_i8mm"), "neon_i8mm", "neon_dotprod")],
+)
+def test_the_doctor_reports_a_broken_set_that_the_engine_has_not_chosen(monkeypatch, usable, chosen, broken):
+    monkeypatch.setattr("dspark.native.step_library.usable_instructions", lambda: usable)
+    monkeypatch.setattr("dspark.models.engines.packed.weights.best_instructions", lambda: chosen)
+    monkeypatch.setattr(known_bits, "list_differences", lambda name: ["a case"] if name == broken else [])
+    report = machine.Report()
+    machine._check_kernels(report)
+    assert (report.facts["known_bits"], report.usable) == (False, False)
+    assert report.findings[0].startswith(f"the {broken} kernels compute other bits")
+
+
 @pytest.mark.system
 def test_the_doctors_passes_need_no_torch_and_pass_in_plain_c():
     program = (

@@ -135,7 +135,12 @@ def _check_kernels(report: Report) -> None:
 
     report.facts["target_pass"] = best_instructions() if step_library.library() else "torch"
     if step_library.library():
-        _check_known_bits(report, best_instructions())
+        report.facts["known_bits"] = True
+        # The engine passes over a set whose products are wrong, and times ARM's two sets anew at every start.
+        usable = step_library.usable_instructions()
+        candidates = {best_instructions(), usable[-1], *(name for name in usable if name.startswith("neon"))}
+        for instructions in sorted(candidates):
+            _check_known_bits(report, instructions)
     report.findings += filter(None, [step_library.why_slow()])
     if len(cores.choose().cores) == 1:
         report.findings.append("one core only: worker and verifier take turns on it")
@@ -145,8 +150,8 @@ def _check_known_bits(report: Report, instructions: str) -> None:
     from dspark.app.doctor import known_bits
 
     differences = known_bits.list_differences(instructions)
-    report.facts["known_bits"] = not differences
     if differences:
+        report.facts["known_bits"] = False
         report.findings.append(
             f"the {instructions} kernels compute other bits than they must ({'; '.join(map(str, differences))}), so "
             "texts may differ from other machines': install dspark again without CFLAGS of your own. If that does not "

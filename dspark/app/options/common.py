@@ -197,7 +197,7 @@ KvCacheDtype = Annotated[
     typer.Option(
         callback=_kv_cache_dtype,
         help="The type of the target's KV cache beside packed weights: 'f16', or 'int8' for half the memory at some "
-        "cost in quality. The default is f16, or on x86 faster 16-bit integers. It is int8 only where memory is short, "
+        "cost in quality. The default is faster 16-bit integers, or else f16. It is int8 only where memory is short, "
         "and on llama.cpp never for a model with key biases, such as Qwen2.5. Other weights have a cache in --dtype.",
     ),
 ]

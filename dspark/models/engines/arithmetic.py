@@ -21,13 +21,23 @@ That is the packed engine's attention over a KV cache of 8 bits, in models witho
 INT16_ATTENTION_VERSION = 1
 """The same for `attend_int16.h` and `kv_int16.h`, the default KV cache of that engine."""
 
-KV_TRANSFORM_VERSION = 2
+KV_TRANSFORM_VERSION = 1
 """The same for `kv_transform.h` and `kv_transforms.py`. It binds only the 8-bit caches that have such a transform."""
+
+KEY_BIAS_VERSION = 2
+"""The same for what `kv_transforms.py` computes from key biases. It binds only the 8-bit caches of such models."""
 
 DELTA_NET_VERSION = 2
 """The same for `layers/delta_net.h` and the decays that are computed at load. It binds only models with such layers."""
 
-ALL_VERSIONS = (VERSION, BYTE_ATTENTION_VERSION, INT16_ATTENTION_VERSION, KV_TRANSFORM_VERSION, DELTA_NET_VERSION)
+ALL_VERSIONS = (
+    VERSION,
+    BYTE_ATTENTION_VERSION,
+    INT16_ATTENTION_VERSION,
+    KV_TRANSFORM_VERSION,
+    KEY_BIAS_VERSION,
+    DELTA_NET_VERSION,
+)
 """Ranks compare these, because all checkouts between two releases report the same version of dspark."""
 
 LABEL = "dspark 0.5.0.dev0" if VERSION == 1 else f"arithmetic {VERSION}"

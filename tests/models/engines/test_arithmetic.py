@@ -3,8 +3,9 @@
 If the known bits change, raise `arithmetic.VERSION`, and only then record them anew with
 `python -m tests.models.engines.test_arithmetic`. If only the bits with an 8-bit KV cache change, and not Qwen4's, raise
 `arithmetic.BYTE_ATTENTION_VERSION` instead, and if only those with the default KV cache, `INT16_ATTENTION_VERSION`.
-If only the 8-bit ones of the model with key biases change, raise `KV_TRANSFORM_VERSION`, and if only those of the
-recurrent models, `DELTA_NET_VERSION`. `tests/native/bit_matrix.py` and `dspark doctor` have known bits too.
+If only the 8-bit ones of the model with key biases change, raise `KV_TRANSFORM_VERSION` or `KEY_BIAS_VERSION`,
+and if only those of the recurrent models, `DELTA_NET_VERSION`.
+`tests/native/bit_matrix.py` and `dspark doctor` have known bits too.
 """
 
 import hashlib
@@ -52,7 +53,7 @@ FLOAT_CACHES = [{**options, "kv_cache_dtype": "f16"} for options in OPTIONS]
 BYTE_CACHE = {"kv_cache_dtype": "int8"}
 TOKENS = [n * n % 251 for n in range(544)]  # more than one of attention's spans
 
-KNOWN_VERSIONS = (1, 2, 1, 2, 2)
+KNOWN_VERSIONS = (1, 2, 1, 1, 2, 2)
 KNOWN_BITS = {
     "dense": ("09ef6e472a2dbe1a", "c243c79a31f5a45f", "49127b8de448dc88"),
     "window": ("083d70b91232dd95", "1300be80bfed88c6", "d3b2563b8b7fee8b"),
@@ -156,11 +157,23 @@ def test_only_the_default_has_integers_and_their_version(tmp_path, monkeypatch):
         assert "16-bit attention" not in other.description.layout
 
 
-@pytest.mark.parametrize(("name", "addition"), [("dense", ""), ("key biases", ", KV transforms 2")])
+@pytest.mark.parametrize(("name", "addition"), [("dense", ""), ("key biases", ", KV transforms 1, key biases 2")])
 def test_only_a_model_with_kv_transforms_has_their_version(tmp_path, name, addition):
     path = write_model(tmp_path, name)
     assert f"panels of 16, 8-bit attention 2{addition};" in load_packed(path, **BYTE_CACHE).description.layout
     assert "panels of 16;" in load_packed(path, kv_cache_dtype="f16").description.layout
+
+
+def test_transforms_without_key_biases_keep_the_layout_of_0_8_0(tmp_path, monkeypatch):
+    monkeypatch.setattr("dspark.models.engines.packed.kv_transforms._has_outliers", lambda variance: True)
+    assert ", KV transforms 1;" in load_packed(write_model(tmp_path, "dense"), **BYTE_CACHE).description.layout
+
+
+def test_the_layout_on_torch_does_not_follow_the_timing_of_arms_sets(tmp_path, monkeypatch):
+    monkeypatch.setattr("dspark.native.step_library.usable_instructions", lambda: ("neon_dotprod", "neon_i8mm"))
+    monkeypatch.setattr("dspark.models.engines.on_torch.engine.best_instructions", lambda: "neon_dotprod")
+    source = open_target(str(write_model(tmp_path, "dense")))
+    assert register.choose(source, Options(engine="torch", dtype="fp32")).kernels == "neon_i8mm"
 
 
 @pytest.mark.parametrize("instructions", usable_instructions())

@@ -39,3 +39,8 @@ def test_a_nan_in_a_scored_prompt_ends_that_request_alone(rig, monkeypatch):
     rig.finish(other)
     assert other.finish == "length"
     rig.check_idle()
+
+
+def test_logprobs_have_the_same_bits_on_every_processor():
+    logits = (np.arange(49152) ** 2 % 9973 / 1024).astype(np.float32)
+    assert LogprobReader(logits.size).read(logits, 5, 0).logprob.hex() == "-0x1.2407cca1ca134p+4"

@@ -15,6 +15,7 @@ from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.engine import AUTO, Options
 from dspark.models.engines.on_torch.fp4_experts import stays_coded
 from dspark.models.engines.on_torch.support import check_unrotated
+from dspark.models.engines.packed.arm_timing import DOTPROD
 from dspark.models.engines.packed.weights import best_instructions
 from dspark.models.engines.shares import Share
 from dspark.models.files.stored_tensor import stored_bytes
@@ -36,6 +37,8 @@ class TorchEngine(DecoderEngine):
         self.description = Description.of_decoder(source.config, self._number_bytes, compiled=False)
         has_native_products = (options.device, self.dtype) == ("cpu", "fp32") and step_library.library() is not None
         self.kernels = best_instructions() if has_native_products else "torch"
+        if self.kernels == DOTPROD:  # a timing may have chosen it over i8mm, which must not change the prefixes' keys
+            self.kernels = step_library.usable_instructions()[-1]
         self.layout = f"torch {packages.torch_version()} on {options.device.partition(':')[0]}"
         if self.kernels == "plain":  # up to 0.8.0, those products were rounded before they were added
             self.layout += ", fused multiply-add"

@@ -179,3 +179,5 @@ class PackedEngine(DecoderEngine):
             self.layout += ", FP8 in 16 bits"  # dspark 0.8.0 stored its prefixes from such weights in fp32
         if model.has_kv_transforms:  # this depends on the weights, and so is not known earlier
             self.layout += f", KV transforms {arithmetic.KV_TRANSFORM_VERSION}"
+            if self.source.config.qkv_bias:
+                self.layout += f", key biases {arithmetic.KEY_BIAS_VERSION}"
