@@ -24,12 +24,9 @@ def emulator(cpu):
 
 
 def python(cpu, installation=None):
-    """Return the command of a Python that imports this checkout, or else only what is in `installation`."""
-    paths = [installation] if installation else [ROOT, ROOT / "proto", FOLDER / "packages"]
+    """Return the command of a Python that imports this checkout, or else the wheel that is unpacked in `installation`."""
+    checkout = [ROOT, *(ROOT / name for name in ("proto", "spark", "workers"))]
+    paths = [*([installation] if installation else checkout), FOLDER / "packages"]
     # Unless it may cache its bytecode, each start compiles NumPy in the emulator.
     variables = ["-U", "PYTHONDONTWRITEBYTECODE", "-E", f"PYTHONPATH={os.pathsep.join(map(str, paths))}"]
     return [*emulator(cpu), *variables, PYTHON, "-P"]
-
-
-def python_version():
-    return PYTHON.readlink().name.removeprefix("python")

@@ -8,7 +8,6 @@ the part that CI can afford.
 import re
 import shutil
 import subprocess
-import sys
 import zipfile
 from pathlib import Path
 
@@ -73,10 +72,7 @@ def test_the_wheel_for_arm(tmp_path):
 @needs_arm_wheel
 def test_the_real_135m_gives_the_same_answers_on_arm(tmp_path):
     """The server for ARM is the wheel's, with its own NumPy, tokenizer and sampling kernels."""
-    platforms = ["--platform", "manylinux_2_28_aarch64", "--platform", "manylinux2014_aarch64"]
-    options = ["--quiet", "--only-binary", ":all:", "--python-version", arm.python_version()]
-    pip = [sys.executable, "-m", "pip", "install", "--target", tmp_path]
-    subprocess.run([*pip, *options, *platforms, ARM_WHEELS[-1]], check=True)
+    shutil.unpack_archive(ARM_WHEELS[-1], tmp_path, "zip")
     with serving(usable_instructions()[-1], embedded_gguf()) as here:
         wanted = ask_greedy_and_seeded(here, max_tokens=12)
     with serving("neon_dotprod", embedded_gguf(), python=arm.python("neoverse-n1", tmp_path)) as on_arm:
