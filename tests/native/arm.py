@@ -24,7 +24,7 @@ def emulator(cpu):
 
 
 def python(cpu, installation=None):
-    """Return the command of a Python that imports this checkout, or else the wheel that is unpacked in `installation`."""
+    """Return the command of a Python that imports this checkout, or else the unpacked wheel in `installation`."""
     checkout = [ROOT, *(ROOT / name for name in ("proto", "spark", "workers"))]
     paths = [*([installation] if installation else checkout), FOLDER / "packages"]
     # Unless it may cache its bytecode, each start compiles NumPy in the emulator.
