@@ -99,6 +99,10 @@ class Host:
         """The state of every paired guest, whether connected or not."""
         return self._server.snapshot
 
+    def list_releases(self) -> list[str | None]:
+        """Return the version of dspark that each paired guest had on its latest link, or None if it did not say."""
+        return self._loop.run(self._server.list_releases())
+
     @property
     def code(self) -> Code | None:
         """The invitation's code, or None if no invitation is open."""
@@ -209,6 +213,9 @@ class _LinkServer:
         if invite:
             self.invite()
         self._cleanup.callback(asyncio.create_task(self._poll_forever()).cancel)
+
+    async def list_releases(self) -> list[str | None]:
+        return [pairing.release for pairing in self._pairings.values()]
 
     async def stop(self) -> None:
         self._end_invitation()

@@ -21,8 +21,10 @@ universal draft model only if it has a worker.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from enum import Enum, auto
+from functools import partial
 from pathlib import Path
 
 from dspark.drafters import draft_model
@@ -37,7 +39,7 @@ from dspark.hub import family_names, gguf_names, hub
 from dspark.models import families
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
-from dspark.models.engines.engine import LLAMA, ModelEngine
+from dspark.models.engines.engine import LLAMA, ModelEngine, Options
 from dspark.models.segments import FINAL_NORM
 from dspark.startup.siblings import Sibling, sibling_of, small_models
 from dspark.startup.speculative import (
@@ -65,6 +67,32 @@ class DraftModelUnavailableError(NoDrafterError):
     """A small draft model cannot be downloaded, or is incompatible with the target."""
 
 
+class GuestReleases(Enum):
+    """The releases of dspark on the paired machines that may draft for a server."""
+
+    NO_GUESTS = auto()
+    CURRENT = auto()
+    """All of them compute a DSpark or DFlash GGUF on the packed engine."""
+    MAYBE_EARLIER = auto()
+    """One has a release before 0.9, which needs llama.cpp for that, or is only invited so far."""
+
+
+@dataclass(frozen=True, slots=True)
+class CompanionTerms:
+    """What a companion file has to suit, besides its target."""
+
+    worker_options: Options | None = None
+    """The options of the local workers. None means that they are the target's."""
+    draft_block_size: int | None = None
+    """The block size that the user has given those workers."""
+    guests: GuestReleases = GuestReleases.NO_GUESTS
+    refused_file: Path | None = None
+    """A companion that was chosen and has then failed. The choice goes on behind it."""
+
+
+ANY_COMPANION = CompanionTerms()
+
+
 @dataclass(frozen=True, slots=True)
 class _Reporter:
     """Prints the start-up lines of a choice. `option` is how the user of the calling command names another drafter."""
@@ -88,7 +116,7 @@ def choose(
     worker_origin: WorkerOrigin = WorkerOrigin.CALLER,
     outline: TargetOutline | None = None,
     target_engine: ModelEngine | None = None,
-    skipped_methods: frozenset[str] = frozenset(),
+    terms: CompanionTerms = ANY_COMPANION,
 ) -> tuple[SpeculativeConfig, DrafterSpec | None]:
     """Choose a verifier's drafter, and tell the user through `say`.
 
@@ -98,7 +126,7 @@ def choose(
         outline: the target, if the caller has already opened it.
         target_engine: the target's engine, if a companion file may draft for it. That is llama.cpp with the drafter
             in the target's process, or the packed engine with local workers.
-        skipped_methods: the methods whose companion files have turned out not to fit the memory.
+        terms: what else a companion file has to suit.
 
     Returns:
         The config with a model or a method filled in, and the drafter's spec if the choice had to read it.
@@ -118,7 +146,7 @@ def choose(
             chosen_separately=worker_origin is WorkerOrigin.USER,
             without_workers=worker_origin is WorkerOrigin.NONE,
             target_engine=target_engine,
-            skipped_methods=skipped_methods,
+            terms=terms,
         )
         return wanted.model_copy(update={"model": model}), spec
     except DraftModelUnavailableError as error:
@@ -195,7 +223,7 @@ def _find_default_drafter(
     revision: str | None = None,
     without_workers: bool = False,
     target_engine: ModelEngine | None = None,
-    skipped_methods: frozenset[str] = frozenset(),
+    terms: CompanionTerms = ANY_COMPANION,
 ) -> tuple[str, DrafterSpec | None]:
     """Return the name of the default drafter, and its spec if that had to be read. Raise NoDrafterError for none."""
     # 1. A DSpark drafter inside the checkpoint.
@@ -213,8 +241,7 @@ def _find_default_drafter(
 
     # 3. Another drafter in or beside the GGUF. A separately started peer may be of an earlier release, or lack it.
     if not without_workers and not chosen_separately:
-        methods = [one for one in _list_companion_methods(target_name, target_engine) if one not in skipped_methods]
-        graph = _find_gguf_drafter(methods, target_name, target, reporter.say, revision, target_engine)
+        graph = _find_gguf_drafter(target_name, target, reporter.say, revision, target_engine, terms)
         if graph is not None:
             reporter.announce(f"the {graph.words}")
             return graph.location.as_posix(), graph
@@ -280,41 +307,87 @@ def _list_companion_methods(target_name: str, target_engine: ModelEngine | None)
         return (mtp.METHOD,)
     gives_layer_taps = any(layer != FINAL_NORM for layer in target_engine.description.tap_layers)
     if not gives_layer_taps and hub.NAME.fullmatch(target_name) and not hub.on_disk(target_name):
-        return (mtp.METHOD,)  # any other would be downloaded only to be refused
-    return finding.METHODS if target_engine.name == LLAMA else (mtp.METHOD, *finding.BLOCK_METHODS)
+        return (mtp.METHOD,)  # any other would be asked for only to be refused
+    return finding.METHODS
+
+
+def _list_gguf_drafters(
+    target_name: str, target: SourceOutline, revision: str | None, target_engine: ModelEngine | None
+) -> Iterator[tuple[str, Path, Callable[[], GraphSpec]]]:
+    """Yield the drafters that come with the target, the best first: each one's method, its file, and its reader."""
+    shares_process = target_engine is not None and target_engine.name == LLAMA
+    for method in _list_companion_methods(target_name, target_engine):
+        if not finding.may_bundle(method, target, apart=not shares_process):
+            continue
+        if finding.is_inside(method, target):
+            yield method, target.path, partial(on_llama_cpp.read_bundled, method, target_name, target, revision)
+            continue
+        for rank, found in enumerate(finding.list_companions(method, target)):
+            # A worker takes `METHOD:MODEL` for the best ranked file, so any other goes by its path.
+            where = found.path.as_posix() if rank else on_llama_cpp.name_bundled(method, target_name, revision)
+            yield method, found.path, partial(on_llama_cpp.read_companion, where, method, found, target)
 
 
 def _find_gguf_drafter(
-    methods: Sequence[str],
     target_name: str,
     target: TargetOutline,
     say: Callable[[str], None],
     revision: str | None,
     target_engine: ModelEngine | None,
+    terms: CompanionTerms,
 ) -> GraphSpec | None:
-    """Return the first usable drafter of these methods that comes with the target, or None. Warn of the others."""
-    shares_process = target_engine is not None and target_engine.name == LLAMA
-    for method in methods:
+    """Return the first usable drafter that comes with the target's GGUF, or None. Warn of those before it."""
+    if not isinstance(target, SourceOutline):
+        return None
+    drafters = _list_gguf_drafters(target_name, target, revision, target_engine)
+    if terms.refused_file is not None:  # the user has been warned of it, and of those before it
+        next((path for _, path, _ in drafters if path == terms.refused_file), None)
+    for method, _, read in drafters:
         try:
-            if finding.may_bundle(method, target, apart=not shares_process):
-                return _place(on_llama_cpp.read_bundled(method, target_name, target, revision), target_engine)
+            spec = read()
+            if target_engine is not None and target_engine.name != LLAMA:
+                _check_guests_can_run(spec, target, terms.guests)
+            return _place(spec, target_engine, terms)
         except NoHeadError:
             continue
         except ModelConfigError as error:
-            say(f"warning: the target's own {method} drafter is not used, because {error}")
+            say(describe_unused_companion(method, str(error)))
     return None
 
 
-def _place(spec: GraphSpec, target_engine: ModelEngine | None) -> GraphSpec:
+def describe_unused_companion(method: str, reason: str) -> str:
+    """Return the warning that a drafter which comes with the target is passed over."""
+    return f"warning: the target's own {method} drafter is not used, because {reason}"
+
+
+def _check_guests_can_run(spec: GraphSpec, target: TargetOutline, guests: GuestReleases) -> None:
+    """Raise ModelConfigError if a guest without llama.cpp could run the next choice, but not this companion.
+
+    A server sends all its workers the same kind of context, so one guest cannot get that choice by itself.
+    """
+    if guests is GuestReleases.NO_GUESTS or spec.graph.is_head:
+        return
+    if not small_models(target) and model_fingerprint(target) not in SHIPPED:
+        return
+    remedy = f"insist with --drafter {spec.location.as_posix()}"
+    if spec.packed is None:
+        raise ModelConfigError(f"a paired machine would need llama.cpp for it: {remedy}")
+    if guests is GuestReleases.MAYBE_EARLIER:
+        raise ModelConfigError(
+            f"a paired or invited machine may have a dspark before 0.9, which needs llama.cpp for it: {remedy}"
+        )
+
+
+def _place(spec: GraphSpec, target_engine: ModelEngine | None, terms: CompanionTerms) -> GraphSpec:
     """Return the spec of a chosen drafter for the place where it will run. Raises ModelConfigError if it cannot."""
     if target_engine is None:
         return spec
+    block_size = terms.draft_block_size
+    if block_size is not None and not spec.graph.is_head and (spec.in_passes or block_size != spec.max_depth):
+        raise ModelConfigError(f"it has no blocks of {block_size} drafts: leave --draft-block-size out to use it")
     if target_engine.name == LLAMA:
         return spec.colocate_with(target_engine)
-    if spec.in_passes:
-        spec.check_library()
-    else:
-        spec.check_runs_packed_for(target_engine)
+    spec.check_worker_for(target_engine, terms.worker_options or target_engine.options)
     return spec
 
 

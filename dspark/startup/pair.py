@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 
 from dspark.drafters.kind import DrafterSpec
 from dspark.drafters.mtp.kind import MtpSpec
 from dspark.drafters.mtp.stored import NoHeadError
 from dspark.drafters.on_llama_cpp import kind as on_llama_cpp
+from dspark.drafters.on_llama_cpp.graph import Form
 from dspark.drafters.on_llama_cpp.kind import GraphSpec
 from dspark.drafters.register import kind_of
 from dspark.images.interface import NoImageEncoder
@@ -18,6 +20,7 @@ from dspark.models.segments import FINAL_NORM
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.startup import drafter_choice
 from dspark.startup.described_target import DescribedTarget
+from dspark.startup.drafter_choice import ANY_COMPANION, CompanionTerms
 from dspark.startup.encoder_choice import EncoderChoice
 from dspark.startup.larger_drafters import LargerModel, list_larger_models
 from dspark.startup.speculative import (
@@ -32,6 +35,8 @@ from dspark.startup.speculative import (
 from dspark.startup.worker_origin import WorkerOrigin
 from dspark.targets.outline import SourceOutline
 from dspark_proto.limits import DEPTH_MAX
+
+_COMPANION_METHODS = {Form.DSPARK: "dspark", Form.DFLASH: "dflash", Form.EAGLE: "eagle3"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,8 +54,10 @@ class Pair:
     """Whether this machine has memory for the drafter. If not, only other machines run it."""
     local_workers: int = 0
     """The argument of this name that `find_pair` was given."""
-    skipped_methods: frozenset[str] = frozenset()
+    terms: CompanionTerms = ANY_COMPANION
     """The argument of this name that `find_pair` was given."""
+    companion_file: Path | None = None
+    """The companion file that dspark has chosen, if any."""
     encoder: EncoderChoice = field(default_factory=NoImageEncoder)
     """The target's image encoder, or the reason why it has none."""
 
@@ -72,9 +79,9 @@ class Pair:
     def companion_method(self) -> str | None:
         """The method of the drafter, if dspark has chosen it from a companion file and it is no MTP head."""
         spec = self.drafter.config if self.drafter else None
-        if self.is_named or not isinstance(spec, GraphSpec) or spec.graph.is_head:
+        if self.is_named or not isinstance(spec, GraphSpec):
             return None
-        return spec.location.as_posix().partition(":")[0]
+        return _COMPANION_METHODS.get(spec.graph.form)
 
     @property
     def larger_models(self) -> list[LargerModel]:
@@ -105,12 +112,12 @@ def find_pair(
     *,
     worker_origin: WorkerOrigin,
     local_workers: int = 0,
-    skipped_methods: frozenset[str] = frozenset(),
+    terms: CompanionTerms = ANY_COMPANION,
 ) -> Pair:
     """Choose and read the target's drafter. Raises ModelConfigError if a required drafter cannot be used.
 
     `local_workers` counts the caller's workers that llama.cpp may compute. A single one can share the target's process.
-    A companion file of one of the `skipped_methods` is not chosen.
+    A companion file is chosen only if it suits the `terms`.
     """
     name = target.located.name
     engine = target.engine
@@ -131,12 +138,13 @@ def find_pair(
         worker_origin=worker_origin,
         outline=target.outline,
         target_engine=engine if may_take_companion else None,
-        skipped_methods=skipped_methods,
+        terms=terms,
     )
     is_named = chosen == requested
-    has_block_companion = isinstance(spec, GraphSpec) and not spec.in_passes
+    companion = spec if isinstance(spec, GraphSpec) and not spec.graph.is_head else None
+    has_block_companion = companion is not None and not companion.in_passes
     # After a companion that was too large, a larger download would be no advice.
-    may_advise = not (is_named or has_user_workers or has_block_companion or skipped_methods)
+    may_advise = not (is_named or has_user_workers or has_block_companion or terms.refused_file)
     if may_advise and (advice := drafter_choice.describe_published_drafter(name)):
         say(advice)
     if chosen.model and spec is None and not is_named and not has_user_workers:
@@ -144,8 +152,9 @@ def find_pair(
             spec = kind_of(chosen.model).read(chosen.model, engine.description)
         except ModelConfigError as error:  # such as a shipped drafter, for a fine-tune with further tokens
             return Pair(target, chosen, None).with_prompt_lookup(str(error), say)
+    within_depth = _limit_depth(chosen, companion, say) if companion else chosen
     try:
-        drafter = read_drafter(chosen, name, engine.description, outline=target.outline, spec=spec)
+        drafter = read_drafter(within_depth, name, engine.description, outline=target.outline, spec=spec)
     except NoDrafterError as error:
         if has_user_workers:
             raise
@@ -156,9 +165,24 @@ def find_pair(
 
     drafter = replace(drafter, depth=min(drafter.depth, max_depth))
     pair = Pair(
-        target, chosen, drafter, is_named=is_named, local_workers=local_workers, skipped_methods=skipped_methods
+        target,
+        chosen,
+        drafter,
+        is_named=is_named,
+        local_workers=local_workers,
+        terms=terms,
+        companion_file=companion.found.path if companion else None,
     )
     return _adapt_to_target(pair, say, has_user_workers=has_user_workers)
+
+
+def _limit_depth(chosen: SpeculativeConfig, companion: GraphSpec, say: Callable[[str], None]) -> SpeculativeConfig:
+    """Return the config with a depth that the companion has. The user gave theirs without naming this drafter."""
+    depth = chosen.num_speculative_tokens
+    if depth is None or depth <= companion.max_depth:
+        return chosen
+    say(f"this drafter proposes at most {companion.max_depth} drafts in a round, and not {depth}")
+    return chosen.model_copy(update={"num_speculative_tokens": companion.max_depth})
 
 
 def _adapt_to_target(pair: Pair, say: Callable[[str], None], *, has_user_workers: bool) -> Pair:

@@ -11,7 +11,7 @@ takes the result of the one before:
 - choose gives a `Pair`, whose drafter is checked against that description.
 - fit gives a `Plan`, and drops an optional drafter that does not fit. It reads the `Footprint` of each engine and
   drafter, as workers, admission and the launcher's preflight do.
-- download gives a `Pair` on whole files.
+- download gives a `Pair` on whole files. If a companion file fails here, its successor goes through fit again.
 - load starts the local workers, and gives a `Spark`.
 """
 
@@ -23,6 +23,7 @@ from functools import cache, partial
 
 from dspark.drafters.draft_window import max_cached_taps, max_running_taps
 from dspark.drafters.mtp import companion
+from dspark.drafters.on_llama_cpp.kind import GraphSpec
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
 from dspark.models.engines import register
@@ -32,6 +33,7 @@ from dspark.models.engines.footprint import Footprint
 from dspark.models.segments import FINAL_NORM
 from dspark.startup import admission, encoder_choice, memory
 from dspark.startup.described_target import DescribedTarget
+from dspark.startup.drafter_choice import ANY_COMPANION, CompanionTerms, describe_unused_companion
 from dspark.startup.encoder_choice import ChosenEncoder
 from dspark.startup.layout import NO_DRAFTER, DrafterCost
 from dspark.startup.memory_use import GIB, MARGIN_BYTES, Memory
@@ -69,7 +71,7 @@ def choose(
     *,
     worker_origin: WorkerOrigin = WorkerOrigin.CALLER,
     local_workers: int = 0,
-    skipped_methods: frozenset[str] = frozenset(),
+    terms: CompanionTerms = ANY_COMPANION,
 ) -> Pair:
     """Choose the target's drafter. `find_pair` explains the arguments."""
     with target.located.files.named():
@@ -79,7 +81,7 @@ def choose(
             say,
             worker_origin=worker_origin,
             local_workers=local_workers,
-            skipped_methods=skipped_methods,
+            terms=terms,
         )
     engine = pair.engine
     if pair.drafter and engine.gpus and engine.description.verifies_separately:  # its snapshots can follow the depth
@@ -108,8 +110,8 @@ def fit(
     request = _adapt_request(request, pair.engine.description)
     caches_prefixes = request.enable_prefix_caching and pair.engine.description.copies_prefixes
 
-    target = pair.engine.footprint()
     pair, workers = _measure_workers(pair, worker_options, worker_count, say)
+    target = pair.engine.footprint()
     drafter_cost = _drafter_cost(pair, target, workers, device_count, caches_prefixes, has_remote_workers)
     if free is None:
         free = memory.memory_for([target, *workers], pair.engine.options.device, device_count)
@@ -126,7 +128,7 @@ def fit(
     encoder, plan = encoder_choice.place(pair.encoder, target, plan_with, say)
     if plan.drafter_fallback is DrafterFallback.PROMPT_LOOKUP and pair.companion_method:
         return fit(
-            _choose_after_companion(pair, workers, say),
+            _choose_after_companion(pair, _explain_dropped_drafter(pair, workers), say),
             request,
             say,
             worker_options=worker_options,
@@ -158,17 +160,17 @@ def _measure_workers(pair: Pair, options: Options, count: int, say: Say) -> tupl
     try:
         return pair, [pair.drafter.config.footprint(options)] * count
     except ModelConfigError as error:
-        return _replace_failed_drafter(pair, error, say), []
+        return _measure_workers(_replace_failed_drafter(pair, error, say), options, count, say)
 
 
-def _choose_after_companion(pair: Pair, workers: Sequence[Footprint], say: Say) -> Pair:
-    """Return the pair with the next choice of a drafter, because its companion file does not fit the memory."""
+def _choose_after_companion(pair: Pair, reason: str, say: Say) -> Pair:
+    """Return the pair with the next choice of a drafter, and say for what `reason` its companion file is not used."""
     method = pair.companion_method
     assert method is not None
-    say(f"warning: the target's own {method} drafter is not used, because {_explain_dropped_drafter(pair, workers)}")
+    say(describe_unused_companion(method, reason))
     requested = pair.speculative.model_copy(update={"model": None})
-    skipped_methods = pair.skipped_methods | {method}
-    following = choose(pair.target, requested, say, local_workers=pair.local_workers, skipped_methods=skipped_methods)
+    terms = replace(pair.terms, refused_file=pair.companion_file)
+    following = choose(pair.target, requested, say, local_workers=pair.local_workers, terms=terms)
     return replace(following, encoder=pair.encoder)
 
 
@@ -292,9 +294,10 @@ def _explain_dropped_drafter(pair: Pair, workers: Sequence[Footprint]) -> str:
     assert pair.drafter is not None
     name = "mtp" if FINAL_NORM in pair.drafter.config.target_layer_ids else pair.drafter.directory
     weight_gib = sum(worker.weight_bytes for worker in workers) / GIB
+    invite = f"--invite --drafter {name}" if pair.companion_method and not pair.in_process else "--invite"
     return (
         f"the drafter ({weight_gib:.1f} GiB and its KV cache) would take memory from the target's layers or caches: "
-        f"add --invite to run it on a second machine, or insist with --drafter {name}"
+        f"add {invite} to run it on a second machine, or insist with --drafter {name}"
     )
 
 
@@ -316,16 +319,50 @@ def download_target(target: DescribedTarget) -> DescribedTarget:
 
 def download(pair: Pair, say: Say, gpu_layers: GpuLayers | None = None) -> Pair:
     """Download all files, and return the pair ready to load with the plan's `gpu_layers`. Raises ModelConfigError."""
-    # The target comes last, because the hub is not asked again once it is complete.
+    while True:
+        chosen = pair
+        pair = download_files(chosen, say)
+        if not has_new_drafter(pair, chosen):
+            return prepare_to_load(pair, say, gpu_layers)
+
+
+def download_files(pair: Pair, say: Say) -> Pair:
+    """Download the pair's files and check its companion file. Raises ModelConfigError.
+
+    If that file fails, the result has the next choice, which is neither planned nor downloaded: see `has_new_drafter`.
+    """
     pair = replace(pair, encoder=encoder_choice.download(pair.encoder, say))
-    if pair.drafter:
+    chosen = pair
+    spec = pair.drafter.config if pair.drafter else None
+    is_pending_companion = isinstance(spec, GraphSpec) and spec.is_pending_companion
+    # The target follows a drafter of another repository, because the hub is not asked again once it is complete.
+    if spec and not is_pending_companion:
         try:
-            pair.drafter.config.download()
+            spec.download()
         except ModelConfigError as error:
             pair = _replace_failed_drafter(pair, error, say)
-    target = download_target(pair.target)
-    if target is not pair.target:
-        pair = _read_drafter_again(replace(pair, target=target), say)
+    pair = replace(pair, target=download_target(pair.target))
+    if pair.drafter is None or has_new_drafter(pair, chosen):
+        return pair
+    try:
+        if is_pending_companion:
+            pair.drafter.config.download()
+        if is_pending_companion or pair.target is not chosen.target:
+            pair = _read_drafter_again(pair)
+        if pair.companion_method and pair.drafter and isinstance(pair.drafter.config, GraphSpec):
+            pair.drafter.config.check_weights()
+    except ModelConfigError as error:
+        return _replace_failed_drafter(pair, error, say)
+    return pair
+
+
+def has_new_drafter(downloaded: Pair, chosen: Pair) -> bool:
+    """Return whether `download_files` has put another drafter in the place of a companion file."""
+    return downloaded.drafter is not None and downloaded.terms.refused_file != chosen.terms.refused_file
+
+
+def prepare_to_load(pair: Pair, say: Say, gpu_layers: GpuLayers | None) -> Pair:
+    """Give the engine of a downloaded pair the options with which it loads."""
     pair = _try_chosen_drafter(pair, say)
     if gpu_layers:
         pair.engine.options = _apply_gpu_layers(pair.engine, gpu_layers)
@@ -357,25 +394,28 @@ def _apply_gpu_layers(engine: ModelEngine, planned: GpuLayers) -> Options:
     return options
 
 
-def _read_drafter_again(pair: Pair, say: Say) -> Pair:
-    """Read the chosen drafter from complete files, since one inside the target was read from headers alone."""
-    if pair.drafter is None:
-        return pair
-    try:
-        found = find_pair(
-            pair.target,
-            pair.speculative,
-            lambda line: None,
-            worker_origin=WorkerOrigin.USER,
-            local_workers=pair.local_workers,
-        )
-    except ModelConfigError as error:  # an MTP head in a file of its own is downloaded only now
-        return _replace_failed_drafter(pair, error, say)
+def _read_drafter_again(pair: Pair) -> Pair:
+    """Read the drafter from complete files, since it was read from headers alone. Raises ModelConfigError.
+
+    Qwen's MTP head in a file of its own is downloaded only now.
+    """
+    assert pair.drafter is not None
+    speculative = pair.speculative
+    if pair.companion_method:  # it may have fewer drafts than the user asked for
+        speculative = speculative.model_copy(update={"num_speculative_tokens": pair.drafter.depth})
+    found = find_pair(
+        pair.target, speculative, lambda line: None, worker_origin=WorkerOrigin.USER, local_workers=pair.local_workers
+    )
     return replace(pair, drafter=found.drafter)
 
 
 def _replace_failed_drafter(pair: Pair, error: ModelConfigError, say: Say) -> Pair:
-    """Fall back to prompt lookup, or raise the error if the user named this drafter."""
+    """Take the next choice after a companion file, and prompt lookup after any other drafter that dspark has chosen.
+
+    Raise the error if the user named this drafter.
+    """
     if pair.is_named:
         raise error
+    if pair.companion_method:
+        return _choose_after_companion(pair, str(error), say)
     return pair.with_prompt_lookup(str(error), say)

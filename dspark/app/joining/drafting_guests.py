@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
 from dataclasses import replace
 from functools import cache, partial
@@ -9,11 +10,14 @@ from functools import cache, partial
 from dspark.app.joining.model_choice import ModelChoice
 from dspark.app.joining.offering import TaskPublisher
 from dspark.pairing.host import GuestState, Host
+from dspark.process import logs
 from dspark.startup.pair import Pair
 from dspark_proto.join.messages import COMPUTE, DRAFTS, Phase, Status
 from dspark_spark.drafting.choice.drafter_choice import MachineReport
 from dspark_spark.drafting.choice.machines import PairedMachine
 from dspark_spark.drafting.leases import WorkerStatus
+
+logger = logging.getLogger(__name__)
 
 
 class DraftingGuests:
@@ -26,6 +30,8 @@ class DraftingGuests:
         self._host = host
         self._model_choices: dict[bytes, ModelChoice] = defaultdict(lambda: ModelChoice(host, publisher, pair))
         self._told_unused: set[bytes] = set()
+        self._logged_failures: dict[bytes, str] = {}
+        self._has_companion = pair.companion_method is not None
         # Each call of `endpoint_for` opens a new listening socket, and a guest needs only one.
         self._endpoint_for = cache(host.endpoint_for)
 
@@ -51,11 +57,22 @@ class DraftingGuests:
         note = _describe_phase(phase, guest.status)
         round_trip_ms = None if guest.round_trip_ms is None else round(guest.round_trip_ms, 2)
         error = guest.status.reason if phase == "failed" else None
+        if error is not None:
+            self._log_failure(guest, error)
         status = WorkerStatus(guest.name, "connecting", 0, error, note=note, round_trip_ms=round_trip_ms)
         endpoint = self._endpoint_for(guest.key, DRAFTS) if phase == "ready" else None
         on_report = partial(self._on_report, guest)
         machine = PairedMachine(status, endpoint, joined_for_speed=COMPUTE in guest.services, on_report=on_report)
         return replace(machine, drafter=larger.drafter, model=larger.quality) if larger else machine
+
+    def _log_failure(self, guest: GuestState, reason: str) -> None:
+        """Say why a guest cannot draft, but not again for each of its retries."""
+        if self._logged_failures.get(guest.key) == reason:
+            return
+        self._logged_failures[guest.key] = reason
+        remedy = " (update dspark there, or name another drafter with --drafter)" if self._has_companion else ""
+        extra = logs.event("guest_failed", guest=guest.name)
+        logger.warning("%s cannot draft: %s%s", guest.name, reason, remedy, extra=extra)
 
     def _on_report(self, guest: GuestState, report: MachineReport) -> None:
         self._model_choices[guest.key].update(guest, report)

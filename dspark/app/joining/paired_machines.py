@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass
@@ -30,6 +31,9 @@ if TYPE_CHECKING:
     from dspark.app.joining.drafting_guests import DraftingGuests
     from dspark.pairing.host import Host
     from dspark.startup.described_target import DescribedTarget
+    from dspark.startup.drafter_choice import GuestReleases
+
+_BEFORE_0_9 = re.compile(r"0\.[0-8]\.")
 
 
 @dataclass(slots=True)
@@ -45,6 +49,15 @@ class PairedMachines:
     @property
     def allows_compute(self) -> bool:
         return self.joining.compute is not ComputeMode.OFF and not self.joining.lenders
+
+    def find_guest_releases(self) -> GuestReleases:
+        """Return what the choice of a drafter has to know about the machines that may come to run it."""
+        from dspark.startup.drafter_choice import GuestReleases
+
+        releases = self.host.list_releases()
+        if self.joining.invite or any(release is None or _BEFORE_0_9.match(release) for release in releases):
+            return GuestReleases.MAYBE_EARLIER
+        return GuestReleases.CURRENT if releases else GuestReleases.NO_GUESTS
 
     def invitation_lines(self) -> list[str]:
         return inviting.invitation_lines(self.host)

@@ -166,6 +166,8 @@ class Start:
             worker_origin=WorkerOrigin.USER if self.verifier_options.names_workers else WorkerOrigin.CALLER,
             has_remote_workers=self._has_remote_workers,
             draft_shortlist=self.verifier_options.drafting.draft_shortlist,
+            draft_block_size=self.verifier_options.drafting.draft_block_size,
+            guests=paired.find_guest_releases() if paired else None,
             free=split.memory if split else None,
             has_paired_rank=split is not None and split.has_ranks,
         )

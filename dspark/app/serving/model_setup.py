@@ -23,6 +23,7 @@ from dspark.startup.worker_origin import WorkerOrigin
 if TYPE_CHECKING:
     from dspark.app.serving.placement import RankPlacement
     from dspark.startup.described_target import DescribedTarget
+    from dspark.startup.drafter_choice import GuestReleases
     from dspark.startup.encoder_choice import ImageRequest
     from dspark.startup.memory_use import Memory
     from dspark.startup.pair import Pair
@@ -108,6 +109,8 @@ def resolve(
     worker_origin: WorkerOrigin = WorkerOrigin.CALLER,
     has_remote_workers: bool = False,
     draft_shortlist: int | None = None,
+    draft_block_size: int | None = None,
+    guests: GuestReleases | None = None,
     free: Memory | None = None,
     has_paired_rank: bool = False,
 ) -> ResolvedModel:
@@ -115,16 +118,27 @@ def resolve(
 
     `workers` counts the local workers, and `has_remote_workers` says that other machines can draft if those do not
     fit. `free` replaces this machine's free memory in the plan, because paired machines compute parts of the target:
-    as pipeline stages, unless it `has_paired_rank`.
+    as pipeline stages, unless it `has_paired_rank`. `draft_block_size` and `guests` may rule out a companion file.
     """
     from dspark.startup import encoder_choice, steps
+    from dspark.startup.drafter_choice import CompanionTerms, GuestReleases
     from dspark.startup.speculative import parse
 
     llama_workers = workers if draft_shortlist is None else 0  # llama.cpp cannot draft from a shortlist
-    pair = steps.choose(target, parse(speculative), say, worker_origin=worker_origin, local_workers=llama_workers)
+    terms = CompanionTerms(
+        process_setup.draft_engine_options(options), draft_block_size, guests or GuestReleases.NO_GUESTS
+    )
+    pair = steps.choose(
+        target, parse(speculative), say, worker_origin=worker_origin, local_workers=llama_workers, terms=terms
+    )
     encoder = encoder_choice.choose(target, image_request(options), say, has_paired_rank=has_paired_rank)
-    model = fit(options, replace(pair, encoder=encoder), place, workers, has_remote_workers, free)
-    pair = steps.download(model.pair, say, model.gpu_layers)
+    pair = replace(pair, encoder=encoder)
+    while True:
+        model = fit(options, pair, place, workers, has_remote_workers, free)
+        pair = steps.download_files(model.pair, say)
+        if not steps.has_new_drafter(pair, model.pair):
+            break
+    pair = steps.prepare_to_load(pair, say, model.gpu_layers)
     return replace(model, pair=pair, image_encoder=encoder_choice.open_encoder(pair.encoder, pair.engine, say))
 
 

@@ -15,8 +15,10 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property, partial
 from pathlib import Path, PurePosixPath
 
 import numpy as np
@@ -44,37 +46,87 @@ def is_companion(file: GgufFile) -> bool:
     return has_head(file) and not any(name.startswith("blk.0.") for name in file.container.tensors)
 
 
-def find_companion(
-    model: SourceOutline, method: str = _MTP, belongs: Callable[[GgufFile], bool] | None = None
-) -> GgufFile | None:
-    """Find the model's companion file, and download it if the model has been downloaded. Raises ModelConfigError.
+@dataclass
+class Companion:
+    """A file that may hold a model's drafter. Of one that is still on the hub, only the header is fetched."""
 
-    `method` is the prefix of the file's name. `belongs` replaces `is_head_of` as the test of whether a file on disk
+    path: Path
+    """Where the file is, or will be after its download."""
+    locate: Callable[[], hub.Located] | None = None
+    """A function that asks the hub for the file, or None if it is on disk."""
+
+    @cached_property
+    def located(self) -> hub.Located | None:
+        """The pending download, if there is one. Raises ModelConfigError."""
+        return self.locate() if self.locate else None
+
+    @cached_property
+    def file(self) -> GgufFile:
+        """The file or its header. A hub without byte ranges sends all of it. Raises ModelConfigError."""
+        if self.located is None:
+            return GgufFile(self.path)
+        with self.located.named():
+            return GgufFile(self.located.headers() or self.located.download())
+
+
+def list_companions(
+    model: SourceOutline, method: str = _MTP, belongs: Callable[[GgufFile], bool] | None = None
+) -> Iterator[Companion]:
+    """Yield the model's companion files, the best first, including those that cannot be read. Download none.
+
+    `method` is the prefix of their names. `belongs` replaces `is_head_of` as the test of whether a file on disk
     belongs to this model.
     """
+    if model.awaited and (listed := model.awaited.listed):
+        for name in ranked(listed.files, model.awaited.weights[0], method):
+            yield Companion(listed.snapshot / name, partial(_locate_in, listed, name))
+    elif hub.NAME.fullmatch(model.name) and not hub.on_disk(model.name):
+        yield from _list_on_hub(model.name.partition(":")[0], model.path, method)
+    else:
+        yield from _list_on_disk(model, method, belongs or partial(is_head_of, model))
+
+
+def first_readable(companions: Iterable[Companion]) -> Companion | None:
+    """Return the first file that is a GGUF, and warn of those before it. Raise ModelConfigError if all are damaged."""
+    errors: list[ModelConfigError] = []
+    for one in companions:
+        try:
+            _ = one.file
+        except ModelConfigError as error:
+            errors.append(error)
+            continue
+        for damage in errors:
+            hub.say_once(f"warning: taking {one.path.name}, because {damage}")
+        return one
+    if errors:
+        raise errors[0]
+    return None
+
+
+def find_head(model: SourceOutline) -> GgufFile | None:
+    """Find the file of the model's MTP head, and download it if the model is downloaded. Raises ModelConfigError."""
     # `awaited` is the model's pending download. Until that is done, only the companion's header is fetched.
     if model.awaited and (listed := model.awaited.listed):
-        headers = (model.awaited.headers(name) for name in ranked(listed.files, model.awaited.weights[0], method))
+        headers = (model.awaited.headers(name) for name in ranked(listed.files, model.awaited.weights[0]))
         return next((GgufFile(path) for path in headers if path), None)
-    if hub.NAME.fullmatch(model.name) and not hub.on_disk(model.name):
-        found = _on_hub(model.name.partition(":")[0], model.path, method)
-        return GgufFile(found) if found else None
+    on_disk = (Companion(one.located.download()) if one.located else one for one in list_companions(model))
+    found = first_readable(on_disk)
+    return found.file if found else None
+
+
+def _list_on_disk(model: SourceOutline, method: str, belongs: Callable[[GgufFile], bool]) -> Iterator[Companion]:
     folder = model.path.absolute().parent  # the parts of a large model have a folder of their own, beside `MTP/`
     in_own_folder = "".join(f"[{letter.upper()}{letter}]" for letter in method) + "/*.gguf"
     near = [*folder.glob("*.gguf"), *(file for one in (folder, folder.parent) for file in one.glob(in_own_folder))]
-    damage = None
     for name in ranked(map(Path.as_posix, near), (folder / model.path.name).as_posix(), method):
+        candidate = Companion(Path(name))
         try:
-            file = GgufFile(Path(name))
-            if belongs(file) if belongs else is_head_of(model, file):
-                return file
-        except ModelConfigError as error:
+            is_of_model = belongs(candidate.file)
+        except ModelConfigError:
             # Any file may lie there, so only one with this model's name is worth a message.
-            if damage is None and is_named_after(Path(name).name, model.path.name, method):
-                damage = error
-    if damage is not None:
-        raise damage
-    return None
+            is_of_model = is_named_after(candidate.path.name, model.path.name, method)
+        if is_of_model:
+            yield candidate
 
 
 def is_named_after(name: str, model_name: str, method: str) -> bool:
@@ -135,10 +187,10 @@ def is_head_of(model: SourceOutline, file: GgufFile) -> bool:
     return has_head(file) and np.array_equal(head_norm, model_norm)
 
 
-def _on_hub(repository: str, model: Path, method: str = _MTP) -> Path | None:
-    """Find and download the companion of `model`, which lies in a snapshot folder that is named after its commit.
+def _list_on_hub(repository: str, model: Path, method: str = _MTP) -> list[Companion]:
+    """Return the companions of `model`, which lies in a snapshot folder that is named after its commit.
 
-    The choice is noted on disk, so that the hub is asked only once.
+    Their names are noted on disk, so that the hub is asked again only for one that is not downloaded.
     """
     at = len(model.parts) - model.parts[::-1].index("snapshots")
     commit = model.parts[at]
@@ -149,21 +201,35 @@ def _on_hub(repository: str, model: Path, method: str = _MTP) -> Path | None:
     # there is no companion. Other prefixes keep those from being read.
     kind = "head" if method == _MTP else f"companion-{method}"
     note = hub_api.folder_of(repository) / "dspark-chosen" / f"{kind}-{commit}-{name.replace('/', '--')}"
+    list_files = partial(_listing, repository, commit, note.with_name("mtp-silence"))
     try:
-        chosen = note.read_text("utf-8")
+        names = note.read_text("utf-8").splitlines()
     except (OSError, ValueError):
-        if (listed := _listing(repository, commit, note.with_name("mtp-silence"))) is None:
+        if (listed := list_files()) is None:
             whole = (one for one in ranked(cached, name, method) if hub_cache.is_whole(snapshot, one))
-            return next((snapshot / one for one in whole), None)
-        chosen = next(iter(ranked(listed.files, name, method)), "")
+            return [Companion(snapshot / one) for one in whole]
+        names = ranked(listed.files, name, method)
+        if method == _MTP:  # earlier releases read this note too, as one name
+            names = names[:1]
         with suppress(OSError):  # a cache may be read-only
-            shared_files.put_bytes(note, chosen.encode())
-    if not chosen:
-        return None
-    if not hub_cache.is_whole(snapshot, chosen):
-        with hub.explained(repository):
-            hub.fetch_weights(hub_api.listing(repository, commit), f"{chosen} of {repository}", gguf_files(chosen))
-    return snapshot / chosen
+            shared_files.put_bytes(note, "\n".join(names).encode())
+
+    def locate(file: str) -> hub.Located:
+        if (listed := list_files()) is None:
+            raise ModelConfigError(
+                f"{file} is not downloaded, and the hub cannot be asked for it: once it can, run "
+                f"`dspark hf download {repository} {file} --revision {commit}`"
+            )
+        return _locate_in(listed, file)
+
+    return [
+        Companion(snapshot / one, None if hub_cache.is_whole(snapshot, one) else partial(locate, one)) for one in names
+    ]
+
+
+def _locate_in(listed: hub_api.Listing, name: str) -> hub.Located:
+    """Return the pending download of a companion. It is staged, because the repository's name must not stand for it."""
+    return hub.Located(listed.snapshot / name, listed, gguf_files(name), is_staged=True)
 
 
 def _listing(repository: str, commit: str, timeout_marker: Path) -> hub_api.Listing | None:

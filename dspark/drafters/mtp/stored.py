@@ -212,7 +212,7 @@ def _in_gguf(model: SourceOutline, model_file: GgufFile) -> GgufHead:
     architecture = str(model_file.container.required("general.architecture"))
     if not families.has_mtp(architecture):
         raise _other_family(model.name, architecture, companion.has_head(model_file))
-    file = model_file if companion.has_head(model_file) else companion.find_companion(model)
+    file = model_file if companion.has_head(model_file) else companion.find_head(model)
     if file is None:
         raise NoHeadError(
             f"{model.name} has no MTP head, neither in its GGUF nor in a file mtp-*.gguf or MTP/*.gguf beside it: make "

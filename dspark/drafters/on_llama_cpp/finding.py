@@ -6,9 +6,10 @@ drafter is in the model's GGUF, or in a companion file next to it.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import NamedTuple
 
 from dspark.drafters import draft_model
@@ -26,9 +27,7 @@ from dspark.models.files.weight_files import is_gguf
 from dspark.targets.outline import SourceOutline, TargetOutline, open_outline
 
 MTP = "mtp"
-BLOCK_METHODS = ("dspark", "dflash")
-"""The methods that the packed engine computes too."""
-METHODS = (MTP, *BLOCK_METHODS, "eagle3")
+METHODS = (MTP, "dspark", "dflash", "eagle3")
 """The methods in the order in which a bundled drafter is looked for. A companion file is named `METHOD-*.gguf`."""
 
 
@@ -42,6 +41,11 @@ class DrafterFile(NamedTuple):
     """The model, if the drafter is in the model's GGUF. That file may lack tensors until `fetch` is called."""
     located: Located | None = None
     """The source to download from, if `file` has only its header so far."""
+
+    @property
+    def path(self) -> Path:
+        """Where the whole file is, or will be after its download."""
+        return self.located.path if self.located else self.file.path
 
 
 def may_bundle(method: str, model: TargetOutline, *, apart: bool = False) -> bool:
@@ -71,7 +75,7 @@ def has_native_mtp(file: GgufFile) -> bool:
 
 
 def find_bundled(method: str, model: TargetOutline) -> DrafterFile:
-    """Find the drafter that is bundled with a model, which may download a companion file.
+    """Find the drafter that is bundled with a model. Of a companion on the hub, only the header is fetched.
 
     Raises NoHeadError if there is none, and ModelConfigError for other failures.
     """
@@ -80,17 +84,33 @@ def find_bundled(method: str, model: TargetOutline) -> DrafterFile:
         raise NoHeadError(
             f"{model.name} is no GGUF, so it has no {drafter_name} for llama.cpp: name the drafter itself"
         )
-    if method == MTP and graph.form_of(model.gguf) is Form.HEAD:
+    if is_inside(method, model):
         return DrafterFile(model.gguf, "GGUF", model)
-    file = companion.find_companion(model, method, _companion_filter(method, model))
-    if file is not None and method != MTP and graph.form_of(file) is None:
-        raise ModelConfigError(f"{file.path} is a GGUF of {graph.architecture_of(file)}, and no drafter")
-    if file is None or graph.form_of(file) is None:
+    found = companion.first_readable(list_companions(method, model))
+    if found is None:
         raise NoHeadError(
             f"{model.name} has no {drafter_name}, neither in its GGUF nor in a file {method}-*.gguf beside it: "
             "fetch that file, or name another drafter"
         )
-    return DrafterFile(file, f"companion file {file.path.name}")
+    return open_companion(method, found)
+
+
+def is_inside(method: str, model: SourceOutline) -> bool:
+    """Return whether the model's own GGUF has a drafter of this method."""
+    return method == MTP and model.gguf is not None and graph.form_of(model.gguf) is Form.HEAD
+
+
+def list_companions(method: str, model: SourceOutline) -> Iterator[companion.Companion]:
+    """Yield the model's companion files of one method, the best first."""
+    return companion.list_companions(model, method, _companion_filter(method, model))
+
+
+def open_companion(method: str, found: companion.Companion) -> DrafterFile:
+    """Open a companion file. Raises ModelConfigError, or NoHeadError for an MTP head that llama.cpp does not know."""
+    if graph.form_of(found.file) is None:
+        error = NoHeadError if method == MTP else ModelConfigError
+        raise error(f"{found.path} is a GGUF of {graph.architecture_of(found.file)}, and no drafter")
+    return DrafterFile(found.file, f"companion file {found.path.name}", located=found.located)
 
 
 def _companion_filter(method: str, model: SourceOutline) -> Callable[[GgufFile], bool]:

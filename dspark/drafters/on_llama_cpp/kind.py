@@ -13,7 +13,7 @@ prompt lookup after a failed pass.
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NoReturn
@@ -26,7 +26,7 @@ from dspark.drafters.draft_window import MIN_DRAFT_WINDOW, limit_to_window
 from dspark.drafters.kind import Drafter, LoadSettings, RequiredTensors, wire_tap_layers
 from dspark.drafters.mtp import companion
 from dspark.drafters.mtp import kind as mtp
-from dspark.drafters.on_llama_cpp import finding, graph, known_keys, loading, on_packed, standalone
+from dspark.drafters.on_llama_cpp import finding, graph, known_keys, loading, on_packed, standalone, weight_check
 from dspark.drafters.on_llama_cpp.finding import DrafterFile
 from dspark.drafters.on_llama_cpp.graph import Form, Graph
 from dspark.models import families
@@ -107,6 +107,11 @@ class GraphSpec:
         return f"{self.graph.form.value} in the target's {self.found.place}"
 
     @property
+    def is_pending_companion(self) -> bool:
+        """Whether the drafter is a companion file of which only the header has been read."""
+        return bool(self.found.place) and self.found.located is not None
+
+    @property
     def is_inside(self) -> bool:
         """Whether the drafter's weights are loaded as part of the target."""
         return self.beside is not None and loading.is_inside(self.graph, self.beside)
@@ -124,19 +129,28 @@ class GraphSpec:
 
         Raises ModelConfigError unless llama.cpp can run the two together.
         """
-        spec = replace(self, beside=target)
-        drafter = self.graph
         self._check_taps(target)
-        paths = target.source.path, drafter.file.path
-        identity = "".join(file_digest(gguf_paths(path)) for path in paths)
-        probe.check_drafter(*paths, identity, is_head=drafter.is_head)
-        return spec
+        self._probe_with(target)
+        return replace(self, beside=target)
 
-    def check_runs_packed_for(self, target: ModelEngine) -> None:
-        """Raise ModelConfigError unless the packed engine can compute the drafter from this target's taps."""
-        if self.packed is None:
-            raise ModelConfigError(self.packed_obstacle)
+    def check_worker_for(self, target: ModelEngine, options: Options) -> None:
+        """Raise ModelConfigError unless a worker with these options can draft from this target's taps."""
         self._check_taps(target)
+        if not self.runs_packed(options):
+            self.check_library()
+        if self.packed is None and not self.graph.is_head:  # nothing has checked its tensors yet
+            self._probe_with(target)
+
+    def check_weights(self) -> None:
+        """Raise ModelConfigError for damage that the header does not show. This reads the whole downloaded file."""
+        if self.packed and self.beside is None:
+            _ = self.packed.draft_ids
+        weight_check.check_finite(self.graph.file.container)
+
+    def _probe_with(self, target: ModelEngine) -> None:
+        paths = target.source.path, self.graph.file.path
+        identity = "".join(file_digest(gguf_paths(path)) for path in paths)
+        probe.check_drafter(*paths, identity, is_head=self.graph.is_head)
 
     def _check_taps(self, target: ModelEngine) -> None:
         if missing := [layer for layer in self.graph.taps if layer not in target.description.tap_layers]:
@@ -177,15 +191,12 @@ class GraphSpec:
         self.check_runs_in_worker()
         self.download()
         drafter = self.graph
-        located = self.found.located
         # A machine without llama.cpp computes Qwen's head itself, with the target's matrices.
         borrowed = (
             (graph.EMBEDDING, graph.LM_HEAD) if families.has_mtp(drafter.architecture) else drafter.borrowed_tensors
         )
         of_target = tensor_filter(target, [OUTSIDE_LAYERS[standalone.source_of(name, target)] for name in borrowed])
-        return RequiredTensors(
-            located.path if located else drafter.file.path, drafter.reads, of_target, drafter.form is Form.HEAD
-        )
+        return RequiredTensors(self.found.path, drafter.reads, of_target, drafter.form is Form.HEAD)
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         self.download()
@@ -250,8 +261,17 @@ def read_bundled(method: str, target_name: str, target: TargetOutline, revision:
 
     Raises NoHeadError if there is none, and ModelConfigError if it cannot be used.
     """
-    where = method + mtp.name_of(target_name, revision).removeprefix(mtp.METHOD)
-    return _build_spec(where, finding.find_bundled(method, target), target.config)
+    return _build_spec(name_bundled(method, target_name, revision), finding.find_bundled(method, target), target.config)
+
+
+def name_bundled(method: str, target_name: str, revision: str | None = None) -> str:
+    """Return `METHOD:MODEL`, which names the target's best ranked drafter of a method."""
+    return method + mtp.name_of(target_name, revision).removeprefix(mtp.METHOD)
+
+
+def read_companion(where: str, method: str, found: companion.Companion, target: TargetOutline) -> GraphSpec:
+    """Return the spec of one companion file, which a worker finds as `where`. Raises as `read_bundled` does."""
+    return _build_spec(where, finding.open_companion(method, found), target.config)
 
 
 def read(where: str, target: DecoderConfig | TargetSizes) -> GraphSpec:
@@ -287,8 +307,9 @@ def follow(location: Path, target: TargetOutline, settings: LoadSettings) -> Non
 
 
 def _build_spec(where: str, found: DrafterFile, target: DecoderConfig | TargetSizes) -> GraphSpec:
-    drafter = graph.read(found.file)
-    drafter.check_target(target)
+    with found.located.named() if found.located else nullcontext():
+        drafter = graph.read(found.file)
+        drafter.check_target(target)
     ignored.warn_of_fields(found.file.path, known_keys.ignored_keys(drafter))
     draft_window = MIN_DRAFT_WINDOW if drafter.form is Form.ASSISTANT else None  # it reads one tap
     spec = GraphSpec(Path(where), found, drafter, 2 * target.vocab_size * target.hidden_size, draft_window)

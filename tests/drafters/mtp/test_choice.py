@@ -251,8 +251,9 @@ def test_a_silent_hub_is_asked_for_a_companion_once(hub, monkeypatch):  # noqa: 
 
     asked, snapshot = [], hub_api.folder_of("org/Tiny") / "snapshots" / COMMIT
     monkeypatch.setattr(hub_api, "listing", silent)
-    assert companion._on_hub("org/Tiny", snapshot / "m-Q8_0.gguf") is None
+    assert companion._list_on_hub("org/Tiny", snapshot / "m-Q8_0.gguf") == []
     snapshot.mkdir(parents=True)
     (snapshot / "mtp-m-F16.gguf").touch()  # fetched by hand
-    assert companion._on_hub("org/Tiny", snapshot / "m-Q8_0.gguf") == snapshot / "mtp-m-F16.gguf"
+    (found,) = companion._list_on_hub("org/Tiny", snapshot / "m-Q8_0.gguf")
+    assert found.path == snapshot / "mtp-m-F16.gguf"
     assert len(asked) == 1

@@ -3,7 +3,6 @@
 import shutil
 from dataclasses import replace
 
-import gguf
 import numpy as np
 import pytest
 
@@ -20,9 +19,9 @@ from dspark.startup.request import MemoryRequest
 from dspark.startup.speculative import SpeculativeConfig
 from dspark.startup.worker_origin import WorkerOrigin
 from dspark.targets.outline import open_outline
-from dspark.targets.source import locate
 from dspark_proto import Lane
 from tests.drafters.on_llama_cpp import tiny
+from tests.drafters.on_llama_cpp.companions import changed, choose, cut_off, edit, quantised
 from tests.drafters.on_llama_cpp.served import agreement, conversation, letters, served
 from tests.drafters.packed_serving import served_with_worker
 from tests.hub.local_hub import hub  # noqa: F401
@@ -35,12 +34,6 @@ YARN = {"rope.scaling.type": "yarn", "rope.scaling.factor": 8.0, "rope.scaling.o
 @pytest.fixture
 def without_llama_cpp(monkeypatch):
     monkeypatch.setenv("DSPARK_LLAMA_CPP", "0")
-
-
-def changed(source, path, change=lambda tensors: tensors, **sizes):
-    own = GgufContainer(source)
-    tensors = change({name: np.array(one.data) for name, one in own.tensors.items()})
-    return tiny.write(path, "dflash", own.under("dflash.") | sizes, tensors)
 
 
 def as_gemma(tensors):
@@ -117,16 +110,6 @@ def test_the_logits_are_those_of_llama_cpp(name, change, sizes, files, tmp_path)
         assert error < max_error, engine
 
 
-def quantised(source, path, format_name):
-    stored = GgufContainer(source)
-    with tiny.new_gguf(path, "dflash", stored.under("dflash."), tiny.VOCABULARY) as writer:
-        writer.add_mask_token_id(stored.required("tokenizer.ggml.mask_token_id"))
-        for name, tensor in stored.tensors.items():
-            wanted = gguf.GGMLQuantizationType[format_name if tensor.data.ndim == 2 else "F32"]
-            writer.add_tensor(name, gguf.quantize(np.array(tensor.data), wanted), raw_dtype=wanted)
-    return path
-
-
 @pytest.mark.usefixtures("without_llama_cpp")
 @pytest.mark.parametrize(("name", "format_name"), [("dspark", "Q4_0"), ("dspark", "BF16"), ("dflash2", "Q8_0")])
 def test_a_quantised_companion_drafts_in_a_worker_without_llama_cpp(name, format_name, files, tmp_path):
@@ -164,12 +147,6 @@ def test_llama_cpp_drafts_alike_from_only_the_taps_in_the_window(files, tmp_path
     assert same >= 0.9 * compared > 20
 
 
-def choose(target, **how):
-    said = []
-    described = steps.describe(locate(str(target)), Options(engine="packed"))
-    return steps.choose(described, SpeculativeConfig(), said.append, **{"local_workers": 1} | how), said
-
-
 @pytest.fixture
 def folder(files, tmp_path, without_llama_cpp):
     """A target with a DSpark, a DFlash and an EAGLE-3 companion."""
@@ -178,14 +155,17 @@ def folder(files, tmp_path, without_llama_cpp):
     return tmp_path
 
 
-def test_dspark_is_chosen_before_dflash_and_eagle3_never(folder):
+def test_dspark_is_chosen_before_dflash_and_eagle3_needs_llama_cpp(folder):
     target = folder / "llama-F32.gguf"
     for method in ("dspark", "dflash"):
         pair, (line,) = choose(target, local_workers=2)
         assert pair.speculative.model == f"{method}:{target}"
         assert f"companion file {method}-llama-F32.gguf" in line
         (folder / f"{method}-llama-F32.gguf").unlink()
-    assert choose(target)[0].speculative.is_prompt_lookup
+    pair, (warning, _) = choose(target)
+    assert pair.speculative.is_prompt_lookup
+    assert "eagle3 drafter is not used" in warning
+    assert "needs the engine llama.cpp" in warning
 
 
 def test_a_companion_precedes_the_bundled_drafter_unless_a_worker_chooses_separately(folder, monkeypatch):
@@ -210,14 +190,6 @@ def test_a_companion_on_the_hub_is_planned_from_its_header(files, hub, without_l
     assert hub.downloads == []
     assert steps.download(pair, print).companion_method == "dspark"
     assert hub.downloads == list(hub.files)
-
-
-def cut_off(file):
-    file.write_bytes(file.read_bytes()[:-5000])
-
-
-def edit(change=dict, **sizes):
-    return lambda file: changed(file, file.with_name("new"), change, **sizes).replace(file)
 
 
 def without(name):
