@@ -175,6 +175,9 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         Tests("peer-mtp", "tests/drafters/mtp/test_trained.py", 4, LLAMA_PEER),
         Tests("peer-images", "tests/images/test_smolvlm.py", 3, LLAMA_PEER),
         Tests("peer-deepseek", "tests/drafters/deepseek_v4/test_beside_nvidia.py", 1, (NEMO,)),
+        Tests("peer-deepseek-taps", "tests/drafters/deepseek_v4/test_taps.py", 1, (NEMO, LLAMA_CPP)),
+        Tests("peer-drafter-ggufs", "tests/drafters/blocks/test_converted_gguf.py", 1, LLAMA_PEER),
+        Tests("peer-companion", "tests/e2e/test_gguf_companion.py", 4, LLAMA_PEER),
     ],
     "Embeddings": [
         Tests("embeddings", "tests/embeddings", 2, (LLAMA_CPP, *ROUTER), markers=EVERY_TEST),
@@ -228,6 +231,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
     ],
     "The launcher": [
         Tests("slow-launcher", "tests/launcher", 3, ROUTER),
+        Tests("deepseek-cluster", "tests/launcher/test_deepseek_v4.py", 3, (LLAMA_CPP, UCXX)),
         Tests("router-apply", "tests/launcher/test_service.py", 1, ROUTER, markers=EVERY_TEST),
         Tests("slow-ssh", "tests/launcher/test_ssh.py", 2, (*SEVERAL_HOSTS, SSH)),
         Tests("slow-schedulers", "tests/launcher/test_schedulers.py", 3, (*SEVERAL_HOSTS, SLURM, RAY)),
