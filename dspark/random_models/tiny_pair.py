@@ -247,7 +247,7 @@ def write_dflash2(directory: Path, target: Path, seed: int = 1) -> Path:
     block = {"block_size": 5, "mask_token_id": sizes.vocab_size - 1, "target_layer_ids": [-1, sizes.layers - 1]}
     block |= {"conv_kernel_size": 2, "conv_group_size": 16, "selector_rank": sizes.hidden_size, "selector_top_k": 128}
     block |= {"use_swa": True, "swa_window_size": 16, "final_logit_softcapping": 30}
-    raw = json.loads((target / "config.json").read_text())
+    raw = json.loads((target / "config.json").read_text("utf-8"))
     raw |= {"architectures": [DFLASH2], "num_hidden_layers": 2, "dflash_config": block}
     weights = drafter_weights(from_json(raw), seed)
     for name in weights:
