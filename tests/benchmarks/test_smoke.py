@@ -295,3 +295,10 @@ def test_packed_drafters(run_here):
     output = run_here("packed_drafters", "--rounds=1", **tiny, NETWORKS=networks, LONG_CONTEXT_TOKENS=2500)
     for what in ("DFlash 2 over DFlash", "2500 tokens over 2048", *(f"{name}, torch over packed" for name in networks)):
         assert min(read_figures(output, f"^{what}: # ms / # ms = #")) > 0
+
+
+def test_two_builds(run_here, packed_pair):
+    passes = {"verification": (4, 2), "prefill": (16, 2)}
+    output = run_here("two_builds", sys.executable, packed_pair.target, PASSES=passes)
+    for kind in passes:
+        assert min(read_figures(output, f"^{kind} speed over the other build: #")) > 0
