@@ -316,6 +316,7 @@ def _list_gguf_drafters(
 ) -> Iterator[tuple[str, Path, Callable[[], GraphSpec]]]:
     """Yield the drafters that come with the target, the best first: each one's method, its file, and its reader."""
     shares_process = target_engine is not None and target_engine.name == LLAMA
+    listed_paths: set[Path] = set()
     for method in _list_companion_methods(target_name, target_engine):
         if not finding.may_bundle(method, target, apart=not shares_process):
             continue
@@ -323,6 +324,9 @@ def _list_gguf_drafters(
             yield method, target.path, partial(on_llama_cpp.read_bundled, method, target_name, target, revision)
             continue
         for rank, found in enumerate(finding.list_companions(method, target)):
+            if found.path in listed_paths:  # its name fits two methods, and once it is refused it must not come again
+                continue
+            listed_paths.add(found.path)
             # A worker takes `METHOD:MODEL` for the best ranked file, so any other goes by its path.
             where = found.path.as_posix() if rank else on_llama_cpp.name_bundled(method, target_name, revision)
             yield method, found.path, partial(on_llama_cpp.read_companion, where, method, found, target)

@@ -70,7 +70,11 @@ def _download(located: source.LocatedTarget, target: DescribedTarget | None, wit
     if target is None:
         _say(f"{located.name} is an embedding model: `dspark serve` offers it on /v1/embeddings")
     elif with_drafter:
-        steps.download(steps.choose(target, SpeculativeConfig(), _say, local_workers=1), _say)
+        pair = steps.choose(target, SpeculativeConfig(), _say, local_workers=1)
+        # A separate worker and a server with guests take no companion unasked, and must start offline too.
+        if pair.companion_method and not pair.in_process:
+            steps.download(steps.choose(target, SpeculativeConfig(), lambda line: None), _say)
+        steps.download(pair, _say)
     return located.download().path
 
 

@@ -117,7 +117,7 @@ def find_head(model: SourceOutline) -> GgufFile | None:
 def _list_on_disk(model: SourceOutline, method: str, belongs: Callable[[GgufFile], bool]) -> Iterator[Companion]:
     folder = model.path.absolute().parent  # the parts of a large model have a folder of their own, beside `MTP/`
     in_own_folder = "".join(f"[{letter.upper()}{letter}]" for letter in method) + "/*.gguf"
-    near = [*folder.glob("*.gguf"), *(file for one in (folder, folder.parent) for file in one.glob(in_own_folder))]
+    near = {*folder.glob("*.gguf"), *(file for one in (folder, folder.parent) for file in one.glob(in_own_folder))}
     for name in ranked(map(Path.as_posix, near), (folder / model.path.name).as_posix(), method):
         candidate = Companion(Path(name))
         try:

@@ -59,18 +59,25 @@ class PoorFit:
     """
 
     WARNED_BELOW = 0.1
+    PROPOSALS_IF_PAUSED = 8
+    PAUSED_STEPS = 2000
+    """After this many paused steps, fewer proposals suffice if none was accepted, because more come only rarely."""
 
     def __init__(self, alarms: Alarms) -> None:
         self._alarms = alarms
         self._proposals = 0
         self._accepted = 0
+        self._paused_steps = 0
         self._is_said = False
 
-    def record(self, proposals: int, accepted: int) -> None:
-        """Record that `proposals` were verified, of which `accepted` had their first draft accepted."""
+    def record(self, proposals: int, accepted: int, paused_steps: int) -> None:
+        """Record verified `proposals`, those whose first draft was `accepted`, and the steps of a pause."""
         self._proposals += proposals
         self._accepted += accepted
-        if self._is_said or self._proposals < PROPOSALS or self._accepted >= self.WARNED_BELOW * self._proposals:
+        self._paused_steps += paused_steps
+        is_given_up = self._accepted == 0 and self._paused_steps >= self.PAUSED_STEPS
+        needed_proposals = self.PROPOSALS_IF_PAUSED if is_given_up else PROPOSALS
+        if self._is_said or self._proposals < needed_proposals or self._accepted >= self.WARNED_BELOW * self._proposals:
             return
         self._is_said = True
         if ZeroAcceptance.NAME not in self._alarms.raised:  # which has just said the same
@@ -245,6 +252,6 @@ class AlarmRules:
         """Record a step that verified `proposals`, of which `accepted` had their first draft accepted."""
         if proposals:
             self._zero.record(proposals, accepted)
-            self._poor_fit.record(proposals, accepted)
             self._fading.record(proposals, accepted, now_s)
+        self._poor_fit.record(proposals, accepted, target_only.get("adaptive_depth", 0))
         self._paused.stepped(proposals, target_only, now_s)

@@ -12,6 +12,7 @@ from dspark.app.joining.drafting_guests import DraftingGuests
 from dspark.app.joining.paired_machines import PairedMachines
 from dspark.app.options.settings import Joining, ModelOptions
 from dspark.app.serving import model_setup
+from dspark.app.storage import pulling
 from dspark.drafters.on_llama_cpp import kind, weight_check
 from dspark.errors import UserError
 from dspark.models.engines.engine import Options
@@ -239,3 +240,19 @@ def test_the_host_logs_once_why_a_guest_cannot_draft(target, caplog):
     list_guests()
     (line,) = caplog.messages
     assert line.startswith("laptop cannot draft: no llama.cpp (update dspark there")
+
+
+def test_a_refused_companion_is_not_chosen_again_in_a_folder_with_its_methods_name(target, start):
+    with_nans(target.with_name(DSPARK))
+    folder = target.parent.rename(target.parent.with_name("dspark"))
+    pair, said = start(folder / target.name)
+    assert pair.companion_method == "dflash"
+    assert sum("has NaNs" in line for line in said) == 1
+
+
+def test_pull_also_fetches_the_drafter_of_a_separate_worker(target, monkeypatch):
+    downloaded = []
+    monkeypatch.setattr(steps, "download", lambda pair, say: downloaded.append(pair.companion_method))
+    described = choose(target)[0].target
+    pulling._download(described.located, described, with_drafter=True)
+    assert downloaded == [None, "dspark"]

@@ -40,6 +40,16 @@ def test_an_accepted_draft_now_and_then_is_no_alarm_but_one_warning(caplog: pyte
     )
 
 
+@pytest.mark.parametrize(("accepted", "warnings"), [(0, 1), (1, 0)])
+def test_after_a_long_pause_a_few_proposals_show_an_unfit_drafter(caplog, accepted, warnings):
+    rules = Metrics(4).rules
+    rules.record_step(12, accepted, {}, 0)
+    assert caplog.messages == []
+    for _ in range(5000):
+        rules.record_step(0, 0, {"adaptive_depth": 1}, 0)
+    assert sum("probably does not fit" in message for message in caplog.messages) == warnings
+
+
 def test_a_weak_drafter_is_not_called_unfit(caplog: pytest.LogCaptureFixture) -> None:
     rules = Metrics(4).rules
     for turn in range(1000):
