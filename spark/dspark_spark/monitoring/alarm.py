@@ -61,7 +61,7 @@ class PoorFit:
     WARNED_BELOW = 0.1
     PROPOSALS_IF_PAUSED = 8
     PAUSED_STEPS = 2000
-    """After this many paused steps, fewer proposals suffice if none was accepted, because more come only rarely."""
+    """The length of a pause after which fewer proposals suffice if none was accepted, since more come only rarely."""
 
     def __init__(self, alarms: Alarms) -> None:
         self._alarms = alarms
