@@ -12,7 +12,6 @@ from dspark.app.launcher.cluster import WORKER
 from dspark.app.options.settings import Decoding
 from dspark.app.serving import process_setup
 from dspark.app.serving.verifier_setup import Verifier, VerifierOptions
-from dspark.drafters.mtp import companion
 from dspark.drafters.mtp.network import bf16_to_float32
 from dspark.errors import UserError
 from dspark.models.config import ModelConfigError
@@ -94,7 +93,7 @@ def test_a_companion_that_does_not_arrive_leaves_the_target_served(files, hub, m
         raise ModelConfigError("the disk is full")
 
     hub.files = {file.name: file.read_bytes() for file in files("gemma")}
-    monkeypatch.setattr(companion, "_on_hub", refuse)
+    monkeypatch.setattr("dspark.drafters.on_llama_cpp.kind.GraphSpec.download", refuse)
     pair = started("org/Tiny:F32").pair
     assert (pair.speculative.is_prompt_lookup, pair.drafter, pair.target.located.files.is_whole) == (True, None, True)
 
