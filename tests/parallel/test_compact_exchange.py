@@ -135,9 +135,8 @@ def test_a_layer_makes_two_exchanges_of_the_stated_size(shared, config):
         ranks.forward(Segment(0, 0, [1, 2, 3]))
     embedding_bytes = config.hidden_size // 32 * 66
     digests = 1 if config.experts else 0
-    kernel_checks = 1 if config.experts and config.hyper_connections else 0
-    check_bytes = 8 * digests + 32 * kernel_checks
-    assert traffic.exchanges - before.exchanges == 1 + 2 * config.layers + digests + kernel_checks
+    check_bytes = 8 * digests
+    assert traffic.exchanges - before.exchanges == 1 + 2 * config.layers + digests
     assert (
         traffic.sent_bytes - before.sent_bytes == 3 * (embedding_bytes + compact_bytes_per_token(config)) + check_bytes
     )

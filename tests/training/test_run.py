@@ -179,7 +179,7 @@ def test_an_interrupted_run_ends_where_a_whole_one_does(
 @pytest.mark.parametrize(
     ("changes", "named"),
     [
-        ({"taps": "0,3"}, "target_layer_ids .* must lie in"),
+        ({"taps": "0,3"}, "--taps .0,3.: give layers from 0 to 2"),
         ({"taps": "two"}, "--taps 'two': give zero-based layer numbers"),
         ({"layers": 5}, "--layers 5: .* target's 4"),
         ({"block": 33}, "block_size 33"),
