@@ -331,8 +331,10 @@ def test_an_edited_template_keeps_its_named_format(name, published, edited):
 
 
 def test_the_markers_that_the_prompt_asks_for_win_over_those_of_the_history():
-    source = template(f"<f>{NAME}{JSON}</f>", ("<hm>", "</hm>"), prompt="<think>")
-    assert detected(source).describe()["reasoning"] == "between '<think>' and '</think>'"
+    source = "Reason between <think> and </think>." + template(f"<f>{NAME}{JSON}</f>", ("<hm>", "</hm>"))
+    chat_format = detected(source)
+    assert chat_format.adapter.layout.reasoning.opening == "<hm>"
+    assert chat_format.describe()["reasoning"] == "between '<think>' and '</think>'"
 
 
 def test_glm_s_calls_are_read_although_its_template_quotes_strings(model_of):
