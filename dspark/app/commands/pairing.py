@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -55,6 +56,14 @@ def join(
             "downloads the whole model.",
         ),
     ] = False,
+    memory_gib: Annotated[
+        float | None,
+        typer.Option(
+            min=0,
+            show_default="all that is free",
+            help="With --compute, the most memory that this machine offers for its part of the model, in GiB.",
+        ),
+    ] = None,
 ) -> None:
     """Draft on this machine for a `dspark serve` on another.
 
@@ -63,6 +72,8 @@ def join(
     from dspark.app.joining import joined, lending
     from dspark.pairing.store import Store
 
+    if memory_gib is not None and not compute:
+        raise UserError("--memory-gib limits what --compute offers: give both, or neither")
     logs.start("join")
     console.outlive_output()
     device_source = context.get_parameter_source("device")
@@ -72,7 +83,10 @@ def join(
     with lending.open_services(lend, options) as lending_services:
         store = lending.secret_store(lend, arguments) or Store()
         host, address = _choose_host(store, " ".join(arguments), lends=lend.lend)
-        joined.run(store, host, address, options, cache_gib, lending_services, compute=compute)
+        max_memory_gib = math.inf if memory_gib is None else memory_gib
+        joined.run(
+            store, host, address, options, cache_gib, lending_services, compute=compute, memory_gib=max_memory_gib
+        )
 
 
 def _choose_host(store: Store, arguments: str, *, lends: bool) -> tuple[HostChoice, HostAddress | None]:

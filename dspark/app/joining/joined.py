@@ -8,6 +8,7 @@ until that is fetched.
 
 from __future__ import annotations
 
+import math
 import queue
 import socket
 import time
@@ -50,18 +51,27 @@ def run(
     extra_services: Mapping[str, Service],
     *,
     compute: bool = False,
+    memory_gib: float = math.inf,
 ) -> None:
     """Join `host` and work for it until a signal arrives.
 
     `address` is the host's address if the user gave one. `extra_services` are offered in addition to drafting.
-    With `compute`, this machine also offers to be a rank. Raises UserError if the pairing fails or is revoked.
+    With `compute`, this machine also offers to be a rank, with at most `memory_gib`. Raises UserError if the pairing
+    fails or is revoked.
     """
     cache = TaskCache(cache_gib)
-    with exit_on_signals(), closing(JoinClient(store, options, cache, extra_services, compute=compute)) as client:
+    with (
+        exit_on_signals(),
+        closing(JoinClient(store, options, cache, extra_services, compute=compute, memory_gib=memory_gib)) as client,
+    ):
         client.guest.start(host, address)
         with live_line.show(client.format_activity):
-            while True:
-                client.step()
+            try:
+                while True:
+                    client.step()
+            except (KeyboardInterrupt, SystemExit):
+                client.leave()  # a second Ctrl-C interrupts this
+                raise
 
 
 class JoinClient:
@@ -75,6 +85,7 @@ class JoinClient:
         extra_services: Mapping[str, Service] | None = None,
         *,
         compute: bool = False,
+        memory_gib: float = math.inf,
     ) -> None:
         self.status = Status()
         """The status that was last reported to the host."""
@@ -90,10 +101,11 @@ class JoinClient:
         services = {DRAFTS: self._connect_to_worker, **(extra_services or {})}
         self._compute: ComputeService | None = None
         self._shares_cores = False
+        self._departure_line = ""
         if compute:
             from dspark.app.joining.compute import service
 
-            self._compute = service.ComputeService(options, cache, self._open_stream, lambda: self._host)
+            self._compute = service.ComputeService(options, cache, self._open_stream, lambda: self._host, memory_gib)
             services[COMPUTE] = self._compute.connect
         self.guest = Guest(store, services, self._events.put)
 
@@ -115,9 +127,23 @@ class JoinClient:
 
         The line is empty while no worker runs, which leaves the screen to the download's progress bar.
         """
+        if self._departure_line:
+            return self._departure_line
         runner = self._runner
         activity = runner.activity if runner else None
         return activity.line(self._host.name) if activity and self._host else ""
+
+    def leave(self) -> None:
+        """Let the host take over the caches of the layers that this machine computes, and wait for that."""
+        if self._compute is None or self._host is None:
+            return
+        name = self._host.name
+        for remaining_s in self._compute.leave():
+            if not self._departure_line:
+                say(f"handing the cached chats over to {name}: press Ctrl-C to leave at once")
+            self._departure_line = f"handing over to {name}, for {remaining_s:.0f} s more at most"
+            if not remaining_s:
+                say(f"{name} has not taken them in time, and will compute them again")
 
     def close(self) -> None:
         """Stop the worker before closing the link, so that the worker can still notify its verifier."""

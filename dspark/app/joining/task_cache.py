@@ -17,6 +17,7 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from dspark import system
 from dspark.errors import UserError
@@ -30,10 +31,21 @@ MAX_FOLDERS = 16
 _FOLDER_NAME = re.compile(r"[0-9a-f]{32}-(\d{1,19})-\d+")
 """A folder's name: the digest of its files, their size in bytes, and a number that separates concurrent processes."""
 _LOCK_FILE = "lock"
+_RESERVED_BYTES = PIECE_BYTES_MAX + MIN_FREE_BYTES
+"""The disk space that a download needs beside its task. One piece at a time is also in a partial file."""
+_MAX_CAPACITY_BYTES = 1 << 62
 
 
 class RefusedTaskError(UserError):
     """This machine cannot run the task, and a retry would not help."""
+
+
+class DiskSpace(NamedTuple):
+    """The two limits on the size of a task, which are --cache-gib and the disk, and whether holes take no space."""
+
+    capacity_bytes: int
+    free_bytes: int
+    has_sparse_files: bool
 
 
 class TaskCache:
@@ -42,6 +54,17 @@ class TaskCache:
     def __init__(self, capacity_gib: float) -> None:
         self.root = assets_folder("joined")
         self._capacity_gib = capacity_gib
+
+    def measure_space(self) -> DiskSpace:
+        """Return how large a task may be. The folders that no process uses count as free, since they can be evicted.
+
+        Raises OSError if the disk fails.
+        """
+        capacity_bytes = int(min(self._capacity_gib * GIB, _MAX_CAPACITY_BYTES))
+        self.root.mkdir(parents=True, exist_ok=True)
+        unused_folders = [folder for folder in self._list_other_folders(self.root) if not _is_in_use(folder)]
+        free_bytes = shutil.disk_usage(self.root).free + sum(map(_count_stored_bytes, unused_folders))
+        return DiskSpace(capacity_bytes, max(0, free_bytes - _RESERVED_BYTES), _supports_sparse_files(self.root))
 
     @contextmanager
     def lock_folder(self, task: Task, *, evicts: bool = True) -> Iterator[Path]:
@@ -81,8 +104,7 @@ class TaskCache:
         """Evict other folders until `folder` can grow by `extra_bytes`. Raises UserError if that is not enough."""
         if not extra_bytes:
             return
-        # One piece at a time is on disk twice: in its partial file, and in its model file.
-        needed_bytes = extra_bytes + PIECE_BYTES_MAX + MIN_FREE_BYTES
+        needed_bytes = extra_bytes + _RESERVED_BYTES
         others = self._list_other_folders(folder)
         while (free_bytes := shutil.disk_usage(folder).free) < needed_bytes:
             if not others:
@@ -142,10 +164,22 @@ def _last_used_s(folder: Path) -> float:
     return 0
 
 
+def _count_stored_bytes(folder: Path) -> int:
+    """Return the disk space that a folder takes. Its name tells only what it would take after a whole download."""
+    with suppress(FileNotFoundError):  # another process has just evicted it
+        return sum(system.stored_bytes(path, path.stat()) for path in folder.rglob("*") if path.is_file())
+    return 0
+
+
+def _is_in_use(folder: Path) -> bool:
+    with suppress(FileNotFoundError), (folder / _LOCK_FILE).open("ab") as lock:
+        return not system.try_lock(lock.fileno())
+    return False
+
+
 def _try_evict(folder: Path) -> bool:
     """Delete `folder` and return True, unless a process is using it."""
-    with suppress(FileNotFoundError), (folder / _LOCK_FILE).open("ab") as lock:
-        if not system.try_lock(lock.fileno()):
-            return False
+    if _is_in_use(folder):
+        return False
     shutil.rmtree(folder, ignore_errors=True)
     return True

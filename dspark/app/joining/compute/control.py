@@ -9,9 +9,12 @@
                              <-    Progress ..., Fetched or Refused
     Start                     ->
       (the guest's new process dials twice: for work, and for heartbeats)
+                             <-    Leaving
+      (the host takes over the caches of the guest's layers)
+    Stop                      ->
 
-The part from `Assign` on is repeated for each new layout, while the previous process may still compute. An `Assign`
-also ends a download that is under way.
+The part from `Assign` to `Start` is repeated for each new layout, while the previous process may still compute.
+An `Assign` also ends a download that is under way.
 
 Either end may send `Stop` at any time. Both must run the same release, so only `Release` and `Stop` have to keep their
 format.
@@ -44,6 +47,8 @@ SHARE_PARTS = 16
 MAX_GUESTS = 7
 """The most guests that are pipeline stages at once."""
 ANSWER_TIMEOUT_S = 120.0
+GUEST_STOPPED = "`dspark join` was stopped"
+_UNLIMITED_BYTES = 1 << 62
 _MAX_MESSAGE_BYTES = 2 << 20
 _LENGTH = struct.Struct("<I")
 
@@ -78,9 +83,23 @@ class Offer(Message, frozen=True):
 
     certificate: str
     free_bytes: Count
+    """The memory that it offers."""
     weights_per_s: Rate
     products_per_s: Rate
     """These two are the fields of `probes.MachineSpeed`."""
+    is_memory_limited: bool = False
+    """Whether --memory-gib keeps `free_bytes` below the memory that is free."""
+    cache_bytes: Count = _UNLIMITED_BYTES
+    """Its --cache-gib."""
+    free_disk_bytes: Count = _UNLIMITED_BYTES
+    """The size of a task that its disk can take, once it has evicted the tasks that nobody uses."""
+    has_sparse_files: bool = True
+    """Whether its files can have holes. Otherwise any part of a model takes as much disk space as the whole."""
+
+    @property
+    def disk_bytes(self) -> int:
+        """The size of the largest task that it can store."""
+        return min(self.cache_bytes, self.free_disk_bytes)
 
 
 class GroupSettings(msgspec.Struct, tag=True, frozen=True, kw_only=True):
@@ -176,12 +195,20 @@ class Start(Message, frozen=True):
     settings: RankSettings | StageSettings
 
 
+class Leaving(Message, frozen=True):
+    """The guest's user has stopped it. Its process computes until the host sends `Stop`, or for `within_s` at most."""
+
+    within_s: Seconds
+
+
 class Stop(Message, frozen=True):
     reason: str
 
 
 Expected = TypeVar("Expected", bound=Message)
-_DECODER = msgspec.msgpack.Decoder(Release | Invite | Offer | Assign | Progress | Fetched | Refused | Start | Stop)
+_DECODER = msgspec.msgpack.Decoder(
+    Release | Invite | Offer | Assign | Progress | Fetched | Refused | Start | Leaving | Stop
+)
 _LINK_ENDED = "the link between the machines has ended"
 
 
@@ -214,6 +241,11 @@ class Channel:
                 self.check()  # the peer may have said why before it left
             raise StoppedError(self._stop_reason or _LINK_ENDED) from None
 
+    def notify(self, message: Message) -> None:
+        """Send a short message from any thread. If the stream has ended, the thread that receives finds that out."""
+        with suppress(OSError):
+            self._stream.sendall(_frame(message))
+
     def receive(self, *kinds: type[Expected]) -> Expected:
         """Return the next message, which must be of one of the `kinds`."""
         (length,) = _LENGTH.unpack(self._read(_LENGTH.size))
@@ -243,8 +275,7 @@ class Channel:
     def stop(self, reason: str) -> None:
         """Tell the peer why this end stops, and wake any thread that waits here with the same reason."""
         self._stop_reason = self._stop_reason or reason
-        with suppress(OSError):
-            self._stream.sendall(_frame(Stop(reason)))
+        self.notify(Stop(reason))
         with suppress(OSError):
             self._stream.shutdown(socket.SHUT_RDWR)
 

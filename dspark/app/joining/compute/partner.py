@@ -48,6 +48,8 @@ class Partner:
         self.is_connected = False
         self.fetched_bytes = 0
         """The part of the latest task that the guest has."""
+        self.leaves_at_s: float | None = None
+        """The monotonic time at which a guest that has announced its departure goes at the latest."""
         self._guests = guests
         self._stops_drafting = stops_drafting
         self._task_number: int | None = None
@@ -56,6 +58,8 @@ class Partner:
         self._progress_at_s = 0.0
         self._stop_reason: str | None = None
         self._on_stop: Callable[[str], None] = lambda reason: None
+        self._on_leave: Callable[[], None] | None = None
+        self._leave_lock = threading.Lock()
         self._stack = ExitStack()
         self._channel = self._stack.enter_context(closing(control.Channel(guests.host.open(guest.key, COMPUTE))))
 
@@ -80,6 +84,18 @@ class Partner:
         self._on_stop = listener
         if self._stop_reason is not None:
             listener(self._stop_reason)
+
+    def call_on_leave(self, listener: Callable[[], None] | None) -> None:
+        """Have `listener` called once the guest has announced its departure, in place of any earlier listener.
+
+        The guest then computes on until `close`, or until `leaves_at_s`. Without a listener nobody wants its caches,
+        so the announcement ends the negotiation.
+        """
+        with self._leave_lock:
+            self._on_leave = listener
+            is_leaving = self.leaves_at_s is not None
+        if is_leaving:
+            self._report_departure(listener)
 
     def connect(self) -> None:
         """Get the guest's `offer`, and a connection like those that a group will use."""
@@ -147,14 +163,30 @@ class Partner:
         try:
             while True:
                 self._channel.wait(None)
-                message = self._channel.receive(control.Progress, control.Fetched, control.Refused)
+                message = self._channel.receive(control.Progress, control.Fetched, control.Refused, control.Leaving)
                 if isinstance(message, control.Fetched):
                     self._fetched_task_number = message.task_number
                 elif isinstance(message, control.Refused):
                     self._refusal = message
+                elif isinstance(message, control.Leaving):
+                    self._note_departure(message)
                 elif isinstance(message, control.Progress) and message.done_bytes != self.fetched_bytes:
                     self.fetched_bytes = message.done_bytes
                     self._progress_at_s = time.monotonic()
         except control.StoppedError as error:
             self._stop_reason = str(error)
             self._on_stop(self._stop_reason)
+
+    def _note_departure(self, message: control.Leaving) -> None:
+        with self._leave_lock:
+            if self.leaves_at_s is not None:
+                return
+            self.leaves_at_s = time.monotonic() + message.within_s
+            listener = self._on_leave
+        self._report_departure(listener)
+
+    def _report_departure(self, listener: Callable[[], None] | None) -> None:
+        if listener is None:
+            self.stop(control.GUEST_STOPPED)
+        else:
+            listener()

@@ -7,6 +7,7 @@ Once it is in the group, it exits as soon as that ends, with the status of a Gro
 from __future__ import annotations
 
 import os
+import signal
 import sys
 import threading
 from collections.abc import Iterator
@@ -37,6 +38,8 @@ class Job:
 
 
 def main() -> None:
+    # systemd sends SIGTERM to all processes of a unit, but this one must last until the host has taken its caches.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
     job = msgspec.json.decode(sys.stdin.buffer.readline(), type=Job)
     threading.Thread(target=_exit_with_parent, daemon=True).start()
     try:

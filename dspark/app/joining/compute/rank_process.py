@@ -29,6 +29,11 @@ class RankProcesses:
     def __init__(self) -> None:
         self._processes: list[_RankProcess] = []
 
+    @property
+    def is_computing(self) -> bool:
+        """Whether any process still runs. Any thread may read this."""
+        return not all(process.has_ended for process in list(self._processes))
+
     def start(self, job: rank_main.Job) -> None:
         """Start a process. Raises OSError."""
         ended = [process for process in self._processes if process.has_ended]

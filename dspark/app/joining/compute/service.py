@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,11 +26,14 @@ from dspark.hub import download
 from dspark.models.engines.packed.engine import PackedEngine
 from dspark.pairing.guest import Connected
 from dspark.startup import memory
+from dspark.startup.memory_use import GIB
 from dspark_proto.join.fields import JoinError, shown
 from dspark_proto.join.messages import Open, decode
 from dspark_proto.join.task import Task
 
 PROGRESS_INTERVAL_S = 0.5
+HAND_OVER_S = 60.0
+"""The longest time for which a guest that was stopped computes on. systemd kills a unit 90 s after its SIGTERM."""
 _MAX_NEGOTIATIONS = 2
 """The number of streams that a host may have open: the current one, and one that is still being cleaned up."""
 
@@ -37,11 +41,16 @@ _MAX_NEGOTIATIONS = 2
 class ComputeService:
     """Answers the host's negotiations, one at a time. `get_host` returns the current link.
 
-    Raises UserError if this machine cannot be a rank.
+    It offers at most `memory_gib` of the free memory. Raises UserError if this machine cannot be a rank.
     """
 
     def __init__(
-        self, options: ModelOptions, cache: TaskCache, open_stream: OpenStream, get_host: Callable[[], Connected | None]
+        self,
+        options: ModelOptions,
+        cache: TaskCache,
+        open_stream: OpenStream,
+        get_host: Callable[[], Connected | None],
+        memory_gib: float = math.inf,
     ) -> None:
         systems.need_posix("--compute")
         PackedEngine.check_machine()
@@ -49,13 +58,17 @@ class ComputeService:
         self._cache = cache
         self._open_stream = open_stream
         self._get_host = get_host
+        self._max_memory_bytes = memory_gib * GIB
         self._negotiations: dict[threading.Thread, control.Channel] = {}
         self._lock = threading.Lock()
+        self._processes = RankProcesses()
         self._is_closed = False
         self.is_rank_running = False
 
     def connect(self, request: Open) -> socket.socket:
         """Start a negotiation, and return the link's end of its stream. Raises OSError to refuse it."""
+        if self._is_closed:
+            raise OSError(control.GUEST_STOPPED)
         running = {thread: channel for thread, channel in self._negotiations.items() if thread.is_alive()}
         if len(running) >= _MAX_NEGOTIATIONS:
             raise OSError("this machine is computing already")
@@ -66,10 +79,30 @@ class ComputeService:
         self._negotiations = {**running, thread: channel}
         return link_end
 
+    def leave(self) -> Iterator[float]:
+        """Announce this machine's departure, and compute on until the host has taken over the caches.
+
+        It yields the seconds that are left of `HAND_OVER_S` several times a second, and ends at once if no process
+        computes. The last value is 0 if the time has run out. Call `close` afterwards.
+        """
+        self._is_closed = True
+        if not self._processes.is_computing:
+            return
+        for channel in self._negotiations.values():
+            channel.notify(control.Leaving(HAND_OVER_S))
+        deadline_s = time.monotonic() + HAND_OVER_S
+        remaining_s = HAND_OVER_S
+        while remaining_s:
+            time.sleep(POLL_INTERVAL_S)
+            if not self._processes.is_computing:  # the end of a negotiation also ends its processes
+                return
+            remaining_s = max(0.0, deadline_s - time.monotonic())
+            yield remaining_s
+
     def close(self) -> None:
         self._is_closed = True
         for thread, channel in self._negotiations.items():
-            channel.stop("`dspark join` was stopped")
+            channel.stop(control.GUEST_STOPPED)
             thread.join(timeout=2.0)  # the rank also ends by itself, when its standard input closes
 
     def _serve(self, channel: control.Channel) -> None:
@@ -88,9 +121,8 @@ class ComputeService:
         channel.compare_releases()
         invite = channel.receive(control.Invite)
         identity = tls.Identity.generate()
-        free_bytes = memory.free_memory("cpu")
-        speed = probes.measure_speed(self._threads)
-        channel.send(control.Offer(identity.certificate, free_bytes, speed.weights_per_s, speed.products_per_s))
+        offer = self._make_offer(identity)
+        channel.send(offer)
         system.trim_heap()
         while (host := self._get_host()) is None:  # the main thread may not have heard of the link yet
             channel.check(POLL_INTERVAL_S)
@@ -100,7 +132,7 @@ class ComputeService:
             connection.settimeout(control.ANSWER_TIMEOUT_S)  # the host measures between two of its steps
             probes.answer_link_probe(connection)
 
-        with closing(_Downloads(self._cache, self._open_stream)) as downloads, closing(RankProcesses()) as processes:
+        with closing(_Downloads(self._cache, self._open_stream)) as downloads, closing(self._processes) as processes:
             while True:
                 processes.check()
                 if not channel.wait(POLL_INTERVAL_S):  # hashing a large model takes the host minutes
@@ -113,7 +145,22 @@ class ComputeService:
                 task, target = downloads.take_latest()
                 say(f"computing {_describe_part(message.settings)} of {task.target} for {host.name}")
                 self.is_rank_running = True
-                processes.start(rank_main.Job(str(target), self._threads, free_bytes, dialer, message.settings))
+                processes.start(rank_main.Job(str(target), self._threads, offer.free_bytes, dialer, message.settings))
+
+    def _make_offer(self, identity: tls.Identity) -> control.Offer:
+        free_bytes = memory.free_memory("cpu")
+        space = self._cache.measure_space()
+        speed = probes.measure_speed(self._threads)
+        return control.Offer(
+            identity.certificate,
+            free_bytes=int(min(free_bytes, self._max_memory_bytes)),
+            weights_per_s=speed.weights_per_s,
+            products_per_s=speed.products_per_s,
+            is_memory_limited=self._max_memory_bytes < free_bytes,
+            cache_bytes=space.capacity_bytes,
+            free_disk_bytes=space.free_bytes,
+            has_sparse_files=space.has_sparse_files,
+        )
 
 
 def _describe_part(settings: control.RankSettings | control.StageSettings) -> str:

@@ -1,0 +1,136 @@
+"""What a guest offers, and how it leaves. The negotiation is real, and only the guest's process is a stand-in."""
+
+import shutil
+import socket
+import threading
+from contextlib import ExitStack
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+
+from dspark.app.joining import joined, task_cache
+from dspark.app.joining.compute import control, probes, service
+from dspark.app.joining.compute.partner import Partner
+from dspark.app.joining.task_cache import GIB, TaskCache
+from dspark.app.options.settings import ModelOptions
+from dspark.pairing.addresses import HostAddress
+from tests.support.processes import wait_until
+
+
+class FakeProcesses:
+    is_computing = False
+
+    def check(self):
+        pass
+
+    def close(self):
+        self.is_computing = False
+
+
+@pytest.fixture
+def negotiate(monkeypatch, tmp_path):
+    """Return a function that connects a host's `Partner` to a guest's service, on a machine with 8 GiB free."""
+    monkeypatch.setattr(task_cache, "assets_folder", lambda name: tmp_path / name)
+    monkeypatch.setattr(service, "RankProcesses", FakeProcesses)
+    monkeypatch.setattr(service, "POLL_INTERVAL_S", 0.005)
+    monkeypatch.setattr(service.memory, "free_memory", lambda device: 8 * GIB)
+    monkeypatch.setattr(probes, "measure_speed", lambda threads: SimpleNamespace(weights_per_s=1, products_per_s=1))
+    monkeypatch.setattr(probes, "answer_link_probe", lambda connection: None)
+
+    def connect(**settings):
+        with socket.create_server(("127.0.0.1", 0)) as free_port:
+            address = HostAddress("127.0.0.1", free_port.getsockname()[1] - 2)
+        host = SimpleNamespace(name="desktop", address=address)
+        guest = service.ComputeService(ModelOptions(threads=1), TaskCache(3), None, lambda: host, **settings)
+        stack.callback(guest.close)
+        guests = mock.Mock()
+        guests.host.address = address
+        guests.host.open = lambda key, name: guest.connect(None)
+        partner = Partner(guests, mock.Mock(address="127.0.0.1"), stops_drafting=False)
+        stack.callback(partner.close, "the test has ended")
+        partner.connect()
+        return guest, partner
+
+    with ExitStack() as stack:
+        yield connect
+
+
+@pytest.mark.parametrize(("memory_gib", "offered_gib", "is_limited"), [(2, 2, True), (9, 8, False)])
+def test_the_offer_has_the_memory_limit_and_the_disk_space(negotiate, memory_gib, offered_gib, is_limited):
+    _, partner = negotiate(memory_gib=memory_gib)
+    offer = partner.offer
+    assert (offer.free_bytes, offer.is_memory_limited) == (offered_gib * GIB, is_limited)
+    assert offer.cache_bytes == 3 * GIB
+    assert offer.disk_bytes == min(3 * GIB, offer.free_disk_bytes)
+
+
+def test_folders_count_as_free_disk_space_unless_a_process_uses_them(monkeypatch, tmp_path):
+    monkeypatch.setattr(task_cache, "assets_folder", lambda name: tmp_path)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=2 * GIB))
+    cache = TaskCache(float("inf"))
+    empty_bytes = cache.measure_space().free_bytes
+    assert GIB < empty_bytes < 2 * GIB - task_cache.MIN_FREE_BYTES
+    with cache.lock_folder(mock.Mock(size=GIB, files=list)) as folder:
+        (folder / "piece").write_bytes(b"x" * 65536)
+        assert cache.measure_space().free_bytes == empty_bytes
+    assert cache.measure_space().free_bytes == empty_bytes + 65536
+
+
+def test_a_guest_computes_on_until_the_host_has_taken_its_caches(negotiate):
+    guest, partner = negotiate()
+    guest._processes.is_computing = True
+    is_announced = threading.Event()
+    partner.call_on_leave(is_announced.set)
+    assert partner.leaves_at_s is None
+
+    departure = guest.leave()
+    assert 0 < next(departure) < service.HAND_OVER_S
+    assert is_announced.wait(30)
+    partner.check()
+    assert partner.leaves_at_s is not None
+    assert next(departure)
+    with pytest.raises(OSError, match="was stopped"):
+        guest.connect(None)
+
+    partner.stop("its caches have been taken over")
+    assert 0 not in list(departure)
+
+
+def test_a_guest_whose_caches_nobody_wants_leaves_at_once(negotiate):
+    guest, partner = negotiate()
+    guest._processes.is_computing = True
+    reasons = []
+    partner.call_on_stop(reasons.append)
+    assert 0 not in list(guest.leave())
+    wait_until(lambda: reasons)
+    assert reasons == [control.GUEST_STOPPED]
+
+
+def test_a_guest_waits_for_a_bounded_time_and_only_if_it_computes(negotiate, monkeypatch):
+    monkeypatch.setattr(service, "HAND_OVER_S", 0.02)
+    guest, partner = negotiate()
+    partner.call_on_leave(lambda: None)
+    assert list(guest.leave()) == []
+    guest._processes.is_computing = True
+    assert list(guest.leave())[-1] == 0
+
+
+@pytest.mark.parametrize("interruption", [KeyboardInterrupt(), SystemExit(143)])
+def test_a_signal_starts_the_departure_and_ctrl_c_ends_it(monkeypatch, capsys, interruption):
+    def leave():
+        yield 59.0
+        raise KeyboardInterrupt
+
+    def interrupt(client):
+        client._host = SimpleNamespace(name="desktop")
+        raise interruption
+
+    compute = mock.Mock(leave=leave)
+    monkeypatch.setattr(service, "ComputeService", lambda *arguments: compute)
+    monkeypatch.setattr(joined, "Guest", mock.Mock())
+    monkeypatch.setattr(joined.JoinClient, "step", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        joined.run(mock.Mock(), [], None, ModelOptions(), 1, {}, compute=True)
+    assert "handing the cached chats over to desktop" in "".join(capsys.readouterr())
+    compute.close.assert_called_once()
