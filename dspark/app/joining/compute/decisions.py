@@ -1,0 +1,504 @@
+"""Decides when a server measures its guests, changes the layout of its target, waits, and dismisses a guest.
+
+It does no I/O and reads no clock. Its caller asks `decide` for the next step, takes that step, and reports what has
+happened to the methods whose names begin with `on_`. The caller is the `supervisor` of a server, or the simulator.
+
+Invariants:
+
+- No weights move before the links and all machines have been measured, and a gain is predicted or not needed.
+- The current layout computes until the guests of the next one have their files. Only a loss ends it unplanned.
+- A step that pauses the server first lets the running requests end, for up to `IDLE_WAIT_S`. A guest that was lost does
+  not get to interrupt the same requests again.
+- If the target fits the host, a new layout has two trials. A share or a cut that leaves a machine waiting is corrected,
+  once in each guest's visit. Then the passes are timed, and again every few minutes, and a losing split is undone.
+- A kind of layout that does not pay or does not work with a guest gives way to the other kind.
+- While the target is down, every connected guest is tried at least once in `REMEASURING_INTERVAL_S`.
+
+If a layout does not pay, it is tried without its newest machine. A declined guest is measured again when it reconnects.
+After a near miss, that also happens ten minutes later, and then at growing intervals.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from dspark.app.joining.compute import explanations
+from dspark.app.joining.compute.backoffs import Backoffs
+from dspark.app.joining.compute.gains import MIN_TURN_GAIN, Gain
+from dspark.app.joining.compute.layouts import Layout, LayoutPlanner, Machine, RankLayout, StageLayout
+from dspark.app.joining.compute.steps import (
+    Announce,
+    Dismiss,
+    Fetch,
+    Load,
+    Measure,
+    MeasureRealSpeeds,
+    Step,
+    TimePasses,
+    Wait,
+)
+from dspark.errors import UserError
+
+IDLE_WAIT_S = 30.0
+"""The longest time for which a step that pauses the server waits for the running requests to end."""
+INTERRUPTED_WAIT_S = 3600.0
+"""The same for the return of a lost guest, and the requests that its loss has interrupted. They may have caused it."""
+RECHECK_INTERVAL_S = 300.0
+"""The time between two timings of a split. After as long without a loss, its guests' failures are forgotten."""
+RETIMING_PAUSES_S = (3.0, 10.0)
+"""The pause before each further attempt to see a gain. A machine may be busy for a moment, as after its download."""
+REMEASURING_INTERVAL_S = 60.0
+"""The time after which a target that is down tries its guests again, since their owners may have made room."""
+GATHERING_S = 10.0
+"""The time for which a starting server still waits for other guests that have computed for it before."""
+HOPELESS_GAIN = 0.6
+"""The predicted gain of a chat below which a refusal is not put down to noise."""
+MAX_FAILED_LOADS = 2
+"""The number of loads in a row that may fail with a guest, before the other kind of layout is tried with it."""
+_FETCHING_SHARE = 0.25
+"""The part of a departing guest's time that the others get for downloads. The hand-over needs the rest."""
+
+
+@dataclass(frozen=True, slots=True)
+class Offer:
+    """A connected guest that offers to compute."""
+
+    name: str
+    link: str
+    """The address of its link, which differs after it has reconnected."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Hold:
+    """A wait for some requests to end."""
+
+    requests: frozenset[Hashable]
+    until_s: float
+
+    def is_over(self, now_s: float, running: Collection[Hashable]) -> bool:
+        return now_s >= self.until_s or self.requests.isdisjoint(running)
+
+
+@dataclass(slots=True)
+class _Change:
+    """The layout that the target is to get next. Without one, the current group only has to end."""
+
+    layout: Layout | None
+    is_fetched: bool = False
+
+
+@dataclass(slots=True)
+class _Split:
+    """The layout that the target has now, and how far it has proved itself."""
+
+    layout: Layout
+    earlier_keys: Collection[bytes]
+    """The keys of the guests of the previous layout."""
+    stable_at_s: float
+    timing_at_s: float
+    failed_timings: int = 0
+    is_balance_due: bool = False
+    is_accepted: bool = False
+    is_announced: bool = False
+    end_by_s: float = math.inf
+    """The time at which it ends even if the next layout is not ready. It is finite once the split has to end."""
+
+
+class Decisions:
+    """The decisions about one target.
+
+    `make_planner` is called only once a guest has been measured. With `is_forced`, the target is split even at a loss.
+    One that does not `fits_alone` takes any layout, and is down without one.
+    """
+
+    def __init__(self, make_planner: Callable[[], LayoutPlanner], *, is_forced: bool, fits_alone: bool) -> None:
+        self.machines: dict[bytes, Machine] = {}
+        """The measured guests whose negotiations are open, by their keys."""
+        self._make_planner = make_planner
+        self._fits_alone = fits_alone
+        self._needs_gain = fits_alone and not is_forced
+        self._backoffs = Backoffs()
+        self._dismissals: deque[Dismiss] = deque()
+        self._split: _Split | None = None
+        self._change: _Change | None = None
+        self._last_guests: Sequence[Machine] = ()
+        """The guests of the latest layout that was loaded, also after its end."""
+        self._is_choice_due = False
+        self._measured_at_s = -math.inf
+        self._running: frozenset[Hashable] = frozenset()
+        self._holds: dict[type[Step], _Hold] = {}
+        self._interruptions: dict[bytes, _Hold] = {}
+        """The requests that each guest's latest loss has interrupted."""
+        self._departures: dict[bytes, Dismiss] = {}
+        """The dismissal of each guest that computes only until the next change."""
+        self._faults: dict[bytes, str] = {}
+        self._failed_loads: Counter[tuple[bytes, type[Layout]]] = Counter()
+        self._corrected_keys: set[bytes] = set()
+
+    @property
+    def layout(self) -> Layout | None:
+        """The layout that the target has now, or None if it is whole or down."""
+        return self._split.layout if self._split else None
+
+    @property
+    def _is_down(self) -> bool:
+        return self._split is None and not self._fits_alone
+
+    def decide(
+        self, now_s: float, offers: Mapping[bytes, Offer], running: Collection[Hashable] = (), *, awaits: bool = False
+    ) -> Step:
+        """Return the next step. `running` has the ids of the requests that run or wait.
+
+        With `awaits`, a further guest is expected soon, for which the choice of a layout waits a little.
+        """
+        self._backoffs.note_links({key: offer.link for key, offer in offers.items()})
+        self._note_requests(now_s, frozenset(running))
+        if self._dismissals:
+            return self._dismissals.popleft()
+        is_ending = self._split is not None and math.isfinite(self._split.end_by_s)
+        is_steady = self._change is None and not is_ending
+        if is_steady and (step := self._decide_trial(now_s) or self._decide_measurement(now_s)):
+            return step
+        if self._is_choice_due and not (awaits and now_s < self._measured_at_s + GATHERING_S):
+            self._choose(now_s)
+        if self._dismissals:
+            return self._dismissals.popleft()
+        if self._change is not None:
+            return self._decide_change(now_s, self._change)
+        return Wait(self._explain_shortage(offers) if self._is_down and not self._is_choice_due else None)
+
+    # What has happened to one guest.
+
+    def on_measured(self, now_s: float, machine: Machine) -> None:
+        self.machines[machine.key] = machine
+        self._measured_at_s = now_s
+        self._choose_again()  # with the newcomer, those on standby may be worth a stage
+
+    def on_failed(self, now_s: float, key: bytes, reason: str, *, has_paused_server: bool = True) -> None:
+        """Take note that a guest's negotiation has failed or ended. A group that has this guest is lost with it."""
+        if key in _list_keys(self.layout):
+            self.on_lost(now_s, key, reason)
+            return
+        if key in self.machines:
+            self._choose_again()
+        self._dismiss_failed(now_s, key, reason, has_paused_server=has_paused_server)
+
+    def on_leaving(self, now_s: float, key: bytes, within_s: float) -> None:
+        """Take note that a guest wants to leave, and computes for at most `within_s` more."""
+        if key not in self.machines or key in self._departures:
+            return
+        dismissal = Dismiss(key, "lost", "`dspark join` was stopped", is_news=False)
+        if self._split is not None and key in _list_keys(self.layout):
+            self._departures[key] = dismissal
+            self._end_split_by(self._split, now_s + _FETCHING_SHARE * within_s)
+        else:
+            self._choose_again()
+            self._backoffs.add_failure(now_s, key, outlasts_link=False)
+            self._dismiss(dismissal)
+
+    def on_refused(self, now_s: float, key: bytes, reason: str) -> None:
+        """Take note that a guest cannot fetch its part of the next layout. Its negotiation goes on."""
+        assert self._change is not None
+        machine = self.machines[key]
+        if key in _list_keys(self.layout):
+            self.on_host_failed(now_s, f"{machine.name} cannot fetch another part of the model: {reason}")
+        elif isinstance(self._change.layout, RankLayout) and not self._make_planner().obstacles.stages:
+            # A rank needs the whole model, and a pipeline stage only its layers.
+            self.machines[key] = replace(machine, failed_kinds=machine.failed_kinds | {RankLayout})
+            self._faults[key] = reason
+            self._choose_again()
+        else:
+            self.on_failed(now_s, key, reason)
+
+    # What has happened to a change.
+
+    def on_fetched(self) -> None:
+        assert self._change is not None
+        self._change.is_fetched = True
+
+    def on_host_failed(self, now_s: float, reason: str) -> None:
+        """Take note that the next layout cannot be had, for which its newcomers are not to blame. The target stays."""
+        computing_keys = _list_keys(self.layout)
+        for key in [key for key in self.machines if key not in computing_keys]:
+            self._faults[key] = reason
+            self._dismiss(self._decline(now_s, key, reason))
+        self._is_choice_due = False
+        self._change = _Change(None) if self._split and math.isfinite(self._split.end_by_s) else None
+        if self._split is not None:
+            self._split.is_announced = False  # its guests' statuses speak of their downloads
+
+    def on_loaded(self, now_s: float, layout: Layout | None) -> None:
+        """Take note that the step `Load` has succeeded."""
+        earlier_keys = _list_keys(self.layout)
+        has_departures = bool(self._departures)
+        self._drop_split(now_s)
+        if layout is None:
+            self._choose_again()
+            return
+        self._last_guests = layout.guests
+        self._split = _Split(
+            layout,
+            earlier_keys,
+            stable_at_s=now_s + RECHECK_INTERVAL_S,
+            timing_at_s=now_s if self._fits_alone else math.inf,  # only a whole target gives a time to compare with
+            is_balance_due=self._fits_alone and not self._corrected_keys.issuperset(_list_keys(layout)),
+            is_accepted=not self._fits_alone,
+        )
+        for machine in layout.guests:
+            self._faults.pop(machine.key, None)
+            self._failed_loads.pop((machine.key, type(layout)), None)
+        if has_departures:
+            self._backoffs.wake_standby()
+        self._put_others_on_standby(layout, _list_keys(layout))
+
+    def on_load_failed(self, now_s: float, layout: Layout, key: bytes | None, reason: str) -> None:
+        """Take note that the step `Load` has ended the current target, and failed. `key` is the guest at fault."""
+        for blamed_key in _list_keys(layout) if key is None else [key]:
+            self._failed_loads[blamed_key, type(layout)] += 1
+        self._lose(now_s, layout, key, reason)
+
+    # What has happened to the current layout.
+
+    def on_lost(self, now_s: float, key: bytes | None, reason: str) -> None:
+        """Take note that the group has ended. `key` is the guest at fault. If none is known, all are dismissed."""
+        if self._split is not None:
+            self._lose(now_s, self._split.layout, key, reason)
+
+    def on_real_speeds(self, speeds: Sequence[float] | None) -> None:
+        """Take each guest's speed over the host's: in decode for a rank, and in prefill for pipeline stages."""
+        split = self._split
+        assert split is not None
+        split.is_balance_due = False
+        if speeds is not None and (better := _correct(self._make_planner(), split.layout, speeds)):
+            self._corrected_keys.update(_list_keys(better))
+            self.machines |= {machine.key: machine for machine in better.guests}
+            self._change = _Change(better)
+
+    def on_timed(self, now_s: float, gain: Gain) -> None:
+        """Take the gain that the passes of the split target have shown."""
+        split = self._split
+        assert split is not None
+        if gain.pays or not self._needs_gain:
+            split.is_accepted = True
+            split.failed_timings = 0
+            split.timing_at_s = now_s + RECHECK_INTERVAL_S if self._needs_gain else math.inf
+        elif split.failed_timings < len(RETIMING_PAUSES_S):
+            split.timing_at_s = now_s + RETIMING_PAUSES_S[split.failed_timings]
+            split.failed_timings += 1
+        else:
+            self._blame_slowness(now_s, split, gain)
+
+    # The next step.
+
+    def _note_requests(self, now_s: float, running: frozenset[Hashable]) -> None:
+        """Forget the failures of the guests once their split has proved itself."""
+        has_answered = not self._running <= running
+        self._running = running
+        split = self._split
+        if split is not None and (now_s >= split.stable_at_s or (has_answered and not self._needs_gain)):
+            for machine in split.layout.guests:
+                if machine.key not in self._departures:
+                    self._backoffs.reset(machine.key)
+
+    def _must_wait(self, now_s: float, step: type[Step]) -> bool:
+        """Return whether a step still waits for the requests that ran when it became due."""
+        if self._is_down:
+            return False
+        hold = self._holds.setdefault(step, _Hold(self._running, now_s + IDLE_WAIT_S))
+        return not hold.is_over(now_s, self._running)
+
+    def _decide_trial(self, now_s: float) -> Step | None:
+        split = self._split
+        if split is None:
+            return None
+        if split.is_balance_due:
+            return MeasureRealSpeeds(split.layout)
+        if split.is_accepted and not split.is_announced:
+            split.is_announced = True
+            return Announce(split.layout)
+        if now_s < split.timing_at_s:
+            return None if split.is_accepted else Wait()
+        if split.is_accepted and not split.failed_timings and self._must_wait(now_s, TimePasses):
+            return None
+        self._holds.pop(TimePasses, None)
+        return TimePasses(split.layout)
+
+    def _decide_measurement(self, now_s: float) -> Step | None:
+        are_too_few = self._is_down and bool(self.machines) and not self._is_choice_due
+        if are_too_few and now_s >= self._measured_at_s + REMEASURING_INTERVAL_S:
+            for key in list(self.machines):
+                self._dismiss(Dismiss(key, "standby", "the model does not fit yet, so its memory is measured again"))
+            return self._dismissals.popleft()
+        max_wait_s = REMEASURING_INTERVAL_S if self._is_down else math.inf
+        due_keys = [key for key in self._backoffs.list_due(now_s, max_wait_s) if key not in self.machines]
+        if not due_keys:
+            self._holds.pop(Measure, None)
+            return None
+        if self._needs_gain and self._must_wait(now_s, Measure):
+            return Wait()
+        return Measure(due_keys[0])
+
+    def _decide_change(self, now_s: float, change: _Change) -> Step:
+        end_by_s = self._split.end_by_s if self._split else math.inf
+        if change.layout is None or (now_s >= end_by_s and not change.is_fetched):
+            return Load(None)
+        if not change.is_fetched:
+            return Fetch(change.layout)
+        if self._is_down or math.isfinite(end_by_s):
+            return Load(change.layout)
+        keys = _list_keys(change.layout)
+        holds = [self._interruptions[key] for key in keys if key in self._interruptions]
+        if not all(hold.is_over(now_s, self._running) for hold in holds):
+            return Wait()
+        # A loss or a load has just interrupted the requests, so the same guests may as well go on at once.
+        has_newcomers = not {machine.key for machine in self._last_guests}.issuperset(keys)
+        is_fresh = self._split is None or not self._split.is_accepted
+        if (has_newcomers or not is_fresh) and self._must_wait(now_s, Load):
+            return Wait()
+        return Load(change.layout)
+
+    def _explain_shortage(self, offers: Mapping[bytes, Offer]) -> str:
+        missing = [machine for machine in self._last_guests if machine.key not in self.machines]
+        faults = {offer.name: self._faults[key] for key, offer in offers.items() if key in self._faults}
+        return explanations.explain_shortage(self.machines.values(), missing, faults)
+
+    # Choosing the layout.
+
+    def _choose_again(self) -> None:
+        """Give up any change that is under way, and consider all guests again."""
+        if self._change is not None and self._split is not None:
+            self._split.is_announced = False  # if it stays, its guests' statuses must say so again
+        self._change = None
+        self._holds.pop(Load, None)
+        self._is_choice_due = True
+        self._backoffs.wake_standby()
+
+    def _choose(self, now_s: float) -> None:
+        """Plan a change to the best layout of the measured guests, unless the current one is about as good."""
+        self._is_choice_due = False
+        if not self.machines:
+            return
+        planner = self._make_planner()
+        current = self.layout
+        best = self._find_best_layout(planner)
+        may_stay = self._split is not None and math.isinf(self._split.end_by_s)
+        if current and may_stay and not (best and planner.is_better(best, current)):
+            best = current
+        if best is not current:
+            self._change = _Change(best)
+        if best is not None:
+            self._put_others_on_standby(best, [*_list_keys(best), *_list_keys(current)])
+        elif current is None:
+            self._turn_all_away(now_s, planner)
+
+    def _find_best_layout(self, planner: LayoutPlanner) -> Layout | None:
+        machines = [machine for machine in self.machines.values() if machine.key not in self._departures]
+
+        def avoid_failing_kind(machine: Machine) -> Machine:
+            ranks = self._failed_loads[machine.key, RankLayout]
+            stages = self._failed_loads[machine.key, StageLayout]
+            if abs(ranks - stages) < MAX_FAILED_LOADS:
+                return machine
+            return replace(machine, failed_kinds=machine.failed_kinds | {RankLayout if ranks > stages else StageLayout})
+
+        cautious = [avoid_failing_kind(machine) for machine in machines]
+        return planner.choose(cautious) or (planner.choose(machines) if cautious != machines else None)
+
+    def _turn_all_away(self, now_s: float, planner: LayoutPlanner) -> None:
+        """Dismiss the guests of which no layout can be made. A target that is down keeps the healthy ones."""
+        for key, machine in list(self.machines.items()):
+            if machine.failed_kinds and key in self._faults:
+                self._dismiss_failed(now_s, key, self._faults[key])
+            elif self._fits_alone:
+                best = planner.predict_best(machine)
+                is_hopeless = best is not None and best.gain.chat < HOPELESS_GAIN
+                reason = explanations.explain_refusal(planner, machine)
+                self._dismiss(self._decline(now_s, key, reason, is_hopeless=is_hopeless))
+            else:
+                self._faults.pop(key, None)
+
+    def _blame_slowness(self, now_s: float, split: _Split, gain: Gain) -> None:
+        """End a layout that does not pay. Its newest and slowest guest is declined, unless the other kind may pay."""
+        layout = split.layout
+        suspect = min(layout.guests, key=lambda guest: (guest.key in split.earlier_keys, guest.prefill_speed))
+        suspect = replace(suspect, failed_kinds=suspect.failed_kinds | {type(layout)})
+        if len(layout.guests) == 1 and self._make_planner().choose([suspect]):
+            self.machines[suspect.key] = suspect
+        else:
+            reason = f"the split model's passes made only {gain}: a faster link or idle machines would help"
+            self._departures[suspect.key] = self._decline(now_s, suspect.key, reason)
+        self._end_split_by(split, now_s + IDLE_WAIT_S)
+
+    def _end_split_by(self, split: _Split, end_by_s: float) -> None:
+        split.end_by_s = min(split.end_by_s, end_by_s)
+        self._choose_again()
+
+    # Dismissing.
+
+    def _lose(self, now_s: float, layout: Layout, key: bytes | None, reason: str) -> None:
+        for lost_key in _list_keys(layout) if key is None else [key]:
+            if lost_key not in self._departures:
+                self._interruptions[lost_key] = _Hold(self._running, now_s + INTERRUPTED_WAIT_S)
+                self._dismiss_failed(now_s, lost_key, reason)
+        self._drop_split(now_s)
+        self._choose_again()
+
+    def _drop_split(self, now_s: float) -> None:
+        """Forget the group that has ended, and let the guests go that only waited for that."""
+        self._split = None
+        self._change = None
+        self._holds.clear()
+        for dismissal in list(self._departures.values()):
+            if dismissal.state == "lost":  # its link may last a moment longer
+                self._backoffs.add_failure(now_s, dismissal.key, outlasts_link=False)
+            self._dismiss(dismissal)
+
+    def _put_others_on_standby(self, layout: Layout, kept_keys: Collection[bytes]) -> None:
+        for key, machine in list(self.machines.items()):
+            if key not in kept_keys:
+                self._backoffs.add_standby(key)
+                reason = explanations.explain_standby(self._make_planner(), machine, layout)
+                self._dismiss(Dismiss(key, "standby", reason))
+
+    def _decline(self, now_s: float, key: bytes, reason: str, *, is_hopeless: bool = False) -> Dismiss:
+        is_first = self._backoffs.add_refusal(now_s, key, is_hopeless=is_hopeless)
+        return Dismiss(key, "declined", reason, is_news=is_first)
+
+    def _dismiss_failed(self, now_s: float, key: bytes, reason: str, *, has_paused_server: bool = True) -> None:
+        # A machine that keeps coming and going must not pause a server again and again, unless its user asks for that.
+        self._backoffs.add_failure(now_s, key, outlasts_link=self._needs_gain and has_paused_server)
+        self._faults[key] = reason
+        self._dismiss(Dismiss(key, "lost", reason))
+
+    def _dismiss(self, dismissal: Dismiss) -> None:
+        self.machines.pop(dismissal.key, None)
+        self._departures.pop(dismissal.key, None)
+        self._corrected_keys.discard(dismissal.key)  # its next visit begins with the speed of the probe again
+        self._dismissals.append(dismissal)
+
+
+def _list_keys(layout: Layout | None) -> list[bytes]:
+    return [machine.key for machine in layout.guests] if layout else []
+
+
+def _correct(planner: LayoutPlanner, layout: Layout, speeds: Sequence[float]) -> Layout | None:
+    """Return the layout of the same kind and guests for these speeds, if it is clearly better."""
+    if isinstance(layout, RankLayout):
+        guest = replace(layout.guests[0], decode_speed=speeds[0], remembered_parts=layout.guest_parts)
+        try:
+            ranks = planner.plan_ranks(guest)
+        except UserError:
+            return None
+        return ranks if ranks.guest_parts != layout.guest_parts else None
+
+    def find_bottleneck(all_layers: Sequence[range]) -> float:
+        return max(len(layers) / speed for layers, speed in zip(all_layers, [*speeds, 1.0], strict=True))
+
+    guests = [replace(machine, prefill_speed=speed) for machine, speed in zip(layout.guests, speeds, strict=True)]
+    stages = planner.plan_stages(guests)
+    if stages is None or find_bottleneck(layout.layers) < MIN_TURN_GAIN * find_bottleneck(stages.layers):
+        return None
+    return stages

@@ -1,0 +1,45 @@
+"""The sentences that say why a guest does not compute, and why a target is down."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from dspark.app.joining.compute.control import MAX_GUESTS
+from dspark.app.joining.compute.layouts import Layout, LayoutPlanner, Machine, RankLayout, list_names
+from dspark.startup.memory_use import GIB
+
+_JOIN = "to run `dspark join --compute`"
+
+
+def explain_refusal(planner: LayoutPlanner, machine: Machine) -> str:
+    """Return why no layout with this guest pays, and what would help."""
+    best = planner.predict_best(machine)
+    if best is None:
+        return f"no part of the model fits its {machine.usable_bytes / GIB:.1f} GiB: free some memory there"
+    return f"with {machine.link}, splitting the model would make {best.gain}: {planner.suggest_remedy(machine)}"
+
+
+def explain_standby(planner: LayoutPlanner, machine: Machine, layout: Layout) -> str:
+    """Return why `layout` does without this guest."""
+    reason = "this one would add too little"
+    if isinstance(layout, RankLayout) and planner.obstacles.stages:
+        reason = f"it takes no further machine, because {planner.obstacles.stages}"
+    elif len(layout.guests) == MAX_GUESTS:
+        reason = "that is the most"
+    elif not planner.obstacles.stages and planner.plan_stages([*layout.guests, machine]) is None:
+        reason = "no layer is left that fits this one's free memory"
+    return f"the model is split into {layout}, and {reason}"
+
+
+def explain_shortage(present: Collection[Machine], missing: Collection[Machine], faults: Mapping[str, str]) -> str:
+    """Return why a target that fits no single machine is down.
+
+    The `present` guests are too few, and the `missing` ones were in its last layout. `faults` says, by their names, why
+    other connected guests do not compute.
+    """
+    if faults:
+        causes = "; ".join(f"{name} does not compute, because {fault}" for name, fault in faults.items())
+        return f"{causes}. It waits for {' or '.join(faults)} to recover, or another machine {_JOIN}"
+    wanted = f"{list_names(missing)} or another machine" if missing else "a further machine"
+    reason = f"the connected machines cannot hold it, so it waits for {wanted} {_JOIN}"
+    return f"{reason}, or for more free memory on {list_names(present)}" if present else reason
