@@ -8,7 +8,7 @@ from collections import defaultdict
 
 import httpx
 
-from dspark.app.launcher import manifests
+from dspark.app.launcher.kubernetes import manifests
 from tests.launcher.hosts import need
 
 SERVER = "https://10.77.0.1:6443"

@@ -10,7 +10,8 @@ from itertools import pairwise
 import pytest
 import yaml
 
-from dspark.app.launcher import manifests, slurm
+from dspark.app.launcher import slurm
+from dspark.app.launcher.kubernetes import manifests
 from dspark.errors import UserError
 from tests.launcher.conftest import EXAMPLES, read
 

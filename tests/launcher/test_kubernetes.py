@@ -13,8 +13,10 @@ from contextlib import closing, contextmanager
 import pytest
 import yaml
 
-from dspark.app.launcher import kubernetes, kubernetes_lease, kubernetes_rollout
-from dspark.app.launcher.kubectl import Kubectl
+from dspark.app.launcher.kubernetes import lease as kubernetes_lease
+from dspark.app.launcher.kubernetes import rollout as kubernetes_rollout
+from dspark.app.launcher.kubernetes import verbs as kubernetes
+from dspark.app.launcher.kubernetes.kubectl import Kubectl
 from dspark.errors import UserError
 from tests.launcher import control_plane
 from tests.launcher.conftest import EXAMPLES, PATIENCE_S

@@ -9,7 +9,8 @@ from itertools import pairwise
 
 import pytest
 
-from dspark.app.launcher import manifests, vllm_role, workloads
+from dspark.app.launcher import vllm_role
+from dspark.app.launcher.kubernetes import manifests, workloads
 from tests.launcher.conftest import EXAMPLES, read
 
 pytestmark = pytest.mark.system

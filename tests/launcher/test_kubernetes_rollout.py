@@ -6,10 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from dspark.app.launcher import kubernetes_rollout, manifests, workloads
-from dspark.app.launcher.kubernetes_events import find_refusals
-from dspark.app.launcher.kubernetes_objects import is_owned
-from dspark.app.launcher.kubernetes_rollout import NotReadyError, Progress, next_to_replace
+from dspark.app.launcher.kubernetes import manifests, workloads
+from dspark.app.launcher.kubernetes import rollout as kubernetes_rollout
+from dspark.app.launcher.kubernetes.events import find_refusals
+from dspark.app.launcher.kubernetes.objects import is_owned
+from dspark.app.launcher.kubernetes.rollout import NotReadyError, Progress, next_to_replace
 from tests.launcher.conftest import EXAMPLES, read
 
 pytestmark = pytest.mark.system

@@ -4,7 +4,9 @@ import stat
 
 import pytest
 
-from dspark.app.launcher import inspection, kubernetes_plan, manifests, offers, relay_secret, starting, systemd
+from dspark.app.launcher import inspection, offers, relay_secret, starting, systemd
+from dspark.app.launcher.kubernetes import manifests
+from dspark.app.launcher.kubernetes import plan as kubernetes_plan
 from dspark.errors import UserError
 from tests.launcher.conftest import read
 from tests.launcher.simulation import simulated

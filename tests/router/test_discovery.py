@@ -13,7 +13,7 @@ import httpx
 import pytest
 import yaml
 
-from dspark.app.launcher import manifests, workloads
+from dspark.app.launcher.kubernetes import manifests, workloads
 from dspark.app.router import control
 from tests.launcher.conftest import read
 from tests.router.routers import private_network, running_router

@@ -63,8 +63,10 @@ def launch(
     The exit code is 2 if the file is wrong, 3 if a host fails its checks (nothing is started then), and 1 if a process
     has failed for good.
     """
-    from dspark.app.launcher import cluster_file, kubernetes, manifests, slurm, starting
+    from dspark.app.launcher import cluster_file, slurm, starting
     from dspark.app.launcher.cluster import BACKENDS
+    from dspark.app.launcher.kubernetes import manifests
+    from dspark.app.launcher.kubernetes import verbs as kubernetes
 
     if backend not in (None, *BACKENDS):
         raise typer.BadParameter(f"use {' or '.join(BACKENDS)}", param_hint="--backend")
@@ -104,7 +106,8 @@ def apply(
     Replicas are added first, then replaced one at a time, and then drained and removed. All others keep running. If a
     replica does not become ready, it gets its old settings back, the rollout stops, and the exit code is not 0.
     """
-    from dspark.app.launcher import cluster_file, kubernetes
+    from dspark.app.launcher import cluster_file
+    from dspark.app.launcher.kubernetes import verbs as kubernetes
 
     if file.exists() and not file.is_file():
         raise UserError(f"{file}: the launcher reads the cluster file itself, and again later: give a regular file")
@@ -146,7 +149,8 @@ def _write_units(cluster: Cluster, folder: Path) -> None:
 def _preflight(cluster: Cluster, in_allocation: bool) -> None:
     import asyncio
 
-    from dspark.app.launcher import kubernetes, slurm, starting, supervisor, tools
+    from dspark.app.launcher import slurm, starting, supervisor, tools
+    from dspark.app.launcher.kubernetes import verbs as kubernetes
 
     if cluster.backend == "kubernetes":
         kubernetes.check(cluster)
@@ -162,7 +166,8 @@ def _preflight(cluster: Cluster, in_allocation: bool) -> None:
 
 def _control(which: str | None) -> Control:
     systems.need_posix("the launcher, which knows clusters by name,")
-    from dspark.app.launcher import control, kubernetes
+    from dspark.app.launcher import control
+    from dspark.app.launcher.kubernetes import verbs as kubernetes
 
     if which and (in_kubernetes := kubernetes.control_for_file(Path(which))):
         return in_kubernetes
@@ -399,7 +404,8 @@ def restart(
     The cluster file is read again, except on Kubernetes. A replica that does not come up gets its old settings back.
     """
     control = _control(cluster)
-    from dspark.app.launcher import cluster_file, kubernetes, old_launcher
+    from dspark.app.launcher import cluster_file, old_launcher
+    from dspark.app.launcher.kubernetes import verbs as kubernetes
 
     if isinstance(control, kubernetes.KubernetesControl):
         control.restart(role)

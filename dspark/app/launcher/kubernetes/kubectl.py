@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from dspark.app.launcher import tools
 from dspark.app.launcher.cluster import Kubernetes
-from dspark.app.launcher.manifests import INSTANCE, MANAGED_BY, Object, name_of
+from dspark.app.launcher.kubernetes.manifests import INSTANCE, MANAGED_BY, Object, name_of
 
 REQUEST_TIMEOUT_S = 60
 

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from dspark.app.launcher.manifests import GROUP_INDEX, WORKER_INDEX, Object, name_of, service_of
+from dspark.app.launcher.kubernetes.manifests import GROUP_INDEX, WORKER_INDEX, Object, name_of, service_of
 
 KINDS = ("StatefulSet", "LeaderWorkerSet", "Deployment")
 STAMP = "kubectl.kubernetes.io/restartedAt"

@@ -9,11 +9,11 @@ import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 
-from dspark.app.launcher import workloads
 from dspark.app.launcher.cluster import ROUTER
-from dspark.app.launcher.kubectl import Kubectl, selector
-from dspark.app.launcher.kubernetes_lease import Lease
-from dspark.app.launcher.manifests import INSTANCE, MANAGED_BY, Object, name_of, service_of
+from dspark.app.launcher.kubernetes import workloads
+from dspark.app.launcher.kubernetes.kubectl import Kubectl, selector
+from dspark.app.launcher.kubernetes.lease import Lease
+from dspark.app.launcher.kubernetes.manifests import INSTANCE, MANAGED_BY, Object, name_of, service_of
 from dspark.errors import UserError
 
 OWNED_KINDS = ("StatefulSet", "LeaderWorkerSet", "Deployment", "Service", "ConfigMap", "PodDisruptionBudget", "Secret")

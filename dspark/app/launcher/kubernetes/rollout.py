@@ -19,12 +19,12 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from time import monotonic, sleep
 
-from dspark.app.launcher import workloads
-from dspark.app.launcher.kubernetes_events import find_refusals
-from dspark.app.launcher.kubernetes_objects import ClusterObjects
-from dspark.app.launcher.kubernetes_plan import Plan, Step
-from dspark.app.launcher.manifests import ROLLING_UPDATE, Object
-from dspark.app.launcher.workloads import PodReplica, Workload
+from dspark.app.launcher.kubernetes import workloads
+from dspark.app.launcher.kubernetes.events import find_refusals
+from dspark.app.launcher.kubernetes.manifests import ROLLING_UPDATE, Object
+from dspark.app.launcher.kubernetes.objects import ClusterObjects
+from dspark.app.launcher.kubernetes.plan import Plan, Step
+from dspark.app.launcher.kubernetes.workloads import PodReplica, Workload
 from dspark.errors import UserError
 
 POLL_S = 2.0

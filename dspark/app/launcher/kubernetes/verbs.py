@@ -11,23 +11,19 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from dspark.app.launcher import (
-    control,
-    kubernetes_location,
-    kubernetes_plan,
-    kubernetes_status,
-    manifests,
-    state,
-    workloads,
-)
+from dspark.app.launcher import control, state
 from dspark.app.launcher.cluster import Cluster
 from dspark.app.launcher.control import Control
-from dspark.app.launcher.kubectl import Kubectl, selector
-from dspark.app.launcher.kubernetes_objects import FILE_NOTE, ClusterObjects, read_note
-from dspark.app.launcher.kubernetes_plan import Plan
-from dspark.app.launcher.kubernetes_record import LocalRecord, is_same_file
-from dspark.app.launcher.kubernetes_rollout import POLL_S, NotReadyError, Progress, Rollout
-from dspark.app.launcher.manifests import name_of, service_of
+from dspark.app.launcher.kubernetes import location as kubernetes_location
+from dspark.app.launcher.kubernetes import manifests, workloads
+from dspark.app.launcher.kubernetes import plan as kubernetes_plan
+from dspark.app.launcher.kubernetes import status as kubernetes_status
+from dspark.app.launcher.kubernetes.kubectl import Kubectl, selector
+from dspark.app.launcher.kubernetes.manifests import name_of, service_of
+from dspark.app.launcher.kubernetes.objects import FILE_NOTE, ClusterObjects, read_note
+from dspark.app.launcher.kubernetes.plan import Plan
+from dspark.app.launcher.kubernetes.record import LocalRecord, is_same_file
+from dspark.app.launcher.kubernetes.rollout import POLL_S, NotReadyError, Progress, Rollout
 from dspark.errors import UserError
 
 

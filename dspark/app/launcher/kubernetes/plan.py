@@ -9,12 +9,13 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from dspark.app.launcher import manifests, offers, workloads
+from dspark.app.launcher import offers
 from dspark.app.launcher.cluster import ROUTER, WORKER, Cluster
-from dspark.app.launcher.kubectl import Kubectl
-from dspark.app.launcher.kubernetes_objects import ClusterObjects, foreign_error, is_owned
-from dspark.app.launcher.manifests import Object, name_of, service_of
-from dspark.app.launcher.workloads import Workload
+from dspark.app.launcher.kubernetes import manifests, workloads
+from dspark.app.launcher.kubernetes.kubectl import Kubectl
+from dspark.app.launcher.kubernetes.manifests import Object, name_of, service_of
+from dspark.app.launcher.kubernetes.objects import ClusterObjects, foreign_error, is_owned
+from dspark.app.launcher.kubernetes.workloads import Workload
 from dspark.errors import UserError
 
 _LEADER_WORKER_SET_NAME = "leaderworkerset.sigs.k8s.io/name"

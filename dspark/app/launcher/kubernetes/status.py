@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from dspark.app.launcher import workloads
 from dspark.app.launcher.cluster import ROUTER
-from dspark.app.launcher.kubernetes_events import find_refusals
-from dspark.app.launcher.kubernetes_objects import ClusterObjects
-from dspark.app.launcher.manifests import Object, name_of
+from dspark.app.launcher.kubernetes import workloads
+from dspark.app.launcher.kubernetes.events import find_refusals
+from dspark.app.launcher.kubernetes.manifests import Object, name_of
+from dspark.app.launcher.kubernetes.objects import ClusterObjects
 
 
 def describe(

@@ -7,13 +7,15 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from dspark.app.launcher import control, kubernetes_location, manifests, starting, state
+from dspark.app.launcher import control, starting, state
 from dspark.app.launcher.cluster import Cluster
 from dspark.app.launcher.control import Control
-from dspark.app.launcher.kubectl import Kubectl
-from dspark.app.launcher.kubernetes_objects import FILE_NOTE, OBJECTS_NOTE, read_note
-from dspark.app.launcher.kubernetes_plan import Plan
-from dspark.app.launcher.manifests import Object
+from dspark.app.launcher.kubernetes import location as kubernetes_location
+from dspark.app.launcher.kubernetes import manifests
+from dspark.app.launcher.kubernetes.kubectl import Kubectl
+from dspark.app.launcher.kubernetes.manifests import Object
+from dspark.app.launcher.kubernetes.objects import FILE_NOTE, OBJECTS_NOTE, read_note
+from dspark.app.launcher.kubernetes.plan import Plan
 from dspark.errors import UserError
 
 

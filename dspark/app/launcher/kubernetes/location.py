@@ -9,7 +9,7 @@ from pathlib import Path
 from dspark.app.launcher import cluster_file
 from dspark.app.launcher.cluster import BACKENDS, Kubernetes
 from dspark.app.launcher.file_section import Section
-from dspark.app.launcher.kubectl import Kubectl
+from dspark.app.launcher.kubernetes.kubectl import Kubectl
 from dspark.app.options import config_file
 from dspark.errors import UserError
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from dspark.app.launcher.kubectl import Kubectl
-from dspark.app.launcher.manifests import Object
-from dspark.app.launcher.workloads import Workload
+from dspark.app.launcher.kubernetes.kubectl import Kubectl
+from dspark.app.launcher.kubernetes.manifests import Object
+from dspark.app.launcher.kubernetes.workloads import Workload
 from dspark.errors import UserError
 
 FAILED_CREATE = "FailedCreate"

@@ -18,8 +18,8 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from time import monotonic, sleep
 
-from dspark.app.launcher.kubectl import Kubectl
-from dspark.app.launcher.manifests import INSTANCE, MANAGED_BY, Object
+from dspark.app.launcher.kubernetes.kubectl import Kubectl
+from dspark.app.launcher.kubernetes.manifests import INSTANCE, MANAGED_BY, Object
 from dspark.errors import UserError
 
 DURATION_S = 30
