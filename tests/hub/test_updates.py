@@ -64,6 +64,18 @@ def test_a_model_is_updated_together_with_its_companion(hub, companion):
     assert update("org/Tiny:Q8_0", with_companions=False).with_name(companion).read_bytes() == b"new companion"
 
 
+def test_an_update_takes_the_companion_that_was_in_use_and_not_a_better_ranked_one(hub):
+    best, used = "dspark-m-Q8_0.gguf", "dspark-m-F16.gguf"
+    hub.files = {"m-Q8_0.gguf": b"old", best: b"refused", used: b"old companion"}
+    for name in ("Q8_0", used):
+        locate(f"org/Tiny:{name}").download()
+    hub.commit = NEW_COMMIT
+    hub.files = {"m-Q8_0.gguf": b"new", best: b"refused", used: b"new companion"}
+    updated = update("org/Tiny:Q8_0")
+    assert updated.with_name(used).read_bytes() == b"new companion"
+    assert not updated.with_name(best).exists()
+
+
 def test_another_programs_download_of_another_file_does_not_replace_a_checkpoint(hub):
     snapshot = locate("org/Tiny").download()
     hub.commit = NEW_COMMIT

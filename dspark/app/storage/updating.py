@@ -6,7 +6,7 @@ only once all of that has succeeded.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from dspark.drafters.mtp import companion
 from dspark.drafters.on_llama_cpp import finding
@@ -33,8 +33,8 @@ def update(name: str, check: Callable[[hub.Located], object] | None, *, with_dra
         unchanged = [file for file in companions if versions.is_unchanged(old_snapshot, listed, file)]
         versions.link_files(old_snapshot, listed.snapshot, unchanged)
         for method in finding.METHODS:
-            if with_drafter and companion.ranked(old_names, old_model, method):
-                _download_drafter(listed, newest.model, method)
+            if with_drafter and (old_drafters := companion.ranked(old_names, old_model, method)):
+                _download_drafter(listed, newest.model, method, old_drafters)
     if with_mmproj and (encoder := mmproj.find_in_repository(hub.Located(newest.path, listed))):
         encoder.download()
     newest.download()
@@ -45,7 +45,10 @@ def _list_model_files(listed: Listing) -> set[str]:
     return {part for model in gguf_names.models(list(listed.files)) for part in gguf_files(model)}
 
 
-def _download_drafter(listed: Listing, model: str, method: str) -> None:
-    if ranked := companion.ranked(listed.files, model, method):
+def _download_drafter(listed: Listing, model: str, method: str, old_drafters: Collection[str]) -> None:
+    """Download the companion that the old version had, since a better ranked one may have been refused, or the best."""
+    ranked = companion.ranked(listed.files, model, method)
+    wanted = [file for file in ranked if file in old_drafters] or ranked
+    if wanted:
         with hub.explained(listed.repository):
-            hub.fetch_weights(listed, f"{ranked[0]} of {listed.repository}", gguf_files(ranked[0]))
+            hub.fetch_weights(listed, f"{wanted[0]} of {listed.repository}", gguf_files(wanted[0]))
