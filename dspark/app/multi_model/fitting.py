@@ -12,6 +12,7 @@ from dspark.errors import UserError
 from dspark.process import host_memory
 from dspark.startup import admission, encoder_choice, memory, speculative, steps
 from dspark.startup.described_target import DescribedTarget
+from dspark.startup.drafter_choice import CompanionTerms
 from dspark.startup.layout import PREFERRED_CONTEXT_TOKENS
 from dspark.startup.memory_use import GIB, Memory
 from dspark.startup.pair import Pair
@@ -39,6 +40,7 @@ class TrialPlanner:
     workers: int
     names_workers: bool
     draft_shortlist: int | None
+    draft_block_size: int | None = None
 
     def plan(self, pair: Pair) -> Fit:
         """Plan with the memory that is free now. Raises UserError for what no eviction could remedy."""
@@ -71,6 +73,7 @@ class TrialPlanner:
             _say_nothing,
             worker_origin=WorkerOrigin.USER if self.names_workers else WorkerOrigin.CALLER,
             local_workers=self.workers if self.draft_shortlist is None else 0,
+            terms=CompanionTerms(process_setup.draft_engine_options(self.options), self.draft_block_size),
         )
         request = model_setup.image_request(self.options)
         return replace(pair, encoder=encoder_choice.choose(target, request, _say_nothing, has_paired_rank=False))

@@ -52,6 +52,7 @@ def _wait_for_memory(start: single.Start, gateway: gateway_link.GatewayLink) -> 
         workers=start.worker_count,
         names_workers=start.verifier_options.names_workers,
         draft_shortlist=start.verifier_options.drafting.draft_shortlist,
+        draft_block_size=start.verifier_options.drafting.draft_block_size,
     )
     target: DescribedTarget | None = None
 
