@@ -214,6 +214,11 @@ def locate_draft_model(model: Sibling, *, retry_hub: bool = False) -> tuple[str,
     return _find_downloadable_name(model, retry_hub), f"a download of {model.download_mb:,} MB"
 
 
+def read_small_draft_model(target: TargetOutline) -> tuple[str, DrafterSpec]:
+    """Return the name and the spec of the best small draft model that can be had. Raises NoDrafterError for none."""
+    return _find_small_draft_model(target, _Reporter(_say_nothing, _DRAFTER_OPTION), retry_hub=False)
+
+
 def _find_default_drafter(
     target_name: str,
     reporter: _Reporter,
@@ -253,13 +258,19 @@ def _find_default_drafter(
         return str(shipped), None
 
     # 5. A small draft model.
-    *preferred, last_resort = _list_draft_models(target, reporter.option, only_sibling=without_workers)
+    return _find_small_draft_model(target, reporter, retry_hub=chosen_separately, only_sibling=without_workers)
+
+
+def _find_small_draft_model(
+    target: TargetOutline, reporter: _Reporter, *, retry_hub: bool, only_sibling: bool = False
+) -> tuple[str, DrafterSpec]:
+    *preferred, last_resort = _list_draft_models(target, reporter.option, only_sibling=only_sibling)
     for model in preferred:
         try:
-            return _read_draft_model(model, target, reporter, chosen_separately)
+            return _read_draft_model(model, target, reporter, retry_hub)
         except DraftModelUnavailableError as error:
             reporter.say(f"warning: trying another draft model, because {error}")
-    return _read_draft_model(last_resort, target, reporter, chosen_separately)
+    return _read_draft_model(last_resort, target, reporter, retry_hub)
 
 
 def _read_requested_mtp_head(target_name: str, target: TargetOutline, say: Callable[[str], None]) -> DrafterSpec:
@@ -367,16 +378,18 @@ def describe_unused_companion(method: str, reason: str) -> str:
 def _check_guests_can_run(spec: GraphSpec, target: TargetOutline, guests: GuestReleases) -> None:
     """Raise ModelConfigError if a guest without llama.cpp could run the next choice, but not this companion.
 
-    A server sends all its workers the same kind of context, so one guest cannot get that choice by itself.
+    A machine of an earlier release may also be invited after the start. If the next choice is a draft model, it then
+    gets that by itself (`dspark.app.joining.fallback_drafter`). It cannot get a bundled drafter, whose taps differ.
     """
     if guests is GuestReleases.NO_GUESTS or spec.graph.is_head:
         return
-    if not small_models(target) and model_fingerprint(target) not in SHIPPED:
+    has_bundled_drafter = model_fingerprint(target) in SHIPPED
+    if not has_bundled_drafter and not small_models(target):
         return
     remedy = f"insist with --drafter {spec.location.as_posix()}"
     if spec.packed is None:
         raise ModelConfigError(f"a paired machine would need llama.cpp for it: {remedy}")
-    if guests is GuestReleases.MAYBE_EARLIER:
+    if has_bundled_drafter or guests is GuestReleases.MAYBE_EARLIER:
         raise ModelConfigError(
             f"a paired or invited machine may have a dspark before 0.9, which needs llama.cpp for it: {remedy}"
         )

@@ -20,9 +20,10 @@ from dspark.models.segments import FINAL_NORM
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.startup import drafter_choice
 from dspark.startup.described_target import DescribedTarget
-from dspark.startup.drafter_choice import ANY_COMPANION, CompanionTerms
+from dspark.startup.drafter_choice import ANY_COMPANION, CompanionTerms, GuestReleases
 from dspark.startup.encoder_choice import EncoderChoice
 from dspark.startup.larger_drafters import LargerModel, list_larger_models
+from dspark.startup.siblings import small_models
 from dspark.startup.speculative import (
     SUFFIX,
     NoDrafterError,
@@ -163,7 +164,9 @@ def find_pair(
     if drafter is None:
         return Pair(target, chosen, None)
 
-    drafter = replace(drafter, depth=min(drafter.depth, max_depth))
+    has_guests = terms.guests is not GuestReleases.NO_GUESTS
+    has_fallback = has_guests and companion is not None and not is_named and bool(small_models(target.outline))
+    drafter = replace(drafter, depth=min(drafter.depth, max_depth), has_fallback=has_fallback)
     pair = Pair(
         target,
         chosen,

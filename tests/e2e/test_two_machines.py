@@ -18,6 +18,7 @@ import pytest
 
 from dspark.pairing.addresses import DEFAULT_PORT
 from dspark.pairing.store import Store, fingerprint
+from tests.drafters.on_llama_cpp import tiny
 from tests.launcher.hosts import Network
 from tests.manual.blocks import commands_in
 from tests.pairing.relays import spoil_pairing
@@ -239,3 +240,39 @@ def test_texts_stay_the_same_while_the_laptop_changes_to_a_larger_model(machines
     wait_until(lambda: machines.laptop_row()["draft_model"] == f"{larger} in int4", 120)
     machines.the_laptop_drafts()
     assert not [line for line in server.lines if "refused" in line]
+
+
+EARLIER_LAPTOP = """
+import os
+from dspark.app.joining.paired_machines import PairedMachines
+from dspark.drafters.on_llama_cpp.kind import GraphSpec
+from dspark.startup import drafter_choice, siblings
+os.environ["DSPARK_LLAMA_CPP"] = "0"
+siblings.sibling_of = lambda target: siblings.Sibling({sibling!r}, download_mb=0)
+PairedMachines.find_guest_releases = lambda self: drafter_choice.GuestReleases.CURRENT
+if os.environ["HOME"].endswith("laptop"):
+    GraphSpec.runs_packed = lambda self, options: False
+"""
+"""The laptop needs llama.cpp for a companion, as releases before 0.9 do, and the server's start did not expect it."""
+
+
+@pytest.mark.expensive
+def test_a_laptop_that_cannot_run_the_companion_gets_a_draft_model(machines, tmp_path):
+    for name in ("target", "sibling"):
+        (tmp_path / name).mkdir()
+    target, _ = tiny.dspark(tmp_path / "target")
+    sibling = shutil.copy(target, tmp_path / "sibling")
+    with (tmp_path / "sitecustomize.py").open("a") as patches:
+        patches.write(EARLIER_LAPTOP.format(sibling=sibling))
+    options = "--threads 1 --max-context 256 --fixed-depth --draft-deadline-ms 600000"
+    server = machines.start(machines.desktop, f"{SERVE} {target} {options}")
+    code = server.wait_for(r"dspark join (\d+-\S+)")
+    server.wait_for("(ready:)")
+    assert any("drafts come from the DSpark" in line for line in server.lines), server.lines
+    machines.start(machines.laptop, f"dspark join 10.77.0.1 {code} --threads 1")
+
+    server.wait_for("(laptop gets the draft model)")
+    machines.the_laptop_drafts()
+    assert machines.laptop_row()["draft_model"] == sibling
+    assert machines.laptop_row()["last_error"] is None
+    assert not [line for line in server.lines if "laptop is lost" in line]

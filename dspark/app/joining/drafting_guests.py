@@ -7,6 +7,7 @@ from collections import defaultdict
 from dataclasses import replace
 from functools import cache, partial
 
+from dspark.app.joining.fallback_drafter import FallbackDrafter
 from dspark.app.joining.model_choice import ModelChoice
 from dspark.app.joining.offering import TaskPublisher
 from dspark.pairing.host import GuestState, Host
@@ -29,6 +30,7 @@ class DraftingGuests:
     def __init__(self, host: Host, publisher: TaskPublisher, pair: Pair) -> None:
         self._host = host
         self._model_choices: dict[bytes, ModelChoice] = defaultdict(lambda: ModelChoice(host, publisher, pair))
+        self._fallback = FallbackDrafter(host, publisher, pair)
         self._told_unused: set[bytes] = set()
         self._logged_failures: dict[bytes, str] = {}
         self._has_companion = pair.companion_method is not None
@@ -44,15 +46,15 @@ class DraftingGuests:
             because = f", because {guest.disconnect_reason}" if guest.disconnect_reason else ""
             return PairedMachine(WorkerStatus(guest.name, "away", 0, None, note=f"It is away{because}."))
 
-        larger = self._model_choices[guest.key].larger
+        substitute = self._fallback.update(guest) or self._model_choices[guest.key].larger
         default_task = self._host.task
         phase: Phase = guest.status.phase
         if default_task is not None and guest.status.previous_task == default_task.number:
             phase = "ready"
-            larger = None
+            substitute = None
         elif default_task is not None and guest.status.task == default_task.number:
-            larger = None
-        elif larger is None or guest.status.task != larger.task.number:
+            substitute = None
+        elif substitute is None or guest.status.task != substitute.task.number:
             phase = "idle"
         note = _describe_phase(phase, guest.status)
         round_trip_ms = None if guest.round_trip_ms is None else round(guest.round_trip_ms, 2)
@@ -63,7 +65,7 @@ class DraftingGuests:
         endpoint = self._endpoint_for(guest.key, DRAFTS) if phase == "ready" else None
         on_report = partial(self._on_report, guest)
         machine = PairedMachine(status, endpoint, joined_for_speed=COMPUTE in guest.services, on_report=on_report)
-        return replace(machine, drafter=larger.drafter, model=larger.quality) if larger else machine
+        return replace(machine, drafter=substitute.drafter, model=substitute.quality) if substitute else machine
 
     def _log_failure(self, guest: GuestState, reason: str) -> None:
         """Say why a guest cannot draft, but not again for each of its retries."""

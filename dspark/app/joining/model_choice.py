@@ -52,8 +52,8 @@ MAX_ADDED_REJECTION_RATE = 0.35
 """The rise of the rejection rate that is blamed on the larger model. A smaller one may be due to harder texts."""
 
 
-class LargerDrafter(NamedTuple):
-    """A downloaded draft model, as the guest and the verifier need it."""
+class GuestDrafter(NamedTuple):
+    """A downloaded draft model that a guest runs in place of the server's drafter, as both of them need it."""
 
     task: Task
     drafter: ResolvedDrafter
@@ -64,12 +64,12 @@ class ModelChoice:
     """The choice of one guest's draft model. Only one thread may call it at a time, and no call blocks."""
 
     def __init__(self, host: Host, publisher: TaskPublisher, pair: Pair) -> None:
-        self.larger: LargerDrafter | None = None
+        self.larger: GuestDrafter | None = None
         """The model that the guest has been told to run, or None for the default one."""
         self._host = host
         self._publisher = publisher
         self._pair = pair
-        self._download: Future[LargerDrafter] | None = None
+        self._download: Future[GuestDrafter] | None = None
         self._has_tried = False
         self._default_workload: Workload | None = None
         self._target_changes = 0
@@ -104,7 +104,7 @@ class ModelChoice:
             f"a pass should take it {candidate.pass_time_ratio * speed.pass_us / 1e3:.0f} ms, "
             f"and a verification takes {1e3 * workload.target_s:.0f} ms"
         )
-        download: Future[LargerDrafter] = Future()
+        download: Future[GuestDrafter] = Future()
 
         def prepare() -> None:
             try:
@@ -118,7 +118,7 @@ class ModelChoice:
         # An executor's thread would keep the process from exiting during the download.
         threading.Thread(target=prepare, name="larger-drafter", daemon=True).start()
 
-    def _prepare(self, guest: GuestState, candidate: Candidate, why: str) -> LargerDrafter:
+    def _prepare(self, guest: GuestState, candidate: Candidate, why: str) -> GuestDrafter:
         """Download and check the model, and build its task. This runs in a thread of its own."""
         pair = self._pair
         assert pair.drafter is not None
@@ -130,9 +130,9 @@ class ModelChoice:
         task = self._publisher.build_variant(
             replace(pair, drafter=drafter), candidate.name, candidate.precision.quantization
         )
-        return LargerDrafter(task, drafter, candidate.quality)
+        return GuestDrafter(task, drafter, candidate.quality)
 
-    def _send_larger(self, guest: GuestState, download: Future[LargerDrafter]) -> None:
+    def _send_larger(self, guest: GuestState, download: Future[GuestDrafter]) -> None:
         self._download = None
         if error := download.exception():
             _log(guest, f"keeps its draft model although a larger one should be faster, because {error}")
@@ -140,7 +140,7 @@ class ModelChoice:
         self.larger = download.result()
         self._host.set_guest_task(guest.key, self.larger.task)
 
-    def _find_loss(self, guest: GuestState, report: MachineReport, larger: LargerDrafter) -> str | None:
+    def _find_loss(self, guest: GuestState, report: MachineReport, larger: GuestDrafter) -> str | None:
         """Return why the larger model has lost, or None if it has not."""
         name = larger.quality.name
         reading = report.reading

@@ -90,6 +90,12 @@ class TaskPublisher:
         options = self.task.options.model_copy(update={"draft_quantization": quantization, "report_speed": None})
         return self._build_task(pair, options).model_copy(update={"draft_model": shown(name)}).numbered()
 
+    def build_fallback(self, pair: Pair) -> Task:
+        """Return a task with the draft model of `pair`, which guests of every release take, and serve its pieces."""
+        assert self.task is not None
+        options = self.task.options.model_copy(update={"draft_block_size": None})
+        return self._build_task(pair, options).numbered()
+
     def _publish_when_needed(
         self, host: Host, pair: Pair, build_options: Callable[[], Options], stop: threading.Event
     ) -> None:

@@ -57,7 +57,7 @@ class PairedMachines:
         releases = self.host.list_releases()
         if self.joining.invite or any(release is None or _BEFORE_0_9.match(release) for release in releases):
             return GuestReleases.MAYBE_EARLIER
-        return GuestReleases.CURRENT if releases else GuestReleases.NO_GUESTS
+        return GuestReleases.CURRENT
 
     def invitation_lines(self) -> list[str]:
         return inviting.invitation_lines(self.host)

@@ -80,7 +80,7 @@ class DraftClient:
                 worker_limit=window,
                 tail=spec.tail,
                 draft_window=draft_window,
-                scoped=self.reads_tokens,
+                scoped=self.reads_tokens or drafter.has_fallback,  # a draft model keeps the prefixes that it has read
                 skips_unread=skips_unread,
             )
         self._resumes = self.reads_tokens and store is not None and positions_read(spec) is None

@@ -102,6 +102,8 @@ class DraftLease:
     """Whether the worker holds the slot."""
     is_length_limited: bool = False
     """Whether its worker fails at the end of its context, as those up to 0.4.0 do. Later ones slide a window."""
+    has_draft_model: bool = False
+    """Whether its worker reads no taps, and so may end a chain early. In one pool, other workers may read them."""
     lost: bool = False
     """Whether the slot's generation has died. A reset is then due at `retry_ns`."""
     losses: int = 0

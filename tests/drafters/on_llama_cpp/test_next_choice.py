@@ -19,7 +19,7 @@ from dspark.models.engines.engine import Options
 from dspark.models.engines.llama_cpp import llama_install, probe
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.pairing.host import GuestState
-from dspark.startup import drafter_choice, steps
+from dspark.startup import drafter_choice, siblings, steps
 from dspark.startup.drafter_choice import CompanionTerms, GuestReleases
 from dspark.startup.memory_use import Memory
 from dspark.startup.request import MemoryRequest
@@ -225,11 +225,18 @@ def test_a_guest_of_an_earlier_release_keeps_its_drafter(releases, invite, takes
     paired = PairedMachines(SimpleNamespace(list_releases=lambda: releases), Joining(invite=invite), None)
     terms = CompanionTerms(guests=paired.find_guest_releases())
     assert choose(target, terms=terms)[0].companion_method == "dspark"  # there is nothing else that it could run
-    monkeypatch.setitem(drafter_choice.SHIPPED, drafter_choice.model_fingerprint(str(target)), target.parent / "absent")
-    _, said = choose(target, terms=terms)
-    assert (terms.guests is GuestReleases.CURRENT) == takes_companion
-    assert any("the bundled DSpark drafter" in line for line in said) != takes_companion
+    monkeypatch.setattr(siblings, "sibling_of", lambda _: siblings.Sibling(str(target), download_mb=0))
+    pair, said = choose(target, terms=terms)
+    assert (pair.companion_method == "dspark") == takes_companion
+    assert pair.drafter.has_fallback == takes_companion  # for a machine that is invited later
     assert (f"insist with --drafter dspark:{target}" in said[0]) != takes_companion
+
+
+@pytest.mark.parametrize("guests", GuestReleases)
+def test_a_server_with_guests_prefers_the_bundled_drafter_which_no_guest_can_get_by_itself(guests, target, monkeypatch):
+    monkeypatch.setitem(drafter_choice.SHIPPED, drafter_choice.model_fingerprint(str(target)), target.parent / "absent")
+    _, said = choose(target, terms=CompanionTerms(guests=guests))
+    assert any("the bundled DSpark drafter" in line for line in said) == (guests is not GuestReleases.NO_GUESTS)
 
 
 def test_the_host_logs_once_why_a_guest_cannot_draft(target, caplog):

@@ -153,7 +153,7 @@ class Rounds:
             request.commit_token,
             end,
             lease.known - end,
-            lease.raw_taps(end),
+            b"" if lease.has_draft_model else lease.raw_taps(end),
             lease.raw_tokens(end) if self._reads_tokens else b"",
         )
         item.__post_init__()  # the checks of its fields, which a maker leaves out
