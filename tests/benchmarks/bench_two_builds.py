@@ -13,8 +13,9 @@ from contextlib import ExitStack
 
 import numpy as np
 
-PASSES = {"verification": (4, 40), "prefill": (64, 8)}
+PASSES = {"decoding": (1, 40), "verification": (4, 80), "prefill": (32, 30)}
 """The tokens of each kind of pass, and the number of its pairs."""
+RESAMPLES = 1000
 PROGRAM = """
 import sys, time
 from dspark.models.engines import register
@@ -53,6 +54,12 @@ def compare_passes(builds, token_count, pair_count):
     return ratios
 
 
+def summarize(ratios):
+    """Return the median of the ratios, and its standard error by the bootstrap."""
+    resampled = np.random.default_rng(0).choice(ratios, (RESAMPLES, len(ratios)))
+    return np.median(ratios), np.median(resampled, axis=1).std()
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("other_python")
@@ -68,8 +75,8 @@ def main():
         for name, process in builds.items():
             print(f"{name} build: {process.stdout.readline().strip()}")
         for kind, (token_count, pair_count) in PASSES.items():
-            quartiles = np.percentile(compare_passes(builds, token_count, pair_count), [50, 25, 75])
-            print("{} speed over the other build: {:.3f} (quartiles {:.3f} to {:.3f})".format(kind, *quartiles))
+            median, standard_error = summarize(compare_passes(builds, token_count, pair_count))
+            print(f"{kind} speed over the other build: {median:.3f} (standard error {standard_error:.3f})")
 
 
 if __name__ == "__main__":
