@@ -78,6 +78,10 @@ class Description(TargetSizes):
 
     It is set only for a loaded target whose saved entries can be written to a file.
     """
+    earlier_layout: str = ""
+    """The `layout` under which dspark 0.8.0 stored this target's prefixes, if it was another. Those still restore."""
+    has_group_layout: bool = False
+    """Whether the `layout` is bound to how the model is divided, so that no other division can use its prefixes."""
     cuts_anywhere: bool = False
     """Whether prefill chunks and cached prefixes may end at any position.
 
@@ -105,6 +109,8 @@ class Description(TargetSizes):
     """The longest image span that the engine takes, or None if it may divide a span among several passes."""
     pipeline_stages: int = 1
     """The number of pipeline stages that work on a pass at the same time. Each needs a prefill chunk to stay busy."""
+    host_cache_share: float = 1.0
+    """The share of the bytes of KV entries that lies in this process. Other pipeline stages hold the rest."""
 
     @property
     def ring_positions(self) -> int:

@@ -3,14 +3,17 @@
 import functools
 from contextlib import contextmanager
 from dataclasses import replace
+from unittest.mock import patch
 
 import numpy as np
 import pytest
 
 from dspark.errors import GroupBrokenError
+from dspark.models import saved
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import layer_ranges, register
 from dspark.models.engines.engine import Options
+from dspark.models.engines.packed.network import PackedNetwork
 from dspark.models.files.stored_tensor import Stack
 from dspark.models.segments import FINAL_NORM, ImageSpan, Segment
 from dspark.startup.memory_use import CacheShape
@@ -63,6 +66,8 @@ def chat(target, with_image=True):
     if description.pipeline_stages > 1:  # as the disk tier does
         entries = entries.collect()
         state = state and state.collect()
+    if not description.has_group_layout:  # a saved prefix then fits every cut
+        results.append([description.layout, *(array.tobytes() for array in (*entries, *(state or ())))])
     target.free_slot(cache, 0)
     target.restore_kv(cache, entries, 2, 104)
     if state:
@@ -138,16 +143,58 @@ def test_suppressed_tokens_stay_suppressed():
 
 
 @pytest.mark.expensive
-def test_the_cuts_can_move_on_the_same_connections_and_name_another_layout():
+def test_the_cuts_can_move_on_the_same_connections():
     engine = open_engine(source_named("qwen3.5"))
     expected = chat(engine.load(POSITIONS))
-    layouts = set()
     with pipeline_of(2, lambda: open_engine(engine.source)) as pipeline:
         for cut in (4, 1, 4):
             staged = pipeline.load(engine, POSITIONS, [range(cut), range(cut, LAYERS)])
             assert chat(staged) == expected
+
+
+def test_the_layout_names_kv_transforms_even_if_the_hosts_layers_have_none():
+    source = make_source(replace(FAMILIES["qwen2"], qkv_bias=False))
+    has_transforms = iter([False, True, True])  # the host's layers, the other stage's, and the whole target's
+
+    def load_with_transforms(engine, *arguments):
+        with patch.object(PackedNetwork, "add_kv_transforms", return_value=next(has_transforms)):
+            return engine.load_stage(POSITIONS, *arguments) if arguments else engine.load(POSITIONS)
+
+    engine = open_engine(source, kv_cache_dtype="int8")
+    cut = divide_evenly(LAYERS, 2)
+    last = load_with_transforms(engine, cut[1])
+    first = load_with_transforms(engine, cut[0])
+    whole = load_with_transforms(engine)
+    assert engine.join_stages(last, cut, [first.description.layout]).layout == whole.description.layout
+    assert last.description.layout != whole.description.layout
+
+
+def test_a_stage_of_another_arithmetic_binds_saved_prefixes_to_the_cut():
+    engine = open_engine(source_named("qwen3.5"))
+    whole = engine.load(POSITIONS)
+    other = open_engine(engine.source)
+    other.portable_kernels = "avx512"  # as dspark 0.8.0 names them
+    layouts = {whole.description.layout}
+    with pipeline_of(2, lambda: other) as pipeline:
+        for cut in (4, 1):
+            staged = pipeline.load(engine, POSITIONS, [range(cut), range(cut, LAYERS)])
+            assert chat(staged)[-2:] == chat(whole)[-2:]
             layouts.add(staged.description.layout)
-    assert len(layouts) == 2
+    assert len(layouts) == 3
+
+
+@pytest.mark.parametrize("name", ["qwen3.5", "gemma3"])
+def test_stages_refuse_saved_bytes_of_another_size_and_go_on(name):
+    with whole_and_staged(lambda: open_engine(source_named(name)), 2) as (whole, staged):
+        cache = whole.new_cache(1, POSITIONS)
+        whole.forward(cache, [Segment(0, 0, PROMPT[:40], 40)])
+        header, data = whole.save_state(cache, 0, 40)
+        huge = saved.encode_header(0, 1 << 60, *[9][: header.nbytes // 8 - 2])
+        cache = staged.new_cache(1, POSITIONS)
+        for wrong in ([header, data[:-4]], [huge, data], [header[:8], data], [header]):
+            with pytest.raises(ValueError, match="saved"):
+                staged.restore_state(cache, wrong, 0)
+        staged.restore_state(cache, [header, data], 0)
 
 
 def test_the_facts_name_the_stages_kernels_if_they_differ():

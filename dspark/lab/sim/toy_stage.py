@@ -60,6 +60,9 @@ class ToyStageEngine:
     def load_stage(self, _positions: int, layers: range) -> ToyStage:
         return ToyStage(self._target, layers, self._group, self._ledger, self._compute)
 
+    def join_stages(self, _last: ToyStage, _cut: Sequence[range], _layouts: Sequence[str]) -> None:
+        """Return no converter, since a toy cache has no layers."""
+
     def _read_text_with_drafts(self, slot: int) -> Committed | None:
         """Return what a slot may attend to. A micro-batch can begin within a round, after some of its drafts."""
         text = self._read_committed_text(slot)

@@ -32,9 +32,10 @@ class SavedHandle(RemoteSaved):
     leader: CacheLeader
     name: int
     max_bytes: int
+    is_state: bool
 
     def collect(self) -> Saved:
-        return self.leader.collect(self.name, self.max_bytes + _HEADER_BYTES)
+        return self.leader.collect(self.name, self.max_bytes + _HEADER_BYTES, is_state=self.is_state)
 
 
 class CacheLeader(ABC):
@@ -50,8 +51,8 @@ class CacheLeader(ABC):
         self._names = count_from(1)
 
     @abstractmethod
-    def collect(self, name: int, max_share_bytes: int) -> Saved:
-        """Return what all processes have saved under this name, in the format of `stored_shares`."""
+    def collect(self, name: int, max_share_bytes: int, *, is_state: bool) -> Saved:
+        """Return what all processes have saved under this name, in the format that the target's layout names."""
 
     @abstractmethod
     def _change(self, plan: plans.CachePlan) -> None:
@@ -96,7 +97,7 @@ class CacheLeader(ABC):
 
     def _save(self, plan: plans.SaveRows | plans.SaveState, max_bytes: int) -> SavedHandle:
         self._change(plan)
-        handle = SavedHandle(self, plan.name, max_bytes)
+        handle = SavedHandle(self, plan.name, max_bytes, is_state=isinstance(plan, plans.SaveState))
         self._handles[plan.name] = handle
         return handle
 

@@ -103,6 +103,7 @@ def _describe_group(group: RankGroup, config: DecoderConfig, share: Share, local
         position_bytes=sum(position_bytes),
         saved_state_bytes=sum(state_bytes),
         layout=f"{local.layout}; ranks {digests}" if local.layout else "",
+        has_group_layout=True,
     )
 
 
@@ -156,7 +157,7 @@ class GroupTarget(CacheLeader):
             return result
         return ForwardResult(cast(Logits, GroupLogits(self._rank, range(len(rows)))), result.taps)
 
-    def collect(self, name: int, max_share_bytes: int) -> Saved:
+    def collect(self, name: int, max_share_bytes: int, *, is_state: bool) -> Saved:
         with self._rank.leading(plans.Collect(name)):
             return stored_shares.collect(self._rank.group, self._rank.saved[name], max_share_bytes)
 

@@ -8,7 +8,10 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import chain
 
+from dspark.models.description import Description
 from dspark.models.engines.packed.engine import PackedEngine
+from dspark.models.engines.packed.saved_layers import SavedLayers
+from dspark.models.engines.packed.stage import PackedStage
 from dspark.models.segments import Segment
 from dspark.parallel.group import RankGroup
 from dspark.startup.memory_use import CacheShape
@@ -61,21 +64,16 @@ class Pipeline:
             replies = wait_for_replies()
             self._start()
         layouts = [reply.layout for reply in replies]
-        # Another cut gives each pipeline stage other bytes of a stored prefix.
-        digest = hashlib.blake2b(repr((list(layers), layouts)).encode(), digest_size=8).hexdigest()
-        description = replace(
-            last.whole,
-            suppressed_ids=last.description.suppressed_ids,
-            layout=f"{last.description.layout}; pipeline stages {digest}",
-            pipeline_stages=group.size,
-        )
+        saved_layers = engine.join_stages(last, layers, layouts)
+        description = _describe_pipeline(last, layers, layouts, saved_layers)
         hosts = [*group.hosts[1:], group.hosts[0]]
         all_kernels = [*(reply.kernels for reply in replies), engine.kernels]
         stages = [
             StageRecord(host, own, kernels, ExpectedTimes(sum(costs.layers[index].weight_bytes for index in own)))
             for host, own, kernels in zip(hosts, layers, all_kernels, strict=True)
         ]
-        target = PipelineTarget(self._relay, last, stages, description, micro_batches.estimate_overhead_tokens(config))
+        overhead_tokens = micro_batches.estimate_overhead_tokens(config)
+        target = PipelineTarget(self._relay, last, stages, description, overhead_tokens, saved_layers)
         target.forward(target.new_cache(1, 1), [Segment(0, 0, [0])])
         return target
 
@@ -96,3 +94,21 @@ class Pipeline:
         if not self._has_started:
             self._has_started = True
             self.group.on_start()
+
+
+def _describe_pipeline(
+    last: PackedStage, cut: Sequence[range], layouts: list[str], saved_layers: SavedLayers | None
+) -> Description:
+    """Describe all pipeline stages as one target. `layouts` are those of the stages before `last`."""
+    # This names the format in which each stage's bytes stand apart. Files of dspark 0.8.0 have it in their keys.
+    digest = hashlib.blake2b(repr((list(cut), layouts)).encode(), digest_size=8).hexdigest()
+    cut_layout = f"{last.description.layout}; pipeline stages {digest}"
+    return replace(
+        last.whole,
+        suppressed_ids=last.description.suppressed_ids,
+        layout=saved_layers.layout if saved_layers else cut_layout,
+        earlier_layout=cut_layout if saved_layers else "",
+        has_group_layout=saved_layers is None,
+        pipeline_stages=len(cut),
+        host_cache_share=last.description.position_bytes / max(1, last.whole.position_bytes),
+    )

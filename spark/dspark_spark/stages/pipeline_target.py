@@ -19,6 +19,7 @@ import numpy as np
 
 from dspark.models.description import PANEL, Description
 from dspark.models.engines.layer_ranges import select_taps
+from dspark.models.engines.packed.saved_layers import SavedLayers
 from dspark.models.engines.packed.stage import PackedStage
 from dspark.models.saved import Saved
 from dspark.models.segments import ForwardResult, Segment, Taps
@@ -33,6 +34,8 @@ from dspark_spark.stages.relay import Call, Relay
 
 _SLOWEST_LINK_BYTES_PER_S = 1e6
 """The rate for which the time limit of a request allows, in addition to the step deadline."""
+_WHOLE_TARGET_ARRAYS = 2
+"""The arrays that the whole target saves: a header and the data. The format of `stored_shares` has more."""
 _BUSY_HALF_LIFE_S = 10.0
 """The time of later passes after which a pass counts half in the busy shares."""
 
@@ -81,6 +84,7 @@ class PipelineTarget(CacheLeader):
     """A `SavingTarget` and a `WindowTarget`. Every method raises GroupBrokenError once a pipeline stage has failed.
 
     `last` is the host's own pipeline stage, and `stages` describes all of them in the order of their layers.
+    `saved_layers` gives saved prefixes the format of the whole target. Without it they have that of `stored_shares`.
     """
 
     def __init__(
@@ -90,6 +94,7 @@ class PipelineTarget(CacheLeader):
         stages: Sequence[StageRecord],
         description: Description,
         overhead_tokens: float,
+        saved_layers: SavedLayers | None,
     ) -> None:
         super().__init__(NamedCaches(last), description)
         self.report: list[dict[str, object]] = [
@@ -102,6 +107,7 @@ class PipelineTarget(CacheLeader):
         self._last = last
         self.stages = stages
         self._overhead_tokens = overhead_tokens
+        self._saved_layers = saved_layers
         self._passes_s = 0.0
 
     @property
@@ -146,12 +152,21 @@ class PipelineTarget(CacheLeader):
         self._record_pass(time.perf_counter() - started_s)
         return result
 
-    def collect(self, name: int, max_share_bytes: int) -> Saved:
+    def collect(self, name: int, max_share_bytes: int, *, is_state: bool) -> Saved:
         requests = [plans.Collect(name)] * (self._group.size - 1)
         limit_s = self._allow_for_bytes(max_share_bytes)
         replies = self._relay.ask_all(requests, messages.Collected, limit_s, max_share_bytes)()
         others = [[np.frombuffer(array, np.uint8) for array in reply.arrays] for reply in replies]
-        return stored_shares.join_shares([self._local.saved[name], *others])
+        own = self._local.saved[name]
+        if self._saved_layers is None:
+            return stored_shares.join_shares([own, *others])
+        for index, share in enumerate(others):
+            if not self._saved_layers.fits(index, share, own, is_state=is_state):
+                heartbeats = self._group.heartbeats
+                rank = index + 1
+                heartbeats.end(f"{heartbeats.name(rank)} has sent a prefix of the wrong size", rank)
+                self._group.check()
+        return self._saved_layers.join([*others, own], is_state=is_state)
 
     def _change(self, plan: plans.CachePlan) -> None:
         with self._group.together():
@@ -159,7 +174,10 @@ class PipelineTarget(CacheLeader):
             self._local.change_cache(plan)
 
     def _restore_stored(self, plan: plans.RestoreRows | plans.RestoreState, stored: Saved) -> bool:
-        own, *others = stored_shares.split_shares(stored, self._group.size)
+        if self._saved_layers is not None and len(stored) == _WHOLE_TARGET_ARRAYS:
+            *others, own = self._saved_layers.split(stored, is_state=isinstance(plan, plans.RestoreState))
+        else:
+            own, *others = stored_shares.split_shares(stored, self._group.size)
         with self._group.together():
             requests = [messages.RestoreStored(plan, [array.tobytes() for array in share]) for share in others]
             limit_s = self._allow_for_bytes(sum(array.nbytes for array in stored))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, cast
 
@@ -14,6 +14,7 @@ from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.engine import AUTO, PACKED, Options
 from dspark.models.engines.layer_ranges import LayerCost, ModelCosts
 from dspark.models.engines.packed import native_support, quantize
+from dspark.models.engines.packed.saved_layers import SavedLayers
 from dspark.models.engines.packed.stage import PackedStage
 from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.engines.packed.thread_tuner import make_thread_tuner
@@ -135,6 +136,18 @@ class PackedEngine(DecoderEngine):
             suppressed = self.source.suppressed_ids() if stage.is_last else ()
             return cast(PackedStage, self._finish_load(stage, suppressed))
 
+    def join_stages(self, last: PackedStage, cut: Sequence[range], layouts: Sequence[str]) -> SavedLayers | None:
+        """Return the converter between the saved bytes of pipeline stages and those of the whole target.
+
+        `layouts` are those of the stages before `last`. The result is None if any of them computes other bits than
+        this machine would, as one of an earlier release may.
+        """
+        all_layouts = [*layouts, last.description.layout]
+        # The whole target has KV transforms if any of its layers has.
+        if len({layout.replace(self._name_kv_transforms(), "") for layout in all_layouts}) > 1:
+            return None
+        return SavedLayers(self._config, cut, max(all_layouts, key=len), self._kv_bytes, last.whole.window)
+
     def _tensors(self) -> dict[str, StoredTensor]:
         """Return the tensors, each marked with the format that it gets when it is loaded."""
         stored = self.source.stored()
@@ -178,6 +191,9 @@ class PackedEngine(DecoderEngine):
         if any(tensor.is_rounded_to_16_bits for tensor in tensors.values()):
             self.layout += ", FP8 in 16 bits"  # dspark 0.8.0 stored its prefixes from such weights in fp32
         if model.has_kv_transforms:  # this depends on the weights, and so is not known earlier
-            self.layout += f", KV transforms {arithmetic.KV_TRANSFORM_VERSION}"
-            if self.source.config.qkv_bias:
-                self.layout += f", key biases {arithmetic.KEY_BIAS_VERSION}"
+            self.layout += self._name_kv_transforms()
+
+    def _name_kv_transforms(self) -> str:
+        """Return the part of the layout that says that some KV heads have a transform."""
+        key_biases = f", key biases {arithmetic.KEY_BIAS_VERSION}" if self.source.config.qkv_bias else ""
+        return f", KV transforms {arithmetic.KV_TRANSFORM_VERSION}{key_biases}"

@@ -85,8 +85,13 @@ class DiskTier:
         self._contexts = contexts
         self._taps = contexts.client.taps if contexts else None
         tap_layers = " ".join(map(str, contexts.client.drafter.config.target_layer_ids)) if contexts else ""
-        self._names = PrefixNames(files, target.layout, cache.hit_alignment, tap_layers)
-        self._writer = DiskWriter(files, self._names, model, cache, self._taps)
+        earlier = None
+        if target.earlier_layout:
+            earlier = PrefixNames(files, target.earlier_layout, cache.hit_alignment, tap_layers)
+        self._names = PrefixNames(files, target.layout, cache.hit_alignment, tap_layers, earlier)
+        # The writer overlooks the earlier files, so that a text which is used again gets files that fit every cut.
+        own_names = PrefixNames(files, target.layout, cache.hit_alignment, tap_layers)
+        self._writer = DiskWriter(files, own_names, model, cache, self._taps)
         self._loads: deque[_Load] = deque()
         self._just_copied = False
 
@@ -101,6 +106,11 @@ class DiskTier:
             sequence.loading = True
             self.has_work = True
             self._try_start(load)
+
+    def store(self, text: CachedText) -> None:
+        """Store what the folder lacks of a text that was handed over. The previous target may not have finished."""
+        self._writer.add_text(text)
+        self.has_work = True
 
     def stop_loading(self, sequence: Sequence) -> None:
         """Load nothing more for the request. Its text is still stored."""

@@ -43,11 +43,15 @@ class PrefixFile(NamedTuple):
 class PrefixNames:
     """Names the files of one target, and finds those that the folder has.
 
-    `layout` is that of the target's `Description`. `tap_layers` lists the layers that the drafter reads.
+    `layout` is that of the target's `Description`. `tap_layers` lists the layers that the drafter reads. The files
+    that have `earlier` names are found too, but none is named so.
     """
 
-    def __init__(self, files: PrefixFiles, layout: str, hit_alignment: int, tap_layers: str) -> None:
+    def __init__(
+        self, files: PrefixFiles, layout: str, hit_alignment: int, tap_layers: str, earlier: PrefixNames | None = None
+    ) -> None:
         self._files = files
+        self._earlier = earlier
         fingerprint = f"{MAGIC.hex()} {files.weights} {layout} {hit_alignment}"
         self._secrets = {
             kind: blake2b(f"{kind} {layers} {fingerprint}".encode(), key=files.secret).digest()
@@ -63,6 +67,12 @@ class PrefixNames:
 
     def find_file(self, kind: str, text: CachedText, start: int, end: int) -> PrefixFile:
         """Return the stored file that matches most of these positions, cut to the match. On a miss it covers none."""
+        found = self._find_own_file(kind, text, start, end)
+        if found.end == end or self._earlier is None:
+            return found
+        return max(found, self._earlier.find_file(kind, text, start, end), key=lambda file: file.end)
+
+    def _find_own_file(self, kind: str, text: CachedText, start: int, end: int) -> PrefixFile:
         found = self._match_name(self.name_file(kind, text, start, end))
         for image_end in reversed(text.images.list_cut_ends(found.end, min(end, found.end + BLOCK) - 1)):
             up_to_image = self._match_name(self.name_file(kind, text, start, image_end))
