@@ -48,7 +48,9 @@ from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.drafting.source import DraftSource
 from dspark_spark.engine.api import Delta
 from dspark_spark.engine.batch import Batch
+from dspark_spark.engine.cache import hand_over
 from dspark_spark.engine.cache.disk_tier import DiskTier
+from dspark_spark.engine.cache.hand_over import HandOverLimits
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
 from dspark_spark.engine.cache.state_cache import StateCache
 from dspark_spark.engine.cache.transfer_scheduler import TransferScheduler
@@ -159,6 +161,11 @@ class Engine:
             self.scheduler.list_requests,
             keeps_unused=settings.enable_prefix_caching,
         )
+        self._carried: hand_over.CarriedPrefixes | None = None
+        """The prefixes that the last target has handed over, until another is attached."""
+        self._prefill_tokens = 0
+        self._prefill_s = 0.0
+        """The time of the passes that have computed the `_prefill_tokens`."""
         self.disk_tier: DiskTier | None = None
         self.has_target = False
         self.attach_target(model)
@@ -209,8 +216,9 @@ class Engine:
         return min(1.0, self.cache.slots.count_cells(self.scheduler.sequences()) / capacity_tokens)
 
     def attach_target(self, model: Target) -> None:
-        """Compute with `model` from now on, starting with empty caches. If this raises, there is still no target.
+        """Compute with `model` from now on. If this raises, there is still no target.
 
+        The caches start with the prefixes that were handed over, if they have this target's bits, and else empty.
         Every target of an engine must be the same model on the same model engine, whole or on any number of ranks.
         """
         settings = self.settings
@@ -225,6 +233,11 @@ class Engine:
             logger.warning("--prefix-cache-dir is not used for now, because the machines lack the memory for a state")
             files = None
         self.disk_tier = DiskTier(files, model, cache, self.contexts) if files else None
+        if self._carried is not None:
+            for text in reversed(hand_over.put_in(self._carried, target, cache)):
+                if self.disk_tier is not None:
+                    self.disk_tier.store(text)
+            self._carried = None
         self.model = model
         self.cache = cache
         self.scheduler.attach_cache(cache)
@@ -238,14 +251,19 @@ class Engine:
             self.planner.change_target(time_pass)
         self.has_target = True
 
-    def detach_target(self) -> None:
-        """Drop every reference to the target and its caches, without calling it. No stage may run until there is one.
+    def detach_target(self, limits: HandOverLimits | None = None) -> None:
+        """Drop every reference to the target and its caches. No stage may run until there is one.
 
         Call this between two steps, or after the target has raised. The running requests wait as after a preemption,
         and the next target computes their committed tokens again. Whatever the step had not committed is discarded.
+
+        With `limits`, which need a call between two steps, the cached prefixes are first copied out for the next
+        target, including those of the running requests. Without them, the target is not called.
         """
         if not self.has_target:
             return
+        if limits is not None and self._cache_config.enabled and hand_over.can_hand_over(self.model.description):
+            self._carried = self._take_out_prefixes(limits)
         if self.stage in (Stage.VERIFY, Stage.JUDGE):
             for _, proposal in self.current_step.batch.decoding:
                 if proposal is not None:
@@ -262,6 +280,15 @@ class Engine:
         self.has_target = False
         self.disk_tier = None
         del self.model, self.cache, self._transfers
+
+    def _take_out_prefixes(self, limits: HandOverLimits) -> hand_over.CarriedPrefixes:
+        running = {text for _, text in self.cache.running.values()}
+        preemptions = self._tally.preemptions
+        for sequence in self.scheduler.sequences():
+            self.scheduler.suspend(sequence)
+        self._tally.preemptions = preemptions  # that metric tells of a full KV pool
+        token_s = self._prefill_s / self._prefill_tokens if self._prefill_tokens else math.inf
+        return hand_over.take_out(self.model, self.cache, limits, running, token_s)
 
     def run_stage(self, events: Iterable[Event], now_ns: int) -> StageOutput:
         """Take the events, and run one stage. The time from this call to the next counts as that stage's."""
@@ -424,7 +451,10 @@ class Engine:
             if not self.rounds.in_flight:  # a worker that wakes on this thread's core drafts before the send returns
                 self.stopwatch.split("send", "drafter", remaining_s)
         laps = self.stopwatch.end()
-        if not batch.prefilling:
+        if batch.prefilling:
+            self._prefill_tokens += sum(chunk for _, chunk in batch.prefilling)
+            self._prefill_s += laps.get("verify", 0.0)
+        else:
             self._transfers.pass_s = laps.get("verify", 0.0)
         is_typical = step.asked and not batch.prefilling and not self._tally.target_only["discarded"]
         if self.planner is not None and isinstance(self.link, DraftLink):  # a pool has leases to move in every step

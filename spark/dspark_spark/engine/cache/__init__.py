@@ -10,6 +10,7 @@ offloaded to RAM. Independently of that, it can be written to disk.
 - `ram_tier` holds the texts that have lost their slots.
 - `disk_tier` and `disk_writer` keep texts across restarts, in the files of `prefix_names` and `prefix_files`.
 - `transfers` copies KV entries between slots and RAM, in the time that `transfer_scheduler` allows.
+- `hand_over` carries the texts to the next target, when machines come and go.
 - `pool` counts the memory that the slots occupy.
 - `state_cache`, `window_cache` and `checkpoints` serve targets with a recurrent state or a sliding window.
 """

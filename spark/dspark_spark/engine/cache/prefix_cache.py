@@ -56,7 +56,7 @@ class PrefixCache:
         self._config = config
         self._taps = taps
         self._cuts_anywhere = model.description.cuts_anywhere
-        self._index = PrefixIndex(taps if config.enabled else None, model.description.saves_states)
+        self.index = PrefixIndex(taps if config.enabled else None, model.description.saves_states)
         pool_with_slack = config.pool_tokens
         if pool_with_slack:
             pool_with_slack += pool_slack(config.slots, config.max_drafts, config.piece_tokens)
@@ -71,7 +71,7 @@ class PrefixCache:
         self.ram_tier = RamTier(
             model,
             self.kv_cache,
-            self._index,
+            self.index,
             self.transfers,
             capacity_bytes=config.ram_bytes,
             tap_bytes_per_token=taps.store.rows[:1].nbytes if taps else 0,
@@ -80,7 +80,7 @@ class PrefixCache:
         )
         self.slots = SlotTable(
             config,
-            self._index,
+            self.index,
             self.ram_tier,
             self.transfers,
             hit_alignment=self.hit_alignment,
@@ -99,7 +99,7 @@ class PrefixCache:
         """Return the figures that the metrics report."""
         return PrefixCounts(
             self.transfers.restored_tokens,
-            self._index.evicted_tokens,
+            self.index.evicted_tokens,
             len(self.ram_tier.buffers),
             self.ram_tier.used_bytes,
             self.transfers.restored_from_disk_tokens,
@@ -107,18 +107,18 @@ class PrefixCache:
 
     def allocate(self, sequence: Sequence) -> None:
         """Give the request a free slot, and count its longest cached prefix as computed."""
-        self._index.clock += 1
+        self.index.clock += 1
         self.slots.index_running()
 
         # 1. Find the hit. Index it at once, so that the source's eviction cost covers only what comes after it.
         text = self._make_text(sequence)
         matches = self.slots.match(text)
         text.branch_position = max(matches.values(), default=0)
-        text.last_used = self._index.clock
+        text.last_used = self.index.clock
         matches = self.slots.drop_slow_matches(matches)
         hit = self._claim_hit(text, matches, self._find_longest_hit(sequence, text, matches))
         source = hit.source
-        self._index.insert(text, round_down(hit.length, BLOCK))
+        self.index.insert(text, round_down(hit.length, BLOCK))
         supersedes_source = hit.length > 0 and self._supersedes(text, source)
         if hit.length and not supersedes_source:
             self.slots.remove_earlier_turns(text, source)
@@ -132,7 +132,7 @@ class PrefixCache:
             slot = self.slots.find_cheapest_slot(list(self.free))
         old_text = self.free.pop(slot)
         if supersedes_source and slot == source_slot:
-            self._index.remove(old_text)
+            self.index.remove(old_text)
         else:
             self.ram_tier.insert(old_text, slot, pinned=source if is_ram_hit else None)
 
@@ -145,7 +145,7 @@ class PrefixCache:
             if supersedes_source:
                 self.ram_tier.remove(source)
             elif 2 * hit.length >= source.cached_tokens:
-                source.last_used = self._index.clock  # a system prompt, for example, must not age while it is in use
+                source.last_used = self.index.clock  # a system prompt, for example, must not age while it is in use
         elif source_slot is not None and source_slot != slot:
             self.transfers.add_kv(source_slot, slot, hit.length)
             self.slots.shared.share(source_slot, slot, self.transfers.count_shareable(hit.length))
@@ -171,9 +171,9 @@ class PrefixCache:
         self.transfers.unblock(slot)
         _, text = self.running.pop(slot)
         self.free[slot] = text
-        text.last_used = self._index.clock
+        text.last_used = self.index.clock
         # A text that is kept whole is truncated too, which discards its taps beyond the longest possible hit.
-        self._index.truncate(text, text.cached_tokens if keep else 0)
+        self.index.truncate(text, text.cached_tokens if keep else 0)
         if not text.cached_tokens:
             self.slots.mark_empty(slot)
 
@@ -196,7 +196,7 @@ class PrefixCache:
                 self.ram_tier.evict_failed(location)
         for slot in list(self.free):
             if slot in lost:
-                self._index.remove(self.free[slot])
+                self.index.remove(self.free[slot])
                 self.slots.mark_empty(slot)
         return [sequence for slot, (sequence, _) in self.running.items() if slot in lost]
 
@@ -268,7 +268,7 @@ class PrefixCache:
             whole_blocks = source.tokens[: round_up(length, BLOCK)]
             tokens_with_taps = self._taps.count_cached_tokens(whole_blocks, source.tap_salt, len(sequence.tokens))
             length = self.align_hit(sequence, min(length, tokens_with_taps))
-        return Hit(source, length, taps=self._index.copy_last_taps(source, length))
+        return Hit(source, length, taps=self.index.copy_last_taps(source, length))
 
     def _claim_hit(self, text: CachedText, matches: Matches, hit: Hit) -> Hit:
         """Secure what the hit needs besides KV entries, before anything is evicted. Return it, or else a miss."""

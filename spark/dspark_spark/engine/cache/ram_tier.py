@@ -69,6 +69,10 @@ class RamTier:
         states = (state.buffer for state in self._index.offloaded_states if state.buffer is not None)
         return sum(buffer.size_bytes for buffer in {*self.buffers.values(), *states, *self.find_states_in_transit()})
 
+    @property
+    def is_full_of_texts(self) -> bool:
+        return len(self.buffers) >= MAX_OFFLOADED_TEXTS
+
     def find_states_in_transit(self) -> set[HostBuffer]:
         """Return the buffers of the states that are pinned, or that a transfer has yet to restore."""
         sources = (transfer.source for transfer in self._transfers.pending if transfer.state_position is not None)
@@ -161,7 +165,7 @@ class RamTier:
         if text.states and text.states[text.last_state_position].buffer not in in_transit:
             budget_bytes -= self._model.description.state_bytes(text.last_state_position)
         lengths = range(self._hit_alignment, text.cached_tokens + 1, self._hit_alignment)
-        return self._hit_alignment * bisect_right(lengths, budget_bytes, key=self._text_bytes)
+        return self._hit_alignment * bisect_right(lengths, budget_bytes, key=self.count_text_bytes)
 
     def _is_worth_offloading(self, text: CachedText) -> bool:
         threshold = max(1, self._min_unique_tokens, text.cached_tokens // MAX_COPIED_PER_UNIQUE_TOKEN)
@@ -180,7 +184,7 @@ class RamTier:
         length = self._index.longest_hit(text)
         if round_down(length, BLOCK) < text.cached_tokens:
             self._index.truncate(text, round_down(length, BLOCK))
-        buffer = HostBuffer(self._text_bytes(length))
+        buffer = HostBuffer(self.count_text_bytes(length))
         self.buffers[text] = buffer
         # An evicted buffer keeps its memory while it is being restored. The new one may have to wait for that memory.
         draining = {
@@ -194,8 +198,9 @@ class RamTier:
     def _evict_until_fits(self, text: CachedText, pinned: CachedText | None) -> bool:
         """Evict cheaper entries until the text fits. Return whether it does."""
         while self._is_worth_offloading(text):  # an eviction may take one of the text's own states
-            lacks_memory = self.used_bytes + self._text_bytes(self._index.longest_hit(text)) > self.capacity_bytes
-            if not lacks_memory and len(self.buffers) < MAX_OFFLOADED_TEXTS:
+            size_bytes = self.count_text_bytes(self._index.longest_hit(text))
+            lacks_memory = self.used_bytes + size_bytes > self.capacity_bytes
+            if not lacks_memory and not self.is_full_of_texts:
                 return True
             if not self._evict_cheapest(self._index.eviction_cost(text), pinned, include_states=lacks_memory):
                 break
@@ -245,7 +250,7 @@ class RamTier:
         tokens_after = sum(map(self._index.count_unique_tokens, holders))
         self._index.evicted_tokens += tokens_before - tokens_after
 
-    def _text_bytes(self, length: int) -> int:
+    def count_text_bytes(self, length: int) -> int:
         """Return the size of `length` offloaded tokens with their taps. Each piece is saved separately."""
         whole_pieces, remainder = divmod(length, self._transfers.piece_tokens)
         size_bytes = length * self._tap_bytes_per_token

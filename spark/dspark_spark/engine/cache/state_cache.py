@@ -64,7 +64,7 @@ class StateCache(PrefixCache):
         sequence.checkpoints = []
         has_kv_entries = end == text.cached_tokens or (self._cuts_anywhere and text.cached_tokens > 0)
         if keep and has_kv_entries and end > text.last_state_position and not sequence.lost_state:
-            self._index.attach_state(text, CachedState(end, slot, taps=sequence.last_taps), expects_hit=True)
+            self.index.attach_state(text, CachedState(end, slot, taps=sequence.last_taps), expects_hit=True)
 
     def _find_longest_hit(self, sequence: Sequence, text: CachedText, matches: Matches) -> Hit:
         """Return the longest hit that ends at a state."""
@@ -104,7 +104,7 @@ class StateCache(PrefixCache):
         # The text inherits all states now, because the source may be evicted before they are pruned.
         for state in list(hit.source.states.values()):
             if state.position <= hit.length:
-                self._index.attach_state(text, state, expects_hit=False)
+                self.index.attach_state(text, state, expects_hit=False)
         self._claimed_buffer = hit.state.buffer if hit.state else None
         if self._claimed_buffer is not None:
             self.ram_tier.pin_state(self._claimed_buffer)
@@ -174,14 +174,14 @@ class StateCache(PrefixCache):
         spares = {hit, first_spare, *self._policy.thin_out(offloaded, expected, hit)}
         for position, state in list(text.states.items()):
             if position in expected or position in spares:
-                self._index.attach_state(text, state, expects_hit=position in expected)
+                self.index.attach_state(text, state, expects_hit=position in expected)
             else:
-                self._index.detach_state(text, state)
+                self.index.detach_state(text, state)
         last = text.states.get(hit)
         if last is not None and last.buffer is None:  # it exists only in a slot, where the next pass overwrites it
             is_offloaded = hit in expected and self.ram_tier.insert_state(last)
             if not is_offloaded:
-                self._index.remove_state(last)
+                self.index.remove_state(last)
 
     def _save_state(self, sequence: Sequence, position: int) -> None:
         """Offload the request's state at a checkpoint, unless an equal one is in the RAM tier already.
@@ -200,13 +200,13 @@ class StateCache(PrefixCache):
         state = next((equal for equal in equal_states if equal.buffer is not None), None)
         if state is None:
             state = CachedState(position, sequence.slot, taps=taps)
-        self._index.attach_state(text, state, expects_hit=position <= text.prompt_length and not is_spare)
+        self.index.attach_state(text, state, expects_hit=position <= text.prompt_length and not is_spare)
         if state.buffer is None and not self.ram_tier.insert_state(state):
-            self._index.remove_state(state)
+            self.index.remove_state(state)
             return
         if state.slot == sequence.slot:  # the next pass would overwrite the state before it is copied
             offloads = [transfer for transfer in self.transfers.pending if transfer.destination is state.buffer]
             self.transfers.block(state.slot, offloads)
         for other in sharers:
             if position not in other.states and other.cached_tokens >= position:  # it may just have been evicted
-                self._index.attach_state(other, state, expects_hit=False)
+                self.index.attach_state(other, state, expects_hit=False)

@@ -47,6 +47,8 @@ class HostBuffer:
     """Whether the RAM tier has dropped the buffer, so that it lives only until its transfers are complete."""
     key: object = None
     """The key by which further requests find a temporary buffer that is not in the index."""
+    is_foreign: bool = False
+    """Whether an earlier target has saved the pieces. If this one refuses them, they are lost like any others."""
 
 
 Location: TypeAlias = int | HostBuffer
@@ -209,8 +211,16 @@ class TransferQueue:
                 return lost
             else:
                 spent_tokens += len(transfer.pieces[-1])
-                if not if_memory_allows(self._copy_piece, transfer):
-                    lost |= self._fail(transfer)
+                lost |= self._try_copy_piece(transfer)
+
+    def _try_copy_piece(self, transfer: Transfer) -> set[Location]:
+        """Copy the next piece. Return the locations that are lost if that fails."""
+        try:
+            return set() if if_memory_allows(self._copy_piece, transfer) else self._fail(transfer)
+        except ValueError:
+            if not (isinstance(transfer.source, HostBuffer) and transfer.source.is_foreign):
+                raise
+            return self._cancel_dependents(transfer.source, self.pending)
 
     def _make_links(self) -> set[Location]:
         """Carry out the links that wait for no earlier transfer. Return the locations that are lost."""

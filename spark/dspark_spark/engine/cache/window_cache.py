@@ -56,7 +56,7 @@ class WindowCache(StateCache):
             hit = self.align_hit(sequence, min(max_hit, common, other.cached_tokens))
             if not hit:
                 continue
-            taps = self._index.copy_last_taps(other, hit)
+            taps = self.index.copy_last_taps(other, hit)
             slot = slots.get(other)
             if (
                 slot is not None
