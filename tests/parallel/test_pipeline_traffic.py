@@ -1,7 +1,6 @@
 """The differential test's random traffic on pipeline stages, against one plain pass of the whole target."""
 
 import functools
-import math
 from collections import Counter
 from contextlib import ExitStack
 from random import Random
@@ -12,6 +11,7 @@ import pytest
 
 from dspark.app.options.settings import ModelOptions
 from dspark.models.engines import register
+from dspark.startup.cache_limits import NO_LIMITS, CacheLimits
 from dspark.targets.source import open_target
 from dspark_spark.build import TargetLoading
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
@@ -142,9 +142,9 @@ def test_an_answer_outlasts_a_loss_that_leaves_no_memory_for_the_disk_tiers_stat
         loaded = load_on_stages(stack, stage_count=2)
         server = stack.enter_context(serve(Configuration(options=options, speculative=speculative)))
         answer = server.submit(request)
-        for max_offload_bytes in (0, math.inf):
+        for limits in (CacheLimits(offload_bytes=0), NO_LIMITS):
             server.run(max_steps=4)
-            server.engine.max_offload_bytes = max_offload_bytes
+            server.engine.cache_limits = limits
             swap_target(server.engine, lambda: loaded.load_with([range(1), range(1, 4)]))
         server.run_until_idle()
         assert len(answer.ids) == 40

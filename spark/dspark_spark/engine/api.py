@@ -196,7 +196,11 @@ class EngineStatus(Protocol):
     """What the endpoint needs from any engine, whether it generates text or embeddings."""
 
     model_name: str
-    max_context: int
+
+    @property
+    def max_context(self) -> int:
+        """The most tokens of a request."""
+        ...
 
     def is_alive(self) -> bool:
         """Return False once the engine's thread has died."""

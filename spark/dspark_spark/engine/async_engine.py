@@ -24,7 +24,6 @@ class EngineBridge:
 
     def __init__(self, engine: EngineRunner, model_name: str, facts: Mapping[str, object]) -> None:
         self.model_name = model_name
-        self.max_context = engine.settings.max_context
         self._engine = engine
         self._facts = facts
         self._outboxes: dict[asyncio.AbstractEventLoop, _Outbox] = {}  # belongs to the engine's thread
@@ -34,6 +33,11 @@ class EngineBridge:
         self._compiler: GrammarCompiler | None = None
         engine.on_delivered.append(self._wake)
         engine.on_hang.append(self._end_requests)
+
+    @property
+    def max_context(self) -> int:
+        """The context, which follows the memory of the machines that hold the target."""
+        return self._engine.core.max_context
 
     async def generate(self, request: GenerateRequest) -> AsyncIterator[Delta]:
         """Yield the request's deltas until it ends. Leaving the iterator early cancels the request."""

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from dspark.drafters.draft_window import max_cached_taps
 from dspark.models.description import Description
 from dspark.models.saved import pool_slack
 from dspark.models.segments import Target
+from dspark.startup.cache_limits import CacheLimits
 from dspark.startup.speculative import ResolvedDrafter
 from dspark_spark.drafting.source import DraftSource
 from dspark_spark.engine.cache.config import CacheConfig
@@ -31,6 +34,19 @@ def configure_cache(settings: EngineSettings, target: Description, drafter_depth
         pool_tokens=settings.kv_cache_tokens,
         max_drafts=max_drafts,
         piece_tokens=settings.transfer_piece_tokens,
+    )
+
+
+def limit_cache(config: CacheConfig, limits: CacheLimits) -> CacheConfig:
+    """Return the sizes of the caches on machines that have these limits."""
+    pool_tokens = config.pool_tokens
+    if limits.pool_tokens < (pool_tokens or config.slots * config.slot_tokens):
+        pool_tokens = limits.pool_tokens
+    return replace(
+        config,
+        slots=min(config.slots, limits.slots),
+        pool_tokens=pool_tokens,
+        ram_bytes=min(config.ram_bytes, limits.offload_bytes),
     )
 
 

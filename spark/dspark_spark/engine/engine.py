@@ -28,7 +28,6 @@ and workers therefore need no special case for them.
 from __future__ import annotations
 
 import logging
-import math
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -54,7 +53,7 @@ from dspark_spark.engine.cache.hand_over import HandOverLimits
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
 from dspark_spark.engine.cache.state_cache import StateCache
 from dspark_spark.engine.cache.transfer_scheduler import TransferScheduler
-from dspark_spark.engine.cache_setup import configure_cache, make_cache, make_draft_contexts
+from dspark_spark.engine.cache_setup import configure_cache, limit_cache, make_cache, make_draft_contexts
 from dspark_spark.engine.draft_contexts import DraftContexts
 from dspark_spark.engine.draft_rounds import DraftRounds
 from dspark_spark.engine.events import Cancel, Event, Stage, StageOutput, Submit
@@ -150,8 +149,10 @@ class Engine:
 
         # Caching and scheduling
         self._cache_config = cache_config
-        self.max_offload_bytes = math.inf
-        """A limit on the RAM tier from the next target on, whose machines may have less memory than was planned."""
+        self.cache_limits = settings.cache_limits
+        """The limits that take effect with the next target, whose machines may have more or less memory."""
+        self.max_context = min(settings.max_context, self.cache_limits.context_tokens)
+        """The context with the latest target."""
         self._earlier_counts = PrefixCounts()
         self.scheduler = Scheduler(self._on_start, self._on_stop)
         self.prefills = PrefillTracker(self.scheduler.running)
@@ -226,10 +227,10 @@ class Engine:
         time_pass = self._pass_seconds
         if self.planner is not None and time_pass is None:
             time_pass = make_forward_timer(model, self.tokenizer.encode(PROFILED_TEXT))
-        ram_bytes = int(min(self._cache_config.ram_bytes, self.max_offload_bytes))
-        cache = make_cache(model, replace(self._cache_config, ram_bytes=ram_bytes), self.tokenizer, self.contexts)
+        limits = self.cache_limits
+        cache = make_cache(model, limit_cache(self._cache_config, limits), self.tokenizer, self.contexts)
         files = self.files
-        if files and target.saves_states and self.max_offload_bytes < target.state_bytes(cache.slot_tokens):
+        if files and target.saves_states and limits.offload_bytes < target.state_bytes(cache.slot_tokens):
             logger.warning("--prefix-cache-dir is not used for now, because the machines lack the memory for a state")
             files = None
         self.disk_tier = DiskTier(files, model, cache, self.contexts) if files else None
@@ -249,6 +250,10 @@ class Engine:
         )
         if self.planner is not None:
             self.planner.change_target(time_pass)
+        max_context = min(settings.max_context, limits.context_tokens)
+        if max_context != self.max_context:
+            logger.info("the context is now %s tokens, to suit the machines' memory", f"{max_context:,}")
+        self.max_context = max_context
         self.has_target = True
 
     def detach_target(self, limits: HandOverLimits | None = None) -> None:
@@ -337,6 +342,8 @@ class Engine:
         if self.link is not None and not (is_quiet and now_s < self._next_pump_s):
             self._next_pump_s = now_s + QUIET_PUMP_INTERVAL_S
             self.link.pump()
+        if self.cache.pool.capacity_tokens < self.settings.max_context:
+            self._end_overlong_requests()
         has_transfer_time = self._transfers.grant_piece(now_s)
         self.scheduler.admit(has_transfer_time)
         if self.embeddings.has_work:
@@ -594,9 +601,24 @@ class Engine:
         self._finish(outcome.sequence, Delta(finish_reason=FINISH_ERROR, error=str(error), refused=refused))
 
     def _cancel(self, request_id: str) -> None:
-        end = Delta(finish_reason=FINISH_ABORT)
+        self._end_request(request_id, Delta(finish_reason=FINISH_ABORT))
+
+    def _end_overlong_requests(self) -> None:
+        """End the requests that the KV pool cannot hold even alone, since they would overfill one of the machines."""
+        pool_tokens = self.cache.pool.capacity_tokens
+        for sequence in self.scheduler.list_requests():
+            if len(sequence.tokens) > pool_tokens:
+                error = (
+                    f"the request has {len(sequence.tokens):,} tokens, and the server's machines now have memory for "
+                    f"{pool_tokens:,}: shorten it, or let a further machine run `dspark join --compute`"
+                )
+                end = Delta(finish_reason=FINISH_ERROR, error=error, refused=True)
+                self._end_request(sequence.request.request_id, end)
+
+    def _end_request(self, request_id: str, end: Delta) -> None:
+        """End a running or a waiting request whose KV entries are sound."""
         if request_id in self.scheduler.running:
-            self._finish(self.scheduler.running[request_id][0], end)
+            self._finish(self.scheduler.running[request_id][0], end, is_kv_sound=True)
         elif (waiting := self.scheduler.withdraw(request_id)) is not None:
             sequence, sink = waiting
             self._output.outbox.append((sink, replace(end, stats=sequence.stats())))

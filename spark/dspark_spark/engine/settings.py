@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from dspark.errors import UserError
 from dspark.models.saved import TRANSFER_BLOCK
+from dspark.startup.cache_limits import NO_LIMITS, CacheLimits
 from dspark_spark.engine.image_embeddings import EMBEDDING_BUDGET_BYTES
 
 
@@ -30,6 +31,8 @@ class EngineSettings:
     prefix_cache_gib: float | None = None
     """The capacity of the prefix cache's RAM tier, or None for no such tier. `dspark serve` chooses it by the machine.
     """
+    cache_limits: CacheLimits = NO_LIMITS
+    """What the machines of the first target allow of the sizes above."""
     transfer_piece_tokens: int = TRANSFER_BLOCK
     """The number of tokens that a KV transfer copies at a time."""
     transfer_time_share: float = 0.5

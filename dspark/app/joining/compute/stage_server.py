@@ -45,6 +45,7 @@ from dspark.models.segments import Target
 from dspark.pairing.host import GuestState
 from dspark.parallel.group import RankGroup
 from dspark.process import logs
+from dspark.startup.cache_limits import CacheLimits
 from dspark.startup.memory_use import GIB, CacheShape
 from dspark_spark.build import Spark
 from dspark_spark.engine.batch import Batch
@@ -158,7 +159,9 @@ class StageServer(RecoveringServer):
 
         def load(layout: StageLayout, group: RankGroup) -> Target:
             shape = _find_planned_shape(self.verifier.model)
-            spark.engine.core.max_offload_bytes = self._planner.count_offload_bytes(layout, shape)
+            spark.engine.core.cache_limits = CacheLimits(
+                offload_bytes=int(self._planner.count_offload_bytes(layout, shape))
+            )
             return engine_access.load_target(spark, layout, group)
 
         spark.load_target.forget_group()

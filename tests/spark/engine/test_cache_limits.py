@@ -1,0 +1,59 @@
+"""The caches of a running engine follow the memory of each new target's machines."""
+
+import pytest
+
+from dspark.startup.cache_limits import NO_LIMITS, CacheLimits
+from dspark_spark.engine.async_engine import EngineBridge
+from dspark_spark.engine.target_tasks import swap_target
+from tests.support.rig import build_rig, plain_settings
+
+pytestmark = pytest.mark.on_packed
+
+PROMPTS = [[5 + number] * 20 for number in range(4)]
+
+
+def make_rig(parts, limits=NO_LIMITS):
+    return build_rig(parts, settings=plain_settings(slots=4, max_context=96, prefill_chunk=32, cache_limits=limits))
+
+
+def change_limits(rig, limits):
+    rig.engine.core.cache_limits = limits
+    swap_target(rig.engine.core, lambda: rig.parts.model)
+
+
+@pytest.mark.parametrize("limits", [CacheLimits(pool_tokens=96), CacheLimits(slots=2)])
+def test_running_requests_keep_their_text_within_new_limits(parts, limits):
+    rig = make_rig(parts)
+    expected = [rig.answer(prompt, max_tokens=30).ids for prompt in PROMPTS]
+    readers = [rig.ask(prompt, max_tokens=30) for prompt in PROMPTS]
+    rig.turns(5)
+    core = rig.engine.core
+    assert len(core.scheduler.running) == 4
+    change_limits(rig, limits)
+    most_running = 0
+    for _ in range(400):
+        rig.turns(1)
+        most_running = max(most_running, len(core.scheduler.running))
+    assert 0 < most_running < 4
+    assert [reader.ids for reader in readers] == expected
+
+
+def test_the_stated_context_follows_the_limits(parts):
+    rig = make_rig(parts, CacheLimits(context_tokens=32))
+    bridge = EngineBridge(rig.engine, "tiny", {})
+    assert bridge.max_context == 32
+    change_limits(rig, NO_LIMITS)
+    assert bridge.max_context == 96
+
+
+def test_a_request_that_outgrows_the_pool_ends_alone_and_says_why(parts):
+    rig = make_rig(parts)
+    too_long = rig.ask([7] * 60, max_tokens=30)
+    growing = rig.ask([8] * 30, max_tokens=60)
+    short = rig.ask([9] * 10, max_tokens=20)
+    rig.turns(2)
+    change_limits(rig, CacheLimits(pool_tokens=48))
+    rig.finish(too_long, growing, short)
+    assert [reader.finish for reader in (too_long, growing, short)] == ["error", "error", "length"]
+    assert "have memory for 48" in too_long.last.error
+    assert len(growing.ids) > 18
