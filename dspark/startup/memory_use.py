@@ -49,6 +49,11 @@ class Usage(NamedTuple):
         return self.weight_bytes + self.kv_bytes
 
 
+def count_usable_bytes(free_bytes: float) -> float:
+    """Return the part of a machine's free memory that its part of a model may take, after the safety margin."""
+    return free_bytes - min(MARGIN_BYTES, free_bytes / 4)
+
+
 def sum_usage(usages: Sequence[Usage]) -> Usage:
     return Usage(sum(usage.weight_bytes for usage in usages), sum(usage.kv_bytes for usage in usages))
 

@@ -200,7 +200,7 @@ def make_plan(
     """
     _check_request(target, free, request)
     longest = _longest_context(target.max_context, request)
-    lengths = _context_lengths_up_to(longest.tokens) if request.max_context is AUTO else [longest.tokens]
+    lengths = list_context_lengths(longest.tokens) if request.max_context is AUTO else [longest.tokens]
     ranked_lengths = [tokens for tokens in lengths if tokens <= PREFERRED_CONTEXT_TOKENS] or lengths
     smallest_shape = CacheShape(given_or(request.slots, 1), lengths[0], lengths[0])
     requested = Layout(target, drafter, smallest_shape, free, request, reserved)
@@ -406,7 +406,7 @@ def _longest_context(model_max_tokens: int, request: MemoryRequest) -> Context:
     return Context(model_max_tokens, model_max_tokens)
 
 
-def _context_lengths_up_to(max_tokens: int) -> list[int]:
+def list_context_lengths(max_tokens: int) -> list[int]:
     """Return 2048, 2560, 3072, 3584, 4096, 5120 and so on, and last `max_tokens`.
 
     The steps are coarse, so that a little more or less free memory rarely changes the context between two starts.

@@ -11,7 +11,7 @@ from dataclasses import replace
 from dspark.models.engines.device import RAM, RPC
 from dspark.models.engines.footprint import Footprint, Offload
 from dspark.startup.layout import MIN_CONTEXT_TOKENS, PREFERRED_CONTEXT_TOKENS
-from dspark.startup.memory_use import MARGIN_BYTES, CacheShape, gpu_usage, host_usage
+from dspark.startup.memory_use import MARGIN_BYTES, CacheShape, count_usable_bytes, gpu_usage, host_usage
 from dspark.startup.request import AUTO, MemoryRequest, given_or
 
 MAX_DRAFTER_RESERVE_BYTES = 8 << 30
@@ -35,7 +35,7 @@ def local_capacity_bytes(model: Footprint, host_bytes: float) -> float:
     gpus = model.offload.gpus if model.offload else ()
     dedicated_gpus = [gpu for gpu in gpus if gpu.backend != RPC and not gpu.shares_memory]
     vram_bytes = sum(max(gpu.total - MARGIN_BYTES, 0) for gpu in dedicated_gpus)
-    return host_bytes - min(MARGIN_BYTES, host_bytes / 4) + vram_bytes
+    return count_usable_bytes(host_bytes) + vram_bytes
 
 
 def divide(model: Footprint, host_bytes: float, request: MemoryRequest) -> list[int] | None:

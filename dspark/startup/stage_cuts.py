@@ -1,4 +1,4 @@
-"""Divides a model's layers among pipeline stages, by their speed and their free memory. It measures nothing itself.
+"""Divides a model's layers among pipeline stages, by their speed, memory and disk space. It measures nothing itself.
 
 The slowest pipeline stage sets the pace of a prompt, so the division makes that one as fast as memory allows.
 """
@@ -6,6 +6,7 @@ The slowest pipeline stage sets the pace of a prompt, so the division makes that
 from __future__ import annotations
 
 import math
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from functools import cache
 from itertools import accumulate
@@ -25,6 +26,9 @@ class StageCapacity(NamedTuple):
 
     speed: float = 1.0
     free_bytes: float = math.inf
+    disk_bytes: float = math.inf
+    margin_bytes: float = math.inf
+    """The memory beyond `free_bytes` that it has before it refuses work. A machine that only swaps has no bound."""
 
 
 class Division(NamedTuple):
@@ -38,7 +42,7 @@ class _Load(NamedTuple):
     """How hard one pipeline stage is pressed. Loads compare as tuples, so memory comes before time."""
 
     memory_ratio: float
-    """The needed over the free memory, but at least 1."""
+    """The needed over the free memory or disk space, whichever is more, but at least 1."""
     time: float
 
 
@@ -52,30 +56,71 @@ def divide_layers(costs: ModelCosts, capacities: Sequence[StageCapacity], shape:
     speeds = [_round_speed(capacity.speed / capacities[-1].speed) for capacity in capacities]
     products_before = list(accumulate((layer.products for layer in costs.layers), initial=0.0))
     bytes_before = list(accumulate((count_layer_bytes(layer, shape) for layer in costs.layers), initial=0.0))
+    file_bytes_before = list(accumulate((layer.file_bytes for layer in costs.layers), initial=0))
 
     def measure_load(stage: int, layers: range) -> _Load:
         products = products_before[layers.stop] - products_before[layers.start]
         needed_bytes = bytes_before[layers.stop] - bytes_before[layers.start]
         if stage == last_stage:
             products += LOGITS_SHARE * costs.ends.products
-            needed_bytes += costs.ends.weight_bytes
-        return _Load(max(1.0, needed_bytes / max(1.0, capacities[stage].free_bytes)), products / speeds[stage])
+            needed_bytes += count_layer_bytes(costs.ends, shape)
+        file_bytes = file_bytes_before[layers.stop] - file_bytes_before[layers.start]
+        capacity = capacities[stage]
+        ratio = max(1.0, needed_bytes / max(1.0, capacity.free_bytes), file_bytes / max(1.0, capacity.disk_bytes))
+        return _Load(ratio, products / speeds[stage])
 
     @cache
     def divide_from(stage: int, first_layer: int) -> tuple[list[_Load], list[int]]:
         """Return the best division of the remaining layers: its loads in descending order, and the stages' ends."""
         if stage == last_stage:
             return [measure_load(stage, range(first_layer, layer_count))], [layer_count]
-        choices = []
+        best: tuple[list[_Load], list[int]] | None = None
         for end in range(first_layer + 1, layer_count - (last_stage - stage) + 1):
+            load = measure_load(stage, range(first_layer, end))
+            if best is not None and load > best[0][0]:
+                break  # each further layer only adds to it
             later_loads, later_ends = divide_from(stage + 1, end)
-            loads = sorted([measure_load(stage, range(first_layer, end)), *later_loads], reverse=True)
-            choices.append((loads, [end, *later_ends]))
-        return min(choices)
+            choice = (sorted([load, *later_loads], reverse=True), [end, *later_ends])
+            best = choice if best is None else min(best, choice)
+        assert best is not None
+        return best
 
     loads, ends = divide_from(0, 0)
     layers = [range(start, end) for start, end in zip([0, *ends], ends, strict=False)]
     return Division(layers, fits=loads[0].memory_ratio == 1)
+
+
+def can_hold(costs: ModelCosts, capacities: Sequence[StageCapacity], shape: CacheShape) -> bool:
+    """Return whether any division fits. That is much quicker than finding the best one."""
+    layer_count = len(costs.layers)
+    bytes_before = list(accumulate((count_layer_bytes(layer, shape) for layer in costs.layers), initial=0.0))
+    file_bytes_before = list(accumulate((layer.file_bytes for layer in costs.layers), initial=0))
+    starts = [0]  # the layers with which the next pipeline stage can begin, in ascending order
+    for capacity in capacities[:-1]:
+        next_starts: list[int] = []
+        for start in starts:
+            memory_stop = bisect_right(bytes_before, bytes_before[start] + capacity.free_bytes)
+            disk_stop = bisect_right(file_bytes_before, file_bytes_before[start] + capacity.disk_bytes)
+            first_new = max([start, *next_starts[-1:]]) + 1
+            next_starts += range(first_new, min(memory_stop, disk_stop, layer_count))
+        starts = next_starts
+    if not starts:
+        return False
+    host_bytes = bytes_before[-1] - bytes_before[starts[-1]] + count_layer_bytes(costs.ends, shape)
+    return host_bytes <= capacities[-1].free_bytes
+
+
+def count_most_tokens(
+    costs: ModelCosts, capacities: Sequence[StageCapacity], shape: CacheShape, enough_tokens: int
+) -> int:
+    """Return the largest KV pool, up to `enough_tokens`, that any division holds with the slots of `shape`."""
+
+    def is_too_large(pool_tokens: int) -> bool:
+        return not can_hold(costs, capacities, shape._replace(pool_tokens=pool_tokens))
+
+    if not is_too_large(enough_tokens):
+        return enough_tokens
+    return bisect_left(range(1, enough_tokens), True, key=is_too_large)
 
 
 def _round_speed(ratio: float) -> float:

@@ -118,7 +118,7 @@ def fit(
 
     @cache
     def int8_target() -> DescribedTarget | None:
-        return _describe_with_int8_kv_cache(pair.target)
+        return describe_with_int8_kv_cache(pair.target)
 
     def int8_footprint() -> Footprint | None:
         described = int8_target()
@@ -147,10 +147,52 @@ def fit(
         pair = replace(pair, drafts_locally=False)
     elif plan.drafter_fallback is DrafterFallback.PROMPT_LOOKUP:
         pair = pair.with_prompt_lookup(_explain_dropped_drafter(pair, workers), say)
-    say(str(plan))
-    for warning in _list_warnings(pair, plan, request, free):
-        say(f"warning: {warning}")
+    _announce_plan(pair, plan, request, free, device_count, say)
     return pair, plan
+
+
+def _announce_plan(pair: Pair, plan: Plan, request: MemoryRequest, free: Memory, device_count: int, say: Say) -> None:
+    awaits_nodes = _has_unmeasured_nodes(pair.engine, device_count)
+    say(f"{plan}; these sizes will follow the other nodes' memory once that is measured" if awaits_nodes else str(plan))
+    if plan.fits or not awaits_nodes:  # otherwise `Pipeline.choose_layers` warns if the nodes really are too small
+        for warning in _list_warnings(pair, plan, request, free):
+            say(f"warning: {warning}")
+
+
+def plan_last_stage(pair: Pair, request: MemoryRequest, worker_options: Options, worker_count: int) -> Plan:
+    """Plan this machine as the smallest last pipeline stage, which has one layer, the LM head and the drafter.
+
+    Its sizes are the most that the pair can get from other machines, however much memory those have.
+    """
+    from dspark.models.engines.packed.engine import PackedEngine
+
+    engine = pair.engine
+    assert isinstance(engine, PackedEngine)
+    whole = engine.footprint()
+    costs = engine.list_costs()
+    last = costs.layers[-1]
+    stage = replace(
+        whole,
+        weight_bytes=costs.ends.weight_bytes + last.weight_bytes,
+        position_bytes=last.position_bytes,
+        slot_bytes=last.slot_bytes,
+        saved_state_bytes=whole.saved_state_bytes // len(costs.layers),
+    )
+    request = replace(_adapt_request(request, engine.description), allows_int8_kv_cache=False)
+    if request.prefix_cache_gib is not AUTO:  # that size is for all layers, and the first plan has it already
+        request = replace(request, prefix_cache_gib=0.0)
+    workers = []
+    if pair.drafter is not None and pair.drafts_locally and worker_count:
+        workers = [pair.drafter.config.footprint(worker_options)] * worker_count
+    caches_prefixes = request.enable_prefix_caching and engine.description.copies_prefixes
+    drafter_cost = _drafter_cost(pair, stage, workers, 1, caches_prefixes, has_remote_workers=False)
+    free = memory.memory_for([stage, *workers], engine.options.device)
+    return make_plan(stage, free, request, replace(drafter_cost, is_optional=False))
+
+
+def _has_unmeasured_nodes(engine: ModelEngine, device_count: int) -> bool:
+    """Return whether the target's layers will be divided by the memory of other nodes, which may have far more."""
+    return engine.options.pipeline_stages > 1 and device_count > 1
 
 
 def _measure_workers(pair: Pair, options: Options, count: int, say: Say) -> tuple[Pair, list[Footprint]]:
@@ -278,7 +320,7 @@ def _drafter_cost(
     )
 
 
-def _describe_with_int8_kv_cache(target: DescribedTarget) -> DescribedTarget | None:
+def describe_with_int8_kv_cache(target: DescribedTarget) -> DescribedTarget | None:
     """Describe the target again with an 8-bit KV cache. Return None if it cannot have one."""
     engine = target.engine
     # Ranks and pipeline stages on other nodes have their own command lines, and would not learn of the change.
@@ -303,8 +345,8 @@ def _explain_dropped_drafter(pair: Pair, workers: Sequence[Footprint]) -> str:
 
 def admit(target: DescribedTarget, device_count: int = 1) -> None:
     """Refuse a hub model that could never fit, before its download. `fit` includes this check."""
-    if not target.located.files.is_whole:
-        engine = target.engine
+    engine = target.engine
+    if not (target.located.files.is_whole or _has_unmeasured_nodes(engine, device_count)):
         installed = memory.memory_for([engine.footprint()], engine.options.device, device_count, total=True)
         admission.admit(target, installed)
 

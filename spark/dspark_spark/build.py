@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, cast
 
@@ -23,6 +23,7 @@ from dspark.startup.memory_use import CacheShape
 from dspark.startup.pair import Pair
 from dspark.startup.plan import check_context
 from dspark.startup.speculative import PromptLookupSettings, ResolvedDrafter
+from dspark.startup.stage_caches import CacheSizes
 from dspark.targets.outline import TargetOutline
 from dspark_proto.transports import Security
 from dspark_proto.transports.security import NO_SECURITY
@@ -73,6 +74,8 @@ class SparkSettings:
     """The ranks or the pipeline stages that share the target, if there are several."""
     stage_layers: Sequence[range] = ()
     """The layers of each pipeline stage, if they have been divided already."""
+    cache_sizes: CacheSizes | None = None
+    """The sizes between which pipeline stages that are measured at the load may move the caches."""
     tp_sampler: str = "vocabulary"
     prompt_lookup: bool = True
     """Whether prompt lookup may take over rounds from the drafter."""
@@ -98,6 +101,7 @@ class TargetLoading:
     slot_tokens: int
     tp_sampler: str
     cache_shape: CacheShape
+    cache_sizes: CacheSizes | None = None
     facts: dict[str, object] = field(default_factory=dict)
     group_facts: dict[str, object] = field(default_factory=dict)
 
@@ -133,7 +137,8 @@ class TargetLoading:
     def _load_pipeline(self, pipeline: Pipeline, engine: PackedEngine, layers: Sequence[range]) -> Target:
         from dspark_spark.stages.pipeline_target import describe_mixed_kernels
 
-        model = pipeline.load(engine, self.slot_tokens, layers or pipeline.choose_layers(engine, self.cache_shape))
+        layers = layers or pipeline.choose_layers(engine, self.cache_shape, self.cache_sizes)
+        model = pipeline.load(engine, self.slot_tokens, layers)
         group = pipeline.group
         self.group_facts.update(group_epoch=group.epoch, pipeline_parallel_size=group.size)
         self.group_facts.update(pipeline_stages=model.report)
@@ -210,12 +215,13 @@ def build(pair: Pair, settings: SparkSettings) -> Spark:
     slot_tokens = settings.engine.max_context + (drafter.depth if drafter else 0) + 1
     slots = settings.engine.slots
     cache_shape = CacheShape(slots, slot_tokens, settings.engine.kv_cache_tokens or slots * slot_tokens)
-    load_target = TargetLoading(target, slot_tokens, settings.tp_sampler, cache_shape)
+    load_target = TargetLoading(target, slot_tokens, settings.tp_sampler, cache_shape, settings.cache_sizes)
     expected_times = _expect_times(pair, settings)  # after the load, this would read a GGUF's large header again
     model = load_target(settings.group, layers=settings.stage_layers)
     metrics = Metrics(depth)
+    engine_settings = _limit_to_measured_nodes(settings)
     core = Engine(
-        model, tokenizer, settings.engine, drafter, drafts, lookup_settings=lookup, answers=answers, files=files
+        model, tokenizer, engine_settings, drafter, drafts, lookup_settings=lookup, answers=answers, files=files
     )
     if isinstance(settings.local_drafter, InProcessDrafter):
         try:
@@ -237,7 +243,7 @@ def build(pair: Pair, settings: SparkSettings) -> Spark:
         "num_speculative_tokens": depth,
         "q_semantics": "dyadic24-standard-v1" if drafter else None,
         "rejection_sample_method": drafter.rejection_sample_method if drafter else None,
-        "max_context": settings.engine.max_context,
+        "max_context": core.max_context,
     }
     optional = {"chat_template": settings.chat_template, "suppress_tokens": model.description.suppressed_ids}
     facts |= {name: hashlib.sha256(repr(value).encode()).hexdigest()[:12] for name, value in optional.items() if value}
@@ -252,6 +258,14 @@ def build(pair: Pair, settings: SparkSettings) -> Spark:
         group_facts=load_target.group_facts,
         image_encoder=settings.image_encoder,
     )
+
+
+def _limit_to_measured_nodes(settings: SparkSettings) -> EngineSettings:
+    """Return the engine's settings with the limits of the pipeline stages, if loading the target has measured those."""
+    group = settings.group
+    if group is None or isinstance(group, RankGroup) or group.cache_limits is None:
+        return settings.engine
+    return replace(settings.engine, cache_limits=group.cache_limits)
 
 
 def _open_answers(pair: Pair, settings: SparkSettings, lookup: PromptLookupSettings | None) -> EarlierAnswers | None:

@@ -10,6 +10,7 @@ from dspark.app.joining.compute.probes import LinkSpeed, PassTimes
 from dspark.models.engines.layer_ranges import LayerCost, ModelCosts
 from dspark.pairing.host import GuestState
 from dspark.startup.memory_use import CacheShape
+from dspark.startup.stage_caches import CacheSizes
 from dspark_proto.join.messages import COMPUTE
 
 GIB = 2**30
@@ -18,10 +19,12 @@ WIFI = LinkSpeed(5e-3, 30e6)
 MODEM = LinkSpeed(0.1, 0.2e6)
 ANY_LAYOUT = Obstacles(None, None)
 SIZES = ModelSizes(
-    costs=ModelCosts([LayerCost(380e6, GIB / 4, position_bytes=1024)] * 64, ends=LayerCost(1.3e9, 2 * GIB)),
+    costs=ModelCosts(
+        [LayerCost(380e6, GIB / 4, position_bytes=1024, file_bytes=GIB // 4)] * 64,
+        ends=LayerCost(1.3e9, 2 * GIB, file_bytes=2 * GIB),
+    ),
     work=PassWork(overhead_tokens=4, doubling_tokens=60_000, chunk_tokens=256),
-    shape=CacheShape(8, 16_384, 8 * 16_384),
-    min_shape=CacheShape(1, 4096, 4096),
+    caches=replace(CacheSizes.of(CacheShape(8, 16_384, 8 * 16_384)), smallest=CacheShape(1, 4096, 4096)),
     rank_bytes_per_token=700_000,
     stage_bytes_per_token=20_480,
 )

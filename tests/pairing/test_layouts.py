@@ -1,5 +1,6 @@
 """Which layout a server chooses for its guests, and the gain that it announces."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -10,6 +11,9 @@ from dspark.app.joining.compute.model_sizes import Obstacles, find_obstacles
 from dspark.app.joining.compute.pass_log import PassLog, TimedPass
 from dspark.app.joining.compute.probes import LinkSpeed, PassTimes
 from dspark.app.options.settings import ComputeMode
+from dspark.startup.cache_limits import CacheLimits
+from dspark.startup.memory_use import CacheShape
+from dspark.startup.stage_caches import CacheSizes
 from dspark_spark.engine.batch import Batch
 from tests.pairing.layouts import GIB, GIGABIT, MODEM, SIZES, WIFI, fit_baseline, make_machine, make_planner
 from tests.parallel import pipelines
@@ -66,12 +70,11 @@ def test_noise_does_not_change_the_kind_of_layout_between_starts():
         assert type(make_planner().choose([make_machine(link=link, remembered_parts=8, was_stage=was_stage)])) is kind
 
 
-def test_after_a_loss_the_layers_leave_as_much_cache_as_they_can_and_the_ram_tier_shrinks():
+def test_after_a_loss_the_layers_leave_as_much_cache_as_they_can_and_the_pool_shrinks():
     planner = make_planner(host_bytes=12 * GIB)
     layout = planner.plan_stages([make_machine(usable_gib=11, speed=3)])
     assert len(layout.layers[0]) <= 35, "speed alone would give it the 43 layers whose weights fit"
-    assert planner.count_offload_bytes(layout, SIZES.shape) == 0
-    assert 0 < planner.count_offload_bytes(layout, SIZES.min_shape) <= 5 * GIB
+    assert 16_384 <= planner.limit_caches(layout).pool_tokens <= 5 * GIB / SIZES.position_bytes
 
 
 @pytest.mark.parametrize(
@@ -150,3 +153,83 @@ def test_a_stage_that_speeds_up_a_turn_is_refused_if_a_chat_would_lose_more_than
     assert gain.turn > 1.1
     assert gain.chat < 0.9
     assert make_planner().choose([machine]) is None
+
+
+def test_a_needed_guest_on_a_slow_link_gives_way_to_a_wired_one_with_less_memory():
+    planner = make_planner(host_bytes=10 * GIB, obstacles=ONLY_STAGES)
+    attic = make_machine("attic", link=MODEM, usable_gib=60)
+    wired = make_machine("wired", usable_gib=15)
+    current = planner.choose([attic])
+    layout = planner.choose([attic, wired], current)
+    assert layout.guests == (wired,)
+    assert planner.is_better(layout, current)
+
+
+@pytest.mark.parametrize("has_sparse_files", [True, False])
+def test_a_guest_gets_only_what_its_disk_holds(has_sparse_files):
+    planner = make_planner(host_bytes=16 * GIB)
+    assert isinstance(planner.choose([make_machine()]), RankLayout)
+    machine = make_machine(disk_bytes=6 * GIB, disk_note="it is full", has_sparse_files=has_sparse_files)
+    layout = planner.choose([machine])
+    if has_sparse_files:
+        assert len(layout.layers[0]) == 24
+        assert planner.find_disk_faults([machine]) == {}
+    else:
+        assert layout is None
+        assert planner.find_disk_faults([machine])["laptop"].endswith("18.00 GiB of disk space, and it is full")
+
+
+def test_each_refusal_of_a_download_leads_to_a_smaller_part():
+    planner = make_planner(host_bytes=14 * GIB)
+    machine = make_machine()
+    sizes = []
+    while layout := planner.choose([machine]):
+        sizes.append(planner.count_file_bytes(machine, layout))
+        machine = planner.after_refusal(machine, layout, "its disk is full")
+    assert sizes[0] == SIZES.file_bytes
+    assert sizes == sorted(set(sizes), reverse=True)
+    assert "its disk is full" in planner.find_disk_faults([machine])["laptop"]
+
+
+def plan_from(context_tokens, **changes):
+    """Return the planner of a server whose first machines gave it this context, of a model's 131,072 tokens."""
+    planned = CacheLimits(context_tokens, context_tokens, offload_bytes=0, slots=1)
+    caches = CacheSizes(
+        smallest=CacheShape(1, 2048, 2048),
+        preferred=CacheShape(1, context_tokens, context_tokens),
+        planned=planned,
+        largest=CacheLimits(131_072, 8 * 131_072, offload_bytes=8 * GIB, slots=8),
+    )
+    return make_planner(sizes=replace(SIZES, caches=caches), host_bytes=10 * GIB, obstacles=ONLY_STAGES, **changes)
+
+
+def test_the_context_follows_the_machines_and_not_the_order_of_their_arrival():
+    small = make_machine("small", usable_gib=8.5)
+    large = make_machine("large", usable_gib=60, speed=0.2)
+    planner = plan_from(4096)
+    current = planner.choose([small])
+    assert planner.limit_caches(current).context_tokens < 16_384
+    layout = planner.choose([small, large], current)
+    assert planner.is_better(layout, current), "a slow machine is worth a useful context"
+    assert planner.limit_caches(layout).context_tokens == 131_072
+    assert planner.limit_caches(layout).slots == 8
+
+
+def test_a_loss_keeps_the_announced_context_and_limits_the_pool():
+    planner = plan_from(131_072)
+    limits = planner.limit_caches(planner.choose([make_machine(usable_gib=8.5)]))
+    assert limits.context_tokens == 131_072
+    assert 2048 <= limits.pool_tokens <= GIB / 2 / SIZES.position_bytes
+
+
+def test_the_start_does_not_trade_the_context_of_the_largest_guest_for_speed():
+    machines = [make_machine("large", link=MODEM, usable_gib=60), make_machine("fast", usable_gib=11)]
+    assert [guest.name for guest in plan_from(2048).choose(machines).guests] == ["fast"]
+    assert "large" in [guest.name for guest in plan_from(2048, is_starting=True).choose(machines).guests]
+
+
+def test_a_rank_that_has_the_only_kv_head_limits_the_pool_by_all_of_it():
+    sizes = replace(SIZES, kv_shares_by_parts=dict.fromkeys(range(1, 16), (1.0, 1.0)))
+    planner = make_planner(sizes=sizes)
+    limits = planner.limit_caches(planner.plan_ranks(make_machine(usable_gib=12)))
+    assert 16_384 <= limits.pool_tokens <= 3 * GIB / SIZES.position_bytes

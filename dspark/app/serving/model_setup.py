@@ -17,6 +17,7 @@ from dspark.errors import UserError
 from dspark.images.interface import ImageEncoder, NoImageEncoder
 from dspark.models.engines.engine import ModelEngine
 from dspark.process import packages
+from dspark.startup.cache_limits import NO_LIMITS, CacheLimits
 from dspark.startup.request import AUTO, MemoryRequest, given_or
 from dspark.startup.worker_origin import WorkerOrigin
 
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from dspark.startup.memory_use import Memory
     from dspark.startup.pair import Pair
     from dspark.startup.plan import GpuLayers
+    from dspark.startup.stage_caches import CacheSizes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,6 +47,35 @@ class ResolvedModel:
     """The target's layers on GPUs, or None if its engine cannot divide them."""
     draft_gpu_layers: GpuLayers | None
     image_encoder: ImageEncoder = field(default_factory=NoImageEncoder)
+    first_limits: CacheLimits = NO_LIMITS
+    """The sizes of the memory plan, if those above are larger because further machines may allow that."""
+
+    @property
+    def largest(self) -> CacheLimits:
+        """The sizes with which the engine starts."""
+        pool_tokens = self.kv_pool_tokens or self.slots * self.max_context
+        return CacheLimits(self.max_context, pool_tokens, int(self.prefix_cache_gib * 2**30), self.slots)
+
+    @property
+    def planned(self) -> CacheLimits:
+        """The sizes that the memory plan has announced."""
+        return CacheLimits(*map(min, self.first_limits, self.largest))
+
+    @property
+    def cache_sizes(self) -> CacheSizes:
+        """The sizes between which the caches of pipeline stages may move."""
+        from dspark.startup.layout import MIN_CONTEXT_TOKENS
+        from dspark.startup.memory_use import CacheShape
+        from dspark.startup.stage_caches import CacheSizes
+
+        planned = self.planned
+        shortest_tokens = min(planned.context_tokens, MIN_CONTEXT_TOKENS)
+        return CacheSizes(
+            smallest=CacheShape(given_or(self.requested.slots, 1), shortest_tokens, shortest_tokens),
+            preferred=CacheShape(planned.slots, planned.context_tokens, planned.pool_tokens),
+            planned=planned,
+            largest=self.largest,
+        )
 
     @property
     def child_options(self) -> ModelOptions:
@@ -113,12 +144,14 @@ def resolve(
     guests: GuestReleases | None = None,
     free: Memory | None = None,
     has_paired_rank: bool = False,
+    may_get_stages: bool = False,
 ) -> ResolvedModel:
     """Choose the drafter and the image encoder, plan the memory, and download all of them.
 
     `workers` counts the local workers, and `has_remote_workers` says that other machines can draft if those do not
     fit. `free` replaces this machine's free memory in the plan, because paired machines compute parts of the target:
     as pipeline stages, unless it `has_paired_rank`. `draft_block_size` and `guests` may rule out a companion file.
+    With `may_get_stages`, paired machines become pipeline stages whenever they come, so the caches can grow with them.
     """
     from dspark.startup import encoder_choice, steps
     from dspark.startup.drafter_choice import CompanionTerms, GuestReleases
@@ -138,8 +171,46 @@ def resolve(
         pair = steps.download_files(model.pair, say)
         if not steps.has_new_drafter(pair, model.pair):
             break
+    has_other_nodes = place is not None and place.is_pipeline and place.local_size < place.size
+    if free is not None or has_other_nodes:
+        model = _allow_growth(replace(model, pair=pair), workers, options)
+    elif may_get_stages:
+        model = _allow_preferred_context(replace(model, pair=pair), workers)
     pair = steps.prepare_to_load(pair, say, model.gpu_layers)
     return replace(model, pair=pair, image_encoder=encoder_choice.open_encoder(pair.encoder, pair.engine, say))
+
+
+def _allow_growth(model: ResolvedModel, workers: int, options: ModelOptions) -> ResolvedModel:
+    """Return the model with the largest sizes that other machines could allow. The planned ones become its limits."""
+    from dspark.startup import steps
+
+    worker_options = process_setup.draft_engine_options(options)
+    plan = steps.plan_last_stage(model.pair, memory_request(options), worker_options, workers)
+    planned = model.planned
+    slots = max(planned.slots, plan.slots)
+    context_tokens = max(planned.context_tokens, plan.context.tokens)
+    pool_tokens = max(planned.pool_tokens, plan.kv_pool_tokens)
+    return replace(
+        model,
+        slots=slots,
+        max_context=context_tokens,
+        kv_pool_tokens=pool_tokens if pool_tokens < slots * context_tokens else None,
+        prefix_cache_gib=max(model.prefix_cache_gib, plan.prefix_cache_gib),
+        first_limits=planned,
+    )
+
+
+def _allow_preferred_context(model: ResolvedModel, workers: int) -> ResolvedModel:
+    """Let guests lengthen the short context of a model that fits this machine, up to the preferred length."""
+    from dspark.startup.layout import PREFERRED_CONTEXT_TOKENS
+
+    options = model.requested
+    engine = model.pair.engine
+    pool_tokens = min(given_or(options.kv_cache_tokens, PREFERRED_CONTEXT_TOKENS), PREFERRED_CONTEXT_TOKENS)
+    is_short = options.max_context is AUTO and model.max_context < min(pool_tokens, engine.description.max_context)
+    if not (is_short and engine.supports_pipeline_parallel):
+        return model
+    return _allow_growth(model, workers, replace(options, kv_cache_tokens=pool_tokens))
 
 
 def fit(

@@ -29,6 +29,7 @@ from dspark_proto.transports.security import NO_SECURITY
 
 if TYPE_CHECKING:
     from dspark.parallel.group import RankGroup
+    from dspark.startup.cache_limits import CacheLimits
     from dspark.startup.pair import Pair
     from dspark_spark.build import Spark, SparkSettings
     from dspark_spark.drafting.choice.machines import PairedMachine
@@ -85,8 +86,16 @@ class Verifier:
         return self._local_workers is not None
 
     @parent_link.loading()
-    def load(self, group: RankGroup | Pipeline | None = None, stage_layers: Sequence[range] = ()) -> Spark:
-        """Load the target, as rank 0 of `group` if there is one. The first load also waits for the local workers."""
+    def load(
+        self,
+        group: RankGroup | Pipeline | None = None,
+        stage_layers: Sequence[range] = (),
+        limits: CacheLimits | None = None,
+    ) -> Spark:
+        """Load the target, as rank 0 of `group` if there is one. The first load also waits for the local workers.
+
+        `limits` are those of the group's machines, and replace the sizes of the memory plan.
+        """
         in_process = worker_setup.in_process_worker(self.model, self.options.drafting, self.options.remembering)
         settings = replace(
             spark_settings(self.model, self.options),
@@ -94,7 +103,10 @@ class Verifier:
             list_paired_machines=self._list_paired_machines,
             group=group,
             stage_layers=stage_layers,
+            cache_sizes=self.model.cache_sizes,
         )
+        if limits is not None:
+            settings = replace(settings, engine=replace(settings.engine, cache_limits=limits))
         spark = load_spark(self.model.pair, settings)
         has_profile = group is None and self._restore_profile(spark)
         if self.options.single_answer:
@@ -193,6 +205,7 @@ def engine_settings(model: ResolvedModel, decoding: Decoding) -> EngineSettings:
         prefill_chunk=model.pair.engine.prefill_chunk_tokens(),
         kv_cache_tokens=model.kv_pool_tokens,
         prefix_cache_gib=model.prefix_cache_gib,
+        cache_limits=model.first_limits,
         enable_prefix_caching=model.requested.enable_prefix_caching,
         audit_rate=decoding.audit_rate,
         adaptive_depth=decoding.adaptive_depth,

@@ -27,6 +27,8 @@ class LayerCost(NamedTuple):
     weight_bytes: float
     position_bytes: int = 0
     slot_bytes: int = 0
+    file_bytes: int = 0
+    """The disk space of its tensors, for a machine that downloads them."""
 
 
 class ModelCosts(NamedTuple):

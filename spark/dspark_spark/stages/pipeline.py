@@ -14,8 +14,10 @@ from dspark.models.engines.packed.saved_layers import SavedLayers
 from dspark.models.engines.packed.stage import PackedStage
 from dspark.models.segments import Segment
 from dspark.parallel.group import RankGroup
-from dspark.startup.memory_use import CacheShape
-from dspark.startup.stage_cuts import StageCapacity, divide_layers
+from dspark.startup.cache_limits import CacheLimits
+from dspark.startup.memory_use import CacheShape, count_usable_bytes
+from dspark.startup.stage_caches import CacheSizes, divide_for_caches, limit_stage_caches
+from dspark.startup.stage_cuts import StageCapacity, can_hold
 from dspark_spark.engine.expected_times import ExpectedTimes
 from dspark_spark.stages import messages, micro_batches
 from dspark_spark.stages.follower import measure_capacity
@@ -34,15 +36,29 @@ class Pipeline:
 
     def __init__(self, group: RankGroup, local_size: int = 1) -> None:
         self.group = group
+        self.cache_limits: CacheLimits | None = None
+        """What the fullest pipeline stage allows, once `choose_layers` has measured other machines."""
         self._local_size = local_size
         self._relay = Relay(group)
         self._has_started = False
 
-    def choose_layers(self, engine: PackedEngine, shape: CacheShape) -> list[range]:
-        """Return the layers of each pipeline stage, for KV caches of this shape. The host's come last."""
+    def choose_layers(self, engine: PackedEngine, shape: CacheShape, sizes: CacheSizes | None = None) -> list[range]:
+        """Return the layers of each pipeline stage, for KV caches of this shape. The host's come last.
+
+        With `sizes`, the caches follow the memory of other machines instead, within `cache_limits`.
+        """
+        costs = engine.list_costs(shape.context_tokens)
         with self.group.together():
-            division = divide_layers(engine.list_costs(shape.context_tokens), self._measure(engine), shape)
-        if not division.fits:
+            capacities = self._measure(engine)
+        division = divide_for_caches(costs, capacities, sizes or CacheSizes.of(shape))
+        holds_context = True
+        if sizes is not None and self._local_size < self.group.size:
+            self.cache_limits = limit_stage_caches(costs, capacities, division.layers, sizes)
+            context_tokens = self.cache_limits.context_tokens
+            holds_context = can_hold(costs, capacities, sizes.smallest._replace(pool_tokens=context_tokens))
+            pool_tokens = self.cache_limits.pool_tokens
+            logger.info("on these nodes, the context has %d tokens, and the KV pool %d", context_tokens, pool_tokens)
+        if not (division.fits and holds_context):
             logger.warning(
                 "the pipeline stages' free memory does not hold the model with a full KV cache: "
                 "free some memory, add a machine, or lower --max-context, --slots or --kv-cache-tokens"
@@ -86,7 +102,8 @@ class Pipeline:
         requests = [messages.Measure()] * (group.size - 1)
         wait_for_replies = self._relay.ask_all(requests, messages.Capacity, group.load_deadline_s)
         own = measure_capacity(engine, self._local_size)
-        return [StageCapacity(reply.products_per_s, reply.free_bytes) for reply in (*wait_for_replies(), own)]
+        replies = [*wait_for_replies(), own]
+        return [StageCapacity(reply.products_per_s, count_usable_bytes(reply.free_bytes)) for reply in replies]
 
     def _start(self) -> None:
         self._relay.tell_all(messages.Start())

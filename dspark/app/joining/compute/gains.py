@@ -24,7 +24,8 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from dspark.app.joining.compute.pass_log import MIN_PROMPT_TOKENS, PassLog, TimedPass
-from dspark.app.joining.compute.probes import VERIFIED_TOKENS
+from dspark.app.joining.compute.probes import PREFILL_TOKENS, VERIFIED_TOKENS, MachineSpeed
+from dspark.models.engines.layer_ranges import ModelCosts
 
 TURN_PROMPT_TOKENS = 2000
 TURN_ANSWER_TOKENS = 300
@@ -51,11 +52,8 @@ class Gain:
 
     @property
     def pays(self) -> bool:
-        return self.improves_on(ALONE, ALONE)
-
-    def improves_on(self, previous: Gain, first: Gain) -> bool:
-        """Return whether a turn gains enough over `previous`, while a chat keeps enough of its speed in `first`."""
-        return self.turn >= MIN_TURN_GAIN * previous.turn and self.chat >= MIN_CHAT_GAIN * first.chat
+        """Whether a turn gains enough, while a chat keeps enough of its speed."""
+        return self.turn >= MIN_TURN_GAIN and self.chat >= MIN_CHAT_GAIN
 
     def __str__(self) -> str:
         return (
@@ -188,3 +186,14 @@ class Baseline:
 
     def _predict_s(self, timed: TimedPass) -> float:
         return self.predict_decode_s(timed.tokens, timed.position)
+
+
+def estimate_baseline(work: PassWork, costs: ModelCosts, speed: MachineSpeed) -> Baseline:
+    """Return the times that the whole target would take here if it did fit, by which its layouts are compared."""
+    layer_products = sum(layer.products for layer in costs.layers)
+    log = PassLog()
+    prefill_s = work.count_prefill(PREFILL_TOKENS, 0) * layer_products / speed.products_per_s
+    log.prefill_passes.append(TimedPass(PREFILL_TOKENS, 0, prefill_s))
+    decode_s = (layer_products + costs.ends.products) / speed.weights_per_s
+    log.decode_passes.append(TimedPass(VERIFIED_TOKENS, 0, decode_s))
+    return Baseline.fit(work, log, has_drafter=True)

@@ -3,27 +3,36 @@
 Two ranks speed up chats and prompts, but exchange in every layer, so they need a cable. Pipeline stages speed up only
 prompts, but take any number of machines and almost any link.
 
-A layout must make a turn 1.1 times as fast, while a chat keeps 0.9 of its speed. So must each further pipeline stage,
-and a layout that is to replace the current one. Of two ranks and the best pipeline stages, the faster layout wins, and
-the kind that a machine had last gets a bonus of a tenth.
+The planner tries every subset of the guests that has the memory and the disk space. Its goals, in their order:
+
+1. A context of up to 32K tokens, and at least the one that the server has stated. Only a target that does not fit the
+   host, or whose context is short there, can gain any from its guests.
+2. If the layout is forced, as many guests as possible.
+3. A fast turn. A layout must make it 1.1 times as fast, while a chat keeps 0.9 of its speed. So must each further
+   pipeline stage, and a layout that is to replace the current one. Of two ranks and the best pipeline stages, the kind
+   that a machine had last gets a bonus of a tenth.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import combinations
 from typing import TypeAlias
 
 from dspark.app.joining.compute import shares
 from dspark.app.joining.compute.control import MAX_GUESTS, SHARE_PARTS
-from dspark.app.joining.compute.gains import ALONE, MIN_TURN_GAIN, TURN_PROMPT_TOKENS, Baseline, Gain
+from dspark.app.joining.compute.gains import ALONE, MIN_CHAT_GAIN, MIN_TURN_GAIN, TURN_PROMPT_TOKENS, Baseline, Gain
 from dspark.app.joining.compute.model_sizes import ModelSizes, Obstacles
 from dspark.app.joining.compute.probes import PREFILL_TOKENS, LinkSpeed
 from dspark.errors import UserError
-from dspark.startup.memory_use import CacheShape
-from dspark.startup.stage_cuts import StageCapacity, count_layer_bytes, divide_layers
+from dspark.startup import stage_caches
+from dspark.startup.cache_limits import CacheLimits
+from dspark.startup.memory_use import GIB
+from dspark.startup.stage_caches import CacheSpace
+from dspark.startup.stage_cuts import StageCapacity, can_hold, count_most_tokens
 from dspark_spark.engine.prefill import LONE_PROMPT_FACTOR
 from dspark_spark.stages import micro_batches
 
@@ -51,6 +60,14 @@ class Machine:
     prefill_speed: float
     usable_bytes: float
     link: LinkSpeed
+    margin_bytes: float = 0
+    """The memory that it offers beyond `usable_bytes`. It refuses any work that needs more."""
+    disk_bytes: float = math.inf
+    """The size of the largest part of the model that it can store."""
+    disk_note: str = ""
+    """A clause that says what limits `disk_bytes`, and what would help."""
+    has_sparse_files: bool = True
+    """Whether a part of the model takes only its own disk space there, and not that of the whole."""
     remembered_parts: int | None = None
     """The share that it last had of this model as a rank."""
     was_stage: bool = False
@@ -103,26 +120,46 @@ class LayoutPlanner:
     obstacles: Obstacles
     is_forced: bool = False
     host_bytes: float = math.inf
-    """The memory that the host can give a target that does not fit it. Then any layout is better than none."""
+    """The memory that the host can give the target. It is infinite if all caches fit there at their largest."""
+    fits_host: bool = False
+    """Whether the host can serve alone although `host_bytes` is finite, with the caches of the memory plan."""
+    is_starting: bool = False
+    """Whether the memory plan is still to be made, and will take its context from the chosen layout."""
 
-    def choose(self, machines: Sequence[Machine]) -> Layout | None:
-        """Return the best layout with some of the machines, or None if none pays or fits."""
-        takes_any = self.is_forced or math.isfinite(self.host_bytes)
-        layouts = [layout for layout in self._list_layouts(machines) if takes_any or layout.gain.pays]
-        return max(layouts, key=_score, default=None)
+    @property
+    def needs_guests(self) -> bool:
+        """Whether the target does not fit the host, so that any layout is better than none."""
+        return math.isfinite(self.host_bytes) and not self.fits_host
+
+    def choose(self, machines: Sequence[Machine], current: Layout | None = None) -> Layout | None:
+        """Return the best layout with some of the machines, or None if none pays or fits.
+
+        It holds the context of the `current` layout if it can, since running requests may need that.
+        """
+        wanted_tokens = self._find_wanted_context(current)
+        if self.is_starting:
+            wanted_tokens = max(wanted_tokens, self._count_tokens_of_largest(machines))
+        takes_any = self.is_forced or self.needs_guests
+        layouts = [layout for layout in self._list_layouts(machines, wanted_tokens) if takes_any or layout.gain.pays]
+        return max(layouts, key=lambda one: (self._rate_context(one, wanted_tokens), _score(one)), default=None)
 
     def is_better(self, layout: Layout, current: Layout) -> bool:
         """Return whether `layout` is worth loading the target again."""
+        wanted_tokens = self._find_wanted_context(current)
+        gained_tokens = self._rate_context(layout, wanted_tokens) - self._rate_context(current, wanted_tokens)
+        if gained_tokens:
+            return gained_tokens > 0
         if self.is_forced and len(layout.guests) > len(current.guests):
             return True
+        # The baseline may have changed since the current layout was planned.
         now = self.plan_ranks(*current.guests) if isinstance(current, RankLayout) else self.plan_stages(current.guests)
         return layout.gain.turn >= MIN_TURN_GAIN * (now or current).gain.turn
 
     def plan_ranks(self, guest: Machine) -> RankLayout:
-        """Return two ranks with this guest. Raises UserError if their memory is too small."""
-        needed_bytes = self.sizes.needed_bytes
-        fitting_parts = shares.find_fitting_parts(needed_bytes, min(self.host_bytes, needed_bytes), guest.usable_bytes)
-        guest_parts = shares.choose_parts(guest.decode_speed, fitting_parts, guest.remembered_parts)
+        """Return two ranks with this guest. Raises UserError if their memory or its disk is too small."""
+        if guest.disk_bytes < self.sizes.file_bytes:
+            raise UserError(_describe_disk_shortage(guest, self.sizes.file_bytes))
+        guest_parts = shares.choose_parts(guest.decode_speed, self._find_fitting_parts(guest), guest.remembered_parts)
         baseline = self.baseline
 
         def predict_gain(alone_s: float, tokens: float, guest_speed: float, overlap: float) -> float:
@@ -149,20 +186,17 @@ class LayoutPlanner:
             trial_prefill_gain=predict_prefill_gain(PREFILL_TOKENS),
         )
 
-    def plan_stages(self, machines: Iterable[Machine]) -> StageLayout | None:
-        """Return pipeline stages with all these machines, or None if the target does not fit or has too few layers."""
-        # With a fixed order, a machine keeps most of its layers when another one comes or goes.
-        guests = tuple(sorted(machines, key=lambda machine: (machine.name, machine.key)))
-        sizes = self.sizes
-        if not 0 < len(guests) <= min(MAX_GUESTS, len(sizes.costs.layers) - 1):
-            return None
-        capacities = [StageCapacity(guest.prefill_speed, guest.usable_bytes) for guest in guests]
-        capacities.append(StageCapacity(1.0, self.host_bytes))
-        divisions = (divide_layers(sizes.costs, capacities, shape) for shape in sizes.list_shapes())
-        division = next((division for division in divisions if division.fits), None)
-        if division is None:
-            return None
+    def plan_stages(self, machines: Iterable[Machine], wanted_tokens: int = 0) -> StageLayout | None:
+        """Return pipeline stages with all these machines, or None if the target does not fit or has too few layers.
 
+        The cut leaves room for the machines' context, or for `wanted_tokens` if that is more.
+        """
+        guests = _sort_stages(machines)
+        sizes = self.sizes
+        capacities = self._list_capacities(guests)
+        if not 0 < len(guests) <= MAX_GUESTS or not can_hold(sizes.costs, capacities, sizes.caches.smallest):
+            return None
+        division = stage_caches.divide_for_caches(sizes.costs, capacities, sizes.caches, wanted_tokens)
         pipeline = _PipelineTimes(sizes, self.baseline, guests, division.layers)
         decode_gain = self.baseline.usual_decode_s / pipeline.predict_decode_s()
         return StageLayout(
@@ -172,62 +206,204 @@ class LayoutPlanner:
             trial_prefill_gain=pipeline.predict_prefill_gain(PREFILL_TOKENS),
         )
 
-    def count_offload_bytes(self, layout: StageLayout, shape: CacheShape) -> float:
-        """Return how large the RAM tier of the prefix cache may grow, beside a KV cache of this shape.
+    def limit_caches(self, layout: Layout | None) -> CacheLimits:
+        """Return the limits of the caches in a layout, or with None those of the whole target on the host."""
+        caches = self.sizes.caches
+        if layout is None:
+            return caches.planned
+        if isinstance(layout, StageLayout):
+            capacities = self._list_capacities(layout.guests)
+            return stage_caches.limit_stage_caches(self.sizes.costs, capacities, layout.layers, caches)
+        context_tokens = caches.choose_context(self._count_held_tokens(layout))
+        return stage_caches.limit_caches(self._list_spaces(layout), caches, context_tokens)
 
-        Each pipeline stage holds its layers' part of every offloaded prefix, so the fullest one sets the limit.
-        """
-        costs = self.sizes.costs
-        capacities = [*(guest.usable_bytes for guest in layout.guests), self.host_bytes - costs.ends.weight_bytes]
-        limits = []
-        for layers, capacity_bytes in zip(layout.layers, capacities, strict=True):
-            spare_bytes = capacity_bytes - sum(count_layer_bytes(costs.layers[index], shape) for index in layers)
-            limits.append(max(0, spare_bytes) * len(costs.layers) / len(layers))
-        return min(limits)
+    def count_host_cache_bytes(self, layout: Layout | None) -> float:
+        """Return the memory that the host has for caches beside its weights, in a layout or with the whole target."""
+        if layout is None:
+            return max(0, self.host_bytes - self.sizes.weight_bytes)
+        return max(0, self._list_spaces(layout)[-1].spare_bytes)
+
+    def count_file_bytes(self, machine: Machine, layout: Layout) -> int:
+        """Return the disk space that one of a layout's guests needs."""
+        if isinstance(layout, RankLayout) or not machine.has_sparse_files:
+            return self.sizes.file_bytes
+        layers = layout.layers[[guest.key for guest in layout.guests].index(machine.key)]
+        return sum(self.sizes.costs.layers[index].file_bytes for index in layers)
+
+    def after_refusal(self, machine: Machine, layout: Layout, reason: str = "") -> Machine:
+        """Return the machine as it has shown itself by refusing its part of `layout`: with room only for less."""
+        disk_bytes = min(machine.disk_bytes, self.count_file_bytes(machine, layout)) - 1
+        return replace(machine, disk_bytes=disk_bytes, disk_note=f"it has refused a part, because {reason}")
+
+    def find_disk_faults(self, machines: Sequence[Machine]) -> dict[str, str]:
+        """Return, by their names, what the machines lack of which only disk space keeps all layouts from fitting."""
+        forced = replace(self, is_forced=True)
+        if forced.choose(machines):
+            return {}
+        layout = forced.choose([replace(machine, disk_bytes=math.inf) for machine in machines])
+        if layout is None:
+            return {}
+        keys = {guest.key for guest in layout.guests}
+        needs = [(machine, self.count_file_bytes(machine, layout)) for machine in machines if machine.key in keys]
+        return {one.name: _describe_disk_shortage(one, size) for one, size in needs if size > one.disk_bytes}
 
     def predict_best(self, machine: Machine) -> Layout | None:
         """Return the layout with only this machine in which a turn is fastest, or None if none fits."""
-        layouts = replace(self, is_forced=True)._list_layouts([machine])
+        layouts = replace(self, is_forced=True)._list_layouts([machine], self._find_wanted_context(None))
         return max(layouts, key=lambda layout: layout.gain.turn, default=None)
 
     def suggest_remedy(self, machine: Machine) -> str:
         """Return a clause that says what would make a layout with this machine pay."""
+        if self.choose([replace(machine, disk_bytes=math.inf)]):
+            return f"a larger part of the model would help, but {machine.disk_note}"
         for name, link in _CABLES.items():
             if self.choose([replace(machine, link=link)]):
                 return f"a direct cable with {name} would help"
-        wired = replace(machine, link=_CABLES["10-gigabit Ethernet"])
+        wired = replace(machine, link=_CABLES["10-gigabit Ethernet"], disk_bytes=math.inf)
         if self.choose([replace(wired, usable_bytes=self.sizes.needed_bytes)]):
             return "more free memory there would help"
         if self.choose([replace(wired, usable_bytes=self.sizes.needed_bytes, decode_speed=1, prefill_speed=1)]):
             return f"it has {machine.decode_speed:.0%} of this machine's speed, and a faster one would help"
         return "only a larger model would gain"
 
-    def _list_layouts(self, machines: Sequence[Machine]) -> list[Layout]:
+    # The search.
+
+    def _list_layouts(self, machines: Sequence[Machine], wanted_tokens: int) -> list[Layout]:
+        """Return two ranks with each machine that can be one, and the best pipeline stages."""
         layouts: list[Layout] = []
         for machine in machines:
             if not (self.obstacles.ranks or RankLayout in machine.failed_kinds):
                 with suppress(UserError):
                     layouts.append(self.plan_ranks(machine))
         for_stages = [machine for machine in machines if StageLayout not in machine.failed_kinds]
-        if not self.obstacles.stages and (stages := self._grow_stages(for_stages)):
+        if not self.obstacles.stages and (stages := self._choose_stages(for_stages, wanted_tokens)):
             layouts.append(stages)
         return layouts
 
-    def _grow_stages(self, machines: Sequence[Machine]) -> StageLayout | None:
-        """Take the machines that the target needs, and then each further one that pays, the fastest first."""
-        layout = None
-        if math.isfinite(self.host_bytes):
-            largest_first = sorted(machines, key=lambda machine: -machine.usable_bytes)
-            smallest_groups = (self.plan_stages(largest_first[:count]) for count in range(1, len(machines) + 1))
-            if (layout := next(filter(None, smallest_groups), None)) is None:
-                return None
-        first_gain = layout.gain if layout else ALONE
-        for machine in sorted(machines, key=lambda machine: (-machine.prefill_speed, machine.link.round_trip_s)):
-            guests = layout.guests if layout else ()
-            larger = None if machine in guests else self.plan_stages([*guests, machine])
-            if larger and (self.is_forced or larger.gain.improves_on(layout.gain if layout else ALONE, first_gain)):
-                layout = larger
-        return layout
+    def _choose_stages(self, machines: Sequence[Machine], wanted_tokens: int) -> StageLayout | None:
+        """Return the best pipeline stages with any subset of the machines."""
+        rated = []
+        for group in _list_groups(machines):
+            if layout := self.plan_stages(group, wanted_tokens):
+                context_tokens = self._rate_context(layout, wanted_tokens)
+                if self.is_forced and context_tokens == wanted_tokens and len(group) == min(len(machines), MAX_GUESTS):
+                    return layout
+                rated.append((context_tokens, layout))
+        longest_tokens = max((tokens for tokens, _ in rated), default=0)
+        layouts = [layout for tokens, layout in rated if tokens == longest_tokens]
+        if self.is_forced:
+            return max(layouts, key=lambda layout: (len(layout.guests), layout.gain.turn), default=None)
+
+        layouts.sort(key=lambda layout: (len(layout.guests), -layout.gain.turn))
+        best = layouts[0] if layouts and self.needs_guests else None
+        first_gain = best.gain if best else ALONE
+        for layout in layouts:
+            further_guests = len(layout.guests) - (len(best.guests) if best else 0)
+            needed_turn_gain = (best.gain if best else ALONE).turn * MIN_TURN_GAIN**further_guests
+            if layout.gain.turn > needed_turn_gain and layout.gain.chat >= MIN_CHAT_GAIN * first_gain.chat:
+                best = layout
+        return best
+
+    def _find_wanted_context(self, current: Layout | None) -> int:
+        return max(self.sizes.caches.wanted_context_tokens, self.limit_caches(current).context_tokens)
+
+    def _count_tokens_of_largest(self, machines: Sequence[Machine]) -> int:
+        """Return the KV pool that the fewest and largest machines hold, as far as that lengthens the context.
+
+        The context of the start is not traded for speed: whoever prefers speed gives a shorter --max-context.
+        """
+        caches = self.sizes.caches
+        for group in _list_largest_groups(machines):
+            capacities = self._list_capacities(_sort_stages(group))
+            if can_hold(self.sizes.costs, capacities, caches.smallest):
+                return count_most_tokens(self.sizes.costs, capacities, caches.smallest, caches.saturating_tokens)
+        return 0
+
+    def _rate_context(self, layout: Layout, wanted_tokens: int) -> int:
+        """Return how much of the wanted context a layout holds, in steps that the noise of free memory rarely moves."""
+        return stage_caches.round_context(self._count_held_tokens(layout), wanted_tokens)
+
+    # The machines' memory and disks.
+
+    def _list_capacities(self, guests: Sequence[Machine]) -> list[StageCapacity]:
+        capacities = []
+        for guest in guests:
+            disk_bytes = guest.disk_bytes
+            if not guest.has_sparse_files and disk_bytes < self.sizes.file_bytes:
+                disk_bytes = 0
+            capacities.append(StageCapacity(guest.prefill_speed, guest.usable_bytes, disk_bytes, guest.margin_bytes))
+        return [*capacities, StageCapacity(1.0, self.host_bytes)]
+
+    def _count_held_tokens(self, layout: Layout) -> float:
+        return stage_caches.count_held_tokens(self._list_spaces(layout), self.sizes.caches.smallest.slots)
+
+    def _list_spaces(self, layout: Layout) -> list[CacheSpace]:
+        """Return the memory for caches of each guest of a layout, and last that of the host."""
+        if isinstance(layout, RankLayout):
+            return self._list_rank_spaces(layout.guests[0], layout.guest_parts)
+        return stage_caches.list_stage_spaces(self.sizes.costs, self._list_capacities(layout.guests), layout.layers)
+
+    def _list_rank_spaces(self, guest: Machine, guest_parts: int) -> list[CacheSpace]:
+        sizes = self.sizes
+        guest_share = guest_parts / SHARE_PARTS
+        host_kv_share, guest_kv_share = sizes.kv_shares_by_parts.get(guest_parts, (1 - guest_share, guest_share))
+
+        def find_space(usable_bytes: float, margin_bytes: float, share: float, kv_share: float) -> CacheSpace:
+            state_share = max(
+                share, kv_share
+            )  # a slot has sliding windows, or recurrent states with heads of their own
+            return CacheSpace(
+                spare_bytes=usable_bytes - share * sizes.weight_bytes,
+                margin_bytes=margin_bytes,
+                position_bytes=kv_share * sizes.position_bytes,
+                slot_bytes=state_share * sizes.slot_bytes,
+                offload_share=state_share,
+            )
+
+        host = find_space(self.host_bytes, math.inf, 1 - guest_share, host_kv_share)
+        host = host._replace(position_bytes=host.position_bytes + sizes.costs.ends.position_bytes)
+        return [find_space(guest.usable_bytes, guest.margin_bytes, guest_share, guest_kv_share), host]
+
+    def _find_fitting_parts(self, guest: Machine) -> range:
+        """Return the guest's shares as a rank that both machines hold. Raises UserError if there is none."""
+        needed_bytes = self.sizes.needed_bytes
+        fitting = shares.find_fitting_parts(needed_bytes, min(self.host_bytes, needed_bytes), guest.usable_bytes)
+        smallest = self.sizes.caches.smallest
+        while fitting and not self.needs_guests:  # whole KV heads can be much more than its share of the KV cache
+            spaces = self._list_rank_spaces(guest, fitting[-1])
+            if stage_caches.count_held_tokens(spaces, smallest.slots, borrows_margin=True) >= smallest.pool_tokens:
+                break
+            fitting = fitting[:-1]
+        if not fitting:
+            raise UserError("its memory does not hold one KV head for the whole context: free some memory there")
+        return fitting
+
+
+def _sort_stages(machines: Iterable[Machine]) -> tuple[Machine, ...]:
+    """Return the machines in a fixed order, so that each keeps most of its layers when another one comes or goes."""
+    return tuple(sorted(machines, key=lambda machine: (machine.name, machine.key)))
+
+
+def _list_groups(machines: Sequence[Machine]) -> Iterator[Sequence[Machine]]:
+    """Yield the subsets of the machines, those with the most members first.
+
+    Among more than `MAX_GUESTS`, these are the subsets of the fastest machines, and the groups of the largest ones.
+    """
+    fastest = sorted(machines, key=lambda machine: (-machine.prefill_speed, machine.link.round_trip_s))[:MAX_GUESTS]
+    for count in range(len(fastest), 0, -1):
+        yield from combinations(fastest, count)
+    if len(machines) > MAX_GUESTS:
+        yield from _list_largest_groups(machines)
+
+
+def _list_largest_groups(machines: Sequence[Machine]) -> list[list[Machine]]:
+    """Return the machine with the most memory, the two with the most, and so on."""
+    largest = sorted(machines, key=lambda machine: -machine.usable_bytes)[:MAX_GUESTS]
+    return [largest[:count] for count in range(1, len(largest) + 1)]
+
+
+def _describe_disk_shortage(machine: Machine, file_bytes: int) -> str:
+    return f"its part of the model takes {file_bytes / GIB:.2f} GiB of disk space, and {machine.disk_note}"
 
 
 def _score(layout: Layout) -> float:

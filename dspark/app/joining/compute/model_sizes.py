@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import NamedTuple
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple, cast
 
 from dspark import system
+from dspark.app.joining.compute.control import SHARE_PARTS
 from dspark.app.joining.compute.gains import PassWork
 from dspark.app.options.settings import ComputeMode
 from dspark.errors import UserError
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.engine import PACKED, ModelEngine
-from dspark.models.engines.layer_ranges import ModelCosts, check_stages
+from dspark.models.engines.layer_ranges import ModelCosts, check_stages, find_layer
 from dspark.models.engines.packed.engine import PackedEngine
-from dspark.models.engines.shares import check_ranks, compact_bytes_per_token
-from dspark.startup.memory_use import CacheShape
+from dspark.models.engines.shares import Ranks, Share, check_ranks, compact_bytes_per_token
+from dspark.models.files.stored_tensor import StoredTensor, stored_bytes
+from dspark.startup.stage_caches import CacheSizes
 from dspark.startup.stage_cuts import count_layer_bytes
 from dspark_spark.stages.micro_batches import estimate_overhead_tokens
 
@@ -76,34 +80,34 @@ def _find_common_obstacle(engine: ModelEngine) -> str | None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModelSizes:
-    """What a target takes of the machines' time, memory and links."""
+    """What a target takes of the machines' time, memory, disks and links."""
 
     costs: ModelCosts
     work: PassWork
-    shape: CacheShape
-    """The KV cache that the machines should have room for. Its pool includes any offloaded prefixes."""
-    min_shape: CacheShape
-    """The KV cache without which they cannot hold the target. A cache takes memory only as it fills."""
+    caches: CacheSizes
     rank_bytes_per_token: int
     """The bytes that each of two ranks sends for one token of a pass."""
     stage_bytes_per_token: int
     """The bytes of one token on its way to a pipeline stage, and again on its way back."""
+    kv_shares_by_parts: Mapping[int, tuple[float, float]] = field(default_factory=dict)
+    """The host's and the guest's fraction of the KV cache as ranks, by the guest's parts. KV heads stay whole."""
 
     @classmethod
-    def of(cls, engine: ModelEngine, shape: CacheShape, min_shape: CacheShape) -> ModelSizes:
+    def of(cls, engine: ModelEngine, caches: CacheSizes) -> ModelSizes:
         """Read the sizes of a target for which `find_obstacles` leaves a layout."""
         assert isinstance(engine, PackedEngine)
         config = engine.source.config
-        costs = engine.list_costs(shape.context_tokens)
+        stored = dict(engine.source.stored())
+        costs = _add_file_bytes(engine.list_costs(caches.largest.context_tokens), config, stored)
         products = sum(layer.products for layer in costs.layers)
         doubling_tokens = products / (_ATTENTION_PRODUCT_COST * _count_attention_products(config))
         return cls(
             costs=costs,
             work=PassWork(estimate_overhead_tokens(config), doubling_tokens, engine.prefill_chunk_tokens()),
-            shape=shape,
-            min_shape=min_shape,
+            caches=caches,
             rank_bytes_per_token=compact_bytes_per_token(config),
             stage_bytes_per_token=_FP32_BYTES * config.residual_width,
+            kv_shares_by_parts=_list_kv_shares(config, stored),
         )
 
     @property
@@ -114,22 +118,58 @@ class ModelSizes:
     def position_bytes(self) -> int:
         return sum(layer.position_bytes for layer in self.costs.layers)
 
-    def list_shapes(self) -> list[CacheShape]:
-        """Return KV caches from `shape` down to `min_shape`, each about half as large as the previous one."""
-        shapes = [self.shape]
-        while shapes[-1].pool_tokens >= 2 * self.min_shape.pool_tokens:
-            shapes.append(self.shape._replace(pool_tokens=shapes[-1].pool_tokens // 2))
-        return list(dict.fromkeys([*shapes, self.min_shape]))
+    @property
+    def slot_bytes(self) -> int:
+        return sum(layer.slot_bytes for layer in self.costs.layers)
+
+    @property
+    def weight_bytes(self) -> float:
+        return self.costs.ends.weight_bytes + sum(layer.weight_bytes for layer in self.costs.layers)
+
+    @property
+    def file_bytes(self) -> int:
+        """The disk space of the whole target. It leaves out headers and tokenizers, so a guest may still refuse."""
+        return self.costs.ends.file_bytes + sum(layer.file_bytes for layer in self.costs.layers)
 
     @property
     def min_host_bytes(self) -> float:
         """The memory of the smallest last pipeline stage, which has the embedding, the LM head and one layer."""
-        return self.costs.ends.weight_bytes + count_layer_bytes(self.costs.layers[-1], self.min_shape)
+        return self.costs.ends.weight_bytes + count_layer_bytes(self.costs.layers[-1], self.caches.smallest)
 
     @property
     def needed_bytes(self) -> float:
-        """The memory for the weights and for the KV cache of `min_shape`."""
-        return self.costs.ends.weight_bytes + sum(count_layer_bytes(one, self.min_shape) for one in self.costs.layers)
+        """The memory for the weights and for the smallest KV cache."""
+        layer_bytes = (count_layer_bytes(layer, self.caches.smallest) for layer in self.costs.layers)
+        return self.costs.ends.weight_bytes + sum(layer_bytes)
+
+
+def _add_file_bytes(costs: ModelCosts, config: DecoderConfig, stored: Mapping[str, StoredTensor]) -> ModelCosts:
+    file_bytes: Counter[int | None] = Counter()
+    for name, tensor in stored.items():
+        if not (config.tied_embeddings and name.startswith("lm_head.")):
+            file_bytes[find_layer(name)] += stored_bytes(tensor.kind, tensor.shape) or 0
+    layers = [layer._replace(file_bytes=file_bytes[index]) for index, layer in enumerate(costs.layers)]
+    return ModelCosts(layers, costs.ends._replace(file_bytes=file_bytes[None]))
+
+
+class _OneOfTwo(NamedTuple):
+    """All that a `Share` needs to know of its ranks in order to divide the heads."""
+
+    rank: int
+    size: int = 2
+
+
+def _list_kv_shares(config: DecoderConfig, stored: Mapping[str, StoredTensor]) -> dict[int, tuple[float, float]]:
+    try:
+        host = Share.of(config, cast(Ranks, _OneOfTwo(0)), compact=True).aligned_to(stored)
+    except UserError:  # the target cannot have ranks
+        return {}
+    guest = replace(host, ranks=cast(Ranks, _OneOfTwo(1)))
+
+    def find_kv_share(share: Share, guest_parts: int) -> float:
+        return len(replace(share, weights=(SHARE_PARTS - guest_parts, guest_parts)).kv_heads) / config.kv_heads
+
+    return {parts: (find_kv_share(host, parts), find_kv_share(guest, parts)) for parts in range(1, SHARE_PARTS)}
 
 
 def _count_attention_products(config: DecoderConfig) -> int:

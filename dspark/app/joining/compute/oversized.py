@@ -9,25 +9,26 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from dspark.app.console import say
-from dspark.app.joining.compute import probes, shares
+from dspark.app.joining.compute import probes
 from dspark.app.joining.compute.control import SHARE_PARTS
-from dspark.app.joining.compute.gains import Baseline
+from dspark.app.joining.compute.gains import estimate_baseline
 from dspark.app.joining.compute.layouts import Layout, LayoutPlanner, Machine, RankLayout, list_names
 from dspark.app.joining.compute.model_sizes import ModelSizes, find_obstacles
 from dspark.app.joining.compute.partner import NO_DRAFTING, Guests, Partner
 from dspark.app.joining.compute.partners import Partners
-from dspark.app.joining.compute.pass_log import PassLog, TimedPass
 from dspark.app.joining.compute.roster import Roster
 from dspark.app.options.settings import ComputeMode, Joining
 from dspark.models.engines.engine import ModelEngine
+from dspark.models.engines.footprint import Footprint
 from dspark.pairing.host import Host
 from dspark.pairing.ports import FIRST_CONNECT_TIMEOUT_S, PortError
 from dspark.startup import memory, spread
-from dspark.startup.memory_use import GIB, MARGIN_BYTES, Memory
-from dspark.startup.request import MemoryRequest
+from dspark.startup.memory_use import GIB, MARGIN_BYTES, Memory, count_usable_bytes
+from dspark.startup.request import MemoryRequest, given_or
+from dspark.startup.stage_caches import CacheSizes
 from dspark.startup.stage_cuts import count_layer_bytes
 from dspark_proto.join.messages import COMPUTE, MEMORY
 
@@ -60,11 +61,21 @@ class FixedSplit:
             pooled_bytes = min(host_bytes / (1 - share), guest_bytes / share)
         else:
             sizes = self.planner.sizes
-            layer_bytes = max(count_layer_bytes(layer, sizes.min_shape) for layer in sizes.costs.layers)
+            layer_bytes = max(count_layer_bytes(layer, sizes.caches.smallest) for layer in sizes.costs.layers)
             lost_bytes = len(self.layout.guests) * layer_bytes  # no cut lies within a layer
             pooled_bytes = max(host_bytes + guest_bytes - lost_bytes, sizes.needed_bytes)
         margin_bytes = min(MARGIN_BYTES, pooled_bytes / 3)  # the plan takes it off again
         return Memory(int(pooled_bytes + margin_bytes))
+
+
+def _bound_caches(footprint: Footprint, request: MemoryRequest) -> CacheSizes:
+    """Return the sizes between which the memory plan will choose the KV cache, once the guests are known."""
+    sizes = CacheSizes.of(spread.find_smallest_shape(footprint, request))
+    longest_tokens = given_or(request.max_context, given_or(request.kv_cache_tokens, footprint.max_context))
+    longest_tokens = min(longest_tokens, footprint.max_context)
+    planned = sizes.planned._replace(context_tokens=min(sizes.planned.context_tokens, longest_tokens))
+    largest = planned._replace(context_tokens=longest_tokens, pool_tokens=longest_tokens)
+    return replace(sizes, planned=planned, largest=largest)
 
 
 def wait_for_guests(
@@ -79,13 +90,14 @@ def wait_for_guests(
         return None
     footprint = engine.footprint()
     needed_bytes = spread.needed_bytes(footprint, request)
-    local_bytes = spread.local_capacity_bytes(footprint, memory.free_memory("cpu", total=True))
+    is_forced = joining.compute is not ComputeMode.AUTO
+    # Whoever forces a layout does not want the whole target to push other programs out of memory first.
+    local_bytes = spread.local_capacity_bytes(footprint, memory.free_memory("cpu", total=not is_forced))
     if needed_bytes <= local_bytes:
         return None
 
-    shape = spread.find_smallest_shape(footprint, request)
-    sizes = ModelSizes.of(engine, shape, shape)
-    host_bytes = shares.usable_bytes(memory.free_memory("cpu"))
+    sizes = ModelSizes.of(engine, _bound_caches(footprint, request))
+    host_bytes = count_usable_bytes(memory.free_memory("cpu"))
     if host_bytes < sizes.min_host_bytes and not obstacles.stages:
         reason = (
             f"the server itself needs {sizes.min_host_bytes / GIB:.1f} GiB for the embedding, the LM head and one "
@@ -103,10 +115,11 @@ def wait_for_guests(
     host_speed = probes.measure_speed(engine.options.threads or 1)
     planner = LayoutPlanner(
         sizes=sizes,
-        baseline=_estimate_baseline(sizes, host_speed),
+        baseline=estimate_baseline(sizes.work, sizes.costs, host_speed),
         obstacles=obstacles,
-        is_forced=joining.compute is not ComputeMode.AUTO,
+        is_forced=is_forced,
         host_bytes=host_bytes,
+        is_starting=True,
     )
     gathering = _Gathering(guests.host, planner, host_speed, invites=joining.invite)
     while gathering.may_grow:
@@ -192,14 +205,3 @@ class _Gathering:
 
 def _format_join(host: Host) -> str:
     return f"dspark join {host.code} --compute" if host.code else "dspark join --compute"
-
-
-def _estimate_baseline(sizes: ModelSizes, speed: probes.MachineSpeed) -> Baseline:
-    """Return the times that the whole target would take here if it did fit, by which its layouts are compared."""
-    log = PassLog()
-    prefill_tokens = probes.PREFILL_TOKENS
-    prefill_s = sizes.work.count_prefill(prefill_tokens, 0) * sizes.layer_products / speed.products_per_s
-    log.prefill_passes.append(TimedPass(prefill_tokens, 0, prefill_s))
-    decode_s = (sizes.layer_products + sizes.costs.ends.products) / speed.weights_per_s
-    log.decode_passes.append(TimedPass(probes.VERIFIED_TOKENS, 0, decode_s))
-    return Baseline.fit(sizes.work, log, has_drafter=True)

@@ -12,7 +12,7 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-from dspark.app.joining.compute import control, shares
+from dspark.app.joining.compute import control, planning, shares
 from dspark.app.joining.compute.layer_files import LayerFiles
 from dspark.app.joining.compute.layouts import Layout, LayoutPlanner, Machine, RankLayout
 from dspark.app.joining.compute.partner import Guests, Partner, TaskRefusedError
@@ -109,7 +109,7 @@ class Partners:
             key=guest.key,
             decode_speed=partner.offer.weights_per_s / host_speed.weights_per_s,
             prefill_speed=partner.offer.products_per_s / host_speed.products_per_s,
-            usable_bytes=shares.usable_bytes(partner.offer.free_bytes),
+            **planning.read_offer(partner.offer),
             link=link,
             remembered_parts=self._recall(guest.key).read_share(),
             was_stage=self._recall(guest.key).was_stage(),

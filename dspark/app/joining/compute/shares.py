@@ -19,17 +19,12 @@ from dspark.app.joining.compute.control import SHARE_PARTS
 from dspark.errors import UserError
 from dspark.pairing.store import default_folder
 from dspark.process import shared_files
-from dspark.startup.memory_use import GIB, MARGIN_BYTES
+from dspark.startup.memory_use import GIB
 
 _MAX_DRIFT_PARTS = 1.5
 """How far a new measurement may lie from the remembered share before it replaces that."""
 _NEARLY_EQUAL_PARTS = 0.75
 """The same for equal shares. Speeds within a fifth may differ only by noise, and whole KV heads divide evenly."""
-
-
-def usable_bytes(free_bytes: float) -> float:
-    """Return the part of a machine's free memory that its share may take."""
-    return free_bytes - min(MARGIN_BYTES, free_bytes / 4)
 
 
 def find_fitting_parts(model_bytes: float, host_bytes: float, guest_bytes: float) -> range:

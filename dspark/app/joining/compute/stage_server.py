@@ -24,19 +24,16 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
 from typing import TypeVar
 
-from dspark.app.joining.compute import engine_access
+from dspark.app.joining.compute import engine_access, planning
 from dspark.app.joining.compute.layouts import LayoutPlanner, StageLayout, list_names
-from dspark.app.joining.compute.model_sizes import ModelSizes, Obstacles
+from dspark.app.joining.compute.model_sizes import Obstacles
 from dspark.app.joining.compute.oversized import REMEASURING_INTERVAL_S, FixedSplit
 from dspark.app.joining.compute.partner import Guests
 from dspark.app.joining.compute.partners import STOPPED, PartnerLostError, Partners
 from dspark.app.joining.compute.roster import Roster, StandbyError
-from dspark.app.serving import process_setup
 from dspark.app.serving.endpoints import Endpoint
-from dspark.app.serving.model_setup import ResolvedModel
 from dspark.app.serving.recovery import RETRY_INTERVAL_S, RecoveringServer
 from dspark.app.serving.verifier_setup import Verifier, free_unloaded_model
 from dspark.errors import GroupBrokenError, UserError
@@ -45,8 +42,7 @@ from dspark.models.segments import Target
 from dspark.pairing.host import GuestState
 from dspark.parallel.group import RankGroup
 from dspark.process import logs
-from dspark.startup.cache_limits import CacheLimits
-from dspark.startup.memory_use import GIB, CacheShape
+from dspark.startup.memory_use import GIB
 from dspark_spark.build import Spark
 from dspark_spark.engine.batch import Batch
 from dspark_spark.stages.pipeline import Pipeline
@@ -92,7 +88,11 @@ class StageServer(RecoveringServer):
             self.placeholder.reason = reason or "its pipeline stages are loading it"
 
         try:
-            spark = self._load(lambda layout, group: verifier.load(Pipeline(group), layout.layers), report, math.inf)
+            spark = self._load(
+                lambda layout, group: verifier.load(Pipeline(group), layout.layers, self._planner.limit_caches(layout)),
+                report,
+                math.inf,
+            )
             self._serve(spark)
         finally:
             self._partners.stop()
@@ -158,10 +158,7 @@ class StageServer(RecoveringServer):
             spark.engine.outage = reason and f"the model is down: {reason}"
 
         def load(layout: StageLayout, group: RankGroup) -> Target:
-            shape = _find_planned_shape(self.verifier.model)
-            spark.engine.core.cache_limits = CacheLimits(
-                offload_bytes=int(self._planner.count_offload_bytes(layout, shape))
-            )
+            spark.engine.core.cache_limits = self._planner.limit_caches(layout)
             return engine_access.load_target(spark, layout, group)
 
         spark.load_target.forget_group()
@@ -304,22 +301,6 @@ class StageServer(RecoveringServer):
         return False
 
 
-def _find_planned_shape(model: ResolvedModel) -> CacheShape:
-    return CacheShape(model.slots, model.max_context, model.kv_pool_tokens or model.slots * model.max_context)
-
-
 def _fit_planner(split: FixedSplit, verifier: Verifier) -> LayoutPlanner:
-    """Return the start's planner for pipeline stages only, with the KV cache and the drafter of the memory plan."""
-    model = verifier.model
-    shape = _find_planned_shape(model)
-    offloaded_tokens = int(model.prefix_cache_gib * GIB / max(1, split.planner.sizes.position_bytes))
-    shape = shape._replace(pool_tokens=shape.pool_tokens + offloaded_tokens)
-    sizes = ModelSizes.of(model.pair.engine, shape, split.planner.sizes.min_shape)
     obstacles = Obstacles(ranks="the memory was planned for pipeline stages", stages=None)
-    planner = replace(split.planner, sizes=sizes, obstacles=obstacles)
-    if not (model.pair.drafter and verifier.drafts_locally):
-        return planner
-    drafter = model.pair.drafter.config.footprint(process_setup.draft_engine_options(model.requested))
-    beside_drafter = replace(planner, host_bytes=planner.host_bytes - drafter.weight_bytes)
-    # Otherwise the drafter takes from the margin, since the server must not wait for more guests than it has asked for.
-    return beside_drafter if beside_drafter.plan_stages(split.layout.guests) else planner
+    return planning.make_planner(verifier, split, obstacles, is_forced=split.planner.is_forced)

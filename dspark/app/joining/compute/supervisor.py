@@ -42,6 +42,7 @@ from dspark.pairing.host import GuestState
 from dspark.parallel.group import RankGroup
 from dspark.process import logs
 from dspark.startup.memory_use import GIB, CacheShape
+from dspark.startup.stage_caches import CacheSizes
 from dspark_spark.build import Spark
 
 logger = logging.getLogger(__name__)
@@ -159,8 +160,8 @@ class ComputeSupervisor:
     def _sizes(self) -> ModelSizes:
         model = self._model
         # One full context is enough, since a guest that is overfilled only makes the server go on alone.
-        shape = CacheShape(model.slots, model.max_context, pool_tokens=model.max_context)
-        sizes = ModelSizes.of(model.pair.engine, shape, shape)
+        shape = CacheShape(model.planned.slots, model.planned.context_tokens, model.planned.context_tokens)
+        sizes = ModelSizes.of(model.pair.engine, CacheSizes.of(shape))
         model.pair.engine.source.close()  # the sizes have read a GGUF's large header again
         return sizes
 

@@ -1,0 +1,114 @@
+"""Gives the layout planner its inputs: the served model with its memory plan, and each guest's offer."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from typing import TYPE_CHECKING, TypedDict
+
+from dspark.app.joining.compute import control, probes
+from dspark.app.joining.compute.gains import estimate_baseline
+from dspark.app.joining.compute.layouts import LayoutPlanner
+from dspark.app.joining.compute.model_sizes import ModelSizes, Obstacles
+from dspark.app.serving import process_setup
+from dspark.startup.memory_use import GIB, CacheShape, count_usable_bytes
+from dspark.startup.stage_cuts import count_layer_bytes
+
+if TYPE_CHECKING:
+    from dspark.app.joining.compute.oversized import FixedSplit
+    from dspark.app.serving.verifier_setup import Verifier
+
+_NOMINAL_SPEED = probes.MachineSpeed(weights_per_s=1e10, products_per_s=1e11)
+_TAP_BYTES = 4
+"""The memory of one value of a token's taps: two bytes while its request runs, and two in the prefix cache."""
+
+
+class OfferedResources(TypedDict):
+    """The fields of a `Machine` that follow from its offer alone."""
+
+    usable_bytes: float
+    margin_bytes: float
+    disk_bytes: float
+    disk_note: str
+    has_sparse_files: bool
+
+
+def read_offer(offer: control.Offer) -> OfferedResources:
+    """Return the memory and the disk space that a guest offers."""
+    usable_bytes = count_usable_bytes(offer.free_bytes)
+    if offer.cache_bytes <= offer.free_disk_bytes:
+        disk_note = f"`dspark join` has --cache-gib {offer.cache_bytes / GIB:g} there: give it more"
+    else:
+        disk_note = (
+            f"its disk has room for {offer.free_disk_bytes / GIB:.2f} GiB: free some disk space, or set HF_ASSETS_CACHE"
+        )
+    return OfferedResources(
+        usable_bytes=usable_bytes,
+        margin_bytes=offer.free_bytes - usable_bytes,
+        disk_bytes=offer.disk_bytes,
+        disk_note=disk_note,
+        has_sparse_files=offer.has_sparse_files,
+    )
+
+
+def make_planner(
+    verifier: Verifier, start: FixedSplit | None, obstacles: Obstacles, *, is_forced: bool
+) -> LayoutPlanner:
+    """Return the planner of a server's target. `start` is given if the target does not fit this machine.
+
+    Otherwise the caller replaces the planner's baseline by one from real passes.
+    """
+    model = verifier.model
+    caches = model.cache_sizes
+    if start is None:
+        # The planned context must fit every layout, and the cut follows the machines' speeds as far as that allows.
+        one_context = CacheShape(model.planned.slots, model.planned.context_tokens, model.planned.context_tokens)
+        caches = replace(caches, smallest=one_context, preferred=one_context)
+    else:
+        offloaded_tokens = int(caches.planned.offload_bytes / max(1, start.planner.sizes.position_bytes))
+        preferred = caches.preferred._replace(pool_tokens=caches.planned.pool_tokens + offloaded_tokens)
+        caches = replace(caches, smallest=start.planner.sizes.caches.smallest, preferred=preferred)
+    sizes = ModelSizes.of(model.pair.engine, caches)
+    model.pair.engine.source.close()  # the sizes have read a GGUF's large header again
+    drafter_bytes, drafter_position_bytes = _count_drafter_bytes(verifier)
+    ends = sizes.costs.ends._replace(position_bytes=drafter_position_bytes)
+    sizes = replace(sizes, costs=sizes.costs._replace(ends=ends))
+
+    if start is None:
+        return LayoutPlanner(
+            sizes=sizes,
+            baseline=estimate_baseline(sizes.work, sizes.costs, _NOMINAL_SPEED),
+            obstacles=obstacles,
+            is_forced=is_forced,
+            host_bytes=math.inf if caches.largest == caches.planned else _count_planned_bytes(sizes),
+            fits_host=True,
+        )
+    # The server must not wait for more guests than it has asked for. So the drafter's smallest KV cache comes from the
+    # safety margin, and so do its weights if the first guests leave no room for them.
+    host_bytes = start.planner.host_bytes + drafter_position_bytes * caches.smallest.pool_tokens
+    planner = replace(start.planner, sizes=sizes, obstacles=obstacles, host_bytes=host_bytes, is_starting=False)
+    beside_drafter = replace(planner, host_bytes=host_bytes - drafter_bytes)
+    return beside_drafter if beside_drafter.choose(start.layout.guests) else planner
+
+
+def _count_drafter_bytes(verifier: Verifier) -> tuple[float, int]:
+    """Return the memory that drafting takes on this machine: for weights, and for each token of the KV pool."""
+    model = verifier.model
+    if model.pair.drafter is None:
+        return 0, 0
+    spec = model.pair.drafter.config
+    weight_bytes: float = 0
+    position_bytes = _TAP_BYTES * spec.tap_width
+    if verifier.drafts_locally:
+        footprint = spec.footprint(process_setup.draft_engine_options(model.requested))
+        weight_bytes = footprint.weight_bytes
+        position_bytes += int(footprint.position_bytes)
+    return weight_bytes, 0 if spec.draft_window else position_bytes  # a window keeps both within the safety margin
+
+
+def _count_planned_bytes(sizes: ModelSizes) -> float:
+    """Return the memory that the plan has given to the whole target and its caches."""
+    planned = sizes.caches.planned
+    shape = CacheShape(planned.slots, planned.context_tokens, planned.pool_tokens)
+    parts = (*sizes.costs.layers, sizes.costs.ends)
+    return sum(count_layer_bytes(part, shape) for part in parts) + planned.offload_bytes

@@ -1,0 +1,182 @@
+"""Fits a split model's caches to the machine that is full first. Like `stage_cuts`, it measures nothing itself.
+
+Every machine holds a part of each cached token, so the fullest one limits the KV pool and the RAM tier. The engine then
+evicts and preempts before any machine overflows.
+
+The context follows the machines that are there, and not the order in which they came. It is never shorter than the
+memory plan has announced at the start.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from dspark.models.engines.layer_ranges import ModelCosts
+from dspark.models.saved import TRANSFER_BLOCK
+from dspark.startup.cache_limits import CacheLimits
+from dspark.startup.layout import PREFERRED_CONTEXT_TOKENS
+from dspark.startup.memory_use import CacheShape
+from dspark.startup.plan import list_context_lengths
+from dspark.startup.stage_cuts import Division, StageCapacity, can_hold, count_most_tokens, divide_layers
+
+_TRANSIENT_TOKENS = 3 * TRANSFER_BLOCK
+"""The KV entries beside the pool and the RAM tier: the pool's slack, a piece in transit, and trial passes."""
+_BORROWED_MARGIN_SHARE = 0.75
+"""The part of a machine's safety margin that the announced context may take. A pass's buffers need the rest."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CacheSizes:
+    """The sizes between which a server's caches move as its machines change."""
+
+    smallest: CacheShape
+    """The KV cache without which the machines cannot hold the target. A cache takes memory only as it fills."""
+    preferred: CacheShape
+    """The KV cache for which a cut leaves room if it can. Its pool includes any offloaded prefixes."""
+    planned: CacheLimits
+    """The sizes that the memory plan has announced."""
+    largest: CacheLimits
+    """The sizes with which the engine was started, and which it gets on machines with enough memory."""
+
+    @classmethod
+    def of(cls, shape: CacheShape) -> CacheSizes:
+        """Return the sizes of a KV cache that has exactly this shape, and no RAM tier."""
+        limits = CacheLimits(shape.context_tokens, shape.pool_tokens, offload_bytes=0, slots=shape.slots)
+        return cls(smallest=shape, preferred=shape, planned=limits, largest=limits)
+
+    @property
+    def wanted_context_tokens(self) -> int:
+        """The context for whose sake a further or a slower machine is taken."""
+        return max(self.planned.context_tokens, min(self.largest.context_tokens, PREFERRED_CONTEXT_TOKENS))
+
+    @property
+    def saturating_tokens(self) -> int:
+        """The size of a KV pool beyond which more memory does not lengthen the context."""
+        longest_tokens = self.largest.context_tokens
+        return longest_tokens if longest_tokens <= self.wanted_context_tokens else 2 * longest_tokens
+
+    def choose_context(self, held_tokens: float) -> int:
+        """Return the context on machines that can hold this many tokens.
+
+        As in the memory plan, a context beyond `PREFERRED_CONTEXT_TOKENS` takes at most half of the memory.
+        """
+        allowed_tokens = max(min(held_tokens, PREFERRED_CONTEXT_TOKENS), held_tokens / 2)
+        return max(self.planned.context_tokens, round_context(allowed_tokens, self.largest.context_tokens))
+
+
+class CacheSpace(NamedTuple):
+    """One machine's memory for caches, and what they take of it."""
+
+    spare_bytes: float
+    """What its weights leave, without its safety margin."""
+    margin_bytes: float
+    position_bytes: float
+    slot_bytes: float
+    offload_share: float
+    """Its fraction of each offloaded prefix."""
+
+    def count_bytes(self, pool_tokens: float, offload_bytes: float, slots: int) -> float:
+        return pool_tokens * self.position_bytes + offload_bytes * self.offload_share + slots * self.slot_bytes
+
+
+def round_context(tokens: float, longest_tokens: int) -> int:
+    """Return the longest of the memory plan's coarse contexts that has at most `tokens`, or 0 if none has."""
+    return max((length for length in list_context_lengths(longest_tokens) if length <= tokens), default=0)
+
+
+def divide_for_caches(
+    costs: ModelCosts, capacities: Sequence[StageCapacity], sizes: CacheSizes, wanted_tokens: int = 0
+) -> Division:
+    """Divide the layers so that the context fits, or `wanted_tokens` if that is more, and then the preferred cache."""
+    most_tokens = count_most_tokens(costs, capacities, sizes.smallest, max(sizes.saturating_tokens, wanted_tokens))
+    context_tokens = min(most_tokens, max(sizes.choose_context(most_tokens), wanted_tokens))
+    needed = sizes.smallest._replace(pool_tokens=max(context_tokens, sizes.smallest.pool_tokens))
+    shape = sizes.preferred
+    while shape.pool_tokens >= needed.pool_tokens:
+        if can_hold(costs, capacities, shape):
+            return divide_layers(costs, capacities, shape)
+        shape = shape._replace(pool_tokens=shape.pool_tokens // 2)
+    return divide_layers(costs, capacities, needed)
+
+
+def list_stage_spaces(
+    costs: ModelCosts, capacities: Sequence[StageCapacity], all_layers: Sequence[range]
+) -> list[CacheSpace]:
+    """Return the memory for caches of each pipeline stage, in the order of the layers."""
+    all_position_bytes = max(1, sum(layer.position_bytes for layer in costs.layers))
+    all_slot_bytes = max(1, sum(layer.slot_bytes for layer in costs.layers))
+    spaces = []
+    for capacity, layers in zip(capacities, all_layers, strict=True):
+        held = [costs.layers[index] for index in layers]
+        # An offloaded prefix has KV entries and recurrent states in any proportion.
+        offload_share = max(
+            sum(layer.position_bytes for layer in held) / all_position_bytes,
+            sum(layer.slot_bytes for layer in held) / all_slot_bytes,
+        )
+        if layers.stop == len(costs.layers):
+            held.append(costs.ends)
+        space = CacheSpace(
+            spare_bytes=capacity.free_bytes - sum(part.weight_bytes for part in held),
+            margin_bytes=capacity.margin_bytes,
+            position_bytes=sum(part.position_bytes for part in held),
+            slot_bytes=sum(part.slot_bytes for part in held),
+            offload_share=offload_share,
+        )
+        spaces.append(space)
+    return spaces
+
+
+def count_held_tokens(spaces: Sequence[CacheSpace], slots: int, *, borrows_margin: bool = False) -> float:
+    """Return the size of the largest KV pool that all machines hold, without a RAM tier."""
+    held_tokens = math.inf
+    for space in spaces:
+        left_bytes = space.spare_bytes - slots * space.slot_bytes
+        if borrows_margin:
+            left_bytes += _BORROWED_MARGIN_SHARE * space.margin_bytes
+        if space.position_bytes:
+            held_tokens = min(held_tokens, max(0, left_bytes) / space.position_bytes)
+    return held_tokens
+
+
+def limit_stage_caches(
+    costs: ModelCosts, capacities: Sequence[StageCapacity], all_layers: Sequence[range], sizes: CacheSizes
+) -> CacheLimits:
+    """Return the limits of the caches on pipeline stages that have these layers."""
+    spaces = list_stage_spaces(costs, capacities, all_layers)
+    most_tokens = count_most_tokens(costs, capacities, sizes.smallest, sizes.saturating_tokens)
+    held_context_tokens = round_context(count_held_tokens(spaces, sizes.smallest.slots), sizes.largest.context_tokens)
+    context_tokens = min(sizes.choose_context(most_tokens), max(held_context_tokens, sizes.planned.context_tokens))
+    return limit_caches(spaces, sizes, context_tokens)
+
+
+def limit_caches(spaces: Sequence[CacheSpace], sizes: CacheSizes, context_tokens: int) -> CacheLimits:
+    """Return the largest caches that all machines hold. One request with the whole context comes first."""
+    slots = sizes.smallest.slots
+    pool_tokens = max(1, int(min(context_tokens, count_held_tokens(spaces, slots, borrows_margin=True))))
+    limits = CacheLimits(context_tokens, pool_tokens, offload_bytes=0, slots=slots)
+    # A recurrent model has no cache hit without saved states, so a large planned pool must not crowd them out.
+    limits = _grow(spaces, limits, limits._replace(offload_bytes=sizes.planned.offload_bytes), memory_share=0.5)
+    limits = _grow(spaces, limits, sizes.planned, memory_share=1)
+    return _grow(spaces, limits, sizes.largest, memory_share=0.5)  # the other half stays with the machines' owners
+
+
+def _grow(spaces: Sequence[CacheSpace], limits: CacheLimits, goal: CacheLimits, memory_share: float) -> CacheLimits:
+    """Move all sizes the same part of the way towards `goal`, with a share of the memory that `limits` leave."""
+    more_tokens = max(0, goal.pool_tokens - limits.pool_tokens)
+    more_bytes = max(0, goal.offload_bytes - limits.offload_bytes)
+    more_slots = max(0, goal.slots - limits.slots)
+    fraction = 1.0
+    for space in spaces:
+        taken_bytes = space.count_bytes(limits.pool_tokens + _TRANSIENT_TOKENS, limits.offload_bytes, limits.slots)
+        if wanted_bytes := space.count_bytes(more_tokens, more_bytes, more_slots):
+            fraction = min(fraction, memory_share * max(0, space.spare_bytes - taken_bytes) / wanted_bytes)
+    if any(space.slot_bytes for space in spaces):  # otherwise a slot takes no memory
+        more_slots = int(fraction * more_slots)
+    return limits._replace(
+        pool_tokens=limits.pool_tokens + int(fraction * more_tokens),
+        offload_bytes=limits.offload_bytes + int(fraction * more_bytes),
+        slots=limits.slots + more_slots,
+    )
