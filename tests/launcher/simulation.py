@@ -10,7 +10,7 @@ from pathlib import Path
 import yaml
 
 from dspark.app.launcher import control, probes, starting, state
-from dspark.app.launcher.agent import PROTOCOL
+from dspark.app.launcher.agent_session import PROTOCOL
 from dspark.app.launcher.backends import Backend
 from dspark.app.launcher.supervisor import Supervisor
 from tests.launcher.conftest import PATIENT, read

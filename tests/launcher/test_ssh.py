@@ -147,6 +147,27 @@ def test_ipv6_and_a_host_that_is_away_for_long(user, network, cluster):
     assert user.run("stop").exit_code == 0
 
 
+def test_a_reset_connection_and_a_paused_launcher_end_no_role(user, network, cluster):
+    one_host = cluster | {"groups": {"main": {"ranks": ["b"]}}, "workers": {}, "hosts": {"b": cluster["hosts"]["b"]}}
+    launcher = user.launch(**one_host, deadlines={"host_s": 15})
+    role = user.process("main")
+    (sshd,) = network.hosts[1].servers[0].children()
+    (connection,) = sshd.children()
+    connection.kill()
+    wait_until(lambda: gone([connection]) and sshd.children() and not user.record()["silent_hosts"], PATIENCE_S)
+    user.run("apply", user.home / "test.yaml", "--dry-run")  # it needs the host
+    launcher.suspend()
+    time.sleep(20)
+    launcher.resume()
+    user.run("apply", user.home / "test.yaml", "--dry-run")
+    print(user.run("logs", "launcher", "-n", 6).stdout)
+    assert (user.process("main"), user.replica()["restarts"]) == (role, 0)
+    launcher.kill()
+    killed = time.monotonic()
+    wait_until(lambda: gone([role]), PATIENCE_S)
+    print(f"SIGKILL to the launcher: the role is gone after {time.monotonic() - killed:.1f} s")
+
+
 def test_an_interface_that_leads_nowhere_is_found_first(user, cluster):
     cluster["hosts"]["c"]["address"] = "10.66.3.1"
     assert user.start(user.write(**cluster), "--preflight").wait() == 3

@@ -1,38 +1,34 @@
 """The launcher's process on a host: it holds ports, starts roles, probes them and ends them.
 
 It reads one JSON call a line on stdin, and writes answers and the roles' output on stdout, so nothing passes through a
-shell. It decides nothing. When stdin ends or stays silent, it ends its roles and itself.
+shell. It decides nothing. When its session with the launcher ends, it ends its roles and itself.
+`agent_session` says when that is.
 """
 
 from __future__ import annotations
 
 import json
 import os
-import queue
-import select
 import signal
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Callable
 from pathlib import Path
-from typing import IO, Any
+from typing import IO
 
 from dspark import __version__
 from dspark.app.launcher import probes, state
+from dspark.app.launcher.agent_session import Message, Session, forward_to_first_agent, in_thread
 from dspark.app.launcher.held_ports import HeldPorts
 from dspark.app.router import takeover
 from dspark.app.router.control import set_replicas
 from dspark.errors import UserError
 
-PROTOCOL = 1
 ORPHAN_GRACE_S = 1.0
 KILL_WAIT_S = 10.0
 LINE_BYTES = 1 << 15
 QUEUED_LINES = 10_000
-
-Message = dict[str, Any]
 
 
 class GuardedProcess:
@@ -60,7 +56,7 @@ class GuardedProcess:
         self.ended = threading.Event()
 
     def follow(self, on_line: Callable[[str], None], on_exit: Callable[[int], None]) -> None:
-        reader = _in_thread(self._read, on_line)
+        reader = in_thread(self._read, on_line)
         code = self.process.wait()
         self._guard.communicate()
         reader.join(1)  # the last lines say why
@@ -83,13 +79,13 @@ class GuardedProcess:
 
 class Agent:
     def __init__(self) -> None:
-        self._outbox: queue.SimpleQueue[Message] = queue.SimpleQueue()
+        self._session = Session()
         self._children: dict[int, GuardedProcess] = {}
         self._lock: IO[bytes] | None = None
-        self._silence_s = 600.0
         ports = HeldPorts()
         self._in_order: dict[str, Callable[..., object]] = {
             "hello": self._hello,
+            "allow_resume": self._session.allow_resume,
             "ping": time.time,
             "start": self._start,
             "write": _write,
@@ -111,44 +107,34 @@ class Agent:
         }
 
     def run(self) -> None:
-        _in_thread(self._send)
         try:
-            for call in self._calls():
+            for call in self._session.calls():
+                if call["call"] == "resume":
+                    forward_to_first_agent(call)
+                    return
                 if call["call"] in self._slow:
-                    _in_thread(self._answer, call)
+                    in_thread(self._answer, call)
                 else:
                     self._answer(call)
         finally:
-            for thread in [_in_thread(child.stop, ORPHAN_GRACE_S) for child in list(self._children.values())]:
+            for thread in [in_thread(child.stop, ORPHAN_GRACE_S) for child in list(self._children.values())]:
                 thread.join()
-
-    def _calls(self) -> Iterator[Message]:
-        rest = b""
-        while select.select([0], [], [], self._silence_s)[0] and (more := os.read(0, 1 << 16)):
-            *lines, rest = (rest + more).split(b"\n")
-            yield from map(json.loads, lines)
-
-    def _send(self) -> None:
-        with suppress(OSError), open(1, "wb", closefd=False) as output:
-            output.write(b"\n")  # a login script may have left a line open
-            while True:
-                output.write(json.dumps({"agent": PROTOCOL, **self._outbox.get()}).encode() + b"\n")
-                output.flush()
 
     def _answer(self, call: Message) -> None:
         try:
             answer = {"result": (self._in_order | self._slow)[call["call"]](**call["with"])}
         except Exception as error:  # one call's failure must not take the host's roles along
             answer = {"error": str(error) or repr(error)}
-        self._outbox.put({"id": call["id"], **answer})
+        self._session.send({"id": call["id"], **answer})
 
     def _hello(self, cluster: str, host: str, directory: str, silence_s: float) -> Message:
         folder = state.Folder(cluster).path
         file = folder / f"{host}.host-lock"
         self._lock = state.lock(file)
-        self._silence_s = silence_s
+        self._session.silence_s = silence_s
         if self._lock is None:
-            raise UserError(f"processes of an earlier launch are still alive: `fuser {file}` names them")
+            remedy = f"without a launcher they end within its deadlines.host_s, and `fuser {file}` names them"
+            raise UserError(f"processes of an earlier launch are still alive: {remedy}")
         os.chdir(os.path.expanduser(directory))
         return {"version": __version__, "state": str(folder), "directory": os.getcwd(), "home": str(Path.home())}
 
@@ -157,14 +143,14 @@ class Agent:
         child = self._children[number] = GuardedProcess(words, env, self._lock.fileno())
 
         def on_line(line: str) -> None:
-            if self._outbox.qsize() < QUEUED_LINES:  # a cut network must neither block the role nor fill the memory
-                self._outbox.put({"process": number, "line": line})
+            if self._session.backlog < QUEUED_LINES:  # a cut network must neither block the role nor fill the memory
+                self._session.send({"process": number, "line": line})
 
         def on_exit(code: int) -> None:
-            self._outbox.put({"process": number, "exit": code})
+            self._session.send({"process": number, "exit": code})
             del self._children[number]
 
-        _in_thread(child.follow, on_line, on_exit)
+        in_thread(child.follow, on_line, on_exit)
         return child.process.pid
 
     def _stop(self, number: int, grace_s: float, signal_name: str = "SIGTERM") -> None:
@@ -189,12 +175,6 @@ def _write(path: str, text: str) -> None:
 
 def _make_folder(path: str) -> None:
     Path(path).mkdir(mode=0o700, exist_ok=True)
-
-
-def _in_thread(function: Callable[..., object], *arguments: object) -> threading.Thread:
-    thread = threading.Thread(target=function, args=arguments, daemon=True)
-    thread.start()
-    return thread
 
 
 if __name__ == "__main__":

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import os
 import shlex
+import sys
 from contextlib import suppress
 from typing import Protocol
 
+from dspark.app.launcher import lifeline
 from dspark.app.launcher.cluster import Cluster, Host
 from dspark.errors import UserError
 
@@ -24,16 +26,20 @@ class Channel(Protocol):
         """One line. Raises UserError, with the reason, when the agent is gone."""
         ...
 
-    async def close(self) -> None: ...
+    async def close(self) -> None:
+        """Tell the agent to end, if it can still be reached."""
 
 
 class ProcessChannel:
+    """The pipes of a process that is an agent or leads to one, such as ssh."""
+
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         assert process.stdin is not None
         assert process.stdout is not None
         self._process = process
         self._input = process.stdin
         self._output = process.stdout
+        self._lifeline: asyncio.subprocess.Process | None = None
         self._stderr_tail = b""
         self._stderr_reader = asyncio.create_task(self._read_stderr())
 
@@ -53,7 +59,28 @@ class ProcessChannel:
             )
         except OSError as error:
             raise UserError(f"{words[0]}: {error.strerror}") from None
-        return cls(process)
+        channel = cls(process)
+        try:
+            await channel._start_lifeline()
+        except OSError as error:
+            await channel.close()
+            raise UserError(f"{sys.executable}: {error.strerror}") from None
+        return channel
+
+    async def _start_lifeline(self) -> None:
+        if self._input.is_closing():
+            return  # the process has failed at once, and `read` says why
+        agent_stdin = os.dup(self._input.get_extra_info("pipe").fileno())
+        try:
+            self._lifeline = await asyncio.create_subprocess_exec(
+                *(sys.executable, "-I", "-S", lifeline.__file__),
+                stdin=asyncio.subprocess.PIPE,
+                stdout=agent_stdin,
+                stderr=asyncio.subprocess.DEVNULL,
+                start_new_session=True,
+            )
+        finally:
+            os.close(agent_stdin)
 
     async def _read_stderr(self) -> None:
         assert self._process.stderr is not None
@@ -65,14 +92,19 @@ class ProcessChannel:
             self._input.write(line)
 
     async def read(self) -> bytes:
-        if line := await self._output.readline():
+        if (line := await self._output.readline()).endswith(b"\n"):  # a reset may cut the last line
             return line
         await asyncio.wait([self._stderr_reader], timeout=1)
         last = self._stderr_tail.decode("utf-8", "replace").strip().splitlines()[-2:]
-        raise UserError(" ".join(last) or "the agent has ended")
+        raise UserError(" ".join(last) or "the connection to its agent has closed")
 
     async def close(self) -> None:
+        self.write(lifeline.GOODBYE)
         self._input.close()
+        if self._lifeline is not None:
+            with suppress(ProcessLookupError):
+                self._lifeline.kill()
+            await self._lifeline.wait()
         with suppress(TimeoutError):
             await asyncio.wait_for(self._process.wait(), CLOSE_S)
         with suppress(ProcessLookupError, TimeoutError):
@@ -85,6 +117,9 @@ class Backend:
 
     `hints` holds the addresses by which the backend knows each host.
     """
+
+    can_resume = False
+    """Whether an agent outlives a broken connection, so that a new connection can take it up again."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -113,6 +148,8 @@ class Backend:
 
 class Ssh(Backend):
     """The system's client, with the user's configuration, keys and known hosts."""
+
+    can_resume = True
 
     def module_words(self, host: Host, module: str) -> list[str]:
         python = "~/" + shlex.quote(host.python[2:]) if host.python.startswith("~/") else shlex.quote(host.python)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+
+import psutil
 
 from dspark.app.diagnostics import load_table, pool_table
 from dspark.app.instances.log_view import LogView
@@ -18,6 +20,9 @@ from dspark.reports.tables import as_columns
 
 ENDED = ("stopped", "failed")
 SQUEUE_S = 2.0
+OLD_RECORD_S = 10.0
+"""The age from which a record is in doubt. A running launcher renews it several times a second."""
+RENEWAL_WAIT_S = 2.0
 
 
 class NoClusterError(UserError):
@@ -72,14 +77,46 @@ class Control:
             if any(map(state.is_locked, self.folder.path.glob("*.host-lock"))):
                 why += ", and processes of it are still alive"
             record |= {"state": "failed", "why": why, "replicas": {}}
-        elif alive and self.folder.is_stale():
-            why = f"its launcher cannot write to {self.folder.path}: make room there"
+        elif alive and (why := self._find_doubt(record)):
             record |= {"state": "unknown", "why": why, "replicas": {}}
         replicas = record.setdefault("replicas", {}).values()
         well = all(one["state"] == "running" and pool_table.is_healthy(one["engine"]) for one in replicas)
         are_routed = all(seat["is_up"] for replica in replicas for seat in replica.get("seats", ()))
         are_alike = not record.get("differences") and not any(replica.get("objection") for replica in replicas)
         return record | {"healthy": record["state"] == "running" and well and are_routed and are_alike}
+
+    def _find_doubt(self, record: dict[str, Any]) -> str:
+        """Return why the record of a launcher that lives may be out of date, or nothing if it is current."""
+        if self.folder.is_stale():
+            return f"its launcher cannot write to {self.folder.path}: make room there"
+        if launcher := self._find_paused_launcher():
+            remedy = f"continue it with `fg` or `kill -CONT {launcher.pid}`, or end the cluster with `dspark stop`"
+            return f"its launcher is paused, so nobody watches the roles: {remedy}"
+        if record.get("is_renewed"):  # the launchers of earlier releases write only when something changes
+            renewed_at_s = self.folder.renewed_at_s()
+            age_s = time.time() - renewed_at_s
+            if abs(age_s) > OLD_RECORD_S and not self._is_renewed_after(renewed_at_s):
+                return f"its launcher (process {record['pid']}) has been silent for {max(age_s, RENEWAL_WAIT_S):.0f} s"
+        return ""
+
+    def _is_renewed_after(self, renewed_at_s: float) -> bool:
+        """Wait briefly for a renewal, because a record also looks old if a file server's clock is wrong."""
+        deadline = time.monotonic() + RENEWAL_WAIT_S
+        while self.folder.renewed_at_s() == renewed_at_s:
+            if time.monotonic() > deadline:
+                return False
+            time.sleep(state.POLL_S)
+        return True
+
+    def _find_paused_launcher(self) -> psutil.Process | None:
+        """Return the launcher's process if it is on this machine, and stopped as by Ctrl-Z."""
+        with suppress(psutil.Error, KeyError):
+            process = psutil.Process(self.folder.record()["pid"])
+            if process.status() == psutil.STATUS_STOPPED:
+                # If the launcher is on another machine, its process id is that of a stranger here.
+                lock_file = self.folder.lock_file.resolve()
+                return process if any(Path(file.path) == lock_file for file in process.open_files()) else None
+        return None
 
     def logs(self, role: str | None, follow: bool, last: int | None, previous: bool) -> None:
         roles: dict[str, list[str]] = self.folder.record()["roles"] | {state.LAUNCHER: []}
@@ -104,6 +141,10 @@ class Control:
             view = self.view()
             until = time.monotonic() + record["longest_stop_s"]
             self.folder.ask("stop")
+            if launcher := self._find_paused_launcher():
+                print(f"continuing the paused launcher (process {launcher.pid}), which stops the roles", flush=True)
+                with suppress(psutil.NoSuchProcess):
+                    launcher.resume()
             with _explain_interrupt(f"{self.folder.name} goes on stopping, and its requests keep their time"):
                 view.follow(until=lambda: not self.is_alive() or time.monotonic() > until)
             if self.is_alive():
@@ -113,9 +154,8 @@ class Control:
 
     def abort_rollout(self) -> None:
         """End the rollout that is in progress, and return when it has ended. Raises UserError."""
+        self._require_running()
         record = self.folder.record()
-        if not self.is_alive() or record["state"] != "running":
-            raise UserError(f"{self.folder.name} does not run: see `dspark status`")
         # The launchers of earlier releases take a request that they do not know for a request to stop.
         if "abort" not in record.get("verbs", ()):
             raise UserError(f"the launcher of {self.folder.name} is too old to abort a rollout: let it finish")
@@ -144,9 +184,15 @@ class Control:
             )
         self._roll_out("plan" if dry_run else "apply", str(cluster.file))
 
-    def _roll_out(self, verb: str, argument: str) -> None:
-        if self.status()["state"] != "running":
+    def _require_running(self) -> None:
+        status = self.status()
+        if status["state"] == "unknown":
+            raise UserError(f"{self.folder.name}: {status['why']}")
+        if status["state"] != "running":
             raise UserError(f"{self.folder.name} does not run: see `dspark status`")
+
+    def _roll_out(self, verb: str, argument: str) -> None:
+        self._require_running()
         view = self.view()
         answer = self.folder.ask(verb, argument)
         consequence = "the rollout goes on"
@@ -184,6 +230,8 @@ def status_text(status: dict[str, Any]) -> str:
             head += f"\nendpoint: {url}"
     rows: list[tuple[object, ...]] = []
     notes = _describe_changes(status) if status["state"] == "running" else []
+    silent_hosts = status.get("silent_hosts", {}) if status["replicas"] else {}
+    notes += [f"warning: no contact with host {host}: {why}" for host, why in silent_hosts.items()]
     for name, replica in status["replicas"].items():
         for rank, (role, where) in enumerate(replica["roles"].items()):
             address = replica["address"] if rank == 0 else ""

@@ -1,4 +1,8 @@
-"""The supervisor's end of the connection to one agent: calls, the roles' output, heartbeats, and connecting again."""
+"""The supervisor's end of the session with one agent: calls, the roles' output, heartbeats, and connecting again.
+
+A host is lost when nothing has come from it for `deadlines.host_s`, or when its agent has ended. Until then, a broken
+ssh connection is replaced, and callers notice only a delay. `agent_session` describes the protocol.
+"""
 
 from __future__ import annotations
 
@@ -7,15 +11,19 @@ import itertools
 import json
 import signal
 from collections import deque
-from collections.abc import Callable, Collection
-from contextlib import suppress
+from collections.abc import Callable, Collection, Mapping
+from contextlib import AsyncExitStack, suppress
 from typing import Any
 
-from dspark.app.launcher.agent import PROTOCOL
+from dspark.app.launcher.agent_session import PROTOCOL
 from dspark.app.launcher.backends import Backend, Channel
 from dspark.app.launcher.cluster import Host
 from dspark.app.launcher.role_commands import Command
 from dspark.errors import UserError
+
+RESUME_INTERVAL_S = 1.0
+SILENT_AFTER_S = 10.0
+"""The silence after which what is known of a host no longer counts as current."""
 
 
 class Process:
@@ -35,6 +43,8 @@ class Process:
 
 
 class HostLink:
+    """The link to one host. `is_up` stays true while a broken connection is being replaced."""
+
     def __init__(self, host: Host, backend: Backend) -> None:
         self.host = host
         self.hello: dict[str, str] = {}
@@ -46,12 +56,26 @@ class HostLink:
         self._connecting = asyncio.Lock()
         self._ids = itertools.count()
         self._calls: dict[int, asyncio.Future[Any]] = {}
+        self._unanswered: dict[int, bytes] = {}
+        self._received_serial = 0
+        self._resume_arguments: dict[str, str] | None = None
+        self._broken_because = ""
+        self._heard_at_s = 0.0
         self._processes: dict[int, Process] = {}
         self._held: dict[int, dict[str, object]] = {}
 
     @property
     def is_up(self) -> bool:
         return self._channel is not None
+
+    @property
+    def doubt(self) -> str:
+        """Why the state of this host's roles is unknown, although the host is not lost yet. It is empty otherwise."""
+        if not self.is_up:
+            return ""
+        if not self._broken_because and _now_s() - self._heard_at_s > SILENT_AFTER_S:
+            return "it does not answer"
+        return self._broken_because
 
     async def connect(self) -> None:
         """Start an agent unless one runs; a new one takes the ports of the old. Raises UserError."""
@@ -60,7 +84,8 @@ class HostLink:
                 return
             await self.close()
             self._channel = await self._backend.connect(self.host)
-            self._reader = asyncio.create_task(self._read(self._channel))
+            self._heard_at_s = _now_s()
+            self._reader = asyncio.create_task(self._keep_session(self._channel))
             try:
                 self.hello = await self.call(
                     "hello",
@@ -69,12 +94,19 @@ class HostLink:
                     directory=self.host.directory,
                     silence_s=self._silence_s,
                 )
+                if self._backend.can_resume:
+                    await self._allow_resume()
                 for port in list(self._held.values()):
                     await self.call("hold", **port)
                 await self.call("hand_over")
             except BaseException:
                 await self.close()
                 raise
+
+    async def _allow_resume(self) -> None:
+        path = f"{self.hello['state']}/{self.host.name}.socket"
+        with suppress(UserError):  # its agent is of an earlier release, and ends with the connection
+            self._resume_arguments = {"path": path, "token": await self.call("allow_resume", path=path)}
 
     async def close(self) -> None:
         if self._reader is not None:
@@ -88,7 +120,9 @@ class HostLink:
             raise UserError(self._why)
         number = next(self._ids)
         answer = self._calls[number] = asyncio.get_running_loop().create_future()
-        self._channel.write(json.dumps({"id": number, "call": name, "with": arguments}).encode() + b"\n")
+        self._unanswered[number] = self._encode_call(number, name, arguments)
+        if not self._broken_because:
+            self._channel.write(self._unanswered[number])
         try:
             message = await answer
         finally:
@@ -96,6 +130,10 @@ class HostLink:
         if "error" in message:
             raise UserError(message["error"])
         return message["result"]
+
+    def _encode_call(self, number: int, name: str, arguments: Mapping[str, object]) -> bytes:
+        call = {"id": number, "call": name, "with": arguments, "received": self._received_serial}
+        return json.dumps(call).encode() + b"\n"
 
     async def hold(self, address: str, port: int, shared: bool) -> int:
         port = int(await self.call("hold", address=address, port=port, shared=shared))
@@ -116,19 +154,32 @@ class HostLink:
                 await asyncio.sleep(min(1, self._silence_s / 4))
                 await self.call("ping")
 
-    async def _read(self, channel: Channel) -> None:
+    async def _keep_session(self, channel: Channel) -> None:
+        """Take the agent's messages until the host is lost, and then end everything that waits for it."""
         beat = asyncio.create_task(self._beat())
         try:
             while True:
-                async with asyncio.timeout(self._silence_s):
-                    line = await channel.read()
-                if line.startswith(b'{"agent"'):  # login scripts print lines too
-                    self._take(json.loads(line))
+                try:
+                    self._take(await self._read_message(channel))
+                except UserError as error:
+                    if self._resume_arguments is None:
+                        raise
+                    self._broken_because = str(error)
+                    await channel.close()
+                    channel = await self._resume(self._resume_arguments)
+                    self._channel = channel
+                    self._broken_because = ""
+                    for line in self._unanswered.values():
+                        channel.write(line)
         except (ValueError, TimeoutError) as error:
-            self._why = str(error) or f"no answer for {self._silence_s} s"
+            self._why = str(error) or self._broken_because or f"no answer for {self._silence_s} s"
         finally:
             beat.cancel()
             self._channel = None
+            self._resume_arguments = None
+            self._broken_because = ""
+            self._received_serial = 0
+            self._unanswered.clear()
             while self._processes:
                 self._processes.popitem()[1].ended.set_result(f"is lost with its host: {self._why}")
             for answer in self._calls.values():
@@ -136,10 +187,39 @@ class HostLink:
                     answer.set_result({"error": self._why})
             await channel.close()
 
+    async def _read_message(self, channel: Channel) -> dict[str, Any]:
+        """Return the next message. Raise UserError if the connection ends, and TimeoutError if the host is lost."""
+        async with asyncio.timeout_at(self._heard_at_s + self._silence_s):
+            while not (line := await channel.read()).startswith(b'{"agent"'):  # login scripts print lines too
+                pass
+        self._heard_at_s = _now_s()
+        return dict(json.loads(line))
+
+    async def _resume(self, arguments: Mapping[str, str]) -> Channel:
+        """Return a new connection to the running agent. Raises UserError if that has ended, or TimeoutError."""
+        while _now_s() < self._heard_at_s + self._silence_s:
+            async with AsyncExitStack() as unless_resumed:
+                try:
+                    channel = await self._backend.connect(self.host)
+                    unless_resumed.push_async_callback(channel.close)
+                    channel.write(self._encode_call(next(self._ids), "resume", arguments))
+                    answer = await self._read_message(channel)
+                except UserError as error:
+                    self._broken_because = str(error)
+                else:
+                    if "error" in answer:
+                        raise UserError(answer["error"])
+                    unless_resumed.pop_all()
+                    return channel
+            await asyncio.sleep(RESUME_INTERVAL_S)
+        raise TimeoutError
+
     def _take(self, message: dict[str, Any]) -> None:
         if message["agent"] != PROTOCOL:
             raise UserError("its dspark is of another release: install the launcher's there")
+        self._received_serial = message.get("serial", 0)
         if "id" in message:
+            self._unanswered.pop(message["id"], None)
             if (answer := self._calls.get(message["id"])) and not answer.done():
                 answer.set_result(message)
         elif "exit" in message:
@@ -151,3 +231,8 @@ class HostLink:
         elif process := self._processes.get(message["process"]):
             process.tail.append(message["line"])
             process.log(process.role, message["line"])
+
+
+def _now_s() -> float:
+    """Return the event loop's time, which in a supervisor leaves out its own pauses."""
+    return asyncio.get_running_loop().time()

@@ -142,14 +142,15 @@ class ReplicaRunner:
 
     def record(self) -> dict[str, object]:
         pids = {process.role: process.pid for process in self._processes if not process.ended.done()}
+        is_unknown = any(process.link.doubt for process in self._processes if not process.ended.done())
         return {
             "service": self.replica.service.name,
-            "state": self.state,
+            "state": "unknown" if is_unknown else self.state,
             "why": self.why,
             "restarts": self.restarts,
             "address": self.address,
             "url": self.layout.url(self.replica),
-            "engine": self.engine,
+            "engine": {} if is_unknown else self.engine,
             "seat": self.seat,
             "objection": self.objection,
             "roles": {role: {"host": host, "pid": pids.get(role)} for role, host in self.roles.items()},
@@ -243,12 +244,13 @@ class ReplicaRunner:
         if error := task.exception():
             raise _with_last_lines(self._processes[0], str(error))
 
-    async def _probe(self, route: str, timeout_s: float) -> bool:
+    async def _probe(self, route: str, timeout_s: float) -> int:
+        """Return the HTTP status of a route, or 0 if no answer comes."""
         status, body = await self._leader.call(
             "look", url=self.layout.url(self.replica), route=route, timeout_s=timeout_s
         )
         self.engine = body.get("engine", self.engine)
-        return bool(status == 200)
+        return int(status)
 
     async def _become_ready(self) -> None:
         service = self.replica.service
@@ -260,7 +262,8 @@ class ReplicaRunner:
         }
         try:
             async with asyncio.timeout(deadlines.load_s):
-                while not await self._probe("/health" if service.kind == VLLM else "/ready", deadlines.health_s):
+                route = "/health" if service.kind == VLLM else "/ready"
+                while await self._probe(route, deadlines.health_s) != 200:
                     await asyncio.sleep(POLL_S)
                 for _ in range(0 if service.kind == WORKER else BUSY_TRIES):
                     if await self._leader.call("token", **access, timeout_s=deadlines.load_s):
@@ -283,17 +286,20 @@ class ReplicaRunner:
         if self.replica.service.kind == LENDER:
             await asyncio.Event().wait()
         routes = ["/health"] if self.replica.service.kind == VLLM else ["/ready", "/health"]
+        clock = asyncio.get_running_loop().time  # it leaves out the launcher's own pauses
         while True:
             health_s = self.layout.cluster.deadlines.health_s
-            until = time.monotonic() + health_s
+            until = clock() + health_s
             await asyncio.sleep(PROBE_INTERVAL_S)
-            healthy = await self._probe(routes[0], health_s)
-            self.state = "running" if healthy else "not ready"
-            while not healthy:
+            status = await self._probe(routes[0], health_s)
+            self.state = "running" if status == 200 else "not ready"
+            if status:  # if this answer is late, the link to the host has delayed it
+                until = clock() + health_s
+            while status != 200:
                 await asyncio.sleep(POLL_S)
-                if (left := until - time.monotonic()) <= 0:
+                if (left := until - clock()) <= 0:
                     raise UserError(f"has not been healthy for {health_s} s (deadlines.health_s)")
-                healthy = await self._probe(routes[-1], left)
+                status = await self._probe(routes[-1], left)
 
     @property
     def _restart_policy(self) -> RestartPolicy:

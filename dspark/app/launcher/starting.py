@@ -14,6 +14,7 @@ from pathlib import Path
 
 from dspark.app.instances.log_view import LogView
 from dspark.app.launcher import slurm, state, tools
+from dspark.app.launcher.awake_clock import AwakeClock
 from dspark.app.launcher.backends import Backend, Ssh
 from dspark.app.launcher.cluster import Cluster
 from dspark.app.launcher.control import Control
@@ -73,14 +74,32 @@ def launch(cluster: Cluster, read_file: Callable[[Path], Cluster], detach: bool,
                 return _supervise_here(Supervisor(backend, folder, read_file), folder)
             if os.fork() == 0:
                 _leave_terminal(folder)
-                return asyncio.run(Supervisor(backend, folder, read_file).run())
+                return _run(Supervisor(backend, folder, read_file))
     if (record := folder.record())["state"] == "queued":
         tools.run("scontrol", "release", record["job"])
         print(f"submitted as job {record['job']}; Slurm's own output goes to slurm.out there", flush=True)
     return _follow_supervisor(Control(folder), detach)
 
 
+class _AwakeLoop(asyncio.SelectorEventLoop):
+    """An event loop in which no deadline runs out while the process is paused. The supervisor's polls keep it awake."""
+
+    def __init__(self) -> None:
+        self._awake_clock = AwakeClock()
+        super().__init__()
+
+    def time(self) -> float:
+        return self._awake_clock.now_s()
+
+
+def _run(supervisor: Supervisor) -> int:
+    with asyncio.Runner(loop_factory=_AwakeLoop) as runner:
+        return runner.run(supervisor.run())
+
+
 def _supervise_here(supervisor: Supervisor, folder: state.Folder) -> int:
+    # After Ctrl-Z, `dspark stop` continues this process in the background, where `stty tostop` would stop it again.
+    signal.signal(signal.SIGTTOU, signal.SIG_IGN)
     over = threading.Event()
 
     def show() -> None:
@@ -90,7 +109,7 @@ def _supervise_here(supervisor: Supervisor, folder: state.Folder) -> int:
     thread = threading.Thread(target=show, daemon=True)
     thread.start()
     try:
-        return asyncio.run(supervisor.run())
+        return _run(supervisor)
     finally:
         over.set()
         thread.join()

@@ -114,6 +114,17 @@ class Folder:
                 os.utime(file, (STALE_MTIME, STALE_MTIME))
             raise self._unwritable(error) from None
 
+    def renew(self) -> None:
+        """Mark the record as still current."""
+        with suppress(OSError):
+            if not self.is_stale():
+                os.utime(self.path / "run.json")
+
+    def renewed_at_s(self) -> float:
+        """Return when the record was last written or renewed, by the clock of the folder's file system."""
+        with (self.path / "run.json").open("rb") as file:  # NFS caches the times of a file that nobody opens
+            return os.fstat(file.fileno()).st_mtime
+
     def is_stale(self) -> bool:
         """Whether the launcher has failed to write its latest record."""
         return (self.path / "run.json").stat().st_mtime == STALE_MTIME

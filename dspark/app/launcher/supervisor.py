@@ -75,6 +75,7 @@ class Supervisor:
         self._state = "starting"
         self._why = ""
         self._code = 0
+        self._silent_hosts: dict[str, str] = {}
         self._written: dict[str, object] = {}
         self._initial_record = folder.record()
         self._roles: dict[str, list[str]] = self._initial_record["roles"]
@@ -101,6 +102,7 @@ class Supervisor:
             polling.cancel()
             comparing.cancel()
         self._rollout = None
+        self._silent_hosts = {}
         self._differences = []
         self._state = "failed" if self._code else "stopped"
         self._say(f"{self._cluster.name} has {self._state}")
@@ -200,7 +202,9 @@ class Supervisor:
     async def _poll_requests(self) -> None:
         while True:
             await asyncio.sleep(2 * state.POLL_S)
+            self._report_silent_hosts()
             self._write_record()
+            self._folder.renew()
             with suppress(OSError):
                 for verb, argument, answer in self._folder.take_requests():
                     if verb in ROLLOUT_VERBS:
@@ -210,6 +214,16 @@ class Supervisor:
                         state.write_whole(answer, "")
                     elif self._state != "stopping":
                         self._phase.cancel()
+
+    def _report_silent_hosts(self) -> None:
+        silent_hosts = {name: link.doubt for name, link in self._links.items() if link.doubt}
+        for name in silent_hosts.keys() - self._silent_hosts.keys():
+            limit = f"its roles keep running for up to {self._backend.cluster.deadlines.host_s} s (deadlines.host_s)"
+            self._say(f"warning: no contact with host {name} ({silent_hosts[name]}): {limit}")
+        for name in self._silent_hosts.keys() - silent_hosts.keys():
+            if name in self._links and self._links[name].is_up:
+                self._say(f"host {name} answers again")
+        self._silent_hosts = silent_hosts
 
     def _accept(self, request: _Request) -> None:
         """Take a request, or refuse it during another. In a queue, it would outlive a command that was interrupted."""
@@ -258,6 +272,8 @@ class Supervisor:
             "rollout": self._rollout.describe() if self._rollout else None,
             "rollout_error": self._rollout_error,
             "differences": self._differences,
+            "silent_hosts": self._silent_hosts,
+            "is_renewed": True,
             "roles": self._roles,
             "longest_stop_s": max(deadlines.longest_stop_s for deadlines in all_deadlines),
             "endpoint": endpoints[0] if endpoints else None,

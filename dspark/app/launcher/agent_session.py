@@ -1,0 +1,247 @@
+"""The agent's end of its session with one launcher. Over ssh, a session outlives the connection that began it.
+
+The session ends when the launcher says goodbye, or when nothing has come from it for `silence_s`. The `lifeline` speaks
+for a launcher that is paused or dead. A bare EOF ends the session too, unless the launcher has called `allow_resume`.
+
+To resume, the launcher starts a second agent, whose first call is `resume`. That process only copies bytes between its
+stdio and a Unix socket of the first. Nothing is lost or done twice across connections:
+
+- The agent numbers its messages, and keeps each until the field `received` of some call confirms it.
+- The launcher repeats the calls that have no answer. Their ids rise, so the agent skips those that it has had.
+"""
+
+from __future__ import annotations
+
+import hmac
+import json
+import os
+import secrets
+import select
+import socket
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, chdir, suppress
+from pathlib import Path
+from typing import Any
+
+from dspark.app.launcher import lifeline
+from dspark.app.launcher.awake_clock import AwakeClock
+from dspark.process.progress import TICK_S
+
+PROTOCOL = 1
+READ_BYTES = 1 << 16
+RESUME_CALL_S = 5.0
+"""The time in which a process that has connected to the socket must send its `resume`."""
+AGENT_GONE = "its agent has ended"
+
+Message = dict[str, Any]
+
+
+def encode(message: Message) -> bytes:
+    return json.dumps({"agent": PROTOCOL, **message}).encode() + b"\n"
+
+
+def in_thread(function: Callable[..., object], *arguments: object) -> threading.Thread:
+    thread = threading.Thread(target=function, args=arguments, daemon=True)
+    thread.start()
+    return thread
+
+
+def _write_stdout(data: bytes) -> None:
+    while data:
+        data = data[os.write(1, data) :]
+
+
+def _remove(file: Path) -> None:
+    with suppress(OSError):
+        file.unlink()
+
+
+class _Connection:
+    """One connection to the launcher: the agent's stdio, or the socket `peer` of a process that resumes."""
+
+    def __init__(self, peer: socket.socket | None = None) -> None:
+        self._peer = peer
+        self._partial_line = b""
+
+    def fileno(self) -> int:
+        return self._peer.fileno() if self._peer else 0
+
+    def read(self) -> bytes:
+        """Return the bytes that have arrived, which are none at the connection's end."""
+        try:
+            return os.read(self.fileno(), READ_BYTES)
+        except OSError:
+            return b""
+
+    def split_calls(self, data: bytes) -> list[Message]:
+        *lines, self._partial_line = (self._partial_line + data.replace(lifeline.ALIVE, b"")).split(b"\n")
+        return [json.loads(line) for line in lines]
+
+    def write(self, data: bytes) -> None:
+        if self._peer:
+            self._peer.sendall(data)
+        else:
+            _write_stdout(data)
+
+    def hang_up(self) -> None:
+        if self._peer:
+            with suppress(OSError):
+                self._peer.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        if self._peer:
+            self._peer.close()
+
+
+class Session:
+    """Yields the launcher's calls, and delivers messages to it. Any thread may `send`, and that never blocks."""
+
+    def __init__(self) -> None:
+        self.silence_s = 600.0
+        self._connection: _Connection | None = _Connection()
+        self._changed = threading.Condition()
+        self._unsent: deque[Message] = deque()
+        self._unconfirmed: deque[Message] = deque()
+        self._message_count = 0
+        self._last_call_id = -1
+        self._listener: socket.socket | None = None
+        self._cleanup = ExitStack()
+        self._token = secrets.token_hex()
+
+    @property
+    def backlog(self) -> int:
+        """The number of messages that are kept for the launcher."""
+        return len(self._unsent) + len(self._unconfirmed)
+
+    def send(self, message: Message) -> None:
+        with self._changed:
+            self._message_count += 1
+            self._unsent.append({**message, "serial": self._message_count})
+            self._changed.notify_all()
+
+    def allow_resume(self, path: str) -> str:
+        """Listen for later connections at `path`, and return the token that they must bring."""
+        file = Path(path)
+        file.unlink(missing_ok=True)  # an earlier agent's, since this one has the host's lock
+        listener = self._cleanup.enter_context(socket.socket(socket.AF_UNIX))
+        with chdir(file.parent):  # a socket's address has room for about 100 bytes
+            listener.bind(file.name)
+        self._cleanup.callback(_remove, file)
+        file.chmod(0o600)
+        listener.listen()
+        self._listener = listener
+        return self._token
+
+    def calls(self) -> Iterator[Message]:
+        """Yield each call once, until the session ends."""
+        with suppress(OSError):
+            _write_stdout(b"\n")  # a login script may have left a line open
+        in_thread(self._keep_sending, self._connection)
+        clock = AwakeClock()
+        heard_at_s = clock.now_s()
+        with self._cleanup:
+            while (self._connection or self._listener) and clock.now_s() - heard_at_s < self.silence_s:
+                sources = [source for source in (self._connection, self._listener) if source]
+                ready = select.select(sources, [], [], min(TICK_S, self.silence_s))[0]
+                if self._connection and self._connection in ready:
+                    data = self._connection.read()
+                    if lifeline.GOODBYE in data:
+                        return
+                    if not data:
+                        self._switch_to(None)
+                        continue
+                    heard_at_s = clock.now_s()
+                    yield from self._select_new(self._connection.split_calls(data))
+                elif self._listener and ready and self._accept(self._listener):
+                    heard_at_s = clock.now_s()
+
+    def _select_new(self, calls: list[Message]) -> Iterator[Message]:
+        for call in calls:
+            self._confirm(call.get("received", 0))
+            if call["id"] > self._last_call_id:
+                self._last_call_id = call["id"]
+                yield call
+
+    def _confirm(self, serial: int) -> None:
+        with self._changed:
+            while self._unconfirmed and self._unconfirmed[0]["serial"] <= serial:
+                self._unconfirmed.popleft()
+
+    def _accept(self, listener: socket.socket) -> bool:
+        """Take a connection, and continue the session on it if it has the token. Return whether it has."""
+        peer, _ = listener.accept()
+        try:
+            peer.settimeout(RESUME_CALL_S)
+            with peer.makefile("rb", buffering=0) as lines:
+                call = json.loads(lines.readline(READ_BYTES))
+            peer.settimeout(None)
+            if not hmac.compare_digest(call["with"]["token"], self._token):
+                peer.sendall(encode({"id": call["id"], "error": AGENT_GONE}))  # this is another launch's
+                peer.close()
+                return False
+        except (OSError, ValueError, LookupError, TypeError):
+            peer.close()
+            return False
+        connection = _Connection(peer)
+        self._confirm(call["received"])
+        self._switch_to(connection)
+        in_thread(self._keep_sending, connection, encode({"id": call["id"], "result": None}))
+        return True
+
+    def _switch_to(self, connection: _Connection | None) -> None:
+        if self._connection:
+            self._connection.hang_up()
+        with self._changed:
+            self._connection = connection
+            if connection:
+                self._unsent.extendleft(reversed(self._unconfirmed))
+                self._unconfirmed.clear()
+            self._changed.notify_all()
+
+    def _keep_sending(self, connection: _Connection, greeting: bytes = b"") -> None:
+        """Write to one connection. Each has its own thread, because a write to a dead one may block for ever."""
+        with suppress(OSError):
+            connection.write(greeting)
+            while message := self._take_unsent(connection):
+                connection.write(encode(message))
+        with self._changed:
+            self._changed.wait_for(lambda: self._connection is not connection)
+        connection.close()
+
+    def _take_unsent(self, connection: _Connection) -> Message | None:
+        """Wait for the next message, or return None when `connection` has been replaced."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._unsent or self._connection is not connection)
+            if self._connection is not connection:
+                return None
+            message = self._unsent.popleft()
+            if self._listener:
+                self._unconfirmed.append(message)
+            return message
+
+
+def forward_to_first_agent(call: Message) -> None:
+    """Carry out a `resume`: copy bytes between stdio and the agent that has the roles, until either side ends."""
+    file = Path(call["with"]["path"])
+    with socket.socket(socket.AF_UNIX) as agent:
+        try:
+            with chdir(file.parent):
+                agent.connect(file.name)
+            agent.sendall(json.dumps(call).encode() + b"\n")
+        except OSError:
+            _write_stdout(encode({"id": call["id"], "error": AGENT_GONE}))
+            return
+
+        def copy_calls() -> None:
+            with suppress(OSError):
+                while data := os.read(0, READ_BYTES):
+                    agent.sendall(data)
+            with suppress(OSError):
+                agent.shutdown(socket.SHUT_WR)
+
+        in_thread(copy_calls)
+        with suppress(OSError):
+            while data := agent.recv(READ_BYTES):
+                _write_stdout(data)

@@ -1,0 +1,21 @@
+"""A clock that stands still while its process is paused, so that nobody else is blamed for that time."""
+
+from __future__ import annotations
+
+import time
+
+from dspark.process.progress import MAX_TICK_S
+
+
+class AwakeClock:
+    """Counts at most `MAX_TICK_S` between two readings. So its owner must read it more often than that."""
+
+    def __init__(self) -> None:
+        self._read_at_s = time.monotonic()
+        self._paused_s = 0.0
+
+    def now_s(self) -> float:
+        now_s = time.monotonic()
+        self._paused_s += max(0.0, now_s - self._read_at_s - MAX_TICK_S)
+        self._read_at_s = now_s
+        return now_s - self._paused_s
