@@ -101,6 +101,10 @@ class Guest:
         """Send `status` to the host now, and again after each reconnection."""
         self._loop.call_soon(self._client.set_status, status)
 
+    def set_computing(self, is_computing: bool) -> None:
+        """Say whether this machine holds a part of the model. The link then outlasts a long silence."""
+        self._client.is_computing = is_computing
+
     def open(self, service: str, digest: bytes | None = None, offset: int = 0) -> socket.socket:
         """Open a stream to a service of the host. It ends early if the link goes down, or if the host refuses it."""
         caller_end, link_end = socket.socketpair()
@@ -121,6 +125,7 @@ class _LinkClient:
 
     def __init__(self, store: Store, services: Mapping[str, Service], on_event: Callable[[Event], None]) -> None:
         self.link: Link | None = None
+        self.is_computing = False
         self._store = store
         self._services = services
         self._on_event = on_event
@@ -233,7 +238,9 @@ class _LinkClient:
                 link.session.tell(self._status)
                 self._on_hello(destination, connection.address, message)
 
-        link = Link(connection.dealer.send, self._services, on_message, is_host=False)
+        link = Link(
+            connection.dealer.send, self._services, on_message, is_host=False, is_computing=lambda: self.is_computing
+        )
         connection.link = link
         better_route = asyncio.create_task(self._wait_for_better_route(destination, connection, link))
         outcomes: list[asyncio.Future[Any]] = [link.ended, better_route]

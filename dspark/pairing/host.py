@@ -140,6 +140,11 @@ class Host:
         """Exclude a guest, for this `reason`, from each later task whose files are larger than `max_bytes`."""
         self._loop.call_soon(self._server.tasks.size_limits.update, {key: (max_bytes, reason)})
 
+    def set_computing(self, key: bytes, is_computing: bool) -> None:
+        """Say whether a guest holds a part of the model and owes no answer. Its link then outlasts a long silence."""
+        computing_keys = self._server.computing_keys
+        self._loop.call_soon(computing_keys.add if is_computing else computing_keys.discard, key)
+
     def forward(
         self, key: bytes, service: str, listener: socket.socket, admits: Callable[[socket.socket], bool]
     ) -> None:
@@ -191,6 +196,7 @@ class _LinkServer:
         self._states: dict[bytes, GuestState] = {}
         self._links: dict[bytes, Link] = {}
         self.tasks = GuestTasks(self._links)
+        self.computing_keys: set[bytes] = set()
         self._invitation: InvitationPort | None = None
         self._cleanup = AsyncExitStack()
 
@@ -352,7 +358,14 @@ class _LinkServer:
 
         self._end_link(key, Bye(reason="replaced"))
         on_message = partial(self._on_message, key, connection.ip)
-        link = Link(connection.send, self._services, on_message, is_host=True, allowed=self._pairings[key].allowed)
+        link = Link(
+            connection.send,
+            self._services,
+            on_message,
+            is_host=True,
+            allowed=self._pairings[key].allowed,
+            is_computing=lambda: key in self.computing_keys,
+        )
         self._links[key] = link
         connection.carry(link)
         link.ended.add_done_callback(lambda ended: self._on_link_ended(key, link, ended.result()))

@@ -42,7 +42,7 @@ class Link:
 
     The owner passes each incoming frame to `receive`. `send` transmits an outgoing frame, and returns False if it
     cannot. `on_message` is called with the peer's HELLO, TASK, STATUS and UNUSED messages. A host gives the
-    permissions that the guest has as `allowed`.
+    permissions that the guest has as `allowed`. `is_computing` returns that argument of `Session.tick`.
     """
 
     def __init__(
@@ -53,6 +53,7 @@ class Link:
         *,
         is_host: bool,
         allowed: tuple[str, ...] | None = None,
+        is_computing: Callable[[], bool] = lambda: False,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self.ended: asyncio.Future[JoinError] = self._loop.create_future()
@@ -60,6 +61,7 @@ class Link:
         self._send_frame = send
         self._services = services
         self._on_message = on_message
+        self._is_computing = is_computing
         self._pipes: dict[int, _Pipe] = {}
         """The pipes by stream id. That of a closed stream stays until its socket has taken the last byte."""
         self._is_broken = False
@@ -122,7 +124,7 @@ class Link:
     def _tick(self) -> None:
         self._timer = self._loop.call_later(_TICK_INTERVAL_S, self._tick)
         try:
-            self.session.tick(time.monotonic())
+            self.session.tick(time.monotonic(), is_computing=self._is_computing())
         except JoinError as error:
             self.end(error, Bye(reason="fault"))
 

@@ -29,6 +29,8 @@ DECODE_ERRORS = (msgspec.DecodeError, UnicodeError, RecursionError)
 MAX_LINE_CHARACTERS = 4096
 _BUSY_POLL_S = 0.0005
 """The time for which a rank polls before it sleeps. Most waits within a pass are shorter, and waking up is slow."""
+_WAIT_SLICE_S = 1.0
+"""The most that a stop of this process, as by Ctrl-Z, takes of a wait's time limit."""
 _yield_core = getattr(os, "sched_yield", lambda: time.sleep(0))
 
 
@@ -189,6 +191,10 @@ class Connection:
                     return True
                 if now_s > busy_until_s:
                     _yield_core()
+            while timeout_s > _WAIT_SLICE_S:
+                if selector.select(_WAIT_SLICE_S):
+                    return True
+                timeout_s -= _WAIT_SLICE_S
             # A process that was itself stopped looks once more before it blames its peer.
             return bool(selector.select(timeout_s) or selector.select(0))
         except (ValueError, KeyError):  # another thread has closed the selector

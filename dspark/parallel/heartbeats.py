@@ -18,6 +18,8 @@ from dspark.parallel.system import System
 STOPPED = "rank 0 was stopped"
 """The one reason that is no failure."""
 _BEAT_S = 0.2
+_MAX_TURN_S = 1.0
+"""The most that one turn of the watching thread counts. The rest is time in which this process did not run."""
 _REASON_S = 0.5
 _LATE_REASON_S = 5.0
 _BEAT = b"\n"
@@ -29,6 +31,8 @@ class Heartbeats:
 
     def __init__(self, membership: Membership, silence_s: float, system: System) -> None:
         self.silence_s = silence_s
+        self.idle_silence_s = 0.0
+        """A longer silence that the group outlasts. Whoever waits for a rank must then have a deadline of its own."""
         self.draining = False
         """Whether rank 0 is finishing its last requests. The other ranks learn it from the next heartbeat."""
         self._system = system
@@ -45,6 +49,7 @@ class Heartbeats:
         self._lock = threading.Lock()
         self._socket_lock = threading.Lock()  # any thread may send the reason, and a TLS socket is not thread-safe
         self._heard: dict[int, float] = {}
+        self._began_s = system.now_s()
         self.expect_within(silence_s)
         for connection in self._connections:
             connection.socket.setblocking(False)
@@ -57,6 +62,14 @@ class Heartbeats:
         """Count silence from now, up to this limit."""
         self._heard = {connection.peer: self._system.now_s() for connection in self._connections}
         self.silence_s = silence_s
+
+    def measure_silence_s(self, rank: int) -> float:
+        """Return the time since the last heartbeat of a rank."""
+        return self._system.now_s() - self._heard[rank]
+
+    def end_for_silence(self, rank: int, silence_s: float) -> None:
+        """End the group because a rank has sent no heartbeat for this long."""
+        self.end(f"{self.name(rank)} has been silent for {silence_s:g} s", rank)
 
     def on_end(self, listener: Callable[[str], None]) -> None:
         """Have `listener` called with the reason: in the thread that ends the group, or now if it has ended."""
@@ -96,25 +109,36 @@ class Heartbeats:
 
     def _watch(self) -> None:
         due = 0.0
+        now = self._began_s
         with self._system.selector() as selector:
             for connection in self._connections:
                 selector.register(connection.socket, selectors.EVENT_READ, (connection, bytearray()))
             while self.reason is None:
                 # The clock first: a rank that was itself stopped reads what has come before it blames another.
+                turn_start = now
                 now = self._system.now_s()
+                if now - turn_start > _MAX_TURN_S:
+                    self._discount_pause(now - turn_start - _MAX_TURN_S, now)
                 if now >= due:
                     self._send(_DRAINING_BEAT if self.draining else _BEAT)
                     due = now + _BEAT_S
                 for key, _ in selector.select(due - now) or selector.select(0):
                     self._read(*key.data)
                 silence_s = self.silence_s
+                max_silence_s = max(silence_s, self.idle_silence_s)
                 for rank, heard in self._heard.items():
-                    if now - heard > silence_s:
-                        self.end(f"{self.name(rank)} has been silent for {silence_s:g} s", rank)
+                    if now - heard > max_silence_s:
+                        self.end_for_silence(rank, max_silence_s)
                 if (since := self.computing) is not None and now - since > silence_s:
                     self.end(
                         f"a collective did not end within {silence_s:g} s, though all ranks live: a GPU or a link hangs"
                     )
+
+    def _discount_pause(self, pause_s: float, now_s: float) -> None:
+        """Blame nobody for this process's pause. After Ctrl-Z and `fg`, the other ranks have been stopped as well."""
+        heard = self._heard  # `expect_within` may replace it meanwhile
+        for rank, heard_s in heard.items():
+            heard[rank] = min(heard_s + pause_s, now_s)
 
     def _read(self, connection: Connection, line: bytearray) -> None:
         try:

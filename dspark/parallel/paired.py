@@ -1,17 +1,23 @@
 """Forms a `RankGroup` over sockets that paired machines have connected, which may be TLS sockets after their handshake.
 
 The group owns the sockets, and all its traffic goes through them, so it needs no `connect`.
+
+Networks at home have outages, and a new group would have to compute all cached chats again. So a group that has loaded
+outlasts `COMPUTING_SILENCE_S` while nothing waits for the silent machine. A request has the step deadline as ever.
 """
 
 from __future__ import annotations
 
 import socket
 from collections.abc import Sequence
+from functools import partial
 
 from dspark.parallel.connection import Connection
 from dspark.parallel.group import RankGroup
+from dspark.parallel.heartbeats import Heartbeats
 from dspark.parallel.rendezvous import Membership
 from dspark.process import progress
+from dspark_proto.join.session import COMPUTING_SILENCE_S
 
 _MAX_PLAN_BYTES = 1 << 28
 """The limit between paired machines, which belong to different owners."""
@@ -37,6 +43,7 @@ def form_ranks(
         membership, load_deadline_s, step_deadline_s, compact=True, weights=weights, load_silence_s=silence_s
     )
     group.max_plan_bytes = _MAX_PLAN_BYTES
+    group.on_start = partial(_outlast_idle_silence, group.heartbeats)
     membership.work[0].stay_awake_s = _STAY_AWAKE_S
     return group
 
@@ -57,7 +64,12 @@ def form_stages(
     membership = _list_members(rank, sockets, hosts, epoch)
     group = RankGroup(membership, load_deadline_s, step_deadline_s, load_silence_s=_allow_silence_s(step_deadline_s))
     group.max_plan_bytes = _MAX_PLAN_BYTES
+    group.on_start = partial(_outlast_idle_silence, group.heartbeats)
     return group
+
+
+def _outlast_idle_silence(heartbeats: Heartbeats) -> None:
+    heartbeats.idle_silence_s = COMPUTING_SILENCE_S
 
 
 def _allow_silence_s(step_deadline_s: float) -> float:

@@ -163,6 +163,18 @@ def test_an_unknown_type_is_ignored_after_the_hello_of_this_version(ends):
             Ends().host.receive(bytes(4) + first, 0)
 
 
+def test_a_link_outlasts_an_outage_while_its_guest_computes(ends):
+    ends.host.peer = m.Hello(version=1, services=(m.COMPUTE,))
+    with pytest.raises(JoinError, match="no answer for 10 s"):
+        ends.host.tick(11, is_computing=True)
+    ends.host.open(m.COMPUTE)
+    ends.host.tick(149, is_computing=True)
+    with pytest.raises(JoinError, match="no answer for 10 s"):
+        ends.host.tick(11)
+    with pytest.raises(JoinError, match="no answer for 150 s"):
+        ends.host.tick(151, is_computing=True)
+
+
 def test_a_link_outlasts_a_long_silence_only_while_it_lends(ends):
     ends.host.peer = m.Hello(version=1, services=(m.MEMORY,))
     stream = ends.host.open(m.MEMORY)

@@ -119,6 +119,7 @@ class JoinClient:
                 is_idle = self._runner_steps is None
                 self._handle_event(get_within(self._events, POLL_INTERVAL_S if is_idle else 0))
         self._follow_rank()
+        self.guest.set_computing(self._compute is not None and self._compute.is_computing)
         if self._runner_steps is not None:
             self._report_status(self._hand_over(next(self._runner_steps)))
 

@@ -14,6 +14,7 @@ from typing import Final
 from ..buffers import Buffer
 from .fields import JoinError, Part, shown
 from .messages import (
+    COMPUTE,
     MEMORY,
     VERSION,
     WINDOW_BYTES,
@@ -39,6 +40,11 @@ PING_S: Final = 1.0
 SILENCE_S: Final = 10.0
 LENDING_SILENCE_S: Final = 120.0
 """The silence that a link outlasts while it carries `memory`. Ending such a link unloads the model."""
+COMPUTING_SILENCE_S: Final = 150.0
+"""The silence that a link outlasts while its guest holds a part of the model and nothing waits for the link.
+
+TCP doubles the time between its retransmissions, so an outage of a minute can be a silence of two.
+"""
 _CREDIT_BYTES: Final = WINDOW_BYTES // 4
 NUMBER_BYTES: Final = 4
 _HELLO_START: Final = encode(Hello(version=VERSION, services=()), bytes(NUMBER_BYTES))[: NUMBER_BYTES + 1]
@@ -166,9 +172,14 @@ class Session:
         """Return whether a stream of `service` is open."""
         return any(stream.service == service for stream in self._streams.values())
 
-    def tick(self, now_s: float) -> None:
-        """Send a PING if it is due. Call it at least every `PING_S`. Raises JoinError after too long a silence."""
+    def tick(self, now_s: float, *, is_computing: bool = False) -> None:
+        """Send a PING if it is due. Call it at least every `PING_S`. Raises JoinError after too long a silence.
+
+        `is_computing` says that the guest holds a part of the model, and that this end waits for no answer.
+        """
         max_silence_s = LENDING_SILENCE_S if self.carries(MEMORY) else SILENCE_S
+        if is_computing and self.carries(COMPUTE):
+            max_silence_s = COMPUTING_SILENCE_S
         if now_s - self._heard_s > max_silence_s:
             raise JoinError(f"no answer for {max_silence_s:g} s")
         if self.peer is not None and now_s - self._pinged_s >= PING_S:

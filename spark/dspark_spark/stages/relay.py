@@ -4,7 +4,8 @@ A reply is handled in its link's thread, so a micro-batch moves on to the next p
 
 Invariants:
 
-- Every request has a time limit. A pipeline stage that exceeds it ends the group, as a dead or silent one does.
+- Every request has a time limit. A pipeline stage that exceeds it ends the group, as a dead one does. So does
+  one that is silent for the step deadline while a reply is due.
 - A reply belongs to the oldest unanswered request on its connection, and any other message ends the group. An ended
   group is never used again, so no late reply can reach a later pass.
 """
@@ -119,9 +120,12 @@ class Relay:
                     return
                 self._changed.wait(_POLL_S)
                 late = self._find_late_stage(stalls)
-            if late is not None:
+                silent_rank = self._find_silent_stage(stalls)
+            heartbeats = self.group.heartbeats
+            if silent_rank is not None:
+                heartbeats.end_for_silence(silent_rank, heartbeats.silence_s)
+            elif late is not None:
                 rank, limit_s = late
-                heartbeats = self.group.heartbeats
                 heartbeats.end(f"{heartbeats.name(rank)} did not answer within {limit_s:.0f} s", rank)
 
     def _find_late_stage(self, stalls: Sequence[Stall]) -> tuple[int, float] | None:
@@ -131,6 +135,20 @@ class Relay:
             stall.sample(now_s, stage.began_s if stage.calls else now_s)
             if stage.calls and stall.duration_s > (limit_s := stage.calls[0].limit_s):
                 return stage.rank, limit_s
+        return None
+
+    def _find_silent_stage(self, stalls: Sequence[Stall]) -> int | None:
+        """Return the rank of a pipeline stage that owes a reply and is silent, if the heartbeats would let that pass.
+
+        Silence from before the call does not count. After an outage, TCP may hold back the heartbeats for as long
+        again, while the connection for work is usable at once.
+        """
+        heartbeats = self.group.heartbeats
+        if not heartbeats.idle_silence_s:
+            return None
+        for stage, stall in zip(self._stages, stalls, strict=True):
+            if stage.calls and min(stall.duration_s, heartbeats.measure_silence_s(stage.rank)) > heartbeats.silence_s:
+                return stage.rank
         return None
 
     def _connect(self, connection: Connection) -> _Stage:

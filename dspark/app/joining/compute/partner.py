@@ -56,12 +56,14 @@ class Partner:
         self._fetched_task_number: int | None = None
         self._refusal: control.Refused | None = None
         self._progress_at_s = 0.0
+        self._has_started = False
         self._stop_reason: str | None = None
         self._on_stop: Callable[[str], None] = lambda reason: None
         self._on_leave: Callable[[], None] | None = None
         self._leave_lock = threading.Lock()
         self._stack = ExitStack()
         self._channel = self._stack.enter_context(closing(control.Channel(guests.host.open(guest.key, COMPUTE))))
+        self._set_waiting(True)
 
     def close(self, reason: str) -> None:
         """Tell the guest why it does not compute, release everything, and let it draft again."""
@@ -129,6 +131,7 @@ class Partner:
             self._fetched_task_number = None
             self._refusal = None
             self.fetched_bytes = 0
+            self._set_waiting(True)
             self._channel.send(control.Assign(encode(task)))
         self._progress_at_s = time.monotonic()
 
@@ -147,12 +150,19 @@ class Partner:
 
     def start(self, settings: control.RankSettings | control.StageSettings) -> tuple[socket.socket, socket.socket]:
         """Have the guest start a process on the latest task, and return its connections for work and for heartbeats."""
+        self._set_waiting(True)
         with self._listen(self._port) as listener, ExitStack() as on_failure:
             self._channel.send(control.Start(settings))
             work = on_failure.enter_context(listener.accept(self._tls_context, self.check))
             heartbeats = listener.accept(self._tls_context, self.check)
             on_failure.pop_all()
+        self._has_started = True
+        self._set_waiting(False)
         return work, heartbeats
+
+    def _set_waiting(self, is_waiting: bool) -> None:
+        """Let the link outlast an outage only while the guest has a process, and the host waits for no answer."""
+        self._guests.host.set_computing(self.guest.key, self._has_started and not is_waiting)
 
     def _listen(self, port: int | None = None) -> closing[tls.Listener]:
         """Open the group's port. It is closed between its uses, since other guests need it too."""
@@ -165,8 +175,10 @@ class Partner:
                 self._channel.wait(None)
                 message = self._channel.receive(control.Progress, control.Fetched, control.Refused, control.Leaving)
                 if isinstance(message, control.Fetched):
+                    self._set_waiting(message.task_number != self._task_number)
                     self._fetched_task_number = message.task_number
                 elif isinstance(message, control.Refused):
+                    self._set_waiting(message.task_number != self._task_number)
                     self._refusal = message
                 elif isinstance(message, control.Leaving):
                     self._note_departure(message)

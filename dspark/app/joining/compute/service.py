@@ -65,6 +65,11 @@ class ComputeService:
         self._is_closed = False
         self.is_rank_running = False
 
+    @property
+    def is_computing(self) -> bool:
+        """Whether a process holds a part of the model. `is_rank_running` also stays true between two of them."""
+        return self._processes.is_computing
+
     def connect(self, request: Open) -> socket.socket:
         """Start a negotiation, and return the link's end of its stream. Raises OSError to refuse it."""
         if self._is_closed:
@@ -86,7 +91,7 @@ class ComputeService:
         computes. The last value is 0 if the time has run out. Call `close` afterwards.
         """
         self._is_closed = True
-        if not self._processes.is_computing:
+        if not self.is_computing:
             return
         for channel in self._negotiations.values():
             channel.notify(control.Leaving(HAND_OVER_S))
@@ -94,7 +99,7 @@ class ComputeService:
         remaining_s = HAND_OVER_S
         while remaining_s:
             time.sleep(POLL_INTERVAL_S)
-            if not self._processes.is_computing:  # the end of a negotiation also ends its processes
+            if not self.is_computing:  # the end of a negotiation also ends its processes
                 return
             remaining_s = max(0.0, deadline_s - time.monotonic())
             yield remaining_s

@@ -1,0 +1,65 @@
+"""A group of paired machines outlasts a silence while it is idle, but not while a request waits."""
+
+import socket
+from contextlib import closing, contextmanager
+
+import pytest
+
+from dspark.errors import GroupBrokenError
+from dspark.parallel import paired
+from dspark.parallel.system import System
+from dspark_spark.stages import messages
+from dspark_spark.stages.relay import Relay
+
+STEP_DEADLINE_S = 8
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """A list with the time of all groups."""
+    now_s = [0.0]
+    monkeypatch.setattr(System, "now_s", lambda _system: now_s[0])
+    return now_s
+
+
+@contextmanager
+def group_with_a_silent_stage():
+    with socket.create_server(("127.0.0.1", 0)) as listener:  # it accepts nothing, as if it were cut off
+        sockets = (socket.create_connection(listener.getsockname()), socket.create_connection(listener.getsockname()))
+        deadlines = {"load_deadline_s": 900, "step_deadline_s": STEP_DEADLINE_S}
+        with closing(paired.form_stages(0, [sockets], hosts=["a", "b"], epoch="0", **deadlines)) as group:
+            group.heartbeats.expect_within(STEP_DEADLINE_S)
+            group.on_start()
+            yield group
+
+
+def test_the_time_in_which_this_process_was_stopped_is_nobodys_silence(clock):
+    with group_with_a_silent_stage() as group:
+        clock[0] = 3600
+        assert not group.heartbeats.ended.wait(0.5)
+
+
+def test_an_idle_group_outlasts_two_minutes_of_silence_but_not_three(clock, monkeypatch):
+    monkeypatch.setattr("dspark.parallel.heartbeats._MAX_TURN_S", 1000)
+    with group_with_a_silent_stage() as group:
+        clock[0] = 125
+        assert not group.heartbeats.ended.wait(0.5)
+        clock[0] = 180
+        assert group.heartbeats.ended.wait(60)
+        assert group.heartbeats.reason == "rank 1 on b has been silent for 150 s"
+
+
+def test_a_request_gives_a_silent_stage_the_step_deadline_from_its_own_start(clock, monkeypatch):
+    def pass_a_second():
+        clock[0] += 1
+
+    monkeypatch.setattr("dspark_spark.stages.relay._POLL_S", 0)
+    monkeypatch.setattr("dspark.parallel.heartbeats._MAX_TURN_S", 1000)
+    with group_with_a_silent_stage() as group:
+        relay = Relay(group)
+        relay.on_wait = pass_a_second
+        clock[0] = 60
+        with pytest.raises(GroupBrokenError, match="rank 1 on b has been silent for 8 s"):
+            relay.ask_all([messages.Measure()], messages.Capacity, limit_s=900)()
+        assert 60 + STEP_DEADLINE_S < clock[0] < 60 + 2 * STEP_DEADLINE_S
+        assert group.heartbeats.rank_at_fault == 1
