@@ -2,14 +2,19 @@
 
     python -m tests.benchmarks.bench_pipeline real TARGET [--servers NAME...] [--rows NAME...] [-- OPTIONS OF SERVE]
     python -m tests.benchmarks.bench_pipeline sleeping [--plot FILE]
+    python -m tests.benchmarks.bench_pipeline waiting
     python -m tests.benchmarks.bench_pipeline large TARGET
 
 `real` compares a server and a `dspark join --compute`, on one core each, with a server on one core. A second such
 server is the control. Each repetition asks all of them the same, in shuffled order. The texts of the stages and of the
-control must equal those of the server alone.
+control must equal those of the server alone. The server `other` has the stages of another installation, such as an
+earlier release.
 
 `sleeping` is a simulation of more machines than there are cores: see `sleeping_stage`. All other stages share the
 host's cable, as they would behind a switch.
+
+`waiting` measures how long a short request and a cancellation wait behind a long prompt, on such sleeping stages and on
+one sleeping machine. They arrive at evenly spread moments.
 
 `large` serves a model on four machines that each have too little memory for it, and reports what they took.
 
@@ -27,11 +32,12 @@ import tempfile
 import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
+from http.client import HTTPConnection
 from pathlib import Path
 from random import Random
-from statistics import harmonic_mean, median
+from statistics import harmonic_mean, mean, median
 from typing import NamedTuple
 
 import httpx
@@ -42,6 +48,7 @@ from dspark.lab.two_hosts import Cable, TwoHosts
 from dspark.models.files.gguf_source import find_block
 from dspark.reports.tables import as_columns
 from dspark.targets.source import open_target
+from dspark_spark.engine.settings import EngineSettings
 from dspark_spark.monitoring import pool_view
 from tests.benchmarks import sleeping_stage
 from tests.e2e.household import Household
@@ -52,6 +59,7 @@ SLOW_LINK = Cable(100, 10)
 TIMEOUT_S = 1800
 FIRST_MASTER_PORT = 29500
 STATUS_DELAY_S = 0.5
+SHORT_PROMPT_TOKENS = 16
 DSPARK = (sys.executable, "-m", "dspark.cli")
 TASKS = (
     "Explain how {} works.",
@@ -94,6 +102,10 @@ class Server:
     def post(self, path, **body):
         response = httpx.post(self.url + path, json={"temperature": 0, **body}, timeout=TIMEOUT_S, trust_env=False)
         return response.raise_for_status().json()
+
+    def is_idle(self):
+        metrics = httpx.get(f"{self.url}/metrics", timeout=TIMEOUT_S, trust_env=False).text
+        return not float(re.search(r"^dspark:num_requests_running\S* (\S+)", metrics, re.MULTILINE)[1])
 
     def read_facts(self):
         return httpx.get(f"{self.url}/ready", timeout=TIMEOUT_S, trust_env=False).json()["engine"]
@@ -153,15 +165,16 @@ class Testbed:
         host = self.start(self.hosts.first, command, core=core, **environment)  # it stops first, so no stage is lost
         return Server(host.wait_ready(TIMEOUT_S).split()[0], [host, *others])
 
-    def serve_paired(self, layout, options, cores):
+    def serve_paired(self, layout, options, cores, program=DSPARK):
         """Start a server and a paired machine, and wait until that computes."""
         address = f"{self.hosts.first.address}:{self._take_port()}"
-        host_store, guest_store = pair_stores(self.folder / layout, allowed=["compute"])
-        serve = [*DSPARK, "serve", "--threads=1", "--port=0", "--join-listen", address, "--compute", layout, *options]
+        folder = self.folder / f"paired-{self._port}"
+        host_store, guest_store = pair_stores(folder, allowed=["compute"])
+        serve = [*program, "serve", "--threads=1", "--port=0", "--join-listen", address, "--compute", layout, *options]
         host = self.start(self.hosts.first, serve, core=cores[0], DSPARK_PAIRINGS=str(host_store.folder))
         server = Server(host.wait_ready(TIMEOUT_S).split()[0], [host])
-        environment = {"DSPARK_PAIRINGS": str(guest_store.folder), "HF_ASSETS_CACHE": str(self.folder)}
-        join = [*DSPARK, "join", address, "--compute", "--threads=1"]
+        environment = {"DSPARK_PAIRINGS": str(guest_store.folder), "HF_ASSETS_CACHE": str(folder)}
+        join = [*program, "join", address, "--compute", "--threads=1"]
         server.nodes.append(self.start(self.hosts.second, join, core=cores[1], **environment))
 
         def is_computing():
@@ -234,7 +247,7 @@ class Row(NamedTuple):
     announced: str | None = None
 
 
-SERVERS = ("alone", "control", "stages", "ranks", "llama.cpp")
+SERVERS = ("alone", "control", "stages", "ranks", "llama.cpp", "other")
 ROWS = {
     "chat": Row(LINK, 1, announced="chat"),
     "prefill": Row(LINK, announced="prefill"),
@@ -260,7 +273,7 @@ def measure_row(name, servers, questions, options):
             else:
                 speed, texts[arm] = time_prefill(servers[arm], options.prompt_tokens)
             speeds[arm].append(speed)
-        if len({text for arm, text in texts.items() if arm not in ("ranks", "llama.cpp")}) > 1:
+        if len({text for arm, text in texts.items() if arm not in ("ranks", "llama.cpp", "other")}) > 1:
             sys.exit(f"{name}: the servers' texts differ: {texts}")
     return speeds
 
@@ -273,6 +286,8 @@ def run_real(testbed, options):
     for name in options.servers:
         if name == "llama.cpp":
             servers[name] = testbed.serve_llama(options, cores)
+        elif name == "other":
+            servers[name] = testbed.serve_paired("stages", words, cores, program=[options.other_dspark])
         elif name in ("stages", "ranks"):
             servers[name] = testbed.serve_paired(name, words, cores)
         else:
@@ -336,13 +351,50 @@ def read_peak_bytes(pid):
     return 1024 * int(re.search(r"VmHWM:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[1])
 
 
-def run_sleeping(testbed, options):
+def prepare_sleeping_target(testbed, options, slots):
+    """Write a model with the shape of `sleeping_stage`, and return the options that serve it."""
     from dspark.random_models.tiny_pair import write_target
 
     sizes = {"hidden_size": sleeping_stage.HIDDEN_SIZE, "num_hidden_layers": sleeping_stage.LAYERS}
     sizes |= {"num_attention_heads": 1, "num_key_value_heads": 1, "head_dim": 32, "intermediate_size": 32}
     target = write_target(testbed.folder / "target", max_position_embeddings=options.prompt_tokens + 512, **sizes)
-    words = ["--target", target, "--slots", 1, "--spec-method", "dspark", "--num-speculative-tokens", 0]
+    return ["--target", target, "--slots", slots, "--spec-method", "dspark", "--num-speculative-tokens", 0]
+
+
+def time_waits(server, prompt_tokens, delay_s):
+    """Return the seconds that a short request takes behind a long prompt, and those until that is cancelled."""
+    prompt = Random(0).choices(range(32, 127), k=prompt_tokens)
+    body = json.dumps({"prompt": prompt, "max_tokens": 1, "stream": True, "cache_salt": secrets.token_hex(8)})
+    with closing(HTTPConnection(server.url.removeprefix("http://"))) as connection:
+        connection.request("POST", "/v1/completions", body, {"content-type": "application/json"})
+        time.sleep(delay_s)
+        short_speed, _ = time_prefill(server, SHORT_PROMPT_TOKENS)
+        time.sleep(delay_s)
+        if server.is_idle():
+            sys.exit("the long prompt has ended too early: raise --prompt-tokens")
+    cancelled_s = time.perf_counter()
+    wait_until(server.is_idle, TIMEOUT_S, interval_s=0.05)
+    return SHORT_PROMPT_TOKENS / short_speed, time.perf_counter() - cancelled_s
+
+
+def run_waiting(testbed, options):
+    words = prepare_sleeping_target(testbed, options, slots=2)
+    step_s = sleeping_stage.PASS_S + sleeping_stage.TOKEN_S * EngineSettings().prefill_chunk
+    delays_s = [step_s * (number + 0.5) / options.repetitions for number in range(options.repetitions)]
+    rows = [["stages", "short request, s", "over one machine", "cancellation, s", "over one machine"]]
+    means_s = {}
+    for stage_count in (1, *options.stages):
+        server = testbed.serve_nodes(stage_count, words, module=sleeping_stage.__name__)
+        waits_s = [time_waits(server, options.prompt_tokens, delay_s) for delay_s in delays_s]
+        means_s[stage_count] = [mean(column) for column in zip(*waits_s, strict=True)]
+        rows.append([str(stage_count)])
+        for mean_s, alone_s in zip(means_s[stage_count], means_s[1], strict=True):
+            rows[-1] += [f"{mean_s:.2f}", f"{mean_s / alone_s:.2f}"]
+    print(as_columns(rows, str.ljust))
+
+
+def run_sleeping(testbed, options):
+    words = prepare_sleeping_target(testbed, options, slots=1)
 
     def measure(server):
         return [time_prefill(server, options.prompt_tokens)[0] for _ in range(options.repetitions)]
@@ -382,11 +434,17 @@ def main():
     real.add_argument("--servers", nargs="+", choices=SERVERS, default=SERVERS[:3], help="the first is the base")
     real.add_argument("--llama-server", default="llama-server")
     real.add_argument("--rpc-server", default="ggml-rpc-server")
+    real.add_argument("--other-dspark", help="the program `dspark` of the server `other`")
     real.set_defaults(run=run_real)
     sleeping = modes.add_parser("sleeping")
     sleeping.add_argument("--stages", type=int, nargs="+", default=[4, 8])
     sleeping.add_argument("--plot", type=Path, help="draw one prompt's micro-batches on the first number of stages")
     sleeping.set_defaults(run=run_sleeping)
+    waiting = modes.add_parser("waiting")
+    waiting.add_argument("--stages", type=int, nargs="+", default=[4])
+    waiting.add_argument("--prompt-tokens", type=int, default=4000)
+    waiting.add_argument("--repetitions", type=int, default=6)
+    waiting.set_defaults(run=run_waiting)
     large = modes.add_parser("large")
     large.add_argument("--memory-gb", type=float, default=6.5, help="the memory that each machine is told it has")
     large.set_defaults(run=run_large)

@@ -7,11 +7,31 @@ samples, in the same order, and then for the prompts whose logprobs are wanted.
 
 from __future__ import annotations
 
+from collections import abc
 from dataclasses import dataclass
+from typing import Any, Protocol
 
-from dspark.models.segments import Segment
+from dspark.models.segments import ForwardResult, Segment
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.sequence import Sequence
+
+
+class InterruptibleTarget(Protocol):
+    """A target whose passes can end early. That is any target with several `pipeline_stages`."""
+
+    def forward(
+        self,
+        cache: Any,
+        segments: abc.Sequence[Segment],
+        *,
+        tap_layers: abc.Sequence[int],
+        logit_rows: abc.Sequence[int],
+        should_stop: abc.Callable[[int], bool],
+    ) -> ForwardResult:
+        """Run a pass, and now and then ask `should_stop` whether it may end after so many rows.
+
+        The result is then that of a pass over only those rows, so the length of its taps tells their number.
+        """
 
 
 @dataclass
@@ -28,6 +48,23 @@ class Batch:
         for _, proposal in self.decoding:
             rows += width(proposal)
         return rows
+
+    def count_answer_rows(self) -> int:
+        """Return how many rows belong to answers under way. They come first, and no pass may end before their end."""
+        return self.decode_rows() + sum(chunk for sequence, chunk in self.prefilling if sequence.catching_up)
+
+    def keep_rows(self, row_count: int) -> None:
+        """Shorten or take out the chunks after the first `row_count` rows, which a later step then computes."""
+        rows_left = row_count - self.decode_rows()
+        kept = []
+        for sequence, chunk in self.prefilling:
+            kept_tokens = min(chunk, rows_left)
+            rows_left -= kept_tokens
+            if kept_tokens < chunk == sequence.to_prefill:
+                sequence.round -= 1  # it samples nothing after all, and its text must not depend on the interruption
+            if kept_tokens:
+                kept.append((sequence, kept_tokens))
+        self.prefilling = kept
 
     def completing(self) -> list[Sequence]:
         """Return the requests whose chunk completes their prefill, so that they sample a token."""

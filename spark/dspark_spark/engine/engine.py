@@ -31,10 +31,11 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace
+from typing import cast
 
 from dspark.errors import GroupBrokenError
 from dspark.images.interface import ImageError
-from dspark.models.segments import Target
+from dspark.models.segments import ForwardResult, Target
 from dspark.process.device_health import is_out_of_memory
 from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logprobs import LogprobReader
@@ -46,7 +47,7 @@ from dspark_spark.drafting.leases import NS
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.drafting.source import DraftSource
 from dspark_spark.engine.api import Delta
-from dspark_spark.engine.batch import Batch
+from dspark_spark.engine.batch import Batch, InterruptibleTarget
 from dspark_spark.engine.cache import hand_over
 from dspark_spark.engine.cache.disk_tier import DiskTier
 from dspark_spark.engine.cache.hand_over import HandOverLimits
@@ -176,6 +177,8 @@ class Engine:
         self.current_step = Step(Batch([], []), [])
         self._logprobs = LogprobReader(target.vocab_size)
         self._arrived: deque[Event] = deque()
+        self.has_arrivals: Callable[[], bool] = lambda: False
+        """Whether the caller has something that waits for the end of this step, such as a request or a cancellation."""
         self._tally = Tally()
         self._output = StageOutput()
         self._stages: dict[Stage, Callable[[], Stage]] = {
@@ -417,9 +420,12 @@ class Engine:
         self.stopwatch.lap = "verify"
         batch = self.current_step.batch
         try:
-            self.current_step.result = self.model.forward(
-                self.cache.kv_cache, batch.segments(), tap_layers=self._tap_layers, logit_rows=batch.logit_rows()
-            )
+            if batch.prefilling and self.model.description.pipeline_stages > 1:
+                self.current_step.result = self._forward_until_arrival(batch)
+            else:
+                self.current_step.result = self.model.forward(
+                    self.cache.kv_cache, batch.segments(), tap_layers=self._tap_layers, logit_rows=batch.logit_rows()
+                )
         except (MemoryError, RuntimeError) as error:
             if not is_out_of_memory(error) or isinstance(error, GroupBrokenError):
                 raise
@@ -427,6 +433,19 @@ class Engine:
             self._shrink_batch(batch)
             return Stage.VERIFY if batch.decoding or batch.prefilling else Stage.RECORD
         return Stage.JUDGE
+
+    def _forward_until_arrival(self, batch: Batch) -> ForwardResult:
+        """Run a pipeline's long pass, but end it early if an event waits. The batch keeps what has been computed."""
+        answer_rows = batch.count_answer_rows()
+        result = cast(InterruptibleTarget, self.model).forward(
+            self.cache.kv_cache,
+            batch.segments(),
+            tap_layers=self._tap_layers,
+            logit_rows=batch.logit_rows(),
+            should_stop=lambda row_count: row_count > answer_rows and self.has_arrivals(),
+        )
+        batch.keep_rows(len(result.taps))
+        return result
 
     def _judge(self) -> Stage:
         """Accept drafts, sample the token after them, and read the logprobs."""

@@ -18,7 +18,7 @@ MAX_SCORED_CHUNK_TOKENS = 64
 """The longest chunk of a prompt that is scored, which needs a whole row of logits for each of its tokens."""
 LONE_PROMPT_FACTOR = 2
 """The factor by which a pipeline's chunks grow for a prompt that runs alone. The pipeline fills and drains in each
-step, so fewer steps are faster. But a new request waits for the end of the current one."""
+step, so fewer steps are faster. A new request does not wait for the whole step, because it interrupts the pass."""
 
 
 class PrefillPlanner:
@@ -26,12 +26,15 @@ class PrefillPlanner:
 
     `cuts_anywhere` and `rollback` are those of the target's `Description`. Without `cuts_anywhere` a prompt is always
     cut at the same positions, because a text must not depend on the other requests in its batch.
-    Each of the target's `pipeline_stages` adds a budget, since they work on a step at the same time.
+    Each of the target's `pipeline_stages` adds a budget, since they work on a step at the same time. But a short
+    prompt's first token comes only at the end of its step, so a much longer chunk does not join it.
 
     An image span that the target needs whole may exceed the budget. It is then the only chunk of a prompt in its step.
     """
 
     def __init__(self, budget_tokens: int, cuts_anywhere: bool, rollback: int, pipeline_stages: int = 1) -> None:
+        self._stage_budget_tokens = budget_tokens
+        self._pipeline_stages = pipeline_stages
         budget_tokens *= pipeline_stages
         self._budget_tokens = budget_tokens
         self._lone_chunk_tokens = LONE_PROMPT_FACTOR * budget_tokens if pipeline_stages > 1 else budget_tokens
@@ -76,7 +79,9 @@ class PrefillPlanner:
             chunk = self._cut_at_checkpoint(sequence, min(max_chunk, sequence.to_prefill))
             if sequence.images:
                 chunk = self._fit_to_images(sequence, sequence.computed + chunk) - sequence.computed
-            if chunk <= tokens_left or not chunks:
+            taken_tokens = self._budget_tokens - tokens_left
+            max_joining_tokens = max(self._stage_budget_tokens, self._pipeline_stages * taken_tokens)
+            if chunk <= min(tokens_left, max_joining_tokens) or not chunks:
                 tokens_left -= chunk
                 chunks.append((sequence, chunk))
         self._passed_over = None if any(sequence is oldest for sequence, _ in chunks) else oldest.arrival

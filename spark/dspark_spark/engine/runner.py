@@ -87,6 +87,7 @@ class EngineRunner:
         self.trace = RoundTrace()
         self._inbox = RequestQueue(core.settings.queue_limit + core.settings.slots)
         core.embeddings.on_encoded = self._inbox.wake
+        core.has_arrivals = lambda: not self._is_idle()
         self._reporter = LinkReporter(metrics)
         self._unread: deque[StageOutput] = deque()
         self._deltas: deque[tuple[Sink, Delta]] = deque()
@@ -314,6 +315,8 @@ class EngineRunner:
         started_ns = time.perf_counter_ns()
         output = self._run_stage(())
         duration_s = (time.perf_counter_ns() - started_ns) / 1e9
+        if self.core.current_step.batch.prefilling:  # a pipeline may have ended the pass early
+            work = estimate_work(self.core.current_step.batch)
         self._expected_times.record_pass(work, min(duration_s, self._watchdog.max_counted_s))
         if self.on_pass is not None:
             self.on_pass(self.core.current_step.batch, duration_s)

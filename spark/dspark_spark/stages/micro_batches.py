@@ -22,6 +22,7 @@ WEIGHT_READ_TOKENS = 4
 """The number of tokens that a CPU computes in about the time in which it reads a dense model's weights once."""
 UNIT_TOKENS = 8
 """The sizes of micro-batches are multiples of this. Fewer tokens take hardly less time, and leave a tile part empty."""
+_STAGES_PER_SPARE_BATCH = 4
 
 
 def estimate_overhead_tokens(config: DecoderConfig) -> float:
@@ -39,6 +40,15 @@ def choose_size(token_count: int, stage_count: int, overhead_tokens: float) -> i
     count = max(1, min(round(best_count), token_count // UNIT_TOKENS))
     size = UNIT_TOKENS * math.ceil(token_count / count / UNIT_TOKENS)
     return min(size, RING_SPARE_TOKENS)  # a sliding window's ring buffer takes no more in one pass
+
+
+def count_in_flight(stage_count: int) -> int:
+    """Return how many micro-batches of a prompt are under way at once.
+
+    One for each pipeline stage keeps all of them busy, and the others hide the links' latency. A new request waits for
+    all of them.
+    """
+    return stage_count + math.ceil(stage_count / _STAGES_PER_SPARE_BATCH)
 
 
 def split_pass(segments: Sequence[Segment], size: int, *, keeps_spans_whole: bool) -> list[list[Segment]]:

@@ -5,13 +5,15 @@ and the engine saves states, cancels and preempts as it does on one machine.
 
 The depth planner thus times what a step really costs. The price is that the pipeline fills and drains in each pass. So
 a step takes a prefill chunk for each pipeline stage, and two for a prompt that runs alone, which keeps that loss at a
-tenth or less.
+tenth or less. Such a long pass feeds its micro-batches in one by one, and ends early when a request or a cancellation
+waits.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
 
@@ -134,8 +136,12 @@ class PipelineTarget(CacheLeader):
         *,
         tap_layers: Sequence[int] = (),
         logit_rows: Sequence[int] | None = None,
+        should_stop: Callable[[int], bool] | None = None,
     ) -> ForwardResult:
-        """Run a pass through all pipeline stages, in micro-batches that follow each other."""
+        """Run a pass through all pipeline stages, in micro-batches that follow each other.
+
+        `should_stop` is that of `batch.InterruptibleTarget`.
+        """
         started_s = time.perf_counter()
         for stage in self.stages:
             stage.last_pass_s = 0.0
@@ -146,9 +152,11 @@ class PipelineTarget(CacheLeader):
             if not ((wanted >= 0) & (wanted < len(embedded))).all():
                 raise ValueError(f"logits are asked of a row outside the {len(embedded)} of the pass")
             batches = self._split(cache, segments, list(tap_layers), len(embedded))
-            for batch in batches:
-                self._send(batch, 0, embedded[batch.rows.start : batch.rows.stop].tobytes())
-            result = self._finish_one(batches[0], wanted) if len(batches) == 1 else self._finish_all(batches, wanted)
+            if len(batches) == 1:
+                self._send(batches[0], 0, embedded.tobytes())
+                result = self._finish_one(batches[0], wanted)
+            else:
+                result = self._finish_all(self._feed(batches, embedded, should_stop), wanted)
         self._record_pass(time.perf_counter() - started_s)
         return result
 
@@ -200,6 +208,25 @@ class PipelineTarget(CacheLeader):
             for part, (start, end) in zip(parts, pairwise(bounds), strict=True)
         ]
 
+    def _feed(
+        self, batches: Sequence[_MicroBatch], embedded: np.ndarray, should_stop: Callable[[int], bool] | None
+    ) -> Iterator[_MicroBatch]:
+        """Send the micro-batches into the pipeline, and yield each when it is the host's turn to finish it.
+
+        What has been sent cannot be taken back, because it advances recurrent states. So a pass that may stop has no
+        more under way than keeps the pipeline full.
+        """
+        max_in_flight = micro_batches.count_in_flight(len(self.stages)) if should_stop else len(batches)
+        in_flight: deque[_MicroBatch] = deque()
+        for batch in batches:
+            if len(in_flight) == max_in_flight:
+                yield in_flight.popleft()
+                if should_stop and should_stop(batch.rows.start):
+                    break
+            self._send(batch, 0, embedded[batch.rows.start : batch.rows.stop].tobytes())
+            in_flight.append(batch)
+        yield from in_flight
+
     def _send(self, batch: _MicroBatch, index: int, residual: bytes) -> None:
         """Hand a micro-batch to the pipeline stage `index`, and have its reply handed to the next one."""
         if index == len(self.stages) - 1:
@@ -241,7 +268,7 @@ class PipelineTarget(CacheLeader):
         self.stages[-1].last_pass_s += time.perf_counter() - started_s
         return ForwardResult(result.logits, np.concatenate([*batch.taps, result.taps], axis=1), best=result.best)
 
-    def _finish_all(self, batches: Sequence[_MicroBatch], logit_rows: np.ndarray) -> ForwardResult:
+    def _finish_all(self, batches: Iterable[_MicroBatch], logit_rows: np.ndarray) -> ForwardResult:
         """Finish the micro-batches in order. Each overwrites the last one's logits, so those are copied."""
         logits = np.empty((len(logit_rows), self.description.vocab_size), np.float32)
         best = np.empty(len(logit_rows), np.int64)
@@ -253,7 +280,12 @@ class PipelineTarget(CacheLeader):
             logits[places] = result.logits
             best[places] = result.best
             taps.append(result.taps)
-        return ForwardResult(logits, np.concatenate(taps), best=best.tolist())
+        all_taps = np.concatenate(taps)
+        is_computed = logit_rows < len(all_taps)
+        if not is_computed.all():
+            logits = logits[is_computed]
+            best = best[is_computed]
+        return ForwardResult(logits, all_taps, best=best.tolist())
 
     def _record_pass(self, duration_s: float) -> None:
         """Update each pipeline stage's share of the time of recent passes."""
