@@ -54,6 +54,7 @@ from dspark.system.processes import (
     wait_for_end_of_input,
 )
 from dspark.system.processors import allowed_cpus, core_records, processor_name, sysctl, sysctl_text
+from dspark.system.sleep import prevent_idle_sleep
 from dspark.system.sockets import EVENT_LOOP, make_interruptible, watch_readable
 from dspark.system.terminal import is_in_foreground, without_echo
 from dspark_proto.system import (
@@ -115,6 +116,7 @@ __all__ = [
     "pass_pipe_to_child",
     "poll",
     "prepare_process",
+    "prevent_idle_sleep",
     "processor_name",
     "raise_max_open_files",
     "read_ahead",

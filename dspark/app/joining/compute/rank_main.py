@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 
 import msgspec
 
+from dspark import system
 from dspark.app.joining.compute.control import SHARE_PARTS, RankSettings, StageSettings
 from dspark.app.joining.compute.tls import Dialer
 from dspark.app.options.settings import ModelOptions
@@ -43,7 +44,8 @@ def main() -> None:
     job = msgspec.json.decode(sys.stdin.buffer.readline(), type=Job)
     threading.Thread(target=_exit_with_parent, daemon=True).start()
     try:
-        _follow_host(job)
+        with system.prevent_idle_sleep("it computes a part of a model for another machine"):
+            _follow_host(job)
     except UserError as error:
         sys.exit(" ".join(str(error).split()))
 

@@ -96,7 +96,10 @@ class Lender:
             if previous_thread is not None:  # the memory of its server would be reported as in use
                 previous_thread.join()
             try:
-                with _start_server(self._settings) as (connected, is_ram):
+                with (
+                    system.prevent_idle_sleep("it holds layers of a model for another machine"),
+                    _start_server(self._settings) as (connected, is_ram),
+                ):
                     sockets.append(connected)
                     connected.settimeout(REPLY_TIMEOUT_S)  # a hanging server must not keep the memory forever
                     logger.info("lending this machine's %s", "memory" if is_ram else "GPU")

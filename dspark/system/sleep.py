@@ -1,0 +1,57 @@
+"""Keeps a machine from going to sleep for lack of input. Its screen may still go dark, and its lid still works.
+
+On Linux and macOS, the system's own programs do that for as long as a command runs. That command reads a pipe from this
+process, so it ends with this process however that ends. Windows forgets the request with the thread that has made it.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+
+from dspark.system.processes import Subprocess
+
+if sys.platform == "win32":
+    from ctypes import c_uint32
+
+    from dspark_proto.system import win32
+
+    ES_CONTINUOUS = 0x80000000
+    ES_SYSTEM_REQUIRED = 0x1
+
+
+@contextmanager
+def prevent_idle_sleep(reason: str) -> Iterator[None]:
+    """Keep the machine awake during the block, where that is possible. The desktop may show `reason` to its user."""
+    with ExitStack() as stack:
+        if sys.platform == "win32":
+            win32.kernel32.SetThreadExecutionState(c_uint32(ES_CONTINUOUS | ES_SYSTEM_REQUIRED))
+            stack.callback(win32.kernel32.SetThreadExecutionState, c_uint32(ES_CONTINUOUS))
+        else:
+            for command in _list_inhibitors(reason):
+                with suppress(OSError, RuntimeError):  # the program is missing, or no further thread can be started
+                    _run_until_closed(command, stack)
+        yield
+
+
+def _list_inhibitors(reason: str) -> list[list[str]]:
+    """Return the programs that may apply. On Linux a desktop has a timer of its own, beside that of logind."""
+    if sys.platform == "darwin":
+        return [["caffeinate", "-i"]]
+    else:
+        return [
+            ["systemd-inhibit", "--what=idle", "--who=dspark", f"--why={reason}"],
+            ["gnome-session-inhibit", "--app-id", "dspark", "--reason", reason, "--inhibit", "suspend"],
+            ["kde-inhibit", "--power"],
+        ]
+
+
+def _run_until_closed(command: list[str], stack: ExitStack) -> None:
+    child = Subprocess([*command, "cat"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    assert child.stdin is not None
+    stack.callback(child.stdin.close)
+    stack.callback(child.terminate)  # it may still wait for a desktop that does not answer
+    threading.Thread(target=child.wait, name="dspark-inhibitor", daemon=True).start()
