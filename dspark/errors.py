@@ -26,6 +26,10 @@ class UserError(ValueError):
         return ": ".join(filter(None, (subject, self.reason, self.remedy)))
 
 
+class WeightsChangedError(UserError):
+    """A model's file no longer has the weights that the server started with. Only a new server can help."""
+
+
 class GroupBrokenError(RuntimeError):
     """Ranks did not meet, or one died, stalled or diverged. Starting all of them again may help."""
 

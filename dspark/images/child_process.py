@@ -41,11 +41,15 @@ class BystanderError(EncoderError):
 
 
 class ChildProcess:
-    """A child that runs `python -m module`, and calls `serve` there. Any thread may use it. Errors call it `title`."""
+    """A child that runs `python -m module`, and calls `serve` there. Any thread may use it. Errors call it `title`.
 
-    def __init__(self, title: str, module: str, arguments: Sequence[str] = ()) -> None:
+    `list_arguments` is called for each start.
+    """
+
+    def __init__(self, title: str, module: str, list_arguments: Callable[[], Sequence[str]] = tuple) -> None:
         self._title = title
-        self._command = child_processes.module_command(module, *arguments)
+        self._module = module
+        self._list_arguments = list_arguments
         self._lock = threading.Lock()
         self._connection: Connection | None = None
         self._close_connection: Callable[[], object] = lambda: None
@@ -55,7 +59,8 @@ class ChildProcess:
         with self._lock:
             if self._connection is None or not self._connection.is_alive:
                 self._close_connection()  # a finalizer keeps its connection until it has been called
-                self._connection = Connection(self._title, self._command)
+                command = child_processes.module_command(self._module, *self._list_arguments())
+                self._connection = Connection(self._title, command)
                 self._close_connection = weakref.finalize(self, self._connection.close)
             return self._connection
 

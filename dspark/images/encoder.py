@@ -31,11 +31,13 @@ from typing import TypeVar
 
 import numpy as np
 
+from dspark.errors import WeightsChangedError
 from dspark.images.child_process import BystanderError, ChildProcess, Connection
 from dspark.images.interface import Embeddings, EncoderError, ImageError, ImageFile, Tile
 from dspark.images.settings import TowerSettings
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.library import user_build
+from dspark.models.files import kept_files
 from dspark.models.files.weight_digests import file_digest
 
 MAX_REMEMBERED_FILES = 4096
@@ -72,13 +74,23 @@ class _Image:
         return self.encoder.submit(self)
 
 
+def _list_arguments(settings: TowerSettings) -> list[str]:
+    """Return the arguments of a vision tower that starts now, with the server's first files. Raises EncoderError."""
+    try:
+        paths = {"mmproj": kept_files.locate_name(settings.mmproj), "target": kept_files.locate_name(settings.target)}
+    except WeightsChangedError as error:
+        raise EncoderError(str(error)) from None
+    return [json.dumps(asdict(settings) | paths)]
+
+
 class MtmdEncoder:
     """The encoder of one mmproj file. Creating it starts nothing."""
 
     def __init__(self, settings: TowerSettings) -> None:
         self.settings = settings
         self.decoder = ChildProcess("the image decoder", "dspark.images.decoder_process")
-        self.tower = ChildProcess("the image encoder", "dspark.images.tower_process", [json.dumps(asdict(settings))])
+        self.tower = ChildProcess("the image encoder", "dspark.images.tower_process", lambda: _list_arguments(settings))
+        kept_files.keep(Path(settings.mmproj))
         self._decoder_lock = threading.Lock()
         self._lock = threading.Lock()
         self._layouts: OrderedDict[tuple[str, bytes], _Layout] = OrderedDict()
@@ -126,7 +138,9 @@ class MtmdEncoder:
         """The digest of everything but the image that its embeddings depend on."""
         settings = self.settings
         try:
-            weights = file_digest([Path(settings.mmproj)], whole=True)
+            weights = file_digest([kept_files.locate(Path(settings.mmproj))], whole=True)
+        except WeightsChangedError as error:
+            raise EncoderError(str(error)) from None
         except OSError as error:
             raise EncoderError(f"the image encoder's file cannot be read ({error.strerror})") from None
         build = library.PINNED + user_build.identify()

@@ -11,6 +11,7 @@ which lets `mypy --platform` check each branch.
 from dspark.system.disk_usage import stored_bytes
 from dspark.system.files import (
     PrivateFolder,
+    expose_open_file,
     extend_sparse_file,
     is_owned_by_user,
     read_at,
@@ -96,6 +97,7 @@ __all__ = [
     "describe_crash",
     "describe_exposure",
     "disable_crash_reports",
+    "expose_open_file",
     "extend_sparse_file",
     "find_exporting_library",
     "find_interpreter",

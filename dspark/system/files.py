@@ -1,4 +1,4 @@
-"""Provides file locks, positioned reads, sparse files, and folders that only their owner can change."""
+"""Provides file locks, positioned reads, links to open files, sparse files, and private folders."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from contextlib import closing, suppress
 from ctypes import byref, c_uint32, c_void_p
 from pathlib import Path
 
-from dspark_proto.system import open_private
+from dspark_proto.system import c_library, open_private
 
 if sys.platform == "win32":
     import msvcrt
@@ -24,6 +24,8 @@ else:
     import stat
 
 _SPARSE_PROBE_BYTES = 1 << 25
+_DARWIN_AT_FDCWD = -2
+_COPY_CHUNK_BYTES = 1 << 24
 
 
 def is_owned_by_user(path: Path, file_stat: os.stat_result) -> bool:
@@ -42,6 +44,31 @@ def read_at(descriptor: int, offset: int, size: int) -> bytes:
         return os.read(descriptor, size)
     else:
         return os.pread(descriptor, size, offset)
+
+
+def expose_open_file(descriptor: int, path: Path, current_path: Path | None) -> None:
+    """Let this process and its children read an open file at `path`, for as long as it stays open. Raises OSError.
+
+    `current_path` leads to the file, if any path is known to. It always is on Windows, where an open file cannot be
+    moved or deleted. The file is copied only if the system has no other way.
+    """
+    if sys.platform == "linux":
+        with suppress(OSError):
+            link = f"/proc/{os.readlink('/proc/self')}/fd/{descriptor}"  # /proc may count in another PID namespace
+            os.close(os.open(link, os.O_RDONLY))
+            path.symlink_to(link)
+            return
+    if sys.platform == "darwin":
+        library = c_library()
+        if library and library.fclonefileat(descriptor, _DARWIN_AT_FDCWD, bytes(path), 0) == 0:
+            return  # on APFS, such a clone takes no space
+    if current_path is not None:
+        with suppress(OSError):
+            os.link(current_path.resolve(), path)
+            return
+    with path.open("xb") as copy:
+        while chunk := read_at(descriptor, copy.tell(), _COPY_CHUNK_BYTES):
+            copy.write(chunk)
 
 
 def try_lock(descriptor: int) -> bool:

@@ -23,7 +23,7 @@ from dspark.hub.partial_model import PartialModel
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, add_path_to_errors, integer, read_json
 from dspark.models.engines.register import read_tokenizer
-from dspark.models.files import quantized_tensors, safetensors_file
+from dspark.models.files import kept_files, quantized_tensors, safetensors_file
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.safetensors_file import RawTensor
@@ -110,7 +110,7 @@ class SourceOutline:
         if self.gguf is not None:
             self.fetch(_in_gguf(only))
             return self.gguf.outside_layers(only)
-        return DirectoryOutline(self.name, ModelFiles(self._source.path)).stored(only)
+        return DirectoryOutline(self.name, ModelFiles(kept_files.locate(self._source.path))).stored(only)
 
     def identity(self) -> str:
         return self._source.identity()
@@ -285,7 +285,7 @@ def open_outline(
     `revision` and `in_parts` apply to a model on the hub. With `in_parts`, only the tensors that are read are
     downloaded, unless whole files must be digested. Otherwise the files that hold them are downloaded.
     """
-    where = canonical_name(where)
+    where = canonical_name(kept_files.locate_name(where))
     files = None if where == EMBEDDED else find_files(where, revision)
     if in_parts and not digest_whole_files and (partial := _in_parts(where, files)) is not None:
         return partial

@@ -27,7 +27,14 @@ from dspark.models.config import (
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.families.family import Family, Fields
-from dspark.models.files import checkpoint_tensors, ngram_table, quantized_tensors, safetensors_file, tensor_names
+from dspark.models.files import (
+    checkpoint_tensors,
+    kept_files,
+    ngram_table,
+    quantized_tensors,
+    safetensors_file,
+    tensor_names,
+)
 from dspark.models.files.gguf_source import embedded_gguf
 from dspark.models.files.gguf_target import GgufSource as GgufSource
 from dspark.models.files.lora_advice import MERGING_GUIDE
@@ -64,25 +71,30 @@ class DirectorySource:
     def config(self) -> DecoderConfig:
         with add_path_to_errors(self.path):
             config = replace(families.from_hf(self._stated), eos_ids=self._eos_ids())
-            families.check_modelopt_file(self.path, self._stated)
+            families.check_modelopt_file(self._folder, self._stated)
             if not self._wrapped:
                 return config
             # A wrapper and its text model each say whether they are tied, and published ones contradict each other.
             return replace(config, tied_embeddings=not quantized_tensors.tensors_of(HEAD, self._raw()))
 
+    @property
+    def _folder(self) -> Path:
+        """The folder in which the files are now."""
+        return kept_files.locate(self.path)
+
     def tokenizer(self) -> ChatTokenizer:
-        return tokenizers.from_directory(self.path, self._eos_ids())
+        return tokenizers.from_directory(self._folder, self._eos_ids())
 
     def _eos_ids(self) -> tuple[int, ...]:
         """Chat models often end a turn with a token that only the second file names."""
-        files = (self.path / name for name in ("config.json", "generation_config.json"))
+        files = (self._folder / name for name in ("config.json", "generation_config.json"))
         with add_path_to_errors(self.path):
             stated = [read_json(file) for file in files if file.is_file()]
             stated += [raw["text_config"] for raw in stated if isinstance(raw.get("text_config"), dict)]
             return reduce(merged_ids, (raw.get("eos_token_id") for raw in stated), ())
 
     def suppressed_ids(self) -> tuple[int, ...]:
-        file = self.path / "generation_config.json"
+        file = self._folder / "generation_config.json"
         ids = (read_json(file).get("suppress_tokens") or []) if file.is_file() else []
         if not isinstance(ids, list) or any(type(token) is not int for token in ids):
             raise ModelConfigError(f"{file}: suppress_tokens is no list of token ids: fetch the file again")
@@ -90,7 +102,7 @@ class DirectorySource:
 
     @cached_property
     def _stated(self) -> Fields:
-        return read_json(self.path / "config.json")
+        return read_json(self._folder / "config.json")
 
     @cached_property
     def _family(self) -> Family:
@@ -101,10 +113,13 @@ class DirectorySource:
         return families.is_wrapper(self._stated)
 
     def _raw(self) -> quantized_tensors.Located:
-        """The text model's tensors. One that was taken out of its wrapper may have kept the names that it had there."""
+        return kept_files.read(self.path, self._map_tensors)
+
+    def _map_tensors(self, folder: Path) -> quantized_tensors.Located:
+        """Map the text model's tensors. One that was taken out of its wrapper may have the names that it had there."""
         found = {}
         wrapped = self._wrapped
-        for file in weight_files(self.path):
+        for file in weight_files(folder):
             if file.name == ADAPTER_WEIGHTS:
                 continue
             for name, tensor in safetensors_file.raw(file).items():
@@ -127,12 +142,12 @@ class DirectorySource:
     def identity(self) -> str:
         """Return the digest of all shards, downloaded or not: a peer may have them, and both must agree."""
         if not self.lacks_tower:
-            return file_digest(weight_files(self.path), self.digest_whole_files)
+            return kept_files.read(self.path, lambda path: file_digest(weight_files(path), self.digest_whole_files))
         return weights_identity(ModelFiles(self.path, hub_cache.repository_of(self.path)), self.digest_whole_files)
 
     @property
     def lacks_tower(self) -> bool:
-        return len(weight_files(self.path)) < len(listed_weights(self.path))
+        return len(weight_files(self._folder)) < len(listed_weights(self._folder))
 
 
 class LocatedTarget:
@@ -141,6 +156,8 @@ class LocatedTarget:
     def __init__(self, name: str, files: hub.Located, digest_whole_files: bool) -> None:
         self.name = name
         self.files = files
+        if files.is_whole:
+            kept_files.keep(files.path, name)
         headers = None if files.is_whole else files.headers()
         if headers is None and not files.is_whole:
             _remember_identity(self._source(files.download(), digest_whole_files))
@@ -158,6 +175,7 @@ class LocatedTarget:
         """
         if not self.files.is_whole:
             self.source = self._source(self.files.download(), self.source.digest_whole_files)
+            kept_files.keep(self.source.path, self.name)
             _remember_identity(self.source)
         return self.source
 

@@ -12,6 +12,7 @@ from dspark.drafters.answers.memory import AnswerMemory
 from dspark.images.interface import ImageEncoder, NoImageEncoder
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.engine import ModelEngine
+from dspark.models.files import kept_files
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.weight_digests import file_digest
 from dspark.models.files.weight_files import weight_files
@@ -301,8 +302,12 @@ def _digest_weights(pair: Pair) -> str:
     The handshake's digest covers only the ends of the weight files, and could miss a change that makes a stored KV
     cache wrong.
     """
-    path = pair.engine.source.path
-    return file_digest([path / "config.json", *weight_files(path)] if path.is_dir() else gguf_paths(path), whole=True)
+
+    def digest(path: Path) -> str:
+        files = [path / "config.json", *weight_files(path)] if path.is_dir() else gguf_paths(path)
+        return file_digest(files, whole=True)
+
+    return kept_files.read(pair.engine.source.path, digest)
 
 
 def _connect_drafters(

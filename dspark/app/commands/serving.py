@@ -50,6 +50,7 @@ from dspark.app.serving import (
 )
 from dspark.app.serving.verifier_setup import Verifier, VerifierOptions
 from dspark.models.config import EmbeddingModelError
+from dspark.models.files import kept_files
 from dspark.process import progress
 from dspark.process.children.link import end_with_parent
 from dspark.startup.worker_origin import WorkerOrigin
@@ -110,6 +111,7 @@ def spark(
 
     rank_options = place.share_of(requested)
     process_setup.prepare(rank_options)
+    context.with_resource(kept_files.keeping())
     has_workers = bool(worker or workers_file)
     target = None
     if not has_workers:

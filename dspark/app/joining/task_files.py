@@ -18,10 +18,12 @@ from pathlib import Path
 from pydantic import ValidationError
 
 from dspark.drafters.kind import RequiredTensors
+from dspark.errors import WeightsChangedError
 from dspark.hub import hub_cache
 from dspark.hub.hub_api import assets_folder
 from dspark.hub.model_files import IDENTITY, ModelFiles, identity_record
 from dspark.hub.partial_model import places_in
+from dspark.models.files import kept_files
 from dspark.models.files.gguf_config import ROPE_TENSORS
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.weight_digests import END_BYTES
@@ -45,11 +47,18 @@ Sources = dict[File, Source]
 
 def read_chunks(source: Source, offset: int, size: int) -> Iterator[bytes]:
     """Yield `size` bytes from `offset` on, or fewer if the file ends first. Raises OSError."""
-    with io.BytesIO(source) if isinstance(source, bytes) else source.open("rb", buffering=0) as file:
+    with io.BytesIO(source) if isinstance(source, bytes) else _open_kept(source) as file:
         file.seek(offset)
         while chunk := file.read(min(size, CHUNK_BYTES)):
             size -= len(chunk)
             yield chunk
+
+
+def _open_kept(path: Path) -> io.FileIO:
+    try:
+        return kept_files.locate(path).open("rb", buffering=0)
+    except WeightsChangedError as error:
+        raise OSError(str(error)) from None
 
 
 def hash_range(path: Path, offset: int, size: int) -> bytes:
@@ -92,6 +101,7 @@ def describe_model(
     from a record, and does not hash the weights. `list_cuts` returns the offsets in a weight file that no piece may
     cross, which are multiples of `BLOCK_BYTES`.
     """
+    path = kept_files.locate(path)
     metadata: dict[str, Source] = {}
     if is_gguf(path):
         weights = _name_gguf_shards(path)

@@ -20,6 +20,7 @@ from dspark.app.serving import (
     groups,
     link_keys,
     model_setup,
+    pinned_names,
     process_setup,
     unused_gpu,
     worker_setup,
@@ -29,6 +30,7 @@ from dspark.app.serving.model_setup import ResolvedModel
 from dspark.app.serving.placement import RankPlacement
 from dspark.app.serving.verifier_setup import Verifier, VerifierOptions
 from dspark.models.config import EmbeddingModelError
+from dspark.models.files import kept_files
 from dspark.startup.worker_origin import WorkerOrigin
 from dspark_proto.transports.endpoint import completed
 
@@ -60,6 +62,7 @@ class Start:
         self.worker_count = 0 if options.workers_file else options.workers
         if options.parent_pid is not None:
             request.context.with_resource(lifetime.tie_to_parent(options.parent_pid))
+        request.context.with_resource(kept_files.keeping())
         security = link_keys.link_security(options.link)
         self.endpoint = endpoints.open_endpoint(http, transport=transport)
         self._join_port = request.context.with_resource(ExitStack())
@@ -105,6 +108,8 @@ class Start:
         options = self.verifier_options
         paired = self._paired
         resolved = self._resolve(target)
+        if resolved.pair.drafter is not None:
+            pinned_names.keep_drafter(resolved.pair.drafter)
         loaded_model.record_for_this_server()
         list_paired_machines = None
         if paired and not options.workers_file:

@@ -18,7 +18,8 @@ from contextlib import suppress
 
 from dspark import system
 from dspark.app.instances import head_start
-from dspark.errors import UserError
+from dspark.app.serving import pinned_names
+from dspark.errors import UserError, WeightsChangedError
 from dspark.process import logs, progress
 from dspark.process.children.child import Child
 from dspark.process.children.link import Event, Message
@@ -230,7 +231,11 @@ class LocalWorker:
         return WorkerStartError(f"the drafter worker {problem}")
 
     def _spawn(self) -> Child:
-        arguments = ["--listen", self.endpoint, "--parent-pid", str(os.getpid()), *self._arguments]
+        try:
+            options = pinned_names.locate_models(self._arguments)
+        except WeightsChangedError as error:
+            raise OSError(str(error)) from None  # the server goes on without this worker
+        arguments = ["--listen", self.endpoint, "--parent-pid", str(os.getpid()), *options]
         environment = {**progress.make_child_environment(), **self._environment}
         if child := head_start.take_worker(environment):
             child.on_output = self._relay_line

@@ -1,11 +1,14 @@
 """Names a model for a child process, so that it opens the same files as its parent.
 
 A worker or a rank may restart days later, when `dspark pull --update` has given ORG/NAME other weights. Its digests
-would then differ from its parent's, which would refuse it.
+would then differ from its parent's, which would refuse it. A file on this disk may have been moved or replaced too,
+which `kept_files` makes up for.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -31,3 +34,28 @@ def of_drafter(drafter: ResolvedDrafter) -> str:
     if isinstance(drafter.config, ModelSpec):
         return of_target(drafter.config.located)
     return drafter.directory.as_posix()
+
+
+def keep_drafter(drafter: ResolvedDrafter) -> None:
+    """Keep a drafter's files, if it is on this disk. A target and a draft model are kept when they are located."""
+    from dspark.drafters.mtp.kind import PREFIX
+    from dspark.models.files import kept_files
+    from dspark.models.files.weight_files import is_gguf
+
+    path = Path(drafter.directory.as_posix().removeprefix(PREFIX)).expanduser()
+    if is_gguf(path) or (path / "config.json").is_file():
+        kept_files.keep(path)
+
+
+def locate_models(arguments: Sequence[str]) -> list[str]:
+    """Return the arguments of a child that starts now, so that it opens the kept files. Raises WeightsChangedError."""
+    from dspark.drafters.mtp.kind import PREFIX
+    from dspark.models.files import kept_files
+
+    located = list(arguments)
+    for index, option in enumerate(arguments[:-1]):
+        if option in ("--target", "--drafter"):
+            name = arguments[index + 1]
+            prefix = PREFIX if name.startswith(PREFIX) else ""
+            located[index + 1] = prefix + kept_files.locate_name(name.removeprefix(prefix))
+    return located

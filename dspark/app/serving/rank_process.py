@@ -18,6 +18,7 @@ from typing import NoReturn
 from dspark import system
 from dspark.app import console, interrupts
 from dspark.app.options import binding
+from dspark.app.serving import pinned_names
 from dspark.app.serving.placement import RankPlacement
 from dspark.errors import GroupBrokenError, UserError
 from dspark.parallel import rendezvous
@@ -121,7 +122,8 @@ class RankProcess:
         """Run another rank. It reads the secret from its standard input, and exits when that pipe closes."""
         options = replace(self.place.options, local_rank=local_rank, master_port=port)
         without = options.SPARK_ONLY if self.command[0] == "worker" else ()
-        words = [*self.command, *binding.arguments(options, without=without), *logs.child_arguments()]
+        words = [*pinned_names.locate_models(self.command), *binding.arguments(options, without=without)]
+        words += logs.child_arguments()
         command = [sys.executable, "-P", "-m", "dspark.cli", *words]
         stdout = subprocess.DEVNULL if self.is_quiet else None
         with system.Subprocess(command, stdin=subprocess.PIPE, stdout=stdout, bufsize=0) as child:

@@ -21,6 +21,9 @@ from dspark.app.serving.local_worker import (
     WorkerStartError,
 )
 from dspark.app.serving.model_setup import ResolvedModel
+from dspark.errors import WeightsChangedError
+from dspark.models.engines.engine import PACKED, ModelEngine
+from dspark.models.files import kept_files
 from dspark.process.children import link as parent_link
 from dspark.process.device_health import check_device
 from dspark.process.packages import NEEDS_TORCH
@@ -108,6 +111,7 @@ class Verifier:
         if limits is not None:
             settings = replace(settings, engine=replace(settings.engine, cache_limits=limits))
         spark = load_spark(self.model.pair, settings)
+        spark.engine.on_delivered.append(_WeightsWatch(self.model.pair.engine, spark.engine.fail).check)
         has_profile = group is None and self._restore_profile(spark)
         if self.options.single_answer:
             spark.engine.profiles_while_idle = False
@@ -167,6 +171,32 @@ class Verifier:
         if self._local_workers and not self._local_workers.is_ready:
             endpoint = replace(endpoint, waits_for_worker=False)
         endpoints.serve_endpoint(spark, endpoint, self._sampling_defaults, self.options.security.tls)
+
+
+class _WeightsWatch:
+    """Says once that the target's file has been overwritten, and calls `fail` if the loaded target still reads it.
+
+    The packed engine has a copy of all weights but an n-gram table, so it can go on until the next load.
+    """
+
+    def __init__(self, engine: ModelEngine, fail: Callable[[Exception], None]) -> None:
+        self._path = engine.source.path
+        self._reads_files = engine.name != PACKED or engine.source.config.ngrams is not None
+        self._fail = fail
+        self._has_reported = False
+
+    def check(self) -> None:
+        """Check the files. The engine calls this in each step, so no prefix of other weights reaches the disk."""
+        if self._has_reported:
+            return
+        try:
+            kept_files.check(self._path)
+        except WeightsChangedError as error:
+            self._has_reported = True
+            if self._reads_files:
+                self._fail(error)
+            else:
+                say(f"warning: {error}. Until then, the weights in memory answer.")
 
 
 def spark_settings(model: ResolvedModel, options: VerifierOptions) -> SparkSettings:

@@ -244,7 +244,9 @@ class ModelEngine(ABC):
     def _finish_load(self, model: Target, suppressed: Sequence[int], predicted: range | None = None) -> Target:
         """Close the files, name the model's layout, and keep it from giving the `suppressed` tokens."""
         from dspark.models.engines.suppressing import suppressing  # `--help` must not import numpy
+        from dspark.models.files import kept_files
 
+        kept_files.check(self.source.path)  # a file may have been overwritten during the load
         self.source.close()
         if self.layout:
             options = self.options

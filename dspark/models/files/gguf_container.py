@@ -74,7 +74,7 @@ class _Reader(gguf.GGUFReader):
             raise ValueError(f"it claims {counts[0]} tensors and {counts[1]} keys")
         self.lists: dict[int, npt.NDArray[Any] | memoryview] = {}
         self._end = min(path.stat().st_size, max_header_bytes)
-        super().__init__(path)
+        super().__init__(str(path))
 
     def contents(self, field: gguf.ReaderField) -> Any:
         """What `field.contents()` gives."""

@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from dspark.models.config import DecoderConfig, add_path_to_errors
-from dspark.models.files import ngram_table
+from dspark.models.files import kept_files, ngram_table
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.ngram_table import NgramTable
@@ -49,7 +49,7 @@ class GgufSource:
 
     @cached_property
     def file(self) -> GgufFile:
-        return GgufFile(self.path)
+        return kept_files.read(self.path, GgufFile)
 
     @cached_property
     def config(self) -> DecoderConfig:
@@ -72,6 +72,7 @@ class GgufSource:
         return tuple(self.file.container.optional("tokenizer.ggml.suppress_tokens", ()))
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
+        kept_files.check(self.path)
         return self.file.stored(only)
 
     def ngram_table(self) -> NgramTable | None:
@@ -83,4 +84,4 @@ class GgufSource:
         self.__dict__.pop("file", None)  # a vocabulary alone is a quarter of a million objects
 
     def identity(self) -> str:
-        return file_digest(gguf_paths(self.path), self.digest_whole_files)
+        return kept_files.read(self.path, lambda path: file_digest(gguf_paths(path), self.digest_whole_files))

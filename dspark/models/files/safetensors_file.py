@@ -75,7 +75,7 @@ class RawTensor(NamedTuple):
 def raw(file: Path) -> dict[str, RawTensor]:
     """Every tensor, whatever its type. Raises ModelConfigError that names the file, and the tensor that is damaged."""
     try:
-        content = np.memmap(file, np.uint8, "r") if file.stat().st_size else np.empty(0, np.uint8)
+        content = np.memmap(str(file), np.uint8, "r") if file.stat().st_size else np.empty(0, np.uint8)
     except OSError as error:
         raise ModelConfigError(f"{file} cannot be read ({error.strerror}): check its path and permissions") from None
     try:

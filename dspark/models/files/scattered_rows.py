@@ -10,21 +10,26 @@ from __future__ import annotations
 import mmap
 import weakref
 from collections.abc import Sequence
+from pathlib import Path
 from typing import cast
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dspark import system
+from dspark.models.files import kept_files
 
 
 class _File:
-    """A file that is both mapped and open. `mapping` must cover all of it."""
+    """A file that is both mapped and open. `mapping` must cover all of it.
+
+    It must have been made from a string. numpy resolves the links in a `Path`, and they may lead to a deleted file.
+    """
 
     def __init__(self, mapping: np.memmap) -> None:
         self.address: int = mapping.ctypes.data
         self._memory = cast(mmap.mmap, mapping.base)
-        self._stream = open(str(mapping.filename), "rb", buffering=0)  # noqa: SIM115
+        self._stream = kept_files.locate(Path(str(mapping.filename))).open("rb", buffering=0)
         weakref.finalize(self, self._stream.close)
 
     def request(self, offset: int, size: int) -> None:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
 
-from dspark.errors import DeviceFailedError, GroupBrokenError, HungError
+from dspark.errors import DeviceFailedError, GroupBrokenError, HungError, WeightsChangedError
 from dspark.models.segments import Target
 from dspark.process.children import link as parent_link
 from dspark.process.progress import Watchdog
@@ -205,7 +205,8 @@ class EngineRunner:
             except Exception as error:
                 self.fail(error)
                 end = describe_failure(error)
-                if not isinstance(error, GroupBrokenError | DeviceFailedError | HungError):  # its text says all
+                is_explained = isinstance(error, GroupBrokenError | DeviceFailedError | HungError | WeightsChangedError)
+                if not is_explained:
                     raise
             finally:
                 with self._watchdog.expecting(EXPECTED_SHUTDOWN_S):

@@ -23,6 +23,7 @@ from dspark.models.engines.llama_cpp.library.backends import create_thread_pool,
 from dspark.models.engines.llama_cpp.library.binding import bind, load_api, remote_devices
 from dspark.models.engines.llama_cpp.rpc import servers
 from dspark.models.engines.llama_cpp.setup import MAX_DEVICES, Setup
+from dspark.models.files import kept_files
 from dspark.process import huge_pages
 
 _NEWER_LLAMA_CPP = (
@@ -55,7 +56,7 @@ def load_model_file(
         setattr(params, name, value)
     params.progress_callback = load_api().llama_progress_callback(should_continue)
     with messages.defer_interrupt() as interrupted, messages.capture_log() as log:
-        model = load_api().llama_model_load_from_file(bytes(path), params)
+        model = load_api().llama_model_load_from_file(bytes(kept_files.locate(path)), params)
         if not model:
             reason = log.reason().rpartition("error loading model: ")[2]
             remedy = _NEWER_LLAMA_CPP if "unknown" in reason else ""  # an architecture, a tokenizer or the like

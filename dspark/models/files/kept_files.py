@@ -1,0 +1,212 @@
+"""Keeps a server on the model files that it started with, whatever happens to their paths.
+
+A server reads its files again for every change of its ranks, for every worker that it restarts, and for every guest. By
+then a file may have been moved, deleted or replaced, and reading the path would mix two models.
+
+So the server holds the files open, and whoever reads them asks `locate` for the path. That is the original one as long
+as it leads to the same files. Otherwise it is a *stand-in*: a temporary folder in which the open files have their old
+names. A stand-in is an ordinary model, so llama.cpp and child processes read it unchanged.
+
+Invariants:
+
+- `locate` returns the weights that were kept, or raises WeightsChangedError. It does that once a file has been
+  overwritten in place, which shows in its size or its time of modification.
+- Outside `keeping`, nothing is kept, and `locate` returns its argument.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+import tempfile
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import TypeVar
+
+from dspark import system
+from dspark.errors import WeightsChangedError
+from dspark.models.config import ModelConfigError
+from dspark.models.files.weight_files import gguf_files, visible_files, weight_files
+
+logger = logging.getLogger(__name__)
+
+Result = TypeVar("Result")
+
+_DESCRIPTIONS = ("*.json", "*.jinja", "*.xz", "tokenizer*/*.json", "tokenizer*/*.jinja")
+"""The patterns of a model's files other than its weights."""
+_MAX_COPIED_BYTES = 1 << 20
+"""The size up to which such a file is kept in memory. Users edit these in place, which must not stop a server."""
+
+
+class _KeptFile:
+    """One file, as it was when it was kept. The constructor raises OSError."""
+
+    def __init__(self, path: Path, *, has_weights: bool, resources: ExitStack) -> None:
+        self.path = path
+        self.has_weights = has_weights
+        self._file = resources.enter_context(path.open("rb"))
+        self._stat = os.fstat(self._file.fileno())
+        self._content: bytes | None = None
+        if not has_weights and self._stat.st_size <= _MAX_COPIED_BYTES:
+            with self._file:
+                self._content = self._file.read()
+
+    def is_intact(self) -> bool:
+        """Return whether the open file still has its content. Renaming or deleting it changes nothing of that."""
+        with suppress(OSError):  # as when another machine has replaced a file on a network disk
+            return self._has_same_content(os.fstat(self._file.fileno()))
+        return False
+
+    def is_in_place(self) -> bool:
+        """Return whether the path still leads to this file."""
+        with suppress(OSError):
+            stat = self.path.stat()
+            return os.path.samestat(stat, self._stat) and self._has_same_content(stat)
+        return False
+
+    def expose_at(self, path: Path) -> None:
+        """Make this file appear at another path. Raises OSError."""
+        path.parent.mkdir(parents=True, exist_ok=True)
+        if self._content is None:
+            system.expose_open_file(self._file.fileno(), path, self.path if self.is_in_place() else None)
+        else:
+            path.write_bytes(self._content)
+
+    def _has_same_content(self, stat: os.stat_result) -> bool:
+        return (stat.st_size, stat.st_mtime_ns) == (self._stat.st_size, self._stat.st_mtime_ns)
+
+
+class _KeptModel:
+    """The files of a model's folder, or the parts of a GGUF. The constructor raises OSError."""
+
+    def __init__(self, path: Path, resources: ExitStack) -> None:
+        self.path = path
+        self._is_folder = path.is_dir()
+        self._folder = path if self._is_folder else path.parent
+        self._folder_name = self._folder.resolve().name or "model"  # a model is named after its folder
+        self._resources = resources
+        self._stand_in: Path | None = None
+        self._lock = threading.Lock()
+        self._weight_paths = self._list_weights()
+        self.files = [_KeptFile(file, has_weights=True, resources=resources) for file in self._weight_paths]
+        for pattern in _DESCRIPTIONS if self._is_folder else ():
+            for file in filter(os.path.isfile, visible_files(path, pattern)):
+                with suppress(OSError):  # the model may not need a file that cannot be read
+                    self.files.append(_KeptFile(file, has_weights=False, resources=resources))
+
+    def check(self) -> None:
+        for file in self.files:
+            if file.has_weights and not file.is_intact():
+                raise WeightsChangedError(
+                    f"{file.path} has been overwritten since the server started, so it is no longer read",
+                    remedy="start the server again",
+                )
+
+    def locate(self, path: Path) -> Path | None:
+        """Return the place of the model or of one of its files in the stand-in, or None if none is needed."""
+        self.check()
+        with self._lock:
+            if self._stand_in is None and not self._is_in_place():
+                self._stand_in = self._make_stand_in()
+        return self._stand_in and self._stand_in / path.relative_to(self._folder)
+
+    def _list_weights(self) -> list[Path]:
+        if not self._is_folder:
+            return [self._folder / name for name in gguf_files(self.path.name)]
+        with suppress(ModelConfigError):
+            return weight_files(self.path)
+        return []
+
+    def _is_in_place(self) -> bool:
+        """Return whether the paths lead to the kept files. Without an index, a further file would be loaded too."""
+        return all(file.is_in_place() for file in self.files) and self._list_weights() == self._weight_paths
+
+    def _make_stand_in(self) -> Path:
+        try:
+            temporary_folder = tempfile.mkdtemp(prefix="dspark-kept-")
+            self._resources.callback(shutil.rmtree, temporary_folder, ignore_errors=True)
+            stand_in = Path(temporary_folder, self._folder_name)
+            for file in self.files:
+                file.expose_at(stand_in / file.path.relative_to(self._folder))
+        except OSError as error:
+            raise WeightsChangedError(
+                f"{self.path} has changed since the server started, and its old files are out of reach ({error})",
+                remedy="put them back, or start the server again",
+            ) from None
+        logger.warning("%s has been moved or changed: until it restarts, this server keeps the old files", self.path)
+        return stand_in
+
+
+_resources: ExitStack | None = None
+_models: dict[Path, _KeptModel] = {}
+"""The kept models, by their own absolute paths and by those of their files."""
+_paths_by_name: dict[str, Path] = {}
+
+
+@contextmanager
+def keeping() -> Iterator[None]:
+    """Let `keep` take effect during the block, and release all files at its end."""
+    global _resources
+    with ExitStack() as _resources:
+        try:
+            yield
+        finally:
+            _resources = None
+            _models.clear()
+            _paths_by_name.clear()
+
+
+def keep(path: Path, name: str | None = None) -> None:
+    """Keep a model's folder or a GGUF, which must be whole. `name` is what the user calls it.
+
+    A model that is kept already stays as it is. One that cannot be read is left to its loader, which explains that.
+    """
+    path = _make_absolute(path)
+    if _resources is None or not (os.path.isdir(path) or os.path.isfile(path)):
+        return
+    if path not in _models:
+        try:
+            model = _KeptModel(path, _resources)
+        except OSError:
+            return
+        _models.update(dict.fromkeys([path, *(file.path for file in model.files)], model))
+    if name is not None:
+        _paths_by_name.setdefault(name, path)
+
+
+def check(path: Path) -> None:
+    """Raise WeightsChangedError if a model's weights have been overwritten. This costs a system call for each file."""
+    if _models and (model := _models.get(_make_absolute(path))):
+        model.check()
+
+
+def locate(path: Path) -> Path:
+    """Return the path at which a model, or one of its files, can be read now. Raises WeightsChangedError."""
+    if not _models:
+        return path
+    absolute_path = _make_absolute(path)
+    model = _models.get(absolute_path)
+    return (model and model.locate(absolute_path)) or path
+
+
+def locate_name(name: str) -> str:
+    """Return a model's name, or the path of its stand-in if it needs one. Raises WeightsChangedError."""
+    path = _paths_by_name.get(name, Path(name))
+    located = locate(path)
+    return name if located == path else str(located)
+
+
+def read(path: Path, reader: Callable[[Path], Result]) -> Result:
+    """Return what `reader` makes of a located model, even if that is replaced meanwhile. Raises WeightsChangedError."""
+    located = locate(path)
+    result = reader(located)
+    relocated = locate(path)
+    return result if relocated == located else reader(relocated)
+
+
+def _make_absolute(path: Path) -> Path:
+    """Return the absolute path without following links, since those may change or vanish."""
+    return Path(os.path.abspath(os.path.expanduser(path)))

@@ -1,0 +1,183 @@
+"""A server reads the files that it started with, whatever has happened to their paths since."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import gguf
+import numpy as np
+import pytest
+
+from dspark import system
+from dspark.app.joining import task_files
+from dspark.app.serving import pinned_names, verifier_setup
+from dspark.app.serving.local_worker import LocalWorker
+from dspark.errors import WeightsChangedError
+from dspark.models.files import kept_files, safetensors_file
+from dspark.models.files.gguf_container import GgufContainer
+from dspark.models.files.scattered_rows import ScatteredRows
+from dspark.models.files.stored_tensor import as_floats
+from dspark.targets.source import GgufSource, open_target
+
+EMBEDDING = "model.embed_tokens.weight"
+CONFIG = {
+    "architectures": ["LlamaForCausalLM"],
+    "model_type": "llama",
+    "vocab_size": 4,
+    "hidden_size": 32,
+    "intermediate_size": 32,
+    "num_hidden_layers": 1,
+    "num_attention_heads": 1,
+    "max_position_embeddings": 64,
+    "rms_norm_eps": 1e-5,
+    "eos_token_id": 1,
+}
+
+
+def write_weights(file, value):
+    data = np.full((4, 32), value, np.float32).view(np.uint8)
+    safetensors_file.write(file, {EMBEDDING: safetensors_file.RawTensor("F32", (4, 32), data)})
+
+
+def write_gguf(file, value):
+    writer = gguf.GGUFWriter(file, "llama")
+    writer.add_tensor("token_embd.weight", np.full((4, 32), value, np.float32))
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.write_tensors_to_file()
+    writer.close()
+
+
+def read_value(source):
+    return as_floats(dict(source.stored())[EMBEDDING]).flat[0]
+
+
+@pytest.fixture
+def folder(tmp_path):
+    folder = tmp_path / "model"
+    folder.mkdir()
+    (folder / "config.json").write_text(json.dumps(CONFIG))
+    write_weights(folder / "model.safetensors", 1)
+    with kept_files.keeping():
+        yield folder
+
+
+def replace_weights(folder):
+    write_weights(folder / "new", 2)
+    os.replace(folder / "new", folder / "model.safetensors")
+
+
+def overwrite_weights(folder):
+    write_weights(folder / "model.safetensors", 2)
+    os.utime(folder / "model.safetensors", (1, 1))  # the clock may not have advanced
+
+
+CHANGES = {
+    "replaced": replace_weights,
+    "renamed": lambda folder: folder.rename(folder.with_name("elsewhere")),
+    "deleted": shutil.rmtree,
+    "a further file": lambda folder: write_weights(folder / "newer.safetensors", 2),
+    "an edited config": lambda folder: (folder / "config.json").write_text("{"),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_later_loads_guests_and_children_get_the_first_files(folder, change):
+    source = open_target(str(folder))
+    identity = source.identity()
+    sources = task_files.describe_model(folder, lambda tensor: True, False, is_outline=False)
+    contents = [path.read_bytes() for path in sources.values()]
+    arguments = ["--target", str(folder), "--drafter", f"mtp:{folder}"]
+    assert pinned_names.locate_models(arguments) == arguments
+
+    CHANGES[change](folder)
+    assert (read_value(source), source.identity()) == (1, identity)
+    assert [b"".join(task_files.read_chunks(path, 0, 1 << 20)) for path in sources.values()] == contents
+    assert list(task_files.describe_model(folder, lambda tensor: True, False, is_outline=False)) == list(sources)
+
+    _, stand_in, _, drafter = pinned_names.locate_models(arguments)
+    assert drafter == f"mtp:{stand_in}"
+    childs_source = open_target(stand_in)
+    assert (childs_source.name, childs_source.config, read_value(childs_source)) == ("model", source.config, 1)
+
+
+def test_another_process_reads_the_stand_in_which_goes_with_the_server(tmp_path):
+    file = tmp_path / "model.gguf"
+    file.write_text("first")
+    with kept_files.keeping():
+        kept_files.keep(file, "a name")
+        file.unlink()
+        stand_in = kept_files.locate_name("a name")
+        assert subprocess.check_output(["cat", stand_in]) == b"first"
+    assert not os.path.lexists(os.path.dirname(stand_in))
+    assert kept_files.locate(file) == file
+
+
+def test_a_replaced_gguf_keeps_its_tensors_also_for_positioned_reads(tmp_path):
+    file = tmp_path / "model.gguf"
+    write_gguf(file, 1)
+    with kept_files.keeping():
+        kept_files.keep(file)
+        source = GgufSource("model", file)
+        identity = source.identity()
+        mapped_before = source.file.container
+        write_gguf(tmp_path / "new", 2)
+        os.replace(tmp_path / "new", file)
+        source.close()
+        assert source.identity() == identity
+        for container in (mapped_before, source.file.container):
+            rows = ScatteredRows([container.stored("token_embd.weight").data])
+            assert rows.gather(np.array([3])).view(np.float32)[0, 0] == 1
+    assert as_floats(GgufContainer(file).stored("token_embd.weight")).flat[0] == 2
+
+
+def test_a_file_that_is_replaced_during_a_read_is_read_again(folder):
+    def replace_and_read(located):
+        if located == folder:
+            replace_weights(folder)
+        return (located / "model.safetensors").read_bytes()
+
+    first_content = (folder / "model.safetensors").read_bytes()
+    kept_files.keep(folder)
+    assert kept_files.read(folder, replace_and_read) == first_content
+
+
+def test_an_overwritten_file_is_read_by_nobody(folder):
+    source = open_target(str(folder))
+    overwrite_weights(folder)
+    for read in (source.stored, source.identity):
+        with pytest.raises(WeightsChangedError, match=r"model\.safetensors has been overwritten.*start the server"):
+            read()
+    with pytest.raises(OSError, match="has been overwritten"):
+        next(task_files.read_chunks(folder / "model.safetensors", 0, 1))
+    worker = LocalWorker(["--target", str(folder)], restart=False, scheme="plain+ipc")
+    with pytest.raises(OSError, match="has been overwritten"):
+        worker.start()
+
+
+@pytest.mark.parametrize(("engine_name", "failure_count"), [("packed", 0), ("llama.cpp", 1)])
+def test_an_overwritten_file_stops_only_an_engine_that_still_reads_it(folder, capsys, engine_name, failure_count):
+    failures = []
+    engine = SimpleNamespace(name=engine_name, source=open_target(str(folder)))
+    watch = verifier_setup._WeightsWatch(engine, failures.append)
+    watch.check()
+    assert not failures
+    overwrite_weights(folder)
+    watch.check()
+    watch.check()
+    assert len(failures) == failure_count
+    assert "".join(capsys.readouterr()).count("warning") == 1 - failure_count
+
+
+@pytest.mark.parametrize("is_in_place", [True, False])
+def test_a_system_without_proc_links_or_copies_an_open_file(tmp_path, monkeypatch, is_in_place):
+    file = tmp_path / "file"
+    file.write_text("first")
+    with file.open("rb") as opened, monkeypatch.context() as patch:
+        patch.setattr(sys, "platform", "freebsd14")
+        system.expose_open_file(opened.fileno(), tmp_path / "exposed", file if is_in_place else None)
+    assert (tmp_path / "exposed").samefile(file) == is_in_place
+    assert (tmp_path / "exposed").read_text() == "first"
