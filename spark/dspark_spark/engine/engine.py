@@ -28,6 +28,7 @@ and workers therefore need no special case for them.
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace
