@@ -1,13 +1,15 @@
 """The relay in front of real engines on a tiny model. A stand-in for the router chooses replicas, and breaks them."""
 
 import asyncio
+import copy
 import gzip
 import json
 import re
 import socket
 import threading
 from collections import deque
-from contextlib import ExitStack
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import count
@@ -15,15 +17,19 @@ from itertools import count
 import httpx
 import pytest
 
+from dspark.app.forwarding import exchange
 from dspark.app.options.settings import ModelOptions
+from dspark.app.router.relay import loss_guard
 from dspark.app.router.relay import server as relay_server
-from dspark.app.router.relay.relayed_request import Relay
+from dspark.app.router.relay.outgoing_request import Relay
 from dspark.app.serving import standalone
 from dspark.models.text import chat_template
+from dspark_spark.engine.api import EngineBusyError
 from dspark_spark.engine.async_engine import EngineBridge
 from dspark_spark.http import EndpointSettings, build_app, completions
 from dspark_spark.requests.defaults import SamplingDefaults
 from dspark_spark.requests.errors import ApiError, unavailable
+from dspark_spark.requests.relay_protocol import CAPPED_HEADER, NOTICES_HEADER, WAITING, format_entry
 from tests.spark.http.conftest import serve_in_thread
 from tests.support.processes import wait_until
 
@@ -84,6 +90,10 @@ TEMPLATE = (
 )
 """It shows the time, so a replica that reads its own clock computes another prompt."""
 NOW = datetime(2027, 1, 1, 12, 0, 1)
+SMALL_CONTEXT = 128
+UNDRAFTED = PLAIN | {"dspark_speculate": False}
+LOST_BEFORE_ANSWER = ApiError(502, "the replica was lost").response()
+NO_REPLICA = unavailable("busy", "no_replica", 1).response()
 
 
 @dataclass
@@ -98,7 +108,7 @@ class Turn:
 class Rig:
     """A client, the relay, and the stand-in for the router, which plays one `Turn` for each request."""
 
-    def __init__(self, spark, stack, max_silence_s=5):
+    def __init__(self, spark, stack, **timeouts):
         self.spark = spark
         self.app = self.build_app()
         self.turns = deque()
@@ -106,9 +116,8 @@ class Rig:
         self.open_count = 0
         port, _ = stack.enter_context(serve_in_thread(self.route))
         self.direct = stack.enter_context(httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=60))
-        self.relay = Relay(
-            port, port, SECRET.encode(), max_silence_s=max_silence_s, move_timeout_s=2, retry_interval_s=0.01
-        )
+        timeouts = {"max_silence_s": 5, "move_timeout_s": 2, "retry_interval_s": 0.01} | timeouts
+        self.relay = Relay(port, port, SECRET.encode(), **timeouts)
         server = relay_server.make_server(self.relay)
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
@@ -118,8 +127,8 @@ class Rig:
         stack.callback(thread.join, 10)
         stack.callback(setattr, server, "should_exit", True)
 
-    def build_app(self, facts=None, **settings):
-        bridge = EngineBridge(self.spark.engine, "tiny", self.spark.facts | (facts or {}))
+    def build_app(self, facts=None, bridge=None, **settings):
+        bridge = bridge or EngineBridge(self.spark.engine, "tiny", self.spark.facts | (facts or {}))
         settings = {"relay_secret": SECRET, "reasoning_parser": "deepseek_r1", "reasoning_budget": 6} | settings
         return build_app(
             bridge, self.spark.tokenizer.with_template(TEMPLATE), self.spark.metrics, EndpointSettings(**settings)
@@ -157,15 +166,79 @@ class Rig:
         self.request_count = 0
         return self.client.post(path, json=body | {"stream": True}, **options).raise_for_status()
 
+    def read_count(self, series):
+        page = self.client.get("/metrics/relay").raise_for_status().text
+        return float(re.search(rf"^dspark:router_{re.escape(series)} (\S+)", page, re.MULTILINE)[1])
+
+    @contextmanager
+    def counting(self, series, growth=1):
+        """Check that the block adds `growth` to a series of the relay."""
+        before = self.read_count(series)
+        yield
+        assert self.read_count(series) - before == growth
+
+
+def start_spark(packed_pair, stack, max_context):
+    options = ModelOptions(str(packed_pair.target), "cpu", "fp32", 1, 4, max_context)
+    spark = standalone.build_spark(options, '{"method": "ngram"}', None, 60_000)
+    spark.engine.start()
+    stack.callback(spark.engine.stop)
+    return spark
+
 
 @pytest.fixture(scope="module")
 def rig(packed_pair):
-    options = ModelOptions(str(packed_pair.target), "cpu", "fp32", 1, 4, 2048)
-    spark = standalone.build_spark(options, '{"method": "ngram"}', None, 60_000)
-    spark.engine.start()
     with ExitStack() as stack:
-        stack.callback(spark.engine.stop)
-        yield Rig(spark, stack)
+        yield Rig(start_spark(packed_pair, stack, 2048), stack)
+
+
+@pytest.fixture(scope="module")
+def small_spark(packed_pair):
+    with ExitStack() as stack:
+        yield start_spark(packed_pair, stack, SMALL_CONTEXT)
+
+
+class FullReplica:
+    """A replica that leaves all requests in its queue, until the test makes room."""
+
+    def __init__(self, rig, spark, monkeypatch):
+        self.bridge = EngineBridge(spark.engine, "tiny", spark.facts)
+        self.app = rig.build_app(bridge=self.bridge)
+        self.scheduler = spark.engine.core.scheduler
+        self.has_room = False
+        admit = self.scheduler.admit
+        monkeypatch.setattr(self.scheduler, "admit", lambda has_time: self.has_room and admit(has_time))
+
+    async def die_with_a_queue(self, scope, receive, send):
+        async def send_until_notice(message):
+            await send(message)
+            if message.get("body") == format_entry(WAITING):
+                answering.cancel()
+
+        answering = asyncio.create_task(self.app(scope, receive, send_until_notice))
+        await asyncio.wait([answering])
+
+
+@pytest.fixture
+def full(rig, small_spark, monkeypatch):
+    replica = FullReplica(rig, small_spark, monkeypatch)
+    yield replica
+    wait_until(lambda: not replica.scheduler.waiting)
+
+
+def like_release_0_8(app):
+    """Return the app as a replica whose journal has no limits, and that knows no header which is newer."""
+
+    async def call(scope, receive, send):
+        async def send_without_limits(message):
+            if "body" in message:
+                message["body"] = re.sub(rb',"max_tokens":\[[\d,]+\]', b"", message["body"])
+            await send(message)
+
+        scope["headers"] = [(name, value) for name, value in scope["headers"] if name != NOTICES_HEADER]
+        await app(scope, receive, send_without_limits)
+
+    return call
 
 
 @pytest.fixture(autouse=True)
@@ -266,13 +339,176 @@ def test_a_stream_moves_at_most_twice_and_not_twice_without_a_token(rig):
     body = PLAIN | {"dspark_speculate": False}
     dies = Turn(rig.app, 3)
     assert assemble(rig.stream(CHAT, body, dies, dies)) == assemble(rig.stream(CHAT, body))
-    for turns in ([dies] * 3, [dies, Turn(rig.app, 0)]):
-        assert read_events(rig.stream(CHAT, body, *turns))[-1]["error"]["code"] == "replica_lost"
+    lost_before_answer = Turn(LOST_BEFORE_ANSWER)
+    for turns in ([dies] * 3, [dies, Turn(rig.app, 0)], [dies, lost_before_answer, Turn(rig.app, 0)]):
+        with rig.counting('streams_lost_total{reason="suspected"}'):
+            assert read_events(rig.stream(CHAT, body, *turns))[-1]["error"]["code"] == "replica_lost"
         assert rig.request_count == len(turns)
 
 
+def test_a_moved_stream_reaches_the_engine_only_after_its_headers_have_left(rig):
+    bridge = EngineBridge(rig.spark.engine, "tiny", rig.spark.facts)
+    app = rig.build_app(bridge=bridge)
+    steps = []
+
+    def generate(request):
+        steps.append("engine")
+        return EngineBridge.generate(bridge, request)
+
+    async def watch(scope, receive, send):
+        async def send_and_note(message):
+            await send(message)
+            steps.append(message["type"])
+
+        await app(scope, receive, send_and_note)
+
+    bridge.generate = generate
+    rig.stream(CHAT, UNDRAFTED, Turn(rig.app, 2), Turn(watch))
+    assert steps[:2] == ["http.response.start", "engine"]
+
+
+def test_replicas_that_die_before_a_stream_runs_there_do_not_count_against_it(rig, full):
+    expected = assemble(rig.stream(CHAT, UNDRAFTED))
+    dies = Turn(rig.app, 3)
+    limit = loss_guard.MAX_LOSSES_WITHOUT_TOKEN[loss_guard.Loss.WHILE_WAITING]
+    for bystander in (Turn(LOST_BEFORE_ANSWER), Turn(full.die_with_a_queue)):
+        assert assemble(rig.stream(CHAT, UNDRAFTED, dies, *[bystander] * limit, dies, bystander)) == expected
+        assert "error" in read_events(rig.stream(CHAT, UNDRAFTED, dies, *[bystander] * 99))[-1]
+        assert rig.request_count == limit + 2
+
+
+@pytest.mark.parametrize("wrap", [lambda app: app, like_release_0_8], ids=["today", "0.8.0"])
+def test_the_end_of_a_drain_does_not_count_against_a_stream(rig, wrap):
+    body = UNDRAFTED | {"max_tokens": 600}
+    drains = [Turn(wrap(rig.app), 0, "fails")] * 4
+    with rig.counting('streams_moved_total{cause="handed_back"}', len(drains)):
+        assert assemble(rig.stream(CHAT, body, Turn(rig.app, 3), *drains)) == assemble(rig.stream(CHAT, body))
+
+
+def test_a_draining_replica_hands_its_queue_back_at_once(rig, full):
+    expected = assemble(rig.stream(CHAT, PLAIN))
+    with ThreadPoolExecutor(1) as client, rig.counting('streams_moved_total{cause="handed_back"}'):
+        answer = client.submit(rig.stream, CHAT, PLAIN, Turn(full.app))
+        wait_until(lambda: full.scheduler.waiting)
+        full.bridge.begin_drain()
+        assert assemble(answer.result()) == expected
+
+
+@pytest.mark.parametrize("others", ["none is ready", "all are full"])
+def test_a_draining_replica_serves_its_queue_if_no_other_takes_it(rig, full, others):
+    expected = assemble(rig.stream(CHAT, PLAIN))
+    other = Turn(NO_REPLICA if others == "none is ready" else wait_in_the_routers_queue)
+    full.bridge.begin_drain()
+    with ThreadPoolExecutor(1) as client, rig.counting('streams_moved_total{cause="handed_back"}', 0):
+        rig.request_count = 0
+        answer = client.submit(rig.stream, CHAT, PLAIN, Turn(full.app), *[other] * 9999)
+        wait_until(lambda: rig.request_count > 1)
+        full.has_room = True
+        assert assemble(answer.result()) == expected
+
+
+async def wait_in_the_routers_queue(scope, receive, send):
+    while (await receive())["type"] != "http.disconnect":
+        pass
+
+
+def test_a_wait_in_the_routers_queue_is_no_loss_and_keeps_the_client_alive(rig):
+    async def die_after_headers(scope, receive, send):
+        async def send_head_and_origin(message):
+            await send(message)
+            if message.get("body"):
+                answering.cancel()
+
+        answering = asyncio.create_task(rig.app(scope, receive, send_head_and_origin))
+        await asyncio.wait([answering])
+
+    with ExitStack() as stack:
+        hasty = Rig(rig.spark, stack, max_silence_s=0.01, move_timeout_s=5, keepalive_s=0.01)
+        answer = hasty.stream(CHAT, UNDRAFTED, Turn(die_after_headers), *[Turn(wait_in_the_routers_queue)] * 5)
+    assert ": waiting for a replica\n\n" in answer.text
+    assert '"finish_reason":"length"' in answer.text
+
+
+def test_a_moved_stream_passes_a_replica_whose_engine_is_busy(rig):
+    def refuse(request, sink):
+        raise EngineBusyError("full")
+
+    engine = copy.copy(rig.spark.engine)
+    engine.submit = refuse
+    busy = Turn(rig.build_app(bridge=EngineBridge(engine, "tiny", rig.spark.facts)))
+    assert assemble(rig.stream(CHAT, PLAIN, Turn(rig.app, 2), *[busy] * 9)) == assemble(rig.stream(CHAT, PLAIN))
+
+
+@pytest.mark.parametrize("wrap", [lambda app: app, like_release_0_8], ids=["today", "0.8.0"])
+def test_a_shorter_context_never_ends_an_answer_silently(rig, small_spark, wrap):
+    first = Turn(wrap(rig.app), 2)
+    small = Turn(rig.build_app(bridge=EngineBridge(small_spark.engine, "tiny", small_spark.facts)))
+    long = UNDRAFTED | {"max_tokens": 2 * SMALL_CONTEXT, "n": 2}
+    unlimited = {name: value for name, value in UNDRAFTED.items() if name != "max_tokens"}
+    for body in (long, unlimited):
+        with rig.counting('streams_lost_total{reason="refused"}'):
+            answer = rig.stream(CHAT, body, first, *[small] * 9)
+        assert read_events(answer)[-1]["error"]["code"] == "replica_lost"
+        assert '"length"' not in answer.text
+    assert assemble(rig.stream(CHAT, long, first, small, small)) == assemble(rig.stream(CHAT, long))
+    assert assemble(rig.stream(CHAT, UNDRAFTED, first, *[small] * 9)) == assemble(rig.stream(CHAT, UNDRAFTED))
+
+    capped = UNDRAFTED | {"max_tokens": 9999}
+    moved = rig.stream(CHAT, capped, Turn(wrap(small.app), 2), *[small] * 9)
+    assert assemble(moved) == assemble(rig.stream(CHAT, capped, small))
+
+
+def test_a_moved_stream_keeps_the_limit_that_it_was_granted(rig, small_spark):
+    small = rig.build_app(bridge=EngineBridge(small_spark.engine, "tiny", small_spark.facts))
+    brief = rig.build_app(defaults=SamplingDefaults(max_tokens=5))
+    body = {name: value for name, value in UNDRAFTED.items() if name != "max_tokens"}
+    expected = assemble(rig.stream(CHAT, body, Turn(small)))
+    for other in (rig.app, brief):
+        assert assemble(rig.stream(CHAT, body, Turn(small, 2), Turn(other))) == expected
+
+
+def test_a_stream_leaves_out_a_replica_of_0_8_that_grants_fewer_tokens(rig):
+    async def grant_fewer(scope, receive, send):
+        async def send_with_cap(message):
+            if "headers" in message:
+                message["headers"] = [*message["headers"], (CAPPED_HEADER, b"9")]
+            await send(message)
+
+        await rig.app(scope, receive, send_with_cap)
+
+    rig.stream(CHAT, PLAIN, Turn(rig.app, 2), Turn(grant_fewer))
+    assert rig.request_count == 3
+
+
+def test_a_client_that_has_stalled_must_pass_its_limits_again(rig, monkeypatch):
+    monkeypatch.setattr(exchange, "_PIECE_BYTES", 256)  # so each frame fills the relay's buffer
+    limited = rig.build_app(requests_per_minute=1)
+    body = UNDRAFTED | {"logprobs": True, "top_logprobs": 20}
+    assert "error" not in read_events(rig.stream(CHAT, body, Turn(rig.app, 2), Turn(limited)))[-1]
+    with rig.counting('streams_lost_total{reason="slow_client"}'):
+        assert "error" in read_events(rig.stream(CHAT, body, Turn(rig.app, 2), *[Turn(limited)] * 9999))[-1]
+
+
+def test_repeated_headers_pass_unchanged_in_both_directions(rig):
+    seen = []
+
+    async def echo(scope, receive, send):
+        async def send_with_repeated(message):
+            if "headers" in message:
+                message["headers"] = [*message["headers"], (b"x-twice", b"a"), (b"x-twice", b"b")]
+            await send(message)
+
+        seen.append([value for name, value in scope["headers"] if name in (b"x-twice", b"content-type")])
+        await rig.app(scope, receive, send_with_repeated)
+
+    headers = [("x-twice", "1"), ("x-twice", "2"), *[("content-type", "application/json")] * 2]
+    answer = rig.stream(CHAT, PLAIN, Turn(echo, 2), Turn(echo), headers=headers)
+    assert seen == [[b"1", b"2", b"application/json", b"application/json"]] * 2
+    assert answer.headers.get_list("x-twice") == ["a", "b"]
+
+
 def test_a_stream_waits_for_a_replica_that_has_room(rig):
-    busy = Turn(unavailable("busy", "no_replica", 1).response())
+    busy = Turn(NO_REPLICA)
     assert assemble(rig.stream(CHAT, PLAIN, Turn(rig.app, 2), *[busy] * 9)) == assemble(rig.stream(CHAT, PLAIN))
     assert "error" in read_events(rig.stream(CHAT, PLAIN, Turn(rig.app, 2), *[busy] * 1000))[-1]
 
@@ -288,7 +524,7 @@ def test_a_move_does_not_count_against_the_limits_of_its_caller(rig, limit):
     assert assemble(moved) == assemble(rig.stream(CHAT, PLAIN))
 
 
-def test_a_request_that_silences_one_replica_and_ends_the_next_is_not_resent_again(rig):
+def test_a_stream_stays_with_a_silent_replica_if_the_others_die(rig):
     async def pause_and_finish(scope, receive, send):
         writes = count()
 
@@ -301,9 +537,8 @@ def test_a_request_that_silences_one_replica_and_ends_the_next_is_not_resent_aga
 
     with ExitStack() as stack:
         hasty = Rig(rig.spark, stack, max_silence_s=0.5)
-        dies = Turn(ApiError(502, "the replica was lost").response())
-        answer = hasty.stream(CHAT, PLAIN, Turn(pause_and_finish), *[dies] * 9)
-        assert hasty.request_count == 2
+        answer = hasty.stream(CHAT, PLAIN, Turn(pause_and_finish), *[Turn(LOST_BEFORE_ANSWER)] * 99)
+        assert hasty.request_count == 2 + loss_guard.MAX_LOSSES_WITHOUT_TOKEN[loss_guard.Loss.WHILE_WAITING]
     assert "error" not in read_events(answer)[-1]
 
 
@@ -326,7 +561,11 @@ def test_a_replica_that_differs_does_not_continue_the_stream(rig, difference):
 
 @pytest.mark.parametrize("name", ["greedy", "reasoning and tool in Responses", "reasoning and tool in Messages"])
 def test_a_stream_without_a_journal_ends_with_an_error_after_its_last_whole_event(rig, name):
-    answer = rig.stream(*REQUESTS[name], Turn(rig.build_app(relay_secret=None), 2))
+    with (
+        rig.counting('streams_unmovable_total{reason="no_journal"}'),
+        rig.counting('streams_lost_total{reason="unmovable"}'),
+    ):
+        answer = rig.stream(*REQUESTS[name], Turn(rig.build_app(relay_secret=None), 2))
     assert read_events(answer)[-1]["error"]["code"] == "replica_lost"
     assert rig.request_count == 1
 

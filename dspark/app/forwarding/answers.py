@@ -14,13 +14,15 @@ _END_OF_EVENT = b"\n\n"
 
 async def pass_on_head(exchange: Exchange, send: Send) -> None:
     """Send the client the status and the headers of an answer."""
-    await send({"type": "http.response.start", "status": exchange.status, "headers": list(exchange.headers.items())})
+    headers = [*exchange.repeated_headers, *exchange.headers.items()]
+    await send({"type": "http.response.start", "status": exchange.status, "headers": headers})
 
 
-async def pass_on(exchange: Exchange, send: Send, path: str, error: ApiError) -> None:
+async def pass_on(exchange: Exchange, send: Send, path: str, error: ApiError) -> bool:
     """Send the client an answer that has begun. If it breaks off, end it with `error`, in the form of `path`'s API.
 
-    Only whole events are sent, since the error could not be read after a part of one.
+    Only whole events are sent, since the error could not be read after a part of one. Returns whether the answer
+    was complete.
     """
     await pass_on_head(exchange, send)
     unsent = bytearray()
@@ -35,6 +37,7 @@ async def pass_on(exchange: Exchange, send: Send, path: str, error: ApiError) ->
     except OSError:
         unsent[:] = format_error_event(path, error)
     await send({"type": "http.response.body", "body": bytes(unsent)})
+    return exchange.is_complete
 
 
 def format_error_event(path: str, error: ApiError) -> bytes:

@@ -32,7 +32,12 @@ class Exchange(asyncio.Protocol):
     def __init__(self) -> None:
         self.status = 0
         self.headers: dict[bytes, bytes] = {}
+        """The last value of each header."""
+        self.repeated_headers: list[tuple[bytes, bytes]] = []
+        """The earlier values of headers that came more than once."""
         self.is_stream = False
+        self.has_paused = False
+        """Whether the stream has ever been read so slowly that the server had to wait."""
         self.max_silence_s = math.inf
         """The time after which `read` stops waiting."""
         self._loop = asyncio.get_running_loop()
@@ -103,6 +108,7 @@ class Exchange(asyncio.Protocol):
             self.close()
         if self.is_stream and self._unread_bytes > _PIECE_BYTES and not self._is_paused:  # the client reads slowly
             self._is_paused = True
+            self.has_paused = True
             self._transport.pause_reading()
         self._wake()
 
@@ -115,6 +121,8 @@ class Exchange(asyncio.Protocol):
     def on_header(self, name: bytes, value: bytes) -> None:
         name = name.lower()
         if name not in HOP_HEADERS and name != b"date":
+            if name in self.headers:
+                self.repeated_headers.append((name, self.headers[name]))
             self.headers[name] = value
 
     def on_headers_complete(self) -> None:

@@ -74,6 +74,8 @@ class Endpoint:
     checks_model_names: bool = True
     """Whether a request must name the served model. Behind a gateway, the name has been resolved already."""
     serves_embeddings: bool = False
+    on_drain: Callable[[], None] = lambda: None
+    """A function that tells the engine of the signal."""
 
     def duplicate(self, on_signal: Callable[[], None]) -> Endpoint:
         """Return an endpoint on duplicates of the sockets, so that the port stays bound when its server closes them."""
@@ -82,6 +84,7 @@ class Endpoint:
     def begin_drain(self) -> None:
         """React to the signal that ends the server."""
         link.report_stopping()
+        self.on_drain()
         self.on_signal()
 
     def release_port(self) -> None:
@@ -300,6 +303,7 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
     )
     settings = replace(settings, chat_advice=advice, checks_model_names=endpoint.checks_model_names)
     bridge = EngineBridge(spark.engine, name, ChainMap(spark.group_facts, spark.facts))  # both follow the target
+    endpoint = replace(endpoint, on_drain=bridge.begin_drain)
     app = build_app(bridge, spark.tokenizer, spark.metrics, settings, spark.image_encoder)
     for warning in app.state.warnings:
         say(f"warning: {warning}")

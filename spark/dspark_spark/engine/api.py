@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import Protocol
 
 from dspark.images.interface import PromptImage
@@ -104,6 +105,16 @@ class SamplingParams:
     """The state of the server's own bans at the start of the answer."""
 
 
+class QueueState(Enum):
+    """Where a request stands on its way to its first slot."""
+
+    WAITING = auto()
+    """The scheduler has seen it, and has no room for it."""
+    DRAINING = auto()
+    """The same in a server that has been told to stop."""
+    RUNNING = auto()
+
+
 @dataclass(frozen=True, slots=True)
 class GenerateRequest:
     """One choice to generate. `prompt_ids` are the target's token ids: at least one, and fewer than the context."""
@@ -128,6 +139,10 @@ class GenerateRequest:
     """The tokens that another replica has generated for this request. The deltas begin after them."""
     reports_progress: bool = False
     """Whether deltas with `progress` precede the first token."""
+    is_moved: bool = False
+    """Whether its stream has begun on another replica. It then goes before the other requests of its priority."""
+    on_queue_state: Callable[[QueueState], None] | None = None
+    """A function that an `AsyncEngine` calls in the caller's event loop with each new state."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from dspark.errors import HungError
 from dspark_spark.engine.api import CompiledGrammar, Delta, GenerateRequest, GrammarSpec
+from dspark_spark.engine.queue_watch import QueueWatch
 from dspark_spark.engine.runner import EngineRunner, describe_failure
 
 if TYPE_CHECKING:
@@ -31,6 +32,9 @@ class EngineBridge:
         # One thread: however many large grammars arrive, they take one core from the engine at most.
         self._compiling = ThreadPoolExecutor(1, "dspark-grammar")
         self._compiler: GrammarCompiler | None = None
+        self._queue_watch = QueueWatch()
+        self._is_draining = False
+        engine.on_delivered.append(self._follow_engine)
         engine.on_delivered.append(self._wake)
         engine.on_hang.append(self._end_requests)
 
@@ -48,6 +52,7 @@ class EngineBridge:
             self._outboxes.setdefault(loop, []).append((deltas, delta))
 
         self._open_requests[deltas] = loop  # before the submission, so that a hang in between cannot miss it
+        self._queue_watch.add(request)
         is_submitted = False
         finished = False
         try:
@@ -59,8 +64,13 @@ class EngineBridge:
                 yield delta
         finally:
             del self._open_requests[deltas]
+            self._queue_watch.remove(request.request_id)
             if is_submitted and not finished:
                 self._engine.cancel(request.request_id)
+
+    def begin_drain(self) -> None:
+        """Offer the queue to other replicas, and store the prefixes for them. It is safe in a signal handler."""
+        self._is_draining = True
 
     async def compile_grammar(self, spec: GrammarSpec) -> CompiledGrammar:
         """Return the grammar from the cache, or compile it in another thread. Raises GrammarError."""
@@ -75,6 +85,13 @@ class EngineBridge:
             core = self._engine.core
             self._compiler = GrammarCompiler(core.tokenizer, core.vocab_size)
         return self._compiler.compile(spec)
+
+    def _follow_engine(self) -> None:
+        """Look at the engine from its own thread, between two stages."""
+        core = self._engine.core
+        self._queue_watch.update(core.scheduler, self._engine.metrics, self._is_draining)
+        if self._is_draining and core.disk_tier is not None:
+            core.disk_tier.begin_drain()
 
     def _wake(self) -> None:
         while self._outboxes:

@@ -1,7 +1,8 @@
 """Continuous batching: which requests wait, which run, and which are preempted.
 
-Requests are ordered by priority, lowest number first, and then by arrival. The last running one in that order is
-preempted when a more urgent request does not fit, or when the running ones outgrow the KV pool.
+Requests are ordered by priority, lowest number first, and then by arrival. Within a priority, streams that have moved
+here from another replica come first. The last running request in that order is preempted when a more urgent one does
+not fit, or when the running ones outgrow the KV pool.
 
 A request that does not fit into the KV pool is *blocked*. Later ones of its priority that fit may overtake it, so that
 a short side request does not wait for a whole answer. After `MAX_OVERTAKES` of them, the others wait behind it.
@@ -39,9 +40,10 @@ MAX_BLOCKED = 16
 """The number of blocked requests that the scheduler looks past. Each costs a lookup in the prefix cache."""
 
 
-def _scheduling_order(entry: Entry) -> tuple[int, int]:
+def _scheduling_order(entry: Entry) -> tuple[int, bool, int]:
     sequence, _ = entry
-    return sequence.request.priority, sequence.arrival
+    is_new = not sequence.request.is_moved  # a stream that has moved here has had its wait on another replica
+    return sequence.request.priority, is_new, sequence.arrival
 
 
 def _may_overtake(sequence: Sequence, blocked: list[Sequence]) -> bool:

@@ -32,13 +32,13 @@ from dspark_spark.http.anthropic.reply import MessageReply, TokenCount
 from dspark_spark.http.anthropic.request import CountRequest, MessageRequest
 from dspark_spark.http.body import ignored_headers, read_model
 from dspark_spark.http.disconnect import until_disconnect
-from dspark_spark.http.generation import Generation
+from dspark_spark.http.generation import Arrival, Generation
 from dspark_spark.http.image_intake import ImageIntake
 from dspark_spark.http.infill.fim_tokens import NO_FIM_TOKENS, FimTokens, fim_prompt_budget
 from dspark_spark.http.infill.reply import InfillReply
 from dspark_spark.http.infill.request import InfillRequest
 from dspark_spark.http.infill.suffix import fim_prompts
-from dspark_spark.http.journal import DeltaEntry, Origin, digest_job, find_journal, resume_requests
+from dspark_spark.http.journal import Origin, digest_job, find_journal, resume_requests
 from dspark_spark.http.logprobs import LogprobShapes
 from dspark_spark.http.middleware import access_record, cache_scope
 from dspark_spark.http.own_chats import BASE_MODEL_DEFAULT_TOKENS, OwnChat, encode_for_base_model
@@ -358,6 +358,9 @@ class CompletionRoutes:
             requests = await asyncio.to_thread(with_prediction, requests, fields.prediction, self.tokenizer, context)
         if request.scope.get(VALIDATE_ONLY):
             return json_response({})
+        journal = find_journal(request.scope)
+        if fields.stream and journal is not None and journal.is_resumed:
+            return await self._resume(request, fields, requests, job, reply)
         if fields.stream:
             return await self._stream(request, requests, job, reply, headers)
         generation = self._generate(request, requests, job)
@@ -376,33 +379,58 @@ class CompletionRoutes:
     async def _stream(
         self, request: Request, requests: Sequence[GenerateRequest], job: _Job, reply: Reply, headers: dict[str, str]
     ) -> Response:
-        """Start or resume a stream. The engine gets a moment to refuse, while a status code can still say so."""
-        settings = self.settings
-        entries: list[DeltaEntry | None] = []
-        if journal := find_journal(request.scope):
-            # Only derived markers extend the options, so that other journals keep the digest of earlier releases.
-            reply_options = (settings.reasoning_parser, settings.reasoning_budget, *job.output_spec.derived_markers)
-            journal.check_job(digest_job(self.engine.describe(), requests, reply_options))
-            if journal.is_resumed:
-                entries = await asyncio.to_thread(journal.take_entries, len(requests))
-                requests = resume_requests(requests, entries)
-                access_record(request.scope)["resumed_tokens"] = sum(len(one.resumed_ids) for one in requests)
+        """Start a stream, with a journal if it comes from the relay."""
+        keepalive_s = self.settings.keepalive_s
+        journal = find_journal(request.scope)
+        if journal is not None:
+            journal.check_job(self._digest_job(requests, job))
+            journal.record_limits(requests)
+        generation = self._generate(request, requests, job)
+        first = await self._start(generation, watches_queue=journal is not None and journal.wants_notices)
+        if journal is None:
+            return EventStream(frames(generation, reply, first, keepalive_s), generation, headers)
+        events = journaled_stream.frames(generation, reply, first, keepalive_s, journal)
+        return EventStream(events, generation, headers | journaled_stream.HEADERS)
+
+    async def _resume(
+        self, request: Request, fields: GenerationFields, requests: Sequence[GenerateRequest], job: _Job, reply: Reply
+    ) -> Response:
+        """Continue a stream of another replica. Its client has got its headers there."""
+        journal = find_journal(request.scope)
+        assert journal is not None
+        journal.check_job(self._digest_job(requests, job))
+        entries = await asyncio.to_thread(journal.take_entries, len(requests))
+        requests = resume_requests(requests, entries)
         finished_indexes = {entry.choice_index for entry in entries if entry and entry.finish_reason}
+        requests = journal.restore_limits(requests, finished_indexes, self.engine.max_context, fields.asked_tokens())
+        access_record(request.scope)["resumed_tokens"] = sum(len(one.resumed_ids) for one in requests)
         generation = self._generate(request, requests, job, finished_indexes)
+        await journaled_stream.replay(generation, reply, entries)
+        if journal.wants_notices:
+            events = journaled_stream.start_after_headers(generation, reply, self.settings, journal)
+        else:
+            first = await self._start(generation)
+            events = journaled_stream.frames(generation, reply, first, self.settings.keepalive_s, journal)
+        return EventStream(events, generation, journaled_stream.HEADERS)
+
+    async def _start(self, generation: Generation, *, watches_queue: bool = False) -> list[Arrival]:
+        """Start a stream's generation. The engine gets a moment to refuse, while a status code can still say so."""
+        generation.start(watches_queue=watches_queue)
         try:
-            if journal and journal.is_resumed:
-                await journaled_stream.replay(generation, reply, entries)
-            first = await generation.await_first_token(settings.admission_grace_s)
+            return await generation.await_first_token(self.settings.admission_grace_s)
         except BaseException:
             await generation.aclose()
             raise
-        if journal is None:
-            return EventStream(frames(generation, reply, first, settings.keepalive_s), generation, headers)
-        events = journaled_stream.frames(generation, reply, first, settings.keepalive_s, journal)
-        return EventStream(events, generation, headers | journaled_stream.HEADERS)
+
+    def _digest_job(self, requests: Sequence[GenerateRequest], job: _Job) -> str:
+        settings = self.settings
+        # Only derived markers extend the options, so that other journals keep the digest of earlier releases.
+        reply_options = (settings.reasoning_parser, settings.reasoning_budget, *job.output_spec.derived_markers)
+        return digest_job(self.engine.describe(), requests, reply_options)
 
 
 async def _collect(generation: Generation, reply: Reply, headers: dict[str, str]) -> Response:
+    generation.start()
     try:
         while not generation.finished:
             await generation.next()

@@ -11,6 +11,7 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Sequence
+from dataclasses import replace
 
 from dspark_spark.chat.reasoning import ReasoningTokenCounter, RequestReasoning
 from dspark_spark.engine.api import (
@@ -19,6 +20,7 @@ from dspark_spark.engine.api import (
     EngineBusyError,
     GenerateRequest,
     OutageError,
+    QueueState,
     SpeculationStats,
     TokenLogprob,
 )
@@ -103,7 +105,7 @@ Arrival = tuple[ChoiceState, Delta]
 
 
 class Generation:
-    """Engine requests under way. Needs a running event loop; `aclose` must be called, and fills the access `record`.
+    """The engine requests of an answer, which run from `start` on. `aclose` must be called, and fills the `record`.
 
     `finished_indexes` are the choices that have ended on another replica. The engine does not get those.
     """
@@ -119,15 +121,27 @@ class Generation:
         finished_indexes: Collection[int] = (),
     ) -> None:
         self.choices = [ChoiceState(index, request, reasoning) for index, request in enumerate(requests)]
+        self.queue_state = QueueState.RUNNING
+        """RUNNING, unless the generation `watches_queue` and none of its choices is known to have had a slot."""
+        self._has_run = False
+        self._engine = engine
+        self._metrics = metrics
+        self._finished_indexes = finished_indexes
         self._record = record
         self._permits = asyncio.Semaphore(CHOICES_AT_ONCE)
         self._retry_after_s = retry_after_s
-        self._arrivals: asyncio.Queue[tuple[ChoiceState, Delta | Exception]] = asyncio.Queue()
-        self._readers = [
-            asyncio.create_task(self._read(choice, metered_deltas(engine, metrics, request)))
-            for choice, request in zip(self.choices, requests, strict=True)
-            if choice.index not in finished_indexes
-        ]
+        self._arrivals: asyncio.Queue[tuple[ChoiceState, Delta | Exception | None]] = asyncio.Queue()
+        self._readers: list[asyncio.Task[None]] = []
+
+    def start(self, *, watches_queue: bool = False) -> None:
+        """Give the choices to the engine. With `watches_queue`, `next` also returns when `queue_state` changes."""
+        for choice in self.choices:
+            if choice.index not in self._finished_indexes:
+                request = choice.request
+                if watches_queue:
+                    request = replace(request, on_queue_state=self._set_queue_state)
+                deltas = metered_deltas(self._engine, self._metrics, request)
+                self._readers.append(asyncio.create_task(self._read(choice, deltas)))
 
     @property
     def finished(self) -> bool:
@@ -144,6 +158,8 @@ class Generation:
             if self._arrivals.empty():
                 return None
             choice, item = self._arrivals.get_nowait()  # a busy loop runs the timer before it wakes the getter
+        if item is None:
+            return None
         if isinstance(item, Exception):
             raise self._as_api_error(item)
         if item.finish_reason == FINISH_ERROR:
@@ -178,6 +194,13 @@ class Generation:
         for reader in self._readers:
             reader.cancel()
         await asyncio.gather(*self._readers, return_exceptions=True)
+
+    def _set_queue_state(self, state: QueueState) -> None:
+        if not self._has_run and state is not self.queue_state:
+            self.queue_state = state
+            self._arrivals.put_nowait((self.choices[0], None))
+        if state is QueueState.RUNNING:
+            self._has_run = True
 
     async def _read(self, choice: ChoiceState, deltas: AsyncIterator[Delta]) -> None:
         try:

@@ -8,6 +8,7 @@ Invariants:
 - Without the relay's secret, a request neither gets a journal nor is resumed from one. A journal's tokens pass no
   grammar and no ban.
 - A stream continues only with the weights, the prompt and the sampling parameters that it began with.
+- It keeps the `max_tokens` that it was granted. Where a replica's context ends before that, the answer does not.
 
 The first entry has the answer's id, its time, and a digest of the weights, the prompt and the sampling parameters. The
 next replica renders the prompt with that time, since chat templates may show the date. It replays the later entries'
@@ -19,7 +20,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 
@@ -32,6 +33,9 @@ from dspark_spark.requests.errors import ApiError
 
 HEARTBEAT = b"heartbeat"
 """The entry of a heartbeat event, which takes a sequence number in the Responses API, or of a prefill's progress."""
+
+MIN_ROOM_TOKENS = 32
+"""The room that a replica needs for a stream which its context may cut short. It refuses one that it has just cut."""
 
 _SCOPE_KEY = "dspark.journal"
 _TARGET_FACTS = ("target_identity", "engine", "dtype", "quantization", "kv_cache_dtype", "suppress_tokens")
@@ -62,6 +66,8 @@ class Origin(msgspec.Struct, kw_only=True):
     """The time that the chat template has seen."""
     digest: str = ""
     """The result of `digest_job`."""
+    max_tokens: list[int] | None = None
+    """The limit that each choice was granted. A journal of 0.8.0 has none."""
 
 
 class DeltaEntry(msgspec.Struct, array_like=True, omit_defaults=True):
@@ -117,10 +123,20 @@ def digest_job(facts: Mapping[str, object], requests: Sequence[GenerateRequest],
 
 
 class Journal:
-    """The journal of a request from the relay. Unless `is_resumed`, the answer is new, and the journal still empty."""
+    """The journal of a request from the relay. Unless `is_resumed`, the answer is new, and the journal still empty.
 
-    def __init__(self, is_resumed: bool) -> None:
+    `headers` are those of the request.
+    """
+
+    def __init__(self, is_resumed: bool, headers: Mapping[bytes, bytes] | None = None) -> None:
+        headers = headers or {}
         self.is_resumed = is_resumed
+        self.has_passed_limits = is_resumed and relay_protocol.LIMITED_HEADER not in headers
+        self.wants_notices = relay_protocol.NOTICES_HEADER in headers
+        self.short_indexes: set[int] = set()
+        """The choices for which this replica's context ends before the limit that they were granted."""
+        first_cap = headers.get(relay_protocol.FIRST_CAP_HEADER, b"")
+        self._first_cap_tokens = int(first_cap) if first_cap.isdigit() else None
         self.received = bytearray()
         """The lines of the entries. They are complete once the request's body has been read."""
         self.origin: Origin | None = None
@@ -142,6 +158,48 @@ class Journal:
             self.origin.digest = digest
         elif self.origin.digest != digest:
             raise _refusal("this replica has other weights, another chat template, or other defaults")
+
+    def record_limits(self, requests: Sequence[GenerateRequest]) -> None:
+        """Record the `max_tokens` of a new answer's choices."""
+        assert self.origin is not None
+        self.origin.max_tokens = [request.params.max_tokens for request in requests]
+
+    def restore_limits(
+        self,
+        requests: Sequence[GenerateRequest],
+        finished_indexes: Collection[int],
+        max_context: int,
+        asked_tokens: int | None,
+    ) -> Sequence[GenerateRequest]:
+        """Return the requests with the limits that they were granted, as far as the context allows. Raises ApiError.
+
+        `asked_tokens` is the request's own limit, if it has one.
+        """
+        assert self.origin is not None
+        granted = self.origin.max_tokens or self._bound_limits(requests, max_context, asked_tokens)
+        if len(granted) != len(requests):
+            raise _refusal("its journal has other choices")
+        restored = []
+        for index, (request, granted_tokens) in enumerate(zip(requests, granted, strict=True)):
+            max_tokens = min(granted_tokens, max_context - len(request.prompt_ids))
+            if max_tokens < granted_tokens and index not in finished_indexes:
+                self.short_indexes.add(index)
+                if len(request.resumed_ids) + MIN_ROOM_TOKENS > max_tokens:
+                    raise _refusal(f"this replica's context has only {max_context} tokens")
+            restored.append(replace(request, params=replace(request.params, max_tokens=max_tokens)))
+        return restored
+
+    def _bound_limits(
+        self, requests: Sequence[GenerateRequest], max_context: int, asked_tokens: int | None
+    ) -> list[int]:
+        """Return the highest limits that a replica of 0.8.0 may have granted, whose journal does not say."""
+        limits = [request.params.max_tokens for request in requests]
+        if self._first_cap_tokens is not None and self._first_cap_tokens <= min(limits):
+            return limits  # its context was no longer than this one
+        return [
+            (asked_tokens or max_context) if len(request.prompt_ids) + limit == max_context else limit
+            for request, limit in zip(requests, limits, strict=True)
+        ]
 
     def take_entries(self, choice_count: int) -> list[DeltaEntry | None]:
         """Return the entries after the origin, with None for a heartbeat, and free their lines. Raises ApiError."""
@@ -165,7 +223,10 @@ def resume_requests(
     for entry in entries:
         if entry is not None:
             token_ids[entry.choice_index] += entry.token_ids
-    return [replace(request, resumed_ids=tuple(ids)) for request, ids in zip(requests, token_ids, strict=True)]
+    return [
+        replace(request, resumed_ids=tuple(ids), is_moved=True)
+        for request, ids in zip(requests, token_ids, strict=True)
+    ]
 
 
 def _refusal(reason: str) -> ApiError:
@@ -188,7 +249,7 @@ class JournalIntake:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         headers = dict(scope.get("headers", ()))
         if hmac.compare_digest(headers.get(relay_protocol.SECRET_HEADER, b""), self._secret):
-            journal = Journal(is_resumed=relay_protocol.JOURNAL_BYTES_HEADER in headers)
+            journal = Journal(relay_protocol.JOURNAL_BYTES_HEADER in headers, headers)
             scope[_SCOPE_KEY] = journal
             if journal.is_resumed:
                 body_bytes = _find_body_bytes(headers)

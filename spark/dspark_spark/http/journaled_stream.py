@@ -8,9 +8,14 @@ from collections.abc import AsyncIterator, Sequence
 
 import msgspec
 
+from dspark_spark.engine.api import QueueState
 from dspark_spark.http.generation import Arrival, Generation
 from dspark_spark.http.journal import HEARTBEAT, DeltaEntry, Journal, encode_delta
+from dspark_spark.http.settings import EndpointSettings
+from dspark_spark.http.shutdown import SHUTDOWN_CODE
 from dspark_spark.http.stream import Reply
+from dspark_spark.monitoring.finish_reasons import FINISH_LENGTH
+from dspark_spark.requests import relay_protocol
 from dspark_spark.requests.errors import ApiError
 from dspark_spark.requests.relay_protocol import END, FAILURE, JOURNAL_HEADER, PING, PING_INTERVAL_S, format_entry
 
@@ -18,6 +23,19 @@ HEADERS = {JOURNAL_HEADER.decode(): "1"}
 
 _ENTRIES_PER_TURN = 128
 """The number of entries that are replayed before other streams get a turn on the event loop."""
+_QUEUE_NOTICES = {
+    QueueState.WAITING: relay_protocol.WAITING,
+    QueueState.DRAINING: relay_protocol.DRAINING,
+    QueueState.RUNNING: relay_protocol.RUNNING,
+}
+
+
+class _ContextTooShortError(ApiError):
+    """A moved stream has reached the end of this replica's context, but not the limit that it was granted."""
+
+    def __init__(self) -> None:
+        message = "the replica was lost, and the one that took over has too short a context; send the request again"
+        super().__init__(502, message, type="api_error", code="replica_lost")
 
 
 async def replay(generation: Generation, reply: Reply, entries: Sequence[DeltaEntry | None]) -> None:
@@ -41,29 +59,64 @@ async def frames(
     """Yield the frames of `stream.frames` with their entries, and a ping whenever nothing else is to be sent."""
     try:
         opening = b"" if journal.is_resumed else reply.opening() + format_entry(msgspec.json.encode(journal.origin))
-        first_frames = b"".join(_add_entry(reply.events(*arrival), arrival) for arrival in first)
+        first_frames = b"".join(_format_arrival(reply, arrival, journal) for arrival in first)
         yield opening + (first_frames or format_entry(PING))
         heartbeat_at_s = time.monotonic() + keepalive_s
+        reported_state = QueueState.RUNNING
         while not generation.finished:
+            if generation.queue_state is not reported_state:
+                reported_state = generation.queue_state
+                yield format_entry(_QUEUE_NOTICES[reported_state])
             arrival = await generation.next(max(0.0, min(PING_INTERVAL_S, heartbeat_at_s - time.monotonic())))
             if arrival is not None:
-                if frame := reply.events(*arrival):
+                frame = _format_arrival(reply, arrival, journal)
+                if not frame.startswith(b":"):
                     heartbeat_at_s = time.monotonic() + keepalive_s
-                yield _add_entry(frame, arrival)
+                yield frame
             elif time.monotonic() < heartbeat_at_s:
                 yield format_entry(PING)
             else:
                 heartbeat_at_s = time.monotonic() + keepalive_s
                 yield reply.heartbeat(generation.choices) + format_entry(HEARTBEAT)
     except ApiError as error:
-        yield reply.failure(error) + format_entry(FAILURE if error.status >= 500 else END)
+        yield _format_failure(reply, error, journal)
     else:
         yield reply.closing(generation.choices) + format_entry(END)
 
 
-def _add_entry(frame: bytes, arrival: Arrival) -> bytes:
+async def start_after_headers(
+    generation: Generation, reply: Reply, settings: EndpointSettings, journal: Journal
+) -> AsyncIterator[bytes]:
+    """Start a moved stream whose headers have been sent, and yield its frames.
+
+    A request may end its replica at once. The headers tell the relay that it has reached the engine.
+    """
+    await asyncio.sleep(0)  # uvloop writes at the end of a turn
+    generation.start(watches_queue=True)
+    try:
+        first = await generation.await_first_token(settings.admission_grace_s)
+    except ApiError as error:
+        yield format_entry(relay_protocol.BUSY) if error.status == 503 else _format_failure(reply, error, journal)
+        return
+    async for frame in frames(generation, reply, first, settings.keepalive_s, journal):
+        yield frame
+
+
+def _format_arrival(reply: Reply, arrival: Arrival, journal: Journal) -> bytes:
+    """Return the frame of a delta, if it has any, and its entry. Raises ApiError if it would end the answer early."""
     choice, delta = arrival
+    if delta.finish_reason == FINISH_LENGTH and choice.index in journal.short_indexes:
+        raise _ContextTooShortError
+    frame = reply.events(choice, delta)
     if delta.progress is not None:
         # The relay must not count it as a token. Like a heartbeat, it can only give a chat's first choice its role.
         return frame + format_entry(HEARTBEAT)
     return frame + format_entry(encode_delta(choice.index, delta))
+
+
+def _format_failure(reply: Reply, error: ApiError, journal: Journal) -> bytes:
+    """Return the error event of a stream, with the entry that says whether another replica should continue it."""
+    is_planned = error.body.error.code == SHUTDOWN_CODE or isinstance(error, _ContextTooShortError)
+    if is_planned and journal.wants_notices:
+        return reply.failure(error) + format_entry(relay_protocol.HANDED_BACK)
+    return reply.failure(error) + format_entry(FAILURE if error.status >= 500 else END)

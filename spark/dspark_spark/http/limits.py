@@ -2,7 +2,7 @@
 
 A caller is an API key, or a client address where no keys are asked for. Only requests that cause work count, so that
 probes and scrapes get through to a server that is full. A stream that moves here from another replica has passed its
-caller's limits there.
+caller's limits there, unless it may have lost its place by reading too slowly.
 """
 
 from __future__ import annotations
@@ -68,11 +68,11 @@ class RequestLimits:
         record = access_record(scope)
         caller = record.get("key") or record["client"]
         journal = find_journal(scope)
-        is_resumed = journal is not None and journal.is_resumed
+        is_exempt = journal is not None and journal.has_passed_limits
         deadline_s = time.monotonic() + _PLACE_WAIT_S
-        while not is_resumed and self._is_at_limit(caller) and time.monotonic() < deadline_s:
+        while not is_exempt and self._is_at_limit(caller) and time.monotonic() < deadline_s:
             await asyncio.sleep(_PLACE_POLL_S)
-        if refusal := self._refusal(caller, is_resumed):
+        if refusal := self._refusal(caller, is_exempt):
             await refusal.response()(scope, receive, send)
             return
         self._running[caller] += 1
@@ -90,13 +90,13 @@ class RequestLimits:
         limit = self._settings.max_requests_per_key
         return bool(limit and self._running[caller] >= limit)
 
-    def _refusal(self, caller: object, is_resumed: bool) -> ApiError | None:
+    def _refusal(self, caller: object, is_exempt: bool) -> ApiError | None:
         limits = self._settings
-        if not is_resumed and self._is_at_limit(caller):
+        if not is_exempt and self._is_at_limit(caller):
             return _too_many(f"{limits.max_requests_per_key} requests at once", limits.retry_after_s)
         if self._running.total() >= limits.max_requests:
             return unavailable("the server is busy; try again later", "server_busy", limits.retry_after_s)
-        if not is_resumed and self._rate is not None and (wait_s := self._rate.take(caller)):
+        if not is_exempt and self._rate is not None and (wait_s := self._rate.take(caller)):
             return _too_many(f"{limits.requests_per_minute} requests a minute", math.ceil(wait_s))
         return None
 

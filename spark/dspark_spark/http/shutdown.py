@@ -13,6 +13,7 @@ from starlette.types import Scope
 from dspark_spark.requests.errors import ApiError, unavailable
 
 SCOPE_KEY = "dspark.open_generations"
+SHUTDOWN_CODE = "server_shutdown"
 
 
 class Interruptible(Protocol):
@@ -50,4 +51,4 @@ def interrupt_at_shutdown(scope: Scope, generation: Interruptible) -> None:
 def explain_shutdown(retry_after_s: int) -> ApiError:
     """Return the error of a request that has been interrupted."""
     message = "the server shut down before the answer was complete; send the request again"
-    return unavailable(message, "server_shutdown", retry_after_s)
+    return unavailable(message, SHUTDOWN_CODE, retry_after_s)

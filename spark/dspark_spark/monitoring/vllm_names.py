@@ -21,6 +21,7 @@ SHARED_NAMES = frozenset(
         "prompt_tokens",
         "generation_tokens",
         "request_success",
+        "request_queue_time_seconds",
         "time_to_first_token_seconds",
         "inter_token_latency_seconds",
         "e2e_request_latency_seconds",

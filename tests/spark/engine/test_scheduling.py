@@ -149,6 +149,20 @@ def test_a_better_priority_preempts_and_equal_ones_keep_their_order(packed):
     rig.check_idle()
 
 
+def test_a_moved_stream_goes_first_within_its_priority_and_preempts_none_of_it(packed):
+    rig = rig_of(packed, slots=1)
+    running = rig.ask(text(0, 8))
+    rig.turns(2)
+    new = rig.ask(text(1, 8), max_tokens=4)
+    moved_but_less_urgent = rig.ask(text(2, 8), max_tokens=4, is_moved=True, priority=1)
+    moved = rig.ask(text(3, 8), max_tokens=4, is_moved=True)
+    readers = [running, moved, new, moved_but_less_urgent]
+    for done, reader in enumerate(readers, 1):
+        rig.finish(reader)
+        assert sum(one.finish is not None for one in readers) == done
+    assert rig.total("num_preemptions_total") == 0
+
+
 def test_a_preempted_request_can_be_cancelled(packed):
     rig = rig_of(packed, slots=1)
     first = rig.ask([1, 2], name="first")

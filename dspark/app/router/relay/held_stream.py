@@ -41,6 +41,10 @@ class HeldStream:
         """Whether the last frame has been returned."""
         self.failure: bytes | None = None
         """The error event with which the current replica has given up."""
+        self.is_handed_back = False
+        """Whether that replica has given up without any crash."""
+        self.queue_notice = relay_protocol.RUNNING
+        """What the current replica has last said of the stream's place in its queue."""
         self._budget = budget
         self._held_bytes = 0
         self._partial_line = bytearray()
@@ -65,13 +69,16 @@ class HeldStream:
 
         frames = []
         for frame, entry in zip(parts[::2], parts[1::2], strict=True):
-            if entry == relay_protocol.FAILURE:
+            if entry in (relay_protocol.FAILURE, relay_protocol.HANDED_BACK):
                 self.failure = frame
+                self.is_handed_back = entry == relay_protocol.HANDED_BACK or relay_protocol.SHUTDOWN_FIELD in frame
                 break
             frames.append(frame)
             if entry == relay_protocol.END:
                 self.has_ended = True
-            elif entry != relay_protocol.PING:
+            elif entry in relay_protocol.QUEUE_NOTICES:
+                self.queue_notice = entry
+            elif entry not in (relay_protocol.PING, relay_protocol.BUSY):
                 self._add_entry(entry)
         return b"".join(frames)
 
@@ -80,6 +87,8 @@ class HeldStream:
         self._partial_line.clear()
         self._partial_frame.clear()
         self.failure = None
+        self.is_handed_back = False
+        self.queue_notice = relay_protocol.RUNNING
 
     def release(self) -> None:
         """Give up the body, the journal and their share of the budget."""

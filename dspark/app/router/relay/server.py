@@ -11,14 +11,18 @@ import socket
 import sys
 import threading
 from collections.abc import Callable
+from pathlib import Path
 
 import uvicorn
+from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from dspark import system
 from dspark.app.router import config, limits
-from dspark.app.router.relay.relayed_request import Relay, RelayedRequest
+from dspark.app.router.relay import metrics_paths
+from dspark.app.router.relay.outgoing_request import Relay
+from dspark.app.router.relay.relayed_request import RelayedRequest
 from dspark.process import event_loop_watch, garbage, logs, progress, streams
 from dspark.process.children import link
 from dspark_spark.requests import relay_protocol
@@ -32,7 +36,7 @@ _KEEP_ALIVE_S = 24 * 3600
 
 
 class RelayApp:
-    """The relay as an ASGI application. The router sends it only its health checks and the POSTs that may stream."""
+    """The relay as an ASGI application. The router sends it the POSTs that may stream, scrapes and health checks."""
 
     def __init__(self, relay: Relay) -> None:
         self._relay = relay
@@ -41,7 +45,17 @@ class RelayApp:
         if scope["method"] == "POST":
             await RelayedRequest(self._relay, scope, receive, send).run()
         else:
-            await Response()(scope, receive, send)
+            await self._answer_get(scope["path"])(scope, receive, send)
+
+    def _answer_get(self, path: str) -> Response:
+        if path == metrics_paths.RELAY_PATH:
+            return Response(self._relay.metrics.render(), headers={"content-type": CONTENT_TYPE_LATEST})
+        if path == metrics_paths.TARGETS_PATH:
+            try:
+                return Response(Path(metrics_paths.TARGETS_FILE).read_bytes(), media_type="application/json")
+            except OSError:  # Prometheus keeps its last list after an error
+                return Response("no launcher has listed the cluster's roles for this router\n", 503)
+        return Response(status_code=404 if path.startswith(metrics_paths.PREFIX) else 200)
 
 
 def make_server(relay: Relay) -> uvicorn.Server:

@@ -135,6 +135,12 @@ class DiskTier:
         self.has_work = self._just_copied or bool(self._loads) or self._writer.has_work
         return self._just_copied
 
+    def begin_drain(self) -> None:
+        """Store all that would wait for the shutdown, since other servers on the folder now get its conversations."""
+        if not self._writer.is_draining:
+            self._writer.begin_drain()
+            self.has_work = True
+
     def close(self, flush: bool) -> None:
         """Close the folder, once no request runs. With `flush`, first store what is left, within `FLUSH_TIMEOUT_S`."""
         deadline = time.monotonic() + FLUSH_TIMEOUT_S

@@ -1,6 +1,7 @@
 """Decides what the disk tier stores, and when.
 
-A prompt is stored while it is computed, and an answer once it has ended.
+A prompt is stored while it is computed, and an answer once it has ended. A server that drains also stores the answers
+that still run, because their streams may move to another server on the same folder.
 
 A state can take most of a GiB, so a chat stores a new one only every `STATE_INTERVAL_TOKENS`, and its newest at the
 shutdown. The states of its earlier turns are then *superseded*, and are the first files to be evicted.
@@ -73,6 +74,7 @@ class DiskWriter:
     ) -> None:
         self.has_work = False
         """Whether the last `store_piece` has left something to do."""
+        self.is_draining = False
         self._files = files
         self._names = names
         self._model = model
@@ -89,6 +91,13 @@ class DiskWriter:
         """Start to store the text of a request that has just got its slot."""
         self._storing[text] = _StoreProgress(time.time_ns())
         self._postponed = {other: used_ns for other, used_ns in self._postponed.items() if other.states}
+
+    def begin_drain(self) -> None:
+        """Make all states due, and store running answers as they grow."""
+        self.is_draining = True
+        self.stop_postponing()
+        for progress in self._storing.values():
+            progress.is_paused = False
 
     def stop_postponing(self) -> None:
         """Make all states due, because the server is shutting down."""
@@ -111,7 +120,7 @@ class DiskWriter:
                 if len(self._writes) < MAX_FILES_IN_FLIGHT and self._write_next(text, locations[text], progress, goals):
                     return True
             elif text in running:
-                progress.is_paused = running[text].decoding
+                progress.is_paused = running[text].decoding and not self.is_draining
             elif not self._is_writing_state():
                 self._rank_states(text, self._names.find_stored_states(text), progress.used_ns)
                 del self._storing[text]
@@ -135,7 +144,9 @@ class DiskWriter:
         """Return the position up to which each kind of file is due. `sequence` is None once the request has ended."""
         end = text.cached_tokens
         if sequence is not None:
-            end = min(end, round_down(text.prompt_length, BLOCK))
+            prompt_end = min(end, round_down(text.prompt_length, BLOCK))
+            # Only whole pieces of an answer are stored, or each step would write its last piece again.
+            end = max(prompt_end, round_down(end, TRANSFER_BLOCK)) if self.is_draining else prompt_end
         if self._recurrent:
             end = max((position for position in self._find_storable_states(text) if position <= end), default=0)
         elif sequence is not None and sequence.computed < sequence.prompt_length:

@@ -22,8 +22,10 @@ from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import model_setup
 from dspark.errors import UserError
 from dspark.lab.sim.toy_states import StrictStates
+from dspark.models.saved import TRANSFER_BLOCK
 from dspark_spark.build import _digest_weights
 from dspark_spark.engine.cache import disk_tier, prefix_files
+from dspark_spark.engine.cache.index import round_up
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
 from tests.support.cache_server import Server, message, words
 from tests.support.processes import wait_until
@@ -214,6 +216,22 @@ def test_a_prompt_is_stored_while_its_answer_runs_and_another_server_finds_it(tm
             first.turns(1)
         wait_until(lambda: len(second.engine.core.disk_tier._files._names) == (5 if rollback else 4))
         assert (reader.finish, second.cached(PROMPT)) == (None, HIT)
+
+
+def test_a_draining_server_stores_its_running_answers_for_another(tmp_path):
+    with serving(tmp_path) as first, serving(tmp_path) as second:
+        reader = first.ask(PROMPT, max_tokens=7000)
+        disk_tier = first.engine.core.disk_tier
+        while len(reader.ids) < 3 or disk_tier.has_work:
+            first.turns(1)
+        disk_tier.begin_drain()
+        end = round_up(len(PROMPT), TRANSFER_BLOCK) + TRANSFER_BLOCK
+        while len(PROMPT) + len(reader.ids) < end + 2 or disk_tier.has_work:
+            first.turns(1)
+        wait_until(lambda: len(second.engine.core.disk_tier._files._names) >= end // TRANSFER_BLOCK)
+        wait_until(lambda: second.engine.core.disk_tier._files._names == disk_tier._files._names)
+        assert reader.finish is None
+        assert second.cached([*PROMPT, *reader.ids]) >= end
 
 
 @both

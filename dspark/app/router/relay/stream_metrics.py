@@ -1,0 +1,64 @@
+"""The relay's series for Prometheus. HAProxy cannot count these, because a lost stream has status 200."""
+
+from __future__ import annotations
+
+from enum import StrEnum, auto
+
+from prometheus_client import CollectorRegistry, Counter, Histogram, disable_created_metrics, generate_latest
+
+disable_created_metrics()  # type: ignore[no-untyped-call]
+
+_PREFIX = "dspark:router_"
+_QUEUE_SECONDS = (0.001, 0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0)
+
+
+class MoveCause(StrEnum):
+    """What the replica of a moved stream has done."""
+
+    GONE = auto()
+    FAILED = auto()
+    SILENT = auto()
+    HANDED_BACK = auto()
+
+
+class LossReason(StrEnum):
+    """Why a stream that has lost its replica does not continue."""
+
+    SUSPECTED = auto()
+    NO_REPLICA = auto()
+    REFUSED = auto()
+    UNMOVABLE = auto()
+    SLOW_CLIENT = auto()
+
+
+class UnmovableReason(StrEnum):
+    """Why a stream could not move if it lost its replica."""
+
+    NO_JOURNAL = auto()
+    TOO_LARGE = auto()
+
+
+class StreamMetrics:
+    """The series of one relay. Each exists from the start, or Prometheus would not see its first increase."""
+
+    def __init__(self) -> None:
+        self._registry = CollectorRegistry()
+        self.moved = self._count("streams_moved", "Moves of streams to another replica", "cause", MoveCause)
+        self.lost = self._count("streams_lost", "Streams that ended for a lost replica", "reason", LossReason)
+        self.unmovable = self._count("streams_unmovable", "Streams that could not move", "reason", UnmovableReason)
+        self.queue_time = Histogram(
+            f"{_PREFIX}queue_time_seconds",
+            "Wait of streams in the router's queue",
+            buckets=_QUEUE_SECONDS,
+            registry=self._registry,
+        )
+
+    def render(self) -> bytes:
+        """Return all series in Prometheus's text format."""
+        return generate_latest(self._registry)
+
+    def _count(self, name: str, text: str, label: str, values: type[StrEnum]) -> Counter:
+        counter = Counter(_PREFIX + name, text, [label], registry=self._registry)
+        for value in values:
+            counter.labels(value)
+        return counter

@@ -1,0 +1,55 @@
+"""Follows each request from its submission to its first slot, to time its wait and to tell its stream of it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from dspark_spark.engine.api import GenerateRequest, QueueState
+from dspark_spark.engine.scheduler import Scheduler
+from dspark_spark.monitoring.metrics import Metrics
+
+
+@dataclass(slots=True)
+class _Watched:
+    submitted_s: float
+    loop: asyncio.AbstractEventLoop
+    on_state: Callable[[QueueState], None] | None
+    state: QueueState | None = None
+
+    def set_state(self, state: QueueState) -> None:
+        if self.on_state is not None and state is not self.state:
+            with contextlib.suppress(RuntimeError):  # the loop has closed
+                self.loop.call_soon_threadsafe(self.on_state, state)
+        self.state = state
+
+
+class QueueWatch:
+    """The requests that have not had a slot yet. Only `update` belongs to the engine's thread."""
+
+    def __init__(self) -> None:
+        self._watched: dict[str, _Watched] = {}
+
+    def add(self, request: GenerateRequest) -> None:
+        """Follow a request that is about to be submitted from the running event loop."""
+        loop = asyncio.get_running_loop()
+        self._watched[request.request_id] = _Watched(time.monotonic(), loop, request.on_queue_state)
+
+    def remove(self, request_id: str) -> None:
+        self._watched.pop(request_id, None)
+
+    def update(self, scheduler: Scheduler, metrics: Metrics, is_draining: bool) -> None:
+        """Report what the scheduler has decided. Call it before each forward pass, which may end the process."""
+        if not self._watched:
+            return
+        for request_id in scheduler.running:
+            if (started := self._watched.pop(request_id, None)) is not None:
+                metrics.record_queue_time(time.monotonic() - started.submitted_s)
+                started.set_state(QueueState.RUNNING)
+        state = QueueState.DRAINING if is_draining else QueueState.WAITING
+        for sequence, _ in scheduler.waiting:
+            if (waiting := self._watched.get(sequence.request.request_id)) is not None:
+                waiting.set_state(state)
