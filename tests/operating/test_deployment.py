@@ -11,6 +11,7 @@ import httpx
 import pytest
 
 from dspark.app.diagnostics import pool_table
+from dspark.app.router.relay.stream_metrics import StreamMetrics
 from dspark.errors import UserError
 from dspark.lab.chaos.endpoint_view import Metrics
 from dspark_spark import ui
@@ -107,6 +108,7 @@ def test_a_taken_health_port_names_the_option(deployment):
 @pytest.mark.parametrize("name", ["dashboard.json", "alerts.yml"])
 def test_monitoring_files_name_series_that_exist(deployment, answer, name):
     pages = deployment.client.get("/metrics").text + httpx.get(f"{deployment.worker_url}/metrics").text
+    pages += StreamMetrics().render().decode()
     series = re.compile(r"(?:dspark:|process_)\w+")
     assert set() < set(series.findall((MONITORING / name).read_text())) <= set(series.findall(pages))
 
@@ -114,7 +116,7 @@ def test_monitoring_files_name_series_that_exist(deployment, answer, name):
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("promtool"), reason="no promtool here")
 def test_prometheus_fires_every_alert():
-    subprocess.run(["promtool", "check", "config", MONITORING / "prometheus.yml"], check=True)
+    subprocess.run(["promtool", "check", "config", *MONITORING.glob("prometheus*.yml")], check=True)
     subprocess.run(["promtool", "test", "rules", Path(__file__).with_name("alert_cases.yml")], check=True)
 
 

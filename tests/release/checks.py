@@ -132,6 +132,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         chaos("chaos-stages", "--scenario stages --pair tiny --concurrency 4 --fault-every 5", 3),
         # This one also upgrades and scales with `dspark apply`, under load.
         Check("chaos-cluster", f"{PYTHON} -m tests.router.scenario chaos", 10, ROUTER),
+        Tests("chaos-full-cluster", "tests/launcher/test_full_cluster.py", 4, ROUTER),
         Check("chaos-streams", f"{PYTHON} -m tests.benchmarks.bench_relay losses", 6, ROUTER),
     ],
     "Fuzzing": [
@@ -233,6 +234,7 @@ LINES_BY_SUBJECT: dict[str, list[Check | Tests]] = {
         Tests("slow-launcher", "tests/launcher", 3, ROUTER),
         Tests("deepseek-cluster", "tests/launcher/test_deepseek_v4.py", 3, (LLAMA_CPP, UCXX)),
         Tests("router-apply", "tests/launcher/test_service.py", 1, ROUTER, markers=EVERY_TEST),
+        Tests("prometheus", "tests/launcher/test_prometheus.py", 2, (*ROUTER, needs.programs("prometheus"))),
         Tests("slow-ssh", "tests/launcher/test_ssh.py", 2, (*SEVERAL_HOSTS, SSH)),
         Tests("slow-schedulers", "tests/launcher/test_schedulers.py", 3, (*SEVERAL_HOSTS, SLURM, RAY)),
         Tests("slow-kubernetes", "tests/launcher/test_kubernetes.py", 10, (*SEVERAL_HOSTS, *KUBERNETES)),

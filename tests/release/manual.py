@@ -82,14 +82,15 @@ Some checks need what `make optional` does not install, and `--list` shows what 
 - `slow-page`: Chromium, and the extra `browser`
 - `embeddings-accuracy`: root, HAProxy, and all-MiniLM-L6-v2 as a GGUF in F16 in `DSPARK_TEST_EMBEDDING_GGUF`
 - `slow-operating`: Prometheus's `promtool`
+- `prometheus`: root, HAProxy, and the program `prometheus`
 - `slow-ssh`: root, HAProxy, and OpenSSH's client and server
 - `slow-schedulers`: root, HAProxy, Slurm with MUNGE, and the extra `ray`
 - `slow-kubernetes`: root, HAProxy, conda-forge's `kubernetes-server`, `kubernetes-client` and `etcd`, and the
   LeaderWorkerSet's CustomResourceDefinition in `LWS_CRD`
 - `quantised-checkpoints`: the packages `compressed-tensors` and `nvidia-modelopt`
 - `router-haproxy-3`: the program of a HAProxy 3 in `DSPARK_TEST_HAPROXY_3`
-- `chaos-cluster`, `chaos-streams`, `child-servers`, `compatibility-stored`, `embeddings`, `http-through-router`,
-  `moved-streams`, `router*`, `slow-launcher`: root and HAProxy
+- `chaos-cluster`, `chaos-full-cluster`, `chaos-streams`, `child-servers`, `compatibility-stored`, `embeddings`,
+  `http-through-router`, `moved-streams`, `router*`, `slow-launcher`: root and HAProxy
 - `stages-paired`, some of `slow-e2e`: root
 - `slow-native`: `gcc` and `clang`
 - `several-models-real`: 5 GB of downloads, and 10 GB of memory

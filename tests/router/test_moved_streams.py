@@ -143,7 +143,8 @@ class Rig:
         async def send_until_fault(message):
             if message["type"] == "http.response.body" and next(writes) == turn.writes:
                 if turn.fault == "fails":
-                    scope["dspark.open_generations"]._generations.copy().pop().interrupt()
+                    for generation in list(scope["dspark.open_generations"]._generations):
+                        generation.interrupt()
                 else:
                     await send(message | {"body": message["body"][:-2], "more_body": True})
                     has_broken.set()

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dspark import system
-from dspark.app.launcher import likeness, membership, offers, state
+from dspark.app.launcher import likeness, membership, offers, prometheus_targets, state
 from dspark.app.launcher.backends import Backend
 from dspark.app.launcher.cluster import Cluster
 from dspark.app.launcher.host_link import HostLink
@@ -84,6 +84,7 @@ class Supervisor:
         """Run the cluster, and return the exit code. The first signal ends the serving, and a second one the drain."""
         polling = asyncio.create_task(self._poll_requests())
         comparing = asyncio.create_task(self._keep_comparing())
+        publishing = asyncio.create_task(prometheus_targets.keep_published(self._shared))
         try:
             for phase in (self._work, self._stop):
                 self._phase = asyncio.create_task(phase())
@@ -101,6 +102,7 @@ class Supervisor:
             await asyncio.gather(*(link.close() for link in self._links.values()))
             polling.cancel()
             comparing.cancel()
+            publishing.cancel()
         self._rollout = None
         self._silent_hosts = {}
         self._differences = []

@@ -1,0 +1,85 @@
+"""Tells Prometheus the addresses of a cluster's roles, most of which have ports that the launcher has chosen.
+
+The list has the format of Prometheus's `file_sd_configs` and `http_sd_configs`. It is kept in the cluster's folder, and
+in that of each router with a `metrics_port`, whose relay serves it. A role that has failed stays listed, so that its
+series `up` shows that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Iterator
+from contextlib import suppress
+from urllib.parse import urlsplit
+
+from dspark.app.launcher import state
+from dspark.app.launcher.cluster import NO_RELAY, ROUTER, WORKER
+from dspark.app.launcher.replica_runner import ReplicaRunner, Shared
+from dspark.app.router.relay.metrics_paths import RELAY_PATH, TARGETS_FILE
+from dspark.errors import UserError
+
+UPDATE_INTERVAL_S = 1.0
+WRITE_TIMEOUT_S = 5.0
+"""The longest wait for a router's host, which must not hold up the lists of the others."""
+
+
+def format_targets(shared: Shared) -> str:
+    """Return the list of all roles that serve metrics, or are meant to."""
+    groups = [
+        {"targets": [address], "labels": {"cluster": shared.folder.name, "replica": runner.name, **labels}}
+        for runner in shared.runners
+        if runner.state != "stopped"
+        for address, labels in _list_endpoints(runner)
+    ]
+    return json.dumps(groups, indent=2) + "\n"
+
+
+async def keep_published(shared: Shared) -> None:
+    """Keep the list up to date until this task is cancelled."""
+    sent: dict[str, tuple[ReplicaRunner, int, str]] = {}
+    try:
+        while True:
+            text = _write_locally(shared)
+            for router in list(shared.runners):
+                version = (router, router.restarts, text)  # a host that has rebooted may have lost the file
+                if _serves_targets(router) and sent.get(router.name) != version and await _send(shared, router, text):
+                    sent[router.name] = version
+            await asyncio.sleep(UPDATE_INTERVAL_S)
+    finally:
+        _write_locally(shared)
+
+
+def _list_endpoints(runner: ReplicaRunner) -> Iterator[tuple[str, dict[str, str]]]:
+    """Yield each HOST:PORT at which a replica has metrics, with the labels that say what they are."""
+    service = runner.replica.service
+    address = urlsplit(runner.layout.url(runner.replica)).netloc
+    if service.kind != ROUTER:
+        if address:  # a lender has none
+            yield address, {"role": "worker" if service.kind == WORKER else "verifier"}
+    elif metrics_port := service.ports.get("metrics_port"):
+        host, _, _ = address.rpartition(":")
+        yield f"{host}:{metrics_port}", {"role": "router"}
+        if NO_RELAY not in service.options:
+            yield f"{host}:{metrics_port}", {"role": "relay", "__metrics_path__": RELAY_PATH}
+
+
+def _serves_targets(runner: ReplicaRunner) -> bool:
+    return runner.is_serving and any(labels["role"] == "relay" for _, labels in _list_endpoints(runner))
+
+
+def _write_locally(shared: Shared) -> str:
+    text = format_targets(shared)
+    with suppress(OSError):  # a full disk must not end the cluster
+        state.write_whole(shared.folder.path / TARGETS_FILE, text)
+    return text
+
+
+async def _send(shared: Shared, router: ReplicaRunner, text: str) -> bool:
+    """Write the list into a router's folder, and return whether that has worked."""
+    path = f"{router.layout.router_folder(router.replica)}/{TARGETS_FILE}"
+    with suppress(UserError, TimeoutError):
+        async with asyncio.timeout(WRITE_TIMEOUT_S):
+            await shared.links[router.replica.ranks[0]].call("write", path=path, text=text)
+        return True
+    return False
