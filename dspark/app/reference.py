@@ -43,6 +43,8 @@ VARIABLES = {
     "DSPARK_API_KEY": "`dspark run` and `dspark chat` send this API key if no option names one.",
     "DSPARK_SHUTDOWN_TIMEOUT": "This is the default of `--shutdown-timeout`. The launcher sets it to `stop_s`.",
     "DSPARK_REPLICAS_ON_HOST": "A role divides the host's cores and RAM by this number, which the launcher sets.",
+    "DSPARK_COMMON_KV_CACHE": "It tells a replica the context and the KV cache type of its endpoint's other replicas. "
+    "The launcher and `--data-parallel-size` set it.",
     "DSPARK_RELAY_SECRET": "A router and its replicas need the same value so that streams can move. The launcher and "
     "`--data-parallel-size` set it.",
     "VLLM_API_KEY": "It is the server's API key if neither `--api-key-file` nor `--api-key` is given.",

@@ -112,7 +112,7 @@ def test_one_url_serves_through_scaling_upgrades_and_failures(user):
 
     with steady_requests():
         second = user.process("main-1")
-        with pytest.raises(UserError, match="main-0 runs with its old settings again"):
+        with pytest.raises(UserError, match=r"main-0 (goes on with its old process|runs with its old settings)"):
             apply(replicas=2, workers=2, env={"DSPARK_SHUTDOWN_TIMEOUT": "a value that ends the start"})
         assert user.process("main-1") == second
         removed = [second, user.process("pool-1")]

@@ -63,7 +63,7 @@ def launch(
     The exit code is 2 if the file is wrong, 3 if a host fails its checks (nothing is started then), and 1 if a process
     has failed for good.
     """
-    from dspark.app.launcher import cluster_file, slurm, starting
+    from dspark.app.launcher import cluster_file, likeness, slurm, starting
     from dspark.app.launcher.cluster import BACKENDS
     from dspark.app.launcher.kubernetes import manifests
     from dspark.app.launcher.kubernetes import verbs as kubernetes
@@ -79,6 +79,7 @@ def launch(
     printed = {"slurm": slurm.script, "kubernetes": manifests.text}.get(cluster.backend, starting.dry_run)
     if check:
         printed(cluster)
+        _warn(likeness.describe_unlike_groups(cluster))
         roles = sum(len(replica.roles) for replica in cluster.replicas)
         typer.echo(f"{file} is valid: {roles} role(s) on {len(cluster.hosts)} host(s), backend {cluster.backend}")
         if unchecked:
@@ -128,8 +129,13 @@ def apply(
     control.apply(cluster, dry_run)
 
 
+def _warn(warnings: list[str]) -> None:
+    for warning in warnings:
+        typer.echo(f"warning: {warning}", err=True)
+
+
 def _write_units(cluster: Cluster, folder: Path) -> None:
-    from dspark.app.launcher import systemd, unit_access
+    from dspark.app.launcher import alignment, likeness, systemd, unit_access
 
     try:
         for name, text in systemd.files(cluster).items():
@@ -138,8 +144,9 @@ def _write_units(cluster: Cluster, folder: Path) -> None:
         systemd.write_relay_secret(cluster, folder)
     except OSError as error:
         raise UserError(f"--systemd {folder}: {error.strerror}") from None
-    for warning in unit_access.list_warnings(cluster):
-        typer.echo(f"warning: {warning}", err=True)
+    _warn(unit_access.list_warnings(cluster))
+    _warn(likeness.describe_unlike_groups(cluster))
+    _warn(alignment.warn_without_launcher(cluster))
     typer.echo(
         f"on each host, copy {folder}/HOST/etc to /etc, then run: "
         f"systemd-sysusers && systemctl enable --now dspark-{cluster.name}.target"

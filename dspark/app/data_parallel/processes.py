@@ -21,6 +21,7 @@ from dspark.app.data_parallel.seating import Seating
 from dspark.app.data_parallel.shares import Share, gpu_variable
 from dspark.app.instances import children, head_start
 from dspark.app.router import control, program
+from dspark.app.serving.common_kv import Advice
 from dspark.process import child_processes, handover, logs
 from dspark.process.children.child import Child
 from dspark.process.children.link import Event, Message
@@ -75,7 +76,7 @@ class Member(ABC):
 
 
 class Replica(Member):
-    """A `dspark serve` with these `arguments`, which inherits the settings `files` at every start."""
+    """A `dspark serve` with these `arguments`. At every start, it gets the settings `files` and its `advice`."""
 
     def __init__(
         self,
@@ -91,6 +92,7 @@ class Replica(Member):
         self._files = files
         self._load_deadline_s = load_deadline_s
         self.model_name = ""
+        self.advice = Advice()
 
     @property
     def url(self) -> str | None:
@@ -99,7 +101,7 @@ class Replica(Member):
         return child.ready_message["url"] if child and child.ready_message and child.is_serving else None
 
     def _spawn(self) -> Child:
-        environment = os.environ | _RELAY_VARIABLES | {"PYTHONIOENCODING": "utf-8"}
+        environment = os.environ | _RELAY_VARIABLES | self.advice.as_variables() | {"PYTHONIOENCODING": "utf-8"}
         if self._share.gpus:
             environment[gpu_variable()] = ",".join(self._share.gpus)
         with _pinned(self._share.cpus):

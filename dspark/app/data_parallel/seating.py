@@ -1,7 +1,8 @@
 """Decides which ready replicas get requests.
 
-A replica that restarts loads whatever the model's files hold by then. If those are other weights than the serving
-replicas have, one request would get two different answers. So it waits until none of those serves any more.
+A replica that restarts loads whatever the model's files hold by then. If its weights, chat template or sampling
+defaults then differ from those of the serving replicas, one request would get two different answers. So it waits until
+none of those serves any more.
 """
 
 from __future__ import annotations
@@ -56,15 +57,17 @@ class Seating:
             if candidate.facts is None or candidate.is_seated:
                 continue
             serving = [one.facts or {} for one in self._candidates.values() if one.is_seated]
-            candidate.is_seated = not replica_status.have_different_weights([candidate.facts, *serving])
+            changed = replica_status.find_differences([candidate.facts, *serving], replica_status.FROM_FILES)
+            candidate.is_seated = not changed
             if candidate.is_seated and candidate.is_reported:
-                logger.warning("replica %d gets requests now, since no replica with the old weights is left", number)
+                logger.warning("replica %d gets requests now, since no replica with the old files is left", number)
             elif not candidate.is_seated and not candidate.is_reported:
                 candidate.is_reported = True
                 logger.warning(
-                    "replica %d gets no requests, because its weights differ from those of the serving replicas: "
+                    "replica %d gets no requests, because its %s differ from those of the serving replicas: "
                     "restart the server",
                     number,
+                    changed,
                 )
 
 

@@ -18,12 +18,13 @@ from dataclasses import replace
 from pathlib import Path
 
 from dspark import system
+from dspark.app.console import say
 from dspark.app.data_parallel import options
 from dspark.app.data_parallel.preparation import Deployment, prepare
 from dspark.app.data_parallel.processes import Replica, Router
 from dspark.app.diagnostics import replica_status
 from dspark.app.instances import loaded_model, registry
-from dspark.app.serving import endpoints, ports
+from dspark.app.serving import common_kv, endpoints, ports
 from dspark.process import garbage, progress, temporary_folder
 from dspark_proto.transports.settings_files import SettingsFile
 
@@ -104,6 +105,7 @@ class ReplicaServer:
         for replica in self._replicas:
             replica.start()
         self._wait_for_start(lambda: True)
+        self._align_replicas()
         ports.allow_restart(self._endpoint.sockets)
         if not system.IS_LINUX:  # only Linux lets the router listen on a port that stays reserved for its restarts
             self._endpoint.release_port()
@@ -113,6 +115,22 @@ class ReplicaServer:
         network_lines = endpoints.network_lines(self._http, [self._ip])
         endpoints.announce(self._http, model_name, *network_lines, serves_embeddings=self._endpoint.serves_embeddings)
         endpoints.report_ready(self._endpoint, self._http.port, model_name)
+
+    def _align_replicas(self) -> None:
+        """Give all replicas one context and one type of KV cache, which they also keep when they restart.
+
+        They have equal shares of the RAM, but their GPUs may differ in size, or have other programs on them.
+        """
+        all_facts = [replica_status.fetch_facts(replica.url) for replica in self._replicas]
+        common = common_kv.find_common(all_facts)
+        weights_digest = next(filter(None, (facts.get(common_kv.WEIGHTS_FACT) for facts in all_facts)), None)
+        for replica, facts in zip(self._replicas, all_facts, strict=True):
+            replica.advice = common_kv.Advice(common, weights_digest)
+            if common_kv.KvSettings.of(facts) not in (common, None):
+                say(f"starting {replica.name} again, to give it {common} like the others: --max-context avoids that")
+                replica.supervisor.stop(CLEAN_UP_S)
+                replica.start()
+        self._wait_for_start(lambda: True)
 
     def _wait_for_start(self, is_router_ready: Callable[[], bool]) -> None:
         while not (self._follow_replicas() and is_router_ready()):

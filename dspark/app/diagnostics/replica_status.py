@@ -16,6 +16,9 @@ from dspark.errors import UserError
 from dspark.process import shared_files
 
 REPLICAS_FILE = "replicas.json"
+FROM_FILES = {"target_identity": "weights", "template_digest": "chat templates", "defaults_digest": "sampling defaults"}
+"""The titles of the facts that a replica takes from the model's files."""
+_FROM_MEMORY = {"max_context": "contexts", "kv_cache_dtype": "KV cache types"}
 
 
 def publish(folder: Path, urls: Sequence[str | None]) -> None:
@@ -30,10 +33,11 @@ def fetch(folder: Path, url: str) -> dict[str, Any] | None:
         replica_urls = json.loads((folder / REPLICAS_FILE).read_bytes())
     except (OSError, ValueError):
         return None
-    return _fetch_facts(url) | {"replicas": [_fetch_facts(replica_url) for replica_url in replica_urls]}
+    return fetch_facts(url) | {"replicas": [fetch_facts(replica_url) for replica_url in replica_urls]}
 
 
-def _fetch_facts(url: str | None) -> dict[str, Any]:
+def fetch_facts(url: str | None) -> dict[str, Any]:
+    """Return the facts of the /ready route at `url`. If that does not answer, they only say that it is not ready."""
     if url:
         with suppress(UserError):
             return pool_table.fetch(url) | {"url": url}
@@ -42,14 +46,15 @@ def _fetch_facts(url: str | None) -> dict[str, Any]:
 
 def is_healthy(facts: Mapping[str, Any]) -> bool:
     """Return whether the endpoint and all its replicas are healthy."""
-    return all(map(pool_table.is_healthy, [facts, *facts["replicas"]])) and not have_different_weights(
-        facts["replicas"]
-    )
+    replicas = facts["replicas"]
+    are_alike = not find_differences(replicas, FROM_FILES | _FROM_MEMORY)
+    return are_alike and all(map(pool_table.is_healthy, [facts, *replicas]))
 
 
-def have_different_weights(replicas: Sequence[Mapping[str, Any]]) -> bool:
-    """Return whether the facts of these replicas show more than one digest of weights."""
-    return len({replica["target_identity"] for replica in replicas if "target_identity" in replica}) > 1
+def find_differences(replicas: Sequence[Mapping[str, Any]], titles: Mapping[str, str]) -> str:
+    """Return the `titles` of the facts in which these replicas differ, as one phrase, or an empty text."""
+    differing = [name for name in titles if len({replica[name] for replica in replicas if name in replica}) > 1]
+    return " and ".join(titles[name] for name in differing)
 
 
 def render(facts: Mapping[str, Any]) -> str:
@@ -59,8 +64,10 @@ def render(facts: Mapping[str, Any]) -> str:
     heading = f"endpoint: {facts['url']} ({ready_count} of {len(replicas)} replicas are ready)"
     if not facts["ready"]:
         heading += "\nthe endpoint takes no requests now"
-    if have_different_weights(replicas):
-        heading += "\nwarning: the replicas have different weights, since the model's files have changed: restart it"
+    if chosen := find_differences(replicas, _FROM_MEMORY):
+        heading += f"\nwarning: the replicas have different {chosen}: restart with --max-context and --kv-cache-dtype"
+    if changed := find_differences(replicas, FROM_FILES):
+        heading += f"\nwarning: the replicas have different {changed}, since the model's files have changed: restart it"
         heading += "\nuntil then, a replica that has loaded the new files gets no requests while the others serve"
     loads = [load_table.ReplicaLoad(str(number), replica.get("load"), None) for number, replica in enumerate(replicas)]
     sections = [heading, load_table.render(loads)]

@@ -266,6 +266,10 @@ class Cluster:
             return False
         return service.kind == ROUTER or (service.kind == SPARK and service.name in self.router.routes_to)
 
+    def uses_ucx(self, service: Service) -> bool:
+        """Whether a service is a pool with that transport, or a group with such a pool."""
+        return any(self.services[name].transport == "ucx" for name in (service.name, *service.pools))
+
     @property
     def routed_replicas(self) -> list[Replica]:
         """The replicas behind the router."""

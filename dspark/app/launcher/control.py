@@ -252,7 +252,8 @@ def status_text(status: dict[str, Any]) -> str:
 
 def _describe_changes(status: dict[str, Any]) -> list[str]:
     """Return a line for each difference between the replicas, and one for a rollout that runs or has failed."""
-    lines = [f"warning: {difference}" for difference in status.get("differences", ())]
+    differences = [*status.get("differences", ()), *status.get("intended_differences", ())]
+    lines = [f"warning: {difference}" for difference in differences]
     if status.get("rollout"):
         lines.append(f"a rollout is in progress: {status['rollout']}")
     elif status.get("rollout_error"):

@@ -8,6 +8,7 @@ import json
 import math
 import os
 import shutil
+import signal
 import socket
 import sys
 from collections.abc import Callable
@@ -46,7 +47,7 @@ from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_files import has_drafter, weight_files
 from dspark.process import nvidia
 from dspark.process.api_keys import read_api_keys
-from dspark.process.host_memory import free_bytes
+from dspark.process.host_memory import free_bytes, memory_limits
 from dspark.startup import admission, memory, steps
 from dspark.startup.drafter_choice import default_drafter
 from dspark.startup.memory_use import Memory
@@ -59,6 +60,17 @@ from dspark_proto.transports.security import read_private, read_secret
 
 Facts = dict[str, Any]
 _Inspector = Callable[[str, Facts], tuple[DrafterSpec, Facts]]
+
+UCX_TIMEOUT_S = 120
+_UCX_LOOPBACK = "ucx://127.0.0.1:0"
+
+
+def answer(questions: Facts) -> Facts:
+    """Answer one of the `_SEPARATE_QUESTIONS`, or else inspect the whole host."""
+    for name, inspector in _SEPARATE_QUESTIONS.items():
+        if name in questions:
+            return inspector(**questions[name])
+    return inspect(**questions)
 
 
 def inspect(services: dict[str, Facts], salt: str, gpus: bool, router: Facts | None = None) -> Facts:
@@ -77,7 +89,47 @@ def inspect(services: dict[str, Facts], salt: str, gpus: bool, router: Facts | N
         "visible": visible,
         "cards": nvidia.list_gpus() if gpus else [],
         "services": {name: _service(wanted, salt) for name, wanted in services.items()},
+        "separate_questions": list(_SEPARATE_QUESTIONS),
     }
+
+
+def _check_ucx() -> Facts:
+    """Send a frame through UCX, with this process's environment.
+
+    The `error` would end a role. A frame that does not return is only a `warning`, since both ends are on one host and
+    in one process here, which a real link does not need.
+    """
+    from dspark.app.doctor import transport_check
+    from dspark_proto.transports import Security, TransportError, open_server
+
+    signal.alarm(UCX_TIMEOUT_S)  # UCX can hang inside its C code
+    try:
+        open_server(_UCX_LOOPBACK, Security()).close()
+    except TransportError as error:
+        return {"error": str(error)}
+    result = transport_check.round_trip(_UCX_LOOPBACK)
+    return {"result" if result.startswith(transport_check.WORKS) else "warning": result}
+
+
+def _measure_ram(pids: dict[str, list[int]]) -> Facts:
+    """Return the free RAM, and the RAM that each replica would release. `pids` has their processes on this host."""
+    resident_bytes = {replica: sum(map(_count_private_bytes, numbers)) for replica, numbers in pids.items()}
+    # The limit of a job or a container also covers the roles that run in it already.
+    below_limits = [limit_bytes - sum(resident_bytes.values()) for limit_bytes in memory_limits()]
+    return {"free_bytes": max(0, min([free_bytes(), *below_limits])), "resident_bytes": resident_bytes}
+
+
+def _count_private_bytes(pid: int) -> int:
+    """Return the RAM of a process and its descendants, without mapped files, which count as free anyway."""
+    with suppress(psutil.Error):
+        process = psutil.Process(pid)
+        usages = [one.memory_info() for one in (process, *process.children(recursive=True))]
+        return int(sum(usage.rss - getattr(usage, "shared", 0) for usage in usages))
+    return 0
+
+
+_SEPARATE_QUESTIONS: dict[str, Callable[..., Facts]] = {"ucx": _check_ucx, "ram": _measure_ram}
+"""The questions that get a process of their own. Launchers ask only those that `inspect` has listed."""
 
 
 def _service(wanted: Facts, salt: str) -> Facts:
@@ -330,4 +382,4 @@ def _key(flag: str, name: str, salt: str, kind: str) -> Facts:
 
 
 if __name__ == "__main__":
-    print("\n" + json.dumps(inspect(**json.loads(sys.argv[1]))))
+    print("\n" + json.dumps(answer(json.loads(sys.argv[1]))))

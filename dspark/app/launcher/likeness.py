@@ -1,4 +1,4 @@
-"""Compares what the running replicas behind the router serve: their model names, weights and API keys.
+"""Compares what the running replicas behind the router serve, since one request must get one answer from all of them.
 
 Invariants:
 
@@ -6,7 +6,10 @@ Invariants:
   for its replacement. If no replica has requests, any may, so the comparison never takes the service down.
 - A replica that has requests keeps them. Operators rotate keys on one host after the other, so a difference that
   arises later is only reported.
-- What a replica does not report is not compared. vLLM reports no weights, and an older agent no names or keys.
+- A difference in context, KV cache, chat template or sampling defaults never keeps a new replica out, because earlier
+  releases have launched such clusters. It only holds back a replica that has changed while it restarted by itself.
+- What a replica does not report is not compared. vLLM reports only its names, an older agent no names or keys, and
+  release 0.8.0 neither its template nor its defaults.
 - No text here depends on a key, beyond saying which replicas have the same ones.
 
 In a rollout's preflight, a difference from a group that is not being restarted is only a warning. A replica that
@@ -17,34 +20,88 @@ and the launcher sees only a short salted fingerprint of them. The comparison is
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
+from dspark.app.launcher.cluster import SPARK, Cluster
 from dspark.app.launcher.offers import Offer
 from dspark.app.launcher.probes import UNREADABLE_KEYS
+from dspark.app.serving.common_kv import DEFAULTS_FACT, TEMPLATE_FACT, WEIGHTS_FACT
 from dspark.process.streams import escape_line
+
+Options = Mapping[str, tuple[str, ...]]
+
+_STREAM_FACTS = (WEIGHTS_FACT, "engine", "dtype", "quantization", "kv_cache_dtype", TEMPLATE_FACT, DEFAULTS_FACT)
+_CACHE_TYPE_OPTIONS = ("--cache-type-k", "--cache-type-v")
+_SAMPLING_OPTIONS = (
+    "--generation-config",
+    "--override-generation-config",
+    "--temperature",
+    "--top-p",
+    "--top-k",
+    "--min-p",
+    "--presence-penalty",
+    "--frequency-penalty",
+    "--repetition-penalty",
+    "--repeat-penalty",
+    "--max-tokens",
+    "--reasoning-budget",
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Profile:
-    """What a replica was told to serve, and what it does serve. None stands for an unknown value."""
+    """What a replica was told to serve, and what it does serve. None stands for an unknown value.
+
+    `options` are those of its group, and `facts` those of its /ready route.
+    """
 
     replica: str
     offer: Offer
     names: tuple[str, ...] | None
     weights_digest: str | None
     keys_fingerprint: str | None
+    options: Options
+    facts: Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
 class _Aspect:
-    """One respect in which replicas must be alike, if the file gives them the same `setting`."""
+    """One respect in which replicas must be alike, if the file gives them the same `setting`.
+
+    If it has `flags`, the file may give groups different values of those options, and gets a warning.
+    """
 
     title: str
     setting: Callable[[Profile], object]
     value: Callable[[Profile], str | None]
     remedy: str
     is_secret: bool = False
+    flags: tuple[str, ...] = ()
+
+
+def _aspect_of_options(
+    title: str, flags: tuple[str, ...], value: Callable[[Profile], str | None], remedy: str
+) -> _Aspect:
+    def setting(profile: Profile) -> object:
+        return profile.offer.target, _select(profile.options, flags)
+
+    return _Aspect(title, setting, value, remedy, flags=flags)
+
+
+def _select(options: Options, flags: Sequence[str]) -> tuple[object, ...]:
+    return tuple(options.get(flag) for flag in flags)
+
+
+def _describe_context(profile: Profile) -> str | None:
+    tokens = profile.facts.get("max_context")
+    return f"{tokens:,} tokens" if tokens else None
+
+
+def _describe_kv_cache(profile: Profile) -> str | None:
+    given_types = [name for flag in _CACHE_TYPE_OPTIONS for name in profile.options.get(flag, ()) if name != "f16"]
+    return " and ".join(given_types) or profile.facts.get("kv_cache_dtype")
 
 
 _ASPECTS = (
@@ -67,17 +124,55 @@ _ASPECTS = (
         remedy="give all hosts the same readable `api_key_file`, which needs no restart",
         is_secret=True,
     ),
+    _aspect_of_options(
+        "contexts",
+        ("--max-context",),
+        value=_describe_context,
+        remedy="run `dspark apply`, with a `max_context` that fits all hosts at the top of the file",
+    ),
+    _aspect_of_options(
+        "KV cache types",
+        ("--kv-cache-dtype", *_CACHE_TYPE_OPTIONS),
+        value=_describe_kv_cache,
+        remedy="run `dspark apply`, with one `kv_cache_dtype` at the top of the file",
+    ),
+    _aspect_of_options(
+        "chat templates",
+        ("--chat-template-file", "--default-chat-template-kwargs"),
+        value=lambda profile: profile.facts.get(TEMPLATE_FACT),
+        remedy="give all hosts the same template, and then `dspark restart` each group",
+    ),
+    _aspect_of_options(
+        "sampling defaults",
+        _SAMPLING_OPTIONS,
+        value=lambda profile: profile.facts.get(DEFAULTS_FACT),
+        remedy="give all hosts the same generation_config.json, and then `dspark restart` each group",
+    ),
 )
 
 
-def find_objection(newcomer: Profile, serving: Sequence[Profile]) -> str:
-    """Return why a replica must not join those that are `serving`, or an empty text if it may."""
+def find_objection(newcomer: Profile, serving: Sequence[Profile], earlier: Profile | None = None) -> str:
+    """Return why a replica must not join those that are `serving`, or an empty text if it may.
+
+    `earlier` is its profile from the last time that it got requests.
+    """
     for aspect in _ASPECTS:
         value = aspect.value(newcomer)
+        if aspect.flags and (earlier is None or aspect.value(earlier) in (value, None)):
+            continue
         peers = [one for one in serving if aspect.setting(one) == aspect.setting(newcomer) and aspect.value(one)]
         if value and peers and value not in map(aspect.value, peers):
             return f"its {aspect.title} differ from those of {_list_replicas(peers)}: {aspect.remedy}"
     return ""
+
+
+def can_continue_streams(old: Profile, new: Profile) -> bool:
+    """Return whether one verifier can take all streams of another, as far as both report what that depends on."""
+    if not old.weights_digest or not new.weights_digest:
+        return False
+    names = [name for name in _STREAM_FACTS if name in old.facts and name in new.facts]
+    has_context = new.facts.get("max_context", 0) >= old.facts.get("max_context", 0)
+    return has_context and all(old.facts[name] == new.facts[name] for name in names)
 
 
 def describe_differences(profiles: Sequence[Profile], wanted: Sequence[Offer]) -> list[str]:
@@ -105,7 +200,35 @@ def describe_differences(profiles: Sequence[Profile], wanted: Sequence[Offer]) -
     return lines
 
 
-def _describe_variants(aspect: _Aspect, profiles: Sequence[Profile]) -> str:
+def describe_intended_differences(profiles: Sequence[Profile]) -> list[str]:
+    """Return a line for each respect in which the replicas differ because their groups have different settings."""
+    lines = []
+    for aspect in _ASPECTS:
+        if aspect.flags and len({aspect.setting(profile) for profile in profiles}) > 1:
+            lines.append(_describe_variants(aspect, profiles, "the file gives their groups different settings"))
+    return list(filter(None, lines))
+
+
+def describe_unlike_groups(cluster: Cluster) -> list[str]:
+    """Return a warning for each option that the file gives differently to the groups behind the router."""
+    names = cluster.router.routes_to if cluster.router else ()
+    groups = [cluster.services[name] for name in names if cluster.services[name].kind == SPARK]
+    lines = []
+    for aspect in _ASPECTS:
+        for flag in aspect.flags:
+            values = {group.name: group.options.get(flag) for group in groups}
+            if flag == "--max-context" or (flag == "--kv-cache-dtype" and ("int8",) in values.values()):
+                values = {name: value for name, value in values.items() if value}  # the other groups take that value
+            if len(set(values.values())) > 1:
+                key = flag.removeprefix("--").replace("-", "_")
+                lines.append(
+                    f"`{key}` differs between {', '.join(values)}, so one request can get different answers, and its "
+                    "stream may be unable to move: give it once, at the top of the file"
+                )
+    return lines
+
+
+def _describe_variants(aspect: _Aspect, profiles: Sequence[Profile], ending: str = "") -> str:
     by_value = defaultdict(list)
     for profile in profiles:
         if value := aspect.value(profile):
@@ -116,7 +239,7 @@ def _describe_variants(aspect: _Aspect, profiles: Sequence[Profile]) -> str:
         _list_replicas(alike) if aspect.is_secret else f"{_list_replicas(alike)} ({value})"
         for value, alike in by_value.items()
     ]
-    return f"the {aspect.title} differ between {' and '.join(variants)}: {aspect.remedy}"
+    return f"the {aspect.title} differ between {' and '.join(variants)}: {ending or aspect.remedy}"
 
 
 def _list_replicas(profiles: Sequence[Profile]) -> str:

@@ -10,6 +10,7 @@ import asyncio
 import time
 from collections.abc import Collection
 
+from dspark.app.launcher import likeness
 from dspark.app.launcher.cluster import SPARK
 from dspark.app.launcher.replica_runner import ReplicaRunner, Shared, admit
 from dspark.app.launcher.router_runner import find_routers
@@ -52,12 +53,25 @@ async def leave_service(shared: Shared, runner: ReplicaRunner, outdated: Collect
         await asyncio.gather(*(router.wait_until_idle(runner, timeout_s) for router in find_routers(shared)))
     await runner.stop(drained_s=time.monotonic() - began)
     if runner.replica.service.is_group and time.monotonic() - began > stop_s:
-        shared.say(f"warning: {runner.name} has cut the requests that took more than {stop_s} s (deadlines.stop_s)")
+        late = f"took more than {stop_s} s (deadlines.stop_s)"
+        if _can_move_streams(shared, runner):
+            shared.say(f"{runner.name} has handed the requests that {late} back to the router, for other replicas")
+        else:
+            shared.say(f"warning: {runner.name} has cut the requests that {late}")
 
 
 def groups_of(shared: Shared, pool: str) -> list[ReplicaRunner]:
     """Return the live groups that use a pool. A group that is down writes its workers file when it starts."""
     return [one for one in shared.runners if pool in one.pools and (one.is_serving or one.state == "starting")]
+
+
+def _can_move_streams(shared: Shared, group: ReplicaRunner) -> bool:
+    """Return whether the router has a relay, and a replica that computes the same logits to continue the streams on."""
+    has_relay = any(router.is_serving and router.layout.cluster.allows_relay for router in find_routers(shared))
+    if not has_relay or group.seat is None or group.admitted_profile is None:
+        return False
+    heirs = [one for one in shared.runners if one.is_routed and one.state == "running"]
+    return any(likeness.can_continue_streams(group.admitted_profile, heir.profile) for heir in heirs)
 
 
 def _drains_by_itself(group: ReplicaRunner) -> bool:

@@ -11,13 +11,14 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from dspark.app.launcher import relay_secret
+from dspark.app.launcher import alignment, relay_secret
 from dspark.app.launcher.cluster import EXIT_S, LENDER, ROUTER, SPARK, VLLM, WORKER, Replica
 from dspark.app.launcher.host_link import HostLink, Process
 from dspark.app.launcher.likeness import Profile, find_objection
 from dspark.app.launcher.offers import Offer
 from dspark.app.launcher.role_commands import Command, Layout
 from dspark.app.launcher.state import POLL_S, Folder
+from dspark.app.serving.common_kv import WEIGHTS_FACT, Advice
 from dspark.errors import GroupBrokenError, UserError
 from dspark.process.children.restart import FailureHistory, RestartPolicy
 
@@ -28,8 +29,6 @@ FAREWELL_S = 2.0
 """How long the other ranks of a broken group have to tell their clients and end by themselves."""
 BUSY_TRIES = 10
 """A group that is too busy for the first token this often is serving clients, and counts as ready."""
-WEIGHTS_FACT = "target_identity"
-"""The field of a verifier's /ready with the digest of its weights, which it also sends in HELLO."""
 GROUP_BROKE = GroupBrokenError.EXIT_STATUS
 """Exit code of a rank that ends because of another."""
 
@@ -77,6 +76,7 @@ class ReplicaRunner:
         listed: whether it is offered new work: a worker by the groups' workers files, and a group by the router.
         seat: this group's seat at the router, or None if it is not behind one.
         is_admitted: whether its present processes may use that seat. If `likeness` objects, `objection` says why.
+        admitted_profile: its profile when it was last admitted, which outlasts its processes.
         withdrawn_s: the monotonic time since which its requests have been draining, if they are.
         engine: what a group reported about itself and its workers at the last health check.
     """
@@ -88,6 +88,7 @@ class ReplicaRunner:
         self.pools = replica.service.pools
         self.seat: int | None = None
         self.is_admitted = False
+        self.admitted_profile: Profile | None = None
         self.objection = ""
         self.withdrawn_s: float | None = None
         self.state = "starting"
@@ -102,6 +103,7 @@ class ReplicaRunner:
         self._ending: asyncio.Future[Any] | None = None
         self._model_names: tuple[str, ...] | None = None
         self._keys_fingerprint: str | None = None
+        self._first_advice: Advice | None = None
 
     @property
     def roles(self) -> dict[str, str]:
@@ -124,7 +126,15 @@ class ReplicaRunner:
     @property
     def profile(self) -> Profile:
         offer = Offer.of(self.layout.cluster, self.replica)
-        return Profile(self.name, offer, self._model_names, self.engine.get(WEIGHTS_FACT), self._keys_fingerprint)
+        weights_digest = self.engine.get(WEIGHTS_FACT)
+        options = self.replica.service.options
+        return Profile(
+            self.name, offer, self._model_names, weights_digest, self._keys_fingerprint, options, self.engine
+        )
+
+    def list_pids(self, host: str) -> list[int]:
+        """Return the ids of its live processes on a host."""
+        return [one.pid for one in self._processes if one.pid and one.link.host.name == host and not one.ended.done()]
 
     async def read_keys(self) -> None:
         """Renew the fingerprint of a group's API keys, whose file may change at any time."""
@@ -156,11 +166,13 @@ class ReplicaRunner:
             "roles": {role: {"host": host, "pid": pids.get(role)} for role, host in self.roles.items()},
         }
 
-    async def start(self) -> None:
+    async def start(self, advice: Advice | None = None) -> None:
         """Start the replica, return when it is ready, and keep it running from then on.
 
         A failed first start raises UserError without a retry, because the next would fail in the same way.
+        `advice` holds for that start. Later ones follow the replicas that serve by then.
         """
+        self._first_advice = advice
         try:
             await self._attempt()
         except UserError as error:
@@ -169,6 +181,8 @@ class ReplicaRunner:
             with suppress(UserError):
                 await self._end(0)
             raise
+        finally:
+            self._first_advice = None
         self._keeper = asyncio.create_task(self._keep_running())
 
     def keep_trying(self) -> None:
@@ -225,7 +239,10 @@ class ReplicaRunner:
         shared.say(f"{self.name} {what} (on {hosts})")
 
     def _command(self, rank: int) -> Command:
-        return self._shared.with_relay_secret(self.layout.command(self.replica, rank), self.replica, self.layout)
+        command = self.layout.command(self.replica, rank)
+        advice = self._first_advice or alignment.advise(self, self._shared.runners)
+        advised = Command(command.words, advice.as_variables() | command.env)
+        return self._shared.with_relay_secret(advised, self.replica, self.layout)
 
     async def _stop_process(self, process: Process, grace_s: float) -> None:
         await process.link.call("stop", number=process.number, grace_s=grace_s)
@@ -382,7 +399,7 @@ def admit(
     if runner.seat is None or runner.is_admitted or not runner.is_serving:
         return
     peers = [one for one in shared.runners if one.is_routed and one.state == "running" and one not in outdated]
-    objection = find_objection(runner.profile, [peer.profile for peer in peers])
+    objection = find_objection(runner.profile, [peer.profile for peer in peers], runner.admitted_profile)
     if objection and not despite_objection:
         if not runner.objection:
             shared.say(f"warning: {runner.name} gets no requests, because {objection}")
@@ -394,6 +411,7 @@ def admit(
         shared.say(f"{runner.name} gets requests now")
     runner.objection = ""
     runner.is_admitted = True
+    runner.admitted_profile = runner.profile
     shared.wake_routers()
 
 

@@ -33,7 +33,7 @@ def findings(layout: Layout, host: str, facts: Facts, running: Collection[str] =
         if replica.name in running:
             continue
         service = replica.service
-        weights = _weights(replica, facts["services"][replica.service.name])
+        weights = count_weight_bytes(replica, facts["services"][replica.service.name])
         yield from _check_links(cluster, replica, facts)
         if not service.on_gpu:
             ram_bytes += weights
@@ -58,7 +58,7 @@ def findings(layout: Layout, host: str, facts: Facts, running: Collection[str] =
     yield "memory", text, OK if ram_bytes < facts["memory"] else FAIL
 
 
-def _weights(replica: Replica, found: Facts) -> float:
+def count_weight_bytes(replica: Replica, found: Facts) -> float:
     """Return a lower bound of the bytes of weights that one rank holds."""
     service = replica.service
     if service.kind == LENDER or service.is_spread:  # the division is made at the start
@@ -92,6 +92,5 @@ def _check_links(cluster: Cluster, replica: Replica, facts: Facts) -> Iterator[F
     sharded_on_gpu = service.on_gpu and len(replica.ranks) > 1
     if sharded_on_gpu and (facts["shared_memory"] or GIB) < GIB:
         yield "memory", "/dev/shm has less than 1 GiB free: NCCL may need more", WARN
-    ucx = any(cluster.services[name].transport == "ucx" for name in (service.name, *service.pools))
-    if (ucx or sharded_on_gpu) and 0 <= facts["memlock"] < GIB:
+    if (cluster.uses_ucx(service) or sharded_on_gpu) and 0 <= facts["memlock"] < GIB:
         yield "memory", f"memlock is {facts['memlock'] >> 10} KiB, and RDMA needs more: {REMEDY}", WARN

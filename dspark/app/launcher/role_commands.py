@@ -71,13 +71,14 @@ class Layout:
     """A cluster with addresses (by host) and ports (by replica and key).
 
     `gpu_indices` overrides `Cluster.gpu_index`, by replica and rank. It lets replicas keep their GPUs while the cluster
-    is scaled.
+    is scaled. A replica that starts beside its predecessor alternates `uses_spare_files`, to have its own workers file.
     """
 
     cluster: Cluster
     sites: dict[str, Site] = field(default_factory=dict)
     ports: dict[str, dict[str, int]] = field(default_factory=dict)
     gpu_indices: dict[tuple[str, int], int] = field(default_factory=dict)
+    uses_spare_files: bool = False
 
     def gpu_index(self, replica: Replica, rank: int) -> int:
         return self.gpu_indices.get((replica.name, rank), self.cluster.gpu_index(replica, rank))
@@ -102,7 +103,8 @@ class Layout:
         return url.replace("http", "https", 1) if has_tls else url
 
     def workers_file(self, group: Replica) -> str:
-        return f"{self.sites[group.ranks[0]].state}/{group.name}.workers"
+        suffix = "spare.workers" if self.uses_spare_files else "workers"
+        return f"{self.sites[group.ranks[0]].state}/{group.name}.{suffix}"
 
     def workers_text(self, group: Replica, workers: Mapping[str, Service]) -> str:
         """Return the text of a group's workers file. `workers` has the pool of each worker, by its address."""

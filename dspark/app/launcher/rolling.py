@@ -4,6 +4,7 @@ Invariants:
 
 - Nothing changes before the file is valid, and the hosts have passed their preflight.
 - Capacity is added before any is taken away, and only one replica is replaced at a time.
+- Where `successors` finds room, a replica is stopped only after its successor gets requests.
 - A replica that does not come up gets its old settings back, or is removed if it is new. The rollout stops there.
 - An abort treats the replica in hand in the same way. It never shortens a drain.
 - No serving replica is stopped while another one of its endpoint or pool has gone down since the rollout began.
@@ -14,22 +15,23 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Coroutine, Sequence
+from collections.abc import AsyncIterator, Collection, Coroutine, Sequence
 from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
 from enum import Enum, auto
 from typing import Any
 
-from dspark.app.launcher import membership, offers
+from dspark.app.launcher import alignment, likeness, membership, offers, outages, successors
 from dspark.app.launcher.backends import Backend
 from dspark.app.launcher.changes import Match, plan, usable_ports
-from dspark.app.launcher.cluster import ROUTER, WORKER, Cluster, Replica
+from dspark.app.launcher.cluster import ROUTER, Cluster, Replica
 from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.preflight import Preflight
 from dspark.app.launcher.replica_runner import ReplicaRunner, Shared
 from dspark.app.launcher.role_commands import Layout
 from dspark.app.launcher.router_runner import ABORTED, RouterRunner, add_runner, update_seat
 from dspark.app.launcher.state import POLL_S
+from dspark.app.serving.common_kv import Advice, KvSettings
 from dspark.errors import UserError
 
 
@@ -60,32 +62,41 @@ class Rollout:
         self._cluster = cluster
         self._changes = plan(shared.runners, cluster)
         self._layout = self._changes.inherit_layout()
+        self._preflight = Preflight(cluster, shared.links)
+        self._preflight.layout = self._layout
         self._outdated: list[ReplicaRunner] = []
         self._replaced: set[ReplicaRunner] = set()
         self._expected_up = {runner for runner in shared.runners if runner.is_serving}
 
     def describe(self) -> None:
-        """Say what `apply` would change."""
+        """Say what `apply` would change, as far as that is known without a preflight."""
+        self._describe_plan()
+        self._warn(*likeness.describe_unlike_groups(self._cluster))
+        if only := outages.find_only_routed(self._cluster, self._changes.replaced):
+            obstacle = successors.find_obstacle(self._cluster, only.replica, only.runner)
+            self._warn(outages.describe_only_routed(only.runner, obstacle))
+
+    def _describe_plan(self) -> None:
         changes = self._changes
-        warnings = self._describe_for_clients()
-        for line in changes.describe() or ["nothing to change"]:
+        for_clients = self._describe_for_clients()
+        common, misaligned = alignment.find_misaligned(one.runner for one in changes.matches if not one.differences)
+        lines = [*changes.describe(), *(f"replace {runner.name} (to give it {common})" for runner in misaligned)]
+        for line in lines or ["nothing to change"]:
             self._shared.say(f"plan: {line}")
-        for replica in changes.starting:
-            warnings += [
-                f"new requests to {holder.address} fail while that port goes from {holder.name} to {replica.name}"
-                for holder in changes.find_port_holders(replica)
-                if holder.replica.service.kind != WORKER
-            ]
-        for warning in (*warnings, *changes.describe_larger_shares()):
+        self._warn(*for_clients, *outages.describe_closed_ports(changes), *changes.describe_larger_shares())
+        self._warn(*outages.describe_restarts(self._cluster, changes.replaced))
+
+    def _warn(self, *warnings: str) -> None:
+        for warning in warnings:
             self._shared.say(f"warning: {warning}")
-        self._warn_of_outage(changes.replaced)
 
     async def apply(self) -> None:
         """Add, replace and remove replicas until the cluster matches its file."""
         changes = self._changes
-        self.describe()
+        self._describe_plan()
         self._outdated = [*changes.removed, *(match.runner for match in changes.replaced)]
         async with self._prepared_hosts(changes.starting, "nothing was changed"):
+            await self._warn_of_outage(changes.replaced)
             self._rename_runners()
             for stage in _Stage:
                 added = [replica for replica in changes.added if _Stage.of(replica) == stage]
@@ -95,12 +106,14 @@ class Rollout:
                     for match in changes.matches:
                         await self._update_seat(match)
             for match in changes.matches:
-                await self._update_in_place(match)
+                if match.runner in self._shared.runners:  # or a successor has taken its place
+                    await self._update_in_place(match)
             for groups in (True, False):  # a group's last requests still need them too
                 leaving = [runner for runner in changes.removed if runner.replica.service.is_group == groups]
                 for runner in leaving:
                     await self._wait_for_peers(runner)
                 _raise_first_error(await asyncio.gather(*map(self._remove, leaving), return_exceptions=True))
+            await self._align()
         self._shared.say(f"{self._cluster.name} matches {self._cluster.file}")
 
     async def restart(self, role: str) -> None:
@@ -119,24 +132,26 @@ class Rollout:
         if not chosen:
             names = dict.fromkeys([*self._cluster.services, *(runner.name for runner in self._shared.runners)])
             raise UserError(f"no role is named {role}: use {', '.join(names)}")
-        if any(match.runner.seat is not None for match in chosen):
-            for warning in self._describe_for_clients():
-                self._shared.say(f"warning: {warning}")
-        self._warn_of_outage(chosen)
+        has_routed = any(match.runner.seat is not None for match in chosen)
+        if has_routed:
+            self._warn(*self._describe_for_clients())
+        self._warn(*outages.describe_restarts(self._cluster, chosen))
         async with self._prepared_hosts([match.replica for match in chosen], "nothing was restarted"):
+            await self._warn_of_outage(chosen)
             await self._replace(chosen)
+            if has_routed:
+                await self._align()
 
     def _describe_for_clients(self) -> list[str]:
         running_offers = [runner.profile.offer for runner in self._shared.runners if runner.seat is not None]
         return offers.describe_change(running_offers, offers.routed_offers(self._cluster))
 
-    def _warn_of_outage(self, replaced: Sequence[Match]) -> None:
-        routed = self._cluster.routed_replicas
-        for match in replaced:
-            if routed == [match.replica] and match.runner.is_serving:
-                self._shared.say(
-                    f"warning: new requests fail while {match.runner.name} restarts, since it is the only one"
-                )
+    async def _warn_of_outage(self, replaced: Sequence[Match]) -> None:
+        """Warn if the router's only replica will have to stop before its successor starts."""
+        if only := outages.find_only_routed(self._cluster, replaced):
+            room = await successors.measure_room(self._shared, self._preflight, only.replica, only.runner)
+            if room.obstacle:
+                self._warn(outages.describe_only_routed(only.runner, room.obstacle))
 
     @asynccontextmanager
     async def _prepared_hosts(self, starting: Sequence[Replica], refusal: str) -> AsyncIterator[None]:
@@ -147,8 +162,7 @@ class Rollout:
                 if name not in links:
                     await self._backend.add_host(self._cluster, name)
                     links[name] = HostLink(host, self._backend)
-            preflight = Preflight(self._cluster, links)
-            preflight.layout = self._layout
+            preflight = self._preflight
             checking = preflight.run(self._backend.hints, self._hosts_to_check(starting), starting)
             try:
                 await _run_unless_set(self._abort, checking)  # a host may download a model for hours
@@ -158,8 +172,7 @@ class Rollout:
                 await asyncio.gather(*(link.call("hand_over") for link in links.values()), return_exceptions=True)
             if preflight.failed:
                 raise UserError(f"{refusal}:\n{preflight.text()}")
-            for warning in preflight.warnings():
-                self._shared.say(f"warning: {warning}")
+            self._warn(*preflight.warnings())
             self._check_found_names(preflight, starting)
             if self._abort.is_set():
                 raise UserError(f"{refusal}, because {ABORTED}")
@@ -202,8 +215,7 @@ class Rollout:
         """Give the replicas their names in the file. One that will be removed gives way to its namesake."""
         taken = {replica.name for replica in self._cluster.replicas}
         for runner in self._changes.removed:
-            while runner.name in taken:
-                runner.rename(f"{runner.name}-old")
+            _give_way(runner, taken)
             taken.add(runner.name)
         for match in self._changes.matches:
             match.runner.rename(match.replica.name)
@@ -226,12 +238,15 @@ class Rollout:
         runner = add_runner(replica, self._layout, self._shared)
         runner.listed = False
         try:
-            await _run_unless_set(self._abort, runner.start())
+            await _run_unless_set(self._abort, runner.start(self._advise(runner)))
             await _run_unless_set(self._abort, membership.enter_service(self._shared, runner, self._outdated))
             self._expected_up.add(runner)
         except UserError as error:
             await self._remove(runner)
             raise UserError(f"the rollout has stopped without {replica.name}, because {error}") from None
+
+    def _advise(self, runner: ReplicaRunner) -> Advice:
+        return alignment.advise(runner, self._shared.runners, runner.layout.cluster)
 
     async def _remove(self, runner: ReplicaRunner) -> None:
         if runner in self._shared.runners:  # a router may have gone early, for the sake of its port
@@ -239,7 +254,7 @@ class Rollout:
             await membership.leave_service(self._shared, runner)
             self._shared.runners.remove(runner)
 
-    async def _wait_for_peers(self, runner: ReplicaRunner) -> None:
+    async def _wait_for_peers(self, runner: ReplicaRunner, *, has_successor: bool = False) -> None:
         """Return when a replica may be stopped, because those that must take over its work are up."""
         timeout_s = self._cluster.deadlines.load_s
         deadline = time.monotonic() + timeout_s
@@ -253,10 +268,8 @@ class Rollout:
                 seated = [peer for peer in peers if peer.seat is not None]
                 _refuse_held_back(runner, seated)
                 down = [peer for peer in seated if peer.state not in ("failed", "stopped", "waiting")]
-                if seated and not down:
-                    self._shared.say(
-                        f"warning: new requests fail once {runner.name} stops, since no other replica serves"
-                    )
+                if seated and not down and not has_successor:
+                    self._warn(f"new requests fail once {runner.name} stops, since no other replica serves")
             if not down:
                 return
             names = ", ".join(peer.name for peer in down)
@@ -276,27 +289,87 @@ class Rollout:
                 continue
             self._replaced.add(runner)
             await self._vacate_ports(match.replica)
-            await self._wait_for_peers(runner)
-            old_settings = (runner.replica, runner.layout, runner.pools)
+            room = None
+            if runner.is_routed and runner.is_serving:
+                room = await successors.measure_room(self._shared, self._preflight, match.replica, runner)
+            await self._wait_for_peers(runner, has_successor=room is not None and not room.obstacle)
             self._shared.say(f"replacing {runner.name}")
             if isinstance(runner, RouterRunner) and await self._take_over(runner, match.replica):
                 continue
+            if room is not None:
+                obstacle = room.obstacle or await self._hand_to_successor(match, room)
+                if not obstacle:
+                    continue
+                self._shared.say(f"{runner.name} stops before its successor starts, since {obstacle}")
+            await self._restart_or_restore(runner, match.replica, self._layout, match.replica.service.pools)
+
+    async def _hand_to_successor(self, match: Match, room: successors.Room) -> str:
+        """Start a replica's successor, and remove the replica once that gets requests.
+
+        Return the reason if the replica has to stop first after all, and an empty text otherwise.
+        """
+        runners = self._shared.runners
+        old = match.runner
+        name = old.name
+        layout = await successors.lay_out(self._shared, self._layout, match.replica, old)
+        _give_way(old, {runner.name for runner in runners})
+        new = add_runner(match.replica, layout, self._shared)
+        runners.insert(runners.index(old), runners.pop())  # the next plan matches a service's replicas in this order
+        new.listed = False
+        new.admitted_profile = old.admitted_profile
+        advice = replace(self._advise(new), predecessor_ram_bytes=room.predecessor_ram_bytes)
+        try:
+            await _run_unless_set(self._abort, new.start(advice))
+            if _has_fallen_short(new, advice):
+                await self._remove(new)
+                old.rename(name)
+                return f"its host has no RAM for a second copy with {advice.settings}"
+            entering = membership.enter_service(self._shared, new, [*self._outdated, old], may_differ=True)
+            await _run_unless_set(self._abort, entering)
+        except UserError as error:
+            await self._remove(new)
+            old.rename(name)
+            raise UserError(f"{name} goes on with its old process and settings, because {error}") from None
+        self._expected_up.add(new)
+        await self._remove(old)
+        return ""
+
+    async def _align(self) -> None:
+        """Restart the replicas that have a longer context or a wider KV cache than another one has memory for."""
+        common, misaligned = alignment.find_misaligned(self._shared.runners)
+        if misaligned:
+            self._warn(alignment.describe_restart(common, misaligned))
+        for runner in misaligned:
+            await self._wait_for_peers(runner)
+            self._shared.say(f"replacing {runner.name}")
+            await self._restart_or_restore(runner, runner.replica, runner.layout, runner.pools, Advice(common))
+
+    async def _restart_or_restore(
+        self,
+        runner: ReplicaRunner,
+        replica: Replica,
+        layout: Layout,
+        pools: tuple[str, ...],
+        advice: Advice | None = None,
+    ) -> None:
+        """Stop a replica, and start it with these settings. If that fails, it gets its old ones back."""
+        old_settings = (runner.replica, runner.layout, runner.pools)
+        try:
+            await self._restart_with(runner, replica, layout, pools, self._abort, advice)
+        except UserError as error:
+            self._shared.say(f"{runner.name} did not come up: going back to its old settings")
             try:
-                await self._restart_with(runner, match.replica, self._layout, match.replica.service.pools, self._abort)
-            except UserError as error:
-                self._shared.say(f"{runner.name} did not come up: going back to its old settings")
-                try:
-                    await self._restart_with(runner, *old_settings, abort=asyncio.Event())
-                except UserError:
-                    if runner.state == "failed":
-                        runner.keep_trying()
-                    raise
-                raise UserError(f"{runner.name} runs with its old settings again, because {error}") from None
-            finally:
-                if not runner.listed:  # a host was lost midway: the other groups must not lose the worker for that
-                    runner.listed = True
-                    groups = membership.groups_of(self._shared, runner.replica.service.name)
-                    await asyncio.gather(*(group.write_workers() for group in groups), return_exceptions=True)
+                await self._restart_with(runner, *old_settings, abort=asyncio.Event())
+            except UserError:
+                if runner.state == "failed":
+                    runner.keep_trying()
+                raise
+            raise UserError(f"{runner.name} runs with its old settings again, because {error}") from None
+        finally:
+            if not runner.listed:  # a host was lost midway: the other groups must not lose the worker for that
+                runner.listed = True
+                groups = membership.groups_of(self._shared, runner.replica.service.name)
+                await asyncio.gather(*(group.write_workers() for group in groups), return_exceptions=True)
 
     async def _take_over(self, router: RouterRunner, replica: Replica) -> bool:
         """Replace a router without closing its port, and return False if it needs an ordinary restart."""
@@ -306,7 +379,13 @@ class Rollout:
             raise UserError(f"{router.name} goes on with its old process and settings, because {error}") from None
 
     async def _restart_with(
-        self, runner: ReplicaRunner, replica: Replica, layout: Layout, pools: tuple[str, ...], abort: asyncio.Event
+        self,
+        runner: ReplicaRunner,
+        replica: Replica,
+        layout: Layout,
+        pools: tuple[str, ...],
+        abort: asyncio.Event,
+        advice: Advice | None = None,
     ) -> None:
         if isinstance(runner, RouterRunner):
             await runner.close_port()
@@ -315,7 +394,7 @@ class Rollout:
         runner.replica = replica
         runner.layout = layout
         runner.pools = pools
-        await _run_unless_set(abort, runner.start())
+        await _run_unless_set(abort, runner.start(advice or self._advise(runner)))
         # A replacement is how the operator brings in other weights, and the first to get them is unlike the rest.
         await _run_unless_set(abort, membership.enter_service(self._shared, runner, self._outdated, may_differ=True))
         self._expected_up.add(runner)
@@ -339,6 +418,20 @@ class Rollout:
             # One that is about to be replaced gets its seat then, if it is unlike the others now.
             with suppress(UserError) if match.differences else nullcontext():
                 await membership.enter_service(self._shared, runner)
+
+
+def _give_way(runner: ReplicaRunner, taken: Collection[str]) -> None:
+    """Rename a replica that is about to be removed, until its name is not among those `taken`."""
+    while runner.name in taken:
+        runner.rename(f"{runner.name}-old")
+
+
+def _has_fallen_short(runner: ReplicaRunner, advice: Advice) -> bool:
+    """Return whether a replica has chosen a shorter context than it was advised to."""
+    chosen = KvSettings.of(runner.engine)
+    if chosen is None or advice.settings is None or runner.replica.service.max_context:
+        return False
+    return chosen.context_tokens < advice.settings.context_tokens
 
 
 def _takes_over(peer: ReplicaRunner, runner: ReplicaRunner) -> bool:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dspark import system
-from dspark.app.launcher import likeness, membership, offers, prometheus_targets, state
+from dspark.app.launcher import alignment, likeness, membership, offers, prometheus_targets, state
 from dspark.app.launcher.backends import Backend
 from dspark.app.launcher.cluster import Cluster
 from dspark.app.launcher.host_link import HostLink
@@ -72,6 +72,7 @@ class Supervisor:
         self._rollout: _Request | None = None
         self._rollout_error = ""
         self._differences: list[str] = []
+        self._intended_differences: list[str] = []
         self._state = "starting"
         self._why = ""
         self._code = 0
@@ -141,6 +142,7 @@ class Supervisor:
         finally:
             for start in starts:
                 start.cancel()
+        await alignment.align_at_launch(self._shared)
         routers = find_routers(self._shared)
         endpoints = [*routers, *(runner for runner in self._serving_runners() if runner.seat is None)]
         for runner in runners:
@@ -258,6 +260,7 @@ class Supervisor:
                 if self._differences and not differences:
                     self._say("the replicas no longer differ")
                 self._differences = differences
+                self._intended_differences = likeness.describe_intended_differences(profiles)
 
     def _write_record(self) -> None:
         runners = self._shared.runners
@@ -276,6 +279,7 @@ class Supervisor:
             "differences": self._differences,
             "silent_hosts": self._silent_hosts,
             "is_renewed": True,
+            "intended_differences": self._intended_differences,
             "roles": self._roles,
             "longest_stop_s": max(deadlines.longest_stop_s for deadlines in all_deadlines),
             "endpoint": endpoints[0] if endpoints else None,

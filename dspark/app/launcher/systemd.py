@@ -12,8 +12,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from dspark.app.launcher import gpus, relay_secret
-from dspark.app.launcher.cluster import FOLLOWED_FILES, KEY_FILES, ROUTER, VLLM, Cluster, Host, Replica
+from dspark.app.launcher.cluster import FOLLOWED_FILES, KEY_FILES, ROUTER, SPARK, VLLM, Cluster, Host, Replica
 from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
+from dspark.app.serving.common_kv import MAX_PEER_URLS, Advice
 from dspark.errors import UserError
 
 USER = "dspark"
@@ -135,7 +136,8 @@ def _lines(layout: Layout, replica: Replica, rank: int, site: Site, unit: str) -
         lines.append(f"EnvironmentFile=-{_relay_secret_file(layout.cluster)}")  # systemd reads it as root
     with_copied_keys = Replica(replace(replica.service, options=options), replica.index)
     command = layout.command(with_copied_keys, rank, {"--folder": f"/run/{unit}"})
-    lines += [f"Environment={_quoted(f'{name}={value}')}" for name, value in command.env.items()]
+    env = _advise(layout, replica).as_variables() | command.env
+    lines += [f"Environment={_quoted(f'{name}={value}')}" for name, value in env.items()]
     words = list(command.words)
     if "/" in words[0]:  # systemd refuses a relative path, such as .venv/bin/python
         words[0] = posixpath.join(site.directory, words[0])
@@ -145,6 +147,13 @@ def _lines(layout: Layout, replica: Replica, rank: int, site: Site, unit: str) -
     if _UNUSABLE_IN_PROGRAM.search(words[0]):
         words = ["/bin/sh", "-c", 'exec "$@"', "sh", *words]
     return [*lines, "ExecStart=" + " ".join(_quoted(word.replace("$", "$$")) for word in words)]
+
+
+def _advise(layout: Layout, replica: Replica) -> Advice:
+    """Tell a verifier behind the router which other replicas to ask for their context."""
+    verifiers = [one for one in layout.cluster.routed_replicas if one.service.kind == SPARK]
+    peers = [one for one in verifiers if one != replica] if replica in verifiers else []
+    return Advice(peer_urls=tuple(map(layout.url, peers[:MAX_PEER_URLS])))
 
 
 def _quoted(word: str) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import hashlib
 import ipaddress
 import json
 import os
@@ -22,7 +23,7 @@ from dspark.app import console, interrupts
 from dspark.app.console import say
 from dspark.app.options.common import DEFAULT_URL
 from dspark.app.options.settings import Http
-from dspark.app.serving import default_pair, ports
+from dspark.app.serving import common_kv, default_pair, ports
 from dspark.errors import HungError, UserError
 from dspark.process import certificates, device_health, garbage, logs, packages, progress
 from dspark.process.api_keys import KEY_VARIABLE, check_api_key, read_api_keys, read_key_variable
@@ -279,6 +280,19 @@ def endpoint_settings(http: Http, defaults: SamplingDefaults, engine_facts: Mapp
     )
 
 
+def _digest_request_defaults(settings: EndpointSettings, template: str) -> dict[str, object]:
+    """Return the facts by which the replicas of an endpoint are compared. /ready needs no key, so they are digests."""
+    values = {
+        common_kv.TEMPLATE_FACT: [template, json.loads(settings.default_chat_template_kwargs)],
+        common_kv.DEFAULTS_FACT: [
+            {name: float(value) for name, value in settings.defaults.changed().items()},
+            settings.reasoning_budget,
+        ],
+    }
+    texts = {name: json.dumps(value, sort_keys=True) for name, value in values.items()}
+    return {name: hashlib.sha256(text.encode()).hexdigest()[:12] for name, text in texts.items()}
+
+
 def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults, tls: TlsFiles | None = None) -> None:
     """Run the engine and the HTTP endpoint until a signal; the first drains, the second ends at once.
 
@@ -302,7 +316,9 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
         spark.model_name, endpoint.http.generation_config, defaults, reasons_by_default=reasons_by_default
     )
     settings = replace(settings, chat_advice=advice, checks_model_names=endpoint.checks_model_names)
-    bridge = EngineBridge(spark.engine, name, ChainMap(spark.group_facts, spark.facts))  # both follow the target
+    digests = _digest_request_defaults(settings, spark.tokenizer.template_source)
+    facts = ChainMap(spark.group_facts, spark.facts, digests)  # the first two follow the target
+    bridge = EngineBridge(spark.engine, name, facts)
     endpoint = replace(endpoint, on_drain=bridge.begin_drain)
     app = build_app(bridge, spark.tokenizer, spark.metrics, settings, spark.image_encoder)
     for warning in app.state.warnings:

@@ -29,8 +29,8 @@ def count_replicas(environment: Mapping[str, str] = os.environ) -> int:
     return max(1, int(text)) if text.isdecimal() else 1
 
 
-def compute_ram_share_bytes(replica_count: int, weight_bytes: float) -> int:
-    """Return the RAM of a replica that keeps `weight_bytes` there.
+def compute_ram_share_bytes(replica_count: int, weight_bytes: float, inherited_bytes: int = 0) -> int:
+    """Return the RAM of a replica that keeps `weight_bytes` there, and will get `inherited_bytes` from its predecessor.
 
     It is a part of the installed RAM, because the free RAM depends on which replica has loaded first.
     """
@@ -38,17 +38,20 @@ def compute_ram_share_bytes(replica_count: int, weight_bytes: float) -> int:
     share_bytes = installed_bytes / replica_count
     if weight_bytes > share_bytes:  # the host's other models must be smaller, or share the pages of one mapped file
         share_bytes = weight_bytes + max(installed_bytes - weight_bytes, 0) / replica_count
-    return int(min(share_bytes, host_memory.free_bytes()))
+    return int(min(share_bytes, host_memory.free_bytes() + inherited_bytes))
 
 
-def plan_within_share(make_plan: Callable[[], Plan], engine: ModelEngine) -> Plan:
-    """Plan for this replica's part of the RAM, or for all of it if the user's settings need more. Raises UserError."""
+def plan_within_share(make_plan: Callable[[], Plan], engine: ModelEngine, inherited_bytes: int = 0) -> Plan:
+    """Plan for this replica's part of the RAM, or for all of it if the user's settings need more. Raises UserError.
+
+    `inherited_bytes` count as free, since the replica that holds them ends as soon as this one serves.
+    """
     replica_count = count_replicas()
-    if replica_count == 1:
+    if replica_count == 1 and not inherited_bytes:
         return make_plan()
     footprint = engine.footprint()
     weight_bytes = 0 if footprint.on_gpu else footprint.weight_bytes
-    share_bytes = compute_ram_share_bytes(replica_count, weight_bytes)
+    share_bytes = compute_ram_share_bytes(replica_count, weight_bytes, inherited_bytes)
     host_memory.assign_share(share_bytes)
     try:
         return make_plan()

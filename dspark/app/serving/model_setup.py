@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from dspark.app.console import say
 from dspark.app.options import conflicts
 from dspark.app.options.settings import ModelOptions
-from dspark.app.serving import host_share, pinned_names, process_setup
+from dspark.app.serving import common_kv, host_share, pinned_names, process_setup
 from dspark.errors import UserError
 from dspark.images.interface import ImageEncoder, NoImageEncoder
 from dspark.models.engines.engine import ModelEngine
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from dspark.startup.encoder_choice import ImageRequest
     from dspark.startup.memory_use import Memory
     from dspark.startup.pair import Pair
-    from dspark.startup.plan import GpuLayers
+    from dspark.startup.plan import GpuLayers, Plan
     from dspark.startup.stage_caches import CacheSizes
 
 
@@ -224,18 +224,26 @@ def fit(
     """Plan the memory for a pair and its local `workers`."""
     from dspark.startup import steps
 
-    make_plan = partial(
-        steps.fit,
-        pair,
-        memory_request(options),
-        say,
-        worker_options=process_setup.draft_engine_options(options),
-        worker_count=workers,
-        has_remote_workers=has_remote_workers,
-        device_count=place.device_count(options.device) if place else 1,
-        free=free,
-    )
-    fitted_pair, plan = host_share.plan_within_share(make_plan, pair.engine)
+    advice = common_kv.Advice.read()
+    # A preallocated KV cache takes its RAM while the predecessor still runs, which is safe only if it is no larger.
+    can_inherit_ram = advice.predecessor_ram_bytes and (advice.binding_for or pair.engine.footprint().cache_grows)
+    inherited_bytes = advice.predecessor_ram_bytes if can_inherit_ram else 0
+
+    def make_plan(pair: Pair, request: MemoryRequest, say: steps.Say) -> tuple[Pair, Plan]:
+        fit_pair = partial(
+            steps.fit,
+            pair,
+            request,
+            say,
+            worker_options=process_setup.draft_engine_options(options),
+            worker_count=workers,
+            has_remote_workers=has_remote_workers,
+            device_count=place.device_count(options.device) if place else 1,
+            free=free,
+        )
+        return host_share.plan_within_share(fit_pair, pair.engine, inherited_bytes)
+
+    fitted_pair, plan = common_kv.plan_like_peers(make_plan, pair, memory_request(options), advice)
     return ResolvedModel(
         requested=options,
         pair=fitted_pair,

@@ -18,11 +18,12 @@ from typing import Any
 
 import yaml
 
-from dspark.app.launcher import relay_secret
+from dspark.app.launcher import alignment, likeness, relay_secret
 from dspark.app.launcher.cluster import (
     FOLLOWED_FILES,
     KEY_FILES,
     ROUTER,
+    SPARK,
     VLLM,
     WORKER,
     Cluster,
@@ -33,6 +34,7 @@ from dspark.app.launcher.role_commands import Layout, Site, fixed_ports, router_
 from dspark.app.launcher.vllm_role import DRAIN_MARKER_VARIABLE, DRAIN_VARIABLE
 from dspark.app.router import program
 from dspark.app.router.config import SEATS
+from dspark.app.serving.common_kv import Advice
 from dspark.errors import UserError
 
 Object = dict[str, Any]
@@ -87,13 +89,14 @@ def in_pods(cluster: Cluster) -> Cluster:
 
 
 def advice(cluster: Cluster) -> list[str]:
-    """Return a warning for each service in which `in_pods` must separate ranks that the file puts on one host."""
-    return [
+    """Return warnings of replicas that may differ, and of ranks of one host that `in_pods` must separate."""
+    separated = [
         f"{service.name}: ranks of one host get several pods, and sum over the network: "
         "give every host the same number of ranks, one after the other"
         for service in in_pods(cluster).services.values()
         if any(len(one.roles) > len(set(one.ranks)) for one in service.replicas)
     ]
+    return [*separated, *likeness.describe_unlike_groups(cluster), *alignment.warn_without_launcher(cluster)]
 
 
 def _runs(service: Service) -> list[int]:
@@ -411,6 +414,17 @@ class _Service(_Component):
             volumes[MODELS] = {"name": "models", "persistentVolumeClaim": {"claimName": self._settings.models_claim}}
         return volumes
 
+    def _advise(self) -> Advice:
+        """Tell a verifier behind the router where to ask for the endpoint's context.
+
+        It names Services and no pods, so that scaling changes no pod's template.
+        """
+        if self._cluster.router is None or not self._is_routed or self._service.kind != SPARK:
+            return Advice()
+        names = dict.fromkeys((self._cluster.router.routes_to[0], self._service.name))
+        groups = [_Service(self._cluster, self._cluster.services[name]) for name in names]
+        return Advice(peer_urls=tuple(f"http://{group._name}-ready:{group._ports['port']}" for group in groups))
+
     def _container(self, replica: Replica, master: str) -> Object:
         service = self._service
         settings = self._settings
@@ -432,7 +446,7 @@ class _Service(_Component):
         if service.option("--answers-folder") and not self._in_sets:
             fields["DSPARK_REPLICA"] = f"metadata.labels['{GROUP_INDEX if in_leader_worker_set else POD_INDEX}']"
             words = _with_own_answers_folder(words, replica)
-        variables = command.env
+        variables = self._advise().as_variables() | command.env
         if service.kind == VLLM:
             drain = {DRAIN_VARIABLE: str(self._cluster.deadlines.stop_s), DRAIN_MARKER_VARIABLE: DRAIN_MARKER}
             variables = drain | variables

@@ -1,0 +1,61 @@
+"""Says which changes of a running cluster will make requests fail. Nothing here contacts a host."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from dspark.app.launcher.changes import Changes, Match, usable_ports
+from dspark.app.launcher.cluster import ROUTER, WORKER, Cluster
+from dspark.app.launcher.replica_runner import ReplicaRunner
+
+
+def describe_closed_ports(changes: Changes) -> list[str]:
+    """Return a line for each endpoint that goes away, or whose port goes to another role."""
+    lines = []
+    vacating = set()
+    for replica in changes.starting:
+        for holder in changes.find_port_holders(replica):
+            if holder.replica.service.kind != WORKER:
+                vacating.add(holder)
+                lines.append(
+                    f"new requests to {holder.address} fail while that port goes from {holder.name} to {replica.name}"
+                )
+    for runner in changes.removed:
+        if _is_endpoint(runner) and runner not in vacating:
+            lines.append(f"new requests to {runner.address} fail once {runner.name} has been removed")
+    return lines
+
+
+def describe_restarts(cluster: Cluster, replaced: Sequence[Match]) -> list[str]:
+    """Return a line for each replaced role that clients reach directly, so that nothing can take its requests."""
+    lines = []
+    for match in replaced:
+        runner = match.runner
+        if not _is_endpoint(runner):
+            continue
+        keeps_port = "port" in usable_ports(cluster, match.replica, runner)
+        if not keeps_port or match.replica.service.option("--host") != runner.replica.service.option("--host"):
+            lines.append(f"new requests to {runner.address} fail once {runner.name} stops, since its address changes")
+        elif runner.replica.service.kind != ROUTER:  # a router hands its port over
+            lines.append(f"new requests to {runner.address} fail while {runner.name} restarts, since it has no router")
+    return lines
+
+
+def find_only_routed(cluster: Cluster, replaced: Sequence[Match]) -> Match | None:
+    """Return the router's only replica, if that serves and is replaced."""
+    serving = (match for match in replaced if match.runner.is_serving and match.runner.seat is not None)
+    return next((match for match in serving if cluster.routed_replicas == [match.replica]), None)
+
+
+def describe_only_routed(runner: ReplicaRunner, obstacle: str) -> str:
+    """Return the warning for the router's only replica. Without an `obstacle`, its host is yet to be measured."""
+    outage = f"new requests fail while {runner.name} restarts, since it is the only one"
+    if obstacle:
+        return f"{outage}, and its successor cannot start first: {obstacle}"
+    return f"{outage}, unless its host has the RAM to start its successor first"
+
+
+def _is_endpoint(runner: ReplicaRunner) -> bool:
+    """Return whether clients send their requests to this role's own address."""
+    service = runner.replica.service
+    return runner.is_serving and (service.kind == ROUTER or (service.is_group and runner.seat is None))

@@ -1,0 +1,92 @@
+"""Decides whether a replica's *successor* can start while that replica still serves.
+
+The endpoint then keeps its capacity during a rollout, and even a single replica is replaced without an outage. A
+successor needs a seat at the router, free ports, and RAM for a second copy of the replica on each of its hosts.
+A replica on a GPU has none, because it has planned for all of that GPU's VRAM.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from dspark.app.launcher import resources
+from dspark.app.launcher.cluster import SPARK, Cluster, Replica
+from dspark.app.launcher.preflight import Preflight
+from dspark.app.launcher.replica_runner import ReplicaRunner, Shared
+from dspark.app.launcher.role_commands import Layout
+from dspark.app.router.config import SEATS
+from dspark.errors import UserError
+
+RAM_FACTOR = 1.25
+"""The RAM that a successor may need while it loads, relative to its weights or to what its predecessor holds."""
+RAM_MARGIN_BYTES = resources.GIB
+
+
+@dataclass(frozen=True, slots=True)
+class Room:
+    """Whether a successor can start first. If it cannot, `obstacle` says why.
+
+    `predecessor_ram_bytes` is the RAM on its first host that becomes free when the old replica has ended.
+    """
+
+    obstacle: str = ""
+    predecessor_ram_bytes: int = 0
+
+
+def find_obstacle(cluster: Cluster, replica: Replica, predecessor: ReplicaRunner) -> str:
+    """Return what the file has against starting `replica` beside its predecessor, or an empty text."""
+    service = replica.service
+    obstacles = {
+        "it is not behind a router": predecessor.seat is None or replica not in cluster.routed_replicas,
+        "it runs vLLM, which sizes itself": service.kind != SPARK,
+        "its GPU has no room for a second copy": service.on_gpu,
+        "other machines hold its layers": service.is_spread,
+        "the file gives it a fixed port": any(replica.ports.values()),
+        "only one process can use its `answers_folder`": "--answers-folder" in service.options,
+    }
+    return next((text for text, holds in obstacles.items() if holds), "")
+
+
+async def measure_room(shared: Shared, preflight: Preflight, replica: Replica, predecessor: ReplicaRunner) -> Room:
+    """Return whether `replica` can start now, beside its predecessor."""
+    if obstacle := find_obstacle(preflight.layout.cluster, replica, predecessor):
+        return Room(obstacle)
+    if len([runner for runner in shared.runners if runner.seat is not None]) >= SEATS:
+        return Room("the router has no free seat")
+    held_bytes = {}
+    for host in dict.fromkeys(replica.ranks):
+        weight_bytes = preflight.count_weight_bytes(replica, host)
+        try:
+            ram = await preflight.measure_ram(replica, host, _list_processes(shared.runners, host))
+        except UserError as error:
+            return Room(f"the RAM of {host} cannot be measured ({error})")
+        if not weight_bytes:
+            return Room(f"its weights may be on a GPU of {host}")
+        held_bytes[host] = ram["resident_bytes"].get(predecessor.name, 0)
+        needed_bytes = RAM_FACTOR * max(weight_bytes, held_bytes[host]) + RAM_MARGIN_BYTES
+        if needed_bytes > ram["free_bytes"]:
+            sizes = f"{ram['free_bytes'] / resources.GIB:.1f} of the {needed_bytes / resources.GIB:.1f} GiB"
+            return Room(f"{host} has only {sizes} of RAM that a second copy needs")
+    return Room(predecessor_ram_bytes=held_bytes[replica.ranks[0]])
+
+
+async def lay_out(shared: Shared, layout: Layout, replica: Replica, predecessor: ReplicaRunner) -> Layout:
+    """Return a layout in which `replica` has other ports and another workers file than its predecessor.
+
+    Raises UserError if its host cannot reserve the ports.
+    """
+    host = replica.ranks[0]
+    link = shared.links[host]
+    ports = {}
+    for key in replica.ports:
+        given_address = replica.service.option("--host") if key == "port" else None
+        ports[key] = await link.hold(given_address or layout.sites[host].address, 0, True)
+    await link.call("hand_over")
+    uses_spare_files = not predecessor.layout.uses_spare_files
+    return replace(layout, ports=layout.ports | {replica.name: ports}, uses_spare_files=uses_spare_files)
+
+
+def _list_processes(runners: Sequence[ReplicaRunner], host: str) -> dict[str, list[int]]:
+    """Return the process ids of each replica on a host."""
+    return {runner.name: runner.list_pids(host) for runner in runners if host in runner.replica.ranks}

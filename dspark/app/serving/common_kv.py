@@ -1,0 +1,177 @@
+"""Gives the replicas of one endpoint the same context and the same type of KV cache.
+
+Left alone, each replica would choose both from the memory that it finds. One prompt would then fit some replicas and
+not others, and streams could not move. So whoever starts a replica gives it `Advice`: the values of the replicas that
+serve, or the URLs at which to ask for them. The replica adapts its slots and its prefix cache to its memory instead.
+
+Invariants:
+
+- An option that the user has given wins.
+- Advice is binding only for a replica that has served the same weights with those values. Any other replica falls back
+  to what fits, so advice never prevents a first start. Its supervisor then lowers the others to match.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from http.client import HTTPException
+from typing import TYPE_CHECKING, Any
+
+from dspark.app.console import say
+from dspark.errors import UserError
+from dspark.process import http_client
+from dspark.startup.request import AUTO, MemoryRequest, given_or
+
+if TYPE_CHECKING:
+    from dspark.startup.pair import Pair
+    from dspark.startup.plan import Plan
+
+    Planner = Callable[[Pair, MemoryRequest, Callable[[str], None]], tuple[Pair, Plan]]
+
+VARIABLE = "DSPARK_COMMON_KV_CACHE"
+"""This is a variable and no option, because a host with an earlier release would refuse an option."""
+WEIGHTS_FACT = "target_identity"
+"""The field of a verifier's /ready with the digest of its weights, which it also sends in HELLO."""
+TEMPLATE_FACT = "template_digest"
+DEFAULTS_FACT = "defaults_digest"
+PEER_TIMEOUT_S = 2.0
+MAX_PEER_URLS = 8
+"""This bounds the delay of a start while the other hosts are down."""
+
+
+@dataclass(frozen=True, slots=True)
+class KvSettings:
+    """The two choices of the memory planner that clients can notice."""
+
+    context_tokens: int
+    is_int8: bool
+
+    @classmethod
+    def of(cls, facts: Mapping[str, Any]) -> KvSettings | None:
+        """Return the settings in the `facts` of a replica's /ready, or None if it does not report them."""
+        if "max_context" not in facts or "kv_cache_dtype" not in facts:
+            return None
+        return cls(facts["max_context"], facts["kv_cache_dtype"] == "int8")
+
+    def __str__(self) -> str:
+        context = f"a context of {self.context_tokens:,} tokens"
+        return f"{context} and an 8-bit KV cache" if self.is_int8 else context
+
+
+def find_common(all_facts: Iterable[Mapping[str, Any]]) -> KvSettings | None:
+    """Return the settings for which all these replicas have memory, or None if none reports any."""
+    reported = [settings for facts in all_facts if (settings := KvSettings.of(facts))]
+    if not reported:
+        return None
+    return KvSettings(min(one.context_tokens for one in reported), any(one.is_int8 for one in reported))
+
+
+def takes_advice(facts: Mapping[str, Any]) -> bool:
+    """Return whether a replica's release reads `VARIABLE`. The same release has introduced `TEMPLATE_FACT`."""
+    return TEMPLATE_FACT in facts
+
+
+@dataclass(frozen=True, slots=True)
+class Advice:
+    """What a starting replica is told of the other replicas of its endpoint.
+
+    Attributes:
+        settings: what they serve with.
+        binding_for: the digest of the weights with which this replica has had those settings. If it loads the same
+            weights, it keeps the settings however little memory is free.
+        peer_urls: the replicas to ask instead, where no supervisor knows the settings.
+        predecessor_ram_bytes: the RAM of the replica that this one replaces, which still runs.
+    """
+
+    settings: KvSettings | None = None
+    binding_for: str | None = None
+    peer_urls: tuple[str, ...] = ()
+    predecessor_ram_bytes: int = 0
+
+    @classmethod
+    def from_facts(cls, peers: Iterable[Mapping[str, Any]], earlier: Mapping[str, Any]) -> Advice:
+        """Return the advice for a replica beside these serving `peers`. `earlier` are the facts of its last process."""
+        common = find_common(peers)
+        if common is None:  # the others may be starting too, and then they choose what they had
+            return cls(KvSettings.of(earlier))
+        return cls(common, earlier.get(WEIGHTS_FACT) if common == KvSettings.of(earlier) else None)
+
+    @classmethod
+    def read(cls, environment: Mapping[str, str] = os.environ) -> Advice:
+        """Return the advice in this process's environment. Fields of a later release are ignored. Raises UserError."""
+        try:
+            fields = json.loads(environment.get(VARIABLE) or "{}")
+            given = fields.get("settings")
+            settings = KvSettings(int(given["context_tokens"]), bool(given["is_int8"])) if given else None
+            peer_urls = tuple(fields.get("peer_urls", ()))
+            return cls(settings, fields.get("binding_for"), peer_urls, int(fields.get("predecessor_ram_bytes", 0)))
+        except (ValueError, TypeError, KeyError, AttributeError):
+            raise UserError(f"{VARIABLE} is not as the launcher sets it: remove it from the environment") from None
+
+    def as_variables(self) -> dict[str, str]:
+        fields = {name: value for name, value in asdict(self).items() if value}
+        return {VARIABLE: json.dumps(fields, separators=(",", ":"))} if fields else {}
+
+
+def plan_like_peers(make_plan: Planner, pair: Pair, request: MemoryRequest, advice: Advice) -> tuple[Pair, Plan]:
+    """Plan with the advised settings as far as `request` leaves them open and they fit. Raises UserError."""
+    settings = advice.settings or _ask_peers(advice.peer_urls, pair)
+    if settings is None:
+        return make_plan(pair, request, say)
+    if settings.is_int8 and request.allows_int8_kv_cache:
+        pair = _with_int8_kv_cache(pair)
+        request = replace(request, allows_int8_kv_cache=False)
+    same_context = request
+    model_tokens = pair.engine.description.max_context
+    longest_tokens = min(model_tokens, given_or(request.kv_cache_tokens, model_tokens))
+    if request.max_context is AUTO and settings.context_tokens <= longest_tokens:
+        same_context = replace(request, max_context=settings.context_tokens)
+    same_settings = replace(same_context, allows_int8_kv_cache=False)
+    if same_settings == request:
+        return make_plan(pair, request, say)
+
+    announcement = f"planning for {settings}, like the endpoint's other replicas"
+    if advice.binding_for and advice.binding_for == _digest_weights(pair):
+        say(announcement)
+        return make_plan(pair, same_settings, say)
+    for trial in dict.fromkeys((same_settings, same_context)):
+        lines = [announcement] if trial == same_settings else []
+        with suppress(UserError):
+            fitted_pair, plan = make_plan(pair, trial, lines.append)
+            if plan.fits:
+                say(*lines)
+                return fitted_pair, plan
+    say(f"warning: the endpoint's other replicas have {settings}, for which this one has too little memory")
+    return make_plan(pair, request, say)
+
+
+def _ask_peers(urls: Iterable[str], pair: Pair) -> KvSettings | None:
+    """Return the settings of the first replica that serves the same weights."""
+    for url in urls:
+        with suppress(OSError, HTTPException, ValueError, KeyError, TypeError):  # it is down, or no dspark verifier
+            with http_client.request(f"{url}/ready", timeout_s=PEER_TIMEOUT_S) as answer:
+                facts = json.load(answer)["engine"]
+            if facts[WEIGHTS_FACT] == _digest_weights(pair):
+                return KvSettings.of(facts)
+    return None
+
+
+def _digest_weights(pair: Pair) -> str | None:
+    """Return the digest of the target's weights, or None if they have yet to be downloaded."""
+    return pair.target.outline.identity() if pair.target.located.files.is_whole else None
+
+
+def _with_int8_kv_cache(pair: Pair) -> Pair:
+    """Return the pair with an 8-bit KV cache if it can have one. Further ranks would not learn of the change."""
+    from dspark.startup import steps
+
+    engine = pair.engine
+    if engine.options.process_count == 1:
+        options = replace(engine.options, engine=engine.name, kv_cache_dtype="int8")
+        with suppress(UserError):
+            return replace(pair, target=steps.describe(pair.target.located, options))
+    return pair
