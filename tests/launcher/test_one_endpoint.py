@@ -1,5 +1,6 @@
 """Replicas behind one router agree, and a rollout keeps their capacity. The hosts are simulated."""
 
+import asyncio
 import json
 
 import pytest
@@ -13,6 +14,7 @@ from tests.launcher.simulation import TWO_HOSTS, simulated
 pytestmark = pytest.mark.system
 
 GIB = 1 << 30
+NETWORK = {"network": "10.0.0.0/24"}
 ONE_GROUP = {"one": {"ranks": ["a"]}}
 THREE_GROUPS = TWO_HOSTS["groups"] | {"three": {"ranks": ["c"]}}
 
@@ -98,14 +100,14 @@ async def test_scaling_keeps_one_context(cluster, machines):
     a, b, c = machines
     a.affordable = KvSettings(40960, is_int8=False)
     c.affordable = KvSettings(8192, is_int8=False)
-    await cluster.launch(groups=ONE_GROUP)
-    assert await cluster.apply() == ""
+    await cluster.launch(groups=ONE_GROUP, **NETWORK)
+    assert await cluster.apply(**NETWORK) == ""
     assert a.serving == b.serving == [(40960, "auto")]
     assert len(a.verifiers) == len(b.verifiers) == 1
-    assert await cluster.apply(groups=THREE_GROUPS) == ""
+    assert await cluster.apply(groups=THREE_GROUPS, **NETWORK) == ""
     assert a.serving == b.serving == c.serving == [(8192, "auto")]
     assert "warning: a replica behind the router has a context of 8,192 tokens, so one, two must" in cluster.log
-    assert await cluster.apply() == ""
+    assert await cluster.apply(**NETWORK) == ""
     assert await cluster.begin("restart", "two") == ""
     assert a.serving == b.serving == [(8192, "auto")]
 
@@ -176,7 +178,7 @@ async def test_another_template_stops_no_launch_but_holds_back_a_replica_that_ha
 async def test_a_successor_serves_before_the_only_replica_stops(cluster, machines):
     a = machines[0]
     a.free_bytes = 4 * GIB
-    await cluster.launch(groups=ONE_GROUP, deadlines=PATIENT | {"stop_s": 0})
+    await cluster.launch(groups=ONE_GROUP, deadlines=PATIENT | {"stop_s": 1})
     (old,) = a.verifiers
     cluster.a.drained.clear()
     applying = cluster.apply(groups=ONE_GROUP, slots=5)
@@ -185,6 +187,7 @@ async def test_a_successor_serves_before_the_only_replica_stops(cluster, machine
     assert list(cluster.a.seats.values()) == [f"http://127.0.0.1:{new.port}"]
     assert new.values("--workers-file") != old.values("--workers-file")
     assert Advice.read(new.env).predecessor_ram_bytes == 2 * GIB
+    await asyncio.sleep(1.01)  # the drain outlasts stop_s
     cluster.a.drained.set()
     assert await applying == ""
     assert "new requests fail" not in cluster.log
@@ -250,7 +253,7 @@ async def test_the_plan_warns_of_an_endpoint_that_moves_or_goes_away(cluster, ma
 
 @simulated
 async def test_ucx_is_checked_with_each_services_own_variables_before_a_worker_stops(cluster, machines):
-    fields = {"groups": ONE_GROUP, "secrets": {"secret_file": "secret"}, "network": "10.0.0.0/24"}
+    fields = {"groups": ONE_GROUP, "secrets": {"secret_file": "secret"}}
     await cluster.launch(**fields)
     pool = {"hosts": ["a"], "transport": "ucx", "env": {"UCX_TLS": "tcp,self"}}
     error = await cluster.apply(**fields, workers={"pool": pool})
