@@ -184,8 +184,13 @@ def _allow_growth(model: ResolvedModel, workers: int, options: ModelOptions) -> 
     """Return the model with the largest sizes that other machines could allow. The planned ones become its limits."""
     from dspark.startup import steps
 
+    if not model.pair.engine.supports_pipeline_parallel:
+        return model
     worker_options = process_setup.draft_engine_options(options)
-    plan = steps.plan_last_stage(model.pair, memory_request(options), worker_options, workers)
+    try:
+        plan = steps.plan_last_stage(model.pair, memory_request(options), worker_options, workers)
+    except UserError:  # this machine is too small for the drafter's cache, whatever the others have
+        return model
     planned = model.planned
     slots = max(planned.slots, plan.slots)
     context_tokens = max(planned.context_tokens, plan.context.tokens)
@@ -208,7 +213,7 @@ def _allow_preferred_context(model: ResolvedModel, workers: int) -> ResolvedMode
     engine = model.pair.engine
     pool_tokens = min(given_or(options.kv_cache_tokens, PREFERRED_CONTEXT_TOKENS), PREFERRED_CONTEXT_TOKENS)
     is_short = options.max_context is AUTO and model.max_context < min(pool_tokens, engine.description.max_context)
-    if not (is_short and engine.supports_pipeline_parallel):
+    if not is_short:
         return model
     return _allow_growth(model, workers, replace(options, kv_cache_tokens=pool_tokens))
 
