@@ -49,11 +49,29 @@ class Batch:
             rows += width(proposal)
         return rows
 
-    def count_answer_rows(self) -> int:
-        """Return how many rows belong to answers under way. They come first, and no pass may end before their end."""
-        return self.decode_rows() + sum(chunk for sequence, chunk in self.prefilling if sequence.catching_up)
+    def run_until_arrival(
+        self,
+        target: InterruptibleTarget,
+        cache: Any,
+        tap_layers: abc.Sequence[int],
+        has_arrivals: abc.Callable[[], bool],
+    ) -> ForwardResult:
+        """Run the pass, but end it early if something waits for it. The batch then keeps only what was computed.
 
-    def keep_rows(self, row_count: int) -> None:
+        The rows of answers under way come first, and are always computed.
+        """
+        answer_rows = self.decode_rows() + sum(chunk for sequence, chunk in self.prefilling if sequence.catching_up)
+        result = target.forward(
+            cache,
+            self.segments(),
+            tap_layers=tap_layers,
+            logit_rows=self.logit_rows(),
+            should_stop=lambda row_count: row_count > answer_rows and has_arrivals(),
+        )
+        self._keep_rows(len(result.taps))
+        return result
+
+    def _keep_rows(self, row_count: int) -> None:
         """Shorten or take out the chunks after the first `row_count` rows, which a later step then computes."""
         rows_left = row_count - self.decode_rows()
         kept = []

@@ -36,7 +36,7 @@ from typing import cast
 
 from dspark.errors import GroupBrokenError
 from dspark.images.interface import ImageError
-from dspark.models.segments import ForwardResult, Target
+from dspark.models.segments import Target
 from dspark.process.device_health import is_out_of_memory
 from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logprobs import LogprobReader
@@ -422,7 +422,9 @@ class Engine:
         batch = self.current_step.batch
         try:
             if batch.prefilling and self.model.description.pipeline_stages > 1:
-                self.current_step.result = self._forward_until_arrival(batch)
+                self.current_step.result = batch.run_until_arrival(
+                    cast(InterruptibleTarget, self.model), self.cache.kv_cache, self._tap_layers, self.has_arrivals
+                )
             else:
                 self.current_step.result = self.model.forward(
                     self.cache.kv_cache, batch.segments(), tap_layers=self._tap_layers, logit_rows=batch.logit_rows()
@@ -434,19 +436,6 @@ class Engine:
             self._shrink_batch(batch)
             return Stage.VERIFY if batch.decoding or batch.prefilling else Stage.RECORD
         return Stage.JUDGE
-
-    def _forward_until_arrival(self, batch: Batch) -> ForwardResult:
-        """Run a pipeline's long pass, but end it early if an event waits. The batch keeps what has been computed."""
-        answer_rows = batch.count_answer_rows()
-        result = cast(InterruptibleTarget, self.model).forward(
-            self.cache.kv_cache,
-            batch.segments(),
-            tap_layers=self._tap_layers,
-            logit_rows=batch.logit_rows(),
-            should_stop=lambda row_count: row_count > answer_rows and self.has_arrivals(),
-        )
-        batch.keep_rows(len(result.taps))
-        return result
 
     def _judge(self) -> Stage:
         """Accept drafts, sample the token after them, and read the logprobs."""

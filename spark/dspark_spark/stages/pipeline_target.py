@@ -82,6 +82,29 @@ class _MicroBatch:
     """The input of the host's layers, once it has arrived."""
 
 
+def _feed(
+    batches: Sequence[_MicroBatch],
+    send: Callable[[_MicroBatch], None],
+    stage_count: int,
+    should_stop: Callable[[int], bool] | None,
+) -> Iterator[_MicroBatch]:
+    """Send the micro-batches into the pipeline, and yield each when it is the host's turn to finish it.
+
+    What has been sent cannot be taken back, because it advances recurrent states. So a pass that may stop has no more
+    under way than keeps the pipeline full.
+    """
+    max_in_flight = micro_batches.count_in_flight(stage_count) if should_stop else len(batches)
+    in_flight: deque[_MicroBatch] = deque()
+    for batch in batches:
+        if len(in_flight) == max_in_flight:
+            yield in_flight.popleft()
+            if should_stop and should_stop(batch.rows.start):
+                break
+        send(batch)
+        in_flight.append(batch)
+    yield from in_flight
+
+
 class PipelineTarget(CacheLeader):
     """A `SavingTarget` and a `WindowTarget`. Every method raises GroupBrokenError once a pipeline stage has failed.
 
@@ -152,11 +175,15 @@ class PipelineTarget(CacheLeader):
             if not ((wanted >= 0) & (wanted < len(embedded))).all():
                 raise ValueError(f"logits are asked of a row outside the {len(embedded)} of the pass")
             batches = self._split(cache, segments, list(tap_layers), len(embedded))
+
+            def send(batch: _MicroBatch) -> None:
+                self._send(batch, 0, embedded[batch.rows.start : batch.rows.stop].tobytes())
+
             if len(batches) == 1:
-                self._send(batches[0], 0, embedded.tobytes())
+                send(batches[0])
                 result = self._finish_one(batches[0], wanted)
             else:
-                result = self._finish_all(self._feed(batches, embedded, should_stop), wanted)
+                result = self._finish_all(_feed(batches, send, len(self.stages), should_stop), wanted)
         self._record_pass(time.perf_counter() - started_s)
         return result
 
@@ -207,25 +234,6 @@ class PipelineTarget(CacheLeader):
             _MicroBatch(plans.Forward(cache.name, part, logit_rows=[]), tap_layers, range(start, end))
             for part, (start, end) in zip(parts, pairwise(bounds), strict=True)
         ]
-
-    def _feed(
-        self, batches: Sequence[_MicroBatch], embedded: np.ndarray, should_stop: Callable[[int], bool] | None
-    ) -> Iterator[_MicroBatch]:
-        """Send the micro-batches into the pipeline, and yield each when it is the host's turn to finish it.
-
-        What has been sent cannot be taken back, because it advances recurrent states. So a pass that may stop has no
-        more under way than keeps the pipeline full.
-        """
-        max_in_flight = micro_batches.count_in_flight(len(self.stages)) if should_stop else len(batches)
-        in_flight: deque[_MicroBatch] = deque()
-        for batch in batches:
-            if len(in_flight) == max_in_flight:
-                yield in_flight.popleft()
-                if should_stop and should_stop(batch.rows.start):
-                    break
-            self._send(batch, 0, embedded[batch.rows.start : batch.rows.stop].tobytes())
-            in_flight.append(batch)
-        yield from in_flight
 
     def _send(self, batch: _MicroBatch, index: int, residual: bytes) -> None:
         """Hand a micro-batch to the pipeline stage `index`, and have its reply handed to the next one."""
