@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from dspark.app.options.common import Json, Target
-from dspark.app.serving import cores
+from dspark.app.options.settings import Link
+from dspark.app.serving import cores, link_keys
 
 if TYPE_CHECKING:
     from dspark_proto.conformance import Peer
@@ -42,6 +43,25 @@ def conformance_run(
     facts: Annotated[
         Path | None, typer.Option(help="A JSON file with the identities of the program under test; `facts` prints one.")
     ] = None,
+    secret_file: Annotated[
+        Path | None, typer.Option(help="With --drafter: the file with the secret that it asks for.")
+    ] = None,
+    curve_secret_key: Annotated[
+        Path | None,
+        typer.Option(help="With --drafter: the file with the secret CURVE key of a verifier that it admits."),
+    ] = None,
+    curve_server_key: Annotated[
+        Path | None, typer.Option(help="With --drafter: the file with its public CURVE key.")
+    ] = None,
+    tls_ca: Annotated[
+        Path | None, typer.Option(help="With --drafter tls+tcp://: the PEM file of your private CA.")
+    ] = None,
+    tls_certificate: Annotated[
+        Path | None, typer.Option(help="With --tls-ca: the PEM file of a verifier's certificate.")
+    ] = None,
+    tls_key: Annotated[
+        Path | None, typer.Option(help="With --tls-ca: the PEM file of that certificate's private key.")
+    ] = None,
     case: Cases = None,
     exclude: Annotated[
         list[str] | None, typer.Option(help="Leave out this case or family of cases; repeat it for more.")
@@ -67,6 +87,16 @@ def conformance_run(
 
     if sum((own, own_worker, own_verifier, drafter is not None, listen is not None)) != 1:
         raise typer.BadParameter("give one of --self, --worker, --verifier, --drafter, --listen")
+    link = Link(
+        secret_file=secret_file,
+        curve_secret_key=curve_secret_key,
+        curve_server_key=curve_server_key,
+        tls_ca=tls_ca,
+        tls_certificate=tls_certificate,
+        tls_key=tls_key,
+    )
+    if drafter is None and link != Link():
+        raise typer.BadParameter("--secret-file, --curve-* and --tls-* need --drafter")
     options = runs.RunOptions(
         tuple(case or ()), tuple(transport or ()), known_failures, strict, as_json, report, tuple(exclude or ())
     )
@@ -80,7 +110,7 @@ def conformance_run(
     if own_verifier:
         raise typer.Exit(runs.run_peers(_own_verifiers, Role.VERIFIER, options, typer.echo))
     testee = (
-        runs.remote_drafter(drafter, facts, max_wait)
+        runs.remote_drafter(drafter, facts, max_wait, link_keys.link_security(link))
         if drafter is not None
         else runs.remote_verifier(listen or "", facts, max_wait)
     )

@@ -14,7 +14,7 @@ from typing import Any
 
 from dspark.errors import UserError
 from dspark.lab.conformance.progress import Progress, tell
-from dspark_proto import LocalProtocolError
+from dspark_proto import ErrorCode, LocalProtocolError
 from dspark_proto.conformance import (
     Case,
     ExitCode,
@@ -44,10 +44,12 @@ from dspark_proto.conformance import (
     select,
     summary,
 )
+from dspark_proto.conformance.admission import find_secret_refusal
 from dspark_proto.conformance.open_transport import SCHEMES, unavailable, why_silent
 from dspark_proto.conformance.report import where
 from dspark_proto.transports import TransportError
-from dspark_proto.transports.endpoint import parse_address
+from dspark_proto.transports.endpoint import parse_address, scheme_of
+from dspark_proto.transports.security import NO_SECURITY, Security, check_fits
 from dspark_proto.transports.text_file import TextFileError, decode
 
 
@@ -65,6 +67,12 @@ class RunOptions:
 
 
 Say = Callable[[str], None]
+
+_SECRET_PROBLEMS = {
+    ErrorCode.AUTH_REQUIRED: "the drafter asks for a secret: give its file with --secret-file",
+    ErrorCode.AUTH_FAILED: "the drafter refuses the proof of the secret: give --secret-file the drafter's own secret",
+    ErrorCode.AUTH_UNSUPPORTED: "the drafter has no secret: leave out --secret-file, and `secret` in the facts file",
+}
 
 
 def run_own(own: Callable[[], Sequence[Peer]], options: RunOptions, say: Say) -> ExitCode:
@@ -103,6 +111,8 @@ def run_testee(testee: Testee, name: str, options: RunOptions, say: Say) -> Exit
         known, cases = _checked(options, testee.role)
         if testee.role is Role.DRAFTER:
             reach(testee)
+            if refusal := find_secret_refusal(testee):
+                raise UserError(f"{name}: {_SECRET_PROBLEMS[refusal]}")
         with Progress(len(cases)) as progress:
             results = run(testee, cases, progress)
     except TransportError as error:
@@ -141,13 +151,18 @@ def _chosen(patterns: tuple[str, ...], role: Role | None = None, option: str = "
     return select(role, patterns)
 
 
-def remote_drafter(address: str, facts: Path | None, max_wait_s: int | None) -> Testee:
-    """A drafter that listens at `address`; its facts come from a file."""
+def remote_drafter(
+    address: str, facts: Path | None, max_wait_s: int | None, security: Security = NO_SECURITY
+) -> Testee:
+    """A drafter that listens at `address`; its facts come from a file, and a secret in `security` replaces theirs."""
     if facts is None:
         raise UserError("--facts: give a file with the drafter's identities; `dspark conformance facts` prints one")
     try:
-        testee = RemoteDrafter(address, _facts(facts, max_wait_s))
+        testee = RemoteDrafter(address, _facts(facts, max_wait_s), security)
         parse_address(address)
+        check_fits(address, security)
+        if secret := security.psk():
+            testee.facts = replace(testee.facts, secret=secret, binding=testee.facts.binding or scheme_of(address))
         return testee
     except (Unreachable, TransportError) as error:
         raise UserError(f"--drafter {error}") from None

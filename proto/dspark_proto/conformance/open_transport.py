@@ -7,7 +7,8 @@ from contextlib import suppress
 from typing import Final
 
 from ..transports import ClientTransport, ServerTransport, opening
-from ..transports.endpoint import parse_address
+from ..transports.endpoint import TLS_TCP, parse_address
+from ..transports.security import NO_SECURITY, Security
 from .verdicts import Unreachable
 
 LOOPBACK: Final = {
@@ -34,10 +35,12 @@ _GREETINGS: Final = {
 def transport_of(address: str) -> str:
     """The transport that an address belongs to. Raises :class:`Unreachable` for an unknown scheme."""
     scheme = address.partition("://")[0]
+    if scheme == TLS_TCP:
+        return "tcp"  # the same stream, inside TLS
     for name, loopback in LOOPBACK.items():
         if loopback.startswith(f"{scheme}://"):
             return name
-    raise Unreachable(f"{address}: the harness speaks tcp:// (ZeroMQ), plain+tcp:// and ucx://")
+    raise Unreachable(f"{address}: the harness speaks tcp:// (ZeroMQ), plain+tcp://, tls+tcp:// and ucx://")
 
 
 def why_silent(address: str) -> str:
@@ -53,9 +56,17 @@ def why_silent(address: str) -> str:
     if greeting not in _GREETINGS:
         return "the port belongs to another kind of server"
     scheme, sign = _GREETINGS[greeting]
+    if where.scheme == TLS_TCP and not greeting:
+        return "the port is open: check that both ends use TLS, with certificates of one CA, and see the drafter's log"
     if scheme != where.scheme:
         return f"the port is open and {sign}: try {scheme}{address.removeprefix(where.scheme)}"
-    return "the port is open: see the drafter's log, and run it without TLS or CURVE"
+    if scheme == "tcp":
+        remedy = "if it uses CURVE, give --curve-server-key, and a --curve-secret-key that it knows"
+    elif scheme == "plain+tcp":
+        remedy = "if it uses TLS, give tls+tcp:// with --tls-ca, --tls-certificate and --tls-key"
+    else:
+        return "the port is open: see the drafter's log"
+    return f"the port is open: see the drafter's log; {remedy}"
 
 
 def unavailable(transport: str) -> str:
@@ -71,9 +82,9 @@ def unavailable(transport: str) -> str:
     return ""
 
 
-def open_client(address: str) -> ClientTransport:
+def open_client(address: str, security: Security = NO_SECURITY) -> ClientTransport:
     """Connect to a drafter."""
-    return opening.open_client(address)
+    return opening.open_client(address, security)
 
 
 def open_server(address: str) -> ServerTransport:

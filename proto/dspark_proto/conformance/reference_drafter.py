@@ -18,6 +18,7 @@ from ..messages import StepItem
 from ..negotiation import HelloParameters
 from ..philox import DrawKey, drawn
 from ..registry import Lane
+from ..states import DrafterState
 from .drafted_rows import TOTAL, DraftedRow, filler, one_hot, pack
 
 _KEY = Struct("<QIIQQQ")
@@ -51,6 +52,8 @@ class ReferenceDrafter:
         frames: list[bytes] = []
         for event in self.connection.receive(frame, now_ns):
             frames += [bytes(one) for one in self._on(event, now_ns)]
+        if self.connection.state is DrafterState.CHALLENGED:  # a HELLO has ended the connection, and had no event yet
+            self._unused_rows = 0
         return [bytes(one) for one in self.connection.frames_to_send()] + frames
 
     def expire(self, now_ns: int) -> list[bytes]:

@@ -11,6 +11,7 @@ from typing import Protocol
 
 from ..facts_file import Facts
 from ..transports.inproc import InprocServer
+from ..transports.security import NO_SECURITY, Security
 from .clock import RealClock, VirtualClock
 from .links import ClientLink, Link, ServerLink
 from .lockstep import LockstepServer
@@ -87,18 +88,22 @@ class InProcess:
 
 
 class RemoteDrafter:
-    """A drafter that listens at ``address``; each case is a new connection."""
+    """A drafter that listens at ``address``; each case is a new connection.
+
+    ``security`` has the harness's TLS or CURVE files. A shared secret belongs in ``facts``.
+    """
 
     role = Role.DRAFTER
 
-    def __init__(self, address: str, facts: Facts) -> None:
+    def __init__(self, address: str, facts: Facts, security: Security = NO_SECURITY) -> None:
         self.transport = transport_of(address)
         self.facts = facts
         self.address = address
+        self._security = security
 
     def connect(self) -> Link:
         """Open a new connection to the drafter."""
-        link = ClientLink(open_client(self.address), RealClock())
+        link = ClientLink(open_client(self.address, self._security), RealClock())
         link.stream = self.transport in STREAMS
         return link
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from secrets import token_bytes
 from typing import Any
 
 from ...auth import Authentication
+from ...buffers import Buffer
 from ...frame import encode_frame
 from ...hello import Accept, Challenge, Hello, Reject
 from ...limits import AUTH_NONCE_BYTES
@@ -35,15 +37,15 @@ class Handshake:
         """What the harness offers."""
         return self.facts.parameters(self._wire.epoch)
 
-    def answer_to(self, hello: Hello | bytes) -> Accept | Reject:
+    def answer_to(self, hello: Hello | bytes, encode: Callable[[Hello], Buffer] = encode_frame) -> Accept | Reject:
         """Send a HELLO, with a proof where the facts have a secret, and take what comes; every older slot is dead.
 
-        A HELLO that is given as bytes goes out as it is.
+        A HELLO that is given as bytes goes out as it is. ``encode`` makes the frames of any other.
         """
         self.slots.clear()
         if self.facts.secret and isinstance(hello, Hello) and not hello.auth:
-            return self._proven_answer(replace(hello, auth=token_bytes(AUTH_NONCE_BYTES)))
-        self._wire.send(hello if isinstance(hello, bytes) else encode_frame(hello))
+            return self._proven_answer(replace(hello, auth=token_bytes(AUTH_NONCE_BYTES)), encode)
+        self._wire.send(hello if isinstance(hello, bytes) else encode(hello))
         frame, raw = self._wire.next("ACCEPT or REJECT")
         message = frame.message
         if not isinstance(message, Accept | Reject):
@@ -58,19 +60,19 @@ class Handshake:
             raise Unsupported("a secret")
         return found
 
-    def challenged(self, hello: Hello) -> bytes:
+    def challenged(self, hello: Hello, encode: Callable[[Hello], Buffer] = encode_frame) -> bytes:
         """Send a HELLO that asks for a CHALLENGE; returns its nonce."""
-        self._wire.send(encode_frame(hello))
+        self._wire.send(encode(hello))
         frame, raw = self._wire.expect(Challenge)
         challenge = frame.message
         assert isinstance(challenge, Challenge)
         same("CHALLENGE echo", (hello.epoch, hello.serial), (challenge.verifier_epoch, challenge.serial), raw)
         return challenge.nonce
 
-    def _proven_answer(self, hello: Hello) -> Accept | Reject:
+    def _proven_answer(self, hello: Hello, encode: Callable[[Hello], Buffer]) -> Accept | Reject:
         """The whole of SPEC.md 6.1, the drafter's proof checked."""
-        nonce = self.challenged(hello)
-        answer = self.answer_to(bytes(encode_frame(self.authentication.proven(hello, nonce))))
+        nonce = self.challenged(hello, encode)
+        answer = self.answer_to(bytes(encode(self.authentication.proven(hello, nonce))))
         if isinstance(answer, Accept) and not self.authentication.drafter_is_genuine(answer, hello, nonce):
             raise Unmet("the drafter's proof in ACCEPT", answer.auth.hex() or "no proof")
         return answer

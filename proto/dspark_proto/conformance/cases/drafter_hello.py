@@ -12,6 +12,7 @@ from typing import Any
 
 from ...frame import encode_frame
 from ...hello import CAPACITIES, Accept, Compatibility, Hello, Reject
+from ...limits import AUTH_NONCE_BYTES
 from ...messages import Completion, Drain, ErrorMessage, Ping, Row
 from ...negotiation import hello_message
 from ...prefix import Key
@@ -207,6 +208,7 @@ def reply_bytes(t: DrafterUnderTest) -> None:
 
 @HEL.case(38, "auth that this version does not have", "REQ-HEL-11", bug="ignoring a secret that the peer relies on")
 def auth(t: DrafterUnderTest) -> None:
+    t.require(not t.facts.secret, "connections without a secret")
     for value in (b"\0", b"secret", bytes(64)):
         t.rejected(t.handshake.offer(auth=value), E.AUTH_UNSUPPORTED)
     t.hello()
@@ -274,7 +276,7 @@ def credit_again(t: DrafterUnderTest) -> None:
 def after_reject(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
-    t.rejected(t.handshake.offer(auth=b"x"), E.AUTH_UNSUPPORTED)
+    t.rejected(t.handshake.offer(auth=b"x"), E.AUTH_FAILED if t.facts.secret else E.AUTH_UNSUPPORTED)
     t.probe.is_disconnected()
 
 
@@ -282,15 +284,17 @@ def after_reject(t: DrafterUnderTest) -> None:
 def early(t: DrafterUnderTest) -> None:
     for kind in (MessageType.OPEN, MessageType.STEP, MessageType.RESET):
         t.wire.send(raw_frame(kind, b"\x90", Key(0, 1)))
-    t.wire.send(t_hello := bytes(encode_frame(t.handshake.offer())))
+    nonce = bytes(AUTH_NONCE_BYTES) if t.facts.secret else b""
+    answer = MessageType.CHALLENGE if t.facts.secret else MessageType.ACCEPT
+    t.wire.send(t_hello := bytes(encode_frame(t.handshake.offer(auth=nonce))))
     frames = []
     while True:
-        frame, _ = t.wire.next("ACCEPT")
-        if frame.message.TYPE is MessageType.ACCEPT:
+        frame, _ = t.wire.next(answer.name)
+        if frame.message.TYPE is answer:
             break
         frames.append(frame.message)
     if any(not isinstance(one, ErrorMessage) or one.scope is not Scope.CONNECTION for one in frames):
-        raise Unmet("nothing but ERROR HELLO_REQUIRED before ACCEPT", str(frames), t_hello)
+        raise Unmet(f"nothing but ERROR HELLO_REQUIRED before {answer.name}", str(frames), t_hello)
     t.hello()
     t.probe.holds_nothing()
 
@@ -385,8 +389,7 @@ def major(t: DrafterUnderTest) -> None:
 
 @VER.case(8, "HELLO with another minor version in the prefix", "REQ-PFX-4", bug="refusing a newer minor version")
 def minor(t: DrafterUnderTest) -> None:
-    hello = t.handshake.offer()
-    answer = t.handshake.answer_to(patched(bytes(encode_frame(hello)), "minor", 3))
+    answer = t.handshake.answer_to(t.handshake.offer(), lambda hello: patched(bytes(encode_frame(hello)), "minor", 3))
     if isinstance(answer, Reject):
         raise Unmet("ACCEPT", f"REJECT {answer.code.name}")
 
