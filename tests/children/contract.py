@@ -4,7 +4,7 @@
 
 prints that table with the default deadlines, for this build or for the one that PYTHON runs. After a freeze, it adds
 the time until the client had its error, or the longest pause of an answer that went on.
-It needs root and HAProxy.
+`--parents` also takes the set-ups of split models. It needs root and HAProxy.
 """
 
 import argparse
@@ -20,7 +20,8 @@ from pathlib import Path
 
 import psutil
 
-from tests.children.parents import PARENTS, START_TIMEOUT_S, Background, LocalWorkers, Replicas
+from tests.children.parents import PARENTS, START_TIMEOUT_S, Background
+from tests.children.split_models import SPLIT_MODELS
 from tests.conftest import write_pair
 from tests.multi_model.families import list_survivors
 from tests.router.routers import private_network
@@ -98,13 +99,13 @@ class Trial:
         parent.list_family()
         hurt_at_s = time.monotonic()
         hurt(child)
-        has_ended = holds_within(lambda: not list_survivors([child]), self.patience_s)
-        is_answer_possible = isinstance(parent, LocalWorkers | Replicas)
-        if not is_answer_possible and not holds_within(lambda: parent.outcome, self.patience_s if has_ended else 0):
+        holds_within(lambda: not list_survivors([child]) or parent.exit_status, self.patience_s)
+        has_ended = not list_survivors([child])
+        if not parent.may_answer and not holds_within(lambda: parent.outcome, self.patience_s if has_ended else 0):
             return "hang"
         outcome = self._finish_request()
         times_s = [hurt_at_s, *(time_s for time_s in parent.list_event_times_s() if time_s > hurt_at_s)]
-        if is_answer_possible:
+        if parent.may_answer:
             self.silence_s = max((later - earlier for earlier, later in pairwise(times_s)), default=0)
         else:  # a stream's keep-alives are events too
             self.silence_s = times_s[-1] - hurt_at_s
@@ -113,7 +114,12 @@ class Trial:
             # The request comes first, since the gateway starts a model only for one.
             return parent.is_serving() and any(one not in earlier_children for one in parent.list_children())
 
-        is_restarted = parent.restarts and has_ended and holds_within(is_replaced, self.patience_s, interval_s=0.3)
+        def is_settled():
+            return parent.exit_status or is_replaced()
+
+        is_restarted = parent.restarts and has_ended and holds_within(is_settled, self.patience_s, interval_s=0.3)
+        if parent.exit_status:
+            return f"{outcome}, status {parent.exit_status}"
         return f"{outcome}, restart" if is_restarted else outcome
 
 
@@ -133,7 +139,7 @@ def observe(parent_name, fault_name, pair, *, python=sys.executable, deadline_s=
     """Return the outcome of one fault, and the client's longest silence if a child was hurt."""
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as name, private_network():
         folder = Path(name)
-        with closing(PARENTS[parent_name](python, pair, folder, deadline_s)) as parent:
+        with closing((PARENTS | SPLIT_MODELS)[parent_name](python, pair, folder, deadline_s)) as parent:
             parent.start()
             (folder / "slow").touch()
             parent.begin_request()
@@ -148,7 +154,7 @@ def observe(parent_name, fault_name, pair, *, python=sys.executable, deadline_s=
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--python", default=sys.executable)
-    parser.add_argument("--parents", nargs="+", choices=PARENTS, default=list(PARENTS))
+    parser.add_argument("--parents", nargs="+", choices=PARENTS | SPLIT_MODELS, default=list(PARENTS))
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=list(FAULTS))
     parser.add_argument("--jobs", type=int, default=4, help="how many trials run at once")
     given = parser.parse_args()

@@ -63,16 +63,17 @@ class Command:
 class Stream(threading.Thread):
     """A long streamed answer. `outcome` is None while it is open, and `event_times_s` has the time of each event."""
 
-    def __init__(self, url):
+    def __init__(self, url, max_tokens=LONG_ANSWER_TOKENS):
         super().__init__(daemon=True)
         self.outcome = None
         self.event_times_s = []
         self._url = url
+        self._request = LONG_REQUEST | {"max_tokens": max_tokens}
         self.start()
 
     def run(self):
         outcome = "error"
-        options = {"json": LONG_REQUEST, "trust_env": False, "timeout": None}
+        options = {"json": self._request, "trust_env": False, "timeout": None}
         with suppress(httpx.TransportError), httpx.stream("POST", f"{self._url}/v1/completions", **options) as response:
             for line in response.iter_lines():
                 if line.startswith("data: "):
@@ -87,6 +88,10 @@ class Parent:
     """A parent whose child is a verifier that serves HTTP at `url`. `command` is the parent's own process."""
 
     restarts = True
+    may_answer = False
+    """Whether a request can outlast the child."""
+    exit_status = None
+    """The status with which the parent has ended, where that is a part of its guarantee."""
 
     def __init__(self, python, pair, folder, deadline_s):
         self.python = python
@@ -162,11 +167,19 @@ class Parent:
         self.known_processes.update(family)
         return family
 
+    def list_processes_of(self, commands):
+        """Return the processes of those commands that still run, with all their descendants."""
+        found = []
+        for command in commands:
+            with suppress(psutil.Error):
+                if command.process.poll() is None:
+                    top = psutil.Process(command.process.pid)
+                    found += [top, *top.children(recursive=True)]
+        self.known_processes.update(found)
+        return found
+
     def close(self):
-        for command in self.commands:
-            if command.process.poll() is None:
-                top = psutil.Process(command.process.pid)
-                self.known_processes.update([top, *top.children(recursive=True)])
+        self.list_processes_of(self.commands)
         for process in self.known_processes:
             with suppress(psutil.Error):
                 process.kill()
@@ -182,6 +195,8 @@ def read_words(process):
 
 
 class Replicas(Parent):
+    may_answer = True
+
     def start(self):
         self.serve(self.pair.target, NO_DRAFTER, "--data-parallel-size=2")
 
@@ -205,6 +220,8 @@ class Gateway(Parent):
 
 
 class LocalWorkers(Parent):
+    may_answer = True
+
     def start(self):
         self.serve(self.pair.target, "--drafter", self.pair.drafter)
 

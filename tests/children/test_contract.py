@@ -1,20 +1,22 @@
-"""Every parent gives the guarantees that the manual's table states for it."""
+"""Every parent and every split model gives the guarantees that the manual's tables state for it."""
 
 import pytest
 
 from tests.children.contract import FAULTS, observe
 from tests.children.parents import PARENTS
+from tests.children.split_models import SPLIT_FAULTS, SPLIT_MODELS
 from tests.support.processes import ROOT
 
 pytestmark = pytest.mark.system
 
 PAGE = ROOT / "docs" / "reference" / "supervision.md"
 DEADLINE_S = 5
+SPLIT_HEADING = "What a split model guarantees"
 
 
-def read_guarantees():
-    """Return the manual's table, as a dictionary of rows by the parent's name."""
-    section = PAGE.read_text("utf-8").partition("## What each parent guarantees")[2].partition("\n## ")[0]
+def read_guarantees(heading="What each parent guarantees"):
+    """Return one of the manual's tables, as a dictionary of rows by the parent's name."""
+    section = PAGE.read_text("utf-8").partition(f"## {heading}")[2].partition("\n## ")[0]
     lines = [line for line in section.splitlines() if line.startswith("| ")]
     head, *rows = [[cell.strip(" `") for cell in line.strip("|").split("|")] for line in lines]
     return {row[0]: dict(zip(head[1:], row[1:], strict=True)) for row in rows}
@@ -24,6 +26,9 @@ def test_the_manual_has_a_guarantee_for_every_parent_and_fault():
     guarantees = read_guarantees()
     assert list(guarantees) == list(PARENTS)
     assert all(list(row) == list(FAULTS) for row in guarantees.values())
+    guarantees = read_guarantees(SPLIT_HEADING)
+    assert list(guarantees) == list(SPLIT_MODELS)
+    assert all(tuple(row) == SPLIT_FAULTS for row in guarantees.values())
 
 
 # In CI, each parent meets one freeze and one other fault, and each fault is tried at least once.
@@ -42,3 +47,13 @@ def test_the_manual_has_a_guarantee_for_every_parent_and_fault():
 def test_a_parent_keeps_its_guarantee(parent, fault, packed_pair):
     outcome, _ = observe(parent, fault, packed_pair, deadline_s=DEADLINE_S)
     assert outcome in read_guarantees()[parent][fault].split(" or ")
+
+
+@pytest.mark.expensive_except(
+    "local ranks-child frozen", "--no-restart-group-child killed", "paired rank that the model needs-child killed"
+)
+@pytest.mark.parametrize("fault", SPLIT_FAULTS)
+@pytest.mark.parametrize("set_up", SPLIT_MODELS)
+def test_a_split_model_keeps_its_guarantee(set_up, fault, packed_pair):
+    outcome, _ = observe(set_up, fault, packed_pair, deadline_s=DEADLINE_S)
+    assert outcome == read_guarantees(SPLIT_HEADING)[set_up][fault]

@@ -192,14 +192,14 @@ def test_a_model_that_fits_only_both_answers_503_until_the_machine_is_back(machi
     before = machines.tokens()
 
     machines.guest.stop()
-    machines.wait_for_line(machines.server, "answering 503")
+    machines.wait_for(lambda: machines.facts().get("outage"))
     refused = machines.ask()
     assert refused.status_code == 503
-    assert "holds a share" in refused.text
+    assert "or another machine to run `dspark join --compute`" in refused.text
     assert machines.http.get("/health").status_code == 200
 
     machines.join()
-    machines.wait_for_line(machines.server, r"(?s)ready: .*ready: ")
+    machines.wait_for_state("computing")
     assert machines.tokens() == before
     machines.server.stop(DEADLINE_S)
     assert "Traceback" not in machines.log(machines.server) + machines.log(machines.guest)

@@ -59,25 +59,11 @@ def test_a_share_is_remembered_for_one_guest_and_model(tmp_path, monkeypatch):
     assert (remembered.read_share(), remembered.was_stage()) == (6, False)
 
 
-def test_a_lasting_fault_is_tried_ever_more_rarely_until_the_guest_joins_again():
-    guest = willing_guest("laptop")
-    roster = Roster({}, clock=lambda: now_s)
-    attempts_s = []
-    for now_s in range(600):
-        if roster.list_due([guest], is_split=False):
-            attempts_s.append(now_s)
-            roster.dismiss(guest, UserError("the port is blocked"))
-    assert attempts_s == [0, 2, 10, 42, 170]
-
-    assert not roster.list_due([replace(guest, address=None, services=())], is_split=False)
-    assert roster.list_due([guest], is_split=False)
-
-
 def test_a_server_that_takes_no_further_rank_says_so_on_both_machines():
     near, far = socket.socketpair()
-    host = mock.Mock(guests=[willing_guest("rank"), willing_guest("third")], open=lambda key, service: near)
+    host = mock.Mock(guests=[willing_guest("third")], open=lambda key, service: near)
     facts = {}
-    with far, refuse_offers(host, Roster(facts), "it has one", rank_key=b"rank"):
+    with far, refuse_offers(host, Roster(facts), "it has one"):
         wait_until(lambda: facts)
         with pytest.raises(control.StoppedError, match="it has one"):
             control.Channel(far).compare_releases()

@@ -95,14 +95,15 @@ def ready_again(url, epoch):
     raise AssertionError("the group did not come back")
 
 
-def test_a_group_on_one_node_starts_again_beside_its_worker(start, pair):
+def test_a_group_on_one_node_starts_again_beside_its_worker_and_streams_keep_their_text(start, pair):
     server = start("serve", "--tp", 2, "--port", 0, "--speculative-config", pair.speculative(), *PATIENT)
     url = url_of(server)
     epoch, before, worker = ready_again(url, None), answer(url), child_of(server, "worker")
     assert "libtorch" not in Path(f"/proc/{server.pid}/maps").read_text()
-    with in_mid_stream(url) as events:
-        os.kill(child_of(server, "spark"), signal.SIGKILL)
-    assert "rank 1" in events[-1]["error"]["message"]
+    expected = stream_texts(url)
+    rank = child_of(server, "spark")
+    assert stream_texts(url, lambda: os.kill(rank, signal.SIGKILL)) == expected
+    assert "rank 1" in server.with_last_lines("said")
     epoch = ready_again(url, epoch)
     os.kill(child_of(server, "spark"), signal.SIGKILL)  # while nothing runs
     ready_again(url, epoch)
@@ -111,6 +112,41 @@ def test_a_group_on_one_node_starts_again_beside_its_worker(start, pair):
     assert child_of(server, "worker") == worker
     server.signal(signal.SIGTERM)
     assert server.ended(120) == 0
+
+
+@pytest.mark.slow
+def test_no_stream_fails_in_ten_kills_of_a_local_rank(start):
+    server = start("serve", "--tp", 2, *ALONE, *PATIENT)
+    url = url_of(server)
+    expected = stream_texts(url)
+    epoch = ready_again(url, None)
+    for _ in range(10):
+        rank = child_of(server, "spark")
+        assert stream_texts(url, lambda rank=rank: os.kill(rank, signal.SIGKILL)) == expected
+        epoch = ready_again(url, epoch)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "options", [("--tp", 2), ("--tp", 2, "--distributed-backend", "tcp"), ("-pp", 2)], ids=["shm", "tcp", "stages"]
+)
+def test_ctrl_z_and_fg_break_no_local_group(start, options):
+    server = start("serve", *options, *ALONE, "--step-deadline-s", 4)
+    url = url_of(server)
+    epoch = ready_again(url, None)
+    expected = stream_texts(url)
+    pids = process_tree(server.pid)
+
+    def pause():
+        for pid in pids:
+            os.kill(pid, signal.SIGSTOP)
+        time.sleep(6)
+        for pid in pids:
+            os.kill(pid, signal.SIGCONT)
+            time.sleep(0.2)  # the first to wake up finds the others silent
+
+    assert stream_texts(url, pause) == expected
+    assert ready_again(url, None) == epoch
 
 
 @pytest.mark.expensive

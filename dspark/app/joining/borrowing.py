@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -44,11 +44,17 @@ RETRY_INTERVAL_S = 30.0
 
 
 def describe(
-    options: ModelOptions, place: RankPlacement, host: Host, joining: Joining, target: DescribedTarget | None = None
+    options: ModelOptions,
+    place: RankPlacement,
+    host: Host,
+    joining: Joining,
+    target: DescribedTarget | None = None,
+    report_wait: Callable[[str], None] = lambda reason: None,
 ) -> tuple[ModelOptions, DescribedTarget]:
     """Describe the target, and wait for lenders if it needs them or --lenders asks for them. Raises UserError.
 
     The returned options say which layers the lenders hold. A caller that has described the `target` may pass it.
+    `report_wait` gets the reason for which the server cannot answer yet.
     """
     if joining.lenders:
         obstacle = "leave out --rpc" if options.rpc else _find_obstacle(options)
@@ -70,6 +76,7 @@ def describe(
         return options, target
 
     shortage = f"the model needs {needed_bytes / GIB:.1f} GiB, and this machine can give it {local_bytes / GIB:.1f}"
+    report_wait(f"{shortage}, so it waits for machines that run `dspark join --lend`")
     for lenders in _wait_for_lenders(host, joining, shortage):
         working = _connect_lenders(lenders, host)
         if len(working) < max(joining.lenders, 1):

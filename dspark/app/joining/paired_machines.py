@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, closing, contextmanager
-from dataclasses import dataclass
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dspark.app.console import say
 from dspark.app.joining import borrowing, inviting
+from dspark.app.joining.first_wait import FirstWait
 from dspark.app.joining.offering import TaskPublisher
 from dspark.app.options.settings import ComputeMode, Joining, ModelOptions
 from dspark.app.serving import model_setup
@@ -45,10 +46,15 @@ class PairedMachines:
     publisher: TaskPublisher
     fixed_split: FixedSplit | None = None
     """The guests without which the target does not fit, once `describe_target` has found them."""
+    first_wait: FirstWait = field(default_factory=FirstWait)
 
     @property
     def allows_compute(self) -> bool:
         return self.joining.compute is not ComputeMode.OFF and not self.joining.lenders
+
+    @property
+    def forces_stages(self) -> bool:
+        return self.allows_compute and self.joining.compute is ComputeMode.STAGES
 
     def find_guest_releases(self) -> GuestReleases:
         """Return what the choice of a drafter has to know about the machines that may come to run it."""
@@ -80,39 +86,40 @@ class PairedMachines:
                 target.engine,
                 request,
                 self.joining,
+                self.first_wait.report,
                 has_image_encoder=encoder_choice.has_encoder(target, model_setup.image_request(options)),
             )
             if self.fixed_split:
+                self.first_wait.report_arrival()
                 return options, target
-        return borrowing.describe(options, place, self.host, self.joining, target)
+        described = borrowing.describe(options, place, self.host, self.joining, target, self.first_wait.report)
+        self.first_wait.report_arrival()
+        return described
 
     def serve(self, verifier: Verifier, place: RankPlacement, endpoint: Endpoint) -> None:
         """Load the target and serve it until a signal, split with the guests where that pays."""
         from dspark.app.joining.compute.model_sizes import find_obstacles
-        from dspark.app.joining.compute.rank_server import RankServer
-        from dspark.app.joining.compute.stage_server import StageServer
-        from dspark.app.joining.compute.supervisor import ComputeSupervisor
+        from dspark.app.joining.compute.supervisor import Supervisor
 
-        guests = self._list_guests(place)
-        if self.fixed_split:
-            server_type = RankServer if self.fixed_split.has_ranks else StageServer
-            server_type(guests, self.fixed_split, verifier, endpoint).run()
-            return
         mode = self.joining.compute
         has_image_encoder = not isinstance(verifier.model.image_encoder, NoImageEncoder)
         obstacles = find_obstacles(verifier.model.pair.engine, mode, has_image_encoder=has_image_encoder)
+        if self.fixed_split:  # the start may also have found this machine too small for its pipeline stage
+            obstacles = self.fixed_split.planner.obstacles
         refusal = obstacles.of_all
         if not self.allows_compute:
             refusal = f"the server was started with {'--lenders' if self.joining.lenders else '--compute off'}"
-        spark = verifier.load()
         if refusal:
+            spark = verifier.load()
+            self.first_wait.end()
             with self.refuse_compute(refusal, spark.group_facts):
                 verifier.serve(spark, endpoint)
             return
         if has_image_encoder and mode.forces_ranks:
             say(f"warning: with --compute {mode}, images are refused while a machine computes: give --compute stages")
-        with closing(ComputeSupervisor(guests, verifier, spark, obstacles, is_forced=mode is not ComputeMode.AUTO)):
-            verifier.serve(spark, endpoint)
+        is_forced = mode is not ComputeMode.AUTO
+        supervisor = Supervisor(self._list_guests(place), verifier, obstacles, self.fixed_split, is_forced=is_forced)
+        supervisor.serve(endpoint, self.first_wait.end)
 
     def refuse_compute(self, reason: str, facts: dict[str, object] | None = None) -> AbstractContextManager[None]:
         """Return a context in which offers to compute are refused for `reason`. The refusals are listed in `facts`."""
@@ -142,7 +149,14 @@ def listen(joining: Joining) -> Iterator[PairedMachines | None]:
     with inviting.hosting(joining, publisher.services) as host:
         if host is None and joining.lenders:
             raise UserError(f"--lenders {joining.lenders}: no machine is paired: add --invite")
-        yield PairedMachines(host, joining, publisher) if host else None
+        if host is None:
+            yield None
+            return
+        paired = PairedMachines(host, joining, publisher)
+        try:
+            yield paired
+        finally:
+            paired.first_wait.end()
 
 
 @contextmanager

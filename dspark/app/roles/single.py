@@ -17,7 +17,6 @@ from dspark.app.roles.request import ServeRequest
 from dspark.app.serving import (
     default_pair,
     endpoints,
-    groups,
     link_keys,
     model_setup,
     pinned_names,
@@ -37,6 +36,7 @@ from dspark_proto.transports.endpoint import completed
 if TYPE_CHECKING:
     from dspark.app.joining.paired_machines import PairedMachines
     from dspark.app.serving.embedding_server import EmbeddingServer
+    from dspark.app.serving.split_server import PartSource
     from dspark.startup.described_target import DescribedTarget
     from dspark_spark.requests.defaults import SamplingDefaults
 
@@ -69,6 +69,7 @@ class Start:
         self._paired = _listen_for_paired_machines(request, self._join_port) if lets_machines_join else None
         if self._paired:
             self.endpoint = replace(self.endpoint, last_lines=self._paired.invitation_lines)
+            self._paired.first_wait.endpoint = self.endpoint
         self.verifier_options = VerifierOptions(
             decoding=replace(options.decoding, speculative=request.speculative),
             drafting=_match_depth_policy(options.drafting, options.decoding),
@@ -175,6 +176,7 @@ class Start:
             guests=paired.find_guest_releases() if paired else None,
             free=split.memory if split else None,
             has_paired_rank=split is not None and split.has_ranks,
+            may_get_stages=paired is not None and paired.forces_stages,
         )
 
 
@@ -223,20 +225,24 @@ def run_verifier(
     if verifier.options.names_workers and model.pair.speculative.is_prompt_lookup:
         console.say("warning: prompt lookup needs no drafter, so the workers are not asked")
     model_setup.announce_loading(model)
-    if model.pair.engine.options.rpc:
-        from dspark.app.serving import rpc_recovery
+    source: PartSource
+    if rpc := model.pair.engine.options.rpc:
+        from dspark.app.serving.rpc_servers import RpcServers
 
-        with paired.refuse_compute("the model has layers on other machines") if paired else nullcontext():
-            rpc_recovery.RpcClient(verifier, endpoint).run()
-    elif place.is_pipeline and place.owns_group and place.options.restart_group:
-        from dspark.app.serving.pipeline_leader import PipelineLeader
-
-        with paired.refuse_compute("the server has pipeline stages already") if paired else nullcontext():
-            PipelineLeader(place, verifier, endpoint).run()
+        source = RpcServers(rpc)
+        refusal = "the model has layers on other machines"
     elif place.size > 1:
-        with paired.refuse_compute("the server has several ranks already") if paired else nullcontext():
-            groups.GroupLeader(place, verifier, endpoint).run()
+        from dspark.app.serving.placed_ranks import PlacedRanks
+
+        source = PlacedRanks(place, verifier)
+        refusal = f"the server has {'pipeline stages' if place.is_pipeline else 'several ranks'} already"
     elif paired:
         paired.serve(verifier, place, endpoint)
+        return
     else:
         verifier.serve(verifier.load(), endpoint)
+        return
+    from dspark.app.serving.split_server import SplitServer
+
+    with paired.refuse_compute(refusal) if paired else nullcontext():
+        SplitServer(source, verifier, endpoint, paired.first_wait.end if paired else lambda: None).run()

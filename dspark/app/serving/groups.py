@@ -1,4 +1,4 @@
-"""Runs a verifier or a worker as a group of ranks, and restarts a verifier's group when it breaks.
+"""Runs a verifier or a worker as a group of ranks. `placed_ranks` leads a verifier's group.
 
 When ranks join, they compare *facts*: the settings and digests that must be equal on all of them. A difference is
 reported by its name, and no rank loads the model. A fact holds what an option has resolved to, since defaults differ
@@ -8,8 +8,6 @@ between machines. Instruction sets and threads may differ, and so may whatever c
 from __future__ import annotations
 
 import hashlib
-import logging
-import time
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
@@ -17,30 +15,18 @@ from typing import TYPE_CHECKING, cast
 from dspark import __version__
 from dspark.app.options import binding
 from dspark.app.options.settings import ModelOptions
-from dspark.app.serving import endpoints, model_setup, ports, process_setup, worker_setup
+from dspark.app.serving import model_setup, process_setup, worker_setup
 from dspark.app.serving.placement import RankPlacement
-from dspark.app.serving.recovery import RecoveringServer
-from dspark.app.serving.verifier_setup import Verifier
-from dspark.errors import GroupBrokenError, UserError
+from dspark.errors import UserError
 from dspark.models.engines import arithmetic
-from dspark.process import device_health, logs, packages
-from dspark.process.children.restart import FailureHistory, RestartPolicy
+from dspark.process import device_health, packages
 from dspark.startup.request import AUTO
 
 if TYPE_CHECKING:
     from dspark.app.serving.rank_process import RankProcess
     from dspark.models.engines.engine import ModelEngine
     from dspark.models.engines.packed.engine import PackedEngine
-    from dspark.parallel.group import RankGroup
-    from dspark_spark.build import Spark
-    from dspark_spark.http.placeholder import PlaceholderServer
     from dspark_workers.server import WorkerSettings
-
-logger = logging.getLogger(__name__)
-
-RESTART_POLICY = RestartPolicy(delays_s=(0,), max_restarts=5, window_s=600)
-LAST_ANSWERS_S = 1.0
-"""The time for which rank 0 still answers 503 before it exits and leaves the restart to a supervisor."""
 
 _ARITHMETIC = "the version of dspark's arithmetic"
 _KV_CACHE_FORMAT = "the KV cache's format"
@@ -181,69 +167,3 @@ def follow_verifier(place: RankPlacement, options: ModelOptions, secret_file: Pa
             follower.follow(group, cast("PackedEngine", engine), local_size=place.local_size)
         else:
             group_target.follow(group, engine.source.config, place.options.tp_sampler, engine.load)
-
-
-class GroupLeader(RecoveringServer):
-    """Serves as rank 0. `run` raises GroupBrokenError when the group breaks and this process cannot start it again."""
-
-    def __init__(self, place: RankPlacement, verifier: Verifier, endpoint: endpoints.Endpoint) -> None:
-        restarts = place.owns_group and place.options.restart_group
-        super().__init__(verifier, endpoint, what="the group of ranks", restarts=restarts)
-        self._place = place
-        self._failures = FailureHistory()
-        if not place.owns_group:  # its supervisor may be starting it again, and clients want to know when to retry
-            ports.allow_restart(endpoint.sockets)
-            self.placeholder.start("its ranks are joining and loading the model")
-
-    def serve_until_loss(self) -> None:
-        from dspark_spark.stages.pipeline import Pipeline
-
-        model = self.verifier.model
-        secret_file = self.verifier.options.link.secret_file
-        spark = None
-
-        def is_stuck() -> bool:
-            return not self.placeholder.restarts or (spark is not None and spark.engine.alive)
-
-        process = verifier_process(self._place, model.child_options, model.pair.engine, secret_file)
-        with process.joined(is_stuck) as group:
-            spark = self.verifier.load(Pipeline(group, self._place.local_size) if self._place.is_pipeline else group)
-            serve_group(group, spark, self.verifier, self.endpoint, self.placeholder)
-
-    def plan_retry(self, error: Exception) -> float | None:
-        if not (isinstance(error, GroupBrokenError) and self.verifier.has_served):
-            return None  # what ended a first start would end the next too
-        pause_s = self._failures.record(RESTART_POLICY, time.monotonic())
-        if pause_s is None or not self.placeholder.restarts:
-            time.sleep(LAST_ANSWERS_S)
-            self.placeholder.stop()
-            return None
-        logger.error("%s; starting the group again", str(error), extra=logs.event("group_restart"))
-        return pause_s
-
-
-def serve_group(
-    group: RankGroup, spark: Spark, verifier: Verifier, endpoint: endpoints.Endpoint, placeholder: PlaceholderServer
-) -> None:
-    """Serve a group's loaded model until a signal. If a rank fails, start `placeholder` and raise GroupBrokenError."""
-    from dspark.parallel.heartbeats import STOPPED
-
-    def on_signal() -> None:
-        group.heartbeats.draining = True
-        endpoint.release_port()
-
-    def on_end(reason: str) -> None:
-        if reason != STOPPED:
-            if not group.heartbeats.draining:
-                placeholder.start(reason)
-            spark.engine.fail(GroupBrokenError(reason))
-
-    placeholder.stop()
-    group.heartbeats.on_end(on_end)
-    try:
-        verifier.serve(spark, endpoint.duplicate(on_signal))
-    except SystemExit as failure:
-        if not group.heartbeats.draining:
-            group.heartbeats.end(f"{group.heartbeats.name(0)} failed: {spark.engine.failure!r}")
-            group.heartbeats.close()  # waits for its thread, which may still be starting the placeholder
-            raise GroupBrokenError(group.heartbeats.reason) from failure

@@ -9,6 +9,7 @@ import os
 import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -65,8 +66,11 @@ def compare(servers: Sequence[Server], prompts: int, tokens: int, log: Callable[
     return result
 
 
-def _fault(group: ChildServer, number: int) -> dict[str, float]:
-    """Seconds from the signal to a client's error, to /ready's 503, and to its next 200."""
+def _fault(group: ChildServer, number: int) -> dict[str, float | None]:
+    """Return the seconds from the signal to a client's error, to /ready's 503, and to the next answer.
+
+    The first two are None if the request only had to wait, as it does for ranks on CPUs.
+    """
     server = group.child
     url = group.url
     body = {"prompt": PROMPTS[0], "max_tokens": 8, "ignore_eos": True}
@@ -88,8 +92,11 @@ def _fault(group: ChildServer, number: int) -> dict[str, float]:
             time.sleep(0.05)
         raise UserError(server.with_last_lines("did not fail and come back"))
 
+    with suppress(RequestFailed):
+        call(url, "/v1/completions", body, SILENCE_S)
+        return {"error_s": None, "unready_s": None, "ready_s": time.monotonic() - began}
     return {
-        "error_s": seconds_until(lambda: call(url, "/v1/completions", body, SILENCE_S), ": 50"),
+        "error_s": time.monotonic() - began,
         "unready_s": seconds_until(lambda: call(url, "/ready"), ": 503"),
         "ready_s": seconds_until(lambda: call(url, "/ready"), None),
     }
@@ -102,5 +109,11 @@ def as_table(result: Mapping[str, Any]) -> str:
     lines = [tables.as_columns(rows)]
     if "start_s" in result:
         lines.append(f"the group started in {result['start_s']:.1f} s")
+    return "\n".join(lines + [_describe_fault(name, result[name]) for name in _FAULTS if name in result])
+
+
+def _describe_fault(name: str, times: Mapping[str, float | None]) -> str:
+    if times["error_s"] is None:
+        return f"a rank {name}: no error, and the answer came after {times['ready_s']:.1f} s"
     row = "a rank {name}: client's error after {error_s:.2f} s, 503 by {unready_s:.2f} s, ready after {ready_s:.1f} s"
-    return "\n".join(lines + [row.format(name=name, **result[name]) for name in _FAULTS if name in result])
+    return row.format(name=name, **times)

@@ -21,6 +21,7 @@ from dspark.process.progress import Watchdog
 from dspark_spark.drafting.source import DraftSource
 from dspark_spark.engine.api import Delta, GenerateRequest, OutageError
 from dspark_spark.engine.batch import Batch
+from dspark_spark.engine.cache.hand_over import HandOverLimits
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.events import Event, Sink, Stage, StageOutput, Submit
 from dspark_spark.engine.expected_times import ExpectedTimes, estimate_work
@@ -76,6 +77,7 @@ class EngineRunner:
         self.on_idle: Callable[[], None] = lambda: None  # in the engine's thread; what it raises ends the loop
         self.on_pass: Callable[[Batch, float], None] | None = None
         """A callback in the engine's thread for each forward pass that has just ended, and its seconds."""
+        self.decode_pass_count = 0
         self.outage: str | None = None
         """The reason for which new requests are refused, while `fallback` waits for another machine."""
         self.failure: Exception | None = None  # what ended the loop; None while it runs, and after `stop`
@@ -140,18 +142,23 @@ class EngineRunner:
         """The progress of each prefill that has been running for a noticeable time."""
         return self.core.prefills.list_slow(time.perf_counter_ns() / 1e9)
 
-    def replace_target(self, load: TargetLoader) -> Future[None]:
+    def list_request_ids(self) -> list[str]:
+        """Return the ids of the requests that the engine has taken in, and that have not ended."""
+        return [sequence.request.request_id for sequence in self.core.scheduler.list_requests()]
+
+    def replace_target(self, load: TargetLoader, hand_over: HandOverLimits | None = None) -> Future[None]:
         """Replace the target between two steps. Requests wait meanwhile, and continue from their committed tokens.
 
         If `load` raises, the future gets its error, and the target counts as lost.
 
         The old weights, the KV cache and the RAM tier are freed first. The round that was not yet committed is
-        discarded, and requests resume as after a preemption, with new leases at their workers.
+        discarded, and requests resume as after a preemption, with new leases at their workers. With `hand_over`, the
+        cached prefixes pass to the new target as far as those limits allow.
         """
 
         def swap() -> None:
             with _loading(self._watchdog):
-                swap_target(self.core, load)
+                swap_target(self.core, load, hand_over)
 
         return self._tasks.submit(swap)
 
@@ -319,6 +326,8 @@ class EngineRunner:
         if self.core.current_step.batch.prefilling:  # a pipeline may have ended the pass early
             work = estimate_work(self.core.current_step.batch)
         self._expected_times.record_pass(work, min(duration_s, self._watchdog.max_counted_s))
+        if self.core.current_step.batch.decoding:
+            self.decode_pass_count += 1
         if self.on_pass is not None:
             self.on_pass(self.core.current_step.batch, duration_s)
         return output

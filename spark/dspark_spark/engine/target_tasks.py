@@ -13,6 +13,7 @@ from dspark.errors import GroupBrokenError
 from dspark.models.segments import Target
 from dspark.process import garbage, logs
 from dspark.process.progress import Watchdog
+from dspark_spark.engine.cache.hand_over import HandOverLimits
 from dspark_spark.engine.engine import Engine
 
 logger = logging.getLogger(__name__)
@@ -99,9 +100,9 @@ def excuse_waits(target: Target, watchdog: Watchdog) -> None:
         target.report_waits(count_progress)
 
 
-def swap_target(core: Engine, load: TargetLoader) -> None:
+def swap_target(core: Engine, load: TargetLoader, hand_over: HandOverLimits | None = None) -> None:
     """Free the engine's target, and then load the next one, so that memory never has to hold both."""
-    core.detach_target()
+    core.detach_target(hand_over)
     garbage.collect_all()
     core.attach_target(load())
     if core.planner is not None:

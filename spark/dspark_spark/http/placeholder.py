@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from starlette.types import ASGIApp, Receive, Scope, Send
 
@@ -28,11 +28,13 @@ class PlaceholderServer:
         restarts: bool,
         origins: Iterable[str] = (),
         what: str = "the group of ranks",
+        before_listening: Callable[[], None] = lambda: None,
     ) -> None:
         self._sockets = sockets
         self.restarts = restarts
         self.reason = ""
         self._what = what
+        self._before_listening = before_listening
         self._thread: threading.Thread | None = None
         self.is_serving = False
         self._app: ASGIApp = self._answer
@@ -40,7 +42,11 @@ class PlaceholderServer:
             self._app = OriginHeaders(Preflights(self._answer, allowed), allowed)
 
     def start(self, reason: str) -> None:
+        """Answer with this reason from now on. If it serves already, only the reason changes."""
         self.reason = reason
+        if self.is_serving:
+            return
+        self._before_listening()
         self.is_serving = True
         server = make_server(self._app, "", 0, drain_s=0.1, is_alive=lambda: self.is_serving)
         self._thread = threading.Thread(target=server.run, args=([one.dup() for one in self._sockets],), daemon=True)

@@ -4,6 +4,8 @@
   The verifier then also creates `busy-PID`.
 - Once `freeze-PID` exists, that process's engine or drafting loop blocks for ever. Its other threads go on.
 - If `fail-spawn` exists, the next start of a process fails, and removes that file.
+
+`CONTRACT_MEMORY_BYTES` is a limit on the memory that a process sees.
 """
 
 import errno
@@ -46,7 +48,16 @@ def patch_worker(module):
     module.run_step = run_step_with_faults
 
 
-PATCHES = {"dspark_spark.engine.engine": patch_engine, "dspark_workers.server": patch_worker}
+def patch_memory(module):
+    if limit := os.environ.get("CONTRACT_MEMORY_BYTES"):
+        module.memory_limits = lambda: [int(limit)]
+
+
+PATCHES = {
+    "dspark_spark.engine.engine": patch_engine,
+    "dspark_workers.server": patch_worker,
+    "dspark.process.host_memory": patch_memory,
+}
 
 
 class PatchingFinder(MetaPathFinder):

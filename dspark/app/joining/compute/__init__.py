@@ -10,13 +10,14 @@ permission ends the group too.
 
 On the host:
 
-- `supervisor` decides when a running server splits its target, and when it computes alone again.
-- `oversized` waits for guests at start-up, if the target does not fit this machine. `stage_server` then serves it on
-  pipeline stages, and `rank_server` on two ranks.
+- `decisions` says when to measure, change the layout, wait and dismiss, without any I/O. It asks for `steps`, keeps the
+  `backoffs`, and takes its sentences from `explanations`.
+- `supervisor` takes those steps for a running server. `paired_parts` passes its groups to the `SplitServer`.
+- `oversized` finds out at start-up whether the target needs guests, and `gathering` waits for them.
 - `layouts` predicts and chooses the layout, from the measurements of `probes`. `shares` sizes the parts of two ranks.
 - `gains` says what a layout gains, by the passes that `pass_log` has recorded before and after the split.
 - `partner` negotiates with one guest, and `partners` makes a group of several. `layer_files` lists their downloads.
-- `roster` holds each guest's status and backoff, and `engine_access` reaches into the engine's thread.
+- `roster` holds each guest's status. `trials` times the passes, through `engine_access` to the engine's thread.
 - `refusing` answers the offers that a server cannot take.
 
 On a guest, `service` answers the host and downloads the weights. `rank_process` starts `rank_main`, which computes.
@@ -24,7 +25,7 @@ On a guest, `service` answers the host and downloads the weights. `rank_process`
 A server whose target fits starts alone, and replaces its target when a guest joins or is lost. So the gain is measured
 and not assumed, and a fallback always fits.
 
-A lost pipeline stage ends its group. The other guests keep their negotiation and their files, and start a new process
+A lost guest ends its group. The other guests keep their negotiation and their files, and start a new process
 for the next group. If the target fits the host, it is loaded whole first, so that requests do not wait while they
 download further layers.
 """

@@ -132,9 +132,13 @@ class Decisions:
         self._holds: dict[type[Step], _Hold] = {}
         self._interruptions: dict[bytes, _Hold] = {}
         """The requests that each guest's latest loss has interrupted."""
+        self._newly_lost_keys: list[bytes] = []
         self._departures: dict[bytes, Dismiss] = {}
         """The dismissal of each guest that computes only until the next change."""
         self._faults: dict[bytes, str] = {}
+        """The reason of each guest's latest failure, until it is found to be healthy."""
+        self._refusals: dict[bytes, str] = {}
+        """The reason for which each of `machines` has refused a part, if it has."""
         self._failed_loads: Counter[tuple[bytes, type[Layout]]] = Counter()
         self._corrected_keys: set[bytes] = set()
 
@@ -142,6 +146,12 @@ class Decisions:
     def layout(self) -> Layout | None:
         """The layout that the target has now, or None if it is whole or down."""
         return self._split.layout if self._split else None
+
+    @property
+    def announced_layout(self) -> Layout | None:
+        """The current layout once it has been announced, unless its guests are busy with the next one."""
+        split = self._split
+        return split.layout if split and split.is_announced and self._change is None else None
 
     @property
     def _is_down(self) -> bool:
@@ -201,17 +211,16 @@ class Decisions:
 
     def on_refused(self, now_s: float, key: bytes, reason: str) -> None:
         """Take note that a guest cannot fetch its part of the next layout. Its negotiation goes on."""
-        assert self._change is not None
+        layout = self._change.layout if self._change else None
+        assert layout is not None
         machine = self.machines[key]
         if key in _list_keys(self.layout):
             self.on_host_failed(now_s, f"{machine.name} cannot fetch another part of the model: {reason}")
-        elif isinstance(self._change.layout, RankLayout) and not self._make_planner().obstacles.stages:
-            # A rank needs the whole model, and a pipeline stage only its layers.
-            self.machines[key] = replace(machine, failed_kinds=machine.failed_kinds | {RankLayout})
-            self._faults[key] = reason
-            self._choose_again()
-        else:
-            self.on_failed(now_s, key, reason)
+            return
+        # A smaller part may still fit, as a pipeline stage's does where a rank's whole model does not.
+        self.machines[key] = self._make_planner().after_refusal(machine, layout, reason)
+        self._refusals[key] = reason
+        self._choose_again()
 
     # What has happened to a change.
 
@@ -249,10 +258,11 @@ class Decisions:
         )
         for machine in layout.guests:
             self._faults.pop(machine.key, None)
+            self._refusals.pop(machine.key, None)
             self._failed_loads.pop((machine.key, type(layout)), None)
         if has_departures:
             self._backoffs.wake_standby()
-        self._put_others_on_standby(layout, _list_keys(layout))
+        self._put_others_on_standby(now_s, layout, _list_keys(layout))
 
     def on_load_failed(self, now_s: float, layout: Layout, key: bytes | None, reason: str) -> None:
         """Take note that the step `Load` has ended the current target, and failed. `key` is the guest at fault."""
@@ -294,7 +304,9 @@ class Decisions:
     # The next step.
 
     def _note_requests(self, now_s: float, running: frozenset[Hashable]) -> None:
-        """Forget the failures of the guests once their split has proved itself."""
+        """Note the requests that a loss has interrupted. Forget the failures of a split that has proved itself."""
+        while self._newly_lost_keys:
+            self._interruptions[self._newly_lost_keys.pop()] = _Hold(running, now_s + INTERRUPTED_WAIT_S)
         has_answered = not self._running <= running
         self._running = running
         split = self._split
@@ -390,7 +402,7 @@ class Decisions:
         if best is not current:
             self._change = _Change(best)
         if best is not None:
-            self._put_others_on_standby(best, [*_list_keys(best), *_list_keys(current)])
+            self._put_others_on_standby(now_s, best, [*_list_keys(best), *_list_keys(current)])
         elif current is None:
             self._turn_all_away(now_s, planner)
 
@@ -405,13 +417,19 @@ class Decisions:
             return replace(machine, failed_kinds=machine.failed_kinds | {RankLayout if ranks > stages else StageLayout})
 
         cautious = [avoid_failing_kind(machine) for machine in machines]
-        return planner.choose(cautious) or (planner.choose(machines) if cautious != machines else None)
+        if cautious != machines and (layout := planner.choose(cautious, self.layout)):
+            return layout
+        return planner.choose(machines, self.layout)
 
     def _turn_all_away(self, now_s: float, planner: LayoutPlanner) -> None:
-        """Dismiss the guests of which no layout can be made. A target that is down keeps the healthy ones."""
+        """Dismiss the guests of which no layout can be made. A target that is down keeps them."""
+        disk_faults = planner.find_disk_faults(list(self.machines.values()))
         for key, machine in list(self.machines.items()):
-            if machine.failed_kinds and key in self._faults:
-                self._dismiss_failed(now_s, key, self._faults[key])
+            fault = self._refusals.get(key) or disk_faults.get(machine.name)
+            if fault and self._fits_alone:
+                self._dismiss_failed(now_s, key, fault)
+            elif fault:  # it may hold enough together with a further guest
+                self._faults[key] = fault
             elif self._fits_alone:
                 best = planner.predict_best(machine)
                 is_hopeless = best is not None and best.gain.chat < HOPELESS_GAIN
@@ -441,7 +459,7 @@ class Decisions:
     def _lose(self, now_s: float, layout: Layout, key: bytes | None, reason: str) -> None:
         for lost_key in _list_keys(layout) if key is None else [key]:
             if lost_key not in self._departures:
-                self._interruptions[lost_key] = _Hold(self._running, now_s + INTERRUPTED_WAIT_S)
+                self._newly_lost_keys.append(lost_key)
                 self._dismiss_failed(now_s, lost_key, reason)
         self._drop_split(now_s)
         self._choose_again()
@@ -456,9 +474,13 @@ class Decisions:
                 self._backoffs.add_failure(now_s, dismissal.key, outlasts_link=False)
             self._dismiss(dismissal)
 
-    def _put_others_on_standby(self, layout: Layout, kept_keys: Collection[bytes]) -> None:
+    def _put_others_on_standby(self, now_s: float, layout: Layout, kept_keys: Collection[bytes]) -> None:
         for key, machine in list(self.machines.items()):
-            if key not in kept_keys:
+            if key in kept_keys:
+                continue
+            if key in self._refusals:  # it is tried again, since its owner may make room
+                self._dismiss_failed(now_s, key, self._refusals[key])
+            else:
                 self._backoffs.add_standby(key)
                 reason = explanations.explain_standby(self._make_planner(), machine, layout)
                 self._dismiss(Dismiss(key, "standby", reason))
@@ -476,6 +498,7 @@ class Decisions:
     def _dismiss(self, dismissal: Dismiss) -> None:
         self.machines.pop(dismissal.key, None)
         self._departures.pop(dismissal.key, None)
+        self._refusals.pop(dismissal.key, None)
         self._corrected_keys.discard(dismissal.key)  # its next visit begins with the speed of the probe again
         self._dismissals.append(dismissal)
 
@@ -498,7 +521,7 @@ def _correct(planner: LayoutPlanner, layout: Layout, speeds: Sequence[float]) ->
         return max(len(layers) / speed for layers, speed in zip(all_layers, [*speeds, 1.0], strict=True))
 
     guests = [replace(machine, prefill_speed=speed) for machine, speed in zip(layout.guests, speeds, strict=True)]
-    stages = planner.plan_stages(guests)
+    stages = planner.plan_stages(guests, planner.limit_caches(layout).context_tokens)
     if stages is None or find_bottleneck(layout.layers) < MIN_TURN_GAIN * find_bottleneck(stages.layers):
         return None
     return stages

@@ -1,25 +1,21 @@
-"""Lets the supervisor's thread time and replace the target of a running engine."""
+"""Lets the supervisor's thread time the target of a running engine."""
 
 from __future__ import annotations
 
-import threading
-import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from typing import TypeVar
 
 from dspark.app.joining.compute import probes
-from dspark.app.joining.compute.layouts import Layout, RankLayout
+from dspark.app.joining.compute.layouts import Layout, StageLayout
 from dspark.app.joining.compute.partners import STOPPED
 from dspark.app.joining.compute.pass_log import PassLog
 from dspark.errors import GroupBrokenError, UserError
 from dspark.models.segments import Target
-from dspark.parallel.group import RankGroup
 from dspark_spark.build import Spark
 from dspark_spark.engine.target_tasks import DistributedTarget
 from dspark_spark.ranks.group_target import GroupTarget
-from dspark_spark.stages.pipeline import Pipeline
 from dspark_spark.stages.pipeline_target import PipelineTarget
 
 _POLL_INTERVAL_S = 0.2
@@ -27,34 +23,28 @@ _POLL_INTERVAL_S = 0.2
 Result = TypeVar("Result")
 
 
-def load_target(spark: Spark, layout: Layout | None = None, group: RankGroup | None = None) -> Target:
-    """Load a running verifier's target again, in the engine's thread: whole, or in `layout` on its `group`."""
-    if choice := spark.engine.core.rounds.choice:
-        choice.change_target()  # another drafter may be the best one for passes of another length
-    if layout is None or group is None or isinstance(layout, RankLayout):
-        return spark.load_target(group)
-    return spark.load_target(Pipeline(group), layers=layout.layers)
-
-
 class EngineAccess:
-    """The engine of `spark`, as another thread sees it. Waiting for a result raises UserError once `stop` is set."""
+    """The engine of `spark`, as another thread sees it. Waiting for a result raises UserError after `close`."""
 
-    def __init__(self, spark: Spark, stop: threading.Event) -> None:
+    def __init__(self, spark: Spark) -> None:
         self.whole_log = PassLog()
         """The passes of the whole target."""
-        self._spark = spark
+        self.log = self.whole_log
+        """The passes of the current target."""
         self._runner = spark.engine
-        self._stop = stop
-        self._record_in(self.whole_log)
+        self._is_closed = False
+        self.begin_log(None)
+
+    def close(self) -> None:
+        self._is_closed = True
 
     @property
     def is_busy(self) -> bool:
         return self._runner.is_busy
 
-    def wait_until_idle(self, timeout_s: float) -> None:
-        deadline_s = time.monotonic() + timeout_s
-        while self.is_busy and time.monotonic() < deadline_s and not self._stop.is_set():
-            time.sleep(_POLL_INTERVAL_S)
+    def list_requests(self) -> list[str]:
+        """Return the ids of the requests that run or wait."""
+        return self._runner.list_request_ids()
 
     def call(self, function: Callable[[Target], Result]) -> Result:
         """Run `function` between two steps, so that it has the cores to itself."""
@@ -63,7 +53,7 @@ class EngineAccess:
             try:
                 return function(target)
             finally:
-                self._log.record_pause()
+                self.log.record_pause()
 
         return self._await(self._runner.call_with_target(run, probes.EXPECTED_DURATION_S))
 
@@ -85,30 +75,18 @@ class EngineAccess:
             lambda target: probes.measure_stage_speeds(target) if isinstance(target, PipelineTarget) else None
         )
 
-    def split_target(self, layout: Layout, group: RankGroup, previous: RankGroup | None) -> PassLog:
-        """Load the target on `group`, and return the log of its passes. This ends the `previous` group first."""
+    def begin_log(self, layout: Layout | None) -> None:
+        """Record the passes of a target that is about to be loaded in this layout, or whole."""
 
         def extrapolate_s() -> float | None:
             target = self._runner.core.model
-            if isinstance(layout, RankLayout) or not isinstance(target, PipelineTarget):
+            if not (isinstance(layout, StageLayout) and isinstance(target, PipelineTarget)):
                 return None
             return target.stages[-1].layer_s * layout.layers[-1].stop
 
-        log = PassLog(extrapolate_s=extrapolate_s)
-
-        def load_split() -> Target:
-            if previous is not None:  # its guests must free their memory
-                previous.close()
-            self._record_in(log)
-            return load_target(self._spark, layout, group)
-
-        def load_whole() -> Target:
-            self._record_in(self.whole_log)
-            return load_target(self._spark)
-
-        self._runner.fallback = load_whole
-        self._await(self._runner.replace_target(load_split))
-        return log
+        self.log = PassLog(extrapolate_s=extrapolate_s) if layout else self.whole_log
+        self.log.record_pause()
+        self._runner.on_pass = self.log.record_pass
 
     def gather_exchange_times(self) -> list[float] | None:
         """Return the seconds that each of two ranks has spent in exchanges, or None if the target has no such ranks."""
@@ -119,13 +97,8 @@ class EngineAccess:
         with suppress(GroupBrokenError):
             self.call(lambda target: target.check() if isinstance(target, DistributedTarget) else None)
 
-    def _record_in(self, log: PassLog) -> None:
-        log.record_pause()
-        self._log = log
-        self._runner.on_pass = log.record_pass
-
     def _await(self, future: Future[Result]) -> Result:
         while not wait([future], _POLL_INTERVAL_S).done:
-            if self._stop.is_set():
+            if self._is_closed:
                 raise UserError(STOPPED)
         return future.result()

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 
 from dspark.app.joining.compute.control import MAX_GUESTS
 from dspark.app.joining.compute.layouts import Layout, LayoutPlanner, Machine, RankLayout, list_names
@@ -27,7 +29,9 @@ def explain_standby(planner: LayoutPlanner, machine: Machine, layout: Layout) ->
     elif len(layout.guests) == MAX_GUESTS:
         reason = "that is the most"
     elif not planner.obstacles.stages and planner.plan_stages([*layout.guests, machine]) is None:
-        reason = "no layer is left that fits this one's free memory"
+        fits_memory = planner.plan_stages([*layout.guests, replace(machine, disk_bytes=math.inf)]) is not None
+        disk_reason = f"no layer fits this one's disk, as {machine.disk_note}"
+        reason = disk_reason if fits_memory else "no layer is left that fits this one's free memory"
     return f"the model is split into {layout}, and {reason}"
 
 

@@ -1,11 +1,11 @@
-"""The guests with which a server is negotiating: it measures them, makes a group of some, and dismisses the others."""
+"""The guests with which a server is negotiating: it measures them, has them download, and makes a group of some."""
 
 from __future__ import annotations
 
 import logging
 import secrets
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cached_property
 from typing import Any, TypeAlias
@@ -13,114 +13,132 @@ from typing import Any, TypeAlias
 import msgspec
 
 from dspark.app.joining.compute import control, planning, shares
+from dspark.app.joining.compute.decisions import Decisions, Offer
 from dspark.app.joining.compute.layer_files import LayerFiles
-from dspark.app.joining.compute.layouts import Layout, LayoutPlanner, Machine, RankLayout
+from dspark.app.joining.compute.layouts import Layout, Machine, RankLayout
 from dspark.app.joining.compute.partner import Guests, Partner, TaskRefusedError
 from dspark.app.joining.compute.probes import LinkSpeed, MachineSpeed
-from dspark.app.joining.compute.roster import Roster, StandbyError
+from dspark.app.joining.compute.roster import Roster
 from dspark.app.joining.compute.status import FIGURES_OF_A_SPLIT
+from dspark.app.joining.compute.steps import Dismiss
 from dspark.errors import GroupBrokenError, UserError
 from dspark.models.engines.engine import ModelEngine
-from dspark.pairing.host import GuestState
 from dspark.pairing.store import machine_name
 from dspark.parallel.group import RankGroup
+from dspark_proto.join.messages import COMPUTE
+from dspark_proto.join.task import Task
 
 logger = logging.getLogger(__name__)
 
 STOPPED = "the server has stopped"
-_POLL_INTERVAL_S = 0.05
 
 HostProbe: TypeAlias = Callable[[Partner], tuple[LinkSpeed, MachineSpeed]]
 """A function that measures the link to a guest that has connected, and returns its speed with this machine's."""
 
 
-class PartnerLostError(UserError):
-    """A guest of the layout has failed, and has been dismissed. The others may form another layout."""
+class PartnerFailedError(UserError):
+    """The guest with this `key` has failed. The text fits a sentence that says why it does not compute."""
 
-    def __init__(self, message: str, *, cause: str = "") -> None:
-        super().__init__(message)
-        self.cause = cause or message
-        """What went wrong, for a sentence that already says that the guest does not compute."""
-
-
-class LayoutRefusedError(UserError):
-    """A guest that computes now cannot fetch its part of a new layout. The current one goes on."""
+    def __init__(self, key: bytes, reason: str) -> None:
+        super().__init__(reason)
+        self.key = key
 
 
 class Partners:
-    """The open negotiations for `engine`'s target. One thread at a time may use it, except for `stop`.
+    """The open negotiations for `engine`'s target, of whose outcomes it tells `decisions`.
 
-    With `retries_at_once`, a guest that has failed is tried again as soon as it has a new link. Otherwise a machine
-    that keeps coming and going must wait, since each attempt pauses the server.
+    One thread at a time may use it, except for `stop`.
     """
 
-    def __init__(
-        self, guests: Guests, engine: ModelEngine, roster: Roster, *, stops_drafting: bool, retries_at_once: bool
-    ) -> None:
-        self.machines: dict[bytes, Machine] = {}
-        """The measured guests by their keys."""
-        self.roster = roster
+    def __init__(self, guests: Guests, engine: ModelEngine, decisions: Decisions, *, stops_drafting: bool) -> None:
+        self.roster = Roster({})
         self._guests = guests
         self._engine = engine
+        self._decisions = decisions
         self._stops_drafting = stops_drafting
-        self._retries_at_once = retries_at_once
         self._partners: dict[bytes, Partner] = {}
-        self._is_stopped = False
+        self._fetched_layout: Layout | None = None
+        self._tasks: dict[Machine, Task] = {}
+        """The download of each guest of that layout."""
+        self._serving_weights = ExitStack()
+        self._is_serving_weights = False
 
     def stop(self, reason: str = STOPPED) -> None:
         """End all negotiations, and wake the thread that waits for one. Any thread may call this."""
-        self._is_stopped = True
         for partner in list(self._partners.values()):
             partner.stop(reason)
 
     def close(self, reason: str = STOPPED) -> None:
-        self._is_stopped = True
-        self.machines.clear()
+        self._serving_weights.close()
         while self._partners:
             self._partners.popitem()[1].close(reason)
 
+    def list_offers(self) -> dict[bytes, Offer]:
+        """Return the connected guests that offer to compute."""
+        paired = self._guests.host.guests
+        self.roster.forget_absent(paired)
+        return {guest.key: Offer(guest.name, guest.address or "") for guest in paired if COMPUTE in guest.services}
+
+    def watch(self) -> None:
+        """Report each guest that is about to leave, or whose negotiation has ended."""
+        now_s = time.monotonic()
+        for key in list(self._decisions.machines):
+            partner = self._partners[key]
+            if partner.leaves_at_s is not None:
+                self._decisions.on_leaving(now_s, key, partner.leaves_at_s - now_s)
+            try:
+                partner.check()
+            except UserError as error:
+                if key in self._decisions.machines:
+                    self._decisions.on_failed(now_s, key, str(error))
+
+    def list_departure_times_s(self) -> list[float]:
+        """Return the monotonic times by which the guests that have announced their departure will be gone."""
+        return [one.leaves_at_s for one in self._partners.values() if one.leaves_at_s is not None]
+
+    def dismiss(self, dismissal: Dismiss) -> None:
+        """End the negotiation with a guest, and say why on both machines."""
+        partner = self._partners.pop(dismissal.key, None)
+        if partner:
+            partner.close(dismissal.reason)
+        paired = (guest for guest in self._guests.host.guests if guest.key == dismissal.key)
+        if guest := partner.guest if partner else next(paired, None):
+            self.roster.report_dismissal(guest, dismissal)
+
     # Measuring.
 
-    def list_due(self, *, is_split: bool) -> list[GuestState]:
-        """Return the guests that may be measured now."""
-        due = self.roster.list_due(self._guests.host.guests, is_split=is_split)
-        return [guest for guest in due if guest.key not in self._partners]
-
-    def list_on_standby(self) -> list[GuestState]:
-        on_standby = self.roster.list_on_standby(self._guests.host.guests)
-        return [guest for guest in on_standby if guest.key not in self._partners]
-
-    def measure_all(self, guests: Iterable[GuestState], measure_here: HostProbe) -> bool:
-        """Add each guest to `machines` or dismiss it, and return whether any was added."""
-        is_added = [self._measure(guest, measure_here) for guest in guests]
-        return any(is_added)
-
-    def _measure(self, guest: GuestState, measure_here: HostProbe) -> bool:
+    def measure(self, key: bytes, measure_here: HostProbe) -> None:
+        """Take the step `Measure`."""
+        partner = None
         try:
-            partner = self._partners[guest.key] = Partner(self._guests, guest, stops_drafting=self._stops_drafting)
+            guest = next(guest for guest in self._guests.host.guests if guest.key == key)
+            partner = self._partners[key] = Partner(self._guests, guest, stops_drafting=self._stops_drafting)
             self.roster.report(guest, state="measuring", note=f"{guest.name} offers to compute, and is being measured")
             partner.connect()
             link, host_speed = measure_here(partner)
         except Exception as error:
-            self.dismiss(guest, error)
-            return False
-        machine = self.machines[guest.key] = Machine(
+            has_paused_server = partner is not None and partner.is_connected
+            self._decisions.on_failed(time.monotonic(), key, describe(error), has_paused_server=has_paused_server)
+            return
+        machine = Machine(
             name=guest.name,
-            key=guest.key,
+            key=key,
             decode_speed=partner.offer.weights_per_s / host_speed.weights_per_s,
             prefill_speed=partner.offer.products_per_s / host_speed.products_per_s,
-            **planning.read_offer(partner.offer),
             link=link,
-            remembered_parts=self._recall(guest.key).read_share(),
-            was_stage=self._recall(guest.key).was_stage(),
+            remembered_parts=self._recall(key).read_share(),
+            was_stage=self._recall(key).was_stage(),
+            **planning.read_offer(partner.offer),
         )
+        self._decisions.on_measured(time.monotonic(), machine)
         self.report(
             machine,
             speed=round(machine.decode_speed, 2),
             round_trip_ms=round(1000 * link.round_trip_s, 3),
             mbit_per_s=round(link.mbit_per_s),
         )
-        return True
+
+    # Statuses.
 
     def report(self, machine: Machine, **changes: Any) -> None:
         """Change some fields of a guest's status, unless it has been dismissed."""
@@ -141,35 +159,66 @@ class Partners:
             note = f"{machine.name} computes {part}{remark}"
             self.report(machine, state="computing", note=note, share=share, layers=layers, **figures)
 
-    # Forming a group. Both steps raise PartnerLostError, and UserError or OSError for a fault of the host's files.
+    def report_waiting(self, machine: Machine, remark: str) -> None:
+        """Say that a guest stays, although it computes nothing for now. `remark` follows its name."""
+        self.report(machine, state="standby", note=f"{machine.name} {remark}", **dict.fromkeys(FIGURES_OF_A_SPLIT))
 
-    def fetch(self, layout: Layout, on_progress: Callable[[str], object], current: Layout | None = None) -> None:
-        """Wait until each guest of the layout has its files. `on_progress` is called often, with a sentence on that.
+    def remember(self, layout: Layout) -> None:
+        """Store what the guests do in a layout that has proved itself, so that later starts choose the same."""
+        for machine in layout.guests:
+            if isinstance(layout, RankLayout):
+                self._recall(machine.key).write_share(layout.guest_parts)
+            else:
+                self._recall(machine.key).write_stage()
 
-        Raises LayoutRefusedError if a guest of the `current` layout cannot fetch them.
-        """
-        computing_keys = [machine.key for machine in current.guests] if current else []
+    # Forming a group.
+
+    def fetch(self, layout: Layout) -> str | None:
+        """Take the step `Fetch` without waiting. Return a sentence on a download that is still under way, if one is."""
+        try:
+            if layout is not self._fetched_layout:
+                self._assign_downloads(layout)
+            notes = [self._check_download(machine, task) for machine, task in self._tasks.items()]
+        except PartnerFailedError as error:
+            self._fetched_layout = None
+            is_refusal = isinstance(error.__cause__, TaskRefusedError)
+            report = self._decisions.on_refused if is_refusal else self._decisions.on_failed
+            report(time.monotonic(), error.key, str(error))
+            return None
+        if not any(notes):
+            self._fetched_layout = None
+            self._serving_weights.close()
+            self._is_serving_weights = False
+            self._decisions.on_fetched()
+        return next(filter(None, notes), None)
+
+    def _assign_downloads(self, layout: Layout) -> None:
         files = self._layer_files
         all_layers = [None] if isinstance(layout, RankLayout) else layout.layers[:-1]
-        waiting = {guest: files.build_task(layers) for guest, layers in zip(layout.guests, all_layers, strict=True)}
-        with self._guests.publisher.serve_weights(files.sources):
-            for machine, task in waiting.items():
-                with self._dealing_with(machine) as partner:
-                    partner.assign(task)
-            while waiting:
-                for machine, task in list(waiting.items()):
-                    with self._dealing_with(machine, is_computing=machine.key in computing_keys) as partner:
-                        if partner.has_fetched():
-                            del waiting[machine]
-                            continue
-                    amount = f"{min(partner.fetched_bytes, task.size) / 1e6:,.0f} of {task.size / 1e6:,.0f} MB"
-                    note = f"{machine.name} is fetching its part of the model: {amount}"
-                    self.report(machine, state="fetching", note=note)
-                    on_progress(note)
-                time.sleep(_POLL_INTERVAL_S)
+        self._tasks = {guest: files.build_task(layers) for guest, layers in zip(layout.guests, all_layers, strict=True)}
+        if not self._is_serving_weights:  # it still is after an abandoned layout, whose downloads may go on
+            self._serving_weights.enter_context(self._guests.publisher.serve_weights(files.sources))
+            self._is_serving_weights = True
+        for machine, task in self._tasks.items():
+            logger.info("%s is getting its part of the model, over a link with %s", machine.name, machine.link)
+            with self._dealing_with(machine) as partner:
+                partner.assign(task)
+        self._fetched_layout = layout
+
+    def _check_download(self, machine: Machine, task: Task) -> str | None:
+        with self._dealing_with(machine) as partner:
+            if partner.has_fetched():
+                return None
+        amount = f"{min(partner.fetched_bytes, task.size) / 1e6:,.0f} of {task.size / 1e6:,.0f} MB"
+        note = f"{machine.name} is fetching its part of the model: {amount}"
+        self.report(machine, state="fetching", note=note)
+        return note
 
     def start(self, layout: Layout) -> RankGroup:
-        """Have the guests start their processes, and return the group. They load nothing before the host does."""
+        """Have the guests start their processes, and return the group. Raises PartnerFailedError.
+
+        They load nothing before the host does, so an earlier group can compute until then.
+        """
         common = self._list_common_settings(layout)
         if isinstance(layout, RankLayout):
             fields = common | {"guest_parts": layout.guest_parts, "sampler": self._guests.ranks.tp_sampler}
@@ -190,83 +239,21 @@ class Partners:
             group = settings.create_group(0, sockets)
 
         for rank, machine in enumerate(layout.guests, 1):
-            self._end_with_partner(group, rank, self._partners[machine.key])
+            self._tie_to_group(self._partners[machine.key], group, rank)
             self.report(machine, state="loading", note=f"{machine.name} is loading its part of the model")
         return group
-
-    # Dismissing.
-
-    def dismiss(self, guest: GuestState | Machine, error: Exception) -> None:
-        """End the negotiation with a guest, and say why on both machines."""
-        self.machines.pop(guest.key, None)
-        partner = self._partners.pop(guest.key, None)
-        if partner:
-            partner.close(str(error))
-        state = partner.guest if partner else guest
-        if self._is_stopped or not isinstance(state, GuestState):
-            return
-        if not isinstance(error, UserError | GroupBrokenError | OSError):
-            logger.error("computing with %s has failed", guest.name, exc_info=error)
-        has_paused_server = partner is not None and partner.is_connected
-        self.roster.dismiss(state, error, retries_new_link=self._retries_at_once or not has_paused_server)
-
-    def dismiss_at_fault(
-        self, layout: Layout, group: RankGroup | None, error: Exception, suspects: Sequence[Machine] = ()
-    ) -> None:
-        """Dismiss the guest that has ended the layout's group. If none has, dismiss the `suspects`, or else all."""
-        rank = group.heartbeats.rank_at_fault if group else None
-        for machine in (suspects or layout.guests) if rank is None else [layout.guests[rank - 1]]:
-            self.dismiss(machine, error)
-        for machine in layout.guests:
-            note = f"{machine.name} waits until the model is split again"
-            self.report(machine, state="standby", note=note, **dict.fromkeys(FIGURES_OF_A_SPLIT))
-
-    def dismiss_departed(self, machines: Iterable[Machine]) -> None:
-        """Dismiss those of the machines whose negotiation has ended."""
-        for machine in list(machines):
-            try:
-                self._partners[machine.key].check()
-            except UserError as error:
-                self.dismiss(machine, error)
-
-    def put_on_standby(self, machine: Machine, layout: Layout, planner: LayoutPlanner) -> None:
-        reason = "this one would add too little"
-        if isinstance(layout, RankLayout) and planner.obstacles.stages:
-            reason = f"it takes no further machine, because {planner.obstacles.stages}"
-        elif len(layout.guests) == control.MAX_GUESTS:
-            reason = "that is the most"
-        elif not planner.obstacles.stages and planner.plan_stages([*layout.guests, machine]) is None:
-            reason = "no layer is left that fits this one's free memory"
-        self.dismiss(machine, StandbyError(f"the model is split into {layout}, and {reason}"))
-
-    def remember(self, layout: Layout) -> None:
-        """Store what the guests do in a layout that has proved itself, so that later starts choose the same."""
-        for machine in layout.guests:
-            if isinstance(layout, RankLayout):
-                self._recall(machine.key).write_share(layout.guest_parts)
-            else:
-                self._recall(machine.key).write_stage()
-
-    def reset_backoffs(self, layout: Layout) -> None:
-        for machine in layout.guests:
-            self.roster.reset_backoff(machine.key)
 
     @cached_property
     def _layer_files(self) -> LayerFiles:
         return LayerFiles(self._engine.source)
 
     @contextmanager
-    def _dealing_with(self, machine: Machine, *, is_computing: bool = False) -> Iterator[Partner]:
-        """Yield a guest's negotiation, and dismiss the guest if the block fails."""
-        if machine.key not in self.machines:
-            raise PartnerLostError(f"{machine.name} has left")
+    def _dealing_with(self, machine: Machine) -> Iterator[Partner]:
+        """Yield a guest's negotiation, and blame the guest if the block fails."""
         try:
             yield self._partners[machine.key]
         except (UserError, OSError) as error:
-            if is_computing and isinstance(error, TaskRefusedError):
-                raise LayoutRefusedError(f"{machine.name} cannot fetch another part of the model: {error}") from None
-            self.dismiss(machine, error)
-            raise PartnerLostError(f"{machine.name} does not compute, because {error}", cause=str(error)) from None
+            raise PartnerFailedError(machine.key, str(error)) from error
 
     def _list_common_settings(self, layout: Layout) -> dict[str, object]:
         options = self._engine.options
@@ -284,6 +271,14 @@ class Partners:
         return shares.RememberedPart(guest_key, self._engine.source.name)
 
     @staticmethod
-    def _end_with_partner(group: RankGroup, rank: int, partner: Partner) -> None:
-        """End the group when a negotiation ends. While the group loads, its heartbeats would wait for minutes."""
+    def _tie_to_group(partner: Partner, group: RankGroup, rank: int) -> None:
+        # While the group loads, its heartbeats would take minutes to notice that the negotiation has ended.
         partner.call_on_stop(lambda reason: group.heartbeats.end(reason, rank))
+        partner.call_on_leave(lambda: None)  # with a listener it computes on, and `watch` sees its announcement
+
+
+def describe(error: Exception) -> str:
+    """Return the text of an error, after logging the traceback of one that nobody has foreseen."""
+    if not isinstance(error, UserError | GroupBrokenError | OSError):
+        logger.error("computing with the paired machines has failed", exc_info=error)
+    return str(error)

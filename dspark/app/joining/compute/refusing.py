@@ -1,4 +1,4 @@
-"""Answers the offers to compute on a server that will take no further rank, so that both machines can say why."""
+"""Answers the offers to compute on a server that will take no guest, so that both machines can say why."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
 from dspark.app.joining.compute import control
-from dspark.app.joining.compute.roster import HopelessError, Roster
+from dspark.app.joining.compute.roster import Roster
+from dspark.app.joining.compute.steps import Dismiss
 from dspark.pairing.host import Host
 from dspark_proto.join.messages import COMPUTE
 
@@ -15,17 +16,21 @@ POLL_INTERVAL_S = 0.5
 
 
 @contextmanager
-def refuse_offers(host: Host, roster: Roster, reason: str, rank_key: bytes | None = None) -> Iterator[None]:
-    """Give `reason` to each guest that offers to compute during the block, except for the one with `rank_key`."""
+def refuse_offers(host: Host, roster: Roster, reason: str) -> Iterator[None]:
+    """Give `reason` to each guest that offers to compute during the block, once for each of its links."""
     stop = threading.Event()
 
     def answer_offers() -> None:
+        answered_links: set[tuple[bytes, str | None]] = set()
         while not stop.wait(POLL_INTERVAL_S):
-            for guest in roster.list_due(host.guests, is_split=rank_key is not None):
-                if guest.key != rank_key:
-                    with closing(control.Channel(host.open(guest.key, COMPUTE))) as channel:
-                        channel.stop(reason)
-                    roster.dismiss(guest, HopelessError(reason))
+            paired = host.guests
+            roster.forget_absent(paired)
+            offers = {(guest.key, guest.address): guest for guest in paired if COMPUTE in guest.services}
+            for guest in (offers[link] for link in offers.keys() - answered_links):
+                with closing(control.Channel(host.open(guest.key, COMPUTE))) as channel:
+                    channel.stop(reason)
+                roster.report_dismissal(guest, Dismiss(guest.key, "declined", reason))
+            answered_links = set(offers)
 
     thread = threading.Thread(target=answer_offers, name="compute", daemon=True)
     thread.start()

@@ -22,6 +22,8 @@
 #define BUFFER_BYTES (128 << 10)
 /* A sleeping rank wakes this often to check whether its group has ended. */
 #define SLEEP_NS 20000000
+/* The most time that one turn of a wait counts, which is many times the longest sleep. */
+#define MAX_TURN_NS 1000000000
 #define MIGRATION_INTERVAL_NS 2000000
 
 /* The values of `status`. */
@@ -102,7 +104,12 @@ static int wait_for_post(exchange *group, int64_t rank, uint32_t post_count)
     const int64_t start_ns = now_ns();
     /* Spinning on the core that the other rank needs would only delay it. */
     const int64_t spin_ns = core >= 0 && box->core == current_core() ? 0 : SPIN_NS;
-    for (int64_t waited_ns = 0; box->posted == post_count; waited_ns = now_ns() - start_ns) {
+    int64_t waited_ns = 0;
+    for (int64_t previous_ns = start_ns; box->posted == post_count;) {
+        /* A long turn means that this process was itself stopped, as by Ctrl-Z. That is not the other rank's delay. */
+        const int64_t turn_ns = now_ns() - previous_ns;
+        previous_ns += turn_ns;
+        waited_ns += turn_ns < MAX_TURN_NS ? turn_ns : MAX_TURN_NS;
         if (waited_ns < spin_ns) {
             CPU_RELAX();
             continue;

@@ -9,8 +9,9 @@ from types import SimpleNamespace
 import httpx
 
 from dspark.app.options.settings import Http
-from dspark.app.serving import rpc_recovery
+from dspark.app.serving import rpc_servers
 from dspark.app.serving.endpoints import Endpoint
+from dspark.app.serving.split_server import SplitServer
 from dspark.models.engines.llama_cpp.rpc import servers, wire
 from tests.support.processes import wait_until
 
@@ -48,25 +49,20 @@ class Lenders:
 def test_a_lender_that_left_during_the_download_is_awaited_and_the_one_that_is_away_is_named(monkeypatch, caplog):
     with closing(Lenders()) as lenders, socket.create_server(("127.0.0.1", 0)) as listener:
         monkeypatch.setattr(servers, "lenders", {name: partial(lenders.connect, name) for name in "ab"})
-        monkeypatch.setattr(rpc_recovery, "RECONNECT_INTERVAL_S", 0.01)
+        monkeypatch.setattr(rpc_servers, "RECONNECT_INTERVAL_S", 0.01)
         url, served = "http://{}:{}/v1/models".format(*listener.getsockname()), []
 
-        def load():
+        def load(*_parts):
             for name in "ab":
                 servers.get_proxy(name).check()
-            return SimpleNamespace(engine=None)
+            return SimpleNamespace(engine=SimpleNamespace())
 
         def says(text):
             return text in httpx.get(url, timeout=60, trust_env=False).json()["error"]["message"]
 
         lenders.lose("a")
-        engine = SimpleNamespace(options=SimpleNamespace(rpc="a,b"))
-        verifier = SimpleNamespace(
-            model=SimpleNamespace(pair=SimpleNamespace(engine=engine)),
-            load=load,
-            serve=lambda spark, endpoint: served.extend(endpoint.sockets),
-        )
-        client = rpc_recovery.RpcClient(verifier, Endpoint(Http(), [listener]))
+        verifier = SimpleNamespace(load=load, serve=lambda spark, endpoint: served.extend(endpoint.sockets))
+        client = SplitServer(rpc_servers.RpcServers("a,b"), verifier, Endpoint(Http(), [listener]))
         serving = threading.Thread(target=client.run, daemon=True)
         serving.start()
         wait_until(lambda: lenders.refused or not serving.is_alive())

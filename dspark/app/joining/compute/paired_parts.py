@@ -1,0 +1,138 @@
+"""The parts of a model on paired machines: it passes the groups that the supervisor forms to the thread that loads.
+
+That is the main thread until there is an engine, and then the engine's. Neither negotiates or decides anything.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from dspark.app.joining.compute.engine_access import EngineAccess
+from dspark.app.joining.compute.layouts import Layout, StageLayout
+from dspark.app.joining.compute.roster import Roster
+from dspark.app.serving.split_server import RETRY_INTERVAL_S, Parts, PartSource, SplitServer
+from dspark.errors import GroupBrokenError
+from dspark.models.config import ModelConfigError
+from dspark.parallel.group import RankGroup
+from dspark.process import logs
+from dspark.startup.cache_limits import CacheLimits
+from dspark_spark.stages.pipeline import Pipeline
+
+if TYPE_CHECKING:
+    from dspark_spark.build import Spark
+    from dspark_spark.engine.cache.hand_over import HandOverLimits
+
+logger = logging.getLogger(__name__)
+
+POLL_INTERVAL_S = 0.2
+
+
+@dataclass(slots=True)
+class Delivery:
+    """A group on its way to the thread that loads. Without a `layout`, the current group only has to end."""
+
+    layout: Layout | None
+    group: RankGroup | None
+    limits: CacheLimits
+    failure: Future[str | None] = field(default_factory=Future)
+    """The reason for which the load has failed, or None once it has succeeded."""
+    replacement: Future[None] | None = None
+    """The engine's task that would fetch this delivery, unless a load that is under way does so first."""
+
+    def report(self, failure: str | None) -> None:
+        if not self.failure.done():
+            self.failure.set_result(failure)
+
+
+class PairedParts(PartSource):
+    """The groups of guests. `whole_limits` are those of the caches while the host serves alone, if it can."""
+
+    def __init__(self, roster: Roster, whole_limits: CacheLimits | None, load_deadline_s: float) -> None:
+        self.can_serve_alone = whole_limits is not None
+        self.max_wait_s = load_deadline_s
+        self._roster = roster
+        self.access: EngineAccess | None = None
+        """The way into the engine that serves now, if one does."""
+        self.shortage: str | None = None
+        """The reason for which no group can be formed, if that is so."""
+        self.progress = "its machines are being measured"
+        """What a model that is down waits for otherwise."""
+        self._whole_limits = whole_limits
+        self._delivery: Delivery | None = None
+        self._delivered = threading.Condition()
+
+    def deliver(self, delivery: Delivery, server: SplitServer, hand_over: HandOverLimits | None) -> None:
+        """Have the target loaded as the delivery says, which also takes over its group."""
+        with self._delivered:
+            self._delivery = delivery
+            delivery.replacement = server.replace_target(hand_over)
+            self._delivered.notify()
+
+    @contextmanager
+    def form_group(self, server: SplitServer) -> Iterator[Parts]:
+        delivery = self._await_delivery(server)
+        layout = delivery.layout
+        group = delivery.group
+        if self.access is not None:
+            self.access.begin_log(layout)
+        try:
+            if group is not None and isinstance(layout, StageLayout):
+                yield Parts(Pipeline(group), layout.layers, delivery.limits, lambda: delivery.report(None))
+            else:
+                yield Parts(group, (), delivery.limits, lambda: delivery.report(None))
+        except Exception as error:
+            is_loading = not delivery.failure.done()
+            delivery.report(str(error) or type(error).__name__)
+            if is_loading and group is not None and self.can_serve_alone:  # whatever it was, the whole target is next
+                raise GroupBrokenError(str(error)) from None
+            raise
+        finally:
+            if group is not None:
+                group.close()
+
+    def _await_delivery(self, server: SplitServer) -> Delivery:
+        while True:
+            with self._delivered:
+                if self._delivery is None and self._whole_limits is not None:
+                    return Delivery(None, None, self._whole_limits)
+                if self._delivery is None:
+                    server.report_wait(self.shortage or self.progress, refuses_requests=self.shortage is not None)
+                    self._delivered.wait(POLL_INTERVAL_S)
+                    continue
+                delivery = self._delivery
+                self._delivery = None
+            if delivery.replacement is not None:
+                delivery.replacement.cancel()
+            if delivery.layout is None and not self.can_serve_alone:
+                delivery.report(None)
+                continue
+            if not self.can_serve_alone:
+                server.report_loading(f"it is being loaded as {delivery.layout}")
+            return delivery
+
+    @contextmanager
+    def watch(self, server: SplitServer, spark: Spark) -> Iterator[None]:
+        self._roster.publish_in(spark.group_facts)
+        self.access = EngineAccess(spark)
+        try:
+            yield
+        finally:
+            self.access.close()
+            self.access = None
+
+    def explain_failure(self, error: Exception) -> str | None:
+        return str(error) if isinstance(error, GroupBrokenError) and not self.can_serve_alone else None
+
+    def report_retry(self, reason: str) -> None:
+        logger.error("%s; the model is loaded again as soon as it can be", reason, extra=logs.event("compute_lost"))
+
+    def find_retry_pause_s(self, error: Exception) -> float | None:
+        if isinstance(error, ModelConfigError):
+            return None
+        return 0.0 if isinstance(error, GroupBrokenError) else RETRY_INTERVAL_S

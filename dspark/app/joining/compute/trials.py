@@ -1,0 +1,122 @@
+"""Times the passes of a target that fits its host, whole and split, and reports what a split gains."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from dataclasses import dataclass, field
+
+from dspark import system
+from dspark.app.joining.compute import probes
+from dspark.app.joining.compute.control import SHARE_PARTS
+from dspark.app.joining.compute.engine_access import EngineAccess
+from dspark.app.joining.compute.gains import ALONE, Baseline, Gain, PassWork
+from dspark.app.joining.compute.layouts import Layout, RankLayout
+from dspark.app.joining.compute.partner import Partner
+from dspark.app.joining.compute.partners import Partners
+from dspark.app.joining.compute.pass_log import PassLog, TimedPass
+from dspark.app.serving.model_setup import ResolvedModel
+
+logger = logging.getLogger(__name__)
+
+BUSY_REPORT_INTERVAL_S = 10.0
+"""The time between two updates of the guests' statuses while requests run."""
+_TRIAL_DECODE_TOKENS = (1, 2, 3, 4, 6)
+"""The sizes of the passes that stand in for chats, on a server that has answered none before the split."""
+
+
+@dataclass(slots=True)
+class _Report:
+    """What has been reported about the passes of one log."""
+
+    log: PassLog
+    next_at_s: float = 0.0
+    is_due: bool = True
+    passes: list[TimedPass] = field(default_factory=list)
+    """The latest pass of each kind at the time of the last report."""
+    has_logged_chats: bool = False
+
+
+class Trials:
+    """The timings of one engine. Its methods pause that engine, and raise GroupBrokenError if its group is lost."""
+
+    def __init__(self, access: EngineAccess, model: ResolvedModel, work: PassWork) -> None:
+        self.expected_gain = ALONE
+        """The gain by the prediction and the latest trial, which holds until requests have shown it."""
+        self._access = access
+        self._work = work
+        self._threads = model.pair.engine.options.threads or 1
+        self._has_drafter = model.pair.drafter is not None
+        self._decode_tokens = probes.VERIFIED_TOKENS if self._has_drafter else 1
+        self._host_speed: probes.MachineSpeed | None = None
+        self._whole_times: probes.PassTimes | None = None
+        self._report = _Report(access.log)
+
+    def measure_here(self, partner: Partner, *, is_first: bool) -> tuple[probes.LinkSpeed, probes.MachineSpeed]:
+        """Return the speeds of a guest's link and of this machine. For the first guest, also time the whole target."""
+        access = self._access
+        link = access.call(lambda target: partner.measure_link())
+        if is_first or self._host_speed is None:
+            log = access.whole_log
+            self._whole_times = access.time_passes(self._decode_tokens, self._threads)
+            log.prefill_passes.append(TimedPass(probes.PREFILL_TOKENS, 0, self._whole_times.prefill_s))
+            if not log.knows_chats:
+                trials = access.time_decode_passes(_TRIAL_DECODE_TOKENS)
+                log.decode_passes.extend(TimedPass(tokens, 0, pass_s) for tokens, pass_s in trials)
+            self._host_speed = access.call(lambda target: probes.measure_speed(self._threads))
+        return link, self._host_speed
+
+    def fit_baseline(self) -> Baseline:
+        return Baseline.fit(self._work, self._access.whole_log, has_drafter=self._has_drafter)
+
+    def measure_real_speeds(self, layout: Layout) -> list[float] | None:
+        """Return each guest's speed over the host's in real passes, or None if that cannot be measured."""
+        if not isinstance(layout, RankLayout):
+            return self._access.measure_stage_speeds()
+        imbalance = self._access.measure_imbalance(self._decode_tokens)
+        return None if imbalance is None else [layout.guest_parts / (SHARE_PARTS - layout.guest_parts) / imbalance]
+
+    def time_passes(self, layout: Layout) -> Gain:
+        """Time the passes of the split target, and return the gain that is to be expected."""
+        assert self._whole_times is not None
+        predicted = layout.gain
+        times = self._access.time_passes(self._decode_tokens, self._threads)
+        whole = self._whole_times.at_speed_of(times)
+        prefill_gain = predicted.prefill * whole.prefill_s / times.prefill_s / layout.trial_prefill_gain
+        # A short trial is noisy, and the prediction leaves out only losses. So neither may raise the other.
+        decode_gain = min(predicted.decode, whole.decode_s / times.decode_s)
+        self.expected_gain = self.fit_baseline().judge(decode_gain, min(predicted.prefill, prefill_gain))
+        system.trim_heap()  # the probes and the transfer leave freed buffers behind
+        return self.expected_gain
+
+    def report_gain(self, layout: Layout, partners: Partners, *, is_due: bool) -> None:
+        """Update the guests' statuses if that `is_due`, after requests have run, and at times while they do."""
+        access = self._access
+        log = access.log
+        if self._report.log is not log:
+            self._report = _Report(log)
+        report = self._report
+        report.is_due |= access.is_busy
+        latest_passes = [passes[-1] for passes in (log.decode_passes, log.prefill_passes) if passes]
+        can_wait = access.is_busy and time.monotonic() < report.next_at_s
+        if not is_due and (can_wait or (latest_passes == report.passes and not report.is_due)):
+            return
+        report.passes = latest_passes
+        report.is_due = access.is_busy
+        report.next_at_s = time.monotonic() + BUSY_REPORT_INTERVAL_S
+        # Pipeline stages compute a chat's pass one after the other, so their speeds bound its gain.
+        max_decode_gain = math.inf if isinstance(layout, RankLayout) else layout.gain.decode
+        gain = self.fit_baseline().compare(log, self.expected_gain, max_decode_gain)
+        partners.report_computing(
+            layout,
+            f", which makes {gain}",
+            decode_gain=round(gain.decode, 2),
+            prefill_gain=round(gain.prefill, 2),
+            chat_gain=round(gain.chat, 2) if log.knows_chats else None,
+            turn_gain=round(gain.turn, 2),
+            exchange_seconds=access.gather_exchange_times() if isinstance(layout, RankLayout) else None,
+        )
+        if log.knows_chats and not report.has_logged_chats:
+            logger.info("by the first answers, %s make %s", layout, gain)
+            report.has_logged_chats = True

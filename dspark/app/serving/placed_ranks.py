@@ -1,0 +1,82 @@
+"""The parts of a model that is split by options: the other ranks of `--tp`, `-pp` or `--nnodes`."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from dspark.app.serving import groups
+from dspark.app.serving.placement import RankPlacement
+from dspark.app.serving.split_server import Parts, PartSource, SplitServer
+from dspark.app.serving.verifier_setup import Verifier
+from dspark.errors import GroupBrokenError
+from dspark.parallel.group import RankGroup
+from dspark.parallel.heartbeats import STOPPED
+from dspark.process import logs
+from dspark_spark.stages.pipeline import Pipeline
+
+if TYPE_CHECKING:
+    from dspark_spark.build import Spark
+
+logger = logging.getLogger(__name__)
+
+
+class PlacedRanks(PartSource):
+    """The group of which this process is rank 0. It starts the group again only if it has started all of its ranks."""
+
+    what = "the group of ranks"
+    never_gives_up = False
+
+    def __init__(self, place: RankPlacement, verifier: Verifier) -> None:
+        model = verifier.model
+        self.restarts = place.owns_group and place.options.restart_group
+        # Replacing a target within its engine has not been shown to work on GPUs, where NCCL may hang in a collective.
+        self.keeps_engine = self.restarts and model.child_options.device == "cpu"
+        self._place = place
+        self._verifier = verifier
+        secret_file = verifier.options.link.secret_file
+        self._process = groups.verifier_process(place, model.child_options, model.pair.engine, secret_file)
+        self._group: RankGroup | None = None
+
+    @contextmanager
+    def form_group(self, server: SplitServer) -> Iterator[Parts]:
+        def is_stuck() -> bool:
+            # An engine that is kept goes on with the next group, and its watchdog ends a host that hangs.
+            return not self.restarts or (server.is_engine_alive and not self.keeps_engine)
+
+        if not self._place.owns_group:  # its supervisor may be restarting it, and clients want to know when to retry
+            server.report_wait("its ranks are joining and loading the model")
+        try:
+            with self._process.joined(is_stuck) as group:
+                self._group = group
+                group.heartbeats.draining = server.is_draining
+                yield Parts(Pipeline(group, self._place.local_size) if self._place.is_pipeline else group)
+        finally:
+            self._group = None
+
+    @contextmanager
+    def watch(self, server: SplitServer, spark: Spark) -> Iterator[None]:
+        if self._group is not None and not self.keeps_engine:
+            self._group.heartbeats.on_end(lambda reason: None if reason == STOPPED else server.fail(reason))
+        yield
+
+    def explain_failure(self, error: Exception) -> str:
+        if self._group is None or (self.keeps_engine and isinstance(error, GroupBrokenError)):
+            return str(error)
+        heartbeats = self._group.heartbeats
+        heartbeats.end(f"{heartbeats.name(0)} failed: {error!r}")
+        heartbeats.close()  # waits for its thread, which may still be starting the placeholder
+        return str(heartbeats.reason)
+
+    def report_retry(self, reason: str) -> None:
+        logger.error("%s; starting the group again", reason, extra=logs.event("group_restart"))
+
+    def find_retry_pause_s(self, error: Exception) -> float | None:
+        # What has ended a first start would end the next too.
+        return 0.0 if isinstance(error, GroupBrokenError) and self._verifier.has_served else None
+
+    def drain(self) -> None:
+        if (group := self._group) is not None:
+            group.heartbeats.draining = True
