@@ -190,7 +190,7 @@ def test_damaged_bytes_of_a_file_are_refused_and_the_pipeline_goes_on(source):
         cache = target.new_cache(1, POSITIONS)
         expected = target.forward(cache, [Segment(0, 0, PROMPT)], logit_rows=[100]).logits.tobytes()
         stored = target.save_kv(cache, 0, 64).collect()
-        with pytest.raises(ValueError, match="not saved by this group"):
+        with pytest.raises(ValueError, match="bytes were saved, where this model"):
             target.restore_kv(cache, [*stored[:-1], stored[-1][1:]], 0, 64)
         assert read_prompt(target).logits.tobytes() == expected
 
@@ -226,3 +226,19 @@ def test_stages_on_other_machines_get_layers_by_what_they_measure(source, monkey
         monkeypatch.setattr(host_memory, "free_bytes", lambda: 1000)
         assert len(pipeline.choose_layers(engine, shape)[0]) in (4, 5)
         assert "free memory does not hold the model" in caplog.text
+
+
+def test_a_stage_that_sends_a_prefix_of_the_wrong_size_is_named(source, monkeypatch):
+    run = follower._LoadedStage.run
+
+    def run_and_shorten(stage, request):
+        reply = run(stage, request)
+        if isinstance(reply, messages.Collected) and stage.model.layers.start:
+            reply.arrays[1] = reply.arrays[1][:-64]
+        return reply
+
+    monkeypatch.setattr(follower._LoadedStage, "run", run_and_shorten)
+    with fragile_pipeline(source) as (target, _):
+        entries = target.save_kv(target.new_cache(1, POSITIONS), 0, 64)
+        with pytest.raises(GroupBrokenError, match=r"rank 2 on .* has sent a prefix of the wrong size"):
+            entries.collect()
