@@ -215,6 +215,12 @@ def test_request_memory(run_here):
     assert 0 < before_mib <= peak_mib
 
 
+@pytest.mark.slow
+def test_routing(run_here):
+    output = run_here("routing", "ttft", "--rounds=1", "--seconds=1", "--before", sys.executable)
+    assert min(read_figures(output, "^percentile 95 of TTFT: # s over # s is #")) > 0
+
+
 def test_rope_limits(packed_pair):
     output = run_program("rope_limits", packed_pair.target, 0.001)
     assert min(read_figures(output, "^0.001 times the base: .*KL divergence # nats over # tokens")) > 0

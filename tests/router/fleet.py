@@ -29,6 +29,9 @@ class Replica(BaseHTTPRequestHandler):
     def do_GET(self):
         self.answer(200)
 
+    def do_OPTIONS(self):
+        """Ignore a probe of load, which gets here only when the router has given up on it."""
+
     def do_POST(self):
         self.server.has_request = True
         self.server.received = (self.headers, self.read_body())

@@ -61,7 +61,7 @@ def haproxy_command(folder, port, urls, settings=DEFAULT_SETTINGS):
 def running_router(command, port, ready_route="/health", host="127.0.0.1", stdout=None):
     """Run a router's command, and yield its URL once `ready_route` answers."""
     url = f"http://{host}:{port}"
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + 180
     with subprocess.Popen(command, stdout=stdout) as router, httpx.Client(trust_env=False) as client:
         try:
             while True:

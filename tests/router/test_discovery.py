@@ -98,8 +98,9 @@ class RouterPod:
         return server
 
     def replicas(self):
-        servers = control._read_servers(str(self.folder)).values()
-        return sorted(server["addr"] for server in servers if server["status"].startswith("UP"))
+        pairs = control._read_servers(str(self.folder)).values()
+        assert all(server["addr"] == slot["addr"] for server, slot in pairs)
+        return sorted(server["addr"] for server, _ in pairs if server["status"].startswith("UP"))
 
     def route(self, session):
         return self.client.get("/", headers={"X-Session-Id": session}).raise_for_status().headers["X-Replica"]

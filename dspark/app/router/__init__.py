@@ -5,8 +5,8 @@ It is HAProxy, so dspark only configures and controls it.
 The router forwards requests byte for byte and knows no API key: every replica checks the keys itself. It has a fixed
 number of *seats*, which are HAProxy's servers. A replica joins by taking a seat, so scaling needs no reload.
 
-`program.py` starts it with the options of `settings.py`, and `config.py` writes its configuration. `control.py` fills
-its seats, and `takeover.py` replaces it without closing its port.
+`program.py` starts it with the options of `settings.py`, and `config.py` writes its configuration, with the policy of
+`routing.py`. `control.py` fills its seats, and `takeover.py` replaces it without closing its port.
 
 A router must keep all three APIs, streaming, cancellation, images, dspark's own request fields and each API key's cache
 scope, and its control interface must not be reachable from outside. HAProxy 2.6.12 passes all of 288 HTTP tests,

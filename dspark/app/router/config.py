@@ -1,44 +1,43 @@
-"""Writes HAProxy's configuration, which holds the whole routing policy.
-
-- A new conversation goes to the replica with the fewest open requests.
-- Its later turns follow it there, because that replica has its KV entries in the prefix cache.
-- A conversation moves only if its replica is gone, or has far more than its share of the open requests.
+"""Writes HAProxy's configuration. `routing.py` has the rules that choose a replica, and `seats.py` the servers.
 
 A request passes HAProxy twice, because a backend has only one count for all kinds of retries:
 
-    endpoint -> requests ----------> private -> replicas
-             -> streams -> relay -->
+    endpoint -> requests ----------> private -> slots, or replicas
+             -> streams -> relay -->         -> waiting -> private
 
-`replicas` tries several replicas while none has begun the work. `requests` resends a request only once after its
-replica has died, since the request may be what killed it. The relay does the same for streams, by its own rules.
+`slots` and `replicas` try several replicas while none has begun the work. `requests` resends a request only once after
+its replica has died, since the request may be what killed it. The relay does the same for streams, by its own rules.
 
 A dying replica's port can stay open for a while, and that replica then has the fewest open requests. So every resend
 names the lost replica in `AVOID_HEADER`. `requests` can only repeat the same bytes, so it gives each request an id.
 The table `attempts` remembers which replica got that id, and `private` adds the header when the id comes again.
 The relay sets the header itself, and repeats an id only if it has not learned which replica it has lost.
 
-A resend takes the least loaded of the other replicas, and the same one only if no other is up. If that replica is busy
-or refuses the connection, the further tries are balanced as usual, and can still reach a lost replica whose port is
-open. So can a resend that passes to a router that has taken over, since `attempts` is not handed over.
-
-A conversation leaves a replica that has at least two open requests more than 125 % of the average.
+If the replica of a resend is busy or refuses the connection, the further tries are balanced as usual, and can still
+reach a lost replica whose port is open. So can a resend that passes to a router that has taken over, since `attempts`
+is not handed over.
 """
 
 from __future__ import annotations
 
+import secrets
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from dspark.app.router import errors, limits
-from dspark.app.router.conversations import conversation_rules
-from dspark.app.router.rules import PLAIN_PATH, set_variable
+from dspark.app.router import errors, limits, routing, seats
+from dspark.app.router.routing import ATTEMPT_HEADER as ATTEMPT_HEADER
+from dspark.app.router.routing import AVOID_HEADER as AVOID_HEADER
+from dspark.app.router.routing import JOURNAL_HEADER as JOURNAL_HEADER
+from dspark.app.router.routing import RELAY_HEADER as RELAY_HEADER
+from dspark.app.router.routing import SEAT_HEADER as SEAT_HEADER
+from dspark.app.router.rules import PLAIN_PATH
+from dspark.app.router.seats import BACKEND as BACKEND
+from dspark.app.router.seats import SEATS as SEATS
+from dspark.app.router.seats import seat_name as seat_name
 from dspark.app.router.settings import RouterSettings
-from dspark_spark.requests import relay_protocol
+from dspark_spark.requests import load_protocol
 
-BACKEND = "replicas"
-SEATS = 256
-"""The largest number of replicas behind one router."""
 CONTROL_SOCKET = "router.sock"
 """The name of the control socket. Like the following files, it is in the router's working directory."""
 PROCESS_SOCKET = "router-{pid}.sock"
@@ -54,23 +53,13 @@ RESEND_DELAY_MS = 100
 CERTIFICATE_LINK = "router-tls.pem"
 KEY_LINK = f"{CERTIFICATE_LINK}.key"
 """HAProxy finds a separate key only under this name."""
-RELAY_HEADER = relay_protocol.HEADER_PREFIX.decode()
-"""Marks the relay's requests. No header that begins like this passes the endpoint, in either direction."""
-JOURNAL_HEADER = relay_protocol.JOURNAL_BYTES_HEADER.decode()
-SEAT_HEADER = f"{RELAY_HEADER}-seat"
-"""Names the replica that gave an answer of the private frontend, by its `seat_name`."""
-AVOID_HEADER = f"{RELAY_HEADER}-avoid"
-"""Lists the seats that have failed or refused a request which is sent again."""
-ATTEMPT_HEADER = f"{RELAY_HEADER}-attempt"
-"""A random id that is the same in a request's first attempt and in its resend. It reaches no replica."""
 STREAMING_PATHS = ("/v1/chat/completions", "/v1/completions", "/v1/messages", "/v1/responses", "/infill")
 RETIRING_ACL_ID = 1000
 """The ACL to which the control socket adds the value 1 to end keep-alive."""
 BUFFER_BYTES = 1 << 20
 """How much of a request the router holds. It cannot resend a longer one."""
-OVERLOAD_PERCENT = 125
-OVERLOAD_MARGIN_REQUESTS = 2
-"""A replica is overloaded above `OVERLOAD_PERCENT` of the average number of open requests, plus this margin."""
+AGENT_INTERVAL_MS = 100
+"""The pause between two agent checks of a replica, which holds each one until it has news."""
 
 _TEMPLATE = """\
 global
@@ -133,14 +122,16 @@ backend requests
     server resend unix@{resend_socket} pool-max-conn 0
 
 frontend private
-    bind unix@{replicas_socket} mode 600
+    bind unix@{replicas_socket} mode 600 name send
     bind unix@{resend_socket} mode 600 name resend
+{waiting_sockets}
     tcp-request inspect-delay {resend_delay_ms}ms
     tcp-request content accept if !{{ so_name -m str resend }} || WAIT_END
     option http-buffer-request
+    acl is_first_pass so_name -m str send resend
     http-request track-sc0 req.fhdr({attempt_header}) table attempts
-    http-request del-header {attempt_header}
-    http-request add-header {avoid_header} seat%[sc0_get_gpt0] if {{ sc0_get_gpt0 gt 0 }}
+    http-request add-header {avoid_header} seat%[sc0_get_gpt0] if is_first_pass {{ sc0_get_gpt0 gt 0 }}
+{private_rules}
     default_backend {backend}
 
 backend attempts
@@ -148,28 +139,62 @@ backend attempts
     stick-table type string len 36 size 64k expire 30s store gpt0,conn_cur
 
 backend {backend}
-    balance leastconn
     stick-table type integer size 200k expire 24h
-    retries 3
-    retry-on conn-failure 503
-    http-request set-var(txn.is_relayed) bool(true) if {{ req.fhdr({relay_header}) -m found }}
-    acl is_relayed var(txn.is_relayed) -m bool
-    http-request disable-l7-retry if is_relayed
-    # This runs as soon as a replica is connected. After a loss, no rule of HAProxy 2.4 can write to a table.
-    tcp-response content sc-set-gpt0(0) srv_id
-    http-response set-header {seat_header} %s
-    # The router's own errors pass no `http-response` rule, and the relay must know which replica it has lost.
-    http-after-response set-header {seat_header} %s if is_relayed {{ status 502 504 }}
     option httpchk GET /health
     # Two failed checks take a frozen replica out within 13 s. Its streams stay, since it may only be draining.
-    timeout check 6s
-    default-server check inter 500ms fall 2 rise 1 observe layer4 error-limit 1 on-error mark-down
+    default-server {health_check} fall 2
 {replica_rules}
 
 """
 
-_UNACKNOWLEDGED_DATA_LIMIT = " tcp-ut 15s" if sys.platform == "linux" else ""
-"""The kernel sends no keepalive probe while it has such data. HAProxy 2.6 ignores this option in `default-server`."""
+_HEALTH_CHECK = "check inter 500ms rise 1 observe layer4 error-limit 1 on-error mark-down"
+
+_FORWARDING = """\
+balance leastconn
+retries 3
+retry-on conn-failure 503
+timeout check 6s
+http-request del-header {attempt_header}
+http-request set-var(txn.is_relayed) bool(true) if {{ req.fhdr({relay_header}) -m found }}
+acl is_relayed var(txn.is_relayed) -m bool
+http-request disable-l7-retry if is_relayed
+# This runs as soon as a replica is connected. After a loss, no rule of HAProxy 2.4 can write to a table.
+tcp-response content sc-set-gpt0(0) srv_id
+http-response set-header {seat_header} seat%[srv_id]
+# The router's own errors pass no `http-response` rule, and the relay must know which replica it has lost.
+http-after-response set-header {seat_header} seat%[srv_id] if is_relayed {{ status 502 504 }}"""
+"""The rules that both backends of replicas have."""
+
+_BY_LOAD = """
+backend {slots_backend}
+    id {slots_backend_id}
+    timeout queue {queue_timeout_s}s
+    load-server-state-from-file local
+    server-state-file-name {state_file}
+    # A replica that lives but cannot serve would empty the queue with its refusals. Other servers lack this route.
+    option httpchk
+    http-check send meth GET uri /ready hdr {router_header} {router_state}
+    http-check expect status 200,404
+    default-server {health_check} fall 2 weight {unreported_weight} maxconn 1
+    default-server agent-check agent-inter {agent_interval_ms}ms agent-send "{probe}"
+{slots_rules}
+
+backend {waiting_backend}
+    # A retry avoids only the latest server. So the first is outside the balancing, which then takes the others in turn.
+    balance first
+    retries 2
+    retry-on {hand_back_status}
+    use-server offer if TRUE
+    server offer unix@offer.sock pool-max-conn 0 weight 0
+    server queue unix@queue.sock pool-max-conn 0
+    server overflow unix@overflow.sock pool-max-conn 0
+
+backend callers
+    stick-table type integer size 64k expire 1s store conn_cur
+
+backend open_conversations
+    stick-table type integer size 64k expire 1s store conn_cur
+"""
 
 _STREAMS = """
 backend streams
@@ -191,10 +216,21 @@ frontend metrics
     option httpclose
     timeout http-request 5s
     timeout client 10s
-    http-request return {not_found} if !{{ path /metrics }}
+    acl is_own path /metrics
+    # The relay vouches for any POST that reaches it. METH_GET includes HEAD.
+    acl is_for_relay {is_for_relay}
+    http-request return {not_found} if !is_own !is_for_relay || !is_own !METH_GET
     # Free seats are in maintenance.
-    http-request set-query no-maint&%[query]
-    http-request use-service prometheus-exporter
+    http-request set-query no-maint&%[query] if is_own
+    http-request use-service prometheus-exporter if is_own
+"""
+
+_RELAY_METRICS = """\
+    default_backend relay_metrics
+
+backend relay_metrics
+    timeout server 10s
+    server relay unix@{relay_socket} pool-max-conn 0
 """
 
 _LOG_FORMAT = (
@@ -226,11 +262,12 @@ class Process:
     max_connections: int
     listener_fd: int | None = None
     """A socket that it inherits, and that listens on the endpoint already."""
+    is_launched: bool = False
+    """Whether a launcher's agent fills its seats.
 
-
-def seat_name(seat: int) -> str:
-    """Return the name of a seat's server. Seats count from 0, and HAProxy's server ids from 1."""
-    return f"seat{seat + 1}"
+    An agent of 0.8.0 knows only one backend, and would leave outdated addresses in the other. So the other starts
+    empty. It is filled at once by a newer agent, and until then the router balances by open requests.
+    """
 
 
 def render(
@@ -245,15 +282,12 @@ def render(
 
     With `dns_names`, each a NAME:PORT, the router instead finds its replicas itself: one at each address of a name.
     """
-    servers = _discovered_servers(dns_names, "ipv6" if ":" in host else "ipv4") if dns_names else _servers(replicas)
+    family = "ipv6" if ":" in host else "ipv4"
+    router_id = secrets.token_hex(8)
     replica_rules = [
-        *_lost_host_rules(),
-        *conversation_rules(JOURNAL_HEADER),
-        *_overload_rules(),
-        *_avoidance_rules(),
-        *_metrics_rules(),
-        *_affinity_rules(),
-        *(server + _UNACKNOWLEDGED_DATA_LIMIT for server in servers),
+        *_forwarding_rules(),
+        *routing.replicas_rules(),
+        *seats.server_lines(BACKEND, replicas, dns_names, family),
     ]
     # The limits count connections, so a connection must not carry many requests at once, as it does with HTTP/2.
     tls = f" ssl crt {CERTIFICATE_LINK} ssl-min-ver TLSv1.2 alpn http/1.1" if settings.tls_certificate else ""
@@ -280,15 +314,64 @@ def render(
         error_rules=_indent(f"errorfile {one.status} {one.file_name}" for one in errors.replacements(process.version)),
         connection_rules=_indent(limits.connection_rules(process.max_connections)),
         endpoint_rules=_indent(_endpoint_rules(settings)),
+        waiting_sockets=_indent(_waiting_sockets()),
+        private_rules=_indent(routing.private_rules(router_id, BUFFER_BYTES)),
+        health_check=_HEALTH_CHECK,
         replica_rules=_indent(replica_rules),
     )
+    slots = seats.server_lines(seats.SLOTS_BACKEND, {} if process.is_launched else replicas, dns_names, family)
+    text += _render_queue(router_id, slots)
     text += limits.COUNTER_SECTIONS
     if settings.relay_socket:
         text += _STREAMS.format(relay_socket=settings.relay_socket, replicas_socket=REPLICAS_SOCKET)
     if settings.metrics_port:
-        not_found = errors.ONLY_METRICS.as_reply()
-        text += _METRICS.format(bind=_address(host, settings.metrics_port), not_found=not_found)
+        text += _METRICS.format(
+            bind=_address(host, settings.metrics_port),
+            not_found=errors.ONLY_METRICS.as_reply(),
+            is_for_relay="path_beg /metrics/" if settings.relay_socket else "always_false",
+        )
+        if settings.relay_socket:
+            text += _RELAY_METRICS.format(relay_socket=settings.relay_socket)
     return text + _RESOLVERS if dns_names else text
+
+
+def render_state_file(replicas: Mapping[int, str], dns_names: Sequence[str], process: Process) -> str:
+    """Return the file that belongs to the result of `render` with the same arguments."""
+    taken_seats = {} if process.is_launched else replicas
+    return seats.render_free_seats([] if dns_names else [seat for seat in range(SEATS) if seat not in taken_seats])
+
+
+def _render_queue(router_id: str, servers: Iterable[str]) -> str:
+    """Return the sections that a router needs to route by load."""
+    return _BY_LOAD.format(
+        slots_backend=seats.SLOTS_BACKEND,
+        slots_backend_id=seats.SLOTS_BACKEND_ID,
+        waiting_backend=routing.WAITING_BACKEND,
+        queue_timeout_s=routing.QUEUE_TIMEOUT_S,
+        state_file=seats.STATE_FILE,
+        router_header=routing.ROUTER_HEADER,
+        router_state=routing.describe_router(router_id),
+        health_check=_HEALTH_CHECK,
+        unreported_weight=load_protocol.UNREPORTED_WEIGHT,
+        agent_interval_ms=AGENT_INTERVAL_MS,
+        probe=load_protocol.format_probe(router_id).encode("unicode_escape").decode(),
+        hand_back_status=load_protocol.HAND_BACK_STATUS,
+        slots_rules=_indent([*_forwarding_rules(), *routing.slots_rules(router_id), *servers]),
+    )
+
+
+def _waiting_sockets() -> Iterator[str]:
+    """Yield the private frontend's further sockets, with an ACL for each. `routing.py` explains these passes."""
+    for step in routing.WAITING_STEPS:
+        yield f"bind unix@{step}.sock mode 600 name {step}"
+    for step in routing.WAITING_STEPS:
+        yield f"acl is_{step}_pass so_name -m str {step}"
+
+
+def _forwarding_rules() -> Iterator[str]:
+    rules = _FORWARDING.format(relay_header=RELAY_HEADER, attempt_header=ATTEMPT_HEADER, seat_header=SEAT_HEADER)
+    yield from rules.splitlines()
+    yield from _lost_host_rules()
 
 
 def _address(host: str, port: int) -> str:
@@ -317,7 +400,6 @@ def _endpoint_rules(settings: RouterSettings) -> Iterator[str]:
         yield "acl may_stream req.hdr(content-encoding) -m found"
         yield "acl may_stream var(txn.is_partial) -m bool"
         yield "use_backend streams if METH_POST can_stream { srv_is_up(streams/relay) } may_stream"
-    yield f"use_backend {BACKEND} if is_partial"  # it could not be resent anyway
 
 
 def _lost_host_rules() -> Iterator[str]:
@@ -327,69 +409,3 @@ def _lost_host_rules() -> Iterator[str]:
         yield "srvtcpka-idle 5s"
         yield "srvtcpka-intvl 2s"
         yield "srvtcpka-cnt 5"
-
-
-def _overload_rules() -> Iterator[str]:
-    """Yield the rules that notice an overloaded replica, such as the one that got a popular few-shot prompt."""
-    yield set_variable("server_id", "var(txn.conversation),table_server_id", "is_later_turn")
-    for seat in range(SEATS):  # HAProxy before 2.9 cannot look a server up by a variable
-        yield set_variable("load", f"srv_conn({seat_name(seat)})", f"{{ var(txn.server_id) -m int {seat + 1} }}")
-    yield set_variable("replicas", "nbsrv")
-    yield set_variable(
-        "max_load", f"be_conn,mul({OVERLOAD_PERCENT}),div(txn.replicas),div(100),add({OVERLOAD_MARGIN_REQUESTS})"
-    )
-    yield "acl is_overloaded var(txn.load),sub(txn.max_load) -m int ge 0"
-
-
-def _metrics_rules() -> Iterator[str]:
-    """Yield the rules of `/metrics?replica=SEAT`. Counters from another replica at each scrape would be nonsense."""
-    yield set_variable("is_metrics", "bool(true)", f"{{ {PLAIN_PATH} -m str /metrics }}")
-    yield "acl is_metrics var(txn.is_metrics) -m bool"
-    for seat in range(SEATS):
-        is_meant = f"is_metrics {{ url_param(replica) -m str {seat} }} {{ srv_is_up({seat_name(seat)}) }}"
-        yield set_variable("scraped", f"str({seat_name(seat)})", is_meant)
-    yield f"http-request return {errors.UNKNOWN_REPLICA.as_reply()} if is_metrics !{{ var(txn.scraped) -m found }}"
-    yield "http-request disable-l7-retry if is_metrics"
-    yield "use-server %[var(txn.scraped)] if is_metrics"
-
-
-def _avoidance_rules() -> Iterator[str]:
-    """Yield the rules that set `txn.alternative_id` to the least loaded replica outside `AVOID_HEADER`, if any.
-
-    HAProxy's balancing can leave no server out. So each seat gets a rank, with its load in the high digits and its
-    server id in the low ones, and the lowest rank wins.
-    """
-    id_range = SEATS + 1
-    no_rank = 1 << 40
-    yield set_variable("avoids", "bool(true)", f"{{ req.fhdr({AVOID_HEADER}) -m found }}")
-    yield "acl avoids var(txn.avoids) -m bool"
-    yield set_variable("best_rank", f"int({no_rank})")
-    for seat in range(SEATS):
-        name = seat_name(seat)
-        rank = f"srv_conn({name}),mul({id_range}),add({seat + 1})"
-        is_candidate = f"avoids {{ srv_is_up({name}) }} !{{ req.hdr({AVOID_HEADER}) -m str {name} }}"
-        yield set_variable("best_rank", rank, f"{is_candidate} {{ {rank},sub(txn.best_rank) -m int lt 0 }}")
-    has_candidate = f"{{ var(txn.best_rank) -m int lt {no_rank} }}"
-    yield set_variable("alternative_id", f"var(txn.best_rank),mod({id_range})", has_candidate)
-    yield f"http-request del-header {AVOID_HEADER}"
-
-
-def _affinity_rules() -> Iterator[str]:
-    yield "use-server seat%[var(txn.alternative_id)] if { var(txn.alternative_id) -m found }"
-    # A stream is resumed because its conversation's replica has failed.
-    yield f"acl is_resumed req.fhdr({JOURNAL_HEADER}) -m found"
-    yield "stick match var(txn.conversation) if has_conversation is_later_turn !is_overloaded !is_resumed"
-    yield "stick store-request var(txn.conversation) if has_conversation"
-
-
-def _discovered_servers(dns_names: Sequence[str], family: str) -> Iterator[str]:
-    """Yield seats that are divided evenly among the names. HAProxy gives each address to only one of them."""
-    for seat in range(SEATS):
-        name = dns_names[seat % len(dns_names)]
-        yield f"server {seat_name(seat)} {name} id {seat + 1} resolvers dns resolve-prefer {family} init-addr none"
-
-
-def _servers(replicas: Mapping[int, str]) -> Iterator[str]:
-    for seat in range(SEATS):
-        # HAProxy wants an address even for a disabled server, to which it never connects.
-        yield f"server {seat_name(seat)} {replicas.get(seat, '127.0.0.1:1 disabled')} id {seat + 1}"

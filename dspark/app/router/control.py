@@ -17,11 +17,14 @@ from pathlib import Path
 from typing import TypedDict
 from urllib.parse import urlsplit
 
-from dspark.app.router.config import BACKEND, CONTROL_SOCKET, SEATS, seat_name
+from dspark.app.router.config import CONTROL_SOCKET
+from dspark.app.router.seats import BACKEND, SEATS, SLOTS_BACKEND, seat_name, slot_name
 from dspark_proto.transports.endpoint import Address
+from dspark_spark.requests.load_protocol import UNREPORTED_WEIGHT
 
 TIMEOUT_S = 8.0
 _MAX_SOCKET_PATH_BYTES = 100
+_COLUMNS = ("# pxname", "svname", "status", "addr", "scur")
 
 
 class SeatStatus(TypedDict):
@@ -41,38 +44,59 @@ def set_replicas(folder: str, replicas: Iterable[tuple[int, str]]) -> list[SeatS
     """
     wanted = dict(replicas)
     servers = _read_servers(folder)
-    commands = [command for seat, server in servers.items() for command in _reconcile(server, wanted.get(seat))]
+    commands = [
+        command for seat, pair in servers.items() for server in pair for command in _reconcile(server, wanted.get(seat))
+    ]
     if commands:
         ask(folder, ";".join(commands))
         servers = _read_servers(folder)
-    return [
-        SeatStatus(seat=seat, is_up=server["status"] == "UP", open_requests=int(server["scur"]))
-        for seat, server in servers.items()
-        if seat in wanted or int(server["scur"])
-    ]
+    statuses = [_describe_seat(seat, pair) for seat, pair in servers.items()]
+    return [status for status in statuses if status["seat"] in wanted or status["open_requests"]]
+
+
+def _describe_seat(seat: int, servers: list[dict[str, str]]) -> SeatStatus:
+    open_requests = sum(int(server["scur"]) for server in servers)
+    return SeatStatus(seat=seat, is_up=servers[0]["status"] == "UP", open_requests=open_requests)
 
 
 def _reconcile(server: dict[str, str], url: str | None) -> list[str]:
     """Return the commands that point a server at `url`, or that disable it if there is none."""
-    command = f"set server {BACKEND}/{server['svname']}"
+    backend = server["# pxname"]
+    name = f"{backend}/{server['svname']}"
+    has_agent = backend == SLOTS_BACKEND
     is_disabled = server["status"].startswith("MAINT")
     if url is None:
+        if is_disabled:
+            return []
         # In HAProxy's state `drain`, it would go on getting the later turns of its conversations.
-        return [] if is_disabled else [f"{command} state maint"]
+        return [f"set server {name} state maint", *([f"disable agent {name}"] if has_agent else [])]
     parts = urlsplit(url)
     ip = str(socket.getaddrinfo(parts.hostname, None)[0][4][0])  # the control socket takes no names
     if not is_disabled and f"http://{server['addr']}" == str(Address("http", ip, parts.port or 80)):
         return []
-    return [f"{command} addr {ip} port {parts.port}", f"{command} check-port {parts.port}", f"{command} state ready"]
+    commands = [f"set server {name} addr {ip} port {parts.port}", f"set server {name} check-port {parts.port}"]
+    if has_agent:
+        commands += [
+            f"enable agent {name}",  # before that, HAProxy refuses the next command
+            f"set server {name} agent-port {parts.port}",
+            # The seat's last replica may have had other slots, and this one may report none.
+            f"set server {name} weight {UNREPORTED_WEIGHT}",
+            f"set maxconn server {name} 1",
+        ]
+    return [*commands, f"set server {name} state ready"]
 
 
-def _read_servers(folder: str) -> dict[int, dict[str, str]]:
-    """Return HAProxy's statistics of each seat."""
+def _read_servers(folder: str) -> dict[int, list[dict[str, str]]]:
+    """Return HAProxy's statistics of each seat: those of its server in `BACKEND`, and then of any in the other."""
     table = ask(folder, "show stat")
     if not table.endswith("\n\n"):
         raise ConnectionError("the router has ended in the middle of its answer")
-    by_name = {row["svname"]: row for row in csv.DictReader(table.splitlines())}
-    return {seat: by_name[seat_name(seat)] for seat in range(SEATS)}
+    header, *lines = filter(None, csv.reader(table.splitlines()))
+    columns = {name: header.index(name) for name in _COLUMNS}  # all of them would take several times as long
+    servers = [{name: line[index] for name, index in columns.items()} for line in lines]
+    rows = {(server["# pxname"], server["svname"]): server for server in servers}
+    names = {seat: [(BACKEND, seat_name(seat)), (SLOTS_BACKEND, slot_name(seat))] for seat in range(SEATS)}
+    return {seat: [rows[name] for name in pair if name in rows] for seat, pair in names.items()}
 
 
 def ask(folder: str, command: str, socket_name: str = CONTROL_SOCKET) -> str:

@@ -22,11 +22,14 @@ REQUEST_TIMEOUT_S = 60
 """These three limits are those of a replica."""
 MAX_AWAITED_BODIES = 128
 """How many unfinished uploads the router holds. Further ones flow to a replica, which checks their key first."""
-_ACCEPTED_PER_CLIENT = 2.25
-"""A client's connection has a counterpart on the private frontend, which also keeps some idle ones."""
+_ACCEPTED_PER_CLIENT = 3.25
+"""A client's connection has a counterpart on the private frontend, and another one if it has had to wait for a slot.
+That frontend also keeps some idle ones."""
 _FILES_PER_ACCEPTED = 2
-_RESERVED_FILES = 384
-"""The open files that health checks, listeners and the control sockets need."""
+_RESERVED_FILES = 1152
+"""The open files that HAProxy sets aside for the checks of all seats, for listeners and for the control sockets."""
+_MAX_RESERVED_SHARE = 3 / 8
+"""Under a low limit, few seats can be in use anyway. HAProxy then warns, since it counts on all of them."""
 
 COUNTER_SECTIONS = """\
 backend addresses
@@ -41,7 +44,8 @@ def connections_for(max_open_files: int | None) -> int:
     """Return how many clients a router can serve at once under a limit on open files."""
     if max_open_files is None:
         return MAX_CONNECTIONS
-    affordable = (max_open_files - _RESERVED_FILES) / (_ACCEPTED_PER_CLIENT * _FILES_PER_ACCEPTED)
+    reserved_files = min(_RESERVED_FILES, _MAX_RESERVED_SHARE * max_open_files)
+    affordable = (max_open_files - reserved_files) / (_ACCEPTED_PER_CLIENT * _FILES_PER_ACCEPTED)
     return max(32, min(MAX_CONNECTIONS, int(affordable)))
 
 

@@ -9,12 +9,15 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
+import psutil
+
 from dspark import system
-from dspark.app.router import config, errors, held_port, limits, takeover, tls
+from dspark.app.router import config, errors, held_port, limits, seats, takeover, tls
 from dspark.app.router.relay import keeper
 from dspark.app.router.settings import DEFAULT_SETTINGS, RouterSettings
 from dspark.errors import UserError
@@ -25,6 +28,7 @@ PID_FILE = "router.pid"
 MIN_VERSION = (2, 4)
 """The first release that can read JSON."""
 REMEDY = "install HAProxy 2.4 or newer, with `apt install haproxy`, `dnf install haproxy` or `brew install haproxy`"
+_AGENT_MODULE = "dspark.app.launcher.agent"
 _SYSTEM_FOLDERS = ("/usr/local/sbin", "/usr/sbin")
 """Packages put HAProxy into these folders, which are not on an ordinary user's PATH."""
 _ALLOCATOR_SETTINGS = {
@@ -74,9 +78,9 @@ def arguments(
 
     In Kubernetes, `services` takes its place, with the SERVICE.NAMESPACE:PORT of headless Services.
     """
-    seats = [f"--replica={seat}={url}" for seat, url in replicas.items()]
-    seats += [f"--service={service}" for service in services]
-    return [MODULE, "--folder", folder, "--host", host, "--port", str(port), *seats, *settings.to_arguments()]
+    seating = [f"--replica={seat}={url}" for seat, url in replicas.items()]
+    seating += [f"--service={service}" for service in services]
+    return [MODULE, "--folder", folder, "--host", host, "--port", str(port), *seating, *settings.to_arguments()]
 
 
 def _qualify(service: str) -> str:
@@ -94,6 +98,15 @@ def _max_open_files() -> int | None:
 
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     return None if hard_limit == resource.RLIM_INFINITY else hard_limit
+
+
+def _is_started_by_agent() -> bool:
+    """Return whether a launcher's agent has started this process, directly or through a guard."""
+    with suppress(psutil.Error):
+        parent = psutil.Process().parent()
+        grandparent = parent.parent() if parent else None
+        return any(_AGENT_MODULE in one.cmdline() for one in (parent, grandparent) if one)
+    return False
 
 
 def _prepare(given: argparse.Namespace, settings: RouterSettings) -> tuple[list[str], config.Process]:
@@ -126,7 +139,9 @@ def _prepare(given: argparse.Namespace, settings: RouterSettings) -> tuple[list[
         version=(int(major), int(minor)),
         max_connections=limits.connections_for(_max_open_files()),
         listener_fd=held_port.take(given.host, given.port),
+        is_launched=_is_started_by_agent(),
     )
+    Path(seats.STATE_FILE).write_text(config.render_state_file(replicas, dns_names, process), "utf-8")
     Path(CONFIG_FILE).write_text(config.render(given.host, given.port, replicas, dns_names, settings, process), "utf-8")
     for error in errors.replacements(process.version):
         Path(error.file_name).write_bytes(error.as_file())

@@ -316,6 +316,7 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
         spark.model_name, endpoint.http.generation_config, defaults, reasons_by_default=reasons_by_default
     )
     settings = replace(settings, chat_advice=advice, checks_model_names=endpoint.checks_model_names)
+    settings = replace(settings, slots=spark.engine.settings.slots, queue_limit=spark.engine.settings.queue_limit)
     digests = _digest_request_defaults(settings, spark.tokenizer.template_source)
     facts = ChainMap(spark.group_facts, spark.facts, digests)  # the first two follow the target
     bridge = EngineBridge(spark.engine, name, facts)

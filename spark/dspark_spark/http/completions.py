@@ -46,6 +46,7 @@ from dspark_spark.http.prediction import with_prediction
 from dspark_spark.http.reply import ChatReply, ReplyHead, TextReply
 from dspark_spark.http.responses.reply import ResponseReply
 from dspark_spark.http.responses.request import ResponseRequest
+from dspark_spark.http.router_offers import record_start, settle_offer
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.shutdown import interrupt_at_shutdown
 from dspark_spark.http.stream import EventStream, Reply, failed_stream, frames
@@ -358,6 +359,7 @@ class CompletionRoutes:
             requests = await asyncio.to_thread(with_prediction, requests, fields.prediction, self.tokenizer, context)
         if request.scope.get(VALIDATE_ONLY):
             return json_response({})
+        await settle_offer(request, requests, self.settings.retry_after_s)
         journal = find_journal(request.scope)
         if fields.stream and journal is not None and journal.is_resumed:
             return await self._resume(request, fields, requests, job, reply)
@@ -374,6 +376,7 @@ class CompletionRoutes:
         reasoning = job.output_spec.reasoning
         generation = Generation(self.engine, self.metrics, requests, retry_after_s, record, reasoning, finished_indexes)
         interrupt_at_shutdown(request.scope, generation)
+        record_start(request.scope, generation)
         return generation
 
     async def _stream(

@@ -1,12 +1,14 @@
 """An HTTP connection, with what only the parser's side can do.
 
-It limits large heads, slow clients and the number of connections, and declines offers to upgrade the protocol.
+It limits large heads, slow clients and the number of connections, and declines offers to upgrade the protocol. It also
+answers a router's probes of load, whose answers are not HTTP.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Any
@@ -16,9 +18,13 @@ import msgspec
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 from dspark import system
+from dspark_spark.requests import load_protocol
 from dspark_spark.requests.errors import ApiError, bad_request, unavailable
 
 logger = logging.getLogger(__name__)
+
+AnswerProbe = Callable[[str], Awaitable[bytes]]
+"""Takes a router's id, and returns the line for its agent check."""
 
 
 def _default_max_connections() -> int:
@@ -43,8 +49,10 @@ class ConnectionLimits:
 class LimitedConnection(HttpToolsProtocol):
     """uvicorn's connection with `ConnectionLimits`; its refusals have OpenAI's shape too."""
 
-    def __init__(self, limits: ConnectionLimits, **arguments: Any) -> None:
+    def __init__(self, limits: ConnectionLimits, answer_probe: AnswerProbe | None = None, **arguments: Any) -> None:
         super().__init__(**arguments)
+        self._answer_probe = answer_probe  # None after the first bytes
+        self._probe_task: asyncio.Task[None] | None = None
         self._limits = limits
         self._head_bytes_left: int | None = limits.max_head_bytes  # None while a body comes
         self._receiving = False
@@ -74,10 +82,14 @@ class LimitedConnection(HttpToolsProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         _cancel(self._read_timer)
         _cancel(self._write_timer)
+        if self._probe_task is not None:
+            self._probe_task.cancel()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
         """The parser collects a header of any length before it reports it, so it gets no more than a head may have."""
+        if self._take_probe(data):
+            return
         while data and not self.transport.is_closing():
             size = len(data)
             if self._head_bytes_left == 0:
@@ -88,6 +100,20 @@ class LimitedConnection(HttpToolsProtocol):
                 size = min(size, self._head_bytes_left)
                 self._head_bytes_left -= size
             data = self._parse(data[:size]) + data[size:]
+
+    def _take_probe(self, data: bytes) -> bool:
+        """Return whether this connection is a router's probe, and begin to answer a new one."""
+        answer_probe = self._answer_probe
+        self._answer_probe = None
+        if answer_probe is not None and (router_id := load_protocol.parse_probe(data)):
+            self._probe_task = self.loop.create_task(self._send_capacity(answer_probe, router_id))
+        return self._probe_task is not None
+
+    async def _send_capacity(self, answer_probe: AnswerProbe, router_id: str) -> None:
+        answer = await answer_probe(router_id)
+        if not self.transport.is_closing():
+            self.transport.write(answer)
+            self.transport.close()
 
     def _parse(self, data: bytes) -> bytes:
         """Feed `data` to the parser, and return the bytes that it must get next.

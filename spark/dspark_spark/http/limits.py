@@ -3,6 +3,9 @@
 A caller is an API key, or a client address where no keys are asked for. Only requests that cause work count, so that
 probes and scrapes get through to a server that is full. A stream that moves here from another replica has passed its
 caller's limits there, unless it may have lost its place by reading too slowly.
+
+A router's queue holds requests that would otherwise wait here. So this replica's share of them counts too, when the
+router offers it one more.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from dspark_spark.http.journal import find_journal
 from dspark_spark.http.middleware import access_record
+from dspark_spark.http.router_offers import Offer, find_offer
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.requests.errors import ApiError, unavailable
 
@@ -37,19 +41,25 @@ class RateLimit:
         self.buckets: OrderedDict[object, tuple[float, float]] = OrderedDict()
         """When each caller was last admitted, and the requests left then; the oldest first."""
 
-    def take(self, caller: object) -> float:
-        """Count a request and return 0, or return the seconds until there is room for one."""
+    def take(self, caller: object, reserved: int = 0) -> float:
+        """Count a request and return 0, or return the seconds until there is room for one beside `reserved` others."""
         now = self._clock()
         per_second = self._size / _MINUTE_S
         while self.buckets and next(iter(self.buckets.values()))[0] <= now - _MINUTE_S:
             self.buckets.popitem(last=False)  # full again, like that of a new caller
         then, left = self.buckets.get(caller, (now, self._size))
         left = min(self._size, left + (now - then) * per_second)
-        if left < 1:
-            return (1 - left) / per_second
+        if left < 1 + reserved:
+            return (1 + reserved - left) / per_second
         self.buckets[caller] = (now, left - 1)
         self.buckets.move_to_end(caller)
         return 0.0
+
+    def give_back(self, caller: object) -> None:
+        """Undo `take`."""
+        if caller in self.buckets:
+            then, left = self.buckets[caller]
+            self.buckets[caller] = (then, left + 1)
 
 
 class RequestLimits:
@@ -72,7 +82,8 @@ class RequestLimits:
         deadline_s = time.monotonic() + _PLACE_WAIT_S
         while not is_exempt and self._is_at_limit(caller) and time.monotonic() < deadline_s:
             await asyncio.sleep(_PLACE_POLL_S)
-        if refusal := self._refusal(caller, is_exempt):
+        offer = find_offer(scope)
+        if refusal := self._refusal(caller, is_exempt, offer):
             await refusal.response()(scope, receive, send)
             return
         self._running[caller] += 1
@@ -80,23 +91,27 @@ class RequestLimits:
             place.callback(self._release, caller)
             # The client may ask again as soon as it has the last byte, while the app still cleans up.
             await self._app(scope, receive, _call_when_complete(send, place.close))
+        if offer is not None and offer.is_declined and self._rate is not None and not is_exempt:
+            self._rate.give_back(caller)  # it counts when it comes again
 
     def _release(self, caller: object) -> None:
         self._running[caller] -= 1
         if not self._running[caller]:
             del self._running[caller]
 
-    def _is_at_limit(self, caller: object) -> bool:
+    def _is_at_limit(self, caller: object, waiting: int = 0) -> bool:
         limit = self._settings.max_requests_per_key
-        return bool(limit and self._running[caller] >= limit)
+        return bool(limit and self._running[caller] + waiting >= limit)
 
-    def _refusal(self, caller: object, is_exempt: bool) -> ApiError | None:
+    def _refusal(self, caller: object, is_exempt: bool, offer: Offer | None) -> ApiError | None:
         limits = self._settings
-        if not is_exempt and self._is_at_limit(caller):
+        waiting = offer.count_callers_waiting(self._running[caller]) if offer else 0
+        if not is_exempt and self._is_at_limit(caller, waiting):
             return _too_many(f"{limits.max_requests_per_key} requests at once", limits.retry_after_s)
-        if self._running.total() >= limits.max_requests:
+        requests_per_replica = offer.requests_per_replica if offer and not is_exempt else 0
+        if max(self._running.total(), requests_per_replica) >= limits.max_requests:
             return unavailable("the server is busy; try again later", "server_busy", limits.retry_after_s)
-        if not is_exempt and self._rate is not None and (wait_s := self._rate.take(caller)):
+        if not is_exempt and self._rate is not None and (wait_s := self._rate.take(caller, waiting)):
             return _too_many(f"{limits.requests_per_minute} requests a minute", math.ceil(wait_s))
         return None
 

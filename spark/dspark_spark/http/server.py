@@ -173,11 +173,13 @@ def make_server(
     """A server for the caller's event loop: ``await server.serve()``; ``server.should_exit = True`` ends it, and so
     does ``is_alive`` once it says no."""
     generations = OpenGenerations()
+    ledger = getattr(getattr(app, "state", None), "slot_ledger", None)
+    answer_probe = ledger.answer_probe if ledger else None
     config = uvicorn.Config(
         _prepare_for_shutdown(app, generations),
         host=host,
         port=port,
-        http=cast(type[asyncio.Protocol], partial(LimitedConnection, limits or ConnectionLimits())),
+        http=cast(type[asyncio.Protocol], partial(LimitedConnection, limits or ConnectionLimits(), answer_probe)),
         loop=system.EVENT_LOOP,
         ws="none",
         lifespan="off",

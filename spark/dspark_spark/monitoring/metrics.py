@@ -8,9 +8,10 @@ that does nothing is visible as zeros; an alarm is raised while no draft is acce
 
 from __future__ import annotations
 
+import math
 import time
 from collections import Counter as Tally
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, get_args
 
@@ -197,7 +198,7 @@ class Metrics:
     def set_load(self, running: int, waiting: int, kv_cache_usage: float = 0.0) -> None:
         """Set the requests in the decode batch and in the queue, and the fraction of the KV cache that they hold."""
         self._running.set(running)
-        self._waiting.set(waiting)
+        self.waiting_in_engine = waiting
         self._kv_cache_usage.set(kv_cache_usage)
 
     def record_queue_time(self, seconds: float) -> None:
@@ -273,7 +274,7 @@ class Metrics:
         """
         return {
             "running": int(_value(self._running)),
-            "waiting": int(_value(self._waiting)),
+            "waiting": math.ceil(_value(self._waiting)),
             "kv_cache_usage": round(_value(self._kv_cache_usage), 2),
             "prefix_cache_hit_rate": round(_value(self._prefix_hits) / max(1, _value(self._prefix_queries)), 2),
         }
@@ -291,6 +292,10 @@ class Metrics:
     def _make_request_series(self) -> None:
         self._running = self._gauge("num_requests_running", "Requests in the decode batch")
         self._waiting = self._gauge("num_requests_waiting", "Requests waiting for a slot")
+        self.waiting_in_engine = 0
+        self.count_waiting_outside: Callable[[], float] = lambda: 0.0
+        """Returns this replica's share of its routers' queues. Autoscalers and alerts read only the replicas."""
+        self._waiting.set_function(lambda: self.waiting_in_engine + self.count_waiting_outside())
         self._kv_cache_usage = self._gauge("kv_cache_usage_perc", "KV cache held by running requests; 1 is all of it")
         self._prompt_tokens = self._counter("prompt_tokens", "Prompt tokens handed to the engine")
         self._prefix_queries = self._counter("prefix_cache_queries", "Prompt tokens of requests that got a slot")

@@ -1,0 +1,104 @@
+"""What a replica and its router say to each other about load, so that requests wait in the router's queue.
+
+**The replica tells its capacity** in HAProxy's agent check. The router sends a *probe*, which is the first line of an
+HTTP request and nothing more. The replica answers with one line, such as `8% maxconn:8`, when that has changed, and at
+the latest after `PROBE_HOLD_S`. A server that knows nothing of probes waits for the rest of the request, so it logs
+nothing and never gets a limit.
+
+**The router tells its state** in `ROUTER_HEADER`, with each health check and each offer. See `RouterState`.
+
+**A request that finds no free slot is first offered** to a replica, with `OFFER_HEADER`. That replica checks the key,
+the limits and the request, so that every error comes at once. It then runs the request, or hands it back with
+`HAND_BACK_STATUS`, and the router queues it. When it leaves that queue, it has `SLOT_HEADER`.
+
+None of this needs a secret. The router removes these headers from its clients' requests, and a client that reaches a
+replica directly can only make its own request wait or fail with them, or distort the count of waiting requests.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, fields
+from enum import StrEnum
+
+from dspark_spark.requests.relay_protocol import HEADER_PREFIX
+
+ROUTER_HEADER = HEADER_PREFIX + b"-router"
+OFFER_HEADER = HEADER_PREFIX + b"-offer"
+"""Has the `OfferKind`."""
+CALLER_HEADER = HEADER_PREFIX + b"-caller-requests"
+"""Counts the caller's other requests that are open in the router, whether they run or wait."""
+SLOT_HEADER = HEADER_PREFIX + b"-slot"
+"""Has the id of the router that counts this request against the replica's `maxconn`."""
+HAND_BACK_STATUS = 425
+"""Too Early, which HAProxy can retry, and which no other answer of a replica has."""
+
+PROBE_HOLD_S = 1.0
+UNREPORTED_WEIGHT = 100
+"""The weight of a replica that has answered no probe. A percentage of it is thus an absolute weight."""
+_MAX_WEIGHT = 256
+_PROBE = re.compile(rb"OPTIONS /dspark-load/(\w{1,32}) HTTP/1\.1\r\n")
+
+
+class OfferKind(StrEnum):
+    """Why a request is offered to this replica."""
+
+    NEW = "new"
+    """Any replica would do."""
+    LATER_TURN = "turn"
+    """It has had the conversation's previous turn."""
+    RESEND = "resend"
+    """Another replica has failed the request, and the router may still take that one for idle."""
+
+
+@dataclass(frozen=True, slots=True)
+class RouterState:
+    """A router's load. In `ROUTER_HEADER`, each field is a word NAME=VALUE."""
+
+    id: str = ""
+    """A random name of the router's process."""
+    replicas: int = 0
+    free_slots: int = 0
+    waiting: int = 0
+    """The length of its queue."""
+    in_slots: int = 0
+    """The requests that are in its queue, or have passed it and are still open."""
+    outside_slots: int = 0
+    """Its other open requests."""
+    moved: int = 0
+    """The moved streams among `in_slots`."""
+    moved_running: int = 0
+
+    @classmethod
+    def parse(cls, header: bytes) -> RouterState:
+        """Read a header. A number that HAProxy does not have is 0."""
+        words = dict(re.findall(r"(\w+)=(\w{1,32})", header.decode("latin-1"), re.ASCII))
+        numbers = {one.name: parse_count(words.get(one.name, "")) for one in fields(cls) if one.name != "id"}
+        return cls(words.get("id", ""), **numbers)
+
+    def share_of(self, request_count: int) -> int:
+        """Return how many of these requests each replica would hold at least, if they were spread evenly."""
+        return request_count // max(1, self.replicas)
+
+
+def parse_count(text: str) -> int:
+    """Return a number from a header, or 0 if it is none."""
+    return int(text) if re.fullmatch(r"[0-9]{1,9}", text) else 0
+
+
+def format_probe(router_id: str) -> str:
+    return f"OPTIONS /dspark-load/{router_id} HTTP/1.1\r\n"
+
+
+def parse_probe(data: bytes) -> str | None:
+    """Return the router's id, if the first bytes of a connection are a probe."""
+    probe = _PROBE.fullmatch(data)
+    return probe[1].decode() if probe else None
+
+
+def format_capacity(weight: int, max_requests: int) -> bytes:
+    """Return the answer to a probe. HAProxy takes a limit of 0 for none, so only a weight of 0 keeps all away."""
+    weight = min(weight, _MAX_WEIGHT)
+    if weight == UNREPORTED_WEIGHT:
+        weight += 1
+    return b"%d%% maxconn:%d\n" % (weight, max(1, max_requests))

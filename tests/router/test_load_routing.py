@@ -1,0 +1,266 @@
+"""Routing by load, with the real router and relay in front of real endpoints whose engines follow a script."""
+
+import csv
+import http.client
+import json
+import select
+import socket
+import threading
+from collections import Counter
+from contextlib import ExitStack, closing
+
+import pytest
+
+from dspark.app.router import config, control, routing
+from dspark_spark.http import EndpointSettings, build_app, router_offers
+from dspark_spark.http.slot_ledger import SlotLedger
+from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.requests.load_protocol import UNREPORTED_WEIGHT
+from tests.router.routers import free_port, haproxy_command, private_network, running_router
+from tests.spark.http.conftest import EOS, ByteChatTokenizer, ScriptedEngine, serve_in_thread
+from tests.support.processes import wait_until
+
+pytestmark = pytest.mark.system
+
+PATIENCE_S = 60
+SESSION = {"X-Session-Id": "one conversation"}
+
+
+class Cluster:
+    """A replica for each number of slots, or one that reports none for None. A request runs until the test ends it."""
+
+    def __init__(self, folder, stack, slots, seated=None, **settings):
+        self.folder = folder
+        self.stack = stack
+        stack.enter_context(private_network())
+        self.slots = slots
+        self.engines = []
+        self.metrics = []
+        self.urls = []
+        self.ends = {}
+        for count in slots:
+            tokenizer = ByteChatTokenizer()
+            self.engines.append(ScriptedEngine(tokenizer))
+            endpoint = EndpointSettings(**{"slots": count, "queue_limit": 128} | settings)
+            self.metrics.append(Metrics(num_speculative_tokens=3))
+            app = build_app(self.engines[-1], tokenizer, self.metrics[-1], endpoint)
+            port, _ = stack.enter_context(serve_in_thread(app))
+            self.urls.append(f"http://127.0.0.1:{port}")
+        self.port = free_port()
+        stack.enter_context(running_router(haproxy_command(folder, self.port, self.urls[:seated]), self.port))
+        stack.callback(lambda: [end.set() for end in self.ends.values()])
+        self.await_limits(*(count or 1 for count in slots[:seated]))
+
+    def seat(self, *numbers):
+        control.set_replicas(str(self.folder), [(number, self.urls[number]) for number in numbers])
+
+    def read_statistics(self, server):
+        rows = csv.DictReader(control.ask(str(self.folder), "show stat").splitlines())
+        return next(row for row in rows if (row["# pxname"], row["svname"]) == ("slots", server))
+
+    def await_limits(self, *limits):
+        def has_limit(seat, limit):
+            server = self.read_statistics(f"slot{seat + 1}")
+            is_reported = int(server["weight"]) != UNREPORTED_WEIGHT
+            return int(server["slim"]) == limit and is_reported == (self.slots[seat] is not None)
+
+        assert wait_until(lambda: all(has_limit(*pair) for pair in enumerate(limits)), PATIENCE_S)
+
+    def send(self, name, headers=None, address=None, **fields):
+        """Send a request whose prompt is `name`, and return its connection."""
+        self.ends[name] = threading.Event()
+        for engine in self.engines:
+            engine.scripts[name] = [b"a", self.ends[name], (EOS,)]
+        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=PATIENCE_S)
+        if isinstance(address, str):
+            connection.sock = socket.socket(socket.AF_UNIX)
+            connection.sock.connect(address)
+        elif address:
+            connection.port = address
+        self.stack.enter_context(closing(connection))
+        body = json.dumps({"prompt": name} | fields)
+        connection.request("POST", "/v1/completions", body, {"Content-Type": "application/json"} | (headers or {}))
+        return connection
+
+    def find(self, name):
+        """Return the number of the replica whose engine has got a request, or None."""
+        decode = ByteChatTokenizer().decode_bytes
+        for number, engine in enumerate(self.engines):
+            if any(decode(request.prompt_ids) == name.encode() for request in engine.requests):
+                return number
+        return None
+
+    def await_start(self, name):
+        assert wait_until(lambda: self.find(name) is not None, PATIENCE_S), name
+        return self.find(name)
+
+    def run(self, name, *arguments, **fields):
+        self.send(name, *arguments, **fields)
+        return self.await_start(name)
+
+    def queue(self, name, *arguments, **fields):
+        """Send a request, and return its connection once it is in the router's queue."""
+        length = int(self.read_statistics("BACKEND")["qcur"])
+        connection = self.send(name, *arguments, **fields)
+        assert wait_until(lambda: int(self.read_statistics("BACKEND")["qcur"]) == length + 1, PATIENCE_S), name
+        return connection
+
+    def refusal(self, name, *arguments, **fields):
+        answer = self.send(name, *arguments, **fields).getresponse()
+        return answer.status, json.load(answer)["error"]["code"]
+
+    def begin_conversation(self):
+        """Complete a first turn, and return its replica."""
+        first = self.send("turn 1", SESSION)
+        self.ends["turn 1"].set()
+        first.getresponse().read()
+        assert wait_until(lambda: self.read_statistics("BACKEND")["scur"] == "0", PATIENCE_S)
+        return self.find("turn 1")
+
+
+@pytest.fixture
+def start(tmp_path_factory):
+    with ExitStack() as stack:
+        yield lambda *slots, **settings: Cluster(tmp_path_factory.mktemp("router"), stack, slots, **settings)
+
+
+def test_a_larger_replica_gets_more_and_the_first_free_slot_takes_the_queue_in_order(start):
+    cluster = start(2, 6, 1, seated=2)
+    homes = {name: cluster.run(name, stream=True) for name in "abcd"}
+    assert Counter(homes.values()) == {0: 1, 1: 3}
+    homes |= {name: cluster.run(name) for name in "efgh"}
+    assert Counter(homes.values()) == {0: 2, 1: 6}
+
+    stream = cluster.queue("i", stream=True)
+    cluster.queue("gone").close()
+    assert wait_until(lambda: cluster.read_statistics("BACKEND")["qcur"] == "1", PATIENCE_S)
+    whole = cluster.queue("j")
+    cluster.queue("k")
+    assert wait_until(lambda: [one.count_waiting_outside() for one in cluster.metrics] == [1.5, 1.5, 0], PATIENCE_S)
+    assert cluster.metrics[0].describe_load()["waiting"] == 2
+    cluster.ends["c"].set()
+    assert cluster.await_start("i") == homes["c"]
+    cluster.seat(0, 1, 2)
+    assert cluster.await_start("j") == 2
+    cluster.await_limits(2, 6, 1)
+    assert cluster.find("k") is None
+
+    for name, connection in (("i", stream), ("j", whole)):
+        cluster.ends[name].set()
+        answer = connection.getresponse()
+        assert (answer.status, b'"text":"a"' in answer.read()) == (200, True)
+    cluster.await_start("k")
+    assert cluster.find("gone") is None
+
+
+def test_further_choices_and_requests_that_bypass_the_router_take_slots(start):
+    cluster = start(4, 4)
+    crowded = cluster.run("batch", n=4)
+    cluster.await_limits(*(1 if number == crowded else 4 for number in range(2)))
+    assert {cluster.run(name) for name in "abc"} == {1 - crowded}
+    cluster.ends["batch"].set()
+    cluster.await_limits(4, 4)
+
+    cluster.run("direct", address=int(cluster.urls[crowded].rpartition(":")[2]), n=4)
+    assert wait_until(lambda: cluster.read_statistics(f"slot{crowded + 1}")["weight"] == "0", PATIENCE_S)
+    assert cluster.run("d") == 1 - crowded
+
+
+def test_a_full_cluster_answers_errors_and_other_routes_at_once(start):
+    cluster = start(1, api_key=["one", "two", "three"], max_requests=4, max_requests_per_key=2)
+    one, two, three = ({"x-api-key": key} for key in ("one", "two", "three"))
+    cluster.run("a", one)
+    cluster.queue("b", one, stream=True)
+    for stream in (False, True):
+        assert cluster.refusal("no key", stream=stream) == (401, "invalid_api_key")
+        assert cluster.refusal("invalid", two, stream=stream, temperature=-1)[0] == 400
+        assert cluster.refusal("too many", one, stream=stream) == (429, "rate_limit_exceeded")
+    for method, path, body in (("GET", "/v1/models", None), ("POST", "/tokenize", '{"prompt": "a"}')):
+        with closing(http.client.HTTPConnection("127.0.0.1", cluster.port, timeout=PATIENCE_S)) as connection:
+            connection.request(method, path, body, two | {"Content-Type": "application/json"})
+            assert connection.getresponse().status == 200
+    cluster.queue("c", two)
+    cluster.queue("d", two)
+    for stream in (False, True):
+        assert cluster.refusal("busy", three, stream=stream) == (503, "server_busy")
+
+
+def test_a_waiting_request_counts_once_against_the_rate_and_the_engines_queue(start):
+    cluster = start(1, api_key=["one", "two"], requests_per_minute=2, queue_limit=2)
+    one, two = ({"x-api-key": key} for key in ("one", "two"))
+    cluster.run("a", one)
+    cluster.queue("b", one)
+    assert cluster.refusal("too soon", one) == (429, "rate_limit_exceeded")
+    cluster.queue("c", two)
+    assert cluster.refusal("busy", two) == (503, "engine_busy")
+    cluster.ends["a"].set()
+    cluster.await_start("b")
+
+
+def test_priorities_reach_the_engine_and_moved_streams_lead_the_queue(start, monkeypatch):
+    monkeypatch.setattr(router_offers, "RESEND_HOLD_S", 0)
+    cluster = start(1, relay_secret="secret")
+    cluster.run("background", priority=1)
+    cluster.await_limits(2)
+    cluster.run("ordinary")  # the engine preempts for it
+    cluster.queue("young")
+    cluster.run("urgent", priority=-1)
+    cluster.run("more background", priority=1)
+    cluster.ends["urgent"].set()
+
+    # Without the secret, the replica takes this for an ordinary request.
+    cluster.queue("moved", {routing.JOURNAL_HEADER: "0"}, str(cluster.folder / config.RESEND_SOCKET))
+    cluster.ends["ordinary"].set()
+    cluster.await_start("moved")
+    assert cluster.find("young") is None
+
+
+@pytest.mark.parametrize("prefill_s", [0, 3600], ids=["short prompt", "long prompt"])
+def test_a_turn_waits_for_its_cache_only_as_long_as_its_prompt_takes(start, monkeypatch, prefill_s):
+    estimates = []
+    monkeypatch.setattr(SlotLedger, "estimate_prefill_s", lambda _, tokens: estimates.append(tokens) or prefill_s)
+    cluster = start(1, 1)
+    home = cluster.begin_conversation()
+    names = {cluster.run(name): name for name in "ab"}
+    turn = cluster.send("turn 2", SESSION)
+    assert wait_until(lambda: estimates, PATIENCE_S)
+    cluster.ends[names[1 - home]].set()
+    if prefill_s:
+        assert cluster.run("c") == 1 - home
+        assert select.select([turn.sock], [], [], 0)[0] == []
+        cluster.ends[names[home]].set()
+    assert cluster.await_start("turn 2") == (home if prefill_s else 1 - home)
+
+
+def test_a_resend_takes_any_free_slot_but_that_of_the_replica_which_has_failed_it(start):
+    cluster = start(1, 1, 1)
+    names = {cluster.run(name): name for name in "abc"}
+    private = str(cluster.folder / config.RESEND_SOCKET)
+    for number in (0, 2):
+        cluster.ends[names[number]].set()
+    assert wait_until(lambda: cluster.read_statistics("BACKEND")["scur"] == "1", PATIENCE_S)
+    assert cluster.run("first", {routing.AVOID_HEADER: "seat1"}, private) == 2
+    cluster.send("second", {routing.AVOID_HEADER: "seat1"}, private)
+    assert wait_until(lambda: cluster.read_statistics("slot2")["qcur"] == "1", PATIENCE_S)
+    cluster.ends[names[1]].set()
+    assert cluster.await_start("second") == 1
+
+
+def test_a_request_that_the_queue_fails_waits_at_a_replica(start):
+    cluster = start(1, 1)
+    names = {cluster.run(name): name for name in "ab"}
+    waiting = cluster.queue("c")
+    cluster.engines[0].alive = False
+    cluster.ends[names[0]].set()
+    assert cluster.await_start("c") == 1
+    cluster.ends["c"].set()
+    assert waiting.getresponse().status == 200
+
+
+def test_beside_a_replica_that_reports_no_slots_nothing_waits_in_the_router(start):
+    cluster = start(2, None, seated=1)
+    cluster.run("a")
+    cluster.run("b")
+    cluster.seat(0, 1)
+    assert [cluster.run(name) for name in "cd"] == [1, 1]
+    assert Counter(cluster.run(name) for name in "efgh") == {0: 2, 1: 2}
