@@ -5,7 +5,7 @@ import os
 import signal
 import sys
 import time
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import psutil
@@ -37,8 +37,11 @@ def ssh(tmp_path, monkeypatch):
 
 
 def reset_connection(launcher):
-    (client,) = (child for child in launcher.children() if STAND_IN in child.cmdline())
-    client.kill()
+    for child in launcher.children():
+        with suppress(psutil.NoSuchProcess):
+            if STAND_IN in child.cmdline():
+                return child.kill()
+    raise AssertionError("the launcher has no connection")
 
 
 @asynccontextmanager

@@ -19,6 +19,7 @@ import psutil
 import yaml
 
 from dspark.app.launcher import state
+from dspark.app.launcher.backends import AGENT_MODULE
 from dspark.lab.chaos.cluster import Cluster
 from dspark.lab.chaos.endpoint_view import EndpointView, Metrics
 from dspark.lab.chaos.process_names import ENDPOINT
@@ -139,7 +140,7 @@ def _find_survivors(launcher):
     haproxy = psutil.Process(read_pid("router"))
     (keeper,) = haproxy.children()
     (relay,) = keeper.children()
-    (agent,) = psutil.Process(launcher.pid).children()
+    (agent,) = (child for child in psutil.Process(launcher.pid).children() if AGENT_MODULE in child.cmdline())
     return {
         ENDPOINT: read_pid(SURVIVING_ROLE),
         "worker 0": read_pid("pool-0"),

@@ -85,6 +85,7 @@ class _Findings:
     code: Closure | None = None
     real: bool = False
     timed: bool = False
+    was_unreachable: bool = False
     stall_ms: int = 0
 
     def result(self, case: Case, transport: str) -> CaseResult:
@@ -201,7 +202,9 @@ def _in_doubt(result: CaseResult, findings: _Findings, pace: int) -> bool:
         return False
     if findings.timed:
         return findings.stall_ms > STALL_MS * pace or not result.good
-    return pace == PACES[0] and (result.behaviour is Behaviour.TIMEOUT or result.closure is Closure.HUNG)
+    # Under TLS, a testee takes no frame until it has had the time for a handshake.
+    was_late = findings.was_unreachable or result.behaviour is Behaviour.TIMEOUT or result.closure is Closure.HUNG
+    return pace == PACES[0] and was_late
 
 
 def _attempt(testee: Testee, case: Case, pace: int) -> _Findings:
@@ -246,6 +249,7 @@ def _script(case: Case, handle: Remarks, findings: _Findings) -> None:
         findings.behaviour = Behaviour.UNSUPPORTED
         findings.note = f"the testee does not offer {reason}"
     except Unreachable as reason:
+        findings.was_unreachable = True
         findings.behaviour = Behaviour.FAIL
         findings.note = str(reason)
     except RemoteProtocolError as fault:

@@ -11,7 +11,17 @@ from typer.testing import CliRunner
 
 from dspark.app.cli import app
 from dspark.lab.commands.wrong_usage import USAGE
-from dspark_proto.conformance import Behaviour, InProcess, Role, facts_to_json, reference_facts, run, select
+from dspark_proto.conformance import (
+    Behaviour,
+    InProcess,
+    RemoteDrafter,
+    Role,
+    Unreachable,
+    facts_to_json,
+    reference_facts,
+    run,
+    select,
+)
 from dspark_proto.conformance.peers import DrafterHost
 from dspark_proto.conformance.selftest import reference_factory
 from dspark_proto.transports import Security, opening
@@ -93,6 +103,20 @@ def test_a_missing_wrong_or_needless_secret_is_one_message(tmp_path, drafters, g
         result = run_harness(tmp_path, address, given)
     (line,) = result.output.splitlines()
     assert (result.exit_code, said in line, "--secret-file" in line) == (USAGE, True, True)
+
+
+def test_a_case_is_repeated_once_if_its_connection_comes_too_late():
+    def refuse_once(*frames):
+        del late.send
+        raise Unreachable("the testee takes no frames")
+
+    with drafter("plain+tcp", "") as address:
+        testee = RemoteDrafter(address, replace(reference_facts(), deadline_ms=60_000))
+        late = testee.connect()
+        late.send = refuse_once
+        testee.connect = [testee.connect(), late].pop
+        (result,) = run(testee, select(Role.DRAFTER, ["DSP2-HEL-001"]))
+    assert (result.behaviour, result.attempts) == (Behaviour.PASS, 2)
 
 
 def test_a_secret_is_refused_where_it_would_be_ignored():
