@@ -39,6 +39,7 @@ class PlacedRanks(PartSource):
         secret_file = verifier.options.link.secret_file
         self._process = groups.verifier_process(place, model.child_options, model.pair.engine, secret_file)
         self._group: RankGroup | None = None
+        self._unreported_loss: str | None = None
 
     @contextmanager
     def form_group(self, server: SplitServer) -> Iterator[Parts]:
@@ -46,6 +47,8 @@ class PlacedRanks(PartSource):
             # An engine that is kept goes on with the next group, and its watchdog ends a host that hangs.
             return not self.restarts or (server.is_engine_alive and not self.keeps_engine)
 
+        if self._unreported_loss is not None:
+            self.report_retry(self._unreported_loss)
         if not self._place.owns_group:  # its supervisor may be restarting it, and clients want to know when to retry
             server.report_wait("its ranks are joining and loading the model")
         try:
@@ -54,6 +57,7 @@ class PlacedRanks(PartSource):
                 group.heartbeats.draining = server.is_draining
                 yield Parts(Pipeline(group, self._place.local_size) if self._place.is_pipeline else group)
         finally:
+            self._unreported_loss = self._group.heartbeats.reason if self._group else None
             self._group = None
 
     @contextmanager
@@ -71,6 +75,7 @@ class PlacedRanks(PartSource):
         return str(heartbeats.reason)
 
     def report_retry(self, reason: str) -> None:
+        self._unreported_loss = None
         logger.error("%s; starting the group again", reason, extra=logs.event("group_restart"))
 
     def find_retry_pause_s(self, error: Exception) -> float | None:

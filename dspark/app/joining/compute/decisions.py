@@ -277,8 +277,11 @@ class Decisions:
         if self._split is not None:
             self._lose(now_s, self._split.layout, key, reason)
 
-    def on_real_speeds(self, speeds: Sequence[float] | None) -> None:
-        """Take each guest's speed over the host's: in decode for a rank, and in prefill for pipeline stages."""
+    def on_real_speeds(self, speeds: Sequence[float] | None) -> bool:
+        """Take each guest's speed over the host's, and return whether the layout is going to be corrected.
+
+        That is its speed in decode for a rank, and in prefill for pipeline stages.
+        """
         split = self._split
         assert split is not None
         split.is_balance_due = False
@@ -286,6 +289,8 @@ class Decisions:
             self._corrected_keys.update(_list_keys(better))
             self.machines |= {machine.key: machine for machine in better.guests}
             self._change = _Change(better)
+            return True
+        return False
 
     def on_timed(self, now_s: float, gain: Gain) -> None:
         """Take the gain that the passes of the split target have shown."""

@@ -190,6 +190,11 @@ class Partners:
             self._serving_weights.close()
             self._is_serving_weights = False
             self._decisions.on_fetched()
+            current = self._decisions.layout
+            computing_keys = [machine.key for machine in current.guests] if current else []
+            for machine in layout.guests:
+                if machine.key not in computing_keys:
+                    self.report(machine, state="loading", note=f"{machine.name} waits for running requests to end")
         return next(filter(None, notes), None)
 
     def _assign_downloads(self, layout: Layout) -> None:

@@ -136,8 +136,9 @@ class Supervisor:
         try:
             if isinstance(step, steps.MeasureRealSpeeds):
                 speeds = self._trials.measure_real_speeds(step.layout)
-                if not self._note_loss():
-                    self._decisions.on_real_speeds(speeds)
+                if not self._note_loss() and self._decisions.on_real_speeds(speeds):
+                    message = "the model is being divided anew, to suit the machines' speeds in real passes"
+                    logger.info(message, extra=logs.event("compute_measuring"))
             else:
                 gain = self._trials.time_passes(step.layout)
                 if not self._note_loss():
