@@ -4,6 +4,8 @@ import socket
 from dataclasses import replace
 from unittest import mock
 
+import pytest
+
 from dspark.app.joining.compute import oversized
 from dspark.app.options.settings import ComputeMode, Joining
 from dspark.parallel import paired
@@ -29,3 +31,23 @@ def test_a_stage_that_freezes_during_the_load_is_lost_after_the_progress_deadlin
         group.heartbeats.ended.wait(20)
         group.close()
     assert (group.heartbeats.reason, group.heartbeats.rank_at_fault) == ("rank 1 on b has been silent for 0.2 s", 1)
+
+
+@pytest.mark.parametrize(("mode", "waits"), [(ComputeMode.STAGES, True), (ComputeMode.AUTO, False)])
+def test_a_forced_layout_waits_a_while_if_other_programs_hold_the_memory(monkeypatch, mode, waits):
+    engine = pipelines.open_engine(pipelines.make_source(pipelines.FAMILIES["smollm3"]))
+    engine.name = "packed"
+    free_bytes = int(1.2 * engine.weight_bytes())
+    monkeypatch.setattr(oversized.memory, "free_memory", lambda device, total=False: 2**40 if total else free_bytes)
+    monkeypatch.setattr(oversized.probes, "measure_speed", lambda threads: oversized.probes.MachineSpeed(1e9, 1e9))
+    monkeypatch.setattr(oversized, "PATIENCE_S", 0)
+    asleep = mock.Mock(allowed=["compute"], services=(), last_services=(), address=None)
+    guests = mock.Mock(host=mock.Mock(code=None, guests=[asleep]))
+    report_wait = mock.Mock()
+    with mock.patch.object(oversized, "say") as say:
+        joining = replace(Joining(), compute=mode)
+        split = oversized.wait_for_guests(
+            guests, engine, MemoryRequest(), joining, report_wait, has_image_encoder=False
+        )
+    assert split is None
+    assert any("waiting" in call.args[0] for call in say.call_args_list) == waits

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Collection
 from contextlib import closing, suppress
@@ -40,8 +41,12 @@ class Gathering:
         self._shortage: str | None = None
         self._arrival_deadline_s = 0.0
 
-    def find_layout(self, engine: ModelEngine, host_speed: MachineSpeed) -> Layout | None:
-        """Return the first layout that holds the target, or None if no guest can come, or a lender comes first."""
+    def find_layout(self, engine: ModelEngine, host_speed: MachineSpeed, patience_s: float = math.inf) -> Layout | None:
+        """Return the first layout that holds the target, or None if no guest can come, or a lender comes first.
+
+        It also gives up once no pairing code has been open for `patience_s`.
+        """
+        give_up_at_s = time.monotonic() + patience_s
         decisions = Decisions(lambda: self._planner, is_forced=self._planner.is_forced, fits_alone=False)
         partners = Partners(self._guests, engine, decisions, stops_drafting=False)
         with closing(partners):
@@ -58,8 +63,10 @@ class Gathering:
                     case steps.Dismiss():
                         partners.dismiss(step)
                     case steps.Wait(shortage):
+                        if self._host.code:
+                            give_up_at_s = time.monotonic() + patience_s
                         if shortage is not None:
-                            if not self._may_guest_come():
+                            if not self._may_guest_come() or time.monotonic() >= give_up_at_s:
                                 return None
                             self._report_shortage(shortage, has_guests=bool(decisions.machines))
                         time.sleep(POLL_INTERVAL_S)

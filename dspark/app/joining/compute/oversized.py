@@ -5,6 +5,7 @@ Such a target is split over any link, since there is nothing to fall back to.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
@@ -24,6 +25,9 @@ from dspark.startup.memory_use import GIB, MARGIN_BYTES, Memory, count_usable_by
 from dspark.startup.request import MemoryRequest, given_or
 from dspark.startup.stage_caches import CacheSizes
 from dspark.startup.stage_cuts import count_layer_bytes
+
+PATIENCE_S = 120.0
+"""The time for which a server waits for guests although its RAM could hold the target, by swapping other programs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +118,9 @@ def wait_for_guests(
         host_bytes=host_bytes,
         is_starting=True,
     )
-    layout = Gathering(guests, planner, report_wait, invites=joining.invite).find_layout(engine, host_speed)
+    fits_ram = needed_bytes <= spread.local_capacity_bytes(footprint, memory.free_memory("cpu", total=True))
+    gathering = Gathering(guests, planner, report_wait, invites=joining.invite)
+    layout = gathering.find_layout(engine, host_speed, PATIENCE_S if fits_ram else math.inf)
     if layout is None:
         return None
     say(f"the model will be split into {layout}. Whoever computes can read and change the texts")
