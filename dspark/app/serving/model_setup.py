@@ -17,7 +17,7 @@ from dspark.errors import UserError
 from dspark.images.interface import ImageEncoder, NoImageEncoder
 from dspark.models.engines.engine import ModelEngine
 from dspark.process import packages
-from dspark.startup.cache_limits import NO_LIMITS, CacheLimits
+from dspark.startup.cache_limits import NO_LIMITS, UNLIMITED, CacheLimits
 from dspark.startup.request import AUTO, MemoryRequest, given_or
 from dspark.startup.worker_origin import WorkerOrigin
 
@@ -193,7 +193,7 @@ def _allow_growth(model: ResolvedModel, workers: int, options: ModelOptions) -> 
         return model
     planned = model.planned
     slots = max(planned.slots, plan.slots)
-    context_tokens = max(planned.context_tokens, plan.context.tokens)
+    context_tokens = max(planned.context_tokens, min(plan.context.tokens, _find_common_context(model)))
     pool_tokens = max(planned.pool_tokens, plan.kv_pool_tokens)
     return replace(
         model,
@@ -203,6 +203,14 @@ def _allow_growth(model: ResolvedModel, workers: int, options: ModelOptions) -> 
         prefix_cache_gib=max(model.prefix_cache_gib, plan.prefix_cache_gib),
         first_limits=planned,
     )
+
+
+def _find_common_context(model: ResolvedModel) -> int:
+    """Return the context beyond which a replica would differ from the others of its endpoint."""
+    advice = common_kv.Advice.read()
+    if advice.settings is not None:
+        return advice.settings.context_tokens
+    return model.max_context if advice.peer_urls else UNLIMITED  # the plan has taken those peers' context
 
 
 def _allow_preferred_context(model: ResolvedModel, workers: int) -> ResolvedModel:
