@@ -16,6 +16,9 @@ The simulator runs this production code:
 The network, threads, clocks, users and the worker's loop are toys. The target and the drafter are tables of 64
 distributions over 8 to 64 tokens.
 
+The package `households` is a second, smaller simulation: of the decisions about a model that is split over paired
+machines.
+
 To extend the simulator:
 
 - For a new fault, add its name to `dspark/lab/sim/faults.py`. Write a method in `nemesis.py` or `network.py` that sets
