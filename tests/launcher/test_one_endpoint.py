@@ -192,7 +192,7 @@ async def test_a_successor_serves_before_the_only_replica_stops(cluster, machine
     assert await applying == ""
     assert "new requests fail" not in cluster.log
     assert "has cut" not in cluster.log
-    assert "one-old has handed the requests" in cluster.log
+    assert "any streams that it still had move to other replicas" in cluster.log
     assert set(cluster.folder.record()["replicas"]) == {"one", "router"}
 
 

@@ -55,7 +55,7 @@ async def leave_service(shared: Shared, runner: ReplicaRunner, outdated: Collect
     if runner.replica.service.is_group and time.monotonic() - began > stop_s:
         late = f"took more than {stop_s} s (deadlines.stop_s)"
         if _can_move_streams(shared, runner):
-            shared.say(f"{runner.name} has handed the requests that {late} back to the router, for other replicas")
+            shared.say(f"{runner.name} {late} to stop: any streams that it still had move to other replicas")
         else:
             shared.say(f"warning: {runner.name} has cut the requests that {late}")
 
