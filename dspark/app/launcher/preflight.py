@@ -14,6 +14,7 @@ from typing import Any
 from dspark.app.launcher import likeness, offers, resources
 from dspark.app.launcher.cluster import KEY_FILES, LENDER, ROUTER, SPARK, VLLM, WORKER, Cluster, Replica, Service
 from dspark.app.launcher.host_link import HostLink
+from dspark.app.launcher.host_questions import HostQuestions
 from dspark.app.launcher.resources import FAIL, OK, WARN
 from dspark.app.launcher.role_commands import Layout, Site, router_settings
 from dspark.app.launcher.start_checks import Demands
@@ -36,6 +37,7 @@ class Preflight:
         self._links = links
         self._rows: dict[tuple[str, str, str], dict[str, None]] = {}
         self._facts: dict[str, dict[str, Any]] = {}
+        self.questions = HostQuestions(cluster, links, self._facts)
         self._salt = secrets.token_hex(16)
         self._key_fingerprints: dict[str, str] = {}
 
@@ -63,26 +65,6 @@ class Preflight:
             return offer
         name = self._target_facts(replica.service, replica.ranks[0]).get("name")
         return replace(offer, names=(name,)) if name else None
-
-    def count_weight_bytes(self, replica: Replica, host: str) -> float:
-        """Return a lower bound of a replica's weights on a host that has been checked, or 0 if that is unknown."""
-        found = self._facts[host]["services"][replica.service.name]
-        return replica.ranks.count(host) * resources.count_weight_bytes(replica, found)
-
-    async def measure_ram(self, replica: Replica, host: str, pids: Mapping[str, list[int]]) -> dict[str, Any]:
-        """Return a checked host's `free_bytes` now, and the `resident_bytes` of these replicas. Raises UserError."""
-        if not self._can_ask(host, "ram"):
-            raise UserError("its dspark is too old")
-        return await self._ask(replica.service, host, {"ram": {"pids": pids}})
-
-    def _can_ask(self, host: str, question: str) -> bool:
-        return question in self._facts[host].get("separate_questions", ())
-
-    async def _ask(self, service: Service, host: str, question: dict[str, object]) -> dict[str, Any]:
-        """Put a question to a process that has exactly the environment of the service's roles. Raises UserError."""
-        settings = self._cluster.hosts[host]
-        env = {**service.env, **settings.env}
-        return dict(await self._links[host].call("inspect", python=settings.python, env=env, questions=question))
 
     def _target_facts(self, service: Service, host: str) -> dict[str, Any]:
         return dict(self._facts.get(host, {}).get("services", {}).get(service.name, {}).get("target", {}))
@@ -186,31 +168,8 @@ class Preflight:
             if cluster.router and (name,) in cluster.router.placements:
                 self._check_router(name, facts)
             await self._fingerprint_keys(name)
-            await self._check_ucx(name)
-
-    async def _check_ucx(self, host: str) -> None:
-        """Check UCX for each service that has an end of such a link on this host, since each has its own `env`."""
-        results: dict[frozenset[tuple[str, str]], dict[str, Any]] = {}
-        for service in self._cluster.services.values():
-            if not self._cluster.uses_ucx(service) or all(ranks[0] != host for ranks in service.placements):
-                continue
-            if not self._can_ask(host, "ucx"):
-                self._note(host, "ucx", "its dspark is too old to check UCX: run `dspark doctor` there", WARN)
-                return
-            env = frozenset(service.env.items())
-            if env not in results:
-                try:
-                    results[env] = await self._ask(service, host, {"ucx": {}})
-                except UserError as error:
-                    results[env] = {"error": f"UCX has crashed or hung: {error}"}
-            found = results[env]
-            if "error" in found:
-                remedy = "group and pool both need UCX's variables in `env`"
-                self._note(host, "ucx", f"{service.name}: {found['error']} ({remedy})", FAIL)
-            elif "warning" in found:
-                self._note(host, "ucx", f"{service.name}: {found['warning']}", WARN)
-            else:
-                self._note(host, "ucx", found["result"])
+            for finding in await self.questions.check_ucx(name):
+                self._note(name, *finding)
 
     async def _fingerprint_keys(self, host: str) -> None:
         leader = next((one for one in self._cluster.routed_replicas if one.ranks[0] == host), None)

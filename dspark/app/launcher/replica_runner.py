@@ -132,10 +132,6 @@ class ReplicaRunner:
             self.name, offer, self._model_names, weights_digest, self._keys_fingerprint, options, self.engine
         )
 
-    def list_pids(self, host: str) -> list[int]:
-        """Return the ids of its live processes on a host."""
-        return [one.pid for one in self._processes if one.pid and one.link.host.name == host and not one.ended.done()]
-
     async def read_keys(self) -> None:
         """Renew the fingerprint of a group's API keys, whose file may change at any time."""
         key_file = self.replica.service.option("--api-key-file")

@@ -178,7 +178,7 @@ class Rollout:
                 raise UserError(f"{refusal}, because {ABORTED}")
             yield
         finally:
-            await self._release_unused()
+            await _release_unused(self._shared, self._backend)
 
     def _check_found_names(self, preflight: Preflight, starting: Sequence[Replica]) -> None:
         """Refuse a rename that the plan could not see, as when a symbolic link leads to another model now."""
@@ -200,16 +200,6 @@ class Rollout:
             if (is_partner or service.pools != match.runner.pools) and match.runner.state != "waiting":
                 hosts.update(host for host in match.replica.ranks if self._shared.links[host].is_up)
         return hosts
-
-    async def _release_unused(self) -> None:
-        for host, link in list(self._shared.links.items()):
-            runners = [runner for runner in self._shared.runners if host in runner.replica.ranks]
-            ports = (runner.layout.ports.get(runner.replica.name, {}) for runner in runners)
-            link.keep_only_ports({port for by_key in ports for port in by_key.values()})
-            if not runners:
-                await link.close()
-                del self._shared.links[host]
-                self._backend.release_host(host)
 
     def _rename_runners(self) -> None:
         """Give the replicas their names in the file. One that will be removed gives way to its namesake."""
@@ -238,15 +228,12 @@ class Rollout:
         runner = add_runner(replica, self._layout, self._shared)
         runner.listed = False
         try:
-            await _run_unless_set(self._abort, runner.start(self._advise(runner)))
+            await _run_unless_set(self._abort, runner.start(_advise(self._shared, runner)))
             await _run_unless_set(self._abort, membership.enter_service(self._shared, runner, self._outdated))
             self._expected_up.add(runner)
         except UserError as error:
             await self._remove(runner)
             raise UserError(f"the rollout has stopped without {replica.name}, because {error}") from None
-
-    def _advise(self, runner: ReplicaRunner) -> Advice:
-        return alignment.advise(runner, self._shared.runners, runner.layout.cluster)
 
     async def _remove(self, runner: ReplicaRunner) -> None:
         if runner in self._shared.runners:  # a router may have gone early, for the sake of its port
@@ -317,7 +304,7 @@ class Rollout:
         runners.insert(runners.index(old), runners.pop())  # the next plan matches a service's replicas in this order
         new.listed = False
         new.admitted_profile = old.admitted_profile
-        advice = replace(self._advise(new), predecessor_ram_bytes=room.predecessor_ram_bytes)
+        advice = replace(_advise(self._shared, new), predecessor_ram_bytes=room.predecessor_ram_bytes)
         try:
             await _run_unless_set(self._abort, new.start(advice))
             if _has_fallen_short(new, advice):
@@ -394,7 +381,7 @@ class Rollout:
         runner.replica = replica
         runner.layout = layout
         runner.pools = pools
-        await _run_unless_set(abort, runner.start(advice or self._advise(runner)))
+        await _run_unless_set(abort, runner.start(advice or _advise(self._shared, runner)))
         # A replacement is how the operator brings in other weights, and the first to get them is unlike the rest.
         await _run_unless_set(abort, membership.enter_service(self._shared, runner, self._outdated, may_differ=True))
         self._expected_up.add(runner)
@@ -418,6 +405,22 @@ class Rollout:
             # One that is about to be replaced gets its seat then, if it is unlike the others now.
             with suppress(UserError) if match.differences else nullcontext():
                 await membership.enter_service(self._shared, runner)
+
+
+async def _release_unused(shared: Shared, backend: Backend) -> None:
+    """Give up the ports and the hosts that no replica has."""
+    for host, link in list(shared.links.items()):
+        runners = [runner for runner in shared.runners if host in runner.replica.ranks]
+        ports = (runner.layout.ports.get(runner.replica.name, {}) for runner in runners)
+        link.keep_only_ports({port for by_key in ports for port in by_key.values()})
+        if not runners:
+            await link.close()
+            del shared.links[host]
+            backend.release_host(host)
+
+
+def _advise(shared: Shared, runner: ReplicaRunner) -> Advice:
+    return alignment.advise(runner, shared.runners, runner.layout.cluster)
 
 
 def _give_way(runner: ReplicaRunner, taken: Collection[str]) -> None:

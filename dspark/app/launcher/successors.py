@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from typing import Any
 
 from dspark.app.launcher import resources
 from dspark.app.launcher.cluster import SPARK, Cluster, Replica
@@ -56,9 +57,9 @@ async def measure_room(shared: Shared, preflight: Preflight, replica: Replica, p
         return Room("the router has no free seat")
     held_bytes = {}
     for host in dict.fromkeys(replica.ranks):
-        weight_bytes = preflight.count_weight_bytes(replica, host)
+        weight_bytes = preflight.questions.count_weight_bytes(replica, host)
         try:
-            ram = await preflight.measure_ram(replica, host, _list_processes(shared.runners, host))
+            ram = await preflight.questions.measure_ram(replica, host, _list_processes(shared.runners, host))
         except UserError as error:
             return Room(f"the RAM of {host} cannot be measured ({error})")
         if not weight_bytes:
@@ -89,4 +90,8 @@ async def lay_out(shared: Shared, layout: Layout, replica: Replica, predecessor:
 
 def _list_processes(runners: Sequence[ReplicaRunner], host: str) -> dict[str, list[int]]:
     """Return the process ids of each replica on a host."""
-    return {runner.name: runner.list_pids(host) for runner in runners if host in runner.replica.ranks}
+    pids = {}
+    for runner in runners:
+        record: dict[str, Any] = runner.record()
+        pids[runner.name] = [role["pid"] for role in record["roles"].values() if role["host"] == host and role["pid"]]
+    return pids
