@@ -88,7 +88,7 @@ class SlotLedger:
         self.queue_limit = queue_limit
         self.clock = clock
         self.claims: list[Claim] = []
-        """In their order of arrival."""
+        """The open requests, in their order of arrival."""
         self._is_kv_pool_full = is_kv_pool_full
         self._routers: OrderedDict[str, KnownRouter] = OrderedDict()
         self._waiters: set[asyncio.Event] = set()

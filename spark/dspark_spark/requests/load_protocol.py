@@ -46,7 +46,7 @@ class OfferKind(StrEnum):
     NEW = "new"
     """Any replica would do."""
     LATER_TURN = "turn"
-    """It has had the conversation's previous turn."""
+    """This replica has had the conversation's previous turn."""
     RESEND = "resend"
     """Another replica has failed the request, and the router may still take that one for idle."""
 
