@@ -186,7 +186,8 @@ class Router(Member):
         return child
 
     def _relay_log(self, line: str) -> None:
-        if line.startswith(("[NOTICE]", "[WARNING]")) and " is DOWN" not in line:  # even a normal stop is a warning
+        is_loss = " is DOWN" in line and " slots/" not in line  # each replica is a server in two backends
+        if line.startswith(("[NOTICE]", "[WARNING]")) and not is_loss:  # even a normal stop is a warning
             logger.debug("router: %s", line)
         else:
             super()._relay_log(line)

@@ -29,7 +29,7 @@ _FILES_PER_ACCEPTED = 2
 _RESERVED_FILES = 1152
 """The open files that HAProxy sets aside for the checks of all seats, for listeners and for the control sockets."""
 _MAX_RESERVED_SHARE = 3 / 8
-"""The largest part of a low limit that is set aside. HAProxy then warns, since it counts on all seats being taken."""
+"""The largest part of a low limit that is set aside. HAProxy then warns, since it counts on all seats."""
 
 COUNTER_SECTIONS = """\
 backend addresses
