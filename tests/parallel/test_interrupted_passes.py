@@ -22,11 +22,11 @@ TOKENIZER = SimpleNamespace(eos_ids=(), encode=list, decode_bytes=lambda ids: b"
 
 
 @contextmanager
-def running_on_two_stages(family):
+def running_on_two_stages(family, **options):
     source = make_source(FAMILIES[family])
     with pipeline_of(2, lambda: open_engine(source)) as pipeline:
         target = pipeline.load(open_engine(source), CONTEXT_TOKENS + 8, divide_evenly(LAYERS, 2))
-        settings = EngineSettings(2, CONTEXT_TOKENS, CHUNK_TOKENS, enable_prefix_caching=False)
+        settings = EngineSettings(2, CONTEXT_TOKENS, CHUNK_TOKENS, **({"enable_prefix_caching": False} | options))
         runner = EngineRunner(Engine(target, TOKENIZER, settings), Metrics(0))
         steps = []
         runner.on_pass = lambda batch, _seconds: steps.append(
@@ -78,6 +78,20 @@ def test_a_short_request_and_a_cancellation_wait_for_less_than_one_machines_chun
         finish(runner)
         assert deltas[-1].finish_reason == "abort"
         assert sum(step["cancelled"] for step in steps) <= CHUNK_TOKENS
+
+
+def test_steps_stay_short_while_a_request_waits_for_its_slot_to_be_offloaded():
+    options = {"enable_prefix_caching": True, "prefix_cache_gib": 0.1, "transfer_time_share": 0}
+    with running_on_two_stages("qwen2", **options) as (runner, steps):
+        submit(runner, "cached", 560)
+        finish(runner)
+        steps.clear()
+        submit(runner, "long", 570)
+        during_the_next_pass(runner, lambda: submit(runner, "short", 10))
+        finish(runner)
+        earlier_steps = steps[: steps.index({"short": 10})]
+        assert len(earlier_steps) > 1, "the short request has not waited for a transfer"
+        assert all(step["long"] <= 2 * CHUNK_TOKENS for step in earlier_steps)
 
 
 @pytest.mark.parametrize("family", ["qwen2", "mistral", "qwen3.5", "qwen4"])

@@ -422,8 +422,13 @@ class Engine:
         batch = self.current_step.batch
         try:
             if batch.prefilling and self.model.description.pipeline_stages > 1:
+                # A request that waits for a KV transfer or for an image gets on only between two steps.
+                is_anyone_blocked = len(self.scheduler.ready()) < len(self.scheduler.running)
                 self.current_step.result = batch.run_until_arrival(
-                    cast(InterruptibleTarget, self.model), self.cache.kv_cache, self._tap_layers, self.has_arrivals
+                    cast(InterruptibleTarget, self.model),
+                    self.cache.kv_cache,
+                    self._tap_layers,
+                    lambda: is_anyone_blocked or self.has_arrivals(),
                 )
             else:
                 self.current_step.result = self.model.forward(
