@@ -47,7 +47,7 @@ class QueueWatch:
             return
         for request_id in scheduler.running:
             if (started := self._watched.pop(request_id, None)) is not None:
-                metrics.record_queue_time(time.monotonic() - started.submitted_s)
+                metrics.queue_time.observe(time.monotonic() - started.submitted_s)
                 started.set_state(QueueState.RUNNING)
         state = QueueState.DRAINING if is_draining else QueueState.WAITING
         for sequence, _ in scheduler.waiting:

@@ -201,10 +201,6 @@ class Metrics:
         self.waiting_in_engine = waiting
         self._kv_cache_usage.set(kv_cache_usage)
 
-    def record_queue_time(self, seconds: float) -> None:
-        """Record the time from a request's submission to its first slot."""
-        self._queue_time.observe(seconds)
-
     def set_prefixes(self, counts: PrefixCounts) -> None:
         before = self._prefixes
         self._prefixes = counts
@@ -310,7 +306,7 @@ class Metrics:
         self._finished = self._counter("request_success", "Requests that ended, by reason", "finished_reason")
         for reason in (FINISH_STOP, FINISH_LENGTH, FINISH_ABORT, FINISH_ERROR):
             self._finished.labels(reason)
-        self._queue_time = self._histogram("request_queue_time_seconds", "Wait for a slot", _REQUEST_SECONDS)
+        self.queue_time = self._histogram("request_queue_time_seconds", "Wait for a slot", _REQUEST_SECONDS)
         self._time_to_first_token = self._histogram(
             "time_to_first_token_seconds", "Time to first token (TTFT)", _REQUEST_SECONDS
         )

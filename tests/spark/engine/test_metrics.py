@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from types import SimpleNamespace
 from typing import get_args
@@ -11,7 +12,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.leases import WorkerState, WorkerStatus
+from dspark_spark.engine.api import GenerateRequest, QueueState, SamplingParams
 from dspark_spark.engine.async_engine import EngineBridge
+from dspark_spark.engine.queue_watch import QueueWatch
 from dspark_spark.monitoring.metrics import CONTENT_TYPE, Metrics, RoundRecord
 from dspark_spark.monitoring.tally import LinkReporter
 
@@ -188,6 +191,23 @@ def test_version_names_every_worker() -> None:
     }
     engine.link = None
     assert EngineBridge(engine, "target", {}).describe() == {"worker": "none", "load": idle}  # type: ignore[arg-type]
+
+
+async def test_a_request_counts_its_wait_once_it_has_a_slot() -> None:
+    metrics = Metrics(0)
+    states = []
+    request = GenerateRequest("a", (1,), SamplingParams(), on_queue_state=states.append)
+    watch = QueueWatch()
+    watch.add(request)
+    full = SimpleNamespace(running={}, waiting=[(SimpleNamespace(request=request), None)])
+    for is_draining in (False, False, True):
+        watch.update(full, metrics, is_draining)
+    assert b"dspark:request_queue_time_seconds_count 0.0" in metrics.render()
+    for _ in range(2):
+        watch.update(SimpleNamespace(running={"a": None}, waiting=[]), metrics, is_draining=True)
+    await asyncio.sleep(0)
+    assert states == [QueueState.WAITING, QueueState.DRAINING, QueueState.RUNNING]
+    assert b"dspark:request_queue_time_seconds_count 1.0" in metrics.render()
 
 
 def test_request_series() -> None:
