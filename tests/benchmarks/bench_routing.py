@@ -228,7 +228,7 @@ async def measure_capacity(replica_ports, duration_s):
     for client in clients:
         client.cancel()
     await asyncio.sleep(SETTLE_S)
-    return tokens / duration_s / mean(ANSWER_TOKENS)
+    return max(1, tokens) / duration_s / mean(ANSWER_TOKENS)
 
 
 async def send_arrivals(port, requests_per_s, duration_s, seed):
@@ -237,7 +237,7 @@ async def send_arrivals(port, requests_per_s, duration_s, seed):
     streams = []
     began_s = time.monotonic()
     arrival_s = 0.0
-    while arrival_s < duration_s:
+    while arrival_s < duration_s or len(streams) < 2:  # percentiles need two
         await asyncio.sleep(began_s + arrival_s - time.monotonic())
         streams.append(Stream(port, rng.choice(PROMPT_TOKENS), rng.choice(ANSWER_TOKENS)))
         arrival_s += rng.expovariate(requests_per_s)
