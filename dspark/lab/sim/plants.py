@@ -41,6 +41,7 @@ from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.drafting.reply_reader import ReplyReader
 from dspark_spark.drafting.tap_store import TapStore
 from dspark_spark.drafting.token_contexts import TokenContexts
+from dspark_spark.engine.api import Delta
 from dspark_spark.engine.cache.index import CachedText
 from dspark_spark.engine.cache.pool import KVPool
 from dspark_spark.engine.cache.prefix_cache import PrefixCache
@@ -291,9 +292,9 @@ def _rejected_taps() -> list[Change]:
 def _waiting_stays() -> list[Change]:
     cancel = Engine._cancel
 
-    def running_only(self: Engine, request_id: str) -> None:
+    def running_only(self: Engine, request_id: str, end: Delta) -> None:
         if request_id in self.scheduler.running:
-            cancel(self, request_id)
+            cancel(self, request_id, end)
 
     return [(Engine, "_cancel", running_only)]
 

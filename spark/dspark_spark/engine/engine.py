@@ -272,7 +272,13 @@ class Engine:
         if not self.has_target:
             return
         if limits is not None and self._cache_config.enabled and hand_over.can_hand_over(self.model.description):
-            self._carried = self._take_out_prefixes(limits)
+            running = {text for _, text in self.cache.running.values()}
+            preemptions = self._tally.preemptions
+            for sequence in self.scheduler.sequences():
+                self.scheduler.suspend(sequence)
+            self._tally.preemptions = preemptions  # that metric tells of a full KV pool
+            token_s = self._prefill_s / self._prefill_tokens if self._prefill_tokens else math.inf
+            self._carried = hand_over.take_out(self.model, self.cache, limits, running, token_s)
         if self.stage in (Stage.VERIFY, Stage.JUDGE):
             for _, proposal in self.current_step.batch.decoding:
                 if proposal is not None:
@@ -289,15 +295,6 @@ class Engine:
         self.has_target = False
         self.disk_tier = None
         del self.model, self.cache, self._transfers
-
-    def _take_out_prefixes(self, limits: HandOverLimits) -> hand_over.CarriedPrefixes:
-        running = {text for _, text in self.cache.running.values()}
-        preemptions = self._tally.preemptions
-        for sequence in self.scheduler.sequences():
-            self.scheduler.suspend(sequence)
-        self._tally.preemptions = preemptions  # that metric tells of a full KV pool
-        token_s = self._prefill_s / self._prefill_tokens if self._prefill_tokens else math.inf
-        return hand_over.take_out(self.model, self.cache, limits, running, token_s)
 
     def run_stage(self, events: Iterable[Event], now_ns: int) -> StageOutput:
         """Take the events, and run one stage. The time from this call to the next counts as that stage's."""
@@ -336,7 +333,7 @@ class Engine:
         while self._arrived:
             event = self._arrived[0]  # it stays until it is dealt with, so that `shut_down` can find it
             if isinstance(event, Cancel):
-                self._cancel(event.request_id)
+                self._cancel(event.request_id, Delta(finish_reason=FINISH_ABORT))
             else:
                 self._submit(event)
             self._arrived.popleft()
@@ -346,8 +343,9 @@ class Engine:
         if self.link is not None and not (is_quiet and now_s < self._next_pump_s):
             self._next_pump_s = now_s + QUIET_PUMP_INTERVAL_S
             self.link.pump()
-        if self.cache.pool.capacity_tokens < self.settings.max_context:
-            self._end_overlong_requests()
+        if (pool_tokens := self.cache.pool.capacity_tokens) < self.settings.max_context:
+            for overlong in [one for one in self.scheduler.list_requests() if len(one.tokens) > pool_tokens]:
+                self._cancel(overlong.request.request_id, _describe_overlong(overlong, pool_tokens))
         has_transfer_time = self._transfers.grant_piece(now_s)
         self.scheduler.admit(has_transfer_time)
         if self.embeddings.has_work:
@@ -614,22 +612,7 @@ class Engine:
         refused = isinstance(error, NothingLeftError | GrammarError)
         self._finish(outcome.sequence, Delta(finish_reason=FINISH_ERROR, error=str(error), refused=refused))
 
-    def _cancel(self, request_id: str) -> None:
-        self._end_request(request_id, Delta(finish_reason=FINISH_ABORT))
-
-    def _end_overlong_requests(self) -> None:
-        """End the requests that the KV pool cannot hold even alone, since they would overfill one of the machines."""
-        pool_tokens = self.cache.pool.capacity_tokens
-        for sequence in self.scheduler.list_requests():
-            if len(sequence.tokens) > pool_tokens:
-                error = (
-                    f"the request has {len(sequence.tokens):,} tokens, and the server's machines now have memory for "
-                    f"{pool_tokens:,}: shorten it, or let a further machine run `dspark join --compute`"
-                )
-                end = Delta(finish_reason=FINISH_ERROR, error=error, refused=True)
-                self._end_request(sequence.request.request_id, end)
-
-    def _end_request(self, request_id: str, end: Delta) -> None:
+    def _cancel(self, request_id: str, end: Delta) -> None:
         """End a running or a waiting request whose KV entries are sound."""
         if request_id in self.scheduler.running:
             self._finish(self.scheduler.running[request_id][0], end, is_kv_sound=True)
@@ -670,3 +653,12 @@ class Engine:
             self.link.discards.clear()
         self._output.record = self._tally.record(laps)
         self._tally = Tally()
+
+
+def _describe_overlong(sequence: Sequence, pool_tokens: float) -> Delta:
+    """Return the end of a request that the KV pool cannot hold even alone. It would overfill one of the machines."""
+    error = (
+        f"the request has {len(sequence.tokens):,} tokens, and the server's machines now have memory for "
+        f"{pool_tokens:,}: shorten it, or let a further machine run `dspark join --compute`"
+    )
+    return Delta(finish_reason=FINISH_ERROR, error=error, refused=True)
