@@ -135,15 +135,11 @@ def test_ctrl_z_and_fg_break_no_local_group(start, options):
     url = url_of(server)
     epoch = ready_again(url, None)
     expected = stream_texts(url)
-    pids = process_tree(server.pid)
 
     def pause():
-        for pid in pids:
-            os.kill(pid, signal.SIGSTOP)
+        os.kill(server.pid, signal.SIGSTOP)  # the other ranks are not in the terminal's process group
         time.sleep(6)
-        for pid in pids:
-            os.kill(pid, signal.SIGCONT)
-            time.sleep(0.2)  # the first to wake up finds the others silent
+        os.kill(server.pid, signal.SIGCONT)
 
     assert stream_texts(url, pause) == expected
     assert ready_again(url, None) == epoch

@@ -33,6 +33,9 @@ _FOLLOWER_GRACE_S = 1.0
 """The time that a rank gets to exit by itself after its group has ended."""
 _LEADER_GRACE_S = 4.0
 """The same time for rank 0, which must also tell its clients."""
+_FOLLOWER_PATIENCE_S = 1e6
+"""The step deadline of a rank that rank 0 has started. Ctrl-Z stops only rank 0, which is no failure. Such a rank ends
+with its parent anyway, and that keeps the real deadline for all."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +62,7 @@ class RankProcess:
         hangs in a kernel.
         """
         options = self.place.options
+        is_child_of_rank_0 = options.local_rank > 0 and self.place.local_size == self.place.size
         left = threading.Event()
 
         def end_if_stuck(reason: str) -> None:
@@ -69,7 +73,7 @@ class RankProcess:
             group = RankGroup(
                 self._meet(stack),
                 options.load_deadline_s,
-                options.step_deadline_s,
+                _FOLLOWER_PATIENCE_S if is_child_of_rank_0 else options.step_deadline_s,
                 compact=options.rank_exchange == "compact",
             )
             stack.callback(group.close)

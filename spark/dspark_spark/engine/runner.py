@@ -142,10 +142,6 @@ class EngineRunner:
         """The progress of each prefill that has been running for a noticeable time."""
         return self.core.prefills.list_slow(time.perf_counter_ns() / 1e9)
 
-    def list_request_ids(self) -> list[str]:
-        """Return the ids of the requests that the engine has taken in, and that have not ended."""
-        return [sequence.request.request_id for sequence in self.core.scheduler.list_requests()]
-
     def replace_target(self, load: TargetLoader, hand_over: HandOverLimits | None = None) -> Future[None]:
         """Replace the target between two steps. Requests wait meanwhile, and continue from their committed tokens.
 

@@ -82,6 +82,35 @@ class _Hold:
         return now_s >= self.until_s or self.requests.isdisjoint(running)
 
 
+class _RequestWaits:
+    """The running requests, and the steps and guests that wait for some of them to end."""
+
+    def __init__(self) -> None:
+        self.holds: dict[type[Step], _Hold] = {}
+        self.newly_lost_keys: list[bytes] = []
+        self._running: frozenset[Hashable] = frozenset()
+        self._interruptions: dict[bytes, _Hold] = {}
+        """The requests that each guest's latest loss has interrupted."""
+
+    def note_requests(self, now_s: float, running: frozenset[Hashable]) -> bool:
+        """Take the running requests, and return whether one has ended."""
+        while self.newly_lost_keys:
+            self._interruptions[self.newly_lost_keys.pop()] = _Hold(running, now_s + INTERRUPTED_WAIT_S)
+        has_ended = not self._running <= running
+        self._running = running
+        return has_ended
+
+    def must_wait(self, now_s: float, step: type[Step]) -> bool:
+        """Return whether a step still waits for the requests that ran when it became due."""
+        hold = self.holds.setdefault(step, _Hold(self._running, now_s + IDLE_WAIT_S))
+        return not hold.is_over(now_s, self._running)
+
+    def would_interrupt_again(self, now_s: float, keys: Collection[bytes]) -> bool:
+        """Return whether a request still runs that the loss of one of these guests has interrupted."""
+        holds = [self._interruptions[key] for key in keys if key in self._interruptions]
+        return not all(hold.is_over(now_s, self._running) for hold in holds)
+
+
 @dataclass(slots=True)
 class _Change:
     """The layout that the target is to get next. Without one, the current group only has to end."""
@@ -128,11 +157,7 @@ class Decisions:
         """The guests of the latest layout that was loaded, also after its end."""
         self._is_choice_due = False
         self._measured_at_s = -math.inf
-        self._running: frozenset[Hashable] = frozenset()
-        self._holds: dict[type[Step], _Hold] = {}
-        self._interruptions: dict[bytes, _Hold] = {}
-        """The requests that each guest's latest loss has interrupted."""
-        self._newly_lost_keys: list[bytes] = []
+        self._waits = _RequestWaits()
         self._departures: dict[bytes, Dismiss] = {}
         """The dismissal of each guest that computes only until the next change."""
         self._faults: dict[bytes, str] = {}
@@ -165,7 +190,10 @@ class Decisions:
         With `awaits`, a further guest is expected soon, for which the choice of a layout waits a little.
         """
         self._backoffs.note_links({key: offer.link for key, offer in offers.items()})
-        self._note_requests(now_s, frozenset(running))
+        has_answered = self._waits.note_requests(now_s, frozenset(running))
+        if self._split and (now_s >= self._split.stable_at_s or (has_answered and not self._needs_gain)):
+            for key in set(_list_keys(self.layout)) - self._departures.keys():  # the split has proved itself
+                self._backoffs.reset(key)
         if self._dismissals:
             return self._dismissals.popleft()
         is_ending = self._split is not None and math.isfinite(self._split.end_by_s)
@@ -178,7 +206,11 @@ class Decisions:
             return self._dismissals.popleft()
         if self._change is not None:
             return self._decide_change(now_s, self._change)
-        return Wait(self._explain_shortage(offers) if self._is_down and not self._is_choice_due else None)
+        if self._is_choice_due or not self._is_down:
+            return Wait()
+        missing = [machine for machine in self._last_guests if machine.key not in self.machines]
+        faults = {offer.name: self._faults[key] for key, offer in offers.items() if key in self._faults}
+        return Wait(explanations.explain_shortage(self.machines.values(), missing, faults))
 
     # What has happened to one guest.
 
@@ -203,11 +235,11 @@ class Decisions:
         dismissal = Dismiss(key, "lost", "`dspark join` was stopped", is_news=False)
         if self._split is not None and key in _list_keys(self.layout):
             self._departures[key] = dismissal
-            self._end_split_by(self._split, now_s + _FETCHING_SHARE * within_s)
+            self._split.end_by_s = min(self._split.end_by_s, now_s + _FETCHING_SHARE * within_s)
         else:
-            self._choose_again()
             self._backoffs.add_failure(now_s, key, outlasts_link=False)
             self._dismiss(dismissal)
+        self._choose_again()
 
     def on_refused(self, now_s: float, key: bytes, reason: str) -> None:
         """Take note that a guest cannot fetch its part of the next layout. Its negotiation goes on."""
@@ -233,7 +265,7 @@ class Decisions:
         computing_keys = _list_keys(self.layout)
         for key in [key for key in self.machines if key not in computing_keys]:
             self._faults[key] = reason
-            self._dismiss(self._decline(now_s, key, reason))
+            self._dismiss(_decline(self._backoffs, now_s, key, reason))
         self._is_choice_due = False
         self._change = _Change(None) if self._split and math.isfinite(self._split.end_by_s) else None
         if self._split is not None:
@@ -308,25 +340,6 @@ class Decisions:
 
     # The next step.
 
-    def _note_requests(self, now_s: float, running: frozenset[Hashable]) -> None:
-        """Note the requests that a loss has interrupted. Forget the failures of a split that has proved itself."""
-        while self._newly_lost_keys:
-            self._interruptions[self._newly_lost_keys.pop()] = _Hold(running, now_s + INTERRUPTED_WAIT_S)
-        has_answered = not self._running <= running
-        self._running = running
-        split = self._split
-        if split is not None and (now_s >= split.stable_at_s or (has_answered and not self._needs_gain)):
-            for machine in split.layout.guests:
-                if machine.key not in self._departures:
-                    self._backoffs.reset(machine.key)
-
-    def _must_wait(self, now_s: float, step: type[Step]) -> bool:
-        """Return whether a step still waits for the requests that ran when it became due."""
-        if self._is_down:
-            return False
-        hold = self._holds.setdefault(step, _Hold(self._running, now_s + IDLE_WAIT_S))
-        return not hold.is_over(now_s, self._running)
-
     def _decide_trial(self, now_s: float) -> Step | None:
         split = self._split
         if split is None:
@@ -338,9 +351,9 @@ class Decisions:
             return Announce(split.layout)
         if now_s < split.timing_at_s:
             return None if split.is_accepted else Wait()
-        if split.is_accepted and not split.failed_timings and self._must_wait(now_s, TimePasses):
+        if split.is_accepted and not split.failed_timings and self._waits.must_wait(now_s, TimePasses):
             return None
-        self._holds.pop(TimePasses, None)
+        self._waits.holds.pop(TimePasses, None)
         return TimePasses(split.layout)
 
     def _decide_measurement(self, now_s: float) -> Step | None:
@@ -352,9 +365,9 @@ class Decisions:
         max_wait_s = REMEASURING_INTERVAL_S if self._is_down else math.inf
         due_keys = [key for key in self._backoffs.list_due(now_s, max_wait_s) if key not in self.machines]
         if not due_keys:
-            self._holds.pop(Measure, None)
+            self._waits.holds.pop(Measure, None)
             return None
-        if self._needs_gain and self._must_wait(now_s, Measure):
+        if self._needs_gain and self._waits.must_wait(now_s, Measure):
             return Wait()
         return Measure(due_keys[0])
 
@@ -367,20 +380,14 @@ class Decisions:
         if self._is_down or math.isfinite(end_by_s):
             return Load(change.layout)
         keys = _list_keys(change.layout)
-        holds = [self._interruptions[key] for key in keys if key in self._interruptions]
-        if not all(hold.is_over(now_s, self._running) for hold in holds):
+        if self._waits.would_interrupt_again(now_s, keys):
             return Wait()
         # A loss or a load has just interrupted the requests, so the same guests may as well go on at once.
         has_newcomers = not {machine.key for machine in self._last_guests}.issuperset(keys)
         is_fresh = self._split is None or not self._split.is_accepted
-        if (has_newcomers or not is_fresh) and self._must_wait(now_s, Load):
+        if (has_newcomers or not is_fresh) and self._waits.must_wait(now_s, Load):
             return Wait()
         return Load(change.layout)
-
-    def _explain_shortage(self, offers: Mapping[bytes, Offer]) -> str:
-        missing = [machine for machine in self._last_guests if machine.key not in self.machines]
-        faults = {offer.name: self._faults[key] for key, offer in offers.items() if key in self._faults}
-        return explanations.explain_shortage(self.machines.values(), missing, faults)
 
     # Choosing the layout.
 
@@ -389,7 +396,7 @@ class Decisions:
         if self._change is not None and self._split is not None:
             self._split.is_announced = False  # if it stays, its guests' statuses must say so again
         self._change = None
-        self._holds.pop(Load, None)
+        self._waits.holds.pop(Load, None)
         self._is_choice_due = True
         self._backoffs.wake_standby()
 
@@ -400,7 +407,8 @@ class Decisions:
             return
         planner = self._make_planner()
         current = self.layout
-        best = self._find_best_layout(planner)
+        staying = [machine for machine in self.machines.values() if machine.key not in self._departures]
+        best = _find_best_layout(planner, staying, current, self._failed_loads)
         may_stay = self._split is not None and math.isinf(self._split.end_by_s)
         if current and may_stay and not (best and planner.is_better(best, current)):
             best = current
@@ -410,21 +418,6 @@ class Decisions:
             self._put_others_on_standby(now_s, best, [*_list_keys(best), *_list_keys(current)])
         elif current is None:
             self._turn_all_away(now_s, planner)
-
-    def _find_best_layout(self, planner: LayoutPlanner) -> Layout | None:
-        machines = [machine for machine in self.machines.values() if machine.key not in self._departures]
-
-        def avoid_failing_kind(machine: Machine) -> Machine:
-            ranks = self._failed_loads[machine.key, RankLayout]
-            stages = self._failed_loads[machine.key, StageLayout]
-            if abs(ranks - stages) < MAX_FAILED_LOADS:
-                return machine
-            return replace(machine, failed_kinds=machine.failed_kinds | {RankLayout if ranks > stages else StageLayout})
-
-        cautious = [avoid_failing_kind(machine) for machine in machines]
-        if cautious != machines and (layout := planner.choose(cautious, self.layout)):
-            return layout
-        return planner.choose(machines, self.layout)
 
     def _turn_all_away(self, now_s: float, planner: LayoutPlanner) -> None:
         """Dismiss the guests of which no layout can be made. A target that is down keeps them."""
@@ -439,7 +432,7 @@ class Decisions:
                 best = planner.predict_best(machine)
                 is_hopeless = best is not None and best.gain.chat < HOPELESS_GAIN
                 reason = explanations.explain_refusal(planner, machine)
-                self._dismiss(self._decline(now_s, key, reason, is_hopeless=is_hopeless))
+                self._dismiss(_decline(self._backoffs, now_s, key, reason, is_hopeless=is_hopeless))
             else:
                 self._faults.pop(key, None)
 
@@ -452,11 +445,8 @@ class Decisions:
             self.machines[suspect.key] = suspect
         else:
             reason = f"the split model's passes made only {gain}: a faster link or idle machines would help"
-            self._departures[suspect.key] = self._decline(now_s, suspect.key, reason)
-        self._end_split_by(split, now_s + IDLE_WAIT_S)
-
-    def _end_split_by(self, split: _Split, end_by_s: float) -> None:
-        split.end_by_s = min(split.end_by_s, end_by_s)
+            self._departures[suspect.key] = _decline(self._backoffs, now_s, suspect.key, reason)
+        split.end_by_s = min(split.end_by_s, now_s + IDLE_WAIT_S)
         self._choose_again()
 
     # Dismissing.
@@ -464,7 +454,7 @@ class Decisions:
     def _lose(self, now_s: float, layout: Layout, key: bytes | None, reason: str) -> None:
         for lost_key in _list_keys(layout) if key is None else [key]:
             if lost_key not in self._departures:
-                self._newly_lost_keys.append(lost_key)
+                self._waits.newly_lost_keys.append(lost_key)
                 self._dismiss_failed(now_s, lost_key, reason)
         self._drop_split(now_s)
         self._choose_again()
@@ -473,7 +463,7 @@ class Decisions:
         """Forget the group that has ended, and let the guests go that only waited for that."""
         self._split = None
         self._change = None
-        self._holds.clear()
+        self._waits.holds.clear()
         for dismissal in list(self._departures.values()):
             if dismissal.state == "lost":  # its link may last a moment longer
                 self._backoffs.add_failure(now_s, dismissal.key, outlasts_link=False)
@@ -489,10 +479,6 @@ class Decisions:
                 self._backoffs.add_standby(key)
                 reason = explanations.explain_standby(self._make_planner(), machine, layout)
                 self._dismiss(Dismiss(key, "standby", reason))
-
-    def _decline(self, now_s: float, key: bytes, reason: str, *, is_hopeless: bool = False) -> Dismiss:
-        is_first = self._backoffs.add_refusal(now_s, key, is_hopeless=is_hopeless)
-        return Dismiss(key, "declined", reason, is_news=is_first)
 
     def _dismiss_failed(self, now_s: float, key: bytes, reason: str, *, has_paused_server: bool = True) -> None:
         # A machine that keeps coming and going must not pause a server again and again, unless its user asks for that.
@@ -510,6 +496,33 @@ class Decisions:
 
 def _list_keys(layout: Layout | None) -> list[bytes]:
     return [machine.key for machine in layout.guests] if layout else []
+
+
+def _decline(backoffs: Backoffs, now_s: float, key: bytes, reason: str, *, is_hopeless: bool = False) -> Dismiss:
+    """Begin the wait of a guest with which splitting does not pay, and return its dismissal."""
+    is_first = backoffs.add_refusal(now_s, key, is_hopeless=is_hopeless)
+    return Dismiss(key, "declined", reason, is_news=is_first)
+
+
+def _find_best_layout(
+    planner: LayoutPlanner,
+    machines: list[Machine],
+    current: Layout | None,
+    failed_loads: Counter[tuple[bytes, type[Layout]]],
+) -> Layout | None:
+    """Return the best layout, if possible of a kind that has not kept failing to load with its guests."""
+
+    def avoid_failing_kind(machine: Machine) -> Machine:
+        ranks = failed_loads[machine.key, RankLayout]
+        stages = failed_loads[machine.key, StageLayout]
+        if abs(ranks - stages) < MAX_FAILED_LOADS:
+            return machine
+        return replace(machine, failed_kinds=machine.failed_kinds | {RankLayout if ranks > stages else StageLayout})
+
+    cautious = [avoid_failing_kind(machine) for machine in machines]
+    if cautious != machines and (layout := planner.choose(cautious, current)):
+        return layout
+    return planner.choose(machines, current)
 
 
 def _correct(planner: LayoutPlanner, layout: Layout, speeds: Sequence[float]) -> Layout | None:

@@ -44,7 +44,7 @@ class EngineAccess:
 
     def list_requests(self) -> list[str]:
         """Return the ids of the requests that run or wait."""
-        return self._runner.list_request_ids()
+        return [sequence.request.request_id for sequence in self._runner.core.scheduler.list_requests()]
 
     def call(self, function: Callable[[Target], Result]) -> Result:
         """Run `function` between two steps, so that it has the cores to itself."""
