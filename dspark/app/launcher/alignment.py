@@ -11,26 +11,12 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from dspark.app.launcher.cluster import SPARK, Cluster, Service
+from dspark.app.launcher.advising import list_serving
+from dspark.app.launcher.cluster import SPARK, Cluster
 from dspark.app.serving.common_kv import Advice, KvSettings, find_common, takes_advice
 
 if TYPE_CHECKING:
     from dspark.app.launcher.replica_runner import ReplicaRunner, Shared
-
-_DECIDING_OPTIONS = ("--target", "--max-context", "--kv-cache-tokens", "--kv-cache-dtype")
-"""A replica whose file has changed in one of these is no model for the replicas that replace it."""
-
-
-def advise(runner: ReplicaRunner, runners: Iterable[ReplicaRunner], wanted: Cluster | None = None) -> Advice:
-    """Return the advice for a replica that is about to start among these `runners`, in a rollout towards `wanted`."""
-    service = runner.replica.service
-    others = [one for one in runners if one is not runner and one.seat is not None]
-    if runner.seat is None or service.kind != SPARK or not others:
-        return Advice()
-    peers = [one for one in _list_serving(others) if wanted is None or _is_current(one.replica.service, wanted)]
-    earlier = runner.admitted_profile
-    earlier_facts = earlier.facts if earlier and earlier.options == service.options else {}
-    return Advice.from_facts([peer.engine for peer in peers], earlier_facts)
 
 
 async def align_at_launch(shared: Shared) -> None:
@@ -50,7 +36,7 @@ async def align_at_launch(shared: Shared) -> None:
 
 def find_misaligned(runners: Iterable[ReplicaRunner]) -> tuple[KvSettings | None, list[ReplicaRunner]]:
     """Return the common settings, and the replicas that would take them if they were started again."""
-    serving = _list_serving(runners)
+    serving = list_serving(runners)
     common = find_common(runner.engine for runner in serving)
     return common, [runner for runner in serving if common and _would_follow(runner, common)]
 
@@ -73,16 +59,6 @@ def warn_without_launcher(cluster: Cluster) -> list[str]:
         "replicas that start together each choose a context from their own memory, so one prompt may fit only some of "
         "them: give `max_context` at the top of the file"
     ]
-
-
-def _list_serving(runners: Iterable[ReplicaRunner]) -> list[ReplicaRunner]:
-    """Return the replicas that get the router's requests, or are about to."""
-    return [one for one in runners if one.seat is not None and one.is_serving and one.listed and not one.objection]
-
-
-def _is_current(service: Service, cluster: Cluster) -> bool:
-    wanted = cluster.services.get(service.name)
-    return wanted is not None and all(wanted.option(flag) == service.option(flag) for flag in _DECIDING_OPTIONS)
 
 
 def _would_follow(runner: ReplicaRunner, common: KvSettings) -> bool:

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from dspark.app.launcher import alignment, relay_secret
+from dspark.app.launcher import advising, relay_secret
 from dspark.app.launcher.cluster import EXIT_S, LENDER, ROUTER, SPARK, VLLM, WORKER, Replica
 from dspark.app.launcher.host_link import HostLink, Process
 from dspark.app.launcher.likeness import Profile, find_objection
@@ -236,7 +236,7 @@ class ReplicaRunner:
 
     def _command(self, rank: int) -> Command:
         command = self.layout.command(self.replica, rank)
-        advice = self._first_advice or alignment.advise(self, self._shared.runners)
+        advice = self._first_advice or advising.advise(self, self._shared.runners)
         advised = Command(command.words, advice.as_variables() | command.env)
         return self._shared.with_relay_secret(advised, self.replica, self.layout)
 

@@ -21,7 +21,7 @@ from dataclasses import replace
 from enum import Enum, auto
 from typing import Any
 
-from dspark.app.launcher import alignment, likeness, membership, offers, outages, successors
+from dspark.app.launcher import advising, alignment, likeness, membership, offers, outages, successors
 from dspark.app.launcher.backends import Backend
 from dspark.app.launcher.changes import Match, plan, usable_ports
 from dspark.app.launcher.cluster import ROUTER, Cluster, Replica
@@ -420,7 +420,7 @@ async def _release_unused(shared: Shared, backend: Backend) -> None:
 
 
 def _advise(shared: Shared, runner: ReplicaRunner) -> Advice:
-    return alignment.advise(runner, shared.runners, runner.layout.cluster)
+    return advising.advise(runner, shared.runners, runner.layout.cluster)
 
 
 def _give_way(runner: ReplicaRunner, taken: Collection[str]) -> None:

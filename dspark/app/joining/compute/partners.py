@@ -12,7 +12,7 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-from dspark.app.joining.compute import control, planning, shares
+from dspark.app.joining.compute import control, offers, shares
 from dspark.app.joining.compute.decisions import Decisions, Offer
 from dspark.app.joining.compute.layer_files import LayerFiles
 from dspark.app.joining.compute.layouts import Layout, Machine, RankLayout
@@ -128,7 +128,7 @@ class Partners:
             link=link,
             remembered_parts=self._recall(key).read_share(),
             was_stage=self._recall(key).was_stage(),
-            **planning.read_offer(partner.offer),
+            **offers.read_offer(partner.offer),
         )
         self._decisions.on_measured(time.monotonic(), machine)
         self.report(

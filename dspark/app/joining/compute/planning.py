@@ -1,17 +1,17 @@
-"""Gives the layout planner its inputs: the served model with its memory plan, and each guest's offer."""
+"""Gives the layout planner its inputs: the served model with its memory plan."""
 
 from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import TYPE_CHECKING, TypedDict
+from typing import TYPE_CHECKING
 
-from dspark.app.joining.compute import control, probes
+from dspark.app.joining.compute import probes
 from dspark.app.joining.compute.gains import estimate_baseline
 from dspark.app.joining.compute.layouts import LayoutPlanner
 from dspark.app.joining.compute.model_sizes import ModelSizes, Obstacles
 from dspark.app.serving import process_setup
-from dspark.startup.memory_use import GIB, CacheShape, count_usable_bytes
+from dspark.startup.memory_use import CacheShape
 from dspark.startup.stage_cuts import count_layer_bytes
 
 if TYPE_CHECKING:
@@ -21,34 +21,6 @@ if TYPE_CHECKING:
 _NOMINAL_SPEED = probes.MachineSpeed(weights_per_s=1e10, products_per_s=1e11)
 _TAP_BYTES = 4
 """The memory of one value of a token's taps: two bytes while its request runs, and two in the prefix cache."""
-
-
-class OfferedResources(TypedDict):
-    """The fields of a `Machine` that follow from its offer alone."""
-
-    usable_bytes: float
-    margin_bytes: float
-    disk_bytes: float
-    disk_note: str
-    has_sparse_files: bool
-
-
-def read_offer(offer: control.Offer) -> OfferedResources:
-    """Return the memory and the disk space that a guest offers."""
-    usable_bytes = count_usable_bytes(offer.free_bytes)
-    if offer.cache_bytes <= offer.free_disk_bytes:
-        disk_note = f"`dspark join` has --cache-gib {offer.cache_bytes / GIB:g} there: give it more"
-    else:
-        disk_note = (
-            f"its disk has room for {offer.free_disk_bytes / GIB:.2f} GiB: free some disk space, or set HF_ASSETS_CACHE"
-        )
-    return OfferedResources(
-        usable_bytes=usable_bytes,
-        margin_bytes=offer.free_bytes - usable_bytes,
-        disk_bytes=offer.disk_bytes,
-        disk_note=disk_note,
-        has_sparse_files=offer.has_sparse_files,
-    )
 
 
 def make_planner(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from dataclasses import dataclass
 
-from dspark.app.joining.compute import control, planning, steps
+from dspark.app.joining.compute import control, offers, steps
 from dspark.app.joining.compute.decisions import Decisions, Offer
 from dspark.app.joining.compute.layouts import Layout, Machine, RankLayout
 from dspark.lab.sim.households import rules
@@ -234,5 +234,5 @@ def _measure(guest: Guest) -> Machine:
         decode_speed=guest.probed_speed,
         prefill_speed=guest.probed_speed,
         link=guest.link,
-        **planning.read_offer(offer),
+        **offers.read_offer(offer),
     )
