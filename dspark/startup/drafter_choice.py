@@ -216,7 +216,7 @@ def locate_draft_model(model: Sibling, *, retry_hub: bool = False) -> tuple[str,
 
 def read_small_draft_model(target: TargetOutline) -> tuple[str, DrafterSpec]:
     """Return the name and the spec of the best small draft model that can be had. Raises NoDrafterError for none."""
-    return _find_small_draft_model(target, _Reporter(_say_nothing, _DRAFTER_OPTION), retry_hub=False)
+    return _find_small_draft_model(target, _Reporter(_say_nothing, _DRAFTER_OPTION), retry_hub=True)
 
 
 def _find_default_drafter(

@@ -244,10 +244,12 @@ def test_texts_stay_the_same_while_the_laptop_changes_to_a_larger_model(machines
 
 EARLIER_LAPTOP = """
 import os
+from dspark.app.joining import fallback_drafter
 from dspark.app.joining.paired_machines import PairedMachines
 from dspark.drafters.on_llama_cpp.kind import GraphSpec
 from dspark.startup import drafter_choice, siblings
 os.environ["DSPARK_LLAMA_CPP"] = "0"
+fallback_drafter.PATIENCE_S = 0
 siblings.sibling_of = lambda target: siblings.Sibling({sibling!r}, download_mb=0)
 PairedMachines.find_guest_releases = lambda self: drafter_choice.GuestReleases.CURRENT
 if os.environ["HOME"].endswith("laptop"):

@@ -64,16 +64,17 @@ def test_a_model_is_updated_together_with_its_companion(hub, companion):
     assert update("org/Tiny:Q8_0", with_companions=False).with_name(companion).read_bytes() == b"new companion"
 
 
-def test_an_update_takes_the_companion_that_was_in_use_and_not_a_better_ranked_one(hub):
+@pytest.mark.parametrize("was_downloaded", [False, True])
+def test_an_update_takes_the_companion_that_was_in_use_although_a_refused_one_ranks_higher(hub, was_downloaded):
     best, used = "dspark-m-Q8_0.gguf", "dspark-m-F16.gguf"
     hub.files = {"m-Q8_0.gguf": b"old", best: b"refused", used: b"old companion"}
-    for name in ("Q8_0", used):
+    for name in ("Q8_0", used, *([best] if was_downloaded else [])):
         locate(f"org/Tiny:{name}").download()
     hub.commit = NEW_COMMIT
     hub.files = {"m-Q8_0.gguf": b"new", best: b"refused", used: b"new companion"}
     updated = update("org/Tiny:Q8_0")
     assert updated.with_name(used).read_bytes() == b"new companion"
-    assert not updated.with_name(best).exists()
+    assert updated.with_name(best).exists() == was_downloaded
 
 
 def test_another_programs_download_of_another_file_does_not_replace_a_checkpoint(hub):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from collections import defaultdict
 from dataclasses import replace
 from functools import cache, partial
@@ -19,6 +20,8 @@ from dspark_spark.drafting.choice.machines import PairedMachine
 from dspark_spark.drafting.leases import WorkerStatus
 
 logger = logging.getLogger(__name__)
+
+_COMPANION_REMEDY = " (update dspark there if it is older, or name another drafter with --drafter)"
 
 
 class DraftingGuests:
@@ -41,12 +44,13 @@ class DraftingGuests:
         return [self._describe_guest(guest) for guest in self._host.guests]
 
     def _describe_guest(self, guest: GuestState) -> PairedMachine:
+        fallback = self._fallback.update(guest, time.monotonic())
         if guest.address is None:
             self._told_unused.discard(guest.key)
             because = f", because {guest.disconnect_reason}" if guest.disconnect_reason else ""
             return PairedMachine(WorkerStatus(guest.name, "away", 0, None, note=f"It is away{because}."))
 
-        substitute = self._fallback.update(guest) or self._model_choices[guest.key].larger
+        substitute = fallback or self._model_choices[guest.key].larger
         default_task = self._host.task
         phase: Phase = guest.status.phase
         if default_task is not None and guest.status.previous_task == default_task.number:
@@ -72,7 +76,7 @@ class DraftingGuests:
         if self._logged_failures.get(guest.key) == reason:
             return
         self._logged_failures[guest.key] = reason
-        remedy = " (update dspark there, or name another drafter with --drafter)" if self._has_companion else ""
+        remedy = _COMPANION_REMEDY if self._has_companion else ""
         extra = logs.event("guest_failed", guest=guest.name)
         logger.warning("%s cannot draft: %s%s", guest.name, reason, remedy, extra=extra)
 

@@ -4,14 +4,16 @@ A server chooses a companion only if the machines that are paired at its start c
 have a release before 0.9, which needs llama.cpp for that. It then gets the draft model that the server would otherwise
 have chosen, while the other workers keep the companion. A draft model reads only tokens, so it needs no other taps.
 
-The guest keeps that model until the server ends. Nothing is downloaded before a guest has failed.
+The guest keeps that model for as long as its link lasts, since it may come back with another release. Nothing is
+downloaded before a guest has failed.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import threading
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from dspark import system
@@ -30,8 +32,21 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+PATIENCE_S = 10.0
+"""The time after a guest's first failure in which its own retries may still succeed."""
+RETRY_INTERVAL_S = 30.0
 UNKNOWN_QUALITY_ERROR = 0.5
 """The relative error of assuming that the draft model is wrong as often as the companion. Nothing predicts that."""
+
+
+@dataclass(slots=True)
+class _Visit:
+    """What a guest has shown on the link with this `address`."""
+
+    address: str | None
+    first_failure_s: float = math.inf
+    has_run_companion: bool = False
+    has_fallback: bool = False
 
 
 class FallbackDrafter:
@@ -42,42 +57,68 @@ class FallbackDrafter:
         self._publisher = publisher
         self._pair = pair
         self._drafter: GuestDrafter | None = None
-        # An executor's thread would keep the process from exiting during the download.
-        self._download = threading.Thread(target=self._prepare, name="fallback-drafter", daemon=True)
-        self._capable_keys: set[bytes] = set()
-        """The keys of the guests that have run the companion. A later failure of theirs has another cause."""
-        self._served_keys: set[bytes] = set()
+        self._download: threading.Thread | None = None
+        self._next_download_s = -math.inf
+        self._logged_error = ""
+        self._visits: dict[bytes, _Visit] = {}
 
-    def update(self, guest: GuestState) -> GuestDrafter | None:
+    def update(self, guest: GuestState, now_s: float) -> GuestDrafter | None:
         """Send the draft model if this guest needs it, and return it if the guest has been told to run it."""
-        if guest.key in self._served_keys:
+        visit = self._follow_link(guest)
+        if visit.has_fallback:
             return self._drafter
-        if not self._is_needed_by(guest):
+        if not self._is_needed(guest, visit, now_s):
             return None
-        if self._download.ident is None:
-            self._download.start()
         drafter = self._drafter
-        if drafter is not None:
-            self._served_keys.add(guest.key)
-            self._host.set_guest_task(guest.key, drafter.task)
-            extra = logs.event("draft_model", worker=guest.name)
-            logger.info("%s gets the draft model %s instead", guest.name, drafter.quality.name, extra=extra)
+        if drafter is None:
+            self._start_download_if_due(now_s)
+            return None
+        visit.has_fallback = True
+        self._host.set_guest_task(guest.key, drafter.task)
+        extra = logs.event("draft_model", worker=guest.name)
+        logger.info("%s gets the draft model %s instead", guest.name, drafter.quality.name, extra=extra)
         return drafter
 
-    def _is_needed_by(self, guest: GuestState) -> bool:
+    def _follow_link(self, guest: GuestState) -> _Visit:
+        """Return the guest's present visit. Each new one begins with the companion."""
+        visit = self._visits.get(guest.key)
+        if visit is not None and visit.address == guest.address:
+            return visit
+        if visit is not None and visit.has_fallback:
+            self._host.set_guest_task(guest.key, None)
+        self._visits[guest.key] = _Visit(guest.address)
+        return self._visits[guest.key]
+
+    def _is_needed(self, guest: GuestState, visit: _Visit, now_s: float) -> bool:
         companion = self._pair.drafter
         task = self._host.task
-        if companion is None or not companion.has_fallback or task is None or guest.status.task != task.number:
+        if companion is None or not companion.has_fallback or guest.address is None:
+            return False
+        if task is None or guest.status.task != task.number:
             return False
         if guest.status.phase == "ready":
-            self._capable_keys.add(guest.key)
-        return guest.status.phase == "failed" and guest.key not in self._capable_keys
+            visit.has_run_companion = True  # so a later failure has another cause
+        if guest.status.phase != "failed" or visit.has_run_companion:
+            return False
+        visit.first_failure_s = min(visit.first_failure_s, now_s)
+        return now_s >= visit.first_failure_s + PATIENCE_S
+
+    def _start_download_if_due(self, now_s: float) -> None:
+        if now_s < self._next_download_s or (self._download is not None and self._download.is_alive()):
+            return
+        self._next_download_s = now_s + RETRY_INTERVAL_S
+        # An executor's thread would keep the process from exiting during the download.
+        self._download = threading.Thread(target=self._prepare, name="fallback-drafter", daemon=True)
+        self._download.start()
 
     def _prepare(self) -> None:
         try:
             self._drafter = self._fetch_draft_model()
         except Exception as error:  # whatever fails, the server goes on with its other workers
-            logger.warning("a machine that cannot run the drafter gets no draft model instead, because %s", error)
+            if str(error) != self._logged_error:
+                self._logged_error = str(error)
+                message = "a machine that cannot run the drafter gets no draft model yet, because %s; trying again"
+                logger.warning(message, self._logged_error)
         system.trim_heap()
 
     def _fetch_draft_model(self) -> GuestDrafter:

@@ -46,9 +46,8 @@ def _list_model_files(listed: Listing) -> set[str]:
 
 
 def _download_drafter(listed: Listing, model: str, method: str, old_drafters: Collection[str]) -> None:
-    """Download the companion that the old version had, since a better ranked one may have been refused, or the best."""
+    """Download the companions that the old version had, since any of them may be the usable one, or else the best."""
     ranked = companion.ranked(listed.files, model, method)
-    wanted = [file for file in ranked if file in old_drafters] or ranked
-    if wanted:
+    for file in [file for file in ranked if file in old_drafters] or ranked[:1]:
         with hub.explained(listed.repository):
-            hub.fetch_weights(listed, f"{wanted[0]} of {listed.repository}", gguf_files(wanted[0]))
+            hub.fetch_weights(listed, f"{file} of {listed.repository}", gguf_files(file))

@@ -16,6 +16,7 @@ from typing import Literal, Protocol
 from dspark.models.segments import Taps
 from dspark_proto import EMPTY_DIGEST, Lane, ProposalReady
 from dspark_proto.native import maker
+from dspark_spark.drafting.scopes import ScopedText
 
 LOSS_PAUSE_S = 0.2
 LOSS_PAUSE_MAX_S = 2.0
@@ -87,6 +88,8 @@ class DraftLease:
     text_start: int = 0
     """The position at which the text begins for a drafter without taps. Earlier tokens are neither sent nor digested.
     """
+    fallback_text: ScopedText | None = None
+    """The digests for a draft model beside workers that read taps. It needs a scope, which their wire version lacks."""
     opening: TapRows | None = None
     """The taps of the first `opening_rows` positions, which the drafter reads however late `start` is."""
     opening_rows: int = 0
@@ -134,6 +137,12 @@ class DraftLease:
         """`wire` of a lease that is open."""
         assert self.wire is not None
         return self.wire
+
+    def find_worker_digest(self) -> bytes:
+        """Return the digest of the tokens before `known`, as the lease's present worker has it."""
+        if self.has_draft_model and self.fallback_text is not None:
+            return self.fallback_text.digest_up_to(self.tokens, self.known)
+        return self.digest
 
     def raw_taps(self, first: int, end: int | None = None) -> memoryview | bytes:
         """The bytes of the taps from position `first` to `end`, by default to the last known one."""

@@ -70,11 +70,12 @@ class PoorFit:
         self._paused_steps = 0
         self._is_said = False
 
-    def record(self, proposals: int, accepted: int, paused_steps: int) -> None:
-        """Record verified `proposals`, those whose first draft was `accepted`, and the steps of a pause."""
+    def record(self, proposals: int, accepted: int, *, is_paused: bool) -> None:
+        """Record a step: its verified `proposals`, and those whose first draft was `accepted`."""
         self._proposals += proposals
         self._accepted += accepted
-        self._paused_steps += paused_steps
+        if is_paused:
+            self._paused_steps += 1
         is_given_up = self._accepted == 0 and self._paused_steps >= self.PAUSED_STEPS
         needed_proposals = self.PROPOSALS_IF_PAUSED if is_given_up else PROPOSALS
         if self._is_said or self._proposals < needed_proposals or self._accepted >= self.WARNED_BELOW * self._proposals:
@@ -253,5 +254,5 @@ class AlarmRules:
         if proposals:
             self._zero.record(proposals, accepted)
             self._fading.record(proposals, accepted, now_s)
-        self._poor_fit.record(proposals, accepted, target_only.get("adaptive_depth", 0))
+        self._poor_fit.record(proposals, accepted, is_paused=target_only.get("adaptive_depth", 0) > 0)
         self._paused.stepped(proposals, target_only, now_s)

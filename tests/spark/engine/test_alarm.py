@@ -50,6 +50,14 @@ def test_after_a_long_pause_a_few_proposals_show_an_unfit_drafter(caplog, accept
     assert sum("probably does not fit" in message for message in caplog.messages) == warnings
 
 
+def test_a_short_pause_of_many_requests_shows_no_unfit_drafter(caplog):
+    rules = Metrics(4).rules
+    rules.record_step(8, 0, {}, 0)
+    for _ in range(500):
+        rules.record_step(0, 0, {"adaptive_depth": 8}, 0)
+    assert caplog.messages == []
+
+
 def test_a_weak_drafter_is_not_called_unfit(caplog: pytest.LogCaptureFixture) -> None:
     rules = Metrics(4).rules
     for turn in range(1000):

@@ -145,7 +145,7 @@ class Rounds:
             request.round,
             request.anchor_token,
             request.anchor_position,
-            lease.digest,
+            lease.find_worker_digest(),
             request.depth,
             lease.lane,
             0,  # context_version
