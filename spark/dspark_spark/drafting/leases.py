@@ -107,6 +107,8 @@ class DraftLease:
     """Whether its worker fails at the end of its context, as those up to 0.4.0 do. Later ones slide a window."""
     has_draft_model: bool = False
     """Whether its worker reads no taps, and so may end a chain early. In one pool, other workers may read them."""
+    asked_draft_model: bool = False
+    """Whether such a worker got its last STEP. The lease can move between the reply's arrival and its reading."""
     lost: bool = False
     """Whether the slot's generation has died. A reset is then due at `retry_ns`."""
     losses: int = 0

@@ -100,7 +100,7 @@ class ReplyReader:
         return answers
 
     def _may_fill(self, request: DraftRequest) -> bool:
-        return self._fillers or request.lease.has_draft_model
+        return self._fillers or request.lease.asked_draft_model
 
     def _holds(self, table: RowTable, asked: dict[int, DraftRequest], ready: dict[int, ProposalReady]) -> bool:
         chains = []

@@ -137,7 +137,7 @@ class DraftRounds:
     def _may_end_early(self, sequence: Sequence) -> bool:
         """Return whether the request's worker may end a chain early. In a pool with a fallback, only some may."""
         reads_tokens = self._client is not None and self._client.reads_tokens
-        return reads_tokens or (sequence.lease is not None and sequence.lease.has_draft_model)
+        return reads_tokens or (sequence.lease is not None and sequence.lease.asked_draft_model)
 
     def leave(self, sequence: Sequence, tally: Tally) -> None:
         """Drop the drafts in flight of a request that loses its slot. Call this before its lease is released."""

@@ -121,6 +121,7 @@ class Rounds:
             self._channel.counts.discards["round_used"] += 1
             return False
         lease.asked_round = request.round
+        lease.asked_draft_model = lease.has_draft_model
         lease.worker = self._channel.health.totals
         lease.steps += 1
         if lease.asked_ns is None:
