@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 import sys
+from contextlib import closing
 from types import SimpleNamespace
 
 import gguf
@@ -21,6 +22,7 @@ from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.scattered_rows import ScatteredRows
 from dspark.models.files.stored_tensor import as_floats
 from dspark.targets.source import GgufSource, open_target
+from dspark_spark.engine.cache.prefix_files import PrefixFiles
 
 EMBEDDING = "model.embed_tokens.weight"
 CONFIG = {
@@ -159,17 +161,35 @@ def test_an_overwritten_file_is_read_by_nobody(folder):
 
 
 @pytest.mark.parametrize(("engine_name", "failure_count"), [("packed", 0), ("llama.cpp", 1)])
-def test_an_overwritten_file_stops_only_an_engine_that_still_reads_it(folder, capsys, engine_name, failure_count):
+def test_an_overwritten_file_stops_only_an_engine_that_still_reads_it(
+    folder, capsys, monkeypatch, engine_name, failure_count
+):
+    monkeypatch.setattr(verifier_setup, "time", SimpleNamespace(monotonic=iter([0, 0.5, 1, 2]).__next__))
     failures = []
     engine = SimpleNamespace(name=engine_name, source=open_target(str(folder)))
     watch = verifier_setup._WeightsWatch(engine, failures.append)
-    watch.check()
-    assert not failures
+    watch.poll()
     overwrite_weights(folder)
-    watch.check()
-    watch.check()
+    watch.poll()  # the steps within a second do not look at the files
+    assert not failures
+    assert "warning" not in "".join(capsys.readouterr())
+    watch.poll()
+    watch.poll()
     assert len(failures) == failure_count
     assert "".join(capsys.readouterr()).count("warning") == 1 - failure_count
+
+
+@pytest.mark.parametrize(("engine_name", "goes_on_storing"), [("packed", True), ("llama.cpp", False)])
+def test_no_prefix_of_overwritten_weights_is_stored_between_two_checks(folder, tmp_path, engine_name, goes_on_storing):
+    engine = SimpleNamespace(name=engine_name, source=open_target(str(folder)))
+    watch = verifier_setup._WeightsWatch(engine, lambda error: None)
+    with closing(PrefixFiles(tmp_path / "prefixes", 1 << 20, "digest")) as files:
+        files.are_weights_intact = watch.are_loaded_weights_intact
+        assert files.write("rows-0-aa", b"keys", [], used_ns=1).result()
+        watch.poll()
+        overwrite_weights(folder)
+        assert files.write("rows-0-bb", b"keys", [], used_ns=2).result() == goes_on_storing
+    assert (tmp_path / "prefixes" / "rows-0-bb").exists() == goes_on_storing
 
 
 @pytest.mark.parametrize("is_in_place", [True, False])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import math
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
@@ -39,6 +40,9 @@ if TYPE_CHECKING:
     from dspark_spark.engine.settings import EngineSettings
     from dspark_spark.requests.defaults import SamplingDefaults
     from dspark_spark.stages.pipeline import Pipeline
+
+WEIGHTS_CHECK_INTERVAL_S = 1.0
+"""The time between two checks of the weight files. Each file costs a system call, which is too much for every step."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,7 +115,10 @@ class Verifier:
         if limits is not None:
             settings = replace(settings, engine=replace(settings.engine, cache_limits=limits))
         spark = load_spark(self.model.pair, settings)
-        spark.engine.on_delivered.append(_WeightsWatch(self.model.pair.engine, spark.engine.fail).check)
+        weights_watch = _WeightsWatch(self.model.pair.engine, spark.engine.fail)
+        spark.engine.on_delivered.append(weights_watch.poll)
+        if (files := spark.engine.core.files) is not None:
+            files.are_weights_intact = weights_watch.are_loaded_weights_intact
         has_profile = group is None and self._restore_profile(spark)
         if self.options.single_answer:
             spark.engine.profiles_while_idle = False
@@ -184,9 +191,23 @@ class _WeightsWatch:
         self._reads_files = engine.name != PACKED or engine.source.config.ngrams is not None
         self._fail = fail
         self._has_reported = False
+        self._check_at_s = -math.inf
 
-    def check(self) -> None:
-        """Check the files. The engine calls this in each step, so no prefix of other weights reaches the disk."""
+    def poll(self) -> None:
+        """Check the files if that is due. The engine calls this in each step."""
+        now_s = time.monotonic()
+        if now_s >= self._check_at_s:
+            self._check_at_s = now_s + WEIGHTS_CHECK_INTERVAL_S
+            self._check()
+
+    def are_loaded_weights_intact(self) -> bool:
+        """Return whether all passes until this moment have had the original weights. Any thread may call this."""
+        if not self._reads_files:
+            return True
+        self._check()
+        return not self._has_reported
+
+    def _check(self) -> None:
         if self._has_reported:
             return
         try:

@@ -32,7 +32,7 @@ import struct
 import threading
 import time
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from io import FileIO
@@ -136,6 +136,8 @@ class PrefixFiles:
         self.path = path
         self.capacity_bytes = capacity_bytes
         self.weights = weights
+        self.are_weights_intact: Callable[[], bool] = lambda: True
+        """Whether `weights` still describes what the target computes with. The writer asks before each file."""
         self.secret = secrets.token_bytes(SECRET_BYTES)
         """The folder's secret. Keys are made with it, so that a file alone confirms no guess at a text or a salt."""
         self._names: list[str] = []
@@ -270,6 +272,8 @@ class PrefixFiles:
         return None
 
     def _write(self, name: str, arrays: Saved, used_ns: int) -> bool:
+        if not self.are_weights_intact():
+            return False
         try:
             with self._scan_lock:  # two listings of one descriptor would disturb each other
                 self._folder.recreate_if_removed()
