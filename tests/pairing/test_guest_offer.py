@@ -56,11 +56,11 @@ def negotiate(monkeypatch, tmp_path):
         yield connect
 
 
-@pytest.mark.parametrize(("memory_gib", "offered_gib", "is_limited"), [(2, 2, True), (9, 8, False)])
-def test_the_offer_has_the_memory_limit_and_the_disk_space(negotiate, memory_gib, offered_gib, is_limited):
+@pytest.mark.parametrize(("memory_gib", "offered_gib"), [(2, 2), (9, 8)])
+def test_the_offer_has_the_memory_limit_and_the_disk_space(negotiate, memory_gib, offered_gib):
     _, partner = negotiate(memory_gib=memory_gib)
     offer = partner.offer
-    assert (offer.free_bytes, offer.is_memory_limited) == (offered_gib * GIB, is_limited)
+    assert offer.free_bytes == offered_gib * GIB
     assert offer.cache_bytes == 3 * GIB
     assert offer.disk_bytes == min(3 * GIB, offer.free_disk_bytes)
 

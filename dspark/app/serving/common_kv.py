@@ -166,7 +166,10 @@ def _digest_weights(pair: Pair) -> str | None:
 
 
 def _with_int8_kv_cache(pair: Pair) -> Pair:
-    """Return the pair with an 8-bit KV cache if it can have one. Further ranks would not learn of the change."""
+    """Return the pair with an 8-bit KV cache if it can have one. Further ranks would not learn of the change.
+
+    The memory planner chooses that only for the packed engine, but a user may have given it to a replica on any engine.
+    """
     from dspark.startup import steps
 
     engine = pair.engine

@@ -87,8 +87,6 @@ class Offer(Message, frozen=True):
     weights_per_s: Rate
     products_per_s: Rate
     """These two are the fields of `probes.MachineSpeed`."""
-    is_memory_limited: bool = False
-    """Whether --memory-gib keeps `free_bytes` below the memory that is free."""
     cache_bytes: Count = _UNLIMITED_BYTES
     """Its --cache-gib."""
     free_disk_bytes: Count = _UNLIMITED_BYTES

@@ -161,7 +161,6 @@ class ComputeService:
             free_bytes=int(min(free_bytes, self._max_memory_bytes)),
             weights_per_s=speed.weights_per_s,
             products_per_s=speed.products_per_s,
-            is_memory_limited=self._max_memory_bytes < free_bytes,
             cache_bytes=space.capacity_bytes,
             free_disk_bytes=space.free_bytes,
             has_sparse_files=space.has_sparse_files,
