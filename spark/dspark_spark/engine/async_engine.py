@@ -121,7 +121,8 @@ class EngineBridge:
             state["outage"] = outage
         if prefills := self._engine.slow_prefills:
             state["prefills"] = [asdict(progress.coarsen()) for progress in prefills]  # /ready needs no API key
-        return {**self._facts, **state, "load": self._engine.metrics.describe_load()}
+        facts = {**self._facts, "max_context": self.max_context}
+        return {**facts, **state, "load": self._engine.metrics.describe_load()}
 
 
 def _distribute(outbox: _Outbox) -> None:

@@ -40,10 +40,10 @@ def test_running_requests_keep_their_text_within_new_limits(parts, limits):
 
 def test_the_stated_context_follows_the_limits(parts):
     rig = make_rig(parts, CacheLimits(context_tokens=32))
-    bridge = EngineBridge(rig.engine, "tiny", {})
-    assert bridge.max_context == 32
+    bridge = EngineBridge(rig.engine, "tiny", {"max_context": 32})
+    assert bridge.max_context == bridge.describe()["max_context"] == 32
     change_limits(rig, NO_LIMITS)
-    assert bridge.max_context == 96
+    assert bridge.max_context == bridge.describe()["max_context"] == 96
 
 
 def test_a_request_that_outgrows_the_pool_ends_alone_and_says_why(parts):

@@ -164,7 +164,7 @@ def test_takeovers_and_recoveries_are_published_once() -> None:
 
 
 def test_version_names_every_worker() -> None:
-    engine = SimpleNamespace(link=DraftPool([]), settings=SimpleNamespace(max_context=8), on_delivered=[])
+    engine = SimpleNamespace(link=DraftPool([]), core=SimpleNamespace(max_context=8), on_delivered=[])
     engine.on_hang = []
     engine.outage = None
     engine.slow_prefills = []
@@ -179,6 +179,7 @@ def test_version_names_every_worker() -> None:
     idle = {"running": 0, "waiting": 0, "kv_cache_usage": 0.0, "prefix_cache_hit_rate": 0.0}
     assert facts == {
         "dtype": "fp32",
+        "max_context": 8,
         "load": idle,
         "worker": "down",
         "worker_reconnects": 0,
@@ -190,7 +191,8 @@ def test_version_names_every_worker() -> None:
         "alarms": {"pool_degraded": "why"},
     }
     engine.link = None
-    assert EngineBridge(engine, "target", {}).describe() == {"worker": "none", "load": idle}  # type: ignore[arg-type]
+    facts = EngineBridge(engine, "target", {}).describe()  # type: ignore[arg-type]
+    assert facts == {"max_context": 8, "worker": "none", "load": idle}
 
 
 async def test_a_request_counts_its_wait_once_it_has_a_slot() -> None:
