@@ -18,6 +18,7 @@ from dspark.parallel.system import System
 STOPPED = "rank 0 was stopped"
 """The one reason that is no failure."""
 _BEAT_S = 0.2
+_SILENT_AFTER_S = 5 * _BEAT_S
 _MAX_TURN_S = 1.0
 """The most that one turn of the watching thread counts. The rest is time in which this process did not run."""
 _REASON_S = 0.5
@@ -66,6 +67,10 @@ class Heartbeats:
     def measure_silence_s(self, rank: int) -> float:
         """Return the time since the last heartbeat of a rank."""
         return self._system.now_s() - self._heard[rank]
+
+    def is_silent(self, rank: int) -> bool:
+        """Return whether several heartbeats of a rank are missing, as when its machine sleeps or is cut off."""
+        return self.measure_silence_s(rank) > _SILENT_AFTER_S
 
     def end_for_silence(self, rank: int, silence_s: float) -> None:
         """End the group because a rank has sent no heartbeat for this long."""

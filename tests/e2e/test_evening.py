@@ -44,7 +44,6 @@ EVENING = [
     ("leaves", "ann"),
 ]
 SLEEP_S = {"sleeps for a minute": 60, "sleeps briefly": 15}
-QUIET_S = 4
 COUNTING = """
 COUNTS_FILE = %r
 from dspark_spark.engine.engine import Engine
@@ -54,15 +53,8 @@ def count_and_verify(engine):
         print(sum(chunk for _, chunk in engine.current_step.batch.prefilling), file=file)
     return verify(engine)
 Engine._verify = count_and_verify
-from dspark_spark.stages.pipeline_target import PipelineTarget
-forward = PipelineTarget.forward
-def note_and_forward(*arguments, **options):
-    with open(COUNTS_FILE, "a") as file:
-        print(0, file=file)
-    return forward(*arguments, **options)
-PipelineTarget.forward = note_and_forward
 """
-"""Makes a server write down the prompt tokens of each forward pass, also of one that fails, and 0 for a trial pass."""
+"""Makes a server write down the prompt tokens of each forward pass, also of one that fails."""
 
 
 class Chats:
@@ -89,12 +81,6 @@ class Chats:
         response = self._household.http.post("/v1/completions", json=self._ask(text, index))
         text += response.json()["choices"][0]["token_ids"]
         return (self.computed_tokens - computed_before - new_tokens) / max(1, known_tokens)
-
-    def wait_until_idle(self):
-        """Wait for the end of the trial passes that follow a change. A guest that freezes during one is lost."""
-        size_bytes = None
-        while size_bytes != (size_bytes := self._counts_file.stat().st_size):
-            time.sleep(QUIET_S)
 
     def streaming(self):
         """Keep a long answer to the first chat under way during the block. The yielded list then gets its text."""
@@ -139,8 +125,6 @@ def spend_evening(household, counts_file, has_guests):
         with ExitStack() as stack:
             if action.endswith("during an answer"):
                 streams.append(stack.enter_context(chats.streaming()))
-            if has_guests and action in SLEEP_S:
-                chats.wait_until_idle()
             if has_guests:
                 act(household, present, action, name)
         share = (chats.computed_tokens - computed_before) / len(chats.texts[0])

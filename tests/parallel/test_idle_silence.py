@@ -1,13 +1,17 @@
 """A group of paired machines outlasts a silence while it is idle, but not while a request waits."""
 
+import math
 import socket
 from contextlib import closing, contextmanager
+from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
 from dspark.errors import GroupBrokenError
 from dspark.parallel import paired
 from dspark.parallel.system import System
+from dspark_spark.engine.target_tasks import outlast_idle_silence
 from dspark_spark.stages import messages
 from dspark_spark.stages.relay import Relay
 
@@ -63,3 +67,22 @@ def test_a_request_gives_a_silent_stage_the_step_deadline_from_its_own_start(clo
             relay.ask_all([messages.Measure()], messages.Capacity, limit_s=900)()
         assert 60 + STEP_DEADLINE_S < clock[0] < 60 + 2 * STEP_DEADLINE_S
         assert group.heartbeats.rank_at_fault == 1
+
+
+@pytest.mark.parametrize(("arrival_s", "lost_at_s"), [(100, 100 + STEP_DEADLINE_S), (math.inf, 150)])
+def test_a_trial_pass_waits_for_a_silent_stage_until_a_request_arrives(clock, monkeypatch, arrival_s, lost_at_s):
+    def pass_a_second():
+        clock[0] += 1
+        if clock[0] > 150:
+            assert group.heartbeats.ended.wait(60)
+
+    monkeypatch.setattr("dspark_spark.stages.relay._POLL_S", 0)
+    monkeypatch.setattr("dspark.parallel.heartbeats._MAX_TURN_S", 1000)
+    with group_with_a_silent_stage() as group:
+        relay = Relay(group)
+        relay.on_wait = pass_a_second
+        model = SimpleNamespace(outlast_silence_while=partial(setattr, relay, "is_idle"))
+        outlast_idle_silence(SimpleNamespace(model=model, busy=False, has_arrivals=lambda: clock[0] >= arrival_s))
+        with pytest.raises(GroupBrokenError, match="rank 1 on b has been silent"):
+            relay.ask_all([messages.Measure()], messages.Capacity, limit_s=STEP_DEADLINE_S)()
+        assert lost_at_s <= clock[0] <= lost_at_s + 2

@@ -33,6 +33,7 @@ from dspark_spark.engine.target_tasks import (
     TargetTasks,
     excuse_waits,
     fall_back,
+    outlast_idle_silence,
     swap_target,
 )
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
@@ -90,6 +91,7 @@ class EngineRunner:
         self._inbox = RequestQueue(core.settings.queue_limit + core.settings.slots)
         core.embeddings.on_encoded = self._inbox.wake
         core.has_arrivals = lambda: not self._is_idle()
+        outlast_idle_silence(core)
         self._reporter = LinkReporter(metrics)
         self._unread: deque[StageOutput] = deque()
         self._deltas: deque[tuple[Sink, Delta]] = deque()

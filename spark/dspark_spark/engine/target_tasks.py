@@ -43,6 +43,14 @@ class WaitingTarget(Protocol):
         """Call `on_wait` at least once within each step deadline of such a wait."""
 
 
+@runtime_checkable
+class PatientTarget(Protocol):
+    """A target that can wait for a silent machine in the middle of a pass."""
+
+    def outlast_silence_while(self, is_idle: Callable[[], bool]) -> None:
+        """Wait beyond the step deadline for such a machine, as long as `is_idle` returns True."""
+
+
 class TargetTasks:
     """The tasks that wait for the engine's thread. Only `submit` may be called from other threads."""
 
@@ -100,11 +108,21 @@ def excuse_waits(target: Target, watchdog: Watchdog) -> None:
         target.report_waits(count_progress)
 
 
+def outlast_idle_silence(core: Engine) -> None:
+    """Keep a machine that falls silent during work for which no client waits, such as a trial pass or an offload.
+
+    Losing it would cost all cached prefixes. The step deadline begins when a request arrives, or the engine is stopped.
+    """
+    if isinstance(core.model, PatientTarget):
+        core.model.outlast_silence_while(lambda: not (core.busy or core.has_arrivals()))
+
+
 def swap_target(core: Engine, load: TargetLoader, hand_over: HandOverLimits | None = None) -> None:
     """Free the engine's target, and then load the next one, so that memory never has to hold both."""
     core.detach_target(hand_over)
     garbage.collect_all()
     core.attach_target(load())
+    outlast_idle_silence(core)
     if core.planner is not None:
         core.planner.profile()
 

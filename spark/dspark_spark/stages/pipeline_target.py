@@ -148,6 +148,10 @@ class PipelineTarget(CacheLeader):
         """Call `on_wait` several times a second while waiting for another pipeline stage."""
         self._relay.on_wait = on_wait
 
+    def outlast_silence_while(self, is_idle: Callable[[], bool]) -> None:
+        """Wait beyond the step deadline for a paired machine that is silent, as long as `is_idle` returns True."""
+        self._relay.is_idle = is_idle
+
     def saved_bytes(self, cache: CacheHandle, count: int) -> int:
         """Return a bound on the size of `count` offloaded KV entries, summed over all pipeline stages."""
         return (count + -count % PANEL) * self.description.position_bytes

@@ -5,7 +5,8 @@ A reply is handled in its link's thread, so a micro-batch moves on to the next p
 Invariants:
 
 - Every request has a time limit. A pipeline stage that exceeds it ends the group, as a dead one does. So does
-  one that is silent for the step deadline while a reply is due.
+  one that is silent for the step deadline while a reply is due. But while no client waits, as during a trial pass, a
+  silent one has as long as the heartbeats allow.
 - A reply belongs to the oldest unanswered request on its connection, and any other message ends the group. An ended
   group is never used again, so no late reply can reach a later pass.
 """
@@ -67,6 +68,8 @@ class Relay:
         self.group = group
         self.on_wait: Callable[[], None] = lambda: None
         """The callback that runs several times a second during a wait, which has its own bound and so is no hang."""
+        self.is_idle: Callable[[], bool] = lambda: False
+        """Whether no client waits for the engine."""
         self._changed = group.system.condition()
         self._stages = [self._connect(connection) for connection in group.connections]
         group.heartbeats.on_end(self._abandon_calls)
@@ -119,6 +122,7 @@ class Relay:
                 if is_done():
                     return
                 self._changed.wait(_POLL_S)
+                self._excuse_idle_silence(stalls)
                 late = self._find_late_stage(stalls)
                 silent_rank = self._find_silent_stage(stalls)
             heartbeats = self.group.heartbeats
@@ -127,6 +131,15 @@ class Relay:
             elif late is not None:
                 rank, limit_s = late
                 heartbeats.end(f"{heartbeats.name(rank)} did not answer within {limit_s:.0f} s", rank)
+
+    def _excuse_idle_silence(self, stalls: list[Stall]) -> None:
+        """Start the limits of the silent pipeline stages anew, if the group outlasts a silence and no client waits."""
+        heartbeats = self.group.heartbeats
+        if not (heartbeats.idle_silence_s and self.is_idle()):
+            return
+        for index, stage in enumerate(self._stages):
+            if heartbeats.is_silent(stage.rank):
+                stalls[index] = Stall(self.group.system.now_s())
 
     def _find_late_stage(self, stalls: Sequence[Stall]) -> tuple[int, float] | None:
         """Return the rank of a pipeline stage that has exceeded the limit of its oldest call, and that limit."""

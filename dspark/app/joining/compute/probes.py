@@ -238,7 +238,8 @@ def measure_stage_speeds(target: PipelineTarget) -> list[float] | None:
 
     if min(_time_calls(sample_pass, max_calls=8, budget_s=4.0)) < _MIN_BALANCED_PREFILL_S:
         return None
-    *guests_s, host_s = np.sum(layer_times_s, axis=0).tolist()
+    # The median leaves out a pass during which a machine has slept.
+    *guests_s, host_s = [statistics.median_low(times_s) for times_s in zip(*layer_times_s, strict=True)]
     return [host_s / guest_s for guest_s in guests_s] if min(guests_s) > 0 else None  # a guest may report anything
 
 

@@ -126,10 +126,18 @@ class Supervisor:
             case steps.Load(layout):
                 self._load(layout)
             case steps.MeasureRealSpeeds() | steps.TimePasses():
+                if self._is_a_guest_silent():  # an idle group outlasts that, but a pass of ranks would not
+                    return True
                 self._run_trial(step)
             case steps.Announce(layout):
                 self._announce(layout)
         return False
+
+    def _is_a_guest_silent(self) -> bool:
+        if self._loaded is None:
+            return False
+        _, group = self._loaded
+        return any(group.heartbeats.is_silent(rank) for rank in range(1, group.size))
 
     def _run_trial(self, step: steps.MeasureRealSpeeds | steps.TimePasses) -> None:
         """Time the group. After a loss the result is void, since the whole target may have been timed."""
