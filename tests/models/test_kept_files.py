@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import sys
 from contextlib import closing
+from pathlib import Path
 from types import SimpleNamespace
 
 import gguf
@@ -145,6 +146,32 @@ def test_a_file_that_is_replaced_during_a_read_is_read_again(folder):
     first_content = (folder / "model.safetensors").read_bytes()
     kept_files.keep(folder)
     assert kept_files.read(folder, replace_and_read) == first_content
+
+
+@pytest.mark.parametrize("change", ["renamed", "deleted"])
+def test_a_relative_path_outlasts_the_working_directory(tmp_path, monkeypatch, change):
+    working_folder = tmp_path / "working"
+    working_folder.mkdir()
+    monkeypatch.chdir(working_folder)
+    file = Path("model.gguf")
+    file.write_text("first")
+    with kept_files.keeping():
+        kept_files.keep(file)
+        CHANGES[change](working_folder)
+        kept_files.check(file)
+        assert kept_files.locate(file).is_absolute()
+        assert kept_files.locate(file).read_text() == "first"
+
+
+@pytest.mark.parametrize("engine_name", ["packed", "llama.cpp"])
+def test_a_touched_file_is_still_served_but_no_prefix_is_stored(folder, engine_name):
+    failures = []
+    source = open_target(str(folder))
+    watch = verifier_setup._WeightsWatch(SimpleNamespace(name=engine_name, source=source), failures.append)
+    os.utime(folder / "model.safetensors", (1, 1))
+    assert not watch.are_loaded_weights_intact()
+    assert not failures
+    assert (kept_files.locate(folder), read_value(source)) == (folder, 1)
 
 
 def test_an_overwritten_file_is_read_by_nobody(folder):

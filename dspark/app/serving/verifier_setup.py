@@ -191,6 +191,8 @@ class _WeightsWatch:
         self._reads_files = engine.name != PACKED or engine.source.config.ngrams is not None
         self._fail = fail
         self._has_reported = False
+        self._was_in_doubt = False
+        """Whether a file has had a new time of modification, while its samples let it be read and loaded again."""
         self._check_at_s = -math.inf
 
     def poll(self) -> None:
@@ -202,10 +204,10 @@ class _WeightsWatch:
 
     def are_loaded_weights_intact(self) -> bool:
         """Return whether all passes until this moment have had the original weights. Any thread may call this."""
-        if not self._reads_files:
-            return True
         self._check()
-        return not self._has_reported
+        if self._has_reported:
+            return not (self._reads_files or self._was_in_doubt)
+        return not self._was_in_doubt
 
     def _check(self) -> None:
         if self._has_reported:
@@ -218,6 +220,10 @@ class _WeightsWatch:
                 self._fail(error)
             else:
                 say(f"warning: {error}. Until then, the weights in memory answer.")
+            return
+        if not self._was_in_doubt and kept_files.was_touched(self._path):
+            self._was_in_doubt = True
+            say(f"warning: {self._path} has a new time of modification: until a restart, no prefix is stored on disk")
 
 
 def spark_settings(model: ResolvedModel, options: VerifierOptions) -> SparkSettings:

@@ -10,12 +10,14 @@ names. A stand-in is an ordinary model, so llama.cpp and child processes read it
 Invariants:
 
 - `locate` returns the weights that were kept, or raises WeightsChangedError. It does that once a file has been
-  overwritten in place, which shows in its size or its time of modification.
+  overwritten in place, which shows in its size, or in its time of modification together with samples of its bytes.
+  Reading all bytes at each start would take too long, so only `was_touched` reveals a change between two samples.
 - Outside `keeping`, nothing is kept, and `locate` returns its argument.
 """
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import os
 import shutil
@@ -39,6 +41,8 @@ _DESCRIPTIONS = ("*.json", "*.jinja", "*.xz", "tokenizer*/*.json", "tokenizer*/*
 """The patterns of a model's files other than its weights."""
 _MAX_COPIED_BYTES = 1 << 20
 """The size up to which such a file is kept in memory. Users edit these in place, which must not stop a server."""
+_SAMPLE_COUNT = 64
+_SAMPLE_BYTES = 4096
 
 
 class _KeptFile:
@@ -49,6 +53,7 @@ class _KeptFile:
         self.has_weights = has_weights
         self._file = resources.enter_context(path.open("rb"))
         self._stat = os.fstat(self._file.fileno())
+        self._samples_digest = self._digest_samples() if has_weights else None
         self._content: bytes | None = None
         if not has_weights and self._stat.st_size <= _MAX_COPIED_BYTES:
             with self._file:
@@ -58,6 +63,13 @@ class _KeptFile:
         """Return whether the open file still has its content. Renaming or deleting it changes nothing of that."""
         with suppress(OSError):  # as when another machine has replaced a file on a network disk
             return self._has_same_content(os.fstat(self._file.fileno()))
+        return False
+
+    def was_touched(self) -> bool:
+        """Return whether the open file has its size, but another time of modification."""
+        with suppress(OSError):
+            stat = os.fstat(self._file.fileno())
+            return stat.st_size == self._stat.st_size and stat.st_mtime_ns != self._stat.st_mtime_ns
         return False
 
     def is_in_place(self) -> bool:
@@ -76,7 +88,25 @@ class _KeptFile:
             path.write_bytes(self._content)
 
     def _has_same_content(self, stat: os.stat_result) -> bool:
-        return (stat.st_size, stat.st_mtime_ns) == (self._stat.st_size, self._stat.st_mtime_ns)
+        if stat.st_size != self._stat.st_size:
+            return False
+        if stat.st_mtime_ns == self._stat.st_mtime_ns:
+            return True
+        # `touch` and backup programs change the time alone.
+        return self._samples_digest is not None and self._digest_samples() == self._samples_digest
+
+    def _digest_samples(self) -> bytes | None:
+        """Return a digest of evenly spread pieces, or None if the path leads to another file. Raises OSError."""
+        size_bytes = self._stat.st_size
+        offsets = range(0, size_bytes, max(_SAMPLE_BYTES, size_bytes // _SAMPLE_COUNT))
+        digest = hashlib.sha256()
+        with self.path.open("rb", buffering=0) as file:  # other threads share the position of the kept descriptor
+            if not os.path.samestat(os.fstat(file.fileno()), self._stat):
+                return None
+            for offset in (*offsets, max(0, size_bytes - _SAMPLE_BYTES)):
+                file.seek(offset)
+                digest.update(file.read(_SAMPLE_BYTES))
+        return digest.digest()
 
 
 class _KeptModel:
@@ -144,17 +174,22 @@ _resources: ExitStack | None = None
 _models: dict[Path, _KeptModel] = {}
 """The kept models, by their own absolute paths and by those of their files."""
 _paths_by_name: dict[str, Path] = {}
+_working_folder = ""
+"""The working directory at the start of `keeping`. It may be moved or deleted along with a model."""
 
 
 @contextmanager
 def keeping() -> Iterator[None]:
     """Let `keep` take effect during the block, and release all files at its end."""
-    global _resources
+    global _resources, _working_folder
+    with suppress(OSError):
+        _working_folder = os.getcwd()
     with ExitStack() as _resources:
         try:
             yield
         finally:
             _resources = None
+            _working_folder = ""
             _models.clear()
             _paths_by_name.clear()
 
@@ -183,6 +218,12 @@ def check(path: Path) -> None:
         model.check()
 
 
+def was_touched(path: Path) -> bool:
+    """Return whether a file of a model's weights has a new time of modification, so that `check` may miss a change."""
+    model = _models.get(_make_absolute(path)) if _models else None
+    return model is not None and any(file.was_touched() for file in model.files if file.has_weights)
+
+
 def locate(path: Path) -> Path:
     """Return the path at which a model, or one of its files, can be read now. Raises WeightsChangedError."""
     if not _models:
@@ -209,4 +250,4 @@ def read(path: Path, reader: Callable[[Path], Result]) -> Result:
 
 def _make_absolute(path: Path) -> Path:
     """Return the absolute path without following links, since those may change or vanish."""
-    return Path(os.path.abspath(os.path.expanduser(path)))
+    return Path(os.path.abspath(os.path.join(_working_folder, os.path.expanduser(path))))
