@@ -347,3 +347,9 @@ def test_a_model_that_is_down_names_a_guests_full_disk_and_keeps_trying():
     assert FULL_DISK in server.shortage
     server.find_refuser = lambda layout: None
     assert server.run(61) == {"laptop": "computing"}
+
+
+def test_an_oversized_model_that_goes_down_has_memory_for_its_cached_prefixes():
+    planner = make_planner(host_bytes=GIB // 100)
+    assert planner.needs_guests
+    assert planner.count_host_cache_bytes(None) == GIB // 100

@@ -219,6 +219,8 @@ class LayoutPlanner:
 
     def count_host_cache_bytes(self, layout: Layout | None) -> float:
         """Return the memory that the host has for caches beside its weights, in a layout or with the whole target."""
+        if layout is None and self.needs_guests:  # the target is then down, and the host holds no weights
+            return self.host_bytes
         if layout is None:
             return max(0, self.host_bytes - self.sizes.weight_bytes)
         return max(0, self._list_spaces(layout)[-1].spare_bytes)
