@@ -34,8 +34,6 @@ from dspark_spark.ranks.named_caches import NamedCaches
 from dspark_spark.stages import messages, micro_batches
 from dspark_spark.stages.relay import Call, Relay
 
-_SLOWEST_LINK_BYTES_PER_S = 1e6
-"""The rate for which the time limit of a request allows, in addition to the step deadline."""
 _WHOLE_TARGET_ARRAYS = 2
 """The arrays that the whole target saves: a header and the data. The format of `stored_shares` has more."""
 _BUSY_HALF_LIFE_S = 10.0
@@ -193,7 +191,7 @@ class PipelineTarget(CacheLeader):
 
     def collect(self, name: int, max_share_bytes: int, *, is_state: bool) -> Saved:
         requests = [plans.Collect(name)] * (self._group.size - 1)
-        limit_s = self._allow_for_bytes(max_share_bytes)
+        limit_s = self._relay.allow_for_bytes(max_share_bytes)
         replies = self._relay.ask_all(requests, messages.Collected, limit_s, max_share_bytes)()
         others = [[np.frombuffer(array, np.uint8) for array in reply.arrays] for reply in replies]
         own = self._local.saved[name]
@@ -219,14 +217,10 @@ class PipelineTarget(CacheLeader):
             own, *others = stored_shares.split_shares(stored, self._group.size)
         with self._group.together():
             requests = [messages.RestoreStored(plan, [array.tobytes() for array in share]) for share in others]
-            limit_s = self._allow_for_bytes(sum(array.nbytes for array in stored))
+            limit_s = self._relay.allow_for_bytes(sum(array.nbytes for array in stored))
             wait_for_replies = self._relay.ask_all(requests, messages.Restored, limit_s)
             is_valid = self._local.try_restore(plan, own)
             return all(reply.is_valid for reply in wait_for_replies()) and is_valid
-
-    def _allow_for_bytes(self, size_bytes: int) -> float:
-        """Return the time limit of a request that moves this many bytes."""
-        return self._group.step_deadline_s + size_bytes / _SLOWEST_LINK_BYTES_PER_S
 
     def _split(
         self, cache: CacheHandle, segments: Sequence[Segment], tap_layers: list[int], token_count: int
@@ -261,7 +255,7 @@ class PipelineTarget(CacheLeader):
 
         reply_bytes = residual_bytes + tap_bytes
         computing_s = EXPECTED_TIME_FACTOR * stage.times.predict_pass_s(work)
-        limit_s = max(self._allow_for_bytes(len(residual) + reply_bytes), computing_s)
+        limit_s = max(self._relay.allow_for_bytes(len(residual) + reply_bytes), computing_s)
         request = messages.MicroBatch(batch.plan, batch.tap_layers, residual)
         self._relay.call(index, Call(request, messages.Rows, limit_s, reply_bytes, pass_on))
 

@@ -33,6 +33,8 @@ MAX_IN_FLIGHT = 3
 latency. More would fill the host's link with the first stage's inputs, while later stages wait for theirs."""
 _ENVELOPE_BYTES = 1 << 16
 """The room in a reply for everything but its arrays."""
+_SLOWEST_LINK_BYTES_PER_S = 1e6
+"""The rate for which the time limit of a request allows, in addition to the step deadline."""
 _POLL_S = 0.25
 
 
@@ -73,6 +75,10 @@ class Relay:
         self._changed = group.system.condition()
         self._stages = [self._connect(connection) for connection in group.connections]
         group.heartbeats.on_end(self._abandon_calls)
+
+    def allow_for_bytes(self, size_bytes: int) -> float:
+        """Return the time limit of a request that moves this many bytes."""
+        return self.group.step_deadline_s + size_bytes / _SLOWEST_LINK_BYTES_PER_S
 
     def tell_all(self, request: messages.Request) -> None:
         """Send all pipeline stages a request that has no reply. No call may be unanswered, or it could overtake one."""
