@@ -89,7 +89,8 @@ def ready_again(url, epoch):
             continue
         assert response.status_code in (200, 503)
         assert "engine" in response.json()
-        if response.status_code == 200 and response.json()["engine"]["group_epoch"] != epoch:
+        # While the next group loads, the server takes requests but has no epoch.
+        if response.status_code == 200 and response.json()["engine"].get("group_epoch", epoch) != epoch:
             return response.json()["engine"]["group_epoch"]
         time.sleep(0.1)
     raise AssertionError("the group did not come back")
