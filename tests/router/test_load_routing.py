@@ -11,7 +11,8 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from dspark.app.router import config, control, routing
+from dspark.app.router import config, control, limits, routing
+from dspark.app.router.settings import DEFAULT_SETTINGS, RouterSettings
 from dspark_spark.http import EndpointSettings, build_app, router_offers
 from dspark_spark.http.slot_ledger import SlotLedger
 from dspark_spark.monitoring.metrics import Metrics
@@ -29,7 +30,7 @@ SESSION = {"X-Session-Id": "one conversation"}
 class Cluster:
     """A replica for each number of slots, or one that reports none for None. A request runs until the test ends it."""
 
-    def __init__(self, folder, stack, slots, seated=None, **settings):
+    def __init__(self, folder, stack, slots, seated=None, router=DEFAULT_SETTINGS, wrap_command=list, **settings):
         self.folder = folder
         self.stack = stack
         stack.enter_context(private_network())
@@ -47,7 +48,8 @@ class Cluster:
             port, _ = stack.enter_context(serve_in_thread(app))
             self.urls.append(f"http://127.0.0.1:{port}")
         self.port = free_port()
-        stack.enter_context(running_router(haproxy_command(folder, self.port, self.urls[:seated]), self.port))
+        command = wrap_command(haproxy_command(folder, self.port, self.urls[:seated], router))
+        stack.enter_context(running_router(command, self.port))
         stack.callback(lambda: [end.set() for end in self.ends.values()])
         self.await_limits(*(count or 1 for count in slots[:seated]))
 
@@ -58,13 +60,13 @@ class Cluster:
         rows = csv.DictReader(control.ask(str(self.folder), "show stat").splitlines())
         return next(row for row in rows if (row["# pxname"], row["svname"]) == ("slots", server))
 
-    def await_limits(self, *limits):
+    def await_limits(self, *maxconns):
         def has_limit(seat, limit):
             server = self.read_statistics(f"slot{seat + 1}")
             is_reported = int(server["weight"]) != UNREPORTED_WEIGHT
             return int(server["slim"]) == limit and is_reported == (self.slots[seat] is not None)
 
-        assert wait_until(lambda: all(has_limit(*pair) for pair in enumerate(limits)), PATIENCE_S)
+        assert wait_until(lambda: all(has_limit(*pair) for pair in enumerate(maxconns)), PATIENCE_S)
 
     def send(self, name, headers=None, address=None, **fields):
         """Send a request whose prompt is `name`, and return its connection."""
@@ -255,6 +257,74 @@ def test_a_request_that_the_queue_fails_waits_at_a_replica(start):
     assert cluster.await_start("c") == 1
     cluster.ends["c"].set()
     assert waiting.getresponse().status == 200
+
+
+@pytest.mark.parametrize("is_later_turn", [False, True], ids=["in the router", "held by its replica"])
+def test_a_waiting_stream_gets_the_headers_that_it_would_have_got_at_once(start, is_later_turn):
+    cluster = start(1, allowed_origins=["https://app.example"], relay_secret="secret")
+    headers = {"Origin": "https://app.example"} | (SESSION if is_later_turn else {})
+    fields = {"stream": True, "max_tokens": 10**6, "unknown": 1}
+    cluster.begin_conversation()
+    running = cluster.send("a", headers, **fields).getresponse()
+    waiting = cluster.send("b", headers, **fields).getresponse()
+    assert (waiting.status, waiting.readline()) == (200, b": waiting for a replica\n")
+    assert cluster.find("b") is None
+    assert cluster.read_statistics("BACKEND")["qcur"] == ("0" if is_later_turn else "1")
+    assert {"access-control-allow-origin", "x-dspark-max-tokens", "x-request-id"} < set(waiting.headers)
+    unique = {"date": "", "x-request-id": ""}
+    assert dict(waiting.headers) | unique == dict(running.headers) | unique
+
+    cluster.ends["a"].set()
+    cluster.ends["b"].set()
+    body = waiting.read()
+    assert body.count(b'"text":"a"') == 1
+    assert body.endswith(b"data: [DONE]\n\n")
+
+
+def test_a_stream_that_is_refused_after_its_wait_ends_with_an_error_event(start):
+    cluster = start(1)
+    cluster.run("a")
+    waiting = cluster.send("b", stream=True).getresponse()
+    cluster.engines[0].max_context = 1
+    cluster.ends["a"].set()
+    *_, error, done, _ = waiting.read().split(b"\n\n")
+    assert json.loads(error.removeprefix(b"data: "))["error"]["code"] == "context_length_exceeded"
+    assert (waiting.status, done) == (200, b"data: [DONE]")
+
+
+def test_a_stream_that_has_waited_too_long_enters_the_queue_of_a_replica(start):
+    impatient = "from dspark.app.router import program, routing; routing.QUEUE_TIMEOUT_S = 1; program.main()"
+    cluster = start(1, wrap_command=lambda command: [command[0], "-c", impatient, *command[3:]])
+    cluster.run("a")
+    waiting = cluster.send("b", stream=True)
+    cluster.await_start("b")
+    cluster.ends["b"].set()
+    assert b'"text":"a"' in waiting.getresponse().read()
+
+
+def test_without_the_relay_a_stream_waits_where_it_gets_heartbeats(start, monkeypatch):
+    monkeypatch.setattr(router_offers, "SILENT_HOLD_S", 0)
+    cluster = start(1, router=RouterSettings(has_relay=False))
+    cluster.begin_conversation()
+    cluster.run("a")
+    cluster.queue("whole")
+    cluster.run("new", stream=True)
+    cluster.run("turn 2", SESSION, stream=True)
+
+
+def test_with_few_open_files_requests_beyond_the_queue_wait_at_a_replica(start):
+    open_files = 1024
+    assert limits.connections_for(open_files) == 142  # as many as release 0.8.0 serves
+    places = limits.queue_places_for(open_files)
+    cluster = start(1, queue_limit=256, wrap_command=lambda command: ["prlimit", f"--nofile={open_files}", *command])
+    cluster.run("first")
+    names = [f"request {number}" for number in range(120)]  # one address gets seven eighths of the connections
+    connections = [cluster.send(name) for name in names]
+    assert wait_until(lambda: len(cluster.engines[0].requests) == 1 + len(names) - places, PATIENCE_S)
+    assert wait_until(lambda: int(cluster.read_statistics("BACKEND")["qcur"]) == places, PATIENCE_S)
+    for end in cluster.ends.values():
+        end.set()
+    assert {connection.getresponse().status for connection in connections} == {200}
 
 
 def test_beside_a_replica_that_reports_no_slots_nothing_waits_in_the_router(start):

@@ -184,7 +184,7 @@ backend {waiting_backend}
     balance first
     retries 2
     retry-on {hand_back_status}
-    use-server offer if TRUE
+{waiting_rules}
     server offer unix@offer.sock pool-max-conn 0 weight 0
     server queue unix@queue.sock pool-max-conn 0
     server overflow unix@overflow.sock pool-max-conn 0
@@ -260,6 +260,8 @@ class Process:
     pid: int
     version: tuple[int, int]
     max_connections: int
+    max_queued: int
+    """How many of the open requests may have passed its queue."""
     listener_fd: int | None = None
     """A socket that it inherits, and that listens on the endpoint already."""
     is_launched: bool = False
@@ -299,7 +301,7 @@ def render(
         replicas_socket=REPLICAS_SOCKET,
         resend_socket=RESEND_SOCKET,
         resend_delay_ms=RESEND_DELAY_MS,
-        all_connections=limits.with_private_connections(process.max_connections),
+        all_connections=limits.with_private_connections(process.max_connections, process.max_queued),
         idle_hops=idle_hops,
         buffer_bytes=BUFFER_BYTES,
         request_timeout_s=limits.REQUEST_TIMEOUT_S,
@@ -315,7 +317,7 @@ def render(
         connection_rules=_indent(limits.connection_rules(process.max_connections)),
         endpoint_rules=_indent(_endpoint_rules(settings)),
         waiting_sockets=_indent(_waiting_sockets()),
-        private_rules=_indent(routing.private_rules(router_id, BUFFER_BYTES)),
+        private_rules=_indent(routing.private_rules(router_id, BUFFER_BYTES, process.max_queued)),
         health_check=_HEALTH_CHECK,
         replica_rules=_indent(replica_rules),
     )
@@ -347,6 +349,7 @@ def _render_queue(router_id: str, servers: Iterable[str]) -> str:
         slots_backend=seats.SLOTS_BACKEND,
         slots_backend_id=seats.SLOTS_BACKEND_ID,
         waiting_backend=routing.WAITING_BACKEND,
+        waiting_rules=_indent(routing.waiting_rules()),
         queue_timeout_s=routing.QUEUE_TIMEOUT_S,
         state_file=seats.STATE_FILE,
         router_header=routing.ROUTER_HEADER,

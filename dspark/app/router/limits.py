@@ -22,14 +22,16 @@ REQUEST_TIMEOUT_S = 60
 """These three limits are those of a replica."""
 MAX_AWAITED_BODIES = 128
 """How many unfinished uploads the router holds. Further ones flow to a replica, which checks their key first."""
-_ACCEPTED_PER_CLIENT = 3.25
-"""A client's connection has a counterpart on the private frontend, and another one if it has had to wait for a slot.
-That frontend also keeps some idle ones."""
+_ACCEPTED_PER_CLIENT = 2.25
+"""A client's connection has a counterpart on the private frontend, which also keeps some idle ones."""
 _FILES_PER_ACCEPTED = 2
-_RESERVED_FILES = 1152
-"""The open files that HAProxy sets aside for the checks of all seats, for listeners and for the control sockets."""
-_MAX_RESERVED_SHARE = 3 / 8
-"""The largest part of a low limit that is set aside. HAProxy then warns, since it counts on all seats."""
+_RESERVED_FILES = 384
+"""The open files that `connections_for` leaves to checks, listeners, the control sockets and the queue."""
+_FILES_IN_USE_PER_CLIENT = 4.25
+"""The four ends of a request's connections, and its share of the idle ones."""
+_MIN_CHECK_FILES = 224
+_MAX_CHECK_FILES = 832
+"""The part of the open files that the queue leaves alone. Three for each replica cover 64 of them, or all seats."""
 
 COUNTER_SECTIONS = """\
 backend addresses
@@ -44,14 +46,27 @@ def connections_for(max_open_files: int | None) -> int:
     """Return how many clients a router can serve at once under a limit on open files."""
     if max_open_files is None:
         return MAX_CONNECTIONS
-    reserved_files = min(_RESERVED_FILES, _MAX_RESERVED_SHARE * max_open_files)
-    affordable = (max_open_files - reserved_files) / (_ACCEPTED_PER_CLIENT * _FILES_PER_ACCEPTED)
+    affordable = (max_open_files - _RESERVED_FILES) / (_ACCEPTED_PER_CLIENT * _FILES_PER_ACCEPTED)
     return max(32, min(MAX_CONNECTIONS, int(affordable)))
 
 
-def with_private_connections(max_connections: int) -> int:
+def queue_places_for(max_open_files: int | None) -> int:
+    """Return how many open requests may have passed the router's queue, under a limit on open files.
+
+    Each of them keeps one more private connection until it ends. The queue gets only the files that the clients leave,
+    since a request can also wait at a replica.
+    """
+    max_connections = connections_for(max_open_files)
+    if max_open_files is None:
+        return max_connections
+    check_files = max(_MIN_CHECK_FILES, min(_MAX_CHECK_FILES, max_open_files // 16))
+    spare_files = max_open_files - check_files - max_connections * _FILES_IN_USE_PER_CLIENT
+    return max(0, min(max_connections, int(spare_files / _FILES_PER_ACCEPTED)))
+
+
+def with_private_connections(max_connections: int, max_queued: int) -> int:
     """Return how many connections all frontends need together, if the endpoint has `max_connections`."""
-    return int(max_connections * _ACCEPTED_PER_CLIENT)
+    return int(max_connections * _ACCEPTED_PER_CLIENT) + max_queued
 
 
 def connection_rules(max_connections: int) -> Iterator[str]:

@@ -8,11 +8,13 @@ thing after another:
 1. `offer`: a replica checks it. That replica refuses it, runs it, or hands it back.
 2. `queue`: it waits in the backend `slots`, for the first free slot of any replica. Moved streams go first, and then
    other resent requests.
-3. `overflow`: if that has failed, it waits at the least loaded replica. HAProxy keeps the order of its queue for only
-   524 s, so this also happens after `QUEUE_TIMEOUT_S`.
+3. `overflow`: if that has failed, it waits at the least loaded replica. This also happens after `QUEUE_TIMEOUT_S`.
+
+A stream's first offer ends at the relay, which gets its headers and sends it again. It then skips the offer, unless it
+should wait for one certain replica.
 
 A request that does not fit into the router's buffer cannot be retried. It waits at a replica, unless it is a moved
-stream, which needs no check.
+stream, which needs no check. So does any request if the router lacks the open files for further passes.
 
 **By open requests.** While any replica does not report its slots, as vLLM and dspark 0.8.0 do not, the router has no
 queue. A new conversation then goes to the replica with the fewest open requests. It leaves a replica that has at least
@@ -47,13 +49,15 @@ ATTEMPT_HEADER = f"{RELAY_HEADER}-attempt"
 """A random id that is the same in a request's first attempt and in its resend. It reaches no replica."""
 ROUTER_HEADER = load_protocol.ROUTER_HEADER.decode()
 _OFFER_HEADER = load_protocol.OFFER_HEADER.decode()
+_HEAD_HEADER = load_protocol.HEAD_HEADER.decode()
 _CALLER_HEADER = load_protocol.CALLER_HEADER.decode()
 _QUEUED_MS_HEADER = relay_protocol.QUEUED_MS_HEADER.decode()
 
 WAITING_BACKEND = "waiting"
 WAITING_STEPS = ("offer", "queue", "overflow")
 """The names of that backend's servers, and of the private frontend's sockets that they lead to."""
-QUEUE_TIMEOUT_S = 500
+QUEUE_TIMEOUT_S = load_protocol.MAX_WAIT_S
+"""It must stay below 524 s, since HAProxy keeps the order of its queue no longer."""
 OVERLOAD_PERCENT = 125
 OVERLOAD_MARGIN_REQUESTS = 2
 """A replica is overloaded above `OVERLOAD_PERCENT` of the average number of open requests, plus this margin."""
@@ -82,7 +86,7 @@ def describe_router(router_id: str) -> str:
     return f'"id={router_id} ' + " ".join(f"{name}=%[{fetch}]" for name, fetch in numbers.items()) + '"'
 
 
-def private_rules(router_id: str, buffer_bytes: int) -> Iterator[str]:
+def private_rules(router_id: str, buffer_bytes: int, max_queued: int) -> Iterator[str]:
     """Yield the rules by which the private frontend routes by load. Any other request goes to `BACKEND` untouched."""
     yield from _SHARED_ACLS
     yield set_variable("is_by_load", "bool(true)", "METH_POST")
@@ -110,8 +114,17 @@ def private_rules(router_id: str, buffer_bytes: int) -> Iterator[str]:
     yield f"acl can_queue nbsrv({SLOTS_BACKEND}) gt 0"
     yield f"use_backend {BACKEND} if !is_by_load || is_offer_pass || is_overflow_pass"
     yield f"use_backend {SLOTS_BACKEND} if has_slot || can_queue is_queue_pass || can_queue is_partial is_resumed"
+    yield f"acl has_files be_conn({WAITING_BACKEND}) lt {max_queued}"
     # A router that stops has closed the sockets of the further passes.
-    yield f"use_backend {WAITING_BACKEND} if is_first_pass !is_partial !{{ stopping }}"
+    yield f"use_backend {WAITING_BACKEND} if is_first_pass !is_partial has_files !{{ stopping }}"
+
+
+def waiting_rules() -> Iterator[str]:
+    """Yield the rules that choose the first server of `WAITING_BACKEND`."""
+    yield from _SHARED_ACLS
+    yield f"acl is_checked req.fhdr({_HEAD_HEADER}) -m str {load_protocol.HEAD_KNOWN.decode()}"
+    yield "use-server queue if is_checked !avoids !is_resumed !{ var(txn.stays) -m bool }"
+    yield "use-server offer if TRUE"
 
 
 def _counting_rules() -> Iterator[str]:
@@ -187,7 +200,7 @@ def replicas_rules() -> Iterator[str]:
     yield from only_if("!is_by_load", _open_requests_rules())
     yield f"http-request del-header {AVOID_HEADER}"
     yield from _metrics_rules()
-    yield f"acl is_handed_back status {load_protocol.HAND_BACK_STATUS}"
+    yield f"acl is_handed_back status {load_protocol.HAND_BACK_STATUS} {load_protocol.HEAD_STATUS}"
     yield "http-response sc-set-gpt0(0) 0 if is_handed_back"  # a repeated attempt has no reason to avoid this replica
     yield "use-server seat%[var(txn.target_id)] if has_target"
     yield "stick store-response var(txn.conversation) if has_conversation !is_handed_back"

@@ -359,7 +359,9 @@ class CompletionRoutes:
             requests = await asyncio.to_thread(with_prediction, requests, fields.prediction, self.tokenizer, context)
         if request.scope.get(VALIDATE_ONLY):
             return json_response({})
-        await settle_offer(request, requests, self.settings.retry_after_s)
+        stream_headers = headers if fields.stream else None
+        if answer := await settle_offer(request, requests, self.settings.retry_after_s, stream_headers):
+            return answer
         journal = find_journal(request.scope)
         if fields.stream and journal is not None and journal.is_resumed:
             return await self._resume(request, fields, requests, job, reply)

@@ -10,16 +10,20 @@ The request has passed all checks by then. See `dspark_spark.requests.load_proto
   router's queue before it, and moved streams.
 - **A resent request** waits here at the front, until the router must have noticed that the failed replica is down.
   Before that, the queue would send it right back to that replica, which seems to have only free slots.
+- **A stream** waits outside the engine only while the relay keeps its connection alive, for which that first gets the
+  stream's headers. Without the relay it stays, and a later turn is held only briefly.
 
 A waiting request whose router has fallen silent enters the engine's queue, since that router may be stopping.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 from starlette.requests import Request
+from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from dspark_spark.engine.api import GenerateRequest
@@ -27,12 +31,15 @@ from dspark_spark.http.disconnect import until_disconnect
 from dspark_spark.http.generation import Generation
 from dspark_spark.http.journal import find_journal
 from dspark_spark.http.slot_ledger import ROUTER_SILENCE_S, Claim, SlotLedger
+from dspark_spark.http.stream import stream_head
 from dspark_spark.requests import load_protocol
 from dspark_spark.requests.errors import ApiError, unavailable
 from dspark_spark.requests.load_protocol import OfferKind, RouterState
 
 RESEND_HOLD_S = 1.5
 """The router's health checks take a dead replica out within this time."""
+SILENT_HOLD_S = 2.0
+"""How long a stream may be held if no relay keeps its connection alive."""
 _FRESH_STATE_S = 0.1
 """How long a router's free slots may be counted on."""
 _HOLD_POLL_S = 0.25
@@ -47,6 +54,8 @@ class Offer:
     kind: OfferKind
     router: RouterState
     caller_requests: int
+    head: bytes | None = None
+    """The value of `HEAD_HEADER`, which only the relay sends."""
     is_declined: bool = False
     """Whether this replica has had no room for it, so that it will come again."""
 
@@ -96,7 +105,7 @@ def _read_offer(headers: dict[bytes, bytes], state: RouterState) -> Offer | None
     except ValueError:
         return None
     caller_requests = load_protocol.parse_count(headers.get(load_protocol.CALLER_HEADER, b"").decode("latin-1"))
-    return Offer(kind, state, caller_requests)
+    return Offer(kind, state, caller_requests, headers.get(load_protocol.HEAD_HEADER))
 
 
 def find_offer(scope: Scope) -> Offer | None:
@@ -111,31 +120,51 @@ def record_start(scope: Scope, generation: Generation) -> None:
         routed.ledger.start(routed.claim, generation)
 
 
-async def settle_offer(request: Request, requests: Sequence[GenerateRequest], retry_after_s: int) -> None:
-    """Return when a request may enter the engine. Raises ApiError to refuse it or hand it back, or ClientGoneError."""
+async def settle_offer(
+    request: Request, requests: Sequence[GenerateRequest], retry_after_s: int, stream_headers: dict[str, str] | None
+) -> Response | None:
+    """Return None when a request may enter the engine, or else the answer that names a stream's headers.
+
+    `stream_headers` is None unless it is a stream. Raises ApiError to refuse it or hand it back, or ClientGoneError.
+    """
     routed: _RoutedRequest | None = request.scope.get(_SCOPE_KEY)
     if routed is None or routed.offer is None:
-        return
+        return None
     ledger = routed.ledger
     offer = routed.offer
     journal = find_journal(request.scope)
-    if journal is None or not journal.is_resumed:  # a moved stream has had its place already
+    is_moved = journal is not None and journal.is_resumed
+    if not is_moved:  # a moved stream has had its place already
         waiting = offer.router.share_of(offer.router.waiting) + ledger.count_held()
         if ledger.count_running_slots() + waiting >= ledger.slots + ledger.queue_limit:
             offer.is_declined = True
             raise unavailable("the server is busy; try again later", "engine_busy", retry_after_s)
     if requests[0].priority != 0:
-        return
+        return None
+    max_hold_s = math.inf
+    if stream_headers is not None and not is_moved:
+        if offer.head == load_protocol.HEAD_WANTED:
+            offer.is_declined = True
+            return stream_head(load_protocol.HEAD_STATUS, stream_headers)
+        if offer.head is None and offer.kind != OfferKind.LATER_TURN:
+            return None
+        max_hold_s = SILENT_HOLD_S if offer.head is None else load_protocol.MAX_WAIT_S
     if offer.kind != OfferKind.NEW:
-        prompt_tokens = len(requests[0].prompt_ids)
-        if await until_disconnect(request.receive, wait_for_slot(ledger, routed.claim, offer, prompt_tokens)):
-            return
+        holding = wait_for_slot(ledger, routed.claim, offer, len(requests[0].prompt_ids), max_hold_s)
+        if await until_disconnect(request.receive, holding):
+            return None
     offer.is_declined = True
     raise ApiError(load_protocol.HAND_BACK_STATUS, "no slot is free; queue the request", code="no_free_slot")
 
 
-async def wait_for_slot(ledger: SlotLedger, claim: Claim, offer: Offer, prompt_tokens: int) -> bool:
-    """Hold a later turn or a resent request. Return True if it should run here, and False to hand it back."""
+async def wait_for_slot(
+    ledger: SlotLedger, claim: Claim, offer: Offer, prompt_tokens: int, max_hold_s: float = math.inf
+) -> bool:
+    """Hold a later turn or a resent request. Return True if it should run here, and False to hand it back.
+
+    After `max_hold_s`, it enters the engine's queue without a free slot.
+    """
+    must_enter_at_s = ledger.clock() + max_hold_s
     router = ledger.find_router(offer.router.id)
     is_resend = offer.kind == OfferKind.RESEND
     may_leave_at_s = ledger.clock() + (RESEND_HOLD_S if is_resend else ledger.estimate_prefill_s(prompt_tokens))
@@ -154,7 +183,7 @@ async def wait_for_slot(ledger: SlotLedger, claim: Claim, offer: Offer, prompt_t
 
         now_s = ledger.clock()
         silence_s = now_s - router.heard_at_s
-        if _has_free_slot(ledger, claim) or silence_s > ROUTER_SILENCE_S:
+        if _has_free_slot(ledger, claim) or silence_s > ROUTER_SILENCE_S or now_s >= must_enter_at_s:
             claim.is_running = True
             return True
         has_slot_elsewhere = state.free_slots > 0 and silence_s < _FRESH_STATE_S

@@ -77,6 +77,11 @@ def failed_stream(reply: Reply, error: ApiError) -> Response:
     return Response(reply.opening() + reply.failure(error), headers=_HEADERS, media_type=EventStream.media_type)
 
 
+def stream_head(status: int, headers: dict[str, str]) -> Response:
+    """Return an answer without a body that has the headers of an `EventStream`."""
+    return Response(status_code=status, headers=_HEADERS | headers, media_type=EventStream.media_type)
+
+
 class EventStream(Response):
     """Sends frames until they end or the client leaves; closes the generation in both cases."""
 

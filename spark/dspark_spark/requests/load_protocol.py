@@ -11,6 +11,11 @@ nothing and never gets a limit.
 the limits and the request, so that every error comes at once. It then runs the request, or hands it back with
 `HAND_BACK_STATUS`, and the router queues it. When it leaves that queue, it has `SLOT_HEADER`.
 
+**A stream must not wait in silence,** or read timeouts would end it. So the relay sends `HEAD_HEADER`. In place of
+handing the stream back or holding it, the replica first answers with `HEAD_STATUS` and the headers that the stream
+would have. The relay sends the request again, and keeps the client's connection alive while it waits. A stream that
+comes without that header has nobody to do this, and so waits in the replica's own queue.
+
 None of this needs a secret. The router removes these headers from its clients' requests, and a client that reaches a
 replica directly can only make its own request wait or fail with them, or distort the count of waiting requests.
 """
@@ -32,6 +37,15 @@ SLOT_HEADER = HEADER_PREFIX + b"-slot"
 """Has the id of the router that counts this request against the replica's `maxconn`."""
 HAND_BACK_STATUS = 425
 """Too Early, which HAProxy can retry, and which no other answer of a replica has."""
+HEAD_HEADER = HEADER_PREFIX + b"-head"
+HEAD_WANTED = b"wanted"
+"""The value of `HEAD_HEADER` from a relay that does not know the stream's headers yet."""
+HEAD_KNOWN = b"known"
+"""Its value once a replica has checked the request, and has named them."""
+HEAD_STATUS = 202
+MAX_WAIT_S = 240
+"""The time after which a waiting stream enters a replica's own queue. Only a replica can send heartbeat events, and the
+idle timers of some clients, which commonly allow five minutes, ignore the relay's comments."""
 
 PROBE_HOLD_S = 1.0
 UNREPORTED_WEIGHT = 100

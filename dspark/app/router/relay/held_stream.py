@@ -27,6 +27,11 @@ class Budget:
     limit_bytes: int = BUDGET_BYTES
     used_bytes: int = 0
 
+    @property
+    def has_room(self) -> bool:
+        """Whether a new small stream will fit, even if several others arrive with it."""
+        return self.used_bytes + 16 * SMALL_STREAM_BYTES <= self.limit_bytes
+
 
 class HeldStream:
     """The body and the journal of one stream."""

@@ -15,7 +15,7 @@ from starlette.types import Send
 
 from dspark.app.forwarding.exchange import Exchange
 from dspark.app.router.relay.loss_guard import Loss, LossGuard
-from dspark.app.router.relay.outgoing_request import OutgoingRequest
+from dspark.app.router.relay.outgoing_request import KEEPALIVE_COMMENT, OutgoingRequest
 from dspark.app.router.relay.replica_search import Answer, ReplicaSearch
 from dspark.app.router.relay.stream_metrics import LossReason, MoveCause
 from dspark_spark.requests import relay_protocol
@@ -23,8 +23,6 @@ from dspark_spark.requests import relay_protocol
 logger = logging.getLogger(__name__)
 
 _PING_LINE = relay_protocol.format_entry(relay_protocol.PING)
-_KEEPALIVE_COMMENT = b": waiting for a replica\n\n"
-"""Keeps proxies from closing the stream. Only a replica can number an event, so the relay sends none."""
 _CAUSE_WORDS = {
     MoveCause.GONE: "has gone",
     MoveCause.FAILED: "has failed",
@@ -125,7 +123,7 @@ class JournaledAnswer:
                 keepalive_s = self._request.relay.keepalive_s
                 done, _ = await asyncio.wait(tasks, timeout=keepalive_s, return_when=asyncio.FIRST_COMPLETED)
                 if not done:
-                    await self._send({"type": "http.response.body", "body": _KEEPALIVE_COMMENT, "more_body": True})
+                    await self._send({"type": "http.response.body", "body": KEEPALIVE_COMMENT, "more_body": True})
         except BaseException:
             if searching.done() and isinstance(unused := searching.result(), Answer):
                 unused.exchange.close()

@@ -10,10 +10,12 @@ from starlette.types import Scope
 from dspark.app.forwarding.exchange import HOP_HEADERS, Exchange, open_exchange
 from dspark.app.router.relay.held_stream import Budget, HeldStream
 from dspark.app.router.relay.stream_metrics import StreamMetrics
-from dspark_spark.requests import relay_protocol
+from dspark_spark.requests import load_protocol, relay_protocol
 
 LOST_STATUSES = (502, 504)
 """The router's answers if a replica has taken the request, and has given no answer."""
+KEEPALIVE_COMMENT = b": waiting for a replica\n\n"
+"""Keeps proxies from closing a stream. Only a replica can number an event, so the relay sends none."""
 
 _REQUEST_ID_HEADER = b"x-request-id"
 
@@ -38,6 +40,8 @@ class Relay:
     retry_interval_s: float = 0.1
     keepalive_s: float = 15.0
     """The interval of the comments that a client gets while its stream has no replica."""
+    head_delay_s: float = 1.0
+    """The wait after which a new stream gets its headers from the relay. Until then, a refusal keeps its status."""
 
 
 class OutgoingRequest:
@@ -55,6 +59,8 @@ class OutgoingRequest:
             if name not in HOP_HEADERS and not name.startswith(relay_protocol.HEADER_PREFIX)
         ]
         self._own_headers = {relay_protocol.SECRET_HEADER: relay.secret, relay_protocol.NOTICES_HEADER: b"1"}
+        if relay.budget.has_room:  # a replica names the headers only to a relay that can send the body again
+            self._own_headers[load_protocol.HEAD_HEADER] = load_protocol.HEAD_WANTED
 
     @property
     def name(self) -> str:
@@ -64,10 +70,15 @@ class OutgoingRequest:
     def is_chunked(self) -> bool:
         return all(name != b"content-length" for name, _ in self._client_headers)
 
-    def note_first_answer(self, answer: Exchange) -> None:
-        """Keep what later replicas must know of the headers that the client gets."""
-        if request_id := answer.headers.get(_REQUEST_ID_HEADER):  # so that both replicas' logs have it
+    def note_head(self, answer: Exchange) -> None:
+        """Record that a replica has named the headers that the client gets."""
+        self._own_headers[load_protocol.HEAD_HEADER] = load_protocol.HEAD_KNOWN
+        if request_id := answer.headers.get(_REQUEST_ID_HEADER):  # so that all replicas' logs have it
             self._own_headers[_REQUEST_ID_HEADER] = request_id
+
+    def note_first_answer(self, answer: Exchange) -> None:
+        """Keep what later replicas must know of the answer of the first replica that runs the request."""
+        self.note_head(answer)
         self.first_cap_tokens = read_number(answer, relay_protocol.CAPPED_HEADER)
         if self.first_cap_tokens is not None:
             self._own_headers[relay_protocol.FIRST_CAP_HEADER] = b"%d" % self.first_cap_tokens
@@ -82,14 +93,18 @@ class OutgoingRequest:
         framing = {b"transfer-encoding": b"chunked"} if self.is_chunked else {}
         return await self._open(self.relay.address, {**framing, **headers})
 
-    async def resend(self, headers: Mapping[bytes, bytes]) -> Exchange:
-        """Send the whole request again, with as much of a journal as there is. Raises OSError."""
+    async def resend(self, headers: Mapping[bytes, bytes], *, is_delayed: bool = True) -> Exchange:
+        """Send the whole request again, with as much of a journal as there is. Raises OSError.
+
+        Without `is_delayed`, the router gives a dying replica no time to close its port.
+        """
         journal = bytes(self.held.journal)
         pieces = [*self.held.body, journal]
         framing = {b"content-length": b"%d" % sum(map(len, pieces))}
         if journal:
             framing[relay_protocol.JOURNAL_BYTES_HEADER] = b"%d" % len(journal)
-        exchange = await self._open(self.relay.resend_address, {**framing, **headers})
+        address = self.relay.resend_address if is_delayed else self.relay.address
+        exchange = await self._open(address, {**framing, **headers})
         try:
             for piece in pieces:
                 await exchange.write(piece)

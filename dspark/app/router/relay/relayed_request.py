@@ -4,6 +4,7 @@ Invariants:
 
 - The client gets no frame twice, misses none, and sees no entry of the journal.
 - A stream ends with its last frame or with its API's error event.
+- A stream that waits for a slot is never silent for long. See `waiting_client.py`.
 - A request may itself be what ends its replicas, so `loss_guard` limits how often it is sent again.
 
 A request that a frozen replica has not yet answered with headers waits until the replica's supervisor ends it, and is
@@ -27,7 +28,8 @@ from dspark.app.router.relay.journaled_answer import JournaledAnswer
 from dspark.app.router.relay.loss_guard import Loss, LossGuard
 from dspark.app.router.relay.outgoing_request import LOST_STATUSES, OutgoingRequest, Relay
 from dspark.app.router.relay.stream_metrics import LossReason, UnmovableReason
-from dspark_spark.requests import relay_protocol
+from dspark.app.router.relay.waiting_client import WaitingClient, read_refusal
+from dspark_spark.requests import load_protocol, relay_protocol
 from dspark_spark.requests.errors import ApiError, unavailable
 
 logger = logging.getLogger(__name__)
@@ -59,6 +61,7 @@ class RelayedRequest:
         self._avoided = AvoidedSeats()
         self._guard = LossGuard()
         self._exchange: Exchange
+        self._waiting_client: WaitingClient | None = None
 
     async def run(self) -> None:
         try:
@@ -95,9 +98,15 @@ class RelayedRequest:
 
     async def _answer(self) -> None:
         if not await self._await_first_answer():
-            await _describe_loss("before it answered").response()(self._scope, self._receive, self._send)
+            await self._refuse(_describe_loss("before it answered"))
             return
         exchange = self._exchange
+        if _is_only_head(exchange):  # the body has not fitted after all, or the router is stopping
+            await self._refuse(unavailable("the router cannot queue the request; try again later", "server_busy", 1))
+            return
+        if self._has_sent_headers and not exchange.is_stream:
+            await self._refuse(await read_refusal(exchange))
+            return
         self._request.note_first_answer(exchange)
         if exchange.is_stream:
             self._request.record_queue_time(exchange)
@@ -109,6 +118,17 @@ class RelayedRequest:
             self._relay.metrics.unmovable.labels(UnmovableReason.NO_JOURNAL).inc()
         if not await pass_on(exchange, self._send, self._scope["path"], _describe_loss("during the answer")):
             self._report_loss(LossReason.UNMOVABLE)
+
+    @property
+    def _has_sent_headers(self) -> bool:
+        return self._waiting_client is not None and self._waiting_client.has_headers
+
+    async def _refuse(self, error: ApiError) -> None:
+        """Answer with an error: by its status if that is still possible, and else by an event."""
+        if self._has_sent_headers:
+            await self._send({"type": "http.response.body", "body": format_error_event(self._scope["path"], error)})
+        else:
+            await error.response()(self._scope, self._receive, self._send)
 
     async def _pass_on_with_journal(self) -> None:
         await pass_on_head(self._exchange, self._send)
@@ -129,7 +149,7 @@ class RelayedRequest:
         while True:
             has_answer = False
             with suppress(OSError):
-                await self._exchange.wait_for_answer()
+                await self._wait_for_answer()
                 has_answer = True
             is_lost = not has_answer or self._exchange.status in LOST_STATUSES
             if is_lost:
@@ -148,7 +168,20 @@ class RelayedRequest:
                 self._report_loss(LossReason.NO_REPLICA if self._held.is_held else LossReason.UNMOVABLE)
             return has_answer
 
-    async def _try_to_resend(self) -> bool:
+    async def _wait_for_answer(self) -> None:
+        """Wait for the answer to the present attempt, through any wait for a slot. Raises OSError."""
+        if self._waiting_client is None:
+            await self._exchange.wait_for_answer()
+            if not _is_only_head(self._exchange):
+                return
+            self._request.note_head(self._exchange)
+            self._waiting_client = WaitingClient(self._relay, self._exchange, self._send)
+            self._send = self._waiting_client.send
+            if not await self._try_to_resend(is_delayed=False):
+                return
+        await self._waiting_client.wait_for_answer(self._exchange)
+
+    async def _try_to_resend(self, *, is_delayed: bool = True) -> bool:
         """Wait for the rest of a body whose replica has refused or failed it, and return whether it was sent again."""
         if not self._is_body_settled.is_set():
             self._exchange.close()  # a replica that reads no more would block the upload
@@ -157,7 +190,7 @@ class RelayedRequest:
         if not (self._is_body_settled.is_set() and self._held.is_held):
             return False
         try:
-            exchange = await self._request.resend(self._avoided.as_headers())
+            exchange = await self._request.resend(self._avoided.as_headers(), is_delayed=is_delayed)
         except OSError:
             return False
         self._exchange.close()
@@ -167,6 +200,10 @@ class RelayedRequest:
     def _report_loss(self, reason: LossReason) -> None:
         self._relay.metrics.lost.labels(reason).inc()
         logger.warning("%s ends with an error: its replica is lost, and %s", self._request.name, _REASON_WORDS[reason])
+
+
+def _is_only_head(answer: Exchange) -> bool:
+    return answer.status == load_protocol.HEAD_STATUS and answer.is_stream
 
 
 def _describe_loss(moment: str) -> ApiError:
