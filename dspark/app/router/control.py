@@ -9,6 +9,7 @@ DNS.
 from __future__ import annotations
 
 import csv
+import math
 import socket
 import tempfile
 from collections.abc import Iterable
@@ -24,7 +25,9 @@ from dspark_spark.requests.load_protocol import UNREPORTED_WEIGHT
 
 TIMEOUT_S = 8.0
 _MAX_SOCKET_PATH_BYTES = 100
-_COLUMNS = ("# pxname", "svname", "status", "addr", "scur")
+_COLUMNS = ("# pxname", "svname", "status", "addr", "scur", "qcur")
+_NO_LIMIT = 1_000_000
+"""HAProxy takes a `maxconn` of 0 for no limit, but then gives that server nothing from its queue."""
 
 
 class SeatStatus(TypedDict):
@@ -44,7 +47,8 @@ def set_replicas(folder: str, replicas: Iterable[tuple[int, str]]) -> list[SeatS
     """
     wanted = dict(replicas)
     servers = _read_servers(folder)
-    commands = [
+    commands = [] if wanted else _flush_queue(servers)
+    commands += [
         command for seat, pair in servers.items() for server in pair for command in _reconcile(server, wanted.get(seat))
     ]
     if commands:
@@ -52,6 +56,23 @@ def set_replicas(folder: str, replicas: Iterable[tuple[int, str]]) -> list[SeatS
         servers = _read_servers(folder)
     statuses = [_describe_seat(seat, pair) for seat, pair in servers.items()]
     return [status for status in statuses if status["seat"] in wanted or status["open_requests"]]
+
+
+def _flush_queue(servers: dict[int, list[dict[str, str]]]) -> list[str]:
+    """Return the commands that divide the router's queue among the last replicas, before those are withdrawn.
+
+    They finish these requests in their drain. In a queue without servers, nothing would ever answer them.
+    """
+    slots = [server for pair in servers.values() for server in pair if server["# pxname"] == SLOTS_BACKEND]
+    takers = [server for server in slots if server["status"].startswith(("UP", "DRAIN"))]
+    commands = []
+    for server in takers:
+        name = f"{SLOTS_BACKEND}/{server['svname']}"
+        share = math.ceil(int(server["backend_qcur"]) / len(takers))
+        # The last one also takes what has arrived since the count.
+        limit = _NO_LIMIT if server is takers[-1] else max(1, int(server["scur"]) + share)
+        commands += [f"set server {name} weight 1", f"set maxconn server {name} {limit}"]
+    return commands
 
 
 def _describe_seat(seat: int, servers: list[dict[str, str]]) -> SeatStatus:
@@ -95,6 +116,8 @@ def _read_servers(folder: str) -> dict[int, list[dict[str, str]]]:
     columns = {name: header.index(name) for name in _COLUMNS}  # all of them would take several times as long
     servers = [{name: line[index] for name, index in columns.items()} for line in lines]
     rows = {(server["# pxname"], server["svname"]): server for server in servers}
+    for server in servers:
+        server["backend_qcur"] = rows.get((server["# pxname"], "BACKEND"), {}).get("qcur", "0")
     names = {seat: [(BACKEND, seat_name(seat)), (SLOTS_BACKEND, slot_name(seat))] for seat in range(SEATS)}
     return {seat: [rows[name] for name in pair if name in rows] for seat, pair in names.items()}
 
