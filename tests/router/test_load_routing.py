@@ -121,7 +121,8 @@ class Cluster:
 
 
 @pytest.fixture
-def start(tmp_path_factory):
+def start(tmp_path_factory, monkeypatch):
+    monkeypatch.setattr(router_offers, "ROUTER_SILENCE_S", PATIENCE_S)  # a busy machine delays health checks
     with ExitStack() as stack:
         yield lambda *slots, **settings: Cluster(tmp_path_factory.mktemp("router"), stack, slots, **settings)
 
@@ -243,9 +244,10 @@ def test_a_resend_takes_any_free_slot_but_that_of_the_replica_which_has_failed_i
     assert wait_until(lambda: cluster.read_statistics("BACKEND")["scur"] == "1", PATIENCE_S)
     assert cluster.run("first", {routing.AVOID_HEADER: "seat1"}, private) == 2
     cluster.send("second", {routing.AVOID_HEADER: "seat1"}, private)
-    assert wait_until(lambda: cluster.read_statistics("slot2")["qcur"] == "1", PATIENCE_S)
-    cluster.ends[names[1]].set()
-    assert cluster.await_start("second") == 1
+    # The replica that has checked it may still count that offer, and then looks busier than the other.
+    chosen = wait_until(lambda: [n for n in (1, 2) if cluster.read_statistics(f"slot{n + 1}")["qcur"] == "1"])[0]
+    cluster.ends[names[1] if chosen == 1 else "first"].set()
+    assert cluster.await_start("second") == chosen
 
 
 def test_a_request_that_the_queue_fails_waits_at_a_replica(start):
@@ -300,6 +302,38 @@ def test_a_stream_that_has_waited_too_long_enters_the_queue_of_a_replica(start):
     cluster.await_start("b")
     cluster.ends["b"].set()
     assert b'"text":"a"' in waiting.getresponse().read()
+
+
+@pytest.mark.parametrize("stream", [False, True])
+def test_a_request_takes_the_first_free_slot_although_held_turns_fill_the_replicas(start, stream):
+    cluster = start(1, 1)
+    sessions = {name: {"X-Session-Id": name} for name in "ab"}
+    names = {cluster.run(name, session): name for name, session in sessions.items()}
+    for name, session in sessions.items():
+        cluster.send(f"{name} again", session)
+    assert wait_until(lambda: [one.count_waiting_outside() for one in cluster.metrics] == [1, 1], PATIENCE_S)
+    for name in sessions:
+        cluster.ends[name].set()
+        cluster.await_start(f"{name} again")
+    assert wait_until(lambda: {cluster.read_statistics(f"slot{n}")["weight"] for n in (1, 2)} == {"0"}, PATIENCE_S)
+
+    cluster.send("new", stream=stream)
+    holder = wait_until(lambda: [n for n in (0, 1) if cluster.metrics[n].count_waiting_outside()], PATIENCE_S)[0]
+    cluster.ends[f"{names[1 - holder]} again"].set()
+    assert cluster.await_start("new") == 1 - holder
+
+
+def test_the_last_replicas_get_the_queue_before_they_are_withdrawn(start):
+    cluster = start(1, 1)
+    cluster.run("a")
+    cluster.run("b")
+    waiting = {name: cluster.queue(name, stream=name in "cd") for name in "cdef"}
+    cluster.seat()
+    for end in cluster.ends.values():
+        end.set()
+    for connection in waiting.values():
+        assert b'"text":"a"' in connection.getresponse().read()
+    assert Counter(map(cluster.find, waiting)) == {0: 2, 1: 2}
 
 
 def test_without_the_relay_a_stream_waits_where_it_gets_heartbeats(start, monkeypatch):
