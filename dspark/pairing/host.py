@@ -14,6 +14,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import socket
 from collections.abc import Callable, Iterable, Mapping
@@ -40,6 +41,8 @@ from dspark_proto.join.task import Task
 
 logger = logging.getLogger(__name__)
 
+_link_numbers = itertools.count(1)
+
 POLL_INTERVAL_S = 0.5
 
 
@@ -62,6 +65,8 @@ class GuestState:
     """The services for which it has the permission of this machine's owner. Drafting needs none."""
     denied_services: tuple[str, ...] = ()
     """The services that it offers on its current link without that permission."""
+    link_number: int = 0
+    """It differs for each link, also if one replaces another from the same address. It is 0 without a link."""
 
 
 class Host:
@@ -387,7 +392,8 @@ class _LinkServer:
     def _on_message(self, key: bytes, ip: str, message: Part) -> None:
         name = self._states[key].name
         if isinstance(message, Hello):
-            self._states[key] = GuestState(name, key, ip, allowed=self._pairings[key].allowed)
+            allowed = self._pairings[key].allowed
+            self._states[key] = GuestState(name, key, ip, allowed=allowed, link_number=next(_link_numbers))
             logger.info("%s has joined from %s", name, ip, extra=logs.event("guest_joined", guest=name))
             if message.release != __version__:
                 release = f"dspark {message.release}" if message.release else "an earlier dspark"

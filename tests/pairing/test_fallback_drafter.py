@@ -12,7 +12,8 @@ from dspark_proto.join.messages import Status
 
 COMPANION_TASK = 5
 DRAFT_MODEL = SimpleNamespace(task="its task", quality=SimpleNamespace(name="small"))
-FAILED = GuestState("laptop", b"key", "10.0.0.2", status=Status(task=COMPANION_TASK, phase="failed", reason="no"))
+FAILURE = Status(task=COMPANION_TASK, phase="failed", reason="no")
+FAILED = GuestState("laptop", b"key", "10.0.0.2", status=FAILURE, link_number=1)
 READY = replace(FAILED, status=Status(task=COMPANION_TASK, phase="ready"))
 
 
@@ -48,8 +49,7 @@ def server():
 def test_a_guest_that_keeps_failing_gets_the_draft_model_until_it_connects_again(server):
     assert server.see(FAILED, 0) is None
     assert server.see(FAILED, PATIENCE_S) is DRAFT_MODEL
-    assert server.see(replace(FAILED, address=None), PATIENCE_S + 1) is None
-    assert server.see(FAILED, PATIENCE_S + 2) is None
+    assert server.see(replace(FAILED, link_number=2), PATIENCE_S + 1) is None
     assert server.sent_tasks == [DRAFT_MODEL.task, None]
 
 

@@ -41,9 +41,9 @@ UNKNOWN_QUALITY_ERROR = 0.5
 
 @dataclass(slots=True)
 class _Visit:
-    """What a guest has shown on the link with this `address`."""
+    """What a guest has shown on one link."""
 
-    address: str | None
+    link_number: int
     first_failure_s: float = math.inf
     has_run_companion: bool = False
     has_fallback: bool = False
@@ -82,11 +82,11 @@ class FallbackDrafter:
     def _follow_link(self, guest: GuestState) -> _Visit:
         """Return the guest's present visit. Each new one begins with the companion."""
         visit = self._visits.get(guest.key)
-        if visit is not None and visit.address == guest.address:
+        if visit is not None and visit.link_number == guest.link_number:
             return visit
         if visit is not None and visit.has_fallback:
             self._host.set_guest_task(guest.key, None)
-        self._visits[guest.key] = _Visit(guest.address)
+        self._visits[guest.key] = _Visit(guest.link_number)
         return self._visits[guest.key]
 
     def _is_needed(self, guest: GuestState, visit: _Visit, now_s: float) -> bool:
