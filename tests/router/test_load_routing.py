@@ -304,25 +304,6 @@ def test_a_stream_that_has_waited_too_long_enters_the_queue_of_a_replica(start):
     assert b'"text":"a"' in waiting.getresponse().read()
 
 
-@pytest.mark.parametrize("stream", [False, True])
-def test_a_request_takes_the_first_free_slot_although_held_turns_fill_the_replicas(start, stream):
-    cluster = start(1, 1)
-    sessions = {name: {"X-Session-Id": name} for name in "ab"}
-    names = {cluster.run(name, session): name for name, session in sessions.items()}
-    for name, session in sessions.items():
-        cluster.send(f"{name} again", session)
-    assert wait_until(lambda: [one.count_waiting_outside() for one in cluster.metrics] == [1, 1], PATIENCE_S)
-    for name in sessions:
-        cluster.ends[name].set()
-        cluster.await_start(f"{name} again")
-    assert wait_until(lambda: {cluster.read_statistics(f"slot{n}")["weight"] for n in (1, 2)} == {"0"}, PATIENCE_S)
-
-    cluster.send("new", stream=stream)
-    holder = wait_until(lambda: [n for n in (0, 1) if cluster.metrics[n].count_waiting_outside()], PATIENCE_S)[0]
-    cluster.ends[f"{names[1 - holder]} again"].set()
-    assert cluster.await_start("new") == 1 - holder
-
-
 def test_the_last_replicas_get_the_queue_before_they_are_withdrawn(start):
     cluster = start(1, 1)
     cluster.run("a")

@@ -8,8 +8,7 @@ thing after another:
 1. `offer`: a replica checks it. That replica refuses it, runs it, or hands it back.
 2. `queue`: it waits in the backend `slots`, for the first free slot of any replica. Moved streams go first, and then
    other resent requests.
-3. `overflow`: if that has failed, it goes to the least loaded replica. This also happens after `QUEUE_TIMEOUT_S`, and
-   if the replica that it got was full after all.
+3. `overflow`: if that has failed, it waits at the least loaded replica. This also happens after `QUEUE_TIMEOUT_S`.
 
 A stream's first offer ends at the relay, which gets its headers and sends it again. It then skips the offer, unless it
 should wait for one certain replica.
@@ -106,7 +105,6 @@ def private_rules(router_id: str, buffer_bytes: int, max_queued: int) -> Iterato
     yield set_variable("is_partial", "bool(true)", "is_too_large || is_chunked may_fill_buffer")
 
     yield from only_if("is_by_load is_offer_pass", _offer_rules(router_id))
-    yield f"http-request set-header {load_protocol.DEQUEUED_HEADER.decode()} {router_id} if is_by_load is_queue_pass"
     # After a replica's refusal, the relay looks for another one by itself.
     has_failed = "is_queue_pass { status 503 }"
     is_relayed = "{ var(txn.is_relayed) -m bool }"

@@ -10,8 +10,6 @@ The request has passed all checks by then. See `dspark_spark.requests.load_proto
   router's queue before it, and moved streams.
 - **A resent request** waits here at the front, until the router must have noticed that the failed replica is down.
   Before that, the queue would send it right back to that replica, which seems to have only free slots.
-- **A request that has left the router's queue** can find all slots taken by requests that the router does not count,
-  since HAProxy has no limit of 0. It is then held until a slot is free here, or handed back when one is elsewhere.
 - **A stream** waits outside the engine only while the relay keeps its connection alive, for which that first gets the
   stream's headers. Without the relay it stays, and a later turn is held only briefly.
 
@@ -22,7 +20,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from starlette.requests import Request
 from starlette.responses import Response
@@ -92,9 +90,6 @@ class LoadIntake:
             state = RouterState.parse(header)
             self._ledger.record_state(state)
             offer = _read_offer(headers, state)
-        elif header := headers.get(load_protocol.DEQUEUED_HEADER):
-            sender = RouterState(header[:32].decode("latin-1"))  # without numbers, since it has passed the limits
-            offer = Offer(OfferKind.DEQUEUED, sender, 0, load_protocol.HEAD_KNOWN)
         if scope.get("method") != "POST":
             await self._app(scope, receive, send)
             return
@@ -139,11 +134,12 @@ async def settle_offer(
     offer = routed.offer
     journal = find_journal(request.scope)
     is_moved = journal is not None and journal.is_resumed
-    is_dequeued = offer.kind == OfferKind.DEQUEUED
-    if not is_moved and not is_dequeued:  # those have had their place already
-        _refuse_if_queue_is_full(ledger, offer, retry_after_s)
-    has_slot = ledger.count_running_slots() - routed.claim.slot_count < ledger.slots
-    if requests[0].priority != 0 or (is_dequeued and (has_slot or is_moved)):
+    if not is_moved:  # a moved stream has had its place already
+        waiting = offer.router.share_of(offer.router.waiting) + ledger.count_held()
+        if ledger.count_running_slots() + waiting >= ledger.slots + ledger.queue_limit:
+            offer.is_declined = True
+            raise unavailable("the server is busy; try again later", "engine_busy", retry_after_s)
+    if requests[0].priority != 0:
         return None
     max_hold_s = math.inf
     if stream_headers is not None and not is_moved:
@@ -161,39 +157,26 @@ async def settle_offer(
     raise ApiError(load_protocol.HAND_BACK_STATUS, "no slot is free; queue the request", code="no_free_slot")
 
 
-def _refuse_if_queue_is_full(ledger: SlotLedger, offer: Offer, retry_after_s: int) -> None:
-    waiting = offer.router.share_of(offer.router.waiting) + ledger.count_held()
-    if ledger.count_running_slots() + waiting >= ledger.slots + ledger.queue_limit:
-        offer.is_declined = True
-        raise unavailable("the server is busy; try again later", "engine_busy", retry_after_s)
-
-
 async def wait_for_slot(
     ledger: SlotLedger, claim: Claim, offer: Offer, prompt_tokens: int, max_hold_s: float = math.inf
 ) -> bool:
-    """Hold a request that is not new. Return True if it should run here, and False to hand it back.
+    """Hold a later turn or a resent request. Return True if it should run here, and False to hand it back.
 
     After `max_hold_s`, it enters the engine's queue without a free slot.
     """
     must_enter_at_s = ledger.clock() + max_hold_s
     router = ledger.find_router(offer.router.id)
     is_resend = offer.kind == OfferKind.RESEND
-    is_turn = offer.kind == OfferKind.LATER_TURN
-    may_leave_at_s = ledger.clock()
-    if is_resend:
-        may_leave_at_s += RESEND_HOLD_S
-    elif is_turn:
-        may_leave_at_s += ledger.estimate_prefill_s(prompt_tokens)
+    may_leave_at_s = ledger.clock() + (RESEND_HOLD_S if is_resend else ledger.estimate_prefill_s(prompt_tokens))
     its_turn_at_count = router.request_count + offer.router.share_of(offer.router.waiting)
     claim.is_held = True
-    claim.is_running = False
     if is_resend:
         ledger.claims.remove(claim)
         ledger.claims.insert(0, claim)
     while True:
         state = router.state
         has_others_first = router.request_count < its_turn_at_count or state.moved > state.moved_running
-        is_next = not is_turn or not has_others_first or not state.waiting or state.free_slots > 0
+        is_next = is_resend or not has_others_first or not state.waiting or state.free_slots > 0
         if is_next != claim.is_next:
             claim.is_next = is_next
             ledger.announce_change()
@@ -205,7 +188,6 @@ async def wait_for_slot(
             return True
         has_slot_elsewhere = state.free_slots > 0 and silence_s < _FRESH_STATE_S
         if now_s >= may_leave_at_s and (is_resend or has_slot_elsewhere):
-            router.state = replace(state, free_slots=max(0, state.free_slots - 1))  # no other may count on that slot
             return False
         remaining_s = may_leave_at_s - now_s
         await ledger.wait_for_change(remaining_s if 0 < remaining_s < _HOLD_POLL_S else _HOLD_POLL_S)

@@ -35,8 +35,6 @@ CALLER_HEADER = HEADER_PREFIX + b"-caller-requests"
 """Counts the caller's other requests that are open in the router, whether they run or wait."""
 SLOT_HEADER = HEADER_PREFIX + b"-slot"
 """Has the id of the router that counts this request against the replica's `maxconn`."""
-DEQUEUED_HEADER = HEADER_PREFIX + b"-dequeued"
-"""Has the id of the router whose queue this request has left. It may be handed back once more."""
 HAND_BACK_STATUS = 425
 """Too Early, which HAProxy can retry, and which no other answer of a replica has."""
 HEAD_HEADER = HEADER_PREFIX + b"-head"
@@ -67,8 +65,6 @@ class OfferKind(StrEnum):
     """This replica has had the conversation's previous turn."""
     RESEND = "resend"
     """Another replica has failed the request, and the router may still take that one for idle."""
-    DEQUEUED = "dequeued"
-    """It has left the router's queue, as `DEQUEUED_HEADER` says, and should find a free slot."""
 
 
 @dataclass(frozen=True, slots=True)
