@@ -214,4 +214,4 @@ def test_any_traffic_gets_its_own_rows_and_leaves_the_counts_right(seed):
         len(rows) for one in cache.ram_tier.buffers.values() for rows in one.pieces.values()
     )
     held = [*cache.slots.by_text(), *cache.ram_tier.buffers]
-    assert cache._index._ref_counts.total() * 16 == sum(text.cached_tokens for text in held)
+    assert cache.index._ref_counts.total() * 16 == sum(text.cached_tokens for text in held)

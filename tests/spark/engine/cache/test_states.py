@@ -264,9 +264,9 @@ def test_any_traffic_gets_its_own_text_and_leaves_the_counts_right(seed):
     server.finish(*readers)
     held = [*cache.slots.by_text(), *cache.ram_tier.buffers]
     assert {state for text in held for state in text.states.values() if state.buffer} == set(
-        cache._index.offloaded_states
+        cache.index.offloaded_states
     )
-    assert cache._index._ref_counts.total() * 16 == sum(text.cached_tokens for text in held)
+    assert cache.index._ref_counts.total() * 16 == sum(text.cached_tokens for text in held)
 
 
 @pytest.mark.system
