@@ -25,13 +25,13 @@ MAX_AWAITED_BODIES = 128
 _ACCEPTED_PER_CLIENT = 2.25
 """A client's connection has a counterpart on the private frontend, which also keeps some idle ones."""
 _FILES_PER_ACCEPTED = 2
-_RESERVED_FILES = 384
-"""The open files that `connections_for` leaves to checks, listeners, the control sockets and the queue."""
-_FILES_IN_USE_PER_CLIENT = 4.25
-"""The four ends of a request's connections, and its share of the idle ones."""
-_MIN_CHECK_FILES = 224
-_MAX_CHECK_FILES = 832
-"""The part of the open files that the queue leaves alone. Three for each replica cover 64 of them, or all seats."""
+_CHECK_FILES = 1152
+"""The open files that HAProxy sets aside for the checks of all seats, for listeners and for the control sockets."""
+_MIN_RESERVED_FILES = 384
+_MAX_RESERVED_SHARE = 3 / 8
+"""The largest part of a low limit that is kept from clients. HAProxy then warns, since it counts on all seats."""
+_FILES_PER_QUEUE_PLACE = 64
+"""The queue gets one place for this many open files."""
 
 COUNTER_SECTIONS = """\
 backend addresses
@@ -46,22 +46,21 @@ def connections_for(max_open_files: int | None) -> int:
     """Return how many clients a router can serve at once under a limit on open files."""
     if max_open_files is None:
         return MAX_CONNECTIONS
-    affordable = (max_open_files - _RESERVED_FILES) / (_ACCEPTED_PER_CLIENT * _FILES_PER_ACCEPTED)
+    wanted_files = _CHECK_FILES + queue_places_for(max_open_files) * _FILES_PER_ACCEPTED
+    reserved_files = max(_MIN_RESERVED_FILES, min(wanted_files, _MAX_RESERVED_SHARE * max_open_files))
+    affordable = (max_open_files - reserved_files) / (_ACCEPTED_PER_CLIENT * _FILES_PER_ACCEPTED)
     return max(32, min(MAX_CONNECTIONS, int(affordable)))
 
 
 def queue_places_for(max_open_files: int | None) -> int:
     """Return how many open requests may have passed the router's queue, under a limit on open files.
 
-    Each of them keeps one more private connection until it ends. The queue gets only the files that the clients leave,
-    since a request can also wait at a replica.
+    Each of them keeps one more private connection until it ends. The queue gets few of the files, since a request can
+    also wait at a replica.
     """
-    max_connections = connections_for(max_open_files)
     if max_open_files is None:
-        return max_connections
-    check_files = max(_MIN_CHECK_FILES, min(_MAX_CHECK_FILES, max_open_files // 16))
-    spare_files = max_open_files - check_files - max_connections * _FILES_IN_USE_PER_CLIENT
-    return max(0, min(max_connections, int(spare_files / _FILES_PER_ACCEPTED)))
+        return MAX_CONNECTIONS
+    return min(MAX_CONNECTIONS, max_open_files // _FILES_PER_QUEUE_PLACE)
 
 
 def with_private_connections(max_connections: int, max_queued: int) -> int:
