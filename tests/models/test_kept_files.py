@@ -228,3 +228,12 @@ def test_a_system_without_proc_links_or_copies_an_open_file(tmp_path, monkeypatc
         system.expose_open_file(opened.fileno(), tmp_path / "exposed", file if is_in_place else None)
     assert (tmp_path / "exposed").samefile(file) == is_in_place
     assert (tmp_path / "exposed").read_text() == "first"
+
+
+def test_a_model_with_too_many_files_for_the_limit_is_not_kept(folder, monkeypatch, caplog):
+    monkeypatch.setattr(system, "max_open_files", lambda: 3)
+    source = open_target(str(folder))
+    assert read_value(source) == 1
+    replace_weights(folder)
+    assert kept_files.locate(folder) == folder
+    assert "raise ulimit -n" in caplog.text

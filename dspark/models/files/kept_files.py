@@ -17,6 +17,7 @@ Invariants:
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import logging
 import os
@@ -41,6 +42,8 @@ _DESCRIPTIONS = ("*.json", "*.jinja", "*.xz", "tokenizer*/*.json", "tokenizer*/*
 """The patterns of a model's files other than its weights."""
 _MAX_COPIED_BYTES = 1 << 20
 """The size up to which such a file is kept in memory. Users edit these in place, which must not stop a server."""
+_MAX_OPEN_FILES_SHARE = 1 / 4
+"""The part of the limit on open files that a model may take. Its loader needs as many again, and clients the rest."""
 _SAMPLE_COUNT = 64
 _SAMPLE_BYTES = 4096
 
@@ -121,6 +124,10 @@ class _KeptModel:
         self._stand_in: Path | None = None
         self._lock = threading.Lock()
         self._weight_paths = self._list_weights()
+        max_open_files = system.max_open_files()
+        if max_open_files is not None and len(self._weight_paths) > _MAX_OPEN_FILES_SHARE * max_open_files:
+            logger.warning("%s has too many files to keep open: leave them as they are, or raise ulimit -n", path)
+            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
         self.files = [_KeptFile(file, has_weights=True, resources=resources) for file in self._weight_paths]
         for pattern in _DESCRIPTIONS if self._is_folder else ():
             for file in filter(os.path.isfile, visible_files(path, pattern)):
