@@ -66,7 +66,7 @@ class GuestState:
     denied_services: tuple[str, ...] = ()
     """The services that it offers on its current link without that permission."""
     link_number: int = 0
-    """It differs for each link, also if one replaces another from the same address. It is 0 without a link."""
+    """The number that tells its link from an earlier one, also from the same address. It is 0 without a link."""
 
 
 class Host:

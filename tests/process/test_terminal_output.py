@@ -38,7 +38,8 @@ ALLOWED_BYPASSES = {
     "dspark/system/init_process.py": "it only asks whether there is a terminal",
     "dspark/process/handover.py": "its relay writes to a pipe",
     "dspark/hub/download_process.py": "it writes JSON to its parent's pipe",
-    "dspark/app/launcher/agent.py": "it writes JSON to the launcher's pipe",
+    "dspark/app/launcher/agent_session.py": "it writes JSON to the launcher's pipe",
+    "dspark/app/launcher/lifeline.py": "it writes single bytes to an agent's pipe",
     "dspark/app/chat/editor.py": "prompt_toolkit escapes what the user types",
 }
 INSTALLS_WRITER = re.compile(r"streams\.prepare\(\)|cli\.main\(|from dspark\.app\.cli import main")
@@ -47,6 +48,7 @@ PROGRAMS_WITHOUT_WRITER = {
     "dspark/app/joining/compute/rank_main.py": "its parent reads its output",
     "dspark/app/launcher/agent.py": "the launcher reads its output",
     "dspark/app/launcher/inspection.py": "the launcher reads its output",
+    "dspark/app/launcher/lifeline.py": "an agent reads its output",
     "dspark/hub/download_process.py": "its parent reads its output",
     "dspark/images/decoder_process.py": "its parent reads its output",
     "dspark/images/tower_process.py": "its parent reads its output",

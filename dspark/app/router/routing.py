@@ -57,7 +57,7 @@ WAITING_BACKEND = "waiting"
 WAITING_STEPS = ("offer", "queue", "overflow")
 """The names of that backend's servers, and of the private frontend's sockets that they lead to."""
 QUEUE_TIMEOUT_S = load_protocol.MAX_WAIT_S
-"""It must stay below 524 s, since HAProxy keeps the order of its queue no longer."""
+"""The longest wait in the queue. It must stay below 524 s, since HAProxy keeps the order of its queue no longer."""
 OVERLOAD_PERCENT = 125
 OVERLOAD_MARGIN_REQUESTS = 2
 """A replica is overloaded above `OVERLOAD_PERCENT` of the average number of open requests, plus this margin."""

@@ -11,7 +11,7 @@ import pytest
 from dspark.app.joining.drafting_guests import DraftingGuests
 from dspark.app.joining.paired_machines import PairedMachines
 from dspark.app.options.settings import Joining, ModelOptions
-from dspark.app.serving import model_setup
+from dspark.app.serving import common_kv, model_setup
 from dspark.app.storage import pulling
 from dspark.drafters.on_llama_cpp import kind, weight_check
 from dspark.errors import UserError
@@ -64,6 +64,7 @@ def start(monkeypatch):
     def start(target, speculative="{}", **how):
         said = []
         monkeypatch.setattr(model_setup, "say", said.append)
+        monkeypatch.setattr(common_kv, "say", said.append)
         options = ModelOptions(str(target), engine="packed", dtype="packed", threads=1)
         return model_setup.resolve(
             options, model_setup.describe(options), speculative, workers=1, free=FREE, **how
