@@ -14,6 +14,7 @@ from dspark_spark.drafting.link.liveness import PROBE_MS, Liveness
 from dspark_spark.drafting.link.records import LinkCounts
 from dspark_spark.drafting.link.rounds import Rounds
 from dspark_spark.drafting.link.slot_table import SlotTable
+from dspark_spark.drafting.reply_reader import ReplyReader
 from tests.proto.wire_pairs import MS, TAP_ROW_BYTES, connect, parameters
 
 
@@ -121,3 +122,5 @@ def test_a_lease_remembers_that_it_asked_a_draft_model_though_it_moves_before_th
     bench.slots.remove(lease)
     Bench().slots.add(lease)
     assert (lease.has_draft_model, lease.asked_draft_model) == (False, True)
+    reader = ReplyReader(bench, 256, 0.0, fillers=False)
+    assert reader._may_fill(DraftRequest(lease, 1, 1, 0, 5, None, 0))
