@@ -47,8 +47,6 @@ VARIABLES = {
     "The launcher and `--data-parallel-size` set it.",
     "DSPARK_RELAY_SECRET": "A router and its replicas need the same value so that streams can move. The launcher and "
     "`--data-parallel-size` set it.",
-    "DSPARK_ROUTE_BY_LOAD": "`1` makes a replica report its slots, so that requests wait in its router's queue. This "
-    "is experimental.",
     "VLLM_API_KEY": "It is the server's API key if neither `--api-key-file` nor `--api-key` is given.",
     "DSPARK_PROGRESS_DEADLINE_S": "This is the default of `--progress-deadline-s`. It also holds for `run`, `join` "
     "and `worker`.",

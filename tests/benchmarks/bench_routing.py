@@ -34,7 +34,6 @@ import httpx
 
 from dspark.app.router import control
 from dspark.random_models.tiny_pair import write_target
-from dspark_spark.requests.load_protocol import SWITCH_VARIABLE
 from dspark_spark.requests.relay_protocol import SECRET_VARIABLE
 from tests.benchmarks import sleeping_replica
 from tests.router.routers import free_port, haproxy_command, private_network
@@ -77,7 +76,6 @@ class Testbed:
 
     def start(self, command, **environment):
         environment |= {SECRET_VARIABLE: "benchmark", "XDG_STATE_HOME": str(self.folder), "HF_HUB_OFFLINE": "1"}
-        environment[SWITCH_VARIABLE] = "1"
         words = [str(word) for word in command]
         process = subprocess.Popen(words, env=os.environ | environment, stdout=subprocess.DEVNULL)
         self.stack.callback(process.wait)

@@ -8,7 +8,6 @@ from functools import partial
 import httpx
 import pytest
 
-from dspark_spark.requests.load_protocol import SWITCH_VARIABLE
 from tests.launcher.conftest import PATIENCE_S, PATIENT
 from tests.router.long_streams import METRICS_PORT, count_moves, list_busy_replicas, stream_completion
 from tests.router.routers import private_network
@@ -24,12 +23,10 @@ LENGTHS = (200, 1500)
 """Half of the clients ask for streams that can outlast a drain."""
 
 
-@pytest.mark.parametrize("by_load", ["0", "1"])
-def test_kills_and_restarts_cost_no_stream_with_twice_as_many_clients_as_slots(user, by_load):
+def test_kills_and_restarts_cost_no_stream_with_twice_as_many_clients_as_slots(user):
     with private_network(), httpx.Client(timeout=PATIENCE_S, trust_env=False) as client:
         user.launch(
             max_context=2048,
-            env={SWITCH_VARIABLE: by_load},
             deadlines=PATIENT | {"stop_s": 1},
             router={"port": 8000, "metrics_port": METRICS_PORT},
             groups={"main": {"replicas": REPLICAS, "slots": SLOTS}},

@@ -303,7 +303,6 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
     from dspark_spark import ui
     from dspark_spark.engine.async_engine import EngineBridge
     from dspark_spark.http import build_app
-    from dspark_spark.requests import load_protocol
 
     if not spark.tokenizer.has_chat_template:
         say(
@@ -317,8 +316,7 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
         spark.model_name, endpoint.http.generation_config, defaults, reasons_by_default=reasons_by_default
     )
     settings = replace(settings, chat_advice=advice, checks_model_names=endpoint.checks_model_names)
-    if os.environ.get(load_protocol.SWITCH_VARIABLE) == "1":
-        settings = replace(settings, slots=spark.engine.settings.slots, queue_limit=spark.engine.settings.queue_limit)
+    settings = replace(settings, slots=spark.engine.settings.slots, queue_limit=spark.engine.settings.queue_limit)
     digests = _digest_request_defaults(settings, spark.tokenizer.template_source)
     facts = ChainMap(spark.group_facts, spark.facts, digests)  # the first two follow the target
     bridge = EngineBridge(spark.engine, name, facts)

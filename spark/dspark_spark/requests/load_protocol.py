@@ -47,8 +47,6 @@ MAX_WAIT_S = 240
 """The time after which a waiting stream enters a replica's own queue. Only a replica can send heartbeat events, and the
 idle timers of some clients, which commonly allow five minutes, ignore the relay's comments."""
 
-SWITCH_VARIABLE = "DSPARK_ROUTE_BY_LOAD"
-"""A replica takes part only if this is 1. docs/reference/router.md says what keeps that from being the default."""
 PROBE_HOLD_S = 1.0
 UNREPORTED_WEIGHT = 100
 """The weight of a replica that has answered no probe. A percentage of it is thus an absolute weight."""
