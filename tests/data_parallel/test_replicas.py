@@ -1,5 +1,6 @@
 """`dspark serve --data-parallel-size 2`, with real replicas behind the real router."""
 
+import http.client
 import json
 import os
 import shutil
@@ -8,7 +9,7 @@ import socket
 import subprocess
 import sys
 import time
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 
 import httpx
 import psutil
@@ -17,6 +18,7 @@ from typer.testing import CliRunner
 
 from dspark.app.cli import app
 from dspark.app.instances import registry
+from dspark.app.router import control
 from dspark.process import topology
 from tests.children.parents import HOOKS
 from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
@@ -124,6 +126,48 @@ def test_ctrl_c_closes_the_port_and_drains_and_a_second_one_ends_the_streams(pac
         assert (events.count('"length"') == body["n"]) == (presses == 1)
         assert server.process.wait(60) == 0
         wait_until(lambda: not survivors(family))
+
+
+def count_queued(folder):
+    _, server = control.read_servers(str(folder))[0]
+    return int(server["backend_qcur"])
+
+
+@pytest.mark.expensive
+def test_a_stop_answers_the_requests_in_the_routers_queue(packed_pair):
+    words = [*SERVE, str(packed_pair.target), NO_DRAFTER, "--shutdown-timeout=300", "--slots=1"]
+    with child(*words) as server, ExitStack() as stack:
+        port = int(server.wait_for(r"^ready: http://127.0.0.1:(\d+)"))
+        (instance,) = registry.running()
+        replica_ports = [
+            httpx.URL(one["url"]).port for one in json.loads(dspark("status", port, "--json").stdout)["replicas"]
+        ]
+
+        def send(**fields):
+            connection = stack.enter_context(closing(http.client.HTTPConnection("127.0.0.1", port, timeout=300)))
+            body = json.dumps({"prompt": "a", "ignore_eos": True} | fields)
+            connection.request("POST", "/v1/completions", body, {"Content-Type": "application/json"})
+            return connection
+
+        def are_slots_known():
+            servers = control.read_servers(str(instance.folder))
+            commands = [f"get weight slots/{servers[seat][1]['svname']}" for seat in (0, 1)]
+            return all(control.ask(str(instance.folder), command).startswith("1 ") for command in commands)
+
+        wait_until(are_slots_known)
+        running = []
+        for _ in replica_ports:
+            running.append(send(max_tokens=2000, n=64, stream=True))
+            stack.enter_context(running[-1].getresponse())
+        queued = [send(max_tokens=4, stream=is_stream) for is_stream in (False, True, False, True)]
+        wait_until(lambda: count_queued(instance.folder) == len(queued))
+        server.process.terminate()
+        wait_until(lambda: all(map(is_refused, replica_ports)))
+        for connection in running:
+            connection.sock.shutdown(socket.SHUT_RDWR)
+        for connection in queued:
+            assert b'"finish_reason":"length"' in connection.getresponse().read()
+        assert server.process.wait(60) == 0
 
 
 @pytest.mark.slow

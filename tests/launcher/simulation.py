@@ -49,6 +49,7 @@ class Role:
     env: dict
     is_alive: bool = True
     is_listening: bool = True
+    has_released_queue: bool = False
     stop_graces_s: list = field(default_factory=list)
 
     def values(self, flag):
@@ -81,6 +82,8 @@ class Host:
         self.has_stalled = False
         self.roles = []
         self.seats = {}
+        self.seat_history = []
+        self.conversation_moves = []
         self.drained = set_event()
         self.loaded = set_event()
         self.router_drained = set_event()
@@ -138,6 +141,13 @@ class Host:
     async def _hand_over_router(self, folder, old_pid):
         return self.routers[-1].is_alive
 
+    async def _release_queue(self, folder, pid):
+        router = next(role for role in self.routers if 1000 + role.number == pid)
+        router.has_released_queue = router.is_listening
+
+    async def _move_conversations(self, folder, old_seat, new_seat):
+        self.conversation_moves.append((old_seat, new_seat))
+
     async def _accept(self, **arguments):
         return "yes"
 
@@ -193,6 +203,7 @@ class Host:
 
     async def _route(self, folder, replicas):
         self.seats = dict(replicas)
+        self.seat_history.append(self.seats)
         return [{"seat": seat, "is_up": True, "open_requests": 0} for seat in self.seats]
 
 

@@ -7,6 +7,7 @@ import pytest
 from dspark.app.launcher import inspection, offers, relay_secret, starting, systemd
 from dspark.app.launcher.kubernetes import manifests
 from dspark.app.launcher.kubernetes import plan as kubernetes_plan
+from dspark.app.router import takeover
 from dspark.errors import UserError
 from tests.launcher.conftest import read
 from tests.launcher.simulation import simulated
@@ -138,6 +139,8 @@ def test_units_read_a_private_secret_that_a_second_generation_keeps(user, tmp_pa
     units = "".join(systemd.files(read(file)).values())
     assert units.count("EnvironmentFile=-/etc/dspark/test/relay.env") == 2
     assert "--tls-key=/run/dspark-test-router/tls-key" in units
+    (stop,) = [line for line in units.splitlines() if line.startswith("ExecStop=-")]
+    assert stop.endswith(f" -m {takeover.MODULE} /run/dspark-test-router")
     assert relay_secret.VARIABLE not in units
 
 
@@ -150,6 +153,8 @@ def test_routers_on_kubernetes_have_a_budget_their_tls_files_and_an_optional_sec
     (router,) = deployment["template"]["spec"]["containers"]
     assert f"--tls-key={manifests.SECRET}/key.pem" in router["command"]
     assert router["startupProbe"]["httpGet"]["scheme"] == "HTTPS"
+    before_signal, _ = router["lifecycle"]["preStop"]["exec"]["command"][-1].split("kill -USR1")
+    assert f" -m {takeover.MODULE} {manifests.ROUTER_FOLDER};" in before_signal
     assert {"name": "metrics", "containerPort": 9100} in router["ports"]
     (reference,) = router["env"]
     assert reference["valueFrom"]["secretKeyRef"] == {"name": "test-router", "key": "relay-secret", "optional": True}
@@ -163,3 +168,13 @@ def test_the_pods_commands_tell_what_the_file_has_offered(user, engine, names):
     groups = {"main": {"replicas": 2, "engine": engine} | names, "apart": {}}
     described = read_for_kubernetes(user, router={"groups": ["main"]}, groups=groups)
     assert kubernetes_plan.routed_offers(objects_of(described)) == offers.routed_offers(described)
+
+
+@pytest.mark.parametrize("port", [8000, 8001], ids=["takeover", "another port"])
+@simulated
+async def test_a_replaced_router_gives_its_queue_to_the_replicas_before_it_stops(cluster, port):
+    await cluster.launch()
+    assert await cluster.apply(router={"port": port, "access_log": True}) == ""
+    old, new = cluster.a.routers
+    await cluster.until(lambda: not old.is_alive)
+    assert (old.has_released_queue, new.has_released_queue) == (True, False)

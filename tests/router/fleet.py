@@ -154,6 +154,7 @@ def replace_router(fleet, settings=TAKE_OVER):
     new = start_router(fleet, settings)
     wait_until(lambda: new.poll() is not None or takeover.hand_over(folder, old_pid), 60)
     assert new.poll() is None
+    takeover.release_queue(folder, old_pid)
     os.kill(old_pid, signal.SIGUSR1)
     wait_until(lambda: takeover.running_pid(folder) == new.pid, 20)
     return new

@@ -98,7 +98,7 @@ class RouterPod:
         return server
 
     def replicas(self):
-        pairs = control._read_servers(str(self.folder)).values()
+        pairs = control.read_servers(str(self.folder)).values()
         assert all(server["addr"] == slot["addr"] for server, slot in pairs)
         return sorted(server["addr"] for server, _ in pairs if server["status"].startswith("UP"))
 

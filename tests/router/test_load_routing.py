@@ -5,18 +5,22 @@ import http.client
 import json
 import select
 import socket
+import subprocess
+import sys
 import threading
 from collections import Counter
 from contextlib import ExitStack, closing
+from types import SimpleNamespace
 
 import pytest
 
-from dspark.app.router import config, control, limits, routing
+from dspark.app.router import config, control, limits, routing, takeover
 from dspark.app.router.settings import DEFAULT_SETTINGS, RouterSettings
 from dspark_spark.http import EndpointSettings, build_app, router_offers
 from dspark_spark.http.slot_ledger import SlotLedger
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.requests.load_protocol import UNREPORTED_WEIGHT
+from tests.router.fleet import replace_router
 from tests.router.routers import free_port, haproxy_command, private_network, running_router
 from tests.spark.http.conftest import EOS, ByteChatTokenizer, ScriptedEngine, serve_in_thread
 from tests.support.processes import wait_until
@@ -315,6 +319,34 @@ def test_the_last_replicas_get_the_queue_before_they_are_withdrawn(start):
     for connection in waiting.values():
         assert b'"text":"a"' in connection.getresponse().read()
     assert Counter(map(cluster.find, waiting)) == {0: 2, 1: 2}
+
+
+def test_a_replaced_router_gives_its_queue_to_the_replicas_so_that_no_younger_request_overtakes_it(start):
+    cluster = start(1, 1)
+    cluster.run("a")
+    cluster.run("b")
+    waiting = {name: cluster.queue(name, stream=name in "cd") for name in "cdef"}
+    fleet = SimpleNamespace(folder=cluster.folder, port=cluster.port, urls=cluster.urls, stack=cluster.stack)
+    replace_router(fleet)
+    assert Counter(map(cluster.await_start, waiting)) == {0: 2, 1: 2}  # although no slot has become free
+    waiting["young"] = cluster.send("young")
+    for end in cluster.ends.values():
+        end.set()
+    for connection in waiting.values():
+        assert b'"text":"a"' in connection.getresponse().read()
+
+
+def test_a_router_that_has_released_its_queue_queues_nothing_more(start):
+    cluster = start(1, queue_limit=512)
+    cluster.run("first")
+    names = [f"request {number}" for number in range(250)]  # more than HAProxy takes out of its queue at once
+    for name in names:
+        cluster.send(name)
+    assert wait_until(lambda: int(cluster.read_statistics("BACKEND")["qcur"]) == len(names), PATIENCE_S)
+    subprocess.run([sys.executable, "-m", takeover.MODULE, cluster.folder], check=True)
+    assert wait_until(lambda: len(cluster.engines[0].requests) == 1 + len(names), PATIENCE_S)
+    cluster.run("late")
+    cluster.run("late stream", stream=True)
 
 
 def test_without_the_relay_a_stream_waits_where_it_gets_heartbeats(start, monkeypatch):

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import httpx
 import pytest
 
-from dspark.app.router import config, program, takeover
+from dspark.app.router import config, control, program, takeover
 from dspark.app.router.settings import RouterSettings
 from dspark.errors import UserError
 from tests.router.fleet import CHAT, TAKE_OVER, Fleet, chat, replace_router, start_router
@@ -54,6 +54,16 @@ def test_a_takeover_under_load_fails_no_request_and_keeps_streams_and_conversati
     fleet.released.set()
     assert stream.read() == b"ok"
     assert len(list(fleet.folder.glob("router-*.sock"))) == 2  # the first router's was stale
+
+
+def test_conversations_follow_their_replica_to_another_seat(fleet):
+    home = fleet.route(*chat("Hi", 0))
+    folder = str(fleet.folder)
+    seats = [(1 - home, fleet.urls[1 - home]), (5, fleet.urls[home])]
+    wait_until(lambda: all(seat["is_up"] for seat in control.set_replicas(folder, seats)), 20)
+    takeover.move_conversations(folder, home, 5)
+    with fleet.busy(5):
+        assert fleet.route(*chat("Hi", 1)) == home
 
 
 @pytest.mark.expensive

@@ -20,7 +20,7 @@ from dspark.app import console
 from dspark.app.data_parallel.seating import Seating
 from dspark.app.data_parallel.shares import Share, gpu_variable
 from dspark.app.instances import children, head_start
-from dspark.app.router import control, program
+from dspark.app.router import control, program, takeover
 from dspark.app.serving.common_kv import Advice
 from dspark.process import child_processes, handover, logs
 from dspark.process.children.child import Child
@@ -150,11 +150,12 @@ class Router(Member):
         return self._seating.is_settled and all(seat["is_up"] for seat in seats)
 
     def drain(self) -> Child | None:
-        """Make a running HAProxy close its port and finish its streams, and return its process."""
+        """Make a running HAProxy give its queue to the replicas, close its port and finish its streams. Return it."""
         child = self.supervisor.stop_restarting()
         if child is None or child.has_ended:
             return None
         child.expects_heartbeats = False  # it closes its control socket too
+        takeover.release_queue(self._folder, child.process.pid)
         child.process.send_signal(signal.SIGUSR1)
         return child
 

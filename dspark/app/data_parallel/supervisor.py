@@ -3,7 +3,8 @@
 Invariants:
 
 - As with a single server, the port refuses clients until everything is loaded.
-- The first signal closes the port and lets running requests finish. The second ends them with their API's error.
+- The first signal closes the port and lets running and queued requests finish. The second ends them with their API's
+  error.
 """
 
 from __future__ import annotations

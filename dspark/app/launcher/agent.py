@@ -104,6 +104,8 @@ class Agent:
             "route": set_replicas,
             "find_router": takeover.running_pid,
             "hand_over_router": takeover.hand_over,
+            "release_queue": takeover.release_queue,
+            "move_conversations": takeover.move_conversations,
         }
 
     def run(self) -> None:

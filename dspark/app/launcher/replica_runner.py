@@ -75,6 +75,7 @@ class ReplicaRunner:
         pools: the pools that this group uses now.
         listed: whether it is offered new work: a worker by the groups' workers files, and a group by the router.
         seat: this group's seat at the router, or None if it is not behind one.
+        vacating_seat: its previous seat, which it keeps until the routers use the new one.
         is_admitted: whether its present processes may use that seat. If `likeness` objects, `objection` says why.
         admitted_profile: its profile when it was last admitted, which outlasts its processes.
         withdrawn_s: the monotonic time since which its requests have been draining, if they are.
@@ -87,6 +88,7 @@ class ReplicaRunner:
         self.name = replica.name
         self.pools = replica.service.pools
         self.seat: int | None = None
+        self.vacating_seat: int | None = None
         self.is_admitted = False
         self.admitted_profile: Profile | None = None
         self.objection = ""

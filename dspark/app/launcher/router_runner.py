@@ -22,7 +22,7 @@ ROUTER_RESTARTS = RestartPolicy(delays_s=(0, 0, 1, 2, 4), window_s=60)
 """The router is never given up, and never waits long: no client is served without it, and its start costs little."""
 
 
-class _Seats:
+class Seats:
     """The seats of the router in `folder`.
 
     Attributes:
@@ -40,7 +40,8 @@ class _Seats:
     @property
     def wanted(self) -> dict[int, str]:
         """The URL that each taken seat should have."""
-        return {one.seat: one.address for one in self._shared.runners if one.seat is not None and one.is_routed}
+        routed = [one for one in self._shared.runners if one.is_routed]
+        return {seat: one.address for one in routed for seat in (one.seat, one.vacating_seat) if seat is not None}
 
     def is_up(self, group: ReplicaRunner) -> bool:
         return group.seat in self.statuses and self.statuses[group.seat]["is_up"]
@@ -54,11 +55,18 @@ class _Seats:
                 return True
         return False
 
+    async def move_conversations(self, old_seat: int, new_seat: int) -> None:
+        """Tell the router of a replica that has left a seat, and let its conversations follow to the new one."""
+        await self.try_to_update()
+        with suppress(UserError):  # each conversation may then miss the cache once
+            await self._link.call("move_conversations", folder=self._folder, old_seat=old_seat, new_seat=new_seat)
+
 
 class _Retirees:
-    """The replaced processes of a router, which finish their streams in the background."""
+    """The replaced processes of the router in `folder`, which finish their streams in the background."""
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, folder: str, shared: Shared) -> None:
+        self._folder = folder
         self._shared = shared
         self._drains: set[asyncio.Task[None]] = set()
 
@@ -76,7 +84,7 @@ class _Retirees:
 
     async def _drain(self, process: Process, grace_s: float) -> None:
         try:
-            await _stop_softly(process, grace_s)
+            await _stop_softly(process, self._folder, grace_s)
         except UserError as error:
             self._shared.say(f"warning: an earlier {process.role} (process {process.pid}) may live: {error}")
 
@@ -87,8 +95,8 @@ class RouterRunner(ReplicaRunner):
     def __init__(self, replica: Replica, layout: Layout, shared: Shared) -> None:
         super().__init__(replica, layout, shared)
         self._folder = layout.router_folder(replica)  # it stays, since a successor finds the sockets there
-        self._seats = _Seats(self._leader, self._folder, shared)
-        self._retirees = _Retirees(shared)
+        self.seats = Seats(self._leader, self._folder, shared)
+        self._retirees = _Retirees(self._folder, shared)
 
     async def stop(self, drained_s: float = 0) -> None:
         await super().stop(drained_s)
@@ -110,8 +118,8 @@ class RouterRunner(ReplicaRunner):
         new = Process(old.role, self._leader, self._shared.log)
         self._processes = [new]
         try:
-            async with self._seats.updating:  # either process could answer on the control socket
-                command = layout.router_command(replica, self._seats.wanted, self._folder, take_over=True)
+            async with self.seats.updating:  # either process could answer on the control socket
+                command = layout.router_command(replica, self.seats.wanted, self._folder, take_over=True)
                 await self._leader.start(new, self._shared.with_relay_secret(command, replica, layout))
                 await self._while_alive(
                     _hand_over(self._leader, self._folder, old_pid, layout.cluster.deadlines.load_s, abort)
@@ -150,12 +158,12 @@ class RouterRunner(ReplicaRunner):
             await asyncio.wait([self._keeper])
 
     def record(self) -> dict[str, object]:
-        return super().record() | {"seats": list(self._seats.statuses.values()) if self.is_serving else []}
+        return super().record() | {"seats": list(self.seats.statuses.values()) if self.is_serving else []}
 
     async def wait_until_used(self, group: ReplicaRunner) -> None:
         """Return when the router sends requests to a listed group, and finds it healthy. Raises UserError."""
         deadline = time.monotonic() + self.layout.cluster.deadlines.join_s
-        while not (await self._seats.try_to_update() and self._seats.is_up(group)):
+        while not (await self.seats.try_to_update() and self.seats.is_up(group)):
             if not self.is_serving and any(other.is_serving for other in find_routers(self._shared)):
                 return  # it gets all seats when it starts again, and must not hold up the others
             if time.monotonic() > deadline:
@@ -166,7 +174,7 @@ class RouterRunner(ReplicaRunner):
         """Take an unlisted group out of the router, and wait at most `timeout_s` for its open requests to end."""
         deadline = time.monotonic() + timeout_s
         # A router that is down has no open requests, and starts again without this group.
-        while await self._seats.try_to_update() and group.seat in self._seats.statuses and time.monotonic() < deadline:
+        while await self.seats.try_to_update() and group.seat in self.seats.statuses and time.monotonic() < deadline:
             await asyncio.sleep(2 * POLL_S)
         # A replaced process no longer tells where its streams come from.
         await self._retirees.wait(max(0, deadline - time.monotonic()))
@@ -181,15 +189,15 @@ class RouterRunner(ReplicaRunner):
         await super()._attempt()
 
     def _command(self, rank: int) -> Command:
-        command = self.layout.router_command(self.replica, self._seats.wanted, self._folder)
+        command = self.layout.router_command(self.replica, self.seats.wanted, self._folder)
         return self._shared.with_relay_secret(command, self.replica, self.layout)
 
     async def _stop_process(self, process: Process, grace_s: float) -> None:
-        await _stop_softly(process, grace_s)
+        await _stop_softly(process, self._folder, grace_s)
 
     async def _wait_for_answer(self, timeout_s: int, deadline_name: str) -> None:
         deadline = time.monotonic() + timeout_s
-        while not await self._seats.try_to_update():
+        while not await self.seats.try_to_update():
             if time.monotonic() > deadline:
                 raise UserError(f"has not answered for {timeout_s} s (deadlines.{deadline_name})")
             await asyncio.sleep(POLL_S)
@@ -211,7 +219,10 @@ class RouterRunner(ReplicaRunner):
             self._shared.seat_watchers.remove(seats_changed)
 
 
-async def _stop_softly(process: Process, grace_s: float) -> None:
+async def _stop_softly(process: Process, folder: str, grace_s: float) -> None:
+    if grace_s:  # or it has failed, and may not answer
+        with suppress(UserError):  # its agent is of an earlier release, whose router has no queue
+            await process.link.call("release_queue", folder=folder, pid=process.pid)
     # HAProxy finishes its streams after SIGUSR1, and cuts them after SIGTERM.
     await process.link.call("stop", number=process.number, grace_s=grace_s, signal_name="SIGUSR1")
 
@@ -256,3 +267,11 @@ def update_seat(runner: ReplicaRunner, cluster: Cluster, shared: Shared) -> None
         if not free_seats:
             raise UserError(f"the router has {SEATS} replicas already: remove the old ones in a step of their own")
         runner.seat = min(free_seats)
+
+
+def prefer_idle_seat(successor: ReplicaRunner, shared: Shared) -> None:
+    """Give a successor a seat without open requests. Those of the previous successor would count against its slots."""
+    taken_seats = {runner.seat for runner in shared.runners if runner is not successor}
+    busy_seats = {seat for router in find_routers(shared) for seat in router.seats.statuses}
+    idle_seats = (seat for seat in range(SEATS) if seat not in taken_seats and seat not in busy_seats)
+    successor.seat = next(idle_seats, successor.seat)

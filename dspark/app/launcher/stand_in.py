@@ -209,6 +209,7 @@ def stand_in(request: Request, old: OldRouter, folder: Path, lock: int) -> None:
                 has_successor = await_successor(old, offer, listener)
         finally:
             Path(held_port.OFFER_SOCKET).unlink(missing_ok=True)
+    takeover.release_queue(str(folder), router.process.pid)
     if has_successor:
         takeover.end_keep_alive(str(folder), router.process.pid)
     retire_router(router, old, request.grace_s)

@@ -14,6 +14,7 @@ from pathlib import Path
 from dspark.app.launcher import gpus, relay_secret
 from dspark.app.launcher.cluster import FOLLOWED_FILES, KEY_FILES, ROUTER, SPARK, VLLM, Cluster, Host, Replica
 from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
+from dspark.app.router import program, takeover
 from dspark.app.serving.common_kv import MAX_PEER_URLS, Advice
 from dspark.errors import UserError
 
@@ -146,7 +147,14 @@ def _lines(layout: Layout, replica: Replica, rank: int, site: Site, unit: str) -
         words.insert(words.index("-m") + 1, gpus.__name__)
     if _UNUSABLE_IN_PROGRAM.search(words[0]):
         words = ["/bin/sh", "-c", 'exec "$@"', "sh", *words]
-    return [*lines, "ExecStart=" + " ".join(_quoted(word.replace("$", "$$")) for word in words)]
+    if replica.service.kind == ROUTER:  # systemd runs this before it sends the signal
+        python = words[: words.index(program.MODULE)]
+        lines.append(f"ExecStop=-{_format_command([*python, takeover.MODULE, f'/run/{unit}'])}")
+    return [*lines, f"ExecStart={_format_command(words)}"]
+
+
+def _format_command(words: list[str]) -> str:
+    return " ".join(_quoted(word.replace("$", "$$")) for word in words)
 
 
 def _advise(layout: Layout, replica: Replica) -> Advice:

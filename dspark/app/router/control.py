@@ -46,19 +46,19 @@ def set_replicas(folder: str, replicas: Iterable[tuple[int, str]]) -> list[SeatS
     differs, so it can be repeated as a health check.
     """
     wanted = dict(replicas)
-    servers = _read_servers(folder)
-    commands = [] if wanted else _flush_queue(servers)
+    servers = read_servers(folder)
+    commands = [] if wanted else flush_queue(servers)
     commands += [
         command for seat, pair in servers.items() for server in pair for command in _reconcile(server, wanted.get(seat))
     ]
     if commands:
         ask(folder, ";".join(commands))
-        servers = _read_servers(folder)
+        servers = read_servers(folder)
     statuses = [_describe_seat(seat, pair) for seat, pair in servers.items()]
     return [status for status in statuses if status["seat"] in wanted or status["open_requests"]]
 
 
-def _flush_queue(servers: dict[int, list[dict[str, str]]]) -> list[str]:
+def flush_queue(servers: dict[int, list[dict[str, str]]]) -> list[str]:
     """Return the commands that divide the router's queue among the last replicas, before those are withdrawn.
 
     They finish these requests in their drain. In a queue without servers, nothing would ever answer them.
@@ -107,9 +107,9 @@ def _reconcile(server: dict[str, str], url: str | None) -> list[str]:
     return [*commands, f"set server {name} state ready"]
 
 
-def _read_servers(folder: str) -> dict[int, list[dict[str, str]]]:
+def read_servers(folder: str, socket_name: str = CONTROL_SOCKET) -> dict[int, list[dict[str, str]]]:
     """Return HAProxy's statistics of each seat: those of its server in `BACKEND`, and then of any in the other."""
-    table = ask(folder, "show stat")
+    table = ask(folder, "show stat", socket_name)
     if not table.endswith("\n\n"):
         raise ConnectionError("the router has ended in the middle of its answer")
     header, *lines = filter(None, csv.reader(table.splitlines()))

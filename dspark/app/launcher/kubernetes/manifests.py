@@ -32,7 +32,7 @@ from dspark.app.launcher.cluster import (
 )
 from dspark.app.launcher.role_commands import Layout, Site, fixed_ports, router_settings, worker_line
 from dspark.app.launcher.vllm_role import DRAIN_MARKER_VARIABLE, DRAIN_VARIABLE
-from dspark.app.router import program
+from dspark.app.router import program, takeover
 from dspark.app.router.config import SEATS
 from dspark.app.serving.common_kv import Advice
 from dspark.errors import UserError
@@ -234,7 +234,8 @@ class _Router(_Component):
         port_names = {"port": "http", "metrics_port": "metrics"}
         # SIGUSR1 lets HAProxy finish its streams. The hook waits for that, since the SIGTERM after it would cut them.
         soft_stop = (
-            f"sleep {ENDPOINT_DELAY_S}; read pid < {ROUTER_FOLDER}/{program.PID_FILE}; "
+            f"sleep {ENDPOINT_DELAY_S}; python3 -P -m {takeover.MODULE} {ROUTER_FOLDER}; "
+            f"read pid < {ROUTER_FOLDER}/{program.PID_FILE}; "
             'kill -USR1 "$pid"; while kill -0 "$pid"; do sleep 1; done'
         )
         deadlines = self._cluster.deadlines
