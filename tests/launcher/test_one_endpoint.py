@@ -132,6 +132,39 @@ async def test_a_context_that_the_file_no_longer_gives_is_not_inherited(cluster,
 
 
 @simulated
+async def test_a_context_that_grows_in_one_group_alone_is_warned_of_before_and_after(cluster, machines):
+    a, b, _ = machines
+    groups = TWO_HOSTS["groups"]
+    await cluster.launch(groups=groups | {"one": {"ranks": ["a"], "max_context": 4096}})
+    assert "fit only some" not in cluster.log
+    assert await cluster.apply(groups=groups | {"one": {"ranks": ["a"], "max_context": 8192}}) == ""
+    assert (a.serving, b.serving) == ([(8192, "auto")], [(4096, "auto")])
+    plan, rollout = cluster.log.split("replacing one")
+    assert "warning: the context of two will not grow to 8,192 tokens" in plan
+    assert "warning: the context of two (4,096 tokens) is shorter than the 8,192 tokens" in rollout
+
+
+@simulated
+async def test_a_launch_warns_of_a_host_without_memory_for_another_groups_context(cluster, machines):
+    machines[1].affordable = KvSettings(4096, is_int8=False)
+    await cluster.launch(groups=TWO_HOSTS["groups"] | {"one": {"ranks": ["a"], "max_context": 8192}})
+    assert "warning: the context of two (4,096 tokens) is shorter than the 8,192 tokens" in cluster.log
+
+
+@pytest.mark.parametrize(("given", "tokens"), [(8192, 8192), (2048, 2048), (None, 65536)])
+@simulated
+async def test_a_new_context_for_all_is_announced_and_ends_alike(cluster, machines, given, tokens):
+    a, b, _ = machines
+    await cluster.launch(max_context=4096)
+    assert await cluster.apply(max_context=4096, slots=5) == ""
+    assert "fit only some" not in cluster.log
+    assert await cluster.apply(max_context=given, slots=5) == ""
+    assert a.serving == b.serving == [(tokens, "auto")]
+    assert cluster.log.count("fit only some") == 1
+    assert "warning: the contexts may differ while the rollout lasts" in cluster.log
+
+
+@simulated
 async def test_an_earlier_release_serves_beside_a_new_one_and_status_shows_the_difference(cluster, machines):
     a, b, _ = machines
     a.is_old_release = True
@@ -205,6 +238,21 @@ async def test_successors_keep_their_names(cluster, machines):
     assert "removing main-0-old" in cluster.log
     assert await cluster.begin("plan") == ""
     assert "plan: nothing to change" in cluster.log
+
+
+@simulated
+async def test_a_successor_ends_in_its_predecessors_seat_and_is_never_without_one(cluster, machines):
+    machines[0].free_bytes = 4 * GIB
+    await cluster.launch(groups={"main": {"ranks": ["a"], "replicas": 2}})
+    cluster.a.seat_history.clear()
+    assert await cluster.begin("restart", "main") == ""
+    replicas = cluster.folder.record()["replicas"]
+    assert len(machines[0].verifiers) == 4
+    assert "stops before its successor starts" not in cluster.log
+    assert [replicas[f"main-{number}"]["seat"] for number in (0, 1)] == [0, 1]
+    assert cluster.a.seats == {number: replicas[f"main-{number}"]["address"] for number in (0, 1)}
+    assert min(len(set(seats.values())) for seats in cluster.a.seat_history) == 2
+    assert cluster.a.conversation_moves == [(2, 0), (2, 1)]
 
 
 @simulated

@@ -16,17 +16,23 @@ from dspark.app.launcher.cluster import SPARK, Cluster
 from dspark.app.serving.common_kv import Advice, KvSettings, find_common, takes_advice
 
 if TYPE_CHECKING:
+    from dspark.app.launcher.changes import Changes
     from dspark.app.launcher.replica_runner import ReplicaRunner, Shared
 
 
 async def align_at_launch(shared: Shared) -> None:
     """Start again the replicas that have chosen more than another one, before any gets requests. Raises UserError."""
     common, misaligned = find_misaligned(shared.runners)
-    if not misaligned:
-        return
-    shared.say(describe_restart(common, misaligned))
-    await asyncio.gather(*(runner.stop() for runner in misaligned))
-    starts = [asyncio.create_task(runner.start(Advice(common))) for runner in misaligned]
+    if misaligned:
+        shared.say(describe_restart(common, misaligned))
+        await _restart_together(misaligned, Advice(common))
+    for warning in describe_remaining_difference(shared.runners):
+        shared.say(f"warning: {warning}")
+
+
+async def _restart_together(runners: Sequence[ReplicaRunner], advice: Advice) -> None:
+    await asyncio.gather(*(runner.stop() for runner in runners))
+    starts = [asyncio.create_task(runner.start(advice)) for runner in runners]
     try:
         await asyncio.gather(*starts)
     finally:
@@ -48,6 +54,48 @@ def describe_restart(common: KvSettings | None, misaligned: Sequence[ReplicaRunn
         f"a replica behind the router has {common}, so {names} must start again to match it: "
         "to choose the values yourself, give `max_context` and `kv_cache_dtype` at the top of the file"
     )
+
+
+def describe_context_changes(changes: Changes) -> list[str]:
+    """Return a warning if a rollout brings a context that the running replicas behind the router do not have."""
+    routed = changes.cluster.routed_replicas
+    given_tokens = {replica.service.max_context for replica in changes.starting if replica in routed} - {0}
+    matches = [match for match in changes.matches if match.replica in routed and match.runner.is_routed]
+    running_tokens = {one.runner: tokens for one in matches if (tokens := one.runner.engine.get("max_context"))}
+    left_behind = [
+        match.runner.name
+        for match in matches
+        if not match.differences
+        and not match.replica.service.max_context
+        and 0 < running_tokens.get(match.runner, 0) < max(given_tokens, default=0)
+    ]
+    if left_behind:
+        return [
+            f"the context of {', '.join(left_behind)} will not grow to {max(given_tokens):,} tokens, so one prompt "
+            "may fit only some replicas: give `max_context` once, at the top of the file"
+        ]
+    is_changing = any(given != running for given in given_tokens for running in running_tokens.values())
+    is_reopened = any(one.runner.replica.service.max_context and not one.replica.service.max_context for one in matches)
+    if len(routed) > 1 and (is_changing or is_reopened):
+        return ["the contexts may differ while the rollout lasts, so one prompt may fit only some replicas"]
+    return []
+
+
+def describe_remaining_difference(runners: Iterable[ReplicaRunner]) -> list[str]:
+    """Return a warning if the file gives some replicas a longer context than others have chosen, and keep."""
+    serving = [runner for runner in list_serving(runners) if runner.engine.get("max_context")]
+    longest_given_tokens = max((runner.replica.service.max_context for runner in serving), default=0)
+    shorter = [
+        f"{runner.name} ({runner.engine['max_context']:,} tokens)"
+        for runner in serving
+        if not runner.replica.service.max_context and runner.engine["max_context"] < longest_given_tokens
+    ]
+    if not shorter:
+        return []
+    return [
+        f"the context of {', '.join(shorter)} is shorter than the {longest_given_tokens:,} tokens of another group, so "
+        "one prompt may fit only some replicas: give `max_context` once, at the top of the file"
+    ]
 
 
 def warn_without_launcher(cluster: Cluster) -> list[str]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Collection
+from contextlib import suppress
 
 from dspark.app.launcher import likeness
 from dspark.app.launcher.cluster import SPARK
@@ -58,6 +59,25 @@ async def leave_service(shared: Shared, runner: ReplicaRunner, outdated: Collect
             shared.say(f"{runner.name} {late} to stop: any streams that it still had move to other replicas")
         else:
             shared.say(f"warning: {runner.name} has cut the requests that {late}")
+
+
+async def change_seat(shared: Shared, runner: ReplicaRunner, seat: int) -> None:
+    """Move a replica to a free seat. It has both for a moment, so that it takes requests throughout.
+
+    Its open requests stay where they are, and the router does not count them against the new seat's slots.
+    """
+    old_seat = runner.seat
+    assert old_seat is not None
+    runner.vacating_seat = old_seat
+    runner.seat = seat
+    try:
+        for router in find_routers(shared):
+            if runner.is_routed:
+                with suppress(UserError):  # it has failed since, and has the new seat when it is back
+                    await router.wait_until_used(runner)
+    finally:
+        runner.vacating_seat = None
+    await asyncio.gather(*(router.seats.move_conversations(old_seat, seat) for router in find_routers(shared)))
 
 
 def groups_of(shared: Shared, pool: str) -> list[ReplicaRunner]:

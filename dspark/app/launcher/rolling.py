@@ -5,6 +5,7 @@ Invariants:
 - Nothing changes before the file is valid, and the hosts have passed their preflight.
 - Capacity is added before any is taken away, and only one replica is replaced at a time.
 - Where `successors` finds room, a replica is stopped only after its successor gets requests.
+- That successor then moves to its predecessor's seat, since users know a replica by that number.
 - A replica that does not come up gets its old settings back, or is removed if it is new. The rollout stops there.
 - An abort treats the replica in hand in the same way. It never shortens a drain.
 - No serving replica is stopped while another one of its endpoint or pool has gone down since the rollout began.
@@ -29,7 +30,7 @@ from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.preflight import Preflight
 from dspark.app.launcher.replica_runner import ReplicaRunner, Shared
 from dspark.app.launcher.role_commands import Layout
-from dspark.app.launcher.router_runner import ABORTED, RouterRunner, add_runner, update_seat
+from dspark.app.launcher.router_runner import ABORTED, RouterRunner, add_runner, prefer_idle_seat, update_seat
 from dspark.app.launcher.state import POLL_S
 from dspark.app.serving.common_kv import Advice, KvSettings
 from dspark.errors import UserError
@@ -84,6 +85,7 @@ class Rollout:
         for line in lines or ["nothing to change"]:
             self._shared.say(f"plan: {line}")
         self._warn(*for_clients, *outages.describe_closed_ports(changes), *changes.describe_larger_shares())
+        self._warn(*alignment.describe_context_changes(changes))
         self._warn(*outages.describe_restarts(self._cluster, changes.replaced))
 
     def _warn(self, *warnings: str) -> None:
@@ -302,6 +304,7 @@ class Rollout:
         _give_way(old, {runner.name for runner in runners})
         new = add_runner(match.replica, layout, self._shared)
         runners.insert(runners.index(old), runners.pop())  # the next plan matches a service's replicas in this order
+        prefer_idle_seat(new, self._shared)
         new.listed = False
         new.admitted_profile = old.admitted_profile
         advice = replace(_advise(self._shared, new), predecessor_ram_bytes=room.predecessor_ram_bytes)
@@ -319,6 +322,8 @@ class Rollout:
             raise UserError(f"{name} goes on with its old process and settings, because {error}") from None
         self._expected_up.add(new)
         await self._remove(old)
+        assert old.seat is not None
+        await membership.change_seat(self._shared, new, old.seat)
         return ""
 
     async def _align(self) -> None:
@@ -330,6 +335,7 @@ class Rollout:
             await self._wait_for_peers(runner)
             self._shared.say(f"replacing {runner.name}")
             await self._restart_or_restore(runner, runner.replica, runner.layout, runner.pools, Advice(common))
+        self._warn(*alignment.describe_remaining_difference(self._shared.runners))
 
     async def _restart_or_restore(
         self,
