@@ -321,13 +321,14 @@ def test_the_last_replicas_get_the_queue_before_they_are_withdrawn(start):
     assert Counter(map(cluster.find, waiting)) == {0: 2, 1: 2}
 
 
-def test_a_replaced_router_gives_its_queue_to_the_replicas_so_that_no_younger_request_overtakes_it(start):
+def test_a_replaced_router_gives_its_queue_to_the_replicas_so_that_no_younger_request_overtakes_it(start, monkeypatch):
     cluster = start(1, 1)
     cluster.run("a")
     cluster.run("b")
     waiting = {name: cluster.queue(name, stream=name in "cd") for name in "cdef"}
     fleet = SimpleNamespace(folder=cluster.folder, port=cluster.port, urls=cluster.urls, stack=cluster.stack)
     replace_router(fleet)
+    monkeypatch.setattr(router_offers, "ROUTER_SILENCE_S", 0)  # a replica may hold them in front of its engine
     assert Counter(map(cluster.await_start, waiting)) == {0: 2, 1: 2}  # although no slot has become free
     waiting["young"] = cluster.send("young")
     for end in cluster.ends.values():
@@ -344,7 +345,8 @@ def test_a_router_that_has_released_its_queue_queues_nothing_more(start):
         cluster.send(name)
     assert wait_until(lambda: int(cluster.read_statistics("BACKEND")["qcur"]) == len(names), PATIENCE_S)
     subprocess.run([sys.executable, "-m", takeover.MODULE, cluster.folder], check=True)
-    assert wait_until(lambda: len(cluster.engines[0].requests) == 1 + len(names), PATIENCE_S)
+    assert cluster.read_statistics("BACKEND")["qcur"] == "0"
+    assert wait_until(lambda: cluster.read_statistics("slot1")["scur"] == str(1 + len(names)), PATIENCE_S)
     cluster.run("late")
     cluster.run("late stream", stream=True)
 
