@@ -58,6 +58,8 @@ class Connection:
         """The further time for which it polls within a transfer, while it lets any other thread have its core."""
         self.on_receive: Callable[[], None] = lambda: None
         """The callback that runs whenever some bytes have arrived."""
+        self.is_wait_excused: Callable[[], bool] = lambda: False
+        """Whether the last second of a wait within a transfer does not count towards `timeout_s`."""
         self._header = memoryview(bytearray(_HEADER.size))
         self._unsent: deque[bytes | memoryview] = deque()
         self._selector: selectors.BaseSelector | None = None
@@ -175,10 +177,12 @@ class Connection:
             self.on_receive()
 
     def _wait(self, events: int) -> None:
-        if not self._select(events, self.timeout_s, self.stay_awake_s):
+        if not self._select(events, self.timeout_s, self.stay_awake_s, self.is_wait_excused):
             raise TimeoutError("timed out")
 
-    def _select(self, events: int, timeout_s: float, stay_awake_s: float = 0) -> bool:
+    def _select(
+        self, events: int, timeout_s: float, stay_awake_s: float = 0, is_excused: Callable[[], bool] = lambda: False
+    ) -> bool:
         selector = self._selector
         assert selector is not None
         try:
@@ -194,7 +198,8 @@ class Connection:
             while timeout_s > _WAIT_SLICE_S:
                 if selector.select(_WAIT_SLICE_S):
                     return True
-                timeout_s -= _WAIT_SLICE_S
+                if not is_excused():
+                    timeout_s -= _WAIT_SLICE_S
             # A process that was itself stopped looks once more before it blames its peer.
             return bool(selector.select(timeout_s) or selector.select(0))
         except (ValueError, KeyError):  # another thread has closed the selector

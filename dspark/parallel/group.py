@@ -94,6 +94,9 @@ class RankGroup:
         self.on_start: Callable[[], None] = lambda: None
         self.on_idle: Callable[[], None] = lambda: None  # within `plans`, after each second without one
         self.on_torch_collective: Callable[[], None] = lambda: None  # before each one of gloo or NCCL
+        self.on_excused_wait: Callable[[], None] = lambda: None  # after each second of an outlasted silence
+        self.is_idle: Callable[[], bool] = lambda: membership.rank > 0
+        """Whether no client waits for this rank. Only rank 0 has clients, so it alone applies their deadline."""
         self.connections = membership.work
         """The connections for work: on rank 0 one to each other rank in order, and elsewhere the one to rank 0."""
         self.load_deadline_s = load_deadline_s
@@ -148,6 +151,13 @@ class RankGroup:
         for connection in self.connections:
             connection.timeout_s = self.step_deadline_s
         self.on_start()
+
+    def excuse_silence(self, rank: int) -> bool:
+        """Return whether an exchange waits for this rank beyond the step deadline, as long as the heartbeats allow."""
+        is_excused = self.heartbeats.idle_silence_s > 0 and self.heartbeats.is_silent(rank) and self.is_idle()
+        if is_excused:
+            self.on_excused_wait()
+        return is_excused
 
     def close(self) -> None:
         self.heartbeats.end(f"{self.heartbeats.name(self.rank)} was stopped" if self.rank else STOPPED)

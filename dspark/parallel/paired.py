@@ -3,7 +3,7 @@
 The group owns the sockets, and all its traffic goes through them, so it needs no `connect`.
 
 Networks at home have outages, and a new group would have to compute all cached chats again. So a group that has loaded
-outlasts `COMPUTING_SILENCE_S` while nothing waits for the silent machine. A request has the step deadline as ever.
+outlasts `COMPUTING_SILENCE_S` while no request waits for the silent machine. A request has the step deadline.
 """
 
 from __future__ import annotations
@@ -44,7 +44,9 @@ def form_ranks(
     )
     group.max_plan_bytes = _MAX_PLAN_BYTES
     group.on_start = partial(_outlast_idle_silence, group.heartbeats)
-    membership.work[0].stay_awake_s = _STAY_AWAKE_S
+    (connection,) = membership.work
+    connection.stay_awake_s = _STAY_AWAKE_S
+    connection.is_wait_excused = partial(group.excuse_silence, connection.peer)
     return group
 
 

@@ -6,12 +6,14 @@ from contextlib import closing, contextmanager
 from functools import partial
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
 from dspark.errors import GroupBrokenError
 from dspark.parallel import paired
 from dspark.parallel.system import System
 from dspark_spark.engine.target_tasks import outlast_idle_silence
+from dspark_spark.ranks.group_target import GroupTarget
 from dspark_spark.stages import messages
 from dspark_spark.stages.relay import Relay
 
@@ -86,3 +88,34 @@ def test_a_trial_pass_waits_for_a_silent_stage_until_a_request_arrives(clock, mo
         with pytest.raises(GroupBrokenError, match="rank 1 on b has been silent"):
             relay.ask_all([messages.Measure()], messages.Capacity, limit_s=STEP_DEADLINE_S)()
         assert lost_at_s <= clock[0] <= lost_at_s + 2
+
+
+@pytest.mark.parametrize(
+    ("rank", "arrival_s", "lost_at_s"), [(0, 0, STEP_DEADLINE_S), (0, 100, 100 + STEP_DEADLINE_S), (1, 0, 150)]
+)
+def test_ranks_in_an_exchange_outlast_a_silence_until_a_request_arrives(clock, monkeypatch, rank, arrival_s, lost_at_s):
+    def wait_in_vain(timeout_s):
+        clock[0] += timeout_s
+        if clock[0] > 150:
+            assert group.heartbeats.ended.wait(60)
+            return ["the connection has been shut down"]
+        return []
+
+    monkeypatch.setattr("dspark.parallel.heartbeats._MAX_TURN_S", 1000)
+    with socket.create_server(("127.0.0.1", 0)) as listener:  # it accepts nothing, as if it were cut off
+        sockets = [socket.create_connection(listener.getsockname()) for _ in range(2)]
+        deadlines = {"load_deadline_s": STEP_DEADLINE_S, "step_deadline_s": STEP_DEADLINE_S}
+        with closing(paired.form_ranks(rank, *sockets, hosts=["a", "b"], epoch="0", **deadlines)) as group:
+            group.on_start()
+            monkeypatch.setattr(group.connections[0]._selector, "select", wait_in_vain)
+            progress = []
+            if rank == 0:
+                target = GroupTarget.__new__(GroupTarget)
+                target._rank = SimpleNamespace(group=group)
+                target.report_waits(lambda: progress.append(clock[0]))
+                core = SimpleNamespace(model=target, busy=False, has_arrivals=lambda: clock[0] >= arrival_s)
+                outlast_idle_silence(core)
+            with pytest.raises(GroupBrokenError, match=f"rank {1 - rank} on"):
+                group.all_gather(np.zeros(4))
+    assert lost_at_s - 2 <= clock[0] <= lost_at_s + 2
+    assert max(progress, default=0) >= arrival_s - 1  # the engine's watchdog sees no hang

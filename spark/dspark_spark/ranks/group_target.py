@@ -126,8 +126,13 @@ class GroupTarget(CacheLeader):
         """Call `on_wait` whenever an exchange over the network advances. The step deadline bounds only the gaps."""
         group = self._rank.group
         group.on_torch_collective = on_wait
+        group.on_excused_wait = on_wait
         for connection in group.connections:
             connection.on_receive = on_wait
+
+    def outlast_silence_while(self, is_idle: Callable[[], bool]) -> None:
+        """Wait beyond the step deadline for a paired machine that is silent, as long as `is_idle` returns True."""
+        self._rank.group.is_idle = is_idle
 
     def gather_exchange_times(self) -> list[float]:
         """Return the seconds that each of two ranks over TCP has spent in exchanges."""
