@@ -11,7 +11,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from dspark.hub import choices, download, gguf_names, hub, hub_api, local_paths, partial_model, stores, versions
+from dspark.hub import (
+    choices,
+    download,
+    gguf_names,
+    hub,
+    hub_api,
+    hub_cache,
+    local_paths,
+    partial_model,
+    stores,
+    versions,
+)
 from dspark.hub.partial_model import PartialModel
 from dspark.models.config import ModelConfigError, read_json
 from dspark.models.files import safetensors_file
@@ -219,7 +230,17 @@ def find_files(where: str, revision: str | None = None) -> ModelFiles | None:
     path = local_paths.find(where) or Path(where)
     repository = where if _is_untagged(where) else None
     folder = _snapshot(repository, revision) if repository else path
-    return ModelFiles(folder, repository) if folder and _matching(folder, CONFIGS) else None
+    if not (folder and _matching(folder, CONFIGS)):
+        return None
+    return ModelFiles(folder, repository or _find_repository_of_missing_shards(folder))
+
+
+def _find_repository_of_missing_shards(folder: Path) -> str | None:
+    """Return the repository of a snapshot that has left some shards on the hub, or None for any other folder."""
+    repository = hub_cache.repository_of(folder)
+    if repository is None or not (folder / INDEX).is_file():
+        return None
+    return None if all((folder / name).is_file() for name in listed_weights(folder)) else repository
 
 
 def _is_untagged(where: str) -> bool:

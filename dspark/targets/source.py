@@ -10,10 +10,10 @@ import os
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import cached_property, reduce
+from functools import cached_property, partial, reduce
 from pathlib import Path
 
-from dspark.hub import hub, hub_cache, ollama, wrong_names
+from dspark.hub import hub, hub_cache, model_names, ollama, wrong_names
 from dspark.hub.model_files import ModelFiles, weights_identity
 from dspark.models import families
 from dspark.models.config import (
@@ -157,7 +157,7 @@ class LocatedTarget:
         self.name = name
         self.files = files
         if files.is_whole:
-            kept_files.keep(files.path, name)
+            self._keep_files()
         headers = None if files.is_whole else files.headers()
         if headers is None and not files.is_whole:
             _remember_identity(self._source(files.download(), digest_whole_files))
@@ -175,9 +175,12 @@ class LocatedTarget:
         """
         if not self.files.is_whole:
             self.source = self._source(self.files.download(), self.source.digest_whole_files)
-            kept_files.keep(self.source.path, self.name)
+            self._keep_files()
             _remember_identity(self.source)
         return self.source
+
+    def _keep_files(self) -> None:
+        kept_files.keep(self.files.path, self.name, resolve=partial(_find_path, self.name))
 
     def _source(self, path: Path, digest_whole_files: bool) -> TargetSource:
         if self.name == EMBEDDED:
@@ -197,6 +200,13 @@ class LocatedTarget:
                 f"include it, merge it into them ({MERGING_GUIDE})"
             )
         return DirectorySource(hub_name or path.resolve().name.lower(), path, digest_whole_files)
+
+
+def _find_path(name: str) -> Path | None:
+    """Return the file or folder on this machine that a name stands for now, or None. This makes no request."""
+    with suppress(ModelConfigError, OSError):
+        return model_names.resolve(name).find_path()
+    return None
 
 
 def _in_a_known_layout(source: GgufSource) -> GgufSource:

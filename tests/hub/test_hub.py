@@ -198,4 +198,5 @@ def test_a_shard_with_only_a_vision_tower_is_not_downloaded_and_still_counts_for
     hub.asked.clear()
     sources = [open_target(str(where)) for where in ("org/Tiny", snapshot, whole)]
     assert len({(source.identity(), len(list(source.stored()))) for source in sources}) == 1
+    assert open_outline(str(snapshot)).identity() == sources[0].identity()  # as a worker opens it after an update
     assert hub.asked == []

@@ -24,6 +24,7 @@ from dspark.models.files.scattered_rows import ScatteredRows
 from dspark.models.files.stored_tensor import as_floats
 from dspark.targets.source import GgufSource, open_target
 from dspark_spark.engine.cache.prefix_files import PrefixFiles
+from tests.hub.other_programs import OWN_HOST, put
 
 EMBEDDING = "model.embed_tokens.weight"
 CONFIG = {
@@ -237,3 +238,49 @@ def test_a_model_with_too_many_files_for_the_limit_is_not_kept(folder, monkeypat
     replace_weights(folder)
     assert kept_files.locate(folder) == folder
     assert "raise ulimit -n" in caplog.text
+
+
+@pytest.mark.parametrize("prefix", ["", "mtp:", "eagle3:"])
+@pytest.mark.parametrize("change", ["a second GGUF", "a checkpoint"])
+def test_a_child_gets_the_path_once_a_folder_stands_for_another_model(tmp_path, prefix, change):
+    write_gguf(tmp_path / "first.gguf", 1)
+    arguments = ["--drafter", f"{prefix}{tmp_path}"]
+    with kept_files.keeping():
+        open_target(str(tmp_path))
+        assert pinned_names.locate_models(arguments) == arguments
+        if change == "a second GGUF":
+            write_gguf(tmp_path / "second.gguf", 2)
+        else:
+            write_weights(tmp_path / "model.safetensors", 2)
+        assert pinned_names.locate_models(arguments) == ["--drafter", f"{prefix}{tmp_path / 'first.gguf'}"]
+
+
+@pytest.mark.parametrize("parts", [["m.gguf"], ["m-00001-of-00002.gguf", "m-00002-of-00002.gguf"]], ids=len)
+def test_a_child_gets_the_first_files_after_a_link_has_moved(tmp_path, parts):
+    for value, version in enumerate(["old", "new"]):
+        (tmp_path / version).mkdir()
+        for part in parts:
+            write_gguf(tmp_path / version / part, value)
+    link = tmp_path / "current.gguf"
+    link.symlink_to(tmp_path / "old" / parts[0])
+    with kept_files.keeping():
+        open_target(str(link))
+        link.unlink()
+        link.symlink_to(tmp_path / "new" / parts[0])
+        _, name = pinned_names.locate_models(["--target", str(link)])
+        assert Path(name).read_bytes() == (tmp_path / "old" / parts[0]).read_bytes()
+
+
+def test_a_child_gets_the_first_file_after_ollama_has_pulled_another(tmp_path, monkeypatch):
+    def pull(digest, value):
+        write_gguf(put(tmp_path / "blobs" / f"sha256-{digest}"), value)
+        layers = [{"mediaType": "application/vnd.ollama.image.model", "digest": f"sha256:{digest}"}]
+        put(tmp_path / "manifests" / OWN_HOST / "library" / "tiny" / "latest", json.dumps({"layers": layers}))
+
+    monkeypatch.setenv("OLLAMA_MODELS", str(tmp_path))
+    pull("aa", 1)
+    with kept_files.keeping():
+        open_target("tiny:latest")
+        assert kept_files.locate_name("tiny:latest") == "tiny:latest"
+        pull("bb", 2)
+        assert open_target(kept_files.locate_name("tiny:latest")).path == tmp_path / "blobs" / "sha256-aa"

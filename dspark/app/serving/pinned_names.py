@@ -1,8 +1,8 @@
 """Names a model for a child process, so that it opens the same files as its parent.
 
 A worker or a rank may restart days later, when `dspark pull --update` has given ORG/NAME other weights. Its digests
-would then differ from its parent's, which would refuse it. A file on this disk may have been moved or replaced too,
-which `kept_files` makes up for.
+would then differ from its parent's, which would refuse it. A file on this disk may have been moved or replaced too, and
+any other name may have changed its meaning, which `kept_files` makes up for.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def of_target(located: LocatedTarget) -> str:
     if not located.files.is_whole or "snapshots" not in located.files.path.parts:
         return located.name
     if isinstance(located.source, DirectorySource) and located.source.lacks_tower:
-        return located.name  # a worker needs the repository's name for the digests of the shards that stay on the hub
+        return located.name  # a worker then opens it as its parent has, without the shards that stay on the hub
     return located.on_disk
 
 
@@ -38,24 +38,32 @@ def of_drafter(drafter: ResolvedDrafter) -> str:
 
 def keep_drafter(drafter: ResolvedDrafter) -> None:
     """Keep a drafter's files, if it is on this disk. A target and a draft model are kept when they are located."""
-    from dspark.drafters.mtp.kind import PREFIX
     from dspark.models.files import kept_files
     from dspark.models.files.weight_files import is_gguf
 
-    path = Path(drafter.directory.as_posix().removeprefix(PREFIX)).expanduser()
+    _, model = _split_method(drafter.directory.as_posix())
+    path = Path(model).expanduser()
     if is_gguf(path) or (path / "config.json").is_file():
         kept_files.keep(path)
 
 
 def locate_models(arguments: Sequence[str]) -> list[str]:
     """Return the arguments of a child that starts now, so that it opens the kept files. Raises WeightsChangedError."""
-    from dspark.drafters.mtp.kind import PREFIX
     from dspark.models.files import kept_files
 
     located = list(arguments)
     for index, option in enumerate(arguments[:-1]):
         if option in ("--target", "--drafter"):
-            name = arguments[index + 1]
-            prefix = PREFIX if name.startswith(PREFIX) else ""
-            located[index + 1] = prefix + kept_files.locate_name(name.removeprefix(prefix))
+            prefix, model = _split_method(arguments[index + 1])
+            located[index + 1] = prefix + kept_files.locate_name(model)
     return located
+
+
+def _split_method(name: str) -> tuple[str, str]:
+    """Split a drafter's name such as `mtp:MODEL` into its prefix and the model. Any other name has an empty prefix."""
+    from dspark.drafters.on_llama_cpp.finding import names_bundled
+
+    if not names_bundled(name):
+        return "", name
+    method, _, model = name.partition(":")
+    return f"{method}:", model

@@ -12,6 +12,7 @@ Invariants:
 - `locate` returns the weights that were kept, or raises WeightsChangedError. It does that once a file has been
   overwritten in place, which shows in its size, or in its time of modification together with samples of its bytes.
   Reading all bytes at each start would take too long, so only `was_touched` reveals a change between two samples.
+- `locate_name` leaves a name as it is only while that name stands for the kept model.
 - Outside `keeping`, nothing is kept, and `locate` returns its argument.
 """
 
@@ -26,6 +27,7 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
@@ -177,10 +179,22 @@ class _KeptModel:
         return stand_in
 
 
+@dataclass(frozen=True, slots=True)
+class _KeptName:
+    """The user's name of a kept model. A tag, a link or a folder of GGUFs may come to stand for another one."""
+
+    path: Path
+    resolve: Callable[[], Path | None]
+    first_resolution: Path | None
+
+    def has_changed_meaning(self) -> bool:
+        return self.resolve() != self.first_resolution
+
+
 _resources: ExitStack | None = None
 _models: dict[Path, _KeptModel] = {}
 """The kept models, by their own absolute paths and by those of their files."""
-_paths_by_name: dict[str, Path] = {}
+_names: dict[str, _KeptName] = {}
 _working_folder = ""
 """The working directory at the start of `keeping`. It may be moved or deleted along with a model."""
 
@@ -198,12 +212,13 @@ def keeping() -> Iterator[None]:
             _resources = None
             _working_folder = ""
             _models.clear()
-            _paths_by_name.clear()
+            _names.clear()
 
 
-def keep(path: Path, name: str | None = None) -> None:
-    """Keep a model's folder or a GGUF, which must be whole. `name` is what the user calls it.
+def keep(path: Path, name: str | None = None, resolve: Callable[[], Path | None] = lambda: None) -> None:
+    """Keep a model's folder or a GGUF, which must be whole.
 
+    `name` is what the user calls it, and `resolve` returns the path that this name stands for at that moment.
     A model that is kept already stays as it is. One that cannot be read is left to its loader, which explains that.
     """
     path = _make_absolute(path)
@@ -215,8 +230,8 @@ def keep(path: Path, name: str | None = None) -> None:
         except OSError:
             return
         _models.update(dict.fromkeys([path, *(file.path for file in model.files)], model))
-    if name is not None:
-        _paths_by_name.setdefault(name, path)
+    if name is not None and name not in _names:
+        _names[name] = _KeptName(path, resolve, first_resolution=resolve())
 
 
 def check(path: Path) -> None:
@@ -241,10 +256,16 @@ def locate(path: Path) -> Path:
 
 
 def locate_name(name: str) -> str:
-    """Return a model's name, or the path of its stand-in if it needs one. Raises WeightsChangedError."""
-    path = _paths_by_name.get(name, Path(name))
+    """Return a model's name if that still leads to the kept files, and else their path. Raises WeightsChangedError.
+
+    The name is preferred, since a model's companions on the hub are found by it.
+    """
+    kept_name = _names.get(name)
+    path = kept_name.path if kept_name else Path(name)
     located = locate(path)
-    return name if located == path else str(located)
+    if located != path or (kept_name and kept_name.has_changed_meaning()):
+        return str(located)
+    return name
 
 
 def read(path: Path, reader: Callable[[Path], Result]) -> Result:
