@@ -46,3 +46,11 @@ class HungError(RuntimeError):
     """A thread has made no progress in time. It cannot be ended, so only a new process can help."""
 
     EXIT_STATUS = 70  # EX_SOFTWARE
+
+
+def describe_error(error: Exception) -> str:
+    """Return an error's text for a message. An unforeseen error also gets its type, without which it says little."""
+    if isinstance(error, MemoryError):
+        return f"no memory is left ({error})" if str(error) else "no memory is left"
+    is_foreseen = isinstance(error, UserError | GroupBrokenError | DeviceFailedError | HungError | OSError)
+    return str(error) if is_foreseen and str(error) else repr(error)

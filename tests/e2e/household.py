@@ -27,6 +27,19 @@ from dspark.app.cli import main
 main()
 """
 """Runs dspark with a limit of memory. While a file exists, streams last long enough for a fault to hit them."""
+HOLDING_LOADS = """
+import os, sys, time
+if "dspark.app.joining.compute.rank_main" in sys.orig_argv:
+    from dspark.models.engines.packed.engine import PackedEngine
+    load_stage = PackedEngine.load_stage
+    def load_stage_once_released(*arguments):
+        while os.path.exists({flag!r}):
+            open({flag!r} + "-reached", "w").close()
+            time.sleep(0.05)
+        return load_stage(*arguments)
+    PackedEngine.load_stage = load_stage_once_released
+"""
+"""A guest's sitecustomize.py, by which its pipeline stages do not finish loading while a file exists."""
 
 
 class Household:
@@ -54,11 +67,25 @@ class Household:
             words = ["join", self._hosts.first.address, *words, "--compute"]
             self.guests[name] = self._run(name, words, memory_bytes)
 
+    @contextmanager
+    def joining_slowly(self, name):
+        """Let a guest join, and run the block while it loads its layers."""
+        flag = self.home / f"{name}-site" / "hold"
+        flag.parent.mkdir()
+        flag.touch()
+        flag.with_name("sitecustomize.py").write_text(HOLDING_LOADS.format(flag=str(flag)))
+        self.join(name)
+        self.wait_for(flag.with_name("hold-reached").exists)
+        yield
+        flag.unlink()
+
     def _run(self, name, words, memory_bytes):
         environment = {
             "DSPARK_PAIRINGS": str(self.home / f"{name}-pairings"),
             "HF_ASSETS_CACHE": str(self.home / f"{name}-cache"),
         }
+        if (site := self.home / f"{name}-site").exists():
+            environment["PYTHONPATH"] = os.pathsep.join(filter(None, [str(site), os.environ.get("PYTHONPATH")]))
         code = LAUNCHER.format(limits=[memory_bytes] if memory_bytes else [], slow_flag=str(self.home / "slow"))
         (self.home / name).touch()
         command = [sys.executable, "-c", code, *map(str, words), "--threads=1"]

@@ -14,6 +14,7 @@ from dspark.models.segments import Segment
 from dspark.process import garbage
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
+from dspark_spark.engine.cache import hand_over
 from dspark_spark.ranks import group_target
 from tests.parallel.hard_requests import ODD_THEN_EVEN, PENALTIES
 from tests.parallel.threads import groups_of
@@ -165,4 +166,15 @@ def test_a_failed_load_falls_back_and_a_failed_fallback_ends_the_engine(server, 
     server.engine.replace_target(too_large)
     with pytest.raises(GroupBrokenError, match="has stopped"):
         server.is_group()
-    assert "did not load again" in str(server.engine.failure)
+    assert str(server.engine.failure).endswith("and the model did not load again: no memory is left")
+
+
+def test_a_hand_over_that_fails_in_an_unforeseen_way_still_changes_the_target(server, monkeypatch, without_collections):
+    def fail(*_arguments):
+        raise KeyError(256)
+
+    wanted = server.answer()
+    monkeypatch.setattr(hand_over, "can_hand_over", lambda _target: True)
+    monkeypatch.setattr(hand_over, "take_out", fail)
+    server.engine.replace_target(server.load, hand_over.HandOverLimits()).result(WAIT_S)
+    assert server.answer() == wanted

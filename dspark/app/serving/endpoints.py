@@ -24,7 +24,7 @@ from dspark.app.console import say
 from dspark.app.options.common import DEFAULT_URL
 from dspark.app.options.settings import Http
 from dspark.app.serving import common_kv, default_pair, ports
-from dspark.errors import HungError, UserError
+from dspark.errors import HungError, UserError, describe_error
 from dspark.process import certificates, device_health, garbage, logs, packages, progress
 from dspark.process.api_keys import KEY_VARIABLE, check_api_key, read_api_keys, read_key_variable
 from dspark.process.children import link
@@ -355,7 +355,7 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
         raise HungError(f"{spark.engine.failure}: start the server again")
     if spark.engine.failure is not None:
         device_health.check(device)
-        raise SystemExit(f"dspark: the engine failed, start it again: {spark.engine.failure!r}")
+        raise SystemExit(f"dspark: the engine failed, start it again: {describe_error(spark.engine.failure)}")
 
 
 def prepare_exit(error: HungError) -> None:

@@ -11,7 +11,7 @@ from dspark.app.serving import groups
 from dspark.app.serving.placement import RankPlacement
 from dspark.app.serving.split_server import Parts, PartSource, SplitServer
 from dspark.app.serving.verifier_setup import Verifier
-from dspark.errors import GroupBrokenError
+from dspark.errors import GroupBrokenError, describe_error
 from dspark.parallel.group import RankGroup
 from dspark.parallel.heartbeats import STOPPED
 from dspark.process import logs
@@ -70,7 +70,7 @@ class PlacedRanks(PartSource):
         if self._group is None or (self.keeps_engine and isinstance(error, GroupBrokenError)):
             return str(error)
         heartbeats = self._group.heartbeats
-        heartbeats.end(f"{heartbeats.name(0)} failed: {error!r}")
+        heartbeats.end(f"{heartbeats.name(0)} failed: {describe_error(error)}")
         heartbeats.close()  # waits for its thread, which may still be starting the placeholder
         return str(heartbeats.reason)
 

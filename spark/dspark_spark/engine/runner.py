@@ -131,6 +131,11 @@ class EngineRunner:
         return self._thread is not None and self._thread.is_alive() and not self.has_hung
 
     @property
+    def is_stopping(self) -> bool:
+        """Whether `stop` has been called."""
+        return self._stop.is_set()
+
+    @property
     def has_hung(self) -> bool:
         return self._hang is not None
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, Protocol, TypeAlias, TypeVar, runtime_checkable
 
-from dspark.errors import GroupBrokenError
+from dspark.errors import GroupBrokenError, describe_error
 from dspark.models.segments import Target
 from dspark.process import garbage, logs
 from dspark.process.progress import Watchdog
@@ -119,7 +119,14 @@ def outlast_idle_silence(core: Engine) -> None:
 
 def swap_target(core: Engine, load: TargetLoader, hand_over: HandOverLimits | None = None) -> None:
     """Free the engine's target, and then load the next one, so that memory never has to hold both."""
-    core.detach_target(hand_over)
+    try:
+        core.detach_target(hand_over)
+    except Exception:
+        if hand_over is None:
+            raise
+        # The old caches are half emptied, so requests could not go on with this target either.
+        logger.exception("the hand-over of cached prefixes has failed, so they will be computed again")
+        core.detach_target()
     garbage.collect_all()
     core.attach_target(load())
     outlast_idle_silence(core)
@@ -133,4 +140,4 @@ def fall_back(core: Engine, load: TargetLoader, reason: str) -> None:
     try:
         swap_target(core, load)
     except Exception as error:
-        raise GroupBrokenError(f"{reason}, and the model did not load again: {error!r}") from error
+        raise GroupBrokenError(f"{reason}, and the model did not load again: {describe_error(error)}") from error

@@ -232,7 +232,7 @@ class Decisions:
         """Take note that a guest wants to leave, and computes for at most `within_s` more."""
         if key not in self.machines or key in self._departures:
             return
-        dismissal = Dismiss(key, "lost", "`dspark join` was stopped", is_news=False)
+        dismissal = _bid_farewell(key)
         if self._split is not None and key in _list_keys(self.layout):
             self._departures[key] = dismissal
             self._split.end_by_s = min(self._split.end_by_s, now_s + _FETCHING_SHARE * within_s)
@@ -301,6 +301,12 @@ class Decisions:
         for blamed_key in _list_keys(layout) if key is None else [key]:
             self._failed_loads[blamed_key, type(layout)] += 1
         self._lose(now_s, layout, key, reason)
+
+    def on_load_abandoned(self, now_s: float, key: bytes) -> None:
+        """Take note that the step `Load` has ended the current target, and was given up because this guest leaves."""
+        self._departures[key] = _bid_farewell(key)
+        self._drop_split(now_s)
+        self._choose_again()
 
     # What has happened to the current layout.
 
@@ -496,6 +502,11 @@ class Decisions:
 
 def _list_keys(layout: Layout | None) -> list[bytes]:
     return [machine.key for machine in layout.guests] if layout else []
+
+
+def _bid_farewell(key: bytes) -> Dismiss:
+    """Return the dismissal of a guest that leaves in good order."""
+    return Dismiss(key, "lost", "`dspark join` was stopped", is_news=False)
 
 
 def _decline(backoffs: Backoffs, now_s: float, key: bytes, reason: str, *, is_hopeless: bool = False) -> Dismiss:

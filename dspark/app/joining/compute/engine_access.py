@@ -42,6 +42,10 @@ class EngineAccess:
     def is_busy(self) -> bool:
         return self._runner.is_busy
 
+    @property
+    def is_stopping(self) -> bool:
+        return self._runner.is_stopping
+
     def list_requests(self) -> list[str]:
         """Return the ids of the requests that run or wait."""
         return [sequence.request.request_id for sequence in self._runner.core.scheduler.list_requests()]

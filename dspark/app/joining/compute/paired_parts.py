@@ -44,6 +44,22 @@ class Delivery:
     """The reason for which the load has failed, or None once it has succeeded."""
     replacement: Future[None] | None = None
     """The engine's task that would fetch this delivery, unless a load that is under way does so first."""
+    _abandonment: str | None = None
+    _lock: threading.Lock = field(default_factory=threading.Lock)
+
+    def abandon(self, reason: str, rank_at_fault: int | None = None) -> None:
+        """Make the load fail as soon as it can, unless it has ended. Any thread may call this."""
+        with self._lock:
+            if self.group is not None and not self.failure.done():
+                self._abandonment = reason
+                self.group.heartbeats.end(reason, rank_at_fault)
+
+    def confirm(self) -> None:
+        """Report a successful load. After `abandon` it raises GroupBrokenError, so the engine keeps its prefixes."""
+        with self._lock:
+            self.report(self._abandonment)
+        if self._abandonment is not None:
+            raise GroupBrokenError(self._abandonment)
 
     def report(self, failure: str | None) -> None:
         if not self.failure.done():
@@ -83,9 +99,9 @@ class PairedParts(PartSource):
             self.access.begin_log(layout)
         try:
             if group is not None and isinstance(layout, StageLayout):
-                yield Parts(Pipeline(group), layout.layers, delivery.limits, lambda: delivery.report(None))
+                yield Parts(Pipeline(group), layout.layers, delivery.limits, delivery.confirm)
             else:
-                yield Parts(group, (), delivery.limits, lambda: delivery.report(None))
+                yield Parts(group, (), delivery.limits, delivery.confirm)
         except Exception as error:
             is_loading = not delivery.failure.done()
             delivery.report(str(error) or type(error).__name__)

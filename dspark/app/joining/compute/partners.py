@@ -96,6 +96,10 @@ class Partners:
         """Return the monotonic times by which the guests that have announced their departure will be gone."""
         return [one.leaves_at_s for one in self._partners.values() if one.leaves_at_s is not None]
 
+    def find_departing_guest(self, layout: Layout) -> Machine | None:
+        """Return a guest of the layout that has announced its departure, if one has."""
+        return next((one for one in layout.guests if self._partners[one.key].leaves_at_s is not None), None)
+
     def dismiss(self, dismissal: Dismiss) -> None:
         """End the negotiation with a guest, and say why on both machines."""
         partner = self._partners.pop(dismissal.key, None)

@@ -7,6 +7,7 @@ Invariants:
 - The host of a target that does not fit it never packs more than its own part.
 - Whatever ends a group, running requests continue from their committed tokens: on the whole target if that fits the
   host, and otherwise on the next group.
+- Requests do not wait for the load of a layout whose guest has announced its departure, or is known to be frozen.
 - A server that drains changes nothing more, so its group lasts even if the guests were told to stop too.
 """
 
@@ -126,7 +127,7 @@ class Supervisor:
             case steps.Load(layout):
                 self._load(layout)
             case steps.MeasureRealSpeeds() | steps.TimePasses():
-                if self._is_a_guest_silent():  # an idle group outlasts that, but a pass of ranks would not
+                if self._is_a_guest_silent():  # the wait for it would distort the trial
                     return True
                 self._run_trial(step)
             case steps.Announce(layout):
@@ -189,11 +190,16 @@ class Supervisor:
         except PartnerFailedError as error:
             self._decisions.on_failed(time.monotonic(), error.key, str(error))
             return
+        if layout and group and self._partners.find_departing_guest(layout):
+            group.close()
+            self._partners.watch()  # it reports the departure, and the current layout computes until the next is ready
+            return
         delivery = Delivery(layout, group, limits)
         self._parts.deliver(delivery, self._server, hand_over)
         while not wait([delivery.failure], POLL_INTERVAL_S).done:
             if self._stop.is_set():
                 raise UserError(STOPPED)
+            self._cut_short_if_futile(delivery)
         self._forget_group()
         failure = delivery.failure.result()
         if layout is None or group is None:
@@ -202,8 +208,39 @@ class Supervisor:
             self._loaded = (layout, group)
             self._decisions.on_loaded(time.monotonic(), layout)
         else:
-            self._decisions.on_load_failed(time.monotonic(), layout, _find_fault(layout, group), failure)
-            self._report_ended(layout)
+            self._note_failed_load(layout, _find_fault(layout, group), failure)
+
+    def _cut_short_if_futile(self, delivery: Delivery) -> None:
+        """End a change that is under way if nobody will use its result. Its waits could otherwise take minutes."""
+        access = self._parts.access
+        if access is None:  # no request waits
+            return
+        if self._server.is_draining and access.is_stopping:
+            delivery.abandon(STOPPED)
+            if self._loaded is not None:
+                _, previous_group = self._loaded
+                previous_group.heartbeats.end(STOPPED)
+            return
+        layout = delivery.layout
+        group = delivery.group
+        if layout is None or group is None:
+            return
+        departing = self._partners.find_departing_guest(layout)
+        lost_key = _find_fault(*self._loaded) if self._loaded else None
+        for rank, guest in enumerate(layout.guests, 1):
+            if guest is departing:
+                delivery.abandon(f"{guest.name} is leaving", rank)
+            elif guest.key == lost_key and group.heartbeats.is_silent(rank):
+                delivery.abandon(f"{guest.name} has fallen silent during the hand-over", rank)
+
+    def _note_failed_load(self, layout: Layout, key: bytes | None, reason: str) -> None:
+        """Tell the decisions that a load has failed. `key` is the guest at fault."""
+        departing = self._partners.find_departing_guest(layout)
+        if departing is not None and departing.key == key:
+            self._decisions.on_load_abandoned(time.monotonic(), departing.key)
+        else:
+            self._decisions.on_load_failed(time.monotonic(), layout, key, reason)
+        self._report_ended(layout)
 
     def _limit_hand_over(self, layout: Layout | None) -> HandOverLimits | None:
         """Return what taking the cached prefixes into `layout` may cost, or None if they cannot pass."""
