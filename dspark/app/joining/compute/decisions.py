@@ -296,17 +296,19 @@ class Decisions:
             self._backoffs.wake_standby()
         self._put_others_on_standby(now_s, layout, _list_keys(layout))
 
-    def on_load_failed(self, now_s: float, layout: Layout, key: bytes | None, reason: str) -> None:
-        """Take note that the step `Load` has ended the current target, and failed. `key` is the guest at fault."""
-        for blamed_key in _list_keys(layout) if key is None else [key]:
-            self._failed_loads[blamed_key, type(layout)] += 1
-        self._lose(now_s, layout, key, reason)
+    def on_load_failed(
+        self, now_s: float, layout: Layout, key: bytes | None, reason: str, *, is_leaving: bool = False
+    ) -> None:
+        """Take note that the step `Load` has ended the current target, and failed.
 
-    def on_load_abandoned(self, now_s: float, key: bytes) -> None:
-        """Take note that the step `Load` has ended the current target, and was given up because this guest leaves."""
-        self._departures[key] = _bid_farewell(key)
-        self._drop_split(now_s)
-        self._choose_again()
+        `key` is the guest at fault. If that guest `is_leaving`, the failure counts against neither it nor the layout.
+        """
+        if key is not None and is_leaving:
+            self._departures[key] = _bid_farewell(key)
+        else:
+            for blamed_key in _list_keys(layout) if key is None else [key]:
+                self._failed_loads[blamed_key, type(layout)] += 1
+        self._lose(now_s, layout, key, reason)
 
     # What has happened to the current layout.
 

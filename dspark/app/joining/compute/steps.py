@@ -47,9 +47,8 @@ class Fetch:
 class Load:
     """Hand the cached prefixes over, end the current group, and load the target in `layout`.
 
-    Without a layout, the host loads a target that fits it whole, and leaves any other one down. Report `on_loaded`,
-    `on_load_failed` or `on_load_abandoned`. If the current target is still there, report `on_failed`, `on_leaving` or
-    `on_host_failed` instead.
+    Without a layout, the host loads a target that fits it whole, and leaves any other one down. Report `on_loaded` or
+    `on_load_failed`. If the current target is still there, report `on_failed`, `on_leaving` or `on_host_failed`.
     """
 
     layout: Layout | None

@@ -208,7 +208,11 @@ class Supervisor:
             self._loaded = (layout, group)
             self._decisions.on_loaded(time.monotonic(), layout)
         else:
-            self._note_failed_load(layout, _find_fault(layout, group), failure)
+            key = _find_fault(layout, group)
+            departing = self._partners.find_departing_guest(layout)
+            is_leaving = departing is not None and departing.key == key
+            self._decisions.on_load_failed(time.monotonic(), layout, key, failure, is_leaving=is_leaving)
+            self._report_ended(layout)
 
     def _cut_short_if_futile(self, delivery: Delivery) -> None:
         """End a change that is under way if nobody will use its result. Its waits could otherwise take minutes."""
@@ -232,15 +236,6 @@ class Supervisor:
                 delivery.abandon(f"{guest.name} is leaving", rank)
             elif guest.key == lost_key and group.heartbeats.is_silent(rank):
                 delivery.abandon(f"{guest.name} has fallen silent during the hand-over", rank)
-
-    def _note_failed_load(self, layout: Layout, key: bytes | None, reason: str) -> None:
-        """Tell the decisions that a load has failed. `key` is the guest at fault."""
-        departing = self._partners.find_departing_guest(layout)
-        if departing is not None and departing.key == key:
-            self._decisions.on_load_abandoned(time.monotonic(), departing.key)
-        else:
-            self._decisions.on_load_failed(time.monotonic(), layout, key, reason)
-        self._report_ended(layout)
 
     def _limit_hand_over(self, layout: Layout | None) -> HandOverLimits | None:
         """Return what taking the cached prefixes into `layout` may cost, or None if they cannot pass."""
