@@ -1,6 +1,7 @@
 """Real servers of an embedding model: alone, behind the gateway, and behind the router."""
 
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -182,3 +183,17 @@ def test_a_cluster_serves_it_behind_its_router(tmp_path):
             assert status.returncode == 0, status.stdout
         finally:
             dspark("stop")
+
+
+def test_a_file_that_is_overwritten_in_place_gives_no_further_vector(tmp_path):
+    file = tmp_path / "ollama" / "blobs" / "sha256-ab"
+    with child("serve", "tiny-minilm", "--port=0") as server:
+        url = server.wait_for(r"^ready: (\S+)$")
+        check_embeddings(url)
+        with file.open("r+b") as opened:
+            opened.seek(-1024, os.SEEK_END)
+            opened.write(bytes(range(64)) * 16)
+        answer = httpx.post(f"{url}/v1/embeddings", json={"input": "a"}, trust_env=False, timeout=300)
+        assert answer.is_server_error
+        assert server.process.wait(300) == 1
+    assert f"start it again: {file} has been overwritten since the server started" in server.lines[-1]

@@ -15,7 +15,7 @@ import pytest
 
 from dspark import system
 from dspark.app.joining import task_files
-from dspark.app.serving import pinned_names, verifier_setup
+from dspark.app.serving import embedding_server, pinned_names, verifier_setup
 from dspark.app.serving.local_worker import LocalWorker
 from dspark.errors import WeightsChangedError
 from dspark.models.files import kept_files, safetensors_file
@@ -284,3 +284,25 @@ def test_a_child_gets_the_first_file_after_ollama_has_pulled_another(tmp_path, m
         assert kept_files.locate_name("tiny:latest") == "tiny:latest"
         pull("bb", 2)
         assert open_target(kept_files.locate_name("tiny:latest")).path == tmp_path / "blobs" / "sha256-aa"
+
+
+@pytest.mark.parametrize("moment", ["between two passes", "during a pass"])
+def test_an_embedding_model_gives_no_vector_of_overwritten_weights(folder, moment):
+    steps = []
+
+    def embed(inputs):
+        while steps:
+            steps.pop()(folder)
+        return np.ones((len(inputs), 4), np.float32)
+
+    sizes = {"max_context": 8, "pass_tokens": 8, "weight_bytes": 512}
+    model = SimpleNamespace(source=open_target(str(folder)), load=lambda: SimpleNamespace(embed=embed), **sizes)
+    embedder = embedding_server._load(model)
+    assert embedder.embed([[1]]).shape == (1, 4)
+    if moment == "during a pass":
+        steps.append(overwrite_weights)
+    else:
+        overwrite_weights(folder)
+        steps.append(lambda _folder: pytest.fail("the overwritten file has been read"))
+    with pytest.raises(WeightsChangedError, match="has been overwritten"):
+        embedder.embed([[1]])

@@ -5,6 +5,7 @@ A start comes here after `EmbeddingModelError`, so a language model's start impo
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -15,16 +16,17 @@ from dspark.app.instances import loaded_model, registry
 from dspark.app.options.settings import ModelOptions
 from dspark.app.serving import endpoints, process_setup
 from dspark.app.serving.placement import RankPlacement
-from dspark.errors import DeviceFailedError, HungError, UserError
+from dspark.errors import DeviceFailedError, HungError, UserError, describe_error
 from dspark.models.engines.engine import AUTO as AUTO_ENGINE
 from dspark.models.engines.engine import LLAMA
 from dspark.models.engines.llama_cpp import library
 from dspark.models.engines.llama_cpp.embedding_model import MAX_PASS_INPUTS, EmbeddingModel
+from dspark.models.files import kept_files
 from dspark.process import garbage, host_memory, logs
 from dspark.startup.model_summary import DEFAULT_EMBEDDING_CONTEXT_TOKENS
 from dspark.startup.request import given_or
 from dspark.targets.source import GgufSource, locate
-from dspark_spark.engine.embedding_engine import Embedder, EmbeddingEngine
+from dspark_spark.engine.embedding_engine import Embedder, EmbeddingEngine, Vectors
 from dspark_spark.http.embeddings.routes import build_app
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.requests.defaults import SamplingDefaults
@@ -118,14 +120,23 @@ class EmbeddingServer:
 def _load(model: EmbeddingModel) -> Embedder:
     """Load the weights and run a first pass, so that a file that llama.cpp cannot compute fails during the start."""
     context = model.load()
+    path = model.source.path
+
+    def embed(inputs: Sequence[Sequence[int]]) -> Vectors:
+        # llama.cpp reads the mapped file in every pass, and vectors of other weights would spoil an index for good.
+        kept_files.check(path)
+        vectors = context.embed(inputs)
+        kept_files.check(path)
+        return vectors
+
     try:
-        (vector,) = context.embed([[0]])
+        (vector,) = embed([[0]])
     except (MemoryError, DeviceFailedError) as error:
         raise UserError(f"{model.source.path} gives no embeddings ({error}): take another GGUF") from None
     if not np.isfinite(vector).all():
         raise UserError(f"{model.source.path} gives vectors that are not finite: fetch it again")
     return Embedder(
-        embed=context.embed,
+        embed=embed,
         dimensions=len(vector),
         max_context=model.max_context,
         pass_tokens=model.pass_tokens,
@@ -159,4 +170,4 @@ def _stop(engine: EmbeddingEngine) -> None:
     if isinstance(failure, HungError | DeviceFailedError):
         raise failure
     if failure is not None:
-        raise SystemExit(f"dspark: the engine failed, start it again: {failure!r}")
+        raise SystemExit(f"dspark: the engine failed, start it again: {describe_error(failure)}")
