@@ -129,4 +129,4 @@ def test_a_model_beyond_the_memory_limit_is_spread_and_outlasts_its_lender(hosts
     wait_until(lambda: sum(line.startswith("ready: ") for line in server.lines) == 2, 120)
     after = hosts.ask(max_tokens=40).json()
     assert after["choices"][0]["dspark"]["token_ids"] == before["choices"][0]["dspark"]["token_ids"]
-    assert after["speculation"]["accepted"] > 0
+    assert after["speculation"]["accepted"] > 0, "".join(server.lines)

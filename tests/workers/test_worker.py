@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from contextlib import closing
 from dataclasses import replace
 from typing import Any
 
@@ -28,10 +29,12 @@ from dspark_proto import (
     VerifierEvent,
 )
 from dspark_proto.transports.base import PeerFrame
+from dspark_proto.transports.opening import open_client, open_server
 from dspark_spark.drafting.proposals import audit_proposal, read_proposal
 from dspark_workers.leases import STALE_NS
 from dspark_workers.worker import UNACCEPTED_PEER_TIMEOUT_NS
 from tests.conftest import TinyPair
+from tests.support.processes import wait_until
 from tests.support.rig import Parts, load_parts
 from tests.workers.verifier_side import TAPS, Spark, drafts, hear, open_lane, spark_of
 
@@ -335,6 +338,26 @@ def test_a_vanished_verifiers_slots_go_to_its_successor(parts: Parts) -> None:
     old.tell(old.connection.reset(0, Cause.REPLY_REFUSED))
     old.context(0, 10)
     assert set(drafts(old.step(0))) == {0}
+
+
+def test_a_disconnected_verifiers_slots_go_to_its_successor_at_once(parts: Parts) -> None:
+    """An engine that loads again within seconds would otherwise get no drafts for its first requests."""
+    worker = parts.worker(slots=1)
+    with closing(open_server("plain+tcp://127.0.0.1:0")) as server, closing(open_client(server.endpoint)) as client:
+        worker.follow(server)
+        hello = VerifierConnection(parts.parameters()).hello(1)
+        wait_until(lambda: client.poll(1) or client.send([hello]))
+        (arrival,) = wait_until(lambda: server.poll(10))
+        spark_of(parts, worker, arrival.peer).open(0)
+        new = spark_of(parts, worker, b"new")
+        new.open(0)
+        assert [type(event) for event in new.step(0)] == [StepFailed]
+
+        client.close()
+        wait_until(lambda: server.poll(10) or not server.is_connected(arrival.peer))
+        new.tell(new.connection.reset(0, Cause.REPLY_REFUSED))
+        new.context(0, 10)
+        assert set(drafts(new.step(0))) == {0}
 
 
 def test_a_vanished_verifiers_slots_are_no_load(parts: Parts) -> None:

@@ -9,6 +9,8 @@ lease has no state slot, and gets no drafts until the verifier sends RESET. Othe
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import numpy as np
 
 from dspark.drafters.kind import ContextError
@@ -32,6 +34,8 @@ class Leases:
         self._peers = peers
         self._counters = counters
         self.free = list(range(state.slots))
+        self.is_connected: Callable[[bytes], bool] = lambda name: True
+        """Whether a peer's connection is open, as far as the transport knows."""
 
     @property
     def taken(self) -> int:
@@ -41,11 +45,11 @@ class Leases:
     def load_permille(self, now_ns: int) -> int:
         """Return the share of slots that a new request cannot get, in thousandths.
 
-        The slots of a silent verifier count as free. One that has reconnected leaves such slots behind.
+        The slots of an absent verifier count as free. One that has reconnected leaves such slots behind.
         """
         taken = self.taken
         for peer in self._peers.values():
-            if peer.leases and now_ns - peer.heard_ns >= STALE_NS:
+            if peer.leases and self._is_absent(peer, now_ns):
                 taken -= sum(lease.state_slot is not None for lease in peer.leases.values())
         return 1000 * taken // self._state.slots
 
@@ -63,7 +67,7 @@ class Leases:
         lease.guesses = None  # drafts that were computed ahead belong to the old context
         if lease.state_slot is None:
             if not self.free:
-                self._evict_silent_verifier(now_ns)
+                self._evict_absent_verifier(now_ns)
             lease.state_slot = self.free.pop() if self.free else None
             if lease.state_slot is None:
                 logger.warning("verifier %s: all slots are taken: raise --slots, or add a worker", peer.host)
@@ -143,14 +147,22 @@ class Leases:
         self.release_all(peer)
         self._peers.pop(peer.name, None)
 
-    def _evict_silent_verifier(self, now_ns: int) -> None:
-        """Free the state slots of the verifier that has been silent longest, if that is at least `STALE_NS`.
+    def _is_absent(self, peer: Peer, now_ns: int) -> bool:
+        """Return whether the verifier has been silent for `STALE_NS`, or its connection has ended.
+
+        Even a verifier that closes its slots can leave some behind: after a failed reply, its last frames stay unread.
+        """
+        return now_ns - peer.heard_ns >= STALE_NS or not self.is_connected(peer.name)
+
+    def _evict_absent_verifier(self, now_ns: int) -> None:
+        """Free the state slots of the absent verifier that has been silent longest, if there is one.
 
         If it comes back, it can RESET its requests.
         """
         holders = [p for p in self._peers.values() if any(x.state_slot is not None for x in p.leases.values())]
-        victim = min(holders, key=lambda p: p.heard_ns, default=None)
-        if victim is None or now_ns - victim.heard_ns < STALE_NS:
+        absent = [peer for peer in holders if self._is_absent(peer, now_ns)]
+        victim = min(absent, key=lambda peer: peer.heard_ns, default=None)
+        if victim is None:
             return
         for lease in victim.leases.values():
             if lease.state_slot is not None:

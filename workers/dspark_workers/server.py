@@ -347,7 +347,7 @@ def _run(worker: Worker, settings: WorkerSettings, health: Health, on_ready: Cal
     signal.signal(signal.SIGTERM, ask_to_stop)
     signal.signal(signal.SIGINT, ask_to_stop)
     server = _listen(settings)
-    worker.log.follow(server)
+    worker.follow(server)
     health.worker = worker
     device = device_health.DeviceWatch(settings.device)
     try:

@@ -44,7 +44,7 @@ from dspark_proto import (
     StepArrived,
     StepItem,
 )
-from dspark_proto.transports.base import LARGE_SEND_BYTES, PeerFrame
+from dspark_proto.transports.base import LARGE_SEND_BYTES, KnowsConnections, PeerFrame, ServerTransport
 from dspark_workers.chain import ChainSampler, Draft, Proposal
 from dspark_workers.idle_work import IdleWork, WorkAhead
 from dspark_workers.leases import Leases
@@ -107,6 +107,12 @@ class Worker:
     def free_slots(self) -> int:
         """State slots that no request holds."""
         return len(self._leases.free)
+
+    def follow(self, server: ServerTransport) -> None:
+        """Learn from the transport where verifiers are, and which of them have left."""
+        self.log.follow(server)
+        if isinstance(server, KnowsConnections):
+            self._leases.is_connected = server.is_connected
 
     def receive(self, arrivals: Iterable[PeerFrame], now_ns: int) -> None:
         """Feed frames; steps wait until `draft_pending`."""

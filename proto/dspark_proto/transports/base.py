@@ -87,6 +87,14 @@ class KnowsHosts(Protocol):
 
 
 @runtime_checkable
+class KnowsConnections(Protocol):
+    """A server that learns when a peer's connection ends. ZeroMQ hides that."""
+
+    def is_connected(self, peer: bytes) -> bool:
+        """Return whether the peer's connection is open. Once it has ended, no frame of that name arrives again."""
+
+
+@runtime_checkable
 class HasBacklog(Protocol):
     """A client whose queue is too small for a long prompt's taps, which must be given to it as they leave."""
 

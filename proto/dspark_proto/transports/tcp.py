@@ -211,6 +211,10 @@ class TcpServer:
         """The bound address."""
         return self._endpoint
 
+    def is_connected(self, peer: bytes) -> bool:
+        """Return whether the peer's connection is open, see ``KnowsConnections``."""
+        return peer in self._peers
+
     def origin(self, arrival: PeerFrame) -> str:
         """Return the host that sent a frame of the last ``poll``."""
         peer = self._peers.get(arrival.peer)

@@ -263,6 +263,10 @@ class UcxServer:
         """The bound address."""
         return self._endpoint
 
+    def is_connected(self, peer: bytes) -> bool:
+        """Return whether the peer's connection is open, see ``KnowsConnections``."""
+        return peer in self._guests
+
     def origin(self, arrival: PeerFrame) -> str:
         """Return the host that sent a frame of the last ``poll``."""
         guest = self._guests.get(arrival.peer)
