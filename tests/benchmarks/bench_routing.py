@@ -72,17 +72,21 @@ class Testbed:
         self.folder = folder
         self.stack = stack
         self.before = before
+        self.processes = []
         self.client = stack.enter_context(httpx.Client(trust_env=False))
 
     def start(self, command, **environment):
         environment |= {SECRET_VARIABLE: "benchmark", "XDG_STATE_HOME": str(self.folder), "HF_HUB_OFFLINE": "1"}
         words = [str(word) for word in command]
         process = subprocess.Popen(words, env=os.environ | environment, stdout=subprocess.DEVNULL)
+        self.processes.append(process)
         self.stack.callback(process.wait)
         self.stack.callback(process.terminate)
 
     def await_ports(self, ports):
         def is_ready(port):
+            for process in self.processes:
+                assert process.poll() is None, f"this has ended: {' '.join(process.args)}"
             with suppress(httpx.TransportError):
                 return self.client.get(f"http://127.0.0.1:{port}/ready").is_success
 
