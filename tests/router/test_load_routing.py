@@ -41,6 +41,7 @@ class Cluster:
         self.slots = slots
         self.engines = []
         self.metrics = []
+        self.ledgers = []
         self.urls = []
         self.ends = {}
         for count in slots:
@@ -49,6 +50,7 @@ class Cluster:
             endpoint = EndpointSettings(**{"slots": count, "queue_limit": 128} | settings)
             self.metrics.append(Metrics(num_speculative_tokens=3))
             app = build_app(self.engines[-1], tokenizer, self.metrics[-1], endpoint)
+            self.ledgers.append(app.state.slot_ledger)
             port, _ = stack.enter_context(serve_in_thread(app))
             self.urls.append(f"http://127.0.0.1:{port}")
         self.port = free_port()
@@ -63,6 +65,10 @@ class Cluster:
     def read_statistics(self, server):
         rows = csv.DictReader(control.ask(str(self.folder), "show stat").splitlines())
         return next(row for row in rows if (row["# pxname"], row["svname"]) == ("slots", server))
+
+    def count_held(self):
+        """Return how many requests wait in front of each engine."""
+        return [ledger.count_held() for ledger in self.ledgers]
 
     def await_limits(self, *maxconns):
         def has_limit(seat, limit):
@@ -254,15 +260,91 @@ def test_a_resend_takes_any_free_slot_but_that_of_the_replica_which_has_failed_i
     assert cluster.await_start("second") == chosen
 
 
-def test_a_request_that_the_queue_fails_waits_at_a_replica(start):
+def test_a_request_that_a_broken_replica_takes_from_the_queue_runs_on_another(start):
     cluster = start(1, 1)
     names = {cluster.run(name): name for name in "ab"}
     waiting = cluster.queue("c")
     cluster.engines[0].alive = False
     cluster.ends[names[0]].set()
+    assert wait_until(lambda: cluster.read_statistics("slot1")["status"].startswith("DOWN"), PATIENCE_S)
+    cluster.ends[names[1]].set()
     assert cluster.await_start("c") == 1
     cluster.ends["c"].set()
     assert waiting.getresponse().status == 200
+
+
+@pytest.mark.parametrize("stream", [False, True])
+def test_a_request_takes_the_first_free_slot_although_held_turns_fill_the_replicas(start, monkeypatch, stream):
+    monkeypatch.setattr(SlotLedger, "estimate_prefill_s", lambda *_: 3600)
+    cluster = start(1, 1)
+    sessions = {name: {"X-Session-Id": name} for name in "ab"}
+    # The router learns a conversation's replica from the headers of an answer.
+    answers = [cluster.send(name, session, stream=True).getresponse() for name, session in sessions.items()]
+    assert [answer.status for answer in answers] == [200, 200]
+    names = {cluster.await_start(name): name for name in sessions}
+    for name, session in sessions.items():
+        cluster.send(f"{name} again", session)
+    assert wait_until(lambda: cluster.count_held() == [1, 1], PATIENCE_S)
+    for name in sessions:
+        cluster.ends[name].set()
+        cluster.await_start(f"{name} again")
+    assert wait_until(lambda: {cluster.read_statistics(f"slot{n}")["weight"] for n in (1, 2)} == {"0"}, PATIENCE_S)
+
+    cluster.send("new", stream=stream)
+    assert wait_until(lambda: sum(cluster.count_held()) == 1, PATIENCE_S)
+    other = cluster.count_held().index(0)
+    cluster.ends[f"{names[other]} again"].set()
+    assert cluster.await_start("new") == other
+
+
+def test_a_dequeued_request_leaves_a_replica_that_others_have_filled(start):
+    cluster = start(1, 1)
+    names = {cluster.run(name): name for name in "ab"}
+    cluster.queue("c")
+    cluster.run("direct", address=int(cluster.urls[0].rpartition(":")[2]))
+    cluster.queue("d")
+    cluster.ends[names[0]].set()
+    assert wait_until(lambda: cluster.count_held() == [1, 0], PATIENCE_S)
+    cluster.ends[names[1]].set()
+    assert cluster.await_start("d") == 1
+    cluster.ends["d"].set()
+    assert cluster.await_start("c") == 1
+
+
+def test_a_turn_moves_when_a_steady_queue_overtakes_it_on_another_replica(start, monkeypatch):
+    monkeypatch.setattr(SlotLedger, "estimate_prefill_s", lambda *_: 0)
+    cluster = start(1, 1)
+    home = cluster.begin_conversation()
+    running = {cluster.run(name): name for name in "ab"}[1 - home]
+    cluster.send("turn 2", SESSION)
+    assert wait_until(lambda: cluster.count_held()[home], PATIENCE_S)
+    younger = [f"new {number}" for number in range(5)]
+    for name in younger:
+        cluster.queue(name)
+    for name in younger[:3]:  # one more than there are replicas
+        cluster.ends[running].set()
+        cluster.await_start(name)
+        running = name
+    assert wait_until(lambda: cluster.read_statistics("BACKEND")["qcur"] == "3", PATIENCE_S)
+    cluster.ends[running].set()
+    assert cluster.await_start("turn 2") == 1 - home
+
+
+def test_low_priorities_go_where_a_slot_is_empty(start, monkeypatch):
+    monkeypatch.setattr(SlotLedger, "estimate_prefill_s", lambda *_: 0)
+    monkeypatch.setattr(router_offers, "_NEXT_STATE_S", PATIENCE_S)
+    cluster = start(1, 4, seated=1)
+    cluster.begin_conversation()
+    cluster.run("background", priority=1)
+    cluster.seat(0, 1)
+    cluster.await_limits(2, 4)
+    assert [cluster.run(name, priority=priority) for name, priority in zip("abcd", (0, 0, 0, 1), strict=True)] == [
+        1
+    ] * 4
+    cluster.ends["a"].set()
+    cluster.run("direct", address=int(cluster.urls[0].rpartition(":")[2]))
+    cluster.await_limits(1, 5)
+    assert cluster.run("turn 2", SESSION, priority=1) == 1
 
 
 @pytest.mark.parametrize("is_later_turn", [False, True], ids=["in the router", "held by its replica"])
@@ -370,7 +452,8 @@ def test_with_few_open_files_requests_beyond_the_queue_wait_at_a_replica(start):
     names = [f"request {number}" for number in range(120)]  # one address gets seven eighths of the connections
     connections = [cluster.send(name) for name in names]
     assert wait_until(lambda: len(cluster.engines[0].requests) == 1 + len(names) - places, PATIENCE_S)
-    assert wait_until(lambda: int(cluster.read_statistics("BACKEND")["qcur"]) == places, PATIENCE_S)
+    # Those that find the replica filled by the others, and no queue yet, wait in front of its engine.
+    assert wait_until(lambda: int(cluster.read_statistics("BACKEND")["qcur"]) + cluster.count_held()[0] == places)
     for end in cluster.ends.values():
         end.set()
     assert {connection.getresponse().status for connection in connections} == {200}

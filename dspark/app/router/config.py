@@ -182,7 +182,7 @@ backend {slots_backend}
 backend {waiting_backend}
     # A retry avoids only the latest server. So the first is outside the balancing, which then takes the others in turn.
     balance first
-    retries 2
+    retries {max_hand_backs}
     retry-on {hand_back_status}
 {waiting_rules}
     server offer unix@offer.sock pool-max-conn 0 weight 0
@@ -358,6 +358,7 @@ def _render_queue(router_id: str, servers: Iterable[str]) -> str:
         unreported_weight=load_protocol.UNREPORTED_WEIGHT,
         agent_interval_ms=AGENT_INTERVAL_MS,
         probe=load_protocol.format_probe(router_id).encode("unicode_escape").decode(),
+        max_hand_backs=routing.MAX_HAND_BACKS,
         hand_back_status=load_protocol.HAND_BACK_STATUS,
         slots_rules=_indent([*_forwarding_rules(), *routing.slots_rules(router_id), *servers]),
     )

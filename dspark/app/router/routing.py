@@ -2,13 +2,16 @@
 
 **By load.** Each replica reports its slots in an agent check, as `dspark_spark.requests.load_protocol` describes. A
 request takes a free slot: that of its conversation's replica, or else where the smallest share of the slots is in use.
-Without one, it passes the private frontend up to three more times, since a retry is HAProxy's only way to try one
+Without one, it passes the private frontend several more times, since a retry is HAProxy's only way to try one
 thing after another:
 
 1. `offer`: a replica checks it. That replica refuses it, runs it, or hands it back.
 2. `queue`: it waits in the backend `slots`, for the first free slot of any replica. Moved streams go first, and then
    other resent requests.
-3. `overflow`: if that has failed, it waits at the least loaded replica. This also happens after `QUEUE_TIMEOUT_S`.
+3. `overflow`: if that has failed, it goes to a replica with a free slot, or else to the least loaded one.
+
+A replica that is full after all holds the request, and may hand it back again. The last two passes then alternate, and
+the request keeps its place in the queue. After `QUEUE_TIMEOUT_S`, it stays with the replica that it reaches next.
 
 A stream's first offer ends at the relay, which gets its headers and sends it again. It then skips the offer, unless it
 should wait for one certain replica.
@@ -49,6 +52,9 @@ ATTEMPT_HEADER = f"{RELAY_HEADER}-attempt"
 """A random id that is the same in a request's first attempt and in its resend. It reaches no replica."""
 ROUTER_HEADER = load_protocol.ROUTER_HEADER.decode()
 _OFFER_HEADER = load_protocol.OFFER_HEADER.decode()
+_DEQUEUED_HEADER = load_protocol.DEQUEUED_HEADER.decode()
+_WAITING_SINCE_HEADER = f"{RELAY_HEADER}-waiting-since-ms"
+"""The router's time when it found no slot for the request. It is the same in all further passes."""
 _HEAD_HEADER = load_protocol.HEAD_HEADER.decode()
 _CALLER_HEADER = load_protocol.CALLER_HEADER.decode()
 _QUEUED_MS_HEADER = relay_protocol.QUEUED_MS_HEADER.decode()
@@ -58,6 +64,8 @@ WAITING_STEPS = ("offer", "queue", "overflow")
 """The names of that backend's servers, and of the private frontend's sockets that they lead to."""
 QUEUE_TIMEOUT_S = load_protocol.MAX_WAIT_S
 """The longest wait in the queue. It must stay below 524 s, since HAProxy keeps the order of its queue no longer."""
+MAX_HAND_BACKS = 10_000
+"""Far more than a request can get within `QUEUE_TIMEOUT_S`, since each takes news of a free slot."""
 OVERLOAD_PERCENT = 125
 OVERLOAD_MARGIN_REQUESTS = 2
 """A replica is overloaded above `OVERLOAD_PERCENT` of the average number of open requests, plus this margin."""
@@ -82,6 +90,7 @@ def describe_router(router_id: str) -> str:
         "outside_slots": f"be_conn({BACKEND})",
         "moved": "str(moved),table_conn_cur(stages)",
         "moved_running": "str(moved_running),table_conn_cur(stages)",
+        "entered": "var(proc.entered)",
     }
     return f'"id={router_id} ' + " ".join(f"{name}=%[{fetch}]" for name, fetch in numbers.items()) + '"'
 
@@ -105,6 +114,7 @@ def private_rules(router_id: str, buffer_bytes: int, max_queued: int) -> Iterato
     yield set_variable("is_partial", "bool(true)", "is_too_large || is_chunked may_fill_buffer")
 
     yield from only_if("is_by_load is_offer_pass", _offer_rules(router_id))
+    yield from only_if("is_by_load !is_first_pass", _later_pass_rules(router_id))
     # After a replica's refusal, the relay looks for another one by itself.
     has_failed = "is_queue_pass { status 503 }"
     is_relayed = "{ var(txn.is_relayed) -m bool }"
@@ -123,6 +133,7 @@ def waiting_rules() -> Iterator[str]:
     """Yield the rules that choose the first server of `WAITING_BACKEND`."""
     yield from _SHARED_ACLS
     yield f"acl is_checked req.fhdr({_HEAD_HEADER}) -m str {load_protocol.HEAD_KNOWN.decode()}"
+    yield f"http-request set-header {_WAITING_SINCE_HEADER} %[date(0,ms)]"
     yield "use-server queue if is_checked !avoids !is_resumed !{ var(txn.stays) -m bool }"
     yield "use-server offer if TRUE"
 
@@ -158,8 +169,10 @@ def _target_rules() -> Iterator[str]:
 
     yield set_variable("ranks", "bool(true)", "avoids || !stays !has_any_slot || is_overflow_pass")
     yield from _ranking_rules()
+    yield "acl seeks_slot var(txn.seeks_slot) -m bool"
+    yield set_variable("seeks_slot", "bool(true)", "avoids || is_overflow_pass")
     for seat in range(SEATS):
-        is_candidate = f"avoids {_has_free_slot(seat)} {_is_not_avoided(seat)}"
+        is_candidate = f"seeks_slot {_has_free_slot(seat)} {_is_not_avoided(seat)}"
         yield _lower_rank("best_free_rank", f"srv_conn({_slot(seat)})", seat, is_candidate)
     has_free_candidate = f"{{ var(txn.best_free_rank) -m int lt {_NO_RANK} }}"
     yield set_variable("target_id", f"var(txn.best_free_rank),mod({_ID_RANGE})", has_free_candidate)
@@ -176,10 +189,21 @@ def _offer_rules(router_id: str) -> Iterator[str]:
     yield f"http-request set-header {_OFFER_HEADER} {OfferKind.RESEND} if avoids || is_resumed"
 
 
+def _later_pass_rules(router_id: str) -> Iterator[str]:
+    """Yield the rules that keep a request's place in the queue, and that let its replica hand it back once more."""
+    yield set_variable("since_ms", f"req.fhdr({_WAITING_SINCE_HEADER})")
+    yield set_variable("waited_ms", "date(0,ms),sub(txn.since_ms)")
+    yield "http-request set-priority-offset var(txn.waited_ms),neg"
+    yield f"acl may_wait var(txn.waited_ms) -m int lt {QUEUE_TIMEOUT_S * 1000}"
+    yield f"http-request set-header {_DEQUEUED_HEADER} {router_id} if !is_offer_pass may_wait !avoids !is_resumed"
+
+
 def slots_rules(router_id: str) -> Iterator[str]:
     """Yield the rules of `SLOTS_BACKEND`, whose requests have passed `private_rules`."""
     yield from _SHARED_ACLS
     yield f"http-request set-header {load_protocol.SLOT_HEADER.decode()} {router_id}"
+    yield "http-request set-var(proc.entered) int(1),add(proc.entered) if { var(proc.entered) -m found }"
+    yield "http-request set-var(proc.entered) int(1) if !{ var(proc.entered) -m found }"
     yield f"http-request del-header {_CALLER_HEADER}"
     yield f"http-request del-header {AVOID_HEADER}"
     yield f"http-response set-header {_QUEUED_MS_HEADER} %Tw if is_relayed"

@@ -3,11 +3,15 @@
 The request has passed all checks by then. See `dspark_spark.requests.load_protocol`.
 
 - **A new request** is handed back, and waits in the router's queue.
-- **A request with a priority other than 0** stays, since only the engine can preempt and order by priority.
+- **A request with a priority other than 0** stays, since only the engine can preempt and order by priority. A later turn
+  with a low priority may first move to a slot that is free elsewhere.
 - **A conversation's later turn** waits here for a slot. It is handed back once it has waited as long as its prompt
   takes to compute, and another replica has a free slot. Nobody knows when a slot will be free, and by this rule the
   turn loses at most twice the time that the better choice would have cost. It lets those go first that were in the
-  router's queue before it, and moved streams.
+  router's queue before it, and moved streams. While the router has a queue, no slot is ever free. The turn is then
+  handed back if its line here stands still for that time, and younger requests keep getting slots elsewhere.
+- **A request from the router's queue** that finds no slot after all joins the same line. It is handed back as soon as
+  another replica has a free slot.
 - **A resent request** waits here at the front, until the router must have noticed that the failed replica is down.
   Before that, the queue would send it right back to that replica, which seems to have only free slots.
 - **A stream** waits outside the engine only while the relay keeps its connection alive, for which that first gets the
@@ -20,7 +24,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from starlette.requests import Request
 from starlette.responses import Response
@@ -40,6 +44,10 @@ RESEND_HOLD_S = 1.5
 """The router's health checks take a dead replica out within this time."""
 SILENT_HOLD_S = 2.0
 """How long a stream may be held if no relay keeps its connection alive."""
+DEQUEUED_HOLD_S = 50.0
+"""How long a stream may be held after the router's queue. With `MAX_WAIT_S`, that stays below five minutes."""
+_NEXT_STATE_S = 1.0
+"""A router's state arrives at least once within this time."""
 _FRESH_STATE_S = 0.1
 """How long a router's free slots may be counted on."""
 _HOLD_POLL_S = 0.25
@@ -90,6 +98,9 @@ class LoadIntake:
             state = RouterState.parse(header)
             self._ledger.record_state(state)
             offer = _read_offer(headers, state)
+        elif header := headers.get(load_protocol.DEQUEUED_HEADER):
+            sender = RouterState(header[:32].decode("latin-1"))  # without numbers, since it has passed the limits
+            offer = Offer(OfferKind.DEQUEUED, sender, 0, headers.get(load_protocol.HEAD_HEADER))
         if scope.get("method") != "POST":
             await self._app(scope, receive, send)
             return
@@ -134,72 +145,107 @@ async def settle_offer(
     offer = routed.offer
     journal = find_journal(request.scope)
     is_moved = journal is not None and journal.is_resumed
-    if not is_moved:  # a moved stream has had its place already
-        waiting = offer.router.share_of(offer.router.waiting) + ledger.count_held()
-        if ledger.count_running_slots() + waiting >= ledger.slots + ledger.queue_limit:
-            offer.is_declined = True
-            raise unavailable("the server is busy; try again later", "engine_busy", retry_after_s)
-    if requests[0].priority != 0:
-        return None
+    if not is_moved and offer.kind != OfferKind.DEQUEUED:  # those have had their place already
+        _refuse_if_queue_is_full(ledger, offer, retry_after_s)
+    prompt_tokens = len(requests[0].prompt_ids)
     max_hold_s = math.inf
+    if priority := requests[0].priority:
+        if priority < 0 or offer.kind != OfferKind.LATER_TURN or not offer.router.free_slots:
+            return None
+        max_hold_s = ledger.estimate_prefill_s(prompt_tokens) + _NEXT_STATE_S
     if stream_headers is not None and not is_moved:
         if offer.head == load_protocol.HEAD_WANTED:
             offer.is_declined = True
             return stream_head(load_protocol.HEAD_STATUS, stream_headers)
         if offer.head is None and offer.kind != OfferKind.LATER_TURN:
             return None
-        max_hold_s = SILENT_HOLD_S if offer.head is None else load_protocol.MAX_WAIT_S
+        max_hold_s = min(max_hold_s, _limit_stream_hold_s(offer))
+    if offer.kind == OfferKind.DEQUEUED and ledger.count_slots_ahead(routed.claim) < ledger.slots:
+        return None
     if offer.kind != OfferKind.NEW:
-        holding = wait_for_slot(ledger, routed.claim, offer, len(requests[0].prompt_ids), max_hold_s)
+        holding = wait_for_slot(ledger, routed.claim, offer, prompt_tokens, max_hold_s)
         if await until_disconnect(request.receive, holding):
             return None
     offer.is_declined = True
     raise ApiError(load_protocol.HAND_BACK_STATUS, "no slot is free; queue the request", code="no_free_slot")
 
 
+def _refuse_if_queue_is_full(ledger: SlotLedger, offer: Offer, retry_after_s: int) -> None:
+    waiting = offer.router.share_of(offer.router.waiting) + ledger.count_held()
+    if ledger.count_running_slots() + waiting >= ledger.slots + ledger.queue_limit:
+        offer.is_declined = True
+        raise unavailable("the server is busy; try again later", "engine_busy", retry_after_s)
+
+
+def _limit_stream_hold_s(offer: Offer) -> float:
+    """Return how long a stream may wait in front of the engine, where it gets no heartbeat events."""
+    if offer.head is None:
+        return SILENT_HOLD_S
+    return DEQUEUED_HOLD_S if offer.kind == OfferKind.DEQUEUED else load_protocol.MAX_WAIT_S
+
+
+@dataclass(frozen=True, slots=True)
+class _Standstill:
+    """The moment at which a held turn has last come closer to a slot."""
+
+    slots_ahead: int
+    since_s: float
+    served: int
+    """The router's `served` then."""
+
+    def is_overtaken(self, state: RouterState, now_s: float, patience_s: float) -> bool:
+        """Return whether the router's queue has kept moving for longer than `patience_s` since.
+
+        Even a full replica takes one request from the queue, so only more than that shows that slots become free.
+        """
+        return now_s - self.since_s >= patience_s and state.served - self.served > state.replicas
+
+
 async def wait_for_slot(
     ledger: SlotLedger, claim: Claim, offer: Offer, prompt_tokens: int, max_hold_s: float = math.inf
 ) -> bool:
-    """Hold a later turn or a resent request. Return True if it should run here, and False to hand it back.
+    """Hold a request that is not new. Return True if it should run here, and False to hand it back.
 
     After `max_hold_s`, it enters the engine's queue without a free slot.
     """
-    must_enter_at_s = ledger.clock() + max_hold_s
     router = ledger.find_router(offer.router.id)
     is_resend = offer.kind == OfferKind.RESEND
-    may_leave_at_s = ledger.clock() + (RESEND_HOLD_S if is_resend else ledger.estimate_prefill_s(prompt_tokens))
-    its_turn_at_count = router.request_count + offer.router.share_of(offer.router.waiting)
-    claim.is_held = True
+    is_turn = offer.kind == OfferKind.LATER_TURN
+    patience_s = 0.0
     if is_resend:
-        ledger.claims.remove(claim)
-        ledger.claims.insert(0, claim)
+        patience_s = RESEND_HOLD_S
+    elif is_turn:
+        patience_s = ledger.estimate_prefill_s(prompt_tokens)
+    may_leave_at_s = ledger.clock() + patience_s
+    must_enter_at_s = ledger.clock() + max_hold_s
+    standstill = None
+    claim.is_held = True
+    claim.is_running = False
     while True:
         state = router.state
-        has_others_first = router.request_count < its_turn_at_count or state.moved > state.moved_running
-        is_next = is_resend or not has_others_first or not state.waiting or state.free_slots > 0
-        if is_next != claim.is_next:
-            claim.is_next = is_next
-            ledger.announce_change()
-
         now_s = ledger.clock()
+        if not claim.is_next and not (is_turn and _has_others_first(offer, state)):
+            ledger.reserve_slot(claim, is_urgent=is_resend)
+        slots_ahead = ledger.count_slots_ahead(claim) if claim.is_next else ledger.slots
         silence_s = now_s - router.heard_at_s
-        if _has_free_slot(ledger, claim) or silence_s > ROUTER_SILENCE_S or now_s >= must_enter_at_s:
+        if slots_ahead < ledger.slots or silence_s > ROUTER_SILENCE_S or now_s >= must_enter_at_s:
             claim.is_running = True
             return True
-        has_slot_elsewhere = state.free_slots > 0 and silence_s < _FRESH_STATE_S
-        if now_s >= may_leave_at_s and (is_resend or has_slot_elsewhere):
+
+        if is_turn and claim.is_next and (standstill is None or slots_ahead < standstill.slots_ahead):
+            standstill = _Standstill(slots_ahead, now_s, state.served)
+        is_fresh = silence_s < _FRESH_STATE_S
+        if now_s >= may_leave_at_s and (is_resend or (is_fresh and state.free_slots > 0)):
+            router.state = replace(state, free_slots=max(0, state.free_slots - 1))  # no other may count on that slot
+            return False
+        if is_fresh and standstill is not None and standstill.is_overtaken(state, now_s, patience_s):
             return False
         remaining_s = may_leave_at_s - now_s
         await ledger.wait_for_change(remaining_s if 0 < remaining_s < _HOLD_POLL_S else _HOLD_POLL_S)
 
 
-def _has_free_slot(ledger: SlotLedger, claim: Claim) -> bool:
-    """Return whether a slot is free for a held request, after those that were held before it."""
-    if not claim.is_next:
+def _has_others_first(offer: Offer, state: RouterState) -> bool:
+    """Return whether the router's queue has requests that a later turn must let go first."""
+    if not state.waiting or state.free_slots > 0:
         return False
-    free_slots = ledger.slots - ledger.count_running_slots()
-    if free_slots <= 0:
-        return False
-    earlier = ledger.claims[: ledger.claims.index(claim)]
-    held_before = sum(1 for other in earlier if other.is_next and not other.is_running)
-    return held_before < free_slots
+    return state.served < offer.router.entered or state.moved > state.moved_running

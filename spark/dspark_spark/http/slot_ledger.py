@@ -4,7 +4,8 @@ HAProxy counts its own requests exactly and without delay. So a router's limit i
 what it cannot see: the further choices of one request, and requests that have come another way or from another router.
 Ordinary traffic never changes that limit. `dspark_spark.requests.load_protocol` describes how it is sent.
 
-A request with a priority above 0 takes no slot here, since the engine preempts it for any ordinary one.
+A request with a priority above 0 takes no slot here, since the engine preempts it for any ordinary one. It lowers
+the replica's weight instead, so that the router prefers a slot that is really empty.
 
 It changes only on the server's event loop.
 """
@@ -49,8 +50,13 @@ class Claim:
 
     @property
     def slot_count(self) -> int:
-        """The slots that it takes or waits for."""
-        if self.is_preemptible or not (self.is_running or self.is_next):
+        """The slots that it takes or waits for, and that no ordinary request can take from it."""
+        return 0 if self.is_preemptible else self.batch_rows
+
+    @property
+    def batch_rows(self) -> int:
+        """The slots that it takes or waits for, whatever its priority."""
+        if not (self.is_running or self.is_next):
             return 0
         if self.generation is None:
             return 1
@@ -65,8 +71,6 @@ class KnownRouter:
     state: RouterState = field(default_factory=RouterState)
     heard_at_s: float = 0.0
     """When `state` arrived."""
-    request_count: int = 0
-    """The number of requests that it has ever sent with a slot."""
     last_answer: bytes = b""
 
 
@@ -88,7 +92,7 @@ class SlotLedger:
         self.queue_limit = queue_limit
         self.clock = clock
         self.claims: list[Claim] = []
-        """The open requests, in their order of arrival."""
+        """The open requests, in the order in which they get slots."""
         self._is_kv_pool_full = is_kv_pool_full
         self._routers: OrderedDict[str, KnownRouter] = OrderedDict()
         self._waiters: set[asyncio.Event] = set()
@@ -99,8 +103,6 @@ class SlotLedger:
     def open_claim(self, router_id: str | None) -> Iterator[Claim]:
         """Count a request for the block. One that a router has given a slot takes that at once."""
         claim = Claim(router_id, is_running=router_id is not None)
-        if router_id is not None:
-            self.find_router(router_id).request_count += 1
         self.claims.append(claim)
         try:
             yield claim
@@ -116,6 +118,25 @@ class SlotLedger:
         claim.is_preemptible = generation.choices[0].request.priority > 0
         claim.has_waited_in_engine = self.count_running_slots() > self.slots
         self.announce_change()
+
+    def reserve_slot(self, claim: Claim, *, is_urgent: bool = False) -> None:
+        """Put a held request in line for a slot: at the end, or with `is_urgent` ahead of all that are not running."""
+        claim.is_next = True
+        self.claims.remove(claim)
+        if is_urgent:
+            running = [other for other in self.claims if other.is_running]
+            held = [other for other in self.claims if not other.is_running]
+            self.claims = [*running, claim, *held]
+        else:
+            self.claims.append(claim)
+        self.announce_change()
+
+    def count_slots_ahead(self, claim: Claim) -> int:
+        """Return the slots that go to others before this request.
+
+        Later arrivals do not count, even if they have entered the engine's queue, or else they could starve it.
+        """
+        return sum(other.slot_count for other in self.claims[: self.claims.index(claim)])
 
     def count_running_slots(self) -> int:
         """Return the slots that requests in the engine take or wait for."""
@@ -152,14 +173,15 @@ class SlotLedger:
     def describe_capacity(self, router_id: str) -> bytes:
         """Return the weight and the limit that a router should give this replica now."""
         counted_requests = sum(claim.router_id == router_id for claim in self.claims)
-        free_slots = self.slots - sum(claim.slot_count for claim in self.claims)
-        max_requests = counted_requests + free_slots
-        if max_requests <= 0 and not counted_requests:
+        uncounted_slots = sum(claim.slot_count for claim in self.claims if claim.router_id != router_id)
+        if uncounted_slots >= self.slots:
             # Others have filled the replica. A router with a queue may still send one request, or it could starve.
             has_queue = self.find_router(router_id).state.waiting > 0
             return load_protocol.format_capacity(1 if has_queue else 0, 1)
+        max_requests = counted_requests + self.slots - sum(claim.slot_count for claim in self.claims)
+        preemptible_slots = sum(claim.batch_rows for claim in self.claims if claim.is_preemptible)
         # With a full KV pool it is the last choice. It stays a choice, since a short request may still fit.
-        weight = 1 if self._is_kv_pool_full() else max(1, max_requests)
+        weight = 1 if self._is_kv_pool_full() else max(1, max_requests - preemptible_slots)
         return load_protocol.format_capacity(weight, max_requests)
 
     async def answer_probe(self, router_id: str) -> bytes:

@@ -11,6 +11,9 @@ nothing and never gets a limit.
 the limits and the request, so that every error comes at once. It then runs the request, or hands it back with
 `HAND_BACK_STATUS`, and the router queues it. When it leaves that queue, it has `SLOT_HEADER`.
 
+**The replica has the last word on its slots.** HAProxy has no limit of 0, and learns of a lower limit late. So a request
+from the queue may find the replica full. It has `DEQUEUED_HEADER`, which allows the replica to hand it back again.
+
 **A stream must not wait in silence,** or read timeouts would end it. So the relay sends `HEAD_HEADER`. In place of
 handing the stream back or holding it, the replica first answers with `HEAD_STATUS` and the headers that the stream
 would have. The relay sends the request again, and keeps the client's connection alive while it waits. A stream that
@@ -35,6 +38,8 @@ CALLER_HEADER = HEADER_PREFIX + b"-caller-requests"
 """Counts the caller's other requests that are open in the router, whether they run or wait."""
 SLOT_HEADER = HEADER_PREFIX + b"-slot"
 """Has the id of the router that counts this request against the replica's `maxconn`."""
+DEQUEUED_HEADER = HEADER_PREFIX + b"-dequeued"
+"""Has the id of the router that sends this request after its offer, and that would queue it again."""
 HAND_BACK_STATUS = 425
 """Too Early, which HAProxy can retry, and which no other answer of a replica has."""
 HEAD_HEADER = HEADER_PREFIX + b"-head"
@@ -63,6 +68,8 @@ class OfferKind(StrEnum):
     """This replica has had the conversation's previous turn."""
     RESEND = "resend"
     """Another replica has failed the request, and the router may still take that one for idle."""
+    DEQUEUED = "dequeued"
+    """It has passed its offer, and has waited for its turn. `DEQUEUED_HEADER` says so, in place of `OFFER_HEADER`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +89,13 @@ class RouterState:
     moved: int = 0
     """The moved streams among `in_slots`."""
     moved_running: int = 0
+    entered: int = 0
+    """The number of requests that have ever asked for a slot, whether they had to wait or not."""
+
+    @property
+    def served(self) -> int:
+        """The number of those that wait no longer."""
+        return self.entered - self.waiting
 
     @classmethod
     def parse(cls, header: bytes) -> RouterState:
@@ -97,7 +111,7 @@ class RouterState:
 
 def parse_count(text: str) -> int:
     """Return a number from a header, or 0 if it is none."""
-    return int(text) if re.fullmatch(r"[0-9]{1,9}", text) else 0
+    return int(text) if re.fullmatch(r"[0-9]{1,18}", text) else 0
 
 
 def format_probe(router_id: str) -> str:

@@ -1,6 +1,7 @@
 """What a replica tells its routers, and whom a held turn lets go first, on a clock that the test controls."""
 
 import asyncio
+from contextlib import ExitStack
 from types import SimpleNamespace
 
 import pytest
@@ -58,11 +59,13 @@ def test_any_bytes_are_a_state_and_only_a_whole_probe_is_one():
     assert [load_protocol.parse_probe(data) for data in (probe, probe + b"\r\n", probe[:-1])] == ["a", None, None]
 
 
-@pytest.mark.parametrize("state", [{"waiting": 1}, {"moved": 1}], ids=["an older request", "a moved stream"])
+@pytest.mark.parametrize(
+    "state", [{"waiting": 1, "entered": 1}, {"moved": 1}], ids=["an older request", "a moved stream"]
+)
 async def test_a_held_turn_leaves_a_free_slot_to_the_queue_until_its_router_falls_silent(state):
     ledger, clock = make_ledger(1)
     offer = Offer(OfferKind.LATER_TURN, RouterState("a", replicas=1, **state), 0)
-    ledger.record_state(RouterState("a", replicas=1, **{"waiting": 1} | state))
+    ledger.record_state(RouterState("a", replicas=1, **{"waiting": 1, "entered": 1} | state))
     with ledger.open_claim(None) as claim:
         holding = asyncio.create_task(wait_for_slot(ledger, claim, offer, 10))
         await asyncio.sleep(0)
@@ -73,3 +76,49 @@ async def test_a_held_turn_leaves_a_free_slot_to_the_queue_until_its_router_fall
         ledger.announce_change()
         assert await holding
         assert ledger.count_waiting_outside() == 0
+
+
+async def test_later_requests_in_the_engines_queue_do_not_starve_a_held_turn():
+    ledger, _ = make_ledger(1)
+    state = RouterState("a", replicas=1)
+    ledger.record_state(state)
+    with ExitStack() as older, ledger.open_claim(None) as claim:
+        older.enter_context(ledger.open_claim("a"))
+        holding = asyncio.create_task(wait_for_slot(ledger, claim, Offer(OfferKind.LATER_TURN, state, 0), 10))
+        await asyncio.sleep(0)
+        assert ledger.describe_capacity("a") == b"0% maxconn:1\n"  # or the router would refill the slot at once
+        with ledger.open_claim(None) as younger:
+            ledger.start(younger, make_generation())
+            assert not holding.done()
+            older.close()
+            assert await asyncio.wait_for(holding, 60)
+
+
+async def test_a_held_turn_stays_with_its_cache_while_its_line_moves():
+    ledger, clock = make_ledger(1)
+    with ledger.open_claim("a") as earlier:
+        ledger.start(earlier, make_generation(prompt_tokens=10, ttft_s=1))
+
+    async def let_others_pass(count):
+        state = ledger.find_router("a").state
+        ledger.record_state(RouterState("a", replicas=2, waiting=1, entered=state.served + count + 1))
+        for _ in range(10):
+            await asyncio.sleep(0)
+
+    await let_others_pass(0)
+    offer = Offer(OfferKind.LATER_TURN, RouterState("a", replicas=2), 0)
+    with ExitStack() as first, ledger.open_claim("a"), ledger.open_claim(None) as claim:
+        first.enter_context(ledger.open_claim("a"))
+        holding = asyncio.create_task(wait_for_slot(ledger, claim, offer, 10))
+        await asyncio.sleep(0)
+        await let_others_pass(10)
+        assert not holding.done()  # its prompt takes a second
+        clock.now_s += 1
+        first.close()
+        await let_others_pass(10)
+        clock.now_s += 1
+        await let_others_pass(2)
+        assert not holding.done()
+        await let_others_pass(1)
+        assert holding.done()
+        assert not holding.result()
