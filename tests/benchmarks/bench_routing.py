@@ -36,7 +36,7 @@ from dspark.app.router import control
 from dspark.random_models.tiny_pair import write_target
 from dspark_spark.requests.relay_protocol import SECRET_VARIABLE
 from tests.benchmarks import sleeping_replica
-from tests.router.routers import free_port, haproxy_command, private_network
+from tests.router.routers import await_relay, free_port, haproxy_command, private_network
 from tests.support.processes import wait_until
 
 NOW = "by load"
@@ -112,6 +112,7 @@ class Testbed:
             python, *words = haproxy_command(folder, port, [f"http://127.0.0.1:{one}" for one in replica_ports])
             self.start([self.before if arm == BEFORE else python, "-P", *words])
             self.await_ports([port])
+            await_relay(folder)
             routers[arm] = (port, folder)
         return routers
 

@@ -3,6 +3,7 @@
 The environment variable DSPARK_TEST_HAPROXY chooses another HAProxy than the installed one, by the path of its program.
 """
 
+import csv
 import os
 import socket
 import subprocess
@@ -15,10 +16,11 @@ from pathlib import Path
 import httpx
 import pytest
 
-from dspark.app.router import program
+from dspark.app.router import control, program
 from dspark.app.router.settings import DEFAULT_SETTINGS
 from dspark.errors import UserError
 from dspark.lab.two_hosts import Machine
+from tests.support.processes import wait_until
 
 
 @contextmanager
@@ -74,6 +76,17 @@ def running_router(command, port, ready_route="/health", host="127.0.0.1", stdou
             yield url
         finally:
             router.kill()
+
+
+def await_relay(folder):
+    """Wait until streams pass the relay. On a busy machine, a router opens its port before that has started."""
+
+    def is_up():
+        rows = csv.DictReader(control.ask(str(folder), "show stat").splitlines())
+        relay = next(row for row in rows if (row["# pxname"], row["svname"]) == ("streams", "relay"))
+        return relay["status"] == "UP" and relay["check_status"].endswith("L7OK")
+
+    wait_until(is_up, 180)
 
 
 def write_pair(folder):

@@ -91,6 +91,7 @@ def describe_router(router_id: str) -> str:
         "moved": "str(moved),table_conn_cur(stages)",
         "moved_running": "str(moved_running),table_conn_cur(stages)",
         "entered": "var(proc.entered)",
+        "released": f"be_conn_free({SLOTS_BACKEND}),neg",  # without limits, HAProxy gives -1
     }
     return f'"id={router_id} ' + " ".join(f"{name}=%[{fetch}]" for name, fetch in numbers.items()) + '"'
 

@@ -3,8 +3,8 @@
 The request has passed all checks by then. See `dspark_spark.requests.load_protocol`.
 
 - **A new request** is handed back, and waits in the router's queue.
-- **A request with a priority other than 0** stays, since only the engine can preempt and order by priority. A later turn
-  with a low priority may first move to a slot that is free elsewhere.
+- **A request with a priority other than 0** stays, since only the engine can preempt and order by priority. A later
+  turn with a low priority may first move to a slot that is free elsewhere.
 - **A conversation's later turn** waits here for a slot. It is handed back once it has waited as long as its prompt
   takes to compute, and another replica has a free slot. Nobody knows when a slot will be free, and by this rule the
   turn loses at most twice the time that the better choice would have cost. It lets those go first that were in the
@@ -160,8 +160,6 @@ async def settle_offer(
         if offer.head is None and offer.kind != OfferKind.LATER_TURN:
             return None
         max_hold_s = min(max_hold_s, _limit_stream_hold_s(offer))
-    if offer.kind == OfferKind.DEQUEUED and ledger.count_slots_ahead(routed.claim) < ledger.slots:
-        return None
     if offer.kind != OfferKind.NEW:
         holding = wait_for_slot(ledger, routed.claim, offer, prompt_tokens, max_hold_s)
         if await until_disconnect(request.receive, holding):
@@ -234,11 +232,11 @@ async def wait_for_slot(
 
         if is_turn and claim.is_next and (standstill is None or slots_ahead < standstill.slots_ahead):
             standstill = _Standstill(slots_ahead, now_s, state.served)
-        is_fresh = silence_s < _FRESH_STATE_S
-        if now_s >= may_leave_at_s and (is_resend or (is_fresh and state.free_slots > 0)):
+        can_take_back = silence_s < _FRESH_STATE_S and not state.released
+        if now_s >= may_leave_at_s and (is_resend or (can_take_back and state.free_slots > 0)):
             router.state = replace(state, free_slots=max(0, state.free_slots - 1))  # no other may count on that slot
             return False
-        if is_fresh and standstill is not None and standstill.is_overtaken(state, now_s, patience_s):
+        if can_take_back and standstill is not None and standstill.is_overtaken(state, now_s, patience_s):
             return False
         remaining_s = may_leave_at_s - now_s
         await ledger.wait_for_change(remaining_s if 0 < remaining_s < _HOLD_POLL_S else _HOLD_POLL_S)

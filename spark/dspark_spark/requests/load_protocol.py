@@ -11,8 +11,8 @@ nothing and never gets a limit.
 the limits and the request, so that every error comes at once. It then runs the request, or hands it back with
 `HAND_BACK_STATUS`, and the router queues it. When it leaves that queue, it has `SLOT_HEADER`.
 
-**The replica has the last word on its slots.** HAProxy has no limit of 0, and learns of a lower limit late. So a request
-from the queue may find the replica full. It has `DEQUEUED_HEADER`, which allows the replica to hand it back again.
+**The replica has the last word on its slots.** HAProxy has no limit of 0, and learns of a lower limit late. So a
+request from the queue may find the replica full. It has `DEQUEUED_HEADER`, so the replica may hand it back again.
 
 **A stream must not wait in silence,** or read timeouts would end it. So the relay sends `HEAD_HEADER`. In place of
 handing the stream back or holding it, the replica first answers with `HEAD_STATUS` and the headers that the stream
@@ -91,6 +91,8 @@ class RouterState:
     moved_running: int = 0
     entered: int = 0
     """The number of requests that have ever asked for a slot, whether they had to wait or not."""
+    released: int = 0
+    """1 if it has lifted its limits because it is about to stop. It can then take no request back."""
 
     @property
     def served(self) -> int:
