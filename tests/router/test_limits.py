@@ -1,7 +1,10 @@
 """What clients without a key can cost the router, and the errors that HAProxy itself makes."""
 
+import csv
 import http.client
 import json
+import re
+import resource
 import socket
 from contextlib import ExitStack, closing
 
@@ -9,6 +12,7 @@ import httpx
 import pytest
 
 from dspark.app.router import config, control, limits, program
+from dspark.app.router.settings import RouterSettings
 from tests.router.fleet import CHAT, SILENT, Fleet, chat
 from tests.router.routers import free_port, haproxy_command, running_router
 from tests.support.processes import wait_until
@@ -47,6 +51,22 @@ def replaces_parser_errors():
 
 def upload_head(length):
     return f"POST {CHAT} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n".encode()
+
+
+@pytest.mark.parametrize(("open_files", "connections"), [(1024, 142), (4096, 824), (16384, 3555)])
+def test_a_low_limit_on_files_allows_the_clients_of_release_0_8_without_an_alert(
+    fleet, tmp_path_factory, capfd, open_files, connections
+):
+    if resource.getrlimit(resource.RLIMIT_NOFILE)[1] < open_files:
+        pytest.skip("the hard limit on open files is lower")
+    folder = tmp_path_factory.mktemp("limited")
+    port = free_port()
+    command = haproxy_command(folder, port, fleet.urls, RouterSettings(metrics_port=free_port()))
+    with running_router(["prlimit", f"--nofile={open_files}", *command], port):
+        rows = csv.DictReader(control.ask(str(folder), "show stat").splitlines())
+        assert next(int(row["slim"]) for row in rows if row["# pxname"] == "endpoint") == connections
+        assert int(re.search(r"Maxsock: (\d+)", control.ask(str(folder), "show info"))[1]) <= open_files
+    assert "FD limit" not in capfd.readouterr().err
 
 
 @pytest.mark.expensive

@@ -21,7 +21,7 @@ from dspark_spark.http.slot_ledger import SlotLedger
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.requests.load_protocol import UNREPORTED_WEIGHT
 from tests.router.fleet import replace_router
-from tests.router.routers import free_port, haproxy_command, private_network, running_router
+from tests.router.routers import await_relay, free_port, haproxy_command, private_network, running_router
 from tests.spark.http.conftest import EOS, ByteChatTokenizer, ScriptedEngine, serve_in_thread
 from tests.support.processes import wait_until
 
@@ -56,6 +56,8 @@ class Cluster:
         self.port = free_port()
         command = wrap_command(haproxy_command(folder, self.port, self.urls[:seated], router))
         stack.enter_context(running_router(command, self.port))
+        if router.has_relay:
+            await_relay(folder)
         stack.callback(lambda: [end.set() for end in self.ends.values()])
         self.await_limits(*(count or 1 for count in slots[:seated]))
 
@@ -445,7 +447,6 @@ def test_without_the_relay_a_stream_waits_where_it_gets_heartbeats(start, monkey
 
 def test_with_few_open_files_requests_beyond_the_queue_wait_at_a_replica(start):
     open_files = 1024
-    assert limits.connections_for(open_files) == 142  # as many as release 0.8.0 serves
     places = limits.queue_places_for(open_files)
     cluster = start(1, queue_limit=256, wrap_command=lambda command: ["prlimit", f"--nofile={open_files}", *command])
     cluster.run("first")
@@ -457,6 +458,20 @@ def test_with_few_open_files_requests_beyond_the_queue_wait_at_a_replica(start):
     for end in cluster.ends.values():
         end.set()
     assert {connection.getresponse().status for connection in connections} == {200}
+
+
+def test_with_few_open_files_a_replica_in_a_late_seat_gets_requests_without_the_queue(start):
+    open_files = 1024
+    cluster = start(1, 1, seated=1, wrap_command=lambda command: ["prlimit", f"--nofile={open_files}", *command])
+    cluster.run("a")
+    late_seat = limits.reporting_seats_for(open_files)
+    seats = [(0, cluster.urls[0]), (late_seat, cluster.urls[1])]
+    assert wait_until(lambda: all(seat["is_up"] for seat in control.set_replicas(str(cluster.folder), seats)))
+    assert cluster.read_statistics(f"slot{late_seat + 1}")["addr"] in cluster.urls[1]
+    assert cluster.run("b") == 1
+    assert {cluster.run(name) for name in "cd"} == {0, 1}
+    cluster.seat(0)
+    assert cluster.read_statistics(f"slot{late_seat + 1}")["status"].startswith("MAINT")
 
 
 def test_beside_a_replica_that_reports_no_slots_nothing_waits_in_the_router(start):

@@ -262,6 +262,8 @@ class Process:
     max_connections: int
     max_queued: int
     """How many of the open requests may have passed its queue."""
+    reporting_seats: int
+    """How many of its first seats can report their slots."""
     listener_fd: int | None = None
     """A socket that it inherits, and that listens on the endpoint already."""
     is_launched: bool = False
@@ -321,7 +323,8 @@ def render(
         health_check=_HEALTH_CHECK,
         replica_rules=_indent(replica_rules),
     )
-    slots = seats.server_lines(seats.SLOTS_BACKEND, {} if process.is_launched else replicas, dns_names, family)
+    taken_seats = {} if process.is_launched else replicas
+    slots = seats.server_lines(seats.SLOTS_BACKEND, taken_seats, dns_names, family, process.reporting_seats)
     text += _render_queue(router_id, slots)
     text += limits.COUNTER_SECTIONS
     if settings.relay_socket:
@@ -340,7 +343,8 @@ def render(
 def render_state_file(replicas: Mapping[int, str], dns_names: Sequence[str], process: Process) -> str:
     """Return the file that belongs to the result of `render` with the same arguments."""
     taken_seats = {} if process.is_launched else replicas
-    return seats.render_free_seats([] if dns_names else [seat for seat in range(SEATS) if seat not in taken_seats])
+    free_seats = [seat for seat in range(process.reporting_seats) if seat not in taken_seats]
+    return seats.render_free_seats([] if dns_names else free_seats)
 
 
 def _render_queue(router_id: str, servers: Iterable[str]) -> str:

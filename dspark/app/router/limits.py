@@ -15,6 +15,7 @@ from collections.abc import Iterator
 
 from dspark.app.router.errors import HEADERS_TOO_LARGE
 from dspark.app.router.rules import set_variable
+from dspark.app.router.seats import SEATS
 
 MAX_CONNECTIONS = 8192
 MAX_HEAD_BYTES = 64 << 10
@@ -22,16 +23,18 @@ REQUEST_TIMEOUT_S = 60
 """These three limits are those of a replica."""
 MAX_AWAITED_BODIES = 128
 """How many unfinished uploads the router holds. Further ones flow to a replica, which checks their key first."""
-_ACCEPTED_PER_CLIENT = 2.25
+_FILES_PER_CLIENT = 4.5
+_RESERVED_FILES = 384
+"""These two give the number of clients. They are generous, and routing by load lives on what they leave."""
+_ACCEPTED_PER_CLIENT = 2.125
 """A client's connection has a counterpart on the private frontend, which also keeps some idle ones."""
 _FILES_PER_ACCEPTED = 2
-_CHECK_FILES = 1152
-"""The open files that HAProxy sets aside for the checks of all seats, for listeners and for the control sockets."""
-_MIN_RESERVED_FILES = 384
-_MAX_RESERVED_SHARE = 3 / 8
-"""The largest part of a low limit that is kept from clients. HAProxy then warns, since it counts on all seats."""
-_FILES_PER_QUEUE_PLACE = 64
-"""The queue gets one place for this many open files."""
+_FIXED_FILES = SEATS + 48
+"""The open files that HAProxy sets aside for each seat's health check, for listeners and for the control sockets."""
+_FILES_PER_REPORTING_SEAT = 3
+"""What it sets aside for the further checks of a seat that reports its slots, even while that seat is free."""
+_LIMIT_PER_REPORTING_SEAT = 128
+"""One seat can report its slots for this many open files of the limit."""
 
 COUNTER_SECTIONS = """\
 backend addresses
@@ -46,21 +49,29 @@ def connections_for(max_open_files: int | None) -> int:
     """Return how many clients a router can serve at once under a limit on open files."""
     if max_open_files is None:
         return MAX_CONNECTIONS
-    wanted_files = _CHECK_FILES + queue_places_for(max_open_files) * _FILES_PER_ACCEPTED
-    reserved_files = max(_MIN_RESERVED_FILES, min(wanted_files, _MAX_RESERVED_SHARE * max_open_files))
-    affordable = (max_open_files - reserved_files) / (_ACCEPTED_PER_CLIENT * _FILES_PER_ACCEPTED)
-    return max(32, min(MAX_CONNECTIONS, int(affordable)))
+    affordable = int((max_open_files - _RESERVED_FILES) / _FILES_PER_CLIENT)
+    return max(32, min(MAX_CONNECTIONS, affordable))
+
+
+def reporting_seats_for(max_open_files: int | None) -> int:
+    """Return how many of the first seats can report their slots, under a limit on open files."""
+    if max_open_files is None:
+        return SEATS
+    return min(SEATS, max_open_files // _LIMIT_PER_REPORTING_SEAT)
 
 
 def queue_places_for(max_open_files: int | None) -> int:
     """Return how many open requests may have passed the router's queue, under a limit on open files.
 
-    Each of them keeps one more private connection until it ends. The queue gets few of the files, since a request can
-    also wait at a replica.
+    Each of them keeps one more private connection until it ends. The queue gets only the files that clients and checks
+    leave, since a request can also wait at a replica.
     """
     if max_open_files is None:
         return MAX_CONNECTIONS
-    return min(MAX_CONNECTIONS, max_open_files // _FILES_PER_QUEUE_PLACE)
+    check_files = _FIXED_FILES + reporting_seats_for(max_open_files) * _FILES_PER_REPORTING_SEAT
+    affordable = (max_open_files - check_files) // _FILES_PER_ACCEPTED
+    spare = affordable - with_private_connections(connections_for(max_open_files), max_queued=0)
+    return max(0, min(MAX_CONNECTIONS, spare))
 
 
 def with_private_connections(max_connections: int, max_queued: int) -> int:

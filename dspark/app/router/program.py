@@ -139,6 +139,7 @@ def _prepare(given: argparse.Namespace, settings: RouterSettings) -> tuple[list[
         version=(int(major), int(minor)),
         max_connections=limits.connections_for(_max_open_files()),
         max_queued=limits.queue_places_for(_max_open_files()),
+        reporting_seats=limits.reporting_seats_for(_max_open_files()),
         listener_fd=held_port.take(given.host, given.port),
         is_launched=_is_started_by_agent(),
     )

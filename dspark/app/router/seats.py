@@ -3,6 +3,9 @@
 A seat is a server in each of two backends. In `replicas` it has no limit. In `slots` it has the limit and the weight
 that its replica reports, and that backend has the queue. HAProxy cannot exempt a request from a server's limit, so
 whatever must not wait takes the first.
+
+HAProxy sets open files aside for every check, and prints an alert if the limit is too low for them. Under a low limit,
+only the first seats therefore have checks in `slots`. A replica in a later seat is like one that reports no slots.
 """
 
 from __future__ import annotations
@@ -35,8 +38,12 @@ def slot_name(seat: int) -> str:
     return f"slot{seat + 1}"
 
 
-def server_lines(backend: str, replicas: Mapping[int, str], dns_names: Sequence[str], family: str) -> Iterator[str]:
+def server_lines(
+    backend: str, replicas: Mapping[int, str], dns_names: Sequence[str], family: str, reporting_seats: int = SEATS
+) -> Iterator[str]:
     """Yield a backend's servers. `replicas` has the HOST:PORT in each taken seat.
+
+    In `SLOTS_BACKEND`, only the first `reporting_seats` have checks of their own.
 
     With `dns_names`, the seats are instead divided evenly among those, and HAProxy gives each address to one seat. It
     fills both backends from the same answer in the same order, so a seat has the same address in both.
@@ -51,7 +58,10 @@ def server_lines(backend: str, replicas: Mapping[int, str], dns_names: Sequence[
         name = seat_name(seat)
         if backend == SLOTS_BACKEND:
             name = slot_name(seat)
-            options += f" agent-port {address.rpartition(':')[2]}"
+            if seat < reporting_seats:
+                options += f" agent-port {address.rpartition(':')[2]}"
+            else:
+                options += f" no-check no-agent-check observe none track {BACKEND}/{seat_name(seat)}"
         yield f"server {name} {address} id {seat + 1}{options}{_UNACKNOWLEDGED_DATA_LIMIT}"
 
 
