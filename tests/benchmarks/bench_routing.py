@@ -34,6 +34,7 @@ import httpx
 
 from dspark.app.router import control
 from dspark.random_models.tiny_pair import write_target
+from dspark_spark.requests.load_protocol import PROBE_HOLD_S
 from dspark_spark.requests.relay_protocol import SECRET_VARIABLE
 from tests.benchmarks import sleeping_replica
 from tests.router.routers import await_relay, free_port, haproxy_command, private_network
@@ -200,6 +201,7 @@ async def time_waits(router, replica_ports):
     waiting = await send_and_settle()
     control.set_replicas(str(folder), seats)
     waits_s["a replica joins"] = await time_start([waiting])
+    await asyncio.sleep(PROBE_HOLD_S)  # that replica reports its slots before the next round
     return waits_s
 
 

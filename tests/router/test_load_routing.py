@@ -474,6 +474,21 @@ def test_with_few_open_files_a_replica_in_a_late_seat_gets_requests_without_the_
     assert cluster.read_statistics(f"slot{late_seat + 1}")["status"].startswith("MAINT")
 
 
+def test_a_free_seat_is_probed_only_until_its_last_replica_falls_silent(start):
+    cluster = start(1, 1)
+    cluster.seat(0)
+    assert cluster.read_statistics("slot2")["agent_status"]
+    control.ask(str(cluster.folder), f"set server slots/slot2 agent-port {free_port()}")
+
+    def is_probed():
+        cluster.seat(0)
+        return cluster.read_statistics("slot2")["agent_status"]
+
+    assert wait_until(lambda: not is_probed(), PATIENCE_S)
+    cluster.seat(0, 1)
+    cluster.await_limits(1, 1)
+
+
 def test_beside_a_replica_that_reports_no_slots_nothing_waits_in_the_router(start):
     cluster = start(2, None, seated=1)
     cluster.run("a")

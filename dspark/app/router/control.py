@@ -25,7 +25,7 @@ from dspark_spark.requests.load_protocol import UNREPORTED_WEIGHT
 
 TIMEOUT_S = 8.0
 _MAX_SOCKET_PATH_BYTES = 100
-_COLUMNS = ("# pxname", "svname", "status", "addr", "scur", "qcur")
+_COLUMNS = ("# pxname", "svname", "status", "addr", "scur", "qcur", "agent_status")
 _NO_LIMIT = 1_000_000
 """HAProxy takes a `maxconn` of 0 for no limit, but then gives that server nothing from its queue."""
 
@@ -87,10 +87,12 @@ def _reconcile(server: dict[str, str], url: str | None) -> list[str]:
     has_agent = backend == SLOTS_BACKEND
     is_disabled = server["status"].startswith("MAINT")
     if url is None:
-        if is_disabled:
-            return []
         # In HAProxy's state `drain`, it would go on getting the later turns of its conversations.
-        return [f"set server {name} state maint", *([f"disable agent {name}"] if has_agent else [])]
+        commands = [] if is_disabled else [f"set server {name} state maint"]
+        # An answer to a disabled agent check blocks that check for 6 s. So the old replica must fall silent first.
+        if server["agent_status"] and not server["agent_status"].endswith("CHECKED"):
+            commands.append(f"disable agent {name}")
+        return commands
     parts = urlsplit(url)
     ip = str(socket.getaddrinfo(parts.hostname, None)[0][4][0])  # the control socket takes no names
     if not is_disabled and f"http://{server['addr']}" == str(Address("http", ip, parts.port or 80)):
