@@ -53,6 +53,19 @@ class Hosts:
             lambda: httpx.request(method, URL + route, timeout=120, trust_env=False, **more)
         ).result()
 
+    def await_drafted_tokens(self):
+        """Return the tokens of an answer once the server drafts.
+
+        A lender offers a drafter too, which starts while the model loads. A request that is moved to it goes without
+        drafts until that one has read its prompt, and a short answer may have ended by then.
+        """
+
+        def ask_for_drafts():
+            answer = self.ask(max_tokens=40).json()
+            return answer["speculation"]["accepted"] > 0 and answer["choices"][0]["dspark"]["token_ids"]
+
+        return wait_until(ask_for_drafts, 120)
+
 
 @pytest.fixture
 def hosts(tmp_path):
@@ -98,8 +111,7 @@ def test_a_model_beyond_the_memory_limit_is_spread_and_outlasts_its_lender(hosts
     lender.wait_for("(can run any code here as you)")
     assert 0 < int(server.wait_for(r"so its 5 layers are spread: second \(.* GiB free\) takes (\d)")) < 5
     server.wait_for("(ready: )")
-    before = hosts.ask(max_tokens=40).json()
-    assert before["speculation"]["accepted"] > 0
+    before = hosts.await_drafted_tokens()
 
     (open_here, here), (open_there, there) = (
         reached(hosts.third, "10.77.0.1", server),
@@ -127,6 +139,4 @@ def test_a_model_beyond_the_memory_limit_is_spread_and_outlasts_its_lender(hosts
 
     hosts.run(hosts.second, "join", "--lend")
     wait_until(lambda: sum(line.startswith("ready: ") for line in server.lines) == 2, 120)
-    after = hosts.ask(max_tokens=40).json()
-    assert after["choices"][0]["dspark"]["token_ids"] == before["choices"][0]["dspark"]["token_ids"]
-    assert after["speculation"]["accepted"] > 0, "".join(server.lines)
+    assert hosts.await_drafted_tokens() == before
