@@ -3,6 +3,7 @@
 import re
 import ssl
 import subprocess
+from argparse import Namespace
 from contextlib import ExitStack
 
 import httpx
@@ -54,6 +55,15 @@ def test_a_takeover_under_load_fails_no_request_and_keeps_streams_and_conversati
     fleet.released.set()
     assert stream.read() == b"ok"
     assert len(list(fleet.folder.glob("router-*.sock"))) == 2  # the first router's was stale
+
+
+@pytest.mark.parametrize(("version", "has_reports"), [("2.4.0", False), ("2.4.1", False), ("2.4.14", True)])
+def test_a_release_that_deadlocks_in_its_queue_gets_no_reports_of_slots(tmp_path, monkeypatch, version, has_reports):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(program, "find", lambda: ("haproxy", version))
+    given = Namespace(folder=tmp_path, host="127.0.0.1", port=8000, replica=["0=http://127.0.0.1:8001"], service=[])
+    program._prepare(given, RouterSettings())
+    assert ("agent-port" in (tmp_path / program.CONFIG_FILE).read_text()) == has_reports
 
 
 def test_conversations_follow_their_replica_to_another_seat(fleet):

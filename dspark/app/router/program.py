@@ -27,6 +27,8 @@ CONFIG_FILE = "router.cfg"
 PID_FILE = "router.pid"
 MIN_VERSION = (2, 4)
 """The first release that can read JSON."""
+DEADLOCKING_VERSIONS = ("2.4.0", "2.4.1")
+"""These hang when a server's limit changes while a request is queued. So they get no reports of slots, and no queue."""
 REMEDY = "install HAProxy 2.4 or newer, with `apt install haproxy`, `dnf install haproxy` or `brew install haproxy`"
 _AGENT_MODULE = "dspark.app.launcher.agent"
 _SYSTEM_FOLDERS = ("/usr/local/sbin", "/usr/sbin")
@@ -139,7 +141,7 @@ def _prepare(given: argparse.Namespace, settings: RouterSettings) -> tuple[list[
         version=(int(major), int(minor)),
         max_connections=limits.connections_for(_max_open_files()),
         max_queued=limits.queue_places_for(_max_open_files()),
-        reporting_seats=limits.reporting_seats_for(_max_open_files()),
+        reporting_seats=0 if version in DEADLOCKING_VERSIONS else limits.reporting_seats_for(_max_open_files()),
         listener_fd=held_port.take(given.host, given.port),
         is_launched=_is_started_by_agent(),
     )
